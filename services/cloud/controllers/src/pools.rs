@@ -3,7 +3,7 @@
 //! [`plan`] considers all pools together and decides which machines should exist. [`next_step`] decides the
 //! next step for one machine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base_clock::Timestamp;
@@ -230,6 +230,14 @@ pub(crate) fn plan(observed: &PlanInputs<'_>) -> Vec<PoolAction> {
         }
         let scheme = format!("{}://", listing.scheme);
         let same_scheme = || observed.listings.values().filter(|item| item.scheme == listing.scheme);
+        // A tenant can create any number of Nodes, so they are not compared with each other.
+        let planned: BTreeSet<String> = actions
+            .iter()
+            .filter_map(|action| match action {
+                PoolAction::DeleteNode { name } => Some(name.clone()),
+                _ => None,
+            })
+            .collect();
         for node in observed.nodes.values().filter(|node| !node.ready && !node.deleting) {
             let Some(id) = node.provider_id.as_deref().filter(|id| id.starts_with(&scheme)) else { continue };
             let is_listed =
@@ -237,7 +245,7 @@ pub(crate) fn plan(observed: &PlanInputs<'_>) -> Vec<PoolAction> {
             let is_past_grace = same_scheme().all(|item| item.listed_at >= node.created + LIST_GRACE);
             let delete = PoolAction::DeleteNode { name: node.name.clone() };
             let is_in_ledger = observed.entries.values().any(|entry| entry.name() == node.name);
-            if !is_listed && !is_in_ledger && is_past_grace && !actions.contains(&delete) {
+            if !is_listed && !is_in_ledger && is_past_grace && !planned.contains(&node.name) {
                 actions.push(delete);
             }
         }

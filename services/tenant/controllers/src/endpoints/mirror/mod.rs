@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use api_machinery::{Document, Object};
-use api_reconcile::{ReconcileAction, ReconcilePlan};
+use api_reconcile::{EventText, ReconcileAction, ReconcilePlan};
 use serde_json::{Map, Value, json};
 
 use crate::cache::InformerCache;
@@ -17,7 +17,8 @@ use crate::catalog::{ResourceId, res};
 use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
 
-use super::slices::{MANAGED_BY, SERVICE_NAME, same_ports};
+use super::MAX_REPEATED_BYTES;
+use super::slices::{MANAGED_BY, SERVICE_NAME, ports_key};
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP_MIRROR_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
@@ -64,11 +65,17 @@ impl Controller for EndpointSliceMirroringController {
     }
 
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
-        let mut mirrors: Vec<&Arc<Object>> = cache
+        let existing = cache
             .in_namespace(res::SLICES, &key.namespace)
             .filter(|slice| is_mirror(slice) && !cache.is_deleting(slice))
-            .filter(|slice| slice.header.labels.get(SERVICE_NAME).is_some_and(|name| *name == *key.name))
-            .collect();
+            .filter(|slice| slice.header.labels.get(SERVICE_NAME).is_some_and(|name| *name == *key.name));
+        let mut mirrors: BTreeMap<_, Vec<&Arc<Object>>> = BTreeMap::new();
+        for slice in existing {
+            let [family, ports] =
+                ["addressType", "ports"].map(|field| slice.field(field).unwrap_or_default());
+            let ports = ports_key(ports.as_array().map_or(&[][..], Vec::as_slice));
+            mirrors.entry((family.as_str().unwrap_or_default().to_owned(), ports)).or_default().push(slice);
+        }
         let source = cache.get_by_key(key).filter(|endpoints| {
             let service = cache.get(res::SERVICES, &key.namespace, &key.name);
             let has_no_selector = service.is_some_and(|service| {
@@ -78,15 +85,27 @@ impl Controller for EndpointSliceMirroringController {
         });
         let mut plan = ReconcilePlan::empty();
         if let Some(endpoints) = source {
-            for desired in desired_slices(endpoints) {
-                let position = mirrors.iter().position(|slice| desired.matches(slice));
-                match position.map(|index| mirrors.swap_remove(index)) {
+            let slices = desired_slices(endpoints);
+            let (labels, annotations) = labels_and_annotations(endpoints);
+            if slices.len() * (labels.to_string().len() + annotations.to_string().len()) > MAX_REPEATED_BYTES
+            {
+                let regarding = convert::involved_object(&cache.catalog().get(res::ENDPOINTS).gvk, endpoints);
+                let text = "its EndpointSlices would be too large: give the Endpoints fewer subsets, labels or annotations";
+                plan.push(ReconcileAction::Event(
+                    regarding,
+                    EventText::warning("FailedToMirrorEndpoints", text),
+                ));
+                return plan;
+            }
+            for desired in slices {
+                let matching = mirrors.get_mut(&(desired.family.to_owned(), ports_key(&desired.ports)));
+                match matching.and_then(Vec::pop) {
                     Some(slice) => plan.actions.extend(desired.update(cache, endpoints, slice)),
                     None => plan.push(desired.create(cache, endpoints)),
                 }
             }
         }
-        for slice in mirrors {
+        for slice in mirrors.into_values().flatten() {
             plan.push(ReconcileAction::Delete(convert::delete_request(cache, res::SLICES, slice)));
         }
         plan
@@ -166,12 +185,6 @@ fn endpoint(address: &Value, ready: bool) -> Option<(&'static str, Value)> {
 }
 
 impl DesiredSlice {
-    fn matches(&self, slice: &Object) -> bool {
-        let ports = slice.field("ports").unwrap_or_default();
-        slice.field("addressType").is_some_and(|family| family == self.family)
-            && same_ports(ports.as_array().map_or(&[][..], Vec::as_slice), &self.ports)
-    }
-
     fn update(
         &self,
         cache: &InformerCache,

@@ -29,3 +29,17 @@ fn mirrors_endpoints_only_while_user_managed() {
         assert!(fixture.names(SLICES).is_empty());
     }
 }
+
+#[test]
+fn does_not_copy_large_annotations_into_many_slices() {
+    let subset = |port: u16| json!({"addresses": [{"ip": "10.0.0.1"}], "ports": [{"port": port}]});
+    let metadata = json!({"annotations": {"note": "a".repeat(200_000)}});
+    for (ports, expected) in [(2, 2), (100, 0)] {
+        let mut fixture = ControllerFixture::new(EndpointSliceMirroringController);
+        let subsets: Vec<Value> = (1..=ports).map(subset).collect();
+        fixture.put(SERVICES, "web", json!({}));
+        fixture.put(ENDPOINTS, "web", json!({"metadata": metadata, "subsets": subsets}));
+        fixture.reconcile_until_idle();
+        assert_eq!(fixture.names(SLICES).len(), expected);
+    }
+}

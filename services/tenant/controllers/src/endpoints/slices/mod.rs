@@ -2,7 +2,7 @@
 //!
 //! Upstream: `pkg/controller/endpointslice`.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use api_machinery::{Document, Object};
@@ -170,12 +170,17 @@ fn reconcile_family(
     hints.apply(desired.values_mut().flat_map(|(_, group)| group.values_mut()));
     let mut reusable: Vec<ExistingSlice> = Vec::new();
     let mut retained_slices: Vec<(ExistingSlice, Vec<Value>)> = Vec::new();
+    // Every pod can have ports of its own, so slices and groups are matched by key.
+    let mut groups: HashMap<_, _> =
+        desired.values_mut().map(|(ports, group)| (ports_key(ports), group)).collect();
+    let mut retained_by_ports: HashMap<Vec<String>, Vec<usize>> = HashMap::new();
     for slice in existing {
-        let group = desired.values_mut().find(|(ports, _)| same_ports(ports, &slice.ports));
-        let Some((_, group)) = group else {
+        let key = ports_key(&slice.ports);
+        let Some(group) = groups.get_mut(&key) else {
             reusable.push(slice);
             continue;
         };
+        retained_by_ports.entry(key).or_default().push(retained_slices.len());
         let endpoints: Vec<Value> =
             slice.endpoints.iter().filter_map(|endpoint| group.remove(&endpoint_key(endpoint))).collect();
         retained_slices.push((slice, endpoints));
@@ -183,12 +188,10 @@ fn reconcile_family(
     let mut new_slices: Vec<(Vec<Value>, Vec<Value>)> = Vec::new();
     for (ports, group) in desired.into_values() {
         let mut unassigned: Vec<Value> = group.into_values().collect();
-        for (slice, endpoints) in &mut retained_slices {
-            if same_ports(&ports, &slice.ports) {
-                let free_slots =
-                    MAX_ENDPOINTS_PER_SLICE.saturating_sub(endpoints.len()).min(unassigned.len());
-                endpoints.extend(unassigned.drain(..free_slots));
-            }
+        for index in retained_by_ports.remove(&ports_key(&ports)).unwrap_or_default() {
+            let endpoints = &mut retained_slices[index].1;
+            let free_slots = MAX_ENDPOINTS_PER_SLICE.saturating_sub(endpoints.len()).min(unassigned.len());
+            endpoints.extend(unassigned.drain(..free_slots));
         }
         while !unassigned.is_empty() {
             let overflow = unassigned.split_off(unassigned.len().min(MAX_ENDPOINTS_PER_SLICE));
@@ -244,13 +247,11 @@ fn endpoint_for_backend(backend: &ServiceBackend, spec: &ServiceSpec, family: &s
     Some(endpoint)
 }
 
-/// Compares two port lists, ignoring order.
-pub(super) fn same_ports(a: &[Value], b: &[Value]) -> bool {
-    let has_same_set = || {
-        let b: HashSet<&Value> = b.iter().collect();
-        a.iter().all(|port| b.contains(port))
-    };
-    a.len() == b.len() && (a == b || has_same_set())
+/// Returns a key that identifies a list of ports regardless of their order.
+pub(super) fn ports_key(ports: &[Value]) -> Vec<String> {
+    let mut key: Vec<String> = ports.iter().map(Value::to_string).collect();
+    key.sort_unstable();
+    key
 }
 
 fn labels(service: &Object, spec: &ServiceSpec) -> Map<String, Value> {
@@ -277,7 +278,10 @@ fn update(
     plan: &mut ReconcilePlan,
 ) {
     let existing = slice.document.get("metadata.labels").and_then(Value::as_object);
-    if existing == Some(labels) && slice.endpoints == endpoints && same_ports(&slice.ports, &ports) {
+    if existing == Some(labels)
+        && slice.endpoints == endpoints
+        && ports_key(&slice.ports) == ports_key(&ports)
+    {
         return;
     }
     let mut document = slice.document;

@@ -58,9 +58,11 @@ impl Controller for ClusterRoleAggregationController {
         let selectors: Vec<_> =
             selectors.iter().filter_map(|item| convert::parse_selector(Some(item))).collect();
         let (mut rules, mut seen_rules): (Vec<Value>, HashSet<Value>) = Default::default();
+        // Thousands of selectors can match the same role, which is parsed only once.
+        let mut visited = HashSet::from([role.header.name.clone()]);
         for selector in &selectors {
             for source_role in cache.select(res::CLUSTER_ROLES, "", selector) {
-                if source_role.header.name == role.header.name {
+                if !visited.insert(source_role.header.name.clone()) {
                     continue;
                 }
                 for rule in

@@ -5,6 +5,7 @@
 //!
 //! Upstream: `pkg/controller/cronjob`; the CronJob concept page; KEP-3140 (time zones).
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -87,9 +88,11 @@ impl CronJobSync<'_> {
     fn update_status(&self) -> ReconcilePlan {
         let mut status = self.cron.status().cloned().unwrap_or(json!({}));
         let listed = self.cron.get_array("status.active");
+        let by_uid: HashMap<_, _> =
+            listed.iter().rev().filter_map(|item| Some((item["uid"].as_str()?, item))).collect();
         let active = self.jobs_with_condition(None).map(|job| {
             let uid = job.header.uid.to_string();
-            listed.iter().find(|existing| existing["uid"] == uid).cloned().unwrap_or_else(|| {
+            by_uid.get(uid.as_str()).copied().cloned().unwrap_or_else(|| {
                 json!({"apiVersion": "batch/v1", "kind": "Job", "name": job.header.name, "uid": uid,
                     "namespace": job.header.namespace, "resourceVersion": job.header.revision.to_string()})
             })
@@ -107,10 +110,12 @@ impl CronJobSync<'_> {
             &self.cron,
             status,
         )));
+        let conditions: HashMap<&str, _> =
+            self.jobs.iter().map(|(job, condition)| (&*job.header.name, *condition)).collect();
         for name in listed.iter().filter_map(|existing| existing["name"].as_str()) {
-            plan.push(self.event(match self.jobs.iter().find(|(job, _)| *job.header.name == *name) {
-                Some((_, None)) => continue,
-                Some((_, Some(condition))) => EventText::normal(
+            plan.push(self.event(match conditions.get(name) {
+                Some(None) => continue,
+                Some(Some(condition)) => EventText::normal(
                     "SawCompletedJob",
                     format!("Saw completed job: {name}, condition: {condition}"),
                 ),
