@@ -1,0 +1,119 @@
+//! The search for super-linear cost, and the checks that it can find something.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hint::black_box;
+
+use api_kinds::kinds;
+use dev_growth::cases::{self, GrowthCase};
+use dev_growth::cluster::TestCluster;
+use dev_growth::measure::{Cost, MAX_INPUT_BYTES, Metric, find_growth};
+use dev_growth::operations::{self, Operation};
+use dev_growth::{products, search};
+
+/// Input sizes of the default run, in bytes. A suspect is measured again at four times the larger size.
+const DEFAULT_SIZES: [usize; 2] = [4 << 10, 32 << 10];
+/// Number of collections, and of strings, in the default run. It keeps a debug build within about a minute.
+const SAMPLE_SIZE: usize = 40;
+
+#[test]
+fn quadratic_cost_is_found_and_linear_cost_is_not() {
+    fn linear(count: usize) {
+        black_box((0..count * 16).map(|index| index.to_string()).collect::<std::collections::HashSet<_>>());
+    }
+    fn scans(count: usize) {
+        let items: Vec<String> = (0..count).map(|index| format!("{index:06}")).collect();
+        assert!(items.iter().all(|item| black_box(&items).contains(item)));
+    }
+    fn copies(count: usize) {
+        black_box(vec![vec![1_u8; count]; count]);
+    }
+    let found = |work: fn(usize)| -> Vec<Metric> {
+        let growth =
+            find_growth(&DEFAULT_SIZES, |bytes, _| vec![("work".to_owned(), Cost::of(|| work(bytes / 16)))]);
+        growth.iter().map(|growth| growth.metric).collect()
+    };
+    assert_eq!(found(linear), []);
+    assert_eq!(found(scans), [Metric::CpuTime]);
+    assert!(found(copies).contains(&Metric::PeakMemory));
+}
+
+#[test]
+fn every_kind_has_a_seed() {
+    let seeds = cases::seeds();
+    let seeded: Vec<_> = seeds.iter().filter_map(|seed| cases::builtin_resource(seed.last()?)).collect();
+    let creatable = kinds().resources().iter().filter(|info| info.allows("create"));
+    let missing = creatable.filter(|info| seeded.iter().all(|seeded| seeded.gvk != info.gvk));
+    let missing: Vec<String> = missing.map(|info| info.gvk.to_string()).collect();
+    assert!(missing.is_empty(), "add these kinds to seeds.yaml: {missing:#?}");
+    let generated = cases::generate();
+    assert!(generated.collections.len() > 500 && generated.strings.len() > 5000);
+}
+
+/// A seed that is rejected early, or a request that is malformed, would hide everything behind it from the search.
+#[test]
+fn seeds_and_operations_are_accepted() {
+    let mut cluster = TestCluster::start();
+    let mut failures = Vec::new();
+    for case in cases::seed_cases().into_iter().chain(products::cases()) {
+        if cluster.is_expired() {
+            cluster = TestCluster::start();
+        }
+        // Other kinds lack some of the operations, or refuse updates that omit their defaults.
+        let selected: &[Operation] = if case.name == "Deployment.apps/v1" { &Operation::ALL } else { &[] };
+        let outcomes = operations::run(&mut cluster, &case, 0, selected);
+        assert!(outcomes.len() >= selected.len() + 2, "{}: {outcomes:?}", case.name);
+        for outcome in outcomes {
+            failures.extend(outcome.error.map(|error| format!("{}: {}: {error}", case.name, outcome.step)));
+        }
+    }
+    assert!(failures.is_empty(), "\n{}", failures.join("\n"));
+}
+
+#[test]
+fn products_of_two_inputs_cost_no_more_than_their_sum() {
+    let cases: Vec<_> = products::cases().into_iter().map(|case| (case, Vec::new())).collect();
+    assert_linear(&cases, &DEFAULT_SIZES);
+}
+
+/// Each case of a fixed sample is created and then gets one more operation.
+#[test]
+fn sample_of_fields_has_linear_cost() {
+    let generated = cases::generate();
+    let sample = [generated.collections, generated.strings].into_iter().flat_map(|mut cases| {
+        cases.sort_by_cached_key(|case| {
+            let mut hasher = DefaultHasher::new();
+            case.name.hash(&mut hasher);
+            hasher.finish()
+        });
+        cases.into_iter().take(SAMPLE_SIZE)
+    });
+    let with_operation = |(case, operation): (GrowthCase, Operation)| {
+        let is_status = case.name.contains(" /status/");
+        (case, vec![if is_status { Operation::PatchStatus } else { operation }])
+    };
+    let cases: Vec<_> = sample.zip(Operation::ALL.into_iter().cycle()).map(with_operation).collect();
+    assert_linear(&cases, &DEFAULT_SIZES);
+}
+
+#[test]
+#[ignore = "takes hours; see CONTRIBUTING.md"]
+fn every_field_has_linear_cost() {
+    let filter = std::env::var("ROADSTEAD_GROWTH_FILTER").unwrap_or_default();
+    let max_bytes = std::env::var("ROADSTEAD_GROWTH_MAX_KIB")
+        .map_or(MAX_INPUT_BYTES, |text| text.parse::<usize>().expect("a number of KiB") << 10);
+    let sizes = [512, 64, 8, 1].map(|divisor| max_bytes.min(MAX_INPUT_BYTES) / divisor);
+    // Below this size, the fixed cost of a request is all that can be measured.
+    let sizes: Vec<usize> = sizes.into_iter().filter(|bytes| *bytes >= 2 << 10).collect();
+    assert!(sizes.len() >= 2, "ROADSTEAD_GROWTH_MAX_KIB must be at least 16");
+    let generated = cases::generate();
+    let all = products::cases().into_iter().chain(generated.collections).chain(generated.strings);
+    let cases: Vec<_> =
+        all.filter(|case| case.name.contains(&filter)).map(|case| (case, Operation::ALL.to_vec())).collect();
+    assert_linear(&cases, &sizes);
+}
+
+fn assert_linear(cases: &[(GrowthCase, Vec<Operation>)], sizes: &[usize]) {
+    assert!(!cases.is_empty(), "no case is selected");
+    let table = search(cases, sizes);
+    assert!(table.is_empty(), "these costs grow faster than their input:\n{table}");
+}
