@@ -4,6 +4,8 @@
 //! access. The cluster authenticates the request again after it wakes, and then also checks that a token's
 //! service account and pod still exist.
 
+use std::collections::BTreeMap;
+
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -11,6 +13,7 @@ use store_mvcc::KeySpace;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::authenticate::{RequestCredentials, bearer_token, user_from_certificate};
+use crate::origin::{CredentialChain, IssuedCredential};
 use crate::revocations::{RevocationList, UserRevocation};
 use crate::token::{ISSUER, TokenKeys};
 use crate::{ClusterPki, bootstrap_token, legacy_token, user_token};
@@ -23,14 +26,22 @@ pub struct CredentialVerifier {
     /// The SHA-256 hashes of the valid bootstrap tokens. When one expires, the cluster wakes to delete it and
     /// gets a new verifier.
     bootstrap_tokens: Vec<String>,
+    /// The credential that created a bootstrap token, in its text form, by the token's hash. The token ends with it.
+    #[serde(default)]
+    bootstrap_token_creators: BTreeMap<String, String>,
 }
 
 impl CredentialVerifier {
     /// Captures the cluster's state at `now`.
     pub fn new(pki: &ClusterPki, key_space: &KeySpace, now: Timestamp) -> CredentialVerifier {
-        let bootstrap_tokens =
-            bootstrap_token::valid_tokens(key_space, now).iter().map(|token| hash(token)).collect();
-        CredentialVerifier { keys: pki.issuer().keys().clone(), bootstrap_tokens }
+        let (mut bootstrap_tokens, mut bootstrap_token_creators) = (Vec::new(), BTreeMap::new());
+        for token in bootstrap_token::valid_tokens(key_space, now) {
+            let creator =
+                bootstrap_token::authenticate(key_space, &token, now).and_then(|(_, chain)| chain.presented);
+            bootstrap_token_creators.extend(creator.map(|creator| (hash(&token), creator.to_string())));
+            bootstrap_tokens.push(hash(&token));
+        }
+        CredentialVerifier { keys: pki.issuer().keys().clone(), bootstrap_tokens, bootstrap_token_creators }
     }
 
     /// Returns true if the cluster issued the credential and it is neither expired nor revoked. Certificates
@@ -51,7 +62,12 @@ impl CredentialVerifier {
         }
         let Some(token) = bearer_token(credentials.headers) else { return false };
         if bootstrap_token::split(&token).is_some() {
-            return self.bootstrap_tokens.contains(&hash(&token));
+            let token_hash = hash(&token);
+            let is_valid = |creator: &String| {
+                CredentialChain::new(IssuedCredential::parse(creator)).check(&revocations, now).is_ok()
+            };
+            return self.bootstrap_tokens.contains(&token_hash)
+                && self.bootstrap_token_creators.get(&token_hash).is_none_or(is_valid);
         }
         if let Ok((user, issued)) = user_token::authenticate(&self.keys, &token, now) {
             return !revocations.is_revoked(&user.name, issued.issued_seconds);
@@ -82,6 +98,29 @@ mod tests {
 
     use super::*;
     use crate::{ObjectRef, TokenBinding, TokenClaims, issue_user_token};
+
+    #[test]
+    fn join_token_ends_with_its_creator() {
+        use base64::Engine;
+        let encode = |text: &str| base64::engine::general_purpose::STANDARD.encode(text);
+        let secret = serde_json::json!({
+            "metadata": {"name": "bootstrap-token-abcdef", "namespace": "kube-system",
+                "annotations": {(tenant_client::UserInfo::ORIGIN_KEY): "1:2000:ann@example.com"}},
+            "type": "bootstrap.kubernetes.io/token",
+            "data": {"token-id": encode("abcdef"), "token-secret": encode("0123456789abcdef"),
+                "usage-bootstrap-authentication": encode("true")}});
+        let key_space = KeySpace::new(KeySpaceLimits::default());
+        crate::rbac::tests::put(&key_space, "secrets", secret);
+        let now = Timestamp::from_second(1000).unwrap();
+        let verifier = CredentialVerifier::new(&ClusterPki::generate().unwrap(), &key_space, now);
+        let mut headers = HeaderMap::new();
+        headers.insert("authorization", "Bearer abcdef.0123456789abcdef".parse().unwrap());
+        for (user, expected) in [("bob@example.com", true), ("ann@example.com", false)] {
+            let revoked = UserRevocation { user: user.to_owned(), before_ms: i64::MAX };
+            let credentials = RequestCredentials { peer_certificates: &[], headers: &headers };
+            assert_eq!(verifier.recognizes(&credentials, [revoked], now), expected, "{user} is revoked");
+        }
+    }
 
     #[test]
     fn recognizes_only_valid_credentials_of_this_cluster() {
