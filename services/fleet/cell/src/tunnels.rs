@@ -142,6 +142,10 @@ impl MountedService for TunnelMount {
             .is_some_and(|rest| rest.starts_with('/'))
     }
 
+    fn is_long_running(&self, _path: &str) -> bool {
+        true
+    }
+
     async fn serve(&self, user: UserInfo, mut request: Request) -> Response {
         // Without an identity, the service responds with gRPC's `UNAUTHENTICATED`.
         let node = user.name.strip_prefix("system:node:").filter(|node| {

@@ -16,7 +16,8 @@ use tenant_auth::{Authenticator, ClusterAuthorizer, ClusterPki, RbacEscalationCh
 use tenant_client::{NodeDialer, SharedApi, SharedAuthorizer, UserInfo};
 use tenant_outbound::{ClusterOutbound, EgressDialer, Outbound};
 use tenant_registry::Registry;
-use tokio::sync::{Semaphore, watch};
+use tenant_request_budget::ClusterBudget;
+use tokio::sync::watch;
 
 use crate::aggregation::AggregationState;
 use crate::client_load::{ClientLoad, ClientTable};
@@ -31,10 +32,6 @@ use crate::service_directory::ServiceDirectory;
 
 /// Cluster IP of the `kubernetes` Service. Pods connect to it, so the serving certificate must include it.
 const SERVICE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 1));
-
-/// Per-cluster budget for large request bodies in flight: eight bodies of the maximum size. A parsed body can
-/// take 100 times its wire size, and other clusters share the process.
-const LARGE_BODY_BUDGET_KIB: usize = 8 * 3 * 1024;
 
 /// The dependencies and settings that [`ControlPlane::start`] needs.
 pub struct ControlPlaneConfig {
@@ -88,8 +85,7 @@ pub struct ControlPlane {
     pub(crate) outbound: Arc<dyn Outbound>,
     pub(crate) mount: Option<Arc<dyn MountedService>>,
     pub(crate) flow_control: FlowControl,
-    /// Budget for large request bodies, in KiB. See `ApiRequest::read_body`.
-    pub(crate) body_budget: Arc<Semaphore>,
+    pub(crate) budget: ClusterBudget,
     pub(crate) metrics: ApiServerMetrics,
     pub(crate) clients: ClientTable,
     pub(crate) tasks: TaskGroup,
@@ -173,7 +169,7 @@ impl ControlPlane {
             outbound,
             mount,
             flow_control: FlowControl::new(group.space().clone()),
-            body_budget: Arc::new(Semaphore::new(LARGE_BODY_BUDGET_KIB)),
+            budget: ClusterBudget::new(cpu_share.memory().clone()),
             metrics,
             tasks,
             cpu_share,

@@ -51,9 +51,7 @@ pub use limits::FIXED_LIMITS;
 pub use local_client::LocalClient;
 pub use mount::MountedService;
 pub use rbac_reconciliation::reconcile_rbac;
-pub use transport::body::{
-    Body, BodyError, Request, Response, erase, hold_while_streaming, with_stall_timeout,
-};
+pub use transport::body::{Body, BodyError, Request, Response, erase, hold_while_streaming};
 pub use transport::connection::{AcceptError, ClientAddress, PeerCertificates, serve_connection};
 
 /// The Kubernetes version that `/version` reports.

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use api_machinery::{Document, FieldSelector, Gvr, Object, Status};
 use async_trait::async_trait;
-use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
 use http::Method;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use store_mvcc::Term;
@@ -16,6 +17,7 @@ use tenant_client::{
     PatchRequest, RequestAttributes, UserInfo, WatchEvent, WatchOptions, WatchStream,
 };
 use tenant_registry::{GetOptions, RegistryResponse, RequestContext, WatchEventType, WatchItem};
+use tenant_request_budget::RequestPriority;
 
 use crate::aggregation::{self, RemoteClient};
 use crate::control_plane::ControlPlane;
@@ -50,6 +52,15 @@ impl LocalClient {
             fence: self.fence,
             ..RequestContext::for_user(self.user.clone())
         }
+    }
+
+    /// Runs a write within the cluster's memory budget. Reads return shared objects and need no reservation.
+    async fn write<T>(
+        &self,
+        priority: RequestPriority,
+        work: BoxFuture<'_, Result<T, Status>>,
+    ) -> Result<T, Status> {
+        self.plane.budget.for_priority(priority).run(work).await
     }
 
     fn authorize(
@@ -241,7 +252,12 @@ impl ApiClient for LocalClient {
                 );
                 return from_document(&result.ok_or_else(Status::no_route)??);
             }
-            let written = self.plane.registry().create(&self.context(), gvr, namespace, object).await?;
+            let written = self
+                .write(
+                    RequestPriority::Normal,
+                    self.plane.registry().create(&self.context(), gvr, namespace, object).boxed(),
+                )
+                .await?;
             return Ok(written.object);
         };
         self.authorize(
@@ -258,8 +274,14 @@ impl ApiClient for LocalClient {
             let issued = issue_token(registry.group().space(), issuer, namespace, name, object, now)?;
             return from_document(&issued);
         }
-        let output =
-            registry.create_subresource(&self.context(), gvr, namespace, name, subresource, object).await?;
+        let output = self
+            .write(
+                RequestPriority::Normal,
+                registry
+                    .create_subresource(&self.context(), gvr, namespace, name, subresource, object)
+                    .boxed(),
+            )
+            .await?;
         self.output_to_object(gvr, output)
     }
 
@@ -284,10 +306,21 @@ impl ApiClient for LocalClient {
         }
         let registry = self.plane.registry();
         match subresource {
-            None => Ok(registry.update(&self.context(), gvr, namespace, &name, object).await?.object),
+            None => Ok(self
+                .write(
+                    RequestPriority::Normal,
+                    registry.update(&self.context(), gvr, namespace, &name, object).boxed(),
+                )
+                .await?
+                .object),
             Some(subresource) => {
-                let output = registry
-                    .update_subresource(&self.context(), gvr, namespace, &name, subresource, object)
+                let output = self
+                    .write(
+                        RequestPriority::Normal,
+                        registry
+                            .update_subresource(&self.context(), gvr, namespace, &name, subresource, object)
+                            .boxed(),
+                    )
                     .await?;
                 self.output_to_object(gvr, output)
             }
@@ -311,10 +344,21 @@ impl ApiClient for LocalClient {
         }
         let registry = self.plane.registry();
         match subresource {
-            None => Ok(registry.patch(&self.context(), gvr, namespace, name, &patch).await?.object),
+            None => Ok(self
+                .write(
+                    RequestPriority::Normal,
+                    registry.patch(&self.context(), gvr, namespace, name, &patch).boxed(),
+                )
+                .await?
+                .object),
             Some(subresource) => {
-                let output = registry
-                    .patch_subresource(&self.context(), gvr, namespace, name, subresource, &patch)
+                let output = self
+                    .write(
+                        RequestPriority::Normal,
+                        registry
+                            .patch_subresource(&self.context(), gvr, namespace, name, subresource, &patch)
+                            .boxed(),
+                    )
                     .await?;
                 self.output_to_object(gvr, output)
             }
@@ -337,7 +381,12 @@ impl ApiClient for LocalClient {
         if let Some(remote) = self.remote(gvr) {
             return remote.delete(gvr, namespace, name, &options).await;
         }
-        self.plane.registry().delete(&self.context(), gvr, namespace, name, &options).await.map(drop)
+        self.write(
+            RequestPriority::Essential,
+            self.plane.registry().delete(&self.context(), gvr, namespace, name, &options).boxed(),
+        )
+        .await
+        .map(drop)
     }
 
     async fn get_raw(&self, path: &str) -> Result<Arc<[u8]>, Status> {

@@ -14,6 +14,8 @@ use crate::transport::body::{Request, Response};
 pub trait MountedService: Send + Sync + 'static {
     /// Returns true if this service handles `path`. Called for every non-resource request.
     fn handles_path(&self, path: &str) -> bool;
-    /// Handles a request. The service must authorize `user` itself. No flow control or timeout applies.
+    /// Returns true if requests for `path` stay open. Flow control and the request timeout apply to all others.
+    fn is_long_running(&self, path: &str) -> bool;
+    /// Handles a request. The service must authorize `user` itself.
     async fn serve(&self, user: UserInfo, request: Request) -> Response;
 }

@@ -1,14 +1,15 @@
 //! The filter chain that every HTTP request passes through. Start at `handle`.
 //!
-//! The order is: request ID and tracing span, authentication, impersonation, flow control, authorization,
-//! routing to a handler or an aggregated API server. Flow control therefore classifies the impersonated user.
-//! Requests for a mounted service leave the chain before flow control. The request timeout
+//! The order is: request ID and tracing span, authentication, impersonation, the memory budget, flow control,
+//! authorization, routing to a handler or an aggregated API server. Flow control therefore classifies the
+//! impersonated user. Requests for a mounted service leave the chain before authorization. The request timeout
 //! (`REQUEST_TIMEOUT`) is also enforced here.
 //!
 //! Errors are [`Status`] values and are encoded in one place at the end, where the common response headers,
 //! warnings and metrics are also added. A panic fails only its own request, with a 500.
 
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use tenant_admission::{AuditAnnotations, WarningRecorder};
 use tenant_auth::{AuthenticationError, CredentialChain, RequestCredentials};
 use tenant_client::UserInfo;
+use tenant_request_budget::{AdmittedRequest, RequestPriority};
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
@@ -35,12 +37,15 @@ use crate::control_plane::ControlPlane;
 use crate::flowcontrol::{self, Classification, FlowRejection};
 use crate::handlers::{non_resource, resources};
 use crate::metrics::{CompletedRequest, GaugeGuard, RequestLabels, system_client, verb_label};
+use crate::mount::MountedService;
+use crate::request::budget::{self, MAX_ERROR_BYTES, MAX_UNAUTHENTICATED_ERROR_BYTES};
 use crate::request::context::{ApiRequest, PreauthorizedUser, RequestPayload};
 use crate::request::info::RequestInfo;
 use crate::request::options;
 use crate::request::query::{self, QueryParams};
 use crate::transport::body::{self, Request, Response, plain_response};
 use crate::transport::connection::{ClientAddress, PeerCertificates};
+use crate::transport::delivery::DeliveryPolicy;
 
 /// The API server's request timeout: the default and the maximum for requests that are not long-running.
 /// Matches upstream's `--request-timeout`.
@@ -49,6 +54,10 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of a URL's path. Errors repeat parts of it. Only proxied paths come near this, and most web
 /// servers have the same limit. The `http` crate limits the whole URL to 64 KiB.
 pub const MAX_PATH_BYTES: usize = 8 * 1024;
+
+/// Time in which a streamed response, such as a large list, must be sent. It holds an old snapshot meanwhile. This
+/// is enough for the largest cluster's data at 30 Mbit/s.
+const STREAMED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Maximum length of a log field whose text a client controls.
 const MAX_LOGGED_BYTES: usize = 512;
@@ -95,11 +104,16 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     };
     let request_id = parsed.request_id.clone();
     let mut classification = Classification::default();
-    let work = process(plane.clone(), peer, parsed, span.clone(), &mut classification, &mut meter);
+    let mut delivery = DeliveryPolicy::default();
+    let work =
+        process(plane.clone(), peer, parsed, span.clone(), &mut classification, &mut meter, &mut delivery);
     let work = AssertUnwindSafe(work);
     let mut response = match work.catch_unwind().await {
         Ok(Ok(response)) => response,
-        Ok(Err(status)) => {
+        Ok(Err(mut status)) => {
+            let max_bytes =
+                if delivery.is_authenticated { MAX_ERROR_BYTES } else { MAX_UNAUTHENTICATED_ERROR_BYTES };
+            encode::truncate_status(&mut status, max_bytes);
             if status.code >= 500 {
                 let message = truncate_text(&status.message, MAX_LOGGED_BYTES);
                 span.in_scope(|| tracing::info!(code = status.code, message = %message, "request failed"));
@@ -116,6 +130,7 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
         }
     };
 
+    response.extensions_mut().insert(delivery);
     let code = response.status().as_u16();
     finish_headers(response.headers_mut(), &request_id, &warnings);
     let waited = classification.waited;
@@ -156,6 +171,7 @@ async fn process(
     span: Span,
     classification: &mut Classification,
     meter: &mut RequestMeter<'_>,
+    delivery: &mut DeliveryPolicy,
 ) -> Result<Response, Status> {
     if parsed.request.uri().path().len() > MAX_PATH_BYTES {
         return Ok(plain_response(414, "text/plain; charset=utf-8", "414 URI Too Long"));
@@ -177,7 +193,27 @@ async fn process(
     let headers = parsed.request.headers();
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     base_telemetry::continue_trace(&span, header, trace_trust(&user));
-    serve(plane, parsed, timeout, user, chain, classification).instrument(span).await
+
+    let is_mounted_stream =
+        mount_for(&plane, &parsed.info).is_some_and(|mount| mount.is_long_running(&parsed.info.path));
+    let priority = budget::priority(&user, &parsed.info);
+    delivery.is_authenticated = priority != RequestPriority::Anonymous;
+    delivery.may_pause = is_mounted_stream || (long_running && parsed.info.verb != "watch");
+    delivery.activity = budget::activity(&user, &parsed.info);
+    let request_budget = delivery.budget.insert(plane.budget.for_priority(priority));
+    let admitted = budget::admit(request_budget, &parsed.request, long_running)?;
+    let response = {
+        let served = pin!(serve(plane, parsed, timeout, user, chain, &admitted, classification));
+        base_fair_cpu::describe(delivery.activity.clone(), served).instrument(span).await?
+    };
+    if budget::keeps_allowance(priority, &response) {
+        delivery.allowance = admitted.into_allowance().map(Arc::new);
+    }
+    Ok(response)
+}
+
+fn mount_for(plane: &ControlPlane, info: &RequestInfo) -> Option<Arc<dyn MountedService>> {
+    plane.mount.as_ref().filter(|mount| info.resource.is_none() && mount.handles_path(&info.path)).cloned()
 }
 
 /// Puts the origin of the client's credentials into the user's `extra`, from where the registry copies it
@@ -202,6 +238,7 @@ async fn serve(
     request_timeout: Duration,
     user: UserInfo,
     chain: CredentialChain,
+    admitted: &AdmittedRequest,
     classification: &mut Classification,
 ) -> Result<Response, Status> {
     let ParsedRequest {
@@ -217,9 +254,8 @@ async fn serve(
     } = parsed;
     let long_running = long_running_guard.is_some();
 
-    if info.resource.is_none()
-        && let Some(mount) = plane.mount.as_ref().filter(|mount| mount.handles_path(&info.path))
-    {
+    let mount = mount_for(&plane, &info);
+    if let Some(mount) = mount.as_ref().filter(|mount| mount.is_long_running(&info.path)) {
         return Ok(mount.serve(user, request).await);
     }
 
@@ -239,6 +275,10 @@ async fn serve(
     };
     if plane.flow_control.try_begin_reconcile() {
         flowcontrol::spawn_reconcile(&plane);
+    }
+
+    if let Some(mount) = mount {
+        return until_timeout(request_timeout, admitted.run(mount.serve(user, request).map(Ok)), false).await;
     }
 
     let mut access = info.authorization_attributes();
@@ -267,34 +307,34 @@ async fn serve(
         deadline: (!long_running).then(|| Instant::now() + request_timeout),
         warnings,
         annotations,
-        body_permit: Mutex::default(),
         long_running_guard: Mutex::new(long_running_guard),
     };
     let payload = RequestPayload { body, upgrade };
+    let api_service = aggregation::api_for_path(&api_request.plane, &api_request.info.path);
     // Box the future, because handler futures are large and most connections are idle most of the time.
     let handler = async {
-        if let Some(api_service) = aggregation::api_for_path(&api_request.plane, &api_request.info.path) {
-            return aggregation::handle(&api_request, &api_service, payload).await;
+        if let Some(api_service) = &api_service {
+            return aggregation::handle(&api_request, api_service, payload).await;
         }
-        match &api_request.info.resource {
+        let response = match &api_request.info.resource {
             Some(target) => match resources::handle(&api_request, target, payload).await {
                 Err(status) if status.code == 404 && !non_resource::is_under_served_group(&api_request) => {
-                    Ok(non_resource::page_not_found())
+                    non_resource::page_not_found()
                 }
-                result => result,
+                result => return result,
             },
-            None => non_resource::handle(&api_request).await,
-        }
+            None => non_resource::handle(&api_request).await?,
+        };
+        // Discovery and metrics learn their size only when they are built.
+        let bytes = response.body().size_hint().lower();
+        tenant_request_budget::reserve(bytes as usize).await;
+        Ok(response)
     }
     .boxed();
     let response = if long_running {
-        until_credential_ends(&api_request, handler).await
+        until_credential_ends(&api_request, admitted.run(handler).boxed()).await
     } else {
-        tokio::time::timeout(request_timeout, handler).await.unwrap_or_else(|_| {
-            Err(Status::timeout(
-                "Timeout: request did not complete within requested timeout - context deadline exceeded",
-            ))
-        })
+        until_timeout(request_timeout, admitted.run(handler), api_service.is_some()).await
     };
     drop(seat);
     match api_request.long_running_guard.lock().take() {
@@ -308,6 +348,25 @@ async fn serve(
             response.map(|response| response.map(until_sent))
         }
     }
+}
+
+/// Runs the handler of a request that is not long-running, and sets a deadline for a body that is still to be
+/// produced. A proxied body is such a body even if its length is known.
+async fn until_timeout(
+    timeout: Duration,
+    handler: impl Future<Output = Result<Response, Status>>,
+    is_proxied: bool,
+) -> Result<Response, Status> {
+    let response = tokio::time::timeout(timeout, handler).await.map_err(|_| {
+        Status::timeout(
+            "Timeout: request did not complete within requested timeout - context deadline exceeded",
+        )
+    })??;
+    if !is_proxied && response.body().size_hint().exact().is_some() {
+        return Ok(response);
+    }
+    let deadline = tokio::time::sleep(STREAMED_RESPONSE_TIMEOUT).boxed();
+    Ok(response.map(|body| body::take_until(body, deadline, Some("the response was not sent in time"))))
 }
 
 /// Runs the handler of a long-running request. The handler and its response end when the request's credential

@@ -543,39 +543,6 @@ async fn http2_floods_close_the_connection() {
     }
 }
 
-#[tokio::test]
-async fn large_bodies_wait_for_the_budget_and_small_ones_do_not() {
-    use tokio::io::AsyncWriteExt;
-    let cluster = cluster().await;
-    let head = format!(
-        "POST {CONFIGMAPS} HTTP/1.1\r\nhost: kubernetes\r\ncontent-type: {JSON}\r\ncontent-length: 3145728\r\n\r\n"
-    );
-    let mut open_streams = Vec::new();
-    for _ in 0..8 {
-        let mut stream = cluster.connect(Some(&cluster.admin())).await.unwrap();
-        stream.write_all(head.as_bytes()).await.unwrap();
-        open_streams.push(stream);
-    }
-    let big = json!({"metadata": {"name": "big"}, "data": {"x": "x".repeat(100 * 1024)}});
-    // Until the server has received all eight requests, another one may still fit in the budget.
-    let mut waited = false;
-    for _ in 0..50 {
-        let path = format!("{CONFIGMAPS}?dryRun=All");
-        let sent = cluster.admin_send("POST", &path, big.clone());
-        match tokio::time::timeout(Duration::from_millis(500), sent).await {
-            Ok(response) => assert_eq!(response.code, 201, "{}", response.text()),
-            Err(_) => {
-                waited = true;
-                break;
-            }
-        }
-    }
-    assert!(waited, "a ninth large body did not wait");
-    create(&cluster, CONFIGMAPS, json!({"metadata": {"name": "small"}})).await;
-    drop(open_streams);
-    create(&cluster, CONFIGMAPS, big).await;
-}
-
 /// A webhook may target the cluster's own API. If that call triggers the same webhook, the recursion must
 /// end, because other clusters share the process.
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Tests large, streamed lists: all formats return the same data, and unread responses use bounded memory.
+//! Tests large, streamed lists: all formats return the same data.
 
 use crate::support;
 
@@ -77,6 +77,7 @@ async fn all_formats_return_the_same_list() {
     assert_eq!(decoded(&protobuf.body, "SecretList", "")["items"], json["items"]);
     let indented = list(&cluster, &[("accept", INDENTED)]).await;
     assert_eq!(indented.json(), json);
+    assert!(indented.text().contains("\n  \"items\": [\n    {\n      \"metadata\": {\n"));
     let yaml = list(&cluster, &[("accept", "application/yaml")]).await;
     assert_eq!(yaml.text().matches("\n    name: s0").count(), 10);
     assert!(yaml.text() == api_wire::yaml::from_json(&json), "the streamed YAML differs");
@@ -94,39 +95,6 @@ async fn all_formats_return_the_same_list() {
     let partial_protobuf = list(&cluster, &[("accept", &format!("{PROTOBUF};{PARTIAL}"))]).await;
     let partial_protobuf = decoded(&partial_protobuf.body, "PartialObjectMetadataList", "meta.k8s.io");
     assert_eq!(partial_protobuf["items"][4]["metadata"], single["metadata"]);
-}
-
-#[tokio::test]
-async fn unread_responses_use_bounded_memory() {
-    let cluster = with_secrets(110).await;
-    let baseline = list(&cluster, &[("accept", PROTOBUF)]).await;
-    assert!(baseline.body.len() > 16_000_000);
-    // These responses are not read. They are buffered in full while the budget allows, so they exhaust it.
-    let mut unread = Vec::new();
-    for _ in 0..5 {
-        let admin = cluster.admin();
-        unread.push(cluster.send_streaming(Some(&admin), "GET", SECRETS, &[("accept", PROTOBUF)], "").await);
-    }
-    let concurrent = list(&cluster, &[("accept", PROTOBUF)]).await;
-    assert!(concurrent.body == baseline.body, "the list differs when the budget is exhausted");
-    assert_eq!(names_and_values(&list(&cluster, &[]).await.json()).len(), 110);
-    let yaml = list(&cluster, &[("accept", "application/yaml")]).await;
-    assert!(yaml.body.len() > 16_000_000 && yaml.header("content-length").is_empty());
-    let refused = cluster.send(Some(&cluster.admin()), "GET", SECRETS, &[("accept", INDENTED)], "").await;
-    assert_eq!((refused.code, refused.header("retry-after")), (429, "1"), "{}", refused.text());
-
-    let last = unread.pop().unwrap().into_body().collect().await.unwrap().to_bytes();
-    assert!(last == baseline.body, "the response that was read late differs");
-    drop(unread);
-    for _ in 0..100 {
-        let admin = cluster.admin();
-        let response = cluster.send(Some(&admin), "GET", SECRETS, &[("accept", INDENTED)], "").await;
-        if response.code == 200 {
-            return;
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-    }
-    panic!("the budget was not released");
 }
 
 /// Objects are fetched while the response is being read, but they must all be from the list's revision.

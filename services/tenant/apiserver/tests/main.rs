@@ -2,6 +2,7 @@
 
 mod aggregated;
 mod bad_input;
+mod budget;
 mod certificates;
 mod custom;
 mod flows;

@@ -9,7 +9,8 @@ use base_net::tasks::TaskGroup;
 use bytes::Bytes;
 use http::header::HOST;
 use http::{HeaderValue, Request, Response};
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use rustls_pki_types::ServerName;
 use tenant_client::{NodeDialer, NodeStream};
@@ -20,6 +21,22 @@ use crate::egress::{EgressClientId, EgressDialer};
 use crate::endpoints::{DialTarget, ServiceResolver, resolve_service};
 use crate::pool::{ConnectionPool, PoolKey, RequestSender, TlsConfigRef};
 use crate::tls::{TlsConfigCache, go_tls_error};
+
+/// Reads a response within the running request's memory budget, and reserves what decoding it as JSON takes.
+async fn read_response(mut body: Incoming, max_bytes: usize) -> Result<Bytes, OutboundError> {
+    let mut bytes = Vec::new();
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|cause| OutboundError::Http(cause.to_string()))?;
+        let data = frame.into_data().unwrap_or_default();
+        if bytes.len() + data.len() > max_bytes {
+            return Err(OutboundError::TooLarge(max_bytes));
+        }
+        tenant_request_budget::reserve(2 * (bytes.len() + data.len())).await;
+        bytes.extend_from_slice(&data);
+    }
+    tenant_request_budget::reserve_to_decode(&bytes).await;
+    Ok(bytes.into())
+}
 
 /// Sends requests to addresses that a tenant chose. No other code may connect to such an address.
 #[async_trait]
@@ -187,15 +204,9 @@ impl ClusterOutbound {
             match sender.try_send_request(request).await {
                 Ok(response) => {
                     let (parts, body) = response.into_parts();
-                    let body = Limited::new(body, response_bytes).collect().await.map_err(|cause| {
-                        if cause.downcast_ref::<LengthLimitError>().is_some() {
-                            OutboundError::TooLarge(response_bytes)
-                        } else {
-                            OutboundError::Http(cause.to_string())
-                        }
-                    })?;
+                    let body = read_response(body, response_bytes).await?;
                     self.pool.put(route.key, sender, &self.tasks);
-                    return Ok(Response::from_parts(parts, body.to_bytes()));
+                    return Ok(Response::from_parts(parts, body));
                 }
                 // If the server had closed the idle connection and the request was not sent, retry on a new
                 // one.

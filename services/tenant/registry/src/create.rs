@@ -9,6 +9,7 @@ use api_machinery::{Document, Gvr, Status};
 use store_mvcc::{ApplyError, KeyPrecondition, StoreKey, WriteOp};
 use store_raft::WriteError;
 use tenant_admission::{AdmissionAttributes, AdmissionOperation, ReinvocationContext, SideWrite};
+use tenant_request_budget::{estimate, reserve_to_write};
 use tokio::time::Instant;
 
 use crate::context::{RequestContext, WrittenObject};
@@ -121,6 +122,7 @@ impl Registry {
         tracking: FieldTracking,
     ) -> Result<WrittenObject, Status> {
         reject_resource_version(&template)?;
+        reserve_to_write(estimate::map_bytes(&template.0)).await;
         let is_name_generated = template.name().is_empty() && !template.generate_name().is_empty();
         let mut names_left = MAX_NAME_ATTEMPTS;
         for () in attempts(ctx) {

@@ -15,6 +15,7 @@ use store_mvcc::{ApplyError, KeyPrecondition, WriteCommand, WriteOp};
 use store_raft::WriteError;
 use tenant_admission::{AdmissionAttributes, AdmissionOperation, ReinvocationContext};
 use tenant_client::{DeleteOptions, PropagationPolicy};
+use tenant_request_budget::{Pacer, reserve_to_delete};
 
 use crate::context::{DeleteOutcome, ListOptions, ObjectList, RegistryResponse, RequestContext};
 use crate::create::{attempts, put};
@@ -70,7 +71,9 @@ impl Registry {
     ) -> Result<ObjectList, Status> {
         let resource = self.resource(gvr)?;
         let selected = self.list(ctx, gvr, namespace, list).await?;
+        let mut pacer = Pacer::start();
         for item in &selected.items {
+            pacer.pace().await;
             let namespace = item.header.namespace.as_deref().unwrap_or_default();
             match self.delete_one(ctx, &resource, namespace, &item.header.name, "", options).await {
                 Err(status) if !status.is_not_found() => return Err(status),
@@ -102,6 +105,7 @@ impl Registry {
         }
         for (attempt, ()) in attempts(ctx).enumerate() {
             let entry = current_entry.take().ok_or_else(|| Status::not_found(&resource.gvr, name))?;
+            reserve_to_delete(&entry.value.body).await;
             let old = self.load_for_write(resource, &entry).await?;
             let preconditions = check_preconditions(resource, &old, options);
             let writes =

@@ -7,6 +7,7 @@ use api_machinery::{Document, FieldPath, Gvk, Gvr, Status, go};
 use api_patch::PatchError;
 use serde_json::Value;
 use tenant_client::PatchRequest;
+use tenant_request_budget::{estimate, reserve_and_offload};
 
 use crate::context::{FieldValidation, RequestContext, WrittenObject};
 use crate::convert;
@@ -18,6 +19,9 @@ use crate::normalize::normalize;
 use crate::registry::Registry;
 use crate::resource::ResourceHandle;
 use crate::update::{FieldTracking, UpdatePart, UpdateTarget};
+
+/// The decoded size of the 3 MiB that the `copy` operations of one JSON patch may add.
+const MAX_COPIED_DECODED_BYTES: usize = 384 << 20;
 
 /// The type information that a patched document is checked against.
 pub(crate) struct PatchSchema<'a> {
@@ -63,6 +67,7 @@ impl Registry {
         patch: &PatchRequest,
     ) -> Result<WrittenObject, Status> {
         let resource = &self.resource(gvr)?;
+        self.reserve_for_copies(resource, namespace, name, patch).await;
         let is_apply = matches!(patch, PatchRequest::Apply { .. });
         let target = UpdateTarget {
             resource,
@@ -91,6 +96,25 @@ impl Registry {
             }
         }
         Err(Status::stale(&resource.gvr, name))
+    }
+
+    /// Reserves memory for the `copy` operations of a JSON patch. Each of them can double the object.
+    pub(crate) async fn reserve_for_copies(
+        &self,
+        resource: &ResourceHandle,
+        namespace: Option<&str>,
+        name: &str,
+        patch: &PatchRequest,
+    ) {
+        let PatchRequest::Json(json_patch @ Value::Array(operations)) = patch else { return };
+        let copies = operations.iter().filter(|operation| operation["op"] == "copy").count();
+        if copies == 0 {
+            return;
+        }
+        let entry = self.entry(resource, namespace.unwrap_or_default(), name);
+        let stored_bytes = entry.map_or(0, |entry| estimate::json_bytes(&entry.value.body));
+        let bytes = (stored_bytes + estimate::value_bytes(json_patch)) << copies.min(20);
+        reserve_and_offload(bytes.min(MAX_COPIED_DECODED_BYTES)).await;
     }
 
     async fn apply_new(

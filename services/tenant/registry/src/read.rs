@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use api_machinery::{FieldError, FieldPath, FieldSelector, Gvr, LabelSelector, Object, Status, label_bloom};
 use store_mvcc::{CollectionSnapshot, ReadError, Revision};
+use tenant_request_budget::{LARGE_OBJECT_BYTES, Pacer, reserve, reserve_to_decode};
 
 use crate::context::{GetOptions, ListOptions, ObjectList, RequestContext};
 use crate::convert;
@@ -26,7 +27,10 @@ const FRESHNESS_WAIT: Duration = Duration::from_secs(3);
 
 /// Number of objects that a [`ListScan`] reads per batch. It is large enough that the seek before each batch
 /// is negligible.
-const SCAN_BATCH_SIZE: u64 = 256;
+const SCAN_BATCH_SIZE: usize = 256;
+
+/// Number of entries that a scan skips by their label mark before it looks at the clock.
+const SKIPS_PER_CLOCK_CHECK: usize = 1024;
 
 impl Registry {
     /// Returns one object in the API version of `gvr`. The read is linearizable unless `options` sets a
@@ -55,6 +59,9 @@ impl Registry {
         let entry = self
             .entry(&resource, namespace.unwrap_or_default(), name)
             .ok_or_else(|| Status::not_found(&resource.gvr, name))?;
+        if resource.is_custom() || convert::changes_body(&resource) {
+            reserve_to_decode(&entry.value.body).await;
+        }
         self.served_object(&resource, &entry).await
     }
 
@@ -87,12 +94,12 @@ impl Registry {
         options: &ListOptions,
     ) -> Result<ObjectList, Status> {
         let (mut list, remaining) = self.scan(ctx, gvr, namespace, options).await?;
-        remaining.append_to(&mut list)?;
+        remaining.append_to(&mut list).await?;
         Ok(list)
     }
 
     /// Like [`Registry::list`], for callers that stream the response. Returns the list with its first items
-    /// and an iterator over the remaining items, all from the same revision.
+    /// and a scan of the remaining items, all from the same revision.
     pub async fn scan(
         &self,
         ctx: &RequestContext,
@@ -131,13 +138,16 @@ impl Registry {
         let needing_conversion =
             resource.custom().filter(|custom| custom.may_need_webhook() && !ctx.is_internal());
         let revision = snapshot.revision.0;
+        let mut cursor = ScanCursor::new(selection, snapshot, after.map(Arc::from));
         if limit == 0 && needing_conversion.is_none() {
-            let mut rest = ListScan(Some(ScanCursor { selection, snapshot, after: after.map(Arc::from) }));
-            let items = rest.next().transpose()?.unwrap_or_default();
+            let mut rest = ListScan(Some(cursor));
+            let items = rest.next_batch().await.transpose()?.unwrap_or_default();
             return Ok((ObjectList { revision, items, ..ObjectList::default() }, rest));
         }
-        let ListPage { items, more_after } = read_page(&selection, &snapshot, after.as_deref(), limit)?;
-        let mut list = ObjectList { revision, items, ..ObjectList::default() };
+        let mut list = ObjectList { revision, ..ObjectList::default() };
+        let max_items = if limit == 0 { usize::MAX } else { limit as usize };
+        let more_after = cursor.read_page(&mut list.items, max_items).await?;
+        let ScanCursor { selection, snapshot, .. } = cursor;
         if let Some(last_key) = more_after {
             let start = last_key.strip_prefix(&*selection.prefix).unwrap_or_default();
             list.continue_token = Some(ContinueToken::new(revision, start, begun_ms).encode());
@@ -145,8 +155,7 @@ impl Registry {
             list.remaining = selection.is_everything().then(remaining);
         }
         if let Some(custom) = needing_conversion {
-            // Convert all items in one webhook call. Field selectors can only be evaluated on the converted
-            // objects.
+            // Field selectors can only be evaluated on the converted objects.
             self.serve_all(custom, &mut list.items).await?;
             list.items.retain(|item| selection.matches(item));
         }
@@ -237,82 +246,141 @@ impl Registry {
 
 const CONTINUE_TOO_OLD: &str = "The provided continue parameter is too old to display a consistent list result. You can start a new list without the continue parameter, or use the continue token in this response to retrieve the remainder of the results. Continuing with the provided token results in an inconsistent list - objects that were created, modified, or deleted between the time the first chunk was returned and now may show up in the list.";
 
-/// An iterator over the remaining items of a list, in batches. The default value is empty.
+/// The remaining items of a list, which are read in batches. The default value is empty.
 #[derive(Default)]
 pub struct ListScan(Option<ScanCursor>);
 
-struct ScanCursor {
-    selection: SelectionPredicate,
-    snapshot: CollectionSnapshot,
-    after: Option<Arc<str>>,
-}
-
 impl ListScan {
+    /// Returns the next items, or `None` at the end. A batch takes little time, and so may be empty. Returns 500 if
+    /// an object cannot be read.
+    pub async fn next_batch(&mut self) -> Option<Result<Vec<Arc<Object>>, Status>> {
+        let (mut cursor, mut items) = (self.0.take()?, Vec::new());
+        let stop = cursor.advance(&mut items, SCAN_BATCH_SIZE).await;
+        self.0 = stop.as_ref().is_ok_and(|stop| *stop != ScanStop::End).then_some(cursor);
+        Some(stop.map(|_| items))
+    }
+
     /// Appends all remaining items to `list`. Returns 500 if an object cannot be read.
-    pub fn append_to(self, list: &mut ObjectList) -> Result<(), Status> {
-        for items in self {
-            list.items.extend(items?);
+    pub async fn append_to(self, list: &mut ObjectList) -> Result<(), Status> {
+        if let Some(mut cursor) = self.0 {
+            cursor.read_page(&mut list.items, usize::MAX).await?;
         }
         Ok(())
     }
 }
 
-impl Iterator for ListScan {
-    type Item = Result<Vec<Arc<Object>>, Status>;
+/// A position in the selected objects of a snapshot.
+pub(crate) struct ScanCursor {
+    selection: SelectionPredicate,
+    snapshot: CollectionSnapshot,
+    /// The key of the last entry that was examined.
+    after: Option<Arc<str>>,
+    /// The key of the last object that was returned.
+    last_selected: Option<Arc<str>>,
+    last_stop: Option<ScanStop>,
+}
 
-    fn next(&mut self) -> Option<Self::Item> {
-        let cursor = self.0.take()?;
-        let page = read_page(&cursor.selection, &cursor.snapshot, cursor.after.as_deref(), SCAN_BATCH_SIZE);
-        Some(page.map(|ListPage { items, more_after }| {
-            self.0 = more_after.map(|last| ScanCursor { after: Some(last), ..cursor });
-            items
-        }))
+/// The reason why a part of a scan ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ScanStop {
+    End,
+    /// The result is full, and another selected object follows.
+    Limit,
+    TimeSlice,
+    /// The next object is large and must be parsed.
+    LargeObject,
+}
+
+impl ScanCursor {
+    pub(crate) fn new(
+        selection: SelectionPredicate,
+        snapshot: CollectionSnapshot,
+        after: Option<Arc<str>>,
+    ) -> ScanCursor {
+        ScanCursor { selection, snapshot, after, last_selected: None, last_stop: None }
     }
-}
 
-#[derive(Default)]
-struct ListPage {
-    items: Vec<Arc<Object>>,
-    /// The last item's key, if another selected object follows it.
-    more_after: Option<Arc<str>>,
-}
-
-/// Returns up to `limit` selected objects, or all of them if `limit` is 0.
-fn read_page(
-    selection: &SelectionPredicate,
-    snapshot: &CollectionSnapshot,
-    after: Option<&str>,
-    limit: u64,
-) -> Result<ListPage, Status> {
-    let resource = &selection.resource;
-    let mut page = ListPage::default();
-    // A selector on one name needs only a lookup instead of a scan.
-    if let Some(name) = selection.single_key(resource) {
-        if let Some(entry) = snapshot.entries.get(&*name) {
-            let object = object_for_selection(resource, entry)?;
-            if selection.may_match(&object) {
-                page.items.push(convert::served_object(resource, &object)?);
+    /// Fills `items` up to `max_items`. Returns the last item's key if another selected object follows it.
+    pub(crate) async fn read_page(
+        &mut self,
+        items: &mut Vec<Arc<Object>>,
+        max_items: usize,
+    ) -> Result<Option<Arc<str>>, Status> {
+        let copies_objects = convert::changes_body(&self.selection.resource);
+        let mut bytes = 0;
+        loop {
+            let previous_length = items.len();
+            let stop = self.advance(items, max_items).await?;
+            for item in &items[previous_length..] {
+                // A few references, here and in the caller's own lists.
+                bytes += 64 + if copies_objects { size_of::<Object>() + item.body().len() } else { 0 };
+            }
+            reserve(bytes).await;
+            match stop {
+                ScanStop::End => return Ok(None),
+                ScanStop::Limit => return Ok(self.last_selected.clone()),
+                ScanStop::TimeSlice | ScanStop::LargeObject => {}
             }
         }
-        return Ok(page);
     }
-    let mut last_key = None;
-    for entry in snapshot.range(&selection.prefix, after) {
-        if selection.rules_out(entry) {
-            continue;
-        }
-        let object = object_for_selection(resource, entry)?;
-        if !selection.may_match(&object) {
-            continue;
-        }
-        if limit > 0 && page.items.len() as u64 == limit {
-            page.more_after = last_key.map(Arc::clone);
-            break;
-        }
-        last_key = Some(&entry.key.name);
-        page.items.push(convert::served_object(resource, &object)?);
+
+    /// Runs the next part of the scan, and yields between parts.
+    async fn advance(&mut self, items: &mut Vec<Arc<Object>>, max_items: usize) -> Result<ScanStop, Status> {
+        let stop = match self.last_stop {
+            None => self.scan(items, max_items, false),
+            // A cluster offloads one job at a time, which also bounds the memory for parsing.
+            Some(ScanStop::LargeObject) => base_fair_cpu::offload(|| self.scan(items, max_items, true)).await,
+            Some(_) => {
+                tokio::task::yield_now().await;
+                self.scan(items, max_items, false)
+            }
+        }?;
+        self.last_stop = Some(stop);
+        Ok(stop)
     }
-    Ok(page)
+
+    fn scan(
+        &mut self,
+        items: &mut Vec<Arc<Object>>,
+        max_items: usize,
+        is_offloaded: bool,
+    ) -> Result<ScanStop, Status> {
+        let (selection, after) = (&self.selection, self.after.clone());
+        let resource = &selection.resource;
+        let avoids_large_objects = !is_offloaded && selection.parses_objects();
+        // A selector on one name needs only a lookup instead of a scan.
+        let single_key = selection.single_key(resource);
+        let single = single_key.as_deref().and_then(|name| self.snapshot.entries.get(name));
+        let range = single_key.is_none().then(|| self.snapshot.range(&selection.prefix, after.as_deref()));
+        let (pacer, mut stop) = (Pacer::start(), ScanStop::End);
+        let (mut examined, mut selected) = (None, None);
+        for (index, entry) in single.into_iter().chain(range.into_iter().flatten()).enumerate() {
+            let is_skipped = selection.rules_out(entry);
+            if index > 0 && (!is_skipped || index.is_multiple_of(SKIPS_PER_CLOCK_CHECK)) && pacer.is_due() {
+                stop = ScanStop::TimeSlice;
+                break;
+            }
+            if !is_skipped {
+                if avoids_large_objects && entry.value.body.len() >= LARGE_OBJECT_BYTES {
+                    stop = ScanStop::LargeObject;
+                    break;
+                }
+                let object = object_for_selection(resource, entry)?;
+                if selection.may_match(&object) {
+                    if items.len() >= max_items {
+                        stop = ScanStop::Limit;
+                        break;
+                    }
+                    items.push(convert::served_object(resource, &object)?);
+                    selected = Some(&entry.key.name);
+                }
+            }
+            examined = Some(&entry.key.name);
+        }
+        self.after = examined.cloned().or(self.after.take());
+        self.last_selected = selected.cloned().or(self.last_selected.take());
+        Ok(stop)
+    }
 }
 
 /// Returns the object that selectors are evaluated on: the stored object or, for a custom resource, the
@@ -382,6 +450,13 @@ impl SelectionPredicate {
 
     pub(crate) fn is_everything(&self) -> bool {
         self.labels.is_everything() && self.fields.is_everything()
+    }
+
+    /// Returns true if selecting or serving an object may parse more than its metadata.
+    pub(crate) fn parses_objects(&self) -> bool {
+        self.resource.is_custom()
+            || convert::changes_body(&self.resource)
+            || self.fields.terms.iter().any(|(path, _, _)| !path.starts_with("metadata."))
     }
 
     /// The one key that can match, if the selectors name it.

@@ -15,6 +15,7 @@ use store_raft::RaftGroup;
 use tenant_admission::{AdmissionPlugin, ClusterLookup};
 use tenant_client::{AuthorizationTarget, Authorizer, RequestAttributes, SharedAuthorizer};
 use tenant_outbound::Outbound;
+use tenant_request_budget::{estimate, reserve_and_offload};
 
 use crate::context::RequestContext;
 use crate::convert;
@@ -265,8 +266,11 @@ impl ClusterLookup for Registry {
         }
         objects.retain(|object| labels.matches(&object.header.labels));
         let mut documents = Vec::with_capacity(objects.len());
+        let mut decoded_bytes = 0;
         for batch in objects.chunks(PARSE_BATCH_SIZE) {
             for object in batch {
+                decoded_bytes += estimate::json_bytes(object.body());
+                reserve_and_offload(decoded_bytes).await;
                 documents.push(object.to_document().map_err(|cause| Status::internal(cause.to_string()))?);
             }
             if batch.len() == PARSE_BATCH_SIZE {

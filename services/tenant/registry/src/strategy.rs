@@ -236,6 +236,9 @@ pub(crate) async fn run_validation(
     old: Option<&Document>,
     write: WriteScope,
 ) -> (ErrorList, Vec<String>) {
+    // Patches, defaults and webhooks may have enlarged the object.
+    tenant_request_budget::reserve_to_write(tenant_request_budget::estimate::map_bytes(&new.0)).await;
+    tenant_request_budget::yield_if_offloaded().await;
     let with_warnings = |errors: ErrorList, mut warnings: Vec<String>| {
         if errors.is_empty() {
             warnings.extend(match write {

@@ -14,6 +14,7 @@ use api_patch::{ConvertedObject, FieldManagerContext, VersionConverter, scale, t
 use serde_json::{Map, Value, json};
 use tenant_admission::{AdmissionAttributes, AdmissionOperation, ReinvocationContext};
 use tenant_client::{DeleteOptions, PatchRequest, PropagationPolicy};
+use tenant_request_budget::reserve_to_decode;
 
 use crate::context::{DeleteOutcome, GetOptions, RegistryResponse, RequestContext};
 use crate::custom::CustomResource;
@@ -54,6 +55,7 @@ impl Registry {
         if subresource != "scale" {
             return Ok(RegistryResponse::Object(object));
         }
+        reserve_to_decode(object.body()).await;
         let document = object.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
         if let Some(scale_paths) = resource.custom().and_then(CustomResource::scale)
             && document.get_i64(&scale_paths.spec_replicas).is_none()
@@ -103,6 +105,7 @@ impl Registry {
     ) -> Result<RegistryResponse, Status> {
         let resource = &self.resource(gvr)?;
         let subresource_info = resource.subresource(subresource).ok_or_else(Status::no_route)?;
+        self.reserve_for_copies(resource, namespace, name, patch).await;
         if subresource == "scale" {
             let message = self.kinds.kind_message(&subresource_info.gvk).ok_or_else(Status::no_route)?.id;
             let patch_schema = PatchSchema { message, schema: None };
@@ -388,6 +391,7 @@ impl Registry {
         let dry_run = ctx.dry_run || !eviction.get_array("deleteOptions.dryRun").is_empty();
         let ctx = &RequestContext { dry_run, ..ctx.clone() };
         let pod = self.get(ctx, &resource.gvr, Some(namespace), name, &GetOptions::default()).await?;
+        reserve_to_decode(pod.body()).await;
         let document = pod.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
         check_preconditions(resource, &document, &options)?;
         let phase = document.get_str("status.phase").unwrap_or_default();

@@ -10,6 +10,7 @@ use api_patch::{managed_fields_equal_ignoring_time, scale};
 use store_mvcc::{ApplyError, KeyPrecondition, StoredEntry, WriteCommand, WriteOp};
 use store_raft::WriteError;
 use tenant_admission::{AdmissionAttributes, AdmissionOperation, ReinvocationContext};
+use tenant_request_budget::{estimate, reserve_to_write, yield_if_offloaded};
 
 use crate::context::{RequestContext, WrittenObject};
 use crate::create::attempts;
@@ -165,9 +166,14 @@ impl Registry {
         }
         for (attempt, ()) in attempts(ctx).enumerate() {
             let entry = current_entry.take().ok_or_else(|| Status::not_found(&resource.gvr, name))?;
+            reserve_to_write(estimate::json_bytes(&entry.value.body)).await;
             let old = self.load_for_write(resource, &entry).await?;
+            yield_if_offloaded().await;
             let plan = match mutate(&old) {
-                Ok(new) => self.plan_update(ctx, target, new, &old).await,
+                Ok(new) => {
+                    yield_if_offloaded().await;
+                    self.plan_update(ctx, target, new, &old).await
+                }
                 Err(status) => Err(status),
             };
             // Storage version migrators rewrite objects with no-op updates and then remove the old version,

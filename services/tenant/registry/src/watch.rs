@@ -13,13 +13,14 @@ use std::time::Duration;
 
 use api_machinery::{FieldPath, Gvr, Object, Status};
 use store_mvcc::{EventKind, ReadError, Revision, StoreEvent, WatchBatch};
+use tenant_request_budget::{LARGE_OBJECT_BYTES, Pacer, RequestBudget};
 use tokio::time::{Instant, Sleep};
 
 use crate::context::{RequestContext, WatchOptions};
 use crate::convert;
 use crate::custom::{CRD_COLLECTION, CustomResource};
 use crate::error::read_status;
-use crate::read::{SelectionPredicate, invalid_options, object_for_selection, parse_revision};
+use crate::read::{ScanCursor, SelectionPredicate, invalid_options, object_for_selection, parse_revision};
 use crate::registry::Registry;
 use crate::resource::ResourceHandle;
 
@@ -86,6 +87,8 @@ pub struct ResourceWatch {
 struct CrdWatch {
     registry: Arc<Registry>,
     changes: store_mvcc::CollectionWatch,
+    /// For calls to the conversion webhook, which continue after the watch's handler has returned.
+    budget: RequestBudget,
 }
 
 /// An event with its object and the previous object, both as this watcher sees them.
@@ -146,27 +149,16 @@ impl Registry {
                     self.wait_for_revision(min_revision).await?;
                 }
                 let snapshot = space.snapshot(&resource.collection);
-                for entry in snapshot.range(&selection.prefix, None) {
-                    if selection.rules_out(entry) {
-                        continue;
-                    }
-                    let candidate = object_for_selection(resource, entry)?;
-                    if selection.may_match(&candidate) {
-                        let object = convert::served_object(resource, &candidate)?;
-                        ready.push_back(WatchItem::Change {
-                            change: WatchEventType::Added,
-                            object,
-                            event: None,
-                        });
-                    }
-                }
+                let (revision, mut objects) = (snapshot.revision.0, Vec::new());
+                ScanCursor::new(selection.clone(), snapshot, None)
+                    .read_page(&mut objects, usize::MAX)
+                    .await?;
+                let added = |object| WatchItem::Change { change: WatchEventType::Added, object, event: None };
+                ready.extend(objects.into_iter().map(added));
                 if options.allow_bookmarks {
-                    ready.push_back(WatchItem::Bookmark {
-                        revision: snapshot.revision.0,
-                        initial_events_end: true,
-                    });
+                    ready.push_back(WatchItem::Bookmark { revision, initial_events_end: true });
                 }
-                snapshot.revision.0
+                revision
             }
             None | Some(0) => space.revision().0,
             Some(after) => after,
@@ -202,7 +194,8 @@ impl Registry {
 
     fn watch_crds(self: &Arc<Registry>) -> Result<CrdWatch, ReadError> {
         let space = self.group.space();
-        Ok(CrdWatch { registry: self.clone(), changes: space.watch(CRD_COLLECTION, space.revision())? })
+        let changes = space.watch(CRD_COLLECTION, space.revision())?;
+        Ok(CrdWatch { registry: self.clone(), changes, budget: RequestBudget::current() })
     }
 }
 
@@ -216,7 +209,8 @@ impl ResourceWatch {
                 return Some(Ok(item));
             }
             if !self.pending.is_empty() {
-                if let Err(status) = self.process_pending().await {
+                // Boxed so that waiting watches keep a small future.
+                if let Err(status) = Box::pin(self.process_pending()).await {
                     self.pending.clear();
                     self.ready.clear();
                     self.ended = true;
@@ -255,44 +249,52 @@ impl ResourceWatch {
 
     /// Filters and converts the events in `pending` and moves them to `ready`.
     async fn process_pending(&mut self) -> Result<(), Status> {
-        let mut decoded = Vec::with_capacity(self.pending.len());
+        let (mut pacer, mut decoded) = (Pacer::start(), Vec::with_capacity(self.pending.len()));
         for event in &self.pending {
             if event.revision.0 <= self.start_revision || !self.selection.in_scope(&event.entry.key.name) {
                 continue;
             }
-            let current = object_for_selection(&self.resource, &event.entry)?;
-            let old_object = match (&event.previous, event.kind) {
-                (Some(previous), EventKind::Put) => Some(object_for_selection(&self.resource, previous)?),
-                _ => None,
+            let decode = || -> Result<DecodedEvent, Status> {
+                let current = object_for_selection(&self.resource, &event.entry)?;
+                let old_object = match (&event.previous, event.kind) {
+                    (Some(previous), EventKind::Put) => Some(object_for_selection(&self.resource, previous)?),
+                    _ => None,
+                };
+                Ok((event.clone(), current, old_object))
             };
-            decoded.push((event.clone(), current, old_object));
+            decoded.push(
+                process_event(&self.selection, event.entry.value.body.len(), &mut pacer, decode).await?,
+            );
         }
         self.convert(&mut decoded).await?;
-        self.pending = Vec::new();
+        // `pending` and `ready` change only after the last `await`, because this future may be dropped.
+        let mut items = Vec::new();
         for (event, current, old_object) in decoded {
-            if let Some(item) = self.to_watch_item(event, current, old_object)? {
-                self.ready.push_back(item);
-            }
+            let bytes = current.body().len();
+            let select = || self.to_watch_item(event, current, old_object);
+            items.extend(process_event(&self.selection, bytes, &mut pacer, select).await?);
         }
+        self.pending = Vec::new();
+        self.ready.extend(items);
         Ok(())
     }
 
-    /// Returns the resource and the registry if this watch may need a conversion webhook.
-    fn converter(&self) -> Option<(&CustomResource, &Arc<Registry>)> {
+    /// Returns the resource and the watch on its CRD if this watch may need a conversion webhook.
+    fn converter(&self) -> Option<(&CustomResource, &CrdWatch)> {
         let custom = self.resource.custom().filter(|custom| custom.may_need_webhook())?;
-        self.crd_watch.as_ref().filter(|_| self.calls_webhooks).map(|crd_watch| (custom, &crd_watch.registry))
+        self.crd_watch.as_deref().filter(|_| self.calls_webhooks).map(|crd_watch| (custom, crd_watch))
     }
 
-    /// Converts the objects that need a webhook, all in one call.
+    /// Converts the objects that need a webhook.
     async fn convert(&self, decoded: &mut [DecodedEvent]) -> Result<(), Status> {
-        let Some((custom, registry)) = self.converter() else { return Ok(()) };
+        let Some((custom, crd_watch)) = self.converter() else { return Ok(()) };
         let mut objects: Vec<Arc<Object>> = Vec::new();
         for (_, current, previous) in decoded.iter() {
             objects.push(current.clone());
             objects.extend(previous.clone());
         }
         // Boxed so that the many watches that never call a webhook keep a small future.
-        Box::pin(registry.serve_all(custom, &mut objects)).await?;
+        Box::pin(crd_watch.budget.run(Box::pin(crd_watch.registry.serve_all(custom, &mut objects)))).await?;
         let mut converted = objects.into_iter();
         for (_, current, previous) in decoded {
             for slot in [Some(current), previous.as_mut()].into_iter().flatten() {
@@ -334,7 +336,7 @@ impl ResourceWatch {
         // Compacted history does not matter here, because only the CRD's current state is needed.
         if crd_watch.changes.poll().is_err() {
             match crd_watch.registry.watch_crds() {
-                Ok(restarted) => **crd_watch = restarted,
+                Ok(restarted) => crd_watch.changes = restarted.changes,
                 Err(_) => return false,
             }
         }
@@ -343,13 +345,13 @@ impl ResourceWatch {
 
     /// Converts the initial objects that need a webhook, then applies the selectors to them.
     async fn convert_ready(&mut self) -> Result<(), Status> {
-        let Some((custom, registry)) = self.converter() else { return Ok(()) };
+        let Some((custom, crd_watch)) = self.converter() else { return Ok(()) };
         let objects = self.ready.iter().filter_map(|item| match item {
             WatchItem::Change { object, .. } => Some(object.clone()),
             WatchItem::Bookmark { .. } => None,
         });
         let mut objects: Vec<Arc<Object>> = objects.collect();
-        registry.serve_all(custom, &mut objects).await?;
+        crd_watch.registry.serve_all(custom, &mut objects).await?;
         let mut converted = objects.into_iter();
         for item in &mut self.ready {
             if let WatchItem::Change { object, .. } = item
@@ -428,6 +430,20 @@ impl ResourceWatch {
         };
         Ok(Some(item))
     }
+}
+
+/// Runs one step for an event whose object has `bytes`, so that a long batch does not delay other clusters.
+async fn process_event<T>(
+    selection: &SelectionPredicate,
+    bytes: usize,
+    pacer: &mut Pacer,
+    step: impl FnOnce() -> T,
+) -> T {
+    if bytes >= LARGE_OBJECT_BYTES && selection.parses_objects() {
+        return base_fair_cpu::offload(step).await;
+    }
+    pacer.pace().await;
+    step()
 }
 
 /// Returns the object's last state with the revision of its removal, from which clients resume.

@@ -14,7 +14,7 @@ use store_backup::RestorePoint;
 use store_mvcc::{KeySpace, KeySpaceLimits, Revision};
 use store_raft::RaftGroup;
 use tenant_apiserver::{
-    ControlPlane, HISTORY_PREFIX, MountedService, Request, Response, hold_while_streaming, with_stall_timeout,
+    ControlPlane, HISTORY_PREFIX, MountedService, Request, Response, hold_while_streaming,
 };
 use tenant_client::UserInfo;
 use tenant_outbound::EgressDialer;
@@ -172,6 +172,10 @@ impl<M: MountedService> MountedService for HistoryMount<M> {
         path.starts_with(HISTORY_PREFIX) || self.next.handles_path(path)
     }
 
+    fn is_long_running(&self, path: &str) -> bool {
+        !path.starts_with(HISTORY_PREFIX) && self.next.is_long_running(path)
+    }
+
     async fn serve(&self, user: UserInfo, request: Request) -> Response {
         let is_history = request.uri().path().starts_with(HISTORY_PREFIX);
         match self.hosted.get().filter(|_| is_history).and_then(Weak::upgrade) {
@@ -180,7 +184,7 @@ impl<M: MountedService> MountedService for HistoryMount<M> {
                 let view = |revision| self.view(&hosted, revision, &held_slot);
                 let response = hosted.plane().serve_history(user, request, view).await;
                 match held_slot.into_inner() {
-                    Some(slot) => hold_while_streaming(response, slot).map(with_stall_timeout),
+                    Some(slot) => hold_while_streaming(response, slot),
                     None => response,
                 }
             }

@@ -19,6 +19,8 @@ const MAX_RESPONSE_BYTES: usize = 8 * 1024 * 1024;
 const MAX_REQUEST_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum length of an error response body that is passed on to the client.
 const MAX_ERROR_TEXT_BYTES: usize = 2048;
+/// A patch is in base64, which hides its structure. This is the most memory that one byte of it takes when decoded.
+const MAX_DECODED_BYTES_PER_PATCH_BYTE: usize = 100;
 
 #[derive(Debug)]
 pub(crate) enum WebhookError {
@@ -121,6 +123,10 @@ pub(crate) async fn call(
         return Err(unusable(format!(
             "failed to call webhook: 0-length response with status code: {code} and content type: {media}"
         )));
+    }
+    if mutating {
+        tenant_request_budget::reserve_and_offload(response.body().len() * MAX_DECODED_BYTES_PER_PATCH_BYTE)
+            .await;
     }
     let result =
         review::parse_decision(version, &uid, &hook.name, mutating, response.body()).map_err(unusable)?;

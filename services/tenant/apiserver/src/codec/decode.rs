@@ -9,12 +9,15 @@ use serde_json::Value;
 use tenant_admission::WarningRecorder;
 use tenant_client::PatchRequest;
 use tenant_registry::{CrdSchema, FieldValidation, ResourceHandle};
+use tenant_request_budget::{
+    LARGE_OBJECT_BYTES, estimate, offload_request, reserve_and_offload, reserve_to_write,
+};
 
 use crate::codec::negotiate::{ContentType, MediaType};
 use crate::codec::transcode;
 use crate::request::context::ApiRequest;
 use crate::request::options::WriteOptions;
-use crate::transport::body::Body;
+use crate::transport::body::{self, Body};
 
 pub const JSON_PATCH: &str = "application/json-patch+json";
 pub const MERGE_PATCH: &str = "application/merge-patch+json";
@@ -59,9 +62,10 @@ pub async fn object(
         let accepted = [MediaType::Json.content_type(), MediaType::Yaml.content_type()];
         return Err(Status::unsupported_media_type(&content_type.essence, &accepted));
     }
-    let raw = request.read_body(body).await?;
-    let body =
-        to_json(media, &raw, expected).map_err(|cause| unrecognized_body_error(expected, &cause, &raw))?;
+    let raw = body::read(body).await?;
+    let body = to_json(media, &raw, expected)
+        .await
+        .map_err(|cause| unrecognized_body_error(expected, &cause, &raw))?;
     decode(body, &raw, expected_type, validation, &request.warnings)
 }
 
@@ -71,16 +75,30 @@ struct JsonBody {
     yaml: Option<ParsedYaml>,
 }
 
-fn to_json(media: MediaType, raw: &Bytes, expected: &Gvk) -> Result<JsonBody, String> {
-    let text = match media {
-        MediaType::Json => repair_unicode(raw.clone()),
+/// Converts a body to JSON, and reserves the memory to decode and write it.
+async fn to_json(media: MediaType, raw: &Bytes, expected: &Gvk) -> Result<JsonBody, String> {
+    reserve_to_parse(media, raw).await;
+    let (text, yaml) = match media {
+        MediaType::Json => return Ok(JsonBody { text: repair_unicode(raw.clone()), yaml: None }),
         MediaType::Yaml => {
             let parsed = yaml::read(raw).map_err(|cause| cause.to_string())?;
-            return Ok(JsonBody { text: parsed.value.to_string().into(), yaml: Some(parsed) });
+            (Bytes::from(parsed.value.to_string()), Some(parsed))
         }
-        MediaType::Protobuf => transcode::protobuf_to_json(raw, expected)?.into(),
+        MediaType::Protobuf => (Bytes::from(transcode::protobuf_to_json(raw, expected)?), None),
     };
-    Ok(JsonBody { text, yaml: None })
+    reserve_to_write(estimate::json_bytes(&text)).await;
+    Ok(JsonBody { text, yaml })
+}
+
+async fn reserve_to_parse(media: MediaType, raw: &[u8]) {
+    if raw.len() >= LARGE_OBJECT_BYTES {
+        offload_request().await;
+    }
+    match media {
+        MediaType::Json => reserve_to_write(estimate::json_bytes(raw)).await,
+        MediaType::Yaml => reserve_and_offload(estimate::yaml_bytes(raw)).await,
+        MediaType::Protobuf => reserve_and_offload(estimate::protobuf_bytes(raw)).await,
+    }
 }
 
 /// Repairs invalid Unicode, which Go tolerates.
@@ -287,13 +305,13 @@ fn unrecognized_body_error(expected: &Gvk, cause: &str, raw: &[u8]) -> Status {
 /// Decodes `DeleteOptions` if the request has a body. Any group is accepted, because clients send their
 /// resource's group.
 pub async fn delete_options(request: &ApiRequest, body: Body) -> Result<Option<Value>, Status> {
-    let raw = request.read_body(body).await?;
+    let raw = body::read(body).await?;
     if raw.is_empty() {
         return Ok(None);
     }
     let expected = Gvk::new("", "v1", "DeleteOptions");
     let media = ContentType::parse(request.header("content-type")).media()?;
-    let json = to_json(media, &raw, &expected).map_err(Status::bad_request)?.text;
+    let json = to_json(media, &raw, &expected).await.map_err(Status::bad_request)?.text;
     let type_meta = parse_type_meta(&json).map_err(Status::bad_request)?;
     let has_version = !type_meta.api_version.is_empty();
     let gvk = type_meta.with_defaults(&expected).map_err(Status::bad_request)?;
@@ -341,12 +359,14 @@ pub async fn patch(
         status.details = Some(Default::default());
         return Err(status);
     }
-    let raw = request.read_body(body).await?;
+    let raw = body::read(body).await?;
+    reserve_to_parse(if content_type == APPLY_PATCH { MediaType::Yaml } else { MediaType::Json }, &raw).await;
     if content_type == APPLY_PATCH {
         let bad_request = |cause: String| Status::bad_request(format!("error decoding YAML: {cause}"));
         let conversion_error =
             |cause: &dyn std::fmt::Display| format!("error converting YAML to JSON: {cause}");
         let parsed = yaml::read(&raw).map_err(|cause| bad_request(conversion_error(&cause)))?;
+        reserve_to_write(estimate::value_bytes(&parsed.value)).await;
         match (options.field_validation, parsed.strict_error()) {
             (FieldValidation::Warn, _) => {
                 parsed.duplicate_keys.iter().for_each(|key| request.warnings.add(key.clone()))

@@ -6,7 +6,7 @@
 use std::io::Write;
 use std::sync::Arc;
 
-use api_machinery::{Document, Gvk, Object, Status};
+use api_machinery::{Document, Gvk, Object, Status, truncate_text};
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -17,6 +17,7 @@ use serde_json::json;
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 use tenant_registry::{ObjectList, ResourceHandle};
+use tenant_request_budget::{offload_request, reserve, reserve_to_decode};
 
 use crate::codec::negotiate::{MediaType, NegotiatedFormat, Representation};
 use crate::codec::tables::{self, IncludeObject};
@@ -40,6 +41,39 @@ pub struct ResponseFormat {
     pub now: Timestamp,
 }
 
+/// Prepares the running request to encode `json` in `format`. A write has already reserved enough.
+pub async fn reserve_for(format: &ResponseFormat, json: &[u8]) {
+    if !format.negotiated.is_verbatim() {
+        return reserve_to_decode(json).await;
+    }
+    reserve(2 * json.len()).await;
+    if format.gzip && json.len() >= GZIP_MIN_BYTES {
+        offload_request().await;
+    }
+}
+
+impl NegotiatedFormat {
+    /// Returns true if objects are sent as they are stored, without parsing them.
+    pub fn is_verbatim(self) -> bool {
+        self.media == MediaType::Json && !self.pretty && self.representation == Representation::Object
+    }
+}
+
+/// Shortens the message and the details of `status` to about `max_bytes` each. They may repeat a client's text.
+pub fn truncate_status(status: &mut Status, max_bytes: usize) {
+    let truncate = |text: &mut String| *text = truncate_text(text, max_bytes).into_owned();
+    truncate(&mut status.message);
+    let Some(details) = &mut status.details else { return };
+    [&mut details.name, &mut details.group, &mut details.kind].into_iter().for_each(truncate);
+    let mut bytes = 0;
+    details.causes.retain_mut(|cause| {
+        let has_room = bytes < max_bytes;
+        truncate(&mut cause.message);
+        bytes += cause.reason.len() + cause.message.len() + cause.field.len() + 1;
+        has_room
+    });
+}
+
 /// Encodes one stored object.
 pub fn object(
     format: &ResponseFormat,
@@ -55,13 +89,8 @@ pub fn object(
             (out, PARTIAL_METADATA)
         }
         Representation::Table => {
-            let items = std::slice::from_ref(object);
-            let head = ObjectList { revision: object.header.revision, ..ObjectList::default() };
-            return Ok(table(
-                format,
-                code,
-                tables::render(resource, items, &head, format.include, true, format.now),
-            ));
+            let json = event_object(format.negotiated, resource, object, format.include, true, format.now);
+            return Ok(table(format, code, json));
         }
     };
     response_from_json(format, code, json, &gvk)
@@ -200,7 +229,7 @@ pub fn event_object(
         }
         Representation::Table => {
             let head = ObjectList { revision: object.header.revision, ..ObjectList::default() };
-            tables::render(resource, std::slice::from_ref(object), &head, include, columns, now)
+            tables::render(resource, vec![tables::row(resource, object, include, now)], &head, columns)
         }
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use api_machinery::{Object, Status};
 use api_wire::table::{self, CustomColumns, TableColumn, TableHeader};
 use jiff::Timestamp;
+use serde_json::Value;
 use tenant_registry::{CustomResource, ObjectList, ResourceHandle, stored_object};
 
 use crate::codec::encode::partial_metadata;
@@ -36,15 +37,34 @@ impl IncludeObject {
     }
 }
 
-/// Renders a `Table` as JSON. `columns` is false for all but the first event of a watch.
-pub fn render(
+/// The cells, the conditions and the JSON of the embedded object.
+pub type TableRow = (Vec<Value>, Option<Value>, Vec<u8>);
+
+/// Builds the row of one object.
+pub fn row(
     resource: &ResourceHandle,
-    items: &[Arc<Object>],
-    list: &ObjectList,
+    item: &Arc<Object>,
     include: IncludeObject,
-    columns: bool,
     now: Timestamp,
-) -> Vec<u8> {
+) -> TableRow {
+    let mut embedded = Vec::new();
+    match include {
+        IncludeObject::None => {}
+        IncludeObject::Metadata => partial_metadata(item, &mut embedded),
+        IncludeObject::Object => item.write_json(Some(&resource.gvk), &mut embedded),
+    }
+    match resource.custom().map(printer_columns) {
+        Some(custom) => (custom.cells(item, now), None, embedded),
+        None => {
+            // A core Event and its `events.k8s.io` form have the same row.
+            let stored = stored_object(resource, item);
+            (table::cells(resource, &stored, now), table::conditions(resource, &stored), embedded)
+        }
+    }
+}
+
+/// Renders a `Table` as JSON. `columns` is false for all but the first event of a watch.
+pub fn render(resource: &ResourceHandle, rows: Vec<TableRow>, list: &ObjectList, columns: bool) -> Vec<u8> {
     let custom = resource.custom().map(printer_columns);
     let column_definitions: &[TableColumn] =
         custom.map_or_else(|| table::columns(resource), CustomColumns::columns);
@@ -55,23 +75,6 @@ pub fn render(
         remaining: list.remaining,
         columns: columns.then_some(column_definitions),
     };
-    let write_object = |object: &Object, out: &mut Vec<u8>| match include {
-        IncludeObject::None => {}
-        IncludeObject::Metadata => partial_metadata(object, out),
-        IncludeObject::Object => object.write_json(Some(&resource.gvk), out),
-    };
-    let rows = items.iter().map(|item| {
-        let mut embedded = Vec::new();
-        write_object(item, &mut embedded);
-        match custom {
-            Some(custom) => (custom.cells(item, now), None, embedded),
-            None => {
-                // A core Event and its `events.k8s.io` form have the same row.
-                let stored = stored_object(resource, item);
-                (table::cells(resource, &stored, now), table::conditions(resource, &stored), embedded)
-            }
-        }
-    });
     table::write_rows(&head, rows)
 }
 

@@ -15,6 +15,9 @@ use crate::transport::body::{Response, plain_response};
 /// A slower store is not ready. Without quorum, requests fail within 2 s (`docs/architecture.md`).
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Maximum length of the client's text in a response. Anonymous clients can call these endpoints.
+const MAX_REPEATED_BYTES: usize = 256;
+
 const ROOTS: [(&str, &[&str]); 3] = [
     ("/healthz", &["ping", "log", "raft"]),
     ("/livez", &["ping", "log"]),
@@ -76,6 +79,7 @@ pub async fn handle(request: &ApiRequest, endpoint: &HealthEndpoint) -> Response
     let unknown: Vec<String> = unknown.map(|excluded_name| format!("{excluded_name:?}")).collect();
     if !unknown.is_empty() {
         let unknown = unknown.join(",");
+        let unknown = api_machinery::truncate_text(&unknown, MAX_REPEATED_BYTES);
         lines += &format!("warn: some health checks cannot be excluded: no matches for {unknown}\n");
     }
     let name = endpoint.root.trim_start_matches('/');

@@ -8,7 +8,7 @@
 
 mod component_status;
 pub mod discovery;
-mod health;
+pub mod health;
 pub mod non_resource;
 pub mod openapi;
 pub mod resource_metrics;

@@ -14,6 +14,7 @@ use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, LOCATION, VARY
 use http::{HeaderValue, StatusCode};
 use serde_json::Value;
 use tenant_registry::{CrdCatalog, OpenApiVersion};
+use tenant_request_budget::{Pacer, estimate, offload_request, reserve};
 
 use crate::aggregation;
 use crate::aggregation::AggregatedApi;
@@ -63,6 +64,7 @@ impl OpenApiBuilder {
         if let Some(document) = lookup() {
             return document;
         }
+        self.reserve_to_build(key.split('/').nth(1)).await;
         let make = || {
             // Another request may have built it while this one waited.
             if let Some(document) = lookup() {
@@ -72,6 +74,20 @@ impl OpenApiBuilder {
             cache.lock().entry(key.to_owned()).or_insert(built).clone()
         };
         offload(make).await
+    }
+
+    /// Reserves memory for the schemas of one API group, or of all groups, and for the document.
+    async fn reserve_to_build(&self, group: Option<&str>) {
+        let snapshot = self.plane.registry().group().space().snapshot("customresourcedefinitions");
+        let definitions: Vec<_> = snapshot.entries.values().cloned().collect();
+        let (mut pacer, mut bytes) = (Pacer::start(), 0);
+        for entry in definitions {
+            if group.is_none_or(|group| entry.key.name.ends_with(group)) {
+                bytes += estimate::json_bytes(&entry.value.body);
+                pacer.pace().await;
+            }
+        }
+        reserve(2 * bytes).await;
     }
 
     async fn v2(&self, protobuf: bool) -> OpenApiDocument {
@@ -108,6 +124,7 @@ impl OpenApiBuilder {
         if let Some(document) = slot.get() {
             return document.clone();
         }
+        self.reserve_to_build(None).await;
         offload(|| slot.get_or_init(|| self.build_v2(&merged.aggregated_specs, protobuf)).clone()).await
     }
 
@@ -167,7 +184,7 @@ pub async fn handle(request: &ApiRequest, path: &str) -> Option<Result<Response,
             Some(Ok(match spec {
                 None => empty_response(StatusCode::NOT_FOUND),
                 Some(_) if !accepts_json(request) => empty_response(StatusCode::NOT_ACCEPTABLE),
-                Some(spec) => serve_v3(request, path, &spec),
+                Some(spec) => serve_v3(request, path, &spec).await,
             }))
         }
     }
@@ -188,7 +205,7 @@ pub async fn serve_converted_v3(
         return Some(Err(Status::internal(format!("the OpenAPI document of {} is too large", api.name))));
     };
     Some(Ok(if accepts_json(request) {
-        serve_v3(request, path, spec)
+        serve_v3(request, path, spec).await
     } else {
         empty_response(StatusCode::NOT_ACCEPTABLE)
     }))
@@ -207,7 +224,8 @@ async fn serve_v2(request: &ApiRequest) -> Result<Response, Status> {
             request,
             &OpenApiBuilder::new(request).v2(true).await,
             V2_PROTOBUF_SENT,
-        ));
+        )
+        .await);
     }
     if !accepts_json(request) {
         return Ok(empty_response(StatusCode::NOT_ACCEPTABLE));
@@ -216,7 +234,8 @@ async fn serve_v2(request: &ApiRequest) -> Result<Response, Status> {
         request,
         &OpenApiBuilder::new(request).v2(false).await,
         MediaType::Json.content_type(),
-    ))
+    )
+    .await)
 }
 
 /// Returns true if the client accepts JSON, the only OpenAPI 3 format here. Upstream also offers protobuf,
@@ -244,7 +263,7 @@ async fn index(request: &ApiRequest) -> Response {
     with_etag(request, &etag, || encode::bytes(request.gzip, 200, "text/plain; charset=utf-8", body))
 }
 
-fn serve_v3(request: &ApiRequest, path: &str, spec: &OpenApiDocument) -> Response {
+async fn serve_v3(request: &ApiRequest, path: &str, spec: &OpenApiDocument) -> Response {
     let requested_hash = request.query.get("hash");
     if requested_hash.is_some_and(|hash| hash != &*spec.hash) {
         // The hash is outdated, so redirect to the current URL.
@@ -255,7 +274,7 @@ fn serve_v3(request: &ApiRequest, path: &str, spec: &OpenApiDocument) -> Respons
         }
         return response;
     }
-    let mut response = document_response(request, spec, MediaType::Json.content_type());
+    let mut response = document_response(request, spec, MediaType::Json.content_type()).await;
     if requested_hash.is_some() {
         response
             .headers_mut()
@@ -264,7 +283,15 @@ fn serve_v3(request: &ApiRequest, path: &str, spec: &OpenApiDocument) -> Respons
     response
 }
 
-fn document_response(request: &ApiRequest, spec: &OpenApiDocument, content_type: &'static str) -> Response {
+async fn document_response(
+    request: &ApiRequest,
+    spec: &OpenApiDocument,
+    content_type: &'static str,
+) -> Response {
+    if !request.gzip {
+        reserve(spec.len()).await;
+        offload_request().await;
+    }
     let mut response = with_etag(request, &format!("\"{}\"", spec.hash), || {
         if !request.gzip {
             return encode::bytes(false, 200, content_type, spec.json());

@@ -76,6 +76,7 @@ pub async fn handle(
             let ctx = request.context(&WriteOptions::default());
             let options = options::get(&request.query);
             let object = registry.get(&ctx, gvr, namespace, &target.name, &options).await?;
+            encode::reserve_for(&format, object.body()).await;
             encode::object(&format, 200, resource, &object)
         }
         "list" => {
@@ -196,12 +197,13 @@ async fn handle_subresource(
         "get" => {
             let ctx = request.context(&WriteOptions::default());
             let options = options::get(&request.query);
-            (
-                200,
-                registry
-                    .get_subresource(&ctx, gvr, namespace, &target.name, &target.subresource, &options)
-                    .await?,
-            )
+            let output = registry
+                .get_subresource(&ctx, gvr, namespace, &target.name, &target.subresource, &options)
+                .await?;
+            if let RegistryResponse::Object(object) = &output {
+                encode::reserve_for(&format, object.body()).await;
+            }
+            (200, output)
         }
         "create" => {
             let options = options::write(&request.query, "CreateOptions", false)?;

@@ -6,6 +6,7 @@ use api_machinery::{Document, Status};
 use base_clock::rfc3339;
 use serde_json::Map;
 use tenant_auth::{issue_token, review};
+use tenant_request_budget::{estimate, offload_request, reserve_and_offload};
 
 use crate::codec::decode::ExpectedType;
 use crate::codec::negotiate::SupportedFormats;
@@ -40,7 +41,11 @@ pub async fn handle(
             review_object.set("kind", resource.gvk.kind.to_string());
             review_object.set("metadata.creationTimestamp", rfc3339(plane.clock.now()));
         }
-        "SelfSubjectRulesReview" => review_object.set("metadata", Map::new()),
+        "SelfSubjectRulesReview" => {
+            review_object.set("metadata", Map::new());
+            // The size of the response does not depend on the request.
+            offload_request().await;
+        }
         _ => {}
     }
     let result = review::evaluate(
@@ -52,6 +57,7 @@ pub async fn handle(
         review_object,
     );
     let document = result.ok_or_else(Status::no_route)??;
+    reserve_and_offload(estimate::map_bytes(&document.0)).await;
     encode::document(&format, 201, &document)
 }
 

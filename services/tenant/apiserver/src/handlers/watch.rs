@@ -17,6 +17,7 @@ use http::header::CONTENT_TYPE;
 use hyper::upgrade::OnUpgrade;
 use parking_lot::Mutex;
 use tenant_registry::{RequestContext, ResourceHandle, ResourceWatch, WatchEventType, WatchItem};
+use tenant_request_budget::{LARGE_OBJECT_BYTES, RequestBudget};
 
 use crate::codec::negotiate::{MediaType, NegotiatedFormat, Representation, SupportedFormats};
 use crate::codec::tables::IncludeObject;
@@ -26,7 +27,7 @@ use crate::proxy::upgrade;
 use crate::request::context::ApiRequest;
 use crate::request::info::ResourcePath;
 use crate::request::options;
-use crate::transport::body::{BodyError, Response, stream, with_stall_timeout};
+use crate::transport::body::{BodyError, Response, stream};
 
 /// A watch without `timeoutSeconds` ends after one to two times this duration, so that clients do not all
 /// reconnect at once. Matches upstream's `--min-request-timeout`.
@@ -82,12 +83,14 @@ pub async fn handle(
         done: Box::pin(async move { stopping.run_until_cancelled(timeout).await.unwrap_or_default() }),
         api_version: gvr.api_version().into(),
         events: plane.metrics.watch_events(&gvr.group, &gvr.version, &gvr.resource),
+        budget: RequestBudget::current(),
+        deferred: None,
         ended: false,
     };
     if upgrade::is_websocket(&request.headers) {
         return upgrade::send_websocket(request, upgrade, encoder.into_stream(false), &[]);
     }
-    let mut response = Response::new(with_stall_timeout(stream(encoder.into_stream(true))));
+    let mut response = Response::new(stream(encoder.into_stream(true)));
     let content_type = match negotiated.media {
         MediaType::Protobuf => "application/vnd.kubernetes.protobuf;stream=watch",
         _ => "application/json",
@@ -116,16 +119,24 @@ struct WatchEncoder {
     done: BoxFuture<'static, ()>,
     api_version: Arc<str>,
     events: WatchEventMetrics,
+    budget: RequestBudget,
+    /// An item that was read for a batch, but is too large to be encoded there.
+    deferred: Option<WatchItem>,
     ended: bool,
 }
 
 impl WatchEncoder {
     /// Converts the watch into a stream of chunks. If `batch` is true, frames that are ready share one chunk.
     fn into_stream(self, batch: bool) -> impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static {
-        futures::stream::unfold(self, move |mut encoder| async move {
+        futures::stream::unfold((self, false), move |(mut encoder, is_behind)| async move {
+            // A long replay must yield, however fast the client reads.
+            if is_behind {
+                tokio::task::yield_now().await;
+            }
             let first = encoder.next().await?;
             if !batch {
-                return Some((Ok(first), encoder));
+                tokio::task::consume_budget().await;
+                return Some((Ok(first), (encoder, false)));
             }
             let mut chunk: Option<BytesMut> = None;
             while chunk.as_ref().map_or(first.len(), BytesMut::len) < CHUNK_BYTES && !encoder.ended {
@@ -133,17 +144,46 @@ impl WatchEncoder {
                 let Some(item) = encoder.watch.as_mut().ok().and_then(ResourceWatch::next_ready) else {
                     break;
                 };
+                if encoder.large_conversion(&item).is_some() {
+                    encoder.deferred = Some(item);
+                    break;
+                }
                 let next_frame = encoder.frame(&item);
                 chunk.get_or_insert_with(|| BytesMut::from(&first[..])).extend_from_slice(&next_frame);
             }
-            Some((Ok(chunk.map_or(first, BytesMut::freeze)), encoder))
+            let chunk = chunk.map_or(first, BytesMut::freeze);
+            let is_behind = chunk.len() >= CHUNK_BYTES;
+            Some((Ok(chunk), (encoder, is_behind)))
         })
     }
 
-    /// Returns the next frame, or `None` after the watch has ended. Cancel safe.
+    /// Returns the object's JSON if it is large and must be converted for this watcher alone.
+    fn large_conversion<'a>(&self, item: &'a WatchItem) -> Option<&'a Bytes> {
+        let WatchItem::Change { object, event, .. } = item else { return None };
+        let is_shared = event.is_some() && self.negotiated.representation != Representation::Table;
+        let is_converted = !is_shared && !self.negotiated.is_verbatim();
+        Some(object.body()).filter(|json| is_converted && json.len() >= LARGE_OBJECT_BYTES)
+    }
+
+    /// Like `frame`, but reserves memory for a large conversion and offloads it.
+    async fn frame_within_budget(&mut self, item: WatchItem) -> Bytes {
+        let Some(json) = self.large_conversion(&item) else { return self.frame(&item) };
+        let budget = self.budget.clone();
+        // Boxed so that waiting watches keep a small future.
+        let frame = Box::pin(budget.convert(json, || self.frame(&item))).await;
+        frame.unwrap_or_else(|status| {
+            self.ended = true;
+            error_frame(self.negotiated, &status)
+        })
+    }
+
+    /// Returns the next frame, or `None` after the watch has ended.
     async fn next(&mut self) -> Option<Bytes> {
         if self.ended {
             return None;
+        }
+        if let Some(item) = self.deferred.take() {
+            return Some(self.frame_within_budget(item).await);
         }
         let watch = match &mut self.watch {
             Ok(watch) => watch,
@@ -171,7 +211,7 @@ impl WatchEncoder {
                 self.ended = true;
                 Some(error_frame(self.negotiated, &status))
             }
-            Some(Ok(item)) => Some(self.frame(&item)),
+            Some(Ok(item)) => Some(self.frame_within_budget(item).await),
         }
     }
 

@@ -425,10 +425,10 @@ where
     let (sender, connection) = hyper::client::conn::http1::handshake::<_, Body>(TokioIo::new(stream))
         .await
         .map_err(|cause| cause.to_string())?;
-    plane.tasks.spawn(async move {
+    plane.tasks.spawn(plane.with_cpu_share(async move {
         // Connection errors also reach the caller that awaits the response.
         let _ = connection.with_upgrades().await;
-    });
+    }));
     Ok(sender)
 }
 

@@ -15,15 +15,21 @@ use http::header::{
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use tenant_request_budget::RequestBudget;
+use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
-use tokio_tungstenite::tungstenite::protocol::{Message, Role};
+use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
 
 use crate::proxy::kubelet::KubeletConnection;
 use crate::proxy::reverse_proxy;
 use crate::request::context::ApiRequest;
 use crate::transport::body::{Body, Response, empty};
+use crate::transport::delivery::SEND_TIMEOUT;
 use crate::transport::websocket_frames::FrameSplitter;
+
+/// Maximum size of a message from a client that only receives. Such messages are ignored.
+const MAX_IGNORED_MESSAGE_BYTES: usize = 4096;
 
 pub fn is_websocket(headers: &HeaderMap) -> bool {
     let has_token = |name, expected: &str| {
@@ -218,15 +224,23 @@ where
     // Watch events are text. Logs are arbitrary bytes.
     let text = protocols.is_empty();
     let long_running_guard = request.long_running_guard.lock().take();
+    let budget = RequestBudget::current();
     let sending = request.plane.with_cpu_share(async move {
         let _running = long_running_guard;
         let Ok(upgraded) = upgrade.await else { return };
-        let mut socket = WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, None).await;
+        let config = WebSocketConfig::default()
+            .read_buffer_size(MAX_IGNORED_MESSAGE_BYTES)
+            .max_frame_size(Some(MAX_IGNORED_MESSAGE_BYTES))
+            .max_message_size(Some(MAX_IGNORED_MESSAGE_BYTES));
+        let mut socket =
+            WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config)).await;
         let mut chunks = std::pin::pin!(chunks);
         loop {
             tokio::select! {
                 chunk = chunks.next() => {
                     let Some(Ok(chunk)) = chunk else { break };
+                    // The chunk, the message and the socket's buffer.
+                    let Ok(_allowance) = budget.hold(3 * chunk.len()) else { return };
                     let message = if base64 {
                         Message::text(base64::engine::general_purpose::STANDARD.encode(&chunk))
                     } else if text {
@@ -234,18 +248,23 @@ where
                     } else {
                         Message::binary(chunk)
                     };
-                    if socket.send(message).await.is_err() {
+                    if !matches!(timeout(SEND_TIMEOUT, socket.send(message)).await, Ok(Ok(()))) {
                         return;
                     }
                 }
                 // Client messages are ignored except for close. Reading also responds to pings.
                 incoming = socket.next() => match incoming {
                     Some(Ok(Message::Close(_))) | Some(Err(_)) | None => return,
-                    Some(Ok(_)) => {}
+                    // Without waiting here, a client that does not read could queue pongs without limit.
+                    Some(Ok(_)) => {
+                        if timeout(SEND_TIMEOUT, socket.flush()).await.is_err() {
+                            return;
+                        }
+                    }
                 },
             }
         }
-        let _ = socket.close(None).await;
+        let _ = timeout(SEND_TIMEOUT, socket.close(None)).await;
     });
     request.spawn_upgraded(sending);
     Ok(response)

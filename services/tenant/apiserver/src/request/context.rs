@@ -3,16 +3,12 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use api_machinery::Status;
-use bytes::Bytes;
 use http::{HeaderMap, Method, Uri};
-use http_body::Body as _;
 use hyper::upgrade::OnUpgrade;
 use parking_lot::Mutex;
 use tenant_admission::{AuditAnnotations, WarningRecorder};
 use tenant_auth::CredentialChain;
 use tenant_client::UserInfo;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use crate::codec::negotiate::Accept;
@@ -20,10 +16,7 @@ use crate::control_plane::ControlPlane;
 use crate::metrics::GaugeGuard;
 use crate::request::info::RequestInfo;
 use crate::request::query::QueryParams;
-use crate::transport::body::{self, BODY_LIMIT_BYTES, Body};
-
-/// Bodies up to this size do not wait for the large-body budget. Nearly all requests are below it.
-const SMALL_BODY_BYTES: u64 = 64 * 1024;
+use crate::transport::body::Body;
 
 /// An authenticated and authorized request, as handlers receive it. The body is passed separately, in
 /// `RequestPayload`.
@@ -47,8 +40,6 @@ pub struct ApiRequest {
     pub deadline: Option<Instant>,
     pub warnings: WarningRecorder,
     pub annotations: AuditAnnotations,
-    /// This request's share of the cluster's budget for large bodies, held until the handler returns.
-    pub body_permit: Mutex<Option<OwnedSemaphorePermit>>,
     /// Counts this request in the long-running gauge. A task that takes over the connection takes the guard.
     /// Otherwise the response body holds it.
     pub long_running_guard: Mutex<Option<GaugeGuard>>,
@@ -76,23 +67,6 @@ impl ApiRequest {
 
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
-    }
-
-    /// Reads the whole request body. A large body first waits for the cluster's large-body budget, which
-    /// bounds memory use regardless of the number of requests.
-    ///
-    /// # Errors
-    /// Returns 413 if the body exceeds the size limit.
-    pub async fn read_body(&self, body: Body) -> Result<Bytes, Status> {
-        let max_bytes = BODY_LIMIT_BYTES as u64;
-        let expected = body.size_hint().upper().unwrap_or(max_bytes).min(max_bytes);
-        if expected > SMALL_BODY_BYTES {
-            let kib = u32::try_from(expected.div_ceil(1024)).unwrap_or(u32::MAX);
-            let permit = self.plane.body_budget.clone().acquire_many_owned(kib).await;
-            *self.body_permit.lock() =
-                Some(permit.map_err(|_| Status::unavailable("the server is stopping"))?);
-        }
-        body::read(body).await
     }
 }
 

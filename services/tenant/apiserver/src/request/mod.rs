@@ -6,6 +6,7 @@
 //!
 //! Not here: decoding the body (`codec`).
 
+pub mod budget;
 pub mod context;
 mod credential_watch;
 pub mod info;

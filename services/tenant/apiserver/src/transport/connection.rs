@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::control_plane::{ControlPlane, StartError};
 use crate::pipeline;
 use crate::transport::body::{Request, Response, erase};
+use crate::transport::delivery::{ConnectionMonitor, StreamExecutor};
 use crate::transport::write_coalescing::CorkedStream;
 
 /// The client's verified TLS certificate chain, leaf first.
@@ -37,7 +38,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// per followed log and per pod connection to the API.
 pub const MAX_CONCURRENT_STREAMS: u32 = 576;
 /// Flow control window per stream. One stalled stream of a tunnel must not stall the others.
-const STREAM_WINDOW_BYTES: u32 = 128 * 1024;
+pub const STREAM_WINDOW_BYTES: u32 = 128 * 1024;
 /// Flow control window per connection, enough for 64 stalled streams. It also limits the memory that a
 /// hostile client can hold per connection, so it is less than the sum over all streams.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
@@ -56,8 +57,10 @@ pub enum AcceptError {
 
 /// Builds the HTTP settings, which are the same for every cluster. Tasks spawned by a connection count toward
 /// its tenant's CPU share.
-fn http_builder(cpu_share: &TenantShare) -> Builder<TenantShare> {
-    let mut builder = Builder::new(cpu_share.clone());
+fn http_builder(cpu_share: &TenantShare) -> Builder<StreamExecutor> {
+    let mut builder = Builder::new(StreamExecutor(cpu_share.clone()));
+    // Without this, hyper may copy a response, and `ConnectionMonitor` would consider it sent.
+    builder.http1().writev(true);
     builder.http1().timer(TokioTimer::new()).header_read_timeout(Duration::from_secs(30));
     builder
         .http2()
@@ -128,18 +131,22 @@ pub async fn serve_connection<S, F>(
 {
     let stream = CorkedStream::new(stream);
     let cork = stream.clone();
+    let monitor = ConnectionMonitor::new(cpu_share.memory().clone());
+    let service_monitor = monitor.clone();
     let service = service_fn(move |request: hyper::Request<Incoming>| {
         if request.version() == http::Version::HTTP_2 {
             cork.enable();
         }
-        // Box the future. Otherwise a watch's stream would keep the future's memory for its whole duration.
-        handler(request.map(|body| erase(DrainOnDrop::new(body)))).map(Ok::<_, Infallible>).boxed()
+        let handle =
+            |request: hyper::Request<Incoming>| handler(request.map(|body| erase(DrainOnDrop::new(body))));
+        service_monitor.handle(request, handle).map(Ok::<_, Infallible>)
     });
     let http = http_builder(cpu_share);
     let mut connection = pin!(http.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service));
     let result = cpu_share.schedule(stream.drive(async {
         tokio::select! {
             result = connection.as_mut() => result,
+            reason = monitor.must_close() => Err(reason.into()),
             () = stopping.cancelled() => {
                 connection.as_mut().graceful_shutdown();
                 tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, connection.as_mut()).await.unwrap_or(Ok(()))

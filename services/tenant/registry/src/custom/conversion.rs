@@ -1,6 +1,6 @@
 //! Calls a CRD's conversion webhook.
 //!
-//! One call converts all objects of a list. The response is not trusted with metadata: an object keeps its
+//! One call converts many objects of a list. The response is not trusted with metadata: an object keeps its
 //! name, UID and all other metadata except labels and annotations.
 //!
 //! Upstream: `apiextensions-apiserver/pkg/apiserver/conversion/webhook_converter.go`.
@@ -22,8 +22,7 @@ use crate::registry::Registry;
 /// The same timeout as upstream's client. It also limits how long a waiting request holds its flow control
 /// seat.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum size of a response. A list is converted in one call, and this process would hold that much of it
-/// in memory anyway.
+/// Maximum size of a response. It is far above a batch of objects, because another version may be larger.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 impl Registry {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use api_machinery::{Document, Object, Status};
 use parking_lot::Mutex;
 use store_mvcc::StoredEntry;
+use tenant_request_budget::{Pacer, estimate, reserve, reserve_to_write};
 use uuid::Uuid;
 
 use super::definition::{CrdVersion, CustomResource};
@@ -18,6 +19,9 @@ use crate::budget::{check_enlarged_copy, has_room_to_cache};
 use crate::convert;
 use crate::registry::{self, Registry, object_from_entry};
 use crate::resource::ResourceHandle;
+
+/// Decoded size of the objects in one call to a conversion webhook: several hundred ordinary objects.
+const CONVERSION_BATCH_BYTES: usize = 8 << 20;
 
 /// Caches the form in which an entry was last served, because lists and watches request it repeatedly.
 #[derive(Default)]
@@ -207,12 +211,31 @@ impl Registry {
         Ok(document)
     }
 
-    /// Converts stored objects to the version of `custom` in place, with at most one webhook call.
+    /// Converts stored objects to the version of `custom` in place, with one webhook call per batch.
     pub(crate) async fn serve_all(
         &self,
         custom: &CustomResource,
-        objects: &mut [Arc<Object>],
+        mut objects: &mut [Arc<Object>],
     ) -> Result<(), Status> {
+        let (mut pacer, mut converted_bytes) = (Pacer::start(), 0);
+        while !objects.is_empty() {
+            let (mut length, mut decoded_bytes) = (0, 0);
+            while length < objects.len() && decoded_bytes < CONVERSION_BATCH_BYTES {
+                decoded_bytes += estimate::json_bytes(objects[length].body());
+                converted_bytes += objects[length].body().len();
+                length += 1;
+            }
+            reserve(converted_bytes).await;
+            reserve_to_write(decoded_bytes).await;
+            let (batch, rest) = std::mem::take(&mut objects).split_at_mut(length);
+            self.serve_batch(custom, batch).await?;
+            objects = rest;
+            pacer.pace().await;
+        }
+        Ok(())
+    }
+
+    async fn serve_batch(&self, custom: &CustomResource, objects: &mut [Arc<Object>]) -> Result<(), Status> {
         let target_version = custom.info().gvk.api_version();
         // A single object must stay readable, so that it can be deleted.
         let is_list = objects.len() > 1;
