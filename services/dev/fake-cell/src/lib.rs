@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -18,10 +19,11 @@ use base_ids::ClusterId;
 use base_mtls::{ClientAuth, TlsIdentity};
 use base_net::tasks::TaskGroup;
 use fleet_rpc::{
-    AssignClusterRequest, AssignClusterResponse, Assignment, CloudReport, ClusterReport, GetUsageRequest,
-    GetUsageResponse, HealthUpdate, HeldDescriptor, IssueCredentialRequest, IssueCredentialResponse,
-    ListDescriptorsRequest, ListDescriptorsResponse, ReplicaHealth, ReportRequest, ReportResponse,
-    ResourceReport, WatchHealthRequest,
+    AssignClusterRequest, AssignClusterResponse, Assignment, CloudReport, ClusterFault, ClusterReport,
+    GetMembershipRequest, GetMembershipResponse, GetUsageRequest, GetUsageResponse, HealthUpdate,
+    HeldDescriptor, IssueCredentialRequest, IssueCredentialResponse, ListDescriptorsRequest,
+    ListDescriptorsResponse, ReplicaHealth, ReportRequest, ReportResponse, ResourceReport,
+    WatchHealthRequest,
 };
 use futures::{Stream, stream};
 use parking_lot::Mutex;
@@ -67,6 +69,7 @@ struct FakeState {
     /// Organizations whose assignments never get a response.
     stuck_organizations: Mutex<HashSet<String>>,
     frozen: watch::Sender<bool>,
+    accepts_moves: AtomicBool,
     health_changes: broadcast::Sender<ReplicaHealth>,
 }
 
@@ -94,6 +97,7 @@ impl FakeCell {
             replicas: Mutex::default(),
             stuck_organizations: Mutex::default(),
             frozen: watch::Sender::new(false),
+            accepts_moves: AtomicBool::new(false),
             health_changes: broadcast::Sender::new(64),
         });
         let cell =
@@ -149,6 +153,25 @@ impl FakeCell {
     /// Sets the JSON document that `GetUsage` returns for a cluster.
     pub fn set_usage(&self, cluster: ClusterId, json: String) {
         self.state.replicas.lock().entry(cluster.to_string()).or_default().usage_json = json;
+    }
+
+    /// Tells the managers that the cluster has caused a fault in this cell.
+    pub fn report_fault(&self, cluster: ClusterId, fault: ClusterFault) {
+        let mut replicas = self.state.replicas.lock();
+        let replica = replicas.entry(cluster.to_string()).or_default();
+        replica.health = ReplicaHealth { fault: Some(fault), ..empty_health(cluster) };
+        // Fails only if no manager is connected.
+        let _ = self.state.health_changes.send(replica.health.clone());
+    }
+
+    /// Makes the cell claim to lead every cluster, and accept every change of their replicas.
+    pub fn accept_moves(&self) {
+        for method in
+            ["SetVoters", "RemoveLearners", "DrainCluster", "RemoveCluster", "RemoveReplica", "DestroyBackup"]
+        {
+            self.set_response(method, FakeResponse::Empty);
+        }
+        self.state.accepts_moves.store(true, Ordering::Relaxed);
     }
 
     /// While the cell is frozen, managers receive nothing from it, as if its packets were dropped.
@@ -229,7 +252,7 @@ impl FakeState {
     fn watch_health(self: Arc<Self>) -> impl Stream<Item = Result<HealthUpdate, Status>> {
         let changes = self.health_changes.subscribe();
         let mut snapshot = self.describe(&[], |_, replica| replica.health.clone());
-        snapshot.retain(|health| health.leader_term > 0);
+        snapshot.retain(|health| health.leader_term > 0 || health.fault.is_some());
         stream::unfold((self, changes, Some(snapshot)), |(state, mut changes, snapshot)| async move {
             let replicas = match snapshot {
                 Some(snapshot) => snapshot,
@@ -280,6 +303,10 @@ async fn handle(
         "IssueCredential" => {
             unary(request, |_: IssueCredentialRequest| std::future::ready(IssueCredentialResponse::default()))
                 .await
+        }
+        "GetMembership" if cell.accepts_moves.load(Ordering::Relaxed) => {
+            let response = || GetMembershipResponse { leads: true, ..GetMembershipResponse::default() };
+            unary(request, |_: GetMembershipRequest| std::future::ready(response())).await
         }
         "WatchHealth" => {
             let watch = |_: tonic::Request<WatchHealthRequest>| {

@@ -4,7 +4,7 @@ use base_ids::Slug;
 use fleet_model::placement::explain::ClusterPlacement;
 use fleet_model::placement::rebalance::{RebalanceStatus, UpdateRebalance};
 use fleet_model::replication::{CellState, MoveReplica, ResizeCluster, UpdateCell};
-use fleet_model::{CellInfo, ClusterRef, Operation};
+use fleet_model::{CellInfo, Cluster, ClusterRef, Operation, Organization};
 
 use crate::lifecycle::cluster_path;
 use crate::{ClientError, ManagerClient};
@@ -29,6 +29,20 @@ impl ManagerClient {
         request: &MoveReplica,
     ) -> Result<Operation, ClientError> {
         self.post(&format!("{}/move", cluster_path(org, cluster)), Some(request)).await
+    }
+
+    /// Ends a cluster's quarantine. Operator only. Fails with 409 if only its organization is quarantined.
+    pub async fn release_cluster(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+    ) -> Result<Cluster, ClientError> {
+        self.post(&format!("{}/release", cluster_path(org, cluster)), None::<&()>).await
+    }
+
+    /// Ends the quarantines of an organization's deleted and purged clusters. Operator only.
+    pub async fn release_organization(&self, org: &Slug) -> Result<Organization, ClientError> {
+        self.post(&format!("/api/v1/organizations/{org}/release"), None::<&()>).await
     }
 
     /// Returns the cells of a cluster's replicas, and the placement rule's verdict about all others. Operator only.

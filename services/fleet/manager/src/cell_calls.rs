@@ -115,7 +115,9 @@ pub(crate) async fn remove(state: &ManagerState, cluster: &Cluster) -> Result<()
         client.remove_cluster(RemoveClusterRequest { cluster_id: cluster.id.to_string() }).await
     };
     let results = join_all(cells.iter().map(|cell| call_cell(state, cell, true, call))).await;
-    all_succeeded(results)
+    all_succeeded(results)?;
+    join_all(cells.iter().map(|cell| state.observed.await_restart(cell))).await;
+    Ok(())
 }
 
 /// Asks each of the cluster's cells for its usage. The result is `None` for a cell that does not respond in time,

@@ -195,13 +195,17 @@ async fn list_descriptors(
     Ok(response.map_err(DriveError::Cell)?.into_inner().descriptors)
 }
 
-/// Returns `None` if this fleet has not signed the descriptor.
+/// Returns `None` if this fleet has not signed the descriptor, or if a dedicated cell presents that of a cluster that
+/// was not assigned to it.
 async fn adopt(
     state: &ManagerState,
     cell: &CellRow,
     held: &HeldDescriptor,
 ) -> Result<Option<Adoption>, DbError> {
     let Some(descriptor) = verify(&state.config.fleet_key, held) else { return Ok(None) };
+    if cell.dedicated && !descriptor.has_replica_on(cell.id) {
+        return Ok(None);
+    }
     let is_first = !journal::has_noticed_restore(state);
     let adoption =
         state.db.adopt_from_cell(cell.id, &descriptor, &held.signature, is_first, state.now()).await?;

@@ -384,13 +384,13 @@ impl Manager {
     /// Returns one host name for each replica that waits for a free dedicated cell, most urgent first. It is the
     /// host where the replica is now, if it has one. Replicas for which a free cell exists are not listed.
     ///
-    /// The caller is expected to start those cells. After the first call, this manager therefore accepts requests for
+    /// The caller is expected to start those cells. While it keeps calling, this manager therefore accepts requests for
     /// more dedicated cells than the fleet has.
     ///
     /// # Errors
     /// Fails if the database cannot be read.
     pub async fn hosts_needing_dedicated_cells(&self) -> Result<Vec<String>, ManagerError> {
-        self.state.replication.has_cells_on_demand.store(true, std::sync::atomic::Ordering::Relaxed);
+        *self.state.replication.demand_polled_at.lock() = Some(self.state.clock.monotonic());
         Ok(replication::isolation::waiting_hosts(&self.state).await?)
     }
 

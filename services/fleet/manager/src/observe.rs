@@ -15,7 +15,7 @@ use base_ids::{CellId, ClusterId};
 use fleet_model::fleet::CellResources;
 use fleet_model::{ActivityState, Cluster, ClusterState};
 use fleet_rpc::replica_health::Condition;
-use fleet_rpc::{HealthUpdate, WatchHealthRequest};
+use fleet_rpc::{ClusterFault, HealthUpdate, WatchHealthRequest};
 use futures::future::join_all;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, broadcast, watch};
@@ -37,6 +37,9 @@ const MAX_RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 /// Time that a caller waits for a new attempt to reach an unreachable cell. A cell that has just restarted
 /// responds well within it.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Time in which a dedicated cell stops after its replica was deleted. It waits half a second before it does.
+const RESTART_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Events that a subscriber may fall behind by: every cell of a large fleet, lost and found.
 const EVENT_CAPACITY: usize = 4096;
@@ -82,6 +85,8 @@ struct CellStatus {
     resources: Option<CellResources>,
     /// The replicas whose status is not the default.
     replicas: HashMap<ClusterId, ReplicaStatus>,
+    /// The clusters that this cell refuses to serve.
+    faults: HashMap<ClusterId, ClusterFault>,
 }
 
 /// The fields of `ReplicaHealth`.
@@ -153,6 +158,10 @@ impl FleetSnapshot {
                 true => status.replicas.remove(&cluster),
                 false => status.replicas.insert(cluster, replica),
             };
+            match &health.fault {
+                Some(fault) => status.faults.insert(cluster, fault.clone()),
+                None => status.faults.remove(&cluster),
+            };
             self.set_claim(cluster, cell, replica.leader_term);
             changed.push(cluster);
         }
@@ -204,6 +213,28 @@ impl ObservedFleet {
         self.snapshot.read().cell(cell)?.resources
     }
 
+    pub(crate) fn is_dedicated(&self, cell: CellId) -> bool {
+        self.link(cell).is_some_and(|link| link.row.lock().dedicated)
+    }
+
+    /// Returns the faults that reachable cells report.
+    pub(crate) fn faults(&self) -> Vec<(CellId, ClusterId, ClusterFault)> {
+        let (snapshot, mut faults) = (self.snapshot.read(), Vec::new());
+        for (cell, status) in &snapshot.cells {
+            let reported = status.iter().flat_map(|status| &status.faults);
+            faults.extend(reported.map(|(cluster, fault)| (*cell, *cluster, fault.clone())));
+        }
+        faults
+    }
+
+    /// Call this after a cell has deleted a replica, and before recording that. A dedicated cell now restarts, and
+    /// must not count as free because of a report from before.
+    pub(crate) async fn await_restart(&self, cell: &CellRow) {
+        if cell.dedicated {
+            let _ = tokio::time::timeout(RESTART_TIMEOUT, self.lost(cell.id)).await;
+        }
+    }
+
     pub(crate) fn is_full(&self, cell: CellId) -> bool {
         self.snapshot.read().cell(cell).is_some_and(|status| status.full)
     }
@@ -236,7 +267,11 @@ impl ObservedFleet {
         let all_down = outages.len() == cluster.cells.len();
         // During a change, only the Raft group knows the current voters.
         let no_quorum = cluster.operation.is_none() && outages.len() * 2 >= cluster.cells.len();
-        if cluster.state != ClusterState::Ready || !(all_down || no_quorum) {
+        if cluster.state != ClusterState::Ready {
+            None
+        } else if cluster.is_at_fault() && !cluster.cells.iter().any(|cell| self.is_dedicated(*cell)) {
+            Some("the cluster is quarantined, and waits for a dedicated cell")
+        } else if !(all_down || no_quorum) {
             None
         } else if outages.contains(&ReplicaOutage::NoKey) {
             Some("the cluster's encryption key is not available")
@@ -473,6 +508,9 @@ async fn receive_health(
             drop_foreign_replicas(state, cell.id, &mut own_clusters, &mut update).await;
         }
         let changed = state.observed.snapshot.write().apply(cell.id, &update);
+        if !cell.dedicated && update.replicas.iter().any(|replica| replica.fault.is_some()) {
+            state.replication.wake_isolation.notify_one();
+        }
         if let Some(providers) = update.providers {
             state.providers.update(cell.id, providers.reports);
         }

@@ -11,7 +11,7 @@ use fleet_rpc::GetStatsRequest;
 use futures::future::join_all;
 
 use crate::db::{CellRow, DbError};
-use crate::{ManagerState, backup_verification, members, recovery};
+use crate::{ManagerState, backup_verification, members, recovery, replication};
 
 /// A cell that responds more slowly is shown without its measurements.
 const STATS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,6 +52,7 @@ pub(crate) async fn without_cell_stats(
         members,
         cells: cells.iter().map(cell_status).collect(),
         clusters: count_clusters(state, cells).await?,
+        isolation: replication::isolation::status(state, cells).await?,
         manager_backup_age_seconds: settings.backup.is_some().then_some(backup_age),
         backup_verification_failures: backup_verification::summary(state).await?.failed,
     })

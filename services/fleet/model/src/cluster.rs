@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::activity::{ActivityState, Hibernation};
+use crate::isolation::{Isolation, Quarantine};
 use crate::labels::{Labels, LabelsPatch, present};
 use crate::spec::ClusterSpec;
 
@@ -82,6 +83,15 @@ pub struct Cluster {
     /// True if requests to delete the cluster are refused.
     #[serde(default)]
     pub deletion_protection: bool,
+    /// The requested isolation.
+    #[serde(default)]
+    pub isolation: Isolation,
+    /// `dedicated` once all replicas are on dedicated cells, otherwise `shared`.
+    #[serde(default)]
+    pub effective_isolation: Isolation,
+    /// Present while the cluster is quarantined.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quarantine: Option<Quarantine>,
     /// Present if the cluster was deleted and has not been purged yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention: Option<Retention>,
@@ -97,6 +107,13 @@ pub struct Cluster {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
     pub operation: Option<OperationId>,
+}
+
+impl Cluster {
+    /// Returns true if the cluster is quarantined for a fault of its own, and not only with its organization.
+    pub fn is_at_fault(&self) -> bool {
+        self.quarantine.as_ref().is_some_and(Quarantine::is_at_fault)
+    }
 }
 
 /// The period in which a deleted cluster can be recovered.
@@ -147,6 +164,9 @@ pub struct CreateCluster {
     /// If true, the cluster cannot be deleted until an admin turns this off.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deletion_protection: bool,
+    /// With `dedicated`, each replica gets a process of its own. The default is `shared`.
+    #[serde(default, skip_serializing_if = "Isolation::is_shared")]
+    pub isolation: Isolation,
     #[serde(flatten, serialize_with = "ClusterSpec::serialize_non_default")]
     pub spec: ClusterSpec,
 }
@@ -161,6 +181,7 @@ impl CreateCluster {
             provider: None,
             labels: Labels::new(),
             deletion_protection: false,
+            isolation: Isolation::Shared,
             spec: ClusterSpec::default(),
         }
     }
@@ -181,6 +202,10 @@ pub struct UpdateCluster {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub deletion_protection: Option<bool>,
+    /// The replicas move while the cluster serves. A quarantined cluster stays on dedicated cells.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub isolation: Option<Isolation>,
 }
 
 /// Request to issue a kubeconfig.

@@ -12,11 +12,11 @@ use serde::de::{DeserializeSeed, Error, IntoDeserializer, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
 use crate::labels::Labels;
-use crate::{ClusterSpec, CreateCluster};
+use crate::{ClusterSpec, CreateCluster, Isolation};
 
 /// The names of the fields in [`OwnFields`].
-const OWN_FIELDS: [&str; 6] =
-    ["name", "kubernetes_version", "replicas", "provider", "labels", "deletion_protection"];
+const OWN_FIELDS: [&str; 7] =
+    ["name", "kubernetes_version", "replicas", "provider", "labels", "deletion_protection", "isolation"];
 
 /// The fields of a request that are not part of the specification. `None` means absent.
 #[derive(Default)]
@@ -27,6 +27,7 @@ struct OwnFields {
     provider: Option<Option<String>>,
     labels: Option<Labels>,
     deletion_protection: Option<bool>,
+    isolation: Option<Isolation>,
 }
 
 impl<'de> Deserialize<'de> for CreateCluster {
@@ -54,6 +55,7 @@ impl<'de> Visitor<'de> for RequestVisitor {
             provider: own_fields.provider.flatten(),
             labels: own_fields.labels.unwrap_or_default(),
             deletion_protection: own_fields.deletion_protection.unwrap_or_default(),
+            isolation: own_fields.isolation.unwrap_or_default(),
             spec,
         })
     }
@@ -103,6 +105,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for SpecFields<'_, A> {
                 "provider" => read_once(map, &key, &mut own_fields.provider)?,
                 "labels" => read_once(map, &key, &mut own_fields.labels)?,
                 "deletion_protection" => read_once(map, &key, &mut own_fields.deletion_protection)?,
+                "isolation" => read_once(map, &key, &mut own_fields.isolation)?,
                 name if names.contains(&name) => return seed.deserialize(name.into_deserializer()).map(Some),
                 // The manager parses this message, so it has the same format as serde's.
                 name => {
@@ -142,7 +145,7 @@ mod tests {
     fn request_is_one_flat_object_without_defaults() {
         let full = concat!(
             r#"{"name":"a","kubernetes_version":"v1.36.0","replicas":3,"provider":"aws","#,
-            r#""labels":{"team":"red"},"deletion_protection":true,"dual_stack":true}"#
+            r#""labels":{"team":"red"},"deletion_protection":true,"isolation":"dedicated","dual_stack":true}"#
         );
         for (input, expected) in [
             (full, full),

@@ -13,6 +13,7 @@ pub mod enrollment;
 pub mod fleet;
 mod host_port;
 pub mod identity;
+pub mod isolation;
 pub mod labels;
 mod operation;
 pub mod placement;
@@ -34,6 +35,7 @@ pub use cluster::{
     Kubeconfig, NodeBinary, Receipt, ReceiptResource, RecoverCluster, Retention, UpdateCluster, Version,
 };
 pub use host_port::{HostPort, ParseHostPortError};
+pub use isolation::{Isolation, Quarantine, QuarantineCause};
 pub use operation::{DeletedResource, Operation, OperationKind, OperationState, OrganizationEvent};
 pub use pool::{
     CreateNodePool, MAX_POOL_SIZE, Machine, MachineState, MachineType, NodePool, NodePoolState, Taint,

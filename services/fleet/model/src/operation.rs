@@ -19,6 +19,9 @@ pub enum OperationKind {
     ClusterResize,
     #[serde(rename = "cluster.move")]
     ClusterMove,
+    /// Records that the cluster was quarantined. It ends at once, and a move follows.
+    #[serde(rename = "cluster.quarantine")]
+    ClusterQuarantine,
     #[serde(rename = "nodepool.create")]
     NodePoolCreate,
     #[serde(rename = "nodepool.resize")]
@@ -31,11 +34,12 @@ pub enum OperationKind {
 }
 
 impl OperationKind {
-    const ALL: [OperationKind; 7] = [
+    const ALL: [OperationKind; 8] = [
         OperationKind::ClusterCreate,
         OperationKind::ClusterDelete,
         OperationKind::ClusterResize,
         OperationKind::ClusterMove,
+        OperationKind::ClusterQuarantine,
         OperationKind::NodePoolCreate,
         OperationKind::NodePoolResize,
         OperationKind::NodePoolDelete,
@@ -46,6 +50,7 @@ impl OperationKind {
             OperationKind::ClusterDelete => "cluster.delete",
             OperationKind::ClusterResize => "cluster.resize",
             OperationKind::ClusterMove => "cluster.move",
+            OperationKind::ClusterQuarantine => "cluster.quarantine",
             OperationKind::NodePoolCreate => "nodepool.create",
             OperationKind::NodePoolResize => "nodepool.resize",
             OperationKind::NodePoolDelete => "nodepool.delete",

@@ -13,7 +13,8 @@ use base_ids::{CellId, ClusterId, Slug};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::placement::{ObservedCell, ObservedCells, PlacementRule, Rejection, without};
+use crate::Isolation;
+use crate::placement::{ObservedCells, PlacementRule, Rejection, without};
 
 /// Allowed difference between two cells' leader counts, or a tenth if that is more. A transfer restarts a
 /// cluster's controllers, which is too costly for a smaller imbalance.
@@ -88,6 +89,8 @@ pub struct MoveReplica {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterReplicas {
     pub desired: u8,
+    /// The kind of cell that the replicas belong on.
+    pub isolation: Isolation,
     pub members: Vec<CellId>,
     pub joining: Vec<CellId>,
     pub leaving: Vec<CellId>,
@@ -110,13 +113,31 @@ impl ClusterReplicas {
         self.joining.is_empty() && self.leaving.is_empty()
     }
 
-    /// Returns true if the cluster has too few or too many replicas, has one on an evacuating cell, or breaks
+    /// Returns true if the cluster has too few or too many replicas, has one that must leave its cell, or breaks
     /// the placement rule.
     pub fn needs_change(&self, fleet: &ObservedCells) -> bool {
-        let (rule, staying) = (PlacementRule::new(fleet, self.desired), self.staying());
+        let (rule, staying) = (PlacementRule::for_cluster(fleet, self), self.staying());
         let must_move =
-            |cell: &CellId| is_evacuating(*cell, fleet) || rule.violation(*cell, &staying).is_some();
+            |cell: &CellId| self.must_leave(*cell, fleet) || rule.violation(*cell, &staying).is_some();
         staying.len() != usize::from(self.desired) || staying.iter().any(must_move)
+    }
+
+    /// Returns true if the cluster lacks a replica, or has one that must leave its cell.
+    pub fn needs_cells(&self, fleet: &ObservedCells) -> bool {
+        let staying = self.staying();
+        staying.len() < usize::from(self.desired) || staying.iter().any(|cell| self.must_leave(*cell, fleet))
+    }
+
+    /// Returns true if `cell` is evacuating, or is of the wrong kind for the cluster's isolation.
+    fn must_leave(&self, cell: CellId, fleet: &ObservedCells) -> bool {
+        fleet.get(&cell).is_some_and(|cell| cell.is_evacuating() || cell.check_kind(self.isolation).is_err())
+    }
+
+    pub(crate) fn no_room(&self, needed: usize, found: usize) -> PlanError {
+        match self.isolation {
+            Isolation::Shared => PlanError::NoRoom { needed, found },
+            Isolation::Dedicated => PlanError::NoDedicatedCell { missing: needed - found },
+        }
     }
 
     pub(crate) fn is_available(&self, cell: CellId, fleet: &ObservedCells) -> bool {
@@ -154,6 +175,8 @@ impl MembershipChange {
 pub enum PlanError {
     #[error("the change needs {needed} more cells that can take a replica, but only {found} can")]
     NoRoom { needed: usize, found: usize },
+    #[error("the cluster needs {missing} more free dedicated cells on suitable hosts")]
+    NoDedicatedCell { missing: usize },
     #[error("most of the cluster's replicas are unreachable or unreadable")]
     NoQuorum,
     #[error("the cluster has no replica on the source cell")]
@@ -163,44 +186,64 @@ pub enum PlanError {
 }
 
 /// Plans as much as is possible now of the change that gives a cluster its desired number of replicas and
-/// moves them off evacuating cells. The result is empty if nothing needs to change.
+/// moves them off evacuating cells and cells of the wrong kind. The result is empty if nothing needs to change.
 ///
 /// A replica with no available target stays where it is, so a drain never shrinks a cluster.
 ///
 /// # Errors
-/// [`PlanError::NoQuorum`] if most members are unavailable, and [`PlanError::NoRoom`] if a change is needed
-/// but no cell can take a replica.
+/// [`PlanError::NoQuorum`] if most members are unavailable, and [`PlanError::NoRoom`] or
+/// [`PlanError::NoDedicatedCell`] if a change is needed but no cell can take a replica.
 pub fn plan(replicas: &ClusterReplicas, fleet: &ObservedCells) -> Result<MembershipChange, PlanError> {
     check_quorum(replicas, fleet)?;
     let (change, cells) = plan_possible(replicas, fleet);
     let missing = usize::from(replicas.desired).saturating_sub(cells.len());
-    let needed = missing + cells.iter().filter(|cell| is_evacuating(**cell, fleet)).count();
-    if change.is_empty() && needed > 0 { Err(PlanError::NoRoom { needed, found: 0 }) } else { Ok(change) }
+    let needed = missing + cells.iter().filter(|cell| replicas.must_leave(**cell, fleet)).count();
+    if change.is_empty() && needed > 0 { Err(replicas.no_room(needed, 0)) } else { Ok(change) }
 }
 
 /// Like [`plan`], for a request: the change must reach the desired number of replicas.
 ///
 /// # Errors
-/// [`PlanError::NoQuorum`] if most members are unavailable, and [`PlanError::NoRoom`] if too few cells can
-/// take a replica.
+/// [`PlanError::NoQuorum`] if most members are unavailable, and [`PlanError::NoRoom`] or
+/// [`PlanError::NoDedicatedCell`] if too few cells can take a replica.
 pub fn plan_resize(replicas: &ClusterReplicas, fleet: &ObservedCells) -> Result<MembershipChange, PlanError> {
     check_quorum(replicas, fleet)?;
     let (change, cells) = plan_possible(replicas, fleet);
     let (before, desired) = (replicas.staying().len(), usize::from(replicas.desired));
     if cells.len() < desired {
-        return Err(PlanError::NoRoom { needed: desired - before, found: cells.len() - before });
+        return Err(replicas.no_room(desired - before, cells.len() - before));
     }
     Ok(change)
 }
 
+/// Returns the cells that a cluster would get now, and counts them as used in `fleet`. Also returns one host for
+/// each replica that would still wait for a dedicated cell: the host where it is, or one that could take it.
+pub fn reserve_cells(replicas: &ClusterReplicas, fleet: &mut ObservedCells) -> (Vec<CellId>, Vec<String>) {
+    let (change, mut cells) = plan_possible(replicas, fleet);
+    for cell in &change.join {
+        fleet.entry(*cell).and_modify(|cell| cell.replicas += 1);
+    }
+    if replicas.isolation.is_shared() {
+        return (change.join, Vec::new());
+    }
+    PlacementRule::new(fleet, replicas.desired).fill(&mut cells, usize::from(replicas.desired), |_| true);
+    cells.retain(|cell| replicas.must_leave(*cell, fleet));
+    (change.join, cells.iter().map(|cell| fleet[cell].host.clone()).collect())
+}
+
 /// Returns the change, and the cells that have a replica after it.
 fn plan_possible(replicas: &ClusterReplicas, fleet: &ObservedCells) -> (MembershipChange, Vec<CellId>) {
-    let (rule, desired) = (PlacementRule::new(fleet, replicas.desired), usize::from(replicas.desired));
+    let (rule, desired) = (PlacementRule::for_cluster(fleet, replicas), usize::from(replicas.desired));
     let mut staying = replicas.staying();
     // Sort the replicas that are most worth keeping first.
     staying.sort_by_key(|id| {
         let load = fleet.get(id).map(|cell| cell.replicas);
-        (!replicas.is_available(*id, fleet), is_evacuating(*id, fleet), replicas.leader != Some(*id), load)
+        (
+            !replicas.is_available(*id, fleet),
+            replicas.must_leave(*id, fleet),
+            replicas.leader != Some(*id),
+            load,
+        )
     });
     if staying.len() > desired {
         // Keep replicas that satisfy the rule together, unless they would have no quorum.
@@ -215,8 +258,9 @@ fn plan_possible(replicas: &ClusterReplicas, fleet: &ObservedCells) -> (Membersh
     let mut cells: Vec<CellId> = staying.iter().copied().take(desired).collect();
     rule.fill(&mut cells, desired, is_unused);
     for index in (0..cells.len()).rev() {
-        if is_evacuating(cells[index], fleet)
-            && let Some(target) = rule.best(&without(&cells, cells[index]), is_unused)
+        let from = cells[index];
+        if replicas.must_leave(from, fleet)
+            && let Some(target) = rule.best_replacement(from, &without(&cells, from), is_unused)
         {
             cells[index] = target;
         }
@@ -240,15 +284,15 @@ pub fn plan_move(
         return Err(PlanError::NoReplicaOnSource);
     }
     check_quorum(replicas, fleet)?;
-    let (rule, others) = (PlacementRule::new(fleet, replicas.desired), without(&replicas.staying(), from));
+    let (rule, others) = (PlacementRule::for_cluster(fleet, replicas), without(&replicas.staying(), from));
     let target = match to {
         Some(to) => {
             let verdict = replicas.check_unused(to).and_then(|()| rule.check(to, &others));
             verdict.map(|_| to).map_err(PlanError::UnsuitableTarget)?
         }
         None => rule
-            .best(&others, |cell| replicas.check_unused(cell).is_ok())
-            .ok_or(PlanError::NoRoom { needed: 1, found: 0 })?,
+            .best_replacement(from, &others, |cell| replicas.check_unused(cell).is_ok())
+            .ok_or(replicas.no_room(1, 0))?,
     };
     Ok(MembershipChange { join: vec![target], leave: vec![from] })
 }
@@ -298,10 +342,6 @@ fn has_quorum(voters: &[CellId], replicas: &ClusterReplicas, fleet: &ObservedCel
     voters.iter().filter(|cell| replicas.is_available(**cell, fleet)).count() * 2 > voters.len()
 }
 
-fn is_evacuating(cell: CellId, fleet: &ObservedCells) -> bool {
-    fleet.get(&cell).is_some_and(ObservedCell::is_evacuating)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -316,6 +356,7 @@ mod tests {
         let leader = cells.find('M').map(id);
         ClusterReplicas {
             desired,
+            isolation: Isolation::Shared,
             members: cells_with("mMu"),
             unreadable: cells_with("u"),
             joining: cells_with("j"),
@@ -371,6 +412,51 @@ mod tests {
                 change,
                 "{cells} {layout} {desired}"
             );
+        }
+    }
+
+    #[test]
+    fn replicas_move_to_the_kind_of_cell_that_the_isolation_asks_for() {
+        use Isolation::{Dedicated, Shared};
+        for (cells, layout, desired, isolation, change) in [
+            ("1 1I", "M", 1, Dedicated, "-+..."),
+            ("1 1IL", ".M", 1, Shared, "+-..."),
+            ("1 2I 1IH", "M", 1, Dedicated, "-.+.."),
+            ("1L 2 1IL", "..M", 1, Shared, "+.-.."),
+            ("1 2I 1IL", "M", 1, Dedicated, "-+..."),
+            ("1 1IL 1IU 1ID 2", "M", 1, Dedicated, "NoDedicatedCell { missing: 1 }"),
+            ("1D 1I", "M", 1, Shared, "NoRoom { needed: 1, found: 0 }"),
+            ("1ILD 1 2I", "M", 1, Dedicated, "-.+.."),
+            ("1 2 3 1I 1I", "Mmm", 3, Dedicated, "-..+."),
+            ("a1 b2 c3 a4I b2I", "Mmm", 3, Dedicated, "--.++"),
+            ("a1 b2 c3 a1IL a4I", ".mmM", 3, Dedicated, "NoDedicatedCell { missing: 2 }"),
+            ("1IL 2 3 2I 3I", "M", 3, Dedicated, "...++"),
+        ] {
+            let cluster = ClusterReplicas { isolation, ..replicas(layout, desired) };
+            assert!(cluster.needs_change(&fleet(cells)) && cluster.needs_cells(&fleet(cells)), "{cells}");
+            assert_eq!(render(plan(&cluster, &fleet(cells))), change, "{cells} {layout}");
+        }
+        for (isolation, to, expected) in [(Shared, 1, "DedicatedCell"), (Dedicated, 2, "SharedCell")] {
+            let cluster = ClusterReplicas { isolation, ..replicas("M", 1) };
+            let planned = plan_move(&cluster, &fleet(". I ."), id(0), Some(id(to)));
+            assert_eq!(render(planned), format!("UnsuitableTarget({expected})"));
+        }
+    }
+
+    #[test]
+    fn each_waiting_replica_names_a_host() {
+        for (cells, layout, desired, first, second) in [
+            ("1 2L", ".M", 1, "2", "2"),
+            ("1 1I", "M", 1, "", "1"),
+            ("1 1IU", "", 1, "1", "1"),
+            ("1 2 3 2I", "", 3, "1 3", "1 2 3"),
+            ("1 2 3 1IL", "...M", 3, "2 3", "2 3"),
+        ] {
+            let cluster = ClusterReplicas { isolation: Isolation::Dedicated, ..replicas(layout, desired) };
+            let mut observed = fleet(cells);
+            for expected in [first, second] {
+                assert_eq!(reserve_cells(&cluster, &mut observed).1.join(" "), expected, "{cells}");
+            }
         }
     }
 

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::fleet::{CellResources, FleetMember};
+use crate::isolation::IsolationStatus;
 
 // These thresholds match `services/run/packaging/monitoring/alerts.yaml`.
 const MIN_CERTIFICATE_VALIDITY: SignedDuration = SignedDuration::from_hours(14 * 24);
@@ -30,6 +31,8 @@ pub struct FleetStatus {
     pub members: Vec<FleetMember>,
     pub cells: Vec<CellStatus>,
     pub clusters: ClusterCounts,
+    #[serde(default)]
+    pub isolation: IsolationStatus,
     /// Time since the managers' database was last backed up. Absent if the fleet has no backup store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manager_backup_age_seconds: Option<u64>,
@@ -106,6 +109,11 @@ impl FleetStatus {
         let examples: Vec<String> = unavailable_examples.iter().map(ToString::to_string).collect();
         let message = format!("clusters without a quorum: {unavailable} ({})", examples.join(", "));
         check(*unavailable > 0, "ClustersUnavailable", message);
+        let IsolationStatus { quarantined_clusters, waiting_clusters, .. } = self.isolation;
+        let message = format!("quarantined clusters: {quarantined_clusters}");
+        check(quarantined_clusters > 0, "ClustersQuarantined", message);
+        let message = format!("clusters that wait for a dedicated cell: {waiting_clusters}");
+        check(waiting_clusters > 0, "DedicatedCellNeeded", message);
         for FleetMember { role, name, online, certificate_expires_at: expiry, .. } in &self.members {
             check(!online, "MemberOffline", format!("{role} {name} sends no heartbeats"));
             let message = format!("the certificate of {role} {name} expires at {expiry:.0}");
@@ -233,8 +241,10 @@ mod tests {
             status.cells[0].stats.as_mut().unwrap()
         }
         type Change = fn(&mut FleetStatus);
-        let cases: [(&str, Change); 14] = [
+        let cases: [(&str, Change); 16] = [
             ("ClustersUnavailable", |status| status.clusters.unavailable = 1),
+            ("ClustersQuarantined", |status| status.isolation.quarantined_clusters = 1),
+            ("DedicatedCellNeeded", |status| status.isolation.waiting_clusters = 1),
             ("MemberOffline", |status| status.members[0].online = false),
             ("CertificateExpiring", |status| status.members[0].certificate_expires_at = NOW),
             ("CellUnreachable", |status| status.cells[0].reachable = false),

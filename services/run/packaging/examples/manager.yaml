@@ -75,6 +75,8 @@ clusters:
   defaultReplicas: 3
   # The time for which a deleted cluster can be brought back. Default: 7d.
   deletionRetention: 7d
+  # Dedicated cells that one organization may use, besides those of its first two quarantined clusters. Default: 6.
+  dedicatedCellsPerOrganization: 6
 
 # Without this section, neither the clusters nor the manager's database are backed up.
 backup:

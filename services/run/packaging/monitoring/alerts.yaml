@@ -37,6 +37,20 @@ groups:
         annotations:
           summary: Some clusters have no quorum.
           runbook: docs/operations/runbook.md#roadsteadclustersunavailable
+      - alert: RoadsteadClustersQuarantined
+        expr: 'min(roadstead_fleet_clusters_quarantined) > 0'
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: A cluster caused a fault in a shared cell and is quarantined.
+          runbook: docs/operations/runbook.md#roadsteadclustersquarantined
+      - alert: RoadsteadDedicatedCellNeeded
+        expr: 'min(roadstead_fleet_clusters_awaiting_dedicated_cell) > 0'
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: A cluster waits for a dedicated cell.
+          runbook: docs/operations/runbook.md#roadsteaddedicatedcellneeded
       - alert: RoadsteadReplicasWithoutQuorum
         expr: 'roadstead_cell_replicas_without_quorum > 0'
         for: 2m

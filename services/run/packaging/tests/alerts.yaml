@@ -82,6 +82,38 @@ tests:
       - expr: count(ALERTS{alertname="RoadsteadClustersUnavailable",alertstate="firing"})
         eval_time: 1h
         exp_samples: []
+  - name: RoadsteadClustersQuarantined fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_clusters_quarantined', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadClustersQuarantined",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadClustersQuarantined stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_clusters_quarantined', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadClustersQuarantined",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadDedicatedCellNeeded fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_clusters_awaiting_dedicated_cell', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadDedicatedCellNeeded",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadDedicatedCellNeeded stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_clusters_awaiting_dedicated_cell', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadDedicatedCellNeeded",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
   - name: RoadsteadReplicasWithoutQuorum fires
     interval: 1m
     input_series:

@@ -56,6 +56,13 @@ impl DataSource for ClusterDataSource {
                     .computed(),
                 Attribute::bool("deletion_protection", "True if the manager refuses to delete the cluster.")
                     .computed(),
+                Attribute::text("isolation", "Requested isolation: `shared` or `dedicated`.").computed(),
+                Attribute::text(
+                    "effective_isolation",
+                    "`dedicated` if all replicas are on dedicated cells, otherwise `shared`.",
+                )
+                .computed(),
+                Attribute::bool("quarantined", "True while the cluster is quarantined.").computed(),
                 Attribute::text_list("cells", "IDs of the cells that host the cluster's replicas.")
                     .computed(),
                 Attribute::text_map("labels", "Labels of the cluster.").computed(),
@@ -90,6 +97,9 @@ impl DataSource for ClusterDataSource {
             .with("cloud_provider", cluster.provider.as_str())
             .with("dual_stack", cluster.spec.dual_stack)
             .with("deletion_protection", cluster.deletion_protection)
+            .with("isolation", cluster.isolation.as_str())
+            .with("effective_isolation", cluster.effective_isolation.as_str())
+            .with("quarantined", cluster.quarantine.is_some())
             .with("cells", crate::value::TerraformValue::List(cells))
             .with("labels", &cluster.labels)
             .with("endpoint", cluster.endpoint.as_deref())

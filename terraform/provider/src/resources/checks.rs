@@ -51,6 +51,15 @@ pub fn replicas(value: &TerraformValue) -> Result<(), String> {
     }
 }
 
+pub fn isolation(value: &TerraformValue) -> Result<(), String> {
+    match value {
+        TerraformValue::Text(text) if text.parse::<fleet_model::Isolation>().is_err() => {
+            Err(format!("The isolation must be \"shared\" or \"dedicated\", not {text:?}."))
+        }
+        _ => Ok(()),
+    }
+}
+
 pub fn size(value: &TerraformValue) -> Result<(), String> {
     check_range(value, 0, fleet_model::MAX_POOL_SIZE, "machines")
 }

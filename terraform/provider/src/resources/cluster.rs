@@ -5,7 +5,7 @@ use base_ids::{ClusterId, Slug};
 use fleet_client::{ClientError, ManagerClient};
 use fleet_model::labels::{Labels, LabelsPatch};
 use fleet_model::{
-    Cluster, ClusterRef, ClusterSpec, ClusterState, CreateCluster, OperationState, UpdateCluster,
+    Cluster, ClusterRef, ClusterSpec, ClusterState, CreateCluster, Isolation, OperationState, UpdateCluster,
 };
 
 use crate::diagnostic::Diagnostic;
@@ -94,6 +94,14 @@ impl Resource for ClusterResource {
                      cluster keeps its setting.",
                 )
                 .optional_computed(),
+                Attribute::text(
+                    "isolation",
+                    "`dedicated` gives each replica a process of its own, and `shared` does not. Can be updated in \
+                     place, without downtime. If it is not set, a new cluster is shared and an existing cluster \
+                     keeps its setting.",
+                )
+                .optional_computed()
+                .with_validator(checks::isolation),
                 Attribute::bool(
                     "purge_on_destroy",
                     "If true, destroying the cluster also destroys its data, keys and backups at once, which \
@@ -191,6 +199,10 @@ impl Resource for ClusterResource {
         };
         result.map_err(|error| client_diagnostic(&action, &error))?;
         let mut cluster = wait_until_ready(ctx, &org, id).await?;
+        if change.isolation.is_some() {
+            cluster =
+                wait_for_isolation(ctx, &org, id).await.map_err(|reason| reason.into_diagnostic(&action))?;
+        }
         if let Some(replicas) =
             create_request(planned)?.replicas.filter(|desired| *desired != cluster.replicas)
         {
@@ -274,6 +286,26 @@ pub(crate) async fn wait_for_operation(
     .await
 }
 
+/// Waits until the replicas have moved to the requested kind of cell. A quarantined cluster does not move back.
+async fn wait_for_isolation(
+    ctx: &RequestContext,
+    org: &Slug,
+    id: ClusterId,
+) -> Result<Cluster, crate::resource::WaitError> {
+    ctx.wait_for(|| async {
+        let cluster = ctx.client().cluster(org, id).await?;
+        let has_moved = cluster.effective_isolation == cluster.isolation && cluster.operation.is_none();
+        if has_moved || (cluster.isolation.is_shared() && cluster.quarantine.is_some()) {
+            return Ok(PollResult::Done(cluster));
+        }
+        Ok(PollResult::Pending(match cluster.operation {
+            Some(operation) => ctx.client().operation(org, operation).await?.message,
+            None => "moving the replicas".to_owned(),
+        }))
+    })
+    .await
+}
+
 /// Waits until the cluster is ready.
 async fn wait_until_ready(ctx: &RequestContext, org: &Slug, id: ClusterId) -> Result<Cluster, Diagnostic> {
     let result = ctx.wait_for(|| async {
@@ -308,6 +340,7 @@ fn create_request(planned: &AttributeMap) -> Result<CreateCluster, Diagnostic> {
         provider: planned.text("cloud_provider").map(str::to_owned),
         labels: planned.text_map("labels"),
         deletion_protection: planned.bool("deletion_protection").unwrap_or_default(),
+        isolation: isolation_of(planned).unwrap_or_default(),
         spec: ClusterSpec { dual_stack: planned.bool("dual_stack").unwrap_or_default() },
         ..CreateCluster::named(name_of(planned)?)
     })
@@ -321,7 +354,13 @@ fn update_request(state: &AttributeMap, planned: &AttributeMap) -> Result<Update
         deletion_protection: planned
             .bool("deletion_protection")
             .filter(|desired| state.bool("deletion_protection") != Some(*desired)),
+        isolation: isolation_of(planned)
+            .filter(|desired| isolation_of(state).unwrap_or_default() != *desired),
     })
+}
+
+fn isolation_of(object: &AttributeMap) -> Option<Isolation> {
+    object.text("isolation")?.parse().ok()
 }
 
 /// Returns the patch from the labels in `state` to the planned labels.
@@ -362,6 +401,7 @@ fn to_state(cluster: &Cluster, before: &AttributeMap) -> AttributeMap {
         .with("dual_stack", cluster.spec.dual_stack)
         .with("labels", labels_to_value(&cluster.labels, before))
         .with("deletion_protection", cluster.deletion_protection)
+        .with("isolation", cluster.isolation.as_str())
         .with("purge_on_destroy", before.get("purge_on_destroy").clone())
         .with("id", cluster.id.to_string())
         .with("endpoint", cluster.endpoint.as_deref())
@@ -447,6 +487,8 @@ mod tests {
             (config("web").with("kubernetes_version", "v1.35.0"), "refused"),
             (config("web").with("deletion_protection", true), r#"{"deletion_protection":true}"#),
             (config("web").with("deletion_protection", false).with("purge_on_destroy", true), "{}"),
+            (config("web").with("isolation", "shared"), "{}"),
+            (config("web").with("isolation", "dedicated"), r#"{"isolation":"dedicated"}"#),
             (config("web").with("dual_stack", false), "{}"),
             (config("web").with("dual_stack", true), "refused"),
         ] {

@@ -20,6 +20,8 @@ pub(crate) struct CellRow {
     pub(crate) rpc_address: SocketAddr,
     pub(crate) capacity: u32,
     pub(crate) clusters: u32,
+    /// True for a dedicated cell that has not deleted its former replica yet.
+    pub(crate) has_stale_replica: bool,
     pub(crate) state: CellState,
 }
 
@@ -36,6 +38,7 @@ impl FromDbRow for CellRow {
             capacity: row.count("capacity")?,
             // `cells` fills this in.
             clusters: 0,
+            has_stale_replica: row.flag("stale")?,
             state: CellState::parse(&state).ok_or_else(|| undecodable("state", state))?,
         })
     }
@@ -75,6 +78,9 @@ impl FromDbRow for RouteRow {
 }
 
 /// Selects the replicas that clients may reach, ordered by replica number. `$filter` must be a literal.
+///
+/// A quarantined cluster is routed to shared cells, which tell clients why they refuse it, only until it has a
+/// replica on a dedicated cell.
 macro_rules! select_routes {
     ($filter:literal) => {
         sql(concat!(
@@ -82,7 +88,10 @@ macro_rules! select_routes {
              FROM cluster_replicas r
                  JOIN clusters c ON c.id = r.cluster_id
                  JOIN cells ON cells.id = r.cell_id
-             WHERE c.state <> 'deleting' AND c.deleted_ms IS NULL AND r.role <> 'joining' ",
+             WHERE c.state <> 'deleting' AND c.deleted_ms IS NULL AND r.role <> 'joining'
+                 AND (c.quarantine IS NULL OR cells.dedicated = 1 OR NOT EXISTS
+                     (SELECT 1 FROM cluster_replicas peer JOIN cells own ON own.id = peer.cell_id
+                      WHERE peer.cluster_id = c.id AND peer.role <> 'joining' AND own.dedicated = 1)) ",
             $filter,
             " ORDER BY r.number"
         ))
@@ -173,7 +182,10 @@ impl ManagerDb {
     pub(crate) async fn cells(&self) -> Result<Vec<CellRow>, DbError> {
         let counts = self.replica_counts().await?;
         let mut cells: Vec<CellRow> = self
-            .all(sql("SELECT id, name, zone, host, dedicated, rpc_address, capacity, state FROM cells ORDER BY name"))
+            .all(sql("SELECT id, name, zone, host, dedicated, rpc_address, capacity, state,
+                 CASE WHEN dedicated = 1 THEN (SELECT COUNT(*) FROM stale_replicas s WHERE s.cell_id = cells.id)
+                     ELSE 0 END AS stale
+                 FROM cells ORDER BY name"))
             .await?;
         cells.iter_mut().for_each(|cell| cell.clusters = counts.get(&cell.id).copied().unwrap_or(0));
         Ok(cells)

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use base_clock::Timestamp;
 use base_ids::{ClusterId, OrgId};
 use fleet_model::{
-    ActivityState, Cluster, ClusterRef, ClusterSpec, ClusterState, Hibernation, OperationKind,
-    OperationState, Receipt, ReceiptResource, Retention, server_name,
+    ActivityState, Cluster, ClusterRef, ClusterSpec, ClusterState, Hibernation, Isolation, OperationKind,
+    OperationState, Quarantine, QuarantineCause, Receipt, ReceiptResource, Retention, server_name,
 };
 
 use super::forks::{ForkOrigin, insert_origin};
@@ -24,6 +24,10 @@ pub(crate) struct ClusterRow {
     pub(crate) drained: Option<Vec<ReceiptResource>>,
     /// True while the cluster is restored from its backup because all of its replicas were lost.
     pub(crate) recover_from_backup: bool,
+    /// True while the cluster is admitted to dedicated cells.
+    pub(crate) isolated: bool,
+    /// The generation at which the operator last released the cluster from quarantine.
+    pub(crate) released_generation: i64,
 }
 
 /// Selects clusters with their organization's name and their running operation. `$rest` must be a literal.
@@ -34,6 +38,11 @@ macro_rules! select_clusters {
                  c.generation, c.assigned_generation, c.drained, c.organization_id, o.name AS organization,
                  c.spec, c.dual_stack, c.replicas, c.recovery_generation,
                  COALESCE(c.deleted_name, c.name) AS name, c.deleted_ms, c.purge_ms, c.deletion_protection,
+                 c.isolation, c.isolated, c.quarantine, c.released_generation,
+                 (SELECT q.since_ms FROM quarantines q WHERE q.organization_id = c.organization_id
+                  ORDER BY q.since_ms LIMIT 1 OFFSET 1) AS second_quarantine_ms,
+                 (SELECT MIN(cells.dedicated) FROM cluster_replicas r JOIN cells ON cells.id = r.cell_id
+                  WHERE r.cluster_id = c.id) AS all_dedicated,
                  (SELECT string_agg(r.cell_id, ' ' ORDER BY r.number) FROM cluster_replicas r
                   WHERE r.cluster_id = c.id) AS cells,
                  (SELECT MAX(running.id) FROM operations running
@@ -65,6 +74,9 @@ impl FromDbRow for Cluster {
                 stored => stored,
             },
             deletion_protection: row.flag("deletion_protection")?,
+            isolation: row.parsed("isolation")?,
+            effective_isolation: Isolation::dedicated_if(row.maybe_number("all_dedicated")? == Some(1)),
+            quarantine: read_quarantine(row)?,
             retention,
             kubernetes_version: row.text("kubernetes_version")?,
             spec: ClusterSpec::from_json(&row.text("spec")?, row.flag("dual_stack")?)
@@ -81,6 +93,15 @@ impl FromDbRow for Cluster {
     }
 }
 
+/// Returns the cluster's own quarantine, or else that of its organization.
+fn read_quarantine(row: &DbRow) -> Result<Option<Quarantine>, sqlx::Error> {
+    if row.maybe_text("quarantine")?.is_some() {
+        return row.json("quarantine").map(Some);
+    }
+    let since = row.maybe_time("second_quarantine_ms")?;
+    Ok(since.map(|since| Quarantine { cause: QuarantineCause::Organization, activity: String::new(), since }))
+}
+
 impl FromDbRow for ClusterRow {
     fn read(row: &DbRow) -> Result<ClusterRow, sqlx::Error> {
         let drained = row.maybe_text("drained")?;
@@ -94,6 +115,8 @@ impl FromDbRow for ClusterRow {
             assigned_generation: row.number("assigned_generation")?,
             drained,
             recover_from_backup: row.maybe_number("recovery_generation")?.is_some(),
+            isolated: row.flag("isolated")?,
+            released_generation: row.number("released_generation")?,
         })
     }
 }
@@ -124,8 +147,9 @@ impl ManagerDb {
         tx.run(
             sql("INSERT INTO clusters
                      (id, organization_id, name, state, kubernetes_version, cell_id, created_ms, labels,
-                      provider, replicas, spec, dual_stack, deletion_protection)
-                 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13)")
+                      provider, replicas, spec, dual_stack, deletion_protection, isolation)
+                 VALUES ($1, $2, $3, $4, $5, COALESCE($6, (SELECT MIN(id) FROM cells)), $7, $8, $9, $10, $11, $12,
+                     $13, $14)")
             .bind(cluster.id)
             .bind(organization)
             .bind(&cluster.name)
@@ -139,7 +163,8 @@ impl ManagerDb {
             .bind(cluster.spec.to_json())
             // An older manager that is still running on this database reads only this column.
             .bind(cluster.spec.dual_stack)
-            .bind(cluster.deletion_protection),
+            .bind(cluster.deletion_protection)
+            .bind(cluster.isolation.as_str()),
         )
         .await?;
         for (number, cell) in (1_i64..).zip(&cluster.cells) {
@@ -275,13 +300,32 @@ impl ManagerDb {
         self.all(statement.bind(to_json(ids))).await
     }
 
-    /// Sets the name, labels and deletion protection from `after` and bumps the generation. Returns false if
+    /// Returns the clusters that need or use dedicated cells, that are created without cells, or that are being
+    /// resized or moved. Each part of the query reads a small index.
+    pub(crate) async fn isolation_candidates(&self) -> Result<Vec<ClusterRow>, DbError> {
+        self.all(select_clusters!(
+            "WHERE c.id IN (
+                 SELECT id FROM clusters WHERE isolation = 'dedicated' OR isolated = 1 OR quarantine IS NOT NULL
+                 UNION SELECT id FROM clusters WHERE organization_id IN
+                     (SELECT organization_id FROM quarantines GROUP BY organization_id HAVING COUNT(*) > 1)
+                 UNION SELECT cluster_id FROM cluster_replicas
+                     WHERE cell_id IN (SELECT id FROM cells WHERE dedicated = 1)
+                 UNION SELECT id FROM clusters unplaced WHERE state <> 'ready' AND state = 'creating'
+                     AND NOT EXISTS (SELECT 1 FROM cluster_replicas r WHERE r.cluster_id = unplaced.id)
+                 UNION SELECT cluster_id FROM operations
+                     WHERE state = 'running' AND kind IN ('cluster.resize', 'cluster.move'))"
+        ))
+        .await
+    }
+
+    /// Sets the name, labels, deletion protection and isolation from `after` and bumps the generation. Returns false if
     /// they no longer match `before`, or if the cluster is deleted or being purged.
     pub(crate) async fn update_cluster(&self, before: &Cluster, after: &Cluster) -> Result<bool, DbError> {
         let changed = self
             .run(
-                sql("UPDATE clusters SET name = $4, labels = $5, deletion_protection = $7, generation = generation + 1
-                     WHERE id = $1 AND name = $2 AND labels = $3 AND deletion_protection = $6
+                sql("UPDATE clusters SET name = $4, labels = $5, deletion_protection = $7, isolation = $9,
+                         generation = generation + 1
+                     WHERE id = $1 AND name = $2 AND labels = $3 AND deletion_protection = $6 AND isolation = $8
                          AND state <> 'deleting' AND deleted_ms IS NULL")
                 .bind(before.id)
                 .bind(&before.name)
@@ -289,7 +333,9 @@ impl ManagerDb {
                 .bind(&after.name)
                 .bind(to_json(&after.labels))
                 .bind(before.deletion_protection)
-                .bind(after.deletion_protection),
+                .bind(after.deletion_protection)
+                .bind(before.isolation.as_str())
+                .bind(after.isolation.as_str()),
             )
             .await?;
         Ok(changed > 0)

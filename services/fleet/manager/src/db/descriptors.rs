@@ -45,6 +45,10 @@ impl ClusterDescriptor {
         number(&self.cluster, "generation")
     }
 
+    pub(crate) fn has_replica_on(&self, cell: CellId) -> bool {
+        self.replicas.iter().any(|replica| text(replica, "cell_id") == cell.to_string())
+    }
+
     /// Returns true while the cluster must be restored from its backup.
     fn is_recovering(&self) -> bool {
         number(&self.cluster, "recovery_generation") > 0
@@ -292,6 +296,13 @@ pub(super) async fn adopt(
     }
     replace_pools(tx, schema, id, descriptor).await?;
     replace_replicas(tx, schema, id, descriptor).await?;
+    if let DescriptorSource::Cell { cell, .. } = source {
+        // A dedicated cell has one replica. Outdated rows must not send it the cluster that it had before.
+        let others = sql("DELETE FROM cluster_replicas
+             WHERE cluster_id <> $1 AND cell_id IN (SELECT id FROM cells WHERE id = $2 AND dedicated = 1)");
+        tx.run(others.bind(id).bind(cell)).await?;
+    }
+    super::isolation::count_quarantine(tx, id, now).await?;
     retire_removed_cells(tx).await?;
     if source != DescriptorSource::Journal {
         // The journal lacks these changes, so the requests behind them are unknown.

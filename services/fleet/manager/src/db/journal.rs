@@ -45,6 +45,7 @@ const JOURNALED_TABLES: &[(&str, &[&str])] = &[
     ("members", ALL_CHANGES),
     // Updates of an organization only take its lock.
     ("organizations", &["INSERT", "DELETE"]),
+    ("quarantines", ALL_CHANGES),
     ("receipts", &["INSERT"]),
     ("removed_members", &["INSERT"]),
     // Revocations only accumulate until they expire.

@@ -16,6 +16,7 @@ pub(crate) mod dump;
 mod fleet;
 mod forks;
 mod idempotency;
+mod isolation;
 pub(crate) mod journal;
 mod leases;
 mod members;

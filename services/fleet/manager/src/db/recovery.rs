@@ -7,6 +7,7 @@ use base_clock::Timestamp;
 use base_ids::{CellId, ClusterId};
 use fleet_model::recovery::RecoveringCluster;
 
+use super::isolation::claim_cells;
 use super::members::retire_cell;
 use super::replication::desired_replicas;
 use super::{CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, SqlStatement, sql};
@@ -135,26 +136,27 @@ impl ManagerDb {
         tx.commit().await.map(|()| true)
     }
 
-    /// Returns the recovering clusters without replicas, each with the number that it should have.
+    /// Returns the recovering clusters that wait for shared cells, each with its desired number of replicas.
     pub(crate) async fn unplaced_clusters(&self) -> Result<Vec<(ClusterId, u8)>, DbError> {
         let select = sql(
             "SELECT id, replicas FROM clusters c WHERE recovery_generation IS NOT NULL AND state = 'ready'
-             AND NOT EXISTS (SELECT 1 FROM cluster_replicas r WHERE r.cluster_id = c.id)",
+             AND isolated = 0 AND NOT EXISTS (SELECT 1 FROM cluster_replicas r WHERE r.cluster_id = c.id)",
         );
         let rows: Vec<UnplacedRow> = self.all(select).await?;
         Ok(rows.into_iter().map(|UnplacedRow(id, replicas)| (id, replicas)).collect())
     }
 
-    /// Gives a recovering cluster its new replicas. Does nothing if it has some already.
-    pub(crate) async fn place_recovering_cluster(
-        &self,
-        id: ClusterId,
-        cells: &[CellId],
-    ) -> Result<(), DbError> {
+    /// Gives a recovering or new cluster its replicas. Does nothing if it has some already, or if a dedicated cell
+    /// was taken.
+    pub(crate) async fn insert_first_replicas(&self, id: ClusterId, cells: &[CellId]) -> Result<(), DbError> {
         let mut tx = self.begin().await?;
-        let claim = sql("UPDATE clusters SET generation = generation + 1, cell_id = $2
-             WHERE id = $1 AND recovery_generation IS NOT NULL AND state = 'ready'");
-        if tx.run(claim.bind(id).bind(cells.first().copied())).await? == 0 {
+        let claim = sql(
+            "UPDATE clusters SET generation = generation + 1, cell_id = $2
+             WHERE id = $1 AND (state = 'creating' OR (recovery_generation IS NOT NULL AND state = 'ready'))",
+        );
+        if tx.run(claim.bind(id).bind(cells.first().copied())).await? == 0
+            || !claim_cells(&mut tx, cells).await?
+        {
             return Ok(());
         }
         // A cell that was lost and has returned must first delete its old replica.

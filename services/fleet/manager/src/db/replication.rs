@@ -5,8 +5,10 @@
 
 use base_clock::Timestamp;
 use base_ids::{CellId, ClusterId, Slug};
+use fleet_model::Isolation;
 use fleet_model::replication::{CellState, ClusterReplicas, MembershipChange};
 
+use super::isolation::claim_cells;
 use super::operations::{OperationRow, insert_operation};
 use super::placement::request_check;
 use super::{CountRow, DbError, DbRow, FromDbRow, ManagerDb, SqlStatement, sql, undecodable};
@@ -36,7 +38,7 @@ pub(crate) struct StaleReplica {
 macro_rules! select_placements {
     ($rest:literal) => {
         sql(concat!(
-            "SELECT c.id, c.generation, c.epoch, c.changing, c.rebalance_ms, c.provider, c.replicas,
+            "SELECT c.id, c.generation, c.epoch, c.changing, c.rebalance_ms, c.provider, c.replicas, c.isolated,
                  (SELECT string_agg(cell_id, ' ') FROM cluster_replicas WHERE cluster_id = c.id AND role = 'member') AS members,
                  (SELECT string_agg(cell_id, ' ') FROM cluster_replicas WHERE cluster_id = c.id AND role = 'joining') AS joining,
                  (SELECT string_agg(cell_id, ' ') FROM cluster_replicas WHERE cluster_id = c.id AND role = 'leaving') AS leaving,
@@ -68,6 +70,7 @@ impl FromDbRow for ReplicaPlacement {
             provider: row.text("provider")?,
             replicas: ClusterReplicas {
                 desired: desired_replicas(row)?,
+                isolation: Isolation::dedicated_if(row.flag("isolated")?),
                 members: parse_cell_ids(row, "members")?,
                 joining: parse_cell_ids(row, "joining")?,
                 leaving: parse_cell_ids(row, "leaving")?,
@@ -118,7 +121,7 @@ impl ManagerDb {
     }
 
     /// Starts a change with its operation, or extends the current one. Returns false if the rows have changed
-    /// since `observed` was read.
+    /// since `observed` was read, or if a dedicated cell was taken.
     pub(crate) async fn change_replicas(
         &self,
         observed: &ReplicaPlacement,
@@ -133,7 +136,7 @@ impl ManagerDb {
             .bind(*cell)
         });
         let statements = join.chain(change.leave.iter().map(|cell| set_role(id, *cell, "leaving"))).collect();
-        self.update_replicas(observed, statements, operation).await
+        self.update_replicas(observed, &change.join, statements, operation).await
     }
 
     /// Reverses a change: joining replicas leave, and leaving replicas stay.
@@ -160,7 +163,7 @@ impl ManagerDb {
         let stay = observed.replicas.leaving.iter().map(|cell| set_role(observed.cluster, *cell, "member"));
         // The reversal is not optional, or it could be reversed in turn.
         let reversed = ReplicaPlacement { rebalance_started: None, ..observed.clone() };
-        self.update_replicas(&reversed, leave.chain(stay).chain(also).collect(), None).await
+        self.update_replicas(&reversed, &[], leave.chain(stay).chain(also).collect(), None).await
     }
 
     /// Records that the group's voters are now the remaining replicas. Clients are routed to those, and the
@@ -169,7 +172,7 @@ impl ManagerDb {
         let joined = observed.replicas.joining.iter().map(|cell| set_role(observed.cluster, *cell, "member"));
         let retired =
             observed.replicas.leaving.iter().flat_map(|cell| retire_replica(observed.cluster, *cell));
-        self.update_replicas(observed, joined.chain(retired).collect(), None).await
+        self.update_replicas(observed, &[], joined.chain(retired).collect(), None).await
     }
 
     /// Records a forced recovery on `survivor`. All other replicas become stale, and any change in progress
@@ -191,7 +194,7 @@ impl ManagerDb {
             sql("UPDATE clusters SET epoch = $2 WHERE id = $1").bind(id).bind(epoch),
             end_operation(id, "failed", "the cluster was recovered from one replica", now),
         ]);
-        self.update_replicas(observed, statements, None).await
+        self.update_replicas(observed, &[], statements, None).await
     }
 
     /// Completes the change and its operation, so that another can start.
@@ -206,7 +209,10 @@ impl ManagerDb {
         if tx.run(statement.bind(observed.cluster).bind(observed.generation)).await? == 0 {
             return Ok(false);
         }
-        tx.run(end_operation(observed.cluster, "succeeded", "the replicas are in place", now)).await?;
+        // An isolated cluster may wait for more cells. `finish_waiting_operation` ends its operation.
+        if observed.replicas.isolation.is_shared() {
+            tx.run(end_operation(observed.cluster, "succeeded", "the replicas are in place", now)).await?;
+        }
         tx.run(request_check(observed.cluster)).await?;
         tx.commit().await.map(|()| true)
     }
@@ -258,6 +264,7 @@ impl ManagerDb {
     async fn update_replicas(
         &self,
         observed: &ReplicaPlacement,
+        new_cells: &[CellId],
         statements: Vec<SqlStatement>,
         operation: Option<&OperationRow>,
     ) -> Result<bool, DbError> {
@@ -276,6 +283,7 @@ impl ManagerDb {
             )
             .await?
             == 0
+            || !claim_cells(&mut tx, new_cells).await?
         {
             return Ok(false);
         }

@@ -26,8 +26,8 @@ use super::credentials::require_ready;
 use super::extract::NewId;
 use super::{ApiResult, AppState, clusters};
 use crate::db::ForkOrigin;
-use crate::lifecycle::backup;
 use crate::lifecycle::driver::DriveError;
+use crate::lifecycle::{backup, isolation};
 use crate::problem::{ApiError, DATA_LOST};
 use crate::{ManagerState, backup_verification};
 
@@ -103,7 +103,7 @@ pub(super) async fn undelete(
     responses((status = 201, description = "The new cluster is ready. If creation takes longer than 10 s, its state is `creating` and \
      `operation` identifies the running operation.", body = Fork,
             headers(("Roadstead-Operation" = String, description = "ID of the operation that creates the cluster"))),
-        (status = 409, description = "The name is already in use, or the backup does not contain this point or cannot be read.", body = Problem)))]
+        (status = 409, description = "The name is already in use, the source is quarantined, or the backup does not contain this point or cannot be read.", body = Problem)))]
 pub(super) async fn fork(
     state: AppState,
     ctx: OrganizationContext,
@@ -113,6 +113,8 @@ pub(super) async fn fork(
     let source =
         state.db.cluster(ctx.organization.id, &request.source).await?.ok_or(ApiError::NotFound("cluster"))?;
     super::hibernation::check_not_hibernated_by_operator(&state, &ctx.caller, source.id).await?;
+    // The copy would cause the same fault in a shared cell.
+    isolation::check_not_quarantined(&source, "be forked")?;
     // Verify first, so that an unreadable point does not leave a cluster behind.
     let origin = match state.db.fork_origin(ClusterId::from_uuid(new_id.id)).await? {
         Some(stored_origin) => stored_origin,
@@ -126,6 +128,7 @@ pub(super) async fn fork(
     let cluster = CreateCluster {
         replicas: request.replicas,
         provider,
+        isolation: source.isolation,
         spec: source.spec,
         ..CreateCluster::named(request.name)
     };

@@ -15,8 +15,8 @@ use super::body::JsonBody;
 use super::extract::{NewId, PageQuery, page};
 use super::{ApiResult, AppState};
 use crate::db::ForkOrigin;
-use crate::lifecycle::clusters;
 use crate::lifecycle::deletion::{self, DeletionRequest};
+use crate::lifecycle::{clusters, isolation};
 use crate::observe;
 use crate::problem::ApiError;
 
@@ -88,8 +88,19 @@ pub(super) async fn update(
     ctx: ClusterContext,
     JsonBody(change): JsonBody<UpdateCluster>,
 ) -> ApiResult<Json<Cluster>> {
-    let cluster = clusters::update(&state, ctx.cluster, &change, ctx.role >= Role::Admin).await?;
+    let cluster =
+        clusters::update(&state, &ctx.organization, ctx.cluster, &change, ctx.role >= Role::Admin).await?;
     Ok(Json(crate::names::with_endpoint(&state, cluster)))
+}
+
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/release", operation_id = "release_cluster",
+    params(("organization" = String, Path), ("cluster" = String, Path)),
+    responses((status = 200, description = "The cluster's quarantine has ended. It moves back to shared cells unless its `isolation` is `dedicated`.", body = Cluster),
+        (status = 409, description = "The cluster is quarantined only because of its organization.", body = Problem)))]
+pub(super) async fn release(state: AppState, ctx: ClusterContext) -> ApiResult<Json<Cluster>> {
+    let cluster = isolation::release_cluster(&state, &ctx.cluster).await?;
+    tracing::info!(tenant = %cluster.id, by = ctx.caller.name(), "cluster was released from quarantine");
+    Ok(Json(observe::with_status(&state, cluster)))
 }
 
 /// Options of a deletion.

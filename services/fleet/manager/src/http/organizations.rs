@@ -11,6 +11,7 @@ use super::extract::{NewId, PageQuery, page};
 use super::{ApiResult, AppState};
 use crate::auth::Caller;
 use crate::db::DbError;
+use crate::lifecycle::isolation;
 use crate::problem::ApiError;
 
 #[utoipa::path(get, path = "/api/v1/organizations", params(PageQuery), operation_id = "list_organizations",
@@ -81,4 +82,13 @@ pub(super) async fn delete(state: AppState, ctx: OrganizationContext) -> ApiResu
         }
         Err(error) => Err(error.into()),
     }
+}
+
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/release", params(("organization" = String, Path)),
+    operation_id = "release_organization",
+    responses((status = 200, description = "The quarantines of the organization's deleted and purged clusters have ended, and no longer count against it.", body = Organization)))]
+pub(super) async fn release(state: AppState, ctx: OrganizationContext) -> ApiResult<Json<Organization>> {
+    isolation::release_deleted_clusters(&state, ctx.organization.id).await?;
+    tracing::info!(organization = %ctx.organization.name, by = ctx.caller.name(), "deleted clusters were released from quarantine");
+    Ok(Json(ctx.organization))
 }

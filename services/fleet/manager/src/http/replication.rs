@@ -23,6 +23,7 @@ use super::extract::NewId;
 use super::{ApiResult, AppState};
 use crate::db::{CellRow, OperationRow, ReplicaPlacement};
 use crate::lifecycle::driver::drive_soon;
+use crate::lifecycle::isolation;
 use crate::lifecycle::operations::new_operation;
 use crate::problem::{ApiError, FieldErrors, MAX_PATCH_ATTEMPTS, concurrent_modification};
 use crate::{ManagerState, observe, replication};
@@ -49,7 +50,13 @@ pub(super) async fn resize(
     let mut errors = FieldErrors::default();
     errors.check("/replicas", check_replicas(request.replicas));
     errors.into_result()?;
-    start_change(&state, &ctx, new_id, Some(request.replicas), plan_resize).await.map(accepted)
+    isolation::check_resize(&state, ctx.organization.id, &ctx.cluster, request.replicas).await?;
+    let decide = |replicas: &ClusterReplicas, fleet: &ObservedCells| match plan_resize(replicas, fleet) {
+        // The operation waits until the cells have started.
+        Err(PlanError::NoDedicatedCell { .. }) => Ok(MembershipChange::default()),
+        planned => planned,
+    };
+    start_change(&state, &ctx, new_id, Some(request.replicas), decide).await.map(accepted)
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/move", operation_id = "move_replica",
@@ -104,6 +111,7 @@ pub(super) async fn placement(state: AppState, ctx: ClusterContext) -> ApiResult
         // The cluster is being created or purged.
         None => ClusterReplicas {
             desired: ctx.cluster.replicas,
+            isolation: ctx.cluster.isolation,
             members: ctx.cluster.cells.clone(),
             ..Default::default()
         },
@@ -141,7 +149,12 @@ pub(super) async fn reverse(
     let placement =
         state.db.placement(ctx.cluster.id).await?.filter(|placement| !placement.replicas.is_settled());
     let mut placement = placement.ok_or_else(|| {
-        ApiError::Conflict("the change can no longer be canceled: the voters have changed already".to_owned())
+        let reason = if ctx.cluster.isolation.is_dedicated() || ctx.cluster.quarantine.is_some() {
+            "the change cannot be canceled now; change the cluster's isolation or number of replicas instead"
+        } else {
+            "the change can no longer be canceled: the voters have changed already"
+        };
+        ApiError::Conflict(reason.to_owned())
     })?;
     if let Some(before) = operation_row.size_before.and_then(|size| u8::try_from(size).ok()) {
         placement.replicas.desired = before;

@@ -64,6 +64,7 @@ pub(crate) fn all() -> Vec<RouteSpec> {
     use RequiredAccess::{AnyAdmin, Cluster, Filtered, Operator, Organization, Public, SignedIn};
     use Role::{Admin, Developer, Viewer};
     const ORG: &str = "/api/v1/organizations/{organization}";
+    const RELEASE_ORG: &str = "/api/v1/organizations/{organization}/release";
     const MEMBERS: &str = "/api/v1/organizations/{organization}/members";
     const MEMBER: &str = "/api/v1/organizations/{organization}/members/{user}";
     const CLUSTERS: &str = "/api/v1/organizations/{organization}/clusters";
@@ -75,6 +76,7 @@ pub(crate) fn all() -> Vec<RouteSpec> {
     const WAKE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/wake";
     const RESIZE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/resize";
     const MOVE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/move";
+    const RELEASE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/release";
     const PLACEMENT: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/placement";
     const KUBECONFIG: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/kubeconfig";
     const STORAGE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/storage";
@@ -112,6 +114,7 @@ pub(crate) fn all() -> Vec<RouteSpec> {
         route(POST, "/api/v1/organizations", Operator, organizations::create),
         route(GET, ORG, Filtered(Viewer), organizations::get),
         route(DELETE, ORG, Organization(Role::Operator), organizations::delete),
+        route(POST, RELEASE_ORG, Organization(Role::Operator), organizations::release),
         route(GET, MEMBERS, Organization(Admin), organization_members::list),
         route(POST, MEMBERS, Organization(Admin), organization_members::create),
         route(PATCH, MEMBER, Organization(Admin), organization_members::update),
@@ -128,6 +131,7 @@ pub(crate) fn all() -> Vec<RouteSpec> {
         route(POST, WAKE, Cluster(Developer), hibernation::wake),
         route(POST, RESIZE, Cluster(Developer), replication::resize),
         route(POST, MOVE, Cluster(Role::Operator), replication::move_replica),
+        route(POST, RELEASE, Cluster(Role::Operator), clusters::release),
         route(GET, PLACEMENT, Cluster(Role::Operator), replication::placement),
         route(POST, KUBECONFIG, Cluster(Viewer), credentials::kubeconfig),
         route(GET, USAGE, Cluster(Viewer), usage::get),

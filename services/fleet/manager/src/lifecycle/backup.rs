@@ -1,6 +1,7 @@
 //! The role of backups in a cluster's lifecycle: a fork is filled from one before it becomes ready, and
 //! purging a cluster deletes its backup.
 
+use base_ids::CellId;
 use fleet_model::Cluster;
 use fleet_rpc::cell_client::CellClient;
 use fleet_rpc::restore_cluster_request::Action;
@@ -10,6 +11,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use super::driver::DriveError;
+use crate::db::CellRow;
 use crate::{ManagerState, cell_calls};
 
 /// If the cluster is a fork, fills it from its source's backup and returns true. Idempotent.
@@ -28,7 +30,10 @@ pub(super) async fn fill_fork(state: &ManagerState, cluster: &Cluster) -> Result
 /// Deletes the cluster's backup. Call it only when no replica is left that could write to it. Returns false
 /// if backups are disabled.
 pub(super) async fn destroy(state: &ManagerState, cluster: &Cluster) -> Result<bool, DriveError> {
-    let response = call_any_cell(state, cluster, |mut cell| async move {
+    // A dedicated cell has forgotten the cluster by now, and is not trusted to confirm a deletion.
+    let mut on_shared_cells = cluster.clone();
+    on_shared_cells.cells.retain(|cell| !state.observed.is_dedicated(*cell));
+    let response = call_any_cell(state, &on_shared_cells, |mut cell| async move {
         cell.destroy_backup(DestroyBackupRequest { cluster_id: cluster.id.to_string() }).await
     });
     Ok(response.await?.destroyed)
@@ -46,7 +51,7 @@ pub(crate) async fn restore(
     response.await.map_err(classify_error)
 }
 
-/// Calls the cluster's own cells, which have its latest changes, and falls back to another cell if they are
+/// Calls the cluster's own cells, which have its latest changes, and falls back to a shared cell if they are
 /// unavailable.
 pub(crate) async fn call_any_cell<T, F>(
     state: &ManagerState,
@@ -61,12 +66,20 @@ where
         response => return response,
     };
     let cells = state.db.cells().await?;
-    // A dedicated cell is trusted only with its own cluster.
-    let fallback_cell = cells.iter().find(|cell| {
-        !cell.dedicated && !cluster.cells.contains(&cell.id) && state.observed.is_reachable(cell.id)
-    });
+    let fallback_cell = any_shared_cell(state, &cells, &cluster.cells);
     let response = call(state.cells.client(fallback_cell.ok_or(failure)?)?).await;
     response.map(Response::into_inner).map_err(|status| classify_error(DriveError::Cell(status)))
+}
+
+/// Returns a reachable cell other than `excluded` that may be told about any cluster. A dedicated cell may not.
+pub(crate) fn any_shared_cell<'a>(
+    state: &ManagerState,
+    cells: &'a [CellRow],
+    excluded: &[CellId],
+) -> Option<&'a CellRow> {
+    cells
+        .iter()
+        .find(|cell| !cell.dedicated && !excluded.contains(&cell.id) && state.observed.is_reachable(cell.id))
 }
 
 /// Converts the status codes whose messages are meant for the tenant (`backup.proto`).

@@ -10,13 +10,16 @@ use base_ids::{ClusterId, OperationId, Slug};
 use fleet_model::labels::check_labels;
 use fleet_model::replication::check_replicas;
 use fleet_model::{
-    Cluster, ClusterState, CreateCluster, DEFAULT_VERSION, OperationKind, OperationState, Organization,
-    UpdateCluster, server_name,
+    Cluster, ClusterState, CreateCluster, DEFAULT_VERSION, Isolation, OperationKind, OperationState,
+    Organization, UpdateCluster, server_name,
 };
 
+use super::backup::any_shared_cell;
 use super::driver::drive_soon;
+use super::isolation;
 use super::operations::new_operation;
 use super::placement::{default_replicas, place_cluster};
+use crate::changefeed::Topic;
 use crate::db::{DbError, ForkOrigin};
 use crate::problem::{ApiError, FieldErrors, MAX_PATCH_ATTEMPTS, concurrent_modification};
 use crate::validation::{check_identifier, check_name};
@@ -39,6 +42,7 @@ pub(crate) async fn create(
     origin: Option<ForkOrigin>,
 ) -> Result<(Cluster, Option<OperationId>), ApiError> {
     validate_create(&request)?;
+    let is_placed_later = is_placed_later(&request, origin);
     let started_operation = if is_retry && state.db.cluster_row(id).await?.is_some() {
         None
     } else {
@@ -46,7 +50,13 @@ pub(crate) async fn create(
     };
     // This runs in a separate task, so it continues if the client disconnects.
     let reconcile_task = drive_soon(state, id);
-    let _ = tokio::time::timeout(CREATE_WAIT_TIMEOUT, reconcile_task).await;
+    let ready = async {
+        let _ = reconcile_task.await;
+        if is_placed_later {
+            wait_until_created(state, id).await;
+        }
+    };
+    let _ = tokio::time::timeout(CREATE_WAIT_TIMEOUT, ready).await;
     let row = state.db.cluster_row(id).await?;
     if let Some(started_operation) = started_operation.filter(|_| origin.is_some())
         && let Some(operation_row) = state.db.operation(organization.id, started_operation).await?
@@ -57,6 +67,22 @@ pub(crate) async fn create(
     let row = row.ok_or(ApiError::NotFound("cluster"))?;
     let operation = row.cluster.operation.or(started_operation);
     Ok((row.cluster, operation))
+}
+
+/// Returns true if the cluster is inserted without replicas, and waits for its turn at the dedicated cells.
+///
+/// A fork is filled on shared cells and moves afterwards, because a dedicated cell may not read another cluster's
+/// backup.
+fn is_placed_later(request: &CreateCluster, origin: Option<ForkOrigin>) -> bool {
+    request.isolation.is_dedicated() && origin.is_none()
+}
+
+async fn wait_until_created(state: &ManagerState, id: ClusterId) {
+    let mut changes = state.feed.subscribe(Topic::Clusters);
+    while let Ok(Some(row)) = state.db.cluster_row(id).await
+        && row.cluster.state == ClusterState::Creating
+        && changes.changed().await.is_ok()
+    {}
 }
 
 /// Validates the constraints that the request's types do not express.
@@ -87,11 +113,18 @@ async fn insert(
     origin: Option<ForkOrigin>,
 ) -> Result<Option<OperationId>, ApiError> {
     super::deletion::check_deleted_cluster_limit(state, organization.id).await?;
+    isolation::check_organization(state, organization.id).await?;
     let replicas = match request.replicas {
         Some(replicas) => replicas,
         None => default_replicas(state).await?,
     };
-    let cells = place_cluster(state, replicas).await?;
+    let is_placed_later = is_placed_later(&request, origin);
+    let cells = if is_placed_later {
+        // This cell only stands in for the dedicated cells in the choice of a cloud provider.
+        any_shared_cell(state, &state.db.cells().await?, &[]).map(|cell| cell.id).into_iter().collect()
+    } else {
+        place_cluster(state, replicas).await?
+    };
     if let Some(name) = &request.provider {
         let mut errors = FieldErrors::default();
         // Any of the cells may become the leader, so all of them must have the cloud provider.
@@ -115,16 +148,22 @@ async fn insert(
         kubernetes_version: request.kubernetes_version.unwrap_or_else(|| DEFAULT_VERSION.to_owned()),
         spec: request.spec,
         replicas,
-        cells,
+        cells: if is_placed_later { Vec::new() } else { cells },
         provider,
         labels: request.labels,
         deletion_protection: request.deletion_protection,
+        isolation: request.isolation,
+        effective_isolation: Isolation::Shared,
+        quarantine: None,
         retention: None,
         operation: None,
         server_name: server_name(&id),
         endpoint: None,
         created_at: state.now(),
     };
+    if cluster.isolation.is_dedicated() {
+        isolation::check_dedicated(state, organization.id, &cluster, replicas).await?;
+    }
     let operation = new_operation(state, organization.id, OperationKind::ClusterCreate, &cluster);
     match state.db.insert_cluster(organization.id, &cluster, &operation, origin).await {
         Ok(()) => {
@@ -141,6 +180,7 @@ async fn insert(
 /// Applies a patch to a cluster and returns the result. Only an admin may turn deletion protection off.
 pub(crate) async fn update(
     state: &Arc<ManagerState>,
+    organization: &Organization,
     cluster: Cluster,
     change: &UpdateCluster,
     is_admin: bool,
@@ -163,6 +203,10 @@ pub(crate) async fn update(
         errors.check("/name", check_name(&after.name));
         errors.add_nested("/labels", check_labels(&after.labels));
         errors.into_result()?;
+        after.isolation = change.isolation.unwrap_or(before.isolation);
+        if after.isolation.is_dedicated() && before.isolation.is_shared() {
+            isolation::check_dedicated(state, organization.id, &after, after.replicas).await?;
+        }
         if after == before {
             return Ok(after);
         }

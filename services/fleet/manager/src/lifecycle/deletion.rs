@@ -143,12 +143,15 @@ async fn start(
 /// its cells.
 ///
 /// # Errors
-/// `Conflict` if the name is taken, or if the cluster is no longer in its retention period.
+/// `Conflict` if the name is taken, the cluster is no longer in its retention period, or the organization is
+/// quarantined.
 pub(crate) async fn recover(
     state: &Arc<ManagerState>,
     cluster: &Cluster,
     name: Option<Slug>,
 ) -> Result<(), ApiError> {
+    let row = state.db.cluster_row(cluster.id).await?.ok_or(ApiError::NotFound("cluster"))?;
+    super::isolation::check_organization(state, row.organization_id).await?;
     let (id, name) = (cluster.id, name.unwrap_or_else(|| cluster.name.clone()));
     let mut errors = FieldErrors::default();
     errors.check("/name", check_name(&name));

@@ -101,6 +101,8 @@ async fn run_steps(state: &ManagerState, id: ClusterId) -> Result<(), DriveError
         let step_result = match step {
             ClusterStep::Nothing => return Ok(()),
             ClusterStep::Assign if plan::is_update(&row) => return Ok(()),
+            // The cluster waits for dedicated cells (`replication::isolation`).
+            ClusterStep::Assign if row.cluster.cells.is_empty() => return Ok(()),
             ClusterStep::Assign => assign(state, &row).await,
             ClusterStep::Retain => retain(state, &row).await,
             ClusterStep::Drain => drain(state, &row).await,
@@ -165,6 +167,8 @@ pub(crate) async fn prepare_assignment(
         },
         generation: row.generation,
         recover_from_backup: row.recover_from_backup,
+        quarantined: cluster.is_at_fault(),
+        released_generation: row.released_generation,
         ..Assignment::default()
     };
     // Cells may create the cluster only until its creation is confirmed.
@@ -270,6 +274,13 @@ async fn request_drain(
     let id = row.cluster.id;
     // Remove the route first, so that clients cannot write during the deletion.
     routing::publish_one(state, row.cluster.id).await?;
+    // The cluster was still waiting for its first cells.
+    if row.cluster.cells.is_empty()
+        && row.assigned_generation == 0
+        && state.db.stale_replicas(Some(id)).await?.is_empty()
+    {
+        return Ok(DrainOutcome::Drained(Vec::new()));
+    }
     let lost = maintenance::lost_cells(state, &state.db.cells().await?);
     if row.cluster.cells.iter().all(|cell| lost.contains(cell)) {
         return Ok(DrainOutcome::CellsLost);

@@ -14,6 +14,7 @@ pub(crate) mod changes;
 pub(crate) mod clusters;
 pub(crate) mod deletion;
 pub(crate) mod driver;
+pub(crate) mod isolation;
 pub(crate) mod operations;
 pub(crate) mod placement;
 pub(crate) mod plan;

@@ -111,6 +111,7 @@ pub(crate) fn cancel(kind: OperationKind, state: OperationState) -> CancelAction
         OperationKind::Unknown => {
             CancelAction::Refuse("the operation is from a newer version; try again after the upgrade")
         }
+        OperationKind::ClusterQuarantine => CancelAction::Refuse("only the operator can end a quarantine"),
         OperationKind::ClusterCreate => CancelAction::DeleteCluster,
         OperationKind::NodePoolCreate => CancelAction::DeletePool,
         OperationKind::NodePoolResize => CancelAction::ResizeBack,
@@ -143,6 +144,9 @@ mod tests {
                 provider: String::new(),
                 labels: Default::default(),
                 deletion_protection: false,
+                isolation: Default::default(),
+                effective_isolation: Default::default(),
+                quarantine: None,
                 retention: None,
                 activity: fleet_model::ActivityState::Active,
                 hibernation: None,
@@ -157,6 +161,8 @@ mod tests {
             assigned_generation: assigned,
             drained: drained.then(Vec::new),
             recover_from_backup: false,
+            isolated: false,
+            released_generation: 0,
         }
     }
 

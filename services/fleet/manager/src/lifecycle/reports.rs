@@ -39,10 +39,11 @@ impl ProviderCatalog {
         self.0.write().remove(&cell);
     }
 
-    /// Returns all distinct machine types, sorted by provider.
-    pub(crate) fn machine_types(&self) -> Vec<MachineType> {
-        let mut types = BTreeMap::new();
-        for provider in self.0.read().values().flatten() {
+    /// Returns all distinct machine types that trusted cells report, sorted by provider.
+    pub(crate) fn machine_types(&self, is_trusted: impl Fn(CellId) -> bool) -> Vec<MachineType> {
+        let (mut types, by_cell) = (BTreeMap::new(), self.0.read());
+        for provider in by_cell.iter().filter(|(cell, _)| is_trusted(**cell)).flat_map(|(_, reports)| reports)
+        {
             for (index, offered) in provider.machine_types.iter().enumerate() {
                 types.entry((provider.name.clone(), offered.name.clone())).or_insert(MachineType {
                     name: offered.name.clone(),
@@ -364,7 +365,7 @@ mod tests {
             let actual = actual.map_or_else(|problem| problem.to_string(), |()| "fine".to_owned());
             assert_eq!(actual, expected);
         }
-        let types = providers.machine_types();
+        let types = providers.machine_types(|_| true);
         let names: Vec<_> = types
             .iter()
             .map(|machine_type_info| (machine_type_info.name.as_str(), machine_type_info.default))

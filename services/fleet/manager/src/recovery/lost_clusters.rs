@@ -1,7 +1,7 @@
 //! Places clusters that have lost all of their replicas on new cells. The driver then assigns them with
 //! `recover_from_backup`.
 //!
-//! Not here: reading the backup (`fleet-cell`).
+//! Not here: reading the backup (`fleet-cell`), and placing clusters on dedicated cells (`replication::isolation`).
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ pub(crate) async fn place(state: &ManagerState, unplaced: Vec<(ClusterId, u8)>) 
             impossible_sizes.insert(replicas);
             continue;
         };
-        state.db.place_recovering_cluster(id, &cells).await?;
+        state.db.insert_first_replicas(id, &cells).await?;
         routing::publish_one(state, id).await?;
         state.wake_driver.notify_one();
         has_placed = true;
@@ -92,5 +92,8 @@ pub(crate) async fn recover_cluster(state: &Arc<ManagerState>, id: ClusterId) ->
         return Err(concurrent_modification());
     }
     state.changes.notify();
+    if row.isolated {
+        return Ok(());
+    }
     Ok(place(state, vec![(id, row.cluster.replicas)]).await?)
 }

@@ -1,4 +1,4 @@
-//! Moves leaders off draining cells, and balances them over the others.
+//! Moves leaders off draining cells, and balances them over the other shared cells.
 //!
 //! The cells report their leaders, so the database is read only for a cell that has too many.
 
@@ -11,7 +11,7 @@ use fleet_rpc::TransferLeadershipRequest;
 use futures::stream::{self, StreamExt};
 use tokio::time::Instant;
 
-use super::{membership_client, observed_cells};
+use super::{isolation, membership_client, observed_cells};
 use crate::ManagerState;
 use crate::db::DbError;
 
@@ -46,7 +46,8 @@ pub(super) async fn run(state: &ManagerState) {
 
 async fn run_round(state: &ManagerState, examined: &mut HashMap<CellId, Examination>) -> Result<(), DbError> {
     let cells = state.replication.cells.lock().clone();
-    let fleet = observed_cells(state, &cells);
+    let mut fleet = observed_cells(state, &cells);
+    fleet.retain(|_, cell| !cell.dedicated);
     let leaders_on = |cell: CellId| state.observed.leaders_on(cell) as usize;
     let eligible = fleet.iter().filter(|(_, cell)| cell.reachable && !cell.is_evacuating());
     let mut counts: LeaderCounts = eligible.map(|(id, _)| (*id, leaders_on(*id))).collect();
@@ -60,7 +61,7 @@ async fn run_round(state: &ManagerState, examined: &mut HashMap<CellId, Examinat
         is_leader_imbalance(*count, fewest) && !examined.get(cell).is_some_and(is_skipped)
     });
     sources.sort_by_key(|cell| examined.get(cell).map(|last| last.at));
-    let mut transfers = Vec::new();
+    let mut transfers = isolation::leader_transfers(state).await?;
     for source in sources.into_iter().take(MAX_CELLS_PER_ROUND) {
         let mut placements = state.db.placements_on(source).await?;
         placements.retain(|placement| state.observed.leader(placement.cluster) == Some(source));

@@ -12,6 +12,7 @@ use tokio::sync::broadcast::error::RecvError;
 
 use super::membership_client;
 use crate::db::{CellRow, DbError, StaleReplica};
+use crate::lifecycle::backup;
 use crate::lifecycle::driver::DriveError;
 use crate::observe::CellEvent;
 use crate::{ManagerState, routing};
@@ -105,13 +106,19 @@ async fn remove_stale_replica(
     let request =
         RemoveReplicaRequest { cluster_id: stale.cluster.to_string(), generation: stale.generation };
     membership_client(state, cells, stale.cell)?.remove_replica(request).await.map_err(DriveError::Cell)?;
+    let mut cell = cells.iter().find(|cell| cell.id == stale.cell).ok_or(DriveError::NoCell)?;
+    state.observed.await_restart(cell).await;
     // A replica that outlived its cluster's deletion may have started a new backup when its cell returned.
     if state.db.cluster_row(stale.cluster).await?.is_none() {
-        let cell = cells.iter().find(|cell| cell.id == stale.cell).ok_or(DriveError::NoCell)?;
+        if cell.dedicated {
+            cell = backup::any_shared_cell(state, cells, &[]).ok_or(DriveError::NoCell)?;
+        }
         let request = DestroyBackupRequest { cluster_id: stale.cluster.to_string() };
         state.cells.client(cell)?.destroy_backup(request).await.map_err(DriveError::Cell)?;
     }
-    Ok(state.db.delete_stale_replica(stale).await?)
+    state.db.delete_stale_replica(stale).await?;
+    state.replication.wake_isolation.notify_one();
+    Ok(())
 }
 
 /// Returns the cells that the operator has marked as lost and that are unreachable.

@@ -4,12 +4,13 @@
 //! and dead cells, records a plan as rows of joining and leaving cells. [`rebalance`] adds optional moves.
 //! [`change`] then reconciles the Raft group with those rows. [`leaders`] balances leaders, [`creation`] fails
 //! creations whose cell has died, and [`maintenance`] deletes stale replicas and records forced recoveries.
-//! One manager at a time runs all of them ([`run`]).
+//! [`isolation`] records quarantines and starts the moves to dedicated cells. One manager at a time runs all of them ([`run`]).
 //!
 //! Not here: rebuilding a replica on the cell that lost it, which the cell and the group do on their own.
 
 mod change;
 pub(crate) mod creation;
+pub(crate) mod isolation;
 mod leaders;
 pub(crate) mod maintenance;
 pub(crate) mod rebalance;
@@ -47,6 +48,10 @@ const MAX_BLOCKED_LISTED: usize = 20;
 pub(crate) struct ReplicationState {
     /// Starts a round now, if this manager holds the lease.
     pub(crate) wake: Notify,
+    /// The same for [`isolation`].
+    pub(crate) wake_isolation: Notify,
+    /// The monotonic time at which this process last asked which dedicated cells it should start.
+    pub(crate) demand_polled_at: Mutex<Option<Duration>>,
     /// The monotonic time at which each cell became unreachable.
     unreachable_since: Mutex<HashMap<CellId, Duration>>,
     /// The replicas that this manager has placed within [`RECENT_PERIOD`], oldest first.
@@ -62,6 +67,7 @@ pub(crate) async fn run(state: Arc<ManagerState>) {
         state.replication.unreachable_since.lock().clear();
         tokio::join!(
             reconcile::run(&state),
+            isolation::run(&state),
             leaders::run(&state),
             creation::run(&state),
             maintenance::remove_stale_periodically(&state),
@@ -81,7 +87,9 @@ async fn start_automatic_change(
 ) -> Result<bool, DbError> {
     let Some(row) = state.db.cluster_row(placement.cluster).await? else { return Ok(false) };
     let operation = new_operation(state, row.organization_id, OperationKind::ClusterMove, &row.cluster);
-    if !state.db.change_replicas(placement, change, Some(&operation)).await? {
+    // A cluster that has waited for a dedicated cell already has an operation.
+    let operation = row.cluster.operation.is_none().then_some(&operation);
+    if !state.db.change_replicas(placement, change, operation).await? {
         return Ok(false);
     }
     record_placed(state, &change.join);
@@ -147,11 +155,12 @@ pub(crate) fn observed_cells(state: &ManagerState, cells: &[CellRow]) -> Observe
             name: row.name.clone(),
             zone: row.zone.clone(),
             host: row.host.clone(),
+            dedicated: row.dedicated,
             state: row.state,
             reachable: outage.is_none(),
             dead: outage.is_some_and(|outage| outage > DEAD_AFTER),
             full: state.observed.is_full(row.id),
-            replicas: row.clusters,
+            replicas: row.clusters + u32::from(row.has_stale_replica),
             capacity: row.capacity,
             recent: 0,
             resources: state.observed.resources(row.id),

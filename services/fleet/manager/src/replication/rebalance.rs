@@ -47,8 +47,11 @@ impl Rebalancer {
     /// Call this whenever the cells' replica counts have been read.
     pub(super) fn find_sources(&mut self, fleet: &ObservedCells) {
         self.sources = overloaded_cells(fleet);
-        let targets: Vec<CellId> =
-            fleet.iter().filter(|(_, cell)| !cell.is_evacuating()).map(|(id, _)| *id).collect();
+        let targets: Vec<CellId> = fleet
+            .iter()
+            .filter(|(_, cell)| !cell.dedicated && !cell.is_evacuating())
+            .map(|(id, _)| *id)
+            .collect();
         if targets != self.targets {
             self.targets = targets;
             self.skipped_until.clear();
@@ -66,7 +69,8 @@ impl Rebalancer {
         repair: Option<ClusterId>,
     ) -> Result<String, DbError> {
         let now = state.clock.monotonic();
-        let unreachable = fleet.values().find(|cell| !cell.reachable && !cell.is_evacuating());
+        let unreachable =
+            fleet.values().find(|cell| !cell.dedicated && !cell.reachable && !cell.is_evacuating());
         self.all_reachable_since = unreachable.is_none().then(|| self.all_reachable_since.unwrap_or(now));
         self.skipped_until.retain(|_, until| *until > now);
         let source = self.sources.iter().copied().find(|cell| !self.skipped_until.contains_key(cell));

@@ -206,6 +206,10 @@ impl Reconciler {
                 });
                 continue;
             }
+            // `isolation` hands out the dedicated cells, in the order of urgency.
+            if replicas.isolation.is_dedicated() {
+                continue;
+            }
             if start_automatic_change(state, placement, &change, fleet).await? {
                 started += 1;
                 self.waiting.remove(&id);

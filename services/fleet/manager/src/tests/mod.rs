@@ -1,8 +1,8 @@
 //! Tests the REST API without a network, by calling a complete manager's router.
 //!
 //! Each behavior is written once and runs on SQLite and on a real PostgreSQL ([`suite`]). Cells exist only as
-//! rows and never respond, except for the fakes in `adoption` and `scaling`. Behaviors that need a cell are covered
-//! by the end-to-end tests (`tests/`).
+//! rows and never respond, except for the fakes in `adoption`, `isolation` and `scaling`. Behaviors that need a
+//! cell are covered by the end-to-end tests (`tests/`).
 
 mod adoption;
 mod authorization;
@@ -13,6 +13,7 @@ mod full_storage;
 mod https;
 mod idempotency;
 mod identity;
+mod isolation;
 mod layers;
 mod lifecycle;
 mod limits;

@@ -383,7 +383,7 @@ async fn lost_cells_are_removed_and_their_clusters_wait(site: &mut Site) {
 
     let (new_cell, nowhere) = (CellId::generate(), "127.0.0.1:1".parse().unwrap());
     state.db.upsert_cell(new_cell, &"nowhere".parse().unwrap(), nowhere, nowhere, 10).await.unwrap();
-    state.db.place_recovering_cluster(id, &[new_cell]).await.unwrap();
+    state.db.insert_first_replicas(id, &[new_cell]).await.unwrap();
     let assignment = async || {
         let row = state.db.cluster_row(id).await.unwrap().unwrap();
         crate::lifecycle::driver::prepare_assignment(state, &row).await.unwrap().1

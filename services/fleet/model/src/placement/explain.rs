@@ -42,14 +42,15 @@ pub struct CellVerdict {
 
 /// Judges every cell as the place for a missing replica or, if none is missing, as the target of a move.
 pub fn explain(replicas: &ClusterReplicas, fleet: &ObservedCells) -> ClusterPlacement {
-    let (rule, staying) = (PlacementRule::new(fleet, replicas.desired), replicas.staying());
+    let (rule, staying) = (PlacementRule::for_cluster(fleet, replicas), replicas.staying());
     let mut judged: Vec<(Option<Rank>, CellVerdict)> = Vec::new();
     for (id, cell) in fleet {
         let role = role(replicas, *id);
         let (rank, reason) = if role.is_some() {
             let problem = match cell.check_available() {
                 Err(problem @ (Rejection::NotActive(_) | Rejection::Unreachable)) => Some(problem),
-                _ => rule.violation(*id, &staying).filter(|_| staying.contains(id)),
+                _ if !staying.contains(id) => None,
+                _ => cell.check_kind(replicas.isolation).err().or_else(|| rule.violation(*id, &staying)),
             };
             (None, problem.map(|problem| problem.to_string()).unwrap_or_default())
         } else {

@@ -15,8 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base_ids::{CellId, Slug};
 
+use crate::Isolation;
 use crate::fleet::CellResources;
-use crate::replication::CellState;
+use crate::replication::{CellState, ClusterReplicas};
 
 /// With fewer zones, the loss of one zone can always take a quorum, so zones are only a preference.
 const MIN_ZONES_FOR_LIMIT: usize = 3;
@@ -39,6 +40,8 @@ pub struct ObservedCell {
     /// Empty if unknown. Unknown zones and hosts count as distinct from all others.
     pub zone: String,
     pub host: String,
+    /// True if the cell takes only one replica, of a cluster that must be isolated.
+    pub dedicated: bool,
     pub state: CellState,
     pub reachable: bool,
     /// True if the cell has been unreachable for so long that its replicas are replaced.
@@ -62,6 +65,20 @@ impl ObservedCell {
         self.dead || self.state != CellState::Active
     }
 
+    /// Returns true if this is a dedicated cell that can take a replica now.
+    pub fn is_free_dedicated(&self) -> bool {
+        self.dedicated && self.check_available().is_ok()
+    }
+
+    /// Checks that the cell is of the kind that clusters with `isolation` use.
+    pub(crate) fn check_kind(&self, isolation: Isolation) -> Result<(), Rejection> {
+        match (isolation, self.dedicated) {
+            (Isolation::Shared, true) => Err(Rejection::DedicatedCell),
+            (Isolation::Dedicated, false) => Err(Rejection::SharedCell),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the free share of the memory or of the disk, whichever is smaller.
     fn free_percent(&self) -> u64 {
         let Some(resources) = self.resources else { return UNKNOWN_FREE_PERCENT };
@@ -80,6 +97,8 @@ impl ObservedCell {
             Err(Rejection::NotActive(self.state))
         } else if !self.reachable {
             Err(Rejection::Unreachable)
+        } else if self.dedicated && self.replicas > 0 {
+            Err(Rejection::Occupied)
         } else if self.replicas >= self.capacity {
             Err(Rejection::AtCapacity)
         } else if self.full
@@ -105,6 +124,12 @@ pub enum Rejection {
     HasReplica,
     #[error("the cell lacks the cluster's cloud provider, or has not deleted an earlier replica yet")]
     Excluded,
+    #[error("the cell is dedicated, and the cluster is not isolated")]
+    DedicatedCell,
+    #[error("the cell is shared, and the cluster must be isolated")]
+    SharedCell,
+    #[error("the dedicated cell is in use")]
+    Occupied,
     #[error("the cell is {}", .0.as_str())]
     NotActive(CellState),
     #[error("the cell is unreachable")]
@@ -135,20 +160,36 @@ pub(crate) struct Rank {
 ///
 /// No two replicas share a host. If the fleet has three zones, no zone has a majority of the replicas. A zone
 /// counts until all of its cells are marked as lost, so neither an outage nor a drain weakens the rule.
+///
+/// A cluster that must be isolated uses only dedicated cells, and every other cluster only shared cells.
 #[derive(Debug, Clone, Copy)]
 pub struct PlacementRule<'a> {
     fleet: &'a ObservedCells,
     max_per_zone: Option<usize>,
+    isolation: Isolation,
 }
 
 impl<'a> PlacementRule<'a> {
+    /// Returns the rule for a cluster on shared cells.
     pub fn new(fleet: &'a ObservedCells, replicas: u8) -> PlacementRule<'a> {
+        PlacementRule::with_isolation(fleet, replicas, Isolation::Shared)
+    }
+
+    pub fn for_cluster(fleet: &'a ObservedCells, cluster: &ClusterReplicas) -> PlacementRule<'a> {
+        PlacementRule::with_isolation(fleet, cluster.desired, cluster.isolation)
+    }
+
+    fn with_isolation(fleet: &'a ObservedCells, replicas: u8, isolation: Isolation) -> PlacementRule<'a> {
         let mut zones = BTreeSet::new();
-        let mut counted =
-            fleet.values().filter(|cell| cell.state != CellState::Lost && !cell.zone.is_empty());
+        // A zone with only dedicated cells is of no use to a cluster on shared cells.
+        let mut counted = fleet.values().filter(|cell| {
+            cell.state != CellState::Lost
+                && !cell.zone.is_empty()
+                && (!cell.dedicated || isolation.is_dedicated())
+        });
         let has_limit = replicas > 1
             && counted.any(|cell| zones.insert(cell.zone.as_str()) && zones.len() >= MIN_ZONES_FOR_LIMIT);
-        PlacementRule { fleet, max_per_zone: has_limit.then_some(usize::from(replicas / 2)) }
+        PlacementRule { fleet, max_per_zone: has_limit.then_some(usize::from(replicas / 2)), isolation }
     }
 
     /// Checks that a replica on `cell` is far enough from the replicas on `others`. Returns the number of
@@ -175,6 +216,7 @@ impl<'a> PlacementRule<'a> {
         if others.contains(&id) {
             return Err(Rejection::HasReplica);
         }
+        cell.check_kind(self.isolation)?;
         cell.check_available()?;
         let free_percent = cell.free_percent();
         // Tenths, so that small fluctuations do not reorder equal cells.
@@ -192,6 +234,20 @@ impl<'a> PlacementRule<'a> {
     pub(crate) fn best(&self, others: &[CellId], allowed: impl Fn(CellId) -> bool) -> Option<CellId> {
         let ranked = self.fleet.keys().filter_map(|id| Some((self.check(*id, others).ok()?, *id)));
         ranked.filter(|(_, id)| allowed(*id)).min().map(|(_, id)| id)
+    }
+
+    /// Like [`PlacementRule::best`], for a replica that leaves `from`. One that changes between a shared and a
+    /// dedicated cell stays on its host if it can: the copy is local, and the cluster keeps its zones.
+    pub(crate) fn best_replacement(
+        &self,
+        from: CellId,
+        others: &[CellId],
+        allowed: impl Fn(CellId) -> bool,
+    ) -> Option<CellId> {
+        let source = self.fleet.get(&from).filter(|cell| cell.check_kind(self.isolation).is_err());
+        let on_same_host = source
+            .and_then(|source| self.best(others, |id| allowed(id) && self.fleet[&id].host == source.host));
+        on_same_host.or_else(|| self.best(others, allowed))
     }
 
     /// Adds the best of the `allowed` cells to `cells` until there are `count`, or no cell is eligible.
@@ -255,13 +311,31 @@ pub fn default_replicas(fleet: &ObservedCells) -> u8 {
     if possible_replicas(fleet, 3) == 3 { 3 } else { 1 }
 }
 
-/// Returns how many of `replicas` could be placed if all cells that are not lost were available.
+/// Returns how many of `replicas` could be placed if all shared cells that are not lost were available.
 fn possible_replicas(fleet: &ObservedCells, replicas: u8) -> usize {
-    let cells = fleet.iter().filter(|(_, cell)| cell.state != CellState::Lost).map(|(id, _)| *id);
-    PlacementRule::new(fleet, replicas).spread(cells, usize::from(replicas)).len()
+    let cells = fleet.iter().filter(|(_, cell)| !cell.dedicated && cell.state != CellState::Lost);
+    PlacementRule::new(fleet, replicas).spread(cells.map(|(id, _)| *id), usize::from(replicas)).len()
 }
 
-/// Chooses the cells for a new cluster. The first one creates the Raft group and becomes its leader.
+/// Returns how many of `replicas` could be on dedicated cells, for a cluster that now has replicas on `cells`.
+///
+/// Unused cells count even while they are unreachable, because a cell restarts after a cluster has left it. With
+/// `on_demand`, a dedicated cell can be started next to every shared cell.
+pub fn possible_dedicated_replicas(
+    fleet: &ObservedCells,
+    replicas: u8,
+    cells: &[CellId],
+    on_demand: bool,
+) -> usize {
+    let usable = fleet.iter().filter(|(id, cell)| {
+        let is_unused = cell.replicas == 0 || cells.contains(id);
+        !cell.is_evacuating() && if cell.dedicated { is_unused } else { on_demand }
+    });
+    let rule = PlacementRule::with_isolation(fleet, replicas, Isolation::Dedicated);
+    rule.spread(usable.map(|(id, _)| *id), usize::from(replicas)).len()
+}
+
+/// Chooses the shared cells for a new cluster. The first one creates the Raft group and becomes its leader.
 ///
 /// While cells are unavailable, the result may have fewer than `replicas` cells, but always a majority.
 ///
@@ -269,11 +343,11 @@ fn possible_replicas(fleet: &ObservedCells, replicas: u8) -> usize {
 /// Returns a [`PlacementError`] if the fleet is too small, or not even a majority can be placed now.
 pub fn place(fleet: &ObservedCells, replicas: u8) -> Result<Vec<CellId>, PlacementError> {
     let desired = usize::from(replicas);
-    if fleet.is_empty() {
-        return Err(PlacementError::NoCells);
-    }
-    if fleet.len() < desired {
-        return Err(PlacementError::TooFewCells { replicas, cells: fleet.len() });
+    let shared = || fleet.values().filter(|cell| !cell.dedicated);
+    match shared().count() {
+        0 => return Err(PlacementError::NoCells),
+        cells if cells < desired => return Err(PlacementError::TooFewCells { replicas, cells }),
+        _ => {}
     }
     let mut chosen = Vec::new();
     PlacementRule::new(fleet, replicas).fill(&mut chosen, desired, |_| true);
@@ -288,8 +362,8 @@ pub fn place(fleet: &ObservedCells, replicas: u8) -> Result<Vec<CellId>, Placeme
         return Err(PlacementError::NoRoom {
             needed,
             found: chosen.len(),
-            unreachable: fleet.values().filter(|cell| !cell.reachable).count(),
-            full: fleet.values().filter(|cell| cell.reachable && cell.check_available().is_err()).count(),
+            unreachable: shared().filter(|cell| !cell.reachable).count(),
+            full: shared().filter(|cell| cell.reachable && cell.check_available().is_err()).count(),
         });
     }
     // Rotate the list, to spread leaders over equally loaded cells.

@@ -52,11 +52,12 @@ fn is_worth_moving(source: &ObservedCell, target: &ObservedCell) -> bool {
         && (is_fuller || source.free_percent() < PRESSURE_PERCENT)
 }
 
-/// Returns the cells that should give replicas away, fullest first.
+/// Returns the shared cells that should give replicas away, fullest first.
 pub fn overloaded_cells(fleet: &ObservedCells) -> Vec<CellId> {
-    let targets: Vec<&ObservedCell> = fleet.values().filter(|cell| cell.check_available().is_ok()).collect();
-    let mut sources: Vec<_> = fleet
-        .iter()
+    let shared = || fleet.iter().filter(|(_, cell)| !cell.dedicated);
+    let targets: Vec<&ObservedCell> =
+        shared().map(|(_, cell)| cell).filter(|cell| cell.check_available().is_ok()).collect();
+    let mut sources: Vec<_> = shared()
         .filter(|(_, cell)| cell.reachable && !cell.is_evacuating() && cell.replicas > 0)
         .filter(|(_, cell)| targets.iter().any(|target| is_worth_moving(cell, target)))
         .collect();
@@ -68,14 +69,15 @@ pub fn overloaded_cells(fleet: &ObservedCells) -> Vec<CellId> {
 }
 
 /// Plans moving a cluster's replica off the overloaded cell `from`. Returns `None` if no cell is a clear
-/// improvement, or if one of the cluster's replicas is unavailable.
+/// improvement, if one of the cluster's replicas is unavailable, or if the cluster must be isolated.
 pub fn plan_rebalance(
     replicas: &ClusterReplicas,
     fleet: &ObservedCells,
     from: CellId,
 ) -> Option<MembershipChange> {
     let is_healthy = replicas.members.iter().all(|cell| replicas.is_available(*cell, fleet));
-    if !is_healthy || !replicas.is_settled() || !replicas.members.contains(&from) {
+    let may_move = is_healthy && replicas.is_settled() && replicas.isolation.is_shared();
+    if !may_move || !replicas.members.contains(&from) {
         return None;
     }
     let (rule, others) = (PlacementRule::new(fleet, replicas.desired), without(&replicas.members, from));
@@ -95,7 +97,7 @@ pub fn plan_rebalance(
 /// # Errors
 /// Fails if the cluster has no quorum, or no cell can take such a replica.
 pub fn plan_repair(replicas: &ClusterReplicas, fleet: &ObservedCells) -> Result<MembershipChange, PlanError> {
-    let rule = PlacementRule::new(fleet, replicas.desired);
+    let rule = PlacementRule::for_cluster(fleet, replicas);
     let mut misplaced = replicas.members.clone();
     misplaced.retain(|cell| rule.violation(*cell, &replicas.members).is_some());
     if misplaced.is_empty() {
@@ -108,5 +110,5 @@ pub fn plan_repair(replicas: &ClusterReplicas, fleet: &ObservedCells) -> Result<
         let target = rule.best(&others, |target| replicas.check_unused(target).is_ok())?;
         Some(MembershipChange { join: vec![target], leave: vec![from] })
     };
-    misplaced.into_iter().find_map(plan_from).ok_or(PlanError::NoRoom { needed: 1, found: 0 })
+    misplaced.into_iter().find_map(plan_from).ok_or(replicas.no_room(1, 0))
 }

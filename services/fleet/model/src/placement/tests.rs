@@ -24,7 +24,7 @@ fn resources(memory_free_percent: u64, disk_free_percent: u64) -> Option<CellRes
 
 /// One word per cell. A lowercase letter is its zone and a digit its host. Flags: `U` unreachable, `D`
 /// draining, `X` lost, `F` at capacity, `M` no memory, `S` no disk space, `P` under pressure, `H` half free,
-/// `L` loaded with ten replicas.
+/// `L` loaded with ten replicas, `I` dedicated.
 pub(crate) fn fleet(cells: &str) -> ObservedCells {
     let cell = |(index, word): (usize, &str)| {
         let has = |flag: char| word.contains(flag);
@@ -32,6 +32,7 @@ pub(crate) fn fleet(cells: &str) -> ObservedCells {
             name: format!("cell-{index}").parse().unwrap(),
             zone: word.chars().filter(char::is_ascii_lowercase).collect(),
             host: word.chars().filter(char::is_ascii_digit).collect(),
+            dedicated: has('I'),
             state: match (has('D'), has('X')) {
                 (true, _) => CellState::Draining,
                 (_, true) => CellState::Lost,
@@ -119,6 +120,11 @@ fn new_clusters_are_placed_by_zone_host_and_room() {
         ("a a a b b cL", 5, "[0, 1, 3, 4, 5]"),
         ("a a a b b cU", 5, "[0, 1, 3, 4]"),
         ("a a a b c", 5, "TooFewHosts { replicas: 5, possible: 4 }"),
+        ("I", 1, "NoCells"),
+        ("I L", 1, "[1]"),
+        (". I I", 3, "TooFewCells { replicas: 3, cells: 1 }"),
+        ("F IU IL", 1, "NoRoom { needed: 1, found: 0, unreachable: 0, full: 1 }"),
+        ("a a b cI", 3, "[0, 1, 2]"),
     ] {
         let actual = match place(&fleet(cells), replicas) {
             Ok(chosen) => format!("{:?}", (0..9).filter(|n| chosen.contains(&id(*n))).collect::<Vec<_>>()),
@@ -130,10 +136,37 @@ fn new_clusters_are_placed_by_zone_host_and_room() {
 
 #[test]
 fn three_replicas_are_the_default_where_the_fleet_has_three_hosts() {
-    for (cells, expected) in
-        [("", 1), (". .", 1), (". . .", 3), ("1 1 2", 1), ("a b cU", 3), ("a b cD", 3), ("a b cX", 1)]
-    {
+    for (cells, expected) in [
+        ("", 1),
+        (". .", 1),
+        (". . .", 3),
+        ("1 1 2", 1),
+        ("a b cU", 3),
+        ("a b cD", 3),
+        ("a b cX", 1),
+        ("1 2I 3I", 1),
+    ] {
         assert_eq!(default_replicas(&fleet(cells)), expected, "{cells}");
+    }
+}
+
+#[test]
+fn isolation_is_possible_with_unused_dedicated_cells_or_on_demand() {
+    for (cells, own, replicas, on_demand, expected) in [
+        ("1", None, 1, false, 0),
+        ("1", None, 1, true, 1),
+        ("1", None, 3, true, 1),
+        ("1 1IU", None, 1, false, 1),
+        ("1 1IL 1ID", None, 1, false, 0),
+        ("1 1IL 2I 2I", Some(1), 3, false, 2),
+        ("a1 b2 c3 a1I a4I b2I", None, 3, false, 2),
+    ] {
+        let own: Vec<CellId> = own.into_iter().map(id).collect();
+        assert_eq!(
+            possible_dedicated_replicas(&fleet(cells), replicas, &own, on_demand),
+            expected,
+            "{cells}"
+        );
     }
 }
 
@@ -166,6 +199,7 @@ fn rebalancing_fills_a_new_cell_and_ignores_small_differences() {
         ("a b c", "aU", 100, 3, vec![100, 100, 100, 0]),
         ("a a b", "a", 30, 3, vec![21, 21, 30, 18]),
         ("P", ".", 2, 1, vec![0, 2]),
+        ("P", "I", 2, 1, vec![2, 0]),
     ] {
         let mut cells = fleet(before);
         let mut clusters = create(&mut cells, clusters, replicas);

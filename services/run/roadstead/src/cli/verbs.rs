@@ -6,7 +6,9 @@ use std::time::Duration;
 use base_ids::{ClusterId, OperationId, Slug};
 use clap::{ArgAction, Args, Subcommand, ValueEnum};
 use fleet_model::labels::{check_key, check_value};
-use fleet_model::{ClusterRef, EmailAddress, MAX_POOL_SIZE, NodePoolRef, OperationState, Role, Taint};
+use fleet_model::{
+    ClusterRef, EmailAddress, Isolation, MAX_POOL_SIZE, NodePoolRef, OperationState, Role, Taint,
+};
 
 use super::examples;
 
@@ -101,6 +103,9 @@ pub enum ClusterCommand {
         /// Refuse to delete the cluster until an admin turns this off
         #[arg(long)]
         deletion_protection: bool,
+        /// `dedicated` gives each replica a process of its own, and `shared` does not
+        #[arg(long, default_value = "shared", value_name = "MODE")]
+        isolation: Isolation,
         #[command(flatten)]
         org_args: OrgArgs,
         #[command(flatten)]
@@ -129,12 +134,13 @@ pub enum ClusterCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// Change a cluster's name, labels or deletion protection. Existing kubeconfigs keep working
+    /// Change a cluster's name, labels, deletion protection or isolation. Existing kubeconfigs keep working
     #[command(after_help = examples(&[
         "roadstead cluster update prod --name shop",
         "roadstead cluster update prod --label team=shop --remove-label trial",
         "roadstead cluster update prod --deletion-protection",
         "roadstead cluster update prod --deletion-protection=false",
+        "roadstead cluster update prod --isolation dedicated",
     ]))]
     Update {
         /// Cluster name or ID
@@ -142,6 +148,9 @@ pub enum ClusterCommand {
         /// Refuse to delete the cluster. Only an admin can turn this off
         #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
         deletion_protection: Option<bool>,
+        /// Move the replicas to `dedicated` or `shared` cells, without downtime
+        #[arg(long, value_name = "MODE")]
+        isolation: Option<Isolation>,
         /// New name of the cluster
         #[arg(long)]
         name: Option<Slug>,
@@ -191,6 +200,16 @@ pub enum ClusterCommand {
     /// Show where a cluster's replicas are, and why other cells can or cannot take one (operator only)
     #[command(after_help = examples(&["roadstead cluster placement prod --org acme"]))]
     Placement {
+        /// Cluster name or ID
+        cluster: ClusterRef,
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// End a cluster's quarantine. It returns to shared cells unless its isolation is dedicated (operator only)
+    #[command(after_help = examples(&["roadstead cluster release prod --org acme"]))]
+    Release {
         /// Cluster name or ID
         cluster: ClusterRef,
         #[command(flatten)]
@@ -516,6 +535,12 @@ pub enum OrgCommand {
         name: Slug,
         #[command(flatten)]
         output_args: OutputArgs,
+    },
+    /// Stop counting the quarantines of an organization's deleted clusters against it (operator only)
+    #[command(after_help = examples(&["roadstead org release acme"]))]
+    Release {
+        /// Name of the organization
+        name: Slug,
     },
     /// Delete an organization that has no clusters (operator only)
     #[command(after_help = examples(&["roadstead org delete acme"]))]

@@ -90,10 +90,13 @@ const RECEIPT_COLUMNS: TableColumns<fleet_model::Receipt> = TableColumns {
     },
 };
 
-/// Prints the reason why a cluster is unavailable to standard error, because it does not fit into the table.
+/// Prints the reason why a cluster is unavailable or quarantined to standard error, because it does not fit into the table.
 fn warn_if_unavailable(cluster: &fleet_model::Cluster) {
     if let Some(reason) = &cluster.unavailable {
         print_stderr(&format!("{} is unavailable: {}", cluster.name, sanitize(reason)));
+    }
+    if let Some(quarantine) = &cluster.quarantine {
+        print_stderr(&format!("{} is quarantined, because {}", cluster.name, sanitize(&quarantine.reason())));
     }
 }
 
@@ -109,6 +112,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             labels,
             dual_stack,
             deletion_protection,
+            isolation,
             org_args,
             wait,
             output_args,
@@ -123,6 +127,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
                 provider,
                 labels,
                 deletion_protection,
+                isolation,
                 spec,
             };
             let mut created = client.create_cluster(&org, &request).await?;
@@ -152,8 +157,16 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             warn_if_unavailable(&cluster);
             print_one(output_args.output, &cluster, &CLUSTER_COLUMNS)
         }
-        ClusterCommand::Update { cluster, name, labels, deletion_protection, org_args, output_args } => {
-            let change = UpdateCluster { name, labels: labels_patch(labels), deletion_protection };
+        ClusterCommand::Update {
+            cluster,
+            name,
+            labels,
+            deletion_protection,
+            isolation,
+            org_args,
+            output_args,
+        } => {
+            let change = UpdateCluster { name, labels: labels_patch(labels), deletion_protection, isolation };
             if change == UpdateCluster::default() {
                 return Err(nothing_to_change());
             }
@@ -184,6 +197,11 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             let placement = client.cluster_placement(&fleet.org(&org_args)?, &cluster).await?;
             super::upgrade::print_placement(output_args.output, &placement)
         }
+        ClusterCommand::Release { cluster, org_args, output_args } => print_one(
+            output_args.output,
+            &client.release_cluster(&fleet.org(&org_args)?, &cluster).await?,
+            &CLUSTER_COLUMNS,
+        ),
         ClusterCommand::Move { cluster, from, to, org_args, wait } => {
             let operation =
                 client.move_replica(&fleet.org(&org_args)?, &cluster, &MoveReplica { from, to }).await?;

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use fleet_model::fleet::{FleetMember, FleetRole};
+use fleet_model::isolation::QuarantinedCluster;
 use fleet_model::status::{CellStatus, FleetStatus};
 use fleet_support::LogSource;
 
@@ -114,7 +115,7 @@ fn print_status(status: &FleetStatus) -> Result<()> {
         (all > 0).then(|| format!("{online} of {all} {role}s"))
     };
     let online: Vec<String> = FleetRole::ALL.into_iter().filter_map(online).collect();
-    let clusters = &status.clusters;
+    let (clusters, isolation) = (&status.clusters, &status.isolation);
     let by_state: Vec<String> =
         clusters.by_state.iter().map(|(state, count)| format!("{count} {state}")).collect();
     let versions: Vec<&str> = status.versions().into_iter().collect();
@@ -125,6 +126,10 @@ fn print_status(status: &FleetStatus) -> Result<()> {
         format!("Version:          {} (format {})", versions.join(", "), status.format),
         format!("Clusters:         {}", by_state.join(", ")),
         format!("Quorum:           {} degraded, {} unavailable", clusters.degraded, clusters.unavailable),
+        format!(
+            "Dedicated cells:  {} of {} free, {} clusters waiting",
+            isolation.free_dedicated_cells, isolation.dedicated_cells, isolation.waiting_clusters
+        ),
         format!("Certificates:     valid until {:.0}", first_expiry.unwrap_or_default()),
         format!("Database backup:  {}", backup.as_deref().unwrap_or("not configured")),
         String::new(),
@@ -132,6 +137,16 @@ fn print_status(status: &FleetStatus) -> Result<()> {
         print_line(&sanitize(&line))?;
     }
     print_list(OutputFormat::Table, &status.cells, &CELL_COLUMNS)?;
+    if !isolation.quarantined.is_empty() {
+        print_line("\nQuarantined clusters:")?;
+    }
+    for QuarantinedCluster { organization, name, quarantine, effective_isolation, .. } in
+        &isolation.quarantined
+    {
+        let place = if effective_isolation.is_dedicated() { "isolated" } else { "not isolated yet" };
+        let (since, reason) = (quarantine.since, quarantine.reason());
+        print_line(&sanitize(&format!("  {name} of {organization}, since {since:.0}, {place}: {reason}")))?;
+    }
     print_line(if status.problems.is_empty() { "\nThe fleet is healthy." } else { "\nProblems:" })?;
     for problem in &status.problems {
         print_line(&sanitize(&format!("  {} ({})", problem.message, problem.alert)))?;

@@ -65,6 +65,12 @@ pub async fn org(connection: &ConnectionArgs, command: OrgCommand) -> Result<()>
         OrgCommand::Get { name, output_args } => {
             print_one(output_args.output, &client.organization(&name).await?, &ORGANIZATION_COLUMNS)
         }
+        OrgCommand::Release { name } => {
+            client.release_organization(&name).await?;
+            Ok(print_line(&format!(
+                "the deleted clusters of organization {name} are released from quarantine"
+            ))?)
+        }
         OrgCommand::Delete { name } => {
             client.delete_organization(&name).await?;
             Ok(print_line(&format!("organization {name} deleted"))?)

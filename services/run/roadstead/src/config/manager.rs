@@ -85,6 +85,7 @@ pub struct ClustersSection {
     pub gateway_addresses: Vec<SocketAddr>,
     pub default_replicas: Option<u8>,
     pub deletion_retention: Option<TimeSpan>,
+    pub dedicated_cells_per_organization: Option<u32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -314,6 +315,7 @@ impl ManagerFile {
                 endpoint: endpoint.transpose()?,
                 default_replicas: clusters.default_replicas,
                 deletion_retention_seconds: clusters.deletion_retention.map(|time| time.seconds),
+                dedicated_cells_per_organization: clusters.dedicated_cells_per_organization,
             },
             backup: self.backup.as_ref().map(|backup| BackupSettings {
                 url: backup.url.clone(),

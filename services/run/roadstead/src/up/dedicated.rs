@@ -74,7 +74,6 @@ impl DedicatedCells {
 
     async fn start_on_demand(self: Arc<Self>, mut numbers: Vec<u8>) {
         while numbers.len() < usize::from(self.options.max_dedicated_cells) {
-            tokio::time::sleep(POLL_INTERVAL).await;
             // The manager reports an unreachable database itself.
             let hosts = self.local.manager.hosts_needing_dedicated_cells().await.unwrap_or_default();
             let added = plan(&numbers, hosts, self.options.max_dedicated_cells);
@@ -83,6 +82,7 @@ impl DedicatedCells {
                 self.clone().start_all(added).await;
                 tokio::time::sleep(PLACEMENT_DELAY).await;
             }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -84,6 +84,7 @@ pub(super) async fn start(
     file.clusters.gateway_addresses = gateways;
     file.clusters.default_replicas = previous.clusters.default_replicas;
     file.clusters.deletion_retention = previous.clusters.deletion_retention;
+    file.clusters.dedicated_cells_per_organization = previous.clusters.dedicated_cells_per_organization;
     let manager = Manager::start(file.to_manager_config()?, SystemClock::shared(), tasks).await?;
     manager.register_metrics(&admin);
     admin.set_ready(true);

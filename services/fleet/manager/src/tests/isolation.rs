@@ -1,0 +1,236 @@
+//! Tests dedicated isolation and quarantine with fake cells on one host.
+
+use std::time::Duration;
+
+use base_ids::{CellId, ClusterId, FleetMemberId};
+use base_net::pki::Ca;
+use base_net::tasks::TaskGroup;
+use dev_fake_cell::{FakeCell, FakeResponse};
+use dev_testkit::TestPostgres;
+use fleet_model::fleet::FleetRole;
+use fleet_model::replication::MembershipChange;
+use fleet_rpc::ClusterFault;
+use fleet_rpc::cluster_fault::Cause;
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use tokio::time::Instant;
+use tonic::Code;
+
+use super::{Harness, TestCredentials, TestResponse};
+use crate::db::CellRegistration;
+use crate::{DatabaseUrl, ManagerConfig, cell_resync};
+
+const RED: &str = "/api/v1/organizations/red";
+
+async fn eventually(what: &str, condition: impl AsyncFn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !condition().await {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// A manager that allows each organization one dedicated cell, and the organization `red`.
+struct OneHostFleet {
+    harness: Harness,
+    operator: TestCredentials,
+    ca: Ca,
+    tasks: TaskGroup,
+}
+
+impl OneHostFleet {
+    async fn start(database: DatabaseUrl, ca: Ca) -> OneHostFleet {
+        base_net::tls::install_crypto_provider();
+        let mut config: ManagerConfig = Harness::config(database);
+        config.clusters.dedicated_cells_per_organization = Some(1);
+        crate::init_fleet(&config.database, &config.fleet_key, Some(&ca)).await.unwrap();
+        let harness = Box::pin(Harness::start_with(config)).await;
+        let operator = harness.operator_token().await;
+        OneHostFleet { harness, operator, ca, tasks: TaskGroup::new() }
+    }
+
+    async fn add_cell(&self, name: &str, dedicated: bool) -> (CellRegistration, FakeCell) {
+        let id = CellId::generate();
+        let member = FleetMemberId::from_uuid(*id.as_uuid());
+        let identity = fleet_pki::test_identity(&self.ca, FleetRole::Cell, member).unwrap();
+        let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let cell = FakeCell::start(&identity, bind().await, bind().await, &self.tasks).unwrap();
+        cell.accept_moves();
+        let registration = CellRegistration {
+            id,
+            name: name.parse().unwrap(),
+            zone: "a".to_owned(),
+            host: "one".to_owned(),
+            rpc_address: cell.rpc_address,
+            api_address: cell.api_address,
+            capacity: if dedicated { 1 } else { 100 },
+            dedicated,
+        };
+        let state = &self.harness.manager.state;
+        state.db.put_cell(&registration).await.unwrap();
+        state.changes.notify();
+        eventually("the cell is connected", async || state.observed.connected().contains(&id)).await;
+        (registration, cell)
+    }
+
+    async fn send(&self, method: &str, path: &str, body: Option<Value>) -> TestResponse {
+        self.harness.send(&self.operator, method, &format!("{RED}{path}"), body).await
+    }
+
+    async fn create(&self, name: &str) -> ClusterId {
+        let created = self.send("POST", "/clusters", Some(json!({"name": name}))).await.expect_status(201);
+        self.wait_for(name, "/state", json!("ready")).await;
+        created.text("id").parse().unwrap()
+    }
+
+    async fn set_isolation(&self, name: &str, isolation: &str) -> TestResponse {
+        self.send("PATCH", &format!("/clusters/{name}"), Some(json!({"isolation": isolation}))).await
+    }
+
+    /// Waits until a cluster has `expected` at the JSON `pointer`. Null stands for an absent field.
+    async fn wait_for(&self, name: &str, pointer: &str, expected: Value) {
+        eventually(&format!("{pointer} of {name} is {expected}"), async || {
+            let cluster = self.send("GET", &format!("/clusters/{name}"), None).await.body;
+            cluster.pointer(pointer).unwrap_or(&Value::Null) == &expected
+        })
+        .await;
+    }
+
+    async fn wait_for_message(&self, name: &str, expected: &str) {
+        eventually(&format!("an operation of {name} says {expected}"), async || {
+            let operations = self.send("GET", "/operations", None).await.body;
+            let matches =
+                |one: &Value| one["target"] == name && one["message"].as_str().unwrap().contains(expected);
+            operations["items"].as_array().unwrap().iter().any(matches)
+        })
+        .await;
+    }
+}
+
+fn stall(generation: i64) -> ClusterFault {
+    ClusterFault { cause: Cause::Stall.into(), activity: "GET /api\0".to_owned(), unix_ms: 1, generation }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_waits_for_a_dedicated_cell_and_moves_both_ways() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = DatabaseUrl::Sqlite(dir.path().join("manager.db"));
+    let fleet = OneHostFleet::start(database, Ca::generate("fleet").unwrap()).await;
+    let (manager, state) = (&fleet.harness.manager, &fleet.harness.manager.state);
+    fleet.harness.organization("red").await;
+    let (shared_row, shared) = fleet.add_cell("shared", false).await;
+    let plain = fleet.create("plain").await;
+    let refused = fleet.set_isolation("plain", "dedicated").await.expect_status(409);
+    assert!(refused.text("detail").contains("add dedicated cells"), "{refused:?}");
+
+    // From now on, cells start on demand.
+    assert!(manager.hosts_needing_dedicated_cells().await.unwrap().is_empty());
+    let create = fleet.send("POST", "/clusters", Some(json!({"name": "own", "isolation": "dedicated"})));
+    let start_cell = async {
+        fleet.wait_for_message("own", "waiting for a free dedicated cell").await;
+        assert_eq!(manager.hosts_needing_dedicated_cells().await.unwrap(), ["one"]);
+        fleet.add_cell("dedicated", true).await
+    };
+    let (created, (dedicated_row, dedicated)) = tokio::join!(Box::pin(create), Box::pin(start_cell));
+    let own: ClusterId = created.expect_status(201).text("id").parse().unwrap();
+    fleet.wait_for("own", "/state", json!("ready")).await;
+    fleet.wait_for("own", "/effective_isolation", json!("dedicated")).await;
+    assert!(shared.assignment(own).is_none() && dedicated.assignment(own).is_some());
+    let over_limit = fleet.set_isolation("plain", "dedicated").await.expect_status(409);
+    assert!(over_limit.text("detail").contains("already uses 1 of its 1"), "{over_limit:?}");
+    let second = MembershipChange { join: vec![dedicated_row.id], leave: vec![shared_row.id] };
+    let placement = state.db.placement(plain).await.unwrap().unwrap();
+    assert!(!state.db.change_replicas(&placement, &second, None).await.unwrap(), "the cell is taken");
+
+    // The dedicated cell would respond, but must not be asked about another cluster.
+    shared.set_response("ListRestorePoints", FakeResponse::Error(Code::Unavailable));
+    dedicated.set_response("ListRestorePoints", FakeResponse::Empty);
+    fleet.send("GET", "/clusters/plain/restore-points", None).await.expect_status(503);
+
+    fleet.set_isolation("own", "shared").await.expect_status(200);
+    fleet.set_isolation("plain", "dedicated").await.expect_status(200);
+    fleet.wait_for("own", "/cells", json!([shared_row.id])).await;
+    fleet.wait_for("plain", "/cells", json!([dedicated_row.id])).await;
+    fleet.wait_for("plain", "/operation", Value::Null).await;
+    assert_eq!(state.routes.addresses(plain), [dedicated.api_address]);
+    eventually("the cell is assigned", async || dedicated.assignment(plain).is_some()).await;
+    assert!(!dedicated.assignment(plain).unwrap().quarantined);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn faults_quarantine_a_cluster_and_then_its_organization() {
+    let mut postgres = TestPostgres::start().unwrap();
+    let database = postgres.database().unwrap().parse().unwrap();
+    let fleet = OneHostFleet::start(database, Ca::generate("fleet").unwrap()).await;
+    fleet.harness.organization("red").await;
+    let (shared_row, shared) = fleet.add_cell("shared", false).await;
+    let (innocent, first, second) =
+        (fleet.create("innocent").await, fleet.create("first").await, fleet.create("second").await);
+
+    shared.report_fault(first, stall(1));
+    fleet.wait_for("first", "/quarantine/cause", json!("stall")).await;
+    fleet.wait_for_message("first", "it stalled a shared cell (GET /api)").await;
+    fleet.wait_for_message("first", "waiting for a free dedicated cell").await;
+    eventually("the cell is told", async || shared.assignment(first).unwrap().quarantined).await;
+    assert_eq!(
+        fleet.harness.metric("roadstead_fleet_clusters_awaiting_dedicated_cell").await.to_string(),
+        "1"
+    );
+    let fork = Some(json!({"name": "copy", "source": "first", "point": "latest"}));
+    assert!(
+        fleet.send("POST", "/forks", fork).await.expect_status(409).text("detail").contains("quarantined")
+    );
+
+    // A cluster needs no dedicated cell to be purged, and its quarantine still counts.
+    fleet.send("DELETE", "/clusters/first?purge=true", None).await.expect_status(202);
+    let state = &fleet.harness.manager.state;
+    eventually("it is purged", async || state.db.cluster_row(first).await.unwrap().is_none()).await;
+    shared.report_fault(second, stall(1));
+    fleet.wait_for("innocent", "/quarantine/cause", json!("organization")).await;
+    let blocked = fleet.send("POST", "/clusters", Some(json!({"name": "new"}))).await.expect_status(409);
+    assert!(blocked.text("detail").contains("two of its clusters"), "{blocked:?}");
+    fleet.send("POST", "/clusters/innocent/release", None).await.expect_status(409);
+
+    // The cluster at fault gets the only cell, although the other one is older.
+    let (dedicated_row, _dedicated) = fleet.add_cell("dedicated", true).await;
+    fleet.wait_for("second", "/cells", json!([dedicated_row.id])).await;
+    fleet.wait_for_message("innocent", "waiting for a free dedicated cell").await;
+    assert!(!shared.assignment(innocent).unwrap().quarantined);
+
+    fleet.send("POST", "/release", None).await.expect_status(200);
+    fleet.wait_for("innocent", "/quarantine", Value::Null).await;
+    fleet.wait_for("innocent", "/operation", Value::Null).await;
+    fleet.send("POST", "/clusters/second/release", None).await.expect_status(200);
+    fleet.wait_for("second", "/cells", json!([shared_row.id])).await;
+
+    // The cell still reports the old fault. The round that records another one has seen it too.
+    shared.report_fault(innocent, stall(1));
+    fleet.wait_for("innocent", "/quarantine/cause", json!("stall")).await;
+    let released = state.db.cluster_row(second).await.unwrap().unwrap();
+    assert_eq!(released.cluster.quarantine, None);
+    shared.report_fault(second, stall(released.released_generation));
+    fleet.wait_for("second", "/quarantine/cause", json!("stall")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quarantines_are_adopted_by_an_empty_database() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = |name: &str| DatabaseUrl::Sqlite(dir.path().join(name));
+    let old = OneHostFleet::start(database("old.db"), Ca::generate("fleet").unwrap()).await;
+    old.harness.organization("red").await;
+    let (shared_row, shared) = old.add_cell("shared", false).await;
+    let clusters = [old.create("first").await, old.create("second").await];
+    for id in clusters {
+        shared.report_fault(id, stall(1));
+        eventually("the cell is told", async || shared.assignment(id).unwrap().quarantined).await;
+    }
+    let OneHostFleet { harness, ca, tasks: _cell_tasks, .. } = old;
+    harness.stop().await;
+
+    let new = OneHostFleet::start(database("new.db"), ca).await;
+    let state = &new.harness.manager.state;
+    state.db.put_cell(&shared_row).await.unwrap();
+    cell_resync::reconcile(state, &state.db.cell(shared_row.id).await.unwrap().unwrap()).await.unwrap();
+    new.wait_for("first", "/quarantine/cause", json!("stall")).await;
+    new.send("POST", "/clusters", Some(json!({"name": "new"}))).await.expect_status(409);
+}
