@@ -200,6 +200,7 @@ export const fleetCa = () => request<FleetCa>("/fleet/ca");
 export const rotateFleetCa = (currentHash: string) =>
   request<FleetCa>("/fleet/ca/rotate", { method: "POST", body: { ca_hash: currentHash } });
 export const usage = (o: string, c: string) => request<ClusterUsage>(`${cluster(o, c)}/usage`);
+export const releaseCluster = (o: string, c: string) => request<Cluster>(`${cluster(o, c)}/release`, { method: "POST" });
 export const placement = (o: string, c: string) => request<ClusterPlacement>(`${cluster(o, c)}/placement`);
 export const rebalanceStatus = () => request<RebalanceStatus>("/fleet/rebalance");
 export const pauseRebalancing = (paused: boolean) =>

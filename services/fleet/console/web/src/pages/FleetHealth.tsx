@@ -3,6 +3,7 @@ import type { CellStats, FleetMember, FleetStatus } from "../api/types";
 import { Badge, Button, Card, Definitions, Note, Table } from "../ui/basics";
 import { ConfirmDialog } from "../ui/overlays";
 import { Polled, refreshFleet } from "./Polled";
+import { QuarantinedClusters } from "./Quarantine";
 
 const usedPercent = (free: number, total: number) => `${Math.round(100 - (100 * free) / Math.max(total, 1))} %`;
 const milliseconds = (seconds: number) => `${(seconds * 1000).toFixed(1)} ms`;
@@ -29,6 +30,7 @@ export function FleetHealth() {
       {(status) => (
         <>
           <Summary status={status} />
+          <QuarantinedClusters status={status} />
           <Cells status={status} />
           <Members status={status} />
         </>
@@ -40,6 +42,7 @@ export function FleetHealth() {
 function Summary({ status }: { status: FleetStatus }) {
   const { by_state, degraded, unavailable } = status.clusters;
   const byState = Object.entries(by_state).map(([state, count]) => `${count} ${state}`);
+  const { dedicated_cells = 0, free_dedicated_cells = 0, waiting_clusters = 0 } = status.isolation ?? {};
   const backupAge = status.manager_backup_age_seconds;
   return (
     <Card title="Health">
@@ -54,6 +57,7 @@ function Summary({ status }: { status: FleetStatus }) {
         rows={[
           ["Clusters", byState.join(", ")],
           ["Quorum", `${degraded} degraded, ${unavailable} unavailable`],
+          ["Dedicated cells", `${free_dedicated_cells} of ${dedicated_cells} free, ${waiting_clusters} clusters waiting`],
           ["Data format", status.format],
           ["Database backup", backupAge == null ? "not configured" : `${Math.floor(backupAge / 60)} minutes old`],
         ]}

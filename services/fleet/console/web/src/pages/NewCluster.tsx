@@ -1,6 +1,7 @@
 import { useQuery } from "@tanstack/react-query";
 import { Link, useNavigate, useParams } from "@tanstack/react-router";
 import * as calls from "../api/calls";
+import type { Isolation } from "../api/types";
 import { liveOf } from "../live";
 import { usePermissions } from "../session";
 import { Button, Form, SelectField, TextField } from "../ui/basics";
@@ -29,6 +30,13 @@ export const PROTECTION_OPTIONS = [
 ];
 export const PROTECTION_HINT = "A protected cluster cannot be deleted. Only an admin can turn the protection off.";
 
+export const ISOLATION_OPTIONS = [
+  { value: "shared", text: "Shared" },
+  { value: "dedicated", text: "Dedicated" },
+];
+export const ISOLATION_HINT = "With dedicated isolation, each replica has a process of its own. A change causes no downtime.";
+export const isolationOf = (form: FormData): Isolation => (form.get("isolation") === "dedicated" ? "dedicated" : "shared");
+
 export function NewCluster() {
   const { org } = useParams({ from: "/app/o/$org/clusters/new" });
   return usePermissions(org).developer ? <Create org={org} /> : <NotAllowed requiredRole="developer" />;
@@ -46,6 +54,8 @@ function Create({ org }: { org: string }) {
       ...(count > 0 && { replicas: count }),
       dual_stack: data.get("dual_stack") === "yes",
       deletion_protection: data.get("deletion_protection") === "yes",
+      // A manager of an earlier release refuses the field.
+      ...(isolationOf(data) === "dedicated" && { isolation: isolationOf(data) }),
     });
     liveOf(org).put({ type: "cluster", value: cluster });
     await navigate({ to: "/o/$org/clusters/$cluster", params: { org, cluster: cluster.name } });
@@ -105,6 +115,7 @@ function Create({ org }: { org: string }) {
           options={families}
           hint="Applies to pods and Services. This cannot be changed later."
         />
+        <SelectField label="Isolation" name="isolation" options={ISOLATION_OPTIONS} hint={ISOLATION_HINT} />
         <SelectField
           label="Deletion protection"
           name="deletion_protection"

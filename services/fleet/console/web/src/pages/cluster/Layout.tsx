@@ -10,6 +10,7 @@ import { useIdentity, usePermissions } from "../../session";
 import { Button, Empty, Note, Progress } from "../../ui/basics";
 import { showErrorToast } from "../../ui/overlays";
 import { Labels, ClusterState } from "../Clusters";
+import { QuarantineNote } from "../Quarantine";
 import { ClusterContext } from "./context";
 
 export function ClusterLayout() {
@@ -63,6 +64,7 @@ export function ClusterLayout() {
         <ClusterState cluster={cluster} operation={operations[0]} />
         <Labels of={cluster} />
       </div>
+      <QuarantineNote org={org} cluster={cluster} />
       <OperationNotes org={org} operations={operations} />
       <nav className="tabs" aria-label={`Pages of ${cluster.name}`}>
         <Link to="/o/$org/clusters/$cluster" params={params} activeOptions={{ exact: true }}>

@@ -14,13 +14,16 @@ import {
   Age, Button, Card, CopyBlock, CopyButton, Definitions, download, ProblemNote, SelectField, TextField,
 } from "../../ui/basics";
 import { ConfirmDialog, FormDialog, showToast } from "../../ui/overlays";
-import { PROTECTION_HINT, PROTECTION_OPTIONS, SLUG, SLUG_HINT } from "../NewCluster";
+import {
+  ISOLATION_HINT, ISOLATION_OPTIONS, isolationOf, PROTECTION_HINT, PROTECTION_OPTIONS, SLUG, SLUG_HINT,
+} from "../NewCluster";
 import { useCluster } from "./context";
 import { labelChanges, parseLabels } from "./labels";
 
 export function Overview() {
   const { org, cluster } = useCluster();
   const { developer } = usePermissions(org);
+  const { isolation = "shared", effective_isolation: effective = "shared" } = cluster;
   return (
     <div className="columns">
       <Card title="About" actions={developer && <Edit />}>
@@ -29,6 +32,7 @@ export function Overview() {
             ["Kubernetes", cluster.kubernetes_version],
             ["Replicas", String(cluster.replicas)],
             ["IP families", cluster.dual_stack ? "IPv4 and IPv6" : "IPv4"],
+            ["Isolation", isolation === effective ? isolation : `${effective} (requested: ${isolation})`],
             ["Deletion protection", cluster.deletion_protection ? "On" : "Off"],
             ["Activity", [cluster.activity, cluster.hibernation?.reason].filter(Boolean).join(": ")],
             ["Nodes", <NodeCount key="nodes" />],
@@ -229,6 +233,7 @@ function Edit() {
           ...(name !== cluster.name && { name }),
           ...(Object.keys(labels).length > 0 && { labels }),
           ...(protect !== Boolean(cluster.deletion_protection) && { deletion_protection: protect }),
+          ...(isolationOf(form) !== (cluster.isolation ?? "shared") && { isolation: isolationOf(form) }),
         });
         liveOf(org).put({ type: "cluster", value: changed });
         if (changed.name !== cluster.name) {
@@ -255,6 +260,13 @@ function Edit() {
           .map(([key, value]) => `${key}=${value}`)
           .join(", ")}
         hint="Comma-separated. For example: team=payments, stage=test"
+      />
+      <SelectField
+        label="Isolation"
+        name="isolation"
+        defaultValue={cluster.isolation ?? "shared"}
+        options={ISOLATION_OPTIONS}
+        hint={ISOLATION_HINT}
       />
       <SelectField
         label="Deletion protection"
