@@ -1,125 +1,50 @@
-//! Helpers for the fuzz targets: selecting a kind by a byte, splitting the input into values, and seed
-//! inputs.
+//! Fuzz targets for all decoders of untrusted input, as ordinary functions. Start at [`TARGETS`].
+//!
+//! This crate's test replays their seeds and the inputs in `inputs/`.
+//!
+//! Not here: the fuzzer, which is in `libfuzzer/`, outside the workspace.
 
-use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageInfo, kinds};
-use api_machinery::{Document, Gvk};
-use serde_json::{Map, Value, json};
+mod input;
+mod targets;
 
-const KINDS: &[(&str, &str, &str)] = &[
-    ("", "v1", "Pod"),
-    ("", "v1", "Service"),
-    ("", "v1", "Secret"),
-    ("", "v1", "Event"),
-    ("apps", "v1", "Deployment"),
-    ("autoscaling", "v2", "HorizontalPodAutoscaler"),
-    ("rbac.authorization.k8s.io", "v1", "ClusterRole"),
-    ("apiextensions.k8s.io", "v1", "CustomResourceDefinition"),
-    ("certificates.k8s.io", "v1", "CertificateSigningRequest"),
-    ("coordination.k8s.io", "v1", "Lease"),
-    ("resource.k8s.io", "v1", "ResourceClaim"),
-    ("networking.k8s.io", "v1", "Ingress"),
-    ("batch", "v1", "CronJob"),
-];
-
-/// Returns the kind that the first byte selects, and the rest of the input.
-pub fn kind(data: &[u8]) -> Option<(Gvk, &'static MessageInfo, &[u8])> {
-    let (first, rest) = data.split_first()?;
-    let (group, version, kind) = KINDS[usize::from(*first) % KINDS.len()];
-    let gvk = Gvk::new(group, version, kind);
-    Some((gvk.clone(), kinds().kind_message(&gvk)?, rest))
+// Private decoders of other crates are compiled from their source, so that the fuzzer does not have to build whole
+// servers with instrumentation. Their own crates lint them.
+#[allow(dead_code, clippy::all)]
+#[path = "../../../tenant/registry/src/read/token.rs"]
+mod continue_token;
+#[allow(dead_code, clippy::all)]
+#[path = "../../../tenant/controllers/src/certificates/policy.rs"]
+mod csr_policy;
+#[allow(dead_code, clippy::all)]
+#[path = "../../../fleet/gateway/src/hello.rs"]
+mod hello;
+#[allow(dead_code, clippy::all)]
+#[path = "../../../tenant/apiserver/src/codec/negotiate.rs"]
+mod negotiate;
+#[allow(dead_code, clippy::all)]
+#[path = "../../../tenant/apiserver/src/request"]
+mod request {
+    pub mod info;
+    pub mod query;
 }
+#[allow(dead_code, clippy::all)]
+#[path = "../../../node/kubelet/src/server/spdy.rs"]
+mod spdy;
+#[allow(dead_code, clippy::all)]
+#[path = "../../../tenant/auth/src/token.rs"]
+mod token;
+#[allow(dead_code, clippy::all)]
+#[path = "../../../tenant/apiserver/src/transport/websocket_frames.rs"]
+mod websocket_frames;
 
-/// Parses each line as a JSON value and skips invalid lines.
-pub fn values(data: &[u8]) -> Vec<Value> {
-    data.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()).collect()
-}
+pub use targets::TARGETS;
 
-/// Converts `value` into a normalized object of this kind, as the decoder would.
-pub fn object(gvk: &Gvk, message: &MessageInfo, value: Value) -> Option<Document> {
-    let mut document = Document::from_value(value)?;
-    api_patch::canonicalize(message.id, &mut document).ok()?;
-    set_type_meta(gvk, &mut document);
-    Some(document)
-}
-
-/// Sets `apiVersion` and `kind`.
-pub fn set_type_meta(gvk: &Gvk, document: &mut Document) {
-    document.set("apiVersion", gvk.api_version());
-    document.set("kind", gvk.kind.to_string());
-}
-
-/// Writes seed inputs into the corpus directory that the fuzzer was given. The fuzzer would need hours to
-/// find such inputs, but mutates them within seconds. Does nothing if the fuzzer was given a single input to
-/// reproduce.
-pub fn write_seeds<I: AsRef<[u8]>>(inputs: impl IntoIterator<Item = I>) {
-    let corpus_dir = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
-    let Some(corpus_dir) = corpus_dir.map(std::path::PathBuf::from).filter(|corpus_dir| corpus_dir.is_dir()) else { return };
-    for (number, input) in inputs.into_iter().enumerate() {
-        std::fs::write(corpus_dir.join(format!("seed-{number}")), input).expect("the corpus can be written");
-    }
-}
-
-/// Returns small seed objects of every kind, each with the byte that selects its kind. Each object sets one
-/// field and its nested fields.
-pub fn objects() -> Vec<(u8, Value)> {
-    let mut objects = Vec::new();
-    for byte in 0..KINDS.len() as u8 {
-        let Some((_, message, _)) = kind(&[byte]) else { continue };
-        for field in message.json_fields() {
-            let below = match field.kind {
-                FieldKind::Message(id) if field.cardinality == Cardinality::One => Some(kinds().message(id)),
-                _ => None,
-            };
-            match below {
-                Some(below) => objects.extend(
-                    below
-                        .json_fields()
-                        .map(|inner| (byte, json!({field.json: {inner.json: example(inner)}}))),
-                ),
-                None => objects.push((byte, json!({field.json: example(field)}))),
-            }
-        }
-    }
-    objects
-}
-
-/// Returns the most deeply nested example value of a field that fits in a short input.
-fn example(field: &FieldInfo) -> Value {
-    let mut examples = (0..4).rev().map(|levels| value(field, levels));
-    examples.find(|value| value.to_string().len() < 1500).unwrap_or_default()
-}
-
-fn value(field: &FieldInfo, levels: usize) -> Value {
-    let one = element(field.kind, levels);
-    match field.cardinality {
-        Cardinality::One => one,
-        Cardinality::List => json!([one]),
-        Cardinality::Map => json!({"a": one}),
-    }
-}
-
-fn element(kind: FieldKind, levels: usize) -> Value {
-    match kind {
-        FieldKind::Message(_) if levels == 0 => json!({}),
-        FieldKind::Message(id) => {
-            let fields = kinds().message(id).json_fields();
-            let members: Map<String, Value> =
-                fields.map(|field| (field.json.to_owned(), value(field, levels - 1))).collect();
-            members.into()
-        }
-        FieldKind::Bool => json!(true),
-        FieldKind::Int32 | FieldKind::Int64 | FieldKind::IntOrString => json!(1),
-        FieldKind::Double => json!(1.5),
-        FieldKind::Bytes => json!("YQ=="),
-        FieldKind::Quantity => json!("100m"),
-        FieldKind::Time => json!("2026-11-30T21:00:00Z"),
-        FieldKind::MicroTime => json!("2026-11-30T21:00:00.000001Z"),
-        FieldKind::Duration => json!("1s"),
-        FieldKind::Strings => json!(["a"]),
-        FieldKind::SchemaOrBool | FieldKind::SchemaOrArray | FieldKind::SchemaOrStrings => {
-            json!({"type": "string"})
-        }
-        FieldKind::RawExtension | FieldKind::FieldsV1 | FieldKind::Json => json!({"f:a": {}}),
-        _ => json!("a"),
-    }
+/// A decoder and the properties that it must have.
+#[derive(Debug)]
+pub struct Target {
+    pub name: &'static str,
+    /// Returns inputs that a fuzzer would need hours to find, but mutates within seconds.
+    pub seeds: fn() -> Vec<Vec<u8>>,
+    /// Decodes one input. A panic is a fault.
+    pub run: fn(&[u8]),
 }
