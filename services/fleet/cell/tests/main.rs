@@ -1,7 +1,7 @@
 //! Tests the authentication and authorization of a cell's gRPC services.
 
 mod api_port;
-
+mod authorization;
 mod backup;
 mod quarantine;
 

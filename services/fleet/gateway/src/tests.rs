@@ -1,5 +1,7 @@
 //! Tests of a whole gateway on loopback, with listeners that stand in for cells.
 
+mod authorization;
+
 use std::collections::HashMap;
 use std::path::Path;
 

@@ -3,11 +3,9 @@
 //! `UPDATE_GOLDEN=1 cargo nextest run -p fleet-manager authorization` regenerates the file. Reviewers should
 //! check its diff.
 
-use std::fmt::Write;
-use std::path::Path;
-
 use axum::http::Method;
 use base_ids::ClusterId;
+use dev_matrix::Matrix;
 use fleet_model::Role;
 use serde_json::Value;
 
@@ -44,9 +42,6 @@ async fn every_route_and_every_caller() {
     let dir = tempfile::tempdir().unwrap();
     let harness = Harness::start(DatabaseUrl::Sqlite(dir.path().join("manager.db"))).await;
     let callers = callers(&harness).await;
-    let mut table = LEGEND.to_owned();
-    let names: Vec<String> = callers.iter().map(|caller| format!("{:<17}", caller.name)).collect();
-    writeln!(table, "{:<92}{}", "", names.concat().trim_end()).unwrap();
     let mut rows: Vec<routes::RouteSpec> = routes::all();
     // Run deletions last, and the session's deletion at the very end, because later requests need those
     // resources.
@@ -55,10 +50,9 @@ async fn every_route_and_every_caller() {
     for route in &rows {
         let method = route.method.clone().unwrap_or(Method::GET);
         let method_name = route.method.as_ref().map_or("ANY", |method| method.as_str());
-        let mut line = format!("{:<92}", format!("{method_name} {}", route.path));
+        let mut outcomes = Vec::new();
         for caller in &callers {
-            let response = request_status(&harness, caller, &method, route.path).await;
-            write!(line, "{response:<17}").unwrap();
+            outcomes.push(request_status(&harness, caller, &method, route.path).await);
         }
         if method == Method::DELETE && route.path.ends_with("/clusters/{cluster}") {
             // Recover the clusters, because the later routes need them and the tokens that are limited to them.
@@ -68,13 +62,14 @@ async fn every_route_and_every_caller() {
                 db.undelete_cluster(cluster.id, &cluster.name, harness.now()).await.unwrap();
             }
         }
-        lines.push((route.path, line.trim_end().to_owned()));
+        lines.push((route.path, format!("{method_name} {}", route.path), outcomes));
     }
     lines.sort();
-    for (_, line) in lines {
-        writeln!(table, "{line}").unwrap();
+    let mut matrix = Matrix::new(callers.iter().map(|caller| caller.name));
+    for (_, route, outcomes) in lines {
+        matrix.push(route, outcomes);
     }
-    assert_matches_file(&table);
+    matrix.assert_golden(FILE, LEGEND, 92, 17);
     harness.stop().await;
 }
 
@@ -136,23 +131,6 @@ async fn request_status(harness: &Harness, caller: &TestCaller, method: &Method,
         }
         (status, _) => status.to_string(),
     }
-}
-
-fn assert_matches_file(table: &str) {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(FILE);
-    if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        std::fs::write(&file, table).unwrap();
-    }
-    let expected = std::fs::read_to_string(&file).unwrap_or_default();
-    if table == expected {
-        return;
-    }
-    for (actual, expected) in
-        table.lines().zip(expected.lines()).filter(|(actual, expected)| actual != expected)
-    {
-        eprintln!("file: {expected}\n now: {actual}");
-    }
-    panic!("{FILE} is out of date; if the change is intended, run this test with UPDATE_GOLDEN=1");
 }
 
 /// A credential is accepted only in its exact format and position.

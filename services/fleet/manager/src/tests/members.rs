@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use base_clock::Timestamp;
 use base_ids::{CellId, FleetMemberId};
 use base_mtls::TlsIdentity;
+use dev_matrix::{TlsServer, grpc};
 use fleet_member::{JoinOptions, Member, MemberError, MemberReport};
 use fleet_model::enrollment::EnrollmentToken;
 use fleet_model::fleet::{FleetMember, FleetRole};
@@ -173,6 +174,36 @@ async fn with_sqlite() {
 async fn with_postgres() {
     let mut postgres = dev_testkit::TestPostgres::start().unwrap();
     sql_behaviors(|| postgres.database().unwrap().parse().unwrap()).await;
+}
+
+/// A golden file of who may call the manager's gRPC methods. `UPDATE_GOLDEN=1` regenerates it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn authorization_of_every_method_and_every_caller() {
+    let dir = tempfile::tempdir().unwrap();
+    let harness = Harness::start(sqlite(&dir, "manager.db")).await;
+    let (_machine, removed) = Machine::running(&harness, FleetRole::Gateway, "removed").await;
+    remove(&harness, removed.id()).await.expect_status(204);
+    settings::reload(&harness.manager.state).await.unwrap();
+    let ca = harness.manager.state.authority.signing_ca();
+    let (name, ca_pem) = (MANAGER_ROLE.to_owned(), ca.cert_pem().to_owned());
+    let server = TlsServer { address: harness.manager.rpc_address, name, ca_pem };
+    let public = ["Enrollment/Discover", "Enrollment/Join"];
+    let matrix =
+        grpc::fleet_matrix(&server, &ca, removed.id(), &public, "tests/authorization-grpc.txt").await;
+    assert_eq!(matrix.admitted("anonymous"), public);
+    for (caller, service) in [
+        ("manager", "Enrollment/"),
+        ("cell", "Enrollment/"),
+        ("provider", "Enrollment/"),
+        ("dedicated", "BackupKeys/"),
+        ("gateway", "Routing/"),
+    ] {
+        matrix.assert_admits_only(caller, |route| {
+            route.starts_with("Enrollment/") || route.starts_with(service)
+        });
+        assert!(matrix.admitted(caller).iter().any(|route| route.starts_with(service)), "{caller}");
+    }
+    harness.stop().await;
 }
 
 async fn a_dedicated_cell_is_trusted_only_with_its_cluster(harness: &Harness) {

@@ -4,6 +4,7 @@
 //! The kubelet runs in this process, so that it can be restarted with other settings. It uses a real cluster,
 //! whose Node authorizer and validation check all its requests. Everything runs in the test's own namespaces.
 
+mod authorization;
 mod csi;
 mod driver;
 mod hardware;
@@ -39,10 +40,12 @@ fn a_node_looks_after_its_volumes_and_its_machine() {
 }
 
 async fn cases(rig: &mut NodeRig) {
+    let scrapers_token = server::scrapers_token(rig).await;
+    authorization::every_route_and_every_caller(rig, &scrapers_token).await;
     tokio::join!(
         volumes::claim_data_is_kept_until_the_claim_is_deleted(rig),
         volumes::mounts_respect_read_only_sub_path_and_propagation(rig),
-        server::metrics_are_served_to_authorized_callers(rig),
+        server::metrics_are_served_to_authorized_callers(rig, &scrapers_token),
         server::configz_uses_upstream_field_names(rig),
         server::a_collector_finds_logs_in_var_log(rig),
     );

@@ -1,6 +1,6 @@
 //! The kubelet's API as monitoring and `kubectl logs` use it.
 
-use base_net::pki::{CertificateProfile, YEAR};
+use base_net::pki::{Ca, CertificateProfile, YEAR};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -14,18 +14,19 @@ pub enum TestCaller<'a> {
     /// A name and a group.
     Certificate(&'a str, &'a str),
     Token(&'a str),
+    /// The API server's name in a certificate from another CA.
+    Foreign,
 }
 
-pub async fn metrics_are_served_to_authorized_callers(rig: &NodeRig) {
-    let token = scrapers_token(rig).await;
+pub async fn metrics_are_served_to_authorized_callers(rig: &NodeRig, token: &str) {
     for (caller, path, expected) in [
         (TestCaller::Anonymous, "/healthz", 200),
         (TestCaller::Anonymous, "/metrics", 401),
         (TestCaller::Token("invented"), "/metrics", 401),
-        (TestCaller::Token(&token), "/metrics/resource", 200),
-        (TestCaller::Token(&token), "/stats/summary", 403),
-        (TestCaller::Token(&token), "/pods", 200),
-        (TestCaller::Token(&token), "/exec/default/busy/main?command=id&output=1", 403),
+        (TestCaller::Token(token), "/metrics/resource", 200),
+        (TestCaller::Token(token), "/stats/summary", 403),
+        (TestCaller::Token(token), "/pods", 200),
+        (TestCaller::Token(token), "/exec/default/busy/main?command=id&output=1", 403),
         (TestCaller::Certificate("ann", "scrapers"), "/metrics", 200),
         (TestCaller::Certificate("ann", "others"), "/metrics", 403),
         (TestCaller::Certificate("ann", "kubeadm:cluster-admins"), "/metrics", 403),
@@ -67,7 +68,7 @@ pub async fn metrics_are_served_to_authorized_callers(rig: &NodeRig) {
         ("/metrics/cadvisor", "container_spec_memory_limit_bytes{container=\"main\"", "} 67108864 "),
         ("/metrics/cadvisor", "container_network_receive_bytes_total", "pod=\"busy\""),
     ] {
-        let (_, page) = get(rig, TestCaller::Token(&token), path).await;
+        let (_, page) = get(rig, TestCaller::Token(token), path).await;
         assert!(page.lines().any(|line| line.starts_with(start) && line.contains(part)), "{start} in {page}");
     }
     rig.delete_pod("busy").await;
@@ -142,38 +143,44 @@ pub async fn a_large_log_is_rotated(rig: &NodeRig) {
     rig.eventually("the logs are removed with the pod", async || !dir.exists()).await;
 }
 
-/// Sends a GET request to the kubelet and returns the status code and body.
+/// Sends a GET request to the kubelet and returns the status code and body. The code is 0 if there is no response.
 pub async fn get(rig: &NodeRig, caller: TestCaller<'_>, path: &str) -> (u16, String) {
+    let issue = |ca: &Ca, name: &str, group: &str| {
+        let (common_name, organizations) = (name.into(), vec![group.into()]);
+        let profile = CertificateProfile {
+            common_name,
+            organizations,
+            client: true,
+            lifetime: YEAR,
+            ..CertificateProfile::default()
+        };
+        (Some(ca.issue(&profile).unwrap()), String::new())
+    };
     let (identity, header) = match caller {
         TestCaller::Anonymous => (None, String::new()),
         TestCaller::Token(token) => (None, format!("Authorization: Bearer {token}\r\n")),
-        TestCaller::Certificate(name, group) => {
-            let (common_name, organizations) = (name.into(), vec![group.into()]);
-            let profile = CertificateProfile {
-                common_name,
-                organizations,
-                client: true,
-                lifetime: YEAR,
-                ..CertificateProfile::default()
-            };
-            (Some(rig.ca.issue(&profile).unwrap()), String::new())
+        TestCaller::Certificate(name, group) => issue(&rig.ca, name, group),
+        TestCaller::Foreign => {
+            issue(&Ca::generate("test-ca").unwrap(), "kube-apiserver-kubelet-client", "none")
         }
     };
     let tls = base_net::tls::client(rig.ca.cert_pem(), identity.as_ref(), &["http/1.1"]).unwrap();
     let stream = tokio::net::TcpStream::connect(rig.kubelet.address()).await.unwrap();
     let mut stream =
         tokio_rustls::TlsConnector::from(tls).connect("n1".try_into().unwrap(), stream).await.unwrap();
-    stream.write_all(format!("GET {path} HTTP/1.0\r\n{header}\r\n").as_bytes()).await.unwrap();
+    // The server may already have refused the certificate.
+    let _ = stream.write_all(format!("GET {path} HTTP/1.0\r\n{header}\r\n").as_bytes()).await;
     let mut bytes = Vec::new();
     // The server may close without a TLS close_notify.
     let _ = stream.read_to_end(&mut bytes).await;
     let text = String::from_utf8_lossy(&bytes);
-    (text.split(' ').nth(1).unwrap().parse().unwrap(), text.split_once("\r\n\r\n").unwrap().1.to_owned())
+    let Some((head, body)) = text.split_once("\r\n\r\n") else { return (0, String::new()) };
+    (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
 }
 
 /// Grants typical monitoring permissions to a service account and to the group `scrapers`, and returns the
 /// account's token.
-async fn scrapers_token(rig: &NodeRig) -> String {
+pub async fn scrapers_token(rig: &NodeRig) -> String {
     const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
     let rule = json!({ "apiGroups": [""], "resources": ["nodes/metrics", "nodes/proxy"], "verbs": ["get"] });
     rig.create(&format!("{RBAC}/clusterroles"), "scraper", json!({ "rules": [rule] })).await;

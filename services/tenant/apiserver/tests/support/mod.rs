@@ -109,6 +109,8 @@ pub async fn cluster_with_egress(
     let (serving, spawner) = (plane.clone(), tasks.clone());
     tasks.spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
+            // As in a cell, small responses must not wait for a delayed ACK.
+            let _ = stream.set_nodelay(true);
             let plane = serving.clone();
             spawner.spawn(async move {
                 let _ = plane.accept(stream).await;
