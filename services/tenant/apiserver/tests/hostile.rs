@@ -9,11 +9,14 @@ use crate::support::{TestCluster, TestResponse, cluster, cluster_with_dialer, cl
 use async_trait::async_trait;
 use base_clock::SystemClock;
 use base_net::pki::CertificateAndKey;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use store_mvcc::Term;
 use tenant_auth::ClusterPki;
 use tenant_client::{NodeDialer, NodeStream};
 use tenant_outbound::EgressConfig;
+use tenant_outbound::testing::TlsServer;
 
 const JSON: &str = "application/json";
 const MERGE: &str = "application/merge-patch+json";
@@ -408,7 +411,6 @@ async fn tenant_addresses_cannot_reach_the_operator_network() {
 
 #[tokio::test]
 async fn csr_for_system_masters_is_rejected() {
-    use base64::Engine;
     let cluster = cluster().await;
     let path = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
     let profile = base_net::pki::CertificateProfile {
@@ -417,7 +419,7 @@ async fn csr_for_system_masters_is_rejected() {
         ..base_net::pki::CertificateProfile::default()
     };
     let (request, _) = base_net::pki::generate_csr(&profile).unwrap();
-    let request = base64::engine::general_purpose::STANDARD.encode(request);
+    let request = STANDARD.encode(request);
     for (signer, code, expected) in [
         ("kubernetes.io/kube-apiserver-client", 403, "system:masters group is not allowed"),
         ("kubernetes.io/legacy-unknown", 422, "the legacy signerName is not allowed via this API version"),
@@ -540,6 +542,47 @@ async fn http2_floods_close_the_connection() {
         };
         // Shorter than the keep-alive timeout, which would close the connection too.
         assert!(tokio::time::timeout(Duration::from_secs(30), closed).await.is_ok(), "{name}");
+    }
+}
+
+/// Covers CVE-2021-25735: a webhook that compares a Node with its old version must get the stored one.
+#[tokio::test]
+async fn validating_webhook_sees_the_unchanged_old_node() {
+    let reviews = Arc::new(Mutex::new(Vec::new()));
+    let recorded = reviews.clone();
+    let server = TlsServer::start(&["127.0.0.1"], move |request| {
+        let review: Value = serde_json::from_slice(request.body()).unwrap();
+        let denial = json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview",
+            "response": {"uid": review["request"]["uid"], "allowed": false}});
+        recorded.lock().unwrap().push(review);
+        http::Response::builder().header("content-type", JSON).body(denial.to_string().into()).unwrap()
+    })
+    .await;
+    let network = EgressConfig { allow: vec![server.address.to_string()], ..EgressConfig::default() };
+    let cluster =
+        cluster_with_egress(ClusterPki::generate().unwrap(), None, SystemClock::shared(), &network).await;
+    create(&cluster, "/api/v1/nodes", json!({"metadata": {"name": "n1", "labels": {"a": "old"}}})).await;
+    let config =
+        json!({"url": format!("https://{}/", server.address), "caBundle": STANDARD.encode(&server.ca_pem)});
+    let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "resources": ["nodes", "nodes/status"], "operations": ["UPDATE"]});
+    let hook = json!({"metadata": {"name": "h"}, "webhooks": [{"name": "h.example.com", "sideEffects": "None",
+        "admissionReviewVersions": ["v1"], "clientConfig": config, "rules": [rule], "timeoutSeconds": 30}]});
+    create(&cluster, "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations", hook).await;
+    let stored = cluster.admin_send("GET", "/api/v1/nodes/n1", Value::Null).await.json();
+    let mut changed = stored.clone();
+    changed["metadata"]["labels"]["a"] = "new".into();
+    changed["spec"]["unschedulable"] = true.into();
+    changed["status"]["addresses"] = json!([{"type": "InternalIP", "address": "10.0.0.1"}]);
+    for method in ["PUT", "PATCH"] {
+        for path in ["/api/v1/nodes/n1", "/api/v1/nodes/n1/status"] {
+            let response = cluster.admin_send(method, path, changed.clone()).await;
+            assert!(response.text().contains("denied the request"), "{method} {path}: {}", response.text());
+            let review = reviews.lock().unwrap().pop().unwrap();
+            for field in ["/metadata/labels", "/spec", "/status"] {
+                let actual = review["request"]["oldObject"].pointer(field);
+                assert_eq!(actual, stored.pointer(field), "{method} {path}: {field}");
+            }
+        }
     }
 }
 

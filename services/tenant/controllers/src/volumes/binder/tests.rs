@@ -118,6 +118,20 @@ fn a_waiting_claim_takes_a_new_default_class_and_is_provisioned_once_it_has_a_no
     assert_eq!(annotations[crate::volumes::STORAGE_PROVISIONER], "example.com/p");
 }
 
+/// Covers CVE-2020-8555: upstream's in-tree provisioners sent requests to an address in the class's parameters.
+#[test]
+fn in_tree_provisioners_are_refused() {
+    for plugin in ["glusterfs", "quobyte", "scaleio", "storageos"] {
+        let mut fixture = pair(json!({"storageClassName": "remote"}), json!({}));
+        let provisioner = format!("kubernetes.io/{plugin}");
+        let class = json!({"provisioner": provisioner, "parameters": {"resturl": "http://169.254.169.254/"}});
+        fixture.put(res::STORAGE_CLASSES, "remote", class);
+        assert_eq!(phases(&mut fixture), "Pending Available");
+        let expected = format!("ProvisioningFailed: no volume plugin matched name: {provisioner}");
+        assert!(fixture.events.contains(&expected), "{:?}", fixture.events);
+    }
+}
+
 #[test]
 fn released_volume_follows_reclaim_policy_and_is_not_rebound_to_recreated_claim() {
     for (policy, csi, expected) in [
