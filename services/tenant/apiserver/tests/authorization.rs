@@ -167,7 +167,7 @@ async fn callers(cluster: &TestCluster, far: &TestCluster) -> Vec<Caller> {
         Caller::certificate("far-cert", far.admin()),
         Caller::token("far-token", &far_token),
         account("far-acct", far).await,
-        user("no-roles", "nobody", &[]),
+        user("no-roles", "no-roles", &[]),
         account("account", cluster).await,
         Caller::token("join", JOIN_TOKEN),
         user("n1", "system:node:n1", &["system:nodes"]),

@@ -345,8 +345,8 @@ async fn non_resource_paths_respond_in_plain_text() {
     let not_found = "404 page not found\n";
     for (method, path, code, expected) in [
         ("GET", "/nowhere", 404, not_found),
-        ("GET", "/apis/nobody.example.com", 404, not_found),
-        ("GET", "/apis/nobody.example.com/v1/widgets", 404, not_found),
+        ("GET", "/apis/unknown.example.com", 404, not_found),
+        ("GET", "/apis/unknown.example.com/v1/widgets", 404, not_found),
         ("GET", "//api/v1", 404, not_found),
         ("GET", "/healthz/", 404, not_found),
         ("GET", "/readyz/nope", 404, not_found),
@@ -439,7 +439,8 @@ async fn unauthorized_and_foreign_credentials_are_rejected() {
 #[tokio::test]
 async fn errors_do_not_repeat_long_urls() {
     let cluster = crate::support::cluster().await;
-    let nobody = cluster.pki.issue_client("nobody", &[], std::time::Duration::from_secs(3600)).unwrap();
+    let without_roles =
+        cluster.pki.issue_client("no-roles", &[], std::time::Duration::from_secs(3600)).unwrap();
     let long = "x".repeat(8000);
     for (path, code) in [
         (format!("/{long}"), 403),
@@ -447,7 +448,7 @@ async fn errors_do_not_repeat_long_urls() {
         (format!("/api/v1/pods?fieldSelector=metadata.name%3D{long}"), 403),
         (format!("/{long}/{long}"), 414),
     ] {
-        let response = cluster.send(Some(&nobody), "GET", &path, &[], "").await;
+        let response = cluster.send(Some(&without_roles), "GET", &path, &[], "").await;
         assert_eq!(response.code, code, "{}", &path[..40]);
         assert!(response.body.len() < 2048, "{}", &path[..40]);
     }

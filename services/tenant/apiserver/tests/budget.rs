@@ -290,6 +290,24 @@ async fn anonymous_flood_does_not_affect_authenticated_clients() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn anonymous_burst_of_tiny_frames_leaves_little_memory_behind() {
+    let cluster = BudgetedCluster::start().await;
+    let anonymous = cluster.connect(Arc::default(), READS).await;
+    assert_eq!(anonymous.call("POST", "/", &Value::Null).await, 403);
+    sleep(Duration::from_secs(1)).await;
+    let before = cluster.memory.allocated_bytes();
+    let ((mut client, server), plane) = (tokio::io::duplex(1 << 20), cluster.cluster.plane.clone());
+    // The preface, empty SETTINGS, the HEADERS of `POST https://k/`, and DATA frames of one byte each.
+    let head = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\0\x06\x01\x04\0\0\0\x01\x83\x87\x84\x01\x01k";
+    client.write_all(head).await.unwrap();
+    client.write_all(&b"\0\0\x01\0\0\0\0\0\x01x".repeat(12_000)).await.unwrap();
+    let serving = tokio::spawn(async move { plane.serve(server, Arc::default()).await });
+    sleep(Duration::from_secs(3)).await;
+    let held = cluster.memory.allocated_bytes().saturating_sub(before);
+    assert!(!serving.is_finished() && held < MIB, "{held}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn slowly_read_list_has_a_deadline() {
     let cluster = BudgetedCluster::start().await;
     let admin = cluster.admin(READS).await;

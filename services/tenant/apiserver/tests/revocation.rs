@@ -118,7 +118,7 @@ async fn signing_request_records_the_origin_of_its_requester_or_approver() {
     let pem = STANDARD.encode(generate_csr(&profile).unwrap().0);
     let headers = [
         ("content-type", "application/json"),
-        ("impersonate-user", "somebody"),
+        ("impersonate-user", "impersonated"),
         ("impersonate-group", "system:masters"),
         ("impersonate-extra-roadstead.dev%2forigin", "1:9999999999:eve@red.example"),
     ];

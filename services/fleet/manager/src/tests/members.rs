@@ -302,7 +302,7 @@ async fn a_token_enrolls_one_machine(harness: &Harness) {
     let cell = state.db.cells().await.unwrap().remove(0);
     assert_eq!((cell.zone.as_str(), cell.host.as_str(), cell.rpc_address), ("b", "host-of-one", rpc));
     assert_eq!(*member.link().rpc_address.borrow(), Some(rpc));
-    let backup_key = member.link().secrets.borrow().clone().unwrap().backup_key;
+    let backup_key = member.link().secrets.borrow().clone().unwrap().backup_key.clone();
     assert_eq!(backup_key, hex::encode(state.config.fleet_key.derive("backup")));
     let stored = std::fs::read_to_string(machine.dir.path().join("member/member.json")).unwrap();
     assert!(!stored.contains(&backup_key));

@@ -531,10 +531,10 @@ mod tests {
                 "kube-scheduler workload-high a",
             ),
             (
-                &UserInfo { name: "nobody".to_owned(), ..UserInfo::default() },
+                &UserInfo { name: "stranger".to_owned(), ..UserInfo::default() },
                 "GET",
                 "/api",
-                "catch-all catch-all nobody",
+                "catch-all catch-all stranger",
             ),
         ] {
             assert_eq!(class(&rules, user, method, url), expected, "{} {method} {url}", user.name);

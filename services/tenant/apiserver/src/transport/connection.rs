@@ -145,7 +145,13 @@ pub async fn serve_connection<S, F>(
     let mut connection = pin!(http.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service));
     let result = cpu_share.schedule(stream.drive(async {
         tokio::select! {
-            result = connection.as_mut() => result,
+            result = std::future::poll_fn(|context| {
+                stream.limit_reads(monitor.read_limit_bytes());
+                let poll = connection.as_mut().poll(context);
+                // After an upgrade, another task reads the stream.
+                stream.limit_reads(None);
+                poll
+            }) => result,
             reason = monitor.must_close() => Err(reason.into()),
             () = stopping.cancelled() => {
                 connection.as_mut().graceful_shutdown();

@@ -50,6 +50,9 @@ const UNSENT_OVERHEAD_BYTES: usize = 2 * 1024;
 const MAX_REQUEST_BYTES: usize = 128 * 1024;
 /// Above this much unsent data, responses that are not worth their memory lose their body.
 const MAX_UNSENT_BYTES: usize = 64 * 1024;
+/// Input that a connection may read in one poll until it has authenticated. h2 queues all frames that it can read
+/// before any handler runs. A frame of ten bytes takes 240, a header of one byte 100, and the queue never shrinks.
+const MAX_UNAUTHENTICATED_READ_BYTES: usize = 2 * 1024;
 
 tokio::task_local! {
     /// Resets the HTTP/2 stream that this task serves.
@@ -159,6 +162,11 @@ impl ConnectionMonitor {
         let running =
             RunningRequest { monitor: self.clone(), bytes, is_get: request.method() == Method::GET };
         handler(request).map(move |response| running.finish(response)).boxed()
+    }
+
+    /// Returns the most input that the connection may read in its next poll.
+    pub fn read_limit_bytes(&self) -> Option<usize> {
+        (!self.state.lock().is_authenticated).then_some(MAX_UNAUTHENTICATED_READ_BYTES)
     }
 
     /// Enforces the timeouts, and resolves with the reason when the connection must be closed. An authenticated

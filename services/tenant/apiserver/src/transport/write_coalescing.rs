@@ -31,6 +31,8 @@ struct CorkState<S> {
     enabled: bool,
     /// Present from the first full frame until all data is sent and flushed.
     buffer: Option<BytesMut>,
+    /// See [`CorkedStream::limit_reads`].
+    read_limit_bytes: Option<usize>,
 }
 
 impl<S> Clone for CorkedStream<S> {
@@ -42,7 +44,13 @@ impl<S> Clone for CorkedStream<S> {
 impl<S: AsyncWrite + Unpin> CorkedStream<S> {
     /// Wraps `stream`. Writes are not buffered until `enable` is called.
     pub fn new(stream: S) -> CorkedStream<S> {
-        CorkedStream(Arc::new(Mutex::new(CorkState { stream, enabled: false, buffer: None })))
+        let state = CorkState { stream, enabled: false, buffer: None, read_limit_bytes: None };
+        CorkedStream(Arc::new(Mutex::new(state)))
+    }
+
+    /// Makes reads yield to other tasks once they have returned `bytes`, until this is called again.
+    pub fn limit_reads(&self, bytes: Option<usize>) {
+        self.0.lock().read_limit_bytes = bytes;
     }
 
     /// Enables buffering. From now on only the future passed to `drive` may write, and it must shut the
@@ -96,7 +104,21 @@ impl<S: AsyncRead + Unpin> AsyncRead for CorkedStream<S> {
         cx: &mut Context<'_>,
         output: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0.lock().stream).poll_read(cx, output)
+        let mut state = self.0.lock();
+        let Some(limit) = state.read_limit_bytes else {
+            return Pin::new(&mut state.stream).poll_read(cx, output);
+        };
+        if limit == 0 {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let max_length = limit.min(output.remaining());
+        let mut part = ReadBuf::new(output.initialize_unfilled_to(max_length));
+        ready!(Pin::new(&mut state.stream).poll_read(cx, &mut part))?;
+        let length = part.filled().len();
+        output.advance(length);
+        state.read_limit_bytes = Some(limit - length);
+        Poll::Ready(Ok(()))
     }
 }
 
