@@ -106,8 +106,11 @@ impl RuleValidator {
     ) -> RuleViolations {
         let mut violations = RuleViolations::default();
         let ratchet = RatchetState { current: correlated, parent: None };
-        // If validation stops early, the reason is already among the errors.
-        let _ = self.validate_node(field_path, new, old, ratchet, budget, &mut violations);
+        let outcome = self.validate_node(field_path, new, old, ratchet, budget, &mut violations);
+        // Warnings can stop validation too. The object must not pass, because the skipped rules may reject it.
+        if outcome.is_err() && violations.errors.is_empty() {
+            violations.add_error(field_path.invalid_without_value(STOPPED_BY_WARNINGS.to_owned()));
+        }
         for error in &mut violations.errors {
             if error.field.is_empty() {
                 "<nil>".clone_into(&mut error.field);
@@ -296,6 +299,9 @@ impl RuleValidator {
 
 const OUT_OF_BUDGET: &str =
     "validation failed due to running out of cost budget, no further validation rules will be run";
+
+const STOPPED_BY_WARNINGS: &str =
+    "some validation rules were not checked, because the violations in unchanged values exceed a limit";
 
 /// Returns the cost budget for all rules of one object.
 pub(crate) fn object_budget() -> CostBudget {

@@ -222,6 +222,18 @@ fn cost_limits_stop_validation() {
 }
 
 #[test]
+fn many_warnings_do_not_hide_a_new_violation() {
+    let positive = json!({"type": "integer", "x-kubernetes-validations": [{"rule": "self > 0"}]});
+    let map = json!({"type": "object", "additionalProperties": positive});
+    let schema = json!({"type": "object", "properties": {"x": map, "y": positive}});
+    let unchanged: BTreeMap<String, i64> = (0..2 * MAX_ERRORS).map(|key| (key.to_string(), 0)).collect();
+    let (new, old) = (json!({"x": unchanged, "y": 0}), json!({"x": unchanged, "y": 1}));
+    let (errors, warnings) = errors_and_warnings(&schema, &new, Some(&old));
+    assert_eq!((errors.len(), warnings.len()), (1, MAX_ERRORS + 1));
+    assert!(errors[0].contains(STOPPED_BY_WARNINGS), "{errors:?}");
+}
+
+#[test]
 fn evaluation_errors_count_toward_the_limit() {
     let items = json!({"type": "integer", "x-kubernetes-validations": [{"rule": "1 / self == 1"}]});
     let schema = json!({"type": "object", "properties": {"x": {"type": "array", "items": items}}});
