@@ -12,7 +12,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use api_machinery::{Document, Gvr};
@@ -114,6 +114,8 @@ pub(crate) struct ClusterMemory {
     budget_bytes: AtomicU64,
     /// See [`ClusterMemory::begin_backup_read`].
     backup_reads: AtomicUsize,
+    /// A store-only replica is never blamed, because it would need the same memory after a restart.
+    is_store_only: AtomicBool,
     /// Tells the control loops to stop.
     over_limit: Notify,
     caches_evicted_at: Mutex<Option<Instant>>,
@@ -136,6 +138,7 @@ impl ClusterMemory {
             space: space.clone(),
             budget_bytes: AtomicU64::new(u64::MAX),
             backup_reads: AtomicUsize::new(0),
+            is_store_only: AtomicBool::new(false),
             over_limit: Notify::new(),
             caches_evicted_at: Mutex::default(),
         })
@@ -224,18 +227,22 @@ impl MemoryMonitor {
             return suspects;
         }
         let (mut suspects, mut accounted_bytes) = (Suspects::default(), 0u64);
+        let mut store_only = Vec::new();
         for cluster in &sample.clusters {
             let allocated_bytes = cluster.account.allocated_bytes();
             accounted_bytes += allocated_bytes;
-            if cluster.is_runaway(allocated_bytes) {
+            if cluster.is_store_only.load(Relaxed) {
+                store_only.push(cluster.id);
+            } else if cluster.is_runaway(allocated_bytes) {
                 suspects.culprit = Some(cluster.id);
             }
         }
         let resident_bytes = sample.resident_bytes + accounted_bytes.saturating_sub(sample.accounted_bytes);
         if resident_bytes > percent(sample.total_bytes, CRITICAL_PERCENT) {
             // Include the clusters that are being opened.
-            let largest =
-                self.shares.lock().iter().map(|(id, share)| (share.memory().allocated_bytes(), *id)).max();
+            let shares = self.shares.lock();
+            let candidates = shares.iter().filter(|(id, _)| !store_only.contains(id));
+            let largest = candidates.map(|(id, share)| (share.memory().allocated_bytes(), *id)).max();
             suspects.oom_victim = largest.map(|(_, id)| id);
             // A restart without a small cluster would not help a cell that has too many of them.
             let is_large =
@@ -389,6 +396,9 @@ pub(crate) async fn run(cell: Arc<CellState>) {
             total_read_at = Instant::now();
         }
         let mut open = cell.replicas.open_clusters();
+        for hosted in &open {
+            hosted.memory.is_store_only.store(cell.is_quarantined(hosted.id()), Relaxed);
+        }
         let clusters = open.iter().map(|hosted| hosted.memory.clone()).collect();
         cell.memory.record(clusters, total_bytes, resources::resident_bytes().unwrap_or(0));
         tenant_registry::set_schema_sharing(cell.memory.leftover_bytes() <= MAX_LEFTOVER_BYTES);

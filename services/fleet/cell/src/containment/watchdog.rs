@@ -92,7 +92,7 @@ fn watch(cell: &Arc<CellState>, runtime: &Handle, stall_timeout: Duration, stop:
                 });
             }
         }
-        // A store-only replica would need the same memory after a restart.
+        // The memory monitor learns of a quarantine only with its next sample.
         if let Some(cluster) = cell.memory.culprit().filter(|cluster| !cell.is_quarantined(*cluster)) {
             let is_culprit = |long: &LongRunningWork| long.work.cluster == cluster;
             let running = base_fair_cpu::inspect_threads().into_iter().find(is_culprit);
