@@ -89,7 +89,18 @@ pub fn yaml_bytes(yaml: &[u8]) -> usize {
         _ => 0,
     };
     let bytes = yaml.len() + yaml.iter().map(indicator_bytes).sum::<usize>();
-    if yaml.contains(&b'&') { bytes + (bytes * MAX_YAML_COPIES).min(MAX_YAML_COPIED_BYTES) } else { bytes }
+    if may_have_alias(yaml) { bytes + (bytes * MAX_YAML_COPIES).min(MAX_YAML_COPIED_BYTES) } else { bytes }
+}
+
+/// Returns true if an anchor and an alias may have the same name. `&&` and `*` alone are common in expressions.
+fn may_have_alias(yaml: &[u8]) -> bool {
+    let mut anchor_starts = [false; 256];
+    let first_bytes = |sigil: u8| {
+        let pairs = yaml.windows(2).filter(move |pair| pair[0] == sigil && !pair[1].is_ascii_whitespace());
+        pairs.map(|pair| usize::from(pair[1]))
+    };
+    first_bytes(b'&').for_each(|byte| anchor_starts[byte] = true);
+    first_bytes(b'*').any(|byte| anchor_starts[byte])
 }
 
 /// Returns an estimate for a protobuf body, with its envelope, as a [`Value`] and as JSON.
@@ -161,6 +172,7 @@ mod tests {
 
     #[test]
     fn yaml_aliases_and_protobuf_messages_count() {
+        assert!(!may_have_alias(b"rule: a && b * 2") && may_have_alias(b"a: && 1\nb: *&"));
         let aliased = format!("a: &a [{}]\nb: [{}]", "{x: 0},".repeat(100), "*a,".repeat(90));
         assert!(yaml_bytes(aliased.as_bytes()) > 90 * 100 * MAP_BYTES);
         // Field 2 has 8,192 bytes: 4,096 empty messages. The last byte is malformed.
