@@ -42,10 +42,12 @@ pub(super) async fn update(
             is_valid.then_some(()).ok_or(format!("must be between 1 and {}", UpdateStorage::MAX_QUOTA)),
         );
     }
-    let is_valid = change.quota_memory_mib.is_none_or(|mib| mib == 0 || mib >= UpdateStorage::MIN_MEMORY_MIB);
+    // The field's OpenAPI format is `int32`.
+    let (min, max) = (UpdateStorage::MIN_MEMORY_MIB, i32::MAX.unsigned_abs());
+    let is_valid = change.quota_memory_mib.is_none_or(|mib| mib == 0 || (min..=max).contains(&mib));
     errors.check(
         "/quota_memory_mib",
-        is_valid.then_some(()).ok_or(format!("must be 0 or at least {}", UpdateStorage::MIN_MEMORY_MIB)),
+        is_valid.then_some(()).ok_or(format!("must be 0, or at least {min} and at most {max}")),
     );
     errors.into_result()?;
     call_store(&state, &ctx.cluster, change).await
