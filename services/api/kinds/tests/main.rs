@@ -79,8 +79,10 @@ const NOT_FIELDS: &[&str] = &[
     // discovery, admin network policies, and the configuration of kubectl and the kubelet.
     "convertedObjects patch response timestamp usage targetValue serverRelativeURL subject",
     "cluster cpuManagerPolicy",
+    // A member of a JSON patch operation.
+    "op",
     // Keys of maps.
-    "chainID cpu dev.roadstead.CustomResource info kubeconfig memory",
+    "chainID cpu dev.roadstead.CustomResource fault info kubeconfig memory",
     // Query parameters and HTTP headers.
     "fieldValidation hash includeObject location sinceTime stream upgrade verbose",
 ];

@@ -130,8 +130,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogRateLimit {
         let suppressed = window.advance(Instant::now());
         let is_admitted = window.admit(source, *metadata.level(), line.bytes);
         drop(window);
-        for (source, lines) in suppressed {
-            tracing::warn!(parent: None, source = %source, lines = lines, "suppressed log lines of a source that logs too much");
+        for (origin, lines) in suppressed {
+            tracing::warn!(parent: None, source = %origin, lines = lines, "suppressed log lines of a source that logs too much");
         }
         is_admitted
     }

@@ -95,7 +95,7 @@ impl TestCluster {
 }
 
 fn config_map(name: &str, letter: &str) -> Value {
-    json!({"metadata": {"name": name}, "data": {"x": letter.repeat(120_000)}})
+    json!({"metadata": {"name": name}, "data": {"x": letter.repeat(10_000)}})
 }
 
 #[tokio::test]
@@ -110,7 +110,7 @@ async fn full_cluster_loses_history_then_refuses_growth_and_recovers() {
         .unwrap();
     cluster.create(CONFIG_MAPS, config_map("first", "a")).await.unwrap();
     account.set_limit_bytes(4 * MIB);
-    for letter in ["b", "c"].repeat(16) {
+    for letter in ["b", "c"].repeat(192) {
         cluster
             .patch(CONFIG_MAPS, "first", json!({"data": config_map("first", letter)["data"]}))
             .await
@@ -124,7 +124,7 @@ async fn full_cluster_loses_history_then_refuses_growth_and_recovers() {
         created += 1;
         assert!(!account.is_over_budget());
     }
-    assert!(created >= 20, "history was evicted, but only {created} objects fit");
+    assert!(created >= 200, "history was evicted, but only {created} objects fit");
 
     account.set_limit_bytes(2 * MIB);
     cluster.evict();
