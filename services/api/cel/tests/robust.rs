@@ -106,6 +106,21 @@ fn limits_match_upstream() {
 
 /// Lists that contain another list many times grow exponentially at almost no CEL cost.
 #[test]
+fn format_stops_while_it_writes_repeated_strings() {
+    let data = json!({"big": "x".repeat(100_000), "items": vec![0; 300]});
+    // The last element cannot be formatted, so its error shows that the limit was checked too late.
+    for argument in [
+        "x.items.map(i, x.big) + [dyn(optional.none())]",
+        "[dyn(x.items.transformMap(i, v, i < 299 ? x.big : dyn(optional.none())))]",
+    ] {
+        let program = compile(&env(), &format!("'%s'.format([dyn({argument})])")).unwrap();
+        let mut budget = CostBudget { remaining: 10_000_000, per_call: 20_000 };
+        let error = program.eval(&[("x", Value::from_json(&data))], &mut budget).unwrap_err();
+        assert!(matches!(error, EvalError::CostLimitExceeded), "{argument}: {error}");
+    }
+}
+
+#[test]
 fn growth_is_bounded() {
     let doubled = |initial: &str, times: usize, last: &str| {
         let mut source = String::from("cel.bind(a0, ") + initial + ", ";

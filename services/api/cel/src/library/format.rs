@@ -315,6 +315,7 @@ fn write_literal(out: &mut String, value: &Value<'_>, meter: &mut CostMeter) -> 
         let message = format!("no formatting function for {}", value.type_name());
         EvalError::failed(format!("error during formatting: {message}"))
     };
+    let start = out.len();
     match value {
         Value::String(text) => out.push_str(&quote_go(text)),
         Value::Bytes(bytes) => {
@@ -332,5 +333,7 @@ fn write_literal(out: &mut String, value: &Value<'_>, meter: &mut CostMeter) -> 
         }
         other => return write_string(out, other, meter, &type_error),
     }
-    Ok(())
+    // A map writes each entry to a buffer of its own, so only the meter sees their sum.
+    meter.count_output(out.len() - start)?;
+    check_length(out.len())
 }

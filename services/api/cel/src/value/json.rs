@@ -31,6 +31,10 @@ fn convert_error<T>(message: impl Into<String>) -> Result<T, ConvertError> {
 /// Maximum nesting depth for conversion to JSON. It is far above the depth of any input JSON.
 const MAX_JSON_DEPTH: usize = 400;
 
+/// The limit of [`Value::check_expanded_size`], and what each node counts in addition to its text.
+const MAX_EXPANDED_BYTES: usize = 8 << 20;
+const NODE_BYTES: usize = 16;
+
 impl<'a> Value<'a> {
     /// Converts JSON without a declaration. Integers become `int`, and other numbers become `double`.
     pub fn from_json(json: &'a Json) -> Value<'a> {
@@ -147,6 +151,39 @@ impl<'a> Value<'a> {
     pub fn to_json(&self) -> Result<Json, ConvertError> {
         to_json(self, MAX_JSON_DEPTH, &mut 2_000_000)
     }
+
+    /// Checks that the value is small enough to walk or copy. A cheap value can repeat a shared part any number
+    /// of times.
+    ///
+    /// # Errors
+    /// Fails if the value is too large or too deep.
+    pub fn check_expanded_size(&self) -> Result<(), ConvertError> {
+        match remaining_after(self, MAX_JSON_DEPTH, MAX_EXPANDED_BYTES) {
+            Some(_) => Ok(()),
+            None => convert_error("value is too large for JSON"),
+        }
+    }
+}
+
+/// Subtracts the expanded size of `value` from `bytes`. Invalid elements are left for the conversion to report.
+fn remaining_after(value: &Value<'_>, levels: usize, bytes: usize) -> Option<usize> {
+    let (levels, bytes) = (levels.checked_sub(1)?, bytes.checked_sub(NODE_BYTES)?);
+    crate::stack::ensure_stack(|| match value {
+        Value::String(text) => bytes.checked_sub(text.as_str().len()),
+        Value::Bytes(data) => bytes.checked_sub(data.len()),
+        Value::List(list) => list
+            .iter()
+            .try_fold(bytes, |bytes, item| remaining_after(&item.unwrap_or(Value::Null), levels, bytes)),
+        Value::Map(map) => map.keys().iter().try_fold(bytes, |bytes, key| {
+            let item = map.get(key).and_then(Result::ok).unwrap_or(Value::Null);
+            remaining_after(&item, levels, remaining_after(key, levels, bytes)?)
+        }),
+        Value::Struct(object) => object.fields.iter().try_fold(bytes, |bytes, (name, item)| {
+            remaining_after(item, levels, bytes.checked_sub(name.len())?)
+        }),
+        Value::Optional(Some(inner)) => remaining_after(inner, levels, bytes),
+        _ => Some(bytes),
+    })
 }
 
 /// `remaining` limits the number of nodes written. Lists may share parts, so the JSON can be far larger than

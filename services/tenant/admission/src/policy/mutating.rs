@@ -208,6 +208,9 @@ async fn invoke(
         };
         match input.run(mutated).await {
             Ok(None) => outcome.patched = true,
+            Ok(Some(patched)) if is_too_large(&patched) => {
+                outcome.errors.push("the mutated object is too large".to_owned());
+            }
             Ok(Some(mut patched)) => {
                 outcome.patched = true;
                 keep_kind(&mut patched, &versioned, &mutator)?;
@@ -229,6 +232,11 @@ async fn invoke(
         attributes.reinvocation.mark_reinvocable(MutatingPlugin::Policies, &id);
     }
     Ok(outcome)
+}
+
+/// Each mutation is bounded, but many of them could grow the object without end.
+fn is_too_large(object: &Document) -> bool {
+    serde_json::to_vec(&object.0).is_ok_and(|json| json.len() as u64 > limits::MAX_REQUEST_BYTES)
 }
 
 fn normalize(
@@ -259,6 +267,7 @@ fn apply_mutation<'a>(
     let value = scope
         .eval(&expression.source, &expression.program, &mut budget)
         .map_err(|error| error.to_string())?;
+    value.check_expanded_size().map_err(|cause| cause.0)?;
     match mutation {
         PolicyMutation::JsonPatch(_) => json_patch(&value, versioned),
         PolicyMutation::Apply(_) => {

@@ -299,6 +299,25 @@ fn patch(expression: &str) -> Value {
 }
 
 #[tokio::test]
+async fn mutations_that_repeat_shared_values_are_refused() {
+    let nested = ".map(a, dyn([a, a, a, a, a, a, a, a]))".repeat(13);
+    for mutation in [
+        patch("object.spec.items.map(i, JSONPatch{op: 'add', path: '/spec/x', value: object.spec.big})"),
+        apply("Object{spec: Object.spec{x: object.spec.items.map(i, object.spec.big)}}"),
+        apply(&format!("Object{{spec: [[0]]{nested}}}")),
+    ] {
+        let cluster = mutating(&[("p", json!({"mutations": [mutation]}))]);
+        let request = request(&cluster, AdmissionOperation::Create, "apps/v1/deployments", "", "ns", "web");
+        let chain = AdmissionChain::new(vec![std::sync::Arc::new(MutatingAdmissionPolicy::default())]);
+        let mut object = deployment(3);
+        object.set("spec.big", json!("x".repeat(100_000)));
+        object.set("spec.items", json!(vec![0; 200]));
+        let status = chain.admit(&request.attributes(), Some(&mut object), None).await.unwrap_err();
+        assert!(status.message.ends_with("value is too large for JSON"), "{}", status.message);
+    }
+}
+
+#[tokio::test]
 async fn mutations_change_the_object_as_specified() {
     let single_policy = |mutation: Value| vec![("p", json!({"mutations": [mutation]}))];
     let denied = |message: &str| format!("policy 'p' with binding 'p' denied request: {message}");
