@@ -195,6 +195,13 @@ impl MemoryMonitor {
         self.shares.lock().entry(id).or_insert_with(|| TenantShare::for_cluster(id)).clone()
     }
 
+    /// Returns the number of connections that may wait to authenticate to one cluster. Their buffers count toward its
+    /// budget, and take up to half a MiB each, so clients without credentials can fill a quarter of it at most.
+    pub(crate) fn max_unauthenticated_connections(&self) -> usize {
+        let fitting = usize::try_from(self.default_budget_bytes / (2 << 20)).unwrap_or(usize::MAX);
+        fitting.clamp(8, base_handover::MAX_UNAUTHENTICATED_PER_CLUSTER)
+    }
+
     /// Forgets the share of a cluster that has been removed from this cell.
     pub(crate) fn remove(&self, id: ClusterId) {
         let share = self.shares.lock().remove(&id);

@@ -163,7 +163,7 @@ impl CellState {
             None => ClusterFrontend {
                 share: self.memory.share(id),
                 stop: self.clients.cluster_stop_token(),
-                unauthenticated: EvictingPool::new(base_handover::MAX_UNAUTHENTICATED_PER_CLUSTER),
+                unauthenticated: EvictingPool::new(self.memory.max_unauthenticated_connections()),
             },
         }
     }

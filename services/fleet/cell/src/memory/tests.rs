@@ -298,3 +298,11 @@ fn only_a_runaway_or_the_largest_cluster_of_an_exhausted_cell_is_blamed() {
         assert_eq!(monitor.suspects(Instant::now()), expected, "{case}");
     }
 }
+
+#[test]
+fn anonymous_connections_fit_into_the_budget() {
+    for (budget_mib, expected) in [(16, 8), (128, 64), (1024, 512), (8192, 768)] {
+        let monitor = MemoryMonitor::new(Some(budget_mib * MIB), None);
+        assert_eq!(monitor.max_unauthenticated_connections(), expected, "{budget_mib}");
+    }
+}
