@@ -3,6 +3,7 @@
 use base_ids::ClusterId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+use utoipa::openapi::{ObjectBuilder, OneOfBuilder, Type};
 
 /// A cluster's storage usage and quota.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -39,7 +40,20 @@ pub struct UpdateStorage {
     pub quota_keys: Option<u32>,
     /// The memory budget of each replica in MiB, at least 16. 0 returns the cluster to the cells' default.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
+    #[schema(schema_with = memory_mib_schema)]
     pub quota_memory_mib: Option<u32>,
+}
+
+/// The valid values have a gap, which attributes cannot express.
+fn memory_mib_schema() -> OneOfBuilder {
+    let range = |min: u32, max: u32| {
+        ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(min)).maximum(Some(max))
+    };
+    OneOfBuilder::new()
+        .description(Some("The memory budget of each replica in MiB, at least 16. 0 returns the cluster to the cells' default."))
+        .item(ObjectBuilder::new().schema_type(Type::Null))
+        .item(range(0, 0))
+        .item(range(UpdateStorage::MIN_MEMORY_MIB, UpdateStorage::MAX_QUOTA))
 }
 
 impl UpdateStorage {
