@@ -128,7 +128,7 @@ pub fn config_maps(count: usize, bytes: usize) -> impl Iterator<Item = Call> {
 }
 
 fn as_unprivileged_user(call: Call) -> Call {
-    call.header("impersonate-user", "nobody")
+    call.header("impersonate-user", "no-roles")
 }
 
 fn new_connections() -> Probe {
@@ -159,7 +159,7 @@ fn binding(name: &str, role: &str) -> Call {
     let body = json!({
         "metadata": {"name": name},
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": role},
-        "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "nobody"}],
+        "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "no-roles"}],
     });
     Call::post(&format!("{RBAC}/namespaces/default/rolebindings"), body)
 }
