@@ -91,8 +91,8 @@ pub const WORKLOADS: &[Workload] = &[
     ("cel-regex-valid", "32 KB of `{`, which is within the length limit", |_| cel_regex(32_000)),
     ("rbac-escalation", "Roles with 120,000 verbs in the escalation check", |_| rbac_escalation()),
     ("crd-pattern", "CRDs with a 1.2 MB pattern, from two clusters", |_| crd_pattern()),
-    ("rules-review", "rules reviews of a 1.2 MB role with 400 bindings", |_| rules_review()),
-    ("patches", "16 concurrent tiny patches to a 1.4 MB object", |_| patches()),
+    ("rules-review", "rules reviews of a 600 KB role with 400 bindings", |_| rules_review()),
+    ("patches", "16 concurrent tiny patches to a 700 KB object", |_| patches()),
     ("yaml-list", "a 17 MB list as YAML", |_| yaml_list()),
     ("unread-gets", "2,000 unread GETs of a 1 MB object", |_| unread_gets()),
     ("crd-default", "a 1 MB default added to the CRD of 1,000 objects", |_| crd_default()),
@@ -218,7 +218,8 @@ fn yaml_aliases() -> Plan {
     let body =
         format!("apiVersion: authentication.k8s.io/v1\nkind: SelfSubjectReview\n{}", nested_aliases(""));
     let call = Call::new(Method::POST, path, "application/yaml", body);
-    Plan::flood(4, as_unprivileged_user(call).expecting(400, "exceeded max depth"))
+    // The estimate for the expanded aliases exceeds the budget, so the body is not parsed.
+    Plan::flood(4, as_unprivileged_user(call).expecting(413, "memory budget"))
 }
 
 fn yaml_scheduler() -> Plan {
@@ -274,13 +275,13 @@ fn rules_review() -> Plan {
         |number: usize| json!({"apiGroups": [""], "resources": [format!("r{number}")], "verbs": ["get"]});
     let path = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
     Plan::flood(4, as_unprivileged_user(Call::post(path, json!({"spec": {"namespace": "default"}}))))
-        .after([role("large", (0..21_000).map(rule).collect())])
+        .after([role("large", (0..10_500).map(rule).collect())])
         .after((0..400).map(|number| binding(&format!("b{number}"), "large")))
 }
 
 fn patches() -> Plan {
-    // Decoded, these take about 25 times their text. With even smaller values, one write would exceed the budget.
-    let items = vec![json!({"name": "0123456789", "value": 0}); 44_000];
+    // Decoded, these take about 25 times their text. Twice as many could not be created within the budget.
+    let items = vec![json!({"name": "0123456789", "value": 0}); 22_000];
     let patch = |number: usize| Call::patch(&format!("{THINGS}/large"), json!({"spec": {"number": number}}));
     Plan::new(Target::OwnCluster, Pattern::Flood { calls: (0..1000).map(patch).collect(), workers: 16 })
         .after([crd("hostile.example", open_schema())])
