@@ -128,7 +128,7 @@ async fn retry_on_other_replicas_takes_down_only_one_cell() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn signals_blame_nobody_and_isolation_changes_while_serving() -> Result<()> {
+async fn signals_quarantine_no_cluster_and_isolation_changes_while_serving() -> Result<()> {
     let fleet = start_fleet(1)?;
     let outcome = async {
         let tenant = Tenant::create(&fleet, "acme", "web", 1).await?;

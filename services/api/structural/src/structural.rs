@@ -77,7 +77,7 @@ static IS_SHARING: AtomicBool = AtomicBool::new(true);
 /// Sets whether [`StructuralSchema::parse`] shares equal schemas in this process, which it does by default.
 ///
 /// A shared schema is charged to the cluster that parsed it first, and may outlive that cluster. A cell turns
-/// sharing off while such memory, for which nobody pays, exceeds its bound.
+/// sharing off while such memory, which counts toward no budget, exceeds its limit.
 pub fn set_schema_sharing(is_enabled: bool) {
     IS_SHARING.store(is_enabled, Ordering::Relaxed);
 }

@@ -37,7 +37,7 @@ pub(crate) struct CompressibleEntries {
 struct CompressedEntries {
     collection: Arc<str>,
     bytes: DeflatedBytes,
-    /// Is charged for the decompressed entries, whoever reads them first.
+    /// The account that is charged for the decompressed entries, regardless of which task reads them first.
     memory: Option<MemoryAccount>,
 }
 

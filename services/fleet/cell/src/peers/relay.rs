@@ -39,7 +39,7 @@ const OPEN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 /// One cluster's connections to other cells, which close when this is dropped.
 ///
 /// Relayed streams do not use the connection that carries the Raft messages of all clusters. A few streams that
-/// nobody reads would use up its flow control window.
+/// clients do not read would use up its flow control window.
 #[derive(Default)]
 pub(crate) struct RelayConnections(Mutex<HashMap<CellId, RelayConnection>>);
 

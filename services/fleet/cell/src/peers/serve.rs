@@ -82,7 +82,7 @@ impl Peer for PeerService {
         request: Request<ReportFaultRequest>,
     ) -> Result<Response<ReportFaultResponse>, Status> {
         let (caller, peer) = (calling_cell(&request)?, base_mtls::peer(&request)?);
-        // A fault in a dedicated cell harms nobody else, and such a cell is less trusted.
+        // A fault in a dedicated cell harms no other cluster, and such a cell is less trusted.
         if fleet_pki::MemberSubject::from_peer(&peer).is_none_or(|subject| subject.dedicated) {
             return Err(Status::permission_denied("only a shared cell may report a fault"));
         }

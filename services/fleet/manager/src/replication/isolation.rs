@@ -100,7 +100,7 @@ impl Candidate {
 }
 
 fn isolation_reason(cluster: &Cluster) -> Option<IsolationReason> {
-    // A deleted cluster serves nobody, so it gives its dedicated cells back unless it has asked for them. One that is
+    // A deleted cluster has no clients, so it returns its dedicated cells unless it has asked for them. One that is
     // at fault stays marked in its assignment, and shared cells only store it.
     let is_deleted = matches!(cluster.state, ClusterState::Deleted | ClusterState::Deleting);
     match cluster.quarantine.as_ref().filter(|_| !is_deleted) {
