@@ -129,44 +129,23 @@ mod tests {
         relay.await.unwrap().unwrap();
     }
 
-    /// The server responds and closes without reading everything that the client wrote.
-    #[tokio::test]
+    /// The server responds and closes without reading what the client writes. The connections are in memory,
+    /// because a TCP socket that is closed with unread data discards the data that it has not sent yet.
+    #[tokio::test(start_paused = true)]
     async fn response_arrives_after_request_write_fails() {
-        let (client, mut server, relay) = relayed().await;
-        let (mut reader, mut writer) = client.into_split();
-        let writing = tokio::spawn(async move {
-            let chunk = vec![7; 64 * 1024];
-            while writer.write_all(&chunk).await.is_ok() {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        });
-        let mut prefix = [0; 10];
-        server.read_exact(&mut prefix).await.unwrap();
-        let response = vec![42; 3 << 20];
-        let responding = async {
-            server.write_all(&response).await.unwrap();
-            server.shutdown().await.unwrap();
-            // The whole response is sent. Further data from the client is never read.
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            drop(server);
-        };
+        let response = vec![42; 8 * BUFFER_BYTES];
+        let (mut client, left) = tokio::io::duplex(1024);
+        let (right, mut server) = tokio::io::duplex(response.len());
+        server.write_all(&response).await.unwrap();
+        drop(server);
+        client.write_all(b"request").await.unwrap();
+        let relay = tokio::spawn(relay(left, right));
+        // The clock advances once the relay is idle: its write has failed, and the response waits for the client.
+        tokio::time::sleep(LINGER_TIMEOUT / 2).await;
         let mut received = Vec::new();
-        let reading = async {
-            let mut buffer = vec![0; 4096];
-            loop {
-                match reader.read(&mut buffer).await {
-                    Ok(0) | Err(_) => break,
-                    Ok(len) => received.extend_from_slice(&buffer[..len]),
-                }
-                // Slower than the server, so that the failed write comes first.
-                tokio::task::yield_now().await;
-            }
-        };
-        tokio::join!(responding, reading);
+        client.read_to_end(&mut received).await.unwrap();
         assert_eq!(received.len(), response.len());
-        drop(reader);
-        writing.abort();
-        let _ = tokio::time::timeout(Duration::from_secs(5), relay).await.expect("the relay ends");
+        relay.await.unwrap().unwrap();
     }
 
     /// The client has disconnected, but the relay is blocked on its earlier data and would never read the
@@ -192,7 +171,7 @@ mod tests {
         let (client, mut server, relay) = relayed().await;
         client.set_zero_linger().unwrap();
         drop(client);
-        let ended = tokio::time::timeout(Duration::from_secs(5), relay).await.expect("the relay ends");
+        let ended = tokio::time::timeout(LINGER_TIMEOUT / 2, relay).await.expect("the relay ends");
         assert!(ended.unwrap().is_err(), "a reset must be reported as an error");
         let mut received = Vec::new();
         let _ = server.read_to_end(&mut received).await;
