@@ -5,6 +5,8 @@ use std::hash::BuildHasher;
 use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpListener};
 use std::ops::Range;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
@@ -351,13 +353,17 @@ pub fn is_root() -> bool {
 /// so none of them is assigned automatically.
 const PORTS: Range<u16> = 20_000..30_000;
 
-/// Returns a loopback address with a random port that is currently free. Another test can pick the same port,
-/// about once in several thousand runs; `up` then reports the conflict.
+/// Returns a loopback address with a random port that is free. No other test gets the same port until this
+/// process exits, so a server may bind it late, or stop and bind it again.
 pub fn free_port() -> Result<SocketAddr> {
     for _ in 0..100 {
         let random = RandomState::new().hash_one(std::process::id()) % PORTS.len() as u64;
         let address = SocketAddr::from(([127, 0, 0, 1], PORTS.start + random as u16));
+        // Like a port, an abstract socket name belongs to the network namespace and is released with its process.
+        let name = std::os::unix::net::SocketAddr::from_abstract_name(format!("roadstead-test-{address}"))?;
+        let Ok(reservation) = UnixDatagram::bind_addr(&name) else { continue };
         if TcpListener::bind(address).is_ok() {
+            std::mem::forget(reservation);
             return Ok(address);
         }
     }

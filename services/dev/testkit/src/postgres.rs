@@ -1,6 +1,6 @@
 //! Runs Debian's PostgreSQL server for one test.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -57,7 +57,7 @@ impl TestPostgres {
             bail!("initdb: {}", String::from_utf8_lossy(&output.stderr));
         }
         std::fs::write(data.join("pg_hba.conf"), "host all all samenet trust\n")?;
-        let address = TcpListener::bind((ip, 0))?.local_addr()?;
+        let address = SocketAddr::from((ip, crate::free_port()?.port()));
         let child = spawn_server(&programs, user.as_ref(), dir.path(), address)?;
         let mut postgres = TestPostgres { child, dir, address, programs, user, databases: 0 };
         postgres.wait_until_ready()?;

@@ -192,6 +192,7 @@ fn test_release_files(whole_fleet: bool, vm: bool) -> Result<()> {
     for (module, _) in [("production", whole_fleet), ("vm", vm)].iter().filter(|(_, is_chosen)| *is_chosen) {
         tests.args(["--filterset", &format!("package(end-to-end) and test(/^{module}::/)")]);
     }
+    tests.env("ROADSTEAD_EXACT_LIMITS", "1");
     run(tests.env("ROADSTEAD_BINARY", unpacked.join("usr/bin/roadstead")).env("ROADSTEAD_PACKAGE", package))
 }
 
