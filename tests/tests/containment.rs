@@ -1,15 +1,15 @@
 //! Injects faults into real cells: the cluster at fault is quarantined the first time, and its neighbors lose no
 //! write. The tests need a debug build, because only that has the fault injection.
 //!
-//! They print the measured times. A debug build that shares two cores with other tests gets five times the promised
-//! limits. Set `ROADSTEAD_EXACT_LIMITS` on an idle machine to check the limits themselves.
+//! They print the measured times. Set `ROADSTEAD_EXACT_LIMITS` on an idle machine to check the exact limits.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
-use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet, check_time, has_exact_limits};
 use fleet_client::ManagerClient;
 use fleet_model::{Cluster, ClusterState, CreateCluster, Isolation, QuarantineCause, UpdateCluster};
 use nix::sys::signal::{Signal, kill};
@@ -45,10 +45,17 @@ async fn every_kind_of_fault_is_quarantined_the_first_time() -> Result<()> {
         ]) {
             let tenant = Tenant::create(&fleet, fault, "web", 1).await?;
             let probe = Probe::start(&neighbor, fault).await?;
+            let config = fleet.cell_files(1).config_path().display().to_string();
+            let cell = *fleet.children(&config)?.first().context("the cell is not running")?;
             let sent_at = Instant::now();
-            let response = inject(&tenant.api, fault).await;
+            let (response, cpu_time) = with_max_cpu_time(cell, inject(&tenant.api, fault)).await;
             ensure!(response.is_err(), "{fault}: the cell survived: {response:?}");
-            check_time(&format!("{fault}: detection"), sent_at.elapsed(), MAX_DETECTION_TIME)?;
+            if cause == QuarantineCause::Stall && !has_exact_limits() {
+                // A stall is measured in CPU time, so on a busy machine the elapsed time has no bound.
+                ensure!(cpu_time <= MAX_DETECTION_TIME, "{fault}: detection took {cpu_time:?} of CPU time");
+            } else {
+                check_time(&format!("{fault}: detection"), sent_at.elapsed(), MAX_DETECTION_TIME)?;
+            }
             let quarantine = tenant.wait_for(Isolation::Dedicated).await?.quarantine.context(fault)?;
             ensure!(quarantine.cause == cause && quarantine.activity.contains(fault), "{quarantine:?}");
             check_time(&format!("{fault}: outage"), probe.finish().await?, MAX_OUTAGE)?;
@@ -178,11 +185,27 @@ fn count_restarts(fleet: &TestFleet, cell: u8) -> Result<usize> {
     log.matches("starting the cell").count().checked_sub(1).context("the log shows no start")
 }
 
-fn check_time(label: &str, actual: Duration, promised: Duration) -> Result<()> {
-    println!("{label}: {actual:.2?} (promised: {promised:?})");
-    let limit = if std::env::var_os("ROADSTEAD_EXACT_LIMITS").is_some() { promised } else { promised * 5 };
-    ensure!(actual <= limit, "{label} took {actual:?}");
-    Ok(())
+/// Returns the CPU time that each thread of a process has used.
+fn thread_cpu_times(pid: i32) -> BTreeMap<PathBuf, Duration> {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let with_cpu_time = |thread: std::fs::DirEntry| {
+        let statistics = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
+        Some((thread.path(), Duration::from_nanos(statistics.split(' ').next()?.parse().ok()?)))
+    };
+    threads.filter_map(with_cpu_time).collect()
+}
+
+/// Runs `work`, and also returns the most CPU time that one thread of a process has used meanwhile.
+async fn with_max_cpu_time<T>(pid: i32, work: impl Future<Output = T>) -> (T, Duration) {
+    let (before, mut max, mut work) = (thread_cpu_times(pid), Duration::ZERO, Box::pin(work));
+    loop {
+        if let Ok(output) = tokio::time::timeout(Duration::from_millis(100), &mut work).await {
+            return (output, max);
+        }
+        for (thread, total) in thread_cpu_times(pid) {
+            max = max.max(total.saturating_sub(before.get(&thread).copied().unwrap_or_default()));
+        }
+    }
 }
 
 async fn eventually<T>(label: &str, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
@@ -197,7 +220,8 @@ async fn eventually<T>(label: &str, attempt: impl AsyncFn() -> Result<T>) -> Res
 
 /// Sends a request that causes `fault`, and returns the response's status and body.
 async fn inject(api: &ApiClient, fault: &str) -> Result<(u16, String)> {
-    let response = api.request(Method::GET, "/api").header(INJECT_FAULT, fault).send().await?;
+    let request = api.request(Method::GET, "/api").header(INJECT_FAULT, fault);
+    let response = request.timeout(WAIT_TIMEOUT).send().await?;
     Ok((response.status().as_u16(), response.text().await?))
 }
 

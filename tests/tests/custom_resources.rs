@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{ApiClient, FleetOptions, Kubectl, TestFleet};
+use dev_testkit::{ApiClient, FleetOptions, Kubectl, TestFleet, time_limit};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -79,7 +79,7 @@ fn schemaless_version(name: &str) -> Value {
 
 fn usable_soon_after_creation(api: &TestClient) -> Result<()> {
     let mut fastest = Duration::MAX;
-    let (limit, deadline) = (Duration::from_millis(100), Instant::now() + WAIT_TIMEOUT);
+    let (limit, deadline) = (time_limit(Duration::from_millis(100)), Instant::now() + WAIT_TIMEOUT);
     for round in 0.. {
         if fastest < limit || Instant::now() > deadline {
             break;

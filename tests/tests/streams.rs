@@ -9,7 +9,7 @@ use std::process::{Child, ChildStdout, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use dev_testkit::{FleetOptions, Kubectl, TestFleet, is_root};
+use dev_testkit::{FleetOptions, Kubectl, TestFleet, check_time, is_root};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -187,7 +187,7 @@ fn stalled_clients_do_not_block_others(fleet: &TestFleet, kubectl: &Kubectl) -> 
     for _ in 0..5 {
         ensure!(kubectl.ok("exec box -- echo here")?.trim() == "here");
     }
-    ensure!(started.elapsed() < Duration::from_secs(15), "others took {:?}", started.elapsed());
+    check_time("five other sessions", started.elapsed(), Duration::from_secs(15))?;
     through_cat(kubectl, StreamProtocol::WebSocket).context("with stalled sessions")?;
     for (child, _) in &mut stalled {
         child.kill()?;

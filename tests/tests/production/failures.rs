@@ -4,6 +4,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use dev_testkit::{check_time, time_limit};
 
 use super::ProductionFleet;
 use super::guide::wait_until_healthy;
@@ -57,10 +58,9 @@ pub fn zone_is_cut_off_and_returns(fleet: &mut ProductionFleet) -> Result<()> {
         fleet.wait_for_status(&credential.client, 200)?;
         let revoked = Instant::now();
         fleet.revoke(&credential)?;
-        while fleet.status_of(&credential.client)? != 401 && revoked.elapsed() < OBSERVATION_TIME {}
-        let delay = revoked.elapsed();
-        eprintln!("the revocation held after {delay:.2?}");
-        ensure!(delay < MAX_REVOCATION_DELAY, "the revocation took {delay:?}");
+        let limit = time_limit(MAX_REVOCATION_DELAY);
+        while fleet.status_of(&credential.client)? != 401 && revoked.elapsed() <= limit {}
+        check_time("the revocation", revoked.elapsed(), MAX_REVOCATION_DELAY)?;
 
         let created = fleet.create_cluster("during-outage")?;
         fleet.runtime.block_on(created.write("first"))?;

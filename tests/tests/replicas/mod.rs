@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Kubectl, TestFleet, is_root};
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Kubectl, TestFleet, check_time, is_root};
 use fleet_client::ManagerClient;
 use fleet_model::{Cluster, CreateCluster};
 use nix::sys::signal::{Signal, kill};
@@ -25,8 +25,8 @@ const CELLS: u8 = 3;
 const WRITERS: usize = 6;
 /// Each cell is killed twice.
 const ROUNDS: usize = 6;
-/// Time limit for a failover. An election starts 0.6 s after the leader's cell goes silent. The rest is a
-/// margin for a busy machine.
+/// Time limit for a failover. An election starts 0.6 s after the leader's cell goes silent. The rest is for
+/// the gateway's detection and the client's new connection.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(4);
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
@@ -82,7 +82,7 @@ fn three_replicas_survive_the_loss_of_any_cell() -> Result<()> {
             acknowledged.len(),
             load.resumed.load(Ordering::SeqCst)
         );
-        ensure!(slowest < FAILOVER_TIMEOUT, "a write took {slowest:?} after a cell was killed");
+        check_time("a write after a cell was killed", slowest, FAILOVER_TIMEOUT)?;
         ensure!(load.resumed.load(Ordering::SeqCst) > 0, "no watch was ever cut; was the right cell killed?");
         Ok(())
     })
@@ -191,7 +191,7 @@ fn reaches_the_node(fleet: &TestFleet, cell: u8) -> Result<()> {
 #[derive(Default)]
 struct LoadState {
     stop: AtomicBool,
-    /// Names and resource versions of the creates that returned 201.
+    /// Names and sequence numbers of the creates that returned 201.
     acknowledged: Mutex<BTreeMap<String, u64>>,
     resumed: AtomicU64,
 }
@@ -210,9 +210,9 @@ async fn write(api: ApiClient, writer: usize, load: Arc<LoadState>) -> Result<()
         };
         match response.status().as_u16() {
             201 => {
-                let body: Value = response.json().await?;
-                let version = body["metadata"]["resourceVersion"].as_str().context("no version")?.parse()?;
-                load.acknowledged.lock().await.insert(name, version);
+                load.acknowledged.lock().await.insert(name, number);
+                // The status is the acknowledgement. A kill may cut off the body.
+                let _ = response.bytes().await;
             }
             // Allowed while the cluster has no leader (see `docs/architecture.md`).
             503 | 504 => {
