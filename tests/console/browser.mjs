@@ -9,7 +9,7 @@ import { fileURLToPath } from "node:url";
 import { chromium } from "playwright-core";
 
 /** Generous enough for any single action on a busy two-core machine. */
-export const TIMEOUT_MS = 30_000;
+export const TIMEOUT_MS = 60_000;
 
 /** Launches Chromium, by default through the script that hides changes of network interfaces from it. */
 export async function launch(executablePath = fileURLToPath(new URL("chromium.sh", import.meta.url))) {

@@ -307,13 +307,14 @@ function journey({ browser, watched, directory, kubectl }) {
       await page.getByText("Cluster azure was deleted").waitFor();
       await link(page, "All clusters").click();
       await row(page, "Clusters", "demo").waitFor();
-      assert.equal(await row(page, "Clusters", "azure").count(), 0);
+      await row(page, "Clusters", "azure").waitFor({ state: "detached" });
       await button(page, "Deleted clusters").click();
       await row(page, "Deleted clusters", "azure").waitFor();
     }],
     ["a deleted cluster is recovered, and later purged", async () => {
       await row(page, "Deleted clusters", "azure").getByRole("button", { name: "Recover" }).click();
       await submitDialog(page, "Recover");
+      await row(page, "Clusters", "azure").getByText("ready").waitFor();
       await row(page, "Clusters", "azure").getByRole("link", { name: "azure" }).click();
       await button(page, "Delete cluster").click();
       await field(page, "Type azure to confirm").fill("azure");

@@ -108,7 +108,7 @@ function machines({ watched, directory, kubectl }) {
       await token.getByRole("button").click();
       await submitDialog(page, "Delete");
       await token.waitFor({ state: "detached" });
-      assert.equal(await textBlock(page, "the join command").count(), 0);
+      await textBlock(page, "the join command").waitFor({ state: "detached" });
     }],
     ["a cell with replicas cannot be removed", async () => {
       const members = await page.evaluate(async () => (await (await fetch("/api/v1/fleet/members")).json()).items);

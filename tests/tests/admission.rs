@@ -84,7 +84,7 @@ fn configuration(
 ) -> Value {
     let mut webhook = json!({
         "name": format!("{name}.example.com"), "admissionReviewVersions": ["v1"], "sideEffects": "None",
-        "clientConfig": client, "timeoutSeconds": 5,
+        "clientConfig": client, "timeoutSeconds": 30,
         "rules": [{"operations": [operation], "apiGroups": [""], "apiVersions": ["v1"], "resources": [resource]}],
         "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "default"}},
     });
@@ -258,7 +258,7 @@ fn webhook_through_a_node(kubectl: &Kubectl, server: &WebhookServer) -> Result<(
     let node = kubectl
         .ok("get nodes -o jsonpath={.items[0].status.addresses[?(@.type==\"InternalIP\")].address}")?;
     let (net, _) = node.rsplit_once('.').context("the node has no IPv4 address")?;
-    let relay = format!("while true; do nc -l -p 8443 -e nc {net}.1 {}; done", server.address.port());
+    let relay = format!("exec nc -ll -p 8443 -e nc {net}.1 {}", server.address.port());
     apply(
         kubectl,
         &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "relay", "labels": {"app": "relay"}},
@@ -270,11 +270,14 @@ fn webhook_through_a_node(kubectl: &Kubectl, server: &WebhookServer) -> Result<(
         &json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "hook"},
         "spec": {"selector": {"app": "relay"}, "ports": [{"port": 443, "targetPort": 8443}]}}),
     )?;
+    // An EndpointSlice also lists pods that are not ready, and a ready pod may not be listening yet.
     kubectl.wait_for_output(
-        "get endpointslices -l kubernetes.io/service-name=hook",
-        "10.244.",
+        "get endpointslices -l kubernetes.io/service-name=hook -o jsonpath={.items[*].endpoints[*].conditions.ready}",
+        "true",
         WAIT_TIMEOUT,
     )?;
+    // 20FB is port 8443.
+    kubectl.wait_for_output("exec relay -- grep -qs :20FB /proc/net/tcp /proc/net/tcp6", "", WAIT_TIMEOUT)?;
     let client = |path: &str| json!({"service": {"namespace": "default", "name": "hook", "path": path}, "caBundle": server.ca_base64});
     let kind = "ValidatingWebhookConfiguration";
     apply(kubectl, &configuration(kind, "inside", client("/validate"), "CREATE", "configmaps", json!({})))?;

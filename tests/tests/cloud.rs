@@ -169,8 +169,9 @@ spec:
         self.resize(1).await?;
         self.wait_for_pool(1).await?;
         self.wait_until("one machine is left", || self.check_machine_count(1).map(|()| true).or(Ok(false)))?;
-        let nodes = self.kubectl.ok("get nodes -o name")?;
-        ensure!(nodes.matches("workers-").count() == 1, "{nodes}");
+        self.wait_until("one Node of the pool is left", || {
+            Ok(self.kubectl.ok("get nodes -o name")?.matches("workers-").count() == 1)
+        })?;
         // The evicted pods run on the remaining node.
         self.kubectl.ok("rollout status deployment/blue --timeout=90s")?;
         self.wait_for_response(&self.address("blue")?, "blue-")

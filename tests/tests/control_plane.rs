@@ -322,7 +322,8 @@ fn tenant_isolation(fleet: &TestFleet) -> Result<()> {
     // Blue rejects a token of red's ServiceAccount.
     let path = fleet.data().join("red.kubeconfig");
     std::fs::write(&path, fleet.roadstead(&["cluster", "kubeconfig", "red", "--org", "red"])?)?;
-    let token = Kubectl::new(&path).ok("-n kube-system create token default")?;
+    let token =
+        Kubectl::new(&path).wait_for_output("-n kube-system create token default", ".", WAIT_TIMEOUT)?;
     let request = ApiClient::anonymous(&blue)?
         .request(reqwest::Method::GET, "/api/v1/namespaces")
         .bearer_auth(token.trim());

@@ -43,11 +43,16 @@ async fn round_of_creates(fleet: &TestFleet, api: &ApiClient, round: usize) -> R
     let cells = fleet.children("cell")?;
     let cell = *cells.first().context("no cell is running")?;
     let killed = Arc::new(AtomicBool::new(false));
+    let acknowledgement = Arc::new(tokio::sync::Notify::new());
     let killer = {
-        let killed = killed.clone();
+        let (killed, acknowledgement) = (killed.clone(), acknowledgement.clone());
         // Vary the delay between rounds. Early kills hit the first batch, and late ones a full pipeline.
         let delay = Duration::from_millis(20 + 17 * round as u64);
         tokio::spawn(async move {
+            if round + 1 == ROUNDS {
+                // On a busy machine, all earlier kills may have come before the first response.
+                let _ = tokio::time::timeout(Duration::from_secs(10), acknowledgement.notified()).await;
+            }
             tokio::time::sleep(delay).await;
             killed.store(true, Ordering::SeqCst);
             kill(Pid::from_raw(cell), Signal::SIGKILL)
@@ -63,8 +68,8 @@ async fn round_of_creates(fleet: &TestFleet, api: &ApiClient, round: usize) -> R
             response.is_ok_and(|response| response.status() == 201).then_some(name)
         }
     });
-    let acknowledged =
-        creates.buffer_unordered(CONCURRENT_CREATES).filter_map(std::future::ready).collect().await;
+    let created = creates.buffer_unordered(CONCURRENT_CREATES).filter_map(std::future::ready);
+    let acknowledged = created.inspect(|_| acknowledgement.notify_one()).collect().await;
     killer.await??;
     ensure!(killed.load(Ordering::SeqCst));
     Ok(acknowledged)

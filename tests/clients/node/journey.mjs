@@ -319,6 +319,8 @@ const steps = { createAndList, watchAndResume, bookmarks, informer, patches, ser
 const pod = process.argv[2];
 if (pod) steps.execute = () => execute(pod);
 await core.createNamespace({ body: { metadata: { name: NAMESPACE } } });
+// A controller adds this ConfigMap. Its event must not arrive among those that a step expects.
+await events(MAPS, { fieldSelector: "metadata.name=kube-root-ca.crt" }, 1);
 for (const [name, step] of Object.entries(steps)) {
   const started = Date.now();
   try {

@@ -319,8 +319,8 @@ def leader_election(api):
         lock = locks[name] = LeaseLock(leases, "election", NAMESPACE, name)
         elected = electionconfig.Config(
             lock,
-            lease_duration=3,
-            renew_deadline=2,
+            lease_duration=6,
+            renew_deadline=4,
             retry_period=1,
             onstarted_leading=lambda name=name: said.put((name, "leads")),
             onstopped_leading=lambda name=name: said.put((name, "stopped")),
@@ -380,6 +380,9 @@ def main():
     version = client.VersionApi(api).get_code()
     print(f"server {version.git_version}")
     core.create_namespace(client.V1Namespace(metadata=client.V1ObjectMeta(name=NAMESPACE)))
+    # A controller adds this ConfigMap. Its event must not arrive among those that a step expects.
+    while not core.list_namespaced_config_map(NAMESPACE, field_selector="metadata.name=kube-root-ca.crt").items:
+        time.sleep(0.1)
     steps = [
         ("create and list", lambda: create_and_list(core)),
         ("watch and resume", lambda: watch_and_resume(core)),

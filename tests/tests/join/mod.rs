@@ -238,7 +238,7 @@ spec:
 "#;
     kubectl.ok_with(&["apply", "-f", "-"], manifest)?;
     kubectl.wait_for_output("get pod there -o jsonpath={.status.phase}", "Running", WAIT_TIMEOUT)?;
-    ensure!(kubectl.ok("exec there -- hostname")?.trim() == "there");
+    ensure!(kubectl.wait_for_output("exec there -- hostname", "there", WAIT_TIMEOUT)?.trim() == "there");
     ensure!(!joined.log.contains(http_proxy::PASSWORD), "{}", joined.log);
     host_network_pod_is_reachable(kubectl)?;
     Ok(joined)
@@ -328,7 +328,7 @@ fn agent_restarts(
         spent.command_on(machine, fleet.binary(), &machine.dir_path("data"), &[]),
         &machine.dir_path("log-2"),
     )?;
-    ensure!(kubectl.ok("exec there -- hostname")?.trim() == "there");
+    ensure!(kubectl.wait_for_output("exec there -- hostname", "there", WAIT_TIMEOUT)?.trim() == "there");
     let restarts = kubectl.ok("get pod there -o jsonpath={.status.containerStatuses[0].restartCount}")?;
     ensure!(restarts == "0", "the pod was restarted with the agent");
     ensure!(std::fs::read_to_string(&file)?.contains("rack: seven"), "the owner's setting is lost");

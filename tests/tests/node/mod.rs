@@ -72,11 +72,13 @@ fn a_pod_reaches_the_service_by_name(kubectl: &Kubectl) -> Result<()> {
         "10.244.",
         WAIT_TIMEOUT,
     )?;
-    let args: Vec<&str> =
-        "run probe --rm -i --restart=Never --image=roadstead.local/demo:1 -- wget -qO- http://web"
-            .split(' ')
-            .collect();
-    let response = kubectl.ok_with(&args, "")?;
+    // The node's proxy and DNS server learn of the Service later than the API server.
+    kubectl.wait_for_output("exec deploy/web -- timeout 5 wget -qO- http://web", "web-", WAIT_TIMEOUT)?;
+    let mut args: Vec<&str> =
+        "run probe --rm -i --restart=Never --image=roadstead.local/demo:1 -- sh -c".split(' ').collect();
+    // Output from before kubectl has attached is lost, so the pod waits for a line of input.
+    args.push("read line; wget -qO- http://web");
+    let response = kubectl.ok_with(&args, "start\n")?;
     ensure!(response.contains("web-"), "the Service did not respond with a pod's name: {response}");
     Ok(())
 }
@@ -258,7 +260,7 @@ spec:
         "1",
         WAIT_TIMEOUT,
     )?;
-    ensure!(kubectl.ok("describe pod probed")?.contains("Liveness probe failed"));
+    kubectl.wait_for_output("describe pod probed", "Liveness probe failed", WAIT_TIMEOUT)?;
     kubectl.ok("delete pod probed")?;
     let manifest = r#"
 apiVersion: v1
@@ -294,9 +296,9 @@ spec:
     kubectl.wait_for_output(events, type_check, WAIT_TIMEOUT)?;
     let reason = "get pod hooked -o jsonpath={.status.containerStatuses[0].state.waiting}";
     kubectl.wait_for_output(reason, "PostStartHookError", WAIT_TIMEOUT)?;
-    let events = kubectl
-        .ok("get events --field-selector involvedObject.name=hooked -o jsonpath={.items[*].message}")?;
-    ensure!(events.contains("PostStartHook failed") && !events.contains("a secret"), "{events}");
+    let events = "get events --field-selector involvedObject.name=hooked -o jsonpath={.items[*].message}";
+    let events = kubectl.wait_for_output(events, "PostStartHook failed", WAIT_TIMEOUT)?;
+    ensure!(!events.contains("a secret"), "{events}");
     kubectl.ok("delete pod early hooked")?;
     Ok(())
 }
@@ -411,7 +413,10 @@ fn pods_survive_a_restart(fleet: &mut TestFleet) -> Result<()> {
     // A pod with `restartPolicy: Never` is not run again. A pod with `Always` keeps its restart count and
     // last state.
     kubectl.wait_for_output("get pod once -o jsonpath={.status.phase}", "Failed", WAIT_TIMEOUT)?;
-    ensure!(kubectl.ok("logs once")?.trim() == "ran", "a pod with restartPolicy Never ran twice");
+    let log = kubectl.wait_for_output("logs once", "ran", WAIT_TIMEOUT)?;
+    ensure!(log.trim() == "ran", "a pod with restartPolicy Never ran twice");
+    // The rollout status above may still have been that of before the restart.
+    wait_until(WAIT_TIMEOUT, "the container has not restarted", || Ok(restarts(&kubectl)? > before))?;
     ensure!(restarts(&kubectl)? == before + 1, "the restart count was reset");
     let last = format!("get pod {web} -o jsonpath={{.status.containerStatuses[0].lastState.terminated}}");
     ensure!(kubectl.ok(&last)?.contains("exitCode"), "the last state was lost");

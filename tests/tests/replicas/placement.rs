@@ -43,6 +43,12 @@ async fn create_during_outage(fleet: &TestFleet) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_cell_is_filled_unless_rebalancing_is_paused() -> Result<()> {
+    // A cell receives replicas only if 20 % of its disk is free, so the fleet gets a file system of its own.
+    let setup_script = "ip link set lo up && mount -t tmpfs -o size=4g disk /mnt && export TMPDIR=/mnt && ";
+    if let Some(status) = dev_testkit::rerun_in_namespaces(&["--net"], setup_script)? {
+        ensure!(status.success(), "{status}");
+        return Ok(());
+    }
     let fleet = TestFleet::start(FleetOptions { cells: 2, demo: false, ..FleetOptions::default() })?;
     fleet.with_diagnostics(fill_empty_cell(&fleet).await)
 }
@@ -64,7 +70,7 @@ async fn fill_empty_cell(fleet: &TestFleet) -> Result<()> {
     run(fleet, "fleet rebalance --resume")?;
     eventually("the cells are balanced", async || has_settled("balanced", [4, 2]).await)
         .await
-        .context("a cell receives replicas only if 20 % of its memory and disk are free")
+        .context("a cell receives replicas only if 20 % of its memory is free")
 }
 
 #[test]
