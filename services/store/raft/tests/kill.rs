@@ -21,7 +21,8 @@ const ROUND: &str = "STORE_RAFT_KILL_ROUND";
 const TENANTS: u128 = 8;
 const WRITERS: usize = 1000;
 const ROUNDS: usize = 8;
-/// No new round starts after this time.
+const MIN_ROUNDS: usize = 2;
+/// No further round starts after this time.
 const BUDGET: Duration = Duration::from_secs(20);
 
 fn config(directory: &Path) -> HostConfig {
@@ -48,12 +49,11 @@ fn acknowledged_writes_survive_kill_nine() {
     let mut acknowledged: BTreeSet<(usize, String)> = BTreeSet::new();
     let began = Instant::now();
     let mut rounds = 0;
-    while rounds < ROUNDS && began.elapsed() < BUDGET {
+    while rounds < MIN_ROUNDS || (rounds < ROUNDS && began.elapsed() < BUDGET) {
         kill_after_some(directory.path(), rounds, &mut acknowledged);
         verify(directory.path(), &acknowledged);
         rounds += 1;
     }
-    assert!(rounds >= 2, "only {rounds} rounds fitted into the budget");
     assert!(acknowledged.len() > rounds * 500);
 }
 

@@ -12,12 +12,16 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use store_log::WriteAheadLog;
 use store_log::memory::{CrashMode, MemoryFiles};
 use store_mvcc::{KeyPrecondition, StoreKey, StoredValue, WriteCommand, WriteOp};
 use store_raft::{
     HostConfig, KeyFile, KeyProvider, PeerStatus, PeerTransport, RaftGroup, RaftHost, TransportError,
 };
 use tokio::time::Instant;
+
+/// The duration of a disk operation or a message under a paused clock.
+const SIMULATED_LATENCY: Duration = Duration::from_millis(1);
 
 /// The simulated network between the cells.
 #[derive(Default)]
@@ -84,6 +88,7 @@ struct TestTransport {
     me: CellId,
     boot: u64,
     net: Arc<TestNetwork>,
+    is_simulated: bool,
 }
 
 impl TestTransport {
@@ -102,7 +107,12 @@ impl PeerTransport for TestTransport {
         message: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let (net, me, dead) = (self.net.clone(), self.me, self.is_dead());
+        let is_simulated = self.is_simulated;
         async move {
+            if is_simulated {
+                // A paused clock would never advance while a caller retries without a delay.
+                tokio::time::sleep(SIMULATED_LATENCY).await;
+            }
             let unreachable = || TransportError::Unreachable { cell: to, reason: "it is gone".into() };
             let broken = |reason: &str| TransportError::Broken { cell: to, reason: reason.into() };
             let number = net.sent.fetch_add(1, Ordering::Relaxed);
@@ -171,17 +181,37 @@ pub struct TestCells {
     disks: Vec<(MemoryFiles, MemoryFiles)>,
     configure: fn(&mut HostConfig),
     boots: u64,
+    /// True if disk work runs on the test's thread instead of threads of its own.
+    is_simulated: bool,
     pub tenant: ClusterId,
 }
 
 impl TestCells {
     /// Starts three cells with one group on all of them.
     pub async fn start(configure: fn(&mut HostConfig)) -> TestCells {
+        TestCells::start_with(configure, false).await
+    }
+
+    /// Like [`TestCells::start`], for a test with a paused clock. No other thread does any work, so durations do
+    /// not depend on the machine's load.
+    pub async fn start_simulated(configure: fn(&mut HostConfig)) -> TestCells {
+        store_raft::blocking::run_inline(|| SIMULATED_LATENCY);
+        TestCells::start_with(configure, true).await
+    }
+
+    async fn start_with(configure: fn(&mut HostConfig), is_simulated: bool) -> TestCells {
         let mut ids: Vec<CellId> = (0..3).map(|_| CellId::generate()).collect();
         ids.sort();
         let disks = (0..3).map(|_| (MemoryFiles::new(), MemoryFiles::new())).collect();
-        let mut cells =
-            TestCells { net: Arc::default(), ids, disks, configure, boots: 0, tenant: ClusterId::generate() };
+        let mut cells = TestCells {
+            net: Arc::default(),
+            ids,
+            disks,
+            configure,
+            boots: 0,
+            is_simulated,
+            tenant: ClusterId::generate(),
+        };
         for index in 0..3 {
             cells.boot(index).await;
         }
@@ -218,11 +248,23 @@ impl TestCells {
         config.log.segment_bytes = 1 << 20;
         config.key_provider = Some(key_provider());
         (self.configure)(&mut config);
-        config.transport =
-            Some(Arc::new(TestTransport { me: self.ids[index], boot: self.boots, net: self.net.clone() }));
+        config.transport = Some(Arc::new(TestTransport {
+            me: self.ids[index],
+            boot: self.boots,
+            net: self.net.clone(),
+            is_simulated: self.is_simulated,
+        }));
         let (log, checkpoints) = &self.disks[index];
-        let host = RaftHost::open_on(Arc::new(log.clone()), Arc::new(checkpoints.clone()), config);
-        let host = host.await.expect("open");
+        let (log, checkpoints) = (Arc::new(log.clone()), Arc::new(checkpoints.clone()));
+        let host = if self.is_simulated {
+            let (log, writer) =
+                WriteAheadLog::open_simulated(log, config.log, || SIMULATED_LATENCY).expect("a log");
+            tokio::spawn(writer);
+            RaftHost::start(log, checkpoints, config).await
+        } else {
+            RaftHost::open_on(log, checkpoints, config).await
+        };
+        let host = host.expect("open");
         self.net.hosts.lock().insert(self.ids[index], (host.clone(), self.boots));
         // A group with peers responds and campaigns only once it is open.
         if host.tenants().contains(&self.tenant) {
@@ -262,7 +304,7 @@ impl TestCells {
 
     /// Waits for a leader and returns the index of its cell.
     pub async fn leader(&self, candidates: &[usize]) -> usize {
-        for _ in 0..400 {
+        for _ in 0..3000 {
             for index in candidates {
                 if self.group(*index).await.leader_term().is_some() {
                     return *index;

@@ -1,17 +1,20 @@
 //! Tests three replicas under network and machine faults. No acknowledged write is lost or applied twice, all
 //! replicas converge, and clients get an error within two seconds when there is no quorum.
+//!
+//! Tests that measure time use a paused clock. The others use real threads.
 
 mod membership;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::cells::{TestCells, create, put};
 use parking_lot::Mutex;
 use store_log::memory::CrashMode;
 use store_mvcc::{KeyPrecondition, Revision, StoreKey, WriteCommand, WriteOp};
 use store_raft::{HostConfig, HostError, RaftGroup, WriteError};
+use tokio::time::Instant;
 
 fn default_config(_: &mut HostConfig) {}
 
@@ -92,9 +95,9 @@ async fn linearizable_reads_cause_no_sync() {
     cells.close().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn fenced_write_is_never_forwarded() {
-    let cells = TestCells::start(default_config).await;
+    let cells = TestCells::start_simulated(default_config).await;
     let leader = cells.leader(&[0, 1, 2]).await;
     let term = cells.group(leader).await.leader_term();
     let fenced = |name: &str| WriteCommand { fence: term, ..create(name) };
@@ -142,9 +145,9 @@ async fn a_deleted_replica_does_not_come_back() {
 
 /// Repeatedly kills the leader's cell. Each time, another replica leads within two seconds in a later term,
 /// and watches resume on it at the same revision.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_dead_leader_is_followed_by_another() {
-    let mut cells = TestCells::start(default_config).await;
+    let mut cells = TestCells::start_simulated(default_config).await;
     let mut leader = cells.leader(&[0, 1, 2]).await;
     let mut term = cells.group(leader).await.leader_term();
     let mut slowest = Duration::ZERO;
@@ -176,9 +179,9 @@ async fn a_dead_leader_is_followed_by_another() {
     cells.close().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_cell_that_stops_hands_its_leadership_over() {
-    let mut cells = TestCells::start(default_config).await;
+    let mut cells = TestCells::start_simulated(default_config).await;
     let leader = cells.leader(&[0, 1, 2]).await;
     cells.group(leader).await.write(create("before")).await.expect("a write");
     cells.stop(leader).await;
@@ -213,9 +216,9 @@ async fn leader_is_elected_after_all_cells_restart() {
     cells.close().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn without_quorum_requests_fail_within_two_seconds_and_stale_reads_work() {
-    let cells = TestCells::start(default_config).await;
+    let cells = TestCells::start_simulated(default_config).await;
     let leader = cells.leader(&[0, 1, 2]).await;
     let revision = cells.group(leader).await.write(create("a")).await.expect("a write")[0].revision;
     for index in 0..3 {
@@ -296,9 +299,9 @@ async fn a_replica_that_was_away_for_long_is_sent_a_snapshot() {
     cells.close().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn slow_replica_does_not_slow_the_group() {
-    let cells = TestCells::start(default_config).await;
+    let cells = TestCells::start_simulated(default_config).await;
     let leader = cells.leader(&[0, 1, 2]).await;
     let slow = (leader + 1) % 3;
     cells.net.slow_down(cells.ids[slow], Duration::from_millis(400));
