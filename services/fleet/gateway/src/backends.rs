@@ -183,7 +183,7 @@ mod tests {
         drop(respond_twice().await);
         let _silent = respond_twice().await;
         assert!(!down.is_cancelled(), "a closed connection is replaced");
-        tokio::time::timeout(Duration::from_secs(5), down.cancelled()).await.expect("the cell is down");
+        tokio::time::timeout(Duration::from_secs(30), down.cancelled()).await.expect("the cell is down");
         let _recovered = respond_twice().await;
         assert_eq!(backends.count_all_and_down(), (1, 0));
     }

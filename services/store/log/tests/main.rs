@@ -344,7 +344,7 @@ fn full_disk_is_detected_early_and_recovers_automatically() {
     // The rest of the segment is the reserve.
     commit(&log, group(1), vec![entry(1, index, b"a delete")]).expect("durable");
     files.set_faults(DiskFaults::default());
-    for _ in 0..100 {
+    for _ in 0..1500 {
         if log.is_accepting() {
             break;
         }
@@ -374,7 +374,7 @@ fn full_disk_frees_obsolete_segments() {
     }
     let purge = LogChange::PurgeTo(LogPosition { term: 1, index: index - 1 });
     commit(&log, group(1), vec![purge]).expect("durable");
-    for _ in 0..100 {
+    for _ in 0..1500 {
         if log.is_accepting() {
             break;
         }

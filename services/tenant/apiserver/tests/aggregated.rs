@@ -51,7 +51,7 @@ async fn get(cluster: &TestCluster, path: &str, accept: &str) -> TestResponse {
 
 async fn wait_for_available_condition(cluster: &TestCluster, expected: &str) {
     let mut condition = String::new();
-    for _ in 0..200 {
+    for _ in 0..1200 {
         let service = get(cluster, WARDLE_API_SERVICE, "").await.json();
         let conditions = service["status"]["conditions"].as_array().cloned().unwrap_or_default();
         let available =

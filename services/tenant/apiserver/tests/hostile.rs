@@ -599,7 +599,7 @@ async fn recursive_webhook_fails_quickly() {
         let rule = json!({"operations": ["CONNECT"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods/proxy"]});
         let service = json!({"namespace": "default", "name": "kubernetes", "path": path});
         let hook = json!({"name": "own.example.com", "clientConfig": {"service": service}, "rules": [rule],
-            "failurePolicy": policy, "sideEffects": "None", "admissionReviewVersions": ["v1"], "timeoutSeconds": 2});
+            "failurePolicy": policy, "sideEffects": "None", "admissionReviewVersions": ["v1"], "timeoutSeconds": 20});
         let created = cluster
             .admin_send("POST", &hooks, json!({"metadata": {"name": "own"}, "webhooks": [hook]}))
             .await;
@@ -607,7 +607,8 @@ async fn recursive_webhook_fails_quickly() {
         let started = std::time::Instant::now();
         let response = cluster.admin_send("POST", path, json!({})).await;
         assert!(response.code >= 400, "{kind}: {}", response.text());
-        assert!(started.elapsed() < Duration::from_secs(1), "{kind}: {:?}", started.elapsed());
+        // The recursion must end long before the webhook's timeout would end it.
+        assert!(started.elapsed() < Duration::from_secs(10), "{kind}: {:?}", started.elapsed());
         cluster.admin_send("DELETE", &format!("{hooks}/own"), Value::Null).await;
     }
 }

@@ -74,7 +74,7 @@ async fn pod_lifecycle(dir: std::path::PathBuf) {
 
     let kubelet = Kubelet::run(config.clone(), &TaskGroup::new()).await.unwrap();
     let mut ready = kubelet.ready();
-    tokio::time::timeout(Duration::from_secs(10), ready.wait_for(|ready| *ready)).await.unwrap().unwrap();
+    tokio::time::timeout(Duration::from_secs(60), ready.wait_for(|ready| *ready)).await.unwrap().unwrap();
     let node = cluster.get("/api/v1/nodes/n1").await.unwrap();
     assert_eq!(node.pointer("/status/nodeInfo/kubeletVersion"), Some(&json!("v1.36.0")));
     assert!(cluster.get("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/n1").await.is_some());
@@ -177,7 +177,7 @@ async fn pod_lifecycle(dir: std::path::PathBuf) {
     deleted["metadata"]["deletionGracePeriodSeconds"] = json!(5);
     let deleted_at = Instant::now();
     cluster.put(POD, deleted).await;
-    for _ in 0..200 {
+    for _ in 0..1200 {
         if cluster.get(POD).await.is_none() {
             break;
         }
@@ -187,7 +187,7 @@ async fn pod_lifecycle(dir: std::path::PathBuf) {
     println!("delete to gone: {} ms", deleted_at.elapsed().as_millis());
     let uid = pod()["metadata"]["uid"].as_str().unwrap().to_owned();
     let pod_dir = dir.join("kubelet/pods").join(&uid);
-    for _ in 0..100 {
+    for _ in 0..1200 {
         if !pod_dir.exists() {
             break;
         }

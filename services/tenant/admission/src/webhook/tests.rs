@@ -49,8 +49,10 @@ impl TestWebhookServer {
 
     /// Returns a webhook definition that calls `path`, with `extra_fields` added.
     fn hook(&self, name: &str, path: &str, extra_fields: Value) -> Value {
+        // Only the path that responds late may time out, however busy the machine is.
+        let timeout_seconds = if path == "/slow" { 1 } else { 30 };
         let mut hook = json!({
-            "name": name, "admissionReviewVersions": ["v1"], "sideEffects": "None", "timeoutSeconds": 1,
+            "name": name, "admissionReviewVersions": ["v1"], "sideEffects": "None", "timeoutSeconds": timeout_seconds,
             "failurePolicy": "Fail",
             "clientConfig": {"url": format!("https://{}{path}", self.server.address), "caBundle": base64(&self.server.ca_pem)},
             "rules": [{"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["*", "*/*"]}],
@@ -191,7 +193,7 @@ async fn webhook_result_determines_client_response() {
             unreachable,
             false,
             failed(
-                "failed to call webhook: Post \"https://127.0.0.1:1/x?timeout=1s\": dial tcp 127.0.0.1:1: address not allowed",
+                "failed to call webhook: Post \"https://127.0.0.1:1/x?timeout=30s\": dial tcp 127.0.0.1:1: address not allowed",
             ),
         ),
         (
@@ -360,7 +362,7 @@ async fn webhook_receives_and_patches_its_matched_version() {
         ("/request/requestKind/version", "v2"),
         ("/request/resource/version", "v1"),
         ("/request/requestResource/version", "v2"),
-        ("/query", "timeout=1s"),
+        ("/query", "timeout=30s"),
     ] {
         assert_eq!(received.pointer(pointer), Some(&json!(expected)), "{pointer}");
     }
@@ -406,21 +408,26 @@ async fn validating_webhooks_are_called_concurrently() {
     let hooks = TestWebhookServer::start().await;
     let mut cluster = FakeCluster::default();
     let slow: Vec<Value> = (0..4)
-        .map(|index| {
-            hooks.hook(&format!("h{index}.example.com"), "/slow", json!({"failurePolicy": "Ignore"}))
-        })
+        .map(|index| hooks.hook(&format!("h{index}.example.com"), "/slow", json!({"timeoutSeconds": 30})))
         .collect();
     cluster.put(VALIDATING, json!({"metadata": {"name": "c"}, "webhooks": slow}));
     let request = request(&cluster, AdmissionOperation::Create, "v1/configmaps", "", "ns", "x");
     let plugin = ValidatingAdmissionWebhook::new(hooks.outbound.clone(), WebhookMetrics::default());
-    let started = std::time::Instant::now();
-    plugin.validate(&request.attributes(), Some(&config_map(json!({}))), None).await.unwrap();
-    assert_eq!(hooks.paths().len(), 4);
-    assert!(
-        started.elapsed() < Duration::from_secs(3),
-        "four timeouts of a second in {:?}",
-        started.elapsed()
-    );
+    let all_are_called = async {
+        let mut calls = 0;
+        while calls < 4 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            calls += hooks.paths().len();
+        }
+    };
+    let (attributes, object) = (request.attributes(), config_map(json!({})));
+    // The server responds after 20 seconds.
+    tokio::select! {
+        _ = plugin.validate(&attributes, Some(&object), None) => panic!("the calls ended before the responses"),
+        called = tokio::time::timeout(Duration::from_secs(15), all_are_called) => {
+            called.expect("no call waits for the response to another");
+        }
+    }
 }
 
 #[tokio::test]

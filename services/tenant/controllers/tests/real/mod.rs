@@ -353,8 +353,15 @@ async fn workloads_run_and_are_deleted_end_to_end() {
         assert!(reasons.contains(&json!(reason)), "{reason} in {reasons:?}");
     }
     // With no work left, nothing may be written, or the tenant could never become idle.
-    tokio::time::sleep(Duration::from_secs(2)).await;
     let revision = || cluster.plane.registry().group().space().revision();
+    for round in 0.. {
+        let before = revision();
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        if revision() == before {
+            break;
+        }
+        assert!(round < 15, "the controllers keep writing");
+    }
     let before = revision();
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(revision(), before);
