@@ -18,6 +18,10 @@ const BUFFER_BYTES: usize = 32 * 1024;
 /// Time allowed to deliver the remaining data from a side after a write to that side has failed.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Time for a peer that is still writing to receive the end of the response and close. A longer time would keep
+/// the peer from learning that its data is lost.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Time that one write may block. It equals the idle timeout of Kubernetes streams.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(4 * 60 * 60);
 
@@ -41,31 +45,51 @@ where
     A: AsyncRead + AsyncWrite + Send + Unpin,
     B: AsyncRead + AsyncWrite + Send + Unpin,
 {
-    let (a_reader, mut a_writer) = tokio::io::split(a);
-    let (b_reader, mut b_writer) = tokio::io::split(b);
-    let (mut a_to_b, mut b_to_a) =
-        (pin!(copy_one_way(a_reader, &mut b_writer)), pin!(copy_one_way(b_reader, &mut a_writer)));
-    tokio::select! {
-        outcome = &mut a_to_b => finish_other_direction(outcome?, b_to_a).await,
-        outcome = &mut b_to_a => finish_other_direction(outcome?, a_to_b).await,
+    let (mut a_reader, mut a_writer) = tokio::io::split(a);
+    let (mut b_reader, mut b_writer) = tokio::io::split(b);
+    let (a_outcome, b_outcome) = {
+        let mut a_to_b = pin!(copy_one_way(&mut a_reader, &mut b_writer));
+        let mut b_to_a = pin!(copy_one_way(&mut b_reader, &mut a_writer));
+        tokio::select! {
+            outcome = &mut a_to_b => {
+                let outcome = outcome?;
+                (outcome, finish_other_direction(outcome, b_to_a).await?)
+            }
+            outcome = &mut b_to_a => {
+                let outcome = outcome?;
+                (finish_other_direction(outcome, a_to_b).await?, outcome)
+            }
+        }
+    };
+    match (a_outcome, b_outcome) {
+        (CopyOutcome::WriteFailed, CopyOutcome::SourceClosed) => discard_until_closed(a_reader).await,
+        (CopyOutcome::SourceClosed, CopyOutcome::WriteFailed) => discard_until_closed(b_reader).await,
+        _ => {}
     }
+    Ok(())
 }
 
 /// Waits for the second direction after the first has ended.
 async fn finish_other_direction(
     first: CopyOutcome,
     other: impl Future<Output = io::Result<CopyOutcome>>,
-) -> io::Result<()> {
+) -> io::Result<CopyOutcome> {
     match first {
-        CopyOutcome::SourceClosed => other.await.map(drop),
+        CopyOutcome::SourceClosed => other.await,
         CopyOutcome::WriteFailed => {
-            tokio::time::timeout(LINGER_TIMEOUT, other).await.map_err(|_| write_timeout_error())?.map(drop)
+            tokio::time::timeout(LINGER_TIMEOUT, other).await.map_err(|_| write_timeout_error())?
         }
     }
 }
 
+/// Reads and drops the data of a peer that is still writing. Closing a TCP socket with unread data resets the
+/// connection, which discards the part of the response that the kernel has not sent yet (RFC 9112, section 9.6).
+async fn discard_until_closed(mut source: impl AsyncRead + Unpin) {
+    let _ = tokio::time::timeout(DISCARD_TIMEOUT, tokio::io::copy(&mut source, &mut tokio::io::sink())).await;
+}
+
 async fn copy_one_way<A: AsyncRead, B: AsyncWrite>(
-    mut source: ReadHalf<A>,
+    source: &mut ReadHalf<A>,
     sink: &mut WriteHalf<B>,
 ) -> io::Result<CopyOutcome> {
     let mut buffer = vec![0; BUFFER_BYTES];
@@ -145,6 +169,8 @@ mod tests {
         let mut received = Vec::new();
         client.read_to_end(&mut received).await.unwrap();
         assert_eq!(received.len(), response.len());
+        // The relay still reads, so a TCP connection would not be reset while the response is on its way.
+        client.write_all(&[7; 4096]).await.unwrap();
         relay.await.unwrap().unwrap();
     }
 
