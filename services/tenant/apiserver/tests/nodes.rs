@@ -251,6 +251,7 @@ async fn logs_come_over_websocket_too() {
     assert_eq!(response.headers()["sec-websocket-accept"], "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
     assert_eq!(response.headers()["sec-websocket-protocol"], "binary.k8s.io");
     let mut stream = TokioIo::new(hyper::upgrade::on(response).await.unwrap());
+    assert_eq!(stream.read_u16().await.unwrap(), 0x8200, "the first message is empty");
     let mut frame = vec![0u8; 2 + "/containerLogs/default/web/c authenticated=true\n".len()];
     stream.read_exact(&mut frame).await.unwrap();
     // One final binary frame, unmasked.

@@ -35,6 +35,9 @@ use crate::stored;
 use crate::token::{ISSUER, ObjectRef, TokenClaims, TokenError, TokenKeys};
 use crate::user_token;
 
+/// The start of a WebSocket subprotocol that carries a bearer token in base64url.
+pub const BEARER_PROTOCOL_PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
+
 /// The credentials of a request.
 #[derive(Debug, Clone, Copy)]
 pub struct RequestCredentials<'a> {
@@ -444,12 +447,18 @@ pub(crate) fn bearer_token(headers: &HeaderMap) -> Option<String> {
             return parts.next().filter(|token| !token.is_empty()).map(str::to_owned);
         }
     }
-    let protocols = all_headers(headers, "sec-websocket-protocol");
-    let token = protocols
-        .iter()
-        .flat_map(|line| line.split(','))
-        .find_map(|protocol| protocol.trim().strip_prefix("base64url.bearer.authorization.k8s.io."))?;
-    // A token that fails to decode is rejected later instead of being ignored here.
+    if !first_header(headers, "upgrade")?.eq_ignore_ascii_case("websocket") {
+        return None;
+    }
+    let lines = all_headers(headers, "sec-websocket-protocol");
+    let protocols = || lines.iter().flat_map(|line| line.split(',')).map(str::trim);
+    let mut tokens = protocols().filter_map(|protocol| protocol.strip_prefix(BEARER_PROTOCOL_PREFIX));
+    let token = tokens.next().filter(|token| !token.is_empty())?;
+    // A malformed offer gives an empty token, which is rejected later instead of being ignored here. The client must
+    // offer another subprotocol, because the response must not repeat the token.
+    if tokens.next().is_some() || protocols().count() == 1 {
+        return Some(String::new());
+    }
     let decoded = URL_SAFE_NO_PAD.decode(token.trim_end_matches('=')).unwrap_or_default();
     Some(String::from_utf8(decoded).unwrap_or_default())
 }

@@ -33,7 +33,9 @@ mod token_request;
 mod user_token;
 mod verifier;
 
-pub use authenticate::{AuthenticationError, Authenticator, RequestCredentials, RequestIdentity};
+pub use authenticate::{
+    AuthenticationError, Authenticator, BEARER_PROTOCOL_PREFIX, RequestCredentials, RequestIdentity,
+};
 pub use authorizer::{ClusterAuthorizer, forbidden};
 pub use bootstrap_token::TOKEN_NODE_ANNOTATION;
 pub use legacy_token::LegacyTokenUse;

@@ -426,13 +426,28 @@ async fn stream_command(
     if is_spdy(request.headers()) {
         return relay_spdy(request, &url).await;
     }
-    let (mut parts, _) = request.into_parts();
-    match WebSocketUpgrade::from_request_parts(&mut parts, &()).await {
-        Ok(upgrade) => upgrade.protocols(streams::COMMAND_PROTOCOLS).on_upgrade(move |socket| async move {
+    match accept_websocket(request, &streams::COMMAND_PROTOCOLS).await {
+        Ok((upgrade, _)) => upgrade.on_upgrade(move |socket| async move {
             streams::relay_command(socket, &url, options, replay).await
         }),
-        Err(rejection) => rejection.into_response(),
+        Err(response) => *response,
     }
+}
+
+/// Checks a WebSocket handshake, and selects one of the `supported` subprotocols unless the client offers none.
+async fn accept_websocket(
+    request: Request,
+    supported: &[&'static str],
+) -> Result<(WebSocketUpgrade, Option<&'static str>), Box<Response>> {
+    let (mut parts, _) = request.into_parts();
+    let upgrade = WebSocketUpgrade::from_request_parts(&mut parts, &())
+        .await
+        .map_err(|rejection| Box::new(rejection.into_response()))?;
+    let protocol = streams::negotiate(&parts.headers, supported)
+        .map_err(|message| Box::new((StatusCode::FORBIDDEN, message).into_response()))?;
+    let upgrade =
+        upgrade.max_frame_size(streams::MAX_MESSAGE_BYTES).max_message_size(streams::MAX_MESSAGE_BYTES);
+    Ok((upgrade.protocols(protocol), protocol))
 }
 
 async fn port_forward(
@@ -465,14 +480,17 @@ async fn port_forward(
     if is_spdy(request.headers()) {
         return relay_spdy(request, &url).await;
     }
-    let (mut parts, _) = request.into_parts();
-    let upgrade = match WebSocketUpgrade::from_request_parts(&mut parts, &()).await {
-        Ok(upgrade) => upgrade.protocols(streams::PORT_FORWARD_PROTOCOLS),
-        Err(rejection) => return rejection.into_response(),
+    let (upgrade, tunneled) = match accept_websocket(request, &streams::PORT_FORWARD_PROTOCOLS).await {
+        Ok((upgrade, protocol)) => (upgrade, streams::is_tunnel(protocol)),
+        Err(response) => return *response,
     };
+    if !tunneled && ports.is_empty() {
+        return (StatusCode::BAD_REQUEST, "query parameter \"port\" is required").into_response();
+    }
+    if !tunneled && ports.contains(&0) {
+        return (StatusCode::BAD_REQUEST, "port \"0\" must be > 0").into_response();
+    }
     upgrade.on_upgrade(move |socket| async move {
-        let tunneled =
-            socket.protocol().is_some_and(|protocol| protocol.as_bytes() == streams::TUNNEL.as_bytes());
         if tunneled {
             streams::relay_tunnel(socket, &url).await
         } else {

@@ -3,7 +3,8 @@
 //! `v5.channel.k8s.io` and `v4.channel.k8s.io` prefix each message with a channel number; in v5, 255 closes a
 //! channel. Before v4, only failures were reported, as plain text. The base64 variants are for browsers that
 //! cannot send binary messages. A tunneled port-forward carries SPDY inside the WebSocket, and a SPDY client
-//! uses it directly. Both are relayed unchanged, since containerd supports them.
+//! uses it directly. Both are relayed unchanged, since containerd supports them. Text and binary frames from a
+//! client mean the same. Upstream: `k8s.io/streaming/pkg/httpstream/wsstream/conn.go`.
 //!
 //! Each session has two independent halves, one for each direction. Otherwise a command like `cat` would
 //! deadlock, because it stops reading while its output is not consumed. Both halves have only small buffers,
@@ -14,10 +15,12 @@ use std::time::Duration;
 
 use axum::extract::ws::{CloseFrame, Message, WebSocket};
 use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::GeneralPurpose;
+use base64::engine::general_purpose::{PAD, STANDARD};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt, StreamExt};
+use http::HeaderMap;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
@@ -30,11 +33,18 @@ const V4: &str = "v4.channel.k8s.io";
 const V4_TEXT: &str = "v4.base64.channel.k8s.io";
 const V1: &str = "channel.k8s.io";
 const V1_TEXT: &str = "base64.channel.k8s.io";
-pub const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
+const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
 
-/// Subprotocols offered to clients for exec and attach, and for port-forward.
+/// Subprotocols for exec and attach, and for port-forward. See [`negotiate`] for their order.
 pub const COMMAND_PROTOCOLS: [&str; 5] = [V5, V4, V4_TEXT, V1, V1_TEXT];
 pub const PORT_FORWARD_PROTOCOLS: [&str; 3] = [TUNNEL, V4, V4_TEXT];
+
+/// Maximum size of a client's message, and of a frame. It is the limit of Go's WebSocket library.
+pub const MAX_MESSAGE_BYTES: usize = 32 << 20;
+
+/// Decodes like Go, which ignores the unused bits of the last character.
+const LENIENT_BASE64: GeneralPurpose =
+    GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
 /// Stream protocols used with the runtime.
 const REMOTE_COMMAND: &str = "v4.channel.k8s.io";
@@ -61,6 +71,30 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Interval between pings, which keep proxies from closing an idle session.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Selects one of the `supported` subprotocols, or `None` if the client offers none. The first supported one wins
+/// wherever the client lists it, because upstream has a separate handler for it. Otherwise the client's order decides.
+///
+/// # Errors
+/// Returns the message for a 403 if the client offers only other subprotocols.
+pub fn negotiate(headers: &HeaderMap, supported: &[&'static str]) -> Result<Option<&'static str>, String> {
+    let lines = headers.get_all("sec-websocket-protocol").iter().filter_map(|value| value.to_str().ok());
+    let offered: Vec<&str> =
+        lines.flat_map(|line| line.split(',')).map(str::trim).filter(|name| !name.is_empty()).collect();
+    let preferred = supported.first().filter(|name| offered.contains(name));
+    match preferred.or_else(|| offered.iter().find_map(|name| supported.iter().find(|known| *known == name)))
+    {
+        None if !offered.is_empty() => {
+            Err(format!("requested protocol(s) are not supported: {offered:?}; supports {supported:?}"))
+        }
+        selected => Ok(selected.copied()),
+    }
+}
+
+/// Returns true if a port-forward with this subprotocol carries SPDY, and so needs no ports in its URL.
+pub fn is_tunnel(protocol: Option<&str>) -> bool {
+    protocol == Some(TUNNEL)
+}
 
 /// Splits a WebSocket into halves that handle base64 if its subprotocol requires it.
 fn split(socket: WebSocket) -> (ClientSink, ClientStream) {
@@ -93,15 +127,14 @@ struct ClientStream {
 
 impl ClientStream {
     async fn next(&mut self) -> Option<Result<Message, axum::Error>> {
-        Some(match self.socket.next().await? {
-            Ok(Message::Text(text)) if self.base64 => match from_text(&text) {
-                Some(data) => Ok(Message::Binary(data)),
-                None => Ok(Message::Text(text)),
-            },
-            // Upstream ignores the frame type. The Python client sends every `str` as a text frame.
-            Ok(Message::Text(text)) => Ok(Message::Binary(text.into())),
-            message => message,
-        })
+        // Upstream ignores the frame type. The Python client sends every `str` as a text frame.
+        let data: Bytes = match self.socket.next().await? {
+            Ok(Message::Text(text)) => text.into(),
+            Ok(Message::Binary(data)) => data,
+            other => return Some(other),
+        };
+        // Invalid base64 becomes an empty message, which is ignored.
+        Some(Ok(Message::Binary(if self.base64 { from_text(&data).unwrap_or_default() } else { data })))
     }
 }
 
@@ -111,10 +144,12 @@ fn to_text(message: &[u8]) -> String {
     format!("{}{}", char::from(b'0'.wrapping_add(*channel)), STANDARD.encode(data))
 }
 
-fn from_text(text: &str) -> Option<Bytes> {
-    let (channel, data) = text.as_bytes().split_first()?;
+/// The inverse of [`to_text`]. Line breaks are ignored, as in Go.
+fn from_text(text: &[u8]) -> Option<Bytes> {
+    let (channel, data) = text.split_first()?;
+    let data: Vec<u8> = data.iter().copied().filter(|byte| !matches!(byte, b'\r' | b'\n')).collect();
     let mut message = vec![channel.wrapping_sub(b'0')];
-    STANDARD.decode_vec(data, &mut message).ok()?;
+    LENIENT_BASE64.decode_vec(data, &mut message).ok()?;
     Some(message.into())
 }
 
@@ -280,7 +315,7 @@ async fn command_input(
     v5: bool,
 ) {
     let route = |message: &[u8]| match message {
-        [CLOSE, channel, ..] if v5 => streams.stream(*channel).map(InputAction::End),
+        [CLOSE, channel @ (STDIN | RESIZE)] if v5 => streams.stream(*channel).map(InputAction::End),
         [channel @ (STDIN | RESIZE), ..] => streams.stream(*channel).map(InputAction::Data),
         _ => None,
     };
@@ -377,7 +412,11 @@ pub async fn relay_ports(socket: WebSocket, url: &str, ports: &[u16]) {
             send(&mut client, channel, &port.to_le_bytes()).await?;
         }
         let (pong, pongs) = mpsc::channel(MAX_PENDING_PONGS);
-        let route = |message: &[u8]| streams.stream(*message.first()?).map(InputAction::Data);
+        // The odd channels carry errors to the client, and accept no input.
+        let route = |message: &[u8]| match message {
+            [channel, ..] if channel.is_multiple_of(2) => streams.stream(*channel).map(InputAction::Data),
+            _ => None,
+        };
         tokio::select! {
             output_result = ports_output(&mut client, spawn_frame_reader(receiver), pong, &streams) => output_result,
             () = relay_input(&mut messages, sender, pongs, route) => Ok(()),
@@ -577,9 +616,31 @@ mod tests {
     fn base64_messages_round_trip() {
         for (message, text) in [(&b"\x01hello"[..], "1aGVsbG8="), (b"\x00", "0"), (b"\x04{}", "4e30=")] {
             assert_eq!(to_text(message), text);
-            assert_eq!(from_text(text).as_deref(), Some(message));
+            assert_eq!(from_text(text.as_bytes()).as_deref(), Some(message));
         }
-        assert_eq!((from_text(""), from_text("0*")), (None, None));
+        assert_eq!((from_text(b""), from_text(b"0*")), (None, None));
+        for text in ["0aGk=\n", "0aG\r\nk=", "0aGl="] {
+            assert_eq!(from_text(text.as_bytes()).as_deref(), Some(b"\0hi".as_slice()), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn subprotocol_is_negotiated_as_upstream() {
+        let (command, forward) = (COMMAND_PROTOCOLS.as_slice(), PORT_FORWARD_PROTOCOLS.as_slice());
+        for (supported, offered, expected) in [
+            (command, "", Ok(None)),
+            (command, "base64.channel.k8s.io, v4.channel.k8s.io", Ok(Some(V1_TEXT))),
+            (command, "v3.channel.k8s.io,channel.k8s.io,v4.channel.k8s.io", Ok(Some(V1))),
+            (command, "v4.channel.k8s.io,v5.channel.k8s.io", Ok(Some(V5))),
+            (command, "v3.channel.k8s.io", Err(())),
+            (forward, "v5.channel.k8s.io, v4.channel.k8s.io", Ok(Some(V4))),
+            (forward, "v4.channel.k8s.io, SPDY/3.1+portforward.k8s.io", Ok(Some(TUNNEL))),
+            (forward, "channel.k8s.io", Err(())),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert("sec-websocket-protocol", offered.parse().unwrap());
+            assert_eq!(negotiate(&headers, supported).map_err(drop), expected, "{offered}");
+        }
     }
 
     #[test]

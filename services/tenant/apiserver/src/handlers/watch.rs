@@ -88,7 +88,11 @@ pub async fn handle(
         ended: false,
     };
     if upgrade::is_websocket(&request.headers) {
-        return upgrade::send_websocket(request, upgrade, encoder.into_stream(false), &[]);
+        let content = match negotiated.media {
+            MediaType::Protobuf => upgrade::WebSocketContent::ProtobufWatch,
+            _ => upgrade::WebSocketContent::JsonWatch,
+        };
+        return upgrade::send_websocket(request, upgrade, encoder.into_stream(false), content);
     }
     let mut response = Response::new(stream(encoder.into_stream(true)));
     let content_type = match negotiated.media {

@@ -66,12 +66,7 @@ pub async fn log(
     let response = check_log_response(response, &resource_path.name).await?;
     if upgrade::is_websocket(&request.headers) {
         let chunks = response.into_body().into_data_stream().map_err(|cause| cause.to_string());
-        return upgrade::send_websocket(
-            request,
-            payload.upgrade,
-            chunks,
-            &["binary.k8s.io", "base64.binary.k8s.io"],
-        );
+        return upgrade::send_websocket(request, payload.upgrade, chunks, upgrade::WebSocketContent::Log);
     }
     Ok(text_response(response.into_body()))
 }

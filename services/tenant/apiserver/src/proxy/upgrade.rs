@@ -5,7 +5,7 @@
 //! or SPDY/3.1. The API server does not interpret these protocols. It forwards the client's handshake to the
 //! kubelet, returns the kubelet's response, and then copies bytes in both directions.
 
-use api_machinery::Status;
+use api_machinery::{Status, StatusReason};
 use base64::Engine;
 use bytes::Bytes;
 use futures::{SinkExt, Stream, StreamExt};
@@ -19,14 +19,15 @@ use tenant_request_budget::RequestBudget;
 use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
-use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Message, Role, WebSocketConfig};
 
 use crate::proxy::kubelet::KubeletConnection;
 use crate::proxy::reverse_proxy;
 use crate::request::context::ApiRequest;
 use crate::transport::body::{Body, Response, empty};
 use crate::transport::delivery::SEND_TIMEOUT;
-use crate::transport::websocket_frames::FrameSplitter;
+use crate::transport::websocket_frames::{FrameSplitter, TextAsBinary};
 
 /// Maximum size of a message from a client that only receives. Such messages are ignored.
 const MAX_IGNORED_MESSAGE_BYTES: usize = 4096;
@@ -72,7 +73,11 @@ pub async fn tunnel(
     let request = build_request(api_request.method.clone(), target, headers, empty())?;
     let response = kubelet.forward(request).await?;
     match response.status() {
-        StatusCode::SWITCHING_PROTOCOLS => relay_upgraded(api_request, upgrade, response),
+        StatusCode::SWITCHING_PROTOCOLS => {
+            // Base64 is valid text, and older nodes accept it only in text frames.
+            let is_base64 = subprotocols(response.headers()).any(|protocol| protocol.contains("base64."));
+            spawn_relay(api_request, upgrade, response, !is_base64)
+        }
         // Return the kubelet's error unchanged. Clients append it to their own message.
         code if code.as_u16() >= 400 => {
             let (mut parts, body) = response.into_parts();
@@ -88,7 +93,16 @@ pub async fn tunnel(
 pub fn relay_upgraded(
     request: &ApiRequest,
     upgrade: Option<OnUpgrade>,
+    response: http::Response<Body>,
+) -> Result<Response, Status> {
+    spawn_relay(request, upgrade, response, false)
+}
+
+fn spawn_relay(
+    request: &ApiRequest,
+    upgrade: Option<OnUpgrade>,
     mut response: http::Response<Body>,
+    text_as_binary: bool,
 ) -> Result<Response, Status> {
     let client = upgrade.ok_or_else(|| Status::bad_request("Upgrade request required"))?;
     let backend = hyper::upgrade::on(&mut response);
@@ -110,7 +124,9 @@ pub fn relay_upgraded(
             }
         };
         let (client, backend) = (TokioIo::new(client), TokioIo::new(backend));
-        let relayed = if split_frames {
+        let relayed = if split_frames && text_as_binary {
+            base_net::relay(TextAsBinary::new(client), FrameSplitter::new(backend)).await
+        } else if split_frames {
             base_net::relay(client, FrameSplitter::new(backend)).await
         } else {
             base_net::relay(client, backend).await
@@ -161,15 +177,7 @@ pub fn strip_credentials(headers: &mut HeaderMap) {
         headers.remove(name);
     }
     // A bearer token can also be passed as a WebSocket subprotocol.
-    let protocols: Vec<String> = headers
-        .get_all(SEC_WEBSOCKET_PROTOCOL)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|line| line.split(','))
-        .map(str::trim)
-        .filter(|protocol| !protocol.starts_with("base64url.bearer.authorization.k8s.io."))
-        .map(str::to_owned)
-        .collect();
+    let protocols: Vec<String> = subprotocols(headers).map(str::to_owned).collect();
     if headers.remove(SEC_WEBSOCKET_PROTOCOL).is_some()
         && !protocols.is_empty()
         && let Ok(value) = HeaderValue::from_str(&protocols.join(", "))
@@ -178,16 +186,69 @@ pub fn strip_credentials(headers: &mut HeaderMap) {
     }
 }
 
+/// Returns the WebSocket subprotocols in their order, without any that carries a bearer token.
+fn subprotocols(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+    headers
+        .get_all(SEC_WEBSOCKET_PROTOCOL)
+        .into_iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|line| line.split(','))
+        .map(str::trim)
+        .filter(|protocol| !protocol.is_empty() && !protocol.starts_with(tenant_auth::BEARER_PROTOCOL_PREFIX))
+}
+
+const LOG_PROTOCOL: &str = "binary.k8s.io";
+const BASE64_LOG_PROTOCOL: &str = "base64.binary.k8s.io";
+
+/// The content of a WebSocket that the API server serves itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WebSocketContent {
+    /// Bytes in binary messages, or in base64 if the client asks for it. Upstream: `wsstream/stream.go`.
+    Log,
+    /// One event in each text message. Upstream: `endpoints/handlers/watch.go`.
+    JsonWatch,
+    /// One event in each binary message, without the length that precedes it in an HTTP body.
+    ProtobufWatch,
+}
+
+impl WebSocketContent {
+    /// Selects a subprotocol. A watch accepts any, because a browser that sends its token as a subprotocol must
+    /// offer another one, and closes the connection unless that is selected.
+    fn negotiate(self, headers: &HeaderMap) -> Result<Option<&str>, Status> {
+        let is_supported = |protocol: &&str| {
+            self != WebSocketContent::Log || [LOG_PROTOCOL, BASE64_LOG_PROTOCOL].contains(protocol)
+        };
+        let selected = subprotocols(headers).find(is_supported);
+        if selected.is_none() && subprotocols(headers).next().is_some() {
+            let message = format!(
+                "requested protocol(s) are not supported; supports [{LOG_PROTOCOL} {BASE64_LOG_PROTOCOL}]"
+            );
+            return Err(Status::failure(403, StatusReason::Forbidden, message));
+        }
+        Ok(selected)
+    }
+
+    fn message(self, chunk: Bytes, base64: bool) -> Message {
+        match self {
+            WebSocketContent::Log if base64 => {
+                Message::text(base64::engine::general_purpose::STANDARD.encode(&chunk))
+            }
+            WebSocketContent::Log => Message::binary(chunk),
+            WebSocketContent::JsonWatch => Message::text(String::from_utf8_lossy(&chunk).into_owned()),
+            WebSocketContent::ProtobufWatch => {
+                Message::binary(chunk.slice(chunk.len().min(size_of::<u32>())..))
+            }
+        }
+    }
+}
+
 /// Sends each of `chunks` as a WebSocket message. Used for logs and watches when the client requests a
 /// WebSocket.
-///
-/// `protocols` lists the supported subprotocols. Those that start with `base64.` use base64-encoded text
-/// messages.
 pub fn send_websocket<S, E>(
     request: &ApiRequest,
     upgrade: Option<OnUpgrade>,
     chunks: S,
-    protocols: &[&'static str],
+    content: WebSocketContent,
 ) -> Result<Response, Status>
 where
     S: Stream<Item = Result<Bytes, E>> + Send + 'static,
@@ -198,18 +259,7 @@ where
     let accept = HeaderValue::from_str(&derive_accept_key(key.as_bytes()))
         .map_err(|_| Status::bad_request("bad WebSocket key"))?;
     let upgrade = upgrade.ok_or_else(|| Status::bad_request("Upgrade request required"))?;
-    let requested: Vec<&str> = request
-        .headers
-        .get_all(SEC_WEBSOCKET_PROTOCOL)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|line| line.split(','))
-        .map(str::trim)
-        .collect();
-    let chosen = requested
-        .iter()
-        .find_map(|requested_protocol| protocols.iter().find(|supported| *supported == requested_protocol))
-        .copied();
+    let chosen = content.negotiate(&request.headers)?;
     let mut response = Response::new(empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let headers = response.headers_mut();
@@ -217,12 +267,10 @@ where
     headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
     headers.insert(SEC_WEBSOCKET_ACCEPT, accept);
     headers.remove(SEC_WEBSOCKET_KEY);
-    if let Some(protocol) = chosen {
-        headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(protocol));
+    if let Some(protocol) = chosen.and_then(|protocol| HeaderValue::from_str(protocol).ok()) {
+        headers.insert(SEC_WEBSOCKET_PROTOCOL, protocol);
     }
-    let base64 = chosen.is_some_and(|protocol| protocol.starts_with("base64."));
-    // Watch events are text. Logs are arbitrary bytes.
-    let text = protocols.is_empty();
+    let base64 = chosen == Some(BASE64_LOG_PROTOCOL);
     let long_running_guard = request.long_running_guard.lock().take();
     let budget = RequestBudget::current();
     let sending = request.plane.with_cpu_share(async move {
@@ -234,6 +282,13 @@ where
             .max_message_size(Some(MAX_IGNORED_MESSAGE_BYTES));
         let mut socket =
             WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config)).await;
+        // An empty message signals to the client that the log is open.
+        if content == WebSocketContent::Log {
+            let opening = socket.send(content.message(Bytes::new(), base64));
+            if !matches!(timeout(SEND_TIMEOUT, opening).await, Ok(Ok(()))) {
+                return;
+            }
+        }
         let mut chunks = std::pin::pin!(chunks);
         loop {
             tokio::select! {
@@ -241,20 +296,19 @@ where
                     let Some(Ok(chunk)) = chunk else { break };
                     // The chunk, the message and the socket's buffer.
                     let Ok(_allowance) = budget.hold(3 * chunk.len()) else { return };
-                    let message = if base64 {
-                        Message::text(base64::engine::general_purpose::STANDARD.encode(&chunk))
-                    } else if text {
-                        Message::text(String::from_utf8_lossy(&chunk).into_owned())
-                    } else {
-                        Message::binary(chunk)
-                    };
+                    let message = content.message(chunk, base64);
                     if !matches!(timeout(SEND_TIMEOUT, socket.send(message)).await, Ok(Ok(()))) {
                         return;
                     }
                 }
                 // Client messages are ignored except for close. Reading also responds to pings.
                 incoming = socket.next() => match incoming {
-                    Some(Ok(Message::Close(_))) | Some(Err(_)) | None => return,
+                    Some(Ok(Message::Close(_))) => {
+                        // Sends the reply, without which the client would report an abnormal closure.
+                        let _ = timeout(SEND_TIMEOUT, socket.flush()).await;
+                        return;
+                    }
+                    Some(Err(_)) | None => return,
                     // Without waiting here, a client that does not read could queue pongs without limit.
                     Some(Ok(_)) => {
                         if timeout(SEND_TIMEOUT, socket.flush()).await.is_err() {
@@ -264,8 +318,41 @@ where
                 },
             }
         }
-        let _ = timeout(SEND_TIMEOUT, socket.close(None)).await;
+        let normal = CloseFrame { code: CloseCode::Normal, reason: "".into() };
+        let _ = timeout(SEND_TIMEOUT, socket.close(Some(normal))).await;
     });
     request.spawn_upgraded(sending);
     Ok(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::WebSocketContent::{JsonWatch, Log, ProtobufWatch};
+    use super::*;
+
+    #[test]
+    fn selects_a_subprotocol_but_never_the_token() {
+        for (content, offered, expected) in [
+            (Log, "", Ok(None)),
+            (Log, "x, base64.binary.k8s.io, binary.k8s.io", Ok(Some("base64.binary.k8s.io"))),
+            (Log, "v4.channel.k8s.io", Err(403)),
+            (JsonWatch, "", Ok(None)),
+            (JsonWatch, "base64url.bearer.authorization.k8s.io.eA, undefined", Ok(Some("undefined"))),
+        ] {
+            let headers = HeaderMap::from_iter([(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(offered))]);
+            assert_eq!(content.negotiate(&headers).map_err(|status| status.code), expected, "{offered}");
+        }
+    }
+
+    #[test]
+    fn frame_type_follows_the_content() {
+        for (content, base64, chunk, expected) in [
+            (Log, false, b"\xff".as_slice(), Message::binary(vec![0xff_u8])),
+            (Log, true, b"hi".as_slice(), Message::text("aGk=")),
+            (JsonWatch, true, b"{}\n".as_slice(), Message::text("{}\n")),
+            (ProtobufWatch, false, b"\0\0\0\x01\xff".as_slice(), Message::binary(vec![0xff_u8])),
+        ] {
+            assert_eq!(content.message(Bytes::from_static(chunk), base64), expected, "{content:?}");
+        }
+    }
 }

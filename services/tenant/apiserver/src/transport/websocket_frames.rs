@@ -1,4 +1,5 @@
-//! Preserves WebSocket frame boundaries on the way to a client.
+//! Adapts relayed WebSocket frames: preserves their boundaries on the way to a client, and relabels a client's
+//! text frames (`TextAsBinary`).
 //!
 //! `FrameSplitter` returns at most the rest of one frame per read, so each frame is sent in its own write and
 //! TLS record. Upstream does this as a side effect of how it copies, and clients depend on it: the Python
@@ -117,6 +118,58 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FrameSplitter<S> {
     }
 }
 
+/// Wraps a client's stream and marks its text frames as binary.
+///
+/// Upstream does not check that a text frame is UTF-8, and text is the default in several client libraries. The
+/// kubelet's library would close a session whose input is not UTF-8.
+#[derive(Debug)]
+pub struct TextAsBinary<S> {
+    inner: S,
+    tracker: FrameTracker,
+}
+
+impl<S> TextAsBinary<S> {
+    pub fn new(inner: S) -> TextAsBinary<S> {
+        TextAsBinary { inner, tracker: FrameTracker::default() }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for TextAsBinary<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        output: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        const OPCODE_MASK: u8 = 0x0f;
+        const TEXT: u8 = 1;
+        const BINARY: u8 = 2;
+        let this = self.get_mut();
+        let mut position = output.filled().len();
+        ready!(Pin::new(&mut this.inner).poll_read(cx, output))?;
+        let bytes = output.filled_mut();
+        while position < bytes.len() {
+            let starts_frame = this.tracker.header_len == 0 && this.tracker.remaining == 0;
+            if starts_frame && bytes[position] & OPCODE_MASK == TEXT {
+                bytes[position] = (bytes[position] & !OPCODE_MASK) | BINARY;
+            }
+            position += this.tracker.consume(&bytes[position..]);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for TextAsBinary<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.inner).poll_write(cx, bytes)
+    }
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_flush(cx)
+    }
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_shutdown(cx)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use tokio::io::AsyncReadExt;
@@ -166,6 +219,21 @@ mod tests {
                 assert!(actual == *frame, "frame {number} in pieces of {piece_len}");
             }
             assert_eq!(splitter.read(&mut buffer).await.unwrap(), 0);
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_opcode_of_text_frames_changes() {
+        // A masked text frame, a ping, and a text message in two fragments. All other bytes look like text headers.
+        let frames = |whole: u8, first: u8| {
+            [whole, 0x81, 0x81, 0x81, 0x81, 0x81, 0x81, 0x89, 0, first, 1, 0x81, 0x80, 1, 0x81]
+        };
+        let sent = frames(0x81, 0x01);
+        for split in 0..sent.len() {
+            let (head, tail) = sent.split_at(split);
+            let mut received = Vec::new();
+            TextAsBinary::new(head.chain(tail)).read_to_end(&mut received).await.unwrap();
+            assert_eq!(received, frames(0x82, 0x02), "split at {split}");
         }
     }
 

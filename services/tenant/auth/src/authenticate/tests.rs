@@ -155,10 +155,18 @@ fn invalid_bearer_token_is_unauthorized() {
         );
         assert_eq!(user.uid, SA_UID);
     }
-    let encoded = URL_SAFE_NO_PAD.encode(&token);
-    let protocol = format!("v5.channel.k8s.io, base64url.bearer.authorization.k8s.io.{encoded}");
-    let user = cluster.authenticate(None, &[("Sec-WebSocket-Protocol", &protocol)]).unwrap();
-    assert_eq!(user.name, "system:serviceaccount:blue:web");
+    let bearer = format!("{BEARER_PROTOCOL_PREFIX}{}", URL_SAFE_NO_PAD.encode(&token));
+    for (upgrade, offered, expected) in [
+        ("WebSocket", format!("v5.channel.k8s.io, {bearer}"), Some("system:serviceaccount:blue:web")),
+        ("SPDY/3.1", format!("v5.channel.k8s.io, {bearer}"), Some("system:anonymous")),
+        ("websocket", format!("v5.channel.k8s.io, {BEARER_PROTOCOL_PREFIX}"), Some("system:anonymous")),
+        ("websocket", format!("v5.channel.k8s.io, {BEARER_PROTOCOL_PREFIX}*"), None),
+        ("websocket", format!("v5.channel.k8s.io, {bearer}, {bearer}"), None),
+        ("websocket", bearer.clone(), None),
+    ] {
+        let user = cluster.authenticate(None, &[("Upgrade", upgrade), ("Sec-WebSocket-Protocol", &offered)]);
+        assert_eq!(user.ok().map(|user| user.name).as_deref(), expected, "{upgrade}: {offered}");
+    }
 
     let other_pki = ClusterPki::generate().unwrap();
     let account = ObjectRef { name: "web".to_owned(), uid: SA_UID.to_owned() };
