@@ -41,7 +41,7 @@ async fn main() -> ExitCode {
 async fn run(arguments: CliArgs) -> Result<()> {
     let config = cloud_aws::AwsConfig::read(&arguments.config)?;
     let tasks = TaskGroup::new();
-    let (identity, tls_identity) = cloud_interface::watch_identity_file(&config.identity_file, &tasks)?;
+    let (identity, server_identity) = cloud_interface::watch_identity_file(&config.identity_file, &tasks)?;
     let _telemetry =
         base_telemetry::init(&base_telemetry::TelemetryOptions::from_env("roadstead-cloud-aws"))?;
     let listen = config.listen.unwrap_or(identity.address);
@@ -51,7 +51,7 @@ async fn run(arguments: CliArgs) -> Result<()> {
     let region = config.region.clone();
     let cloud = cloud_aws::AwsProvider::connect(config, SystemClock::shared()).await?;
     println!("provider {} ready on {} for {region}", identity.name, listener.local_addr()?);
-    cloud_interface::serve(listener, &tls_identity, std::sync::Arc::new(cloud), &tasks);
+    cloud_interface::serve(listener, &server_identity, std::sync::Arc::new(cloud), &tasks);
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     tokio::select! {
         _ = interrupt.recv() => {}

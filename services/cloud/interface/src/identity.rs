@@ -2,15 +2,17 @@
 //!
 //! Not here: the provider's cloud credentials, which the fleet must never see.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::FleetMemberId;
+use base_ids::{ClusterId, FleetMemberId};
 use base_mtls::TlsIdentity;
 use base_net::pki::CertificateAndKey;
 use base_net::tasks::TaskGroup;
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
 /// The name of the identity file.
@@ -47,6 +49,34 @@ pub struct ProviderIdentity {
     /// Members whose certificates are refused.
     #[serde(default)]
     pub removed_members: BTreeSet<FleetMemberId>,
+    /// The rights of the dedicated cells. One that is not listed has none. `None` if the file comes from a release
+    /// without grants, which treats dedicated cells like shared ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grants: Option<CellGrants>,
+}
+
+/// The grant of each dedicated cell that has a cluster, by the cell's member ID.
+pub type CellGrants = BTreeMap<FleetMemberId, ClusterGrant>;
+
+/// Allows a dedicated cell to manage the resources of one cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterGrant {
+    pub cluster: ClusterId,
+    pub may_create_machines: bool,
+}
+
+/// The credentials of a provider's server, and the rights of its callers. Clones share them.
+#[derive(Debug, Clone)]
+pub struct ServerIdentity {
+    pub(crate) tls: TlsIdentity,
+    pub(crate) grants: Arc<RwLock<Option<CellGrants>>>,
+}
+
+impl ServerIdentity {
+    /// See [`ProviderIdentity::grants`] for the meaning of `grants`.
+    pub fn new(tls: TlsIdentity, grants: Option<CellGrants>) -> ServerIdentity {
+        ServerIdentity { tls, grants: Arc::new(RwLock::new(grants)) }
+    }
 }
 
 impl ProviderIdentity {
@@ -55,7 +85,7 @@ impl ProviderIdentity {
     }
 }
 
-/// Loads the identity file at `path`, and reloads it into the returned [`TlsIdentity`] whenever it changes,
+/// Loads the identity file at `path`, and reloads it into the returned [`ServerIdentity`] whenever it changes,
 /// until `tasks` is stopped. If a later version is invalid, the previous one stays in use.
 ///
 /// # Errors
@@ -63,7 +93,7 @@ impl ProviderIdentity {
 pub fn watch_identity_file(
     path: &Path,
     tasks: &TaskGroup,
-) -> Result<(ProviderIdentity, TlsIdentity), IdentityFileError> {
+) -> Result<(ProviderIdentity, ServerIdentity), IdentityFileError> {
     let load = || -> Result<_, Box<dyn std::error::Error + Send + Sync>> {
         let content = std::fs::read(path)?;
         let file: ProviderIdentity = serde_json::from_slice(&content)?;
@@ -73,11 +103,12 @@ pub fn watch_identity_file(
     };
     let (content, file, identity) =
         load().map_err(|source| IdentityFileError { path: path.to_owned(), source })?;
+    let identity = ServerIdentity::new(identity, file.grants.clone());
     tasks.spawn(reload_on_change(path.to_owned(), content, identity.clone()));
     Ok((file, identity))
 }
 
-async fn reload_on_change(path: PathBuf, mut last_content: Vec<u8>, identity: TlsIdentity) {
+async fn reload_on_change(path: PathBuf, mut last_content: Vec<u8>, identity: ServerIdentity) {
     loop {
         tokio::time::sleep(RELOAD_INTERVAL).await;
         // An unreadable file counts as empty, so that it is reported once.
@@ -87,8 +118,9 @@ async fn reload_on_change(path: PathBuf, mut last_content: Vec<u8>, identity: Tl
         }
         let reload = || -> Result<(), Box<dyn std::error::Error>> {
             let file: ProviderIdentity = serde_json::from_slice(&content)?;
-            identity.replace(&file.ca_pem, &file.certificate_and_key())?;
-            identity.set_removed_members(file.removed_members);
+            identity.tls.replace(&file.ca_pem, &file.certificate_and_key())?;
+            identity.tls.set_removed_members(file.removed_members);
+            *identity.grants.write() = file.grants;
             Ok(())
         };
         if let Err(error) = reload() {

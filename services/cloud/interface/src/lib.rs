@@ -23,14 +23,17 @@ pub mod suite;
 
 pub use client::{CONNECT_TIMEOUT, RemoteProvider, TLS_NAME};
 pub use error::CloudError;
-pub use identity::{IDENTITY_FILE, IdentityFileError, ProviderIdentity, watch_identity_file};
+pub use identity::{
+    CellGrants, ClusterGrant, IDENTITY_FILE, IdentityFileError, ProviderIdentity, ServerIdentity,
+    watch_identity_file,
+};
 pub use model::{
     ClientToken, CloudLoadBalancer, CloudProvider, HealthCheck, JoinParameters, LoadBalancerListener,
     LoadBalancerSpec, LoadBalancerState, LoadBalancerTarget, Machine, MachineSpec, MachineState, MachineType,
     Protocol, ProviderCapabilities, ProviderDescription, ResourceTags, SharedCloud, Taint,
 };
 pub use restricted::WithoutNewMachines;
-pub use server::serve;
+pub use server::{DEDICATED_PREFIX, serve};
 
 /// Generated from `proto/cloud/v1/cloud.proto`.
 #[allow(clippy::all, rust_2018_idioms)]

@@ -1,13 +1,17 @@
-//! The gRPC server for a provider.
+//! The gRPC server for a provider. A shared cell may act for any cluster, and a dedicated cell only for its own.
 
-use base_mtls::{ClientAuth, TlsIdentity};
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use base_ids::ClusterId;
+use base_mtls::{ClientAuth, Peer};
 use base_net::tasks::TaskGroup;
 use tokio::net::TcpListener;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
 use crate::proto::provider_server::{Provider, ProviderServer};
-use crate::{SharedCloud, convert, proto};
+use crate::{LoadBalancerSpec, MachineSpec, ServerIdentity, SharedCloud, WithoutNewMachines, convert, proto};
 
 /// Maximum concurrent calls per connection. A cell uses one connection for thousands of clusters, and clouds
 /// apply rate limits far below this.
@@ -16,12 +20,17 @@ const MAX_CONCURRENT_CALLS: usize = 64;
 /// The common name that the fleet's CA issues only to cells.
 const CELL_COMMON_NAME: &str = "cell";
 
+/// Starts the organization in a dedicated cell's certificate. A manager that predates dedicated cells cannot
+/// parse such a name, so it refuses the cell instead of sending it the fleet's secrets.
+pub const DEDICATED_PREFIX: &str = "dedicated:";
+
 /// Serves `cloud` over gRPC in a background task until `tasks` is stopped. Only cells are accepted.
-pub fn serve(listener: TcpListener, identity: &TlsIdentity, cloud: SharedCloud, tasks: &TaskGroup) {
+pub fn serve(listener: TcpListener, identity: &ServerIdentity, cloud: SharedCloud, tasks: &TaskGroup) {
+    let service = ProviderService { cloud, identity: identity.clone() };
     let server = Server::builder()
         .concurrency_limit_per_connection(MAX_CONCURRENT_CALLS)
-        .add_service(ProviderServer::with_interceptor(ProviderService(cloud), cells_only));
-    let incoming = identity.incoming(listener, ClientAuth::Required);
+        .add_service(ProviderServer::with_interceptor(service, cells_only));
+    let incoming = identity.tls.incoming(listener, ClientAuth::Required);
     let stop = tasks.stopping();
     tasks.spawn_graceful(async move {
         let shutdown = async move { stop.cancelled().await };
@@ -40,7 +49,35 @@ fn cells_only(request: Request<()>) -> Result<Request<()>, Status> {
     }
 }
 
-struct ProviderService(SharedCloud);
+fn is_dedicated(peer: &Peer) -> bool {
+    peer.organization.starts_with(DEDICATED_PREFIX)
+}
+
+struct ProviderService {
+    cloud: SharedCloud,
+    identity: ServerIdentity,
+}
+
+impl ProviderService {
+    /// Returns the provider as `peer` may use it for `cluster`.
+    ///
+    /// # Errors
+    /// `UNAUTHENTICATED` for a dedicated cell without a grant for the cluster. The caller retries, because its grant
+    /// may still be on its way. `PERMISSION_DENIED` is reserved for the cloud's own credentials.
+    fn authorize(&self, peer: &Peer, cluster: ClusterId) -> Result<SharedCloud, Status> {
+        let grants = self.identity.grants.read();
+        let Some(grants) = grants.as_ref().filter(|_| is_dedicated(peer)) else {
+            return Ok(self.cloud.clone());
+        };
+        match peer.id.and_then(|id| grants.get(&id)).filter(|grant| grant.cluster == cluster) {
+            Some(grant) if grant.may_create_machines => Ok(self.cloud.clone()),
+            Some(_) => Ok(Arc::new(WithoutNewMachines(self.cloud.clone()))),
+            None => Err(Status::unauthenticated(format!(
+                "this dedicated cell has no grant for cluster {cluster}; a new grant takes a few seconds to arrive"
+            ))),
+        }
+    }
+}
 
 #[tonic::async_trait]
 impl Provider for ProviderService {
@@ -48,15 +85,17 @@ impl Provider for ProviderService {
         &self,
         _: Request<proto::DescribeRequest>,
     ) -> Result<Response<proto::DescribeResponse>, Status> {
-        Ok(Response::new(self.0.describe().await?.into()))
+        Ok(Response::new(self.cloud.describe().await?.into()))
     }
 
     async fn create_machine(
         &self,
         request: Request<proto::CreateMachineRequest>,
     ) -> Result<Response<proto::CreateMachineResponse>, Status> {
-        let spec = request.into_inner().try_into()?;
-        let machine = self.0.create_machine(&spec).await?;
+        let peer = base_mtls::peer(&request)?;
+        let spec: MachineSpec = request.into_inner().try_into()?;
+        let cloud = self.authorize(&peer, spec.cluster)?;
+        let machine = cloud.create_machine(&spec).await?;
         Ok(Response::new(proto::CreateMachineResponse { machine: Some(machine.into()) }))
     }
 
@@ -64,8 +103,10 @@ impl Provider for ProviderService {
         &self,
         request: Request<proto::ListMachinesRequest>,
     ) -> Result<Response<proto::ListMachinesResponse>, Status> {
-        let cluster = convert::parse_cluster_id(&request.into_inner().cluster_id)?;
-        let machines = self.0.list_machines(cluster).await?.into_iter().map(Into::into).collect();
+        let peer = base_mtls::peer(&request)?;
+        let cluster = convert::parse_cluster_id(&request.get_ref().cluster_id)?;
+        let cloud = self.authorize(&peer, cluster)?;
+        let machines = cloud.list_machines(cluster).await?.into_iter().map(Into::into).collect();
         Ok(Response::new(proto::ListMachinesResponse { machines }))
     }
 
@@ -73,8 +114,10 @@ impl Provider for ProviderService {
         &self,
         request: Request<proto::DeleteMachineRequest>,
     ) -> Result<Response<proto::DeleteMachineResponse>, Status> {
-        let request = request.into_inner();
-        self.0.delete_machine(convert::parse_cluster_id(&request.cluster_id)?, &request.id).await?;
+        let (peer, request) = (base_mtls::peer(&request)?, request.into_inner());
+        let cluster = convert::parse_cluster_id(&request.cluster_id)?;
+        let cloud = self.authorize(&peer, cluster)?;
+        cloud.delete_machine(cluster, &request.id).await?;
         Ok(Response::new(proto::DeleteMachineResponse {}))
     }
 
@@ -82,8 +125,20 @@ impl Provider for ProviderService {
         &self,
         request: Request<proto::EnsureLoadBalancerRequest>,
     ) -> Result<Response<proto::EnsureLoadBalancerResponse>, Status> {
-        let spec = request.into_inner().try_into()?;
-        let balancer = self.0.ensure_balancer(&spec).await?;
+        let peer = base_mtls::peer(&request)?;
+        let mut spec: LoadBalancerSpec = request.into_inner().try_into()?;
+        let cloud = self.authorize(&peer, spec.cluster)?;
+        // A provider may trust the address of a target that names a machine, and reach other clusters' machines.
+        if is_dedicated(&peer) && spec.targets.iter().any(|target| target.machine_id.is_some()) {
+            let machines = cloud.list_machines(spec.cluster).await?;
+            let addresses: HashMap<_, _> =
+                machines.iter().map(|machine| (&machine.id, &machine.addresses)).collect();
+            spec.targets.retain(|target| match &target.machine_id {
+                Some(id) => addresses.get(id).is_some_and(|own| own.contains(&target.address)),
+                None => true,
+            });
+        }
+        let balancer = cloud.ensure_balancer(&spec).await?;
         Ok(Response::new(proto::EnsureLoadBalancerResponse { load_balancer: Some(balancer.into()) }))
     }
 
@@ -91,8 +146,10 @@ impl Provider for ProviderService {
         &self,
         request: Request<proto::ListLoadBalancersRequest>,
     ) -> Result<Response<proto::ListLoadBalancersResponse>, Status> {
-        let cluster = convert::parse_cluster_id(&request.into_inner().cluster_id)?;
-        let load_balancers = self.0.list_balancers(cluster).await?.into_iter().map(Into::into).collect();
+        let peer = base_mtls::peer(&request)?;
+        let cluster = convert::parse_cluster_id(&request.get_ref().cluster_id)?;
+        let cloud = self.authorize(&peer, cluster)?;
+        let load_balancers = cloud.list_balancers(cluster).await?.into_iter().map(Into::into).collect();
         Ok(Response::new(proto::ListLoadBalancersResponse { load_balancers }))
     }
 
@@ -100,8 +157,10 @@ impl Provider for ProviderService {
         &self,
         request: Request<proto::DeleteLoadBalancerRequest>,
     ) -> Result<Response<proto::DeleteLoadBalancerResponse>, Status> {
-        let request = request.into_inner();
-        self.0.delete_balancer(convert::parse_cluster_id(&request.cluster_id)?, &request.id).await?;
+        let (peer, request) = (base_mtls::peer(&request)?, request.into_inner());
+        let cluster = convert::parse_cluster_id(&request.cluster_id)?;
+        let cloud = self.authorize(&peer, cluster)?;
+        cloud.delete_balancer(cluster, &request.id).await?;
         Ok(Response::new(proto::DeleteLoadBalancerResponse {}))
     }
 }

@@ -34,7 +34,8 @@ impl SuiteHarness {
         }
     }
 
-    fn machine(&self, cluster: ClusterId, token: &str, name: &str) -> MachineSpec {
+    /// Returns a valid request for a machine.
+    pub fn machine(&self, cluster: ClusterId, token: &str, name: &str) -> MachineSpec {
         MachineSpec {
             cluster,
             client_token: token.parse().expect("a token of the suite"),
@@ -45,7 +46,8 @@ impl SuiteHarness {
         }
     }
 
-    fn balancer(&self, cluster: ClusterId, token: &str) -> LoadBalancerSpec {
+    /// Returns a valid request for a load balancer.
+    pub fn balancer(&self, cluster: ClusterId, token: &str) -> LoadBalancerSpec {
         LoadBalancerSpec {
             cluster,
             client_token: token.parse().expect("a token of the suite"),

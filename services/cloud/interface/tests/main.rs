@@ -10,7 +10,8 @@ use base_net::tasks::TaskGroup;
 use cloud_interface::fake::{FakeProvider, ProviderCall};
 use cloud_interface::suite::{self, SuiteHarness};
 use cloud_interface::{
-    CloudError, CloudProvider, ProviderIdentity, RemoteProvider, TLS_NAME, serve, watch_identity_file,
+    CellGrants, CloudError, CloudProvider, ClusterGrant, DEDICATED_PREFIX, LoadBalancerTarget,
+    ProviderIdentity, RemoteProvider, ServerIdentity, TLS_NAME, serve, watch_identity_file,
 };
 use tokio::net::TcpListener;
 
@@ -30,11 +31,28 @@ fn identity(ca: &Ca, name: &str) -> TlsIdentity {
     TlsIdentity::new(ca.cert_pem(), &issue(ca, name)).unwrap()
 }
 
+fn dedicated_identity(ca: &Ca, id: FleetMemberId) -> TlsIdentity {
+    let profile = CertificateProfile {
+        common_name: "cell".to_owned(),
+        organizations: vec![format!("{DEDICATED_PREFIX}own/a")],
+        dns_names: vec![member_dns_name("cell", id)],
+        client: true,
+        lifetime: YEAR,
+        ..CertificateProfile::default()
+    };
+    TlsIdentity::new(ca.cert_pem(), &ca.issue(&profile).unwrap()).unwrap()
+}
+
 async fn serve_over_grpc(fake: &FakeProvider, tasks: &TaskGroup) -> (Ca, SocketAddr, RemoteProvider) {
     let ca = Ca::generate("fleet").unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    serve(listener, &identity(&ca, TLS_NAME), fake.shared(), tasks);
+    serve(
+        listener,
+        &ServerIdentity::new(identity(&ca, TLS_NAME), Some(CellGrants::new())),
+        fake.shared(),
+        tasks,
+    );
     let remote = RemoteProvider::new(address, TLS_NAME, &identity(&ca, "cell")).unwrap();
     (ca, address, remote)
 }
@@ -91,27 +109,95 @@ async fn rejects_untrusted_callers_and_reports_unavailable_provider() {
 }
 
 #[tokio::test]
+async fn a_dedicated_cell_may_act_only_for_its_cluster() {
+    base_net::tls::install_crypto_provider();
+    let (ca, tasks) = (Ca::generate("fleet").unwrap(), TaskGroup::new());
+    let (cell, own, foreign) = (FleetMemberId::generate(), ClusterId::generate(), ClusterId::generate());
+    let grant = |holder: FleetMemberId, may_create_machines: bool| {
+        Some(CellGrants::from([(holder, ClusterGrant { cluster: own, may_create_machines })]))
+    };
+    // One letter for each call: `y` succeeded, `n` refused for lack of a grant, `m` machines are not enabled.
+    for (case, grants, cluster, expected) in [
+        ("its cluster", grant(cell, true), own, "yyyyyy"),
+        ("without machines", grant(cell, false), own, "myyyyy"),
+        ("another cluster", grant(cell, true), foreign, "nnnnnn"),
+        ("the grant of another cell", grant(FleetMemberId::generate(), true), own, "nnnnnn"),
+        ("a fleet without grants", None, own, "yyyyyy"),
+    ] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let remote =
+            RemoteProvider::new(listener.local_addr().unwrap(), TLS_NAME, &dedicated_identity(&ca, cell))
+                .unwrap();
+        let harness = SuiteHarness::new(FakeProvider::new().shared());
+        serve(listener, &ServerIdentity::new(identity(&ca, TLS_NAME), grants), harness.cloud.clone(), &tasks);
+        remote.describe().await.unwrap();
+        let outcomes = [
+            remote.create_machine(&harness.machine(cluster, "one", "one")).await.map(drop),
+            remote.list_machines(cluster).await.map(drop),
+            remote.delete_machine(cluster, "unknown").await,
+            remote.ensure_balancer(&harness.balancer(cluster, "two")).await.map(drop),
+            remote.list_balancers(cluster).await.map(drop),
+            remote.delete_balancer(cluster, "unknown").await,
+        ];
+        let letter = |outcome: Result<(), CloudError>| match outcome {
+            Ok(()) => 'y',
+            Err(CloudError::Unavailable(message)) if message.contains("has no grant") => 'n',
+            Err(CloudError::Unsupported(_)) => 'm',
+            Err(error) => panic!("{case}: {error}"),
+        };
+        assert_eq!(outcomes.into_iter().map(letter).collect::<String>(), expected, "{case}");
+    }
+}
+
+#[tokio::test]
+async fn a_dedicated_cell_cannot_target_the_machines_of_another_cluster() {
+    base_net::tls::install_crypto_provider();
+    let (ca, fake, tasks) = (Ca::generate("fleet").unwrap(), FakeProvider::new(), TaskGroup::new());
+    let (cell, cluster, harness) =
+        (FleetMemberId::generate(), ClusterId::generate(), SuiteHarness::new(fake.shared()));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let remote =
+        RemoteProvider::new(listener.local_addr().unwrap(), TLS_NAME, &dedicated_identity(&ca, cell))
+            .unwrap();
+    let grants = CellGrants::from([(cell, ClusterGrant { cluster, may_create_machines: true })]);
+    serve(listener, &ServerIdentity::new(identity(&ca, TLS_NAME), Some(grants)), fake.shared(), &tasks);
+    let own = fake.create_machine(&harness.machine(cluster, "one", "one")).await.unwrap();
+    let foreign = fake.create_machine(&harness.machine(ClusterId::generate(), "two", "two")).await.unwrap();
+    let targets =
+        [(&own, &own), (&own, &foreign), (&foreign, &foreign)].map(|(named, reached)| LoadBalancerTarget {
+            name: named.name.clone(),
+            address: reached.addresses[0],
+            machine_id: Some(named.id.clone()),
+        });
+    let mut spec = harness.balancer(cluster, "three");
+    spec.targets = targets.to_vec();
+    remote.ensure_balancer(&spec).await.unwrap();
+    assert_eq!(fake.balancers()[0].0.targets, targets[..1].to_vec());
+}
+
+#[tokio::test]
 async fn provider_follows_its_identity_file() {
     let (dir, tasks) = (tempfile::tempdir().unwrap(), TaskGroup::new());
     let path = dir.path().join("identity.json");
     assert!(watch_identity_file(&path, &tasks).unwrap_err().to_string().contains("provider join"));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let write = |ca: &Ca| {
+    let write = |ca: &Ca, grants: Option<CellGrants>| {
         let CertificateAndKey { cert_pem, key_pem } = issue(ca, TLS_NAME);
         let (name, ca_pem) = ("fake".to_owned(), ca.cert_pem().to_owned());
-        let file = ProviderIdentity { name, address, ca_pem, cert_pem, key_pem, removed_members: [].into() };
+        let file =
+            ProviderIdentity { name, address, ca_pem, cert_pem, key_pem, removed_members: [].into(), grants };
         std::fs::write(&path, serde_json::to_vec(&file).unwrap()).unwrap();
     };
     let (old, new) = (Ca::generate("old").unwrap(), Ca::generate("new").unwrap());
-    write(&old);
+    write(&old, None);
     let (file, served_identity) = watch_identity_file(&path, &tasks).unwrap();
     assert!(!format!("{file:?}").contains("PRIVATE KEY"));
     serve(listener, &served_identity, FakeProvider::new().shared(), &tasks);
     let [old_cell, new_cell] =
         [&old, &new].map(|ca| RemoteProvider::new(address, TLS_NAME, &identity(ca, "cell")).unwrap());
     old_cell.describe().await.unwrap();
-    write(&new);
+    write(&new, Some(CellGrants::new()));
     let accepted = async {
         while new_cell.describe().await.is_err() {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -119,4 +205,8 @@ async fn provider_follows_its_identity_file() {
     };
     tokio::time::timeout(std::time::Duration::from_secs(30), accepted).await.expect("the file is reloaded");
     old_cell.describe().await.unwrap_err();
+    let dedicated =
+        RemoteProvider::new(address, TLS_NAME, &dedicated_identity(&new, FleetMemberId::generate()));
+    let error = dedicated.unwrap().list_machines(ClusterId::generate()).await.unwrap_err();
+    assert!(error.to_string().contains("has no grant"), "{error}");
 }

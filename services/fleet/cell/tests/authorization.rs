@@ -54,6 +54,7 @@ async fn every_provider_method_and_every_caller() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (name, ca_pem) = (cloud_interface::TLS_NAME.to_owned(), ca.cert_pem().to_owned());
     let server = TlsServer { address: listener.local_addr().unwrap(), name, ca_pem };
+    let provider = cloud_interface::ServerIdentity::new(provider, Some(Default::default()));
     cloud_interface::serve(listener, &provider, FakeProvider::new().shared(), &tasks);
     let matrix = grpc::fleet_matrix(&server, &ca, removed, &[], "tests/authorization/provider.txt").await;
     for caller in ["manager", "gateway", "provider"] {

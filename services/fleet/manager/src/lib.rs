@@ -336,6 +336,11 @@ impl Manager {
         self.state.settings().removed_members.clone()
     }
 
+    /// Returns the cluster of each dedicated cell that has one.
+    pub fn dedicated_cells(&self) -> Option<fleet_model::fleet::DedicatedPlacements> {
+        self.state.settings().dedicated_cells.clone()
+    }
+
     /// Creates a token for a member that this process starts itself. Unlike a token from the REST API, it lets
     /// its holder choose the member ID, so that a cell that predates enrollment keeps its clusters.
     pub async fn create_enrollment_token(

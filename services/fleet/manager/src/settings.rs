@@ -19,9 +19,16 @@ use crate::{ManagerConfig, ManagerError, ManagerState};
 
 /// The settings as this manager last read them.
 pub(crate) struct SettingsCache {
-    current: RwLock<(Arc<FleetSettings>, Arc<SettingsUpdate>)>,
+    current: RwLock<LoadedSettings>,
     /// Held from reading the rows until publishing them, so that older rows never replace newer ones.
     reload_lock: tokio::sync::Mutex<()>,
+}
+
+struct LoadedSettings {
+    settings: Arc<FleetSettings>,
+    for_providers: Arc<SettingsUpdate>,
+    /// Lacks `dedicated_cells`, because a dedicated cell must not learn about other clusters.
+    for_others: Arc<SettingsUpdate>,
 }
 
 impl SettingsCache {
@@ -30,16 +37,17 @@ impl SettingsCache {
     }
 
     pub(crate) fn settings(&self) -> Arc<FleetSettings> {
-        self.current.read().0.clone()
+        self.current.read().settings.clone()
     }
 
-    /// Returns the settings in the form that members receive.
-    pub(crate) fn update(&self) -> Arc<SettingsUpdate> {
-        self.current.read().1.clone()
+    /// Returns the settings in the form that members with `role` receive.
+    pub(crate) fn update(&self, role: FleetRole) -> Arc<SettingsUpdate> {
+        let current = self.current.read();
+        if role == FleetRole::Provider { current.for_providers.clone() } else { current.for_others.clone() }
     }
 }
 
-async fn read(db: &ManagerDb, key: &FleetKey) -> Result<(Arc<FleetSettings>, Arc<SettingsUpdate>), DbError> {
+async fn read(db: &ManagerDb, key: &FleetKey) -> Result<LoadedSettings, DbError> {
     let row = db.fleet_settings().await?;
     let mut settings = FleetSettings {
         fleet_id: db.fleet_id().await?,
@@ -65,17 +73,23 @@ async fn read(db: &ManagerDb, key: &FleetKey) -> Result<(Arc<FleetSettings>, Arc
         .chain(removals)
         .map(|decision| decision.sign(key))
         .collect();
+    let for_others = to_update(&settings, decisions.clone());
+    settings.dedicated_cells = Some(db.dedicated_placements().await?);
+    let for_providers = to_update(&settings, decisions);
+    Ok(LoadedSettings { settings: Arc::new(settings), for_providers, for_others })
+}
+
+fn to_update(settings: &FleetSettings, decisions: Vec<String>) -> Arc<SettingsUpdate> {
     // This cannot fail, because all map keys are strings.
-    let settings_json = serde_json::to_string(&settings).unwrap_or_default();
-    let update = SettingsUpdate { digest: secret::hash(&settings_json), settings_json, decisions };
-    Ok((Arc::new(settings), Arc::new(update)))
+    let settings_json = serde_json::to_string(settings).unwrap_or_default();
+    Arc::new(SettingsUpdate { digest: secret::hash(&settings_json), settings_json, decisions })
 }
 
 /// Reads the settings and the CAs again, and applies them to this manager.
 pub(crate) async fn reload(state: &ManagerState) -> Result<(), ManagerError> {
     let _guard = state.fleet_settings.reload_lock.lock().await;
     let loaded = read(&state.db, &state.config.fleet_key).await?;
-    state.identity.set_removed_members(loaded.0.removed_members.clone());
+    state.identity.set_removed_members(loaded.settings.removed_members.clone());
     *state.fleet_settings.current.write() = loaded;
     state.authority.reload(&state.db, &state.config.fleet_key).await
 }

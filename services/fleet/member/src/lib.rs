@@ -21,7 +21,7 @@ use base_ids::{FleetMemberId, Slug};
 use base_mtls::{MtlsError, TlsIdentity};
 use base_net::pki::{CertificateAndKey, PkiError};
 use fleet_model::HostPort;
-use fleet_model::fleet::FleetRole;
+use fleet_model::fleet::{DedicatedPlacements, FleetRole};
 use fleet_model::version::BuildVersion;
 use fleet_pki::{MemberKey, MemberSubject};
 use tokio::sync::watch;
@@ -71,6 +71,8 @@ pub struct MemberCredentials {
     pub ca_bundle_pem: String,
     pub certificate: CertificateAndKey,
     pub removed_members: BTreeSet<FleetMemberId>,
+    /// Set only for a cloud provider.
+    pub dedicated_cells: Option<DedicatedPlacements>,
 }
 
 /// A failure to join, to load a member or to send a heartbeat. Only `Unreachable` is worth a retry.
@@ -198,7 +200,8 @@ impl Member {
         self.0.link.clone()
     }
 
-    /// Returns the credentials, which change with each renewal and each removal of a member.
+    /// Returns the credentials, which change with each renewal, each removal of a member, and each move to or from
+    /// a dedicated cell.
     pub fn credentials(&self) -> watch::Receiver<MemberCredentials> {
         self.0.credentials.subscribe()
     }

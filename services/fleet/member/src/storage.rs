@@ -44,6 +44,7 @@ impl MemberRecord {
             ca_bundle_pem: self.ca_bundle_pem.clone(),
             certificate: CertificateAndKey { cert_pem: self.certificate_pem.clone(), key_pem: key.to_pem() },
             removed_members: self.settings.removed_members.clone(),
+            dedicated_cells: self.settings.dedicated_cells.clone(),
         }
     }
 

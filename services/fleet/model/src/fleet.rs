@@ -126,6 +126,19 @@ pub struct FleetSettings {
     pub clusters: ClusterSettings,
     /// `None` if the managers do not configure backups.
     pub backup: Option<BackupSettings>,
+    /// The cluster of each dedicated cell that has one. Only cloud providers receive it, and not from older managers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dedicated_cells: Option<DedicatedPlacements>,
+}
+
+/// The clusters on dedicated cells, by the cell's member ID.
+pub type DedicatedPlacements = BTreeMap<FleetMemberId, DedicatedCluster>;
+
+/// The only cluster for which a dedicated cell may call cloud providers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DedicatedCluster {
+    pub cluster: ClusterId,
+    pub organization: Slug,
 }
 
 /// A cloud provider that cells may call.

@@ -7,6 +7,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use base_ids::{FleetMemberId, Slug};
 use base_mtls::{Peer, TlsIdentity, member_dns_name};
 use base_net::pki::{Ca, CertificateProfile, PkiError};
+use cloud_interface::DEDICATED_PREFIX;
 use fleet_model::fleet::FleetRole;
 use rcgen::{CertificateParams, KeyPair, PublicKeyData};
 use zeroize::Zeroize;
@@ -24,10 +25,6 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 pub const MANAGER_ROLE: &str = "manager";
 pub const CELL_ROLE: &str = "cell";
 pub const GATEWAY_ROLE: &str = "gateway";
-
-/// Starts the organization in a dedicated cell's certificate. A manager that predates dedicated cells cannot
-/// parse such a name, so it refuses the cell instead of sending it the fleet's secrets.
-const DEDICATED_PREFIX: &str = "dedicated:";
 
 fn common_name(role: FleetRole) -> &'static str {
     match role {

@@ -82,7 +82,8 @@ stallTimeout: 5s
 #    # The provider's ID from `roadstead fleet members -o json`. Only its certificate is then accepted at the
 #    # address. Default: that of any provider of the fleet.
 #    memberId: 01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10
-#    # The only organizations that may create machines. Default: all.
+#    # The only organizations that may create machines. Set it in provider.yaml too, because a tenant who has taken
+#    # over a dedicated cell can ignore this file. Default: all.
 #    machinesOnlyFor: [acme]
 
 # Backups in a directory with their own key, instead of the managers' `backup`. `roadstead up` uses this. It

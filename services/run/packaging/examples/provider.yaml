@@ -31,6 +31,10 @@ admin:
   # Default: the listen address, or if that is a wildcard, the host of rpc.advertise.
   #advertise: provider-1.internal:9443
 
+# The only organizations whose dedicated cells may create machines. Shared cells apply the setting of the same name
+# in cell.yaml, so use the same list. Default: all.
+#machinesOnlyFor: [acme]
+
 # The provider's program and its arguments. It runs in dataDir, and is restarted when it exits. Default: none;
 # `roadstead provider run` then only keeps identity.json current, and you run the program yourself.
 command: [/usr/bin/roadstead-cloud-aws, --config, /etc/roadstead/aws.json]

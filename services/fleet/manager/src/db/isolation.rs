@@ -6,15 +6,35 @@
 //! Not here: the replicas themselves (`replication`).
 
 use base_clock::Timestamp;
-use base_ids::{CellId, ClusterId, OrgId};
+use base_ids::{CellId, ClusterId, FleetMemberId, OrgId};
 use fleet_model::Quarantine;
+use fleet_model::fleet::{DedicatedCluster, DedicatedPlacements};
 
 use super::clusters::{ClusterRow, IdRow};
 use super::operations::{OperationRow, insert_operation};
 use super::placement::request_check;
-use super::{CountRow, DbError, DbTransaction, ManagerDb, sql, to_json};
+use super::{CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, sql, to_json};
+
+struct DedicatedRow(FleetMemberId, DedicatedCluster);
+
+impl FromDbRow for DedicatedRow {
+    fn read(row: &DbRow) -> Result<DedicatedRow, sqlx::Error> {
+        let cluster =
+            DedicatedCluster { cluster: row.parsed("id")?, organization: row.parsed("organization")? };
+        Ok(DedicatedRow(row.parsed("cell_id")?, cluster))
+    }
+}
 
 impl ManagerDb {
+    /// Returns the cluster of each dedicated cell that has a replica in any role.
+    pub(crate) async fn dedicated_placements(&self) -> Result<DedicatedPlacements, DbError> {
+        let select = sql("SELECT r.cell_id, c.id, o.name AS organization FROM cluster_replicas r
+                 JOIN clusters c ON c.id = r.cluster_id JOIN organizations o ON o.id = c.organization_id
+             WHERE r.cell_id IN (SELECT id FROM cells WHERE dedicated = 1)");
+        let rows: Vec<DedicatedRow> = self.all(select).await?;
+        Ok(rows.into_iter().map(|DedicatedRow(cell, cluster)| (cell, cluster)).collect())
+    }
+
     /// Quarantines a cluster for a fault at the assignment's `generation`, and records the finished `operation`.
     /// Returns false if the cluster is already quarantined, or was released since.
     pub(crate) async fn quarantine_cluster(

@@ -62,7 +62,7 @@ pub(crate) async fn heartbeat(
     if state.settings().removed_members.contains(&id) {
         return Err(base_mtls::removed_status());
     }
-    let (update, authority) = (state.fleet_settings.update(), state.authority.current());
+    let (update, authority) = (state.fleet_settings.update(role), state.authority.current());
     let resolved = state.members.recorded.lock().get(&id).and_then(|recorded| recorded.row.resolved_address);
     Ok(HeartbeatResponse {
         settings: (update.digest != request.settings_digest).then(|| SettingsUpdate::clone(&update)),

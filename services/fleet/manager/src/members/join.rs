@@ -93,7 +93,7 @@ pub(crate) async fn join(state: &ManagerState, request: JoinRequest) -> Result<J
     if role == FleetRole::Provider {
         settings::publish(state).await;
     }
-    let settings = SettingsUpdate::clone(&state.fleet_settings.update());
+    let settings = SettingsUpdate::clone(&state.fleet_settings.update(role));
     Ok(JoinResponse {
         zone: subject.zone,
         dedicated,

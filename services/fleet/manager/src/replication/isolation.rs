@@ -24,7 +24,7 @@ use crate::db::{CellRow, ClusterRow, DbError, ReplicaPlacement};
 use crate::lifecycle::driver::drive_soon;
 use crate::lifecycle::isolation::cells_per_organization;
 use crate::lifecycle::operations::new_operation;
-use crate::{ManagerState, routing};
+use crate::{ManagerState, routing, settings};
 
 /// Interval between rounds when nothing wakes the loop, and the minimum interval.
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
@@ -148,7 +148,8 @@ pub(super) async fn run(state: &Arc<ManagerState>) {
 async fn run_round(state: &Arc<ManagerState>) -> Result<(), DbError> {
     record_faults(state).await?;
     let candidates = candidates(state).await?;
-    if candidates.is_empty() {
+    let has_grants = state.settings().dedicated_cells.as_ref().is_some_and(|cells| !cells.is_empty());
+    if candidates.is_empty() && !has_grants {
         return Ok(());
     }
     let mut fleet = observed_cells(state, &state.db.cells().await?);
@@ -170,6 +171,10 @@ async fn run_round(state: &Arc<ManagerState>) -> Result<(), DbError> {
         } else if row.cluster.operation.is_some() && !candidate.needs_cells(&fleet) {
             state.db.finish_waiting_operation(row, state.now()).await?;
         }
+    }
+    // Cloud providers accept a dedicated cell only for the cluster that the settings name.
+    if Some(state.db.dedicated_placements().await?) != state.settings().dedicated_cells {
+        settings::publish(state).await;
     }
     Ok(())
 }

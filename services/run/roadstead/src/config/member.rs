@@ -376,6 +376,7 @@ pub struct ProviderFile {
     pub rpc: PortSection,
     pub admin: PortSection,
     pub command: Vec<String>,
+    pub machines_only_for: Option<Vec<Slug>>,
 }
 
 impl ProviderFile {

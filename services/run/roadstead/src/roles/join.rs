@@ -19,7 +19,9 @@ use super::member::write_identity;
 use crate::cli::EnrollArgs;
 use crate::client::exit::CliError;
 use crate::client::output::print_line;
-use crate::config::{self, CellFile, MemberSettings, Port, PortSection, host_port, name_or_host_name};
+use crate::config::{
+    self, CellFile, MemberSettings, Port, PortSection, ProviderFile, host_port, name_or_host_name,
+};
 
 /// The highest number of a dedicated cell on one machine. It keeps the ranges of their ports apart.
 const MAX_DEDICATED_NUMBER: u8 = 99;
@@ -142,8 +144,8 @@ async fn enroll(
     };
     let service = args.install.then(|| SystemdService::install(unit, path, &data_dir)).transpose()?;
     let member = fleet_member::join(&data_dir, &options, listeners).await.map_err(explain_wrong_port)?;
-    if let (FleetRole::Provider, Some(rpc)) = (role, &settings.rpc) {
-        write_identity(&member, &data_dir, rpc.listen)?;
+    if role == FleetRole::Provider {
+        write_identity(&member, &ProviderFile::load(path)?)?;
     }
     Ok((member, service, data_dir))
 }

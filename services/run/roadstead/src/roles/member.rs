@@ -3,19 +3,18 @@
 //! A member starts from the certificate and settings on its disk, so it needs no manager.
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use base_clock::SystemClock;
 use base_files::write_private;
-use base_ids::CellId;
+use base_ids::{CellId, Slug};
 use base_net::tasks::TaskGroup;
-use cloud_interface::{IDENTITY_FILE, ProviderIdentity};
+use cloud_interface::{CellGrants, ClusterGrant, IDENTITY_FILE, ProviderIdentity};
 use fleet_cell::{Cell, CellConfig};
 use fleet_gateway::{Gateway, GatewayConfig};
 use fleet_member::{Member, MemberCredentials, MemberError};
-use fleet_model::fleet::FleetRole;
+use fleet_model::fleet::{DedicatedPlacements, FleetRole};
 use serde::{Deserialize, Serialize};
 
 use super::process::ServiceProcess;
@@ -179,9 +178,9 @@ pub async fn run_provider(args: &RunArgs) -> Result<()> {
     let file = ProviderFile::load(&args.config_path(FleetRole::Provider))?;
     let mut settings = file.member();
     let (mut process, member) = start_process(args, &mut settings).await?;
-    let (data_dir, listen) = (settings.data_dir.clone(), file.rpc_port().listen);
-    write_identity(&member, &data_dir, listen)?;
-    process.tasks.spawn(keep_identity_current(member.clone(), data_dir.clone(), listen));
+    let data_dir = settings.data_dir.clone();
+    write_identity(&member, &file)?;
+    process.tasks.spawn(keep_identity_current(member.clone(), file.clone()));
     spawn_heartbeats(&member, settings, &process.tasks);
     if let Some((program, arguments)) = file.command.split_first() {
         let mut command = tokio::process::Command::new(program);
@@ -194,30 +193,64 @@ pub async fn run_provider(args: &RunArgs) -> Result<()> {
     outcome
 }
 
-/// Writes the file from which a provider's program reads its certificate and its listen address.
-pub(super) fn write_identity(member: &Member, data_dir: &Path, listen: SocketAddr) -> Result<()> {
-    let MemberCredentials { ca_bundle_pem, certificate, removed_members } =
+/// Writes the file from which a provider's program reads its certificate, its listen address and the grants.
+pub(super) fn write_identity(member: &Member, file: &ProviderFile) -> Result<()> {
+    let MemberCredentials { ca_bundle_pem, certificate, removed_members, dedicated_cells } =
         member.credentials().borrow().clone();
     let identity = ProviderIdentity {
         name: member.name().to_string(),
-        address: listen,
+        address: file.rpc_port().listen,
         ca_pem: ca_bundle_pem,
         cert_pem: certificate.cert_pem,
         key_pem: certificate.key_pem,
         removed_members,
+        grants: dedicated_cells.map(|cells| to_grants(&cells, file.machines_only_for.as_deref())),
     };
-    write_private(&data_dir.join(IDENTITY_FILE), &serde_json::to_vec_pretty(&identity)?)
+    write_private(&file.member().data_dir.join(IDENTITY_FILE), &serde_json::to_vec_pretty(&identity)?)
 }
 
-async fn keep_identity_current(member: Member, data_dir: std::path::PathBuf, listen: SocketAddr) {
+/// Returns the rights of dedicated cells at a provider. With `machines_only_for`, only those organizations may
+/// create machines.
+pub fn to_grants(cells: &DedicatedPlacements, machines_only_for: Option<&[Slug]>) -> CellGrants {
+    let grants = cells.iter().map(|(cell, hosted)| {
+        let may_create_machines =
+            machines_only_for.is_none_or(|allowed| allowed.contains(&hosted.organization));
+        (*cell, ClusterGrant { cluster: hosted.cluster, may_create_machines })
+    });
+    grants.collect()
+}
+
+async fn keep_identity_current(member: Member, file: ProviderFile) {
     let mut credentials = member.credentials();
     loop {
-        while let Err(error) = write_identity(&member, &data_dir, listen) {
+        while let Err(error) = write_identity(&member, &file) {
             tracing::warn!(error = %base_error::chain(&*error), "failed to update the provider's identity; will retry");
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
         if credentials.changed().await.is_err() {
             return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base_ids::{ClusterId, FleetMemberId};
+    use fleet_model::fleet::DedicatedCluster;
+
+    use super::*;
+
+    #[test]
+    fn only_allowed_organizations_are_granted_machines() {
+        let (cell, cluster) = (FleetMemberId::generate(), ClusterId::generate());
+        let [red, blue]: [Slug; 2] = ["red", "blue"].map(|name| name.parse().unwrap());
+        let cells =
+            DedicatedPlacements::from([(cell, DedicatedCluster { cluster, organization: red.clone() })]);
+        for (allowed, may_create_machines) in
+            [(None, true), (Some(vec![red]), true), (Some(vec![blue]), false), (Some(Vec::new()), false)]
+        {
+            let expected = CellGrants::from([(cell, ClusterGrant { cluster, may_create_machines })]);
+            assert_eq!(to_grants(&cells, allowed.as_deref()), expected, "{allowed:?}");
         }
     }
 }

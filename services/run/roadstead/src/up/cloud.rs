@@ -10,7 +10,7 @@ use std::time::SystemTime;
 use anyhow::Result;
 use base_child::ChildSpec;
 use base_files::{ensure_private_dir, read_text, write_private};
-use base_ids::FleetMemberId;
+use base_ids::{FleetMemberId, Slug};
 use base_net::pki::{CertificateProfile, expires_at};
 use base_net::tasks::TaskGroup;
 use cloud_interface::{IDENTITY_FILE, ProviderIdentity};
@@ -26,6 +26,7 @@ use crate::cli::UpArgs;
 use crate::client::exit::CliError;
 use crate::config::ProviderEntry;
 use crate::roles::manager::CA_CHECK_INTERVAL;
+use crate::roles::member::to_grants;
 use crate::service::CloudReady;
 
 /// Starts `roadstead cloud-local` and returns its address for the cells. Without a node network it offers
@@ -50,11 +51,17 @@ pub async fn start(
         Some(network) => SocketAddr::new(network.host_address, options.gateway.port()),
         None => gateway_address(options),
     };
+    // A pod on a local machine can become root on this host, so each organization needs the operator's consent.
+    let mut allowed = options.local_machines_for.clone();
+    if !options.no_demo {
+        allowed.push(super::demo_name()?);
+    }
     // The local provider takes its address from its configuration, and not from this file.
     IdentityFile {
         path: dir.join(IDENTITY_FILE),
         name: cloud_local::NAME.to_owned(),
         address: ANY_LOCAL_PORT,
+        machines_only_for: Some(allowed.clone()),
     }
     .maintain(manager, tasks)?;
     let mut config = cloud_local::LocalProviderConfig {
@@ -66,7 +73,7 @@ pub async fn start(
         gateway,
         machines_max: cloud_local::default_machines_max(),
         machine_types: cloud_local::default_machine_types(),
-        balancer_pool: cloud_local::pool_for_directory(layout.root()),
+        balancer_pool: cloud_local::pool_for_directory(layout.root(), network.is_some()),
     };
     write_private(&config_file, &serde_json::to_vec_pretty(&config)?)?;
     let child_spec = ChildSpec {
@@ -81,11 +88,6 @@ pub async fn start(
     config.any_port_if_taken = false;
     write_private(&config_file, &serde_json::to_vec_pretty(&config)?)?;
     progress("provider local serving");
-    // A pod on a local machine can become root on this host, so each organization needs the operator's consent.
-    let mut allowed = options.local_machines_for.clone();
-    if !options.no_demo {
-        allowed.push(super::demo_name()?);
-    }
     Ok(ProviderEntry {
         name: cloud_local::NAME.to_owned(),
         address: rpc,
@@ -119,8 +121,13 @@ pub fn register_external(
         let dir = layout.clouds().join(&provider.name);
         ensure_private_dir(&dir)?;
         let file = dir.join(IDENTITY_FILE);
-        IdentityFile { path: file.clone(), name: provider.name.clone(), address: provider.address }
-            .maintain(manager, tasks)?;
+        IdentityFile {
+            path: file.clone(),
+            name: provider.name.clone(),
+            address: provider.address,
+            machines_only_for: provider.machines_only_for.clone(),
+        }
+        .maintain(manager, tasks)?;
         progress(&format!(
             "provider {} is expected at {}; its identity is in {}",
             provider.name,
@@ -149,6 +156,7 @@ struct IdentityFile {
     path: PathBuf,
     name: String,
     address: SocketAddr,
+    machines_only_for: Option<Vec<Slug>>,
 }
 
 impl IdentityFile {
@@ -179,9 +187,11 @@ impl IdentityFile {
     /// Issues a new certificate and rewrites the file if `stored`, its present content, is out of date.
     fn update(&self, manager: &Manager, stored: &mut Option<ProviderIdentity>) -> Result<()> {
         let (ca_pem, removed_members) = (manager.ca_bundle_pem(), manager.removed_members());
+        let grants =
+            manager.dedicated_cells().map(|cells| to_grants(&cells, self.machines_only_for.as_deref()));
         let is_current = stored.as_ref().is_some_and(|stored| {
-            (stored.address, &stored.ca_pem, &stored.removed_members)
-                == (self.address, &ca_pem, &removed_members)
+            (stored.address, &stored.ca_pem, &stored.removed_members, &stored.grants)
+                == (self.address, &ca_pem, &removed_members, &grants)
                 && expires_at(&stored.cert_pem)
                     .is_some_and(|expiry| !is_renewal_due(expiry, SystemTime::now()))
         });
@@ -200,6 +210,7 @@ impl IdentityFile {
             cert_pem: issued.cert_pem,
             key_pem: issued.key_pem,
             removed_members,
+            grants,
         };
         write_private(&self.path, &serde_json::to_vec_pretty(&identity)?)?;
         *stored = Some(identity);
