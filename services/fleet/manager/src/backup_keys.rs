@@ -48,10 +48,7 @@ impl BackupKeys for BackupKeyService {
         let request = request.into_inner();
         let cluster: ClusterId =
             request.cluster_id.parse().map_err(|_| Status::invalid_argument("invalid cluster ID"))?;
-        let is_allowed = state.db.clusters_on_cell(caller).await.map_err(database_error)?.contains(&cluster)
-            || !request.wrap
-                && state.db.fork_sources_of_cell(caller).await.map_err(database_error)?.contains(&cluster);
-        if !is_allowed {
+        if !state.db.clusters_on_cell(caller).await.map_err(database_error)?.contains(&cluster) {
             return Err(Status::permission_denied(format!(
                 "cell {caller} is not a replica of cluster {cluster}"
             )));

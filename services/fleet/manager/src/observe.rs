@@ -269,7 +269,7 @@ impl ObservedFleet {
         let no_quorum = cluster.operation.is_none() && outages.len() * 2 >= cluster.cells.len();
         if cluster.state != ClusterState::Ready {
             None
-        } else if cluster.is_at_fault() && !cluster.cells.iter().any(|cell| self.is_dedicated(*cell)) {
+        } else if cluster.quarantine.is_some() && !cluster.cells.iter().any(|cell| self.is_dedicated(*cell)) {
             Some("the cluster is quarantined, and waits for a dedicated cell")
         } else if !(all_down || no_quorum) {
             None

@@ -84,7 +84,7 @@ pub enum QuarantineCause {
 }
 
 impl Quarantine {
-    /// Returns true if the cluster itself caused a fault. Shared cells then refuse to serve it.
+    /// Returns true if the cluster itself caused a fault.
     pub fn is_at_fault(&self) -> bool {
         self.cause != QuarantineCause::Organization
     }

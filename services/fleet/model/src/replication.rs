@@ -188,14 +188,21 @@ pub enum PlanError {
 /// Plans as much as is possible now of the change that gives a cluster its desired number of replicas and
 /// moves them off evacuating cells and cells of the wrong kind. The result is empty if nothing needs to change.
 ///
-/// A replica with no available target stays where it is, so a drain never shrinks a cluster.
+/// A replica with no available target stays where it is, so a drain never shrinks a cluster. A cluster that is
+/// still on shared cells, and gets no dedicated cell, is repaired and drained with shared cells.
 ///
 /// # Errors
 /// [`PlanError::NoQuorum`] if most members are unavailable, and [`PlanError::NoRoom`] or
 /// [`PlanError::NoDedicatedCell`] if a change is needed but no cell can take a replica.
 pub fn plan(replicas: &ClusterReplicas, fleet: &ObservedCells) -> Result<MembershipChange, PlanError> {
     check_quorum(replicas, fleet)?;
-    let (change, cells) = plan_possible(replicas, fleet);
+    let (mut change, cells) = plan_possible(replicas, fleet);
+    let is_shared = |cell: &CellId| fleet.get(cell).is_some_and(|cell| !cell.dedicated);
+    if change.is_empty() && replicas.isolation.is_dedicated() && cells.iter().any(is_shared) {
+        let is_evacuating = |cell: CellId| fleet.get(&cell).is_some_and(|cell| cell.is_evacuating());
+        change =
+            plan_with_rule(replicas, fleet, PlacementRule::new(fleet, replicas.desired), is_evacuating).0;
+    }
     let missing = usize::from(replicas.desired).saturating_sub(cells.len());
     let needed = missing + cells.iter().filter(|cell| replicas.must_leave(**cell, fleet)).count();
     if change.is_empty() && needed > 0 { Err(replicas.no_room(needed, 0)) } else { Ok(change) }
@@ -233,17 +240,23 @@ pub fn reserve_cells(replicas: &ClusterReplicas, fleet: &mut ObservedCells) -> (
 
 /// Returns the change, and the cells that have a replica after it.
 fn plan_possible(replicas: &ClusterReplicas, fleet: &ObservedCells) -> (MembershipChange, Vec<CellId>) {
-    let (rule, desired) = (PlacementRule::for_cluster(fleet, replicas), usize::from(replicas.desired));
+    let rule = PlacementRule::for_cluster(fleet, replicas);
+    plan_with_rule(replicas, fleet, rule, |cell| replicas.must_leave(cell, fleet))
+}
+
+/// Like [`plan_possible`], with the `rule` that chooses new cells, and the replicas that `must_leave` theirs.
+fn plan_with_rule(
+    replicas: &ClusterReplicas,
+    fleet: &ObservedCells,
+    rule: PlacementRule<'_>,
+    must_leave: impl Fn(CellId) -> bool,
+) -> (MembershipChange, Vec<CellId>) {
+    let desired = usize::from(replicas.desired);
     let mut staying = replicas.staying();
     // Sort the replicas that are most worth keeping first.
     staying.sort_by_key(|id| {
         let load = fleet.get(id).map(|cell| cell.replicas);
-        (
-            !replicas.is_available(*id, fleet),
-            replicas.must_leave(*id, fleet),
-            replicas.leader != Some(*id),
-            load,
-        )
+        (!replicas.is_available(*id, fleet), must_leave(*id), replicas.leader != Some(*id), load)
     });
     if staying.len() > desired {
         // Keep replicas that satisfy the rule together, unless they would have no quorum.
@@ -259,7 +272,7 @@ fn plan_possible(replicas: &ClusterReplicas, fleet: &ObservedCells) -> (Membersh
     rule.fill(&mut cells, desired, is_unused);
     for index in (0..cells.len()).rev() {
         let from = cells[index];
-        if replicas.must_leave(from, fleet)
+        if must_leave(from)
             && let Some(target) = rule.best_replacement(from, &without(&cells, from), is_unused)
         {
             cells[index] = target;
@@ -431,6 +444,12 @@ mod tests {
             ("a1 b2 c3 a4I b2I", "Mmm", 3, Dedicated, "--.++"),
             ("a1 b2 c3 a1IL a4I", ".mmM", 3, Dedicated, "NoDedicatedCell { missing: 2 }"),
             ("1IL 2 3 2I 3I", "M", 3, Dedicated, "...++"),
+            // Only a cluster that is still on shared cells uses more of them while it waits.
+            ("1D 2", "M", 1, Dedicated, "-+..."),
+            ("1D 2 3I", "M", 1, Dedicated, "-.+.."),
+            ("1 2 3", "Mm", 3, Dedicated, "..+.."),
+            ("1IL 2 3X 4", "Mmm", 3, Dedicated, "..-+."),
+            ("1ILD 2", "M", 1, Dedicated, "NoDedicatedCell { missing: 1 }"),
         ] {
             let cluster = ClusterReplicas { isolation, ..replicas(layout, desired) };
             assert!(cluster.needs_change(&fleet(cells)) && cluster.needs_cells(&fleet(cells)), "{cells}");

@@ -89,7 +89,7 @@ macro_rules! select_routes {
                  JOIN clusters c ON c.id = r.cluster_id
                  JOIN cells ON cells.id = r.cell_id
              WHERE c.state <> 'deleting' AND c.deleted_ms IS NULL AND r.role <> 'joining'
-                 AND (c.quarantine IS NULL OR cells.dedicated = 1 OR NOT EXISTS
+                 AND ((c.quarantine IS NULL AND c.quarantined_with_organization = 0) OR cells.dedicated = 1 OR NOT EXISTS
                      (SELECT 1 FROM cluster_replicas peer JOIN cells own ON own.id = peer.cell_id
                       WHERE peer.cluster_id = c.id AND peer.role <> 'joining' AND own.dedicated = 1)) ",
             $filter,
@@ -118,16 +118,6 @@ impl ManagerDb {
     /// Returns the clusters that have a replica on the cell, in any role.
     pub(crate) async fn clusters_on_cell(&self, cell: CellId) -> Result<Vec<ClusterId>, DbError> {
         let select = sql("SELECT cluster_id AS id FROM cluster_replicas WHERE cell_id = $1");
-        let rows: Vec<ClusterIdRow> = self.all(select.bind(cell)).await?;
-        Ok(rows.into_iter().map(|row| row.0).collect())
-    }
-
-    /// Returns the clusters from whose backups forks are being created on the cell.
-    pub(crate) async fn fork_sources_of_cell(&self, cell: CellId) -> Result<Vec<ClusterId>, DbError> {
-        let select = sql("SELECT o.source_id AS id FROM cluster_replicas r
-                 JOIN cluster_origins o ON o.cluster_id = r.cluster_id
-                 JOIN clusters c ON c.id = r.cluster_id
-             WHERE r.cell_id = $1 AND c.state = 'creating'");
         let rows: Vec<ClusterIdRow> = self.all(select.bind(cell)).await?;
         Ok(rows.into_iter().map(|row| row.0).collect())
     }

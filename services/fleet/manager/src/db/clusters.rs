@@ -28,6 +28,9 @@ pub(crate) struct ClusterRow {
     pub(crate) isolated: bool,
     /// The generation at which the operator last released the cluster from quarantine.
     pub(crate) released_generation: i64,
+    /// True while shared cells must refuse the cluster because of its organization. The isolation loop makes it follow
+    /// `cluster.quarantine`.
+    pub(crate) quarantined_with_organization: bool,
 }
 
 /// Selects clusters with their organization's name and their running operation. `$rest` must be a literal.
@@ -38,7 +41,7 @@ macro_rules! select_clusters {
                  c.generation, c.assigned_generation, c.drained, c.organization_id, o.name AS organization,
                  c.spec, c.dual_stack, c.replicas, c.recovery_generation,
                  COALESCE(c.deleted_name, c.name) AS name, c.deleted_ms, c.purge_ms, c.deletion_protection,
-                 c.isolation, c.isolated, c.quarantine, c.released_generation,
+                 c.isolation, c.isolated, c.quarantine, c.released_generation, c.quarantined_with_organization,
                  (SELECT q.since_ms FROM quarantines q WHERE q.organization_id = c.organization_id
                   ORDER BY q.since_ms LIMIT 1 OFFSET 1) AS second_quarantine_ms,
                  (SELECT MIN(cells.dedicated) FROM cluster_replicas r JOIN cells ON cells.id = r.cell_id
@@ -117,6 +120,7 @@ impl FromDbRow for ClusterRow {
             recover_from_backup: row.maybe_number("recovery_generation")?.is_some(),
             isolated: row.flag("isolated")?,
             released_generation: row.number("released_generation")?,
+            quarantined_with_organization: row.flag("quarantined_with_organization")?,
         })
     }
 }
@@ -306,6 +310,7 @@ impl ManagerDb {
         self.all(select_clusters!(
             "WHERE c.id IN (
                  SELECT id FROM clusters WHERE isolation = 'dedicated' OR isolated = 1 OR quarantine IS NOT NULL
+                 UNION SELECT id FROM clusters WHERE quarantined_with_organization = 1
                  UNION SELECT id FROM clusters WHERE organization_id IN
                      (SELECT organization_id FROM quarantines GROUP BY organization_id HAVING COUNT(*) > 1)
                  UNION SELECT cluster_id FROM cluster_replicas

@@ -1,9 +1,11 @@
 //! Queries for quarantines, and for the admission of clusters to dedicated cells.
 //!
 //! A cluster's own fault is in its row, so descriptors carry it. The table `quarantines` counts the faults of each
-//! organization. The quarantine of a whole organization is never stored: it follows from that count.
+//! organization. The quarantine of a whole organization follows from that count.
 //!
 //! Not here: the replicas themselves (`replication`).
+
+use std::collections::HashMap;
 
 use base_clock::Timestamp;
 use base_ids::{CellId, ClusterId, FleetMemberId, OrgId};
@@ -22,6 +24,14 @@ impl FromDbRow for DedicatedRow {
         let cluster =
             DedicatedCluster { cluster: row.parsed("id")?, organization: row.parsed("organization")? };
         Ok(DedicatedRow(row.parsed("cell_id")?, cluster))
+    }
+}
+
+struct MessageRow(ClusterId, String);
+
+impl FromDbRow for MessageRow {
+    fn read(row: &DbRow) -> Result<MessageRow, sqlx::Error> {
+        Ok(MessageRow(row.parsed("cluster_id")?, row.text("message")?))
     }
 }
 
@@ -85,6 +95,24 @@ impl ManagerDb {
         Ok(self.one::<CountRow>(count.bind(organization)).await?.is_some_and(|count| count.0 > 1))
     }
 
+    /// Makes shared cells refuse, or serve again, all clusters of the organization. A cluster that is already deleted
+    /// is not marked: it has no clients, and a marked cluster cannot hibernate.
+    pub(crate) async fn set_organization_quarantined(
+        &self,
+        organization: OrgId,
+        quarantined: bool,
+    ) -> Result<(), DbError> {
+        let mut tx = self.begin().await?;
+        // Lock the organization before its clusters, as revocations do.
+        tx.run(sql("UPDATE organizations SET name = name WHERE id = $1").bind(organization)).await?;
+        let update =
+            sql("UPDATE clusters SET quarantined_with_organization = $2, generation = generation + 1
+             WHERE organization_id = $1 AND quarantined_with_organization <> $2 AND state <> 'deleting'
+                 AND (quarantined_with_organization = 1 OR deleted_ms IS NULL)");
+        tx.run(update.bind(organization).bind(quarantined)).await?;
+        tx.commit().await
+    }
+
     /// Returns the number of dedicated cells that the organization's clusters other than `except` have requested.
     pub(crate) async fn requested_dedicated_cells(
         &self,
@@ -92,7 +120,8 @@ impl ManagerDb {
         except: ClusterId,
     ) -> Result<i64, DbError> {
         let sum = sql("SELECT CAST(COALESCE(SUM(replicas), 0) AS BIGINT) AS n FROM clusters
-             WHERE organization_id = $1 AND id <> $2 AND isolation = 'dedicated' AND state <> 'deleting'");
+             WHERE organization_id = $1 AND id <> $2 AND isolation = 'dedicated' AND state <> 'deleting'
+                 AND deleted_ms IS NULL");
         Ok(self.one::<CountRow>(sum.bind(organization).bind(except)).await?.map_or(0, |sum| sum.0))
     }
 
@@ -118,6 +147,14 @@ impl ManagerDb {
             insert_operation(&mut tx, operation).await?;
         }
         tx.commit().await
+    }
+
+    /// Returns the message of every running creation, resize and move.
+    pub(crate) async fn waiting_messages(&self) -> Result<HashMap<ClusterId, String>, DbError> {
+        let select = sql("SELECT cluster_id, message FROM operations
+             WHERE state = 'running' AND kind IN ('cluster.create', 'cluster.resize', 'cluster.move')");
+        let rows: Vec<MessageRow> = self.all(select).await?;
+        Ok(rows.into_iter().map(|MessageRow(id, message)| (id, message)).collect())
     }
 
     /// Shows on a cluster's creation, resize or move why it waits. An unchanged message is not written.

@@ -11,12 +11,19 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use super::driver::DriveError;
-use crate::db::CellRow;
+use crate::db::{CellRow, ClusterRow};
 use crate::{ManagerState, cell_calls};
 
 /// If the cluster is a fork, fills it from its source's backup and returns true. Idempotent.
-pub(super) async fn fill_fork(state: &ManagerState, cluster: &Cluster) -> Result<bool, DriveError> {
+pub(super) async fn fill_fork(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveError> {
+    let cluster = &row.cluster;
     let Some(origin) = state.db.fork_origin(cluster.id).await? else { return Ok(false) };
+    // Shared cells refuse to fill it, and a dedicated cell may not read the source's backup. A fork that was adopted
+    // from a cell may be in use, so it waits for its release instead of being deleted.
+    if let Some(quarantine) = &cluster.quarantine {
+        let message = format!("the fork is quarantined, because {}", quarantine.reason());
+        return Err(DriveError::Backup { message, transient: row.assigned_generation > 0 });
+    }
     let request = RestoreClusterRequest {
         cluster_id: cluster.id.to_string(),
         request_id: cluster.id.to_string(),

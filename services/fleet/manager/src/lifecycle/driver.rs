@@ -167,7 +167,7 @@ pub(crate) async fn prepare_assignment(
         },
         generation: row.generation,
         recover_from_backup: row.recover_from_backup,
-        quarantined: cluster.is_at_fault(),
+        quarantined: cluster.is_at_fault() || row.quarantined_with_organization,
         released_generation: row.released_generation,
         ..Assignment::default()
     };
@@ -191,7 +191,7 @@ async fn assign(state: &ManagerState, row: &ClusterRow) -> Result<bool, DriveErr
     if !is_partial {
         cell_calls::all_succeeded(results)?;
     }
-    let is_fork = backup::fill_fork(state, cluster).await?;
+    let is_fork = backup::fill_fork(state, row).await?;
     if is_partial || is_fork {
         // The next generation reaches the missing cells when they return, and its descriptor says that a fork is
         // filled.

@@ -36,7 +36,7 @@ pub(crate) async fn check_dedicated(
     if used + i64::from(replicas) > i64::from(limit) {
         return Err(ApiError::Conflict(format!(
             "the cluster needs {replicas} dedicated cells, and the organization already uses {used} of its \
-             {limit}; deleted clusters count until they are purged"
+             {limit}"
         )));
     }
     let fleet = replication::observed_cells(state, &state.db.cells().await?);

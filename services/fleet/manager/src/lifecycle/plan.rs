@@ -163,6 +163,7 @@ mod tests {
             recover_from_backup: false,
             isolated: false,
             released_generation: 0,
+            quarantined_with_organization: false,
         }
     }
 

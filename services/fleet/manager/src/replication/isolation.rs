@@ -7,10 +7,11 @@
 //! Not here: checking requests (`lifecycle::isolation`), the order of admission (`fleet_model::isolation`), and the
 //! steps of a move (`change`).
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::CellId;
+use base_ids::{CellId, ClusterId, OrgId};
 use fleet_model::isolation::{IsolationDemand, IsolationReason, IsolationStatus, QuarantinedCluster, admit};
 use fleet_model::placement::ObservedCells;
 use fleet_model::replication::{CellState, ClusterReplicas, LeaderTransfer, PlanError, plan, reserve_cells};
@@ -48,6 +49,16 @@ struct Candidate {
 impl Candidate {
     fn is_over_limit(&self) -> bool {
         self.reason.is_some() && !self.admitted
+    }
+
+    /// Returns the organization and whether it is quarantined, if the cluster's assignment does not say so yet.
+    fn organization_change(&self) -> Option<(OrgId, bool)> {
+        let (row, quarantined) = (&self.row, self.row.cluster.quarantine.is_some());
+        let is_outdated = match row.quarantined_with_organization {
+            true => !quarantined && row.cluster.state != ClusterState::Deleting,
+            false => self.reason == Some(IsolationReason::Organization),
+        };
+        is_outdated.then_some((row.organization_id, quarantined))
     }
 
     /// Returns the replicas as if all were members. That is exact for a cluster that is being created or restored.
@@ -100,10 +111,12 @@ impl Candidate {
 }
 
 fn isolation_reason(cluster: &Cluster) -> Option<IsolationReason> {
-    // A deleted cluster has no clients, so it returns its dedicated cells unless it has asked for them. One that is
-    // at fault stays marked in its assignment, and shared cells only store it.
-    let is_deleted = matches!(cluster.state, ClusterState::Deleted | ClusterState::Deleting);
-    match cluster.quarantine.as_ref().filter(|_| !is_deleted) {
+    // A deleted cluster has no clients, so it returns its dedicated cells. One that is quarantined stays marked in its
+    // assignment, and shared cells only store it.
+    if matches!(cluster.state, ClusterState::Deleted | ClusterState::Deleting) {
+        return None;
+    }
+    match &cluster.quarantine {
         Some(quarantine) if quarantine.is_at_fault() => Some(IsolationReason::Fault(quarantine.since)),
         Some(_) => Some(IsolationReason::Organization),
         None => cluster.isolation.is_dedicated().then_some(IsolationReason::Requested),
@@ -145,56 +158,86 @@ pub(super) async fn run(state: &Arc<ManagerState>) {
     }
 }
 
-async fn run_round(state: &Arc<ManagerState>) -> Result<(), DbError> {
-    record_faults(state).await?;
+/// Takes the next step for every cluster. A round in which nothing changes writes nothing.
+///
+/// # Errors
+/// Returns the first error. One that concerns a single cluster does not hold up the others.
+pub(crate) async fn run_round(state: &Arc<ManagerState>) -> Result<(), DbError> {
+    let mut outcome = Ok(());
+    for (cell, id, fault) in state.observed.faults() {
+        outcome = outcome.and(record_fault(state, cell, id, &fault).await);
+    }
     let candidates = candidates(state).await?;
     let has_grants = state.settings().dedicated_cells.as_ref().is_some_and(|cells| !cells.is_empty());
     if candidates.is_empty() && !has_grants {
-        return Ok(());
+        return outcome;
+    }
+    let changed: HashMap<OrgId, bool> =
+        candidates.iter().filter_map(Candidate::organization_change).collect();
+    for (organization, quarantined) in changed {
+        outcome = outcome.and(state.db.set_organization_quarantined(organization, quarantined).await);
+        state.changes.notify();
     }
     let mut fleet = observed_cells(state, &state.db.cells().await?);
+    let messages = state.db.waiting_messages().await?;
     for candidate in &candidates {
-        let row = &candidate.row;
-        if candidate.admitted != row.isolated && row.cluster.state != ClusterState::Deleting {
-            state.db.set_isolated(row.cluster.id, candidate.admitted).await?;
-            state.changes.notify();
-        }
-        let waiting = if !candidate.needs_cells(&fleet) {
-            candidate.is_over_limit().then(|| WAITING_FOR_LIMIT.to_owned())
-        } else if row.cluster.cells.is_empty() {
-            place(state, candidate, &mut fleet).await?
-        } else {
-            start_move(state, candidate, &mut fleet).await?
-        };
-        if let Some(message) = waiting {
-            report_waiting(state, row, message).await?;
-        } else if row.cluster.operation.is_some() && !candidate.needs_cells(&fleet) {
-            state.db.finish_waiting_operation(row, state.now()).await?;
-        }
+        let shown = messages.get(&candidate.row.cluster.id).map(String::as_str);
+        outcome = outcome.and(take_step(state, candidate, shown, &mut fleet).await);
     }
     // Cloud providers accept a dedicated cell only for the cluster that the settings name.
     if Some(state.db.dedicated_placements().await?) != state.settings().dedicated_cells {
         settings::publish(state).await;
     }
-    Ok(())
+    outcome
 }
 
-/// Quarantines each cluster for which one of its own shared cells reports a new fault.
-async fn record_faults(state: &ManagerState) -> Result<(), DbError> {
-    for (cell, id, fault) in state.observed.faults() {
-        let Some(row) = state.db.cluster_row(id).await? else { continue };
-        let is_new = !row.cluster.is_at_fault() && fault.generation >= row.released_generation;
-        if !is_new || !row.cluster.cells.contains(&cell) || state.observed.is_dedicated(cell) {
-            continue;
+/// Admits, places or moves one cluster. `shown` is the message of its running creation, resize or move.
+async fn take_step(
+    state: &Arc<ManagerState>,
+    candidate: &Candidate,
+    shown: Option<&str>,
+    fleet: &mut ObservedCells,
+) -> Result<(), DbError> {
+    let row = &candidate.row;
+    if candidate.admitted != row.isolated && row.cluster.state != ClusterState::Deleting {
+        state.db.set_isolated(row.cluster.id, candidate.admitted).await?;
+        state.changes.notify();
+    }
+    let waiting = if !candidate.needs_cells(fleet) {
+        candidate.is_over_limit().then(|| WAITING_FOR_LIMIT.to_owned())
+    } else if row.cluster.cells.is_empty() {
+        place(state, candidate, fleet).await?
+    } else {
+        start_move(state, candidate, fleet).await?
+    };
+    match waiting {
+        Some(message) => report_waiting(state, row, shown, message).await,
+        None if shown.is_some() && !candidate.needs_cells(fleet) => {
+            state.db.finish_waiting_operation(row, state.now()).await
         }
-        let quarantine = to_quarantine(state, &fault);
-        let mut operation =
-            new_operation(state, row.organization_id, OperationKind::ClusterQuarantine, &row.cluster);
-        operation.operation.message = format!("the cluster is quarantined, because {}", quarantine.reason());
-        if state.db.quarantine_cluster(&quarantine, fault.generation, &operation).await? {
-            tracing::warn!(tenant = %id, %cell, reason = quarantine.reason(), "cluster was quarantined");
-            state.changes.notify();
-        }
+        None => Ok(()),
+    }
+}
+
+/// Quarantines a cluster if one of its own shared cells reports a new fault.
+async fn record_fault(
+    state: &ManagerState,
+    cell: CellId,
+    id: ClusterId,
+    fault: &ClusterFault,
+) -> Result<(), DbError> {
+    let Some(row) = state.db.cluster_row(id).await? else { return Ok(()) };
+    let is_new = !row.cluster.is_at_fault() && fault.generation >= row.released_generation;
+    if !is_new || !row.cluster.cells.contains(&cell) || state.observed.is_dedicated(cell) {
+        return Ok(());
+    }
+    let quarantine = to_quarantine(state, fault);
+    let mut operation =
+        new_operation(state, row.organization_id, OperationKind::ClusterQuarantine, &row.cluster);
+    operation.operation.message = format!("the cluster is quarantined, because {}", quarantine.reason());
+    if state.db.quarantine_cluster(&quarantine, fault.generation, &operation).await? {
+        tracing::warn!(tenant = %id, %cell, reason = quarantine.reason(), "cluster was quarantined");
+        state.changes.notify();
     }
     Ok(())
 }
@@ -265,9 +308,17 @@ async fn start_move(
     }
 }
 
-async fn report_waiting(state: &ManagerState, row: &ClusterRow, message: String) -> Result<(), DbError> {
-    if row.cluster.operation.is_some() || row.cluster.state != ClusterState::Ready {
+async fn report_waiting(
+    state: &ManagerState,
+    row: &ClusterRow,
+    shown: Option<&str>,
+    message: String,
+) -> Result<(), DbError> {
+    if shown.is_some_and(|shown| shown != message) {
         return state.db.set_waiting_message(row.cluster.id, &message).await;
+    }
+    if shown.is_some() || row.cluster.operation.is_some() || row.cluster.state != ClusterState::Ready {
+        return Ok(());
     }
     let mut operation = new_operation(state, row.organization_id, OperationKind::ClusterMove, &row.cluster);
     operation.operation.message = message;
@@ -282,7 +333,8 @@ pub(super) async fn leader_transfers(state: &ManagerState) -> Result<Vec<LeaderT
     let mut transfers = Vec::new();
     let is_dedicated = |cell: &CellId| state.observed.is_dedicated(*cell);
     for ClusterRow { cluster, .. } in state.db.isolation_candidates().await? {
-        if cluster.is_at_fault()
+        if cluster.quarantine.is_some()
+            && cluster.cells.iter().any(is_dedicated)
             && let Some(from) = state.observed.leader(cluster.id).filter(|leader| !is_dedicated(leader))
             && let Some(placement) = state.db.placement(cluster.id).await?
             && !placement.changing
@@ -318,9 +370,10 @@ pub(crate) async fn status(state: &ManagerState, cells: &[CellRow]) -> Result<Is
     };
     for candidate in candidates(state).await? {
         let has_no_cell = !candidate.waiting_hosts(state, &mut fleet).await?.is_empty();
-        // A cluster over its organization's limit keeps serving, unless it is at fault.
+        // A cluster over its organization's limit keeps serving, unless it is quarantined.
+        let is_stopped = candidate.is_over_limit() && candidate.row.cluster.quarantine.is_some();
+        status.waiting_clusters += u64::from(has_no_cell || is_stopped);
         let is_at_fault = matches!(candidate.reason, Some(IsolationReason::Fault(_)));
-        status.waiting_clusters += u64::from(has_no_cell || (is_at_fault && !candidate.admitted));
         let Cluster { id, organization, name, quarantine, effective_isolation, .. } = candidate.row.cluster;
         if let Some(quarantine) = quarantine.filter(|_| is_at_fault) {
             status.quarantined_clusters += 1;

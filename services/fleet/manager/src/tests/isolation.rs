@@ -1,4 +1,4 @@
-//! Tests dedicated isolation and quarantine with fake cells on one host.
+//! Tests dedicated isolation and quarantine with fake cells.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use base_net::tasks::TaskGroup;
 use dev_fake_cell::{FakeCell, FakeResponse};
 use dev_testkit::TestPostgres;
 use fleet_model::fleet::FleetRole;
-use fleet_model::replication::MembershipChange;
+use fleet_model::replication::{CellState, MembershipChange};
 use fleet_rpc::ClusterFault;
 use fleet_rpc::cluster_fault::Cause;
 use serde_json::{Value, json};
@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use super::{Harness, TestCredentials, TestResponse};
-use crate::db::CellRegistration;
-use crate::{DatabaseUrl, ManagerConfig, cell_resync};
+use crate::db::{CellRegistration, sql};
+use crate::{DatabaseUrl, ManagerConfig, cell_resync, replication};
 
 const RED: &str = "/api/v1/organizations/red";
 
@@ -30,26 +30,35 @@ async fn eventually(what: &str, condition: impl AsyncFn() -> bool) {
     }
 }
 
-/// A manager that allows each organization one dedicated cell, and the organization `red`.
-struct OneHostFleet {
+/// A manager, to which tests add cells and the organization `red`.
+struct FakeFleet {
     harness: Harness,
     operator: TestCredentials,
     ca: Ca,
     tasks: TaskGroup,
 }
 
-impl OneHostFleet {
-    async fn start(database: DatabaseUrl, ca: Ca) -> OneHostFleet {
+impl FakeFleet {
+    /// Allows each organization one dedicated cell.
+    async fn start(database: DatabaseUrl, ca: Ca) -> FakeFleet {
+        Box::pin(FakeFleet::start_with_limit(database, ca, 1)).await
+    }
+
+    async fn start_with_limit(database: DatabaseUrl, ca: Ca, limit: u32) -> FakeFleet {
         base_net::tls::install_crypto_provider();
         let mut config: ManagerConfig = Harness::config(database);
-        config.clusters.dedicated_cells_per_organization = Some(1);
+        config.clusters.dedicated_cells_per_organization = Some(limit);
         crate::init_fleet(&config.database, &config.fleet_key, Some(&ca)).await.unwrap();
         let harness = Box::pin(Harness::start_with(config)).await;
         let operator = harness.operator_token().await;
-        OneHostFleet { harness, operator, ca, tasks: TaskGroup::new() }
+        FakeFleet { harness, operator, ca, tasks: TaskGroup::new() }
     }
 
     async fn add_cell(&self, name: &str, dedicated: bool) -> (CellRegistration, FakeCell) {
+        self.add_cell_on("one", name, dedicated).await
+    }
+
+    async fn add_cell_on(&self, host: &str, name: &str, dedicated: bool) -> (CellRegistration, FakeCell) {
         let id = CellId::generate();
         let member = FleetMemberId::from_uuid(*id.as_uuid());
         let identity = fleet_pki::test_identity(&self.ca, FleetRole::Cell, member).unwrap();
@@ -60,7 +69,7 @@ impl OneHostFleet {
             id,
             name: name.parse().unwrap(),
             zone: "a".to_owned(),
-            host: "one".to_owned(),
+            host: host.to_owned(),
             rpc_address: cell.rpc_address,
             api_address: cell.api_address,
             capacity: if dedicated { 1 } else { 100 },
@@ -115,7 +124,7 @@ fn stall(generation: i64) -> ClusterFault {
 async fn a_cluster_waits_for_a_dedicated_cell_and_moves_both_ways() {
     let dir = tempfile::tempdir().unwrap();
     let database = DatabaseUrl::Sqlite(dir.path().join("manager.db"));
-    let fleet = OneHostFleet::start(database, Ca::generate("fleet").unwrap()).await;
+    let fleet = FakeFleet::start(database, Ca::generate("fleet").unwrap()).await;
     let (manager, state) = (&fleet.harness.manager, &fleet.harness.manager.state);
     fleet.harness.organization("red").await;
     let (shared_row, shared) = fleet.add_cell("shared", false).await;
@@ -155,13 +164,22 @@ async fn a_cluster_waits_for_a_dedicated_cell_and_moves_both_ways() {
     assert_eq!(state.routes.addresses(plain), [dedicated.api_address]);
     eventually("the cell is assigned", async || dedicated.assignment(plain).is_some()).await;
     assert!(!dedicated.assignment(plain).unwrap().quarantined);
+    let granted = || -> Vec<ClusterId> {
+        state.settings().dedicated_cells.iter().flatten().map(|(_, hosted)| hosted.cluster).collect()
+    };
+    eventually("providers are told", async || granted() == [plain]).await;
+
+    // A deleted cluster returns its dedicated cell.
+    fleet.send("DELETE", "/clusters/plain", None).await.expect_status(202);
+    eventually("the grant ends", async || granted().is_empty()).await;
+    assert_eq!(state.db.cluster_row(plain).await.unwrap().unwrap().cluster.cells, [shared_row.id]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn faults_quarantine_a_cluster_and_then_its_organization() {
     let mut postgres = TestPostgres::start().unwrap();
     let database = postgres.database().unwrap().parse().unwrap();
-    let fleet = OneHostFleet::start(database, Ca::generate("fleet").unwrap()).await;
+    let fleet = FakeFleet::start(database, Ca::generate("fleet").unwrap()).await;
     fleet.harness.organization("red").await;
     let (shared_row, shared) = fleet.add_cell("shared", false).await;
     let (innocent, first, second) =
@@ -191,15 +209,17 @@ async fn faults_quarantine_a_cluster_and_then_its_organization() {
     assert!(blocked.text("detail").contains("two of its clusters"), "{blocked:?}");
     fleet.send("POST", "/clusters/innocent/release", None).await.expect_status(409);
 
+    eventually("the shared cell stops it", async || shared.assignment(innocent).unwrap().quarantined).await;
+
     // The cluster at fault gets the only cell, although the other one is older.
     let (dedicated_row, _dedicated) = fleet.add_cell("dedicated", true).await;
     fleet.wait_for("second", "/cells", json!([dedicated_row.id])).await;
     fleet.wait_for_message("innocent", "waiting for a free dedicated cell").await;
-    assert!(!shared.assignment(innocent).unwrap().quarantined);
 
     fleet.send("POST", "/release", None).await.expect_status(200);
     fleet.wait_for("innocent", "/quarantine", Value::Null).await;
     fleet.wait_for("innocent", "/operation", Value::Null).await;
+    eventually("it is served again", async || !shared.assignment(innocent).unwrap().quarantined).await;
     fleet.send("POST", "/clusters/second/release", None).await.expect_status(200);
     fleet.wait_for("second", "/cells", json!([shared_row.id])).await;
 
@@ -216,7 +236,7 @@ async fn faults_quarantine_a_cluster_and_then_its_organization() {
 async fn quarantines_are_adopted_by_an_empty_database() {
     let dir = tempfile::tempdir().unwrap();
     let database = |name: &str| DatabaseUrl::Sqlite(dir.path().join(name));
-    let old = OneHostFleet::start(database("old.db"), Ca::generate("fleet").unwrap()).await;
+    let old = FakeFleet::start(database("old.db"), Ca::generate("fleet").unwrap()).await;
     old.harness.organization("red").await;
     let (shared_row, shared) = old.add_cell("shared", false).await;
     let clusters = [old.create("first").await, old.create("second").await];
@@ -224,13 +244,124 @@ async fn quarantines_are_adopted_by_an_empty_database() {
         shared.report_fault(id, stall(1));
         eventually("the cell is told", async || shared.assignment(id).unwrap().quarantined).await;
     }
-    let OneHostFleet { harness, ca, tasks: _cell_tasks, .. } = old;
+    let FakeFleet { harness, ca, tasks: _cell_tasks, .. } = old;
     harness.stop().await;
 
-    let new = OneHostFleet::start(database("new.db"), ca).await;
+    let new = FakeFleet::start(database("new.db"), ca).await;
     let state = &new.harness.manager.state;
     state.db.put_cell(&shared_row).await.unwrap();
     cell_resync::reconcile(state, &state.db.cell(shared_row.id).await.unwrap().unwrap()).await.unwrap();
     new.wait_for("first", "/quarantine/cause", json!("stall")).await;
     new.send("POST", "/clusters", Some(json!({"name": "new"}))).await.expect_status(409);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dedicated_cluster_is_resized_and_forked() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = DatabaseUrl::Sqlite(dir.path().join("manager.db"));
+    let fleet = FakeFleet::start_with_limit(database, Ca::generate("fleet").unwrap(), 4).await;
+    fleet.harness.organization("red").await;
+    let (_, shared) = fleet.add_cell_on("a", "shared", false).await;
+    // A dedicated cell fails this call, so only the shared cell can fill the fork.
+    shared.set_response("RestoreCluster", FakeResponse::Empty);
+    for (host, name) in [("a", "a1"), ("a", "a2"), ("b", "b1"), ("c", "c1")] {
+        let (_, cell) = fleet.add_cell_on(host, name, true).await;
+        cell.set_response("VerifyRestorePoint", FakeResponse::Empty);
+    }
+    let body = json!({"name": "own", "isolation": "dedicated"});
+    let created = fleet.send("POST", "/clusters", Some(body)).await.expect_status(201);
+    let own: ClusterId = created.text("id").parse().unwrap();
+    fleet.wait_for("own", "/state", json!("ready")).await;
+
+    let resize = async |replicas: u8| {
+        fleet.send("POST", "/clusters/own/resize", Some(json!({"replicas": replicas}))).await
+    };
+    let refused = resize(5).await.expect_status(409);
+    assert!(refused.text("detail").contains("uses 0 of its 4"), "{refused:?}");
+    resize(3).await.expect_status(202);
+    fleet.wait_for("own", "/operation", Value::Null).await;
+    let cluster = fleet.harness.manager.state.db.cluster_row(own).await.unwrap().unwrap().cluster;
+    assert!(cluster.cells.len() == 3 && cluster.effective_isolation.is_dedicated(), "{cluster:?}");
+    assert!(shared.assignment(own).is_none());
+
+    let fork = async |name: &str| {
+        fleet.send("POST", "/forks", Some(json!({"name": name, "source": "own", "point": "latest"}))).await
+    };
+    fork("copy").await.expect_status(201);
+    fleet.wait_for("copy", "/effective_isolation", json!("dedicated")).await;
+    let refused = fork("another").await.expect_status(409);
+    assert!(refused.text("detail").contains("uses 4 of its 4"), "{refused:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fork_that_is_quarantined_before_it_is_filled_fails() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = DatabaseUrl::Sqlite(dir.path().join("manager.db"));
+    let fleet = FakeFleet::start(database, Ca::generate("fleet").unwrap()).await;
+    fleet.harness.organization("red").await;
+    let (_, shared) = fleet.add_cell("shared", false).await;
+    shared.set_response("VerifyRestorePoint", FakeResponse::Empty);
+    shared.set_response("RestoreCluster", FakeResponse::Error(Code::Unavailable));
+    fleet.create("source").await;
+    let fork = Some(json!({"name": "copy", "source": "source", "point": "latest"}));
+    fleet.send("POST", "/forks", fork).await.expect_status(201);
+    let copy: ClusterId = fleet.send("GET", "/clusters/copy", None).await.text("id").parse().unwrap();
+
+    shared.report_fault(copy, stall(1));
+    fleet.wait_for_message("copy", "the fork is quarantined, because it stalled").await;
+    let state = &fleet.harness.manager.state;
+    eventually("it is purged", async || state.db.cluster_row(copy).await.unwrap().is_none()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiting_cluster_is_drained_and_then_routed_only_to_its_dedicated_replica() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = DatabaseUrl::Sqlite(dir.path().join("manager.db"));
+    let fleet = FakeFleet::start(database, Ca::generate("fleet").unwrap()).await;
+    let state = &fleet.harness.manager.state;
+    fleet.harness.organization("red").await;
+    let (drained_row, drained) = fleet.add_cell_on("a", "a", false).await;
+    for host in ["b", "c"] {
+        fleet.add_cell_on(host, host, false).await;
+    }
+    let id = fleet.create("web").await;
+    let cells = async || state.db.cluster_row(id).await.unwrap().unwrap().cluster.cells;
+    drained.report_fault(id, stall(1));
+    fleet.wait_for_message("web", "waiting for a free dedicated cell").await;
+
+    let (_, spare) = fleet.add_cell_on("d", "d", false).await;
+    state.db.set_cell_state(&drained_row.name, CellState::Draining).await.unwrap();
+    eventually("the cell is drained", async || !cells().await.contains(&drained_row.id)).await;
+    eventually("the new cell is told", async || spare.assignment(id).is_some_and(|held| held.quarantined))
+        .await;
+    eventually("all replicas are routed", async || state.routes.addresses(id).len() == 3).await;
+
+    let (_, dedicated) = fleet.add_cell_on("b", "dedicated", true).await;
+    eventually("one replica is routed", async || state.routes.addresses(id) == [dedicated.api_address]).await;
+    assert_eq!(cells().await.len(), 3);
+    fleet.wait_for("web", "/effective_isolation", json!("shared")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_round_continues_after_an_error_and_writes_nothing_for_waiting_clusters() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = DatabaseUrl::Sqlite(dir.path().join("manager.db"));
+    let fleet = FakeFleet::start(database, Ca::generate("fleet").unwrap()).await;
+    let state = &fleet.harness.manager.state;
+    fleet.harness.organization("red").await;
+    let (_, shared) = fleet.add_cell("shared", false).await;
+    let (broken, later) = (fleet.create("broken").await, fleet.create("later").await);
+    let trigger = sql("CREATE TRIGGER broken BEFORE UPDATE OF isolated ON clusters WHEN OLD.name = 'broken'
+         BEGIN SELECT RAISE(ABORT, 'broken'); END");
+    state.db.run(trigger).await.unwrap();
+    shared.report_fault(broken, stall(1));
+    fleet.wait_for("broken", "/quarantine/cause", json!("stall")).await;
+    shared.report_fault(later, stall(1));
+    fleet.wait_for_message("later", "waiting for a free dedicated cell").await;
+
+    state.db.run(sql("DROP TRIGGER broken")).await.unwrap();
+    fleet.wait_for_message("broken", "waiting for a free dedicated cell").await;
+    // This takes SQLite's only writer, so any write of the round would fail.
+    let _writer = state.db.begin().await.unwrap();
+    replication::isolation::run_round(state).await.unwrap();
 }

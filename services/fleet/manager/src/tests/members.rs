@@ -252,7 +252,7 @@ async fn a_dedicated_cell_is_trusted_only_with_its_cluster(harness: &Harness) {
     // No shared cell is running, so an authorized call fails with UNAVAILABLE.
     for (caller, own_state, cluster, wrap, expected) in [
         (&member, "creating", own, true, Code::Unavailable),
-        (&member, "creating", source, false, Code::Unavailable),
+        (&member, "creating", source, false, Code::PermissionDenied),
         (&member, "creating", source, true, Code::PermissionDenied),
         (&member, "creating", foreign, false, Code::PermissionDenied),
         (&member, "ready", source, false, Code::PermissionDenied),

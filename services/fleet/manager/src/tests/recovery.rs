@@ -110,6 +110,12 @@ async fn add_pool(harness: &Harness, cluster: ClusterId, name: &str) {
     harness.manager.state.db.bump_generation(cluster).await.unwrap();
 }
 
+/// Counts a quarantine against the organization, as a cluster does that has been purged since.
+async fn count_quarantine(harness: &Harness, organization: OrgId, cluster: ClusterId) {
+    let insert = sql("INSERT INTO quarantines (cluster_id, organization_id, since_ms) VALUES ($1, $2, 1)");
+    run(harness, insert.bind(cluster).bind(organization)).await;
+}
+
 async fn pool_names(harness: &Harness, cluster: ClusterId) -> Vec<String> {
     harness.manager.state.db.desired_pools(cluster).await.unwrap().into_iter().map(|pool| pool.name).collect()
 }
@@ -182,6 +188,8 @@ impl History {
         let bob = harness.member("red", "bob@red.example", "admin").await;
         harness.member("red", "cy@red.example", "admin").await;
         let deleted_token = harness.token(Some(red), Role::Admin, None, None).await;
+        let released = ClusterId::generate();
+        count_quarantine(harness, red, released).await;
         harness.send(&operator, "POST", "/api/v1/fleet/backups", None).await.expect_status(201);
         let old_dump = state.db.dump().await.unwrap().bytes;
 
@@ -190,6 +198,8 @@ impl History {
         request_kubeconfig(harness, &new_token).await;
         add_pool(harness, kept, "workers").await;
         purge(harness, purged).await;
+        state.db.release_cluster(released).await.unwrap();
+        count_quarantine(harness, red, purged).await;
         let blue = harness.organization("blue").await.id;
         let new_clusters =
             [confirmed_cluster(harness, red, "reused").await, confirmed_cluster(harness, blue, "new").await];
@@ -242,6 +252,7 @@ impl History {
         assert!(state.settings().removed_members.contains(&self.removed_member), "{case}");
         assert_eq!(pool_names(harness, self.kept).await, ["workers"], "{case}");
         assert_eq!(state.db.cluster_row(self.purged).await.unwrap(), None, "{case}");
+        assert_eq!(state.db.deleted_quarantined_clusters(self.red).await.unwrap(), [self.purged], "{case}");
         crate::routing::publish(state).await.unwrap();
         for (id, name) in self.new_clusters.into_iter().zip(["reused", "new"]) {
             assert_eq!(
