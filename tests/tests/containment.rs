@@ -156,6 +156,12 @@ async fn signals_quarantine_no_cluster_and_isolation_changes_while_serving() -> 
             let change = UpdateCluster { isolation: Some(isolation), ..UpdateCluster::default() };
             tenant.manager.update_cluster(&tenant.org, &tenant.name, &change).await?;
             ensure!(tenant.wait_for(isolation).await?.quarantine.is_none());
+            eventually("the cluster has the budget of --cluster-memory", async || {
+                let usage = tenant.manager.cluster_usage(&tenant.org, &tenant.name).await?;
+                ensure!(usage.memory.budget_bytes == Some(256 << 20), "{usage:?}");
+                Ok(())
+            })
+            .await?;
             let label = format!("pause during the change to {}", isolation.as_str());
             check_time(&label, probe.finish().await?, MAX_REPLICATED_OUTAGE)?;
         }

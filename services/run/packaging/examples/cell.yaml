@@ -45,7 +45,8 @@ capacity:
   # Default: the cgroup's limit, or else the machine's memory.
   memory: 48Gi
 
-# The memory budget of each cluster that has none of its own. Use the same value on all cells. Default: 1Gi.
+# The memory budget of each cluster that has none of its own. Use the same value on all shared cells.
+# Default: 1Gi, or three quarters of the total on a dedicated cell.
 clusterMemory: 1Gi
 
 # The key-encryption key, which wraps the keys of the clusters' data on this cell's disk.

@@ -170,8 +170,9 @@ pub struct UpArgs {
     /// Number of cells to run, each as a separate process
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=32))]
     pub cells: u8,
-    /// Maximum number of dedicated cells. One is started when a dedicated or quarantined cluster needs it
-    #[arg(long, default_value_t = 4, value_name = "NUMBER")]
+    /// Maximum number of dedicated cells. One is started when a dedicated or quarantined cluster needs it. An
+    /// organization may request a third of them
+    #[arg(long, default_value_t = 12, value_name = "NUMBER")]
     pub max_dedicated_cells: u8,
     /// Number of worker nodes for the demo cluster. Nodes require root
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(0..=16))]
@@ -216,7 +217,8 @@ pub struct UpArgs {
     /// Memory budget of each cluster that has none of its own, such as 512Mi or 4Gi. Default: 1Gi
     #[arg(long, value_name = "SIZE")]
     pub cluster_memory: Option<crate::config::ByteSize>,
-    /// CPU time after which a request or controller that does not yield gets its cluster quarantined. Default: 5s
+    /// CPU time after which a request or controller that does not yield gets its cluster quarantined. Default: 5s,
+    /// or 5m in a debug build
     #[arg(long, value_parser = verbs::parse_duration, value_name = "TIME")]
     pub stall_timeout: Option<std::time::Duration>,
     #[command(flatten)]

@@ -245,7 +245,8 @@ async fn new_config(unit: ServiceUnit, args: &EnrollArgs) -> Result<NewConfig> {
     })
 }
 
-/// Returns the file of a dedicated cell. It treats clusters like the machine's `shared` cell, but has its own keys.
+/// Returns the file of a dedicated cell. It treats clusters like the machine's `shared` cell, but has its own keys
+/// and memory limits.
 fn dedicated_config(chosen: NewConfig, shared: CellFile) -> CellFile {
     CellFile {
         managers: chosen.managers,
@@ -255,6 +256,7 @@ fn dedicated_config(chosen: NewConfig, shared: CellFile) -> CellFile {
         api: chosen.api.unwrap_or_default(),
         admin: chosen.admin,
         capacity: Default::default(),
+        cluster_memory: None,
         encryption: Default::default(),
         ..shared
     }
@@ -298,11 +300,13 @@ mod tests {
         let mut shared = CellFile { host: Some("rack-1".to_owned()), ..CellFile::default() };
         shared.egress.refuse.push("203.0.113.0/24".to_owned());
         shared.encryption.key_file = Some("/keys/cell".into());
+        shared.cluster_memory = Some(config::ByteSize { bytes: 8 << 30 });
         let file = dedicated_config(new_config(unit, &args).await.unwrap(), shared.clone());
         assert_eq!(
             (&file.host, &file.egress, &file.encryption.key_file),
             (&shared.host, &shared.egress, &None)
         );
+        assert_eq!(file.cluster_memory, None);
         let member = file.member();
         assert_eq!(member_name(unit, member.name.as_ref()).unwrap().as_str(), "box-dedicated-2");
         assert_eq!(member.data_dir, Path::new("/var/lib/roadstead-dedicated-2"));

@@ -130,6 +130,11 @@ impl DedicatedCells {
     }
 }
 
+/// Returns the default limit of an organization. Its first two quarantines come on top, and must leave cells for others.
+pub(super) fn cells_per_organization(max_cells: u8) -> u32 {
+    u32::from(max_cells).div_ceil(3)
+}
+
 /// Returns the number and the host of each dedicated cell in the data directory.
 fn existing_cells(layout: &DataDirLayout) -> Result<Vec<(u8, String)>> {
     let mut cells = Vec::new();
@@ -150,7 +155,17 @@ fn plan(numbers: &[u8], hosts: Vec<String>, max_cells: u8) -> Vec<(u8, String)> 
 
 #[cfg(test)]
 mod tests {
+    use clap::{Args, FromArgMatches};
+
     use super::*;
+
+    #[test]
+    fn by_default_one_organization_cannot_take_all_cells() {
+        let matches = UpArgs::augment_args(clap::Command::new("up")).try_get_matches_from(["up"]).unwrap();
+        let max_cells = UpArgs::from_arg_matches(&matches).unwrap().max_dedicated_cells;
+        let (limit, replicas) = (cells_per_organization(max_cells), 3);
+        assert!(limit >= replicas && limit + 2 * replicas < u32::from(max_cells), "{limit} of {max_cells}");
+    }
 
     #[test]
     fn new_cells_take_free_numbers_up_to_the_maximum() {

@@ -85,7 +85,11 @@ pub(super) async fn start(
     file.clusters.default_replicas = previous.clusters.default_replicas;
     file.clusters.deletion_retention = previous.clusters.deletion_retention;
     file.clusters.dedicated_cells_per_organization = previous.clusters.dedicated_cells_per_organization;
-    let manager = Manager::start(file.to_manager_config()?, SystemClock::shared(), tasks).await?;
+    let mut config = file.to_manager_config()?;
+    // The default is not written to the file, so that it follows the option at the next start.
+    let limit = &mut config.clusters.dedicated_cells_per_organization;
+    *limit = limit.or(Some(super::dedicated::cells_per_organization(options.max_dedicated_cells)));
+    let manager = Manager::start(config, SystemClock::shared(), tasks).await?;
     manager.register_metrics(&admin);
     admin.set_ready(true);
     file.fleet.listen = Some(manager.rpc_address);

@@ -19,11 +19,16 @@ use super::manager::LocalManager;
 use super::{ANY_LOCAL_PORT, ZONE, progress};
 use crate::cli::UpArgs;
 use crate::config::{
-    self, CellFile, GatewayFile, LocalBackupSection, MemberSettings, PortSection, ProviderEntry, TimeSpan,
+    self, ByteSize, CellFile, GatewayFile, LocalBackupSection, MemberSettings, PortSection, ProviderEntry,
+    TimeSpan,
 };
 use crate::roles::manager::remove_if_present;
 use crate::roles::member::{CellReady, cell_id};
 use crate::service::listen;
+
+/// The default budget on a shared cell. A dedicated cell would otherwise allow most of the machine's memory, because it
+/// has no cgroup limit here.
+const DEFAULT_CLUSTER_MEMORY: ByteSize = ByteSize { bytes: 1 << 30 };
 
 /// The lasting parts of the `config.json` that a cell had in releases without enrollment.
 #[derive(Deserialize)]
@@ -139,6 +144,7 @@ impl MemberLauncher<'_> {
             ..previous_cell_file(options, &dir)?
         };
         if dedicated {
+            file.cluster_memory = file.cluster_memory.or(Some(DEFAULT_CLUSTER_MEMORY));
             // It gets a key-encryption key of its own, which is kept wherever that of the shared cells is.
             file.encryption = previous_cell_file(options, &self.layout.cell(1))?.encryption;
             let shared_key = file.encryption.key_file.take().filter(|_| !dir.join("provider.key").exists());
