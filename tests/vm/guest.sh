@@ -22,6 +22,7 @@ pod() {
 POD
 }
 status() { kubectl get pod "$1" -o "jsonpath={.status.$2}"; }
+dedicated() { systemctl show --value -p "$1" roadstead-dedicated@1; }
 
 first_boot() {
   step 'the machine is a bare Debian with cgroup v2'
@@ -65,6 +66,24 @@ first_boot() {
   kubectl expose pod web --port 80 --target-port 8080
   expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
 
+  step 'the cluster moves to a dedicated cell, which has its own user, limits and seccomp filter'
+  sh -c "$(roadstead fleet token create --role cell --zone a --dedicated)"
+  expect 'Dedicated cells: +1 of 1 free' roadstead fleet status
+  roadstead cluster update shop --org acme --isolation dedicated
+  expect 'effective_isolation: dedicated' roadstead cluster get shop --org acme -o yaml
+  expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
+  cell=$(dedicated MainPID) cgroup=/sys/fs/cgroup$(dedicated ControlGroup)
+  expect '^roadstead-dedicated-1$' stat -c %U "/proc/$cell"
+  expect "^$cell\$" cat "$cgroup/cgroup.procs"
+  expect '^2147483648$' cat "$cgroup/memory.max"
+  expect '^200000 100000$' cat "$cgroup/cpu.max"
+  expect '^1024$' cat "$cgroup/pids.max"
+  expect '^Seccomp:[[:space:]]+2$' cat "/proc/$cell/status"
+  expect '^NoNewPrivs:[[:space:]]+1$' cat "/proc/$cell/status"
+  expect 'Permission denied' sh -c 'runuser -u roadstead-dedicated-1 -- ls /var/lib/roadstead-cell || true'
+  expect 'Permission denied' sh -c 'runuser -u roadstead-cell -- ls /var/lib/roadstead-dedicated-1 || true'
+  expect '^0$' dedicated NRestarts
+
   step 'a container over its memory limit is killed, and a pod over its disk limit is evicted'
   pod greedy Never '{limits: {memory: 32Mi}}' 'exec tail /dev/zero'
   pod writer Never '{limits: {ephemeral-storage: 5Mi}}' 'head -c 20000000 /dev/zero > /tmp/file; exec sleep 9999'
@@ -92,11 +111,17 @@ first_boot() {
 
 second_boot() {
   step 'all services and the pod return after the reboot'
-  for role in manager cell gateway node; do
+  for role in manager cell dedicated@1 gateway node; do
     expect '^active$' systemctl is-active roadstead-$role
   done
   expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
-  expect '1 of 1 managers, 1 of 1 cells, 1 of 1 gateways' roadstead fleet status
+  expect '1 of 1 managers, 2 of 2 cells, 1 of 1 gateways' roadstead fleet status
+
+  step 'the dedicated cell restarts when its cluster has left'
+  roadstead cluster update shop --org acme --isolation shared
+  expect '^1$' dedicated NRestarts
+  expect 'Dedicated cells: +1 of 1 free' roadstead fleet status
+  expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
 
   step 'the node leaves, and the package is removed'
   roadstead node leave --no-drain
@@ -104,6 +129,7 @@ second_boot() {
   cp /usr/bin/roadstead /root/roadstead
   apt-get remove -qq roadstead >/dev/null
   expect '^inactive$' systemctl show --value -p ActiveState roadstead-cell
+  expect '^inactive$' dedicated ActiveState
 
   step 'roadstead up runs a deployment'
   apt-get install -qq busybox-static >/dev/null
