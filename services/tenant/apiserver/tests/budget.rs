@@ -169,6 +169,19 @@ async fn unread_watches_and_lists_are_ended() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn partly_sent_response_resets_only_its_stream() {
+    let cluster = BudgetedCluster::start().await;
+    let client = cluster.admin(65_535).await;
+    assert_eq!(client.call("POST", CONFIGMAPS, &config_map("large", 500_000)).await, 201);
+    for path in [format!("{CONFIGMAPS}/large"), CONFIGMAPS.to_owned()] {
+        let unread = client.get(&path, JSON).await;
+        sleep(Duration::from_secs(70)).await;
+        assert!(unread.into_body().collect().await.is_err(), "{path}");
+        assert_eq!(client.call("GET", &path, &Value::Null).await, 200, "{path}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn large_objects_are_patched_and_converted_within_the_budget() {
     let cluster = BudgetedCluster::start().await;
     let admin = cluster.admin(READS).await;

@@ -21,7 +21,7 @@ const REQUEST_BYTES: usize = STREAM_WINDOW_BYTES as usize;
 
 /// Maximum length of an error's message. It is enough for several hundred validation errors.
 pub const MAX_ERROR_BYTES: usize = 64 * 1024;
-/// The same for a client that has not authenticated.
+/// Maximum length of an error's message for a client that has not authenticated.
 pub const MAX_UNAUTHENTICATED_ERROR_BYTES: usize = 512;
 
 /// Anonymous responses up to this size give up their reservation. The connection limits those that are not read.

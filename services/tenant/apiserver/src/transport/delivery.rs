@@ -26,19 +26,19 @@ use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use tenant_request_budget::RequestBudget;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::transport::body::{Body, BodyError, Response, empty};
 
 /// Time in which a client must read a chunk. It is the request timeout.
 pub const SEND_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same for logs, proxied requests and tunnels, whose reader may be a pager.
-const PAUSED_SEND_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The same for unauthenticated clients, and for all while the cluster is short of memory.
-const SHORT_SEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// Send timeout for logs, proxied requests and tunnels, whose reader may be a pager.
+pub const PAUSED_SEND_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Send timeout for unauthenticated clients, and for all clients while the cluster is short of memory.
+pub const SHORT_SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection that has never authenticated is closed after this time without activity.
-const UNAUTHENTICATED_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+pub const UNAUTHENTICATED_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between checks of these timeouts. It is also the time that a reset has to take effect.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -48,11 +48,14 @@ const TASK_BYTES: usize = 8 * 1024;
 const UNSENT_OVERHEAD_BYTES: usize = 2 * 1024;
 /// Requests that one connection may have in progress while the cluster is short of memory: about a dozen.
 const MAX_REQUEST_BYTES: usize = 128 * 1024;
-/// Above this much unsent data, responses that are not worth their memory lose their body.
+/// Above this much unsent data, unauthenticated clients get errors without a body, and 429 for a GET. Other clients'
+/// errors lose their body only while the cluster is short of memory.
 const MAX_UNSENT_BYTES: usize = 64 * 1024;
 /// Input that a connection may read in one poll until it has authenticated. h2 queues all frames that it can read
 /// before any handler runs. A frame of ten bytes takes 240, a header of one byte 100, and the queue never shrinks.
 const MAX_UNAUTHENTICATED_READ_BYTES: usize = 2 * 1024;
+/// HTTP/2's default flow control window (RFC 9113, 6.9.2). A body of this size is sent even if it is never read.
+const DEFAULT_WINDOW_BYTES: usize = 65_535;
 
 tokio::task_local! {
     /// Resets the HTTP/2 stream that this task serves.
@@ -164,7 +167,7 @@ impl ConnectionMonitor {
         handler(request).map(move |response| running.finish(response)).boxed()
     }
 
-    /// Returns the most input that the connection may read in its next poll.
+    /// Returns the maximum number of bytes that the connection may read in its next poll.
     pub fn read_limit_bytes(&self) -> Option<usize> {
         (!self.state.lock().is_authenticated).then_some(MAX_UNAUTHENTICATED_READ_BYTES)
     }
@@ -236,8 +239,11 @@ impl RunningRequest {
             return too_many_requests();
         }
         let stream = STREAM.try_with(AbortHandle::clone).ok().filter(|_| policy.is_authenticated);
-        response
-            .map(|body| TrackedBody { body, monitor: self.monitor.clone(), policy, stream }.boxed_unsync())
+        let monitor = self.monitor.clone();
+        response.map(|body| {
+            TrackedBody { body, monitor, policy, stream, taken_bytes: 0, last_chunk_sent: None }
+                .boxed_unsync()
+        })
     }
 }
 
@@ -252,10 +258,15 @@ struct TrackedBody {
     monitor: Arc<ConnectionMonitor>,
     policy: DeliveryPolicy,
     stream: Option<AbortHandle>,
+    /// Size of the chunks that hyper has taken so far.
+    taken_bytes: usize,
+    /// Resolves when the newest chunk is dropped. hyper cannot reset a stream whose body has ended, so a large body
+    /// ends only then. A small one does not wait, because that costs another write.
+    last_chunk_sent: Option<oneshot::Receiver<()>>,
 }
 
 impl TrackedBody {
-    fn track(&self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, BodyError> {
+    fn track(&mut self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, BodyError> {
         let Some(length) = frame.data_ref().map(Bytes::len).filter(|length| *length > 0) else {
             return Ok(frame);
         };
@@ -282,9 +293,14 @@ impl TrackedBody {
             id
         };
         self.monitor.has_unsent.notify_one();
+        self.taken_bytes = self.taken_bytes.saturating_add(length);
+        let may_need_reset = self.stream.is_some() && self.taken_bytes > DEFAULT_WINDOW_BYTES;
+        let (sent, last_chunk_sent) = may_need_reset.then(oneshot::channel::<()>).unzip();
+        self.last_chunk_sent = last_chunk_sent;
         let (monitor, allowances) = (self.monitor.clone(), (self.policy.allowance.clone(), chunk_allowance));
-        Ok(frame
-            .map_data(|data| Bytes::from_owner(TrackedChunk { data, id, monitor, _allowances: allowances })))
+        Ok(frame.map_data(|data| {
+            Bytes::from_owner(TrackedChunk { data, id, monitor, _allowances: allowances, _sent: sent })
+        }))
     }
 }
 
@@ -296,12 +312,24 @@ impl http_body::Body for TrackedBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let activity = self.policy.activity.clone();
-        let frame = ready!(pin!(base_fair_cpu::describe(activity, self.body.frame())).poll(context));
-        Poll::Ready(frame.map(|frame| self.track(frame?)))
+        if !self.body.is_end_stream() {
+            let activity = self.policy.activity.clone();
+            let frame = ready!(pin!(base_fair_cpu::describe(activity, self.body.frame())).poll(context));
+            if let Some(frame) = frame {
+                return Poll::Ready(Some(frame.and_then(|frame| self.track(frame))));
+            }
+        }
+        let this = self.get_mut();
+        if let Some(last_chunk_sent) = &mut this.last_chunk_sent {
+            // The inner body has ended, so it must not be polled again or keep its resources.
+            this.body = empty();
+            let _ = ready!(last_chunk_sent.poll_unpin(context));
+            this.last_chunk_sent = None;
+        }
+        Poll::Ready(None)
     }
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.body.is_end_stream() && self.last_chunk_sent.is_none()
     }
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
@@ -315,6 +343,8 @@ struct TrackedChunk {
     monitor: Arc<ConnectionMonitor>,
     /// The reservations of the request and of this chunk.
     _allowances: (Option<Arc<Reservation>>, Option<Reservation>),
+    /// Dropping it resolves [`TrackedBody::last_chunk_sent`].
+    _sent: Option<oneshot::Sender<()>>,
 }
 
 impl AsRef<[u8]> for TrackedChunk {
