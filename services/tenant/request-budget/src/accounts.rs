@@ -38,7 +38,7 @@ pub enum RequestPriority {
 #[derive(Debug)]
 pub struct ClusterBudget {
     memory: MemoryAccount,
-    /// By `RequestPriority`.
+    /// Indexed by [`RequestPriority`].
     allowances: [MemoryAccount; 3],
 }
 
@@ -174,9 +174,9 @@ impl RequestBudget {
         let account = if is_allowance { self.allowance() } else { &self.memory };
         match account.reserve(bytes, RESERVE_TIMEOUT).await {
             Ok(reservation) => Ok(RequestReservation { reservation, is_allowance }),
-            Err(error) if bytes > error.limit_bytes => Err(Status::too_large(format!(
-                "the request needs about {} MiB of memory, but the cluster's memory budget allows it {} MiB; \
-                 use smaller objects, or list them in pages",
+            Err(error) if is_too_large(account, bytes) => Err(Status::too_large(format!(
+                "the request needs about {} MiB of memory, which does not fit into the {} MiB that the cluster's \
+                 memory budget allows it; use smaller objects, or list them in pages",
                 bytes.div_ceil(1 << 20),
                 error.limit_bytes >> 20
             ))),
@@ -191,9 +191,18 @@ impl RequestBudget {
 
     fn too_many_requests(&self, error: OverBudgetError) -> Status {
         match self.priority {
-            // Strangers do not learn the cluster's usage.
+            // Anonymous clients must not learn the cluster's usage.
             RequestPriority::Anonymous => Status::too_many_requests("too many anonymous requests", 1),
             _ => Status::too_many_requests(format!("{error}; please try again later"), 1),
         }
     }
+}
+
+/// Returns true if a request that could not reserve `bytes` should not be retried.
+///
+/// The request's earlier steps may have allocated as much again. Above half of the limit, it may therefore be waiting
+/// for its own memory, unless only other reservations are in its way.
+fn is_too_large(account: &MemoryAccount, bytes: u64) -> bool {
+    bytes > account.limit_bytes() / 2
+        && account.allocated_bytes().saturating_add(bytes) > account.limit_bytes()
 }

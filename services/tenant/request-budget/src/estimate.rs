@@ -16,7 +16,7 @@ const ELEMENT_BYTES: usize = 64;
 /// `api-wire` lets aliases repeat a YAML document about 100 times, and stores a node once for each of up to 120
 /// enclosing anchors.
 const MAX_YAML_COPIES: usize = 220;
-/// The decoded size of the most nodes that `api-wire` copies for one YAML document.
+/// The decoded size of the maximum number of nodes that `api-wire` copies for one YAML document.
 const MAX_YAML_COPIED_BYTES: usize = 512 << 20;
 
 /// No protobuf message of the API is nested deeper.

@@ -63,7 +63,8 @@ impl AdmittedRequest {
     ///
     /// # Errors
     /// The error of `work`. `TooManyRequests` (429) if memory did not become available in time, and
-    /// `RequestEntityTooLarge` (413) if a step needs more than the whole budget.
+    /// `RequestEntityTooLarge` (413) if a step needs more than half of the budget and the allocated memory
+    /// leaves no room for it.
     pub async fn run<T>(
         &self,
         mut work: impl Future<Output = Result<T, Status>> + Unpin,
@@ -216,11 +217,14 @@ impl Pacer {
 #[cfg(test)]
 mod tests {
     use base_fair_cpu::TenantShare;
-    use base_memory::MemoryAccount;
+    use base_memory::{AccountingAllocator, MemoryAccount};
 
     use super::*;
     use crate::ClusterBudget;
     use crate::RequestPriority::{Anonymous, Essential, Normal};
+
+    #[global_allocator]
+    static ALLOCATOR: AccountingAllocator<std::alloc::System> = AccountingAllocator(std::alloc::System);
 
     const MIB: usize = 1 << 20;
 
@@ -262,6 +266,27 @@ mod tests {
             code_of(cluster.for_priority(Essential), reserve_to_delete(largest.as_bytes())).await,
             200
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_that_waits_for_its_own_memory_is_too_large() {
+        // In MiB, with a limit of 64.
+        for (case, allocated, reserved, needed, expected) in [
+            ("it fits beside its decoded body", 16, 0, 40, 200),
+            ("it fits only without its decoded body", 16, 0, 56, 413),
+            ("another request is in its way", 16, 32, 40, 429),
+            ("a modest request in a full cluster", 56, 0, 16, 429),
+        ] {
+            let (memory, cluster) = cluster();
+            let _other = memory.try_reserve(reserved << 20).unwrap();
+            let _decoded =
+                memory.run(|| std::hint::black_box(Vec::<u8>::with_capacity(allocated * MIB - 64)));
+            assert_eq!(
+                code_of(cluster.for_priority(Normal), reserve(needed * MIB)).await,
+                expected,
+                "{case}"
+            );
+        }
     }
 
     #[tokio::test(start_paused = true)]
