@@ -51,6 +51,11 @@ impl EvictingPool {
         EvictingPool(Arc::new(Mutex::new(PoolTable { capacity, ..PoolTable::default() })))
     }
 
+    /// Evicts the ticket that a newcomer to a full pool would evict. Does nothing if the pool is empty.
+    pub fn evict_one(&self) {
+        lock(&self.0).evict_one();
+    }
+
     /// Returns the number of tickets that were evicted so far.
     pub fn evictions(&self) -> u64 {
         lock(&self.0).evictions
@@ -85,14 +90,19 @@ impl PoolTable {
         let number = self.next_number;
         self.next_number += 1;
         self.update(network, |entries| entries.insert(number, evicted));
-        if self.len > self.capacity
-            && let Some(&(_, _, largest)) = self.ranking.last()
+        if self.len > self.capacity {
+            self.evict_one();
+        }
+        number
+    }
+
+    fn evict_one(&mut self) {
+        if let Some(&(_, _, largest)) = self.ranking.last()
             && let Some((_, oldest)) = self.update(largest, BTreeMap::pop_first)
         {
             self.evictions += 1;
             oldest.cancel();
         }
-        number
     }
 }
 

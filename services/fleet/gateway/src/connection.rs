@@ -13,6 +13,7 @@ use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{KeepAlive, TcpKeepCount, TcpKeepIdle, TcpKeepInterval};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -39,7 +40,7 @@ const CLUSTER_SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time limit for connecting to one cell before the next one is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same limit for the last cell. It allows two retransmissions of the SYN.
+/// Time limit for connecting to the last cell. It allows two retransmissions of the SYN.
 const LAST_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A drain leaves a new connection alone for this long, so that its first request can arrive.
@@ -131,10 +132,10 @@ impl RoutingError {
 
 pub(crate) async fn accept_all(listener: TcpListener, state: Arc<GatewayState>) {
     loop {
-        // Acquire the slot first, so that a full gateway leaves new connections in the kernel's backlog.
-        let Ok(slot) = state.limits.slots.clone().acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, peer)) => {
+                // While this waits, further connections stay in the kernel's backlog.
+                let Some(slot) = state.limits.acquire_slot().await else { return };
                 let mut client_address = canonical(peer);
                 let pending = EvictionTicket::new(&state.limits.pending, client_address.ip());
                 let (task_state, tracked) = (state.clone(), state.connections.token());
@@ -186,26 +187,19 @@ async fn route(
         return Err(RoutingError::TooManyConnections(name));
     };
     pending.leave();
-    // A connection that its cell has closed must not count against the cluster, or a client could keep the slots
-    // of evicted connections. From its first poll, this future counts the connection as pending instead.
     let client_ip = client_address.ip();
-    let evicted_after_release = async move {
-        drop(cluster_slot);
-        pending.enter(&state.limits.pending, client_ip);
-        pending.evicted().await;
-    };
     let connecting = Box::pin(connect(&name, &addresses, &state.backends, hello_bytes.is_empty()));
     let (address, down, transport) = connecting.await?;
     match transport {
         BackendConnection::Handover(sender) => {
-            let mut handed_over = sender.send_connection(client, client_address.ip()).await?;
+            let mut handed_over = sender.send_connection(client, client_ip).await?;
             tokio::select! {
                 () = handed_over.closed() => {
                     let client = handed_over.into_stream()?;
-                    tokio::select! {
-                        () = relay::close_gracefully(client) => {}
-                        () = evicted_after_release => {}
-                    }
+                    // The connection is inactive for good. See `ConnectionLimits::follow_activity`.
+                    drop(cluster_slot);
+                    pending.enter(&state.limits.pending, client_ip);
+                    pending.unless_evicted(relay::close_gracefully(client)).await;
                     Ok(())
                 }
                 () = down.cancelled() => {
@@ -227,14 +221,11 @@ async fn route(
                 let _ = tokio::time::timeout(CONNECT_TIMEOUT, request_close(address, *client_address)).await;
                 tokio::time::sleep(CLOSE_GRACE_PERIOD).await;
             };
-            let inactive = CancellationToken::new();
-            let evicted = async {
-                inactive.cancelled().await;
-                evicted_after_release.await;
-            };
+            let (is_active, activity) = watch::channel(true);
             tokio::select! {
-                proxied = relay::proxy(client, cell, &inactive) => Ok(proxied?),
-                () = evicted => Ok(()),
+                proxied = relay::proxy(client, cell, &is_active) => Ok(proxied?),
+                () = state.limits.follow_activity(&name, cluster_slot, &pending, client_ip, activity) => Ok(()),
+                () = pending.evicted() => Ok(()),
                 // The client reconnects and reaches another replica.
                 () = down.cancelled() => Err(RoutingError::CellDown { name, address }),
                 () = drained => Ok(()),

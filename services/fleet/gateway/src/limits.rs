@@ -1,11 +1,12 @@
 //! Connection limits: in total, for pending handshakes, and per cluster.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_net::eviction::EvictingPool;
+use base_net::eviction::{EvictingPool, EvictionTicket};
 use base_net::limiter::{KeyedLimiter, KeyedPermit};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 /// Upper bound for any configured limit. The kernel's buffers for this many connections take gigabytes.
 const MAX_CONNECTIONS: usize = 250_000;
@@ -19,8 +20,13 @@ const RESERVED_FILES: u64 = 1024;
 /// handful of connections, and a user fewer.
 const FREE_SLOTS_DIVISOR: usize = 8;
 
-/// Connections that a cluster is always allowed, as long as the gateway has free slots.
+/// Connections that a cluster is allowed in a nearly full gateway, as long as the gateway has free slots.
 const MIN_CONNECTIONS_PER_CLUSTER: usize = 64;
+
+/// A small gateway lowers that minimum to this fraction (1/32) of its slots, so that it takes eight clusters to fill
+/// its last quarter. A cluster still gets the handful that one node needs.
+const SMALL_GATEWAY_DIVISOR: usize = 32;
+const SMALL_GATEWAY_MIN_CONNECTIONS_PER_CLUSTER: usize = 8;
 
 /// Connections that a cluster is allowed until the gateway is three quarters full. It is more than a cell lets
 /// unauthenticated clients hold, so they cannot lock out the cluster's owner.
@@ -59,12 +65,52 @@ impl ConnectionLimits {
     pub(crate) fn new(max_connections: usize) -> ConnectionLimits {
         let max_connections = max_connections.clamp(1, MAX_CONNECTIONS);
         let max_pending = max_connections.div_ceil(PENDING_DIVISOR);
+        if max_connections < 2 * USUAL_MIN_CONNECTIONS_PER_CLUSTER {
+            tracing::warn!(
+                max_connections,
+                "the limit on open files is so low that anonymous connections can lock clients out of their cluster; \
+                 raise it to at least 5120"
+            );
+        }
         ConnectionLimits {
             max_connections,
             slots: Arc::new(Semaphore::new(max_connections)),
             pending: EvictingPool::new(max_pending),
             waiting: KeyedLimiter::new(1),
             per_cluster: KeyedLimiter::new(max_connections),
+        }
+    }
+
+    /// Waits for a slot for a newly accepted connection. A full gateway evicts a pending connection to make room.
+    pub(crate) async fn acquire_slot(&self) -> Option<OwnedSemaphorePermit> {
+        if self.slots.available_permits() == 0 {
+            self.pending.evict_one();
+        }
+        self.slots.clone().acquire_owned().await.ok()
+    }
+
+    /// Counts a routed connection against its cluster while it `is_active`, and as pending otherwise. Returns when
+    /// the sender of `is_active` is dropped.
+    ///
+    /// The cell may have closed an inactive connection. If that still counted against the cluster, a client could keep
+    /// the slots of connections that the cell has evicted.
+    pub(crate) async fn follow_activity(
+        &self,
+        name: &str,
+        mut cluster_slot: KeyedPermit<String>,
+        ticket: &EvictionTicket,
+        address: IpAddr,
+        mut is_active: watch::Receiver<bool>,
+    ) {
+        while is_active.wait_for(|active| !*active).await.is_ok() {
+            drop(cluster_slot);
+            ticket.enter(&self.pending, address);
+            if is_active.wait_for(|active| *active).await.is_err() {
+                return;
+            }
+            // Boxed, because every connection's future would otherwise have room for it.
+            cluster_slot = Box::pin(self.acquire_cluster_slot(name)).await;
+            ticket.leave();
         }
     }
 
@@ -83,14 +129,20 @@ impl ConnectionLimits {
     fn try_acquire_cluster_slot(&self, name: &str) -> Option<KeyedPermit<String>> {
         let free = self.slots.available_permits();
         let is_nearly_full = free <= self.max_connections / 4;
-        let min =
-            if is_nearly_full { MIN_CONNECTIONS_PER_CLUSTER } else { USUAL_MIN_CONNECTIONS_PER_CLUSTER };
+        let min = if is_nearly_full {
+            (self.max_connections / SMALL_GATEWAY_DIVISOR)
+                .clamp(SMALL_GATEWAY_MIN_CONNECTIONS_PER_CLUSTER, MIN_CONNECTIONS_PER_CLUSTER)
+        } else {
+            USUAL_MIN_CONNECTIONS_PER_CLUSTER
+        };
         self.per_cluster.try_acquire_up_to(name.to_owned(), min.max(free / FREE_SLOTS_DIVISOR))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
 
     #[test]
@@ -102,19 +154,54 @@ mod tests {
 
     #[test]
     fn many_greedy_clusters_leave_room_for_a_modest_one() {
-        let limits = ConnectionLimits::new(8_000);
-        let mut permits = Vec::new();
-        let mut take = |name: &str| {
-            let Some(share) = limits.try_acquire_cluster_slot(name) else { return false };
-            permits.push((limits.slots.clone().try_acquire_owned().expect("a slot"), share));
-            true
-        };
-        // With a fixed eighth each, eight clusters would take all slots.
-        for number in 0..20 {
-            while take(&format!("greedy-{number}")) {}
+        // With a fixed eighth each, eight clusters would fill the large gateway. With 64 each, two would fill the
+        // small one.
+        for (max_connections, greedy_clusters, expected) in
+            [(8_000, 20, MIN_CONNECTIONS_PER_CLUSTER), (256, 7, 8)]
+        {
+            let limits = ConnectionLimits::new(max_connections);
+            let mut permits = Vec::new();
+            let mut take = |name: &str| {
+                let Some(share) = limits.try_acquire_cluster_slot(name) else { return false };
+                permits.push((limits.slots.clone().try_acquire_owned().expect("a slot"), share));
+                true
+            };
+            for number in 0..greedy_clusters {
+                while take(&format!("greedy-{number}")) {}
+            }
+            for _ in 0..expected {
+                assert!(take("modest"), "none of {max_connections} slots is left for a small cluster");
+            }
         }
-        for _ in 0..MIN_CONNECTIONS_PER_CLUSTER {
-            assert!(take("modest"), "no slot is left for a small cluster");
+    }
+
+    #[tokio::test]
+    async fn only_a_full_gateway_evicts_for_a_slot() {
+        let limits = ConnectionLimits::new(8);
+        let ticket = EvictionTicket::new(&limits.pending, IpAddr::from([192, 0, 2, 1]));
+        let _slots: Vec<_> = (0..8).map(|_| limits.acquire_slot().now_or_never().unwrap()).collect();
+        assert!(ticket.evicted().now_or_never().is_none());
+        assert!(limits.acquire_slot().now_or_never().is_none());
+        assert!(ticket.evicted().now_or_never().is_some());
+    }
+
+    #[tokio::test]
+    async fn connection_is_evictable_only_while_it_is_inactive() {
+        for (changes, is_evictable) in [(&[][..], false), (&[false], true), (&[false, true], false)] {
+            let (limits, ticket) = (ConnectionLimits::new(8), EvictionTicket::default());
+            let (is_active, receiver) = watch::channel(true);
+            let (slot, address) =
+                (limits.try_acquire_cluster_slot("c1").unwrap(), IpAddr::from([192, 0, 2, 1]));
+            let mut following =
+                std::pin::pin!(limits.follow_activity("c1", slot, &ticket, address, receiver));
+            for change in changes {
+                is_active.send_replace(*change);
+                assert!(following.as_mut().now_or_never().is_none());
+            }
+            limits.pending.evict_one();
+            assert_eq!(ticket.evicted().now_or_never().is_some(), is_evictable, "{changes:?}");
+            let is_slot_free = limits.per_cluster.try_acquire_up_to("c1".to_owned(), 1).is_some();
+            assert_eq!(is_slot_free, is_evictable, "{changes:?}");
         }
     }
 

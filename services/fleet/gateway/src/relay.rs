@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::watch;
 
 /// Size of the copy buffer: one TLS record. A client that stops reading keeps one allocated.
 const BUFFER_BYTES: usize = 16 * 1024;
@@ -25,22 +25,22 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Copies bytes in both directions until the cell closes. A client that has shut down its write side may
 /// still be reading, but a cell that has closed reads nothing more.
 ///
-/// Cancels `inactive` when the cell has closed or the client has stopped reading.
+/// Sets `is_active` to false while the client does not read, and once the cell has closed.
 pub(crate) async fn proxy(
     mut client: TcpStream,
     mut cell: TcpStream,
-    inactive: &CancellationToken,
+    is_active: &watch::Sender<bool>,
 ) -> io::Result<()> {
     let (from_client, to_client) = client.split();
     let (from_cell, to_cell) = cell.split();
     tokio::pin! {
         let client_to_cell = copy(from_client, to_cell, None);
-        let cell_to_client = copy(from_cell, to_client, Some(inactive));
+        let cell_to_client = copy(from_cell, to_client, Some(is_active));
     }
     tokio::select! {
         ended = &mut cell_to_client => {
             ended?;
-            inactive.cancel();
+            is_active.send_replace(false);
             tokio::time::timeout(LINGER_TIMEOUT, client_to_cell).await.unwrap_or(Ok(()))
         }
         // After a failed write to the cell, its last response may still be on the way to the client.
@@ -54,12 +54,17 @@ pub(crate) async fn proxy(
     }
 }
 
-/// Copies until `source` ends, and then shuts `sink` down. Cancels `stalled` if `sink` stops accepting data.
+/// Copies until `source` ends, and then shuts `sink` down. `is_active` is false while `sink` accepts no data.
 async fn copy(
     source: ReadHalf<'_>,
     mut sink: WriteHalf<'_>,
-    stalled: Option<&CancellationToken>,
+    is_active: Option<&watch::Sender<bool>>,
 ) -> io::Result<()> {
+    let set_active = |active: bool| {
+        if let Some(is_active) = is_active {
+            is_active.send_replace(active);
+        }
+    };
     loop {
         source.readable().await?;
         let mut buffer = Vec::with_capacity(BUFFER_BYTES);
@@ -70,10 +75,9 @@ async fn copy(
                 match tokio::time::timeout(STALL_TIMEOUT, write.as_mut()).await {
                     Ok(written) => written?,
                     Err(_) => {
-                        if let Some(stalled) = stalled {
-                            stalled.cancel();
-                        }
+                        set_active(false);
                         write.await?;
+                        set_active(true);
                     }
                 }
             }
@@ -112,7 +116,7 @@ mod tests {
         let (mut client, client_here) = pair().await;
         let (mut cell, cell_here) = pair().await;
         let proxied =
-            tokio::spawn(async move { proxy(client_here, cell_here, &CancellationToken::new()).await });
+            tokio::spawn(async move { proxy(client_here, cell_here, &watch::Sender::new(true)).await });
         client.write_all(b"ask").await.unwrap();
         let mut request = [0; 3];
         cell.read_exact(&mut request).await.unwrap();
@@ -133,7 +137,7 @@ mod tests {
         let (mut client, client_here) = pair().await;
         let (mut cell, cell_here) = pair().await;
         let proxied =
-            tokio::spawn(async move { proxy(client_here, cell_here, &CancellationToken::new()).await });
+            tokio::spawn(async move { proxy(client_here, cell_here, &watch::Sender::new(true)).await });
         client.shutdown().await.unwrap();
         let mut request = Vec::new();
         cell.read_to_end(&mut request).await.unwrap();
@@ -149,7 +153,7 @@ mod tests {
     async fn copies_more_than_the_buffers_hold() {
         let (mut client, client_here) = pair().await;
         let (mut cell, cell_here) = pair().await;
-        tokio::spawn(async move { proxy(client_here, cell_here, &CancellationToken::new()).await });
+        tokio::spawn(async move { proxy(client_here, cell_here, &watch::Sender::new(true)).await });
         let sent: Vec<u8> = (0..=250).cycle().take(4 << 20).collect();
         let mut received = vec![0; sent.len()];
         tokio::try_join!(cell.write_all(&sent), client.read_exact(&mut received)).unwrap();
@@ -157,27 +161,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn client_that_lingers_or_does_not_read_becomes_inactive() {
+    async fn client_is_inactive_while_it_lingers_or_does_not_read() {
         for cell_closes in [true, false] {
-            let (_client, client_here) = pair().await;
+            let (mut client, client_here) = pair().await;
             let (mut cell, cell_here) = pair().await;
-            let inactive = CancellationToken::new();
-            let run_cell = async move {
+            let (is_active, mut activity) = watch::channel(true);
+            tokio::spawn(async move { proxy(client_here, cell_here, &is_active).await });
+            tokio::spawn(async move {
                 if !cell_closes {
                     while cell.write_all(&[0; BUFFER_BYTES]).await.is_ok() {}
                 }
-                drop(cell);
-                std::future::pending::<()>().await;
-            };
+            });
             tokio::time::pause();
-            tokio::select! {
-                biased;
-                () = inactive.cancelled() => {}
-                () = run_cell => {}
-                ended = proxy(client_here, cell_here, &inactive) => ended.unwrap(),
-            }
-            assert!(inactive.is_cancelled(), "{cell_closes}");
+            activity.wait_for(|active| !*active).await.unwrap();
             tokio::time::resume();
+            if !cell_closes {
+                tokio::spawn(async move { tokio::io::copy(&mut client, &mut tokio::io::sink()).await });
+                let resumed =
+                    tokio::time::timeout(Duration::from_secs(60), activity.wait_for(|active| *active));
+                assert!(
+                    resumed.await.is_ok_and(|active| active.is_ok()),
+                    "a client that reads again stays inactive"
+                );
+            }
         }
     }
 }
