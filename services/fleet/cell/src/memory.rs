@@ -74,6 +74,8 @@ const RESTART_BACKOFF: ExponentialBackoff =
 /// The clusters' shares and the latest sample of their memory.
 pub(crate) struct MemoryMonitor {
     default_budget_bytes: u64,
+    /// True if the operator chose `default_budget_bytes`. A dedicated cell otherwise derives it from its total.
+    is_budget_configured: bool,
     /// The share of every cluster on this cell. It exists before the cluster's store is loaded, and until the
     /// cluster is removed.
     shares: Mutex<BTreeMap<ClusterId, TenantShare>>,
@@ -94,8 +96,10 @@ struct MemorySample {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Suspects {
+    /// See [`MemoryMonitor::culprit`].
     culprit: Option<ClusterId>,
-    oom_victim: Option<ClusterId>,
+    /// See [`MemoryMonitor::oom_suspect`].
+    oom_suspect: Option<ClusterId>,
 }
 
 /// The cell's reaction to its memory use.
@@ -177,6 +181,7 @@ impl MemoryMonitor {
         let total_bytes = resources::memory_total_bytes(limit_bytes).unwrap_or(u64::MAX);
         Arc::new(MemoryMonitor {
             default_budget_bytes: default_budget_bytes.unwrap_or(DEFAULT_BUDGET_BYTES),
+            is_budget_configured: default_budget_bytes.is_some(),
             shares: Mutex::default(),
             removed: Mutex::default(),
             sample: Mutex::new(MemorySample {
@@ -221,9 +226,10 @@ impl MemoryMonitor {
         self.suspects(Instant::now()).culprit
     }
 
-    /// Returns the largest cluster while this process is so large that the kernel may kill it.
-    pub(crate) fn likely_oom_victim(&self) -> Option<ClusterId> {
-        self.suspects(Instant::now()).oom_victim
+    /// Returns the cluster to blame if the kernel kills this process now. It is `None` while that is unlikely, or if
+    /// no cluster is large enough to be the cause.
+    pub(crate) fn oom_suspect(&self) -> Option<ClusterId> {
+        self.suspects(Instant::now()).oom_suspect
     }
 
     fn suspects(&self, now: Instant) -> Suspects {
@@ -246,20 +252,31 @@ impl MemoryMonitor {
         }
         let resident_bytes = sample.resident_bytes + accounted_bytes.saturating_sub(sample.accounted_bytes);
         if resident_bytes > percent(sample.total_bytes, CRITICAL_PERCENT) {
-            // Include the clusters that are being opened.
-            let shares = self.shares.lock();
-            let candidates = shares.iter().filter(|(id, _)| !store_only.contains(id));
-            let largest = candidates.map(|(id, share)| (share.memory().allocated_bytes(), *id)).max();
-            suspects.oom_victim = largest.map(|(_, id)| id);
-            // A restart without a small cluster would not help a cell that has too many of them.
-            let is_large =
-                largest.is_some_and(|(bytes, _)| bytes > SMALL_CLUSTER_BYTES.max(sample.total_bytes / 20));
-            if is_large && resident_bytes > percent(sample.total_bytes, EXHAUSTED_PERCENT) {
-                suspects.culprit = suspects.culprit.or(suspects.oom_victim);
+            suspects.oom_suspect = self.largest_consumer(&store_only, resident_bytes, sample.total_bytes);
+            if resident_bytes > percent(sample.total_bytes, EXHAUSTED_PERCENT) {
+                suspects.culprit = suspects.culprit.or(suspects.oom_suspect);
             }
         }
         sample.last_scan = Some((now, suspects));
         suspects
+    }
+
+    /// Returns the largest cluster that is not `excluded`, if its size explains the cell's lack of memory.
+    ///
+    /// A restart without a small cluster would not help a cell that has too many of them. Nor would it help if more
+    /// memory belongs to no cluster, as after a leak.
+    fn largest_consumer(
+        &self,
+        excluded: &[ClusterId],
+        resident_bytes: u64,
+        total_bytes: u64,
+    ) -> Option<ClusterId> {
+        // Unlike the sample, the shares include the clusters that are being opened.
+        let shares = self.shares.lock();
+        let sizes = || shares.iter().map(|(id, share)| (share.memory().allocated_bytes(), *id));
+        let unaccounted_bytes = resident_bytes.saturating_sub(sizes().map(|(bytes, _)| bytes).sum());
+        let (bytes, id) = sizes().filter(|(_, id)| !excluded.contains(id)).max()?;
+        (bytes > SMALL_CLUSTER_BYTES.max(total_bytes / 20).max(unaccounted_bytes)).then_some(id)
     }
 
     /// Stores a new sample and plans the limits from it.
@@ -331,7 +348,8 @@ impl std::fmt::Debug for MemoryMonitor {
 impl CellState {
     /// Returns the cluster's configured budget. Its limit is lower while the cell sheds load.
     pub(crate) fn memory_budget_bytes(&self, hosted: &HostedCluster) -> u64 {
-        let dedicated_total_bytes = self.dedicated.then(|| self.memory.sample.lock().total_bytes);
+        let follows_total = self.dedicated && !self.memory.is_budget_configured;
+        let dedicated_total_bytes = follows_total.then(|| self.memory.sample.lock().total_bytes);
         budget_bytes(hosted.group().space(), self.memory.default_budget_bytes, dedicated_total_bytes)
     }
 

@@ -99,9 +99,9 @@ fn watch(cell: &Arc<CellState>, runtime: &Handle, stall_timeout: Duration, stop:
             let work = running.map_or(RunningWork { cluster, activity: None }, |long| long.work);
             exit_after_fault(cell, Cause::OutOfMemory, work, None);
         }
-        let victim = cell.memory.likely_oom_victim();
-        if std::mem::replace(&mut suspect, victim) != victim {
-            cell.faults.write_suspect(victim, cell.clock.now().as_millisecond());
+        let current = cell.memory.oom_suspect();
+        if std::mem::replace(&mut suspect, current) != current {
+            cell.faults.write_suspect(current, cell.clock.now().as_millisecond());
         }
     }
     if suspect.is_some() {

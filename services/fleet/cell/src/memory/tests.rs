@@ -271,29 +271,37 @@ fn budget_follows_the_setting_the_quota_and_the_cell() {
 
 #[test]
 fn only_a_runaway_or_the_largest_cluster_of_an_exhausted_cell_is_blamed() {
-    // In MiB, with a budget of 100 and a total of 1,000. The cluster grows after the sample. Its pages are never
-    // touched, so the test needs little real memory.
-    for (case, resident, growth, is_reading_backup, is_culprit, is_victim) in [
-        ("over its budget", 100, 400, false, false, false),
-        ("far over its budget", 100, 640, false, true, false),
-        ("a large restore", 100, 640, true, false, false),
-        ("a nearly full cell", 800, 110, false, false, true),
-        ("an exhausted cell", 800, 160, false, true, true),
-        ("a cell full of small clusters", 990, 10, false, false, true),
+    // In MiB, with a budget of 100 and a total of 1,000. Each neighbor uses 50, and the cluster grows after the
+    // sample. The pages are never touched, so the test needs little real memory.
+    for (case, resident, neighbors, growth, is_reading_backup, is_culprit, is_oom_suspect) in [
+        ("over its budget", 100, 1, 400, false, false, false),
+        ("far over its budget", 100, 1, 640, false, true, false),
+        ("a large restore", 100, 1, 640, true, false, false),
+        ("a nearly full cell", 800, 15, 110, false, false, true),
+        ("an exhausted cell", 800, 15, 160, false, true, true),
+        ("a cell full of small clusters", 990, 19, 10, false, false, false),
+        ("most memory belongs to no cluster", 800, 1, 160, false, false, false),
     ] {
         let (monitor, space) =
             (MemoryMonitor::new(None, None), Arc::new(KeySpace::new(KeySpaceLimits::DEFAULT)));
-        let [cluster, neighbor] = [(); 2].map(|()| {
+        let open_cluster = || {
             let id = ClusterId::generate();
             ClusterMemory::new(id, &monitor.share(id), &space)
-        });
+        };
+        let allocate = |cluster: &ClusterMemory, mib: usize| {
+            cluster.account.run(|| black_box(Vec::<u8>::with_capacity((mib << 20) - 64)))
+        };
+        let mut clusters: Vec<_> = std::iter::repeat_with(open_cluster).take(neighbors).collect();
+        let _neighbor_blocks: Vec<_> = clusters.iter().map(|neighbor| allocate(neighbor, 50)).collect();
+        let cluster = open_cluster();
         cluster.budget_bytes.store(100 * MIB, Relaxed);
-        monitor.record(vec![cluster.clone(), neighbor], 1000 * MIB, resident * MIB);
+        clusters.push(cluster.clone());
+        monitor.record(clusters, 1000 * MIB, resident * MIB);
         let _read = is_reading_backup.then(|| cluster.begin_backup_read());
-        let _block = cluster.account.run(|| black_box(Vec::<u8>::with_capacity((growth << 20) - 64)));
+        let _block = allocate(&cluster, growth);
         let expected = Suspects {
             culprit: is_culprit.then_some(cluster.id),
-            oom_victim: is_victim.then_some(cluster.id),
+            oom_suspect: is_oom_suspect.then_some(cluster.id),
         };
         assert_eq!(monitor.suspects(Instant::now()), expected, "{case}");
     }
