@@ -279,15 +279,13 @@ impl GarbageCollector {
     ) -> ReconcilePlan {
         let mut plan = ReconcilePlan::empty();
         let uid = object.header.uid.to_string();
+        let waiting = dependents_waiting_for(cache, object);
         let mut blocked = false;
         for (dependent_key, dependent) in cache.owned_by(&object.header.uid) {
-            let blocks = blocks_owner_deletion(dependent, &object.header.uid);
+            let blocks = blocking_references(dependent).any(|reference| reference.uid == uid);
             blocked |= blocks;
             // Owners in a cycle would wait for each other forever, so unblock one of them.
-            if blocks
-                && is_deleting_in_foreground(dependent)
-                && waits_for(cache, dependent, &object.header.uid)
-            {
+            if blocks && waiting.contains(&dependent.header.uid) {
                 plan.push(stop_blocking(cache, dependent_key.resource, dependent, &uid));
             }
         }
@@ -322,31 +320,32 @@ fn has_finalizer(object: &Object, finalizer: &str) -> bool {
     object.header.finalizers.iter().any(|name| &**name == finalizer)
 }
 
-/// Returns true if the foreground deletion of `object` waits, directly or indirectly, for the object with
-/// `uid`.
-fn waits_for(cache: &InformerCache, object: &Object, uid: &Uuid) -> bool {
-    let mut visited = HashSet::new();
-    let mut stack = vec![object.header.uid];
-    while let Some(owner) = stack.pop() {
+/// Returns the direct and indirect dependents of `object` whose foreground deletion in turn waits for `object`.
+/// Each owner reference is followed at most once in each direction.
+fn dependents_waiting_for(cache: &InformerCache, object: &Object) -> HashSet<Uuid> {
+    let (mut visited, mut candidates) = (HashSet::new(), HashMap::new());
+    let mut owners = vec![object.header.uid];
+    while let Some(owner) = owners.pop() {
         for (_, dependent) in cache.owned_by(&owner) {
-            if !blocks_owner_deletion(dependent, &owner) || dependent.header.deleting_since.is_none() {
-                continue;
-            }
-            if dependent.header.uid == *uid {
-                return true;
-            }
-            if has_finalizer(dependent, FOREGROUND) && visited.insert(dependent.header.uid) {
-                stack.push(dependent.header.uid);
+            if visited.insert(dependent.header.uid) && is_deleting_in_foreground(dependent) {
+                candidates.insert(dependent.header.uid.to_string(), dependent.clone());
+                owners.push(dependent.header.uid);
             }
         }
     }
-    false
+    let mut waiting = HashSet::new();
+    let mut blocked: Vec<Arc<Object>> =
+        blocking_references(object).filter_map(|reference| candidates.remove(&reference.uid)).collect();
+    while let Some(owner) = blocked.pop() {
+        waiting.insert(owner.header.uid);
+        blocked.extend(blocking_references(&owner).filter_map(|reference| candidates.remove(&reference.uid)));
+    }
+    waiting
 }
 
-fn blocks_owner_deletion(dependent: &Object, owner: &Uuid) -> bool {
-    let uid = owner.to_string();
-    let mut owners = dependent.header.owners.iter();
-    owners.any(|owner| owner.uid == uid && owner.block_owner_deletion == Some(true))
+/// Returns the references to the owners whose foreground deletion waits for `dependent`.
+fn blocking_references(dependent: &Object) -> impl Iterator<Item = &OwnerReference> {
+    dependent.header.owners.iter().filter(|reference| reference.block_owner_deletion == Some(true))
 }
 
 fn enqueue_deleting_owners(cache: &InformerCache, object: &Object, enqueue: &mut dyn FnMut(ObjectKey)) {

@@ -78,3 +78,23 @@ fn unlistable_resource_blocks_only_orphan_deletion() {
         assert_eq!(fixture.reconcile_without_sync(SECRETS, "owner"), expected);
     }
 }
+
+#[test]
+fn foreground_deletion_unblocks_only_the_dependent_in_a_cycle() {
+    for (is_cycle_blocking, expected) in [(true, "patch secrets b"), (false, "")] {
+        let mut fixture = ControllerFixture::new(GarbageCollector::default());
+        let owners = [("a", "c"), ("b", "a"), ("c", "b"), ("outside", "a")];
+        for (name, _) in owners {
+            fixture.put(SECRETS, name, json!({}));
+        }
+        for (name, owner) in owners {
+            let mut reference = fixture.owner_references(SECRETS, owner)[0].clone();
+            reference["blockOwnerDeletion"] = json!(is_cycle_blocking || name != "c");
+            fixture.edit(SECRETS, name, owned(&[&reference]));
+        }
+        for (name, _) in owners {
+            fixture.delete(SECRETS, name, PropagationPolicy::Foreground);
+        }
+        assert_eq!(fixture.reconcile(SECRETS, "a"), expected);
+    }
+}
