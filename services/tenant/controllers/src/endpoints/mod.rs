@@ -13,7 +13,7 @@ pub(crate) mod mirror;
 pub(crate) mod peers;
 pub(crate) mod slices;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use api_helpers::is_sidecar;
@@ -32,6 +32,9 @@ use crate::workloads::pods::PodView;
 /// that resolve a named port differently need separate slices, so a few megabytes of objects could otherwise
 /// produce gigabytes.
 const MAX_REPEATED_BYTES: usize = 4 << 20;
+/// Maximum number of ports in all slices of one Service, which is upstream's limit for one slice. A decoded port takes
+/// about 700 bytes, and a reconcile holds up to four copies of it.
+const MAX_REPEATED_PORTS: usize = 20_000;
 
 /// The parsed selectors of all Services, to find the Services that a pod change affects without parsing them.
 #[derive(Default)]
@@ -113,6 +116,13 @@ pub(crate) struct ServicePort {
     pub target_port: Option<Value>,
 }
 
+impl ServicePort {
+    /// Returns the name and the protocol of the container port, if the target port is a name.
+    fn named_target(&self) -> Option<(&str, &str)> {
+        Some((self.target_port.as_ref()?.as_str()?, self.protocol.as_deref().unwrap_or("TCP")))
+    }
+}
+
 impl ServiceSpec {
     pub fn from_service(service: &Object) -> ServiceSpec {
         #[derive(Deserialize, Default)]
@@ -164,7 +174,9 @@ pub(crate) fn backends(
     let selector = selector.ok_or_else(ReconcilePlan::empty)?;
     let label_bytes: usize =
         (&service.header.labels).into_iter().map(|(key, value)| key.len() + value.len()).sum();
-    let mut repeated_bytes = 0;
+    let (mut repeated_bytes, mut repeated_ports) = (0, 0);
+    let targets: HashSet<(&str, &str)> =
+        spec.ports.iter().flatten().filter_map(ServicePort::named_target).collect();
     let namespace = service.header.namespace.as_deref().unwrap_or_default();
     let (mut backends, mut port_sets) = (Vec::new(), HashMap::new());
     for pod in cache.select(res::PODS, namespace, &selector) {
@@ -173,24 +185,28 @@ pub(crate) fn backends(
         if view.is_terminated() || ips.is_empty() {
             continue;
         }
-        let list = resolve_ports(spec, pod);
-        if list.is_empty() && spec.ports.as_ref().is_some_and(|ports| !ports.is_empty()) {
+        // A Service can have a thousand ports, so they are resolved once for all pods with the same numbers.
+        let mut is_new = false;
+        let ports: &Arc<EndpointPorts> =
+            port_sets.entry(named_ports(pod, &targets)).or_insert_with_key(|named| {
+                is_new = true;
+                let list = resolve_ports(spec, named);
+                Arc::new(EndpointPorts { text: serde_json::to_string(&list).unwrap_or_default(), list })
+            });
+        if ports.list.is_empty() && spec.ports.as_ref().is_some_and(|ports| !ports.is_empty()) {
             continue;
         }
-        let text = serde_json::to_string(&list).unwrap_or_default();
-        if backends.len() % slices::MAX_ENDPOINTS_PER_SLICE == 0 || !port_sets.contains_key(&text) {
-            repeated_bytes += label_bytes + text.len();
+        if is_new || backends.len() % slices::MAX_ENDPOINTS_PER_SLICE == 0 {
+            repeated_bytes += label_bytes + ports.text.len();
+            repeated_ports += ports.list.len();
         }
-        if repeated_bytes > MAX_REPEATED_BYTES {
+        if repeated_bytes > MAX_REPEATED_BYTES || repeated_ports > MAX_REPEATED_PORTS {
             let regarding = convert::involved_object(&cache.catalog().get(res::SERVICES).gvk, service);
             let text = "its endpoints would be too large: give the Service fewer ports or labels, or its pods the same port numbers";
             let warning =
                 ReconcileAction::Event(regarding, EventText::warning("FailedToUpdateEndpoint", text));
             return Err(ReconcilePlan { actions: vec![warning], requeue_after: None });
         }
-        let ports: &Arc<EndpointPorts> = port_sets
-            .entry(text)
-            .or_insert_with_key(|text| Arc::new(EndpointPorts { list, text: text.clone() }));
         let node = cache.get(res::NODES, "", view.node());
         let in_subdomain = view.spec.subdomain.as_deref() == Some(&*service.header.name);
         backends.push(ServiceBackend {
@@ -209,10 +225,7 @@ pub(crate) fn backends(
     Ok(backends)
 }
 
-fn resolve_ports(spec: &ServiceSpec, pod: &Object) -> Vec<Value> {
-    let by_name = spec.ports.iter().flatten().any(|port| matches!(port.target_port, Some(Value::String(_))));
-    let pod_spec = by_name.then(|| pod.field("spec")).flatten().unwrap_or_default();
-    let named = named_ports(&pod_spec);
+fn resolve_ports(spec: &ServiceSpec, named: &NamedPorts) -> Vec<Value> {
     let mut resolved = Vec::new();
     for port in spec.ports.iter().flatten() {
         let protocol = port.protocol.as_deref().unwrap_or("TCP");
@@ -221,7 +234,7 @@ fn resolve_ports(spec: &ServiceSpec, pod: &Object) -> Vec<Value> {
             Some(Value::Number(number)) if number.as_i64() == Some(0) => Some(port.port),
             Some(Value::Number(number)) => number.as_i64(),
             // `None` when the pod has no port of that name.
-            Some(Value::String(name)) => named.get(&(name.as_str(), protocol)).copied().flatten(),
+            Some(Value::String(name)) => named.get(&(name.clone(), protocol.to_owned())).copied(),
             Some(_) => None,
         };
         let Some(number) = number else { continue };
@@ -235,15 +248,24 @@ fn resolve_ports(spec: &ServiceSpec, pod: &Object) -> Vec<Value> {
     resolved
 }
 
-/// Returns container port numbers by name and protocol. The first of several duplicates wins.
-fn named_ports(spec: &Value) -> HashMap<(&str, &str), Option<i64>> {
+/// Container port numbers by name and protocol.
+type NamedPorts = BTreeMap<(String, String), i64>;
+
+/// Returns the pod's ports whose name and protocol are in `targets`. The first of several duplicates wins.
+fn named_ports(pod: &Object, targets: &HashSet<(&str, &str)>) -> NamedPorts {
+    let mut named = NamedPorts::new();
+    if targets.is_empty() {
+        return named;
+    }
+    let spec = pod.field("spec").unwrap_or_default();
     let list = |field: &str| spec[field].as_array().into_iter().flatten();
     let containers = list("containers").chain(list("initContainers").filter(|item| is_sidecar(*item)));
-    let mut named = HashMap::new();
     for port in containers.flat_map(|container| container["ports"].as_array().into_iter().flatten()) {
-        if let Some(name) = port["name"].as_str() {
-            let protocol = port["protocol"].as_str().unwrap_or("TCP");
-            named.entry((name, protocol)).or_insert_with(|| port["containerPort"].as_i64());
+        let protocol = port["protocol"].as_str().unwrap_or("TCP");
+        if let (Some(name), Some(number)) = (port["name"].as_str(), port["containerPort"].as_i64())
+            && targets.contains(&(name, protocol))
+        {
+            named.entry((name.to_owned(), protocol.to_owned())).or_insert(number);
         }
     }
     named

@@ -156,7 +156,7 @@ type SubsetParts = (Vec<Value>, Vec<Value>, Vec<Value>);
 fn subsets(backends: &[ServiceBackend], spec: &ServiceSpec) -> Vec<Value> {
     let families = spec.families();
     let family = families.first().copied().unwrap_or("IPv4");
-    let mut groups: BTreeMap<String, SubsetParts> = BTreeMap::new();
+    let mut groups: BTreeMap<&str, SubsetParts> = BTreeMap::new();
     for backend in backends {
         let Some(ip) = backend.ips.iter().find(|ip| is_family(ip, family)) else { continue };
         let mut address = json!({"ip": ip, "targetRef": backend.target});
@@ -166,17 +166,8 @@ fn subsets(backends: &[ServiceBackend], spec: &ServiceSpec) -> Vec<Value> {
         if let Some(hostname) = &backend.hostname {
             address["hostname"] = json!(hostname);
         }
-        let mut ports = backend.ports.list.clone();
-        for port in &mut ports {
-            // Endpoints omit an empty port name, whereas EndpointSlices include it.
-            if port["name"] == ""
-                && let Some(port) = port.as_object_mut()
-            {
-                port.remove("name");
-            }
-        }
-        ports.sort_by_key(ToString::to_string);
-        let group = groups.entry(json!(ports).to_string()).or_insert_with(|| (ports, Vec::new(), Vec::new()));
+        let new_group = || (sorted_ports(&backend.ports.list), Vec::new(), Vec::new());
+        let group = groups.entry(backend.ports.text.as_str()).or_insert_with(new_group);
         if backend.ready || spec.publish_not_ready_addresses {
             group.1.push(address);
         } else {
@@ -184,9 +175,11 @@ fn subsets(backends: &[ServiceBackend], spec: &ServiceSpec) -> Vec<Value> {
         }
     }
     let mut subsets = Vec::new();
-    for (ports, mut ready, mut unready) in groups.into_values() {
-        ready.sort_by_key(|address| address["ip"].to_string());
-        unready.sort_by_key(|address| address["ip"].to_string());
+    let mut groups: Vec<SubsetParts> = groups.into_values().collect();
+    groups.sort_by_cached_key(|(ports, ..)| json!(ports).to_string());
+    for (ports, mut ready, mut unready) in groups {
+        ready.sort_by_cached_key(|address| address["ip"].to_string());
+        unready.sort_by_cached_key(|address| address["ip"].to_string());
         let mut subset = Map::new();
         for (field, list) in [("addresses", ready), ("notReadyAddresses", unready), ("ports", ports)] {
             if !list.is_empty() {
@@ -196,6 +189,21 @@ fn subsets(backends: &[ServiceBackend], spec: &ServiceSpec) -> Vec<Value> {
         subsets.push(Value::Object(subset));
     }
     subsets
+}
+
+/// Converts the ports of an EndpointSlice to those of a subset.
+fn sorted_ports(ports: &[Value]) -> Vec<Value> {
+    let mut ports = ports.to_vec();
+    for port in &mut ports {
+        // Endpoints omit an empty port name, whereas EndpointSlices include it.
+        if port["name"] == ""
+            && let Some(port) = port.as_object_mut()
+        {
+            port.remove("name");
+        }
+    }
+    ports.sort_by_cached_key(ToString::to_string);
+    ports
 }
 
 #[cfg(test)]

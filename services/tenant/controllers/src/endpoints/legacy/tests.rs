@@ -27,3 +27,22 @@ fn endpoints_track_pods_and_are_deleted_with_service() {
     fixture.reconcile_until_idle();
     assert!(fixture.names(ENDPOINTS).is_empty());
 }
+
+#[test]
+fn ports_are_limited_by_their_number_of_copies() {
+    for (distinct_numbers, expected) in [(1, "create endpoints web"), (21, "")] {
+        let mut fixture = service(EndpointsController::default(), 21);
+        for index in 0..distinct_numbers {
+            let containers = json!([{"ports": [{"name": "http", "containerPort": 1 + index}]}]);
+            fixture.edit_without_sync(
+                PODS,
+                &format!("p{index}"),
+                json!({"spec": {"containers": containers}}),
+            );
+        }
+        let port = |number: u32| json!({"name": format!("p{number}"), "port": number, "targetPort": "http"});
+        fixture.edit(SERVICES, "web", json!({"spec": {"ports": (1..=1000).map(port).collect::<Vec<_>>()}}));
+        assert_eq!(fixture.reconcile(SERVICES, "web"), expected);
+        assert_eq!(fixture.events.len(), usize::from(expected.is_empty()), "{:?}", fixture.events);
+    }
+}
