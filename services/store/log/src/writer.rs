@@ -37,6 +37,9 @@ const LAZY_SYNC_DELAY: Duration = Duration::from_secs(1);
 /// Number of segments that are kept even if they contain little live data. Freeing them would cost more than
 /// it gains.
 const SLACK_SEGMENTS: u64 = 4;
+/// A segment is copied forward in this many steps at most, with the queued writes in between. With the default segment
+/// size, a step takes as long as a full batch.
+const COPY_STEPS_PER_SEGMENT: u32 = 8;
 const END_MARKER_BYTES: usize = frame::frame_size(0);
 
 pub(crate) struct LogWriter {
@@ -373,7 +376,7 @@ impl LogWriter {
     /// `SLACK_SEGMENTS`. On a full disk, no slack is allowed.
     async fn collect_garbage(&mut self) -> Result<(), Arc<DiskFailure>> {
         loop {
-            let (oldest, live_records, batches) = {
+            let (oldest, mut live_records, batches) = {
                 let mut state = self.shared.state.lock();
                 let Some(oldest) = self.segment_to_free(&state).filter(|_| self.gc_enabled) else {
                     return Ok(());
@@ -384,6 +387,10 @@ impl LogWriter {
                 state.urgent = false;
                 (oldest, live, state.queue.take_all())
             };
+            // The rest is looked up again in the next step, because the writes in between may make it obsolete.
+            let step_len = copy_step_len(&live_records, self.shared.config.segment_bytes);
+            let is_last_step = step_len == live_records.len();
+            live_records.truncate(step_len);
             let mut copies = Vec::with_capacity(live_records.len());
             for live in live_records {
                 match self.copy_forward_frame(&oldest, live) {
@@ -410,9 +417,11 @@ impl LogWriter {
             self.write_frames(copies).await?;
             let mut state = self.shared.state.lock();
             state.stats.copied_bytes += copied as u64;
-            state.index.segments.remove(&oldest.number);
-            drop(state);
-            self.release_segment(oldest.number);
+            if is_last_step {
+                state.index.segments.remove(&oldest.number);
+                drop(state);
+                self.release_segment(oldest.number);
+            }
         }
     }
 
@@ -475,6 +484,16 @@ impl LogWriter {
             );
         }
     }
+}
+
+/// Returns how many of `records` to copy forward in one step: at least one, unless there is none.
+fn copy_step_len(records: &[LiveRecord], segment_bytes: u32) -> usize {
+    let mut bytes = 0;
+    let fills_step = |record: &LiveRecord| {
+        bytes += record.indexed.size;
+        bytes >= segment_bytes / COPY_STEPS_PER_SEGMENT
+    };
+    records.iter().position(fills_step).map_or(records.len(), |last| last + 1)
 }
 
 /// Makes the last batch and its segment's name durable. They may exist only in the page cache, and later

@@ -414,6 +414,37 @@ fn old_segments_are_freed_and_live_records_are_copied_forward() {
 }
 
 #[test]
+fn writes_do_not_wait_for_a_whole_segment_to_be_copied() {
+    const LIVE_ENTRIES: u64 = 20;
+    /// Keeps one write of `group(1)` queued, and reports the bytes copied so far whenever one is durable.
+    fn keep_writing(log: &WriteAheadLog, index: u64, copied: mpsc::Sender<u64>) {
+        let changes = vec![entry(1, index, &[b'x'; 100]), LogChange::PurgeTo(LogPosition { term: 1, index })];
+        let next = log.clone();
+        let done = move |_| {
+            if copied.send(next.stats().copied_bytes).is_ok() && index < 300 {
+                keep_writing(&next, index + 1, copied);
+            }
+        };
+        log.submit(group(1), changes, SyncUrgency::Now, done).expect("queued");
+    }
+    let files = MemoryFiles::new();
+    let log = open(&files);
+    commit(&log, group(9), (0..LIVE_ENTRIES).map(|index| entry(1, index, &[b'q'; 100])).collect())
+        .expect("durable");
+    let (sender, receiver) = mpsc::channel();
+    keep_writing(&log, 0, sender);
+    let copied: Vec<u64> = receiver.iter().collect();
+    assert!(copied[copied.len() - 1] > LIVE_ENTRIES * 100, "{copied:?}");
+    assert!(
+        copied.windows(2).all(|pair| pair[1] - pair[0] < u64::from(CONFIG.segment_bytes) / 4),
+        "{copied:?}"
+    );
+    log.close();
+    let reopened = open(&files.crash(CrashMode::Lost));
+    assert_eq!(reopened.read(group(9), 0..u64::MAX).expect("readable").len() as u64, LIVE_ENTRIES);
+}
+
+#[test]
 fn one_sync_serves_all_groups() {
     let directory = tempfile::tempdir().expect("a directory");
     let files = Arc::new(OsFiles::open(directory.path()).expect("open"));
