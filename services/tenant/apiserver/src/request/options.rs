@@ -159,10 +159,10 @@ pub fn delete(query: &QueryParams, body: Option<&Value>) -> Result<(DeleteOption
             orphan = query.non_empty("orphanDependents").map(|_| query.flag("orphanDependents"));
             policy = query.get("propagationPolicy").map(str::to_owned);
             options.grace_period_seconds = query.int("gracePeriodSeconds")?;
-            options.uid = query.get("uid").map(str::to_owned);
-            // For `deletecollection`, this parameter also becomes a precondition, although the client
-            // probably meant it for the list.
-            options.resource_version = query.get("resourceVersion").map(str::to_owned);
+            options.uid = query.non_empty("uid").map(str::to_owned);
+            // For `deletecollection`, this parameter applies to the list and is also a precondition for each object.
+            // Upstream does the same (`Convert_url_Values_To_v1_DeleteOptions`), and ignores empty values.
+            options.resource_version = query.non_empty("resourceVersion").map(str::to_owned);
         }
     }
     let field = FieldPath::new("propagationPolicy");
@@ -241,6 +241,18 @@ mod tests {
                 expected.map_err(str::to_owned),
                 "{raw}"
             );
+        }
+    }
+
+    #[test]
+    fn query_sets_delete_preconditions_only_without_a_body() {
+        for (raw, body, expected) in [
+            ("uid=7&resourceVersion=7", None, Some("7")),
+            ("uid=&resourceVersion=", None, None),
+            ("uid=7&resourceVersion=7", Some(serde_json::json!({})), None),
+        ] {
+            let (options, _) = delete(&QueryParams::parse(Some(raw)), body.as_ref()).unwrap();
+            assert_eq!([options.uid.as_deref(), options.resource_version.as_deref()], [expected; 2], "{raw}");
         }
     }
 
