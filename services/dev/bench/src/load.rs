@@ -268,7 +268,7 @@ pub fn pod(number: usize) -> Value {
     json!({
         "metadata": {"name": format!("p{number}"), "labels": {"app": "many", "number": format!("{number}")}},
         "spec": {
-            "schedulerName": "nobody",
+            "schedulerName": "no-such-scheduler",
             "containers": [{
                 "name": "main",
                 "image": "roadstead.local/demo:1",
