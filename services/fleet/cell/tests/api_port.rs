@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use base_handover::preamble::{CLOSE, PROBE, PROBE_FULL, PROBE_READY};
 use base_handover::proxy_protocol;
-use base_ids::{CellId, ClusterId};
-use fleet_model::fleet::FleetRole;
-use fleet_rpc::cell_client::CellClient;
-use fleet_rpc::{AssignClusterRequest, Assignment, IssueTokenRequest};
+use base_ids::ClusterId;
+use fleet_model::usage::ClusterUsage;
+use fleet_rpc::{AssignClusterRequest, Assignment, GetUsageRequest, IssueTokenRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-use crate::{TestCell, identity, start_cell, start_cell_with_limit};
+use crate::{TestCell, start_cell, start_cell_with};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 const CLUSTER_INFO: &str = "/api/v1/namespaces/kube-public/configmaps/cluster-info";
@@ -51,14 +50,43 @@ impl TestCluster {
             hibernated,
             ..Assignment::default()
         };
-        let manager = identity(&self.fixture.ca, FleetRole::Manager, CellId::generate());
         let request = AssignClusterRequest { assignment: Some(assignment) };
-        CellClient::new(self.fixture.channel(&manager))
-            .assign_cluster(request)
-            .await
-            .unwrap()
-            .into_inner()
-            .ca_pem
+        self.fixture.manager().assign_cluster(request).await.unwrap().into_inner().ca_pem
+    }
+
+    /// Returns a token for a user without roles. This wakes the cluster.
+    async fn issue_token(&self) -> String {
+        let request = IssueTokenRequest {
+            cluster_id: self.id.to_string(),
+            user: "ann".to_owned(),
+            groups: Vec::new(),
+            lifetime_seconds: 600,
+        };
+        self.fixture.manager().issue_token(request).await.unwrap().into_inner().token
+    }
+
+    async fn is_hibernated(&self) -> bool {
+        let usage =
+            self.fixture.manager().get_usage(GetUsageRequest { cluster_id: self.id.to_string() }).await;
+        // Only an open cluster reports its budget. The call can fail while the cluster closes.
+        usage.is_ok_and(|usage| {
+            let usage: ClusterUsage = serde_json::from_str(&usage.into_inner().json).unwrap();
+            usage.memory.budget_bytes.is_none()
+        })
+    }
+
+    /// Posts a SelfSubjectReview, which needs no role, and returns the whole response.
+    async fn post_review(&self, token: &str, body: &str) -> String {
+        let request = format!(
+            "POST /apis/authentication.k8s.io/v1/selfsubjectreviews HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\
+             Authorization: Bearer {token}\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        let mut stream = self.connect(&[], "roadstead.local").await.unwrap();
+        // The cell may respond and close before it has read the body.
+        let _ = stream.write_all(request.as_bytes()).await;
+        let _ = stream.flush().await;
+        read_until_closed(&mut stream).await
     }
 
     fn set_endpoint(&self, endpoint: &str) {
@@ -164,16 +192,9 @@ async fn stopping_cell_refuses_connections_but_responds_to_probes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn anonymous_floods_do_not_lock_out_the_owner() {
     const MAX_CONNECTIONS: usize = 32;
-    let cluster = TestCluster::start_in(start_cell_with_limit(Some(MAX_CONNECTIONS)).await).await;
-    let manager = identity(&cluster.fixture.ca, FleetRole::Manager, CellId::generate());
-    let request = IssueTokenRequest {
-        cluster_id: cluster.id.to_string(),
-        user: "ann".to_owned(),
-        groups: Vec::new(),
-        lifetime_seconds: 600,
-    };
-    let mut cell = CellClient::new(cluster.fixture.channel(&manager));
-    let token = cell.issue_token(request).await.unwrap().into_inner().token;
+    let fixture = start_cell_with(|config| config.max_connections = Some(MAX_CONNECTIONS)).await;
+    let cluster = TestCluster::start_in(fixture).await;
+    let token = cluster.issue_token().await;
     let request = format!("GET /livez HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {token}\r\n");
     let mut owner = cluster.connect(&[], "roadstead.local").await.unwrap();
     owner.write_all(format!("{request}\r\n").as_bytes()).await.unwrap();
@@ -189,5 +210,34 @@ async fn anonymous_floods_do_not_lock_out_the_owner() {
         stream.write_all(format!("{request}Connection: close\r\n\r\n").as_bytes()).await.unwrap();
         assert!(read_until_closed(&mut stream).await.contains("HTTP/1.1 200"));
     }
+    cluster.fixture.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cell_without_memory_refuses_wakes_and_lowers_limits() {
+    let fixture = start_cell_with(|config| {
+        // The process is always larger than this.
+        config.memory_limit_bytes = Some(1 << 20);
+        (config.activity.idle_after_seconds, config.activity.hibernate_after_seconds) = (1, 1);
+    });
+    let cluster = TestCluster::start_in(fixture.await).await;
+    let token = cluster.issue_token().await;
+    let hibernated = async {
+        while !cluster.is_hibernated().await {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(2 * TEST_TIMEOUT, hibernated).await.expect("the cluster hibernates");
+    let refused = cluster.post_review(&token, "{}").await;
+    assert!(refused.contains("too little memory to wake the cluster"), "{refused}");
+
+    // The manager can still wake the cluster. This body needs about a quarter of the default budget.
+    let body = serde_json::json!({"items": vec![serde_json::json!({"a": 0}); 60_000]}).to_string();
+    let limited = async {
+        while !cluster.post_review(&cluster.issue_token().await, &body).await.contains("into the 64 MiB") {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, limited).await.expect("the cluster's limit is lowered");
     cluster.fixture.stop().await;
 }

@@ -36,17 +36,18 @@ struct TestCell {
 }
 
 async fn start_cell() -> TestCell {
-    start_cell_with_limit(None).await
+    start_cell_with(|_| {}).await
 }
 
-async fn start_cell_with_limit(max_connections: Option<usize>) -> TestCell {
+async fn start_cell_with(configure: impl FnOnce(&mut CellConfig)) -> TestCell {
     base_net::tls::install_crypto_provider();
     let ca = Ca::generate("fleet").unwrap();
     let (id, dir, tasks) = (CellId::generate(), tempfile::tempdir().unwrap(), TaskGroup::new());
     let (identity, settings) = (identity(&ca, FleetRole::Cell, id), watch::Sender::default());
     let mut link = FleetLink::fixed(identity.clone(), FleetSettings::default());
     link.settings = settings.subscribe();
-    let config = CellConfig { max_connections, ..cell_config(id, dir.path()) };
+    let mut config = cell_config(id, dir.path());
+    configure(&mut config);
     let cell = Cell::start(config, link, SystemClock::shared(), &tasks).await.unwrap();
     TestCell { ca, cell, id, identity, settings, tasks, _dir: dir }
 }
@@ -88,6 +89,10 @@ impl TestCell {
 
     fn client(&self, role: FleetRole, id: CellId) -> PeerClient<Channel> {
         PeerClient::new(self.channel(&identity(&self.ca, role, id)))
+    }
+
+    fn manager(&self) -> CellClient<Channel> {
+        CellClient::new(self.channel(&identity(&self.ca, FleetRole::Manager, CellId::generate())))
     }
 
     async fn stop(self) {
@@ -172,8 +177,7 @@ async fn only_current_managers_may_manage_a_cell() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn running_cell_follows_enrolled_providers() {
     let fixture = start_cell().await;
-    let mut manager =
-        CellClient::new(fixture.channel(&identity(&fixture.ca, FleetRole::Manager, CellId::generate())));
+    let mut manager = fixture.manager();
     let address = "127.0.0.1:1".parse().unwrap();
     let provider = EnrolledProvider { id: FleetMemberId::generate(), name: "aws".parse().unwrap(), address };
     for (providers, expected) in [(vec![provider], vec!["aws"]), (Vec::new(), Vec::new())] {

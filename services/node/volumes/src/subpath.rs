@@ -87,6 +87,7 @@ mod tests {
     use super::*;
     use std::os::unix::fs::symlink;
 
+    /// Covers CVE-2021-25741.
     #[test]
     fn a_sub_path_never_leaves_its_volume() {
         let volume = tempfile::tempdir().unwrap();

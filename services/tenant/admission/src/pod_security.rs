@@ -576,9 +576,7 @@ mod tests {
 
     #[test]
     fn levels_match_the_pod_security_standards() {
-        let restricted = json!({"securityContext": {"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"}},
-            "containers": [{"name": "c", "securityContext": {"allowPrivilegeEscalation": false,
-                "capabilities": {"drop": ["ALL"]}}}]});
+        let restricted = restricted_pod();
         let minimal = json!({"containers": [{"name": "c"}]});
         let none: Vec<&str> = Vec::new();
         for (spec, level, expected) in [
@@ -609,6 +607,102 @@ mod tests {
             ),
         ] {
             assert_eq!(violations(spec, None, level), expected);
+        }
+    }
+
+    fn restricted_container() -> Value {
+        json!({"name": "c", "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}}})
+    }
+
+    fn restricted_pod() -> Value {
+        json!({"securityContext": {"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"}},
+            "containers": [restricted_container()]})
+    }
+
+    /// Returns `object` with the field at the dotted `path` set to `value`.
+    fn with_field(mut object: Value, path: &str, value: &Value) -> Value {
+        *path.split('.').fold(&mut object, |parent, name| &mut parent[name]) = value.clone();
+        object
+    }
+
+    /// Asserts that `level` is the first to reject `spec`, for `reason`. An empty `reason` means that it is allowed.
+    #[track_caller]
+    fn check(spec: &Value, level: SecurityLevel, reason: &str) {
+        for checked in [SecurityLevel::Privileged, SecurityLevel::Baseline, SecurityLevel::Restricted] {
+            let actual = violations(spec, None, checked);
+            let reasons: Vec<&str> = actual.iter().filter_map(|message| message.split(" (").next()).collect();
+            match checked.cmp(&level) {
+                std::cmp::Ordering::Less => assert!(reasons.is_empty(), "{spec}: {reasons:?}"),
+                std::cmp::Ordering::Equal => assert_eq!(reasons.join(", "), reason, "{spec}"),
+                std::cmp::Ordering::Greater => assert!(!reasons.is_empty(), "{spec}"),
+            }
+        }
+    }
+
+    #[test]
+    fn every_check_applies_to_the_pod_and_to_every_kind_of_container() {
+        use SecurityLevel::{Baseline, Restricted};
+        let volume = |kind: &str| json!([{"name": "v", kind: {}}]);
+        for (path, value, level, reason) in [
+            ("hostNetwork", json!(true), Baseline, "host namespaces"),
+            ("hostPID", json!(true), Baseline, "host namespaces"),
+            ("hostIPC", json!(true), Baseline, "host namespaces"),
+            ("volumes", volume("hostPath"), Baseline, "hostPath volumes"),
+            ("volumes", volume("nfs"), Restricted, "restricted volume types"),
+            ("volumes", volume("projected"), Restricted, ""),
+            ("securityContext.sysctls", json!([{"name": "vm.swappiness"}]), Baseline, "forbidden sysctls"),
+            ("securityContext.runAsNonRoot", Value::Null, Restricted, "runAsNonRoot != true"),
+            ("securityContext.seccompProfile", Value::Null, Restricted, "seccompProfile"),
+        ] {
+            check(&with_field(restricted_pod(), path, &value), level, reason);
+        }
+
+        let check_containers = |path: &str, value: &Value, level: SecurityLevel, reason: &str| {
+            let containers = json!([restricted_container(), with_field(restricted_container(), path, value)]);
+            for list in ["containers", "initContainers", "ephemeralContainers"] {
+                check(&with_field(restricted_pod(), list, &containers), level, reason);
+            }
+        };
+        // Both the pod's and a container's security context have these fields.
+        for (field, value, level, reason) in [
+            ("appArmorProfile.type", json!("Unconfined"), Baseline, "forbidden AppArmor profile"),
+            ("appArmorProfile.type", json!("Localhost"), Restricted, ""),
+            ("seccompProfile.type", json!("Unconfined"), Baseline, "seccompProfile"),
+            ("seccompProfile.type", json!("Localhost"), Restricted, ""),
+            ("seLinuxOptions.type", json!("spc_t"), Baseline, "seLinuxOptions"),
+            ("seLinuxOptions.type", json!("container_t"), Restricted, ""),
+            ("seLinuxOptions.user", json!("root"), Baseline, "seLinuxOptions"),
+            ("seLinuxOptions.role", json!("sysadm_r"), Baseline, "seLinuxOptions"),
+            ("windowsOptions.hostProcess", json!(true), Baseline, "hostProcess"),
+            ("runAsNonRoot", json!(false), Restricted, "runAsNonRoot != true"),
+            ("runAsUser", json!(0), Restricted, "runAsUser=0"),
+            ("runAsUser", json!(1), Restricted, ""),
+        ] {
+            let path = format!("securityContext.{field}");
+            check(&with_field(restricted_pod(), &path, &value), level, reason);
+            check_containers(&path, &value, level, reason);
+        }
+        for (field, value, level, reason) in [
+            ("privileged", json!(true), Baseline, "privileged"),
+            ("procMount", json!("Unmasked"), Baseline, "procMount"),
+            ("capabilities.add", json!(["NET_RAW"]), Baseline, "non-default capabilities"),
+            ("capabilities.add", json!(["CHOWN"]), Restricted, "unrestricted capabilities"),
+            ("capabilities.add", json!(["NET_BIND_SERVICE"]), Restricted, ""),
+            ("capabilities.drop", json!(["KILL"]), Restricted, "unrestricted capabilities"),
+            ("allowPrivilegeEscalation", json!(true), Restricted, "allowPrivilegeEscalation != false"),
+            ("allowPrivilegeEscalation", Value::Null, Restricted, "allowPrivilegeEscalation != false"),
+        ] {
+            check_containers(&format!("securityContext.{field}"), &value, level, reason);
+        }
+        check_containers("ports", &json!([{"hostPort": 22}]), Baseline, "hostPort");
+        check_containers("ports", &json!([{"hostPort": 0}]), Restricted, "");
+        for handler in
+            ["livenessProbe", "readinessProbe", "startupProbe", "lifecycle.postStart", "lifecycle.preStop"]
+        {
+            for action in ["httpGet", "tcpSocket"] {
+                let path = format!("{handler}.{action}.host");
+                check_containers(&path, &json!("10.0.0.1"), Baseline, "probe or lifecycle host");
+            }
         }
     }
 

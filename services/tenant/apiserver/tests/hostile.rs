@@ -257,6 +257,7 @@ impl NodeDialer for RecordingDialer {
     }
 }
 
+/// Covers CVE-2022-3294: a Node's address must not turn its proxy against the API server.
 #[tokio::test]
 async fn proxy_rejects_loopback_and_link_local_addresses() {
     let cluster = with_account(cluster_with_dialer(Some(Arc::new(RecordingDialer::default()))).await).await;

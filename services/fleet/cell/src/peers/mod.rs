@@ -3,7 +3,7 @@
 //!
 //! Each cell dials every cell with which it shares a cluster and sends its requests over that one connection
 //! ([`link`]). It handles requests on the connections that other cells dial ([`serve`]). Streams to nodes
-//! whose tunnel ends at another cell use the same connection ([`relay`]). Start reading at [`PeerNetwork`].
+//! whose tunnel ends at another cell use a connection per cluster ([`relay`]). Start reading at [`PeerNetwork`].
 //!
 //! A cell's address comes from assignments and from the cell itself, which announces it when dialing. A cell
 //! that restarts at another address is therefore found without new assignments.

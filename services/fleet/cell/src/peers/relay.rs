@@ -53,22 +53,36 @@ impl RelayConnections {
     /// Returns a client that connects on first use, or `None` if `cell` is unreachable.
     fn client(&self, peers: &PeerNetwork, cell: CellId) -> Option<PeerClient<Channel>> {
         let process = peers.link_to(cell)?.connected_process()?;
+        let connect = || {
+            let server_name =
+                fleet_pki::server_name(FleetRole::Cell, FleetMemberId::from_uuid(*cell.as_uuid()));
+            let channel = peers.fleet.identity.channel(&process.1.to_string(), &server_name, |endpoint| {
+                endpoint
+                    .connect_timeout(CONNECT_TIMEOUT)
+                    .initial_stream_window_size(base_tunnel::STREAM_WINDOW_BYTES)
+                    .initial_connection_window_size(base_tunnel::CONNECTION_WINDOW_BYTES)
+                    .http2_keep_alive_interval(KEEP_ALIVE)
+                    .keep_alive_timeout(KEEP_ALIVE)
+            });
+            channel.ok()
+        };
+        self.channel(cell, process, connect).map(PeerClient::new)
+    }
+
+    /// Returns the only channel to `cell`. Calls `connect` if there is none to its current `process`.
+    fn channel(
+        &self,
+        cell: CellId,
+        process: (u64, SocketAddr),
+        connect: impl FnOnce() -> Option<Channel>,
+    ) -> Option<Channel> {
         let mut connections = self.0.lock();
         if let Some(connection) = connections.get(&cell).filter(|connection| connection.process == process) {
-            return Some(PeerClient::new(connection.channel.clone()));
+            return Some(connection.channel.clone());
         }
-        let server_name = fleet_pki::server_name(FleetRole::Cell, FleetMemberId::from_uuid(*cell.as_uuid()));
-        let channel = peers.fleet.identity.channel(&process.1.to_string(), &server_name, |endpoint| {
-            endpoint
-                .connect_timeout(CONNECT_TIMEOUT)
-                .initial_stream_window_size(base_tunnel::STREAM_WINDOW_BYTES)
-                .initial_connection_window_size(base_tunnel::CONNECTION_WINDOW_BYTES)
-                .http2_keep_alive_interval(KEEP_ALIVE)
-                .keep_alive_timeout(KEEP_ALIVE)
-        });
-        let channel = channel.ok()?;
+        let channel = connect()?;
         connections.insert(cell, RelayConnection { process, channel: channel.clone() });
-        Some(PeerClient::new(channel))
+        Some(channel)
     }
 }
 
@@ -212,5 +226,32 @@ fn io_kind(error_kind: Kind) -> io::ErrorKind {
         Kind::Forbidden => io::ErrorKind::PermissionDenied,
         Kind::Busy => io::ErrorKind::ResourceBusy,
         Kind::Unspecified => io::ErrorKind::Other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn cluster_has_one_connection_to_each_cell() {
+        let (connections, first, second) =
+            (RelayConnections::default(), CellId::generate(), CellId::generate());
+        for (case, cell, boot, must_connect, expected_open) in [
+            ("the first stream", first, 1, true, 1),
+            ("another stream", first, 1, false, 1),
+            ("another cell", second, 1, true, 2),
+            ("a restarted cell", first, 2, true, 2),
+        ] {
+            let mut has_connected = false;
+            let connect = || {
+                has_connected = true;
+                Some(Channel::from_static("http://127.0.0.1:1").connect_lazy())
+            };
+            assert!(
+                connections.channel(cell, (boot, SocketAddr::from(([127, 0, 0, 1], 1))), connect).is_some()
+            );
+            assert_eq!((has_connected, connections.0.lock().len()), (must_connect, expected_open), "{case}");
+        }
     }
 }

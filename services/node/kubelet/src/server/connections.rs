@@ -186,4 +186,50 @@ mod tests {
         };
         assert_eq!(client_identity(certificate), Some(expected));
     }
+
+    #[tokio::test]
+    async fn flood_evicts_only_connections_without_a_certificate() {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        use tokio::net::TcpStream;
+
+        base_net::tls::install_crypto_provider();
+        let ca = base_net::pki::Ca::generate("test").unwrap();
+        let profile = base_net::pki::CertificateProfile {
+            common_name: "node".into(),
+            dns_names: vec!["node".into()],
+            server: true,
+            client: true,
+            lifetime: base_net::pki::YEAR,
+            ..Default::default()
+        };
+        let certificate = ca.issue(&profile).unwrap();
+        let config = tls(watch::channel(Some(certificate.clone())).1, ca.cert_pem()).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(accept(listener, TlsAcceptor::from(Arc::new(config)), Router::new()));
+        let mut streams = Vec::new();
+        // The first is the oldest, so it would be evicted first.
+        for identity in [Some(&certificate), None] {
+            let config = base_net::tls::client(ca.cert_pem(), identity, &["http/1.1"]).unwrap();
+            let (connector, tcp) =
+                (tokio_rustls::TlsConnector::from(config), TcpStream::connect(address).await);
+            let mut stream = connector.connect("node".try_into().unwrap(), tcp.unwrap()).await.unwrap();
+            // The response shows that the server has checked the certificate.
+            stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+            stream.read_u8().await.unwrap();
+            streams.push(stream);
+        }
+
+        let mut flood = Vec::new();
+        for _ in 0..MAX_UNAUTHENTICATED_CONNECTIONS {
+            flood.push(TcpStream::connect(address).await.unwrap());
+        }
+        // This read ends with the eviction, or else with the idle timeout of both connections.
+        let _ = streams[1].read_to_end(&mut Vec::new()).await;
+        streams[0].write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
+        let mut responses = Vec::new();
+        let _ = streams[0].read_to_end(&mut responses).await;
+        // The first response has lost its first byte.
+        assert!(String::from_utf8_lossy(&responses).contains("HTTP/1.1 404"));
+    }
 }
