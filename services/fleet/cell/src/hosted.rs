@@ -11,12 +11,13 @@ use std::time::Duration;
 use base_clock::SharedClock;
 use base_ids::{CellId, ClusterId};
 use base_net::tasks::TaskGroup;
+use fleet_model::TokenAlgorithm;
 use futures::FutureExt;
 use rustix::io::Errno;
 use store_mvcc::{StoreKey, Term};
 use store_raft::RaftGroup;
 use tenant_apiserver::ControlPlane;
-use tenant_auth::{ClusterPki, UserRevocation};
+use tenant_auth::{ClusterPki, PkiEntryError, TokenError, TokenIssuer, UserRevocation};
 use tenant_controllers::ControllerManager;
 use tenant_registry::bootstrap;
 use tenant_scheduler::Scheduler;
@@ -366,7 +367,7 @@ pub(crate) async fn create_replica(
     if assignment.recover_from_backup {
         return crate::backup::recover::found_group(cell, id, &cells).await;
     }
-    let pki = ClusterPki::generate()?;
+    let pki = generate_pki(assignment.spec.token_algorithm).await?;
     let first_command = bootstrap::command(&bootstrap::BootstrapOptions {
         now: cell.clock.now(),
         keys: pki.to_entries(),
@@ -380,6 +381,15 @@ pub(crate) async fn create_replica(
     } else {
         cell.host.create(id, first_command).await?
     })
+}
+
+async fn generate_pki(algorithm: TokenAlgorithm) -> Result<ClusterPki, PkiEntryError> {
+    let pki = ClusterPki::generate()?;
+    if algorithm == TokenAlgorithm::Es256 {
+        return Ok(pki);
+    }
+    let issuer = tokio::task::spawn_blocking(TokenIssuer::generate_rsa).await.unwrap_or(Err(TokenError::Key));
+    Ok(pki.with_issuer(issuer.map_err(PkiEntryError::Token)?))
 }
 
 /// Waits for the group's first command, which contains the cluster's keys, and returns them.
@@ -469,7 +479,13 @@ fn start_loops(
     crate::containment::injection::spawn_control_loop(hosted, &loops);
     let plane = hosted.plane.clone();
     let (aggregation_plane, rbac_plane) = (plane.clone(), plane.clone());
-    let api_for = move |component: &str| plane.client(tenant_controllers::identity(component), Some(term));
+    let api_for = move |component: &str| {
+        let user = tenant_controllers::identity(component);
+        match component {
+            "bootstrap-signer" | "token-cleaner" => plane.exempt_client(user, Some(term)),
+            _ => plane.client(user, Some(term)),
+        }
+    };
     let pki = hosted.plane.pki().clone();
     let weak_cluster = Arc::downgrade(hosted);
     let config = tenant_controllers::ControllerManagerConfig {

@@ -151,6 +151,8 @@ mod tests {
             (full, full),
             (r#"{"dual_stack":true,"name":"a"}"#, r#"{"name":"a","dual_stack":true}"#),
             (r#"{"name":"a","dual_stack":false,"replicas":null}"#, r#"{"name":"a"}"#),
+            (r#"{"name":"a","token_algorithm":"ES256"}"#, r#"{"name":"a"}"#),
+            (r#"{"name":"a","token_algorithm":"RS256"}"#, r#"{"name":"a","token_algorithm":"RS256"}"#),
         ] {
             let request: CreateCluster = serde_json::from_str(input).unwrap();
             assert_eq!(serde_json::to_string(&request).unwrap(), expected);

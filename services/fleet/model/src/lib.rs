@@ -31,7 +31,7 @@ pub mod version;
 
 pub use activity::{ActivityState, Hibernation};
 pub use cluster::{
-    Cluster, ClusterState, CreateCluster, CreateJoinToken, CreateKubeconfig, JoinToken, JoinTokenInfo,
+    AccessRepair, Cluster, ClusterState, CreateCluster, CreateJoinToken, CreateKubeconfig, JoinToken, JoinTokenInfo,
     Kubeconfig, NodeBinary, Receipt, ReceiptResource, RecoverCluster, Retention, UpdateCluster, Version,
 };
 pub use host_port::{HostPort, ParseHostPortError};
@@ -43,7 +43,7 @@ pub use pool::{
 };
 pub use problem::{FieldProblem, Problem, pointer_step};
 pub use reference::{ClusterRef, NodePoolRef, looks_like_id};
-pub use spec::ClusterSpec;
+pub use spec::{ClusterSpec, TokenAlgorithm};
 
 pub use identity::{
     AcceptInvitation, ChangePassword, CreateMember, CreateSession, EmailAddress, Identity, Member,

@@ -5,6 +5,8 @@
 //! Not here: values that the manager chooses or acts on itself, such as the Kubernetes version, the number of
 //! replicas and the cloud provider. They are fields of `Cluster`.
 
+use std::str::FromStr;
+
 use serde::ser::Error as _;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
@@ -21,6 +23,39 @@ pub struct ClusterSpec {
     /// creation, and forks inherit it.
     #[serde(default)]
     pub dual_stack: bool,
+    #[serde(default)]
+    #[schema(inline)]
+    pub token_algorithm: TokenAlgorithm,
+}
+
+/// The algorithm that signs service account tokens. Choose `RS256` for verifiers that do not accept `ES256`. This
+/// cannot be changed after creation, and forks inherit it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub enum TokenAlgorithm {
+    #[default]
+    #[serde(rename = "ES256")]
+    Es256,
+    #[serde(rename = "RS256")]
+    Rs256,
+}
+
+impl TokenAlgorithm {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            TokenAlgorithm::Es256 => "ES256",
+            TokenAlgorithm::Rs256 => "RS256",
+        }
+    }
+}
+
+impl FromStr for TokenAlgorithm {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<TokenAlgorithm, String> {
+        let known =
+            [TokenAlgorithm::Es256, TokenAlgorithm::Rs256].into_iter().find(|known| known.as_str() == text);
+        known.ok_or_else(|| format!("the token algorithm must be ES256 or RS256, not {text:?}"))
+    }
 }
 
 impl ClusterSpec {
@@ -28,7 +63,7 @@ impl ClusterSpec {
     /// field, with a JSON pointer such as `/dual_stack`.
     pub fn validate(&self) -> Vec<FieldProblem> {
         // The pattern names every field, so that the compiler points here when one is added.
-        let ClusterSpec { dual_stack: _ } = self;
+        let ClusterSpec { dual_stack: _, token_algorithm: _ } = self;
         Vec::new()
     }
 

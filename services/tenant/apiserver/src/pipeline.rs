@@ -57,7 +57,7 @@ pub const MAX_PATH_BYTES: usize = 8 * 1024;
 
 /// Time in which a streamed response, such as a large list, must be sent. It holds an old snapshot meanwhile. This
 /// is enough for the largest cluster's data at 30 Mbit/s.
-const STREAMED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
+pub const STREAMED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Maximum length of a log field whose text a client controls.
 const MAX_LOGGED_BYTES: usize = 512;
@@ -184,7 +184,7 @@ async fn process(
     let timeout = if long_running { REQUEST_TIMEOUT } else { request_timeout(&parsed.query)? };
     let (mut user, chain) = match parsed.request.extensions().get() {
         Some(PreauthorizedUser(user)) => (user.clone(), CredentialChain::default()),
-        None => authenticate(&plane, peer, parsed.request.headers(), &span)?,
+        None => authenticate(&plane, peer, parsed.request.headers(), &parsed.warnings, &span)?,
     };
     meter.set_user(&user.name);
     if parsed.info.resource.as_ref().is_some_and(|target| target.resource == "certificatesigningrequests") {
@@ -415,11 +415,17 @@ fn authenticate(
     plane: &ControlPlane,
     peer: PeerCertificates,
     headers: &HeaderMap,
+    warnings: &WarningRecorder,
     span: &Span,
 ) -> Result<(UserInfo, CredentialChain), Status> {
     let credentials = RequestCredentials { peer_certificates: &peer, headers };
     match plane.authenticator.authenticate(&credentials, &*plane.authorizer) {
-        Ok(identity) => Ok((identity.user, identity.chain)),
+        Ok(identity) => {
+            if let Some(warning) = identity.warning {
+                warnings.add(warning);
+            }
+            Ok((identity.user, identity.chain))
+        }
         Err(error) => {
             if let AuthenticationError::Unauthorized(reason) = &error {
                 tracing::debug!(parent: span, reason, "unauthorized");

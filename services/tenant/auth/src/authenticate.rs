@@ -56,6 +56,8 @@ pub struct RequestIdentity {
     pub impersonator: Option<UserInfo>,
     /// The credentials that the client presented. Impersonation does not change them.
     pub chain: CredentialChain,
+    /// A warning about the credentials, for the response's `Warning` header.
+    pub warning: Option<&'static str>,
 }
 
 /// The reason why authentication failed.
@@ -176,11 +178,12 @@ impl Authenticator {
         credentials: &RequestCredentials<'_>,
         authorizer: &dyn Authorizer,
     ) -> Result<RequestIdentity, AuthenticationError> {
-        let (user, chain) = self.authenticate_sender(credentials)?;
+        let mut warning = None;
+        let (user, chain) = self.authenticate_sender(credentials, &mut warning)?;
         match impersonate(credentials.headers, &user, authorizer) {
-            Ok(None) => Ok(RequestIdentity { user, impersonator: None, chain }),
+            Ok(None) => Ok(RequestIdentity { user, impersonator: None, chain, warning }),
             Ok(Some(impersonated)) => {
-                Ok(RequestIdentity { user: impersonated, impersonator: Some(user), chain })
+                Ok(RequestIdentity { user: impersonated, impersonator: Some(user), chain, warning })
             }
             Err(status) => Err(AuthenticationError::Impersonation(Box::new(status))),
         }
@@ -199,13 +202,14 @@ impl Authenticator {
         token: &str,
         audiences: &[String],
     ) -> Result<(UserInfo, Vec<String>), TokenError> {
-        self.verify_token(token, audiences).map(|(user, audiences, _)| (user, audiences))
+        self.verify_token(token, audiences, &mut None).map(|(user, audiences, _)| (user, audiences))
     }
 
     fn verify_token(
         &self,
         token: &str,
         audiences: &[String],
+        warning: &mut Option<&'static str>,
     ) -> Result<(UserInfo, Vec<String>, CredentialChain), TokenError> {
         let own_audiences = [ISSUER.to_owned()];
         let accepted_audiences = if audiences.is_empty() { &own_audiences } else { audiences };
@@ -240,7 +244,9 @@ impl Authenticator {
                         record(token_use);
                     }
                 };
-                let user = legacy_token::authenticate(&self.keys, &self.key_space, token, now, record)?;
+                let (user, legacy_warning) =
+                    legacy_token::authenticate(&self.keys, &self.key_space, token, now, record)?;
+                *warning = legacy_warning;
                 return Ok((user, own_audiences.to_vec(), CredentialChain::default()));
             }
             verified => verified?,
@@ -252,6 +258,7 @@ impl Authenticator {
     fn authenticate_sender(
         &self,
         credentials: &RequestCredentials<'_>,
+        warning: &mut Option<&'static str>,
     ) -> Result<(UserInfo, CredentialChain), AuthenticationError> {
         let unauthorized = |reason: &str| AuthenticationError::Unauthorized(reason.to_owned());
         if let Some(leaf) = credentials.peer_certificates.first() {
@@ -271,7 +278,7 @@ impl Authenticator {
             }
         }
         match bearer_token(credentials.headers) {
-            Some(token) => match self.verify_token(&token, &[]) {
+            Some(token) => match self.verify_token(&token, &[], warning) {
                 Ok((user, _, chain)) => Ok((user, chain)),
                 Err(TokenError::Foreign) => Err(unauthorized("invalid bearer token")),
                 Err(other) => Err(AuthenticationError::Unauthorized(other.to_string())),

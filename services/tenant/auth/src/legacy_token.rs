@@ -22,6 +22,8 @@ use crate::token::{TokenError, TokenIssuer, TokenKeys};
 
 pub(crate) const ISSUER: &str = "kubernetes/serviceaccount";
 const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
+const AUTO_GENERATED_WARNING: &str = "Use tokens from the TokenRequest API or manually created secret-based tokens \
+                                      instead of auto-generated secret-based tokens.";
 
 /// The use of a legacy token on a day that its Secret does not record yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,15 +75,18 @@ impl TokenIssuer {
     }
 }
 
-/// Returns the token's user. `record_use` is called if the Secret does not record a use today. It is also
-/// called for a token that the cleaner has invalidated, which prevents the token's deletion.
+/// Returns the token's user, and a warning if the service account lists the Secret, as it does for tokens that older
+/// versions of Kubernetes generated.
+///
+/// `record_use` is called if the Secret does not record a use today. It is also called for a token that the cleaner
+/// has invalidated, which prevents the token's deletion.
 pub(crate) fn authenticate(
     keys: &TokenKeys,
     key_space: &KeySpace,
     token: &str,
     now: Timestamp,
     record_use: impl FnOnce(LegacyTokenUse),
-) -> Result<UserInfo, TokenError> {
+) -> Result<(UserInfo, Option<&'static str>), TokenError> {
     let invalidated = || TokenError::Invalid("Token has been invalidated".to_owned());
     let claims: LegacyClaims =
         serde_json::from_slice(&keys.verified_payload(token, ISSUER)?).map_err(|_| invalidated())?;
@@ -96,7 +101,8 @@ pub(crate) fn authenticate(
     if verify_slices_are_equal(&stored_token, token.as_bytes()).is_err() {
         return Err(TokenError::Invalid("Token does not match server's copy".to_owned()));
     }
-    if find_live("serviceaccounts", &account)?.uid != account_uid {
+    let stored_account = find_live("serviceaccounts", &account)?;
+    if stored_account.uid != account_uid {
         return Err(invalidated());
     }
     let labels = &body["metadata"]["labels"];
@@ -111,5 +117,10 @@ pub(crate) fn authenticate(
              invalid; remove the '{INVALID_SINCE}' label from the secret to allow its use"
         )));
     }
-    Ok(UserInfo { uid: account_uid, ..UserInfo::service_account(&namespace, &account) })
+    let account_body: Value = stored::body(&stored_account.entry).ok_or_else(invalidated)?;
+    let is_listed = account_body["secrets"]
+        .as_array()
+        .is_some_and(|listed| listed.iter().any(|entry| entry["name"] == secret));
+    let user = UserInfo { uid: account_uid, ..UserInfo::service_account(&namespace, &account) };
+    Ok((user, is_listed.then_some(AUTO_GENERATED_WARNING)))
 }

@@ -80,6 +80,11 @@ impl ClusterPki {
         })
     }
 
+    /// Replaces the key that signs tokens. Use it only before the keys are stored.
+    pub fn with_issuer(self, issuer: TokenIssuer) -> ClusterPki {
+        ClusterPki { issuer: Arc::new(issuer), ..self }
+    }
+
     /// Returns the keys and certificates as named PEM entries for the internal collection `_keys`.
     pub fn to_entries(&self) -> Vec<(&'static str, Bytes)> {
         let text = |pem: &str| Bytes::copy_from_slice(pem.as_bytes());

@@ -1,4 +1,4 @@
-//! Service account tokens: JWTs signed with ES256.
+//! Service account tokens: JWTs signed with ES256 or RS256, depending on the cluster's key.
 //!
 //! [`TokenIssuer`] signs tokens and publishes its public key ([`TokenIssuer::jwks`]). [`TokenKeys`] verifies
 //! them. [`crate::Authenticator`] checks that the service account, pod, Secret or node named in a token still
@@ -9,9 +9,12 @@
 //! Not here: other issuers (OIDC) and other algorithms. A token that names one is rejected before any
 //! signature is computed.
 
+use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der, PublicKeyX509Der};
 use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::rsa::KeySize;
 use aws_lc_rs::signature::{
-    ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair, UnparsedPublicKey,
+    ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair,
+    RSA_PKCS1_2048_8192_SHA256, RSA_PKCS1_SHA256, RsaKeyPair, UnparsedPublicKey, VerificationAlgorithm,
 };
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -21,6 +24,8 @@ use rustls_pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sha2::{Digest, Sha256};
+use x509_parser::prelude::FromDer;
+use x509_parser::public_key::RSAPublicKey;
 use zeroize::Zeroizing;
 
 /// The issuer of every cluster's service-account tokens, and their default audience.
@@ -48,9 +53,14 @@ pub enum TokenError {
     Invalid(String),
 }
 
-/// Signs a cluster's service account tokens and user tokens with its P-256 key.
+enum SigningKey {
+    Ecdsa(EcdsaKeyPair),
+    Rsa(RsaKeyPair),
+}
+
+/// Signs a cluster's service account tokens and user tokens with its P-256 or RSA key.
 pub struct TokenIssuer {
-    key: EcdsaKeyPair,
+    key: SigningKey,
     key_pem: Zeroizing<String>,
     keys: TokenKeys,
 }
@@ -62,11 +72,23 @@ impl std::fmt::Debug for TokenIssuer {
 }
 
 impl TokenIssuer {
+    /// Generates a key for ES256.
     pub fn generate() -> Result<TokenIssuer, TokenError> {
         let der = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new())
             .map_err(|_| TokenError::Key)?;
+        TokenIssuer::from_pkcs8(der.as_ref())
+    }
+
+    /// Generates a 2048-bit key for RS256. This blocks for about 100 ms.
+    pub fn generate_rsa() -> Result<TokenIssuer, TokenError> {
+        let key = RsaKeyPair::generate(KeySize::Rsa2048).map_err(|_| TokenError::Key)?;
+        let der: Pkcs8V1Der<'_> = key.as_der().map_err(|_| TokenError::Key)?;
+        TokenIssuer::from_pkcs8(der.as_ref())
+    }
+
+    fn from_pkcs8(der: &[u8]) -> Result<TokenIssuer, TokenError> {
         let mut pem = String::from("-----BEGIN PRIVATE KEY-----\n");
-        let body = STANDARD.encode(der.as_ref());
+        let body = STANDARD.encode(der);
         for line in body.as_bytes().chunks(64) {
             // Base64 is ASCII, so every chunk is text.
             pem.push_str(&String::from_utf8_lossy(line));
@@ -79,9 +101,12 @@ impl TokenIssuer {
     /// Loads a PEM-encoded PKCS#8 key.
     pub fn from_pem(key_pem: &str) -> Result<TokenIssuer, TokenError> {
         let der = PrivatePkcs8KeyDer::from_pem_slice(key_pem.as_bytes()).map_err(|_| TokenError::Key)?;
-        let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, der.secret_pkcs8_der())
-            .map_err(|_| TokenError::Key)?;
-        let keys = TokenKeys::new(key.public_key().as_ref().to_vec());
+        let der = der.secret_pkcs8_der();
+        let key = match EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, der) {
+            Ok(key) => SigningKey::Ecdsa(key),
+            Err(_) => SigningKey::Rsa(RsaKeyPair::from_pkcs8(der).map_err(|_| TokenError::Key)?),
+        };
+        let keys = TokenKeys::new(&key)?;
         Ok(TokenIssuer { key, key_pem: key_pem.to_owned().into(), keys })
     }
 
@@ -101,15 +126,21 @@ impl TokenIssuer {
     }
 
     pub(crate) fn sign_claims(&self, claims: &impl Serialize) -> Result<String, TokenError> {
-        let header = json!({"alg": "ES256", "kid": self.keys.key_id});
+        let header = json!({"alg": self.keys.algorithm(), "kid": self.keys.key_id});
         let payload = serde_json::to_vec(claims).map_err(|_| TokenError::Sign)?;
         let mut token = URL_SAFE_NO_PAD.encode(header.to_string());
         token.push('.');
         URL_SAFE_NO_PAD.encode_string(payload, &mut token);
-        let signature =
-            self.key.sign(&SystemRandom::new(), token.as_bytes()).map_err(|_| TokenError::Sign)?;
+        let (random, message) = (SystemRandom::new(), token.as_bytes());
+        let signature = match &self.key {
+            SigningKey::Ecdsa(key) => key.sign(&random, message).map(|signature| signature.as_ref().to_vec()),
+            SigningKey::Rsa(key) => {
+                let mut signature = vec![0; key.public_modulus_len()];
+                key.sign(&RSA_PKCS1_SHA256, &random, message, &mut signature).map(|()| signature)
+            }
+        };
         token.push('.');
-        URL_SAFE_NO_PAD.encode_string(signature.as_ref(), &mut token);
+        URL_SAFE_NO_PAD.encode_string(signature.map_err(|_| TokenError::Sign)?, &mut token);
         Ok(token)
     }
 
@@ -120,14 +151,25 @@ impl TokenIssuer {
             "jwks_uri": format!("{ISSUER}{JWKS_PATH}"),
             "response_types_supported": ["id_token"],
             "subject_types_supported": ["public"],
-            "id_token_signing_alg_values_supported": ["ES256"],
+            "id_token_signing_alg_values_supported": [self.keys.algorithm()],
         })
     }
 
     /// Returns the document for `/openid/v1/jwks`, to be served as `application/jwk-set+json`.
     pub fn jwks(&self) -> serde_json::Value {
+        if self.keys.is_rsa
+            && let Ok((_, key)) = RSAPublicKey::from_der(&self.keys.public_key)
+        {
+            // DER starts an integer with a zero if its top bit is set. RFC 7518, section 6.3.1, forbids that.
+            let encode =
+                |integer: &[u8]| URL_SAFE_NO_PAD.encode(integer.strip_prefix(&[0]).unwrap_or(integer));
+            return json!({"keys": [{
+                "use": "sig", "kty": "RSA", "kid": self.keys.key_id, "alg": "RS256",
+                "n": encode(key.modulus), "e": encode(key.exponent),
+            }]});
+        }
         // An uncompressed point: 0x04, then x and y of 32 bytes each.
-        let (x, y) = self.keys.point[1..].split_at(32);
+        let (x, y) = self.keys.public_key[1..].split_at(32);
         json!({"keys": [{
             "use": "sig", "kty": "EC", "kid": self.keys.key_id, "crv": "P-256", "alg": "ES256",
             "x": URL_SAFE_NO_PAD.encode(x), "y": URL_SAFE_NO_PAD.encode(y),
@@ -139,21 +181,31 @@ impl TokenIssuer {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct TokenKeys {
     key_id: String,
-    point: Vec<u8>,
+    /// An uncompressed P-256 point, or an `RSAPublicKey` (RFC 8017). Hibernation stubs store it under this name.
+    #[serde(rename = "point")]
+    public_key: Vec<u8>,
+    #[serde(default)]
+    is_rsa: bool,
 }
 
 impl TokenKeys {
-    fn new(point: Vec<u8>) -> TokenKeys {
-        // The SubjectPublicKeyInfo prefix of a P-256 key, up to the point. As upstream, the key ID is the
-        // hash of the whole structure, so imported keys keep their IDs.
-        const SPKI: [u8; 26] = [
-            0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a,
-            0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
-        ];
-        let mut hash = Sha256::new();
-        hash.update(SPKI);
-        hash.update(&point);
-        TokenKeys { key_id: URL_SAFE_NO_PAD.encode(hash.finalize()), point }
+    fn new(key: &SigningKey) -> Result<TokenKeys, TokenError> {
+        let (public_key, key_info): (&[u8], Result<PublicKeyX509Der<'_>, _>) = match key {
+            SigningKey::Ecdsa(key) => (key.public_key().as_ref(), key.public_key().as_der()),
+            SigningKey::Rsa(key) => (key.public_key().as_ref(), key.public_key().as_der()),
+        };
+        // As upstream, the key ID is the hash of the SubjectPublicKeyInfo, so imported keys keep their IDs.
+        let key_info = key_info.map_err(|_| TokenError::Key)?;
+        Ok(TokenKeys {
+            key_id: URL_SAFE_NO_PAD.encode(Sha256::digest(key_info.as_ref())),
+            public_key: public_key.to_vec(),
+            is_rsa: matches!(key, SigningKey::Rsa(_)),
+        })
+    }
+
+    /// Returns the JWS name of the only algorithm that this key accepts.
+    fn algorithm(&self) -> &'static str {
+        if self.is_rsa { "RS256" } else { "ES256" }
     }
 
     /// Verifies the issuer and signature of a service account token and returns its claims.
@@ -191,13 +243,15 @@ impl TokenKeys {
         }
         let header: JwtHeader = serde_json::from_slice(&decode(header)?).map_err(|_| TokenError::Foreign)?;
         let invalid = |reason: &str| TokenError::Invalid(reason.to_owned());
-        if header.alg != "ES256" {
+        if header.alg != self.algorithm() {
             return Err(invalid("invalid bearer token: unexpected signature algorithm"));
         }
         if header.kid.is_some_and(|kid| kid != self.key_id) {
             return Err(invalid("invalid bearer token: unknown key"));
         }
-        UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, &self.point)
+        let algorithm: &'static dyn VerificationAlgorithm =
+            if self.is_rsa { &RSA_PKCS1_2048_8192_SHA256 } else { &ECDSA_P256_SHA256_FIXED };
+        UnparsedPublicKey::new(algorithm, &self.public_key)
             .verify(signed.as_bytes(), &decode(signature)?)
             .map_err(|_| invalid("invalid signature"))?;
         Ok(payload)
@@ -415,8 +469,33 @@ mod tests {
     }
 
     #[test]
-    fn the_key_set_has_both_coordinates() {
-        let set = TokenIssuer::generate().unwrap().jwks();
+    fn rs256_token_verifies_with_the_published_key() {
+        let issuer = TokenIssuer::from_pem(TokenIssuer::generate_rsa().unwrap().key_pem()).unwrap();
+        let sent = claims(Timestamp::UNIX_EPOCH);
+        let token = issuer.sign(&sent).unwrap();
+        assert_eq!(issuer.keys().verify(&token).as_ref(), Ok(&sent));
+        let other = TokenIssuer::generate().unwrap();
+        assert!(other.keys().verify(&token).is_err());
+        assert!(issuer.keys().verify(&other.sign(&sent).unwrap()).is_err());
+
+        assert_eq!(issuer.discovery()["id_token_signing_alg_values_supported"], json!(["RS256"]));
+        let set = issuer.jwks();
+        let field = |name: &str| URL_SAFE_NO_PAD.decode(set["keys"][0][name].as_str().unwrap()).unwrap();
+        let key = aws_lc_rs::rsa::PublicKeyComponents { n: field("n"), e: field("e") };
+        assert_eq!(key.n.len(), 256);
+        let (signed, signature) = token.rsplit_once('.').unwrap();
+        let signature = URL_SAFE_NO_PAD.decode(signature).unwrap();
+        key.verify(&RSA_PKCS1_2048_8192_SHA256, signed.as_bytes(), &signature).unwrap();
+    }
+
+    #[test]
+    fn the_key_set_has_both_coordinates_and_a_stable_id() {
+        let issuer = TokenIssuer::generate().unwrap();
+        // Existing tokens name the hash of this SubjectPublicKeyInfo.
+        let prefix = STANDARD.decode("MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgA=").unwrap();
+        let hash = Sha256::digest([prefix, issuer.keys.public_key.clone()].concat());
+        assert_eq!(issuer.key_id(), URL_SAFE_NO_PAD.encode(hash));
+        let set = issuer.jwks();
         for coordinate in ["x", "y"] {
             let text = set["keys"][0][coordinate].as_str().unwrap();
             assert_eq!(URL_SAFE_NO_PAD.decode(text).unwrap().len(), 32);

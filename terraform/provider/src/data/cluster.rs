@@ -54,6 +54,7 @@ impl DataSource for ClusterDataSource {
                 .computed(),
                 Attribute::bool("dual_stack", "True if the cluster supports IPv6 in addition to IPv4.")
                     .computed(),
+                Attribute::text("token_algorithm", "Algorithm that signs service account tokens.").computed(),
                 Attribute::bool("deletion_protection", "True if the manager refuses to delete the cluster.")
                     .computed(),
                 Attribute::text("isolation", "Requested isolation: `shared` or `dedicated`.").computed(),
@@ -96,6 +97,7 @@ impl DataSource for ClusterDataSource {
             .with("replicas", u32::from(cluster.replicas))
             .with("cloud_provider", cluster.provider.as_str())
             .with("dual_stack", cluster.spec.dual_stack)
+            .with("token_algorithm", cluster.spec.token_algorithm.as_str())
             .with("deletion_protection", cluster.deletion_protection)
             .with("isolation", cluster.isolation.as_str())
             .with("effective_isolation", cluster.effective_isolation.as_str())

@@ -60,6 +60,15 @@ pub fn isolation(value: &TerraformValue) -> Result<(), String> {
     }
 }
 
+pub fn token_algorithm(value: &TerraformValue) -> Result<(), String> {
+    match value {
+        TerraformValue::Text(text) if text.parse::<fleet_model::TokenAlgorithm>().is_err() => {
+            Err(format!("The token algorithm must be \"ES256\" or \"RS256\", not {text:?}."))
+        }
+        _ => Ok(()),
+    }
+}
+
 pub fn size(value: &TerraformValue) -> Result<(), String> {
     check_range(value, 0, fleet_model::MAX_POOL_SIZE, "machines")
 }

@@ -82,6 +82,18 @@ impl Resource for ClusterResource {
                      delete all its data. Create a second cluster instead. To replace this cluster and \
                      lose its data, run `terraform taint` on it.",
                 ),
+                Attribute::text(
+                    "token_algorithm",
+                    "Algorithm that signs service account tokens: `ES256` or `RS256`. Defaults to `ES256`. Cannot \
+                     be changed after creation.",
+                )
+                .optional_computed()
+                .with_validator(checks::token_algorithm)
+                .immutable(
+                    "The token algorithm cannot be changed after creation, and replacing the cluster would \
+                     delete all its data. Create a second cluster instead. To replace this cluster and \
+                     lose its data, run `terraform taint` on it.",
+                ),
                 Attribute::text_map(
                     "labels",
                     "Labels of the cluster, in Kubernetes label syntax. At most 64 are allowed.",
@@ -341,7 +353,13 @@ fn create_request(planned: &AttributeMap) -> Result<CreateCluster, Diagnostic> {
         labels: planned.text_map("labels"),
         deletion_protection: planned.bool("deletion_protection").unwrap_or_default(),
         isolation: isolation_of(planned).unwrap_or_default(),
-        spec: ClusterSpec { dual_stack: planned.bool("dual_stack").unwrap_or_default() },
+        spec: ClusterSpec {
+            dual_stack: planned.bool("dual_stack").unwrap_or_default(),
+            token_algorithm: planned
+                .text("token_algorithm")
+                .and_then(|name| name.parse().ok())
+                .unwrap_or_default(),
+        },
         ..CreateCluster::named(name_of(planned)?)
     })
 }
@@ -399,6 +417,7 @@ fn to_state(cluster: &Cluster, before: &AttributeMap) -> AttributeMap {
         .with("replicas", u32::from(cluster.replicas))
         .with("cloud_provider", cluster.provider.as_str())
         .with("dual_stack", cluster.spec.dual_stack)
+        .with("token_algorithm", cluster.spec.token_algorithm.as_str())
         .with("labels", labels_to_value(&cluster.labels, before))
         .with("deletion_protection", cluster.deletion_protection)
         .with("isolation", cluster.isolation.as_str())
@@ -454,6 +473,10 @@ mod tests {
                 AttributeMap::default().with("name", "web").with("dual_stack", true),
                 r#"{"name":"web","dual_stack":true}"#,
             ),
+            (
+                AttributeMap::default().with("name", "web").with("token_algorithm", "RS256"),
+                r#"{"name":"web","token_algorithm":"RS256"}"#,
+            ),
             (config("web"), r#"{"name":"web","labels":{"team":"red"}}"#),
             (
                 config("web").with("replicas", 3u32).with("kubernetes_version", "v1.36.0"),
@@ -491,6 +514,8 @@ mod tests {
             (config("web").with("isolation", "dedicated"), r#"{"isolation":"dedicated"}"#),
             (config("web").with("dual_stack", false), "{}"),
             (config("web").with("dual_stack", true), "refused"),
+            (config("web").with("token_algorithm", "ES256"), "{}"),
+            (config("web").with("token_algorithm", "RS256"), "refused"),
         ] {
             let planned = plan(&ClusterResource.schema(), Some(&state), &config);
             let actual = if !planned.errors.is_empty() {

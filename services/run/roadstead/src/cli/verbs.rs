@@ -8,6 +8,7 @@ use clap::{ArgAction, Args, Subcommand, ValueEnum};
 use fleet_model::labels::{check_key, check_value};
 use fleet_model::{
     ClusterRef, EmailAddress, Isolation, MAX_POOL_SIZE, NodePoolRef, OperationState, Role, Taint,
+    TokenAlgorithm,
 };
 
 use super::examples;
@@ -94,6 +95,9 @@ pub enum ClusterCommand {
         /// Give pods and Services both IPv4 and IPv6 addresses. Cannot be changed later
         #[arg(long)]
         dual_stack: bool,
+        /// Algorithm that signs service account tokens: `ES256` or `RS256`. Cannot be changed later
+        #[arg(long, default_value = "ES256", value_name = "NAME")]
+        token_algorithm: TokenAlgorithm,
         /// Cloud provider for load balancers and node pools. Default: the fleet's first provider
         #[arg(long, value_name = "NAME")]
         provider: Option<String>,
@@ -323,6 +327,14 @@ pub enum ClusterCommand {
         cluster: ClusterRef,
         /// Token ID: the six characters before the dot
         id: String,
+        #[command(flatten)]
+        org_args: OrgArgs,
+    },
+    /// Restore a cluster's default roles and bindings
+    #[command(after_help = examples(&["roadstead cluster repair-access prod"]))]
+    RepairAccess {
+        /// Cluster name or ID
+        cluster: ClusterRef,
         #[command(flatten)]
         org_args: OrgArgs,
     },

@@ -111,6 +111,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             provider,
             labels,
             dual_stack,
+            token_algorithm,
             deletion_protection,
             isolation,
             org_args,
@@ -119,7 +120,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
         } => {
             let org = fleet.org(&org_args)?;
             let labels = labels.into_iter().collect();
-            let spec = ClusterSpec { dual_stack };
+            let spec = ClusterSpec { dual_stack, token_algorithm };
             let request = CreateCluster {
                 name,
                 kubernetes_version,
@@ -238,6 +239,16 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
         ClusterCommand::DeleteJoinToken { cluster, id, org_args } => {
             client.delete_join_token(&fleet.org(&org_args)?, &cluster, &id).await?;
             Ok(print_line(&format!("join token {id} deleted"))?)
+        }
+        ClusterCommand::RepairAccess { cluster, org_args } => {
+            let restored = client.repair_access(&fleet.org(&org_args)?, &cluster).await?.restored;
+            if restored.is_empty() {
+                print_line("nothing to restore")?;
+            }
+            for object in restored {
+                print_line(&format!("{} restored", sanitize(&object)))?;
+            }
+            Ok(())
         }
         ClusterCommand::Storage(command) => super::store::run_storage_command(&fleet, command).await,
         ClusterCommand::Backup(command) => super::backup::run_backup_command(&fleet, command).await,

@@ -143,6 +143,33 @@ fn certificate_identity_depends_on_the_signing_ca() {
 }
 
 #[test]
+fn legacy_token_gets_a_warning_if_its_account_lists_the_secret() {
+    let cluster = cluster();
+    let account =
+        json!({"metadata": {"name": "ci", "namespace": "blue", "uid": SA_UID}, "secrets": [{"name": "old"}]});
+    put(&cluster.key_space, "serviceaccounts", account);
+    for (secret, expected) in [("old", true), ("manual", false)] {
+        let claims = json!({
+            "iss": legacy_token::ISSUER, "sub": "system:serviceaccount:blue:ci",
+            "kubernetes.io/serviceaccount/namespace": "blue", "kubernetes.io/serviceaccount/secret.name": secret,
+            "kubernetes.io/serviceaccount/service-account.name": "ci",
+            "kubernetes.io/serviceaccount/service-account.uid": SA_UID,
+        });
+        let token = cluster.pki.issuer().sign_claims(&claims).unwrap();
+        let data = json!({"token": base64::engine::general_purpose::STANDARD.encode(&token)});
+        put(
+            &cluster.key_space,
+            "secrets",
+            json!({"metadata": {"name": secret, "namespace": "blue"}, "data": data}),
+        );
+        let headers = headers(&[("Authorization", &format!("Bearer {token}"))]);
+        let credentials = RequestCredentials { peer_certificates: &[], headers: &headers };
+        let identity = cluster.authenticator.authenticate(&credentials, &AllowList(&[])).unwrap();
+        assert_eq!(identity.warning.is_some(), expected, "{secret}");
+    }
+}
+
+#[test]
 fn invalid_bearer_token_is_unauthorized() {
     let cluster = cluster();
     let token = cluster.token(json!({}));

@@ -24,6 +24,11 @@ const families = [
   { value: "yes", text: "IPv4 and IPv6" },
 ];
 
+const tokenAlgorithms = [
+  { value: "", text: "ES256" },
+  { value: "RS256", text: "RS256" },
+];
+
 export const PROTECTION_OPTIONS = [
   { value: "", text: "Off" },
   { value: "yes", text: "On" },
@@ -54,7 +59,8 @@ function Create({ org }: { org: string }) {
       ...(count > 0 && { replicas: count }),
       dual_stack: data.get("dual_stack") === "yes",
       deletion_protection: data.get("deletion_protection") === "yes",
-      // A manager of an earlier release refuses the field.
+      // A manager of an earlier release refuses these fields.
+      ...(data.get("token_algorithm") === "RS256" && { token_algorithm: "RS256" as const }),
       ...(isolationOf(data) === "dedicated" && { isolation: isolationOf(data) }),
     });
     liveOf(org).put({ type: "cluster", value: cluster });
@@ -114,6 +120,12 @@ function Create({ org }: { org: string }) {
           name="dual_stack"
           options={families}
           hint="Applies to pods and Services. This cannot be changed later."
+        />
+        <SelectField
+          label="Token algorithm"
+          name="token_algorithm"
+          options={tokenAlgorithms}
+          hint="Signs service account tokens. Some external services accept only RS256. This cannot be changed later."
         />
         <SelectField label="Isolation" name="isolation" options={ISOLATION_OPTIONS} hint={ISOLATION_HINT} />
         <SelectField

@@ -22,7 +22,7 @@ import { labelChanges, parseLabels } from "./labels";
 
 export function Overview() {
   const { org, cluster } = useCluster();
-  const { developer } = usePermissions(org);
+  const { admin, developer } = usePermissions(org);
   const { isolation = "shared", effective_isolation: effective = "shared" } = cluster;
   return (
     <div className="columns">
@@ -32,6 +32,7 @@ export function Overview() {
             ["Kubernetes", cluster.kubernetes_version],
             ["Replicas", String(cluster.replicas)],
             ["IP families", cluster.dual_stack ? "IPv4 and IPv6" : "IPv4"],
+            ["Token algorithm", cluster.token_algorithm ?? "ES256"],
             ["Isolation", isolation === effective ? isolation : `${effective} (requested: ${isolation})`],
             ["Deletion protection", cluster.deletion_protection ? "On" : "Off"],
             ["Activity", [cluster.activity, cluster.hibernation?.reason].filter(Boolean).join(": ")],
@@ -48,6 +49,7 @@ export function Overview() {
           <>
             <KubeconfigCard />
             <JoinCard />
+            {admin && <RepairCard />}
             <DeleteCard />
           </>
         ) : (
@@ -169,6 +171,25 @@ function JoinCard() {
       )}
       {error && <ProblemNote error={error} />}
       <JoinTokens />
+    </Card>
+  );
+}
+
+function RepairCard() {
+  const { org, cluster } = useCluster();
+  const { created, error, busy, run } = useCreated(() => calls.repairAccess(org, cluster.id));
+  return (
+    <Card title="Repair access">
+      <p>If kubeconfigs or joining machines are refused after a change to RBAC, restore the default roles and bindings.</p>
+      <Button busy={busy} disabled={cluster.state !== "ready"} onClick={() => void run()}>
+        Repair access
+      </Button>
+      {created && (
+        <p className="hint" role="status">
+          {created.restored.length === 0 ? "Nothing was missing." : `Restored ${created.restored.join(", ")}.`}
+        </p>
+      )}
+      {error && <ProblemNote error={error} />}
     </Card>
   );
 }
