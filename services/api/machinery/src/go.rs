@@ -72,6 +72,18 @@ pub fn json_type(value: &Value) -> &'static str {
     }
 }
 
+/// Removes all object members whose value is `null`, because Go's `encoding/json` treats them as absent.
+pub fn remove_null_members(value: &mut Value) {
+    match value {
+        Value::Object(members) => {
+            members.retain(|_, member| !member.is_null());
+            members.values_mut().for_each(remove_null_members);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_null_members),
+        _ => {}
+    }
+}
+
 fn join(parts: impl Iterator<Item = String>, separator: &str) -> String {
     parts.collect::<Vec<String>>().join(separator)
 }

@@ -177,10 +177,19 @@ pub fn user_value(user: &UserInfo) -> Value {
 }
 
 /// A review must have no metadata except `allowed_key` and `managedFields`, which the server adds before this
-/// check.
+/// check. Zero values count as absent, as in Go.
 fn check_metadata(review: &Document, allowed_key: &str, reason: &str) -> Option<FieldError> {
     let metadata = review.metadata()?;
-    let has_other_keys = metadata.keys().any(|name| name != allowed_key && name != "managedFields");
+    let is_zero = |name: &str, value: &Value| match value {
+        Value::Null => true,
+        Value::String(text) => text.is_empty(),
+        Value::Array(items) => items.is_empty(),
+        Value::Object(members) => members.is_empty(),
+        _ => name == "generation" && value.as_i64() == Some(0),
+    };
+    let has_other_keys = metadata
+        .iter()
+        .any(|(name, value)| name != allowed_key && name != "managedFields" && !is_zero(name, value));
     has_other_keys
         .then(|| FieldPath::new("metadata").invalid(truncate_value(&metadata.clone().into()), reason))
 }
@@ -322,3 +331,23 @@ pub fn evaluate(
 
 /// The API groups of the resources that [`evaluate`] handles.
 pub const GROUPS: [&str; 2] = [AUTHENTICATION, AUTHORIZATION];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zero_values_in_metadata_count_as_absent() {
+        for (metadata, is_valid) in [
+            (
+                json!({"name": "", "creationTimestamp": null, "labels": {}, "finalizers": [], "generation": 0}),
+                true,
+            ),
+            (json!({"name": "a"}), false),
+            (json!({"generation": 1}), false),
+        ] {
+            let review = Document::from_value(json!({"metadata": metadata})).unwrap();
+            assert_eq!(check_metadata(&review, "", "must be empty").is_none(), is_valid, "{metadata}");
+        }
+    }
+}

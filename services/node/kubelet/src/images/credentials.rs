@@ -10,6 +10,7 @@ use serde::Deserialize;
 
 #[derive(Deserialize)]
 struct DockerConfig {
+    #[serde(alias = "Auths")]
     auths: BTreeMap<String, DockerAuth>,
 }
 
@@ -17,10 +18,14 @@ struct DockerConfig {
 #[derive(Clone, Default, Deserialize)]
 #[serde(default)]
 pub struct DockerAuth {
-    username: String,
-    password: String,
+    // Go ignores the case of keys, and writes these spellings for a struct without tags.
+    #[serde(alias = "Username")]
+    username: Option<String>,
+    #[serde(alias = "Password")]
+    password: Option<String>,
     /// `username:password` in base64.
-    auth: String,
+    #[serde(alias = "Auth")]
+    auth: Option<String>,
 }
 
 /// The credentials for `repository` (`host/path`), the most specific first.
@@ -43,10 +48,13 @@ pub fn matching_entries(entries: BTreeMap<String, DockerAuth>, repository: &str)
 
 impl DockerAuth {
     fn decoded(self) -> AuthConfig {
-        let pair =
-            base64::engine::general_purpose::STANDARD_NO_PAD.decode(self.auth.trim().trim_end_matches('='));
+        let auth = self.auth.unwrap_or_default().replace(['\r', '\n'], "");
+        let pair = base64::engine::general_purpose::STANDARD_NO_PAD.decode(auth.trim().trim_end_matches('='));
         let pair = String::from_utf8(pair.unwrap_or_default()).unwrap_or_default();
-        let (username, password) = pair.split_once(':').unwrap_or((&self.username, &self.password));
+        let (username, password) = pair.split_once(':').unwrap_or((
+            self.username.as_deref().unwrap_or_default(),
+            self.password.as_deref().unwrap_or_default(),
+        ));
         // Leave `server_address` empty. containerd withholds credentials unless it is a URL of the exact host
         // being contacted.
         AuthConfig { username: username.to_owned(), password: password.to_owned(), ..AuthConfig::default() }
@@ -101,6 +109,17 @@ mod tests {
                 .map(|auth| format!("{}:{}", auth.username, auth.password))
                 .collect();
             assert_eq!(actual.join(" "), expected, "{repository}");
+        }
+    }
+
+    #[test]
+    fn entries_are_decoded_as_in_go() {
+        for entry in [
+            json!({"Username": "ann", "Password": "pw", "auth": null}),
+            json!({"username": null, "auth": "YW5u\nOnB3\n"}),
+        ] {
+            let decoded = serde_json::from_value::<DockerAuth>(entry.clone()).unwrap().decoded();
+            assert_eq!((decoded.username.as_str(), decoded.password.as_str()), ("ann", "pw"), "{entry}");
         }
     }
 }

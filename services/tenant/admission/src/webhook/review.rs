@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use api_machinery::{Document, Gvk, Gvr, Status, StatusReason, go};
 use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::{GeneralPurpose, PAD};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -15,6 +15,10 @@ use crate::attributes::AdmissionAttributes;
 use crate::matching::MatchedResource;
 
 const GROUP: &str = "admission.k8s.io";
+
+/// Like Go's decoder, this one ignores the unused bits of the last character.
+const BASE64: GeneralPurpose =
+    GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -146,10 +150,12 @@ struct AdmissionResponse {
     uid: Option<String>,
     allowed: bool,
     status: Option<Value>,
-    patch: Option<String>,
+    /// Decoded separately by `decode_bytes`.
+    #[serde(skip)]
+    patch: Vec<u8>,
     patch_type: Option<String>,
     audit_annotations: Option<BTreeMap<String, String>>,
-    warnings: Option<Vec<String>>,
+    warnings: Vec<Option<String>>,
 }
 
 /// Parses and validates the response of `hook` to the review `uid`. Returns an error message if it is not a
@@ -178,7 +184,7 @@ pub(crate) fn parse_decision(
             actual.group, actual.version, actual.kind
         )));
     }
-    let patch = response.patch.as_deref().unwrap_or_default();
+    let patch = response.patch.as_slice();
     let patch_type = match (&response.patch_type, strict) {
         (actual_value, true) => actual_value.as_deref(),
         (_, false) if patch.is_empty() => None,
@@ -194,8 +200,8 @@ pub(crate) fn parse_decision(
     }
     let patch = match (patch, patch_type) {
         _ if !mutating => None,
-        ("", None) => None,
-        ("", Some(_)) => {
+        ([], None) => None,
+        ([], Some(_)) => {
             return Err(invalid("webhook returned response.patchType but not response.patch".to_owned()));
         }
         (_, None) => {
@@ -204,10 +210,11 @@ pub(crate) fn parse_decision(
         (_, Some("")) => {
             return Err(invalid("webhook returned invalid response.patchType of \"\"".to_owned()));
         }
-        (encoded, Some(kind)) => {
-            let operations = decode_patch(encoded)?;
+        _ if !response.allowed => None,
+        (bytes, Some(kind)) => {
+            let operations = decode_patch(bytes)?;
             let has_operations = operations.as_array().is_none_or(|items| !items.is_empty());
-            if response.allowed && has_operations && kind != "JSONPatch" {
+            if has_operations && kind != "JSONPatch" {
                 return Err(format!("unsupported patch type {kind:?}"));
             }
             has_operations.then_some(operations)
@@ -215,8 +222,8 @@ pub(crate) fn parse_decision(
     };
     Ok(WebhookDecision {
         denial: (!response.allowed).then(|| denial_status(hook, response.status)),
-        patch: patch.filter(|_| response.allowed),
-        warnings: response.warnings.unwrap_or_default(),
+        patch,
+        warnings: response.warnings.into_iter().flatten().collect(),
         annotations: response.audit_annotations.unwrap_or_default(),
     })
 }
@@ -224,7 +231,8 @@ pub(crate) fn parse_decision(
 /// Parses the response body. The errors that webhook authors commonly see match those of upstream's decoder.
 fn parse_response(body: &[u8]) -> Result<AdmissionReviewResponse, String> {
     // Upstream parses a body that is not JSON as YAML, which yields a string.
-    let value = serde_json::from_slice(body).unwrap_or_else(|_| Value::from(""));
+    let mut value = serde_json::from_str(&String::from_utf8_lossy(body)).unwrap_or_else(|_| Value::from(""));
+    go::remove_null_members(&mut value);
     let json_type = go::json_type(&value);
     let Value::Object(value) = value else {
         if value.is_null() {
@@ -243,7 +251,7 @@ fn parse_response(body: &[u8]) -> Result<AdmissionReviewResponse, String> {
         ("auditAnnotations", Value::is_object, "map[string]string"),
         ("warnings", Value::is_array, "[]string"),
     ] {
-        let actual = response.and_then(|response| response.get(name)).filter(|actual| !actual.is_null());
+        let actual = response.and_then(|response| response.get(name));
         if let Some(actual) = actual.filter(|actual| !has_type(actual)) {
             let actual = go::json_type(actual);
             return Err(format!(
@@ -251,20 +259,30 @@ fn parse_response(body: &[u8]) -> Result<AdmissionReviewResponse, String> {
             ));
         }
     }
-    if let Some(patch) = response.and_then(|response| response.get("patch")).and_then(Value::as_str) {
-        decode_base64(patch)?;
+    let patch = response.and_then(|response| response.get("patch")).map(decode_bytes).transpose()?;
+    let mut review: AdmissionReviewResponse =
+        serde_json::from_value(Value::Object(value)).map_err(|cause| cause.to_string())?;
+    if let Some(response) = &mut review.response {
+        response.patch = patch.unwrap_or_default();
     }
-    serde_json::from_value(Value::Object(value)).map_err(|cause| cause.to_string())
+    Ok(review)
 }
 
-fn decode_base64(patch: &str) -> Result<Vec<u8>, String> {
-    STANDARD.decode(patch).map_err(|cause| api_patch::illegal_base64(patch, &cause))
+/// Decodes Go's `[]byte`: base64 with optional line breaks, or an array of numbers, which kube-rs sends.
+fn decode_bytes(value: &Value) -> Result<Vec<u8>, String> {
+    let Some(text) = value.as_str() else {
+        return Vec::<u8>::deserialize(value).map_err(|_| {
+            let actual = go::json_type(value);
+            format!("json: cannot unmarshal {actual} into Go struct field AdmissionResponse.response.patch of type []uint8")
+        });
+    };
+    let text = text.replace(['\r', '\n'], "");
+    BASE64.decode(&text).map_err(|cause| api_patch::illegal_base64(&text, &cause))
 }
 
-fn decode_patch(encoded: &str) -> Result<Value, String> {
-    let bytes = decode_base64(encoded).map_err(|error| format!("failed to call webhook: {error}"))?;
+fn decode_patch(bytes: &[u8]) -> Result<Value, String> {
     let undecodable = |cause: String| format!("received undecodable patch in webhook response: {cause}");
-    let operations: Value = serde_json::from_slice(&bytes).map_err(|cause| undecodable(cause.to_string()))?;
+    let operations: Value = serde_json::from_slice(bytes).map_err(|cause| undecodable(cause.to_string()))?;
     // Go encodes a nil slice as `null`. Webhooks built on knative.dev/pkg send that when they change nothing.
     if operations.is_null() {
         return Ok(Value::Array(Vec::new()));
@@ -389,6 +407,10 @@ mod tests {
             (true, ok(json!({"patch": patch, "patchType": "JSONPatch"})), "yes, with a patch"),
             (true, ok(json!({"patch": base64("[]"), "patchType": "JSONPatch"})), "yes"),
             (true, ok(json!({"patch": base64("null"), "patchType": "JSONPatch"})), "yes"),
+            (true, ok(json!({"patch": b"[{}]", "patchType": "JSONPatch"})), "yes, with a patch"),
+            (true, ok(json!({"patch": "W3t9\r\nXR==\n", "patchType": "JSONPatch"})), "yes, with a patch"),
+            (true, ok(json!({"patch": null, "patchType": null, "status": null, "warnings": null})), "yes"),
+            (false, ok(json!({"patch": [], "warnings": [null], "auditAnnotations": {"a": null}})), "yes"),
             (
                 true,
                 ok(json!({"patch": patch})),
@@ -507,5 +529,19 @@ mod tests {
         // A `v1beta1` response needs neither a UID nor a patch type.
         let old = json!({"response": {"allowed": true, "patch": patch}}).to_string();
         assert!(parse_decision("v1beta1", "u", "h", true, old.as_bytes()).unwrap().patch.is_some());
+    }
+
+    #[test]
+    fn denial_survives_nulls_and_an_unused_patch() {
+        let status = json!({"code": 403, "message": "no", "reason": null, "details": {"causes": null}});
+        for (response, expected_code) in [
+            (json!({"allowed": null}), 400),
+            (json!({"status": status}), 403),
+            (json!({"status": status, "patch": base64("{")}), 403),
+        ] {
+            let body = json!({"kind": null, "response": response}).to_string();
+            let decision = parse_decision("v1beta1", "u", "h", true, body.as_bytes()).unwrap();
+            assert_eq!(decision.denial.map(|status| status.code), Some(expected_code), "{body}");
+        }
     }
 }

@@ -9,6 +9,7 @@ use base_clock::Timestamp;
 use jiff::SignedDuration;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::ApiResponse;
@@ -288,13 +289,15 @@ fn format_milli(milli: i64) -> String {
 
 /// A quantity in milli-units.
 #[derive(Deserialize)]
-#[serde(try_from = "String")]
+#[serde(try_from = "Box<RawValue>")]
 struct MilliQuantity(i64);
 
-impl TryFrom<String> for MilliQuantity {
+impl TryFrom<Box<RawValue>> for MilliQuantity {
     type Error = api_machinery::QuantityError;
-    fn try_from(text: String) -> Result<MilliQuantity, Self::Error> {
-        Ok(MilliQuantity(Quantity::parse(&text)?.milli()))
+    /// Accepts a string, a number or `null`, as Go does.
+    fn try_from(json: Box<RawValue>) -> Result<MilliQuantity, Self::Error> {
+        let text = if json.get() == "null" { "0" } else { json.get().trim_matches('"').trim() };
+        Ok(MilliQuantity(Quantity::parse(text)?.milli()))
     }
 }
 
@@ -316,15 +319,15 @@ struct MetricValue {
 #[derive(Deserialize)]
 struct PodMetrics {
     metadata: ObjectName,
-    timestamp: Timestamp,
-    window: SignedDuration,
+    timestamp: Option<Timestamp>,
+    window: Option<SignedDuration>,
     containers: Option<Vec<ContainerMetrics>>,
 }
 
 #[derive(Deserialize)]
 struct ContainerMetrics {
     name: String,
-    usage: HashMap<String, MilliQuantity>,
+    usage: Option<HashMap<String, MilliQuantity>>,
 }
 
 impl PodMetrics {
@@ -332,11 +335,30 @@ impl PodMetrics {
     fn sample(&self, resource: &str, container: Option<&str>) -> Option<PodSample> {
         let counted =
             self.containers.iter().flatten().filter(|item| container.is_none_or(|name| name == item.name));
-        let usages = counted.map(|item| item.usage.get(resource).map(|milli| milli.0));
+        let usages = counted.map(|item| item.usage.as_ref()?.get(resource).map(|milli| milli.0));
         let milli = usages.reduce(|sum, item| Some(sum?.saturating_add(item?)))??;
-        Some(PodSample {
-            milli,
-            window_start: self.timestamp.checked_sub(self.window).ok().filter(|_| resource == "cpu"),
-        })
+        let end = self.timestamp.filter(|_| resource == "cpu");
+        let window_start = end.and_then(|end| end.checked_sub(self.window.unwrap_or_default()).ok());
+        Some(PodSample { milli, window_start })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pod_metrics_are_decoded_as_in_go() {
+        for (usage, expected) in [
+            (json!({"cpu": "250m"}), Some(250)),
+            (json!({"cpu": 0.5}), Some(500)),
+            (json!({"cpu": null}), Some(0)),
+            (json!(null), None),
+        ] {
+            let text =
+                json!({"metadata": {}, "timestamp": null, "containers": [{"name": "c", "usage": usage}]});
+            let metrics: PodMetrics = serde_json::from_str(&text.to_string()).unwrap();
+            assert_eq!(metrics.sample("cpu", None).map(|sample| sample.milli), expected, "{usage}");
+        }
     }
 }

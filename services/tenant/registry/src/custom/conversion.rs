@@ -94,7 +94,8 @@ impl Registry {
         if !response.status().is_success() {
             return Err(client_error_message(&response));
         }
-        let review: Value = serde_json::from_slice(response.body()).map_err(|cause| cause.to_string())?;
+        let review: Value = serde_json::from_str(&String::from_utf8_lossy(response.body()))
+            .map_err(|cause| cause.to_string())?;
         let kind =
             (review["apiVersion"].as_str().unwrap_or_default(), review["kind"].as_str().unwrap_or_default());
         let expected = format!("apiextensions.k8s.io/{version}");
