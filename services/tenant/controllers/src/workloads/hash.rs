@@ -1,5 +1,6 @@
 //! Computes pod template hashes for object names and labels.
 
+use api_machinery::Quantity;
 use serde_json::Value;
 
 /// 32-bit FNV-1a.
@@ -59,18 +60,42 @@ pub(crate) fn safe_encode(text: &str) -> String {
     text.bytes().map(|byte| char::from(LETTERS[usize::from(byte) % LETTERS.len()])).collect()
 }
 
-/// Compares two values, treating null and absent fields as equal.
+/// Compares two values that contain pod templates. Null, an empty list and an absent field are equal, and
+/// quantities are compared by amount.
+///
+/// The hash does not follow these rules. It only names a new object, and existing ones are found by comparison.
+///
+/// Upstream: `Semantic` in `apimachinery/pkg/api/equality`.
 pub(crate) fn semantically_equal(a: &Value, b: &Value) -> bool {
+    equal_at(["", "", ""], a, b)
+}
+
+/// `path` holds the last three field names that lead to the values.
+fn equal_at(path: [&str; 3], a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Object(a), Value::Object(b)) => {
-            a.iter().all(|(key, value)| semantically_equal(value, b.get(key).unwrap_or(&Value::Null)))
-                && b.iter().all(|(key, value)| value.is_null() || a.contains_key(key))
+            a.keys().chain(b.keys().filter(|key| !a.contains_key(*key))).all(|key| {
+                let (a, b) = (a.get(key).unwrap_or(&Value::Null), b.get(key).unwrap_or(&Value::Null));
+                equal_at([path[1], path[2], key.as_str()], a, b)
+            })
         }
         (Value::Array(a), Value::Array(b)) => {
-            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| semantically_equal(a, b))
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| equal_at(path, a, b))
         }
-        _ => a == b,
+        (Value::Array(items), Value::Null) | (Value::Null, Value::Array(items)) => items.is_empty(),
+        _ if a == b => true,
+        _ => is_quantity(path) && Quantity::from_json(a).is_ok_and(|a| Quantity::from_json(b) == Ok(a)),
     }
+}
+
+fn is_quantity(path: [&str; 3]) -> bool {
+    matches!(
+        path,
+        ["resources", "limits" | "requests", _]
+            | ["spec", "overhead", _]
+            | [_, "emptyDir", "sizeLimit"]
+            | [_, "resourceFieldRef", "divisor"]
+    )
 }
 
 #[cfg(test)]
@@ -103,8 +128,28 @@ mod tests {
             (json!({"a": {"b": null}}), json!({"a": {}}), true),
             (json!({"a": [1]}), json!({"a": [1, 2]}), false),
             (json!({"a": 1}), json!({}), false),
+            (json!({}), json!({"a": 1}), false),
+            (json!({}), json!({"a": []}), true),
+            (json!({"emptyDir": {}}), json!({}), false),
         ] {
             assert_eq!(semantically_equal(&a, &b), expected, "{a} {b}");
+        }
+    }
+
+    #[test]
+    fn only_quantities_are_compared_by_amount() {
+        for ([grandparent, parent, name], expected) in [
+            (["resources", "requests", "memory"], true),
+            (["resources", "limits", "hugepages-2Mi"], true),
+            (["spec", "overhead", "memory"], true),
+            (["volumes", "emptyDir", "sizeLimit"], true),
+            (["valueFrom", "resourceFieldRef", "divisor"], true),
+            (["metadata", "labels", "sizeLimit"], false),
+            (["containers", "env", "value"], false),
+        ] {
+            let with = |amount: &str| json!({grandparent: [{parent: {name: amount}}]});
+            assert_eq!(semantically_equal(&with("512Mi"), &with("536870912")), expected, "{name}");
+            assert!(!semantically_equal(&with("512Mi"), &with("512M")), "{name}");
         }
     }
 }
