@@ -5,6 +5,8 @@
 //! `{` that does not start a repeat count is a literal. Only `^`, `-`, `\` and `]` are special inside a
 //! character class. A repetition operator cannot follow another one.
 
+use std::cmp::Ordering;
+
 use api_machinery::truncate_text;
 use regex::{Regex, RegexBuilder};
 
@@ -17,6 +19,11 @@ const MAX_CLASS_NAME_CHARS: usize = 9;
 /// Maximum size of a compiled pattern. Nested repeat counts multiply, as in `(a{1000}){1000}`, so a limit is
 /// needed. Go has comparable limits: it rejects counts above 1000 and programs above about 128 MB.
 const MAX_COMPILED_BYTES: usize = 8 << 20;
+/// Maximum size of a compiled pattern with a Unicode class. Go needs one instruction for `\p{L}`, but the
+/// `regex` crate needs about 45 KB, and Go allows 1,000 repetitions.
+const MAX_COMPILED_UNICODE_BYTES: usize = 64 << 20;
+/// Between those two sizes, a pattern gets this much for each state that its caller has been charged for.
+const BYTES_PER_STATE: usize = 128;
 /// Maximum size of the per-thread lazy DFA cache of one pattern. Most patterns need a few KiB.
 const MAX_DFA_CACHE_BYTES: usize = 256 << 10;
 
@@ -30,8 +37,10 @@ pub fn compile(text: &str) -> Result<Regex, String> {
         return Err(parse_error(format!("expression too large: `{}`", truncate_text(text, 256))));
     }
     let translated = translate(text).map_err(parse_error)?;
+    let charged_bytes =
+        usize::try_from(unicode_pattern_states(text)).unwrap_or(usize::MAX).saturating_mul(BYTES_PER_STATE);
     RegexBuilder::new(&translated)
-        .size_limit(MAX_COMPILED_BYTES)
+        .size_limit(charged_bytes.clamp(MAX_COMPILED_BYTES, MAX_COMPILED_UNICODE_BYTES))
         .dfa_size_limit(MAX_DFA_CACHE_BYTES)
         .nest_limit(250)
         .build()
@@ -47,6 +56,12 @@ pub fn compile(text: &str) -> Result<Regex, String> {
                 }
             })
         })
+}
+
+/// Returns [`estimate_states`] if the pattern has a Unicode class, and otherwise 0. [`compile`] lets the pattern's
+/// size grow with this number.
+pub fn unicode_pattern_states(text: &str) -> u64 {
+    if text.contains("\\p") || text.contains("\\P") { estimate_states(text) } else { 0 }
 }
 
 /// Estimates the number of states in the compiled pattern, which determines compile time and memory. A repeat
@@ -206,14 +221,13 @@ fn translate(text: &str) -> Result<String, String> {
                 pos += 1;
             }
             '(' if chars[pos..].starts_with(&['(', '?']) => {
-                let rest: String = chars[pos..].iter().take(4).collect();
-                for (start, fragment) in [("(?=", "(?="), ("(?!", "(?!"), ("(?<=", "(?<"), ("(?<!", "(?<")] {
-                    if rest.starts_with(start) {
-                        return Err(format!("invalid or unsupported Perl syntax: `{fragment}`"));
-                    }
+                pos = translate_group_start(&chars, pos, &mut out)?;
+                if chars[pos - 1] != ')'
+                    && let Some(end) = chars.get(pos).and_then(|_| repetition_end(&chars, pos))
+                {
+                    let fragment: String = chars[pos..end].iter().collect();
+                    return Err(format!("missing argument to repetition operator: `{fragment}`"));
                 }
-                out.push('(');
-                pos += 1;
             }
             char => {
                 out.push(char);
@@ -224,12 +238,58 @@ fn translate(text: &str) -> Result<String, String> {
     Ok(out)
 }
 
-/// Returns true if there is no operand to repeat before `pos`. The `?` in `(?:` is not a repetition operator.
+/// Translates a group that starts with `(?` at `start`, up to its content. Returns the end position.
+///
+/// Names are dropped, because no caller reads captures, and Go allows repeated names and a leading digit.
+fn translate_group_start(chars: &[char], start: usize, out: &mut String) -> Result<usize, String> {
+    let unsupported = |end: usize| {
+        let fragment: String = chars[start..end.min(chars.len())].iter().collect();
+        format!("invalid or unsupported Perl syntax: `{fragment}`")
+    };
+    let name_start = match &chars[start + 2..] {
+        ['P', '<', ..] => Some(start + 4),
+        ['<', ..] => Some(start + 3),
+        _ => None,
+    };
+    if let Some(name_start) = name_start {
+        let name =
+            chars[name_start..].iter().take_while(|char| char.is_ascii_alphanumeric() || **char == '_');
+        let end = name_start + name.count();
+        if end == name_start || chars.get(end) != Some(&'>') {
+            return Err(unsupported(start + 3));
+        }
+        out.push_str("(?:");
+        return Ok(end + 1);
+    }
+    // Go allows a flag to be repeated, or to be both set and cleared.
+    let (mut set, mut cleared, mut is_clearing) = (String::new(), String::new(), false);
+    for (pos, &char) in chars.iter().enumerate().skip(start + 2) {
+        match char {
+            'i' | 'm' | 's' | 'U' => {
+                set.retain(|flag| flag != char);
+                cleared.retain(|flag| flag != char);
+                let flags = if is_clearing { &mut cleared } else { &mut set };
+                flags.push(char);
+            }
+            '-' if !is_clearing => is_clearing = true,
+            ':' | ')' if chars[pos - 1] != '-' => {
+                if char == ':' || pos > start + 2 {
+                    let minus = if is_clearing { "-" } else { "" };
+                    out.push_str(&format!("(?{set}{minus}{cleared}{char}"));
+                }
+                return Ok(pos + 1);
+            }
+            _ => return Err(unsupported(pos + 1)),
+        }
+    }
+    Err(unsupported(chars.len()))
+}
+
+/// Returns true if there is no operand to repeat before `pos`.
 fn is_missing_operand(chars: &[char], pos: usize) -> bool {
     let escaped = chars[..pos - 1].iter().rev().take_while(|&&char| char == '\\').count() % 2 == 1;
     match chars[pos - 1] {
-        '|' => !escaped,
-        '(' => !escaped && chars[pos] != '?',
+        '|' | '(' => !escaped,
         _ => false,
     }
 }
@@ -255,7 +315,8 @@ fn is_repeat_count(chars: &[char]) -> bool {
     }
     let inside = &chars[1..1 + length];
     let mut parts = inside.split(|&char| char == ',');
-    parts.next().is_some_and(|min| !min.is_empty()) && parts.count() <= 1
+    let has_leading_zero = parts.clone().any(|count| matches!(count, ['0', _, ..]));
+    !has_leading_zero && parts.next().is_some_and(|min| !min.is_empty()) && parts.count() <= 1
 }
 
 /// Returns the members of a Perl character class such as `\d`, and whether the class is negated.
@@ -279,7 +340,7 @@ fn translate_escape(chars: &[char], pos: usize, out: &mut String) -> Result<usiz
         Some(char @ ('b' | 'B')) => out.push_str(&format!("(?-u:\\{char})")),
         Some(char @ ('A' | 'z')) => out.extend(['\\', char]),
         Some('C') => out.push('.'),
-        Some('p' | 'P') => return copy_unicode_class(chars, pos, out),
+        Some('p' | 'P') => return translate_unicode_class(chars, pos, out),
         // Everything up to `\E` is literal text.
         Some('Q') => {
             let rest = &chars[pos + 2..];
@@ -289,16 +350,16 @@ fn translate_escape(chars: &[char], pos: usize, out: &mut String) -> Result<usiz
             return Ok(end.map_or(chars.len(), |end| pos + 2 + end + 2));
         }
         _ => {
-            let (char, end) = parse_char(chars, pos)?;
-            push_hex_escaped(char, out);
+            let (code, end) = parse_char(chars, pos)?;
+            push_range(code, code, out);
             return Ok(end);
         }
     }
     Ok(pos + 2)
 }
 
-/// Copies a Unicode class such as `\pL` or `\p{Greek}` unchanged.
-fn copy_unicode_class(chars: &[char], pos: usize, out: &mut String) -> Result<usize, String> {
+/// Translates a Unicode class such as `\pL`, `\p{Greek}` or `\p{^Greek}`.
+fn translate_unicode_class(chars: &[char], pos: usize, out: &mut String) -> Result<usize, String> {
     let end = match chars.get(pos + 2) {
         Some('{') => pos + 2 + chars[pos + 2..].iter().position(|&char| char == '}').unwrap_or(chars.len()),
         _ => pos + 2,
@@ -307,22 +368,36 @@ fn copy_unicode_class(chars: &[char], pos: usize, out: &mut String) -> Result<us
         let rest: String = chars[pos..].iter().collect();
         return Err(format!("invalid character class range: `{rest}`"));
     };
-    out.extend(class_text);
+    let name: String = class_text[2..].iter().filter(|char| !matches!(char, '{' | '}')).collect();
+    let is_negated = (class_text[1] == 'P') != name.starts_with('^');
+    // The `regex` crate has no class of surrogates, which text never contains.
+    let (name, is_negated) = match name.strip_prefix('^').unwrap_or(&name) {
+        "Cs" => ("Any", !is_negated),
+        name => (name, is_negated),
+    };
+    out.push_str(&format!("\\{}{{{name}}}", if is_negated { 'P' } else { 'p' }));
     Ok(end + 1)
 }
 
-fn push_hex_escaped(char: char, out: &mut String) {
-    out.push_str(&format!("\\x{{{:x}}}", u32::from(char)));
+/// Writes a code point, or a range of them for use in a character class. Go allows surrogates, which match nothing.
+fn push_range(low: u32, high: u32, out: &mut String) {
+    let low = if char::from_u32(low).is_some() { low } else { 0xe000 };
+    let high = if char::from_u32(high).is_some() { high } else { 0xd7ff };
+    out.push_str(&match low.cmp(&high) {
+        Ordering::Less => format!("\\x{{{low:x}}}-\\x{{{high:x}}}"),
+        Ordering::Equal => format!("\\x{{{low:x}}}"),
+        Ordering::Greater => "\\P{Any}".to_owned(),
+    });
 }
 
-/// Parses one literal or escaped character at `pos`. Returns it with its end position.
-fn parse_char(chars: &[char], pos: usize) -> Result<(char, usize), String> {
+/// Parses one literal or escaped character at `pos`. Returns its code point and its end position.
+fn parse_char(chars: &[char], pos: usize) -> Result<(u32, usize), String> {
     let invalid = |fragment: &[char]| {
         let fragment: String = fragment.iter().collect();
         format!("invalid escape sequence: `{fragment}`")
     };
     if chars[pos] != '\\' {
-        return Ok((chars[pos], pos + 1));
+        return Ok((chars[pos].into(), pos + 1));
     }
     let Some(&char) = chars.get(pos + 1) else {
         return Err("trailing backslash at end of expression: ``".to_owned());
@@ -341,7 +416,7 @@ fn parse_char(chars: &[char], pos: usize) -> Result<(char, usize), String> {
             if char != '0' && digits.len() < 2 {
                 return Err(invalid(&chars[pos..pos + 2]));
             }
-            let code = u32::from_str_radix(&digits, 8).ok().and_then(char::from_u32);
+            let code = u32::from_str_radix(&digits, 8).ok();
             return code
                 .map(|code| (code, pos + 1 + digits.len()))
                 .ok_or_else(|| invalid(&chars[pos..pos + 2]));
@@ -360,13 +435,13 @@ fn parse_char(chars: &[char], pos: usize) -> Result<(char, usize), String> {
             };
             let digits: String = digits.iter().collect();
             let is_hex = digits.chars().all(|digit| digit.is_ascii_hexdigit());
-            let code = u32::from_str_radix(&digits, 16).ok().filter(|_| is_hex).and_then(char::from_u32);
+            let code = u32::from_str_radix(&digits, 16).ok().filter(|code| is_hex && *code <= 0x10_ffff);
             return code.map(|code| (code, end)).ok_or_else(|| invalid(&chars[pos..end]));
         }
-        char if char.is_ascii_punctuation() => char,
+        char if char.is_ascii() && !char.is_ascii_alphanumeric() => char,
         _ => return Err(invalid(&chars[pos..pos + 2])),
     };
-    Ok((unescaped, pos + 2))
+    Ok((unescaped.into(), pos + 2))
 }
 
 /// Translates the character class that opens at `start`. Returns its end position.
@@ -399,7 +474,7 @@ fn translate_class(chars: &[char], start: usize, out: &mut String) -> Result<usi
                 }
             }
             Some('\\') if matches!(next, Some('p' | 'P')) => {
-                pos = copy_unicode_class(chars, pos, out)?;
+                pos = translate_unicode_class(chars, pos, out)?;
                 continue;
             }
             Some('\\') => {
@@ -412,7 +487,6 @@ fn translate_class(chars: &[char], start: usize, out: &mut String) -> Result<usi
             Some(_) => {}
         }
         let (low, end) = parse_char(chars, pos)?;
-        push_hex_escaped(low, out);
         pos = end;
         if chars.get(pos) == Some(&'-') && chars.get(pos + 1).is_some_and(|&char| char != ']') {
             let (high, end) = parse_char(chars, pos + 1)?;
@@ -420,9 +494,10 @@ fn translate_class(chars: &[char], start: usize, out: &mut String) -> Result<usi
                 let fragment: String = chars[end - (end - pos) - 1..end].iter().collect();
                 return Err(format!("invalid character class range: `{fragment}`"));
             }
-            out.push('-');
-            push_hex_escaped(high, out);
+            push_range(low, high, out);
             pos = end;
+        } else {
+            push_range(low, low, out);
         }
     }
 }
@@ -462,6 +537,16 @@ mod tests {
             ("^\\x41\\x{42}\\pL$", "ABC", true),
             ("^.$", "é", true),
             ("^(?i)abc$", "ABC", true),
+            ("^(?ii)a(?i-i:b)(?)$", "Ab", true),
+            ("^(?ii)a(?i-i:b)(?)$", "AB", false),
+            ("^(?P<1st>a)(?P<n>b)(?<n>c)$", "abc", true),
+            ("^\\p{^Greek}\\P{^Greek}$", "aλ", true),
+            ("^[^\\p{Cs}]\\P{Cs}$", "ab", true),
+            ("^[a\\x{D800}\\x{DC00}-\\x{DFFF}]$", "\u{e000}", false),
+            ("^[ -\\x{D900}]\\x{D800}?$", "é", true),
+            ("^a\\ b$", "a b", true),
+            ("^a{01}$", "a{01}", true),
+            ("^\\p{L}{1,253}$", "été", true),
         ] {
             let compiled = compile(pattern).unwrap_or_else(|reason| panic!("{pattern}: {reason}"));
             assert_eq!(compiled.is_match(text), expected, "{pattern} {text}");
@@ -495,6 +580,8 @@ mod tests {
             ("a)", "error parsing regexp: unexpected ): `a)`"),
             ("a(?!b)", "error parsing regexp: invalid or unsupported Perl syntax: `(?!`"),
             ("(?<=b)a", "error parsing regexp: invalid or unsupported Perl syntax: `(?<`"),
+            ("(?x)a", "error parsing regexp: invalid or unsupported Perl syntax: `(?x`"),
+            ("(?:*)", "error parsing regexp: missing argument to repetition operator: `*`"),
             ("+", "error parsing regexp: missing argument to repetition operator: `+`"),
             ("a|*", "error parsing regexp: missing argument to repetition operator: `*`"),
             ("x++", "error parsing regexp: invalid nested repetition operator: `++`"),

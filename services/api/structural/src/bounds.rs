@@ -7,7 +7,7 @@
 use std::cell::Cell;
 
 use api_cel::CostBudget;
-use api_cel::go_regex::case_folding_states;
+use api_cel::go_regex::{case_folding_states, unicode_pattern_states};
 use api_machinery::{FieldError, truncate_text};
 use serde_json::Value;
 
@@ -154,7 +154,10 @@ pub(crate) fn pattern_states(pattern: &str) -> u64 {
             _ => groups[top].add(1),
         }
     }
-    groups.iter().map(GroupStates::states).fold(case_folding_states(pattern), u64::saturating_add)
+    let states =
+        groups.iter().map(GroupStates::states).fold(case_folding_states(pattern), u64::saturating_add);
+    // The compiler's size limit follows its own estimate, which counts 500 states for a Unicode class.
+    states.max(unicode_pattern_states(pattern) / 5 * 3)
 }
 
 /// The number of steps that a validation may still take.
@@ -255,6 +258,7 @@ mod tests {
             ("(a{10}){10}", 100, 200),
             ("((a{1000}){1000}){1000}", 1_000_000_000, u64::MAX),
             ("\\p{L}{253}", 75_000, 80_000),
+            ("\\pL{253}", 75_000, 80_000),
             ("a\\{1000}", 1, 20),
             ("))((", 1, 20),
         ] {
