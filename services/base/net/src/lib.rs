@@ -8,6 +8,7 @@
 //!
 //! Not here: mapping certificate subjects to Kubernetes users (`tenant-auth`), routes, protocols.
 
+pub mod csr;
 pub mod drain;
 pub mod eviction;
 pub mod limiter;

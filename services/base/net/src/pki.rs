@@ -6,13 +6,14 @@ use std::time::{Duration, SystemTime};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyPair, KeyUsagePurpose, PublicKeyData, SanType,
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
+use x509_parser::prelude::{FromDer, X509CertificationRequest};
 use zeroize::Zeroizing;
 
-use crate::subject;
+use crate::{csr, subject};
 
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
@@ -37,6 +38,8 @@ pub enum PkiError {
     },
     #[error("failed to create a certificate")]
     Generate(#[source] rcgen::Error),
+    #[error("an RSA key must have at least 2048 bits")]
+    WeakKey,
     #[error("failed to encode the certificate subject")]
     Subject,
 }
@@ -210,10 +213,21 @@ impl Ca {
     /// Issues a certificate for the key in a PEM CSR, after verifying the CSR's signature. The subject and
     /// names come from `profile`, not from the CSR, because the approver decides on them.
     pub fn sign_csr(&self, csr_pem: &str, profile: &CertificateProfile) -> Result<String, PkiError> {
-        let mut csr = CertificateSigningRequestParams::from_pem(csr_pem)
-            .map_err(|cause| PkiError::Input { input: "certificate signing request", cause })?;
-        csr.params = certificate_params(profile, SystemTime::now())?;
-        let cert = csr.signed_by(&self.issuer).map_err(PkiError::Generate)?;
+        let invalid = |cause| PkiError::Input { input: "certificate signing request", cause };
+        let malformed = || invalid(rcgen::Error::CouldNotParseCertificationRequest);
+        let (_, pem) = x509_parser::pem::parse_x509_pem(csr_pem.as_bytes()).map_err(|_| malformed())?;
+        let (_, request) = X509CertificationRequest::from_der(&pem.contents).map_err(|_| malformed())?;
+        if !csr::has_valid_signature(&request) {
+            return Err(invalid(rcgen::Error::InvalidCertificationRequestSignature));
+        }
+        let key = &request.certification_request_info.subject_pki;
+        if csr::is_weak_key(key) {
+            return Err(PkiError::WeakKey);
+        }
+        // rcgen's own CSR parser derives the key's curve from the signature algorithm, and rejects most extensions.
+        let key = rcgen::SubjectPublicKeyInfo::from_der(key.raw).map_err(invalid)?;
+        let params = certificate_params(profile, SystemTime::now())?;
+        let cert = params.signed_by(&key, &self.issuer).map_err(PkiError::Generate)?;
         self.finish_pem(&cert, profile)
     }
 

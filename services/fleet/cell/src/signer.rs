@@ -35,6 +35,7 @@ fn names_api_server(requested: &CertificateProfile, (names, gateways): &ServingN
     let mut names = tenant_auth::API_SERVER_NAMES.into_iter().chain(names.iter().map(String::as_str));
     let is_server_address = |address: IpAddr| {
         address == SERVICE_IP
+            || address == IpAddr::V4(tenant_registry::bootstrap::API_ADDRESS)
             || address.is_loopback()
             || gateways.iter().any(|gateway| gateway.to_canonical() == address)
     };
@@ -127,7 +128,7 @@ impl CertificateSigner for ClusterSigner {
         }
         bind_to_origin(&mut requested, profile.origin.as_deref(), Timestamp::now())?;
         self.ca.sign_csr(request_pem, &requested).map_err(|error| match error {
-            PkiError::Input { .. } | PkiError::Pem { .. } | PkiError::Subject => {
+            PkiError::Input { .. } | PkiError::Pem { .. } | PkiError::Subject | PkiError::WeakKey => {
                 SignError::BadRequest(error.to_string())
             }
             PkiError::Generate(_) | PkiError::CaKey { .. } | PkiError::KeyMismatch => {
@@ -197,6 +198,7 @@ mod tests {
             (&["*.default.svc"], "10.0.0.1", false),
             (&["k*.Default.svc.cluster.local"], "10.0.0.1", false),
             (&["kubernetes.default.svc."], "10.0.0.1", false),
+            (&["n1"], "192.0.2.1", false),
             (&["*.roadstead.local"], "10.0.0.1", false),
             (&["*.k8s.example.com"], "10.0.0.1", false),
             (&["*.shop.svc"], "10.0.0.1", true),

@@ -182,7 +182,13 @@ fn check_request(encoded: &str) -> Result<(), String> {
     if !rest.is_empty() {
         return Err("asn1: syntax error: trailing data".to_owned());
     }
-    request.verify_signature().map_err(|_| "x509: signature does not match the request's own key".to_owned())
+    if !base_net::csr::has_valid_signature(&request) {
+        return Err(
+            "x509: signature does not match the request's own key, or its algorithm is not supported"
+                .to_owned(),
+        );
+    }
+    Ok(())
 }
 
 fn check_certificate(encoded: &str) -> Result<(), String> {
