@@ -11,7 +11,6 @@ use http::header::HOST;
 use http::{HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
 use rustls_pki_types::ServerName;
 use tenant_client::{NodeDialer, NodeStream};
 use tokio::sync::Semaphore;
@@ -165,9 +164,8 @@ impl ClusterOutbound {
 
     async fn new_http_connection(&self, route: &OutboundRoute) -> Result<RequestSender, OutboundError> {
         let stream = self.open(route).await?;
-        let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(|cause| OutboundError::Http(cause.to_string()))?;
+        let (sender, connection) =
+            crate::http1_handshake(stream).await.map_err(|cause| OutboundError::Http(cause.to_string()))?;
         let drive = async move {
             // A connection error is reported to the caller that waits for the response.
             let _ = connection.await;

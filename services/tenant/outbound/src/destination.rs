@@ -83,10 +83,9 @@ impl Destination {
             encoded => {
                 let pem = base64::engine::general_purpose::STANDARD
                     .decode(encoded)
-                    .ok()
-                    .and_then(|bytes| String::from_utf8(bytes).ok())
-                    .ok_or(DestinationError::Ca)?;
-                ServerTrust::Ca(pem.into())
+                    .map_err(|_| DestinationError::Ca)?;
+                // The comments between PEM blocks may have any encoding.
+                ServerTrust::Ca(String::from_utf8_lossy(&pem).into())
             }
         };
         Ok(Destination { location, trust, identity: None })

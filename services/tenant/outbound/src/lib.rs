@@ -21,6 +21,7 @@ mod cluster;
 mod destination;
 mod egress;
 mod endpoints;
+mod http1;
 mod pool;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -33,4 +34,5 @@ pub use destination::{
 };
 pub use egress::{EgressConfig, EgressDialer, HostResolver, SystemResolver};
 pub use endpoints::{ReadyEndpoint, ServiceResolver, port_name, ready_endpoints};
+pub use http1::{LenientEofStream, http1_handshake};
 pub use tls::unverified_tls_config;

@@ -3,14 +3,22 @@
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 
+use base_net::csr::is_weak_key;
 use base_net::pki::{certs_from_pem, key_from_pem};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use parking_lot::Mutex;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::CryptoProvider;
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls_pki_types::{
+    AlgorithmIdentifier, CertificateDer, InvalidSignature, ServerName, SignatureVerificationAlgorithm,
+    UnixTime,
+};
+use x509_parser::certificate::X509Certificate;
+use x509_parser::oid_registry::OID_X509_EXT_BASIC_CONSTRAINTS;
 
 use crate::destination::{Destination, OutboundError, ServerTrust};
 
@@ -93,21 +101,24 @@ fn system_roots() -> Result<Vec<CertificateDer<'static>>, OutboundError> {
 
 /// Parses a CA bundle, skipping invalid certificates as upstream does.
 fn parse_ca_bundle(pem: &str) -> Result<Vec<CertificateDer<'static>>, OutboundError> {
-    use rustls_pki_types::pem::PemObject;
-    let readable: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes()).filter_map(Result::ok).collect();
+    // The PEM parser of rustls loses the block that follows a truncated one, and refuses indented blocks.
+    let decode = |block: &str| {
+        let (encoded, _) = block.split_once("-----END CERTIFICATE-----")?;
+        STANDARD.decode(encoded.split_ascii_whitespace().collect::<String>()).ok().map(CertificateDer::from)
+    };
+    let readable: Vec<_> = pem.split("-----BEGIN CERTIFICATE-----").skip(1).filter_map(decode).collect();
     if readable.is_empty() {
         return Err(OutboundError::Trust("unable to parse bytes as PEM block".to_owned()));
     }
     Ok(readable)
 }
 
-/// Verifies a server against the given roots, and also accepts a root as the server's own certificate.
-///
-/// Many webhooks use one self-signed certificate and configure it as their CA. Go accepts that, but webpki
-/// rejects a CA certificate as a server certificate even if it is trusted.
+/// Verifies a server against the given roots. Like Go and unlike webpki, it also accepts a root as the server's
+/// own certificate, and a server certificate with `CA:TRUE`. OpenSSL's default settings produce both.
 #[derive(Debug)]
 struct RootOrLeafVerifier {
     inner: Arc<WebPkiServerVerifier>,
+    store: Arc<RootCertStore>,
     roots: Vec<CertificateDer<'static>>,
 }
 
@@ -115,25 +126,52 @@ impl RootOrLeafVerifier {
     fn new(roots: Vec<CertificateDer<'static>>) -> Result<RootOrLeafVerifier, OutboundError> {
         let mut store = RootCertStore::empty();
         store.add_parsable_certificates(roots.iter().cloned());
-        let inner = WebPkiServerVerifier::builder(Arc::new(store))
+        let store = Arc::new(store);
+        let inner = WebPkiServerVerifier::builder(store.clone())
             .build()
             .map_err(|cause| OutboundError::Trust(cause.to_string()))?;
-        Ok(RootOrLeafVerifier { inner, roots })
+        Ok(RootOrLeafVerifier { inner, store, roots })
     }
 
-    /// Checks that `leaf` is one of the roots, matches `name` and is within its validity period.
-    fn verify_root_as_leaf(
+    /// Checks the chain of `leaf`, ignoring its CA flag.
+    ///
+    /// webpki has no option for that. It gets a copy of `leaf` without the flag, and algorithms that verify the
+    /// issuer's signature on the original, so that all of its other checks still apply.
+    fn verify_chain(
         &self,
-        leaf: &CertificateDer<'_>,
-        name: &ServerName<'_>,
+        leaf: &[u8],
+        parsed: &X509Certificate<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
-        if !self.roots.iter().any(|root| root.as_ref() == leaf.as_ref()) {
-            return Err(CertificateError::UnknownIssuer.into());
+        let offset = |part: &[u8]| part.as_ptr().addr() - leaf.as_ptr().addr();
+        let mut copy = leaf.to_vec();
+        if let Ok(Some(constraints)) = parsed.get_extension_unique(&OID_X509_EXT_BASIC_CONSTRAINTS)
+            // A sequence that starts with the boolean `true`.
+            && matches!(constraints.value, [0x30, _, 0x01, 0x01, 0xff, ..])
+        {
+            copy[offset(constraints.value) + 4] = 0;
         }
-        rustls::client::verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
-        let (_, parsed) =
-            x509_parser::parse_x509_certificate(leaf).map_err(|_| CertificateError::BadEncoding)?;
+        let original: &[u8] = parsed.tbs_certificate.as_ref();
+        let changed = &copy[offset(original)..][..original.len()];
+        let algorithms = crypto_provider()?.signature_verification_algorithms.all.iter();
+        let algorithms: Vec<_> =
+            algorithms.map(|&inner| VerifyOriginal { inner, changed, original }).collect();
+        let algorithms: Vec<_> =
+            algorithms.iter().map(|algorithm| algorithm as &dyn SignatureVerificationAlgorithm).collect();
+        let copy = CertificateDer::from(copy.as_slice());
+        let copy = ParsedCertificate::try_from(&copy)?;
+        rustls::client::verify_server_cert_signed_by_trust_anchor(
+            &copy,
+            &self.store,
+            intermediates,
+            now,
+            &algorithms,
+        )
+    }
+
+    /// Checks the validity period of a certificate that is itself a root.
+    fn verify_validity(parsed: &X509Certificate<'_>, now: UnixTime) -> Result<(), rustls::Error> {
         let seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         let (not_before, not_after) =
             (parsed.validity().not_before.timestamp(), parsed.validity().not_after.timestamp());
@@ -147,21 +185,64 @@ impl RootOrLeafVerifier {
     }
 }
 
+/// A signature algorithm that verifies `original` when it is asked to verify `changed`.
+#[derive(Debug)]
+struct VerifyOriginal<'a> {
+    inner: &'static dyn SignatureVerificationAlgorithm,
+    changed: &'a [u8],
+    original: &'a [u8],
+}
+
+impl SignatureVerificationAlgorithm for VerifyOriginal<'_> {
+    fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
+        let message = if message == self.changed { self.original } else { message };
+        self.inner.verify_signature(key, message, signature)
+    }
+
+    fn public_key_alg_id(&self) -> AlgorithmIdentifier {
+        self.inner.public_key_alg_id()
+    }
+
+    fn signature_alg_id(&self) -> AlgorithmIdentifier {
+        self.inner.signature_alg_id()
+    }
+}
+
 impl ServerCertVerifier for RootOrLeafVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        ocsp: &[u8],
+        _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        match self.inner.verify_server_cert(leaf, intermediates, name, ocsp, now) {
-            Err(rustls::Error::InvalidCertificate(
-                CertificateError::Other(_) | CertificateError::UnknownIssuer,
-            )) if self.verify_root_as_leaf(leaf, name, now).is_ok() => Ok(ServerCertVerified::assertion()),
-            other => other,
+        let (_, parsed) =
+            x509_parser::parse_x509_certificate(leaf).map_err(|_| CertificateError::BadEncoding)?;
+        let refuse = |reason: &str| Err(rustls::Error::General(reason.to_owned()));
+        if is_weak_key(parsed.public_key()) {
+            return refuse("the certificate's RSA key has fewer than 2048 bits");
         }
+        // This includes all version 1 certificates, which webpki cannot parse.
+        if matches!(parsed.subject_alternative_name(), Ok(None)) {
+            return refuse("certificate relies on legacy Common Name field, use SANs instead");
+        }
+        let verified = if self.roots.iter().any(|root| root.as_ref() == leaf.as_ref()) {
+            RootOrLeafVerifier::verify_validity(&parsed, now)
+        } else {
+            self.verify_chain(leaf, &parsed, intermediates, now)
+        };
+        let is_weak = |der: &[u8]| {
+            x509_parser::parse_x509_certificate(der).is_ok_and(|(_, issuer)| is_weak_key(issuer.public_key()))
+        };
+        if matches!(verified, Err(rustls::Error::InvalidCertificate(CertificateError::BadSignature)))
+            && (self.roots.iter().any(|der| is_weak(der)) || intermediates.iter().any(|der| is_weak(der)))
+        {
+            return refuse("a certificate authority's RSA key has fewer than 2048 bits");
+        }
+        verified?;
+        rustls::client::verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -199,6 +280,8 @@ pub fn unverified_tls_config() -> Arc<ClientConfig> {
     Arc::new(config)
 }
 
+/// Accepts every server. It does not check the handshake's signature either: that proves nothing for an unverified
+/// key, and webpki would refuse version 1 certificates and short keys, which Go accepts.
 #[derive(Debug)]
 struct AnyCertificate;
 
@@ -220,20 +303,20 @@ impl ServerCertVerifier for AnyCertificate {
 
     fn verify_tls12_signature(
         &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
+        _message: &[u8],
+        _cert: &CertificateDer<'_>,
+        _dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, cert, dss, &crypto_provider()?.signature_verification_algorithms)
+        Ok(HandshakeSignatureValid::assertion())
     }
 
     fn verify_tls13_signature(
         &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
+        _message: &[u8],
+        _cert: &CertificateDer<'_>,
+        _dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, cert, dss, &crypto_provider()?.signature_verification_algorithms)
+        Ok(HandshakeSignatureValid::assertion())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -266,10 +349,50 @@ pub(crate) fn go_tls_error(cause: &std::io::Error, name: &str) -> String {
         Some(rustls::Error::InvalidMessage(_)) => {
             "http: server gave HTTP response to HTTPS client".to_owned()
         }
+        Some(rustls::Error::General(reason)) => x509(reason.clone()),
         Some(other) => format!("tls: {other}"),
         None if cause.kind() == std::io::ErrorKind::UnexpectedEof => "EOF".to_owned(),
         None => {
             crate::egress::go_connect_error(std::io::Error::new(cause.kind(), cause.to_string())).to_string()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
+
+    use super::*;
+
+    #[test]
+    fn server_certificate_may_be_a_ca() {
+        base_net::tls::install_crypto_provider();
+        let params = |name: &str| {
+            let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params
+        };
+        let (root_key, other_key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+        let root_pem = params("root").self_signed(&root_key).unwrap().pem();
+        let (root, forger) = (Issuer::new(params("root"), root_key), Issuer::new(params("root"), other_key));
+        let bundle = format!("-----BEGIN CERTIFICATE-----\ntruncated\n{}", root_pem.replace('\n', " \r\n"));
+        let verifier = RootOrLeafVerifier::new(parse_ca_bundle(&bundle).unwrap()).unwrap();
+        let (mut expired, mut for_clients, mut unnamed) = (params("web"), params("web"), params("web"));
+        expired.not_after = rcgen::date_time_ymd(2001, 1, 1);
+        for_clients.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        unnamed.subject_alt_names.clear();
+        for (case, leaf, issuer, expected) in [
+            ("valid", params("web"), &root, true),
+            ("forged", params("web"), &forger, false),
+            ("another name", params("other"), &root, false),
+            ("expired", expired, &root, false),
+            ("for clients", for_clients, &root, false),
+            ("unnamed", unnamed, &root, false),
+        ] {
+            let leaf = leaf.signed_by(&KeyPair::generate().unwrap(), issuer).unwrap();
+            let name = ServerName::try_from("web").unwrap();
+            let actual = verifier.verify_server_cert(leaf.der(), &[], &name, &[], UnixTime::now());
+            assert_eq!(actual.is_ok(), expected, "{case}: {actual:?}");
         }
     }
 }

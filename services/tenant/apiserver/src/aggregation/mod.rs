@@ -150,7 +150,7 @@ impl AggregatedApi {
             ServerTrust::Insecure
         } else {
             let pem = base64::engine::general_purpose::STANDARD.decode(text(&spec, "caBundle")).ok();
-            match pem.and_then(|pem| String::from_utf8(pem).ok()).filter(|pem| !pem.is_empty()) {
+            match pem.map(|pem| String::from_utf8_lossy(&pem).into_owned()).filter(|pem| !pem.is_empty()) {
                 Some(pem) => ServerTrust::Ca(pem.into()),
                 None => ServerTrust::System,
             }

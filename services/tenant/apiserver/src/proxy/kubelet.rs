@@ -16,7 +16,6 @@ use http::header::{CONTENT_TYPE, HOST};
 use http::{HeaderValue, Method};
 use http_body_util::BodyExt;
 use hyper::client::conn::http1::SendRequest;
-use hyper_util::rt::TokioIo;
 use rustls_pki_types::ServerName;
 use serde_json::Value;
 use tenant_client::RequestAttributes;
@@ -417,9 +416,8 @@ pub async fn handshake<S>(plane: &Arc<ControlPlane>, stream: S) -> Result<SendRe
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
 {
-    let (sender, connection) = hyper::client::conn::http1::handshake::<_, Body>(TokioIo::new(stream))
-        .await
-        .map_err(|cause| cause.to_string())?;
+    let (sender, connection) =
+        tenant_outbound::http1_handshake::<_, Body>(stream).await.map_err(|cause| cause.to_string())?;
     plane.tasks.spawn(plane.with_cpu_share(async move {
         // Connection errors also reach the caller that awaits the response.
         let _ = connection.with_upgrades().await;
