@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api_machinery::{Document, FieldSelector, Gvr, Object, Status};
+use api_machinery::{Document, FieldSelector, Gvr, Object, Status, truncate_text};
 use base_backoff::ExponentialBackoff;
 use base_ids::NodePoolId;
 use cloud_interface::{ClientToken, CloudError, JoinParameters, Machine, MachineSpec, SharedCloud};
@@ -26,6 +26,9 @@ const JOIN_TOKEN_REUSE_PERIOD: Duration = Duration::from_secs(20 * 60);
 
 /// Interval between checks of whether a node has been drained.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time that the deletion of a cluster waits for the deletion of one Node. It is the default timeout of a webhook.
+const NODE_DELETION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Plans all pools and records the decisions in the ledger.
 pub(crate) async fn reconcile_pools(context: &CloudContext) -> JobOutcome {
@@ -169,7 +172,7 @@ pub(crate) async fn reconcile_machine(context: &CloudContext, token: &ClientToke
             state.drain_progress.insert(token.clone(), DrainProgress::Drained);
             requeue()
         }),
-        MachineStep::DeleteNode => delete_node(api, name).await.map(|()| {
+        MachineStep::DeleteNode => delete_machine_node(context, name).await.map(|()| {
             // Update the state now, so that the next step does not wait for the watch.
             let mut state = context.state.lock();
             state.nodes.remove(name);
@@ -208,8 +211,28 @@ pub(crate) async fn reconcile_machine(context: &CloudContext, token: &ClientToke
         // The Node was deleted concurrently. Retry after `DRAIN_POLL_INTERVAL`, which gives the watch time to
         // deliver the deletion.
         Err(status) if status.is_not_found() => JobOutcome::requeue_after(DRAIN_POLL_INTERVAL),
-        Err(status) => JobOutcome::failed(status.message),
+        Err(status) => {
+            if entry.is_deleting() {
+                let reason = format!("cannot remove node {name}: {}", truncate_text(&status.message, 512));
+                context.state.lock().drain_blockers.insert(token.clone(), reason);
+            }
+            JobOutcome::failed(status.message)
+        }
     }
+}
+
+/// Deletes the Node of a machine. While the whole cluster is being deleted, a failure is ignored, so that a
+/// webhook cannot keep the machine running.
+async fn delete_machine_node(context: &CloudContext, name: &str) -> Result<(), Status> {
+    let is_draining = context.state.lock().draining;
+    let deletion = delete_node(&context.api, name);
+    if !is_draining {
+        return deletion.await;
+    }
+    if !matches!(tokio::time::timeout(NODE_DELETION_TIMEOUT, deletion).await, Ok(Ok(()))) {
+        tracing::info!(tenant = %context.cluster, node = name, "failed to delete a Node; deleting its machine anyway");
+    }
+    Ok(())
 }
 
 /// Applies a write response to the state, so that the next step neither waits for the watch nor repeats this

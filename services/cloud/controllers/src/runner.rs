@@ -527,13 +527,23 @@ impl CloudRunner {
         for (regarding, text) in outcome.events {
             self.recorder.record(&self.shared.service_api, SERVICE_CONTROLLER, regarding, text, now);
         }
-        outcome.enqueue.into_iter().for_each(|key| self.queue.add(key));
+        // A provider is polled every second while a machine is pending. That must not end the backoff of other keys.
+        let is_poll = matches!(key, WorkKey::Provider(_));
+        for other in outcome.enqueue {
+            if !is_poll || self.queue.failures(&other) == 0 {
+                self.queue.add(other);
+            }
+        }
         match outcome.failure {
             Some(reason) => {
                 let wait_ms = self.queue.retry(&key, now.1).as_millis() as u64;
                 tracing::info!(tenant = %self.shared.cluster, ?key, wait_ms, reason, "failed to reconcile cloud resources; will retry");
             }
             None => {
+                // Make up for a poll that was ignored while this job was running.
+                if !is_poll && self.queue.failures(&key) > 0 {
+                    self.queue.add(key.clone());
+                }
                 self.queue.forget(&key);
                 if let Some(wait) = outcome.requeue_after {
                     self.queue.add_at(key.clone(), now.1 + wait);

@@ -617,6 +617,45 @@ async fn draining_cluster_deletes_everything_and_creates_nothing() {
 }
 
 #[tokio::test]
+async fn drain_does_not_depend_on_deleting_nodes() {
+    let cluster = TestCluster::new();
+    cluster.pool(1);
+    cluster.until_joined(1).await;
+    for _ in 0..100 {
+        cluster.api.fail_next("delete", "nodes", api_machinery::Status::internal("failed calling webhook"));
+    }
+    *cluster.ledger.draining.lock() = true;
+    cluster.control.drain();
+    cluster.until("the machine is deleted", |cluster| cluster.cloud.machines().is_empty()).await;
+}
+
+/// A clock that follows tokio's paused time.
+struct PausedClock(tokio::time::Instant);
+
+impl base_clock::Clock for PausedClock {
+    fn now(&self) -> base_clock::Timestamp {
+        base_clock::Timestamp::now()
+    }
+    fn monotonic(&self) -> Duration {
+        self.0.elapsed()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn polling_does_not_end_a_backoff() {
+    let mut cluster = TestCluster::new();
+    cluster.clock = Arc::new(PausedClock(tokio::time::Instant::now()));
+    cluster.fail_over().await;
+    for _ in 0..200 {
+        cluster.cloud.fail(ProviderCall::CreateMachine, CloudError::Unavailable("down".to_owned()));
+    }
+    cluster.pool(1);
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    let attempts = cluster.cloud.count(ProviderCall::CreateMachine);
+    assert!((5..=15).contains(&attempts), "{attempts} attempts");
+}
+
+#[tokio::test]
 async fn cluster_without_cloud_resources_makes_no_calls() {
     let cluster = TestCluster::new();
     cluster.service("inner", "ClusterIP");
