@@ -278,6 +278,14 @@ fn cluster_lifecycle(fleet: &TestFleet) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(api.get("/api/v1/namespaces/default"))?;
 
+    // An admin can restore the binding from which kubeconfigs get their permissions.
+    let binding = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/kubeadm:cluster-admins";
+    ensure!(runtime.block_on(api.call(reqwest::Method::DELETE, binding, None))?.0 == 200);
+    ann.run("cluster repair-access demo")?.fails(4, "admin")?;
+    let repaired = operator(fleet)?.run("cluster repair-access demo --org acme")?.ok()?;
+    ensure!(repaired.contains("ClusterRoleBinding/kubeadm:cluster-admins restored"), "{repaired}");
+    runtime.block_on(api.get(binding))?;
+
     // Renaming a cluster does not affect existing kubeconfigs.
     let changed =
         ann.run("cluster update demo --name renamed --label team=b --remove-label env -o json")?.json()?;

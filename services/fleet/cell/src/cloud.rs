@@ -679,7 +679,7 @@ struct JoinTokenIssuer {
 #[async_trait]
 impl JoinTokens for JoinTokenIssuer {
     async fn revoke(&self, node: &str) -> Result<(), String> {
-        // The deletion would run the tenant's admission policies. The token expires soon.
+        // A store-only replica does not decode the cluster's objects. The token expires soon.
         if self.hosted.is_store_only() {
             return Ok(());
         }

@@ -18,7 +18,7 @@ use store_mvcc::{StoreKey, Term};
 use store_raft::RaftGroup;
 use tenant_apiserver::ControlPlane;
 use tenant_auth::{ClusterPki, PkiEntryError, TokenError, TokenIssuer, UserRevocation};
-use tenant_controllers::ControllerManager;
+use tenant_controllers::{ControllerManager, CustomNetwork};
 use tenant_registry::bootstrap;
 use tenant_scheduler::Scheduler;
 use tokio::sync::watch;
@@ -422,6 +422,7 @@ async fn run_leader_loops(
     let mut leadership = hosted.group.leadership();
     let mut running: Option<(Term, CancellationToken, TaskGroup)> = None;
     let mut address = hosted.domain.address(hosted.id);
+    let mut network = custom_network(&hosted.assignment.borrow());
     loop {
         let leader_term = *leadership.borrow_and_update();
         // Check the gate after leadership: by then a leader has applied the record of any restore that its
@@ -430,7 +431,10 @@ async fn run_leader_loops(
         let term = leader_term.filter(|_| is_gate_open);
         // The loops publish the cluster's address and refuse to sign for it, so they restart when it changes.
         let previous_address = std::mem::replace(&mut address, hosted.domain.address(hosted.id));
-        if running.as_ref().map(|(term, ..)| *term) != term || previous_address != address {
+        // They also publish the cluster's network settings.
+        let previous_network = std::mem::replace(&mut network, custom_network(&hosted.assignment.borrow()));
+        let has_new_settings = previous_address != address || previous_network != network;
+        if running.as_ref().map(|(term, ..)| *term) != term || has_new_settings {
             if let Some((term, stop, loops)) = running.take() {
                 if leader_term != Some(term) {
                     tracing::info!(tenant = %hosted.id(), term = term.0, "leadership lost");
@@ -454,8 +458,23 @@ async fn run_leader_loops(
             changed = leadership.changed() => if changed.is_err() { return },
             () = hosted.backup.gate.changed(is_gate_open) => {}
             () = hosted.domain.address_changed(hosted.id, &address) => {}
+            () = network_changed(&hosted, network) => {}
         }
     }
+}
+
+fn custom_network(assignment: &ClusterAssignment) -> CustomNetwork {
+    let spec = &assignment.spec;
+    CustomNetwork {
+        pod_network: spec.custom_pod_network,
+        service_proxy: spec.custom_service_proxy,
+        dns: spec.custom_dns,
+    }
+}
+
+async fn network_changed(hosted: &HostedCluster, known: CustomNetwork) {
+    // `hosted` owns the sender, so the channel cannot close during the wait.
+    let _ = hosted.assignment.subscribe().wait_for(|assignment| custom_network(assignment) != known).await;
 }
 
 fn start_loops(
@@ -491,6 +510,7 @@ fn start_loops(
     let config = tenant_controllers::ControllerManagerConfig {
         cluster_info: hosted.cluster_info(),
         dual_stack: bootstrap::is_dual_stack(hosted.group.space()),
+        custom_network: Some(custom_network(&hosted.assignment())),
         signer: Some(Arc::new(ClusterSigner {
             ca: hosted.plane.pki().ca().clone(),
             serving_names: Box::new(move || Some(weak_cluster.upgrade()?.serving_names())),

@@ -2,7 +2,7 @@
 //!
 //! Tokens are Secrets in kubeadm's format, so kubectl and `kubeadm token` see them too:
 //! <https://kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens/>. All access uses the cluster's
-//! API under the manager's identity.
+//! API under the manager's identity, and skips the tenant's webhooks, admission policies and quotas.
 //!
 //! Not here: token authentication (`tenant-auth`) and removal of expired tokens (the token cleaner
 //! controller).
@@ -174,8 +174,11 @@ async fn belongs_to_request(hosted: &HostedCluster, id: &str, request: &str) -> 
     }
 }
 
-fn unavailable(status: api_machinery::Status) -> Status {
-    Status::unavailable(status.message)
+/// Converts an error from the cluster's API. The manager shows its message to the tenant.
+pub(crate) fn unavailable(status: api_machinery::Status) -> Status {
+    let mut converted = Status::unavailable(crate::rpc::truncate_message(&status.message));
+    converted.metadata_mut().insert(fleet_rpc::CLUSTER_API_ERROR, 1.into());
+    converted
 }
 
 /// Lists the tokens, sorted by ID. Secrets that are not valid bootstrap tokens are skipped, and so are tokens
@@ -247,13 +250,13 @@ fn parse_token_info(object: &Object) -> Option<JoinTokenInfo> {
 }
 
 /// Returns an API client with the manager's identity, which appears in the audit log.
-fn manager_client(hosted: &HostedCluster) -> SharedApi {
+pub(crate) fn manager_client(hosted: &HostedCluster) -> SharedApi {
     let manager = UserInfo {
         name: "roadstead:manager".to_owned(),
         groups: vec![UserInfo::MASTERS.to_owned(), UserInfo::AUTHENTICATED.to_owned()],
         ..UserInfo::default()
     };
-    hosted.plane().client(manager, None)
+    hosted.plane().exempt_client(manager, None)
 }
 
 /// The characters allowed in bootstrap tokens.

@@ -197,6 +197,18 @@ impl Cell for CellService {
         Ok(Response::new(DeleteJoinTokenResponse { found }))
     }
 
+    async fn repair_access(
+        &self,
+        request: Request<fleet_rpc::RepairAccessRequest>,
+    ) -> Result<Response<fleet_rpc::RepairAccessResponse>, Status> {
+        let hosted = self.served(&request.into_inner().cluster_id).await?;
+        let api = join_tokens::manager_client(&hosted);
+        let repair = tenant_apiserver::repair_access(hosted.plane(), &api);
+        let restored =
+            hosted.frontend.run("repairing access", repair).await.map_err(join_tokens::unavailable)?;
+        Ok(Response::new(fleet_rpc::RepairAccessResponse { restored }))
+    }
+
     async fn issue_token(
         &self,
         request: Request<IssueTokenRequest>,

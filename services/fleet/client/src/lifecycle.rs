@@ -2,9 +2,9 @@
 
 use base_ids::{ClusterId, OperationId, Slug};
 use fleet_model::{
-    Cluster, ClusterRef, CreateCluster, CreateJoinToken, CreateKubeconfig, CreateNodePool, Hibernation,
-    JoinToken, JoinTokenInfo, Kubeconfig, MachineType, NodePool, NodePoolRef, Operation, OperationState,
-    Receipt, RecoverCluster, UpdateCluster, UpdateNodePool, Version,
+    AccessRepair, Cluster, ClusterRef, CreateCluster, CreateJoinToken, CreateKubeconfig, CreateNodePool,
+    Hibernation, JoinToken, JoinTokenInfo, Kubeconfig, MachineType, NodePool, NodePoolRef, Operation,
+    OperationState, Receipt, RecoverCluster, UpdateCluster, UpdateNodePool, Version,
 };
 
 use crate::{ClientError, ManagerClient, encode_segment};
@@ -118,6 +118,11 @@ impl ManagerClient {
         id: &str,
     ) -> Result<()> {
         self.delete(&format!("{}/join-tokens/{}", cluster_path(org, cluster), encode_segment(id))).await
+    }
+
+    /// Restores the cluster's default roles and bindings.
+    pub async fn repair_access(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<AccessRepair> {
+        self.post(&format!("{}/repair-access", cluster_path(org, cluster)), None::<&()>).await
     }
 
     pub async fn create_node_pool(

@@ -180,7 +180,11 @@ where
                         | Code::DataLoss
                         | Code::ResourceExhausted
                 );
-                failure = DriveError::Cell(status);
+                // The cluster's own error says more than the failure of another replica.
+                let has_cause = matches!(&failure, DriveError::Cell(earlier) if earlier.metadata().contains_key(fleet_rpc::CLUSTER_API_ERROR));
+                if !has_cause {
+                    failure = DriveError::Cell(status);
+                }
                 if !try_next {
                     break;
                 }

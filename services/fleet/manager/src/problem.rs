@@ -123,6 +123,9 @@ impl From<DriveError> for ApiError {
                      when the key is restored";
                 ApiError::Unavailable(reason.to_owned())
             }
+            DriveError::Cell(status) if status.metadata().contains_key(fleet_rpc::CLUSTER_API_ERROR) => {
+                ApiError::Unavailable(format!("the cluster's API returned an error: {}", status.message()))
+            }
             // The cell's message names files and is meant only for the operator.
             DriveError::Cell(status) if status.code() == tonic::Code::DataLoss => {
                 tracing::error!(

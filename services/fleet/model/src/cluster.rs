@@ -206,6 +206,18 @@ pub struct UpdateCluster {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub isolation: Option<Isolation>,
+    /// Turns the built-in pod network off or on again. Existing pods must be recreated afterward.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub custom_pod_network: Option<bool>,
+    /// Turns the built-in Service proxy off or on again.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub custom_service_proxy: Option<bool>,
+    /// Turns the built-in DNS server off or on again.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub custom_dns: Option<bool>,
 }
 
 /// Request to issue a kubeconfig.
@@ -227,6 +239,13 @@ pub struct Kubeconfig {
     /// token that requested it is deleted.
     #[schema(value_type = String, format = "date-time")]
     pub expires_at: Timestamp,
+}
+
+/// The result of restoring a cluster's default roles and bindings.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct AccessRepair {
+    /// The objects that were created or changed, as `kind/name` or `kind/namespace/name`.
+    pub restored: Vec<String>,
 }
 
 /// Request to create a join token.

@@ -31,8 +31,9 @@ pub mod version;
 
 pub use activity::{ActivityState, Hibernation};
 pub use cluster::{
-    AccessRepair, Cluster, ClusterState, CreateCluster, CreateJoinToken, CreateKubeconfig, JoinToken, JoinTokenInfo,
-    Kubeconfig, NodeBinary, Receipt, ReceiptResource, RecoverCluster, Retention, UpdateCluster, Version,
+    AccessRepair, Cluster, ClusterState, CreateCluster, CreateJoinToken, CreateKubeconfig, JoinToken,
+    JoinTokenInfo, Kubeconfig, NodeBinary, Receipt, ReceiptResource, RecoverCluster, Retention,
+    UpdateCluster, Version,
 };
 pub use host_port::{HostPort, ParseHostPortError};
 pub use isolation::{Isolation, Quarantine, QuarantineCause};

@@ -10,6 +10,10 @@ tonic::include_proto!("roadstead.fleet.v1");
 /// encryption key is unavailable.
 pub const KEY_UNAVAILABLE: &str = "roadstead-key-unavailable";
 
+/// Metadata key on a cell's `UNAVAILABLE` status. It means that the message comes from the cluster's own API, so
+/// the cluster's users may see it.
+pub const CLUSTER_API_ERROR: &str = "roadstead-cluster-api-error";
+
 /// Metadata key on a cell's refusal of an assignment. See [`unknown_assignment`].
 const UNKNOWN_ASSIGNMENT: &str = "roadstead-unknown-assignment";
 

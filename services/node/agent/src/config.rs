@@ -95,13 +95,14 @@ pub struct NodeConfig {
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct NetworkConfig {
     /// Enables the Service proxy. Disable it if kube-proxy runs. The `kubernetes` and DNS Services are
-    /// handled either way.
+    /// handled either way. The cluster's `custom_service_proxy` disables it on all nodes.
     pub services: bool,
     /// Enables NetworkPolicy enforcement.
     pub policies: bool,
     /// The transport for pod traffic to other nodes: `auto`, `routes` or `vxlan`.
     pub underlay: UnderlayMode,
-    /// The container runtime's CNI configuration directory. Default: inside `data_dir`.
+    /// The container runtime's CNI configuration directory. Default: inside `data_dir`, and mounted on
+    /// `/etc/cni/net.d` if that is empty.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cni_conf_dir: Option<PathBuf>,
 }
@@ -338,7 +339,7 @@ pub enum AgentError {
     #[error("{given:?} is not a CA hash such as sha256: and 64 hex digits")]
     InvalidCaHash { given: String },
     #[error(
-        "token {id} is not known to the cluster: it expired, was used up or was revoked; get a new one with `roadstead cluster join-command`"
+        "token {id} is not known to the cluster: it expired, was used up or was revoked; get a new one with `roadstead cluster join-command`. If `roadstead cluster join-tokens` still lists it, the cluster cannot update kube-public/cluster-info: check its storage quota, and run `roadstead cluster repair-access`"
     )]
     TokenUnknown { id: String },
     #[error(

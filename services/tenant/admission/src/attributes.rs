@@ -76,6 +76,8 @@ pub struct AdmissionOptions<'a> {
     pub delete: Option<&'a DeleteOptions>,
     /// The request deadline. It limits the timeout that is passed to webhooks.
     pub deadline: Option<Instant>,
+    /// Skips the tenant's webhooks, policies and quotas. No request from the network can set it.
+    pub exempt: bool,
 }
 
 impl AdmissionOptions<'_> {

@@ -20,8 +20,12 @@ const ADMISSION_REGISTRATION_GROUP: &str = "admissionregistration.k8s.io";
 ///
 /// The admission configurations themselves are exempt, so that a broken one can be removed. Node Leases are
 /// exempt, because missed heartbeats cause pod evictions. In-process control loops are exempt for their own
-/// Leases and for finalizing namespaces, which the cluster needs to keep working.
+/// Leases and for finalizing namespaces, which the cluster needs to keep working. The service's own writes, such
+/// as join tokens, are exempt because they bring back the nodes on which webhooks run.
 pub(crate) fn is_exempt(attributes: &AdmissionAttributes<'_>) -> bool {
+    if attributes.options.exempt {
+        return true;
+    }
     if &*attributes.gvk.group == ADMISSION_REGISTRATION_GROUP {
         return [
             "ValidatingWebhookConfiguration",

@@ -35,7 +35,7 @@ impl AdmissionPlugin for ResourceQuota {
     ) -> Result<Vec<SideWrite>, Status> {
         let Some(new) = object else { return Ok(Vec::new()) };
         let counted = attributes.subresource.is_empty() || attributes.subresource == "resize";
-        if attributes.namespace.is_empty() || !counted {
+        if attributes.namespace.is_empty() || !counted || attributes.options.exempt {
             return Ok(Vec::new());
         }
         let quotas = attributes.lookup.list(&QUOTAS, Some(attributes.namespace));

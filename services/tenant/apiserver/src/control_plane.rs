@@ -250,6 +250,14 @@ impl ControlPlane {
         Arc::new(LocalClient::new(self.clone(), user, fence))
     }
 
+    /// Like [`ControlPlane::client`], but its writes skip the tenant's webhooks, admission policies and quotas.
+    ///
+    /// Use it only for objects whose content the service decides, and without which a broken cluster could not be
+    /// repaired: join tokens, `cluster-info` and the default roles.
+    pub fn exempt_client(self: &Arc<ControlPlane>, user: UserInfo, fence: Option<Term>) -> SharedApi {
+        Arc::new(LocalClient::new(self.clone(), user, fence).exempt())
+    }
+
     /// Wraps `work` so that it runs under this cluster's share of the fair CPU scheduler. Use it for all work
     /// that a tenant causes in a shared process.
     pub fn with_cpu_share<F: Future>(&self, work: F) -> ScheduledFuture<F> {
@@ -280,7 +288,9 @@ pub(crate) fn serving_identity(
     dns_names: &[String],
     mut ip_addresses: Vec<IpAddr>,
 ) -> Result<base_net::pki::CertificateAndKey, StartError> {
-    for address in [SERVICE_IP, IpAddr::V4(Ipv4Addr::LOCALHOST)] {
+    for address in
+        [SERVICE_IP, IpAddr::V4(tenant_registry::bootstrap::API_ADDRESS), IpAddr::V4(Ipv4Addr::LOCALHOST)]
+    {
         if !ip_addresses.contains(&address) {
             ip_addresses.push(address);
         }

@@ -50,7 +50,7 @@ pub use history::HISTORY_PREFIX;
 pub use limits::FIXED_LIMITS;
 pub use local_client::LocalClient;
 pub use mount::MountedService;
-pub use rbac_reconciliation::reconcile_rbac;
+pub use rbac_reconciliation::{reconcile_rbac, repair_access};
 pub use transport::body::{Body, BodyError, Request, Response, erase, hold_while_streaming};
 pub use transport::connection::{AcceptError, ClientAddress, PeerCertificates, serve_connection};
 

@@ -38,18 +38,25 @@ pub struct LocalClient {
     user: UserInfo,
     fence: Option<Term>,
     manager: String,
+    /// See [`ControlPlane::exempt_client`].
+    exempt: bool,
 }
 
 impl LocalClient {
     pub(crate) fn new(plane: Arc<ControlPlane>, user: UserInfo, fence: Option<Term>) -> LocalClient {
         let manager = field_manager_for(&user.name);
-        LocalClient { plane, user, fence, manager }
+        LocalClient { plane, user, fence, manager, exempt: false }
+    }
+
+    pub(crate) fn exempt(self) -> LocalClient {
+        LocalClient { exempt: true, ..self }
     }
 
     fn context(&self) -> RequestContext {
         RequestContext {
             field_manager: self.manager.clone(),
             fence: self.fence,
+            exempt: self.exempt,
             ..RequestContext::for_user(self.user.clone())
         }
     }

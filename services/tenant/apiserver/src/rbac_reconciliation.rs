@@ -2,7 +2,8 @@
 //!
 //! A new cluster gets them in its bootstrap command. Whenever a replica becomes leader, it compares them with
 //! the current defaults. It adds missing permissions and removes those that Roadstead's own components no
-//! longer need.
+//! longer need. An access repair does the same on request, and also restores the objects that belong to the cluster's
+//! owner. The writes skip the tenant's webhooks and policies.
 //!
 //! Not here: the decision how to update each object (`tenant_auth::policy`).
 
@@ -13,7 +14,7 @@ use api_machinery::{Document, Gvr, Status};
 use base_backoff::ExponentialBackoff;
 use store_mvcc::Term;
 use tenant_auth::policy::{self, RbacReconciliation};
-use tenant_client::{CreateOptions, DeleteOptions, SharedApi};
+use tenant_client::{CreateOptions, DeleteOptions, SharedApi, UserInfo};
 use tenant_registry::bootstrap;
 
 use crate::control_plane::ControlPlane;
@@ -30,11 +31,35 @@ const RETRY_BACKOFF: ExponentialBackoff =
 /// Run it on the leader and drop the future when leadership ends. Writes are rejected in any Raft term other
 /// than `term`.
 pub async fn reconcile_rbac(plane: Arc<ControlPlane>, term: Term) {
-    let api = plane.system_client(term);
+    let user =
+        UserInfo { groups: vec![UserInfo::MASTERS.to_owned()], ..UserInfo::component("system:apiserver") };
+    let api = plane.exempt_client(user, Some(term));
     let mut delays = RETRY_BACKOFF.delays();
     while !reconcile_all(&plane, &api).await {
         tokio::time::sleep(delays.next_delay()).await;
     }
+}
+
+/// Restores all default roles and bindings through `api`, including those that [`reconcile_rbac`] leaves to the
+/// cluster's owner. Returns the changed objects as `kind/name` or `kind/namespace/name`.
+///
+/// # Errors
+/// Returns the first error of the API, after trying all objects.
+pub async fn repair_access(plane: &ControlPlane, api: &SharedApi) -> Result<Vec<String>, Status> {
+    let changed = bootstrap::outdated_defaults(plane.registry().group().space(), policy::default_objects())
+        .map_err(|cause| Status::internal(cause.to_string()))?;
+    let (mut restored, mut failure) = (Vec::new(), None);
+    for (gvr, desired) in changed {
+        match reconcile_object(api, gvr, desired).await {
+            Ok(false) => {}
+            Ok(true) => restored.push(match desired.namespace() {
+                "" => format!("{}/{}", desired.kind(), desired.name()),
+                namespace => format!("{}/{namespace}/{}", desired.kind(), desired.name()),
+            }),
+            Err(status) => failure = failure.or(Some(status)),
+        }
+    }
+    failure.map_or(Ok(restored), Err)
 }
 
 /// Makes one pass over all default objects. Returns false if a retry is needed.
@@ -65,23 +90,29 @@ async fn reconcile_all(plane: &ControlPlane, api: &SharedApi) -> bool {
     all_succeeded
 }
 
-async fn reconcile_object(api: &SharedApi, gvr: &Gvr, desired: &Document) -> Result<(), Status> {
+/// Returns true if the object was changed.
+async fn reconcile_object(api: &SharedApi, gvr: &Gvr, desired: &Document) -> Result<bool, Status> {
     let namespace = Some(desired.namespace()).filter(|namespace| !namespace.is_empty());
     let existing = match api.get(gvr, namespace, desired.name()).await {
         Ok(existing) => existing,
-        Err(status) if status.is_not_found() => return create(api, gvr, desired).await,
+        Err(status) if status.is_not_found() => return create(api, gvr, desired).await.map(|()| true),
         Err(status) => return Err(status),
     };
     let mut document = existing.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
     document.set("apiVersion", desired.api_version());
     document.set("kind", desired.kind());
     match policy::reconcile_object(&document, desired) {
-        RbacReconciliation::Keep => Ok(()),
-        RbacReconciliation::Update(updated) => api.update(gvr, None, *updated).await.map(drop),
+        RbacReconciliation::Keep => Ok(false),
+        RbacReconciliation::Update(updated) => api.update(gvr, None, *updated).await.map(|_| true),
         RbacReconciliation::Replace => {
             let options = DeleteOptions { uid: Some(document.uid().to_owned()), ..DeleteOptions::default() };
-            api.delete(gvr, namespace, desired.name(), options).await?;
-            create(api, gvr, desired).await
+            if document.remove("metadata.finalizers").is_some() {
+                api.update(gvr, None, document).await?;
+            }
+            match api.delete(gvr, namespace, desired.name(), options).await {
+                Err(status) if !status.is_not_found() => Err(status),
+                _ => create(api, gvr, desired).await.map(|()| true),
+            }
         }
     }
 }

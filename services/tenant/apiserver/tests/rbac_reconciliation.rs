@@ -6,8 +6,10 @@ use crate::support;
 use std::collections::BTreeMap;
 
 use crate::support::TestCluster;
+use api_machinery::{Document, Gvr};
 use serde_json::{Value, json};
 use store_mvcc::Term;
+use tenant_client::{CreateOptions, DeleteOptions, SharedApi, UserInfo};
 
 const GROUP: &str = "/apis/rbac.authorization.k8s.io/v1";
 
@@ -145,4 +147,52 @@ async fn default_api_services_are_reconciled() {
     let batch = read("v1.batch").await.json();
     assert_eq!(batch["spec"]["groupPriorityMinimum"], 17_400);
     assert_eq!(batch["status"]["conditions"][0]["reason"], "Local");
+}
+
+#[tokio::test]
+async fn only_the_service_skips_webhooks_and_quotas() {
+    const ADMINS: &str = "clusterrolebindings/kubeadm:cluster-admins";
+    let cluster = support::cluster().await;
+    let user =
+        UserInfo { groups: vec![UserInfo::MASTERS.to_owned()], ..UserInfo::component("roadstead:manager") };
+    let (ordinary, exempt) =
+        (cluster.plane.client(user.clone(), None), cluster.plane.exempt_client(user, None));
+    let bindings = Gvr::new("rbac.authorization.k8s.io", "v1", "clusterrolebindings");
+    let create = async |api: &SharedApi, gvr: &Gvr, object: Value| {
+        let namespace = object["metadata"]["namespace"].as_str().map(str::to_owned);
+        let options = CreateOptions { namespace, subresource: None };
+        api.create(gvr, Document::from_value(object).unwrap(), options).await.map(drop)
+    };
+    for name in ["kubeadm:cluster-admins", "kubeadm:kubelet-bootstrap"] {
+        ordinary.delete(&bindings, None, name, DeleteOptions::default()).await.unwrap();
+    }
+    let replaced = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRoleBinding",
+        "metadata": {"name": "kubeadm:cluster-admins", "finalizers": ["example.com/keep"],
+            "annotations": {"rbac.authorization.kubernetes.io/autoupdate": "false"}},
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "view"}});
+    create(&ordinary, &bindings, replaced).await.unwrap();
+    let quota = json!({"apiVersion": "v1", "kind": "ResourceQuota",
+        "metadata": {"name": "none", "namespace": "kube-system"}, "spec": {"hard": {"secrets": "0"}}});
+    create(&ordinary, &Gvr::core("resourcequotas"), quota).await.unwrap();
+    let webhooks = json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingWebhookConfiguration",
+        "metadata": {"name": "all"},
+        "webhooks": [{"name": "all.example.com", "admissionReviewVersions": ["v1"], "sideEffects": "None",
+            "clientConfig": {"service": {"namespace": "default", "name": "missing"}},
+            "rules": [{"apiGroups": ["*"], "apiVersions": ["*"], "operations": ["*"], "resources": ["*"]}]}]});
+    let configurations = Gvr::new("admissionregistration.k8s.io", "v1", "validatingwebhookconfigurations");
+    create(&ordinary, &configurations, webhooks).await.unwrap();
+
+    let secret = json!({"apiVersion": "v1", "kind": "Secret",
+        "metadata": {"name": "bootstrap-token-abcdef", "namespace": "kube-system"}});
+    let refused = create(&ordinary, &Gvr::core("secrets"), secret.clone()).await.unwrap_err();
+    assert!(refused.message.contains("all.example.com"), "the same user is not exempt: {refused}");
+    create(&exempt, &Gvr::core("secrets"), secret).await.unwrap();
+
+    let restored = tenant_apiserver::repair_access(&cluster.plane, &exempt).await.unwrap();
+    assert_eq!(
+        restored,
+        ["ClusterRoleBinding/kubeadm:cluster-admins", "ClusterRoleBinding/kubeadm:kubelet-bootstrap"]
+    );
+    assert_eq!(read(&cluster, ADMINS).await["roleRef"]["name"], "cluster-admin");
+    assert!(tenant_apiserver::repair_access(&cluster.plane, &exempt).await.unwrap().is_empty());
 }

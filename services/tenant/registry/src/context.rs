@@ -33,6 +33,8 @@ pub struct RequestContext {
     /// Skips admission because the enclosing request was already admitted, as when a binding or eviction
     /// updates its pod.
     pub admitted: bool,
+    /// Skips the tenant's webhooks, policies and quotas. Set only for the service's own in-process writes.
+    pub exempt: bool,
 }
 
 impl RequestContext {
@@ -54,7 +56,13 @@ impl RequestContext {
             FieldValidation::Strict => "Strict",
         };
         let field_manager = if self.explicit_field_manager { &*self.field_manager } else { "" };
-        AdmissionOptions { field_manager, field_validation, delete, deadline: self.deadline }
+        AdmissionOptions {
+            field_manager,
+            field_validation,
+            delete,
+            deadline: self.deadline,
+            exempt: self.exempt,
+        }
     }
 }
 

@@ -9,8 +9,8 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::{Request, StatusCode};
 use base_clock::Timestamp;
 use fleet_model::{
-    Cluster, ClusterState, CreateJoinToken, CreateKubeconfig, JoinToken, JoinTokenInfo, Kubeconfig, Page,
-    Problem, Role,
+    AccessRepair, Cluster, ClusterState, CreateJoinToken, CreateKubeconfig, JoinToken, JoinTokenInfo,
+    Kubeconfig, Page, Problem, Role,
 };
 use fleet_rpc::{
     CreateJoinTokenRequest, DeleteJoinTokenRequest, IssueCredentialRequest, ListJoinTokensRequest,
@@ -87,6 +87,25 @@ pub(super) async fn kubeconfig(
     .await?;
     let kubeconfig = render_kubeconfig(&cluster, state.config.gateway_addresses.first(), &issued);
     Ok(Json(Kubeconfig { kubeconfig, expires_at }))
+}
+
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/repair-access", operation_id = "repair_access",
+    description = "Restores the cluster's default roles and bindings, which kubeconfigs, joining machines and \
+     controllers need. The cluster's webhooks and admission policies cannot prevent this.",
+    params(("organization" = String, Path), ("cluster" = String, Path)),
+    responses((status = 200, body = AccessRepair),
+        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
+        (status = 404, body = Problem), (status = 409, body = Problem), (status = 413, body = Problem),
+        (status = 422, body = Problem), (status = 503, body = Problem)))]
+pub(super) async fn repair_access(state: AppState, ctx: ClusterContext) -> ApiResult<Json<AccessRepair>> {
+    require_ready(&ctx.cluster)?;
+    let request = fleet_rpc::RepairAccessRequest { cluster_id: ctx.cluster.id.to_string() };
+    let response = cell_calls::call_one(&state, &ctx.cluster, |mut cell| {
+        let request = request.clone();
+        async move { cell.repair_access(request).await }
+    })
+    .await?;
+    Ok(Json(AccessRepair { restored: response.restored }))
 }
 
 /// Records that the caller gets a credential for the cluster that is valid until `expires_at`, so that losing access

@@ -62,6 +62,7 @@ use super::{
         hibernation::hibernate,
         hibernation::wake,
         credentials::kubeconfig,
+        credentials::repair_access,
         credentials::list,
         credentials::create,
         credentials::delete,

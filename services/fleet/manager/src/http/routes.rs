@@ -79,6 +79,7 @@ pub(crate) fn all() -> Vec<RouteSpec> {
     const RELEASE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/release";
     const PLACEMENT: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/placement";
     const KUBECONFIG: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/kubeconfig";
+    const REPAIR_ACCESS: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/repair-access";
     const STORAGE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/storage";
     const ROTATE_KEY: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/storage/rotate-key";
     const USAGE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/usage";
@@ -134,6 +135,7 @@ pub(crate) fn all() -> Vec<RouteSpec> {
         route(POST, RELEASE, Cluster(Role::Operator), clusters::release),
         route(GET, PLACEMENT, Cluster(Role::Operator), replication::placement),
         route(POST, KUBECONFIG, Cluster(Viewer), credentials::kubeconfig),
+        route(POST, REPAIR_ACCESS, Cluster(Admin), credentials::repair_access),
         route(GET, USAGE, Cluster(Viewer), usage::get),
         route(GET, STORAGE, Cluster(Viewer), store::get),
         route(PATCH, STORAGE, Cluster(Role::Operator), store::update),

@@ -95,6 +95,15 @@ pub enum ClusterCommand {
         /// Give pods and Services both IPv4 and IPv6 addresses. Cannot be changed later
         #[arg(long)]
         dual_stack: bool,
+        /// Turn off the built-in pod network and NetworkPolicy enforcement, to run your own CNI plug-in
+        #[arg(long)]
+        custom_pod_network: bool,
+        /// Turn off the built-in Service proxy, to run your own
+        #[arg(long)]
+        custom_service_proxy: bool,
+        /// Turn off the built-in DNS server, to run your own
+        #[arg(long)]
+        custom_dns: bool,
         /// Algorithm that signs service account tokens: `ES256` or `RS256`. Cannot be changed later
         #[arg(long, default_value = "ES256", value_name = "NAME")]
         token_algorithm: TokenAlgorithm,
@@ -138,13 +147,14 @@ pub enum ClusterCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// Change a cluster's name, labels, deletion protection or isolation. Existing kubeconfigs keep working
+    /// Change a cluster's name, labels, deletion protection, isolation or network components. Existing kubeconfigs keep working
     #[command(after_help = examples(&[
         "roadstead cluster update prod --name shop",
         "roadstead cluster update prod --label team=shop --remove-label trial",
         "roadstead cluster update prod --deletion-protection",
         "roadstead cluster update prod --deletion-protection=false",
         "roadstead cluster update prod --isolation dedicated",
+        "roadstead cluster update prod --custom-service-proxy --custom-dns=false",
     ]))]
     Update {
         /// Cluster name or ID
@@ -155,6 +165,15 @@ pub enum ClusterCommand {
         /// Move the replicas to `dedicated` or `shared` cells, without downtime
         #[arg(long, value_name = "MODE")]
         isolation: Option<Isolation>,
+        /// Turn off the built-in pod network and NetworkPolicy enforcement, to run your own CNI plug-in
+        #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+        custom_pod_network: Option<bool>,
+        /// Turn off the built-in Service proxy, to run your own
+        #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+        custom_service_proxy: Option<bool>,
+        /// Turn off the built-in DNS server, to run your own
+        #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+        custom_dns: Option<bool>,
         /// New name of the cluster
         #[arg(long)]
         name: Option<Slug>,

@@ -111,6 +111,9 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             provider,
             labels,
             dual_stack,
+            custom_pod_network,
+            custom_service_proxy,
+            custom_dns,
             token_algorithm,
             deletion_protection,
             isolation,
@@ -164,10 +167,21 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             labels,
             deletion_protection,
             isolation,
+            custom_pod_network,
+            custom_service_proxy,
+            custom_dns,
             org_args,
             output_args,
         } => {
-            let change = UpdateCluster { name, labels: labels_patch(labels), deletion_protection, isolation };
+            let change = UpdateCluster {
+                name,
+                labels: labels_patch(labels),
+                deletion_protection,
+                isolation,
+                custom_pod_network,
+                custom_service_proxy,
+                custom_dns,
+            };
             if change == UpdateCluster::default() {
                 return Err(nothing_to_change());
             }

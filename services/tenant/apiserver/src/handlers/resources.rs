@@ -406,6 +406,7 @@ impl ApiRequest {
             warnings: self.warnings.clone(),
             annotations: self.annotations.clone(),
             admitted: false,
+            exempt: false,
         }
     }
 }

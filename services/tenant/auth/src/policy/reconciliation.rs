@@ -4,12 +4,14 @@
 //! beyond the defaults was added by the cluster owner. The objects for Roadstead's components are
 //! overwritten, because an earlier version may have granted more.
 //!
-//! Not here: objects that belong to the cluster owner once created. They are never reconciled.
+//! The objects that belong to the cluster owner once created are reconciled only by an access repair, which extends
+//! them.
 
 use api_machinery::Document;
 use serde_json::Value;
 
 use super::{AUTO_UPDATE, BOOTSTRAPPING};
+use crate::ClusterPki;
 use crate::rbac::{PolicyRule, uncovered_rules};
 
 #[derive(Debug, Clone, PartialEq)]
@@ -29,7 +31,8 @@ pub fn is_reconciled(desired: &Document) -> bool {
 
 /// Compares an existing default role or binding with the `desired` one, and returns the change to make.
 pub fn reconcile_object(existing: &Document, desired: &Document) -> RbacReconciliation {
-    if existing.annotation(AUTO_UPDATE) == Some("false") {
+    // The administrators' binding has the name of their group. An access repair always restores it.
+    if existing.annotation(AUTO_UPDATE) == Some("false") && desired.name() != ClusterPki::ADMIN_GROUP {
         return RbacReconciliation::Keep;
     }
     if existing.get("roleRef") != desired.get("roleRef") {
@@ -41,7 +44,7 @@ pub fn reconcile_object(existing: &Document, desired: &Document) -> RbacReconcil
             updated.object_mut(path).entry(key).or_insert_with(|| value.clone());
         }
     }
-    let is_upstream_object = desired.label(BOOTSTRAPPING).is_some();
+    let is_upstream_object = desired.label(BOOTSTRAPPING).is_some() || !is_reconciled(desired);
     let lists: &[&str] = match desired.get("aggregationRule") {
         // The aggregation controller fills in the rules.
         Some(_) => &["aggregationRule.clusterRoleSelectors"],

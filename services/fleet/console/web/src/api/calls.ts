@@ -136,6 +136,8 @@ export const purgeCluster = (o: string, id: string) =>
   request<Operation>(`${org(o)}/deleted-clusters/${seg(id)}`, { method: "DELETE" });
 export const kubeconfig = (o: string, c: string) =>
   request<Kubeconfig>(`${cluster(o, c)}/kubeconfig`, { method: "POST", body: {} });
+export const repairAccess = (o: string, c: string) =>
+  request<{ restored: string[] }>(`${cluster(o, c)}/repair-access`, { method: "POST" });
 export const createJoinToken = (o: string, c: string) =>
   request<JoinToken>(`${cluster(o, c)}/join-tokens`, { method: "POST", body: {} });
 export const joinTokens = (o: string, c: string) => all<JoinTokenInfo>(`${cluster(o, c)}/join-tokens`);

@@ -15,7 +15,8 @@ import {
 } from "../../ui/basics";
 import { ConfirmDialog, FormDialog, showToast } from "../../ui/overlays";
 import {
-  ISOLATION_HINT, ISOLATION_OPTIONS, isolationOf, PROTECTION_HINT, PROTECTION_OPTIONS, SLUG, SLUG_HINT,
+  ISOLATION_HINT, ISOLATION_OPTIONS, isolationOf, NETWORK_COMPONENTS, networkChanges, NetworkFields,
+  PROTECTION_HINT, PROTECTION_OPTIONS, SLUG, SLUG_HINT,
 } from "../NewCluster";
 import { useCluster } from "./context";
 import { labelChanges, parseLabels } from "./labels";
@@ -24,6 +25,7 @@ export function Overview() {
   const { org, cluster } = useCluster();
   const { admin, developer } = usePermissions(org);
   const { isolation = "shared", effective_isolation: effective = "shared" } = cluster;
+  const custom = NETWORK_COMPONENTS.filter(({ field }) => cluster[field]).map(({ label }) => label);
   return (
     <div className="columns">
       <Card title="About" actions={developer && <Edit />}>
@@ -33,6 +35,7 @@ export function Overview() {
             ["Replicas", String(cluster.replicas)],
             ["IP families", cluster.dual_stack ? "IPv4 and IPv6" : "IPv4"],
             ["Token algorithm", cluster.token_algorithm ?? "ES256"],
+            ["Custom components", custom.join(", ") || "None"],
             ["Isolation", isolation === effective ? isolation : `${effective} (requested: ${isolation})`],
             ["Deletion protection", cluster.deletion_protection ? "On" : "Off"],
             ["Activity", [cluster.activity, cluster.hibernation?.reason].filter(Boolean).join(": ")],
@@ -255,6 +258,7 @@ function Edit() {
           ...(Object.keys(labels).length > 0 && { labels }),
           ...(protect !== Boolean(cluster.deletion_protection) && { deletion_protection: protect }),
           ...(isolationOf(form) !== (cluster.isolation ?? "shared") && { isolation: isolationOf(form) }),
+          ...networkChanges(form, cluster),
         });
         liveOf(org).put({ type: "cluster", value: changed });
         if (changed.name !== cluster.name) {
@@ -282,6 +286,7 @@ function Edit() {
           .join(", ")}
         hint="Comma-separated. For example: team=payments, stage=test"
       />
+      <NetworkFields current={cluster} />
       <SelectField
         label="Isolation"
         name="isolation"
