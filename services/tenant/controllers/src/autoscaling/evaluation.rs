@@ -356,7 +356,10 @@ impl<'a> HpaEvaluation<'a> {
         if let Some(scaled_at) = self.state.scaled_at {
             self.object.set("status.lastScaleTime", rfc3339(scaled_at));
         }
-        if self.object.status() != self.object.object.field("status").as_ref() {
+        // The API server stores an absent or empty `currentMetrics` as null.
+        let stored = self.object.object.field("status").unwrap_or_default();
+        if !crate::workloads::hash::semantically_equal(self.object.status().unwrap_or(&Value::Null), &stored)
+        {
             self.plan.push(self.object.update_status());
         }
         self.state.conflicts = 0;

@@ -60,7 +60,7 @@ pub(crate) fn safe_encode(text: &str) -> String {
     text.bytes().map(|byte| char::from(LETTERS[usize::from(byte) % LETTERS.len()])).collect()
 }
 
-/// Compares two values that contain pod templates. Null, an empty list and an absent field are equal, and
+/// Compares two values, such as pod templates. Null, an empty list and an absent field are equal, and
 /// quantities are compared by amount.
 ///
 /// The hash does not follow these rules. It only names a new object, and existing ones are found by comparison.

@@ -5,7 +5,7 @@ pub(crate) mod daemon;
 pub(crate) mod deployment;
 #[cfg(test)]
 pub(crate) mod fixtures;
-mod hash;
+pub(crate) mod hash;
 pub(crate) mod job;
 mod owners;
 pub(crate) mod pods;
