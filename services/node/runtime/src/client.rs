@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request};
@@ -34,8 +34,10 @@ impl CriError {
         CriError { call, code: status.code(), message: status.message().to_owned() }
     }
     /// Returns true if the sandbox, container or image does not exist. A removal treats this as success.
+    ///
+    /// Only the code counts. A message may mention something else that is missing, such as a CNI plug-in.
     pub fn is_not_found(&self) -> bool {
-        self.code == Code::NotFound || self.message.contains("not found")
+        self.code == Code::NotFound
     }
     /// Returns true if the runtime is too old to support this call.
     pub fn is_unimplemented(&self) -> bool {
@@ -73,7 +75,11 @@ pub struct CriClient {
     runtime: RuntimeServiceClient<Channel>,
     images: ImageServiceClient<Channel>,
     pub(crate) channel: Channel,
+    observer: CallObserver,
 }
+
+/// Receives the name of each finished CRI call, its duration, and whether it succeeded.
+pub type CallObserver = fn(&'static str, Duration, bool);
 
 fn request_with_timeout<T>(message: T, timeout: Duration) -> Request<T> {
     let mut request = Request::new(message);
@@ -83,12 +89,14 @@ fn request_with_timeout<T>(message: T, timeout: Duration) -> Request<T> {
 
 /// `call!(self.runtime, list_containers, message, timeout)`: one call with a deadline and a named error.
 macro_rules! call {
-    ($client:expr, $name:ident, $message:expr, $timeout:expr) => {{
+    ($this:ident.$client:ident, $name:ident, $message:expr, $timeout:expr) => {{
         let timeout = $timeout;
-        let mut client = $client.clone();
+        let (mut client, started) = ($this.$client.clone(), Instant::now());
         let call = client.$name(request_with_timeout($message, timeout));
         // The deadline is sent to the server, but a hung runtime does not enforce it.
-        match tokio::time::timeout(timeout + Duration::from_secs(5), call).await {
+        let response = tokio::time::timeout(timeout + Duration::from_secs(5), call).await;
+        ($this.observer)(stringify!($name), started.elapsed(), matches!(response, Ok(Ok(_))));
+        match response {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(CriError::from_status(stringify!($name), &status)),
             Err(_) => Err(CriError {
@@ -118,7 +126,13 @@ impl CriClient {
             runtime: RuntimeServiceClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES),
             images: ImageServiceClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES),
             channel,
+            observer: |_, _, _| {},
         })
+    }
+
+    /// Returns a client that reports each call to `observer`.
+    pub fn with_observer(self, observer: CallObserver) -> CriClient {
+        CriClient { observer, ..self }
     }
 
     /// Name and version of the runtime.
@@ -340,5 +354,21 @@ fn ignore_not_found(response: Result<(), CriError>) -> Result<(), CriError> {
     match response {
         Err(error) if error.is_not_found() => Ok(()),
         other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removal_ignores_only_the_code_not_found() {
+        for (code, message, is_ignored) in [
+            (Code::NotFound, "no such sandbox", true),
+            (Code::Unknown, "failed to destroy network: executable file not found in $PATH", false),
+        ] {
+            let error = CriError { call: "stop_pod_sandbox", code, message: message.to_owned() };
+            assert_eq!(ignore_not_found(Err(error)).is_ok(), is_ignored, "{message}");
+        }
     }
 }

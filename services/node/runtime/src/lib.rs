@@ -23,7 +23,7 @@ pub mod cri {
 }
 
 pub use cleanup::clean_up_runtime;
-pub use client::{CriClient, CriError, RuntimeFeatures};
+pub use client::{CallObserver, CriClient, CriError, RuntimeFeatures};
 pub use containerd::{Containerd, ContainerdConfig, ContainerdError};
 pub use native::{ExitEvents, ImageView};
 
