@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::{
     ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
-    NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeSpec, NodeStatus, NodeSystemInfo,
+    NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeSpec, NodeStatus, NodeSwapStatus, NodeSystemInfo,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference, Time};
@@ -114,12 +114,27 @@ fn status_patch(status: &NodeStatus, present: Option<Vec<NodeAddress>>) -> serde
     patch
 }
 
+/// Returns the changes that make the allocatable amounts of extended resources equal to the capacity that
+/// other components wrote into the Node. `None` removes a resource. The resources in `own` are left out.
+fn extended_resource_patch(node: Option<&Node>, own: &NodeStatus) -> BTreeMap<String, Option<Quantity>> {
+    let Some(NodeStatus { capacity, allocatable, .. }) = node.and_then(|node| node.status.as_ref()) else {
+        return BTreeMap::new();
+    };
+    let amount = |list: &Option<BTreeMap<String, Quantity>>, name: &str| list.as_ref()?.get(name).cloned();
+    let names = capacity.iter().chain(allocatable).flat_map(BTreeMap::keys);
+    names
+        .filter(|name| name.contains('/') && amount(&own.capacity, name).is_none())
+        .filter(|name| amount(capacity, name) != amount(allocatable, name))
+        .map(|name| (name.clone(), amount(capacity, name)))
+        .collect()
+}
+
 /// Keeps the Node's status up to date, and publishes its readiness to `ready`. Never returns.
 pub async fn run_status_updates(kubelet: Arc<KubeletContext>, kubelet_port: u16, ready: watch::Sender<bool>) {
     let nodes = Api::<Node>::all(kubelet.config.client.clone());
     let mut reported: Option<(NodeStatus, Duration)> = None;
     let mut devices = kubelet.hardware.plugins.changes();
-    let (mut pressure, node) = (kubelet.pressure.subscribe(), kubelet.cluster.node());
+    let (mut pressure, mut node) = (kubelet.pressure.subscribe(), kubelet.cluster.node());
     loop {
         // The node controller overwrote the status while this node was unreachable.
         if node.borrow().as_ref().and_then(|node| condition_status(node.status.as_ref()?, "Ready"))
@@ -132,10 +147,12 @@ pub async fn run_status_updates(kubelet: Arc<KubeletContext>, kubelet_port: u16,
         keep_transition_times(&mut status, reported.as_ref().map(|(status, _)| status));
         let is_ready = condition_status(&status, "Ready") == Some("True");
         let monotonic_now = kubelet.config.clock.monotonic();
-        let due = reported.as_ref().is_none_or(|(old, reported_at)| {
-            monotonic_now.saturating_sub(*reported_at) >= STATUS_REPORT_INTERVAL
-                || without_heartbeats(old) != without_heartbeats(&status)
-        });
+        let extended = extended_resource_patch(node.borrow().as_deref(), &status);
+        let due = !extended.is_empty()
+            || reported.as_ref().is_none_or(|(old, reported_at)| {
+                monotonic_now.saturating_sub(*reported_at) >= STATUS_REPORT_INTERVAL
+                    || without_heartbeats(old) != without_heartbeats(&status)
+            });
         if due {
             let mut addresses =
                 node.borrow().as_ref().and_then(|node| node.status.as_ref()?.addresses.clone());
@@ -146,7 +163,11 @@ pub async fn run_status_updates(kubelet: Arc<KubeletContext>, kubelet_port: u16,
                     addresses = existing.status.and_then(|existing| existing.addresses);
                 }
             }
-            let patch = Patch::Strategic(status_patch(&status, addresses));
+            let mut patch = status_patch(&status, addresses);
+            for (name, amount) in extended {
+                patch["status"]["allocatable"][name] = json!(amount);
+            }
+            let patch = Patch::Strategic(patch);
             match nodes.patch_status(&kubelet.config.node_name, &PatchParams::default(), &patch).await {
                 Ok(_) => {
                     let previous_ready = reported
@@ -158,7 +179,7 @@ pub async fn run_status_updates(kubelet: Arc<KubeletContext>, kubelet_port: u16,
                         kubelet.events.node(&kubelet.config.node_name, EventType::Normal, reason, message);
                     }
                     ready.send_replace(is_ready);
-                    reported = Some((status, monotonic_now));
+                    reported = Some((status.clone(), monotonic_now));
                 }
                 Err(kube::Error::Api(response)) if response.code == 404 => {
                     tracing::warn!("the Node object was deleted; registering again");
@@ -172,8 +193,16 @@ pub async fn run_status_updates(kubelet: Arc<KubeletContext>, kubelet_port: u16,
         }
         let delay =
             if is_ready && reported.is_some() { STATUS_UPDATE_INTERVAL } else { FAST_STATUS_UPDATE_INTERVAL };
+        let capacity_changed = async {
+            while node.changed().await.is_ok() {
+                if !extended_resource_patch(node.borrow().as_deref(), &status).is_empty() {
+                    break;
+                }
+            }
+        };
         tokio::select! {
             _ = tokio::time::timeout(delay, pressure.changed()) => {}
+            () = capacity_changed => tokio::time::sleep(FAST_STATUS_UPDATE_INTERVAL).await,
             // Debounce, because a plug-in can send device lists at any rate.
             Ok(()) = devices.changed() => tokio::time::sleep(FAST_STATUS_UPDATE_INTERVAL).await,
         }
@@ -284,7 +313,10 @@ async fn current_status(kubelet: &KubeletContext, kubelet_port: u16, now: Timest
             machine_id: machine.id.clone(),
             operating_system: "linux".to_owned(),
             os_image: machine.os_image.clone(),
-            swap: None,
+            swap: nix::sys::sysinfo::sysinfo()
+                .ok()
+                .filter(|machine| machine.swap_total() > 0)
+                .map(|machine| NodeSwapStatus { capacity: i64::try_from(machine.swap_total()).ok() }),
             system_uuid: machine.id.clone(),
         }),
         declared_features: Some(DECLARED_FEATURES.map(str::to_owned).to_vec()),
@@ -513,6 +545,18 @@ mod tests {
         ] {
             assert_eq!(readiness(&conditions), expected);
         }
+    }
+
+    #[test]
+    fn allocatable_follows_the_capacity_that_others_write() {
+        let status = json!({
+            "capacity": { "cpu": "2", "a.b/new": "1", "a.b/grown": "5", "a.b/same": "1", "a.b/plugin": "3" },
+            "allocatable": { "cpu": "1", "a.b/gone": "1", "a.b/grown": "4", "a.b/same": "1", "a.b/plugin": "2" },
+        });
+        let node: Node = serde_json::from_value(json!({ "metadata": {}, "status": status })).unwrap();
+        let own: NodeStatus = serde_json::from_value(json!({ "capacity": { "a.b/plugin": "3" } })).unwrap();
+        let actual = extended_resource_patch(Some(&node), &own);
+        assert_eq!(json!(actual), json!({ "a.b/gone": null, "a.b/grown": "5", "a.b/new": "1" }));
     }
 
     #[test]
