@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::path::Path;
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use node_runtime::cri::{
     DnsConfig, LinuxPodSandboxConfig, PodSandboxConfig, PodSandboxMetadata, PortMapping, Protocol,
     UserNamespace,
@@ -47,8 +47,9 @@ pub fn config(
     labels.insert(label::POD_UID.to_owned(), pod.uid().to_owned());
     let mut annotations: HashMap<String, String> =
         pod.metadata.annotations.clone().into_iter().flatten().collect();
-    annotations
-        .insert(CONFIG_SOURCE_ANNOTATION.to_owned(), if pod.is_static() { "file" } else { "api" }.to_owned());
+    if !pod.is_static() {
+        annotations.insert(CONFIG_SOURCE_ANNOTATION.to_owned(), "api".to_owned());
+    }
 
     let sysctls = pod.spec().and_then(|spec| spec.security_context.as_ref()?.sysctls.as_ref());
     let sysctls = sysctls
@@ -89,19 +90,23 @@ pub fn log_dir(logs: &Path, pod: &Pod) -> std::path::PathBuf {
 
 /// Returns the pod's host name, fully qualified if it sets `setHostnameAsFQDN`.
 pub fn hostname(pod: &Pod, cluster_domain: &str) -> String {
-    let spec = pod.spec.clone().unwrap_or_default();
-    if let Some(name) = spec.hostname_override.filter(|name| !name.is_empty()) {
-        return name;
-    }
-    let short = spec.hostname.filter(|name| !name.is_empty()).unwrap_or_else(|| pod.name().to_owned());
-    let short: String = short.chars().take(MAX_HOSTNAME).collect();
-    let short = short.trim_end_matches(['-', '.']).to_owned();
-    match spec.subdomain.filter(|name| !name.is_empty()) {
-        Some(subdomain) if spec.set_hostname_as_fqdn.unwrap_or(false) => {
-            format!("{short}.{subdomain}.{}.svc.{cluster_domain}", pod.namespace())
-        }
-        _ => short,
-    }
+    let is_qualified = pod.spec().is_some_and(|spec| spec.set_hostname_as_fqdn == Some(true));
+    let (name, fqdn) = hostname_and_fqdn(pod, cluster_domain);
+    fqdn.filter(|_| is_qualified).unwrap_or(name)
+}
+
+/// Returns the pod's host name and, if it has a subdomain and no `hostnameOverride`, its FQDN.
+fn hostname_and_fqdn(pod: &Pod, cluster_domain: &str) -> (String, Option<String>) {
+    let field =
+        |get: fn(&PodSpec) -> &Option<String>| get(pod.spec()?).as_deref().filter(|name| !name.is_empty());
+    let replacement = field(|spec| &spec.hostname_override);
+    let name = replacement.or(field(|spec| &spec.hostname)).unwrap_or(pod.name());
+    let name: String = name.chars().take(MAX_HOSTNAME).collect();
+    let name = name.trim_end_matches(['-', '.']).to_owned();
+    let subdomain = field(|spec| &spec.subdomain).filter(|_| replacement.is_none());
+    let fqdn =
+        subdomain.map(|subdomain| format!("{name}.{subdomain}.{}.svc.{cluster_domain}", pod.namespace()));
+    (name, fqdn)
 }
 
 /// The text of /etc/hosts in the pod's containers.
@@ -120,18 +125,12 @@ pub fn hosts(pod: &Pod, ips: &[String], node_hosts: &str, cluster_domain: &str) 
             .to_owned()
     };
     if !pod.is_host_network() {
-        let full = hostname(pod, cluster_domain);
-        let short = full.split('.').next().unwrap_or(&full).to_owned();
+        let (name, fqdn) = hostname_and_fqdn(pod, cluster_domain);
         for ip in ips {
-            match spec.subdomain.as_deref().filter(|name| !name.is_empty()) {
-                Some(subdomain) => {
-                    text += &format!(
-                        "{ip}\t{short}.{subdomain}.{}.svc.{cluster_domain}\t{short}\n",
-                        pod.namespace()
-                    );
-                }
-                None => text += &format!("{ip}\t{full}\n"),
-            }
+            text += &match &fqdn {
+                Some(fqdn) => format!("{ip}\t{fqdn}\t{name}\n"),
+                None => format!("{ip}\t{name}\n"),
+            };
         }
     }
     let aliases = spec.host_aliases.unwrap_or_default();
@@ -289,6 +288,11 @@ mod tests {
         for (spec, name, line) in [
             (json!({}), "web", "10.244.0.9\tweb"),
             (json!({ "hostnameOverride": "a.b" }), "a.b", "10.244.0.9\ta.b"),
+            (
+                json!({ "hostnameOverride": "a.b", "hostname": "h", "subdomain": "s" }),
+                "a.b",
+                "10.244.0.9\ta.b",
+            ),
             (json!({ "hostname": "h" }), "h", "10.244.0.9\th"),
             (json!({ "hostname": "h", "subdomain": "s" }), "h", "10.244.0.9\th.s.blue.svc.cluster.local\th"),
             (
