@@ -101,8 +101,15 @@ impl ImageAccess {
     }
 }
 
+/// Returns the value that stands for a service account in place of its changing credentials. No Secret can
+/// produce it, because credentials from Secrets never have an identity token.
+pub fn account_credentials(uid: &str) -> AuthConfig {
+    AuthConfig { identity_token: uid.to_owned(), ..AuthConfig::default() }
+}
+
 fn digest(credentials: Option<&AuthConfig>) -> String {
     match credentials {
+        Some(AuthConfig { identity_token: uid, .. }) if !uid.is_empty() => format!("serviceaccount:{uid}"),
         Some(AuthConfig { username, password, .. }) => {
             hex::encode(Sha256::digest(format!("{username}\0{password}")))
         }
@@ -129,6 +136,8 @@ mod tests {
         assert_eq!(allowed(), [false; 3], "the unfinished pull may have fetched it");
         access().finish_pull("r.test/app", Some(&user("right")), Some("id")).unwrap();
         assert_eq!(allowed(), [true, false, false]);
+        access().finish_pull("r.test/app", Some(&account_credentials("a")), Some("id")).unwrap();
+        assert_eq!(["a", "b"].map(|uid| access().allows(&image, &[account_credentials(uid)])), [true, false]);
         access().finish_pull("r.test/app", None, Some("id")).unwrap();
         assert_eq!(allowed(), [true; 3], "public after all");
     }

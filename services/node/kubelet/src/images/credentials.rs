@@ -22,7 +22,7 @@ pub struct DockerAuth {
     #[serde(alias = "Username")]
     username: Option<String>,
     #[serde(alias = "Password")]
-    password: Option<String>,
+    pub password: Option<String>,
     /// `username:password` in base64.
     #[serde(alias = "Auth")]
     auth: Option<String>,

@@ -8,13 +8,19 @@ mod credentials;
 pub mod providers;
 pub mod volume;
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
+use kube::Api;
 use node_runtime::CriError;
 use node_runtime::cri::{AuthConfig, Image};
+use node_volumes::{TokenParams, VolumeSources};
 
+use self::providers::{AccountToken, CredentialProvider};
 use crate::context::KubeletContext;
 use crate::events::EventType;
 use crate::pod::PodExt;
+
+/// Lifetime of the tokens for credential providers: the API server's default, as in upstream.
+const PROVIDER_TOKEN_LIFETIME_S: i64 = 3600;
 
 /// An image reference and pull policy, from a container or an image volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,7 +66,9 @@ pub async fn check_presence(
     }
     let access = &kubelet.image_access;
     if let Some(image) = kubelet.cri.image_status(name).await?
-        && (access.allows(&image, &[]) || access.allows(&image, &pod_credentials(kubelet, pod, name).await))
+        && (access.allows(&image, &[])
+            || access.allows(&image, &pod_credentials(kubelet, pod, name).await)
+            || was_pulled_by_account(kubelet, pod, &image).await)
     {
         return Ok(ImagePresence::Present(Box::new(image)));
     }
@@ -76,10 +84,12 @@ pub async fn check_presence(
 pub async fn pull(kubelet: &KubeletContext, pod: &Pod, image: &str) -> Result<(), String> {
     let repository = repository(image);
     let secret_credentials = pod_credentials(kubelet, pod, image).await;
-    let (mut node_credentials, mut provider_errors) = (Vec::new(), Vec::new());
+    let (mut provider_credentials, mut provider_errors) = (Vec::new(), Vec::new());
     for provider in &kubelet.credential_providers {
-        match provider.credentials(&repository, kubelet.config.clock.monotonic()).await {
-            Ok(provided) => node_credentials.extend(provided),
+        match Box::pin(ask_provider(kubelet, pod, provider, &repository)).await {
+            Ok((provided, required)) => {
+                provider_credentials.extend(provided.into_iter().map(|auth| (auth, required.clone())));
+            }
             Err(error) => {
                 tracing::warn!(
                     provider = provider.name,
@@ -95,7 +105,7 @@ pub async fn pull(kubelet: &KubeletContext, pod: &Pod, image: &str) -> Result<()
     // Each attempt is a pair: the credentials to send, and the credentials that later pods need to use the
     // image. The second is `None` for the node's credentials, which every pod may use.
     let mut attempts: Vec<_> = secret_credentials.iter().map(|auth| (Some(auth), Some(auth))).collect();
-    attempts.extend(node_credentials.iter().map(|auth| (Some(auth), None)));
+    attempts.extend(provider_credentials.iter().map(|(auth, required)| (Some(auth), required.as_ref())));
     if attempts.is_empty() {
         attempts.push((None, None));
     }
@@ -110,6 +120,61 @@ pub async fn pull(kubelet: &KubeletContext, pod: &Pod, image: &str) -> Result<()
         }
     }
     Err(failure + &provider_errors.concat())
+}
+
+/// Returns a provider's credentials and, if they are for the pod's service account, the value that stands for
+/// that account.
+async fn ask_provider(
+    kubelet: &KubeletContext,
+    pod: &Pod,
+    provider: &CredentialProvider,
+    repository: &str,
+) -> anyhow::Result<(Vec<AuthConfig>, Option<AuthConfig>)> {
+    let mut account_token = None;
+    if let Some(attributes) = provider.token_attributes.as_ref().filter(|_| provider.matches(repository)) {
+        match service_account(kubelet, pod).await? {
+            None if attributes.require_service_account => return Ok((Vec::new(), None)),
+            None => {}
+            Some(ServiceAccount { metadata, .. }) => {
+                let Some(annotations) =
+                    attributes.select_annotations(metadata.annotations.unwrap_or_default())
+                else {
+                    return Ok((Vec::new(), None));
+                };
+                let params = TokenParams {
+                    namespace: pod.namespace().to_owned(),
+                    service_account: metadata.name.unwrap_or_default(),
+                    pod_name: pod.name().to_owned(),
+                    pod_uid: pod.uid().to_owned(),
+                    audience: Some(attributes.service_account_token_audience.clone()),
+                    lifetime_s: PROVIDER_TOKEN_LIFETIME_S,
+                };
+                let token = kubelet.cluster.token(&params).await.map_err(anyhow::Error::msg)?.token;
+                account_token =
+                    Some(AccountToken { account_uid: metadata.uid.unwrap_or_default(), token, annotations });
+            }
+        }
+    }
+    let provided =
+        provider.credentials(repository, account_token.as_ref(), kubelet.config.clock.monotonic()).await?;
+    Ok((provided, account_token.map(|token| access::account_credentials(&token.account_uid))))
+}
+
+/// Returns true if a provider's credentials for this pod's service account have pulled the image.
+async fn was_pulled_by_account(kubelet: &KubeletContext, pod: &Pod, image: &Image) -> bool {
+    if kubelet.credential_providers.iter().all(|provider| provider.token_attributes.is_none()) {
+        return false;
+    }
+    let uid = service_account(kubelet, pod).await.ok().flatten().and_then(|account| account.metadata.uid);
+    uid.is_some_and(|uid| kubelet.image_access.allows(image, &[access::account_credentials(&uid)]))
+}
+
+/// Reads the pod's service account. Returns `None` if the pod names none.
+async fn service_account(kubelet: &KubeletContext, pod: &Pod) -> Result<Option<ServiceAccount>, kube::Error> {
+    let name = pod.spec().and_then(|spec| spec.service_account_name.as_deref());
+    let Some(name) = name.filter(|name| !name.is_empty()) else { return Ok(None) };
+    let accounts = Api::<ServiceAccount>::namespaced(kubelet.config.client.clone(), pod.namespace());
+    accounts.get(name).await.map(Some)
 }
 
 async fn pod_credentials(kubelet: &KubeletContext, pod: &Pod, image: &str) -> Vec<AuthConfig> {
