@@ -84,6 +84,12 @@ pub type PodAddressHook =
 pub struct PodSettings {
     /// The directory of static pod manifests. A relative path is resolved against the kubelet's directory.
     pub static_pod_path: PathBuf,
+    /// An HTTP or HTTPS URL that returns further static pods, as a Pod or a PodList.
+    #[serde(rename = "staticPodURL", skip_serializing_if = "Option::is_none")]
+    pub static_pod_url: Option<String>,
+    /// The headers of requests to that URL.
+    #[serde(rename = "staticPodURLHeader", skip_serializing_if = "BTreeMap::is_empty")]
+    pub static_pod_url_header: BTreeMap<String, Vec<String>>,
     /// Sysctls allowed in addition to the safe ones: names, or prefixes that end in `*`.
     pub allowed_unsafe_sysctls: Vec<String>,
     /// Maximum number of processes and threads in one pod.
@@ -114,6 +120,8 @@ impl Default for PodSettings {
     fn default() -> PodSettings {
         PodSettings {
             static_pod_path: "manifests".into(),
+            static_pod_url: None,
+            static_pod_url_header: BTreeMap::new(),
             allowed_unsafe_sysctls: Vec::new(),
             pod_pids_limit: None,
             max_parallel_image_pulls: const { NonZeroUsize::new(4).unwrap() },

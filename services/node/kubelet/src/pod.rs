@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec, PodSt
 /// Default seconds between the stop signal and SIGKILL.
 pub const DEFAULT_GRACE_S: i64 = 30;
 
-/// The annotation that names a pod's source: `file` for a static pod.
+/// The annotation that names a pod's source: `file` or `http` for a static pod.
 pub const CONFIG_SOURCE_ANNOTATION: &str = "kubernetes.io/config.source";
 
 /// The priority of `system-cluster-critical`.
@@ -87,7 +87,8 @@ impl PodExt for Pod {
             .annotations
             .as_ref()
             .and_then(|annotations| annotations.get(CONFIG_SOURCE_ANNOTATION));
-        self.metadata.resource_version.is_none() && source.is_some_and(|source| source == "file")
+        self.metadata.resource_version.is_none()
+            && source.is_some_and(|source| source == "file" || source == "http")
     }
     fn is_critical(&self) -> bool {
         self.is_static() || self.spec().and_then(|spec| spec.priority) >= Some(CRITICAL_PRIORITY)

@@ -16,33 +16,40 @@ use sha2::{Digest, Sha256};
 use crate::pod::{CONFIG_SOURCE_ANNOTATION, PodExt};
 use crate::translate::env;
 
+/// Values of the source annotation.
+const FILE_SOURCE: &str = "file";
+pub const URL_SOURCE: &str = "http";
+
 /// The content of the static pod directory as of the last scan.
 pub struct ManifestDirectory {
     dir: PathBuf,
     node: String,
-    /// The content of each file and its last valid pod, so that an editing mistake does not terminate the
-    /// pod.
-    files: BTreeMap<PathBuf, (Vec<u8>, Option<Arc<Pod>>)>,
+    /// The file with the response of `staticPodURL`, if that is set.
+    download: Option<PathBuf>,
+    /// The content of each file and its last valid pods, so that an editing mistake does not terminate them.
+    files: BTreeMap<PathBuf, (Vec<u8>, Vec<Arc<Pod>>)>,
 }
 
 impl ManifestDirectory {
-    pub fn new(dir: &Path, node: &str) -> ManifestDirectory {
-        ManifestDirectory { dir: dir.to_owned(), node: node.to_owned(), files: BTreeMap::new() }
+    pub fn new(dir: &Path, download: Option<PathBuf>, node: &str) -> ManifestDirectory {
+        ManifestDirectory { dir: dir.to_owned(), node: node.to_owned(), download, files: BTreeMap::new() }
     }
 
     /// Scans the directory and returns its pods. An invalid file is logged once.
     pub fn read(&mut self) -> Vec<Arc<Pod>> {
         self.files.retain(|path, _| path.try_exists().unwrap_or(true));
-        for entry in std::fs::read_dir(&self.dir).into_iter().flatten().flatten() {
-            let path = entry.path();
-            if entry.file_name().as_encoded_bytes().starts_with(b".") || !path.is_file() {
+        let entries = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let visible = entries.filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
+        let files = visible.map(|entry| (entry.path(), FILE_SOURCE));
+        for (path, source) in files.chain(self.download.clone().map(|path| (path, URL_SOURCE))) {
+            if !path.is_file() {
                 continue;
             }
             let Ok(text) = std::fs::read(&path) else { continue };
-            let (last_text, pod) = self.files.entry(path.clone()).or_default();
+            let (last_text, pods) = self.files.entry(path.clone()).or_default();
             if *last_text != text {
-                match parse(&text, &self.node) {
-                    Ok(parsed) => *pod = Some(Arc::new(parsed)),
+                match parse_all(&text, &self.node, source) {
+                    Ok(parsed) => *pods = parsed,
                     Err(reason) => {
                         tracing::warn!(file = %path.display(), reason, "failed to parse static pod manifest")
                     }
@@ -50,12 +57,25 @@ impl ManifestDirectory {
                 *last_text = text;
             }
         }
-        self.files.values().filter_map(|(_, pod)| pod.clone()).collect()
+        self.files.values().flat_map(|(_, pods)| pods.clone()).collect()
     }
 }
 
-fn parse(text: &[u8], node: &str) -> Result<Pod, String> {
-    let mut document: Value = serde_yaml::from_slice(text).map_err(|error| error.to_string())?;
+/// Parses a manifest. One from a URL may also be a PodList, or empty.
+pub fn parse_all(text: &[u8], node: &str, source: &str) -> Result<Vec<Arc<Pod>>, String> {
+    if source == URL_SOURCE && text.is_empty() {
+        return Ok(Vec::new());
+    }
+    let document: Value = serde_yaml::from_slice(text).map_err(|error| error.to_string())?;
+    let documents = if source == URL_SOURCE && document["kind"] == "PodList" {
+        document["items"].as_array().cloned().unwrap_or_default()
+    } else {
+        vec![document]
+    };
+    documents.into_iter().map(|document| parse(document, node, source).map(Arc::new)).collect()
+}
+
+fn parse(mut document: Value, node: &str, source: &str) -> Result<Pod, String> {
     quote_amounts(&mut document, false);
     document.sort_all_objects();
     let uid = hex::encode(&Sha256::digest(format!("{node} {document}"))[..16]);
@@ -64,7 +84,7 @@ fn parse(text: &[u8], node: &str) -> Result<Pod, String> {
 
     let ObjectMeta { name, namespace, labels, annotations, .. } = manifest.metadata;
     let mut annotations = annotations.unwrap_or_default();
-    annotations.insert(CONFIG_SOURCE_ANNOTATION.to_owned(), "file".to_owned());
+    annotations.insert(CONFIG_SOURCE_ANNOTATION.to_owned(), source.to_owned());
     annotations.insert("kubernetes.io/config.hash".to_owned(), uid.clone());
     let metadata = ObjectMeta {
         name: name.map(|name| format!("{name}-{node}")),
@@ -131,9 +151,23 @@ mod tests {
     const WEB: &str = "{kind: Pod, metadata: {name: web}, spec: {containers: [{name: a, resources: {limits: {cpu: 0.5}}}]}}";
 
     #[test]
+    fn a_download_has_any_number_of_pods() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("download");
+        let mut manifests = ManifestDirectory::new(&dir.path().join("none"), Some(file.clone()), "n1");
+        let list = format!("{{kind: PodList, items: [{WEB}, {}]}}", WEB.replace("web", "db"));
+        for (text, expected) in [(WEB, "web-n1"), (list.as_str(), "web-n1 db-n1"), ("", "")] {
+            std::fs::write(&file, text).unwrap();
+            let pods = manifests.read();
+            let names: Vec<&str> = pods.iter().filter(|pod| pod.is_static()).map(|pod| pod.name()).collect();
+            assert_eq!(names.join(" "), expected);
+        }
+    }
+
+    #[test]
     fn only_a_valid_change_replaces_the_static_pod() {
         let dir = tempfile::tempdir().unwrap();
-        let mut manifests = ManifestDirectory::new(dir.path(), "n1");
+        let mut manifests = ManifestDirectory::new(dir.path(), None, "n1");
         let mut after = |text: &str| {
             std::fs::write(dir.path().join("web.yaml"), text).unwrap();
             manifests.read().remove(0)

@@ -1,5 +1,6 @@
 //! Tracks this node's pods, from an API watch and from static [`manifests`], and runs a worker for each.
 
+mod manifest_url;
 mod manifests;
 mod mirror;
 mod relist;
@@ -55,8 +56,16 @@ impl PodManager {
     pub fn start(kubelet: Arc<KubeletContext>) -> PodManager {
         let pods = PodManager { kubelet: kubelet.clone(), table: Arc::default(), relist: Arc::default() };
         let config = &kubelet.config;
-        let mut manifests =
-            ManifestDirectory::new(&config.root_dir.join(&config.pods.static_pod_path), &config.node_name);
+        let download = config.pods.static_pod_url.clone().map(|url| {
+            let file = config.root_dir.join("downloaded-static-pods.yaml");
+            kubelet.tasks.spawn(manifest_url::poll(url, config.pods.clone(), file.clone()));
+            file
+        });
+        let mut manifests = ManifestDirectory::new(
+            &config.root_dir.join(&config.pods.static_pod_path),
+            download,
+            &config.node_name,
+        );
         // Load them before they can be mistaken for orphans.
         pods.replace_static(manifests.read());
         kubelet.tasks.spawn(pods.clone().watch_manifests(manifests));

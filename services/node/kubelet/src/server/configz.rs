@@ -4,6 +4,9 @@ use serde_json::{Value, json};
 
 use crate::config::KubeletConfig;
 
+/// Settings that appear under another name, or that hold credentials.
+const HIDDEN: [&str; 2] = ["swapBehavior", "staticPodURLHeader"];
+
 /// Returns the `pods` and `machine` sections, plus the kubelet's other configured and fixed settings.
 pub fn render(config: &KubeletConfig) -> Value {
     let mut settings = json!({
@@ -20,6 +23,8 @@ pub fn render(config: &KubeletConfig) -> Value {
         "clusterDNS": config.cluster_dns,
         "clusterDomain": config.cluster_domain,
         "containerRuntimeEndpoint": format!("unix://{}", config.cri_socket.display()),
+        "enableSystemLogHandler": true,
+        "enableSystemLogQuery": false,
         "failSwapOn": false,
         "maxPods": config.capacity.pods,
         "memorySwap": { "swapBehavior": config.pods.swap_behavior },
@@ -31,7 +36,7 @@ pub fn render(config: &KubeletConfig) -> Value {
     for section in [serde_json::to_value(&config.pods), serde_json::to_value(&config.machine)] {
         let Ok(Value::Object(section)) = section.map(to_go_json) else { continue };
         for (name, value) in section {
-            if settings.get(&name).is_none() && name != "swapBehavior" {
+            if settings.get(&name).is_none() && !HIDDEN.contains(&name.as_str()) {
                 settings[name] = value;
             }
         }
