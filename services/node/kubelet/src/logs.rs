@@ -246,17 +246,40 @@ pub fn rotate(path: &Path, now: Timestamp) -> io::Result<Option<PathBuf>> {
     };
     let rotated_path = dir.join(format!("{name}.{}", now.strftime("%Y%m%d-%H%M%S")));
     std::fs::rename(path, &rotated_path)?;
-    let prefix = format!("{name}.");
-    let entries = std::fs::read_dir(dir)?.filter_map(Result::ok).map(|entry| entry.path());
-    let is_rotated = |path: &PathBuf| {
-        path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with(&prefix))
-    };
-    let mut rotated_files: Vec<PathBuf> = entries.filter(is_rotated).collect();
-    rotated_files.sort();
-    for path in rotated_files.iter().rev().skip(MAX_ROTATED_FILES) {
+    for path in rotated_files(path)?.iter().rev().skip(MAX_ROTATED_FILES) {
         std::fs::remove_file(path)?;
     }
     Ok(Some(rotated_path))
+}
+
+/// Compresses the rotated files of the log at `path`, except the newest, which collectors may still be
+/// reading. Blocks for up to a second per file.
+pub fn compress_rotated(path: &Path) -> io::Result<()> {
+    let mut files = rotated_files(path)?;
+    files.pop();
+    for file in
+        files.iter().filter(|file| file.extension().is_none_or(|suffix| suffix != "gz" && suffix != "tmp"))
+    {
+        let temporary = file.with_added_extension("tmp");
+        let (mut input, output) = (std::fs::File::open(file)?, std::fs::File::create(&temporary)?);
+        output.set_permissions(input.metadata()?.permissions())?;
+        let mut encoder = flate2::write::GzEncoder::new(output, flate2::Compression::fast());
+        io::copy(&mut input, &mut encoder)?;
+        encoder.finish()?.sync_all()?;
+        std::fs::rename(temporary, file.with_added_extension("gz"))?;
+        std::fs::remove_file(file)?;
+    }
+    Ok(())
+}
+
+/// Returns the rotated files of the log at `path`, oldest first.
+fn rotated_files(path: &Path) -> io::Result<Vec<PathBuf>> {
+    let prefix = format!("{}.", path.display());
+    let entries = std::fs::read_dir(path.with_file_name(""))?.flatten().map(|entry| entry.path());
+    let mut files: Vec<PathBuf> =
+        entries.filter(|file| file.to_string_lossy().starts_with(&prefix)).collect();
+    files.sort();
+    Ok(files)
 }
 
 #[cfg(test)]
@@ -397,5 +420,19 @@ mod tests {
             now += jiff::SignedDuration::from_secs(1);
         }
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), MAX_ROTATED_FILES);
+    }
+
+    #[test]
+    fn all_rotated_files_but_the_newest_are_compressed() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["0.log", "0.log.1.gz", "0.log.2", "0.log.3"] {
+            std::fs::write(dir.path().join(name), name).unwrap();
+        }
+        let path = dir.path().join("0.log");
+        compress_rotated(&path).unwrap();
+        let expected = ["0.log.1.gz", "0.log.2.gz", "0.log.3"].map(|name| dir.path().join(name));
+        assert_eq!(rotated_files(&path).unwrap(), expected);
+        let decoder = flate2::read::GzDecoder::new(std::fs::File::open(&expected[1]).unwrap());
+        assert_eq!(io::read_to_string(decoder).unwrap(), "0.log.2");
     }
 }

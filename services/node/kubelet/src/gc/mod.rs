@@ -107,7 +107,9 @@ async fn rotate_log(kubelet: &KubeletContext, id: &str, path: &Path) -> io::Resu
     if let Some(rotated_path) = rotated_path.filter(|_| reopened.is_err() && !path.exists()) {
         fs::rename(rotated_path, path)?;
     }
-    reopened.map_err(io::Error::other)
+    reopened.map_err(io::Error::other)?;
+    let path = path.to_owned();
+    tokio::task::spawn_blocking(move || logs::compress_rotated(&path)).await?
 }
 
 /// Removes container logs that can no longer be requested. Also removes the containers and logs of evicted
