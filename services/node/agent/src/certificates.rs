@@ -178,6 +178,11 @@ async fn request_with_retry(
         match join::request_certificate(client, profile, signer, usage).await {
             Ok(issued) => return issued,
             Err(error) => {
+                if signer == CLIENT_SIGNER {
+                    node_kubelet::metrics::record_client_renewal_error();
+                } else {
+                    node_kubelet::metrics::record_serving_renewal_error();
+                }
                 warn!(
                     signer,
                     retry_in_s = delay.as_secs(),

@@ -143,6 +143,7 @@ impl RotatingIdentity {
             AgentError::Certificate { subject: "this node's key", reason: error.to_string() }
         })?;
         let new = Arc::new(CertifiedKey::new(chain, signer));
+        node_kubelet::metrics::record_client_certificate(&issued.cert_pem);
         let previous = self.current.write().replace(new.clone());
         if previous.is_none_or(|previous| previous.cert != new.cert) {
             self.generation.send_modify(|generation| *generation += 1);
@@ -268,12 +269,20 @@ impl ApiConnector {
         // that expires. Each certificate therefore gets a new pool. Watches on old connections run until they
         // end.
         let (connector, mut pool, mut pool_generation) = (self.clone(), self.pool(), 0);
-        let http = tower::service_fn(move |request| {
+        let host = self.target.server();
+        let http = tower::service_fn(move |request: Request<Body>| {
             let generation = *connector.identity.generation.borrow();
             if std::mem::replace(&mut pool_generation, generation) != generation {
                 pool = connector.pool();
             }
-            pool.request(request)
+            let (host, method, started) = (host.clone(), request.method().clone(), std::time::Instant::now());
+            let response = pool.request(request);
+            async move {
+                let response = response.await;
+                let status = response.as_ref().ok().map(http::Response::status);
+                node_kubelet::metrics::record_api_request(&host, &method, status, started.elapsed());
+                response
+            }
         });
         let base = self.target.uri.clone();
         let service = ServiceBuilder::new()

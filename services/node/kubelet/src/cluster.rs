@@ -3,7 +3,7 @@
 //!
 //! A node may read only the objects that its pods refer to, one at a time, so it cannot watch a list of them.
 //! ConfigMaps and Secrets are not cached: a pod must see every change that was made before the pod was
-//! created.
+//! created. `source_watches` tells pods when to read them again.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

@@ -22,6 +22,7 @@ use crate::lifecycle::observed::ObservedPod;
 use crate::pod::PodExt;
 use crate::resources::cgroups::CgroupManager;
 use crate::resources::qos::HostResources;
+use crate::source_watches::SourceWatches;
 use crate::stats::StatsState;
 use crate::translate::sandbox::SandboxSettings;
 
@@ -29,6 +30,7 @@ pub struct KubeletContext {
     pub config: KubeletConfig,
     pub cri: CriClient,
     pub cluster: Arc<ClusterCache>,
+    pub source_watches: SourceWatches,
     pub events: EventRecorder,
     pub volumes: VolumeManager,
     pub csi: Arc<node_csi::CsiManager>,

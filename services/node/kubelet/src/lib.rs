@@ -27,6 +27,7 @@ mod lifecycle;
 mod log_links;
 mod logs;
 mod machine;
+pub mod metrics;
 mod node;
 mod pod;
 mod pod_file;
@@ -34,6 +35,7 @@ mod pods;
 mod resources;
 mod server;
 mod shutdown;
+mod source_watches;
 mod stats;
 mod storage;
 mod translate;
@@ -119,7 +121,9 @@ impl Kubelet {
         std::fs::set_permissions(&config.root_dir, Permissions::from_mode(0o750))
             .map_err(|cause| KubeletError::Path { path: config.root_dir.clone(), cause })?;
         let runtime_error = |cause| KubeletError::Runtime { socket: config.cri_socket.clone(), cause };
-        let cri = CriClient::connect(&config.cri_socket).map_err(runtime_error)?;
+        let cri = CriClient::connect(&config.cri_socket)
+            .map_err(runtime_error)?
+            .with_observer(metrics::record_runtime_call);
         let runtime = cri.features().await.map_err(runtime_error)?;
         let path = config.root_dir.join("image-pulls.json");
         let image_access = images::access::ImageAccess::open(path.clone())
@@ -160,6 +164,7 @@ impl Kubelet {
         let kubelet = Arc::new(context::KubeletContext {
             cri,
             cluster,
+            source_watches: source_watches::SourceWatches::new(client.clone(), tasks.clone()),
             events: events::EventRecorder::start(client, config.node_name.clone(), clock, &tasks),
             volumes: VolumeManager::new(&config.root_dir).with_drivers(csi.clone()),
             csi,

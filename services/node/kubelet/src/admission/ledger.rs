@@ -3,6 +3,7 @@
 //! The check and the allocation are one atomic step, so two concurrent pods cannot both get the last unit of
 //! a resource. The ledger is kept in memory and is rebuilt from pod statuses after a restart.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use api_helpers::QosClass;
@@ -23,7 +24,17 @@ use crate::translate::sandbox;
 pub struct AllocationLedger {
     /// By pod UID.
     allocations: Mutex<BTreeMap<String, PodAllocation>>,
+    /// Resizes that wait for resources, oldest first. Never lock `allocations` while holding this lock.
+    deferred: Mutex<Vec<DeferredResize>>,
     changed: watch::Sender<()>,
+}
+
+struct DeferredResize {
+    uid: String,
+    /// The pod's priority, and whether it is Guaranteed. The greater rank goes first.
+    rank: (i32, bool),
+    /// The new requests of the resources that grow.
+    increased: ResourceAmounts,
 }
 
 struct PodAllocation {
@@ -66,7 +77,7 @@ impl AllocationLedger {
                 insufficient.message(),
             ));
         }
-        preemptible.sort_by_key(|(_, other)| std::cmp::Reverse(other.qos_class));
+        preemptible.sort_by_key(|(_, other)| Reverse(other.qos_class));
         let mut victims = Vec::new();
         for (uid, other) in preemptible {
             remaining.push(other);
@@ -86,6 +97,9 @@ impl AllocationLedger {
     }
 
     /// Updates a pod's allocation to its current spec, if the increased requests fit.
+    ///
+    /// Freed resources go to the deferred resizes in order of priority, then Guaranteed pods, then age. A
+    /// resize that does not fit does not hold up the others (KEP-1287).
     pub fn resize(&self, pod: &Pod, allocatable: &ResourceAmounts) -> Result<(), PendingResize> {
         let allocation = PodAllocation::for_pod(pod);
         let mut allocations = self.allocations.lock();
@@ -98,16 +112,46 @@ impl AllocationLedger {
             let message = format!(
                 "Node didn't have enough capacity: {resource}, requested: {requested}, capacity: {capacity}"
             );
+            self.cancel_resize(pod.uid());
             return Err(PendingResize { reason: "Infeasible", message });
         }
-        let others: Vec<&PodAllocation> =
-            allocations.iter().filter(|(uid, _)| *uid != pod.uid()).map(|(_, other)| other).collect();
-        if let Some(insufficient) = find_shortage(&increased, &others, allocatable) {
-            return Err(PendingResize { reason: "Deferred", message: insufficient.message() });
+        let shortage = |resize: &DeferredResize| {
+            let others: Vec<&PodAllocation> =
+                allocations.iter().filter(|(uid, _)| **uid != resize.uid).map(|(_, other)| other).collect();
+            find_shortage(&resize.increased, &others, allocatable)
+        };
+        let priority = pod.spec().and_then(|spec| spec.priority).unwrap_or(0);
+        let rank = (priority, allocation.qos_class == QosClass::Guaranteed);
+        let resize = DeferredResize { uid: pod.uid().to_owned(), rank, increased };
+        let mut deferred = self.deferred.lock();
+        let position = deferred.iter().position(|other| other.uid == resize.uid).unwrap_or(deferred.len());
+        // The other pod's worker has been woken too, and its resize will wake this one again.
+        let goes_first = |(index, other): (usize, &DeferredResize)| {
+            index != position
+                && (other.rank, Reverse(index)) > (rank, Reverse(position))
+                && shortage(other).is_none()
+        };
+        let must_yield = !resize.increased.is_empty() && deferred.iter().enumerate().any(goes_first);
+        let message = shortage(&resize)
+            .map(|insufficient| insufficient.message())
+            .or_else(|| must_yield.then(|| "The resize of another pod goes first".to_owned()));
+        deferred.retain(|other| other.uid != resize.uid);
+        if let Some(message) = message {
+            deferred.insert(position, resize);
+            return Err(PendingResize { reason: "Deferred", message });
         }
-        allocations.insert(pod.uid().to_owned(), allocation);
+        allocations.insert(resize.uid, allocation);
         self.changed.send_replace(());
         Ok(())
+    }
+
+    /// Removes the pod's deferred resize, if it has one, so that others no longer wait for it.
+    pub fn cancel_resize(&self, uid: &str) {
+        let mut deferred = self.deferred.lock();
+        if let Some(position) = deferred.iter().position(|resize| resize.uid == uid) {
+            deferred.remove(position);
+            self.changed.send_replace(());
+        }
     }
 
     /// Releases the pod's allocation.
@@ -115,6 +159,7 @@ impl AllocationLedger {
         if self.allocations.lock().remove(uid).is_some() {
             self.changed.send_replace(());
         }
+        self.cancel_resize(uid);
     }
 
     /// Returns a receiver that is notified whenever resources may have been freed.
@@ -224,6 +269,22 @@ mod tests {
                 .map_or_else(|rejection| rejection.reason, |victims| format!("in {}", victims.join(" ")));
             assert_eq!(actual.trim(), expected, "{uid}");
         }
+    }
+
+    #[test]
+    fn freed_resources_go_to_deferred_resizes_by_priority_and_age() {
+        let ledger = AllocationLedger::default();
+        ledger.restore(&pod("large", cpu("3")));
+        let uids = ["older", "newer", "critical"];
+        uids.iter().for_each(|uid| ledger.restore(&pod(uid, cpu("100m"))));
+        let resize = |uid: &str| ledger.resize(&pod(uid, cpu("3")), &test_allocatable()).is_ok();
+        assert_eq!(uids.map(resize), [false; 3]);
+        ledger.release("large");
+        assert_eq!(uids.map(resize), [false, false, true]);
+        ledger.release("critical");
+        assert!(!resize("newer"));
+        ledger.cancel_resize("older");
+        assert!(resize("newer"));
     }
 
     #[test]

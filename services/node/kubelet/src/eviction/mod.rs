@@ -180,6 +180,9 @@ async fn relieve_pressure(
             "Pod {name} was using {used}, request is {requested}, has larger consumption of {resource}. "
         );
     }
+    let signal_name = serde_json::to_value(signal).unwrap_or_default();
+    let labels = [("eviction_signal", signal_name.as_str().unwrap_or_default())];
+    crate::metrics::KUBELET.add("kubelet_evictions", &labels, 1);
     let allowed_s = threshold.grace.map_or(0, |_| kubelet.config.machine.eviction_max_pod_grace_period);
     let grace_s = Some(pod.grace_s().min(allowed_s.into()).max(IMMEDIATE_GRACE_PERIOD_S));
     evict(

@@ -29,9 +29,11 @@ use crate::admission;
 use crate::context::KubeletContext;
 use crate::events::EventType;
 use crate::hardware::grant::may_resize;
+use crate::metrics;
 use crate::pod::PodExt;
 use crate::pods::PodManager;
 use crate::resources::resize::{ResizeInProgress, ResourceAllocation};
+use crate::source_watches::SourceSubscription;
 
 /// Maximum time between syncs, so that a missed event is eventually handled.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
@@ -75,6 +77,10 @@ pub struct PodWorker {
     pub probers: HashMap<(String, ProbeKind), AbortHandle>,
     /// By container name.
     pub pulls: HashMap<String, AbortHandle>,
+    /// Signals changes of mounted ConfigMaps and Secrets, from the first mount until the volumes are released.
+    pub sources: SourceSubscription,
+    /// Monotonic time at which a new pod arrived. `None` once it has run, and for an adopted pod.
+    arrived_at: Option<Duration>,
     background_tasks: JoinSet<()>,
     desired: watch::Receiver<DesiredPod>,
     /// The Pod as of the last sync.
@@ -117,6 +123,8 @@ impl PodWorker {
             deletion_requested_at: None,
             probers: HashMap::new(),
             pulls: HashMap::new(),
+            sources: SourceSubscription::default(),
+            arrived_at: (!pod.is_acknowledged()).then(|| kubelet.config.clock.monotonic()),
             background_tasks: JoinSet::new(),
             desired,
             last_pod: pod,
@@ -133,8 +141,16 @@ impl PodWorker {
     pub async fn run(mut self, pods: &PodManager) {
         loop {
             let mut ledger_changes = self.kubelet.ledger.changes();
+            let (started, operation) =
+                (tokio::time::Instant::now(), if self.arrived_at.is_some() { "create" } else { "sync" });
             // Boxed, because the sync future takes many kilobytes that an idle pod should not hold.
-            let delay = match Box::pin(self.sync(pods)).await {
+            let outcome = Box::pin(self.sync(pods)).await;
+            metrics::KUBELET.observe(
+                "kubelet_pod_worker_duration_seconds",
+                &[("operation_type", operation)],
+                started.elapsed(),
+            );
+            let delay = match outcome {
                 SyncOutcome::Progress => continue,
                 SyncOutcome::Finished => break,
                 SyncOutcome::Wait(delay) => delay,
@@ -145,6 +161,7 @@ impl PodWorker {
                 Ok(()) = ledger_changes.changed(), if resize_pending => {}
                 Some(_) = self.background_tasks.join_next() => {}
                 () = self.wake.notified() => {}
+                () = self.sources.changed() => self.state.lock().refresh_volumes(),
                 () = tokio::time::sleep(delay) => {}
             }
         }
@@ -192,6 +209,7 @@ impl PodWorker {
         }
         let (plan, status) = self.compute_plan_and_status(pod, &observed, now);
         sync_probers(self, pod, &observed);
+        self.record_metrics(&status);
         self.report(&desired, &observed, status);
 
         if desired.removed && plan.actions == [PodSyncAction::ConfirmDeletion] {
@@ -281,11 +299,14 @@ impl PodWorker {
         let (desired, previously_pending) =
             (ResourceAllocation::desired(api_pod), state.resize_pending.take());
         if state.terminating_since.is_some() {
-            return;
+            return kubelet.ledger.cancel_resize(api_pod.uid());
         }
-        if !desired.is_same(&self.allocation) {
+        if desired.is_same(&self.allocation) {
+            kubelet.ledger.cancel_resize(api_pod.uid());
+        } else {
             let allowed =
-                may_resize(&self.allocation.applied_to(api_pod), api_pod, &kubelet.config.machine.pinning);
+                may_resize(&self.allocation.applied_to(api_pod), api_pod, &kubelet.config.machine.pinning)
+                    .inspect_err(|_| kubelet.ledger.cancel_resize(api_pod.uid()));
             if let Err(pending) =
                 allowed.and_then(|()| kubelet.ledger.resize(api_pod, &admission::allocatable(kubelet)))
             {
@@ -350,6 +371,21 @@ impl PodWorker {
         (plan, status)
     }
 
+    /// Records the pod's start and its containers' exits, by comparing `status` with the last one.
+    fn record_metrics(&mut self, status: &PodStatus) {
+        if matches!(status.phase.as_deref(), Some("Running" | "Succeeded"))
+            && let Some(arrived_at) = self.arrived_at.take()
+        {
+            let duration = self.kubelet.config.clock.monotonic().saturating_sub(arrived_at);
+            metrics::KUBELET.observe(metrics::POD_START_DURATION, &[], duration);
+        }
+        let previous = &self.snapshot.borrow().status;
+        // The first status of an adopted pod has exits that an earlier kubelet has counted.
+        if previous.phase.is_some() {
+            metrics::record_terminations(previous, status);
+        }
+    }
+
     /// Reports the status to the API server and publishes the snapshot.
     fn report(&self, desired: &DesiredPod, observed: &ObservedPod, status: PodStatus) {
         // Release the resources before the scheduler sees the status and binds another pod.
@@ -386,6 +422,7 @@ impl PodWorker {
             }
         }
         self.kubelet.cluster.forget_pod(pod.uid());
+        metrics::forget_probes(pod);
         let logs = crate::translate::sandbox::log_dir(&self.kubelet.sandbox_settings.logs, pod);
         let (volumes, uid) = (self.kubelet.volumes.clone(), pod.uid().to_owned());
         let removed = tokio::task::spawn_blocking(move || {

@@ -9,9 +9,11 @@ use std::time::Duration;
 
 use node_runtime::CriError;
 use node_runtime::cri::{ContainerState, PodSandboxState};
+use tokio::time::Instant;
 
 use super::PodManager;
 use crate::lifecycle::observed::label;
+use crate::metrics;
 use crate::pod::DEFAULT_GRACE_S;
 
 /// Interval between lists while events are being received.
@@ -58,9 +60,15 @@ impl PodManager {
     }
 
     pub(super) async fn run_relist(self) {
-        let mut previous = RuntimeStates::new();
+        let (mut previous, mut last_started) = (RuntimeStates::new(), None::<Instant>);
         loop {
-            let Ok(observed) = self.list_runtime_states().await else {
+            let started = Instant::now();
+            if let Some(last_started) = last_started.replace(started) {
+                metrics::KUBELET.observe(metrics::RELIST_INTERVAL, &[], started - last_started);
+            }
+            let observed = self.list_runtime_states().await;
+            metrics::KUBELET.observe("kubelet_pleg_relist_duration_seconds", &[], started.elapsed());
+            let Ok(observed) = observed else {
                 tokio::time::sleep(RESUBSCRIBE_INTERVAL).await;
                 continue;
             };

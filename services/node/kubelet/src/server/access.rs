@@ -218,6 +218,8 @@ fn required_permission(method: &Method, path: &str) -> RequiredPermission {
     match path.split('/').nth(1).unwrap_or_default() {
         "stats" => (verb, &["stats"]),
         "metrics" => (verb, &["metrics"]),
+        "logs" => (verb, &["log"]),
+        "healthz" => (verb, &["healthz", "proxy"]),
         "configz" => (verb, &["configz", "proxy"]),
         "pods" | "runningpods" => (verb, &["pods", "proxy"]),
         // A WebSocket starts with a GET. Upstream derives the verb from the method, which lets users with
@@ -256,6 +258,9 @@ mod tests {
             (Method::GET, "/metrics", "get metrics"),
             (Method::GET, "/metrics/cadvisor", "get metrics"),
             (Method::GET, "/metricsandmore", "get proxy"),
+            (Method::GET, "/metrics/probes", "get metrics"),
+            (Method::GET, "/logs/pods/", "get log"),
+            (Method::GET, "/healthz", "get healthz proxy"),
             (Method::GET, "/configz", "get configz proxy"),
             (Method::GET, "/runningpods/", "get pods proxy"),
             (Method::GET, "/containerLogs/metrics/a/b", "get proxy"),

@@ -1,12 +1,13 @@
 //! The kubelet's HTTPS server: logs, exec, attach, port-forward and monitoring endpoints.
 //!
-//! Start at [`router`]. `access` authenticates and authorizes every request except `/healthz`.
+//! Start at [`router`]. `access` authenticates and authorizes every request.
 //!
 //! Upstream: `pkg/kubelet/server/server.go`.
 
 mod access;
 mod configz;
 mod connections;
+mod node_logs;
 mod spdy;
 mod streams;
 
@@ -18,7 +19,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::{FromRequestParts, Path, RawQuery, Request, State, WebSocketUpgrade};
 use axum::middleware;
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{any, get};
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
@@ -37,6 +38,7 @@ use crate::context::KubeletContext;
 use crate::lifecycle::observed::ObservedContainer;
 use crate::lifecycle::worker::PodSnapshot;
 use crate::logs::{self, LogCursor};
+use crate::metrics::{HEALTH_CHECKS, PROBES, record_health_check};
 use crate::pod::PodExt;
 use crate::pods::PodManager;
 use crate::stats::{self, StatsSnapshot, prometheus};
@@ -94,11 +96,17 @@ fn router(app: ServerState) -> Router {
             get(async |State(app): State<ServerState>| axum::Json(configz::render(&app.kubelet.config))),
         )
         .route("/pods", get(list_pods))
-        .route("/runningpods/", get(list_pods))
+        .route("/runningpods", get(list_running_pods))
+        .route("/runningpods/", get(list_running_pods))
         .route("/stats/summary", get(summary))
         .route("/metrics", get(metrics))
         .route("/metrics/resource", get(resource_metrics))
         .route("/metrics/cadvisor", get(cadvisor_metrics))
+        .route("/metrics/probes", get(async || exposition(PROBES.render() + &prometheus::start_time())))
+        .route("/metrics/slis", get(async || exposition(HEALTH_CHECKS.render() + &prometheus::start_time())))
+        .route("/logs", get(async || Redirect::permanent("logs/")))
+        .route("/logs/", get(async |state: State<ServerState>| node_log(state, Path(String::new())).await))
+        .route("/logs/{*path}", get(node_log))
         .route("/containerLogs/{namespace}/{pod}/{container}", any(container_logs))
         .route("/exec/{namespace}/{pod}/{container}", any(exec))
         .route("/exec/{namespace}/{pod}/{uid}/{container}", any(exec))
@@ -106,16 +114,19 @@ fn router(app: ServerState) -> Router {
         .route("/attach/{namespace}/{pod}/{uid}/{container}", any(attach))
         .route("/portForward/{namespace}/{pod}", any(port_forward))
         .route("/portForward/{namespace}/{pod}/{uid}", any(port_forward))
+        .route("/healthz", get(healthz))
         .layer(middleware::from_fn_with_state(
             access::RequestAuthorizer::new(app.kubelet.clone()),
             access::guard,
         ))
-        .route("/healthz", get(healthz))
         .with_state(app)
 }
 
 async fn healthz(State(app): State<ServerState>) -> Response {
-    match app.kubelet.cri.version().await {
+    let version = app.kubelet.cri.version().await;
+    record_health_check("ping", true);
+    record_health_check("container-runtime", version.is_ok());
+    match version {
         Ok(_) => "ok".into_response(),
         Err(error) => {
             (StatusCode::INTERNAL_SERVER_ERROR, base_error::chain(&error).to_string()).into_response()
@@ -129,9 +140,35 @@ async fn list_pods(State(app): State<ServerState>) -> Response {
         pod.status = Some(snapshot.status);
         pod
     };
-    let items: Vec<Pod> = app.pods.all().into_iter().map(with_status).collect();
+    pod_list(&app.pods.all().into_iter().map(with_status).collect::<Vec<Pod>>())
+}
+
+/// Lists what runs in the runtime: each pod's identity, and the names and images of its running containers.
+async fn list_running_pods(State(app): State<ServerState>) -> Response {
+    let mut items = Vec::new();
+    for (pod, PodSnapshot { observed, .. }) in app.pods.all() {
+        let containers: Vec<_> = observed
+            .running()
+            .map(|item| serde_json::json!({ "name": item.name, "image": item.image }))
+            .collect();
+        if !containers.is_empty() || observed.sandboxes.iter().any(|sandbox| sandbox.ready) {
+            items.push(serde_json::json!({
+                "metadata": { "name": pod.name(), "namespace": pod.namespace(), "uid": pod.uid() },
+                "spec": { "containers": containers },
+                "status": {},
+            }));
+        }
+    }
+    pod_list(&items)
+}
+
+fn pod_list(items: &[impl serde::Serialize]) -> Response {
     let list = serde_json::json!({ "kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items });
     axum::Json(list).into_response()
+}
+
+async fn node_log(State(app): State<ServerState>, Path(path): Path<String>) -> Response {
+    node_logs::serve(app.kubelet.config.root_dir.clone(), path).await
 }
 
 async fn summary(State(app): State<ServerState>, RawQuery(query): RawQuery) -> Response {

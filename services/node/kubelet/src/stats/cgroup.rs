@@ -19,7 +19,10 @@ pub struct CgroupUsage {
     pub working_set_bytes: u64,
     pub rss_bytes: u64,
     pub cache_bytes: u64,
+    pub swap_bytes: u64,
     pub memory_limit_bytes: Option<u64>,
+    /// Processes that the OOM killer has ended.
+    pub oom_kills: u64,
     pub page_faults: u64,
     pub major_page_faults: u64,
     /// Threads, each of which takes a process id.
@@ -59,6 +62,10 @@ fn parse(v2: bool, file: impl Fn(&str) -> Option<String>) -> Option<CgroupUsage>
         working_set_bytes: memory_bytes.saturating_sub(memory("total_inactive_file", "inactive_file")),
         rss_bytes: memory("total_rss", "anon"),
         cache_bytes: memory("total_cache", "file"),
+        swap_bytes: if v2 { number("memory.swap.current").unwrap_or(0) } else { memory("total_swap", "") },
+        oom_kills: file(if v2 { "memory.events" } else { "memory.oom_control" })
+            .and_then(|events| field(&events, "oom_kill"))
+            .unwrap_or(0),
         memory_limit_bytes: limit.filter(|limit| *limit < UNLIMITED),
         page_faults: memory("total_pgfault", "pgfault"),
         major_page_faults: memory("total_pgmajfault", "pgmajfault"),

@@ -2,11 +2,10 @@
 //!
 //! [`StatsSnapshot::take`] reads the cgroups on each request. Nothing is sampled in between, and the runtime
 //! is not queried, because that would wake every shim. `summary` and `prometheus` format the result.
-//!
-//! Not here: pressure stall information, swap, and block I/O.
 
 pub mod cgroup;
 pub mod disk;
+mod io;
 pub mod node;
 pub mod prometheus;
 mod rates;
@@ -50,6 +49,15 @@ struct CgroupSample {
     path: String,
     started: Timestamp,
     usage: CgroupUsage,
+}
+
+impl CgroupSample {
+    /// Returns the cgroup with this sample's I/O and pressure. A node that has only part of its machine is
+    /// measured by its pods.
+    fn cgroup(&self, kubelet: &KubeletContext) -> String {
+        let is_shared_root = self.path == "/" && kubelet.config.cgroup_root != "/";
+        if is_shared_root { kubelet.cgroups.pods_path() } else { self.path.clone() }
+    }
 }
 
 struct PodSample {

@@ -10,7 +10,7 @@ use super::cgroup::{self, CgroupUsage, field};
 use crate::context::KubeletContext;
 
 /// `/proc/stat` counts in hundredths of a second on every architecture that containerd runs on.
-const TICK_NS: u64 = 10_000_000;
+pub const TICK_NS: u64 = 10_000_000;
 
 /// The capacity of a resource and the amount still available.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -137,12 +137,13 @@ fn parse_machine_usage(stat: &str, meminfo: &str) -> CgroupUsage {
         working_set_bytes: memory_bytes.saturating_sub(bytes("Inactive(file):")),
         rss_bytes: bytes("AnonPages:"),
         cache_bytes: bytes("Cached:"),
+        swap_bytes: bytes("SwapTotal:").saturating_sub(bytes("SwapFree:")),
         memory_limit_bytes: Some(bytes("MemTotal:")),
         ..CgroupUsage::default()
     }
 }
 
-fn read(path: &str) -> String {
+pub fn read(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 

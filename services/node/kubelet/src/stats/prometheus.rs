@@ -5,17 +5,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
+use std::time::SystemTime;
 
-use super::node::InterfaceStats;
-use super::{CgroupSample, StatsSnapshot};
+use k8s_openapi::api::core::v1::Volume;
+
+use super::cgroup::field;
+use super::node::{self, InterfaceStats, TICK_NS};
+use super::{CgroupSample, StatsSnapshot, io};
+use crate::config::KUBELET_VERSION;
 use crate::context::KubeletContext;
+use crate::metrics::{self, Labels};
 use crate::pod::PodExt;
 use crate::pods::PodManager;
 
 /// Prometheus 3 rejects a response without a content type.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
-
-type Labels<'a> = [(&'a str, &'a str)];
 
 /// Renders `/metrics/resource`, which metrics-server reads (KEP-727).
 pub fn resource(snapshot: &StatsSnapshot) -> String {
@@ -23,6 +27,7 @@ pub fn resource(snapshot: &StatsSnapshot) -> String {
     let mut add = |level: &str, labels: &Labels<'_>, sample: &CgroupSample| {
         page.add(&format!("{level}_cpu_usage_seconds_total"), labels, seconds(sample.usage.cpu_ns));
         page.add(&format!("{level}_memory_working_set_bytes"), labels, sample.usage.working_set_bytes);
+        page.add(&format!("{level}_swap_usage_bytes"), labels, sample.usage.swap_bytes);
         if level == "container" {
             page.add("container_start_time_seconds", labels, sample.started.as_duration().as_secs_f64());
         }
@@ -44,12 +49,25 @@ pub fn cadvisor(kubelet: &KubeletContext, snapshot: &StatsSnapshot) -> String {
     let mut page = MetricsPage { time_ms: Some(snapshot.time.as_millisecond()), ..MetricsPage::default() };
     page.add("machine_cpu_cores", &[], kubelet.config.capacity.cpu_millis as f64 / 1e3);
     page.add("machine_memory_bytes", &[], kubelet.config.capacity.memory_bytes);
-    page.add_cgroup(&[], &snapshot.node);
+    page.add_cgroup(kubelet, &[], &snapshot.node);
+    if let (Some(filesystem), Ok(root)) = (node::node_fs(kubelet), rustix::fs::stat(&kubelet.config.root_dir))
+    {
+        let number = format!("{}:{}", rustix::fs::major(root.st_dev), rustix::fs::minor(root.st_dev));
+        let device = io::device_path(&number).unwrap_or(number);
+        for (name, value) in [
+            ("container_fs_limit_bytes", filesystem.bytes.capacity),
+            ("container_fs_usage_bytes", filesystem.bytes.used()),
+            ("container_fs_inodes_free", filesystem.inodes.available),
+        ] {
+            page.add(name, &[("device", device.as_str()), ("id", "/")], value);
+        }
+    }
     for pod_sample in &snapshot.pods {
         let (namespace, pod) = (("namespace", pod_sample.pod.namespace()), ("pod", pod_sample.pod.name()));
-        page.add_cgroup(&[namespace, pod], &pod_sample.sample);
+        page.add_cgroup(kubelet, &[namespace, pod], &pod_sample.sample);
         for container in &pod_sample.containers {
             page.add_cgroup(
+                kubelet,
                 &[
                     ("container", &container.name),
                     ("image", &container.image),
@@ -63,6 +81,7 @@ pub fn cadvisor(kubelet: &KubeletContext, snapshot: &StatsSnapshot) -> String {
         for InterfaceStats { name, received, transmitted } in pod_sample.interfaces(kubelet) {
             let labels = [
                 ("id", pod_sample.sample.path.as_str()),
+                ("image", node_runtime::PAUSE_IMAGE),
                 ("interface", &name),
                 ("name", &pod_sample.sandbox),
                 namespace,
@@ -88,6 +107,9 @@ pub async fn kubelet(kubelet: &KubeletContext, pods: &PodManager) -> String {
     page.add("kubelet_desired_pods", &[], pods.all().len());
     page.add("kubelet_running_pods", &[], snapshot.pods.len());
     page.add("kubelet_running_containers", &[("container_state", "running")], running);
+    page.add_process();
+    page.add_certificates(kubelet);
+    page.add_volume_counts(kubelet, pods);
     let (claims, mut reported) = (snapshot.claims(kubelet).await, BTreeSet::new());
     for (pod, claims) in snapshot.pods.iter().zip(&claims) {
         let namespace = pod.pod.namespace();
@@ -106,7 +128,38 @@ pub async fn kubelet(kubelet: &KubeletContext, pods: &PodManager) -> String {
             }
         }
     }
+    page.into_text() + &metrics::KUBELET.render() + &start_time()
+}
+
+/// Renders `process_start_time_seconds`, by which scrapers detect that counters have started again.
+pub fn start_time() -> String {
+    let mut page = MetricsPage::default();
+    if let (Some(booted_s), Some(ticks)) = (field(&node::read("/proc/stat"), "btime"), process_stat(22)) {
+        page.add("process_start_time_seconds", &[], booted_s as f64 + seconds(ticks * TICK_NS));
+    }
     page.into_text()
+}
+
+/// Returns a numeric field of `/proc/self/stat`, by its number in proc(5).
+fn process_stat(number: usize) -> Option<u64> {
+    // The second field is the command name, which may contain spaces.
+    let stat = node::read("/proc/self/stat");
+    stat.rsplit_once(") ")?.1.split(' ').nth(number - 3)?.parse().ok()
+}
+
+/// Returns upstream's name of the plug-in for a volume that is not a claim.
+fn volume_plugin(volume: &Volume) -> &'static str {
+    match volume {
+        Volume { config_map: Some(_), .. } => "kubernetes.io/configmap",
+        Volume { secret: Some(_), .. } => "kubernetes.io/secret",
+        Volume { projected: Some(_), .. } => "kubernetes.io/projected",
+        Volume { downward_api: Some(_), .. } => "kubernetes.io/downward-api",
+        Volume { empty_dir: Some(_), .. } => "kubernetes.io/empty-dir",
+        Volume { host_path: Some(_), .. } => "kubernetes.io/host-path",
+        Volume { csi: Some(_), .. } => "kubernetes.io/csi",
+        Volume { nfs: Some(_), .. } => "kubernetes.io/nfs",
+        _ => "N/A",
+    }
 }
 
 #[derive(Default)]
@@ -114,10 +167,100 @@ struct MetricsPage {
     time_ms: Option<i64>,
     /// The lines of each metric family, which must be contiguous.
     families: BTreeMap<String, String>,
+    /// The paths of block devices by number, so that each is looked up once.
+    devices: BTreeMap<String, Option<String>>,
 }
 
 impl MetricsPage {
-    fn add_cgroup(&mut self, labels: &Labels<'_>, sample: &CgroupSample) {
+    /// Adds the version and the usage of the whole node agent.
+    fn add_process(&mut self) {
+        let mut version = KUBELET_VERSION.trim_start_matches('v').split('.');
+        let (major, minor) = (version.next().unwrap_or_default(), version.next().unwrap_or_default());
+        let platform = format!("linux/{}", node_runtime::images::architecture());
+        let labels = [
+            ("git_version", KUBELET_VERSION),
+            ("major", major),
+            ("minor", minor),
+            ("platform", platform.as_str()),
+        ];
+        self.add("kubernetes_build_info", &labels, 1);
+        if let (Some(user), Some(system)) = (process_stat(14), process_stat(15)) {
+            self.add("process_cpu_seconds_total", &[], seconds((user + system) * TICK_NS));
+        }
+        let resident_kib = field(&node::read("/proc/self/status").replace('\t', " "), "VmRSS:");
+        for (name, value) in [
+            ("process_resident_memory_bytes", resident_kib.map(|kib| kib * 1024)),
+            ("process_virtual_memory_bytes", process_stat(23)),
+            (
+                "process_open_fds",
+                std::fs::read_dir("/proc/self/fd").ok().map(|entries| entries.count() as u64),
+            ),
+            ("process_max_fds", rustix::process::getrlimit(rustix::process::Resource::Nofile).current),
+        ] {
+            if let Some(value) = value {
+                self.add(name, &[], value);
+            }
+        }
+    }
+
+    fn add_certificates(&mut self, kubelet: &KubeletContext) {
+        let serving = kubelet
+            .config
+            .serving
+            .identity
+            .borrow()
+            .as_ref()
+            .and_then(|identity| base_net::pki::expires_at(&identity.cert_pem));
+        let client = *metrics::CLIENT_CERTIFICATE_EXPIRY.lock();
+        for (kind, expiry) in [("client", client), ("server", serving)] {
+            let Some(expiry) = expiry else { continue };
+            let remaining =
+                expiry.duration_since(SystemTime::from(kubelet.config.clock.now())).unwrap_or_default();
+            self.add(&format!("kubelet_certificate_manager_{kind}_ttl_seconds"), &[], remaining.as_secs());
+        }
+    }
+
+    fn add_volume_counts(&mut self, kubelet: &KubeletContext, pods: &PodManager) {
+        let mut counts = BTreeMap::<(&str, &str), u64>::new();
+        for (pod, _) in pods.all().iter().filter(|(pod, _)| !pod.is_terminal()) {
+            let mounted = kubelet.volumes.mounted(pod.uid()).unwrap_or_default();
+            let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+            for volume in volumes.filter(|volume| volume.image.is_none()) {
+                let ready = mounted.volume(&volume.name).ok();
+                let is_csi = ready.as_ref().is_some_and(|ready| ready.csi);
+                let plugin = if is_csi { "kubernetes.io/csi" } else { volume_plugin(volume) };
+                *counts.entry((plugin, "desired_state_of_world")).or_default() += 1;
+                *counts.entry((plugin, "actual_state_of_world")).or_default() += u64::from(ready.is_some());
+            }
+        }
+        for ((plugin, state), count) in counts {
+            self.add("volume_manager_total_volumes", &[("plugin_name", plugin), ("state", state)], count);
+        }
+    }
+
+    fn add_io_and_pressure(&mut self, kubelet: &KubeletContext, labels: &Labels<'_>, cgroup: &str) {
+        for (number, counters) in io::block_io(&kubelet.cgroups, cgroup) {
+            let device = self.devices.entry(number).or_insert_with_key(|number| io::device_path(number));
+            let Some(device) = device.clone() else { continue };
+            let labels = [labels, &[("device", device.as_str())]].concat();
+            for (name, count) in ["reads_bytes", "writes_bytes", "reads", "writes"].into_iter().zip(counters)
+            {
+                self.add(&format!("container_fs_{name}_total"), &labels, count);
+            }
+        }
+        for resource in ["cpu", "memory", "io"] {
+            let Some(pressure) = io::pressure(&kubelet.cgroups, cgroup, resource) else { continue };
+            for (kind, stall) in [("waiting", pressure.some), ("stalled", pressure.full)] {
+                self.add(
+                    &format!("container_pressure_{resource}_{kind}_seconds_total"),
+                    labels,
+                    stall.total as f64 / 1e6,
+                );
+            }
+        }
+    }
+
+    fn add_cgroup(&mut self, kubelet: &KubeletContext, labels: &Labels<'_>, sample: &CgroupSample) {
         let (labels, usage) = ([labels, &[("id", &sample.path)]].concat(), sample.usage);
         self.add(
             "container_cpu_usage_seconds_total",
@@ -126,6 +269,8 @@ impl MetricsPage {
         );
         self.add("container_cpu_cfs_throttled_seconds_total", &labels, seconds(usage.cfs_throttled_ns));
         self.add("container_start_time_seconds", &labels, sample.started.as_second());
+        self.add("container_last_seen", &labels, self.time_ms.unwrap_or(0) / 1000);
+        self.add_io_and_pressure(kubelet, &labels, &sample.cgroup(kubelet));
         for (name, value) in [
             ("container_cpu_cfs_periods_total", usage.cfs_periods),
             ("container_cpu_cfs_throttled_periods_total", usage.cfs_throttled_periods),
@@ -133,6 +278,8 @@ impl MetricsPage {
             ("container_memory_working_set_bytes", usage.working_set_bytes),
             ("container_memory_rss", usage.rss_bytes),
             ("container_memory_cache", usage.cache_bytes),
+            ("container_memory_swap", usage.swap_bytes),
+            ("container_oom_events_total", usage.oom_kills),
             ("container_spec_memory_limit_bytes", usage.memory_limit_bytes.unwrap_or(0)),
             ("container_threads", usage.tasks),
         ] {
@@ -144,8 +291,8 @@ impl MetricsPage {
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
         let family =
             self.families.entry(name.to_owned()).or_insert_with(|| format!("# TYPE {name} {kind}\n"));
-        let labels: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value:?}")).collect();
-        let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
+        let labels =
+            if labels.is_empty() { String::new() } else { format!("{{{}}}", metrics::format_labels(labels)) };
         let time = self.time_ms.map(|ms| format!(" {ms}")).unwrap_or_default();
         *family += &format!("{name}{labels} {value}{time}\n");
     }

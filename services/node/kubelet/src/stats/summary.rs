@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::disk::{self, PodDisk};
 use super::node::{self, FilesystemStats, InterfaceStats};
-use super::{CgroupSample, ClaimSample, PodSample, StatsSnapshot, rates};
+use super::{CgroupSample, ClaimSample, PodSample, StatsSnapshot, io, rates};
 use crate::context::KubeletContext;
 use crate::pod::PodExt;
 use crate::pods::PodManager;
@@ -37,7 +37,7 @@ pub async fn summary(kubelet: &Arc<KubeletContext>, pods: &PodManager, only_cpu_
                 .all(|item| nanocores.contains_key(&item.path))
         });
     }
-    let writer = SummaryWriter { time: rfc3339(snapshot.time), nanocores };
+    let writer = SummaryWriter { kubelet: kubelet.clone(), time: rfc3339(snapshot.time), nanocores };
     let mut node_stats = writer.sample(&snapshot.node);
     node_stats["nodeName"] = json!(kubelet.config.node_name);
     let mut pod_stats: Vec<Value> = snapshot.pods.iter().map(|pod| writer.pod(pod)).collect();
@@ -71,6 +71,7 @@ pub async fn summary(kubelet: &Arc<KubeletContext>, pods: &PodManager, only_cpu_
 }
 
 struct SummaryWriter {
+    kubelet: Arc<KubeletContext>,
     time: String,
     /// By cgroup.
     nanocores: HashMap<String, u64>,
@@ -102,7 +103,17 @@ impl SummaryWriter {
         let nanocores = self.nanocores.get(path);
         let cpu =
             json!({ "time": self.time, "usageNanoCores": nanocores, "usageCoreNanoSeconds": usage.cpu_ns });
-        json!({ "startTime": rfc3339(*started), "cpu": cpu, "memory": memory })
+        let swap = json!({ "time": self.time, "swapUsageBytes": usage.swap_bytes });
+        let mut stats = json!({ "startTime": rfc3339(*started), "cpu": cpu, "memory": memory, "swap": swap });
+        for resource in ["cpu", "memory", "io"] {
+            if let Some(pressure) =
+                io::pressure(&self.kubelet.cgroups, &sample.cgroup(&self.kubelet), resource)
+            {
+                stats[resource]["time"] = json!(self.time);
+                stats[resource]["psi"] = json!(pressure);
+            }
+        }
+        stats
     }
 
     fn volumes(

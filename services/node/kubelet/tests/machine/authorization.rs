@@ -41,7 +41,7 @@ pub async fn every_route_and_every_caller(rig: &NodeRig, scrapers_token: &str) {
         ("apiserver", API_SERVER),
     ];
     let mut matrix = Matrix::new(callers.map(|(name, _)| name));
-    for route in routes().chain(["/logs/", "/debug/pprof/"]) {
+    for route in routes().chain(["/debug/pprof/"]) {
         let path = route.replace(['{', '}'], "");
         let mut outcomes = Vec::new();
         for (_, caller) in callers {
@@ -54,7 +54,7 @@ pub async fn every_route_and_every_caller(rig: &NodeRig, scrapers_token: &str) {
 
     matrix.assert_admits_only("foreign", |_| false);
     for caller in ["anonymous", "bad-token", "no-roles", "n2", "viewer", "admin"] {
-        assert_eq!(matrix.admitted(caller), ["/healthz"], "{caller}");
+        matrix.assert_admits_only(caller, |_| false);
     }
     let is_interactive =
         |route: &str| ["/exec/", "/attach/", "/portForward/"].iter().any(|prefix| route.starts_with(prefix));

@@ -47,6 +47,8 @@ async fn cases(rig: &mut NodeRig) {
         volumes::mounts_respect_read_only_sub_path_and_propagation(rig),
         server::metrics_are_served_to_authorized_callers(rig, &scrapers_token),
         server::configz_uses_upstream_field_names(rig),
+        server::capacity_that_others_write_becomes_allocatable(rig),
+        server::a_mounted_secret_follows_changes(rig),
         server::a_collector_finds_logs_in_var_log(rig),
     );
     server::a_large_log_is_rotated(rig).await;

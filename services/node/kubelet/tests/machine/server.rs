@@ -20,7 +20,8 @@ pub enum TestCaller<'a> {
 
 pub async fn metrics_are_served_to_authorized_callers(rig: &NodeRig, token: &str) {
     for (caller, path, expected) in [
-        (TestCaller::Anonymous, "/healthz", 200),
+        (TestCaller::Anonymous, "/healthz", 401),
+        (TestCaller::Token(token), "/healthz", 200),
         (TestCaller::Anonymous, "/metrics", 401),
         (TestCaller::Token("invented"), "/metrics", 401),
         (TestCaller::Token(token), "/metrics/resource", 200),
@@ -38,6 +39,7 @@ pub async fn metrics_are_served_to_authorized_callers(rig: &NodeRig, token: &str
     let container = json!({
         "command": ["sh", "-c", "trap exit TERM; while :; do usleep 20000; done"],
         "resources": { "limits": { "memory": "64Mi" } },
+        "readinessProbe": { "exec": { "command": ["sh", "-c", "exit 0"] }, "timeoutSeconds": 60 },
         "volumeMounts": [{ "name": "v", "mountPath": "/v" }],
     });
     rig.create_pod("busy", json!({ "volumes": [{ "name": "v", "emptyDir": {} }] }), container).await;
@@ -56,6 +58,7 @@ pub async fn metrics_are_served_to_authorized_callers(rig: &NodeRig, token: &str
         summary().await["containers"][0]["cpu"]["usageNanoCores"].as_u64() > Some(0)
     })
     .await;
+    rig.wait_for_field(&pod("busy"), "/status/containerStatuses/0/ready", true).await;
     let busy = summary().await;
     assert!(busy["containers"][0]["memory"]["workingSetBytes"].as_u64() > Some(4 << 20), "{busy}");
     assert_eq!(
@@ -67,11 +70,44 @@ pub async fn metrics_are_served_to_authorized_callers(rig: &NodeRig, token: &str
         ("/metrics/resource", "node_memory_working_set_bytes ", ""),
         ("/metrics/cadvisor", "container_spec_memory_limit_bytes{container=\"main\"", "} 67108864 "),
         ("/metrics/cadvisor", "container_network_receive_bytes_total", "pod=\"busy\""),
+        ("/metrics/cadvisor", "container_memory_swap{container=\"main\"", "pod=\"busy\""),
+        ("/metrics/probes", "prober_probe_total{container=\"main\"", "result=\"successful\""),
+        ("/metrics/slis", "kubernetes_healthcheck{name=\"ping\"", "} 1"),
+        ("/metrics", "kubelet_runtime_operations_total", "run_podsandbox"),
+        ("/metrics", "kubelet_pod_start_duration_seconds_count ", ""),
+        ("/metrics", "kubelet_pleg_relist_duration_seconds_bucket", "+Inf"),
+        ("/metrics", "kubelet_certificate_manager_server_ttl_seconds ", ""),
+        ("/metrics", "volume_manager_total_volumes", "actual_state_of_world"),
+        ("/metrics", "process_cpu_seconds_total ", ""),
+        ("/runningpods", "{", "\"busy\""),
     ] {
         let (_, page) = get(rig, TestCaller::Token(token), path).await;
         assert!(page.lines().any(|line| line.starts_with(start) && line.contains(part)), "{start} in {page}");
     }
     rig.delete_pod("busy").await;
+}
+
+pub async fn capacity_that_others_write_becomes_allocatable(rig: &NodeRig) {
+    for amount in [json!("4"), Value::Null] {
+        let patch = json!({ "status": { "capacity": { "example.com/dongle": amount } } });
+        rig.patch(&format!("{NODE}/status"), patch).await;
+        rig.wait_for_field(NODE, "/status/allocatable/example.com~1dongle", amount).await;
+    }
+}
+
+/// The periodic refresh alone would need two minutes for two changes, which is more than the rig's timeout.
+pub async fn a_mounted_secret_follows_changes(rig: &NodeRig) {
+    let secrets = format!("{DEFAULT}/secrets");
+    rig.create(&secrets, "followed", json!({ "stringData": { "word": "a" } })).await;
+    rig.create_pod_with("follower", json!({ "secret": { "secretName": "followed" } })).await;
+    rig.eventually("the file has followed two changes", async || {
+        let word = rig.sh("follower", "cat /v/word").await;
+        rig.patch(&format!("{secrets}/followed"), json!({ "stringData": { "word": format!("{word}a") } }))
+            .await;
+        word.starts_with("aaa")
+    })
+    .await;
+    rig.delete_pod("follower").await;
 }
 
 pub async fn configz_uses_upstream_field_names(rig: &NodeRig) {
@@ -120,6 +156,8 @@ pub async fn a_collector_finds_logs_in_var_log(rig: &NodeRig) {
         0,
         "the host's own directory stays empty"
     );
+
+    assert!(get(rig, API_SERVER, &format!("/logs/{link}")).await.1.contains("stdout F ahoy"));
 
     let link = rig.config.root_dir.join("logs").join(link);
     std::fs::remove_file(&link).unwrap();

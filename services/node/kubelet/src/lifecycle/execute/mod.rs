@@ -24,7 +24,9 @@ use crate::lifecycle::observed::ObservedPod;
 use crate::lifecycle::plan::PodSyncAction;
 use crate::lifecycle::worker::PodWorker;
 use crate::lifecycle::worker_state::{RetryableFailure, VolumesState};
+use crate::metrics;
 use crate::pod::{ContainerRole, PodExt};
+use crate::source_watches::SourceSubscription;
 
 /// Interval between refreshes of volume content, in seconds. Similar to upstream's.
 const VOLUME_REFRESH_INTERVAL_S: i64 = 60;
@@ -139,11 +141,18 @@ async fn mount_volumes(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {
     let kubelet = worker.kubelet.clone();
     let now = kubelet.config.clock.now();
     let was_ready = matches!(worker.state.lock().volumes, VolumesState::Ready { .. });
+    worker.sources = kubelet.source_watches.subscribe(pod);
+    let started = tokio::time::Instant::now();
     let set_up = async { kubelet.volumes.set_up(pod, &*kubelet.cluster, now).await.map(drop) };
     let result = match was_ready {
         true => tokio::time::timeout(VOLUME_REFRESH_TIMEOUT, set_up).await.unwrap_or(Ok(())),
         false => set_up.await,
     };
+    if !was_ready {
+        let status = if result.is_ok() { "success" } else { "fail-unknown" };
+        let labels = [("operation_name", "volume_mount"), ("status", status)];
+        metrics::KUBELET.observe("storage_operation_duration_seconds", &labels, started.elapsed());
+    }
     let refresh_at =
         has_refreshable_volume(pod).then(|| now + SignedDuration::from_secs(VOLUME_REFRESH_INTERVAL_S));
     let mut worker_state = worker.state.lock();
@@ -190,6 +199,7 @@ fn has_refreshable_volume(pod: &Pod) -> bool {
 
 async fn release(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {
     let kubelet = worker.kubelet.clone();
+    worker.sources = SourceSubscription::default();
     let released = async {
         // An unreachable driver must not prevent an evicted pod's files from being removed.
         let unprepared = kubelet.hardware.dra.unprepare(pod.uid()).await;
@@ -197,7 +207,8 @@ async fn release(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {
         unprepared.map_err(std::io::Error::other)?;
         let pod = pod.clone();
         tokio::task::spawn_blocking(move || {
-            kubelet.cgroups.remove(&pod).and_then(|()| kubelet.update_qos_weights())
+            metrics::time_cgroup_operation("destroy", || kubelet.cgroups.remove(&pod))
+                .and_then(|()| kubelet.update_qos_weights())
         })
         .await?
     };

@@ -7,6 +7,7 @@ use crate::events::EventType;
 use crate::hardware;
 use crate::lifecycle::observed::ObservedPod;
 use crate::lifecycle::worker::PodWorker;
+use crate::metrics;
 use crate::pod::PodExt;
 use crate::resources::amounts::{self, pod_level};
 use crate::resources::qos;
@@ -67,8 +68,7 @@ async fn actuate(worker: &PodWorker, pod: &Pod, observed: &ObservedPod) -> Resul
             .applied_resources
             .insert(instance.id.clone(), container.resources.clone().unwrap_or_default());
     }
-    cgroups
-        .apply_limits(pod)
+    metrics::time_cgroup_operation("update", || cgroups.apply_limits(pod))
         .and_then(|()| hardware::apply_pod_limits(kubelet, pod))
         .and_then(|()| kubelet.update_qos_weights())
         .map_err(|error| error.to_string())

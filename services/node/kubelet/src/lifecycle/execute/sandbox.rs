@@ -11,6 +11,7 @@ use crate::events::EventType;
 use crate::images;
 use crate::lifecycle::observed::ObservedPod;
 use crate::lifecycle::worker::PodWorker;
+use crate::metrics;
 use crate::pod::PodExt;
 use crate::translate::{bandwidth, sandbox, user_namespaces};
 
@@ -31,6 +32,7 @@ pub async fn create(worker: &mut PodWorker, pod: &Pod, observed: &ObservedPod, a
             Err(("FailedPrepareDynamicResources", format!("Failed to prepare dynamic resources: {cause:#}")))
         }
     };
+    metrics::record_sandbox_start(uses_user_namespace(pod), outcome.is_ok());
     let failure = outcome.err().map(|(reason, message)| {
         kubelet.events.pod(pod, None, EventType::Warning, reason, &message);
         retry_after(reason, message, kubelet.config.clock.now(), RETRY_DELAY_S)
@@ -95,10 +97,10 @@ async fn run_sandbox(kubelet: &KubeletContext, pod: &Pod, attempt: u32) -> Resul
         ));
     }
     let _permit = kubelet.sandbox_start_permits.acquire().await;
-    let created = kubelet
-        .cgroups
-        .create(pod, kubelet.config.pods.pod_pids_limit)
-        .and_then(|()| kubelet.update_qos_weights());
+    let created = metrics::time_cgroup_operation("create", || {
+        kubelet.cgroups.create(pod, kubelet.config.pods.pod_pids_limit)
+    })
+    .and_then(|()| kubelet.update_qos_weights());
     created.map_err(|error| format!("failed to create the pod's cgroup: {error}"))?;
     let logs = sandbox::log_dir(&kubelet.sandbox_settings.logs, pod);
     std::fs::create_dir_all(&logs).map_err(|error| format!("{}: {error}", logs.display()))?;

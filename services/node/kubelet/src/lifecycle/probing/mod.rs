@@ -2,23 +2,23 @@
 //!
 //! This module runs a handler once. [`schedule`] runs probes periodically.
 
+mod client;
 pub mod schedule;
+mod url;
 
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::io;
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderName, HeaderValue, Uri};
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::{
     Container, ExecAction, GRPCAction, HTTPGetAction, Pod, Probe, TCPSocketAction,
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use node_runtime::CriClient;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 
+use self::client::ProbeResponse;
+use self::url::{ProbeUrl, bracketed};
 use super::observed::ObservedPod;
 use crate::context::KubeletContext;
 use crate::translate::env::expand;
@@ -26,8 +26,14 @@ use crate::translate::env::expand;
 /// Maximum size of the output or response body that is read. Matches upstream's limit for probes.
 const MAX_BODY_BYTES: usize = 10 << 10;
 
-/// Maximum number of redirects to follow. Only redirects to the same host are followed.
-const MAX_REDIRECTS: usize = 10;
+/// Maximum number of characters of a response body in a warning, because the kubelet remembers its Events.
+const MAX_WARNING_CHARS: usize = 1024;
+
+/// Delay between a gRPC probe's attempts to connect. Like Go's client, it keeps trying until its timeout.
+const GRPC_RECONNECT_DELAY: Duration = Duration::from_millis(100);
+
+const PROBE_USER_AGENT: &str = "kube-probe/1.36";
+const HOOK_USER_AGENT: &str = "kube-lifecycle/1.36";
 
 /// The action of a probe or lifecycle hook.
 #[derive(Debug, Clone)]
@@ -103,35 +109,44 @@ impl ProbeTarget {
 /// The reason a probe did not succeed. Uses upstream's wording where clients are known to depend on it.
 enum ProbeError {
     Failed(String),
-    /// The runtime is unreachable or could not run the command, so the container's health is unknown.
+    /// The runtime is unreachable or could not run the command, or a response did not end. The container's health is unknown.
     Unknown(String),
 }
 
 /// Runs a lifecycle hook. An HTTP hook succeeds on any response, regardless of its status.
 pub async fn run_hook(target: &ProbeTarget, handler: &ProbeHandler, timeout: Duration) -> Result<(), String> {
-    match handler {
-        ProbeHandler::Http(http) => {
-            with_timeout(timeout, run_http(target, http, "kube-lifecycle/1.36")).await.map(drop)
+    let ProbeHandler::Http(http) = handler else {
+        let outcome = run_handler(target, handler, timeout).await;
+        return outcome
+            .map(drop)
+            .map_err(|(ProbeError::Failed(reason) | ProbeError::Unknown(reason))| reason);
+    };
+    match run_http(target, http, HOOK_USER_AGENT, timeout).await {
+        // Kubelets before 1.26 ignored the scheme, so upstream falls back to HTTP, without credentials.
+        Err(reason) if reason.ends_with(client::NOT_TLS) => {
+            let mut plain = HTTPGetAction { scheme: None, ..http.clone() };
+            plain
+                .http_headers
+                .get_or_insert_default()
+                .retain(|header| !header.name.eq_ignore_ascii_case("authorization"));
+            run_http(target, &plain, HOOK_USER_AGENT, timeout).await.map(drop)
         }
-        other => run_handler(target, other, timeout)
-            .await
-            .map_err(|(ProbeError::Failed(reason) | ProbeError::Unknown(reason))| reason),
+        response => response.map(drop),
     }
 }
 
+/// Runs a probe once. A success may come with a warning.
 async fn run_handler(
     target: &ProbeTarget,
     handler: &ProbeHandler,
     timeout: Duration,
-) -> Result<(), ProbeError> {
+) -> Result<Option<String>, ProbeError> {
     let response = match handler {
-        ProbeHandler::Exec(exec) => return run_exec(target, exec, timeout).await,
+        ProbeHandler::Exec(exec) => return run_exec(target, exec, timeout).await.map(|()| None),
         ProbeHandler::Http(http) => {
-            match with_timeout(timeout, run_http(target, http, "kube-probe/1.36")).await {
-                Ok(200..=399) => Ok(()),
-                Ok(code) => Err(format!("HTTP probe failed with statuscode: {code}")),
-                Err(reason) => Err(reason),
-            }
+            return evaluate(
+                run_http(target, http, PROBE_USER_AGENT, timeout).await.map_err(ProbeError::Failed)?,
+            );
         }
         ProbeHandler::Tcp(tcp) => with_timeout(timeout, run_tcp(target, tcp)).await,
         ProbeHandler::Grpc(grpc) => with_timeout(timeout, run_grpc(target, grpc, timeout)).await,
@@ -140,7 +155,21 @@ async fn run_handler(
             Ok(())
         }
     };
-    response.map_err(ProbeError::Failed)
+    response.map(|()| None).map_err(ProbeError::Failed)
+}
+
+fn evaluate(response: ProbeResponse) -> Result<Option<String>, ProbeError> {
+    match (response.status, response.body) {
+        (200..=399, None) => {
+            Err(ProbeError::Unknown("context deadline exceeded while reading the body".to_owned()))
+        }
+        (200..=299, Some(_)) => Ok(None),
+        (300..=399, Some(body)) => {
+            let body: String = String::from_utf8_lossy(&body).chars().take(MAX_WARNING_CHARS).collect();
+            Ok(Some(format!("Probe terminated redirects, Response body: {body}")))
+        }
+        (code, _) => Err(ProbeError::Failed(format!("HTTP probe failed with statuscode: {code}"))),
+    }
 }
 
 async fn with_timeout<T>(
@@ -178,168 +207,26 @@ async fn run_exec(target: &ProbeTarget, exec: &ExecAction, timeout: Duration) ->
 async fn run_tcp(target: &ProbeTarget, tcp: &TCPSocketAction) -> Result<(), String> {
     let host = tcp.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(&target.ip);
     let port = resolve_port(&tcp.port, &target.container)?;
-    dial(host, port).await.map(drop)
+    dial(host, port).await.map(drop).map_err(|error| error.to_string())
 }
 
-/// Sends the request, follows redirects, and returns the status of the last response.
 async fn run_http(
     target: &ProbeTarget,
     http: &HTTPGetAction,
-    user_agent: &'static str,
-) -> Result<u16, String> {
+    user_agent: &str,
+    timeout: Duration,
+) -> Result<ProbeResponse, String> {
     let host = http.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(&target.ip);
-    let scheme = http.scheme.as_deref().unwrap_or("http").to_lowercase();
-    let path = http.path.as_deref().unwrap_or_default().trim_start_matches('/').replace(' ', "%20");
-    let url =
-        format!("{scheme}://{}:{}/{path}", bracketed(host), resolve_port(&http.port, &target.container)?);
-    let mut url: Uri = url.parse().map_err(|error| format!("{url}: {error}"))?;
-    let headers = headers(http, user_agent).map_err(|error| error.to_string())?;
-    for _ in 0..=MAX_REDIRECTS {
-        let (status, location) = http_get(host, &url, headers.clone())
-            .await
-            .map_err(|reason| format!("Get \"{url}\": {reason}"))?;
-        // A redirect to another host counts as the final response, because the kubelet only contacts the pod.
-        match location
-            .filter(|_| status.is_redirection())
-            .and_then(|location| same_host_redirect(&url, &location))
-        {
-            Some(next) => url = next,
-            None => return Ok(status.as_u16()),
-        }
-    }
-    Err(format!("stopped after {MAX_REDIRECTS} redirects"))
+    let https = http.scheme.as_deref().is_some_and(|scheme| scheme.eq_ignore_ascii_case("https"));
+    let port = resolve_port(&http.port, &target.container)?;
+    let url = ProbeUrl::new(https, host, port, http.path.as_deref().unwrap_or_default());
+    let headers = http.http_headers.as_deref().unwrap_or_default();
+    Box::pin(client::get(url, headers, user_agent, Instant::now() + timeout)).await
 }
 
-/// Returns the headers from the spec, plus defaults. An empty value removes a default header.
-fn headers(http: &HTTPGetAction, user_agent: &'static str) -> Result<HeaderMap, http::Error> {
-    let mut headers = HeaderMap::new();
-    for header in http.http_headers.iter().flatten() {
-        headers.append(HeaderName::try_from(&header.name)?, HeaderValue::try_from(&header.value)?);
-    }
-    for (name, default) in [("accept", "*/*"), ("connection", "close"), ("user-agent", user_agent)] {
-        if headers.entry(name).or_insert(HeaderValue::from_static(default)).is_empty() {
-            headers.remove(name);
-        }
-    }
-    Ok(headers)
-}
-
-/// Returns the target of a redirect, if it is on the same host.
-fn same_host_redirect(from: &Uri, location: &str) -> Option<Uri> {
-    let (scheme, authority) = (from.scheme()?, from.authority()?);
-    let next = if location.starts_with("//") {
-        format!("{scheme}:{location}")
-    } else if location.starts_with('/') {
-        format!("{scheme}://{authority}{location}")
-    } else if location.contains("://") {
-        location.to_owned()
-    } else {
-        format!("{scheme}://{authority}{}/{location}", from.path().rsplit_once('/')?.0)
-    };
-    next.parse().ok().filter(|next: &Uri| next.host() == from.host())
-}
-
-fn bracketed(host: &str) -> String {
-    if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
-}
-
-trait ProbeStream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> ProbeStream for T {}
-
-async fn http_get(
-    host: &str,
-    url: &Uri,
-    headers: HeaderMap,
-) -> Result<(http::StatusCode, Option<String>), String> {
-    let https = url.scheme_str() == Some("https");
-    let tcp = dial(host, url.port_u16().unwrap_or(if https { 443 } else { 80 })).await?;
-    let stream: Box<dyn ProbeStream> =
-        if https { Box::new(connect_tls_unverified(tcp, host).await?) } else { Box::new(tcp) };
-    let describe = |error: &dyn std::error::Error| base_error::chain(error).to_string();
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(|error| describe(&error))?;
-    let connection = tokio::spawn(connection);
-    let abort = AbortOnDrop(connection.abort_handle());
-    let request = http::Request::get(url.path_and_query().map_or("/", |path| path.as_str()))
-        .header("host", url.authority().map_or(host, |authority| authority.as_str()));
-    let mut request = request.body(Empty::<bytes::Bytes>::new()).map_err(|error| describe(&error))?;
-    request.headers_mut().extend(headers);
-    let response = sender.send_request(request).await.map_err(|error| describe(&error))?;
-    let status = response.status();
-    let location =
-        response.headers().get("location").and_then(|value| value.to_str().ok()).map(str::to_owned);
-    // The status decides the result. The body is read up to a limit and ignored.
-    let _ = Limited::new(response.into_body(), MAX_BODY_BYTES).collect().await;
-    drop(abort);
-    Ok((status, location))
-}
-
-struct AbortOnDrop(tokio::task::AbortHandle);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
-async fn dial(host: &str, port: u16) -> Result<TcpStream, String> {
-    let stream = match host.parse() {
-        Ok(ip) => TcpStream::connect(SocketAddr::new(ip, port)).await,
-        Err(_) => TcpStream::connect((host, port)).await,
-    };
-    stream.map_err(|error| format!("dial tcp {host}:{port}: connect: {error}"))
-}
-
-async fn connect_tls_unverified(
-    tcp: TcpStream,
-    host: &str,
-) -> Result<tokio_rustls::client::TlsStream<TcpStream>, String> {
-    base_net::tls::install_crypto_provider();
-    let config = rustls::ClientConfig::builder()
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyCertificate))
-        .with_no_client_auth();
-    let name = rustls::pki_types::ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
-    let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
-    connector.connect(name, tcp).await.map_err(|error| base_error::chain(&error).to_string())
-}
-
-/// Accepts any certificate. Probes check that a server responds, not its identity, and no known CA signs a
-/// pod's certificate.
-#[derive(Debug)]
-struct AnyCertificate;
-
-impl rustls::client::danger::ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &rustls::pki_types::CertificateDer<'_>,
-        _: &[rustls::pki_types::CertificateDer<'_>],
-        _: &rustls::pki_types::ServerName<'_>,
-        _: &[u8],
-        _: rustls::pki_types::UnixTime,
-    ) -> Result<rustls::client::danger::ServerCertVerified, rustls::Error> {
-        Ok(rustls::client::danger::ServerCertVerified::assertion())
-    }
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &rustls::pki_types::CertificateDer<'_>,
-        _: &rustls::DigitallySignedStruct,
-    ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-        Ok(rustls::client::danger::HandshakeSignatureValid::assertion())
-    }
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &rustls::pki_types::CertificateDer<'_>,
-        _: &rustls::DigitallySignedStruct,
-    ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-        Ok(rustls::client::danger::HandshakeSignatureValid::assertion())
-    }
-    fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-        rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms.supported_schemes()
-    }
+async fn dial(host: &str, port: u16) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect((host, port)).await;
+    stream.map_err(|error| io::Error::other(format!("dial tcp {}:{port}: connect: {error}", bracketed(host))))
 }
 
 /// Handwritten messages of `grpc.health.v1`, which have one field each.
@@ -354,14 +241,26 @@ struct HealthCheckResponse {
     status: i32,
 }
 const SERVING: i32 = 1;
+const NOT_SERVING: i32 = 2;
 
 async fn run_grpc(target: &ProbeTarget, grpc: &GRPCAction, timeout: Duration) -> Result<(), String> {
     let host = bracketed(&target.ip);
     let describe = |error: &dyn std::error::Error| base_error::chain(error).to_string();
     let endpoint = tonic::transport::Endpoint::try_from(format!("http://{host}:{}", grpc.port));
-    let channel = endpoint.map_err(|error| describe(&error))?.connect_timeout(timeout).connect().await;
-    let channel =
-        channel.map_err(|error| format!("timeout: failed to connect service: {}", describe(&error)))?;
+    let endpoint = endpoint
+        .and_then(|endpoint| endpoint.user_agent(PROBE_USER_AGENT))
+        .map_err(|error| describe(&error))?;
+    let deadline = Instant::now() + timeout;
+    let channel = loop {
+        match endpoint.connect().await {
+            Ok(channel) => break channel,
+            Err(error) if Instant::now() + GRPC_RECONNECT_DELAY >= deadline => {
+                return Err(format!("timeout: failed to connect service: {}", describe(&error)));
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(GRPC_RECONNECT_DELAY).await;
+    };
     let mut client = tonic::client::Grpc::new(channel);
     client.ready().await.map_err(|error| describe(&error))?;
     let request = HealthCheckRequest { service: grpc.service.clone().unwrap_or_default() };
@@ -370,8 +269,13 @@ async fn run_grpc(target: &ProbeTarget, grpc: &GRPCAction, timeout: Duration) ->
     let response = client.unary(tonic::Request::new(request), path, codec).await;
     match response.map(|response| response.into_inner().status) {
         Ok(SERVING) => Ok(()),
+        Ok(NOT_SERVING) => Err("service unhealthy (responded with \"NOT_SERVING\")".to_owned()),
         Ok(other) => Err(format!("service unhealthy (responded with {other})")),
-        Err(status) => Err(format!("error: health rpc failed: {}", status.message())),
+        Err(status) if status.code() == tonic::Code::Unimplemented => Err(format!(
+            "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {}",
+            status.message()
+        )),
+        Err(status) => Err(format!("error: health rpc probe failed: {}", status.message())),
     }
 }
 
@@ -386,27 +290,4 @@ fn resolve_port(reference: &IntOrString, container: &Container) -> Result<u16, S
     };
     let number = number.and_then(|number| u16::try_from(number).ok()).filter(|number| *number > 0);
     number.ok_or_else(|| "couldn't find port of the probe".to_owned())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_redirects_to_the_same_host_are_followed() {
-        for (location, path) in [
-            ("/next?x=1", Some("http://10.0.0.1:81/next?x=1")),
-            ("https://10.0.0.1:8443/a", Some("https://10.0.0.1:8443/a")),
-            ("c", Some("http://10.0.0.1:81/a/c")),
-            ("http://example.org/", None),
-            ("//example.org/", None),
-            ("not a url at all", None),
-        ] {
-            assert_eq!(
-                same_host_redirect(&Uri::from_static("http://10.0.0.1:81/a/b"), location),
-                path.map(Uri::from_static),
-                "{location}"
-            );
-        }
-    }
 }

@@ -11,10 +11,14 @@ use crate::lifecycle::execute::container_field_path;
 use crate::lifecycle::observed::{ObservedPod, ObservedState};
 use crate::lifecycle::plan::{is_started, is_terminating};
 use crate::lifecycle::worker::PodWorker;
+use crate::metrics;
 use crate::pod::PodExt;
 
 /// Initial interval of the extra probes of a starting container. It doubles after each attempt.
 const INITIAL_FAST_PROBE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A success with an optional warning, or a failure.
+type ProbeOutcome = Result<Option<String>, ProbeError>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ProbeKind {
@@ -78,30 +82,47 @@ pub fn sync_probers(worker: &mut PodWorker, pod: &Arc<Pod>, observed: &ObservedP
         };
         let (events, pod, field_path) =
             (worker.kubelet.events.clone(), pod.clone(), container_field_path(pod, &container.name));
-        let warn = move |message: String| {
-            events.pod(
-                &pod,
-                field_path.clone(),
-                EventType::Warning,
-                "Unhealthy",
-                format!("{kind:?} probe {message}"),
-            )
+        let name = container.name.clone();
+        let on_attempt = move |outcome: &ProbeOutcome, duration: Duration| {
+            let (result, event) = match outcome {
+                Ok(warning) => {
+                    ("successful", warning.as_ref().map(|text| ("ProbeWarning", format!("warning: {text}"))))
+                }
+                Err(ProbeError::Failed(reason)) => {
+                    ("failed", Some(("Unhealthy", format!("failed: {reason}"))))
+                }
+                Err(ProbeError::Unknown(reason)) => (
+                    "unknown",
+                    Some(("Unhealthy", format!("errored and resulted in unknown state: {reason}"))),
+                ),
+            };
+            metrics::record_probe(&pod, &name, &format!("{kind:?}"), result, duration);
+            if let Some((reason, message)) = event {
+                events.pod(
+                    &pod,
+                    field_path.clone(),
+                    EventType::Warning,
+                    reason,
+                    format!("{kind:?} probe {message}"),
+                );
+            }
         };
         let delay = Duration::from_secs(u64::try_from(delay_s).unwrap_or(0));
-        let prober = worker.spawn_background(run_prober(target, kind, probe.clone(), delay, on_result, warn));
+        let prober =
+            worker.spawn_background(run_prober(target, kind, probe.clone(), delay, on_result, on_attempt));
         worker.probers.insert(key, prober);
     }
 }
 
-/// Runs `probe` periodically. Calls `on_result` whenever a threshold is reached, and `warn` for every
-/// failure.
+/// Runs `probe` periodically. Calls `on_result` whenever a threshold is reached, and `on_attempt`
+/// with the outcome and duration of every probe that counts.
 async fn run_prober(
     target: ProbeTarget,
     kind: ProbeKind,
     probe: Probe,
     delay: Duration,
     on_result: impl Fn(bool),
-    warn: impl Fn(String),
+    on_attempt: impl Fn(&ProbeOutcome, Duration),
 ) {
     let Some(handler) = ProbeHandler::from_probe(&probe, &target.container) else { return };
     let positive_or = |value: Option<i32>, default: u32| {
@@ -121,7 +142,9 @@ async fn run_prober(
         ticks.reset();
         let mut interval = INITIAL_FAST_PROBE_INTERVAL;
         while kind != ProbeKind::Liveness && interval < period {
-            if Box::pin(run_handler(&target, &handler, timeout)).await.is_ok() {
+            let (outcome, duration) = run_timed(&target, &handler, timeout).await;
+            if outcome.is_ok() {
+                on_attempt(&outcome, duration);
                 on_result(true);
                 break;
             }
@@ -132,14 +155,10 @@ async fn run_prober(
     let mut counter = ThresholdCounter::default();
     loop {
         ticks.tick().await;
-        let result = Box::pin(run_handler(&target, &handler, timeout)).await;
-        match &result {
-            Ok(()) => {}
-            Err(ProbeError::Failed(reason)) => warn(format!("failed: {reason}")),
-            Err(ProbeError::Unknown(reason)) => {
-                warn(format!("errored and resulted in unknown state: {reason}"));
-                continue;
-            }
+        let (result, duration) = run_timed(&target, &handler, timeout).await;
+        on_attempt(&result, duration);
+        if matches!(result, Err(ProbeError::Unknown(_))) {
+            continue;
         }
         let Some(verdict) = counter.record(result.is_ok(), success_threshold, failure_threshold) else {
             continue;
@@ -149,6 +168,16 @@ async fn run_prober(
             return;
         }
     }
+}
+
+async fn run_timed(
+    target: &ProbeTarget,
+    handler: &ProbeHandler,
+    timeout: Duration,
+) -> (ProbeOutcome, Duration) {
+    let started = tokio::time::Instant::now();
+    let outcome = Box::pin(run_handler(target, handler, timeout)).await;
+    (outcome, started.elapsed())
 }
 
 /// Counts consecutive probe results.

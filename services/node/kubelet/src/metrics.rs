@@ -1,0 +1,269 @@
+//! Counters and histograms of the node's work, with upstream's names and labels.
+//!
+//! A process runs one node, so the registries are static. The node agent records its API requests and
+//! certificates here too. `stats::prometheus` adds the values that are read at each request.
+//!
+//! Upstream: `pkg/kubelet/metrics`.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant, SystemTime};
+
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
+use parking_lot::Mutex;
+
+use crate::pod::{PodExt, container_statuses};
+
+/// The series of `/metrics`, `/metrics/probes` and `/metrics/slis`.
+pub(crate) static KUBELET: MetricRegistry = MetricRegistry::new();
+pub(crate) static PROBES: MetricRegistry = MetricRegistry::new();
+pub(crate) static HEALTH_CHECKS: MetricRegistry = MetricRegistry::new();
+
+/// The expiry time of the node's client certificate.
+pub(crate) static CLIENT_CERTIFICATE_EXPIRY: Mutex<Option<SystemTime>> = Mutex::new(None);
+
+pub(crate) const POD_START_DURATION: &str = "kubelet_pod_start_duration_seconds";
+pub(crate) const RELIST_INTERVAL: &str = "kubelet_pleg_relist_interval_seconds";
+const RUNTIME_CALL_DURATION: &str = "kubelet_runtime_operations_duration_seconds";
+
+pub(crate) type Labels<'a> = [(&'a str, &'a str)];
+
+/// Series by name and formatted labels.
+pub(crate) struct MetricRegistry(Mutex<BTreeMap<(&'static str, String), Series>>);
+
+enum Series {
+    Counter(u64),
+    Gauge(u64),
+    /// `buckets` has the cumulative count for each of [`bucket_bounds`].
+    Histogram {
+        buckets: Vec<u64>,
+        count: u64,
+        sum: f64,
+    },
+}
+
+/// Returns the upper bounds of a histogram's buckets, in seconds.
+fn bucket_bounds(name: &str) -> &'static [f64] {
+    match name {
+        POD_START_DURATION | RELIST_INTERVAL => {
+            &[0.5, 1.0, 2.0, 3.0, 5.0, 10.0, 11.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0, 1800.0, 3600.0]
+        }
+        RUNTIME_CALL_DURATION => {
+            &[0.005, 0.0125, 0.03, 0.08, 0.2, 0.5, 1.25, 3.0, 8.0, 20.0, 50.0, 120.0, 300.0, 750.0]
+        }
+        // Prometheus's defaults. The alerts on these histograms rely on the last bound.
+        _ => &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0],
+    }
+}
+
+/// Formats labels without the braces.
+pub(crate) fn format_labels(labels: &Labels<'_>) -> String {
+    let escape = |value: &str| value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+    labels.iter().map(|(key, value)| format!("{key}=\"{}\"", escape(value))).collect::<Vec<_>>().join(",")
+}
+
+impl MetricRegistry {
+    const fn new() -> MetricRegistry {
+        MetricRegistry(Mutex::new(BTreeMap::new()))
+    }
+
+    /// Adds `amount` to a counter. Zero only creates the series.
+    pub(crate) fn add(&self, name: &'static str, labels: &Labels<'_>, amount: u64) {
+        let key = (name, format_labels(labels));
+        if let Series::Counter(count) = self.0.lock().entry(key).or_insert(Series::Counter(0)) {
+            *count += amount;
+        }
+    }
+
+    pub(crate) fn set(&self, name: &'static str, labels: &Labels<'_>, value: u64) {
+        self.0.lock().insert((name, format_labels(labels)), Series::Gauge(value));
+    }
+
+    pub(crate) fn observe(&self, name: &'static str, labels: &Labels<'_>, duration: Duration) {
+        let (key, bounds, seconds) =
+            ((name, format_labels(labels)), bucket_bounds(name), duration.as_secs_f64());
+        let empty = || Series::Histogram { buckets: vec![0; bounds.len()], count: 0, sum: 0.0 };
+        if let Series::Histogram { buckets, count, sum } = self.0.lock().entry(key).or_insert_with(empty) {
+            buckets
+                .iter_mut()
+                .zip(bounds)
+                .for_each(|(bucket, bound)| *bucket += u64::from(seconds <= *bound));
+            *count += 1;
+            *sum += seconds;
+        }
+    }
+
+    /// Returns all series in the Prometheus text format.
+    pub(crate) fn render(&self) -> String {
+        let (mut page, mut family) = (String::new(), "");
+        for ((name, labels), series) in self.0.lock().iter() {
+            if std::mem::replace(&mut family, *name) != *name {
+                let kind = match series {
+                    Series::Counter(_) => "counter",
+                    Series::Gauge(_) => "gauge",
+                    Series::Histogram { .. } => "histogram",
+                };
+                page += &format!("# TYPE {name} {kind}\n");
+            }
+            let (braced, comma) =
+                if labels.is_empty() { (String::new(), "") } else { (format!("{{{labels}}}"), ",") };
+            match series {
+                Series::Counter(value) | Series::Gauge(value) => page += &format!("{name}{braced} {value}\n"),
+                Series::Histogram { buckets, count, sum } => {
+                    let bounds = bucket_bounds(name).iter().map(f64::to_string).chain(["+Inf".to_owned()]);
+                    for (bound, bucket) in bounds.zip(buckets.iter().chain([count])) {
+                        page += &format!("{name}_bucket{{{labels}{comma}le=\"{bound}\"}} {bucket}\n");
+                    }
+                    page += &format!("{name}_sum{braced} {sum}\n{name}_count{braced} {count}\n");
+                }
+            }
+        }
+        page
+    }
+}
+
+/// Records a request to the API server at `host`. `status` is `None` if there was no response.
+pub fn record_api_request(
+    host: &str,
+    method: &http::Method,
+    status: Option<http::StatusCode>,
+    duration: Duration,
+) {
+    let (code, method) = (status.as_ref().map_or("<error>", http::StatusCode::as_str), method.as_str());
+    KUBELET.add("rest_client_requests_total", &[("code", code), ("host", host), ("method", method)], 1);
+    KUBELET.observe("rest_client_request_duration_seconds", &[("host", host), ("verb", method)], duration);
+}
+
+/// Records the client certificate that the node uses from now on, in PEM format.
+pub fn record_client_certificate(cert_pem: &str) {
+    *CLIENT_CERTIFICATE_EXPIRY.lock() = base_net::pki::expires_at(cert_pem);
+}
+
+/// Counts a failed renewal of the node's client certificate.
+pub fn record_client_renewal_error() {
+    KUBELET.add("kubelet_certificate_manager_client_expiration_renew_errors", &[], 1);
+}
+
+/// Counts a failed request for the kubelet's serving certificate.
+pub fn record_serving_renewal_error() {
+    KUBELET.add("kubelet_server_expiration_renew_errors", &[], 1);
+}
+
+pub(crate) fn record_runtime_call(call: &'static str, duration: Duration, succeeded: bool) {
+    let operation = call.replace("pod_sandbox", "podsandbox");
+    let labels = [("operation_type", operation.as_str())];
+    KUBELET.add("kubelet_runtime_operations_total", &labels, 1);
+    KUBELET.add("kubelet_runtime_operations_errors_total", &labels, u64::from(!succeeded));
+    KUBELET.observe(RUNTIME_CALL_DURATION, &labels, duration);
+}
+
+/// Runs `run` and records its duration. `operation` is `create`, `update` or `destroy`.
+pub(crate) fn time_cgroup_operation<T>(operation: &str, run: impl FnOnce() -> T) -> T {
+    let started = Instant::now();
+    let result = run();
+    KUBELET.observe(
+        "kubelet_cgroup_manager_duration_seconds",
+        &[("operation_type", operation)],
+        started.elapsed(),
+    );
+    result
+}
+
+pub(crate) fn record_sandbox_start(has_user_namespace: bool, succeeded: bool) {
+    KUBELET.add("kubelet_started_pods_total", &[], 1);
+    KUBELET.add("kubelet_started_pods_errors_total", &[], u64::from(!succeeded));
+    KUBELET.add("kubelet_started_user_namespaced_pods_total", &[], u64::from(has_user_namespace));
+    KUBELET.add(
+        "kubelet_started_user_namespaced_pods_errors_total",
+        &[],
+        u64::from(has_user_namespace && !succeeded),
+    );
+}
+
+/// Counts the container exits that `current` shows and `previous` does not.
+pub(crate) fn record_terminations(previous: &PodStatus, current: &PodStatus) {
+    for (kind, statuses) in [
+        ("container", &current.container_statuses),
+        ("init_container", &current.init_container_statuses),
+        ("ephemeral_container", &current.ephemeral_container_statuses),
+    ] {
+        for status in statuses.iter().flatten() {
+            // A container that will restart goes from running to waiting, so its exit is only in `lastState`.
+            let last_exit = |status: &ContainerStatus| {
+                [&status.state, &status.last_state]
+                    .into_iter()
+                    .find_map(|state| state.as_ref()?.terminated.clone())
+            };
+            let Some(exit) = last_exit(status) else { continue };
+            let counted =
+                container_statuses(previous).find(|old| old.name == status.name).and_then(last_exit);
+            if counted.is_none_or(|counted| counted.container_id != exit.container_id) {
+                let (code, reason) = (exit.exit_code.to_string(), exit.reason.unwrap_or_default());
+                let labels =
+                    [("container_type", kind), ("exit_code", code.as_str()), ("reason", reason.as_str())];
+                KUBELET.add("kubelet_terminated_containers_total", &labels, 1);
+            }
+        }
+    }
+}
+
+/// Records one run of a probe. `result` is `successful`, `failed` or `unknown`.
+pub(crate) fn record_probe(pod: &Pod, container: &str, kind: &str, result: &str, duration: Duration) {
+    let labels = [
+        ("container", container),
+        ("namespace", pod.namespace()),
+        ("pod", pod.name()),
+        ("probe_type", kind),
+        ("pod_uid", pod.uid()),
+        ("result", result),
+    ];
+    PROBES.add("prober_probe_total", &labels, 1);
+    if result != "failed" {
+        PROBES.observe("prober_probe_duration_seconds", &labels[..4], duration);
+    }
+}
+
+/// Removes the probe series of a deleted pod.
+pub(crate) fn forget_probes(pod: &Pod) {
+    let pod_labels = format_labels(&[("namespace", pod.namespace()), ("pod", pod.name())]);
+    PROBES.0.lock().retain(|(_, labels), _| !labels.contains(&pod_labels));
+}
+
+pub(crate) fn record_health_check(name: &str, is_healthy: bool) {
+    HEALTH_CHECKS.set(
+        "kubernetes_healthcheck",
+        &[("name", name), ("type", "healthz")],
+        u64::from(is_healthy),
+    );
+    let status = if is_healthy { "success" } else { "error" };
+    HEALTH_CHECKS.add(
+        "kubernetes_healthchecks_total",
+        &[("name", name), ("status", status), ("type", "healthz")],
+        1,
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn series_are_rendered_by_family_with_cumulative_buckets() {
+        let registry = MetricRegistry::new();
+        registry.add("a_total", &[("x", "\"")], 2);
+        registry.observe("b", &[], Duration::from_millis(500));
+        registry.observe("b", &[], Duration::from_secs(20));
+        registry.add("a_total", &[], 1);
+        let page = registry.render();
+        assert!(
+            page.starts_with(
+                "# TYPE a_total counter\na_total 1\na_total{x=\"\\\"\"} 2\n# TYPE b histogram\n"
+            ),
+            "{page}"
+        );
+        assert!(page.contains("b_bucket{le=\"0.25\"} 0\nb_bucket{le=\"0.5\"} 1\n"), "{page}");
+        assert!(
+            page.ends_with("b_bucket{le=\"10\"} 1\nb_bucket{le=\"+Inf\"} 2\nb_sum 20.5\nb_count 2\n"),
+            "{page}"
+        );
+    }
+}

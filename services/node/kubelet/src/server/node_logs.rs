@@ -1,0 +1,106 @@
+//! `/logs/`: the files in the machine's `/var/log`, with this node's container logs at their usual paths.
+//!
+//! Pods can write there, so the kernel resolves each path within the directory, and only regular files are
+//! opened.
+//!
+//! Not here: queries of the journal, which upstream also disables by default (`enableSystemLogQuery`).
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use axum::body::Body;
+use axum::response::{Html, IntoResponse, Redirect, Response};
+use http::StatusCode;
+use node_volumes::host_path::{LOG_DIRS, STOCK_LOGS};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use tokio_util::io::ReaderStream;
+
+use crate::pod_file;
+
+/// Maximum number of names in a listing, which is built in memory.
+const MAX_LISTED_NAMES: usize = 10_000;
+
+/// The result is also safe in HTML.
+const ESCAPED_IN_NAME: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
+
+/// Serves the file or directory at `path`, which is relative to `/logs/`. `root_dir` is the kubelet's directory.
+pub async fn serve(root_dir: PathBuf, path: String) -> Response {
+    let respond = move || respond(Path::new(STOCK_LOGS), &root_dir.join("logs"), &path);
+    tokio::task::spawn_blocking(respond).await.unwrap_or_else(|error| super::internal_error(&error))
+}
+
+fn respond(machine_logs: &Path, container_logs: &Path, path: &str) -> Response {
+    let is_container_log = path.split('/').next().is_some_and(|first| LOG_DIRS.contains(&first));
+    let root = if is_container_log { container_logs } else { machine_logs };
+    let response = if path.is_empty() || path.ends_with('/') {
+        list(root, path).map(|page| Html(page).into_response())
+    } else if pod_file::read_dir(root, path).is_ok() {
+        // The links in a listing are relative.
+        let name = utf8_percent_encode(path.rsplit('/').next().unwrap_or(path), ESCAPED_IN_NAME);
+        Ok(Redirect::permanent(&format!("{name}/")).into_response())
+    } else {
+        pod_file::open(root, path).map(|file| {
+            let body = Body::from_stream(ReaderStream::new(tokio::fs::File::from_std(file)));
+            ([("content-type", "text/plain; charset=utf-8"), ("x-content-type-options", "nosniff")], body)
+                .into_response()
+        })
+    };
+    response.unwrap_or_else(|_| (StatusCode::NOT_FOUND, "404 page not found\n").into_response())
+}
+
+fn list(root: &Path, path: &str) -> io::Result<String> {
+    let mut names = BTreeSet::new();
+    if path.is_empty() {
+        names.extend(LOG_DIRS.map(|dir| format!("{dir}/")));
+    }
+    for entry in pod_file::read_dir(root, &format!("./{path}"))?.flatten().take(MAX_LISTED_NAMES) {
+        let slash = if entry.file_type().is_ok_and(|kind| kind.is_dir()) { "/" } else { "" };
+        let name = entry.file_name().to_string_lossy().into_owned();
+        names.insert(format!("{}{slash}", utf8_percent_encode(&name, ESCAPED_IN_NAME)));
+    }
+    let links: Vec<String> = names.iter().map(|name| format!("<a href=\"{name}\">{name}</a>\n")).collect();
+    Ok(format!("<!doctype html>\n<pre>\n{}</pre>\n", links.concat()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn serves_only_files_within_the_log_directories() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |path: &str| dir.path().join(path);
+        for path in ["log/apt", "own/pods", "own/containers"] {
+            fs::create_dir_all(at(path)).unwrap();
+        }
+        for (path, text) in [("key", "secret"), ("log/<b>", "booted"), ("own/pods/0.log", "ahoy")] {
+            fs::write(at(path), text).unwrap();
+        }
+        symlink("../pods/0.log", at("own/containers/web.log")).unwrap();
+        symlink(at("key"), at("log/absolute")).unwrap();
+        symlink("../..", at("own/pods/up")).unwrap();
+        let absolute_path = at("key").display().to_string();
+        for (path, expected_code, expected_text) in [
+            ("", 200, ">%3Cb%3E</a>"),
+            ("", 200, "\"containers/\""),
+            ("<b>", 200, "booted"),
+            ("apt", 308, ""),
+            ("pods/", 200, "\"0.log\""),
+            ("containers/web.log", 200, "ahoy"),
+            ("../key", 404, ""),
+            ("pods/../../key", 404, ""),
+            ("pods/up/key", 404, ""),
+            ("absolute", 404, ""),
+            (absolute_path.as_str(), 404, ""),
+        ] {
+            let response = respond(&at("log"), &at("own"), path);
+            assert_eq!(response.status().as_u16(), expected_code, "{path}");
+            let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
+            assert!(String::from_utf8_lossy(&body).contains(expected_text), "{path}: {body:?}");
+        }
+    }
+}
