@@ -1,5 +1,5 @@
-//! Accepts client connections and routes each to its cluster by TLS server name (SNI), before any cluster key
-//! is used. The port also serves the gateways' health checks and close requests ([`preamble`]).
+//! Accepts client connections and routes each to its cluster, before any cluster key is used. The TLS server
+//! name (SNI) or the gateway names the cluster. The port also serves the gateways' health checks and close requests ([`preamble`]).
 //!
 //! Until its client has authenticated, a connection can be evicted by newer ones, both from the cell's pool and
 //! from its cluster's (`base_net::eviction`). After that it counts against its cluster's share.
@@ -231,7 +231,10 @@ async fn serve_dialed(
     match with_timeout(preamble::read(&mut stream)).await? {
         Preamble::Tls { client } => {
             let proxied = client.map(|client| (peer, client));
-            serve(stream, client.map_or(peer, |client| client.ip()), proxied, permits, shared).await
+            serve(stream, client.map_or(peer, |client| client.ip()), proxied, None, permits, shared).await
+        }
+        Preamble::TlsForCluster { client, cluster } => {
+            serve(stream, client.ip(), Some((peer, client)), Some(cluster), permits, shared).await
         }
         Preamble::Close { client } => {
             if let Some(close) = shared.clients.proxied.lock().get(&(peer, client)) {
@@ -267,13 +270,15 @@ async fn serve_handed_over(
 ) -> io::Result<()> {
     let stream = with_timeout(offer.receive_connection()).await?;
     let client_address = stream.client_address();
-    serve(stream, client_address, None, permits, shared).await
+    serve(stream, client_address, None, None, permits, shared).await
 }
 
+/// `addressed` is the cluster whose own address the client dialed, if the gateway routed it by that.
 async fn serve<S>(
     stream: S,
     client_address: IpAddr,
     proxied: Option<ProxiedClient>,
+    addressed: Option<ClusterId>,
     permits: ConnectionPermits,
     shared: &Arc<CellState>,
 ) -> io::Result<()>
@@ -300,11 +305,15 @@ where
         Err(_) => return Err(timed_out()),
     };
     let hello = start.client_hello();
-    let id = hello.server_name().and_then(|name| name.split('.').next()).and_then(ClusterId::from_dns_label);
+    let label = hello.server_name().and_then(|name| name.split('.').next());
+    let id = addressed.or(label.and_then(ClusterId::from_dns_label));
     let tls_and_frontend = match id {
-        Some(id) => tokio::time::timeout(HANDSHAKE_TIMEOUT, frontend::tls_config_for_cluster(shared, id))
-            .await
-            .map_err(|_| timed_out())?,
+        Some(id) => tokio::time::timeout(
+            HANDSHAKE_TIMEOUT,
+            frontend::tls_config_for_cluster(shared, id, addressed.is_some()),
+        )
+        .await
+        .map_err(|_| timed_out())?,
         None => None,
     };
     let Some((id, (tls, frontend))) = id.zip(tls_and_frontend) else {

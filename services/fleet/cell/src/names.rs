@@ -26,6 +26,11 @@ impl ClusterDomain {
         self.0.borrow().clusters.cluster_address(&cluster)
     }
 
+    /// Returns the cluster's own IP address, or `None` if the fleet has no address range.
+    pub(crate) fn ip_address(&self, cluster: ClusterId) -> Option<IpAddr> {
+        self.0.borrow().clusters.address_range.map(|range| range.address_of(cluster))
+    }
+
     /// Resolves when the cluster's address is no longer `known`.
     pub(crate) async fn address_changed(&self, cluster: ClusterId, known: &Option<HostPort>) {
         let differs = |settings: &FleetSettings| settings.clusters.cluster_address(&cluster) != *known;
@@ -40,6 +45,7 @@ impl ClusterDomain {
     pub(crate) fn serving_names(&self, assignment: &ClusterAssignment) -> (Vec<String>, Vec<IpAddr>) {
         let mut names = vec![assignment.server_name.clone()];
         names.extend(self.address(assignment.cluster).map(|address| address.host().to_owned()));
-        (names, assignment.gateway_addresses.iter().map(|address| address.ip()).collect())
+        let gateways = assignment.gateway_addresses.iter().map(|address| address.ip());
+        (names, gateways.chain(self.ip_address(assignment.cluster)).collect())
     }
 }

@@ -4,9 +4,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use base_handover::preamble::{CLOSE, PROBE, PROBE_FULL, PROBE_READY};
+use base_handover::preamble::{CLOSE, PROBE, PROBE_FULL, PROBE_READY, cluster_line};
 use base_handover::proxy_protocol;
 use base_ids::ClusterId;
+use fleet_model::AddressRange;
 use fleet_model::usage::ClusterUsage;
 use fleet_rpc::{AssignClusterRequest, Assignment, GetUsageRequest, IssueTokenRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -143,6 +144,20 @@ async fn domain_reaches_open_and_hibernated_clusters() {
     cluster.assign(2, Some(String::new())).await;
     cluster.set_endpoint("other.example.com:443");
     cluster.connect(&[], "other.example.com").await.expect("the stub's certificate is replaced");
+    cluster.fixture.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn own_address_reaches_a_cluster_that_hibernated_without_one() {
+    let cluster = TestCluster::start().await;
+    cluster.assign(2, Some(String::new())).await;
+    let range = AddressRange::LOOPBACK;
+    cluster.fixture.settings.send_modify(|settings| settings.clusters.address_range = Some(range));
+    let header = proxy_protocol::header("192.0.2.7:1".parse().unwrap()).unwrap();
+    let stream = cluster.send(&[header, cluster_line(cluster.id).into_bytes()].concat()).await.unwrap();
+    let config = base_net::tls::client(&cluster.ca_pem, None, &["http/1.1"]).unwrap();
+    let address = range.address_of(cluster.id).to_string().try_into().unwrap();
+    tokio_rustls::TlsConnector::from(config).connect(address, stream).await.unwrap();
     cluster.fixture.stop().await;
 }
 

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use base_handover::{HandoverSender, preamble, proxy_protocol};
+use base_ids::ClusterId;
 use base_net::eviction::EvictionTicket;
 use base_net::tls::UNRECOGNIZED_NAME;
 use nix::sys::socket::setsockopt;
@@ -17,9 +18,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::addresses::cluster_of;
 use crate::backends::BackendHealth;
 use crate::drain::CLOSE_GRACE_PERIOD;
-use crate::hello::{self, HelloError, ParsedHello};
+use crate::explain::NOT_TLS_RESPONSE;
+use crate::hello::{self, HelloError};
 use crate::{GatewayState, relay};
 
 /// TCP keep-alive settings: probing starts after the idle time, and the connection closes after three
@@ -54,7 +57,7 @@ pub enum RefusalReason {
     HelloTimeout,
     /// Too many connections were not routed yet, and this was the oldest of the address with the most.
     PendingLimit,
-    /// The client sent something other than a ClientHello with a server name.
+    /// The client sent no ClientHello, or one without a server name to an address that no cluster has.
     InvalidHello,
     UnknownName,
     ClusterLimit,
@@ -97,6 +100,8 @@ enum RoutingError {
     Evicted,
     #[error("not TLS: {0}")]
     NotTls(#[from] HelloError),
+    #[error("no server name (SNI), and no cluster has the dialed address")]
+    NoName { hello_bytes: Vec<u8> },
     #[error("no cell serves {0:?}")]
     UnknownName(String),
     #[error("cluster {0:?} has reached its connection limit")]
@@ -122,7 +127,7 @@ impl RoutingError {
             | RoutingError::Copy(_) => None,
             RoutingError::HelloTimeout => Some(RefusalReason::HelloTimeout),
             RoutingError::Evicted => Some(RefusalReason::PendingLimit),
-            RoutingError::NotTls(_) => Some(RefusalReason::InvalidHello),
+            RoutingError::NotTls(_) | RoutingError::NoName { .. } => Some(RefusalReason::InvalidHello),
             RoutingError::UnknownName(_) => Some(RefusalReason::UnknownName),
             RoutingError::TooManyConnections(_) => Some(RefusalReason::ClusterLimit),
             RoutingError::NoCell { .. } => Some(RefusalReason::NoBackend),
@@ -179,8 +184,12 @@ async fn route(
     let accepted_at = Instant::now();
     set_socket_options(&client)?;
     // Boxed, so that an established connection does not keep the TLS parser's memory.
-    let (name, hello_bytes, addresses) =
-        Box::pin(resolve(&mut client, client_address, &pending, state)).await?;
+    let resolved = Box::pin(resolve(&mut client, client_address, &pending, state)).await;
+    if let Err(RoutingError::NoName { hello_bytes }) = &resolved {
+        state.explainer.explain(client, hello_bytes.clone(), &state.connection_tasks);
+        return resolved.map(drop);
+    }
+    let (name, hello_bytes, addresses) = resolved?;
     let waiting =
         Box::pin(tokio::time::timeout(CLUSTER_SLOT_TIMEOUT, state.limits.acquire_cluster_slot(&name)));
     let Ok(cluster_slot) = unless_evicted(&pending, waiting).await? else {
@@ -234,8 +243,8 @@ async fn route(
     }
 }
 
-/// Reads the PROXY header and the ClientHello. Returns the name of the route, the bytes of the ClientHello if
-/// they had to be consumed, and the cells.
+/// Reads the PROXY header and the ClientHello. Returns the name of the route, the bytes that the cell must get
+/// before the client's unread ones, and the cells.
 async fn resolve(
     client: &mut TcpStream,
     client_address: &mut SocketAddr,
@@ -254,18 +263,37 @@ async fn resolve(
     }
     let hello = tokio::time::timeout_at(deadline, async {
         match hello::peek(client).await {
-            Some(server_name) => Ok(ParsedHello { server_name, bytes: Vec::new() }),
+            Some(hello) => Ok(hello),
             None => hello::read(client).await,
         }
     });
-    let hello = unless_evicted(pending, hello).await?.map_err(|_| RoutingError::HelloTimeout)??;
-    let name = route_name(&hello.server_name);
+    let hello = unless_evicted(pending, hello).await?.map_err(|_| RoutingError::HelloTimeout)?;
+    if let Err(HelloError::Invalid(rustls::Error::InvalidMessage(
+        rustls::InvalidMessage::InvalidContentType,
+    ))) = hello
+    {
+        // An error only means that the client has disconnected.
+        let _ = client.try_write(NOT_TLS_RESPONSE);
+    }
+    let hello = hello?;
+    let owner: Option<ClusterId> = if hello.server_name.as_deref().and_then(cluster_of).is_some() {
+        None
+    } else {
+        let dialed = client.local_addr()?.ip().to_canonical();
+        unless_evicted(pending, state.cluster_addresses.wait_for(dialed, ROUTE_WAIT_TIMEOUT)).await?
+    };
+    let (server_name, first_bytes) = match (owner, hello.server_name) {
+        (Some(id), _) => (id.dns_label(), [preamble::cluster_line(id).into_bytes(), hello.bytes].concat()),
+        (None, Some(server_name)) => (server_name, hello.bytes),
+        (None, None) => return Err(RoutingError::NoName { hello_bytes: hello.bytes }),
+    };
+    let name = route_name(&server_name);
     let Some(addresses) = unless_evicted(pending, state.routes.wait_for(&name, ROUTE_WAIT_TIMEOUT)).await?
     else {
         client.write_all(&UNRECOGNIZED_NAME).await?;
-        return Err(RoutingError::UnknownName(hello.server_name));
+        return Err(RoutingError::UnknownName(server_name));
     };
-    Ok((name, hello.bytes, addresses))
+    Ok((name, first_bytes, addresses))
 }
 
 async fn unless_evicted<T>(
@@ -306,7 +334,8 @@ enum BackendConnection {
 }
 
 /// Connects to the first cell that accepts. The socket can be handed over only while the ClientHello is
-/// `unread`. The returned token is canceled when the connection should be cut because its cell is down.
+/// `unread` and nothing has to precede it. The returned token is canceled when the connection should be cut
+/// because its cell is down.
 async fn connect(
     name: &str,
     addresses: &[SocketAddr],

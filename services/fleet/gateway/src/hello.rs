@@ -16,22 +16,21 @@ pub enum HelloError {
     Ended(#[source] std::io::Error),
     #[error("the ClientHello exceeds {MAX_HELLO_BYTES} bytes")]
     TooLong,
-    #[error("no server name (SNI)")]
-    NoName,
     #[error("{0}")]
     Invalid(rustls::Error),
 }
 
 #[derive(Debug)]
 pub struct ParsedHello {
-    pub server_name: String,
+    /// In lower case. `None` if the client sent no name, as is usual when it dials an IP address.
+    pub server_name: Option<String>,
     /// All bytes read so far. They are forwarded to the cell first.
     pub bytes: Vec<u8>,
 }
 
-/// Returns the server name if the ClientHello has arrived in one piece, as nearly all do. The bytes stay
+/// Parses the ClientHello if it has arrived in one piece, as nearly all do. The bytes stay
 /// unread, so the socket can be handed over.
-pub async fn peek(stream: &TcpStream) -> Option<String> {
+pub async fn peek(stream: &TcpStream) -> Option<ParsedHello> {
     // Wait first, so that a silent connection holds no buffer.
     stream.readable().await.ok()?;
     let mut bytes = vec![0; MAX_HELLO_BYTES];
@@ -41,11 +40,11 @@ pub async fn peek(stream: &TcpStream) -> Option<String> {
     while !peeked.get_ref()[peeked.position() as usize..].is_empty() {
         acceptor.read_tls(&mut peeked).ok()?;
     }
-    server_name_of(&acceptor.accept().ok()??).ok()
+    Some(ParsedHello { server_name: server_name_of(&acceptor.accept().ok()??), bytes: Vec::new() })
 }
 
-fn server_name_of(accepted: &Accepted) -> Result<String, HelloError> {
-    accepted.client_hello().server_name().map(str::to_ascii_lowercase).ok_or(HelloError::NoName)
+fn server_name_of(accepted: &Accepted) -> Option<String> {
+    accepted.client_hello().server_name().map(str::to_ascii_lowercase)
 }
 
 /// Reads until the ClientHello is complete. Never writes to the connection.
@@ -66,7 +65,7 @@ pub async fn read(reader: &mut (impl AsyncRead + Unpin)) -> Result<ParsedHello, 
             acceptor.read_tls(&mut new_bytes).map_err(HelloError::Ended)?;
         }
         match acceptor.accept() {
-            Ok(Some(accepted)) => return Ok(ParsedHello { server_name: server_name_of(&accepted)?, bytes }),
+            Ok(Some(accepted)) => return Ok(ParsedHello { server_name: server_name_of(&accepted), bytes }),
             Ok(None) => {}
             Err((error, _alert)) => return Err(HelloError::Invalid(error)),
         }
@@ -93,17 +92,17 @@ pub(crate) mod tests {
         for chunk in [1, 7, sent.len()] {
             let mut reader = tokio_test_reader(&sent, chunk);
             let hello = read(&mut reader).await.unwrap();
-            assert_eq!(hello.server_name, "c1.roadstead.local");
+            assert_eq!(hello.server_name.as_deref(), Some("c1.roadstead.local"));
             assert_eq!(hello.bytes, sent, "in chunks of {chunk}");
         }
     }
 
     #[tokio::test]
-    async fn rejects_non_tls_input() {
+    async fn other_input_has_no_name() {
         for (sent, expected) in [
             (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".to_vec(), "Invalid"),
             (Vec::new(), "Ended"),
-            (client_hello("10.0.0.1"), "NoName"),
+            (client_hello("10.0.0.1"), "Ok(None)"),
             (client_hello("c1.roadstead.local")[..40].to_vec(), "Ended"),
         ] {
             let actual = read(&mut sent.as_slice()).await.map(|hello| hello.server_name);

@@ -2,15 +2,18 @@
 //!
 //! Start at [`Gateway::start`]. For each connection, `connection` reads the ClientHello, looks up its server
 //! name in the routing table and then copies bytes in both directions (`relay`). A cell on the same machine
-//! receives the socket itself and talks to the client directly (`base-handover`). The gateway holds no cluster
-//! keys and never sees plaintext. The routing table comes from the manager and is saved to disk, so routing
+//! receives the socket itself and talks to the client directly (`base-handover`). A connection without a server
+//! name is routed by the IP address that it dialed (`addresses`), or else gets an error (`explain`). The gateway
+//! holds no cluster keys and never sees a cluster's plaintext. The routing table comes from the manager and is saved to disk, so routing
 //! continues while the manager is down. The gateway health-checks the cells itself (`backends`).
 //!
 //! Not here: authentication, HTTP, and anything specific to Kubernetes.
 
+mod addresses;
 mod backends;
 mod connection;
 mod drain;
+mod explain;
 mod hello;
 mod limits;
 mod listen;
@@ -29,14 +32,18 @@ use std::time::Duration;
 
 use base_net::tasks::TaskGroup;
 use fleet_member::FleetLink;
+use fleet_model::fleet::FleetSettings;
 pub use ipnet::IpNet;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use addresses::AddressIndex;
 use backends::BackendHealth;
 pub use connection::RefusalReason;
 use drain::DrainSchedule;
+use explain::RefusalExplainer;
 use limits::ConnectionLimits;
 pub use limits::max_connections_for;
 pub use routes::{RouteError, RouteTable};
@@ -50,6 +57,9 @@ pub struct GatewayConfig {
     /// Listen addresses. The first must exist at startup; later ones may appear afterwards. `[::]` accepts
     /// IPv4 too. An address that a wildcard with the same port covers gets no socket of its own.
     pub listen: Vec<SocketAddr>,
+    /// If `listen` contains 127.0.0.1, also accept connections to the rest of 127.0.0.0/8 on that port. Without
+    /// root, this needs Linux 5.7.
+    pub whole_loopback: bool,
     /// File in which the latest routing table is saved.
     pub state_file: PathBuf,
     /// The networks of the load balancers. Connections from them must start with a PROXY protocol header, and
@@ -79,6 +89,8 @@ pub struct Gateway {
 /// State shared by all connections of a gateway.
 struct GatewayState {
     routes: RouteTable,
+    cluster_addresses: AddressIndex,
+    explainer: RefusalExplainer,
     backends: BackendHealth,
     limits: ConnectionLimits,
     proxy_protocol_from: Vec<IpNet>,
@@ -118,25 +130,32 @@ impl Gateway {
         tasks: &TaskGroup,
     ) -> Result<Gateway, GatewayError> {
         let routes = RouteTable::load(&config.state_file)?;
-        let listeners = listen::bind_all(&config.listen)?;
+        let mut listeners = listen::bind_all(&config.listen)?;
+        if config.whole_loopback {
+            listen::add_whole_loopback(&mut listeners)?;
+        }
+        let settings = link.settings.clone();
         let synced = CancellationToken::new();
         tasks.spawn(routes::follow(link, config.state_file.clone(), routes.clone(), synced.clone()));
         // Prefer the manager's table to the saved one. The saved table may list replicas that a forced recovery
         // has since excluded; until they learn that, they acknowledge writes that are then lost. Clients wait in
         // the backlog in the meantime.
         let _ = tokio::time::timeout(INITIAL_SYNC_TIMEOUT, synced.cancelled()).await;
-        Ok(Gateway::serve(config, listeners, routes, tasks))
+        Ok(Gateway::serve(config, listeners, routes, settings, tasks))
     }
 
     fn serve(
         config: GatewayConfig,
         listeners: Vec<TcpListener>,
         routes: RouteTable,
+        settings: watch::Receiver<FleetSettings>,
         tasks: &TaskGroup,
     ) -> Gateway {
         let backends = BackendHealth::default();
         tasks.spawn(backends::watch(routes.clone(), backends.clone()));
         let state = Arc::new(GatewayState {
+            cluster_addresses: AddressIndex::new(&routes, settings),
+            explainer: RefusalExplainer::new(),
             routes,
             backends,
             limits: ConnectionLimits::new(config.max_connections),

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use nix::errno::Errno;
 use nix::sys::socket::setsockopt;
-use nix::sys::socket::sockopt::{IpFreebind, Ipv6V6Only};
+use nix::sys::socket::sockopt::{IpFreebind, Ipv6V6Only, ReusePort};
 use tokio::net::{TcpListener, TcpSocket};
 
 use crate::GatewayError;
@@ -31,6 +31,33 @@ pub(crate) fn bind_all(addresses: &[SocketAddr]) -> Result<Vec<TcpListener>, Gat
         bound.map_err(|cause| GatewayError::Listen { address, cause })
     };
     without_covered(addresses).into_iter().map(bind_one).collect()
+}
+
+/// If one of `listeners` is bound to 127.0.0.1, adds a listener for all other loopback addresses on its port.
+///
+/// That is one socket for any number of clusters: a wildcard that is restricted to the loopback interface.
+pub(crate) fn add_whole_loopback(listeners: &mut Vec<TcpListener>) -> Result<(), GatewayError> {
+    let mut addresses = listeners.iter().filter_map(|listener| listener.local_addr().ok());
+    let Some(localhost) = addresses.find(|address| address.ip() == Ipv4Addr::LOCALHOST) else {
+        return Ok(());
+    };
+    let wildcard = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), localhost.port());
+    let bind_wildcard = || -> io::Result<TcpListener> {
+        // The wildcard overlaps the other listeners. They allow that only now that they are bound, so that a second
+        // gateway still fails to bind their addresses.
+        for listener in listeners.iter() {
+            setsockopt(listener, ReusePort, &true)?;
+        }
+        let socket = TcpSocket::new_v4()?;
+        socket.set_reuseaddr(true)?;
+        socket.set_reuseport(true)?;
+        socket.bind_device(Some(b"lo"))?;
+        socket.bind(wildcard)?;
+        socket.listen(BACKLOG)
+    };
+    let listener = bind_wildcard().map_err(|cause| GatewayError::Listen { address: wildcard, cause })?;
+    listeners.push(listener);
+    Ok(())
 }
 
 /// Removes duplicates and the addresses that a wildcard covers.
@@ -84,6 +111,14 @@ mod tests {
         ] {
             assert_eq!(without_covered(&parse(configured)), parse(expected), "{configured}");
         }
+    }
+
+    #[tokio::test]
+    async fn whole_loopback_does_not_admit_a_second_gateway() {
+        let mut listeners = bind_all(&parse("127.0.0.1:0")).unwrap();
+        add_whole_loopback(&mut listeners).unwrap();
+        assert_eq!(listeners.len(), 2);
+        assert!(bind_all(&[listeners[0].local_addr().unwrap()]).is_err());
     }
 
     #[tokio::test]

@@ -30,6 +30,7 @@ async fn soon<T>(future: impl Future<Output = T>) -> T {
 fn config(max_connections: usize) -> GatewayConfig {
     GatewayConfig {
         listen: vec![SocketAddr::from(([127, 0, 0, 1], 0))],
+        whole_loopback: false,
         state_file: "/nowhere/routes.json".into(),
         proxy_protocol_from: vec![std::net::IpAddr::from(LOAD_BALANCER).into()],
         max_connections,
@@ -42,7 +43,13 @@ fn gateway(cells: &[SocketAddr], max_connections: usize) -> Gateway {
     routes.replace(HashMap::from([("c1.roadstead.local".to_owned(), cells.to_vec())]));
     let config = config(max_connections);
     let listeners = listen::bind_all(&config.listen).unwrap();
-    Gateway::serve(config, listeners, routes, &TaskGroup::new())
+    Gateway::serve(config, listeners, routes, settings(), &TaskGroup::new())
+}
+
+fn settings() -> watch::Receiver<FleetSettings> {
+    let mut settings = FleetSettings::default();
+    settings.clusters.address_range = Some(fleet_model::AddressRange::LOOPBACK);
+    watch::channel(settings).1
 }
 
 /// Connects from `source` and sends `parts` in one write.
@@ -156,6 +163,42 @@ async fn the_cell_learns_the_client_address() {
         assert_eq!(preamble, Preamble::Tls { client: expected.or(client.local_addr().ok()) });
         expect_bytes(&mut stream, &hello).await;
     }
+}
+
+#[tokio::test]
+async fn connection_without_the_name_of_a_cluster_is_routed_by_its_address() {
+    let mut cell = FakeCell::start().await;
+    let (cluster, other) = (base_ids::ClusterId::generate(), base_ids::ClusterId::generate());
+    let routes = RouteTable::load(Path::new("/nowhere/routes.json")).unwrap();
+    routes.replace([cluster, other].map(|id| (fleet_model::server_name(&id), vec![cell.address])).into());
+    let mut listeners = listen::bind_all(&config(64).listen).unwrap();
+    listen::add_whole_loopback(&mut listeners).unwrap();
+    let gateway = Gateway::serve(config(64), listeners, routes, settings(), &TaskGroup::new());
+    let address = fleet_model::AddressRange::LOOPBACK.address_of(cluster);
+    for (name, by_address) in [
+        (address.to_string(), true),
+        ("kubernetes".to_owned(), true),
+        (fleet_model::server_name(&other), false),
+    ] {
+        let hello = client_hello(&name);
+        let mut sender = TcpStream::connect((address, gateway.addresses()[0].port())).await.unwrap();
+        sender.write_all(&hello).await.unwrap();
+        let client = sender.local_addr().unwrap();
+        let expected = match by_address {
+            true => Preamble::TlsForCluster { client, cluster },
+            false => Preamble::Tls { client: Some(client) },
+        };
+        let (preamble, mut stream) = cell.accept().await;
+        assert_eq!(preamble, expected, "{name}");
+        expect_bytes(&mut stream, &hello).await;
+    }
+}
+
+#[tokio::test]
+async fn client_without_tls_is_told_so() {
+    let gateway = gateway(&[], 64);
+    let mut client = send(&gateway, DIRECT, &[b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".as_slice()]).await;
+    expect_bytes(&mut client, explain::NOT_TLS_RESPONSE).await;
 }
 
 #[tokio::test]

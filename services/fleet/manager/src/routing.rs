@@ -81,6 +81,11 @@ impl RoutePublisher {
         self.table.read().clusters.get(&cluster).map(|route| route.addresses.clone()).unwrap_or_default()
     }
 
+    /// Returns true if any cluster that has a route satisfies `condition`.
+    pub(crate) fn any_cluster(&self, condition: impl Fn(ClusterId) -> bool) -> bool {
+        self.table.read().clusters.keys().copied().any(condition)
+    }
+
     fn subscribe(&self, member: Option<FleetMemberId>) -> Arc<Subscriber> {
         let mut table = self.table.write();
         let unsent = Mutex::new(table.clusters.keys().copied().collect());

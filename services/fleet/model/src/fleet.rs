@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use zeroize::Zeroize;
 
-use crate::HostPort;
 use crate::version::BuildVersion;
+use crate::{AddressRange, HostPort};
 
 /// The role of a process in a fleet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
@@ -156,6 +156,9 @@ pub struct ClusterSettings {
     /// Clusters live at `https://<id>.<domain>:<port>`. If `None`, clients connect to a gateway's IP address
     /// and send a name under [`crate::CLUSTER_DOMAIN`].
     pub endpoint: Option<HostPort>,
+    /// If set, each cluster also has an address in this range, at which clients need no TLS server name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address_range: Option<AddressRange>,
     /// Replicas of a cluster that does not request a number. If `None`, three where the fleet allows it.
     pub default_replicas: Option<u8>,
     /// Time for which a deleted cluster can be brought back. If `None`, seven days.

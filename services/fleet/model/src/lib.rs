@@ -6,6 +6,7 @@
 //! Not here: SQL, HTTP and gRPC.
 
 mod activity;
+mod address_range;
 pub mod backup;
 mod cluster;
 mod create_request;
@@ -30,6 +31,7 @@ pub mod usage;
 pub mod version;
 
 pub use activity::{ActivityState, Hibernation};
+pub use address_range::AddressRange;
 pub use cluster::{
     AccessRepair, Cluster, ClusterState, CreateCluster, CreateJoinToken, CreateKubeconfig, JoinToken,
     JoinTokenInfo, Kubeconfig, NodeBinary, Receipt, ReceiptResource, RecoverCluster, Retention,
@@ -59,7 +61,7 @@ use utoipa::ToSchema;
 /// The Kubernetes version of clusters that do not request one.
 pub const DEFAULT_VERSION: &str = "v1.36.0";
 
-/// The domain of clusters' TLS server names. Clients never resolve it: kubeconfigs contain the gateway's
+/// The domain of clusters' TLS server names. Clients never resolve it: kubeconfigs contain an IP
 /// address and set `tls-server-name`, because names under `localhost` do not resolve everywhere.
 pub const CLUSTER_DOMAIN: &str = "roadstead.local";
 

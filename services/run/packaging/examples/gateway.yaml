@@ -18,6 +18,8 @@ dataDir: /var/lib/roadstead-gateway
 # The addresses to which the clients of all clusters connect. Use "[::]:443" for both IPv6 and IPv4.
 # Default: [0.0.0.0:443].
 listen: [0.0.0.0:443]
+# If listen contains 127.0.0.1, accept connections to all of 127.0.0.0/8 on that port, for a loopback clusters.addressRange.
+wholeLoopback: false
 
 # Serves /metrics, /livez and /readyz over HTTP without authentication. Keep it on a private network.
 admin:

@@ -71,6 +71,8 @@ clusters:
   port: 443
   # Instead of domain, for a fleet without DNS: IP:PORT of the gateways. Kubeconfigs contain the first one.
   #gatewayAddresses: [203.0.113.10:443]
+  # A network that is routed to the gateways. Each cluster gets an address in it, for clients that send no TLS server name.
+  #addressRange: 10.200.0.0/16
   # Replicas of a cluster that does not request a number: 1, 3 or 5. Default: 3 where the fleet allows it.
   defaultReplicas: 3
   # The time for which a deleted cluster can be brought back. Default: 7d.

@@ -40,6 +40,9 @@ pub struct HibernationStub {
     /// The names that were requested for the certificate. Empty in a stub that predates this field.
     #[serde(default)]
     dns_names: Vec<String>,
+    /// The same for IP addresses.
+    #[serde(default)]
+    ip_addresses: Vec<IpAddr>,
     ca_pem: String,
     front_proxy_ca_pem: String,
     verifier: CredentialVerifier,
@@ -58,7 +61,8 @@ impl ControlPlane {
     ) -> Result<HibernationStub, StartError> {
         const TEXT: &str = "text/plain; charset=utf-8";
         const JSON: &str = "application/json";
-        let CertificateAndKey { cert_pem, key_pem } = serving_identity(&self.pki, dns_names, ip_addresses)?;
+        let CertificateAndKey { cert_pem, key_pem } =
+            serving_identity(&self.pki, dns_names, ip_addresses.clone())?;
         let anonymous = UserInfo {
             name: "system:anonymous".to_owned(),
             groups: vec![UserInfo::UNAUTHENTICATED.to_owned()],
@@ -84,6 +88,7 @@ impl ControlPlane {
             cert_pem,
             key_pem,
             dns_names: dns_names.to_vec(),
+            ip_addresses,
             ca_pem: self.pki.ca_pem().to_owned(),
             front_proxy_ca_pem: self.pki.front_proxy_ca().cert_pem().to_owned(),
             verifier: CredentialVerifier::new(&self.pki, self.registry.group().space(), self.clock.now()),
@@ -117,6 +122,11 @@ impl HibernationStub {
     /// Returns true if the stub was built with `name` among its `dns_names`.
     pub fn has_dns_name(&self, name: &str) -> bool {
         self.dns_names.iter().any(|dns_name| dns_name == name)
+    }
+
+    /// Returns true if the stub was built with `address` among its `ip_addresses`.
+    pub fn has_ip_address(&self, address: IpAddr) -> bool {
+        self.ip_addresses.contains(&address)
     }
 
     /// Returns the CA certificate that the cluster's clients trust.

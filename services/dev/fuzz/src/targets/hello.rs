@@ -18,6 +18,6 @@ pub(super) fn seeds() -> [Vec<u8>; 1] {
 pub(super) fn run(data: &[u8]) {
     if let Ok(hello) = block_on(hello::read(&mut &*data)) {
         assert!(data.starts_with(&hello.bytes));
-        assert!(!hello.server_name.is_empty());
+        assert_ne!(hello.server_name.as_deref(), Some(""));
     }
 }

@@ -42,16 +42,20 @@ pub(crate) struct ConnectedClient {
 }
 
 /// Returns the TLS configuration for a handshake with the cluster, or `None` if this cell does not serve it.
+/// `by_address` is true if the client verifies the cluster's own IP address.
 pub(crate) async fn tls_config_for_cluster(
     shared: &Arc<CellState>,
     id: ClusterId,
+    by_address: bool,
 ) -> Option<(Arc<rustls::ServerConfig>, ClusterFrontend)> {
     let state = shared.replicas.state(id);
     let hosted = match state.hibernated() {
         None => state.open()?.clone(),
         Some(hibernated_cluster) => {
             let has_current_name = |loaded: &Arc<LoadedStub>| {
+                let dialed = shared.domain.ip_address(id).filter(|_| by_address);
                 shared.domain.address(id).is_none_or(|address| loaded.stub.has_dns_name(address.host()))
+                    && dialed.is_none_or(|address| loaded.stub.has_ip_address(address))
             };
             match shared.load_stub(id, hibernated_cluster).await.filter(has_current_name) {
                 Some(loaded) => return Some((loaded.tls.clone(), hibernated_cluster.frontend.clone())),

@@ -85,7 +85,9 @@ pub(super) async fn kubeconfig(
         async move { cell.issue_credential(request).await }
     })
     .await?;
-    let kubeconfig = render_kubeconfig(&cluster, state.config.gateway_addresses.first(), &issued);
+    let gateway = state.config.gateway_addresses.first();
+    let address = gateway.map(|gateway| names::address_for_client(&state, cluster.id, *gateway));
+    let kubeconfig = render_kubeconfig(&cluster, address.as_ref(), &issued);
     Ok(Json(Kubeconfig { kubeconfig, expires_at }))
 }
 
@@ -231,7 +233,8 @@ pub(super) async fn create(
         )));
     }
     let cluster = names::with_endpoint(&state, cluster);
-    let (server, name) = server_and_tls_name(&cluster, gateway);
+    let address = gateway.map(|gateway| names::address_for_client(&state, cluster.id, *gateway));
+    let (server, name) = server_and_tls_name(&cluster, address.as_ref());
     let name_flag = name.map(|name| format!(" --tls-server-name {name}")).unwrap_or_default();
     let command = format!(
         "roadstead node join --server {server}{name_flag} --token {} --discovery-token-ca-cert-hash {}",
@@ -330,8 +333,8 @@ async fn verify_join_token(
     outcome.map_err(|_| reason)
 }
 
-/// Returns the URL to which a client connects. Without a domain, that is the address of `gateway`, and the
-/// client also needs the returned TLS server name.
+/// Returns the URL to which a client connects. Without a domain, that is the address `gateway`, with the
+/// returned TLS server name. A client needs that name unless the address is the cluster's own.
 fn server_and_tls_name<'a>(cluster: &'a Cluster, gateway: Option<&SocketAddr>) -> (String, Option<&'a str>) {
     match &cluster.endpoint {
         Some(url) => (url.clone(), None),
@@ -349,7 +352,8 @@ fn render_kubeconfig(
 ) -> String {
     use base64::Engine;
     let encode = |pem: &str| base64::engine::general_purpose::STANDARD.encode(pem);
-    let name = format!("{}-{}", cluster.organization, cluster.name);
+    // Neither part can contain an underscore, so merged kubeconfigs never share a name.
+    let name = format!("{}_{}", cluster.organization, cluster.name);
     let (server, tls_name) = server_and_tls_name(cluster, gateway);
     let tls_line = tls_name.map(|tls_name| format!("    tls-server-name: {tls_name}\n")).unwrap_or_default();
     format!(
@@ -381,6 +385,7 @@ mod tests {
             let (cluster, gateway) =
                 (serde_json::from_value(cluster).unwrap(), ([192, 0, 2, 7], 6443).into());
             let actual = render_kubeconfig(&cluster, Some(&gateway), &Default::default());
+            assert_eq!(actual.matches(": acme_web\n").count(), 6, "{actual}");
             assert!(
                 actual.contains(&format!("  cluster:\n    {expected}    certificate-authority-data:")),
                 "{actual}"

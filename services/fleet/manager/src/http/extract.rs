@@ -1,6 +1,7 @@
 //! Extractors for query parameters and for the ID of a new resource.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{FromRequestParts, Query};
@@ -11,6 +12,7 @@ use uuid::Uuid;
 
 use super::ApiResult;
 use crate::problem::ApiError;
+use crate::{ManagerState, names};
 
 /// Default and maximum number of items per page.
 const DEFAULT_PAGE_SIZE: i64 = 100;
@@ -29,14 +31,14 @@ pub(crate) struct NewId {
     pub(crate) is_retry: bool,
 }
 
-impl<S: Send + Sync> FromRequestParts<S> for NewId {
+impl FromRequestParts<Arc<ManagerState>> for NewId {
     type Rejection = Infallible;
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<NewId, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, state: &Arc<ManagerState>) -> Result<NewId, Infallible> {
         Ok(parts
             .extensions
             .get::<NewId>()
             .copied()
-            .unwrap_or_else(|| NewId { id: Uuid::now_v7(), is_retry: false }))
+            .unwrap_or_else(|| NewId { id: names::new_id(state), is_retry: false }))
     }
 }
 

@@ -147,6 +147,7 @@ impl TestFleet {
             fleet_pki::test_identity(&self.ca, FleetRole::Gateway, FleetMemberId::generate()).unwrap();
         let managers = managers.iter().map(|address| (*address).into()).collect();
         let config = GatewayConfig {
+            whole_loopback: false,
             listen: vec![([127, 0, 0, 1], 0).into()],
             state_file: self.dir.path().join(FleetMemberId::generate().to_string()),
             proxy_protocol_from: Vec::new(),

@@ -9,8 +9,8 @@ use base_files::{ensure_private_dir, read_text, write_private};
 use base_ids::{FleetMemberId, Slug};
 use base_object_store::OpenError;
 use fleet_manager::{DatabaseUrl, HttpsConfig, ManagerConfig};
-use fleet_model::HostPort;
 use fleet_model::fleet::{BackupSettings, ClusterSettings, FleetRole};
+use fleet_model::{AddressRange, HostPort};
 use fleet_pki::FleetKey;
 use serde::{Deserialize, Serialize};
 
@@ -83,6 +83,7 @@ pub struct ClustersSection {
     pub domain: Option<String>,
     pub port: Option<u16>,
     pub gateway_addresses: Vec<SocketAddr>,
+    pub address_range: Option<AddressRange>,
     pub default_replicas: Option<u8>,
     pub deletion_retention: Option<TimeSpan>,
     pub dedicated_cells_per_organization: Option<u32>,
@@ -313,6 +314,7 @@ impl ManagerFile {
             gateway_addresses: clusters.gateway_addresses.clone(),
             clusters: ClusterSettings {
                 endpoint: endpoint.transpose()?,
+                address_range: clusters.address_range,
                 default_replicas: clusters.default_replicas,
                 deletion_retention_seconds: clusters.deletion_retention.map(|time| time.seconds),
                 dedicated_cells_per_organization: clusters.dedicated_cells_per_organization,

@@ -294,6 +294,7 @@ pub struct GatewayFile {
     pub host: Option<String>,
     pub data_dir: Option<PathBuf>,
     pub listen: Vec<SocketAddr>,
+    pub whole_loopback: bool,
     pub admin: PortSection,
     pub proxy_protocol: ProxyProtocolSection,
     pub drain_delay: TimeSpan,
@@ -308,6 +309,7 @@ impl Default for GatewayFile {
             host: None,
             data_dir: None,
             listen: vec![SocketAddr::from(([0; 4], 443))],
+            whole_loopback: false,
             admin: PortSection::default(),
             proxy_protocol: ProxyProtocolSection::default(),
             // Two failed health checks at a two-second interval.

@@ -149,6 +149,7 @@ pub async fn run_gateway(args: &RunArgs) -> Result<()> {
     let (mut process, member) = start_process(args, &mut settings).await?;
     let config = GatewayConfig {
         listen: file.listen,
+        whole_loopback: file.whole_loopback,
         state_file: settings.data_dir.join("routes.json"),
         proxy_protocol_from: file.proxy_protocol.from.iter().map(|cidr| cidr.0).collect(),
         max_connections: fleet_gateway::max_connections_for(process.file_limit),

@@ -82,6 +82,7 @@ pub(super) async fn start(
     };
     file.api.listen = Some(options.manager);
     file.clusters.gateway_addresses = gateways;
+    file.clusters.address_range = super::address_range(options);
     file.clusters.default_replicas = previous.clusters.default_replicas;
     file.clusters.deletion_retention = previous.clusters.deletion_retention;
     file.clusters.dedicated_cells_per_organization = previous.clusters.dedicated_cells_per_organization;

@@ -192,6 +192,7 @@ impl MemberLauncher<'_> {
             name: Some(name.clone()),
             data_dir: Some(dir.clone()),
             listen,
+            whole_loopback: true,
             admin: PortSection::listening_on(ANY_LOCAL_PORT),
             // There is no other gateway to which clients could move.
             drain_delay: TimeSpan { seconds: 0 },

@@ -23,7 +23,7 @@ use base_net::tasks::TaskGroup;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use fleet_client::{ClientError, ManagerClient};
-use fleet_model::{Cluster, ClusterState, CreateCluster};
+use fleet_model::{AddressRange, Cluster, ClusterState, CreateCluster};
 
 use crate::cli::{DEFAULT_OPERATOR_EMAIL, UpArgs};
 use crate::client::output::print_stderr;
@@ -221,6 +221,12 @@ fn gateway_address(options: &UpArgs) -> SocketAddr {
     SocketAddr::new(ip, options.gateway.port())
 }
 
+/// Returns the range of the clusters' own addresses. The gateway accepts them only if it listens on 127.0.0.1 or on
+/// a wildcard.
+fn address_range(options: &UpArgs) -> Option<AddressRange> {
+    (gateway_address(options).ip() == ANY_LOCAL_PORT.ip()).then_some(AddressRange::LOOPBACK)
+}
+
 fn demo_name() -> Result<Slug> {
     Ok("demo".parse()?)
 }
@@ -293,8 +299,11 @@ async fn demo_kubeconfig(
     cluster: &Cluster,
 ) -> Result<PathBuf> {
     let path = layout.demo_kubeconfig();
-    let is_usable = read_text(&path)?
-        .is_some_and(|text| is_current(&text, gateway_address(options), &cluster.server_name));
+    let mut server = gateway_address(options);
+    if let Some(range) = address_range(options) {
+        server.set_ip(range.address_of(cluster.id));
+    }
+    let is_usable = read_text(&path)?.is_some_and(|text| is_current(&text, server, &cluster.server_name));
     if !is_usable {
         let issued = client.kubeconfig(&cluster.organization, &cluster.name).await?.kubeconfig;
         write_private(&path, issued.as_bytes())?;
@@ -305,9 +314,9 @@ async fn demo_kubeconfig(
 /// A kubeconfig that expires within this time is replaced at startup.
 const KUBECONFIG_MIN_VALIDITY: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Returns true if `kubeconfig` points to this cluster and gateway, and its certificate is not about to
+/// Returns true if `kubeconfig` points to this cluster at `server`, and its certificate is not about to
 /// expire.
-fn is_current(kubeconfig: &str, gateway: SocketAddr, server_name: &str) -> bool {
+fn is_current(kubeconfig: &str, server: SocketAddr, server_name: &str) -> bool {
     let Ok(parsed) = serde_yaml::from_str::<serde_yaml::Value>(kubeconfig) else { return false };
     let cluster = &parsed["clusters"][0]["cluster"];
     let certificate = parsed["users"][0]["user"]["client-certificate-data"].as_str().unwrap_or_default();
@@ -316,7 +325,7 @@ fn is_current(kubeconfig: &str, gateway: SocketAddr, server_name: &str) -> bool 
         .ok()
         .and_then(|pem| base_net::pki::expires_at(&String::from_utf8_lossy(&pem)))
         .and_then(|expiry| expiry.duration_since(SystemTime::now()).ok());
-    cluster["server"].as_str() == Some(&format!("https://{gateway}"))
+    cluster["server"].as_str() == Some(&format!("https://{server}"))
         && cluster["tls-server-name"].as_str() == Some(server_name)
         && remaining.is_some_and(|remaining| remaining > KUBECONFIG_MIN_VALIDITY)
 }
