@@ -98,6 +98,8 @@ pub struct PodSettings {
     /// other pulls.
     pub max_parallel_image_pulls: NonZeroUsize,
     pub swap_behavior: SwapBehavior,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub crash_loop_back_off: Option<CrashLoopSettings>,
     /// A CredentialProviderConfig file, or a directory of them (KEP-2133). Upstream has flags for this and
     /// the next field.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -105,6 +107,23 @@ pub struct PodSettings {
     /// The directory of the credential provider executables.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_credential_provider_bin_dir: Option<PathBuf>,
+}
+
+/// Shortens the delay before a failed container restarts (KEP-5593).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct CrashLoopSettings {
+    /// The longest delay, from one second to the default of five minutes.
+    pub max_container_restart_period: jiff::SignedDuration,
+}
+
+impl PodSettings {
+    pub(crate) fn validate(&self) -> Result<(), &'static str> {
+        match self.crash_loop_back_off.map(|settings| settings.max_container_restart_period.as_millis()) {
+            None | Some(1000..=300_000) => Ok(()),
+            Some(_) => Err("crashLoopBackOff.maxContainerRestartPeriod must be between 1s and 300s"),
+        }
+    }
 }
 
 /// Controls the use of swap by pods.
@@ -126,6 +145,7 @@ impl Default for PodSettings {
             pod_pids_limit: None,
             max_parallel_image_pulls: const { NonZeroUsize::new(4).unwrap() },
             swap_behavior: SwapBehavior::NoSwap,
+            crash_loop_back_off: None,
             image_credential_provider_config: None,
             image_credential_provider_bin_dir: None,
         }

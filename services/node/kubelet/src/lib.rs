@@ -55,7 +55,8 @@ use node_volumes::VolumeManager;
 use tokio::sync::{Semaphore, watch};
 
 pub use config::{
-    KUBELET_VERSION, KubeletConfig, NodeCapacity, PodAddressHook, PodSettings, ServingConfig, SwapBehavior,
+    CrashLoopSettings, KUBELET_VERSION, KubeletConfig, NodeCapacity, PodAddressHook, PodSettings,
+    ServingConfig, SwapBehavior,
 };
 pub use lenient::WithoutConditions;
 pub use machine::MachineConfig;
@@ -77,7 +78,7 @@ pub enum KubeletError {
         #[source]
         cause: CriError,
     },
-    #[error("invalid machine settings: {0}")]
+    #[error("invalid kubelet settings: {0}")]
     Settings(&'static str),
     #[error("{0:#}")]
     Hardware(anyhow::Error),
@@ -109,7 +110,7 @@ impl Kubelet {
     /// Fails if the settings are invalid, or if the root directory, runtime, cgroups, checkpoints or listen
     /// address cannot be used.
     pub async fn run(config: KubeletConfig, tasks: &TaskGroup) -> Result<Kubelet, KubeletError> {
-        config.machine.validate().map_err(KubeletError::Settings)?;
+        config.machine.validate().and(config.pods.validate()).map_err(KubeletError::Settings)?;
         let credential_providers = images::providers::load(&config.root_dir, &config.pods)
             .map_err(KubeletError::CredentialProviders)?;
         let logs = config.root_dir.join("logs/pods");

@@ -45,6 +45,12 @@ impl RetryBackoff {
         RetryBackoff { policy, last: None }
     }
 
+    /// Returns this backoff with no delay longer than `max`.
+    pub fn limited_to(mut self, max: SignedDuration) -> RetryBackoff {
+        (self.policy.initial, self.policy.max) = (self.policy.initial.min(max), max);
+        self
+    }
+
     /// Returns the time to wait until after a failure at `failed_at`, or `None` to retry immediately.
     pub fn wait_until(&self, failed_at: Timestamp, now: Timestamp) -> Option<Timestamp> {
         let (delay, last_failed_at) = self.last?;
@@ -76,6 +82,17 @@ impl RetryBackoff {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_limit_also_shortens_the_first_delay() {
+        for (max_s, expected) in [(3, [3, 3, 3]), (25, [10, 20, 25])] {
+            let mut backoff = RetryBackoff::default().limited_to(SignedDuration::from_secs(max_s));
+            for expected_s in expected {
+                backoff = backoff.after_failure(Timestamp::UNIX_EPOCH);
+                assert_eq!(backoff.delay().as_secs(), expected_s, "{max_s}");
+            }
+        }
+    }
 
     #[test]
     fn delay_doubles_up_to_five_minutes_and_resets() {

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
+use super::backoff::RetryBackoff;
 use super::execute::{container_field_path, execute};
 use super::observed::{ExitedCache, ObservedPod, observe};
 use super::plan::{self, PodSyncAction, PodSyncPlan};
@@ -111,6 +112,10 @@ impl PodWorker {
             snapshot: snapshot_rx,
             state: Arc::default(),
         };
+        if let Some(settings) = kubelet.config.pods.crash_loop_back_off {
+            handle.state.lock().initial_restart_backoff =
+                RetryBackoff::default().limited_to(settings.max_container_restart_period);
+        }
         let allocation = ResourceAllocation::reported(&pod);
         // Restore its allocation immediately, so that a new pod cannot take its resources.
         if pod.is_acknowledged() && !pod.is_terminal() {

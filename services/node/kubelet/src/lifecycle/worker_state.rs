@@ -23,6 +23,8 @@ const CLOCK_JUMP_THRESHOLD: SignedDuration = SignedDuration::from_secs(5);
 pub struct WorkerState {
     /// Restart backoffs, by container name.
     pub restarts: BTreeMap<String, RetryBackoff>,
+    /// The restart backoff of a container that has not failed yet.
+    pub initial_restart_backoff: RetryBackoff,
     /// State of image pulls, by container name.
     pub images: BTreeMap<String, ImageState>,
     /// Starts that failed, by container name.
@@ -75,7 +77,7 @@ impl WorkerState {
         self.images.remove(&container.name);
         self.applied_resources.insert(id.to_owned(), container.resources.clone().unwrap_or_default());
         if let Some(failed_at) = previous_exit_at {
-            let backoff = self.restarts.entry(container.name.clone()).or_default();
+            let backoff = self.restarts.entry(container.name.clone()).or_insert(self.initial_restart_backoff);
             *backoff = backoff.after_failure(failed_at);
         }
     }

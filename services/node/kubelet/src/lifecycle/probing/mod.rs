@@ -109,7 +109,8 @@ impl ProbeTarget {
 /// The reason a probe did not succeed. Uses upstream's wording where clients are known to depend on it.
 enum ProbeError {
     Failed(String),
-    /// The runtime is unreachable or could not run the command, or a response did not end. The container's health is unknown.
+    /// The runtime is unreachable or could not run the command, or a response did not end. The container's
+    /// health is unknown.
     Unknown(String),
 }
 
