@@ -53,7 +53,7 @@ pub struct ClusterZone {
     entries: HashMap<ServiceKey, ServiceRecords>,
     /// Number of Services per namespace. A namespace exists in DNS only while it has a Service.
     namespaces: HashMap<String, usize>,
-    reverse: HashMap<IpAddr, BTreeSet<String>>,
+    reverse: HashMap<IpAddr, BTreeSet<ReverseName>>,
     serial: u32,
 }
 
@@ -86,7 +86,16 @@ struct ServiceRecords {
     /// Each port with the host labels of its SRV targets. An empty list means the Service itself.
     srv_ports: Vec<(NamedPort, Vec<String>)>,
     alias: Option<String>,
-    reverse: Vec<(IpAddr, String)>,
+    reverse: Vec<(IpAddr, ReverseName)>,
+}
+
+/// A name of an address, relative to the cluster domain. Fallback names sort last.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct ReverseName {
+    /// True for an endpoint of an ordinary Service. Such a name is returned only if the address has no other,
+    /// because StatefulSet pods look up their own name and must get that of their headless Service.
+    is_fallback: bool,
+    name: String,
 }
 
 impl ClusterZone {
@@ -201,7 +210,13 @@ impl ClusterZone {
                 }
                 _ => LookupResult::NoData,
             },
-            ["svc" | "pod"] | [_, "pod"] => LookupResult::NoData,
+            // The name server that the NS and SOA records refer to.
+            ["ns", "dns"] => {
+                let service = self.entries.get(&("kube-system".to_owned(), "kube-dns".to_owned()));
+                let addresses = service.into_iter().flat_map(|entry| entry.addresses.iter().copied());
+                address_records(query_name, addresses, record_type)
+            }
+            ["svc" | "pod" | "dns"] | [_, "pod"] => LookupResult::NoData,
             [namespace, "svc"] => self.negative_result(self.namespaces.contains_key(*namespace)),
             [dashed, _namespace, "pod"] => match parse_dashed_label(dashed) {
                 Some(address) => address_records(query_name, [address], record_type),
@@ -336,10 +351,14 @@ impl ClusterZone {
 
     fn lookup_reverse(&self, query_name: &Name, address: IpAddr, record_type: RecordType) -> LookupResult {
         match self.reverse.get(&address) {
-            Some(names) if record_type == RecordType::PTR => records_result(
-                query_name,
-                names.iter().map(|relative_name| RData::PTR(PTR(self.qualified_name(relative_name)))),
-            ),
+            Some(names) if record_type == RecordType::PTR => {
+                let only_fallbacks = names.first().is_some_and(|first| first.is_fallback);
+                let best = names.iter().take_while(|entry| entry.is_fallback == only_fallbacks);
+                records_result(
+                    query_name,
+                    best.map(|entry| RData::PTR(PTR(self.qualified_name(&entry.name)))),
+                )
+            }
             Some(_) => LookupResult::NoData,
             None if self.ranges.iter().any(|range| range.contains(address)) => LookupResult::NoSuchName,
             None => LookupResult::NotAuthoritative,
@@ -405,11 +424,8 @@ impl ServiceRecords {
             for (host, address) in &slice.endpoints {
                 endpoints.insert(*address);
                 entry.hosts.entry(host.clone()).or_default().insert(*address);
-                // Only headless Services get PTR records for their endpoints. StatefulSet pods look up their
-                // own name, and must not get that of an ordinary Service.
-                if headless {
-                    entry.reverse.push((*address, format!("{host}.{path}")));
-                }
+                let name = ReverseName { is_fallback: !headless, name: format!("{host}.{path}") };
+                entry.reverse.push((*address, name));
                 for port in &slice.ports {
                     hosts_by_port.entry(port.clone()).or_default().insert(host.clone());
                 }
@@ -422,7 +438,8 @@ impl ServiceRecords {
         } else {
             entry.addresses = service.cluster_ips.clone();
             entry.srv_ports = service.ports.iter().map(|port| (port.clone(), Vec::new())).collect();
-            entry.reverse.extend(service.cluster_ips.iter().map(|address| (*address, path.clone())));
+            let name = ReverseName { is_fallback: false, name: path };
+            entry.reverse.extend(service.cluster_ips.iter().map(|address| (*address, name.clone())));
         }
         entry
     }
@@ -525,12 +542,12 @@ fn absolute_name(text: &str) -> Name {
     parsed
 }
 
+/// Returns the label of an endpoint without a host name, such as `10-244-0-4` or `fd00--4`.
 fn to_dashed_label(address: IpAddr) -> String {
-    match address {
-        IpAddr::V4(address) => address.to_string().replace('.', "-"),
-        // Use the uncompressed form, because a label cannot start or end with a dash.
-        IpAddr::V6(address) => address.segments().map(|segment| format!("{segment:x}")).join("-"),
-    }
+    let label = address.to_string().replace(['.', ':'], "-");
+    // A label cannot start or end with a dash.
+    let zero_if = |has_dash: bool| if has_dash { "0" } else { "" };
+    format!("{}{label}{}", zero_if(label.starts_with('-')), zero_if(label.ends_with('-')))
 }
 
 fn parse_dashed_label(label: &str) -> Option<IpAddr> {

@@ -37,7 +37,10 @@ fn add_test_records(dns: &DnsServer) {
         "inside",
         json!({"type": "ExternalName", "externalName": "web.shop.svc.cluster.local"}),
     ));
-    dns.update_slice(&slice("web", json!([{"addresses": ["10.244.1.9"]}])));
+    dns.update_slice(&slice("web", json!([{"addresses": ["10.244.1.9"]}, {"addresses": ["10.244.1.2"]}])));
+    dns.update_slice(&slice("dual", json!([{"addresses": ["fd00:1::4"]}, {"addresses": ["fd00:2::"]}])));
+    let mut kube_dns = service("kube-dns", json!({"clusterIP": "10.96.0.10"}));
+    kube_dns.metadata.namespace = Some("kube-system".to_owned());
     let db = json!([
         {"addresses": ["10.244.1.2"], "hostname": "db-0"},
         {"addresses": ["10.244.1.3"]},
@@ -46,7 +49,8 @@ fn add_test_records(dns: &DnsServer) {
     dns.update_slice(&slice("db", db));
     let keys = |names: &[&str]| names.iter().map(|name| ("shop".to_owned(), (*name).to_owned())).collect();
     dns.services_synced(&keys(&["web", "dual", "db", "idle", "out", "inside"]));
-    dns.slices_synced(&keys(&["web-1", "db-1"]));
+    dns.slices_synced(&keys(&["web-1", "db-1", "dual-1"]));
+    dns.update_service(&kube_dns);
 }
 
 /// Starts a server on loopback with the given upstream resolvers.
@@ -132,6 +136,8 @@ async fn responses_follow_the_specification() {
         ("_http._udp.web.shop.svc.cluster.local.", SRV, "NXDOMAIN"),
         ("_https._tcp.web.shop.svc.cluster.local.", SRV, "NXDOMAIN"),
         ("10-244-1-9.web.shop.svc.cluster.local.", A, "NOERROR | 10.244.1.9"),
+        ("fd00-1--4.dual.shop.svc.cluster.local.", AAAA, "NOERROR | fd00:1::4"),
+        ("fd00-2--0.dual.shop.svc.cluster.local.", AAAA, "NOERROR | fd00:2::"),
         // Headless.
         ("db.shop.svc.cluster.local.", A, "NOERROR | 10.244.1.2 | 10.244.1.3"),
         ("db-0.db.shop.svc.cluster.local.", A, "NOERROR | 10.244.1.2"),
@@ -155,6 +161,7 @@ async fn responses_follow_the_specification() {
         ("svc.cluster.local.", A, "NOERROR"),
         ("cluster.local.", A, "NOERROR"),
         ("cluster.local.", NS, "NOERROR | ns.dns.cluster.local."),
+        ("ns.dns.cluster.local.", A, "NOERROR | 10.96.0.10"),
         ("dns-version.cluster.local.", TXT, "NOERROR | 1.1.0"),
         // Pods.
         ("10-244-7-7.shop.pod.cluster.local.", A, "NOERROR | 10.244.7.7"),
@@ -168,7 +175,8 @@ async fn responses_follow_the_specification() {
         ("5.0.96.10.in-addr.arpa.", PTR, "NOERROR | web.shop.svc.cluster.local."),
         ("2.1.244.10.in-addr.arpa.", PTR, "NOERROR | db-0.db.shop.svc.cluster.local."),
         ("2.1.244.10.in-addr.arpa.", A, "NOERROR"),
-        ("9.1.244.10.in-addr.arpa.", PTR, "NXDOMAIN"),
+        ("9.1.244.10.in-addr.arpa.", PTR, "NOERROR | 10-244-1-9.web.shop.svc.cluster.local."),
+        ("4.1.244.10.in-addr.arpa.", PTR, "NXDOMAIN"),
         ("200.0.96.10.in-addr.arpa.", PTR, "NXDOMAIN"),
         (
             "6.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa.",

@@ -19,6 +19,15 @@ const FEATURES: [(&str, &str); 7] = [
     ("CONFIG_NFT_REJECT_INET", "add rule inet probe rules reject"),
 ];
 
+/// The two timeouts, in seconds, are kube-proxy's: a half-closed connection must outlive the kernel's default
+/// of one minute. Without `be_liberal`, a packet outside the TCP window is not translated back, and its
+/// receiver resets the connection.
+const CONNTRACK_SETTINGS: [(&str, &str); 3] = [
+    ("nf_conntrack_tcp_timeout_established", "86400"),
+    ("nf_conntrack_tcp_timeout_close_wait", "3600"),
+    ("nf_conntrack_tcp_be_liberal", "1"),
+];
+
 #[derive(Debug, thiserror::Error)]
 pub enum NodeNetworkError {
     #[error("failed to {operation}")]
@@ -93,7 +102,14 @@ pub async fn prepare() -> Result<(), NodeNetworkError> {
     for (key, value) in [("net/ipv4/ip_forward", "1"), ("net/ipv4/conf/all/rp_filter", "2")] {
         std::fs::write(format!("/proc/sys/{key}"), value).map_err(system_error(format!("set {key}")))?;
     }
-    require_features(&FEATURES).await
+    require_features(&FEATURES).await?;
+    // These files exist only now that the check has loaded connection tracking. A node works without them.
+    for (key, value) in CONNTRACK_SETTINGS {
+        if let Err(error) = std::fs::write(format!("/proc/sys/net/netfilter/{key}"), value) {
+            tracing::warn!(key, error = %base_error::chain(&error), "failed to configure connection tracking");
+        }
+    }
+    Ok(())
 }
 
 /// Checks all features with one command. If that fails, adds them one at a time to find the first missing

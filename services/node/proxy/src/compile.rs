@@ -34,6 +34,8 @@ pub struct ProxyNodeConfig {
     pub zone: Option<String>,
     /// The port on which load balancers check the health of this node. kube-proxy uses 10256.
     pub healthz_port: Option<u16>,
+    /// The port on the loopback address that serves `/proxyMode`. kube-proxy uses 10249.
+    pub status_port: Option<u16>,
 }
 
 /// A Service address that this node serves itself, regardless of the Service's endpoints.

@@ -3,13 +3,15 @@
 //! A Service with `externalTrafficPolicy: Local` has a `healthCheckNodePort`. Any request to that port gets
 //! the same response as from kube-proxy: 200 with the number of endpoints on this node, or 503 if there are
 //! none. The body has upstream's fields (`pkg/proxy/healthcheck`), because some load balancers read them.
-//! Load balancers of all other Services request `/healthz` on one port per node.
+//! Load balancers of all other Services request `/healthz` on one port per node. Tools on the node ask
+//! for `/proxyMode` on a third port, to learn where the rules are.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_clock::{SystemClock, Timestamp};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
@@ -25,8 +27,18 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The status that a health check port reports.
 #[derive(Debug, Clone)]
 pub(crate) enum HealthStatus {
-    Service { service: ServiceKey, endpoints: usize, healthy: bool },
-    Node { healthy: bool, eligible: bool },
+    Service {
+        service: ServiceKey,
+        endpoints: usize,
+        healthy: bool,
+    },
+    Node {
+        healthy: bool,
+        eligible: bool,
+        last_updated: Timestamp,
+    },
+    /// Served only on the loopback address.
+    ProxyMode,
 }
 
 /// The open health check ports. Each listener runs until its sender is dropped.
@@ -52,7 +64,13 @@ impl HealthServers {
             // IPv6.
             let wildcard_addresses: [SocketAddr; 2] =
                 [(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()];
-            match TcpListener::bind(&wildcard_addresses[..]).await {
+            let loopback = [SocketAddr::from((Ipv4Addr::LOCALHOST, port))];
+            let addresses = if matches!(health, HealthStatus::ProxyMode) {
+                &loopback[..]
+            } else {
+                &wildcard_addresses[..]
+            };
+            match TcpListener::bind(addresses).await {
                 Ok(listener) => {
                     let (sender, health) = watch::channel(health);
                     tokio::spawn(serve(listener, health));
@@ -122,9 +140,23 @@ fn render_response(health: &HealthStatus, request: &[u8]) -> String {
             );
             (*healthy && *endpoints > 0, format!("X-Load-Balancing-Endpoint-Weight: {endpoints}\r\n"), body)
         }
-        HealthStatus::Node { healthy, eligible } => {
+        HealthStatus::Node { healthy, eligible, last_updated } => {
             let is_ok = *healthy && (*eligible || request.starts_with(b"GET /livez"));
-            (is_ok, String::new(), format!(r#"{{"healthy":{healthy},"nodeEligible":{eligible}}}"#))
+            let times =
+                format!(r#""lastUpdated":"{last_updated}","currentTime":"{}""#, SystemClock::shared().now());
+            (is_ok, String::new(), format!(r#"{{{times},"healthy":{healthy},"nodeEligible":{eligible}}}"#))
+        }
+        HealthStatus::ProxyMode => {
+            let (status, body) = match request.split(|byte| *byte == b' ').nth(1) {
+                Some(b"/proxyMode") => ("200 OK", "nftables"),
+                Some(b"/healthz") => ("200 OK", "ok"),
+                _ => ("404 Not Found", ""),
+            };
+            return format!(
+                "HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nContent-Length: {}\r\n\
+                 Connection: close\r\n\r\n{body}",
+                body.len()
+            );
         }
     };
     let status = if is_ok { "200 OK" } else { "503 Service Unavailable" };
@@ -173,6 +205,19 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         panic!("the port is still open");
+    }
+
+    #[test]
+    fn serves_the_urls_of_kube_proxy() {
+        let node = HealthStatus::Node { healthy: true, eligible: true, last_updated: Timestamp::UNIX_EPOCH };
+        for (health, path, expected) in [
+            (&node, "/healthz", r#"{"lastUpdated":"1970-01-01T00:00:00Z","currentTime":"#),
+            (&HealthStatus::ProxyMode, "/proxyMode", "\r\n\r\nnftables"),
+            (&HealthStatus::ProxyMode, "/metrics", "HTTP/1.1 404"),
+        ] {
+            let response = render_response(health, format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes());
+            assert!(response.contains(expected), "{path}: {response}");
+        }
     }
 
     #[tokio::test]

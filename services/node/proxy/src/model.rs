@@ -5,13 +5,14 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use node_network::Subnet;
 
 /// The label that names the Service of an EndpointSlice.
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// The label of Services that another proxy handles.
 const PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
-/// The label that marks headless Services.
+/// The label of EndpointSlices that are only for DNS. It has no meaning on a Service.
 const HEADLESS: &str = "service.kubernetes.io/headless";
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -93,9 +94,7 @@ impl ServiceModel {
     /// ports that cannot be parsed are skipped.
     pub fn from_service(service: &Service) -> Option<ServiceModel> {
         let spec = service.spec.as_ref()?;
-        let labels = service.metadata.labels.as_ref();
-        let has_label = |label: &str| labels.is_some_and(|labels| labels.contains_key(label));
-        if spec.type_.as_deref() == Some("ExternalName") || has_label(PROXY_NAME) || has_label(HEADLESS) {
+        if spec.type_.as_deref() == Some("ExternalName") || has_label(&service.metadata, PROXY_NAME) {
             return None;
         }
         let raw_ips = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
@@ -174,7 +173,7 @@ pub struct EndpointModel {
 
 impl SliceModel {
     /// Converts an EndpointSlice for use on `node`, and returns it with the key of its Service. Returns
-    /// `None` if the slice names no Service.
+    /// `None` if the slice names no Service. A slice that is labeled as headless has no endpoints.
     pub fn from_endpoint_slice(slice: &EndpointSlice, node: &str) -> Option<(ServiceKey, SliceModel)> {
         let key = SliceModel::service_of(slice)?;
         let ports = slice.ports.iter().flatten().filter_map(|port| {
@@ -185,10 +184,11 @@ impl SliceModel {
             })
         });
         let mut endpoints = Vec::new();
-        for endpoint in slice.endpoints.iter().flatten() {
+        let is_proxied = !has_label(&slice.metadata, HEADLESS);
+        for endpoint in slice.endpoints.iter().filter(|_| is_proxied).flatten() {
             let conditions = endpoint.conditions.as_ref();
             let ready = conditions.and_then(|conditions| conditions.ready).unwrap_or(true);
-            let serving = conditions.and_then(|conditions| conditions.serving).unwrap_or(ready);
+            let serving = conditions.and_then(|conditions| conditions.serving).unwrap_or(true);
             let terminating = conditions.and_then(|conditions| conditions.terminating).unwrap_or(false);
             // Only the first address is used. The others have no defined meaning (KEP-752).
             let Some(address) = endpoint.addresses.first().and_then(|address| address.parse().ok()) else {
@@ -214,4 +214,8 @@ impl SliceModel {
         let name = slice.metadata.labels.as_ref()?.get(SERVICE_NAME)?;
         Some(ServiceKey::new(slice.metadata.namespace.clone()?, name.clone()))
     }
+}
+
+fn has_label(metadata: &ObjectMeta, label: &str) -> bool {
+    metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(label))
 }

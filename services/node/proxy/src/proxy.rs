@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_clock::SystemClock;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use node_network::{CommandError, nft};
@@ -11,10 +12,12 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tracing::warn;
 
-use crate::compile::{LocalService, ProxyNodeConfig, ServiceRules, UdpTargets, compile, compile_local};
+use crate::compile::{
+    LocalService, ProxyNodeConfig, ServiceRules, UdpTarget, UdpTargets, compile, compile_local,
+};
 use crate::health::{HealthServers, HealthStatus};
 use crate::kernel::{NetlinkSocket, elements, flows};
-use crate::model::{ServiceKey, ServiceModel, SliceModel};
+use crate::model::{Protocol, ServiceKey, ServiceModel, SliceModel};
 use crate::rules::{RuleTable, TableChange};
 
 /// Minimum time between two conntrack cleanups, because each one reads the whole conntrack table.
@@ -38,7 +41,6 @@ pub struct ServiceProxy {
 struct ProxyState {
     table: String,
     node_name: String,
-    local_services: Vec<LocalService>,
     model: Mutex<ProxyModel>,
     wake: Notify,
     /// The generation of the model that has been applied to the kernel.
@@ -51,6 +53,11 @@ struct ProxyState {
 #[derive(Default)]
 struct ProxyModel {
     config: ProxyNodeConfig,
+    local_services: Vec<LocalService>,
+    /// True while another proxy handles all Services except `local_services`.
+    local_only: bool,
+    /// True if `local_services` or `local_only` has changed since the table was built.
+    scope_changed: bool,
     draining: bool,
     /// Incremented on every change.
     generation: u64,
@@ -78,14 +85,26 @@ impl ServiceProxy {
             shared: Arc::new(ProxyState {
                 table: table.to_owned(),
                 node_name: node_name.to_owned(),
-                local_services,
-                model: Mutex::new(ProxyModel { config, ..ProxyModel::default() }),
+                model: Mutex::new(ProxyModel { config, local_services, ..ProxyModel::default() }),
                 wake: Notify::new(),
                 applied: watch::Sender::new(None),
                 pending_udp_targets: Mutex::default(),
                 wake_flows: Notify::new(),
             }),
         }
+    }
+
+    /// Replaces the local Services. With `local_only`, the proxy handles only those: it removes its other rules
+    /// and closes its health check ports, so that another proxy can take over. A change rebuilds the table.
+    pub fn set_scope(&self, local_services: Vec<LocalService>, local_only: bool) {
+        let mut guard = self.shared.model.lock();
+        let model = &mut *guard;
+        if model.local_services == local_services && model.local_only == local_only {
+            return;
+        }
+        (model.local_services, model.local_only, model.scope_changed) = (local_services, local_only, true);
+        model.dirty.extend(model.services.keys().cloned());
+        self.notify_changed(guard);
     }
 
     /// Adds or updates a Service.
@@ -217,15 +236,7 @@ impl ServiceProxy {
     /// Applies changes without a batching delay. Changes that arrive during one transaction form the next.
     async fn sync_loop(&self) {
         let table = &self.shared.table;
-        let mut rules = RuleTable::new(table, self.shared.model.lock().config.service_cidrs.clone());
-        let local = self.shared.local_services.iter().enumerate();
-        // The empty namespace sorts first, so local Services win when another Service claims the same
-        // address.
-        rules.update(
-            local
-                .map(|(index, local)| (ServiceKey::new("", format!("{index}")), Some(compile_local(local))))
-                .collect(),
-        );
+        let mut rules = self.shared.model.lock().new_table(table);
         // The table of an earlier run stays in place until the new one is complete.
         let mut in_kernel = !nft::has_chain(table, "services").await && self.rebuild(&rules).await;
         let mut table_check = tokio::time::interval_at(
@@ -244,8 +255,17 @@ impl ServiceProxy {
                     }
                 }
             }
-            let Some((generation, changes)) = self.shared.model.lock().take_changes() else { continue };
-            let change = rules.update(changes);
+            let (generation, changes) = {
+                let mut model = self.shared.model.lock();
+                let Some(taken) = model.take_changes() else { continue };
+                if model.scope_changed {
+                    (rules, in_kernel) = (model.new_table(table), false);
+                }
+                taken
+            };
+            let mut change = rules.update(changes);
+            // Flows to a local Service lead to its listener, whatever the Service's endpoints are.
+            change.udp_targets.retain(|target, _| !self.shared.model.lock().is_local(target));
             in_kernel = (in_kernel && self.apply(&change, &mut netlink).await) || self.rebuild(&rules).await;
             self.queue_conntrack_cleanup(change.udp_targets);
             let health = self.shared.model.lock().health(in_kernel);
@@ -328,6 +348,30 @@ impl ServiceProxy {
 type CompiledServices = Vec<(ServiceKey, Option<ServiceRules>)>;
 
 impl ProxyModel {
+    /// Returns a table that has only the local Services.
+    fn new_table(&mut self, table: &str) -> RuleTable {
+        self.scope_changed = false;
+        // Another proxy may need the packets to addresses that this one does not know.
+        let service_cidrs = if self.local_only { Vec::new() } else { self.config.service_cidrs.clone() };
+        let mut rules = RuleTable::new(table, service_cidrs);
+        let local = self.local_services.iter().enumerate();
+        // The empty namespace sorts first, so local Services win when another Service claims the same
+        // address.
+        rules.update(
+            local
+                .map(|(index, local)| (ServiceKey::new("", format!("{index}")), Some(compile_local(local))))
+                .collect(),
+        );
+        rules
+    }
+
+    fn is_local(&self, target: &UdpTarget) -> bool {
+        self.local_services.iter().any(|local| {
+            local.protocol == Protocol::Udp
+                && (Some(local.address), local.port) == (target.address, target.port)
+        })
+    }
+
     /// Compiles the changed Services and returns them with the current generation. Returns `None` until both
     /// lists are synced.
     fn take_changes(&mut self) -> Option<(u64, CompiledServices)> {
@@ -336,7 +380,7 @@ impl ProxyModel {
         }
         let mut compiled = Vec::new();
         for key in std::mem::take(&mut self.dirty) {
-            let service = self.services.get(&key);
+            let service = self.services.get(&key).filter(|_| !self.local_only);
             let slices: Vec<&SliceModel> =
                 self.slices.get(&key).into_iter().flat_map(BTreeMap::values).collect();
             self.health_checks.remove(&key);
@@ -359,8 +403,11 @@ impl ProxyModel {
         let services = self.health_checks.iter().map(|(service, &(port, endpoints))| {
             (port, HealthStatus::Service { service: service.clone(), endpoints, healthy })
         });
-        let node = HealthStatus::Node { healthy, eligible: !self.draining };
-        services.chain(self.config.healthz_port.map(|port| (port, node))).collect()
+        let last_updated = SystemClock::shared().now();
+        let node = HealthStatus::Node { healthy, eligible: !self.draining, last_updated };
+        let fixed = [(self.config.healthz_port, node), (self.config.status_port, HealthStatus::ProxyMode)];
+        let fixed = fixed.into_iter().filter_map(|(port, status)| Some((port?, status)));
+        services.chain(fixed).filter(|_| !self.local_only).collect()
     }
 }
 

@@ -70,6 +70,7 @@ fn proxy() -> ServiceProxy {
         pod_cidrs: vec!["10.244.0.0/16".parse().unwrap()],
         service_cidrs: vec!["10.96.0.0/16".parse().unwrap()],
         healthz_port: Some(10256),
+        status_port: None,
         zone: None,
     };
     let (address, to) = ("10.96.0.1".parse().unwrap(), "192.0.2.1:7443".parse().unwrap());
@@ -279,4 +280,23 @@ fn coexists_with_another_proxy_and_restores_a_flushed_table() {
     lab.proxy.update_slice(&slice(&[local_endpoint(B)]));
     wait_until("the table is back", || !lab.node.sh("nft list tables").is_empty());
     lab.a.expect(WEB, "b");
+}
+
+#[test]
+fn only_local_services_remain_while_another_proxy_runs() {
+    let Some(lab) = ProxyLab::start() else { return };
+    lab.apply_web(json!({}), &[local_endpoint(A)]);
+    let (address, listener) = ("10.96.0.2".parse().unwrap(), "192.0.2.1:7443".parse().unwrap());
+    let local = LocalService { address, port: 443, protocol: Protocol::Tcp, listener };
+    for local_only in [true, false] {
+        lab.proxy.set_scope(vec![local.clone()], local_only);
+        lab.wait_synced();
+        lab.b.expect("10.96.0.2:443", "node");
+        let rules = lab.node.sh("nft list ruleset");
+        assert!(!rules.contains("10.96.0.1 "), "{rules}");
+        for trace in ["10.96.0.50", "10.96.0.0/16"] {
+            assert_eq!(rules.contains(trace), !local_only, "{trace} in {rules}");
+        }
+    }
+    lab.b.expect(WEB, "a");
 }

@@ -311,3 +311,16 @@ fn adding_or_removing_one_endpoint_does_not_renumber_the_others() {
     let table = rules.full_script();
     assert!(all_endpoints[1..].iter().all(|address| table.matches(&format!(": {address} . ")).count() == 2));
 }
+
+#[test]
+fn headless_label_applies_to_slices_and_not_to_services() {
+    let labels = json!({"kubernetes.io/service-name": "web", "service.kubernetes.io/headless": ""});
+    let metadata = json!({"namespace": "ns", "name": "web", "labels": labels});
+    let slice =
+        json!({"metadata": metadata, "addressType": "IPv4", "endpoints": [{"addresses": ["10.244.1.2"]}]});
+    let (_, model) =
+        SliceModel::from_endpoint_slice(&serde_json::from_value(slice).unwrap(), "here").unwrap();
+    assert!(model.endpoints.is_empty(), "{model:?}");
+    let service = json!({"metadata": metadata, "spec": {"clusterIP": "10.96.0.5"}});
+    assert!(ServiceModel::from_service(&serde_json::from_value(service).unwrap()).is_some());
+}
