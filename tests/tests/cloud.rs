@@ -53,8 +53,10 @@ impl CloudScenario<'_> {
         self.kubectl.ok("expose deployment web --type=LoadBalancer --port=80 --target-port=8080")?;
         let address = self.address("web")?;
         println!("Service to address: {} ms", started.elapsed().as_millis());
-        ensure!(address.starts_with("127.77."), "{address} is not from the pool");
+        ensure!(address.starts_with("198.19."), "{address} is not from the pool");
         self.wait_for_response(&address, "web-")?;
+        let from_a_pod = format!("exec deployment/web -- wget -qO- -T 5 http://{address}");
+        self.kubectl.wait_for_output(&from_a_pod, "web-", WAIT_TIMEOUT)?;
         let service = self.kubectl.ok("get service web -o json")?;
         for expected in ["service.kubernetes.io/load-balancer-cleanup", "\"ipMode\": \"VIP\""] {
             ensure!(service.contains(expected), "{expected} is not in {service}");
@@ -315,7 +317,7 @@ spec:
 
     fn address(&self, service: &str) -> Result<String> {
         let path = "-o jsonpath={.status.loadBalancer.ingress[0].ip}";
-        self.kubectl.wait_for_output(&format!("get service {service} {path}"), "127.", WAIT_TIMEOUT)
+        self.kubectl.wait_for_output(&format!("get service {service} {path}"), ".", WAIT_TIMEOUT)
     }
 
     fn wait_until(&self, description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {

@@ -1,7 +1,7 @@
 //! The `local` provider, which runs machines and load balancers on its own host.
 //!
 //! A machine is a node in its own Linux namespaces (`node-local`). A load balancer is an L4 proxy in this
-//! process, with an address from a loopback range. All resources are recorded on disk. After any kind of
+//! process, with an address from a range that is local to the host. All resources are recorded on disk. After any kind of
 //! exit, [`LocalProvider::start`] reads the records, cleans up leftover kernel state, and restarts the
 //! resources. `machines` and `balancers` manage the records, and `proxy` forwards the traffic.
 //!
@@ -25,6 +25,7 @@ use cloud_interface::{
     CloudError, CloudLoadBalancer, CloudProvider, LoadBalancerSpec, Machine, MachineSpec, MachineType,
     ProviderCapabilities, ProviderDescription,
 };
+use node_network::host::HostNetwork;
 use node_network::{RunId, Subnet};
 use serde::{Deserialize, Serialize};
 
@@ -60,8 +61,7 @@ pub struct LocalProviderConfig {
     pub machines_max: u8,
     #[serde(default = "default_machine_types")]
     pub machine_types: Vec<MachineType>,
-    /// The range of load balancer addresses. On Linux, all of 127.0.0.0/8 is routed to the loopback
-    /// interface.
+    /// The range of load balancer addresses. A range outside 127.0.0.0/8 needs `bridge_of`.
     #[serde(default = "default_balancer_pool")]
     pub balancer_pool: Subnet,
 }
@@ -87,10 +87,14 @@ pub fn default_balancer_pool() -> Subnet {
     Subnet::new(base, 16).unwrap_or_else(|| unreachable!("a prefix of 16 fits IPv4"))
 }
 
-/// Returns the /24 of the default range for the fleet whose data is in `directory`. Fleets on the same host
-/// need different addresses, and a restarted fleet needs the same ones as before.
-pub fn pool_for_directory(directory: &std::path::Path) -> Subnet {
-    let pool = default_balancer_pool();
+/// Returns the /24 of load balancer addresses for the fleet whose data is in `directory`. Fleets on the same
+/// host need different addresses, and a restarted fleet needs the same ones as before.
+///
+/// In a pod, a loopback address is the pod itself. A fleet with a bridge for nodes therefore uses a part of
+/// 198.19.0.0/16, which is reserved for benchmarks (RFC 2544). Without root, only loopback addresses work.
+pub fn pool_for_directory(directory: &std::path::Path, has_bridge: bool) -> Subnet {
+    let routable = Subnet::new(IpAddr::from([198, 19, 0, 0]), 16).filter(|_| has_bridge);
+    let pool = routable.unwrap_or_else(default_balancer_pool);
     let index = usize::from_str_radix(RunId::from_data_dir(directory).as_str(), 16).unwrap_or(0) % 256;
     pool.subnets(24).nth(index).unwrap_or(pool)
 }
@@ -119,6 +123,13 @@ impl LocalProvider {
         tasks: &TaskGroup,
     ) -> Result<LocalProvider> {
         base_files::ensure_private_dir(&config.data_dir)?;
+        if let Some(directory) = &config.bridge_of
+            && !config.balancer_pool.base().is_loopback()
+        {
+            let network = HostNetwork::attach(&RunId::from_data_dir(directory)).await?;
+            let added = network.add_local_range(config.balancer_pool).await;
+            added.context("failed to route the addresses of load balancers")?;
+        }
         let balancers = BalancerManager::open(
             &config.data_dir.join("balancers"),
             config.balancer_pool,

@@ -105,6 +105,17 @@ impl HostNetwork {
         Ok(HostNetwork { run: run_id.clone(), subnet, gateway })
     }
 
+    /// Makes all addresses of `range` local to the machine, like those of 127.0.0.0/8, until the bridge is
+    /// removed. The machine's own connections to them come from 127.0.0.1.
+    pub async fn add_local_range(&self, range: Subnet) -> Result<(), HostError> {
+        let (range, bridge) = (range.to_string(), bridge_name(&self.run));
+        match run("ip", &["route", "append", "local", &range, "dev", &bridge, "src", "127.0.0.1"], None).await
+        {
+            Err(error) if !error.message_contains("File exists") => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the machine's address on the bridge. Nodes reach the gateway process at this address.
     pub fn gateway(&self) -> Ipv4Addr {
         self.gateway
