@@ -14,8 +14,8 @@ use utoipa::ToSchema;
 
 use crate::FieldProblem;
 
-/// The settings that are chosen when a cluster is created. They cannot be changed later, and forks inherit
-/// them.
+/// The settings that are chosen when a cluster is created. Forks inherit them. Only those that `UpdateCluster`
+/// names can be changed later.
 // Every field needs `#[serde(default)]`, because older database rows and assignment files lack it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterSpec {
@@ -23,6 +23,16 @@ pub struct ClusterSpec {
     /// creation, and forks inherit it.
     #[serde(default)]
     pub dual_stack: bool,
+    /// True if the cluster runs its own CNI plug-in. Nodes then set up no pod network and enforce no
+    /// NetworkPolicies, and are NotReady until a CNI configuration is installed.
+    #[serde(default)]
+    pub custom_pod_network: bool,
+    /// True if the cluster runs its own Service proxy, such as kube-proxy.
+    #[serde(default)]
+    pub custom_service_proxy: bool,
+    /// True if the cluster runs its own DNS server behind the address 10.96.0.10, such as CoreDNS.
+    #[serde(default)]
+    pub custom_dns: bool,
     #[serde(default)]
     #[schema(inline)]
     pub token_algorithm: TokenAlgorithm,
@@ -63,7 +73,13 @@ impl ClusterSpec {
     /// field, with a JSON pointer such as `/dual_stack`.
     pub fn validate(&self) -> Vec<FieldProblem> {
         // The pattern names every field, so that the compiler points here when one is added.
-        let ClusterSpec { dual_stack: _, token_algorithm: _ } = self;
+        let ClusterSpec {
+            dual_stack: _,
+            custom_pod_network: _,
+            custom_service_proxy: _,
+            custom_dns: _,
+            token_algorithm: _,
+        } = self;
         Vec::new()
     }
 
@@ -71,6 +87,15 @@ impl ClusterSpec {
     pub fn to_json(&self) -> String {
         // Serializing cannot fail, because all keys are strings.
         serde_json::to_string(self).unwrap_or_default()
+    }
+
+    /// Like [`ClusterSpec::to_json`], but keeps the fields of `stored` that only a newer version knows.
+    pub fn merged_into(&self, stored: &str) -> String {
+        let parse =
+            |json: &str| serde_json::from_str::<serde_json::Map<String, Value>>(json).unwrap_or_default();
+        let mut fields = parse(stored);
+        fields.extend(parse(&self.to_json()));
+        Value::Object(fields).to_string()
     }
 
     /// Parses the output of [`ClusterSpec::to_json`]. Older managers did not write it: if `json` is empty,
@@ -105,6 +130,14 @@ mod tests {
     fn every_field_has_a_valid_default() {
         assert_eq!(ClusterSpec::from_json("{}", false).unwrap(), ClusterSpec::default());
         assert_eq!(ClusterSpec::default().validate(), []);
+    }
+
+    #[test]
+    fn update_keeps_fields_of_a_newer_version() {
+        let spec = ClusterSpec { custom_dns: true, ..ClusterSpec::default() };
+        let merged = spec.merged_into(r#"{"custom_dns":false,"from_a_newer_manager":1}"#);
+        assert_eq!(ClusterSpec::from_json(&merged, false).unwrap(), spec);
+        assert!(merged.contains(r#""from_a_newer_manager":1"#), "{merged}");
     }
 
     #[test]

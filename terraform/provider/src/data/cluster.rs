@@ -55,6 +55,14 @@ impl DataSource for ClusterDataSource {
                 Attribute::bool("dual_stack", "True if the cluster supports IPv6 in addition to IPv4.")
                     .computed(),
                 Attribute::text("token_algorithm", "Algorithm that signs service account tokens.").computed(),
+                Attribute::bool(
+                    "custom_pod_network",
+                    "True if the built-in pod network and NetworkPolicy enforcement are off.",
+                )
+                .computed(),
+                Attribute::bool("custom_service_proxy", "True if the built-in Service proxy is off.")
+                    .computed(),
+                Attribute::bool("custom_dns", "True if the built-in DNS server is off.").computed(),
                 Attribute::bool("deletion_protection", "True if the manager refuses to delete the cluster.")
                     .computed(),
                 Attribute::text("isolation", "Requested isolation: `shared` or `dedicated`.").computed(),
@@ -97,6 +105,9 @@ impl DataSource for ClusterDataSource {
             .with("replicas", u32::from(cluster.replicas))
             .with("cloud_provider", cluster.provider.as_str())
             .with("dual_stack", cluster.spec.dual_stack)
+            .with("custom_pod_network", cluster.spec.custom_pod_network)
+            .with("custom_service_proxy", cluster.spec.custom_service_proxy)
+            .with("custom_dns", cluster.spec.custom_dns)
             .with("token_algorithm", cluster.spec.token_algorithm.as_str())
             .with("deletion_protection", cluster.deletion_protection)
             .with("isolation", cluster.isolation.as_str())

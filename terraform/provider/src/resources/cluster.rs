@@ -94,6 +94,24 @@ impl Resource for ClusterResource {
                      delete all its data. Create a second cluster instead. To replace this cluster and \
                      lose its data, run `terraform taint` on it.",
                 ),
+                Attribute::bool(
+                    "custom_pod_network",
+                    "If true, the built-in pod network and NetworkPolicy enforcement are off, and you install your \
+                     own. Can be updated in place. If it is not set, an existing cluster keeps its setting.",
+                )
+                .optional_computed(),
+                Attribute::bool(
+                    "custom_service_proxy",
+                    "If true, the built-in Service proxy is off, and you install your \
+                     own. Can be updated in place. If it is not set, an existing cluster keeps its setting.",
+                )
+                .optional_computed(),
+                Attribute::bool(
+                    "custom_dns",
+                    "If true, the built-in DNS server is off, and you install your \
+                     own. Can be updated in place. If it is not set, an existing cluster keeps its setting.",
+                )
+                .optional_computed(),
                 Attribute::text_map(
                     "labels",
                     "Labels of the cluster, in Kubernetes label syntax. At most 64 are allowed.",
@@ -355,6 +373,9 @@ fn create_request(planned: &AttributeMap) -> Result<CreateCluster, Diagnostic> {
         isolation: isolation_of(planned).unwrap_or_default(),
         spec: ClusterSpec {
             dual_stack: planned.bool("dual_stack").unwrap_or_default(),
+            custom_pod_network: planned.bool("custom_pod_network").unwrap_or_default(),
+            custom_service_proxy: planned.bool("custom_service_proxy").unwrap_or_default(),
+            custom_dns: planned.bool("custom_dns").unwrap_or_default(),
             token_algorithm: planned
                 .text("token_algorithm")
                 .and_then(|name| name.parse().ok())
@@ -366,6 +387,8 @@ fn create_request(planned: &AttributeMap) -> Result<CreateCluster, Diagnostic> {
 
 fn update_request(state: &AttributeMap, planned: &AttributeMap) -> Result<UpdateCluster, Diagnostic> {
     let name = name_of(planned)?;
+    let changed =
+        |flag: &str| planned.bool(flag).filter(|desired| state.bool(flag).unwrap_or_default() != *desired);
     Ok(UpdateCluster {
         name: (state.text("name") != Some(name.as_str())).then_some(name),
         labels: labels_patch(state, planned),
@@ -374,6 +397,9 @@ fn update_request(state: &AttributeMap, planned: &AttributeMap) -> Result<Update
             .filter(|desired| state.bool("deletion_protection") != Some(*desired)),
         isolation: isolation_of(planned)
             .filter(|desired| isolation_of(state).unwrap_or_default() != *desired),
+        custom_pod_network: changed("custom_pod_network"),
+        custom_service_proxy: changed("custom_service_proxy"),
+        custom_dns: changed("custom_dns"),
     })
 }
 
@@ -417,6 +443,9 @@ fn to_state(cluster: &Cluster, before: &AttributeMap) -> AttributeMap {
         .with("replicas", u32::from(cluster.replicas))
         .with("cloud_provider", cluster.provider.as_str())
         .with("dual_stack", cluster.spec.dual_stack)
+        .with("custom_pod_network", cluster.spec.custom_pod_network)
+        .with("custom_service_proxy", cluster.spec.custom_service_proxy)
+        .with("custom_dns", cluster.spec.custom_dns)
         .with("token_algorithm", cluster.spec.token_algorithm.as_str())
         .with("labels", labels_to_value(&cluster.labels, before))
         .with("deletion_protection", cluster.deletion_protection)
@@ -512,6 +541,10 @@ mod tests {
             (config("web").with("deletion_protection", false).with("purge_on_destroy", true), "{}"),
             (config("web").with("isolation", "shared"), "{}"),
             (config("web").with("isolation", "dedicated"), r#"{"isolation":"dedicated"}"#),
+            (
+                config("web").with("custom_dns", true).with("custom_pod_network", false),
+                r#"{"custom_dns":true}"#,
+            ),
             (config("web").with("dual_stack", false), "{}"),
             (config("web").with("dual_stack", true), "refused"),
             (config("web").with("token_algorithm", "ES256"), "{}"),

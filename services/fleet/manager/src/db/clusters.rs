@@ -57,6 +57,20 @@ macro_rules! select_clusters {
     };
 }
 
+/// A cluster's specification, and the text that stores it. Another release may have written that text.
+struct StoredSpec {
+    spec: ClusterSpec,
+    json: String,
+}
+
+impl FromDbRow for StoredSpec {
+    fn read(row: &DbRow) -> Result<StoredSpec, sqlx::Error> {
+        let json = row.text("spec")?;
+        let spec = ClusterSpec::from_json(&json, row.flag("dual_stack")?);
+        Ok(StoredSpec { spec: spec.map_err(|error| undecodable("spec", error))?, json })
+    }
+}
+
 impl FromDbRow for Cluster {
     fn read(row: &DbRow) -> Result<Cluster, sqlx::Error> {
         let id: ClusterId = row.parsed("id")?;
@@ -82,8 +96,7 @@ impl FromDbRow for Cluster {
             quarantine: read_quarantine(row)?,
             retention,
             kubernetes_version: row.text("kubernetes_version")?,
-            spec: ClusterSpec::from_json(&row.text("spec")?, row.flag("dual_stack")?)
-                .map_err(|error| undecodable("spec", error))?,
+            spec: StoredSpec::read(row)?.spec,
             replicas: super::replication::desired_replicas(row)?,
             cells: super::replication::parse_cell_ids(row, "cells")?,
             provider: row.text("provider")?,
@@ -323,15 +336,18 @@ impl ManagerDb {
         .await
     }
 
-    /// Sets the name, labels, deletion protection and isolation from `after` and bumps the generation. Returns false if
-    /// they no longer match `before`, or if the cluster is deleted or being purged.
+    /// Sets the name, labels, deletion protection, isolation and specification from `after` and bumps the
+    /// generation. Returns false if they no longer match `before`, or if the cluster is deleted or being purged.
     pub(crate) async fn update_cluster(&self, before: &Cluster, after: &Cluster) -> Result<bool, DbError> {
+        let select = sql("SELECT spec, dual_stack FROM clusters WHERE id = $1").bind(before.id);
+        let stored: Option<StoredSpec> = self.one(select).await?;
+        let Some(stored) = stored.filter(|stored| stored.spec == before.spec) else { return Ok(false) };
         let changed = self
             .run(
                 sql("UPDATE clusters SET name = $4, labels = $5, deletion_protection = $7, isolation = $9,
-                         generation = generation + 1
+                         spec = $11, generation = generation + 1
                      WHERE id = $1 AND name = $2 AND labels = $3 AND deletion_protection = $6 AND isolation = $8
-                         AND state <> 'deleting' AND deleted_ms IS NULL")
+                         AND spec = $10 AND state <> 'deleting' AND deleted_ms IS NULL")
                 .bind(before.id)
                 .bind(&before.name)
                 .bind(to_json(&before.labels))
@@ -340,7 +356,9 @@ impl ManagerDb {
                 .bind(before.deletion_protection)
                 .bind(after.deletion_protection)
                 .bind(before.isolation.as_str())
-                .bind(after.isolation.as_str()),
+                .bind(after.isolation.as_str())
+                .bind(stored.json.clone())
+                .bind(after.spec.merged_into(&stored.json)),
             )
             .await?;
         Ok(changed > 0)

@@ -193,6 +193,10 @@ pub(crate) async fn update(
             after.name = name.clone();
         }
         change.labels.apply(&mut after.labels);
+        let spec = &mut after.spec;
+        spec.custom_pod_network = change.custom_pod_network.unwrap_or(spec.custom_pod_network);
+        spec.custom_service_proxy = change.custom_service_proxy.unwrap_or(spec.custom_service_proxy);
+        spec.custom_dns = change.custom_dns.unwrap_or(spec.custom_dns);
         after.deletion_protection = change.deletion_protection.unwrap_or(before.deletion_protection);
         if before.deletion_protection && !after.deletion_protection && !is_admin {
             return Err(ApiError::Forbidden(
@@ -213,7 +217,8 @@ pub(crate) async fn update(
         match state.db.update_cluster(&before, &after).await {
             Ok(true) => {
                 state.changes.notify();
-                // Do not wait for the cells. They use the name only in messages.
+                // Do not wait for the cells. They use the name only in messages, and nodes follow the network
+                // settings asynchronously anyway.
                 drop(drive_soon(state, after.id));
                 return Ok(after);
             }

@@ -41,6 +41,15 @@ pub(super) async fn spec_is_read_from_old_and_new_rows(harness: &Harness) {
     assert_eq!(dual_stack("demo").await, false);
     state.db.run(sql("UPDATE clusters SET dual_stack = 1")).await.unwrap();
     assert_eq!(dual_stack("demo").await, true);
+    let path = "/api/v1/organizations/red/clusters/demo";
+    for change in [json!({"custom_dns": true}), json!({"custom_service_proxy": true})] {
+        send(harness, &ann, "PATCH", path, change).await.expect_status(200);
+    }
+    let spec = state.db.cluster_row(id).await.unwrap().unwrap().cluster.spec;
+    assert!(
+        spec.dual_stack && spec.custom_dns && spec.custom_service_proxy && !spec.custom_pod_network,
+        "{spec:?}"
+    );
 
     let old = state.db.cluster_row(id).await.unwrap().unwrap();
     let new = Cluster { id: ClusterId::generate(), name: "copy".parse().unwrap(), ..old.cluster };

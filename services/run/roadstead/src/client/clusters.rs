@@ -123,7 +123,13 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
         } => {
             let org = fleet.org(&org_args)?;
             let labels = labels.into_iter().collect();
-            let spec = ClusterSpec { dual_stack, token_algorithm };
+            let spec = ClusterSpec {
+                dual_stack,
+                custom_pod_network,
+                custom_service_proxy,
+                custom_dns,
+                token_algorithm,
+            };
             let request = CreateCluster {
                 name,
                 kubernetes_version,

@@ -42,6 +42,49 @@ export const ISOLATION_OPTIONS = [
 export const ISOLATION_HINT = "With dedicated isolation, each replica has a process of its own. A change causes no downtime.";
 export const isolationOf = (form: FormData): Isolation => (form.get("isolation") === "dedicated" ? "dedicated" : "shared");
 
+export const NETWORK_COMPONENTS = [
+  {
+    field: "custom_pod_network",
+    label: "Pod network",
+    hint: "With a custom one, nodes are not ready until you install a CNI plug-in. Recreate all pods after a change.",
+  },
+  { field: "custom_service_proxy", label: "Service proxy", hint: "With a custom one, Services need kube-proxy or a replacement." },
+  { field: "custom_dns", label: "DNS server", hint: "With a custom one, pods need your own server at 10.96.0.10." },
+] as const;
+type NetworkSettings = Partial<Record<(typeof NETWORK_COMPONENTS)[number]["field"], boolean>>;
+
+const implementations = [
+  { value: "", text: "Built-in" },
+  { value: "yes", text: "Custom" },
+];
+
+export function NetworkFields({ current }: { current: NetworkSettings }) {
+  return (
+    <>
+      {NETWORK_COMPONENTS.map(({ field, label, hint }) => (
+        <SelectField
+          key={field}
+          label={label}
+          name={field}
+          defaultValue={current[field] ? "yes" : ""}
+          options={implementations}
+          hint={hint}
+        />
+      ))}
+    </>
+  );
+}
+
+/** Returns only the settings that differ from `current`, because a manager of an earlier release refuses them. */
+export function networkChanges(form: FormData, current: NetworkSettings): NetworkSettings {
+  const changes: NetworkSettings = {};
+  for (const { field } of NETWORK_COMPONENTS) {
+    const custom = form.get(field) === "yes";
+    if (custom !== Boolean(current[field])) changes[field] = custom;
+  }
+  return changes;
+}
+
 export function NewCluster() {
   const { org } = useParams({ from: "/app/o/$org/clusters/new" });
   return usePermissions(org).developer ? <Create org={org} /> : <NotAllowed requiredRole="developer" />;
@@ -58,6 +101,7 @@ function Create({ org }: { org: string }) {
       ...(version && { kubernetes_version: version }),
       ...(count > 0 && { replicas: count }),
       dual_stack: data.get("dual_stack") === "yes",
+      ...networkChanges(data, {}),
       deletion_protection: data.get("deletion_protection") === "yes",
       // A manager of an earlier release refuses these fields.
       ...(data.get("token_algorithm") === "RS256" && { token_algorithm: "RS256" as const }),
@@ -127,6 +171,7 @@ function Create({ org }: { org: string }) {
           options={tokenAlgorithms}
           hint="Signs service account tokens. Some external services accept only RS256. This cannot be changed later."
         />
+        <NetworkFields current={{}} />
         <SelectField label="Isolation" name="isolation" options={ISOLATION_OPTIONS} hint={ISOLATION_HINT} />
         <SelectField
           label="Deletion protection"
