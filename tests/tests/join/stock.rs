@@ -18,6 +18,7 @@ pub fn kubeadm_config_is_published(fleet: &TestFleet, machine: &TestMachine) -> 
     };
     let cluster = read(&with_token, "-n kube-system kubeadm-config", "ClusterConfiguration")?;
     ensure!(cluster["networking"]["serviceSubnet"] == "10.96.0.0/16", "{cluster}");
+    ensure!(cluster["networking"]["podSubnet"] == "10.244.0.0/16", "{cluster}");
     ensure!(read(&with_token, "-n kube-system kubelet-config", "kubelet")?["serverTLSBootstrap"] == true);
 
     // The kubelet gets only this URL and no separate TLS server name.

@@ -166,7 +166,7 @@ spec:
     Ok(())
 }
 
-/// Uses a claim without a storage class, in a cluster that has none. Its volume is deleted only after the
+/// Uses a claim without a storage class, which gets the default one. Its volume is deleted only after the
 /// node reports that the data is deleted.
 fn a_claim_keeps_data_on_the_node(kubectl: &Kubectl) -> Result<()> {
     let manifest = "

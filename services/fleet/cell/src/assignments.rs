@@ -23,8 +23,7 @@ pub struct ClusterAssignment {
     pub name: Slug,
     pub organization: Slug,
     pub kubernetes_version: String,
-    /// The settings with which the cluster is created. After creation, the cluster's store is authoritative
-    /// for its IP families.
+    /// The cluster's settings. After creation, the cluster's store is authoritative for its IP families.
     #[serde(flatten)]
     pub spec: ClusterSpec,
     /// TLS server name through the gateway.

@@ -44,6 +44,7 @@ pub(crate) async fn create_for_node(
     node: &str,
     description: &str,
 ) -> Result<CreateJoinTokenResponse, Status> {
+    crate::kubeadm::publish(&manager_client(hosted), &hosted.assignment()).await;
     let token = BootstrapToken { node, ..BootstrapToken::generate() };
     create_secret(hosted, &token, now + lifetime.min(MAX_LIFETIME), description)
         .await

@@ -8,7 +8,7 @@
 
 use api_machinery::{Document, Gvr};
 use serde_json::json;
-use tenant_client::{CreateOptions, SharedApi};
+use tenant_client::{CreateOptions, PatchRequest, SharedApi};
 use tenant_registry::bootstrap::service_cidrs;
 
 use crate::assignments::ClusterAssignment;
@@ -34,12 +34,23 @@ pub(crate) async fn publish(api: &SharedApi, assignment: &ClusterAssignment) {
          networking:\n  dnsDomain: cluster.local\n  serviceSubnet: {services}\n\
          dns:\n  disabled: true\nproxy:\n  disabled: true\n"
     );
+    // Calico's operator refuses a configuration without the pod range, which earlier releases left out.
+    let pods = if assignment.spec.dual_stack { "10.244.0.0/16,fd52:10:244::/56" } else { "10.244.0.0/16" };
+    let outdated = json!({"ClusterConfiguration": cluster});
+    let cluster = cluster.replace("networking:\n", &format!("networking:\n  podSubnet: {pods}\n"));
     let config_maps = Gvr::core("configmaps");
     for (name, data) in [
         ("kubeadm-config", json!({"ClusterConfiguration": cluster})),
         ("kubelet-config", json!({"kubelet": KUBELET_CONFIG})),
     ] {
         match api.get(&config_maps, Some(NAMESPACE), name).await {
+            Ok(existing) if existing.field("data").as_ref() == Some(&outdated) => {
+                let patch = PatchRequest::Merge(json!({"data": data}));
+                if let Err(status) = api.patch(&config_maps, None, Some(NAMESPACE), name, patch).await {
+                    tracing::warn!(name, error = %base_error::chain(&status), "failed to update kubeadm's ConfigMap");
+                }
+                continue;
+            }
             Ok(_) => continue,
             Err(status) if status.is_not_found() => {}
             // Creating the token will fail too and report the cause.

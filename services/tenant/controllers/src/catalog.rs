@@ -9,6 +9,8 @@ use std::sync::{Arc, LazyLock};
 
 use api_machinery::{Gvk, Gvr, Object};
 
+use crate::cluster::defaults::NETWORK_CONFIG_MAP;
+
 /// The index of a resource in the [`ResourceCatalog`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ResourceId(pub(crate) u16);
@@ -129,7 +131,8 @@ fn is_gc_relevant(object: &Object) -> bool {
     !header.owners.is_empty() || !header.finalizers.is_empty() || header.deleting_since.is_some()
 }
 fn is_published_config_map(object: &Object) -> bool {
-    matches!(&*object.header.name, "kube-root-ca.crt" | "cluster-info") || is_gc_relevant(object)
+    matches!(&*object.header.name, "kube-root-ca.crt" | "cluster-info" | NETWORK_CONFIG_MAP)
+        || is_gc_relevant(object)
 }
 /// Selects Secrets that hold a bootstrap token or a service account token.
 fn is_token_secret(object: &Object) -> bool {

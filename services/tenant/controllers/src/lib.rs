@@ -42,6 +42,7 @@ mod workloads;
 
 pub use cache::InformerCache;
 pub use catalog::{ResourceCatalog, ResourceId, WatchedResource};
+pub use cluster::defaults::CustomNetwork;
 pub use controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 pub use pending_work::{PendingWork, PendingWorkProbe, TimerKind};
 pub use runner::{CertificateSigner, SignError, SignProfile};
@@ -73,6 +74,10 @@ fn all_controllers(config: &ControllerManagerConfig) -> Vec<Box<dyn Controller>>
         Box::new(cluster::endpoint::KubernetesServiceController::new(
             config.api_service_ip,
             config.api_endpoint,
+        )),
+        Box::new(cluster::defaults::ClusterDefaultsController::new(
+            config.custom_network,
+            config.api_endpoint.0,
         )),
         Box::new(cluster::definitions::CrdNamingController::default()),
         Box::new(cluster::definitions::CrdFinalizerController::default()),

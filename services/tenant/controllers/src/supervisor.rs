@@ -48,6 +48,9 @@ pub struct ControllerManagerConfig {
     pub token_signer: Option<crate::TokenSigner>,
     /// If true, nodes also get an IPv6 pod CIDR.
     pub dual_stack: bool,
+    /// The network components that the cluster has replaced. If `None`, they are not published, and neither the
+    /// `kube-dns` Service nor the default StorageClass is created.
+    pub custom_network: Option<crate::CustomNetwork>,
     /// The cluster IP of the Service `kubernetes`. This and `api_endpoint` must match the values that the
     /// cluster was created with.
     pub api_service_ip: std::net::Ipv4Addr,
@@ -69,11 +72,9 @@ impl ControllerManagerConfig {
             signer: None,
             token_signer: None,
             dual_stack: false,
+            custom_network: None,
             api_service_ip: std::net::Ipv4Addr::new(10, 96, 0, 1),
-            // A documentation address (RFC 5737). Pods reach the Service `kubernetes` through their node's
-            // agent and its tunnel, so nothing connects to the address in the EndpointSlice. When stock
-            // kubelets can join, this is replaced by the gateway's address and the cluster's own port there
-            // (`docs/architecture.md`).
+            // A documentation address (RFC 5737). Each node redirects it to its own agent.
             api_endpoint: (std::net::Ipv4Addr::new(192, 0, 2, 1), 6443),
             catalog: ResourceCatalog::built_in(),
             pending_work: Arc::default(),

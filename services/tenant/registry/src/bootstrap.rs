@@ -8,7 +8,7 @@
 //! definitions of the RBAC objects (`tenant_auth::policy`, passed in).
 
 use std::collections::HashMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, LazyLock};
 
 use api_kinds::{ResourceInfo, defaults, kinds};
@@ -487,6 +487,6 @@ fn cluster_objects(options: &BootstrapOptions) -> Vec<(Gvr, Document)> {
     objects
 }
 
-/// The endpoint address of the `kubernetes` Service. Nodes route it through their tunnels and never dial it
-/// (`docs/architecture.md`), so it is a reserved documentation address (RFC 5737).
-const API_ADDRESS: &str = "192.0.2.1";
+/// The endpoint address of the `kubernetes` Service. Each node redirects it to its own tunnel, so it is a
+/// reserved documentation address (RFC 5737). The API server's certificate is valid for it.
+pub const API_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);

@@ -56,6 +56,8 @@ pub(crate) fn classify(entry: &StoredEntry) -> RestoreClass {
         "configmaps" if name.ends_with("/kube-root-ca.crt") || CA_BUNDLES.contains(&name) => {
             RestoreClass::KeepCurrent
         }
+        // A copy of the cluster's settings. An old one would switch the network of all nodes for a moment.
+        "configmaps" if name == "kube-system/roadstead-network" => RestoreClass::KeepCurrent,
         "secrets" if field_is_one_of(entry, "type", &TOKEN_TYPES) => RestoreClass::Token,
         "roles" | "rolebindings" | "clusterroles" | "clusterrolebindings" => RestoreClass::Rbac,
         "pods" => RestoreClass::Pod,

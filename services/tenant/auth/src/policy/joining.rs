@@ -78,7 +78,6 @@ const ROADSTEAD_ROLES: &[RoleRow] = &[
     role(
         "roadstead:local-path-provisioner",
         &[
-            allow("create", "storage.k8s.io", "storageclasses"),
             allow("create delete update", "core", "persistentvolumes"),
             allow("update", "core", "persistentvolumeclaims persistentvolumeclaims/status"),
             allow("patch", "core", "nodes"),
@@ -155,7 +154,10 @@ const SYSTEM_BINDINGS: &[BindingRow] = &[
 ];
 
 const ROADSTEAD_SYSTEM_ROLES: &[RoleRow] = &[
-    role("roadstead:dns-configuration", &[allow_named(READ, "core", "configmaps", "kube-dns")]),
+    role(
+        "roadstead:dns-configuration",
+        &[allow_named(READ, "core", "configmaps", "kube-dns roadstead-network")],
+    ),
     // A hosted scheduler reads its configuration from a ConfigMap instead of a file. The rule cannot be
     // restricted by name: in-process clients list with a field selector, which the authorizer does not treat
     // as a name.

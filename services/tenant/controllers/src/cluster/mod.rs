@@ -1,7 +1,8 @@
-//! Cluster-wide controllers: per-namespace default objects, CRDs, the `kubernetes` Service, garbage
+//! Cluster-wide controllers: default objects, CRDs, the `kubernetes` Service, garbage
 //! collection, storage migration and namespace deletion.
 
 pub(crate) mod accounts;
+pub(crate) mod defaults;
 pub(crate) mod definitions;
 pub(crate) mod endpoint;
 pub(crate) mod garbage;

@@ -28,6 +28,11 @@ async fn pod_with_volume(cluster: &TestCluster) {
 #[tokio::test(start_paused = true)]
 async fn local_path_volume_is_provisioned_expanded_and_deleted() {
     let cluster = start_paused().await;
+    let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
+        "metadata": {"name": "local-path", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
+        "provisioner": "roadstead.dev/local-path", "volumeBindingMode": "WaitForFirstConsumer",
+        "allowVolumeExpansion": true});
+    cluster.create(&Gvr::new("storage.k8s.io", "v1", "storageclasses"), "", class).await;
     pod_with_volume(&cluster).await;
     cluster
         .merge(&CLAIMS, "default", "p-v", json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}}))

@@ -2,8 +2,7 @@
 //!
 //! It follows the external provisioner protocol, so the binder and the scheduler have no special code for it.
 //! The volume is a `hostPath` that the kubelet creates on first mount, and `reclaim` requests its removal.
-//! The StorageClass is created for the first claim that needs it, so clusters without claims have no extra
-//! object.
+//! `cluster::defaults` creates the StorageClass.
 //!
 //! Not here: size enforcement, snapshots, clones, block devices.
 
@@ -25,20 +24,16 @@ use super::{
 use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
 use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
-use crate::convert;
 use crate::draft::{ObjectDraft, create};
 use crate::references::{ReferenceIndex, body_contains};
 
 /// The provisioner name, which is also the finalizer on its volumes.
 pub(super) const PROVISIONER: &str = "roadstead.dev/local-path";
-const STORAGE_CLASS: &str = "local-path";
+pub(crate) const STORAGE_CLASS: &str = "local-path";
 /// Volume annotation: the node that holds the volume's directory.
 const NODE_ANNOTATION: &str = "roadstead.dev/node";
 const ROOT: &str = "/var/lib/roadstead/local-path";
 const HOSTNAME: &str = "kubernetes.io/hostname";
-/// Minimum age of a claim before the StorageClass is created for it. The same manifest may also create its
-/// own class or volume.
-const CLASS_CREATION_DELAY_SECONDS: i64 = 3;
 
 #[derive(Default)]
 pub struct LocalPathProvisioner {
@@ -94,7 +89,7 @@ impl Controller for LocalPathProvisioner {
         let failed_at = self.failed_at.remove(key).unwrap_or(now.mono);
         let Some(object) = ObjectDraft::load(cache, key) else { return ReconcilePlan::empty() };
         match key.resource {
-            res::CLAIMS => plan_claim(cache, object, now),
+            res::CLAIMS => plan_claim(cache, object),
             res::NODES => reclaim::prune_requests(cache, &object),
             _ => {
                 let plan = reclaim::plan(cache, object, now.mono.saturating_sub(failed_at));
@@ -114,33 +109,23 @@ fn node_of(volume: &Object) -> Option<ObjectKey> {
     Some(ObjectKey::new(res::NODES, "", annotations[NODE_ANNOTATION].as_str()?))
 }
 
-fn plan_claim(cache: &InformerCache, claim: ObjectDraft<'_>, now: ClockReading) -> ReconcilePlan {
+fn plan_claim(cache: &InformerCache, claim: ObjectDraft<'_>) -> ReconcilePlan {
     if claim.is_deleting() {
         return ReconcilePlan::empty();
     }
     if !claim.text("spec.volumeName").is_empty() {
         return ReconcilePlan::from_actions(expand(cache, claim).into_iter().flatten().collect());
     }
-    let has_no_class = cache.count(res::STORAGE_CLASSES) == 0;
-    let needs_class = match class_of(&claim) {
-        Some(name) => name == STORAGE_CLASS && cache.get(res::STORAGE_CLASSES, "", STORAGE_CLASS).is_none(),
-        // A user who has created a class or a volume manages storage themselves.
-        None => has_no_class && cache.count(res::VOLUMES) == 0,
-    };
-    if !needs_class {
-        return ReconcilePlan::from_actions(provision(cache, claim));
-    }
-    let remaining_seconds =
-        CLASS_CREATION_DELAY_SECONDS - convert::seconds_between(claim.object.header.created, now.wall);
-    if remaining_seconds > 0 {
-        return ReconcilePlan::after(Duration::from_secs(remaining_seconds.unsigned_abs()));
-    }
-    let class = json!({
-        "metadata": {"name": STORAGE_CLASS, "annotations": {IS_DEFAULT_CLASS: has_no_class.to_string()}},
+    ReconcilePlan::from_actions(provision(cache, claim))
+}
+
+/// Returns the built-in StorageClass.
+pub(crate) fn storage_class(is_default: bool) -> Value {
+    json!({
+        "metadata": {"name": STORAGE_CLASS, "annotations": {IS_DEFAULT_CLASS: is_default.to_string()}},
         "provisioner": PROVISIONER, "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer",
         "allowVolumeExpansion": true,
-    });
-    ReconcilePlan::from_actions(vec![create(cache, res::STORAGE_CLASSES, class)])
+    })
 }
 
 fn provision(cache: &InformerCache, mut claim: ObjectDraft<'_>) -> Vec<ReconcileAction> {

@@ -47,32 +47,6 @@ fn set_removal_state(fixture: &mut ControllerFixture<LocalPathProvisioner>, stat
 }
 
 #[test]
-fn creates_class_only_for_claim_without_other_storage() {
-    // Columns: the claim's class, another existing object, the expected default annotation of the created
-    // class.
-    for (class, other_resource, is_default) in [
-        (None, None, Some("true")),
-        (Some(STORAGE_CLASS), Some(res::STORAGE_CLASSES), Some("false")),
-        (Some(""), None, None),
-        (None, Some(res::STORAGE_CLASSES), None),
-        (None, Some(res::VOLUMES), None),
-    ] {
-        let mut fixture = ControllerFixture::new(LocalPathProvisioner::default());
-        fixture.put(res::CLAIMS, "c", json!({"spec": {"storageClassName": class}}));
-        other_resource.into_iter().for_each(|resource| fixture.put(resource, "own", json!({})));
-        fixture.advance(2);
-        assert_eq!(
-            fixture.reconcile(res::CLAIMS, "c"),
-            if is_default.is_some() { "again in 1s" } else { "" }
-        );
-        fixture.advance(1);
-        fixture.reconcile(res::CLAIMS, "c");
-        let created = fixture.read(res::STORAGE_CLASSES, STORAGE_CLASS);
-        assert_eq!(created["metadata"]["annotations"][IS_DEFAULT_CLASS].as_str(), is_default, "{class:?}");
-    }
-}
-
-#[test]
 fn provisions_supported_claim_once() {
     for (patch, summary, event) in [
         (json!({}), &*format!("create persistentvolumes {VOLUME}"), "ProvisioningSucceeded"),

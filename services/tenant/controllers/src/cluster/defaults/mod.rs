@@ -1,0 +1,225 @@
+//! Maintains the objects that an installer such as kubeadm would add to a cluster: the `kube-dns` Service and
+//! the default StorageClass. It also publishes which network components the cluster has replaced, in a
+//! ConfigMap that nodes watch.
+//!
+//! Not here: the `kubernetes` Service (`endpoint`), and the DNS server itself, which runs on every node.
+
+use std::net::Ipv4Addr;
+
+use api_machinery::Object;
+use api_reconcile::{ReconcileAction, ReconcilePlan};
+use serde_json::{Value, json};
+
+use super::endpoint::API_SERVER;
+use crate::cache::InformerCache;
+use crate::catalog::{ResourceId, res};
+use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
+use crate::convert;
+use crate::draft::{ObjectDraft, create};
+use crate::volumes::local_path;
+
+const NAMESPACE: &str = "kube-system";
+pub(crate) const NETWORK_CONFIG_MAP: &str = "roadstead-network";
+/// Annotation of that ConfigMap. The class is created only once, so that the cluster's owner can delete it.
+const CLASS_CREATED: &str = "roadstead.dev/storage-class-created";
+const DNS_SERVICE: &str = "kube-dns";
+const DNS_SLICE: &str = "kube-dns-built-in";
+/// The address that kubelets give to pods as their name server.
+const DNS_ADDRESS: &str = "10.96.0.10";
+const SERVICE_NAME: &str = "kubernetes.io/service-name";
+
+/// The network components that a cluster runs itself, instead of the built-in ones.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CustomNetwork {
+    pub pod_network: bool,
+    pub service_proxy: bool,
+    pub dns: bool,
+}
+
+pub struct ClusterDefaultsController {
+    /// `None` disables the controller.
+    custom: Option<CustomNetwork>,
+    /// The address that leads to each node's agent.
+    agent_endpoint: Ipv4Addr,
+}
+
+impl ClusterDefaultsController {
+    pub fn new(custom: Option<CustomNetwork>, agent_endpoint: Ipv4Addr) -> ClusterDefaultsController {
+        ClusterDefaultsController { custom, agent_endpoint }
+    }
+
+    /// A custom DNS server inherits the Service, but the Service is not recreated for it.
+    fn plan_dns(&self, cache: &InformerCache, is_custom: bool) -> Vec<ReconcileAction> {
+        let (key, holder) = (dns_key(), holder_of_dns_address(cache));
+        let is_served = !is_custom && holder.as_ref() == Some(&key);
+        let mut actions = Vec::new();
+        match cache.get(res::SLICES, NAMESPACE, DNS_SLICE) {
+            None if is_served => actions.push(create(cache, res::SLICES, dns_slice(self.agent_endpoint))),
+            Some(slice) if !is_served && !cache.is_deleting(slice) => {
+                actions.push(ReconcileAction::Delete(convert::delete_request(cache, res::SLICES, slice)));
+            }
+            _ => {}
+        }
+        match holder {
+            _ if is_custom => {}
+            None if cache.get_by_key(&key).is_none() => {
+                actions.push(create(cache, res::SERVICES, dns_service()))
+            }
+            Some(holder) if holder != key || has_own_dns_endpoints(cache) => {
+                let message = format!(
+                    "Queries to {DNS_ADDRESS} are answered by the built-in DNS server and do not reach this \
+                     Service's endpoints. To replace that server, turn on the cluster's setting custom_dns."
+                );
+                let service = ObjectDraft::load(cache, &holder);
+                actions.extend(service.map(|service| service.warning_event("BuiltInDNSActive", message)));
+            }
+            _ => {}
+        }
+        actions
+    }
+}
+
+impl Controller for ClusterDefaultsController {
+    fn name(&self) -> &'static str {
+        API_SERVER
+    }
+    fn event_source(&self) -> &'static str {
+        "cluster-defaults-controller"
+    }
+    fn resources(&self) -> &'static [ResourceId] {
+        &[
+            res::NAMESPACES,
+            res::CONFIG_MAPS,
+            res::SERVICES,
+            res::SLICES,
+            res::IP_ADDRESSES,
+            res::STORAGE_CLASSES,
+            res::VOLUMES,
+        ]
+    }
+
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        let header = &change.object.header;
+        match (change.resource, header.namespace.as_deref(), &*header.name) {
+            (res::NAMESPACES, _, NAMESPACE) => {
+                enqueue(settings_key());
+                enqueue(dns_key());
+            }
+            (res::CONFIG_MAPS, Some(NAMESPACE), NETWORK_CONFIG_MAP) => {
+                enqueue(settings_key());
+                enqueue(ObjectKey::new(res::STORAGE_CLASSES, "", local_path::STORAGE_CLASS));
+            }
+            (res::SERVICES, Some(NAMESPACE), DNS_SERVICE) | (res::IP_ADDRESSES, _, DNS_ADDRESS) => {
+                enqueue(dns_key());
+            }
+            (res::SLICES, ..) if is_dns_slice(change.object) => enqueue(dns_key()),
+            _ => {}
+        }
+    }
+
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
+        let Some(custom) = self.custom else { return ReconcilePlan::empty() };
+        ReconcilePlan::from_actions(match key.resource {
+            res::CONFIG_MAPS => plan_settings(cache, custom),
+            res::STORAGE_CLASSES => plan_storage_class(cache),
+            _ => self.plan_dns(cache, custom.dns),
+        })
+    }
+}
+
+fn settings_key() -> ObjectKey {
+    ObjectKey::new(res::CONFIG_MAPS, NAMESPACE, NETWORK_CONFIG_MAP)
+}
+
+fn dns_key() -> ObjectKey {
+    ObjectKey::new(res::SERVICES, NAMESPACE, DNS_SERVICE)
+}
+
+/// The cluster's settings are the source of truth, so edits of the ConfigMap are undone.
+fn plan_settings(cache: &InformerCache, custom: CustomNetwork) -> Vec<ReconcileAction> {
+    let data = json!({
+        "customPodNetwork": custom.pod_network.to_string(),
+        "customServiceProxy": custom.service_proxy.to_string(),
+        "customDNS": custom.dns.to_string(),
+    });
+    let Some(mut map) = ObjectDraft::load(cache, &settings_key()) else {
+        let metadata = json!({"name": NETWORK_CONFIG_MAP, "namespace": NAMESPACE});
+        return vec![create(cache, res::CONFIG_MAPS, json!({"metadata": metadata, "data": data}))];
+    };
+    if map.get("data") == Some(&data) {
+        return Vec::new();
+    }
+    map.set("data", data);
+    vec![map.update()]
+}
+
+fn plan_storage_class(cache: &InformerCache) -> Vec<ReconcileAction> {
+    let map = ObjectDraft::load(cache, &settings_key()).filter(|map| map.annotation(CLASS_CREATED).is_none());
+    let Some(mut map) = map else { return Vec::new() };
+    let mut actions = Vec::new();
+    if cache.get(res::STORAGE_CLASSES, "", local_path::STORAGE_CLASS).is_none() {
+        // In an older cluster whose owner manages storage, a new default would change how claims are bound.
+        let is_default = cache.count(res::STORAGE_CLASSES) == 0 && cache.count(res::VOLUMES) == 0;
+        actions.push(create(cache, res::STORAGE_CLASSES, local_path::storage_class(is_default)));
+    }
+    map.annotate(CLASS_CREATED, "true");
+    actions.push(map.update());
+    actions
+}
+
+/// Returns the Service to which the DNS address is allocated.
+fn holder_of_dns_address(cache: &InformerCache) -> Option<ObjectKey> {
+    let parent = cache.get(res::IP_ADDRESSES, "", DNS_ADDRESS)?.field("spec.parentRef")?;
+    let text = |field: &str| parent[field].as_str().unwrap_or_default().to_owned();
+    Some(ObjectKey::new(res::SERVICES, &text("namespace"), &text("name")))
+}
+
+fn is_dns_slice(slice: &Object) -> bool {
+    slice.header.namespace.as_deref() == Some(NAMESPACE)
+        && slice.header.labels.get(SERVICE_NAME) == Some(DNS_SERVICE)
+}
+
+/// Returns true if the cluster's owner has put endpoints behind the `kube-dns` Service.
+fn has_own_dns_endpoints(cache: &InformerCache) -> bool {
+    cache.in_namespace(res::SLICES, NAMESPACE).any(|slice| {
+        is_dns_slice(slice)
+            && &*slice.header.name != DNS_SLICE
+            && slice.field("endpoints").is_some_and(|endpoints| endpoints.get(0).is_some())
+    })
+}
+
+/// Returns the Service with the labels, selector and ports that kubeadm gives it, because charts select by them.
+fn dns_service() -> Value {
+    let labels = json!({"k8s-app": DNS_SERVICE, "kubernetes.io/cluster-service": "true", "kubernetes.io/name": "CoreDNS"});
+    let ports = json!([
+        {"name": "dns", "port": 53, "protocol": "UDP"},
+        {"name": "dns-tcp", "port": 53, "protocol": "TCP"},
+        {"name": "metrics", "port": 9153, "protocol": "TCP"},
+    ]);
+    json!({
+        "metadata": {"name": DNS_SERVICE, "namespace": NAMESPACE, "labels": labels},
+        "spec": {"clusterIP": DNS_ADDRESS, "selector": {"k8s-app": DNS_SERVICE}, "ports": ports},
+    })
+}
+
+/// Returns the slice of the built-in server. Without an endpoint, a Service proxy that acts before the node's
+/// own rules, as Cilium's does, would refuse all queries.
+fn dns_slice(address: Ipv4Addr) -> Value {
+    let labels =
+        json!({SERVICE_NAME: DNS_SERVICE, "endpointslice.kubernetes.io/managed-by": "roadstead.dev"});
+    json!({
+        "metadata": {"name": DNS_SLICE, "namespace": NAMESPACE, "labels": labels},
+        "addressType": "IPv4",
+        "endpoints": [{"addresses": [address], "conditions": {"ready": true}}],
+        "ports": [{"name": "dns", "port": 53, "protocol": "UDP"}, {"name": "dns-tcp", "port": 53, "protocol": "TCP"}],
+    })
+}
+
+#[cfg(test)]
+mod tests;

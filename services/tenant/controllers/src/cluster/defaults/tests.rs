@@ -1,0 +1,70 @@
+use super::*;
+use crate::test_fixture::ControllerFixture;
+
+const SERVICE: &str = "kube-system/kube-dns";
+const MAP: &str = "kube-system/roadstead-network";
+
+fn cluster(dns: bool) -> ControllerFixture<ClusterDefaultsController> {
+    let custom = CustomNetwork { dns, ..CustomNetwork::default() };
+    let controller = ClusterDefaultsController::new(Some(custom), Ipv4Addr::new(192, 0, 2, 1));
+    let mut fixture = ControllerFixture::new(controller);
+    fixture.put(res::NAMESPACES, NAMESPACE, json!({}));
+    fixture
+}
+
+#[test]
+fn storage_class_is_created_once_and_is_the_default_only_without_other_storage() {
+    for (other, is_default) in
+        [(None, "true"), (Some(res::STORAGE_CLASSES), "false"), (Some(res::VOLUMES), "false")]
+    {
+        let mut fixture = cluster(false);
+        other.into_iter().for_each(|resource| fixture.put(resource, "own", json!({})));
+        fixture.reconcile_until_idle();
+        let class = fixture.read(res::STORAGE_CLASSES, "local-path");
+        assert_eq!(
+            class["metadata"]["annotations"]["storageclass.kubernetes.io/is-default-class"],
+            is_default
+        );
+        fixture.remove(res::STORAGE_CLASSES, "local-path");
+        assert_eq!(fixture.reconcile(res::STORAGE_CLASSES, "local-path"), "");
+    }
+}
+
+#[test]
+fn edits_of_the_settings_are_undone() {
+    let mut fixture = cluster(true);
+    fixture.reconcile_until_idle();
+    fixture.edit(res::CONFIG_MAPS, MAP, json!({"data": {"customDNS": null, "customPodNetwork": "true"}}));
+    fixture.reconcile_until_idle();
+    let expected = json!({"customDNS": "true", "customPodNetwork": "false", "customServiceProxy": "false"});
+    assert_eq!(fixture.read(res::CONFIG_MAPS, MAP)["data"], expected);
+}
+
+#[test]
+fn dns_objects_follow_the_setting_and_the_holder_of_the_address() {
+    const OWN_PODS: Option<&str> = Some("kube-dns-x1");
+    // Columns: custom DNS, the Service with the address, an existing slice, the writes, whether there is a warning.
+    for (is_custom, holder, slice, expected, warns) in [
+        (false, None, None, "create services kube-dns", false),
+        (false, Some(DNS_SERVICE), None, "create endpointslices kube-dns-built-in", false),
+        (false, Some(DNS_SERVICE), Some(DNS_SLICE), "", false),
+        (false, Some(DNS_SERVICE), OWN_PODS, "create endpointslices kube-dns-built-in", true),
+        (false, Some("coredns"), None, "", true),
+        (true, None, None, "", false),
+        (true, Some(DNS_SERVICE), Some(DNS_SLICE), "delete endpointslices kube-dns-built-in", false),
+        (true, Some(DNS_SERVICE), OWN_PODS, "", false),
+    ] {
+        let mut fixture = cluster(is_custom);
+        if let Some(name) = holder {
+            fixture.put(res::SERVICES, &format!("{NAMESPACE}/{name}"), json!({}));
+            let parent = json!({"resource": "services", "namespace": NAMESPACE, "name": name});
+            fixture.put(res::IP_ADDRESSES, DNS_ADDRESS, json!({"spec": {"parentRef": parent}}));
+        }
+        if let Some(name) = slice {
+            fixture.put(res::SLICES, &format!("{NAMESPACE}/{name}"), dns_slice(Ipv4Addr::new(10, 244, 0, 2)));
+        }
+        let writes = fixture.reconcile(res::SERVICES, SERVICE);
+        let warned = fixture.events.iter().any(|event| event.starts_with("BuiltInDNSActive"));
+        assert_eq!((writes.as_str(), warned), (expected, warns), "{is_custom} {holder:?} {slice:?}");
+    }
+}
