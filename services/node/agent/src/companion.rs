@@ -27,6 +27,7 @@ use crate::config::{AgentError, NodeConfig};
 use crate::connect::{ApiConnector, RotatingIdentity, ServerTarget};
 use crate::http_proxy::HttpProxy;
 use crate::lock::DataDirLock;
+use crate::network::settings::NetworkSettings;
 use crate::{join, network, run, tunnel};
 
 /// Files in the data directory for `node leave`: the companion's last configuration, and a symlink to the
@@ -94,8 +95,10 @@ pub async fn companion(
         let (address, port) = wait_for_kubelet_endpoint(&client, &config.name).await;
         config.kubelet_port = port;
         config.node_ipv6 = network::dual_stack::ipv6_node_address(&config, &connector, address).await?;
-        let api_listener = tunnel::start(&config, &connector, &client, address, &tasks).await?;
-        network::start(&config, &connector, address, api_listener, &run::resolvers(&config), &tasks).await?;
+        let settings = NetworkSettings::start(&config, &connector, &tasks).await?;
+        let api_listener = tunnel::start(&config, &connector, &client, &settings, address, &tasks).await?;
+        let resolvers = run::resolvers(&config);
+        network::start(&config, &connector, &settings, address, api_listener, &resolvers, &tasks).await?;
         on_ready(&config.name);
         std::future::pending().await
     };

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use base_net::tasks::TaskGroup;
 use futures::future::try_join_all;
-use node_network::{cgroups, cni, requirements};
+use node_network::{cgroups, cni, requirements, stock_paths};
 use node_runtime::{CriClient, CriError};
 use rustix::process::{Signal, kill_process};
 use tokio::time::Instant;
@@ -33,8 +33,9 @@ const GRACE_S: i64 = 30;
 
 /// The entries of the data directory that are removed. Anything else in it is left alone.
 const DIRS_TO_REMOVE: [&str; 5] = ["kubelet/pods", "kubelet/logs", "containerd", "cni", "pki"];
-const FILES_TO_REMOVE: [&str; 8] = [
+const FILES_TO_REMOVE: [&str; 9] = [
     network::dual_stack::CACHE_FILE,
+    network::settings::CACHE_FILE,
     "containerd.toml",
     "containerd.log",
     "resolv.conf",
@@ -150,6 +151,9 @@ async fn remove_pods(socket: &Path) -> Result<(), CriError> {
 }
 
 fn remove_files(config: &NodeConfig) -> Result<(), AgentError> {
+    for (own, stock) in run::cni_dirs(config) {
+        check_removal(stock, stock_paths::unmount_dir(&own, stock))?;
+    }
     let dirs = DIRS_TO_REMOVE.map(|name| config.data_dir.join(name));
     for dir in [run::containerd_state(config)].iter().chain(&dirs) {
         // Stops at a mount: a volume that would not unmount keeps its data.
@@ -165,9 +169,12 @@ fn remove_companions_files(config: &NodeConfig) -> Result<(), AgentError> {
     let (conf, addresses) = (cni::config_path(&network::conf_dir(config)), config.data_dir.join("cni"));
     check_removal(&conf, std::fs::remove_file(&conf))?;
     check_removal(&addresses, node_volumes::remove_tree(&addresses))?;
-    for name in
-        [network::dual_stack::CACHE_FILE, companion::KUBECONFIG_LINK, companion::COMPANION_CONFIG_FILE]
-    {
+    for name in [
+        network::dual_stack::CACHE_FILE,
+        network::settings::CACHE_FILE,
+        companion::KUBECONFIG_LINK,
+        companion::COMPANION_CONFIG_FILE,
+    ] {
         let file = config.data_dir.join(name);
         check_removal(&file, std::fs::remove_file(&file))?;
     }

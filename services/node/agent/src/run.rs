@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::Taint;
 use node_kubelet::{Kubelet, NodeCapacity, ServingConfig};
 use node_network::cni;
 use node_network::node as ground;
-use node_network::{RunId, cgroups, requirements};
+use node_network::{RunId, cgroups, requirements, stock_paths};
 use node_runtime::{Containerd, ContainerdConfig};
 use tokio::io::AsyncReadExt;
 use tokio::sync::watch;
@@ -26,6 +26,7 @@ use crate::connect::{ApiConnector, RotatingIdentity, ServerTarget};
 use crate::join::{self, NodeCredentials};
 use crate::lock::DataDirLock;
 use crate::network;
+use crate::network::settings::NetworkSettings;
 use crate::resolvers::ResolvConf;
 use crate::tunnel;
 
@@ -36,7 +37,8 @@ pub(crate) const COMPONENT_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs a node until `stop` is canceled, then stops its components. Pods keep running unless
 /// `stop_containers_on_exit` is set. `on_ready` is called with the node's address once the node has been
-/// reported as Ready.
+/// reported as Ready. With a custom pod network it is called earlier, because the node is then not Ready until
+/// the cluster's owner has installed one.
 ///
 /// # Errors
 /// Fails if the machine does not meet the requirements, another agent uses the data directory, the node
@@ -64,10 +66,17 @@ pub async fn run(
             // `wait_for` returns a lock guard, which would block the kubelet's next update forever. Drop it
             // before awaiting anything else.
             let became_ready = async { ready.wait_for(|ready| *ready).await.map(drop) };
+            let started = async {
+                tokio::select! {
+                    Ok(()) = became_ready => info!(node = %config.name, "node is ready"),
+                    () = agent.network.wait_until(|custom| custom.pod_network) => {
+                        info!(node = %config.name, "node is running; it is Ready once it has a CNI configuration");
+                    }
+                }
+            };
             tokio::select! {
                 () = stop.cancelled() => {}
-                Ok(()) = became_ready => {
-                    info!(node = %config.name, "node is ready");
+                () = started => {
                     on_ready(agent.address);
                     stop.cancelled().await;
                 }
@@ -124,6 +133,7 @@ struct NodeAgent {
     address: IpAddr,
     kubelet: Kubelet,
     containerd: Containerd,
+    network: NetworkSettings,
 }
 
 impl NodeAgent {
@@ -159,8 +169,13 @@ impl NodeAgent {
         let (ipv6_address, ()) = tokio::join!(ipv6_address, warn_of_skew(&client, &target));
         config.node_ipv6 = ipv6_address?;
 
-        let api_listener = tunnel::start(&config, &connector, &client, address, tasks).await?;
-        let network = network::start(&config, &connector, address, api_listener, &resolvers, tasks).await?;
+        let network_settings = NetworkSettings::start(&config, &connector, tasks).await?;
+        let api_listener =
+            tunnel::start(&config, &connector, &client, &network_settings, address, tasks).await?;
+        let network =
+            network::start(&config, &connector, &network_settings, address, api_listener, &resolvers, tasks)
+                .await?;
+        tasks.spawn(serve_stock_socket(containerd.socket().to_path_buf()));
 
         let (serving_tx, serving) = watch::channel(None);
         tasks.spawn(certificates::rotate_serving_certificate(
@@ -187,7 +202,7 @@ impl NodeAgent {
         let settings =
             node_kubelet::KubeletConfig { pod_address_hook: network.pod_address_hook(), ..settings };
         let kubelet = Kubelet::run(settings, tasks).await?;
-        Ok(NodeAgent { config, address, kubelet, containerd })
+        Ok(NodeAgent { config, address, kubelet, containerd, network: network_settings })
     }
 
     async fn stop(self, tasks: &TaskGroup) {
@@ -255,7 +270,53 @@ pub(crate) async fn start_containerd(
     config: &NodeConfig,
     tasks: &TaskGroup,
 ) -> Result<Containerd, AgentError> {
-    Ok(Containerd::start(containerd_config(config), tasks).await?)
+    let cni_bin_dir = mount_cni_dirs(config);
+    Ok(Containerd::start(ContainerdConfig { cni_bin_dir, ..containerd_config(config) }, tasks).await?)
+}
+
+/// Returns the node's CNI configuration directory and its plug-in directory, each with its stock path.
+pub(crate) fn cni_dirs(config: &NodeConfig) -> [(PathBuf, &'static Path); 2] {
+    [
+        (network::conf_dir(config), Path::new(stock_paths::CNI_CONF_DIR)),
+        (config.data_dir.join("cni/bin"), Path::new(stock_paths::CNI_BIN_DIR)),
+    ]
+}
+
+/// Makes the CNI directories available at their stock paths, and returns the directory of the plug-ins. A
+/// failure is only logged, because the built-in pod network does not need those paths.
+fn mount_cni_dirs(config: &NodeConfig) -> PathBuf {
+    let [(conf_dir, stock_conf_dir), (bin_dir, stock_bin_dir)] = cni_dirs(config);
+    match stock_paths::mount_dir(&conf_dir, stock_conf_dir, config.own_namespaces) {
+        Ok(true) => {}
+        Ok(false) => warn!(
+            "ignoring {}, which has files of other software; set network.cniConfDir to use it",
+            stock_conf_dir.display()
+        ),
+        Err(error) => {
+            warn!(error = %base_error::chain(&error), "failed to mount {}", stock_conf_dir.display())
+        }
+    }
+    // If the machine has plug-ins of its own there, they are used.
+    let prepared = stock_paths::mount_dir(&bin_dir, stock_bin_dir, config.own_namespaces)
+        .and_then(|_| stock_paths::add_plugins(&config.cni_bin_dir, stock_bin_dir));
+    match prepared {
+        Ok(()) => stock_bin_dir.to_path_buf(),
+        Err(error) => {
+            warn!(error = %base_error::chain(&error), "failed to prepare {}", stock_bin_dir.display());
+            config.cni_bin_dir.clone()
+        }
+    }
+}
+
+async fn serve_stock_socket(socket: PathBuf) {
+    let stock = Path::new(stock_paths::CONTAINERD_SOCKET);
+    if let Err(error) = stock_paths::relay_socket(socket, stock).await {
+        warn!(
+            error = %base_error::chain(&error),
+            "failed to serve {}; the machine may have a containerd of its own",
+            stock.display()
+        );
+    }
 }
 
 /// Cleans up after a killed run of this node. Its shims are in namespaces that can no longer be entered, so
@@ -266,7 +327,7 @@ pub(crate) async fn clean_up_previous_run(config: &NodeConfig) {
     // mounted there.
     let [pods, staged] = ["kubelet/pods", "kubelet/plugins"].map(|name| config.data_dir.join(name));
     let dirs = [pods, staged, runtime.state.clone(), runtime.root.clone()];
-    let dirs: Vec<&std::path::Path> = dirs.iter().map(PathBuf::as_path).collect();
+    let dirs: Vec<&Path> = dirs.iter().map(PathBuf::as_path).collect();
     match node_runtime::clean_up_runtime(&runtime.socket, &dirs).await {
         Ok(0) => {}
         Ok(killed) => info!(killed, "killed processes left by an earlier run"),

@@ -19,6 +19,7 @@ use tracing::{debug, warn};
 
 use crate::config::{AgentError, NodeConfig};
 use crate::connect::ApiConnector;
+use crate::network::settings::NetworkSettings;
 use crate::run::listen;
 
 /// The tunnel destination name of the API server's own port.
@@ -41,6 +42,7 @@ pub async fn start(
     config: &NodeConfig,
     connector: &ApiConnector,
     client: &kube::Client,
+    network: &NetworkSettings,
     address: IpAddr,
     tasks: &TaskGroup,
 ) -> Result<SocketAddr, AgentError> {
@@ -60,7 +62,12 @@ pub async fn start(
         let connector = connector.clone();
         async move { connector.connect_h2().await }
     };
-    let allow = move |destination| is_allowed(destination, address, &config, &host_pods.state());
+    let network = network.clone();
+    let allow = move |destination: SocketAddr| {
+        let ip = destination.ip();
+        is_allowed(destination, address, &config, &host_pods.state())
+            || (ip != address && Some(ip) != config.node_ipv6 && network.is_custom_pod_address(ip))
+    };
     let tunnel = TunnelClient::new(settings, connect, allow);
     let (running, stopping) = (tunnel.clone(), tasks.stopping());
     tasks.spawn_graceful(async move {

@@ -12,7 +12,8 @@ use serde_json::json;
 
 use crate::Subnet;
 
-/// Name of the configuration file. It sorts before files that other software might add to the directory.
+/// Name of the configuration file. The runtime uses the file that sorts first, so a plug-in such as Multus
+/// can take precedence.
 const FILE: &str = "10-roadstead.conflist";
 
 const PLUGINS: [&str; 5] = ["ptp", "host-local", "portmap", "bandwidth", "loopback"];
@@ -74,17 +75,28 @@ pub fn config_path(conf_dir: &Path) -> PathBuf {
     conf_dir.join(FILE)
 }
 
+/// Removes the file that [`write()`] creates, if it exists.
+pub fn remove(conf_dir: &Path) -> io::Result<()> {
+    match std::fs::remove_file(config_path(conf_dir)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the configuration file that the runtime uses, which is the one that sorts first.
+pub fn active_file(conf_dir: &Path) -> Option<PathBuf> {
+    let files = std::fs::read_dir(conf_dir).ok()?.flatten().map(|entry| entry.path());
+    let is_configuration = |path: &PathBuf| {
+        let kind = path.extension().and_then(|extension| extension.to_str());
+        matches!(kind, Some("conf" | "conflist" | "json"))
+    };
+    files.filter(is_configuration).min()
+}
+
 /// Checks that the first configuration file in `conf_dir` is valid. containerd uses the file that sorts
 /// first, so this reports a bad file before pods fail because of it.
 pub fn check_conf_dir(conf_dir: &Path) -> Result<(), CniError> {
-    let Ok(entries) = std::fs::read_dir(conf_dir) else { return Ok(()) };
-    let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
-    files.retain(|path| {
-        let kind = path.extension().and_then(|extension| extension.to_str());
-        matches!(kind, Some("conf" | "conflist" | "json"))
-    });
-    files.sort();
-    let Some(first_file) = files.into_iter().next() else { return Ok(()) };
+    let Some(first_file) = active_file(conf_dir) else { return Ok(()) };
     let invalid_error = |reason: String| CniError::Invalid { path: first_file.clone(), reason };
     let text = std::fs::read_to_string(&first_file).map_err(|error| invalid_error(error.to_string()))?;
     let parsed: serde_json::Value =

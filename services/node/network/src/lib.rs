@@ -23,6 +23,7 @@ pub mod nft;
 pub mod node;
 pub mod requirements;
 pub mod shares;
+pub mod stock_paths;
 pub mod underlay;
 
 pub use command::{CommandError, run, search_path};

@@ -2,6 +2,7 @@
 //! tests cover the path from the API to the kernel.
 
 mod admin;
+mod custom;
 mod dual_stack;
 
 use std::process::Command;
@@ -23,12 +24,44 @@ fn run_steps(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
     // Do this first, because the nodes take a while to report it as unreachable.
     add_silent_node(kubectl)?;
     services_and_host_ports_work(fleet, kubectl).context("Services and host ports")?;
+    well_known_names_work(fleet, kubectl).context("well-known names")?;
     dns_follows_its_config_map(kubectl).context("DNS")?;
     policies_are_enforced(fleet, kubectl).context("policies")?;
     admin::enforced_while_crds_exist(fleet, kubectl).context("the administrator's policies")?;
     the_silent_node_is_reported(fleet, kubectl).context("silent node")?;
     kubectl.ok("delete pod web")?;
-    wait_for_no_trace(fleet, &["bwp", "CNI-DN"])
+    wait_for_no_trace(fleet, &["bwp", "CNI-DN"])?;
+    custom::built_in_components_can_be_replaced(fleet, kubectl).context("custom components")
+}
+
+const LOOK_UP_KUBE_DNS: &str = "exec client -- nslookup -type=a kube-dns.kube-system.svc.cluster.local.";
+/// The end of an answer to that. The line for the server has a tab and a port.
+const KUBE_DNS_ANSWER: &str = "Address: 10.96.0.10\n";
+
+fn well_known_names_work(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
+    kubectl.wait_for_output("get storageclass", "local-path (default)", WAIT_TIMEOUT)?;
+    let endpoint = "-o jsonpath={.endpoints[0].addresses[0]}";
+    let dns = kubectl.ok(&format!("-n kube-system get endpointslice kube-dns-built-in {endpoint}"))?;
+    for lookup in [LOOK_UP_KUBE_DNS.to_owned(), format!("{LOOK_UP_KUBE_DNS} {dns}")] {
+        kubectl.wait_for_output(&lookup, KUBE_DNS_ANSWER, WAIT_TIMEOUT)?;
+    }
+    let api = kubectl.ok(&format!("get endpointslice kubernetes {endpoint}"))?;
+    wait_for_reachability(kubectl, &format!("{api} 6443"), true)?;
+    nodes_reach_the_api_server(fleet, &api, 6443)
+}
+
+/// Calls the API server from each node's own network, and verifies its certificate for the address `host`.
+fn nodes_reach_the_api_server(fleet: &TestFleet, host: &str, port: u16) -> Result<()> {
+    for node in fleet.children("node")? {
+        let output = Command::new("nsenter")
+            .args(["--target", &node.to_string(), "--net", "kubectl", "--kubeconfig"])
+            .arg(fleet.demo_kubeconfig())
+            .args([format!("--server=https://{host}:{port}"), format!("--tls-server-name={host}")])
+            .args(["--request-timeout=60s", "get", "--raw", "/version"])
+            .output()?;
+        ensure!(output.status.success(), "{host}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+    Ok(())
 }
 
 fn services_and_host_ports_work(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {

@@ -2,17 +2,20 @@
 //!
 //! `services` updates the proxy and DNS, `policies` updates the policy enforcer, and `nodes` maintains the
 //! routes to other nodes' pods. All three use `watch`. Rules and routes stay in place for running pods when
-//! the agent stops, until [`clean_up`] removes them.
+//! the agent stops, until [`clean_up`] removes them. `settings` tells which components the cluster has replaced
+//! with its own.
 
 mod admin_policies;
 pub mod dual_stack;
 mod nodes;
 mod policies;
 mod services;
+pub mod settings;
 mod watch;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use base_net::tasks::TaskGroup;
 use node_dns::{DnsConfig, DnsServer};
@@ -21,7 +24,9 @@ use node_network::underlay::Underlay;
 use node_policy::PolicyEnforcer;
 use node_proxy::model::Protocol;
 use node_proxy::{LocalService, ProxyNodeConfig, ServiceProxy};
+use tracing::warn;
 
+use self::settings::{CustomComponents, NetworkSettings};
 use self::watch::{KUBE_PROXY, WatchClients};
 use crate::config::{AgentError, NodeConfig};
 use crate::connect::ApiConnector;
@@ -33,6 +38,14 @@ use crate::run::listen;
 const DNS_PORT: u16 = 10053;
 /// The port on which load balancers expect kube-proxy's health check.
 const HEALTHZ_PORT: u16 = 10256;
+/// The port on which tools ask kube-proxy for its mode.
+const STATUS_PORT: u16 = 10249;
+/// The address in the EndpointSlices of the `kubernetes` and DNS Services. On each node it leads to that node's
+/// agent, so it works for clients that dial endpoints, and for any Service proxy.
+const AGENT_ENDPOINT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+const API_ENDPOINT_PORT: u16 = 6443;
+/// Delay before another attempt to set up or remove the built-in pod network.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The nftables table of Services.
 const SERVICES_TABLE: &str = "roadstead-services";
 
@@ -40,6 +53,7 @@ const SERVICES_TABLE: &str = "roadstead-services";
 #[derive(Clone)]
 pub struct NetworkComponents {
     config: NodeConfig,
+    settings: NetworkSettings,
     watch_clients: WatchClients,
     proxy: ServiceProxy,
     dns: DnsServer,
@@ -51,13 +65,14 @@ pub struct NetworkComponents {
 pub async fn start(
     config: &NodeConfig,
     connector: &ApiConnector,
+    settings: &NetworkSettings,
     address: IpAddr,
     api_listener: SocketAddr,
     resolvers: &ResolvConf,
     tasks: &TaskGroup,
 ) -> Result<NetworkComponents, AgentError> {
-    let underlay = Underlay::new(address, config.network.underlay, config.cluster.pod_cidr).await?;
-    let underlay = underlay.with_ipv6(config.cluster.ipv6);
+    let underlay =
+        if settings.custom().pod_network { None } else { Some(nodes::new_underlay(config, address).await?) };
     let dns = DnsServer::new(DnsConfig {
         domain: config.cluster.domain.clone(),
         ranges: config.cluster.ranges().into(),
@@ -72,13 +87,14 @@ pub async fn start(
     })?;
     tasks.spawn_graceful(bound.run(tasks.stopping()));
 
-    let proxy = build_service_proxy(config, api_listener, dns_listener);
+    let proxy = start_service_proxy(config, settings, api_listener, dns_listener, tasks);
     let watch_clients =
         WatchClients { as_proxy: connector.client_as(KUBE_PROXY), as_node: connector.client(None)? };
     let network = NetworkComponents {
         config: config.clone(),
+        settings: settings.clone(),
         watch_clients,
-        proxy: proxy.clone(),
+        proxy,
         dns,
         enforcer: PolicyEnforcer::default(),
     };
@@ -87,11 +103,10 @@ pub async fn start(
     } else {
         PolicyEnforcer::remove().await?;
     }
-    tasks.spawn(async move { proxy.run().await });
     tasks.spawn(services::watch_services(network.clone()));
     tasks.spawn(services::watch_slices(network.clone()));
     tasks.spawn(services::watch_dns_settings(network.clone()));
-    nodes::start(&network, underlay, tasks);
+    nodes::start(&network, address, underlay, tasks);
     Ok(network)
 }
 
@@ -103,30 +118,86 @@ pub async fn clean_up() -> Result<(), CommandError> {
         .and(PolicyEnforcer::remove().await)
 }
 
+/// Removes a part of the built-in pod network, with retries, and returns when the cluster uses that network
+/// again.
+async fn remove_built_in<F: Future<Output = Result<(), E>>, E: std::error::Error + 'static>(
+    settings: &NetworkSettings,
+    subject: &str,
+    remove: impl Fn() -> F,
+) {
+    while settings.custom().pod_network {
+        match remove().await {
+            Ok(()) => break,
+            Err(error) => warn!(error = %base_error::chain(&error), "failed to remove the {subject}"),
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    settings.wait_until(|custom| !custom.pod_network).await;
+}
+
 /// Returns the directory in which the container runtime finds the CNI configuration.
 pub fn conf_dir(config: &NodeConfig) -> PathBuf {
     config.network.cni_conf_dir.clone().unwrap_or_else(|| config.data_dir.join("cni/net.d"))
 }
 
-fn build_service_proxy(
+/// Starts the proxy, and a task that changes its scope with the cluster's settings.
+fn start_service_proxy(
     config: &NodeConfig,
+    settings: &NetworkSettings,
     api_listener: SocketAddr,
     dns_listener: SocketAddr,
+    tasks: &TaskGroup,
 ) -> ServiceProxy {
-    let local_service = |address, port, protocol, to| LocalService { address, port, protocol, listener: to };
-    let (api, dns) = (config.cluster.api_service, config.cluster.dns_service);
-    let services = vec![
-        local_service(api, 443, Protocol::Tcp, api_listener),
-        local_service(dns, 53, Protocol::Udp, dns_listener),
-        local_service(dns, 53, Protocol::Tcp, dns_listener),
-    ];
-    let mut node_config = ProxyNodeConfig {
+    let node_config = ProxyNodeConfig {
         pod_cidrs: vec![config.cluster.pod_cidr, config.cluster.ipv6.pod_cidr],
-        ..ProxyNodeConfig::default()
+        service_cidrs: vec![config.cluster.service_cidr, config.cluster.ipv6.service_cidr],
+        zone: None,
+        healthz_port: Some(HEALTHZ_PORT),
+        status_port: Some(STATUS_PORT),
     };
-    if config.network.services {
-        node_config.service_cidrs = vec![config.cluster.service_cidr, config.cluster.ipv6.service_cidr];
-        node_config.healthz_port = Some(HEALTHZ_PORT);
-    }
-    ServiceProxy::new(SERVICES_TABLE, &config.name, node_config, services)
+    let proxy = ServiceProxy::new(SERVICES_TABLE, &config.name, node_config, Vec::new());
+    let (config, settings, scoped) = (config.clone(), settings.clone(), proxy.clone());
+    let set_scope = move |custom: CustomComponents| {
+        let services = local_services(&config, custom, api_listener, dns_listener);
+        scoped.set_scope(services, custom.service_proxy || !config.network.services);
+    };
+    let mut custom = settings.custom();
+    set_scope(custom);
+    tasks.spawn(async move {
+        loop {
+            settings.wait_until(|current| *current != custom).await;
+            custom = settings.custom();
+            set_scope(custom);
+        }
+    });
+    let running = proxy.clone();
+    tasks.spawn(async move { running.run().await });
+    proxy
+}
+
+/// Returns the addresses that lead to the agent's own listeners.
+///
+/// The API server's are included whatever the cluster has replaced, because kube-proxy and CNI daemons must
+/// reach it before they can make anything else work. The DNS endpoint is too, because its rules also keep
+/// other machines away from the listener.
+fn local_services(
+    config: &NodeConfig,
+    custom: CustomComponents,
+    api_listener: SocketAddr,
+    dns_listener: SocketAddr,
+) -> Vec<LocalService> {
+    let api =
+        [(config.cluster.api_service, 443), (AGENT_ENDPOINT, API_ENDPOINT_PORT)].map(|(address, port)| {
+            LocalService { address, port, protocol: Protocol::Tcp, listener: api_listener }
+        });
+    let dns_addresses = [Some(AGENT_ENDPOINT), (!custom.dns).then_some(config.cluster.dns_service)];
+    let dns = dns_addresses.into_iter().flatten().flat_map(|address| {
+        [Protocol::Udp, Protocol::Tcp].map(|protocol| LocalService {
+            address,
+            port: 53,
+            protocol,
+            listener: dns_listener,
+        })
+    });
+    api.into_iter().chain(dns).collect()
 }

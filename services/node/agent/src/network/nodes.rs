@@ -1,6 +1,8 @@
 //! Watches the cluster's Nodes. Writes the CNI configuration once this node has a pod CIDR, maintains routes
-//! to other nodes, and sets a condition on this Node while some are unreachable.
+//! to other nodes, and sets a condition on this Node while some are unreachable. While the cluster has a custom
+//! pod network, all of that is removed.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use base_clock::SystemClock;
@@ -18,7 +20,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tracing::warn;
 
 use super::watch::{ObjectEvent, run_watch};
-use super::{NetworkComponents, conf_dir};
+use super::{NetworkComponents, RETRY_DELAY, conf_dir, remove_built_in};
+use crate::config::{AgentError, NodeConfig};
 
 /// `NetworkUnavailable` is not used because it blocks scheduling, and one broken node would then block all
 /// the others.
@@ -42,9 +45,15 @@ struct NodesState {
     peers: Peers,
 }
 
-pub fn start(network: &NetworkComponents, underlay: Underlay, tasks: &TaskGroup) {
+pub async fn new_underlay(config: &NodeConfig, address: IpAddr) -> Result<Underlay, UnderlayError> {
+    let underlay = Underlay::new(address, config.network.underlay, config.cluster.pod_cidr).await?;
+    Ok(underlay.with_ipv6(config.cluster.ipv6))
+}
+
+/// Starts the tasks for the node at `address`. `underlay` is `None` if the pod network is custom.
+pub fn start(network: &NetworkComponents, address: IpAddr, underlay: Option<Underlay>, tasks: &TaskGroup) {
     let (sender, nodes) = watch::channel(NodesState::default());
-    tasks.spawn(reconcile_underlay(network.clone(), underlay, nodes));
+    tasks.spawn(run_unless_replaced(network.clone(), address, underlay, nodes));
     let network = network.clone();
     tasks.spawn(run_watch::<Node>(network.watch_clients.apis(Api::all), None, move |event| {
         sender.send_if_modified(|nodes| nodes.apply_event(event, &network) && nodes.synced);
@@ -85,6 +94,54 @@ impl NodesState {
             }
         }
     }
+}
+
+async fn run_unless_replaced(
+    network: NetworkComponents,
+    address: IpAddr,
+    mut underlay: Option<Underlay>,
+    nodes: watch::Receiver<NodesState>,
+) {
+    loop {
+        let run = async {
+            while underlay.is_none() {
+                match new_underlay(&network.config, address).await {
+                    Ok(created) => underlay = Some(created),
+                    Err(error) => {
+                        warn!(error = %base_error::chain(&error), "failed to set up the pod network");
+                        tokio::time::sleep(RETRY_DELAY).await;
+                    }
+                }
+            }
+            if let Some(underlay) = underlay.take() {
+                reconcile_underlay(network.clone(), underlay, nodes.clone()).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = network.settings.wait_until(|custom| custom.pod_network) => {}
+            () = run => return,
+        }
+        underlay = None;
+        remove_built_in(&network.settings, "built-in pod network", || remove(&network, &nodes)).await;
+    }
+}
+
+/// Removes the CNI configuration, which makes the node NotReady until another one appears, then the routes,
+/// the rules and the condition.
+async fn remove(network: &NetworkComponents, nodes: &watch::Receiver<NodesState>) -> Result<(), AgentError> {
+    let dir = conf_dir(&network.config);
+    cni::remove(&dir).map_err(|cause| AgentError::File { subject: "the CNI directory", path: dir, cause })?;
+    Underlay::remove().await?;
+    let has_condition = nodes.borrow().condition.is_some();
+    if has_condition {
+        let patch =
+            Patch::Strategic(json!({"status": {"conditions": [{"type": CONDITION, "$patch": "delete"}]}}));
+        let api = Api::<Node>::all(network.watch_clients.as_node.clone());
+        let patched = api.patch_status(&network.config.name, &PatchParams::default(), &patch).await;
+        patched.map_err(|cause| AgentError::Api { subject: "removing the node's condition", cause })?;
+    }
+    Ok(())
 }
 
 async fn reconcile_underlay(
@@ -140,8 +197,14 @@ fn write_cni(NetworkComponents { config, .. }: &NetworkComponents, pod_cidrs: &[
         pod_cidrs: pod_cidrs.to_vec(),
         mtu: config.mtu.map_or(mtu, |max| max.min(mtu)),
     };
+    let own_file = cni::config_path(&conf.conf_dir);
+    let is_new = !own_file.exists();
     if let Err(error) = cni::write(&conf).and_then(|()| cni::check_conf_dir(&conf.conf_dir)) {
         warn!(error = %base_error::chain(&error), "failed to write a usable CNI configuration");
+    }
+    // Warn only when the built-in file is new, because a plug-in such as Multus takes precedence on purpose.
+    if is_new && let Some(file) = cni::active_file(&conf.conf_dir).filter(|file| *file != own_file) {
+        warn!(file = %file.display(), "another CNI configuration takes precedence over the built-in one");
     }
 }
 

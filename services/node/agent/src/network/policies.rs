@@ -1,4 +1,6 @@
 //! Updates the NetworkPolicy enforcer. Pods and namespaces are watched only while a policy exists.
+//!
+//! A custom pod network enforces policies itself. Our rules depend on our addresses and links, and are removed.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -11,10 +13,12 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::{Api, ResourceExt};
 use node_kubelet::PodAddressHook;
+use node_policy::PolicyEnforcer;
 use node_policy::model::{LocalPod, NodeLocalService, PodGroup, PodIdentity, PolicyInputs, WatchedObjects};
 
+use super::settings::NetworkSettings;
 use super::watch::{ObjectEvent, run_watch};
-use super::{NetworkComponents, admin_policies};
+use super::{NetworkComponents, admin_policies, remove_built_in};
 
 /// Maximum time a new pod waits for its policies before the kubelet reports an error and retries.
 const POLICY_APPLY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -25,7 +29,7 @@ pub fn start(
     dns_listener: SocketAddr,
     tasks: &TaskGroup,
 ) {
-    let NetworkComponents { config, watch_clients, enforcer, .. } = network.clone();
+    let NetworkComponents { config, settings, watch_clients, enforcer, .. } = network.clone();
     enforcer.update(|inputs| {
         let api = NodeLocalService {
             listener: api_listener,
@@ -49,8 +53,19 @@ pub fn start(
                 })
             });
         });
-        tokio::join!(policies, enforcer.run());
+        tokio::join!(policies, enforce_unless_replaced(&enforcer, &settings));
     });
+}
+
+async fn enforce_unless_replaced(enforcer: &PolicyEnforcer, settings: &NetworkSettings) {
+    loop {
+        tokio::select! {
+            biased;
+            () = settings.wait_until(|custom| custom.pod_network) => {}
+            () = enforcer.run() => {}
+        }
+        remove_built_in(settings, "NetworkPolicy rules", PolicyEnforcer::remove).await;
+    }
 }
 
 impl NetworkComponents {
@@ -58,7 +73,11 @@ impl NetworkComponents {
     /// container.
     pub fn pod_address_hook(&self) -> Option<PodAddressHook> {
         let enforcer = self.config.network.policies.then(|| self.enforcer.clone())?;
+        let settings = self.settings.clone();
         Some(Arc::new(move |pod: &Pod, addresses| {
+            if settings.custom().pod_network {
+                return std::future::ready(Ok(())).boxed();
+            }
             let reason =
                 "NetworkPolicies are not enforced yet: the node cannot read them, or nft rejects them";
             let protected = tokio::time::timeout(POLICY_APPLY_TIMEOUT, enforcer.protect(pod, addresses));

@@ -15,12 +15,10 @@ use super::{NetworkComponents, policies};
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
-pub async fn watch_services(NetworkComponents { config, watch_clients, proxy, dns, .. }: NetworkComponents) {
+pub async fn watch_services(NetworkComponents { watch_clients, proxy, dns, .. }: NetworkComponents) {
     run_watch::<WithoutConditions<Service>>(watch_clients.apis(Api::all), None, |event| match event {
         ObjectEvent::Applied(_, WithoutConditions(service)) => {
-            if config.network.services {
-                proxy.update_service(service);
-            }
+            proxy.update_service(service);
             dns.update_service(service);
         }
         ObjectEvent::Deleted((namespace, name), _) => {
@@ -36,7 +34,7 @@ pub async fn watch_services(NetworkComponents { config, watch_clients, proxy, dn
 }
 
 pub async fn watch_slices(
-    NetworkComponents { config, watch_clients, proxy, dns, enforcer }: NetworkComponents,
+    NetworkComponents { config, watch_clients, proxy, dns, enforcer, .. }: NetworkComponents,
 ) {
     // The proxy and DNS index a slice by its Service, which changes if its label changes.
     let mut owners: HashMap<ObjectKey, String> = HashMap::new();
@@ -57,9 +55,7 @@ pub async fn watch_slices(
                     remove_from_service(former, slice);
                 }
                 owners.extend(owner.map(|owner| (key, owner.clone())));
-                if config.network.services {
-                    proxy.update_slice(slice);
-                }
+                proxy.update_slice(slice);
                 dns.update_slice(slice);
             }
             ObjectEvent::Deleted(key, slice) => {
