@@ -501,7 +501,9 @@ fn start_loops(
     let api_for = move |component: &str| {
         let user = tenant_controllers::identity(component);
         match component {
-            "bootstrap-signer" | "token-cleaner" => plane.exempt_client(user, Some(term)),
+            "bootstrap-signer" | "token-cleaner" | tenant_controllers::CLUSTER_DEFAULTS => {
+                plane.exempt_client(user, Some(term))
+            }
             _ => plane.client(user, Some(term)),
         }
     };

@@ -253,7 +253,7 @@ impl ControlPlane {
     /// Like [`ControlPlane::client`], but its writes skip the tenant's webhooks, admission policies and quotas.
     ///
     /// Use it only for objects whose content the service decides, and without which a broken cluster could not be
-    /// repaired: join tokens, `cluster-info` and the default roles.
+    /// repaired: join tokens, `cluster-info`, the default roles and the network settings.
     pub fn exempt_client(self: &Arc<ControlPlane>, user: UserInfo, fence: Option<Term>) -> SharedApi {
         Arc::new(LocalClient::new(self.clone(), user, fence).exempt())
     }

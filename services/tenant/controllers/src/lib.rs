@@ -42,7 +42,7 @@ mod workloads;
 
 pub use cache::InformerCache;
 pub use catalog::{ResourceCatalog, ResourceId, WatchedResource};
-pub use cluster::defaults::CustomNetwork;
+pub use cluster::defaults::{CLUSTER_DEFAULTS, CustomNetwork};
 pub use controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 pub use pending_work::{PendingWork, PendingWorkProbe, TimerKind};
 pub use runner::{CertificateSigner, SignError, SignProfile};

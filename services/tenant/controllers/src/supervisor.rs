@@ -88,7 +88,7 @@ impl ControllerManagerConfig {
 /// individual controllers are ServiceAccounts in kube-system. Controllers that upstream runs inside the API
 /// server write as `system:apiserver`.
 pub fn identity(component: &str) -> UserInfo {
-    if component == API_SERVER {
+    if component == API_SERVER || component == crate::CLUSTER_DEFAULTS {
         let mut server = UserInfo::component("system:apiserver");
         server.groups.push(UserInfo::MASTERS.to_owned());
         server

@@ -10,13 +10,16 @@ use api_machinery::Object;
 use api_reconcile::{ReconcileAction, ReconcilePlan};
 use serde_json::{Value, json};
 
-use super::endpoint::API_SERVER;
 use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
 use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
 use crate::draft::{ObjectDraft, create};
 use crate::volumes::local_path;
+
+/// The controller's name. Its client should skip the tenant's webhooks: one that the current network cannot
+/// reach must not prevent a switch to another network.
+pub const CLUSTER_DEFAULTS: &str = "cluster-defaults-controller";
 
 const NAMESPACE: &str = "kube-system";
 pub(crate) const NETWORK_CONFIG_MAP: &str = "roadstead-network";
@@ -81,10 +84,7 @@ impl ClusterDefaultsController {
 
 impl Controller for ClusterDefaultsController {
     fn name(&self) -> &'static str {
-        API_SERVER
-    }
-    fn event_source(&self) -> &'static str {
-        "cluster-defaults-controller"
+        CLUSTER_DEFAULTS
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[
@@ -154,6 +154,9 @@ fn plan_settings(cache: &InformerCache, custom: CustomNetwork) -> Vec<ReconcileA
     };
     if map.get("data") == Some(&data) {
         return Vec::new();
+    }
+    if map.get("immutable") == Some(&Value::Bool(true)) {
+        return vec![ReconcileAction::Delete(convert::delete_request(cache, res::CONFIG_MAPS, map.object))];
     }
     map.set("data", data);
     vec![map.update()]

@@ -32,12 +32,18 @@ fn storage_class_is_created_once_and_is_the_default_only_without_other_storage()
 
 #[test]
 fn edits_of_the_settings_are_undone() {
-    let mut fixture = cluster(true);
-    fixture.reconcile_until_idle();
-    fixture.edit(res::CONFIG_MAPS, MAP, json!({"data": {"customDNS": null, "customPodNetwork": "true"}}));
-    fixture.reconcile_until_idle();
-    let expected = json!({"customDNS": "true", "customPodNetwork": "false", "customServiceProxy": "false"});
-    assert_eq!(fixture.read(res::CONFIG_MAPS, MAP)["data"], expected);
+    for immutable in [false, true] {
+        let mut fixture = cluster(true);
+        fixture.reconcile_until_idle();
+        let edit = json!({"immutable": immutable, "data": {"customDNS": null, "customPodNetwork": "true"}});
+        fixture.edit(res::CONFIG_MAPS, MAP, edit);
+        fixture.reconcile_until_idle();
+        let map = fixture.read(res::CONFIG_MAPS, MAP);
+        let expected =
+            json!({"customDNS": "true", "customPodNetwork": "false", "customServiceProxy": "false"});
+        assert_eq!(map["data"], expected);
+        assert_ne!(map["immutable"], true);
+    }
 }
 
 #[test]
