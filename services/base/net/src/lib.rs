@@ -3,8 +3,8 @@
 //! [`pki`] creates and parses certificates, and [`tls`] turns them into rustls configurations. [`tasks`]
 //! stops groups of tasks, [`limiter`] limits concurrent use per key, [`eviction`] limits connections that
 //! have not authenticated, and [`relay()`] joins two connections.
-//! All keys are ECDSA P-256. Generating one takes well under a millisecond, so a cluster and its CA can be
-//! created in tens of milliseconds.
+//! Keys are ECDSA P-256, except those in kubeconfigs. Generating one takes well under a millisecond, so a cluster
+//! and its CA can be created in tens of milliseconds.
 //!
 //! Not here: mapping certificate subjects to Kubernetes users (`tenant-auth`), routes, protocols.
 

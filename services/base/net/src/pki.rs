@@ -171,6 +171,21 @@ impl Ca {
         Ok(CertificateAndKey { cert_pem: self.finish_pem(&cert, profile)?, key_pem: key.serialize_pem() })
     }
 
+    /// Issues a PEM certificate for a DER SubjectPublicKeyInfo, valid from `now`. Unlike a CSR, that does not prove
+    /// possession of the private key, so the caller must trust its source.
+    pub fn issue_for_key(
+        &self,
+        public_key_der: &[u8],
+        profile: &CertificateProfile,
+        now: SystemTime,
+    ) -> Result<String, PkiError> {
+        let key = rcgen::SubjectPublicKeyInfo::from_der(public_key_der)
+            .map_err(|cause| PkiError::Input { input: "public key", cause })?;
+        let cert =
+            certificate_params(profile, now)?.signed_by(&key, &self.issuer).map_err(PkiError::Generate)?;
+        self.finish_pem(&cert, profile)
+    }
+
     /// Returns true if `issued` comes from this CA, matches `profile` and is valid for at least `remaining`
     /// more.
     pub fn has_issued(
@@ -271,6 +286,27 @@ pub fn generate_csr(profile: &CertificateProfile) -> Result<(String, String), Pk
         to_pem("CERTIFICATE REQUEST", &der)
     };
     Ok((pem, key.serialize_pem()))
+}
+
+/// A 2048-bit RSA key, for clients that can read no other kind.
+pub struct RsaKey {
+    /// The SubjectPublicKeyInfo, for [`Ca::issue_for_key`].
+    pub public_key_der: Vec<u8>,
+    /// The private key as PKCS#1 (`RSA PRIVATE KEY`), the format that kubeadm writes.
+    pub key_pem: Zeroizing<String>,
+}
+
+impl RsaKey {
+    /// Generates a key. This blocks for about 100 ms.
+    pub fn generate() -> Result<RsaKey, PkiError> {
+        // PKCS#8 puts a version, the algorithm and two DER headers before the PKCS#1 key. Their length is the same
+        // for all keys of this size.
+        const PKCS8_PREFIX_BYTES: usize = 26;
+        let key = KeyPair::generate_rsa_for(&rcgen::PKCS_RSA_SHA256, rcgen::RsaKeySize::_2048);
+        let key = Zeroizing::new(key.map_err(PkiError::Generate)?);
+        let key_pem = to_pem("RSA PRIVATE KEY", &key.serialized_der()[PKCS8_PREFIX_BYTES..]).into();
+        Ok(RsaKey { public_key_der: key.subject_public_key_info(), key_pem })
+    }
 }
 
 fn to_pem(label: &str, der: &[u8]) -> String {

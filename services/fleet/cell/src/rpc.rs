@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use base_ids::{ClusterId, Slug};
 use base_mtls::{ClientAuth, TlsIdentity, require_role};
+use base_net::pki::{CertificateAndKey, CertificateProfile};
 use base_net::tasks::TaskGroup;
 use cloud_controllers::NodePoolSpec;
 use fleet_model::ClusterSpec;
@@ -155,10 +156,21 @@ impl Cell for CellService {
         let hosted = self.hosted(&request.cluster_id).await?;
         let lifetime = Duration::from_secs(request.lifetime_seconds).min(MAX_CREDENTIAL_LIFETIME);
         let pki = hosted.plane().pki();
-        let groups: Vec<&str> = request.groups.iter().map(String::as_str).collect();
-        let issued = pki
-            .issue_client_at(&request.user, &groups, issued_at(request.issued_unix_ms), lifetime)
-            .map_err(|error| Status::internal(error.to_string()))?;
+        let profile = CertificateProfile {
+            common_name: request.user,
+            organizations: request.groups,
+            client: true,
+            lifetime,
+            ..CertificateProfile::default()
+        };
+        let now = issued_at(request.issued_unix_ms);
+        let issued = if request.public_key_der.is_empty() {
+            pki.ca().issue_at(&profile, now)
+        } else {
+            let certificate = pki.ca().issue_for_key(&request.public_key_der, &profile, now);
+            certificate.map(|cert_pem| CertificateAndKey { cert_pem, key_pem: String::new() })
+        };
+        let issued = issued.map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(IssueCredentialResponse {
             ca_pem: pki.ca_pem().to_owned(),
             cert_pem: issued.cert_pem,

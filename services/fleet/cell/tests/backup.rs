@@ -142,7 +142,7 @@ impl BackupFleet {
             user: "admin".to_owned(),
             groups: vec!["system:masters".to_owned()],
             lifetime_seconds: 3600,
-            issued_unix_ms: 0,
+            ..IssueCredentialRequest::default()
         };
         let issued = cell.rpc.clone().issue_credential(request).await.unwrap().into_inner();
         Kubeconfig {

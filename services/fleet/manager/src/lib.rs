@@ -23,6 +23,7 @@ mod fleet_id;
 mod fleet_id_check;
 mod http;
 mod https;
+mod kubeconfig_keys;
 mod leases;
 mod lifecycle;
 mod limits;
@@ -198,6 +199,7 @@ pub(crate) struct ManagerState {
     pub(crate) metrics: metrics::RequestMetrics,
     pub(crate) node_binary: node_binary::NodeBinarySource,
     pub(crate) passwords: auth::password::PasswordService,
+    pub(crate) kubeconfig_keys: kubeconfig_keys::KubeconfigKeys,
     pub(crate) throttle: auth::throttle::SignInRateLimiter,
     /// Makes the work queue look for changed rows now.
     pub(crate) wake_driver: tokio::sync::Notify,
@@ -273,6 +275,7 @@ impl Manager {
             metrics: metrics::RequestMetrics::default(),
             node_binary: node_binary::NodeBinarySource::default(),
             passwords: auth::password::PasswordService::new()?,
+            kubeconfig_keys: kubeconfig_keys::KubeconfigKeys::new(),
             throttle: auth::throttle::SignInRateLimiter::default(),
             wake_driver: tokio::sync::Notify::new(),
             changes: lifecycle::changes::ChangeNotifier::default(),

@@ -66,6 +66,7 @@ pub(super) async fn kubeconfig(
         return Err(ApiError::field("/expires_in_seconds", reason));
     }
     require_ready(&ctx.cluster)?;
+    let key = state.kubeconfig_keys.take(ctx.organization.id).await?;
     let now = state.now();
     let requested = saturating_add(now, Duration::from_secs(u64::from(seconds)));
     let expires_at = ctx.caller.expires_at().map_or(requested, |caller_expiry| requested.min(caller_expiry));
@@ -79,12 +80,17 @@ pub(super) async fn kubeconfig(
         // The lifetime counts from the issue time in the certificate.
         lifetime_seconds: u64::try_from(expires_at.as_second() - issued_at.as_second()).unwrap_or(0).max(1),
         issued_unix_ms: issued_at.as_millisecond(),
+        public_key_der: key.public_key_der.into(),
     };
-    let issued = cell_calls::call_one(&state, &cluster, |mut cell| {
+    let mut issued = cell_calls::call_one(&state, &cluster, |mut cell| {
         let request = request.clone();
         async move { cell.issue_credential(request).await }
     })
     .await?;
+    // An older cell certifies a key of its own.
+    if issued.key_pem.is_empty() {
+        issued.key_pem.push_str(&key.key_pem);
+    }
     let gateway = state.config.gateway_addresses.first();
     let address = gateway.map(|gateway| names::address_for_client(&state, cluster.id, *gateway));
     let kubeconfig = render_kubeconfig(&cluster, address.as_ref(), &issued);
