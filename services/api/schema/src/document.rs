@@ -12,13 +12,14 @@ use sha2::Digest;
 
 use crate::aggregated::{self, AggregatedSpec, DefinitionDigest};
 use crate::descriptions::{self, FieldDescriptions};
+use crate::enums;
 use crate::gnostic;
 use crate::paths::{self, PathItem};
 use crate::schema::{OpenApiVersion, is_published, schema, special_schema_name};
 
 /// Increment this when the generator's output changes for the same table, because clients cache documents by
 /// hash.
-const GENERATOR_VERSION: u32 = 3;
+const GENERATOR_VERSION: u32 = 4;
 
 /// One OpenAPI document, stored in gzip form. It is cheap to clone.
 #[derive(Debug, Clone)]
@@ -125,6 +126,7 @@ fn built_in_hash(path: &str) -> Arc<str> {
             resources.as_bytes(),
             messages.as_bytes(),
             descriptions::compressed(),
+            enums::TABLE.as_bytes(),
             &GENERATOR_VERSION.to_be_bytes(),
         ])
     });
@@ -372,7 +374,7 @@ fn v2_built_in(encoding: V2Encoding) -> V2Sections {
     }
     let built_in: Vec<&ResourceInfo> = kinds().resources().iter().collect();
     let discovery_paths = v2_discovery(&built_in);
-    let resource_paths = built_in.iter().flat_map(|info| paths::for_resource(info, false));
+    let resource_paths = built_in.iter().flat_map(|info| paths::for_resource(info, true));
     for path in discovery_paths.iter().chain(&resource_paths.collect::<Vec<PathItem>>()) {
         sections.put(&V2Part::Path(&path.url), &path.render(OpenApiVersion::V2));
     }
@@ -632,6 +634,25 @@ mod tests {
         assert!(parts.len() > 500_000 && parts.json().starts_with(b"\x0a\x032.0"), "{}", parts.len());
         let secret = &document["definitions"]["io.k8s.api.core.v1.Secret"]["properties"]["data"];
         assert_eq!(secret["additionalProperties"], json!({"type": "string", "format": "byte"}));
+        assert!(document["paths"]["/api/v1/watch/pods"]["get"].is_object());
+        assert_eq!(document["definitions"].to_string().matches("\"enum\":[").count(), 98);
+    }
+
+    #[test]
+    fn enums_are_listed_for_values_items_and_map_entries() {
+        let core = parsed(&v3("api/v1").expect("core"));
+        for (message, pointer, expected) in [
+            ("PodSpec", "restartPolicy/enum", json!(["Always", "Never", "OnFailure"])),
+            ("ServiceSpec", "ipFamilies/items/enum", json!(["", "IPv4", "IPv6"])),
+            (
+                "PersistentVolumeClaimStatus",
+                "allocatedResourceStatuses/additionalProperties/enum/0",
+                json!("ControllerResizeInProgress"),
+            ),
+        ] {
+            let pointer = format!("/components/schemas/io.k8s.api.core.v1.{message}/properties/{pointer}");
+            assert_eq!(core.pointer(&pointer), Some(&expected), "{pointer}");
+        }
     }
 
     #[test]

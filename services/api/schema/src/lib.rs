@@ -16,6 +16,7 @@
 mod aggregated;
 mod descriptions;
 mod document;
+mod enums;
 mod gnostic;
 mod parameters;
 mod paths;

@@ -6,6 +6,7 @@ use api_kinds::{Cardinality, FieldInfo, FieldKind, ListType, MessageInfo, kinds}
 use serde_json::{Map, Value, json};
 
 use crate::descriptions::FieldDescriptions;
+use crate::enums;
 
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 const APIEXTENSIONS: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1";
@@ -97,11 +98,13 @@ pub(crate) fn schema(
         Some(message) => {
             let mut properties = Map::new();
             let mut required = Vec::new();
+            let enums = enums::for_message(name);
             for field in message.json_fields() {
                 let description = fields.get(field.json).map_or("", String::as_str);
+                let enum_values = enums.get(field.json).map(Vec::as_slice);
                 properties.insert(
                     field.json.to_owned(),
-                    property(field, openapi_version, description, &mut referenced),
+                    property(field, openapi_version, description, enum_values, &mut referenced),
                 );
                 if field.required {
                     required.push(field.json);
@@ -151,9 +154,13 @@ fn property(
     field: &FieldInfo,
     openapi_version: OpenApiVersion,
     description: &str,
+    enum_values: Option<&[&str]>,
     referenced: &mut BTreeSet<String>,
 ) -> Value {
-    let value = value_schema(field.kind, openapi_version, referenced);
+    let mut value = value_schema(field.kind, openapi_version, referenced);
+    if let Some(values) = enum_values {
+        value["enum"] = json!(values);
+    }
     let mut out = match field.cardinality {
         Cardinality::List => json!({"type": "array", "items": value}),
         Cardinality::Map => json!({"type": "object", "additionalProperties": value}),

@@ -1,7 +1,7 @@
 //! Generates the data tables of `api-kinds`, `api-wire` and `api-schema`.
 //!
 //! It joins five sources: OpenAPI documents (JSON names, types, required fields, defaults, list types, merge
-//! keys), discovery documents (resources, verbs, names), upstream's `generated.proto` files (field numbers),
+//! keys, enums), discovery documents (resources, verbs, names), upstream's `generated.proto` files (field numbers),
 //! the Go types next to them (pointers, names) and the source of the `k8s-openapi` crate (descriptions). The
 //! output is text, so that git can show diffs.
 //!
@@ -44,6 +44,7 @@ struct TablegenArgs {
 fn main() -> Result<()> {
     let args = TablegenArgs::parse();
     let schemas = openapi::read(&args.openapi)?;
+    let enums = openapi::enums_table(&schemas)?;
     let protos = proto::read(&args.protos)?;
     let joined = messages::join(&schemas, &protos);
     for line in &joined.warnings {
@@ -60,7 +61,9 @@ fn main() -> Result<()> {
     write(&kinds.join("messages.txt"), joined.text().as_bytes())?;
     write(&kinds.join("resources.txt"), resources.as_bytes())?;
     write(&kinds.join("optional.txt"), go.optional_fields_table(has_field).as_bytes())?;
+    write(&kinds.join("nulls.txt"), go.null_fields_table(has_field).as_bytes())?;
     write(&kinds.join("named.txt"), go.named_types_table(has_field).as_bytes())?;
+    write(&args.out.join("schema/data/enums.txt"), enums.as_bytes())?;
     write(&args.out.join("schema/data/descriptions.txt.gz"), &docs::compress(&descriptions)?)
 }
 

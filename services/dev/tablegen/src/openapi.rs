@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 /// Schemas by name. Documents of different group versions agree on shared schemas, except for the
@@ -40,4 +40,25 @@ pub fn read(dir: &Path) -> Result<SchemaMap> {
         }
     }
     Ok(schema_map)
+}
+
+/// Renders the enum values of all fields. For a list or a map, they are the values of its elements.
+///
+/// # Errors
+/// Fails if there are none, as in the documents of upstream's source tree, from which they are removed.
+pub fn enums_table(schemas: &SchemaMap) -> Result<String> {
+    let mut rows = Vec::new();
+    for (name, schema) in schemas {
+        for (field, property) in schema.value["properties"].as_object().into_iter().flatten() {
+            let candidates = [property, &property["items"], &property["additionalProperties"]];
+            if let Some(values) = candidates.into_iter().find_map(|candidate| candidate["enum"].as_array()) {
+                let values: Vec<&str> = values.iter().filter_map(Value::as_str).collect();
+                rows.push(format!("{name} {field} {}\n", values.join("|")));
+            }
+        }
+    }
+    ensure!(!rows.is_empty(), "the OpenAPI documents have no enums; fetch them from a running API server");
+    let header =
+        "# Written by services/dev/tablegen. Fields with a fixed set of values: MESSAGE FIELD VALUE|VALUE...";
+    Ok(format!("{header}\n{}", rows.concat()))
 }
