@@ -255,11 +255,15 @@ fn make_api_services() -> Vec<(Gvr, Document)> {
             let value = json!({
                 "metadata": {"name": format!("{version}.{group}"),
                     "labels": {"kube-aggregator.kubernetes.io/automanaged": "onstart"}},
-                "spec": {"group": group, "version": version, "groupPriorityMinimum": group_priority, "versionPriority": version_priority},
+                "spec": {"version": version, "groupPriorityMinimum": group_priority, "versionPriority": version_priority},
                 "status": {"conditions": [{"type": "Available", "status": "True", "reason": "Local",
                     "message": "Local APIServices are always available"}]},
             });
-            services.push((gvr.clone(), document(value)));
+            let mut service = document(value);
+            if !group.is_empty() {
+                service.set("spec.group", group);
+            }
+            services.push((gvr.clone(), service));
         }
     }
     services

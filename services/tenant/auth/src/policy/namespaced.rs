@@ -52,7 +52,8 @@ const SYSTEM_BINDINGS: &[BindingRow] = &[
     bind(
         "system::leader-locking-kube-controller-manager",
         "Role/system::leader-locking-kube-controller-manager",
-        "User:system:kube-controller-manager ServiceAccount:kube-system:kube-controller-manager",
+        "User:system:kube-controller-manager ServiceAccount:kube-system:kube-controller-manager \
+         ServiceAccount:kube-system:leader-election-controller",
     ),
     bind(
         "system::leader-locking-kube-scheduler",
