@@ -32,7 +32,7 @@ fn readiness(fleet: &TestFleet) -> Result<()> {
     ensure!(kubectl.ok("get --raw /livez")? == "ok");
     ensure!(kubectl.ok("get --raw /healthz")? == "ok");
     let verbose = kubectl.ok("get --raw /readyz?verbose")?;
-    ensure!(verbose.contains("[+]raft ok") && verbose.contains("readyz check passed"), "{verbose}");
+    ensure!(verbose.contains("[+]etcd ok") && verbose.contains("readyz check passed"), "{verbose}");
     let version: Value = serde_json::from_str(&kubectl.ok("get --raw /version")?)?;
     ensure!(version["gitVersion"].as_str().is_some_and(|v| v.starts_with("v1.36.")), "{version}");
     ensure!(kubectl.ok("get --raw /metrics")?.contains("apiserver_request_total"));
@@ -101,6 +101,7 @@ fn discovery(kubectl: &Kubectl) -> Result<()> {
     ensure!(explained.contains("FIELD: image <string>"), "{explained}");
     ensure!(explained.contains("Container image name"), "{explained}");
     ensure!(kubectl.ok("explain deployment.spec.strategy")?.contains("rollingUpdate"));
+    ensure!(kubectl.ok("explain pod.spec.restartPolicy")?.contains("ENUM:"));
     Ok(())
 }
 
@@ -123,6 +124,7 @@ fn controllers(kubectl: &Kubectl) -> Result<()> {
         WAIT_TIMEOUT,
     )?;
     kubectl.wait_for_output("get pods -l app=web", "Pending", WAIT_TIMEOUT)?;
+    ensure!(kubectl.ok("get --raw /metrics")?.contains("workqueue_depth{name=\"deployment-controller\"}"));
     let described = kubectl.wait_for_output("describe pods -l app=web", "FailedScheduling", WAIT_TIMEOUT)?;
     ensure!(described.contains("no nodes available to schedule pods"), "{described}");
     kubectl.ok("scale deployment web --replicas=1")?;

@@ -149,7 +149,7 @@ async fn lose_cells(fleet: &mut TestFleet) -> Result<()> {
         let is_retryable = response.headers().contains_key("retry-after");
         ensure!(matches!(response.status().as_u16(), 503 | 504) && is_retryable, "{response:?}");
     }
-    ensure!(ready.text().await?.contains("[-]raft failed"));
+    ensure!(ready.text().await?.contains("[-]etcd failed"));
     ensure!(survivor.get(&format!("{CONFIG_MAPS}?resourceVersion=0")).await?.to_string().contains("kept"));
     let ended = tokio::time::timeout(Duration::from_secs(2), running.text()).await;
     ensure!(ended.is_err(), "a running watch ended: {ended:?}");

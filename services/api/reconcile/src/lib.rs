@@ -11,6 +11,7 @@ mod backoff;
 mod events;
 mod plan;
 mod queue;
+mod queue_stats;
 
 pub use backoff::{CONTROLLER_BACKOFF, SCHEDULER_BACKOFF};
 pub use events::{CorrelatedEvent, EventCorrelator, EventText, InvolvedObject};
@@ -18,3 +19,4 @@ pub use plan::{
     ActionWithEvents, DeleteRequest, PatchKind, ReconcileAction, ReconcilePlan, ReviewSubject, SlowStartBatch,
 };
 pub use queue::WorkQueue;
+pub use queue_stats::{NamedQueueStats, QUEUE_DURATION_BUCKETS, QueueCounts, QueueStats};

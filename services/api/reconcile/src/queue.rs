@@ -13,6 +13,8 @@ use std::time::Duration;
 
 use base_backoff::ExponentialBackoff;
 
+use crate::queue_stats::QueueStats;
+
 /// A deduplicating FIFO queue of keys, with delays and per-key backoff.
 ///
 /// Call `pop` to get a key and `done` after processing it. Call `retry` if processing failed, or `forget` to
@@ -20,6 +22,8 @@ use base_backoff::ExponentialBackoff;
 #[derive(Debug)]
 pub struct WorkQueue<K> {
     ready: VecDeque<K>,
+    /// The times since which the first keys of `ready` have waited. See [`WorkQueue::start_wait_timers`].
+    ready_since: VecDeque<Duration>,
     /// Keys that are in `ready`, or that return to it when their processing is done.
     dirty: HashSet<K>,
     processing: HashSet<K>,
@@ -27,19 +31,32 @@ pub struct WorkQueue<K> {
     due_times: BTreeMap<K, Duration>,
     failures: HashMap<K, u32>,
     backoff: ExponentialBackoff,
+    stats: QueueStats,
 }
 
 impl<K: Clone + Ord + Hash> WorkQueue<K> {
     pub fn new(backoff: ExponentialBackoff) -> WorkQueue<K> {
         WorkQueue {
             ready: VecDeque::new(),
+            ready_since: VecDeque::new(),
             dirty: HashSet::new(),
             processing: HashSet::new(),
             delayed: BTreeSet::new(),
             due_times: BTreeMap::new(),
             failures: HashMap::new(),
             backoff,
+            stats: QueueStats::default(),
         }
+    }
+
+    pub fn stats(&self) -> &QueueStats {
+        &self.stats
+    }
+
+    /// Counts the wait of newly added keys from `now`, because `add` does not know the time. `pop` also does
+    /// this, so call it only if `pop` may not follow soon.
+    pub fn start_wait_timers(&mut self, now: Duration) {
+        self.ready_since.resize(self.ready.len(), now);
     }
 
     /// Queues `key` for immediate processing.
@@ -47,6 +64,10 @@ impl<K: Clone + Ord + Hash> WorkQueue<K> {
         if !self.dirty.insert(key.clone()) {
             return;
         }
+        self.stats.update(|counts| {
+            counts.adds += 1;
+            counts.depth += 1;
+        });
         if !self.processing.contains(&key) {
             self.ready.push_back(key);
         }
@@ -75,7 +96,10 @@ impl<K: Clone + Ord + Hash> WorkQueue<K> {
                 self.add(key);
             }
         }
+        self.start_wait_timers(now);
         let key = self.ready.pop_front()?;
+        let wait = now.saturating_sub(self.ready_since.pop_front().unwrap_or(now));
+        self.stats.update(|counts| counts.record_pop(wait));
         self.dirty.remove(&key);
         self.processing.insert(key.clone());
         Some(key)
@@ -95,6 +119,7 @@ impl<K: Clone + Ord + Hash> WorkQueue<K> {
         let failures = self.failures.entry(key.clone()).or_insert(0);
         *failures = failures.saturating_add(1);
         let wait = self.backoff.after(*failures);
+        self.stats.update(|counts| counts.retries += 1);
         self.add_at(key.clone(), now + wait);
         wait
     }
@@ -132,6 +157,7 @@ impl<K: Clone + Ord + Hash> WorkQueue<K> {
         const SHRINK_THRESHOLD: usize = 64;
         if self.ready.is_empty() && self.processing.is_empty() && self.ready.capacity() > SHRINK_THRESHOLD {
             self.ready.shrink_to_fit();
+            self.ready_since.shrink_to_fit();
             self.dirty.shrink_to_fit();
             self.processing.shrink_to_fit();
             self.failures.shrink_to_fit();
@@ -189,5 +215,20 @@ mod tests {
         queue.forget(&"a");
         assert_eq!(queue.retry(&"a", ms(100)), ms(5));
         assert_eq!(queue.next_due_time(), Some(ms(15)), "the earlier due time is kept");
+    }
+
+    #[test]
+    fn stats_count_adds_retries_and_waits() {
+        let mut queue = WorkQueue::new(CONTROLLER_BACKOFF);
+        for key in ["a", "b", "a", "c"] {
+            queue.add(key);
+        }
+        assert_eq!(queue.pop(Duration::from_secs(1)), Some("a"));
+        assert_eq!(queue.pop(Duration::from_secs(3)), Some("b"));
+        queue.retry(&"b", Duration::from_secs(3));
+        let counts = queue.stats().counts();
+        assert_eq!((counts.adds, counts.depth, counts.retries), (3, 1, 1));
+        assert_eq!(counts.wait_counts, [1, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0]);
+        assert_eq!(counts.total_wait, Duration::from_secs(2));
     }
 }

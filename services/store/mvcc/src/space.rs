@@ -336,6 +336,11 @@ impl KeySpace {
         }
     }
 
+    /// Returns true after [`KeySpace::close`].
+    pub fn is_closed(&self) -> bool {
+        self.state.read().closed
+    }
+
     pub(crate) fn read<T>(&self, f: impl FnOnce(&KeySpaceState) -> T) -> T {
         f(&self.state.read())
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use api_machinery::{Document, Gvk, Gvr, LabelSelector, Object, Status, truncate_text};
 use async_trait::async_trait;
@@ -13,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::reinvocation::ReinvocationContext;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AdmissionOperation {
     Create,
     Update,
@@ -239,9 +240,15 @@ impl WarningRecorder {
     }
 }
 
-/// Collects the annotations for the request's audit event.
+/// Collects the annotations for the request's audit event, and the time that it spent in webhooks.
 #[derive(Debug, Clone, Default)]
-pub struct AuditAnnotations(Arc<Mutex<BTreeMap<String, String>>>);
+pub struct AuditAnnotations(Arc<Mutex<AuditRecord>>);
+
+#[derive(Debug, Default)]
+struct AuditRecord {
+    annotations: BTreeMap<String, String>,
+    webhook_time: Duration,
+}
 
 /// Maximum annotations per request, so that a tenant cannot flood the operator's audit log.
 const MAX_ANNOTATIONS: usize = 256;
@@ -249,13 +256,21 @@ const MAX_ANNOTATIONS: usize = 256;
 impl AuditAnnotations {
     /// Adds an annotation. As upstream, the first value for a key wins.
     pub fn add(&self, key: impl Into<String>, value: impl Into<String>) {
-        let mut annotations = self.0.lock();
+        let mut record = self.0.lock();
+        let annotations = &mut record.annotations;
         if annotations.len() < MAX_ANNOTATIONS {
             annotations.entry(key.into()).or_insert_with(|| value.into());
         }
     }
     /// Removes and returns the collected annotations.
     pub fn take(&self) -> BTreeMap<String, String> {
-        std::mem::take(&mut *self.0.lock())
+        std::mem::take(&mut self.0.lock().annotations)
+    }
+    /// Returns the time that the request has spent in admission webhooks.
+    pub fn webhook_time(&self) -> Duration {
+        self.0.lock().webhook_time
+    }
+    pub(crate) fn add_webhook_time(&self, duration: Duration) {
+        self.0.lock().webhook_time += duration;
     }
 }

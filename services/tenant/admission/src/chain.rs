@@ -5,8 +5,10 @@ use std::sync::{Arc, LazyLock};
 use api_machinery::{Document, Status};
 use async_trait::async_trait;
 use tenant_outbound::Outbound;
+use tokio::time::Instant;
 
 use crate::attributes::{AdmissionAttributes, SideWrite};
+use crate::metrics::{AdmissionLabels, AdmissionMetrics, AdmissionPhase};
 use crate::policy::{MutatingAdmissionPolicy, ParamAuthorization, ValidatingAdmissionPolicy};
 use crate::webhook::{MutatingAdmissionWebhook, ValidatingAdmissionWebhook, WebhookMetrics};
 use crate::{
@@ -21,6 +23,12 @@ use crate::{
 /// creates.
 #[async_trait]
 pub trait AdmissionPlugin: Send + Sync + 'static {
+    /// Returns the name for metrics. Types are named after upstream's plug-ins.
+    fn plugin_name(&self) -> &'static str {
+        let path = std::any::type_name::<Self>();
+        path.rsplit_once(':').map_or(path, |(_, name)| name)
+    }
+
     /// The mutating phase. May change `object`. Defaults are applied before the chain and again after it.
     ///
     /// # Errors
@@ -52,18 +60,71 @@ pub trait AdmissionPlugin: Send + Sync + 'static {
 /// Runs plug-ins in order and stops at the first rejection. The mutating phase runs a second time if a
 /// webhook or a policy changed the object.
 #[derive(Clone, Default)]
-pub struct AdmissionChain(Vec<Arc<dyn AdmissionPlugin>>);
+pub struct AdmissionChain {
+    plugins: Vec<Arc<dyn AdmissionPlugin>>,
+    metrics: Option<AdmissionMetrics>,
+}
 
 impl AdmissionChain {
     pub fn new(plugins: Vec<Arc<dyn AdmissionPlugin>>) -> AdmissionChain {
-        AdmissionChain(plugins)
+        AdmissionChain { plugins, metrics: None }
     }
     /// Adds a plug-in just before ResourceQuota, which is always last because it charges for the final
     /// object.
     pub fn with_plugin(mut self, plugin: Arc<dyn AdmissionPlugin>) -> AdmissionChain {
-        let before_quota = self.0.len().saturating_sub(1);
-        self.0.insert(before_quota, plugin);
+        let before_quota = self.plugins.len().saturating_sub(1);
+        self.plugins.insert(before_quota, plugin);
         self
+    }
+    /// Records latencies in `metrics`. Writes of in-process controllers are left out, so that a cluster without
+    /// clients has no series.
+    pub fn with_metrics(self, metrics: AdmissionMetrics) -> AdmissionChain {
+        AdmissionChain { metrics: Some(metrics), ..self }
+    }
+}
+
+/// Measures one phase of one request, and each plug-in in it.
+struct PhaseTimer<'a> {
+    metrics: Option<&'a AdmissionMetrics>,
+    attributes: &'a AdmissionAttributes<'a>,
+    phase: AdmissionPhase,
+    started: Instant,
+    plugin_started: Instant,
+}
+
+impl<'a> PhaseTimer<'a> {
+    fn start(
+        chain: &'a AdmissionChain,
+        attributes: &'a AdmissionAttributes<'a>,
+        phase: AdmissionPhase,
+    ) -> PhaseTimer<'a> {
+        let metrics = chain.metrics.as_ref().filter(|_| !attributes.internal);
+        let started = Instant::now();
+        PhaseTimer { metrics, attributes, phase, started, plugin_started: started }
+    }
+
+    /// Records the plug-in that has just returned. A rejection also ends the phase.
+    fn end_plugin(&mut self, plugin: &dyn AdmissionPlugin, rejected: bool) {
+        let Some(metrics) = self.metrics else { return };
+        let (name, now) = (plugin.plugin_name(), Instant::now());
+        let duration = now - std::mem::replace(&mut self.plugin_started, now);
+        metrics.record(self.labels(Some(name), rejected), duration);
+        if matches!(name, "MutatingAdmissionWebhook" | "ValidatingAdmissionWebhook") {
+            self.attributes.annotations.add_webhook_time(duration);
+        }
+        if rejected {
+            self.end_phase(true);
+        }
+    }
+
+    fn end_phase(&self, rejected: bool) {
+        if let Some(metrics) = self.metrics {
+            metrics.record(self.labels(None, rejected), self.plugin_started - self.started);
+        }
+    }
+
+    fn labels(&self, plugin: Option<&'static str>, rejected: bool) -> AdmissionLabels {
+        AdmissionLabels { operation: self.attributes.operation, phase: self.phase, rejected, plugin }
     }
 }
 
@@ -75,12 +136,16 @@ impl AdmissionPlugin for AdmissionChain {
         mut object: Option<&mut Document>,
         old: Option<&Document>,
     ) -> Result<(), Status> {
+        let mut timer = PhaseTimer::start(self, attributes, AdmissionPhase::Admit);
         loop {
-            for plugin in &self.0 {
-                plugin.admit(attributes, object.as_deref_mut(), old).await?;
+            for plugin in &self.plugins {
+                let result = plugin.admit(attributes, object.as_deref_mut(), old).await;
+                timer.end_plugin(&**plugin, result.is_err());
+                result?;
             }
             // If a webhook or policy changed the object, run all plug-ins once more on the result.
             if !attributes.reinvocation.begin_second_pass() {
+                timer.end_phase(false);
                 return Ok(());
             }
         }
@@ -92,10 +157,14 @@ impl AdmissionPlugin for AdmissionChain {
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
+        let mut timer = PhaseTimer::start(self, attributes, AdmissionPhase::Validate);
         let mut writes = Vec::new();
-        for plugin in &self.0 {
-            writes.append(&mut plugin.validate(attributes, object, old).await?);
+        for plugin in &self.plugins {
+            let result = plugin.validate(attributes, object, old).await;
+            timer.end_plugin(&**plugin, result.is_err());
+            writes.append(&mut result?);
         }
+        timer.end_phase(false);
         Ok(writes)
     }
 }

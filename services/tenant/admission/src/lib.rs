@@ -23,6 +23,7 @@ mod expression;
 mod features;
 mod limits;
 mod matching;
+mod metrics;
 mod namespace;
 mod network;
 mod node;
@@ -47,8 +48,11 @@ pub use attributes::{
     WarningRecorder,
 };
 pub use chain::{AdmissionChain, AdmissionPlugin, default_chain, extended_chain};
+pub use metrics::{
+    ADMISSION_DURATION_BUCKETS, AdmissionLabels, AdmissionMetrics, AdmissionPhase, AdmissionSeries,
+};
 pub use policy::{MutatingAdmissionPolicy, ValidatingAdmissionPolicy};
-pub use quota::quota_usage;
+pub use quota::{QuotaEvaluator, is_ignored_by_quota};
 pub use reinvocation::ReinvocationContext;
 pub use webhook::{
     MutatingAdmissionWebhook, ValidatingAdmissionWebhook, WebhookMetrics, client_error_message,

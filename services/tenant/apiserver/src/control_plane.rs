@@ -141,11 +141,12 @@ impl ControlPlane {
             tasks.clone(),
         ));
         let outbound: Arc<dyn Outbound> = loopback.clone();
-        let metrics = ApiServerMetrics::new();
+        let metrics = ApiServerMetrics::new(clock.now());
         let registry = Registry::new(
             group.clone(),
             Arc::new(
                 tenant_admission::extended_chain(outbound.clone(), &metrics.webhooks)
+                    .with_metrics(metrics.admission.clone())
                     .with_plugin(Arc::new(RbacEscalationCheck::new(cluster_authorizer.clone()))),
             ),
             authorizer,

@@ -1,10 +1,11 @@
 //! The API client for in-process controllers. It uses the same authorization, admission and registry as HTTP
 //! requests, without serialization.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use api_machinery::{Document, FieldSelector, Gvr, Object, Status};
+use api_reconcile::NamedQueueStats;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
@@ -402,5 +403,9 @@ impl ApiClient for LocalClient {
 
     async fn aggregated_apis(&self) -> AggregatedApis {
         aggregation::served_resources(&self.plane).await
+    }
+
+    fn publish_work_queues(&self, queues: Weak<NamedQueueStats>) {
+        *self.plane.metrics.work_queues.lock() = queues;
     }
 }

@@ -73,6 +73,19 @@ impl LoopbackOutbound {
     }
 }
 
+/// Returns the host that the tenant configured, without a path or credentials.
+fn host_label(destination: &Destination) -> String {
+    const MAX_HOST_CHARS: usize = 253;
+    match &destination.location {
+        DestinationLocation::Url(url) => {
+            url.host().unwrap_or_default().chars().take(MAX_HOST_CHARS).collect()
+        }
+        DestinationLocation::Service { namespace, name, port, .. } => {
+            format!("{name:.63}.{namespace:.63}.svc:{port}")
+        }
+    }
+}
+
 /// Returns true if `destination` is the cluster's own API server.
 pub fn is_loopback(destination: &Destination) -> bool {
     matches!(&destination.location, DestinationLocation::Service { namespace, name, port: 443, .. } if namespace == "default" && name == "kubernetes")
@@ -87,7 +100,13 @@ impl Outbound for LoopbackOutbound {
         limits: CallLimits,
     ) -> Result<http::Response<Bytes>, OutboundError> {
         if !is_loopback(destination) {
-            return self.delegate.call(destination, request, limits).await;
+            let method = request.method().clone();
+            let result = self.delegate.call(destination, request, limits).await;
+            if let Some(plane) = self.plane.get().and_then(Weak::upgrade) {
+                let code = result.as_ref().ok().map(|response| response.status().as_u16());
+                plane.metrics.record_outbound_request(&host_label(destination), &method, code);
+            }
+            return result;
         }
         if IN_LOOPBACK_REQUEST.try_with(|()| ()).is_ok() {
             return Err(OutboundError::Http("nested loopback calls are not allowed".to_owned()));

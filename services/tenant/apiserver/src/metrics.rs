@@ -1,28 +1,33 @@
 //! Prometheus metrics, with upstream's names where they exist.
 //!
 //! A family is empty until its first request, so an idle cluster's metrics cost almost nothing. Labels only
-//! contain known resources, so clients cannot create arbitrary series.
+//! contain known resources, and the number of label sets is limited, so clients cannot create arbitrary series.
 //!
-//! Not here: the cell's metrics (`base-telemetry`), flow control metrics (`flowcontrol`).
+//! Not here: the cell's metrics (`base-telemetry`), flow control metrics (`flowcontrol`), and the endpoint with the
+//! metrics that are read at scrape time (`handlers::scrape`).
 
 use std::collections::HashSet;
+use std::hash::{BuildHasher, Hash};
+use std::sync::Weak;
 use std::time::Duration;
 
 use api_kinds::{ResourceInfo, kinds};
+use api_reconcile::NamedQueueStats;
+use base_clock::Timestamp;
 use http::Method;
 use parking_lot::Mutex;
-use prometheus_client::encoding::EncodeLabelSet;
-use prometheus_client::encoding::prometheus_text::encode;
+use prometheus_client::encoding::{EncodeLabelSet, EncodeMetric, MetricEncoder};
+use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-use tenant_admission::WebhookMetrics;
+use tenant_admission::{AdmissionMetrics, WebhookMetrics};
 
-use crate::VERSION;
 use crate::codec::decode::APPLY_PATCH;
-use crate::flowcontrol::{FlowControl, estimate_bytes};
+use crate::flowcontrol::estimate_bytes;
+use crate::handlers::health::HealthCounts;
 use crate::request::info::RequestInfo;
 
 /// Upstream's buckets for `apiserver_request_duration_seconds`. `_sli_duration_seconds` omits the first two.
@@ -32,6 +37,11 @@ const DURATION_BUCKETS: [f64; 23] = [
 ];
 const RESPONSE_SIZE_BUCKETS: [f64; 7] = [1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
 const EVENT_SIZE_BUCKETS: [f64; 8] = [1024.0, 2048.0, 4096.0, 8192.0, 16384.0, 32768.0, 65536.0, 131072.0];
+/// From half an hour to a year, as upstream.
+const CERTIFICATE_LIFETIME_BUCKETS: [f64; 14] = [
+    0.0, 1800.0, 3600.0, 7200.0, 21600.0, 43200.0, 86400.0, 172800.0, 345600.0, 604800.0, 2592000.0,
+    7776000.0, 15552000.0, 31104000.0,
+];
 
 /// Metric labels that describe a request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -84,8 +94,52 @@ struct WatchLabels {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct NameLabel {
+struct OutageLabels {
     name: String,
+    reason: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct DeprecationLabels {
+    group: String,
+    version: String,
+    resource: String,
+    subresource: &'static str,
+    removed_release: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct OutboundLabels {
+    code: String,
+    host: String,
+    method: String,
+}
+
+/// Limits the label sets of a family, whose series are never removed. It stores only their hashes.
+#[derive(Debug, Default)]
+struct LabelLimiter(Mutex<HashSet<u64>>);
+
+impl LabelLimiter {
+    /// Returns true if `labels` were admitted before, or if fewer than `max` label sets were.
+    fn admit(&self, labels: &impl Hash, max: usize) -> bool {
+        let mut admitted = self.0.lock();
+        let hash = admitted.hasher().hash_one(labels);
+        admitted.contains(&hash) || (admitted.len() < max && admitted.insert(hash))
+    }
+}
+
+/// A stable family whose name and type are listed even while it has no series, so that tools can discover it.
+#[derive(Debug)]
+struct AlwaysListed<M>(M);
+
+impl<M: EncodeMetric> EncodeMetric for AlwaysListed<M> {
+    fn encode(&self, encoder: MetricEncoder<'_>) -> std::fmt::Result {
+        self.0.encode(encoder)
+    }
+
+    fn metric_type(&self) -> MetricType {
+        self.0.metric_type()
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -101,7 +155,7 @@ type Histograms<L> = Family<L, Histogram, fn() -> Histogram>;
 pub struct ApiServerMetrics {
     requests: Family<((RequestLabels, DryRunLabel), OutcomeLabels), Counter>,
     durations: Histograms<(RequestLabels, DryRunLabel)>,
-    /// Request durations without the time spent waiting for a flow control seat.
+    /// Request durations without the time spent waiting for a flow control seat or for webhooks.
     sli_durations: Histograms<RequestLabels>,
     sizes: Histograms<RequestLabels>,
     terminated: Family<(RequestLabels, CodeLabel), Counter>,
@@ -111,13 +165,27 @@ pub struct ApiServerMetrics {
     watch_events: Family<WatchLabels, Counter>,
     watch_sizes: Histograms<WatchLabels>,
     panics: Counter,
+    deprecated: Family<DeprecationLabels, Gauge>,
+    certificate_lifetimes: Histogram,
+    api_service_outages: Family<OutageLabels, Counter>,
+    outbound_requests: Family<OutboundLabels, Counter>,
+    request_labels: LabelLimiter,
+    deprecation_labels: LabelLimiter,
+    outage_labels: LabelLimiter,
+    outbound_labels: LabelLimiter,
     pub webhooks: WebhookMetrics,
-    /// The custom resources that already appear as label values, as (group, version, resource).
-    labeled_custom_resources: Mutex<HashSet<(String, String, String)>>,
+    pub admission: AdmissionMetrics,
+    pub health: HealthCounts,
+    /// The controllers' work queues, while this replica is the leader.
+    pub work_queues: Mutex<Weak<NamedQueueStats>>,
+    pub started: Timestamp,
 }
 
-/// Maximum custom resources with their own labels. Series remain after a CRD is deleted.
-const MAX_CUSTOM_RESOURCES: usize = 512;
+/// Maximum sets of request labels that name a resource. Each adds about 10 KB to a scrape. Custom resources are
+/// admitted only in the first half, so that they cannot displace the built-in ones.
+const MAX_REQUEST_LABEL_SETS: usize = 2048;
+/// Maximum label sets in each of the small families with names that tenants choose. Real clusters have a few.
+const MAX_NAMED_LABEL_SETS: usize = 256;
 
 /// The outcome of one request.
 #[derive(Debug, Clone, Copy)]
@@ -128,11 +196,13 @@ pub struct CompletedRequest {
     pub duration: Duration,
     /// The part of the duration spent waiting for a seat.
     pub waited: Duration,
+    /// The part of the duration spent in admission webhooks.
+    pub webhook_time: Duration,
     pub long_running: bool,
 }
 
 impl ApiServerMetrics {
-    pub fn new() -> ApiServerMetrics {
+    pub fn new(started: Timestamp) -> ApiServerMetrics {
         ApiServerMetrics {
             requests: Family::default(),
             durations: Family::new_with_constructor(|| Histogram::new(DURATION_BUCKETS)),
@@ -147,25 +217,75 @@ impl ApiServerMetrics {
             watch_events: Family::default(),
             watch_sizes: Family::new_with_constructor(|| Histogram::new(EVENT_SIZE_BUCKETS)),
             panics: Counter::default(),
+            deprecated: Family::default(),
+            certificate_lifetimes: Histogram::new(CERTIFICATE_LIFETIME_BUCKETS),
+            api_service_outages: Family::default(),
+            outbound_requests: Family::default(),
+            request_labels: LabelLimiter::default(),
+            deprecation_labels: LabelLimiter::default(),
+            outage_labels: LabelLimiter::default(),
+            outbound_labels: LabelLimiter::default(),
             webhooks: WebhookMetrics::default(),
-            labeled_custom_resources: Mutex::default(),
+            admission: AdmissionMetrics::default(),
+            health: HealthCounts::default(),
+            work_queues: Mutex::new(Weak::new()),
+            started,
         }
     }
 
-    /// Returns true if a served custom resource may be used as a label, and counts it toward the limit.
-    pub fn admit_custom_label(&self, group: &str, version: &str, resource: &str) -> bool {
-        let mut custom = self.labeled_custom_resources.lock();
-        let key = (group.to_owned(), version.to_owned(), resource.to_owned());
-        custom.contains(&key) || (custom.len() < MAX_CUSTOM_RESOURCES && custom.insert(key))
+    /// Returns true if `labels`, which name a served resource, may have series. Counts them toward the limit.
+    pub fn admit_request_labels(&self, labels: &RequestLabels, is_custom: bool) -> bool {
+        self.request_labels
+            .admit(labels, if is_custom { MAX_REQUEST_LABEL_SETS / 2 } else { MAX_REQUEST_LABEL_SETS })
+    }
+
+    /// Records a request for a deprecated resource. None of them has a release in which it will be removed.
+    pub fn record_deprecated_request(&self, group: &str, version: &str, resource: &str) {
+        let labels = DeprecationLabels {
+            group: group.to_owned(),
+            version: version.to_owned(),
+            resource: resource.to_owned(),
+            subresource: "",
+            removed_release: "",
+        };
+        if self.deprecation_labels.admit(&labels, MAX_NAMED_LABEL_SETS) {
+            self.deprecated.get_or_create(&labels).set(1);
+        }
+    }
+
+    /// Records the remaining lifetime of the client certificate of one request.
+    pub fn record_client_certificate(&self, remaining_seconds: i64) {
+        self.certificate_lifetimes.observe(remaining_seconds as f64);
+    }
+
+    /// Counts an APIService that has changed from available to unavailable.
+    pub fn record_api_service_outage(&self, name: &str, reason: &'static str) {
+        let labels = OutageLabels { name: name.to_owned(), reason };
+        if self.outage_labels.admit(&labels, MAX_NAMED_LABEL_SETS) {
+            self.api_service_outages.get_or_create(&labels).inc();
+        }
+    }
+
+    /// Counts a call to a webhook or another server of the tenant. `code` is `None` if there was no response.
+    pub fn record_outbound_request(&self, host: &str, method: &Method, code: Option<u16>) {
+        let labels = OutboundLabels {
+            code: code.map_or_else(|| "<error>".to_owned(), |code| code.to_string()),
+            host: host.to_owned(),
+            method: method.to_string(),
+        };
+        if self.outbound_labels.admit(&labels, MAX_NAMED_LABEL_SETS) {
+            self.outbound_requests.get_or_create(&labels).inc();
+        }
     }
 
     /// Records a completed request.
     pub fn record_request(&self, labels: RequestLabels, completed: &CompletedRequest) {
-        let CompletedRequest { code, dry_run, system_client, duration, waited, long_running } = *completed;
+        let CompletedRequest { code, dry_run, system_client, duration, waited, webhook_time, long_running } =
+            *completed;
         let dry_run = DryRunLabel { dry_run };
         if !long_running {
             if dry_run.dry_run.is_empty() {
-                let sli_seconds = duration.saturating_sub(waited).as_secs_f64();
+                let sli_seconds = duration.saturating_sub(waited + webhook_time).as_secs_f64();
                 self.sli_durations.get_or_create(&labels).observe(sli_seconds);
             }
             self.durations.get_or_create(&(labels.clone(), dry_run)).observe(duration.as_secs_f64());
@@ -205,22 +325,38 @@ impl ApiServerMetrics {
         self.panics.inc();
     }
 
-    /// Renders all metrics, including flow control, storage and the aggregated APIs (name, available).
-    pub fn expose<'a>(
-        &self,
-        flow: &FlowControl,
-        objects: &tenant_registry::Registry,
-        aggregated: impl Iterator<Item = (&'a str, bool)>,
-    ) -> String {
-        // Build the registry per scrape: keeping one per idle cluster would cost more than it saves.
-        let mut registry = Registry::default();
-        registry.register("kubernetes_build_info", "Version of this API server", build_info());
+    /// Registers the metrics that requests update, and those of the storage.
+    pub fn expose(&self, registry: &mut Registry, objects: &tenant_registry::Registry) {
+        let outages = self.api_service_outages.clone();
+        registry.register(
+            "aggregator_unavailable_apiservice",
+            "Times that an APIService became unavailable",
+            outages,
+        );
+        let outbound = self.outbound_requests.clone();
+        registry.register(
+            "rest_client_requests",
+            "Calls to webhooks and other servers of the cluster",
+            outbound,
+        );
         let apiserver = registry.sub_registry_with_prefix("apiserver");
-        apiserver.register("request", "Requests by verb, resource and response code", self.requests.clone());
-        apiserver.register("request_duration_seconds", "Response latency", self.durations.clone());
-        let sli_help = "Response latency without the time that requests waited for a seat";
+        apiserver.register(
+            "request",
+            "Requests by verb, resource and response code",
+            AlwaysListed(self.requests.clone()),
+        );
+        apiserver.register(
+            "request_duration_seconds",
+            "Response latency",
+            AlwaysListed(self.durations.clone()),
+        );
+        let sli_help = "Response latency without the time that requests waited for a seat or for webhooks";
         apiserver.register("request_sli_duration_seconds", sli_help, self.sli_durations.clone());
-        apiserver.register("response_sizes", "Response sizes of read requests in bytes", self.sizes.clone());
+        apiserver.register(
+            "response_sizes",
+            "Response sizes of read requests in bytes",
+            AlwaysListed(self.sizes.clone()),
+        );
         apiserver.register(
             "request_terminations",
             "Requests that the server terminated in self-defense",
@@ -239,38 +375,29 @@ impl ApiServerMetrics {
         apiserver.register(
             "longrunning_requests",
             "Active watches and other long-running requests",
-            self.long_running.clone(),
+            AlwaysListed(self.long_running.clone()),
         );
         apiserver.register("watch_events", "Events sent in watches", self.watch_events.clone());
         apiserver.register("watch_events_sizes", "Bytes of events sent in watches", self.watch_sizes.clone());
         apiserver.register("request_panics", "Requests that ended in a panic", self.panics.clone());
+        apiserver.register(
+            "requested_deprecated_apis",
+            "1 for each deprecated API that has been requested",
+            AlwaysListed(self.deprecated.clone()),
+        );
+        apiserver.register(
+            "client_certificate_expiration_seconds",
+            "Remaining lifetime of the client certificates of requests",
+            self.certificate_lifetimes.clone(),
+        );
         self.webhooks.register(apiserver);
         expose_stored(apiserver, objects);
-        flow.expose(&mut registry);
-        let unavailable: Family<NameLabel, Gauge> = Family::default();
-        for (name, available) in aggregated {
-            unavailable.get_or_create(&NameLabel { name: name.to_owned() }).set(i64::from(!available));
-        }
-        let help = "1 for each aggregated API that is not available";
-        registry.register("aggregator_unavailable_apiservice", help, unavailable);
-        let mut out = String::new();
-        // Writing to a String cannot fail.
-        let _ = encode(&mut out, &registry);
-        out
     }
 }
 
 fn kind_of(method: &Method) -> KindLabel {
     let reads = matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
     KindLabel { request_kind: if reads { "readOnly" } else { "mutating" } }
-}
-
-fn build_info() -> Family<[(&'static str, &'static str); 3], Gauge> {
-    let info: Family<_, Gauge> = Family::default();
-    let (major, minor) = VERSION[1..].split_once('.').unwrap_or(("1", "0"));
-    let minor = minor.split('.').next().unwrap_or_default();
-    info.get_or_create(&[("git_version", VERSION), ("major", major), ("minor", minor)]).set(1);
-    info
 }
 
 /// Registers object counts and estimated sizes per resource, and storage usage and quota.
@@ -384,6 +511,13 @@ impl Drop for GaugeGuard {
 mod tests {
     use super::*;
     use crate::request::query::QueryParams;
+
+    #[test]
+    fn label_limiter_keeps_admitting_known_labels() {
+        let limiter = LabelLimiter::default();
+        let admitted = ["a", "b", "a", "c", "b"].map(|labels| limiter.admit(&labels, 2));
+        assert_eq!(admitted, [true, true, true, false, true]);
+    }
 
     #[test]
     fn verb_labels_match_upstream() {

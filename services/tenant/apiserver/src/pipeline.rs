@@ -146,7 +146,9 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
         plane.metrics.record_termination(labels.clone(), code);
     }
     let duration = plane.clock.monotonic().saturating_sub(started);
-    let completed = CompletedRequest { code, dry_run, system_client, duration, waited, long_running };
+    let webhook_time = annotations.webhook_time();
+    let completed =
+        CompletedRequest { code, dry_run, system_client, duration, waited, webhook_time, long_running };
     plane.metrics.record_request(labels, &completed);
     meter.finish(response, is_watch, waited)
 }
@@ -421,6 +423,13 @@ fn authenticate(
     let credentials = RequestCredentials { peer_certificates: &peer, headers };
     match plane.authenticator.authenticate(&credentials, &*plane.authorizer) {
         Ok(identity) => {
+            // The certificates of loopback calls are short-lived by design and would raise expiry alerts.
+            if !peer.is_empty()
+                && identity.user.name != "system:apiserver"
+                && let Some(expires_seconds) = identity.chain.expires_seconds()
+            {
+                plane.metrics.record_client_certificate(expires_seconds - plane.clock.now().as_second());
+            }
             if let Some(warning) = identity.warning {
                 warnings.add(warning);
             }
@@ -453,7 +462,7 @@ fn request_id(headers: &HeaderMap) -> Arc<str> {
 }
 
 fn request_labels(plane: &ControlPlane, info: &RequestInfo, request: &Request) -> RequestLabels {
-    let mut labels = RequestLabels {
+    let labels = RequestLabels {
         verb: verb_label(info, request.method(), header_str(request, &CONTENT_TYPE)),
         group: String::new(),
         version: String::new(),
@@ -462,18 +471,21 @@ fn request_labels(plane: &ControlPlane, info: &RequestInfo, request: &Request) -
         scope: info.scope(),
         component: "apiserver",
     };
-    // Only served resources become label values, and only a bounded number of custom resources, so clients
-    // cannot create arbitrary time series.
+    // Only served resources become label values, and only a bounded number of them, so clients cannot create
+    // arbitrary time series.
     if let Some(target) = &info.resource
         && let Some(resource) = plane.registry.find(&target.group, &target.version, &target.resource)
-        && (!resource.is_custom()
-            || plane.metrics.admit_custom_label(&target.group, &target.version, &target.resource))
     {
-        labels.group = target.group.clone();
-        labels.version = target.version.clone();
-        labels.resource = target.resource.clone();
-        if resource.subresource(&target.subresource).is_some() {
-            labels.subresource = target.subresource.clone();
+        let subresource = resource.subresource(&target.subresource).map(|_| target.subresource.clone());
+        let resource_labels = RequestLabels {
+            group: target.group.clone(),
+            version: target.version.clone(),
+            resource: target.resource.clone(),
+            subresource: subresource.unwrap_or_default(),
+            ..labels
+        };
+        if plane.metrics.admit_request_labels(&resource_labels, resource.is_custom()) {
+            return resource_labels;
         }
     }
     labels

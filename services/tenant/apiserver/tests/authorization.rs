@@ -46,6 +46,7 @@ const ROUTES_WITHOUT_BODY: &[&str] = &[
     "GET /.well-known/openid-configuration",
     "GET /openid/v1/jwks",
     "GET /metrics",
+    "GET /metrics/slis",
     "GET /debug/pprof/",
     "GET /logs/",
     "GET /api/v1/namespaces",

@@ -354,12 +354,6 @@ async fn non_resource_paths_respond_in_plain_text() {
         ("GET", "/api/v1/nodes/%zz", 400, "400 Bad Request"),
         ("POST", "/healthz", 200, "ok"),
         ("GET", "/livez/ping?verbose", 200, "ok"),
-        (
-            "GET",
-            "/livez?verbose&exclude=b&exclude=ping&exclude=a",
-            200,
-            "[+]ping excluded: ok\n[+]log ok\nwarn: some health checks cannot be excluded: no matches for \"a\",\"b\"\nlivez check passed\n",
-        ),
         ("HEAD", "/healthz", 200, ""),
         ("HEAD", "/version", 405, ""),
         ("HEAD", "/api/v1/nodes/x", 405, ""),

@@ -209,8 +209,8 @@ async fn non_resource_paths_are_served() {
     for (path, accept, expected) in [
         ("/version", "", "v1.36.0"),
         ("/readyz", "", "ok"),
-        ("/readyz?verbose", "", "[+]raft ok\n"),
-        ("/readyz?verbose&exclude=raft", "", "[+]raft excluded: ok\n"),
+        ("/readyz?verbose", "", "[+]etcd ok\n"),
+        ("/readyz?verbose&exclude=etcd", "", "[+]etcd excluded: ok\n"),
         ("/livez/ping", "", "ok"),
         ("/healthz", "", "ok"),
         ("/metrics", "", "apiserver_current_inflight_requests"),
@@ -221,7 +221,7 @@ async fn non_resource_paths_are_served() {
         ("/apis", aggregated, "APIGroupDiscoveryList"),
         ("/.well-known/openid-configuration", "", "jwks_uri"),
         ("/openid/v1/jwks", "", "\"keys\""),
-        ("/", "", "/readyz/raft"),
+        ("/", "", "/readyz/etcd"),
     ] {
         let headers: Vec<(&str, &str)> = if accept.is_empty() { vec![] } else { vec![("accept", accept)] };
         let response = cluster.send(Some(&admin), "GET", path, &headers, "").await;

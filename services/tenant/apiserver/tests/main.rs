@@ -9,6 +9,7 @@ mod custom;
 mod flows;
 mod hostile;
 mod lists;
+mod monitoring;
 mod nodes;
 mod rbac_reconciliation;
 mod revocation;

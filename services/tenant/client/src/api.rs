@@ -1,8 +1,9 @@
 //! The `ApiClient` trait and its request and response types.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use api_machinery::{Document, FieldSelector, Gvk, Gvr, LabelSelector, Object, Status};
+use api_reconcile::NamedQueueStats;
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 use serde_json::Value;
@@ -57,6 +58,8 @@ pub trait ApiClient: Send + Sync + 'static {
     async fn aggregated_apis(&self) -> AggregatedApis {
         AggregatedApis::default()
     }
+    /// Publishes the controllers' work queues in the cluster's metrics, until their statistics are dropped.
+    fn publish_work_queues(&self, _queues: Weak<NamedQueueStats>) {}
 }
 
 pub type SharedApi = Arc<dyn ApiClient>;

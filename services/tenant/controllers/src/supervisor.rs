@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use api_machinery::{Gvk, Gvr, Object};
-use api_reconcile::{CONTROLLER_BACKOFF, WorkQueue};
+use api_reconcile::{CONTROLLER_BACKOFF, NamedQueueStats, WorkQueue};
 use base_clock::SharedClock;
 use base_fair_cpu::offload;
 use futures::future::BoxFuture;
@@ -275,6 +275,10 @@ impl ControllerSupervisor {
 
     async fn run(&mut self, stop: &CancellationToken) {
         let client = self.api(CONTROLLER_MANAGER);
+        let queue_stats: Arc<NamedQueueStats> = Arc::new(
+            self.slots.iter().map(|slot| (slot.controller.name(), slot.queue.stats().clone())).collect(),
+        );
+        client.publish_work_queues(Arc::downgrade(&queue_stats));
         let mut watchers: WatcherSet = SelectAll::new();
         for id in self.catalog.ids() {
             if !self.subscribers[usize::from(id.0)].is_empty() {
@@ -552,6 +556,7 @@ impl ControllerSupervisor {
         let now = self.now();
         let mut has_started_job = false;
         for slot_index in 0..self.slots.len() {
+            self.slots[slot_index].queue.start_wait_timers(now.mono);
             let synced =
                 self.slots[slot_index].controller.resources().iter().all(|id| self.cache.is_synced(*id));
             if !synced {

@@ -210,13 +210,19 @@ async fn update_status(
     let mut document = service.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
     let mut conditions = document.get_array("status.conditions").to_vec();
     let now = base_clock::rfc3339(plane.clock.now());
+    let was_available =
+        conditions.iter().any(|condition| condition["type"] == "Available" && condition["status"] == "True");
     if !set_available_condition(&mut conditions, available, reason, &message, &now) {
         return Ok(());
     }
     document.set("apiVersion", API_SERVICES.api_version());
     document.set("kind", "APIService");
     document.set("status.conditions", conditions);
-    api.update(&API_SERVICES, Some("status"), document).await.map(drop)
+    api.update(&API_SERVICES, Some("status"), document).await?;
+    if was_available && !available {
+        plane.metrics.record_api_service_outage(&service.header.name, reason);
+    }
+    Ok(())
 }
 
 /// Updates the `Available` condition and leaves the others alone. Returns true if it changed.

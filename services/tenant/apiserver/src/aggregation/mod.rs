@@ -66,7 +66,7 @@ pub struct ApiServiceIndex {
 
 /// Maximum number of APIServices that are indexed. Each version of a custom group has one, and no real
 /// cluster has this many.
-const MAX_API_SERVICES: usize = 10_000;
+pub const MAX_API_SERVICES: usize = 10_000;
 /// Maximum number of aggregated group versions. Any others are treated as not registered.
 const MAX_AGGREGATED_APIS: usize = 1000;
 

@@ -2,7 +2,7 @@
 //!
 //! There are two entry points. `resources` serves resource URLs and delegates to `watch`, `reviews`,
 //! `component_status` and `resource_metrics`. `non_resource` serves all other URLs and delegates to `discovery`,
-//! `openapi` and `health`.
+//! `openapi`, `health` and `scrape`.
 //!
 //! Not here: requests that another server handles (`proxy`, `aggregation`).
 
@@ -14,4 +14,5 @@ pub mod openapi;
 pub mod resource_metrics;
 pub mod resources;
 mod reviews;
+mod scrape;
 pub(crate) mod watch;

@@ -8,15 +8,15 @@ use http::{HeaderValue, Method};
 use serde_json::{Value, json};
 
 use crate::VERSION;
-use crate::aggregation::{self, MergedDiscovery};
+use crate::aggregation::MergedDiscovery;
 use crate::codec::encode;
 use crate::codec::negotiate::SupportedFormats;
-use crate::handlers::{discovery, health, openapi, resource_metrics};
+use crate::handlers::{discovery, health, openapi, resource_metrics, scrape};
 use crate::request::context::ApiRequest;
 use crate::transport::body::{Response, plain_response};
 
 /// Paths that `/` lists in addition to those of API groups and health checks.
-const INDEX_PATHS: [&str; 14] = [
+const INDEX_PATHS: [&str; 15] = [
     "/.well-known/openid-configuration",
     "/api",
     "/api/v1",
@@ -25,6 +25,7 @@ const INDEX_PATHS: [&str; 14] = [
     "/healthz",
     "/livez",
     "/metrics",
+    "/metrics/slis",
     "/openapi/v2",
     "/openapi/v3",
     "/openapi/v3/",
@@ -47,7 +48,8 @@ pub async fn handle(request: &ApiRequest) -> Result<Response, Status> {
             request.accept.check_routable(SupportedFormats::JSON)?;
             return Ok(json_response(request, &version()));
         }
-        "/metrics" => return Ok(metrics(request)),
+        "/metrics" => return Ok(scrape::metrics(request)),
+        "/metrics/slis" => return Ok(scrape::health_metrics(request).await),
         "/.well-known/openid-configuration" => {
             let document = request.plane.pki().issuer().discovery().to_string();
             return Ok(plain_response(200, "application/json", document));
@@ -146,14 +148,6 @@ pub fn version() -> Value {
         "compiler": "rustc",
         "platform": format!("linux/{}", match std::env::consts::ARCH { "x86_64" => "amd64", "aarch64" => "arm64", other => other }),
     })
-}
-
-fn metrics(request: &ApiRequest) -> Response {
-    let index = aggregation::api_service_index(&request.plane);
-    let aggregated = index.aggregated.iter().map(|api| (api.name.as_str(), api.available));
-    let text =
-        request.plane.metrics.expose(&request.plane.flow_control, request.plane.registry(), aggregated);
-    encode::bytes(request.gzip, 200, "text/plain; version=0.0.4; charset=utf-8; escaping=underscores", text)
 }
 
 fn json_response(request: &ApiRequest, value: &Value) -> Response {

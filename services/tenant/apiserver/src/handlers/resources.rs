@@ -54,6 +54,7 @@ pub async fn handle(
         return Err(Status::method_not_allowed());
     }
     if let Some(warning) = deprecation_warning(resource) {
+        request.plane.metrics.record_deprecated_request(&target.group, &target.version, &target.resource);
         request.warnings.add(warning);
     }
     if !resource.is_custom() {
@@ -254,7 +255,7 @@ async fn bind(
 ) -> Result<Response, Status> {
     let format = request.negotiate(SupportedFormats::PLAIN)?;
     let options = options::write(&request.query, "CreateOptions", false)?;
-    let binding = decode::object(
+    let mut binding = decode::object(
         request,
         payload.body,
         &ExpectedType::for_resource(resource),
@@ -265,6 +266,11 @@ async fn bind(
     if name.is_empty() {
         return Err(Status::bad_request("Name parameter required."));
     }
+    if let Some(reason) = api_machinery::validation::path_segment(&name, false).first() {
+        return Err(Status::bad_request(format!("Name parameter invalid: {name:?}: {reason}")));
+    }
+    // Unlike in `pods/binding`, the UID is not a precondition here.
+    binding.remove("metadata.uid");
     let ctx = request.context(&options);
     let namespace = Some(target.namespace.as_str());
     let output = request
