@@ -1,0 +1,196 @@
+# Requests for behavior that schemas do not describe. They are sent in order. `~` stands for /namespaces/apidiff.
+# `text` is a body that is sent unchanged. A `setup` request is not compared. `ignore` is a regular expression for
+# paths in the returned object.
+- {setup: true, do: "DELETE /api/v1~/configmaps?labelSelector=of%3Drequests"}
+- {setup: true, do: "DELETE /apis/apps/v1~/deployments/d"}
+- {setup: true, do: "DELETE /apis/apidiff.example.com/v1~/gadgets/g"}
+- {do: "POST /api/v1~/configmaps", body: &a {metadata: {name: a, labels: {of: requests, "n": "1"}}, data: {k: v}}}
+- {do: "POST /api/v1~/configmaps", body: {metadata: {name: b, labels: {of: requests, "n": "2"}}}}
+- {do: "POST /api/v1~/configmaps", body: *a}
+- do: "POST /apis/apps/v1~/deployments"
+  body: {metadata: {name: d}, spec: {replicas: 0, selector: {matchLabels: {a: d}}, template: {metadata: {labels: {a: d}}, spec: {containers: [{name: c, image: "i:1", env: [{name: A}, {name: B}]}, {name: e, image: "i:1"}]}}}}
+- {do: "POST /apis/apidiff.example.com/v1~/gadgets", body: {apiVersion: apidiff.example.com/v1, kind: Gadget, metadata: {name: g}, spec: {mode: Fast}}}
+
+# Reading
+- {do: "GET /api/v1~/configmaps/nosuch"}
+- {do: "GET /api/v1~/configmaps/a/status"}
+- {do: "GET /api/v1~/configmaps/a/"}
+- {do: "GET /api/v1~/configmaps/a%2Fb"}
+- {do: "GET /api/v1/configmaps/a"}
+- {do: "GET /api/v1~/nodes"}
+- {do: "GET /api/v1~/nosuch"}
+- {do: "GET /apis/nosuch/v1"}
+- {do: "GET /apis/apps/v9"}
+- {do: "GET /apis/apps"}
+- {do: "GET /apis/extensions/v1beta1/ingresses"}
+- {do: "GET /api/v1/namespaces/nosuch/configmaps"}
+- {do: "GET /api/v1/namespaces/Bad_Name/configmaps"}
+- {do: "GET /api/v1~/configmaps/a?resourceVersion=0"}
+- {do: "GET /api/v1~/configmaps/a?resourceVersion=x"}
+- {do: "GET /api/v1~/configmaps/a?pretty=true"}
+- {do: "HEAD /api/v1~/configmaps/a"}
+- {do: "OPTIONS /api/v1~/configmaps/a"}
+- {do: "GET /api/v1~/configmaps?labelSelector=of,n%3E1"}
+- {do: "GET /api/v1~/configmaps?labelSelector=n+in+(1,2),!x"}
+- {do: "GET /api/v1~/configmaps?labelSelector=of,n+notin+()"}
+- {do: "GET /api/v1~/configmaps?labelSelector=n+in+1"}
+- {do: "GET /api/v1~/configmaps?labelSelector=a%3Db%3Dc"}
+- {do: "GET /api/v1~/configmaps?labelSelector=n%3Ex"}
+- {do: "GET /api/v1~/configmaps?labelSelector=-a"}
+- {do: "GET /api/v1~/configmaps?fieldSelector=metadata.name%3Da"}
+- {do: "GET /api/v1~/configmaps?labelSelector=of&fieldSelector=metadata.name!%3Da"}
+- {do: "GET /api/v1~/configmaps?fieldSelector=data.k%3Dv"}
+- {do: "GET /api/v1~/configmaps?fieldSelector=a"}
+- {do: "GET /api/v1~/pods?fieldSelector=status.podIPs%3Dx"}
+- {do: "GET /api/v1~/pods?fieldSelector=spec.hostNetwork%3Dtrue,status.nominatedNodeName%3Dx,spec.host%3Dx"}
+- {do: "GET /api/v1~/services?fieldSelector=spec.type%3DNodePort,spec.clusterIP%3Dx"}
+- {do: "GET /api/v1~/secrets?fieldSelector=type%3Dx"}
+- {do: "GET /api/v1~/events?fieldSelector=source%3Dx,reportingComponent%3Dx,involvedObject.fieldPath%3Dx"}
+- {do: "GET /apis/events.k8s.io/v1~/events?fieldSelector=regarding.name%3Dx,reportingController%3Dx"}
+- {do: "GET /apis/batch/v1~/jobs?fieldSelector=status.successful%3D9"}
+- {do: "GET /apis/apps/v1~/replicasets?fieldSelector=status.replicas%3D9"}
+- {do: "GET /api/v1~/replicationcontrollers?fieldSelector=status.replicas%3D9"}
+- {do: "GET /api/v1~/persistentvolumeclaims?fieldSelector=status.phase%3DBound"}
+- {do: "GET /apis/resource.k8s.io/v1/resourceslices?fieldSelector=spec.driver%3Dx,spec.nodeName%3Dx,spec.pool.name%3Dx"}
+- {do: "GET /apis/apidiff.example.com/v1~/gadgets?fieldSelector=spec.mode%3DFast"}
+- {do: "GET /apis/apidiff.example.com/v1~/gadgets"}
+- {do: "GET /apis/apidiff.example.com/v1~/gadgets/g/scale"}
+- {do: "GET /api/v1~/configmaps?labelSelector=of&limit=1"}
+- {do: "GET /api/v1~/configmaps?labelSelector=of&limit=-1"}
+- {do: "GET /api/v1~/configmaps?limit=x"}
+- {do: "GET /api/v1~/configmaps?continue=x"}
+- {do: "GET /api/v1~/configmaps?resourceVersion=x"}
+- {do: "GET /api/v1~/configmaps?resourceVersionMatch=Exact"}
+- {do: "GET /api/v1~/configmaps?resourceVersionMatch=Exact&resourceVersion=0"}
+- {do: "GET /api/v1~/configmaps?resourceVersionMatch=x&resourceVersion=1"}
+- {do: "GET /api/v1~/configmaps?sendInitialEvents=true"}
+- {do: "GET /api/v1~/configmaps?watch=1&sendInitialEvents=true&timeoutSeconds=1"}
+- {do: "GET /api/v1~/configmaps?watch=1&resourceVersionMatch=Exact&resourceVersion=1&timeoutSeconds=1"}
+- {do: "GET /api/v1~/configmaps?watch=1&fieldSelector=metadata.name%3Db&timeoutSeconds=1"}
+- {do: "GET /api/v1/watch~/configmaps/b?timeoutSeconds=1"}
+- {do: "GET /api/v1~/configmaps?labelSelector=of&timeout=x"}
+- {do: "GET /api/v1~/pods/nosuch/log"}
+- {do: "GET /api/v1~/pods/nosuch/exec"}
+- {do: "GET /api/v1~/services/nosuch/proxy/"}
+- {do: "GET /api/v1~/endpoints?labelSelector=none"}
+- {do: "GET /api/v1/componentstatuses?labelSelector=none", ignore: items}
+
+# Media types
+- {do: "GET /api/v1~/configmaps/a", headers: {Accept: text/html}}
+- {do: "GET /api/v1~/configmaps/a", headers: {Accept: "*/*"}}
+- {do: "GET /api/v1~/configmaps/a", headers: {Accept: application/cbor}}
+- {do: "GET /api/v1~/configmaps/a", headers: {Accept: "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1"}}
+- {do: "GET /api/v1~/configmaps/a", headers: {Accept: "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"}}
+- {do: "GET /api/v1~/configmaps?labelSelector=of", headers: {Accept: "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1beta1"}}
+- {do: "GET /api/v1~/configmaps/a?includeObject=Object", headers: &table {Accept: "application/json;as=Table;g=meta.k8s.io;v=v1"}, ignore: 'rows\[0\]\.cells\[2|columnDefinitions'}
+- {do: "GET /api/v1~/configmaps/a?includeObject=x", headers: *table}
+- {do: "GET /apis/apps/v1~/deployments/d/scale?includeObject=None", headers: *table, ignore: 'rows\[0\]\.cells\[3'}
+- {do: "GET /apis/apidiff.example.com/v1~/gadgets/g", headers: {Accept: application/vnd.kubernetes.protobuf}}
+- {do: &post "POST /api/v1~/configmaps?dryRun=All", body: &c {metadata: {name: c}}, headers: {Content-Type: text/plain}}
+- {do: *post, body: *c, headers: {Content-Type: "application/json; charset=utf-8"}}
+- {do: *post, body: *c, headers: {Content-Type: application/vnd.kubernetes.protobuf}}
+- {do: *post, text: "metadata: {name: c}\ndata: {a: yes}", headers: &yaml {Content-Type: application/yaml}}
+- {do: *post, text: "metadata: &m {name: c}\ndata: {<<: *m, 1: '2'}", headers: *yaml}
+- {do: *post, text: "metadata: {name: c, name: d}", headers: *yaml}
+- {do: *post, text: "metadata: [", headers: *yaml}
+- {do: *post, text: ""}
+- {do: *post, text: "{"}
+- {do: *post, text: "[]"}
+- {do: *post, text: "null"}
+- {do: *post, text: '{"metadata":{"name":"c"}} x'}
+- {do: *post, text: '{"metadata":{"name":"c","name":"d"}}'}
+- {do: *post, text: '{"Metadata":{"Name":"c"}}'}
+- {do: *post, text: '{"metadata":{"name":"c"},"data":{"a":"\ud800"}}'}
+- {do: *post, text: '{"metadata":{"name":"c","generation":1.0}}'}
+- {do: *post, body: {kind: Secret, apiVersion: v1, <<: *c}}
+- {do: *post, body: {kind: ConfigMap, apiVersion: v2, <<: *c}}
+- {do: *post, body: {metadata: {name: c, resourceVersion: "5"}}}
+- {do: *post, body: {metadata: {name: c, managedFields: [{manager: x}]}}}
+
+# Options of writes
+- {do: "POST /api/v1~/configmaps?dryRun=x", body: *c}
+- {do: "POST /api/v1~/configmaps?dryRun=All&fieldValidation=x", body: *c}
+- {do: "POST /api/v1~/configmaps?dryRun=All&fieldValidation=Strict", body: &unknown {metadata: {name: c, x: 1}, z: 2}}
+- {do: "POST /api/v1~/configmaps?dryRun=All&fieldValidation=Ignore", body: *unknown}
+- {do: "POST /api/v1~/configmaps?dryRun=All&fieldManager=%01", body: *c}
+- {do: "POST /api/v1/namespaces/nosuch/configmaps", body: *c}
+- {do: "POST /api/v1/configmaps", body: *c}
+- {do: "POST /api/v1~/configmaps/c", body: *c}
+- {do: "PUT /api/v1~/configmaps/c?dryRun=All", body: *c}
+- {do: "PUT /api/v1~/configmaps", body: *c}
+- {do: "PUT /api/v1~/configmaps/a?dryRun=All", body: {metadata: {name: a, resourceVersion: "1"}}}
+- {do: "PUT /api/v1~/configmaps/a?dryRun=All", body: {metadata: {name: a, resourceVersion: x}}}
+- {do: "PUT /api/v1~/configmaps/a?dryRun=All", body: {metadata: {name: a, managedFields: [{}]}}}
+- {do: "PUT /apis/coordination.k8s.io/v1~/leases/c?dryRun=All", body: *c}
+- {do: "PUT /api/v1~/endpoints/c?dryRun=All", body: *c}
+- {do: "PUT /apis/rbac.authorization.k8s.io/v1~/roles/c?dryRun=All", body: *c}
+- {do: "PUT /apis/apidiff.example.com/v1~/gadgets/g?dryRun=All", body: {apiVersion: apidiff.example.com/v1, kind: Gadget, metadata: {name: g}, spec: {mode: Slow}}}
+- {do: "DELETE /api/v1~/configmaps/a?dryRun=All"}
+- {do: "DELETE /api/v1~/configmaps/a?dryRun=All&propagationPolicy=Foreground"}
+- {do: "DELETE /api/v1~/configmaps/a?dryRun=All&propagationPolicy=x"}
+- {do: "DELETE /api/v1~/configmaps/a?dryRun=All&orphanDependents=true&propagationPolicy=Orphan"}
+- {do: "DELETE /api/v1~/configmaps/a", body: {dryRun: [All], preconditions: {uid: x}}}
+- {do: "DELETE /api/v1~/configmaps/a", body: {dryRun: [All], gracePeriodSeconds: -1}}
+- {do: "DELETE /api/v1~/configmaps/a", body: {dryRun: [All], kind: Pod, apiVersion: v1}}
+- {do: "DELETE /api/v1~/configmaps?labelSelector=of&dryRun=All"}
+- {do: "DELETE /apis/apidiff.example.com/v1~/gadgets/g?dryRun=All"}
+- {do: "DELETE /api/v1/namespaces?dryRun=All"}
+- {do: "DELETE /api/v1/namespaces/default?dryRun=All"}
+- {do: "DELETE /apis/scheduling.k8s.io/v1/priorityclasses/system-node-critical?dryRun=All"}
+
+# Patches
+- {do: &cm "PATCH /api/v1~/configmaps/a?dryRun=All", body: {}}
+- {do: *cm, headers: &json {Content-Type: application/json-patch+json}, body: [{op: test, path: /data/k, value: x}]}
+- {do: *cm, headers: *json, body: [{op: remove, path: /data/nosuch}]}
+- {do: *cm, headers: *json, body: [{op: replace, path: /data/nosuch, value: x}]}
+- {do: *cm, headers: *json, body: [{op: add, path: /a/b/c, value: x}]}
+- {do: *cm, headers: *json, body: [{op: add, path: /metadata/annotations/a~1b, value: x}]}
+- {do: *cm, headers: *json, body: [{op: move, from: /data/k, path: /data/l}, {op: copy, from: /data/l, path: /data/m}]}
+- {do: *cm, headers: *json, body: [{op: test, path: /data/nosuch, value: null}]}
+- {do: *cm, headers: *json, body: [{op: nosuch, path: /data}]}
+- {do: *cm, headers: *json, body: [{op: add, path: /data/k}]}
+- {do: *cm, headers: *json, body: [{op: add, path: data/k, value: x}]}
+- {do: *cm, headers: *json, body: {op: add}}
+- {do: *cm, headers: &merge {Content-Type: application/merge-patch+json}, body: {data: {k: 1}}}
+- {do: *cm, headers: *merge, body: {metadata: {name: z}}}
+- {do: *cm, headers: *merge, body: {metadata: {uid: z}}}
+- {do: *cm, headers: *merge, body: {metadata: null}}
+- {do: *cm, headers: *merge, body: {kind: Secret}}
+- {do: *cm, headers: *merge, body: []}
+- {do: "PATCH /api/v1~/configmaps/a?dryRun=All&force=true", headers: *merge, body: {}}
+- {do: &d "PATCH /apis/apps/v1~/deployments/d?dryRun=All", ignore: &controlled status|metadata\.annotations, headers: *json, body: [{op: remove, path: /spec/template/spec/containers/-1}]}
+- {do: *d, ignore: *controlled, headers: &smp {Content-Type: application/strategic-merge-patch+json}, body: {spec: {template: {spec: {containers: [{name: new, image: "i:2"}]}}}}}
+- {do: *d, ignore: *controlled, headers: *smp, body: {spec: {template: {spec: {containers: [{image: "i:2"}]}}}}}
+- {do: *d, ignore: *controlled, headers: *smp, body: {spec: {template: {spec: {containers: [{name: e, $patch: delete}]}}}}}
+- {do: *d, ignore: *controlled, headers: *smp, body: {spec: {template: {spec: {containers: [{name: new, image: "i:2"}, {$patch: replace}]}}}}}
+- {do: *d, ignore: *controlled, headers: *smp, body: {spec: {template: {spec: {$setElementOrder/containers: [{name: e}, {name: c}]}}}}}
+- {do: *d, ignore: *controlled, headers: *smp, body: {spec: {template: {spec: {containers: [{name: c, env: [{name: B, value: x}, {name: C}, {name: A}]}]}}}}}
+- {do: *d, ignore: *controlled, headers: *smp, body: {spec: {strategy: {$retainKeys: [type], type: Recreate}}}}
+- {do: *d, ignore: *controlled, headers: *smp, body: {spec: {strategy: {type: Recreate}}}}
+- {do: *d, ignore: *controlled, headers: *smp, body: {spec: {$patch: nosuch}}}
+- {do: *d, ignore: *controlled, headers: *smp, body: {spec: {nosuch: {a: 1}}}}
+- {do: *d, ignore: *controlled, headers: *smp, body: {metadata: {$deleteFromPrimitiveList/finalizers: [a/b]}}}
+- {do: "PATCH /apis/apps/v1~/deployments/d/scale?dryRun=All", headers: *merge, body: {spec: {replicas: 2}}}
+- {do: "PATCH /apis/apidiff.example.com/v1~/gadgets/g?dryRun=All", headers: *smp, body: {}}
+- {do: *cm, headers: &apply {Content-Type: application/apply-patch+yaml}, body: &applied {apiVersion: v1, kind: ConfigMap, data: {k: other}}}
+- {do: &other "PATCH /api/v1~/configmaps/a?dryRun=All&fieldManager=apidiff-other", headers: *apply, body: *applied}
+- {do: *other, headers: *apply, body: {data: {}}}
+- {do: *other, headers: *apply, body: {apiVersion: v1, kind: ConfigMap, metadata: {managedFields: []}}}
+- {do: *other, headers: *apply, body: {apiVersion: v1, kind: ConfigMap, metadata: {creationTimestamp: null}, data: null}}
+- {do: "PATCH /api/v1~/configmaps/c?dryRun=All&fieldManager=apidiff", headers: *apply, body: *applied}
+- {do: "PATCH /api/v1~/configmaps/c?dryRun=All&fieldManager=apidiff", headers: *apply, body: {<<: *applied, metadata: {name: c, uid: x}}}
+- {do: "PATCH /apis/apps/v1~/deployments/c/status?dryRun=All&fieldManager=apidiff", headers: *apply, body: {apiVersion: apps/v1, kind: Deployment, <<: *c}}
+- {do: "PATCH /apis/apps/v1~/deployments/d/scale?dryRun=All&fieldManager=apidiff-other", headers: *apply, body: {apiVersion: autoscaling/v1, kind: Scale, metadata: {name: d}, spec: {replicas: 2}}}
+
+# Authentication and impersonation
+- {do: "GET /api/v1~/configmaps", headers: &nobody {Impersonate-User: nobody}}
+- {do: "GET /api/v1/nodes/a/proxy/", headers: *nobody}
+- {do: "GET /metrics", headers: *nobody}
+- {do: "GET /api/v1~/configmaps", headers: {Impersonate-Group: a}}
+- {do: "GET /api/v1~/secrets/a", headers: {Impersonate-User: "system:node:a", Impersonate-Group: "system:nodes"}}
+- {do: "POST /apis/authentication.k8s.io/v1/selfsubjectreviews", headers: {Impersonate-User: "system:serviceaccount:a:b"}, body: {}}
+- {do: "GET /healthz"}
+- {do: "GET /livez/ping"}
+- {do: "GET /readyz/etcd"}
+- {do: "GET /readyz/nosuch"}
+- {do: "GET /nosuch"}
