@@ -10,6 +10,7 @@ mod dist;
 mod doc_links;
 #[cfg(test)]
 mod error_logs;
+mod fabric8;
 mod kubectl;
 mod layers;
 mod licenses;
@@ -51,6 +52,13 @@ enum XtaskCommand {
         /// Also build the release files, and test the Debian package in a QEMU guest. Needs Debian's archive
         #[arg(long, conflicts_with = "fast")]
         vm: bool,
+    },
+    /// Run upstream's conformance and end-to-end tests, and compare our API server with upstream's
+    // The script defines the arguments, so it also prints the help.
+    #[command(disable_help_flag = true)]
+    Conformance {
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
     },
     /// Build the release files: stripped binaries, a Debian package, an OCI image and checksums
     Dist,
@@ -110,6 +118,13 @@ fn execute(task: XtaskCommand) -> Result<()> {
         XtaskCommand::Test { fast, dist, vm } => {
             test(fast)?;
             if dist || vm { test_release_files(dist, vm) } else { Ok(()) }
+        }
+        XtaskCommand::Conformance { arguments } => {
+            packages::install_for_nodes()?;
+            let target = target_dir()?;
+            let mut script = std::process::Command::new(python::conformance(&target)?.join("python"));
+            script.arg(root()?.join("tests/conformance/run.py")).arg("--target-dir").arg(target);
+            Err(replace_self(script.args(arguments).env("PYTHONDONTWRITEBYTECODE", "1")))
         }
         XtaskCommand::Dist => {
             build_console()?;
@@ -203,6 +218,8 @@ fn install_test_tools() -> Result<()> {
     python::moto(&target)?;
     python::schemathesis(&target)?;
     python::kubernetes(&target)?;
+    python::operators(&target)?;
+    fabric8::install(&target)?;
     kubectl::install(&target).map(drop)
 }
 

@@ -45,10 +45,20 @@ pub fn moto(target: &Path) -> Result<PathBuf> {
     tool(target, "moto", include_str!("../python/moto.txt"))
 }
 
+/// Installs the dependencies of the scripts in `tests/conformance` and `tests/apidiff`.
+pub fn conformance(target: &Path) -> Result<PathBuf> {
+    tool(target, "conformance", include_str!("../python/conformance.txt"))
+}
+
 /// Installs Schemathesis, which tests a REST API with valid and invalid requests generated from its OpenAPI
 /// document.
 pub fn schemathesis(target: &Path) -> Result<PathBuf> {
     tool(target, "schemathesis", include_str!("../python/schemathesis.txt"))
+}
+
+/// Installs kopf and lightkube, with which Python programs implement operators.
+pub fn operators(target: &Path) -> Result<PathBuf> {
+    tool(target, "operators", include_str!("../python/operators.txt"))
 }
 
 /// Installs the official Kubernetes client for Python.
