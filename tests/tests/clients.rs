@@ -1,10 +1,10 @@
-//! Runs the programs in `tests/clients` against the real binary. They use kube-rs and the official Python and
-//! JavaScript clients, unmodified from their registries.
+//! Runs the programs in `tests/clients` against the real binary. They use kube-rs, kopf, lightkube, fabric8 and
+//! the official Python and JavaScript clients, unmodified from their registries.
 //!
 //! Requires the tools that `cargo xtask test` installs. As root, the cluster has a node, and the scripts also
 //! run commands in a pod.
 //!
-//! Not here: kubectl, which most other tests use, and the details of the server's responses
+//! Not here: client-go, which other tests use through kubectl and Helm, and the details of the server's responses
 //! (`custom_resources`, `streams`).
 
 use std::ffi::OsStr;
@@ -13,7 +13,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{FleetOptions, TestFleet, command_with_death_signal, is_root, output_of, tool};
+use dev_testkit::{FleetOptions, Kubectl, TestFleet, command_with_death_signal, is_root, output_of, tool};
 use kube::config::Kubeconfig;
 use nix::sys::signal::Signal;
 
@@ -29,7 +29,7 @@ spec:
   containers:
   - name: main
     image: roadstead.local/demo:1
-    command: [sh, -c, "echo ready; exec sleep 3600"]
+    command: [sh, -c, "echo ready; exec nc -ll -p 9000 -e cat"]
 "#;
 
 #[test]
@@ -40,7 +40,7 @@ fn official_clients_work_unmodified() -> Result<()> {
     let python = tool("kubernetes", "python")?;
     let fleet = TestFleet::start(FleetOptions { nodes: u8::from(is_root()), ..FleetOptions::default() })?;
     let pod = start_pod(&fleet)?;
-    let outcome = [(python, "python/journey.py"), (PathBuf::from("node"), "node/journey.mjs")]
+    let outcome = [(python.clone(), "python/journey.py"), (PathBuf::from("node"), "node/journey.mjs")]
         .into_iter()
         .try_for_each(|(program, script)| {
             let mut journey = command_with_death_signal(program, Signal::SIGKILL);
@@ -52,7 +52,63 @@ fn official_clients_work_unmodified() -> Result<()> {
         let journey = journey::run(kubeconfig, pod.and_then(OsStr::to_str));
         tokio::runtime::Runtime::new()?.block_on(journey).context("kube-rs")
     });
+    let outcome = outcome
+        .and_then(|()| clients_without_a_server_name(&fleet, &scripts, &python, pod))
+        .and_then(|()| curl_reaches_a_cluster_or_gets_an_explanation(&fleet))
+        .and_then(|()| rs256_tokens_authenticate(&fleet));
     fleet.with_diagnostics(outcome)
+}
+
+/// Runs the clients that ignore the kubeconfig's `tls-server-name`.
+fn clients_without_a_server_name(
+    fleet: &TestFleet,
+    scripts: &Path,
+    python: &Path,
+    pod: Option<&OsStr>,
+) -> Result<()> {
+    let run = |mut command: Command, script: &str| {
+        command.arg(scripts.join(script)).args(pod).env("KUBECONFIG", fleet.demo_kubeconfig());
+        run_script(command).with_context(|| script.to_owned())
+    };
+    run(command_with_death_signal(python, Signal::SIGKILL), "python/subprotocols.py")?;
+    run(command_with_death_signal(tool("operators", "python")?, Signal::SIGKILL), "python/operators.py")?;
+    for version in ["6.7", "7.6"] {
+        let mut java = command_with_death_signal("java", Signal::SIGKILL);
+        // The optimizing compiler only slows down a program this short.
+        java.args(["-XX:TieredStopAtLevel=1", "-cp"]).arg(tool("fabric8", version)?.join("*"));
+        run(java, "java/Journey.java").with_context(|| format!("fabric8 {version}"))?;
+    }
+    Ok(())
+}
+
+fn curl_reaches_a_cluster_or_gets_an_explanation(fleet: &TestFleet) -> Result<()> {
+    for (address, expected) in
+        [(fleet.kubeconfig()?.address, "gitVersion"), (fleet.gateway, "no TLS server name")]
+    {
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--insecure", &format!("https://{address}/version")]);
+        let output = output_of(curl)?;
+        ensure!(String::from_utf8_lossy(&output.stdout).contains(expected), "{address}: {output:?}");
+    }
+    Ok(())
+}
+
+fn rs256_tokens_authenticate(fleet: &TestFleet) -> Result<()> {
+    fleet.roadstead(&["cluster", "create", "rsa", "--org", "demo", "--token-algorithm", "RS256"])?;
+    let path = fleet.data().join("rsa.kubeconfig");
+    std::fs::write(&path, fleet.roadstead(&["cluster", "kubeconfig", "rsa", "--org", "demo"])?)?;
+    let kubectl = Kubectl::new(&path);
+    let keys = kubectl.ok("get --raw /openid/v1/jwks")?;
+    ensure!(keys.contains("RS256"), "{keys}");
+    kubectl.ok("create serviceaccount robot")?;
+    let review = serde_json::json!({
+        "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview",
+        "spec": {"token": kubectl.ok("create token robot")?.trim()},
+    });
+    let args = ["create", "--validate=false", "-o", "json", "-f", "-"];
+    let reviewed = kubectl.ok_with(&args, &review.to_string())?;
+    ensure!(reviewed.contains("system:serviceaccount:default:robot"), "{reviewed}");
+    Ok(())
 }
 
 /// Starts a pod for exec and returns its name, or `None` without root.

@@ -45,6 +45,9 @@ const UMOCI: RequiredPackage = ("/usr/bin/umoci", "umoci");
 /// The DNS server of the whole-fleet test. This package has no service that would start.
 const DNSMASQ: RequiredPackage = ("/usr/sbin/dnsmasq", "dnsmasq-base");
 
+/// Compiles and runs the test of the fabric8 client.
+const JAVA: RequiredPackage = ("/usr/bin/javac", "default-jdk-headless");
+
 /// Puts `promtool` in `target/tools/prometheus/bin`. Its package is unpacked and not installed, because
 /// installing it would start a Prometheus server.
 pub fn extract_promtool(target: &Path) -> Result<()> {
@@ -81,6 +84,7 @@ pub fn install_for_tests() -> Result<()> {
                 PEBBLE,
                 UMOCI,
                 DNSMASQ,
+                JAVA,
             ],
         ]
         .concat(),
