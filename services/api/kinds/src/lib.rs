@@ -13,6 +13,7 @@
 pub mod defaults;
 pub mod discovery;
 mod load;
+pub mod nulls;
 mod resource;
 mod table;
 

@@ -19,6 +19,8 @@ const RESOURCES: &str = include_str!("../data/resources.txt");
 const MESSAGES: &str = include_str!("../data/messages.txt");
 /// `MESSAGE FIELD...`: see [`FieldInfo::optional`].
 const OPTIONAL: &str = include_str!("../data/optional.txt");
+/// `MESSAGE FIELD...`: see [`FieldInfo::null_when_unset`].
+const NULLS: &str = include_str!("../data/nulls.txt");
 /// `MESSAGE FIELD=TYPE...`: see [`FieldInfo::go_type`].
 const GO_TYPE_NAMES: &str = include_str!("../data/named.txt");
 /// Fields that Go omits when they are zero, although OpenAPI declares a zero default for them.
@@ -117,6 +119,7 @@ impl KindTable {
         let mut messages = MessageTable::parse(messages);
         messages.load_optional(optional);
         messages.load_go_types(named);
+        messages.annotate_fields(NULLS, |field, _| field.null_when_unset = true);
         let by_name = messages.by_name;
         let kind_messages = messages.kinds;
         let messages = messages.list;
@@ -382,6 +385,7 @@ fn parse_field(line: &'static str, by_name: &HashMap<&'static str, MessageId>) -
         required: false,
         optional: false,
         always_serialized: false,
+        null_when_unset: false,
         go_type: None,
         openapi_hints: OpenApiHints::default(),
     };

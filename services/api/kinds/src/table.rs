@@ -95,6 +95,9 @@ pub struct FieldInfo {
     pub optional: bool,
     /// True if the field is encoded even when zero: Go fields without `omitempty`, and non-pointer structs.
     pub always_serialized: bool,
+    /// True if an unset field is encoded as null: times, and lists, maps and pointers without `omitempty` in
+    /// Go. See [`crate::nulls`].
+    pub null_when_unset: bool,
     /// True if the field is a nested message in protobuf but is flattened into its parent in JSON.
     pub inline: bool,
     /// The Go type name for named non-struct types, such as `v1.ResourceList`. Used in error messages.

@@ -42,6 +42,8 @@ pub struct PruneOptions {
     pub from_store: bool,
     /// The CRD's `spec.preserveUnknownFields`, which only very old CRDs set. Disables pruning.
     pub preserve_unknown_fields: bool,
+    /// Keep nulls in fields that are not nullable, so that validation rejects them. Server-side apply does.
+    pub keep_nulls: bool,
 }
 
 /// The part of an object that a write may change.
@@ -139,6 +141,8 @@ impl StructuralSchema {
         let mut unknown = UnknownFields::new(options.report_unknown);
         if !options.preserve_unknown_fields {
             prune::prune(object, Some(&self.root), true, &mut unknown);
+        }
+        if !options.preserve_unknown_fields && !options.keep_nulls {
             let metadata = take_metadata(object);
             prune::prune_nulls(object, Some(&self.root));
             restore_metadata(object, metadata);

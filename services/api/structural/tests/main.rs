@@ -133,7 +133,7 @@ proptest! {
         }
         for from_store in [false, true] {
             let mut pruned = new.clone();
-            let prune_options = PruneOptions { report_unknown: true, from_store, preserve_unknown_fields: false };
+            let prune_options = PruneOptions { report_unknown: true, from_store, ..PruneOptions::default() };
             if structural.prune(&mut pruned, prune_options).is_ok() {
                 // Pruning is idempotent.
                 let mut again = pruned.clone();

@@ -14,6 +14,8 @@ use crate::proto::{SOURCE_DIRS, package_of};
 
 const OPTIONAL_HEADER: &str = "# Written by services/dev/tablegen. Scalar fields that are absent or set, zero included \
 (pointers in Go): MESSAGE FIELD...\n# All other scalars are absent when zero.\n";
+const NULL_HEADER: &str = "# Written by services/dev/tablegen. Fields that Go writes as null when they are unset: \
+MESSAGE FIELD...\n";
 const NAMED_HEADER: &str = "# Written by services/dev/tablegen. Fields whose type in Go has a name without being a struct: \
 MESSAGE FIELD=TYPE...\n";
 
@@ -30,6 +32,8 @@ pub struct GoTypes {
     scalars: BTreeSet<String>,
     /// `type ResourceList map[ResourceName]resource.Quantity`
     collections: BTreeSet<String>,
+    /// The options in the `json` tag, such as `,omitempty`, by message and JSON name.
+    json_options: BTreeMap<(String, String), String>,
 }
 
 pub fn read(root: &Path) -> Result<GoTypes> {
@@ -46,6 +50,32 @@ impl GoTypes {
         let scalar = |typ: &str| SCALARS.contains(&typ) || self.scalars.contains(unqualified(typ));
         let suffix_for = |_: &str, typ: &str| typ.strip_prefix('*').is_some_and(scalar).then(String::new);
         self.table(OPTIONAL_HEADER, has_field, suffix_for)
+    }
+
+    /// Returns the table of fields whose zero value is written as null, limited to the fields for which
+    /// `has_field` returns true.
+    pub fn null_fields_table(&self, has_field: impl Fn(&str, &str) -> bool) -> String {
+        // `omitempty` has no effect on structs, and these write null when they are zero.
+        let is_null_struct = |typ: &str| matches!(unqualified(typ), "Time" | "MicroTime" | "RawExtension");
+        let has_option = |message: &str, json: &str, option: &str| {
+            let options = self.json_options.get(&(message.to_owned(), json.to_owned()));
+            options.is_some_and(|options| options.contains(option))
+        };
+        let is_null = |message: &str, json: &str| {
+            let field = self.fields.get(message).into_iter().flatten().find(|(name, _)| name == json);
+            field.is_some_and(|(_, typ)| {
+                let can_be_nil = ["*", "[]", "map["].iter().any(|prefix| typ.starts_with(prefix))
+                    || self.collections.contains(unqualified(typ));
+                if can_be_nil { !has_option(message, json, "omitempty") } else { is_null_struct(typ) }
+            })
+        };
+        self.table(
+            NULL_HEADER,
+            |message, json| {
+                has_field(message, json) && is_null(message, json) && !has_option(message, json, "omitzero")
+            },
+            |_, _| Some(String::new()),
+        )
     }
 
     /// Returns the table of type names, limited to the fields for which `has_field` returns true.
@@ -149,6 +179,9 @@ fn parse(text: &str, package: Option<&str>, source: &mut GoTypes) {
         } else if let Some(message) = &message
             && let Some(field) = parse_field(line)
         {
+            let tag = line.split_once("json:\"").and_then(|(_, rest)| rest.split('"').next());
+            let options = tag.and_then(|tag| tag.strip_prefix(field.0.as_str())).unwrap_or_default();
+            source.json_options.insert((message.clone(), field.0.clone()), options.to_owned());
             source.fields.entry(message.clone()).or_default().push(field);
         }
     }
@@ -193,5 +226,9 @@ mod tests {
             "io.k8s.api.x.v1.Spec all=[]v1.Policy by=map[string]v1.Policy list=v1.ResourceList policy=v1.Policy"
         );
         assert_eq!(lines(source.named_types_table(|_, field| field == "min")), "");
+        assert_eq!(
+            lines(source.null_fields_table(any_field)),
+            "io.k8s.api.x.v1.Spec all by list most other policy"
+        );
     }
 }

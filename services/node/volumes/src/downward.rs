@@ -39,7 +39,7 @@ pub fn field(pod: &Pod, path: &str, addresses: Option<&PodAddresses>) -> Result<
         ("metadata.uid", _) => text(&meta.uid),
         ("metadata.labels", _) => Ok(format_map(meta.labels.as_ref())),
         ("metadata.annotations", _) => Ok(format_map(meta.annotations.as_ref())),
-        ("spec.nodeName", Some(_)) => text(&spec.and_then(|spec| spec.node_name.clone())),
+        ("spec.nodeName" | "spec.host", Some(_)) => text(&spec.and_then(|spec| spec.node_name.clone())),
         ("spec.serviceAccountName", Some(_)) => {
             text(&spec.and_then(|spec| spec.service_account_name.clone()))
         }

@@ -5,7 +5,7 @@
 
 use std::collections::HashSet;
 
-use api_machinery::{Document, Gvr, Status};
+use api_machinery::{Document, Gvr, Quantity, Status};
 use async_trait::async_trait;
 use serde_json::{Value, json};
 
@@ -150,6 +150,7 @@ impl AdmissionPlugin for DefaultTolerationSeconds {
 pub(crate) struct RuntimeClass;
 
 const RUNTIME_CLASSES: Gvr = Gvr::new("node.k8s.io", "v1", "runtimeclasses");
+const OVERHEAD_MISMATCH: &str = "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead";
 
 #[async_trait]
 impl AdmissionPlugin for RuntimeClass {
@@ -166,12 +167,6 @@ impl AdmissionPlugin for RuntimeClass {
         };
         let name = pod.get_str("spec.runtimeClassName").unwrap_or_default().to_owned();
         if name.is_empty() {
-            if pod.get("spec.overhead").and_then(Value::as_object).is_some_and(|entries| !entries.is_empty())
-            {
-                return Err(attributes.forbidden(
-                    "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead",
-                ));
-            }
             return Ok(());
         }
         let Some(class) = attributes.lookup.get(&RUNTIME_CLASSES, None, &name) else {
@@ -179,10 +174,8 @@ impl AdmissionPlugin for RuntimeClass {
         };
         if let Some(overhead) = class.field("overhead.podFixed") {
             match pod.get("spec.overhead") {
-                Some(specified) if *specified != overhead => {
-                    return Err(attributes.forbidden(
-                        "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead",
-                    ));
+                Some(specified) if !same_amounts(Some(specified), Some(&overhead)) => {
+                    return Err(attributes.forbidden(OVERHEAD_MISMATCH));
                 }
                 _ => pod.set("spec.overhead", overhead),
             }
@@ -207,4 +200,40 @@ impl AdmissionPlugin for RuntimeClass {
         }
         Ok(())
     }
+
+    async fn validate(
+        &self,
+        attributes: &AdmissionAttributes<'_>,
+        object: Option<&Document>,
+        _old: Option<&Document>,
+    ) -> Result<Vec<SideWrite>, Status> {
+        let Some(pod) = object.filter(|_| {
+            attributes.is_resource("", "pods") && attributes.operation == AdmissionOperation::Create
+        }) else {
+            return Ok(Vec::new());
+        };
+        let name = pod.get_str("spec.runtimeClassName");
+        let class = name.and_then(|name| attributes.lookup.get(&RUNTIME_CLASSES, None, name));
+        let specified = pod.get("spec.overhead");
+        match class.and_then(|class| class.field("overhead")) {
+            Some(overhead) if !same_amounts(specified, overhead.get("podFixed")) => {
+                Err(attributes.forbidden(OVERHEAD_MISMATCH))
+            }
+            None if !same_amounts(specified, None) => Err(attributes.forbidden(
+                "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead",
+            )),
+            _ => Ok(Vec::new()),
+        }
+    }
+}
+
+/// Compares two resource lists by value. They are rounded like a pod's, because a class stores exact amounts.
+fn same_amounts(a: Option<&Value>, b: Option<&Value>) -> bool {
+    let amounts = |list: Option<&Value>| -> Vec<(String, Option<Quantity>)> {
+        let entries = list.and_then(Value::as_object).into_iter().flatten();
+        entries
+            .map(|(name, amount)| (name.clone(), Quantity::from_json(amount).ok().map(Quantity::to_milli)))
+            .collect()
+    };
+    amounts(a) == amounts(b)
 }

@@ -6,7 +6,10 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use api_machinery::{Document, FieldError, FieldPath, FieldSelector, Status, truncate_value};
+use api_machinery::validation::{label_value, qualified_name};
+use api_machinery::{
+    Document, ErrorList, FieldError, FieldPath, FieldSelector, LabelSelector, Status, truncate_value,
+};
 use serde_json::{Map, Value, json};
 use tenant_client::{AuthorizationDecision, AuthorizationTarget, Authorizer, RequestAttributes, UserInfo};
 
@@ -16,6 +19,9 @@ use crate::token::TokenError;
 
 const AUTHENTICATION: &str = "authentication.k8s.io";
 const AUTHORIZATION: &str = "authorization.k8s.io";
+
+const FIELD_SELECTOR: &str = "fieldSelector";
+const SELECTORS: [&str; 2] = [FIELD_SELECTOR, "labelSelector"];
 
 /// Maximum memory size of the rules in a SelfSubjectRulesReview. This allows about 10,000 ordinary rules.
 const MAX_LISTED_RULE_BYTES: usize = 8 << 20;
@@ -217,6 +223,11 @@ fn complete_access_review(
     if !reason.is_empty() {
         status.insert("reason".to_owned(), reason.into());
     }
+    let ignored: Vec<String> =
+        SELECTORS.into_iter().filter_map(|name| ignored_selector(&review, name)).collect();
+    if !ignored.is_empty() {
+        status.insert("evaluationError".to_owned(), ignored.join("; ").into());
+    }
     review.set("status", Value::Object(status));
     Ok(review)
 }
@@ -252,8 +263,77 @@ fn check_attributes(review: &Document) -> Vec<FieldError> {
             Value::Null,
             "exactly one of nonResourceAttributes or resourceAttributes must be specified",
         )],
-        _ => Vec::new(),
+        _ => SELECTORS.into_iter().flat_map(|name| check_selector(review, name)).collect(),
     }
+}
+
+/// Validates the field selector or label selector of an access review.
+fn check_selector(review: &Document, name: &str) -> ErrorList {
+    let mut errors = ErrorList::new();
+    let path = format!("spec.resourceAttributes.{name}");
+    let Some(selector) = review.get(&path).filter(|selector| !selector.is_null()) else { return errors };
+    let field = FieldPath::new(&path);
+    let raw = selector["rawSelector"].as_str().unwrap_or_default();
+    let requirements = review.get_array(&format!("{path}.requirements"));
+    if !raw.is_empty() && !requirements.is_empty() {
+        let detail = "may not specified at the same time as requirements";
+        errors.push(field.child("rawSelector").invalid(raw, detail));
+    }
+    if raw.is_empty() && requirements.is_empty() {
+        let detail = format!("when {path} is specified, requirements or rawSelector is required");
+        errors.push(field.child("requirements").required(detail));
+    }
+    for (index, requirement) in requirements.iter().enumerate() {
+        let field = field.child("requirements").index(index);
+        let (key_field, values_field) = (field.child("key"), field.child("values"));
+        let (key, values) =
+            (requirement["key"].as_str().unwrap_or_default(), string_list(requirement.get("values")));
+        if name == FIELD_SELECTOR && key.is_empty() {
+            errors.push(key_field.required("must be specified"));
+        }
+        // An unknown operator may come from a newer client, and is ignored.
+        match requirement["operator"].as_str() {
+            Some("In" | "NotIn") if values.is_empty() => {
+                errors.push(values_field.required("must be specified when `operator` is 'In' or 'NotIn'"));
+            }
+            Some("Exists" | "DoesNotExist") if !values.is_empty() => {
+                errors.push(
+                    values_field
+                        .forbidden("may not be specified when `operator` is 'Exists' or 'DoesNotExist'"),
+                );
+            }
+            _ => {}
+        }
+        if name != FIELD_SELECTOR {
+            errors.extend(qualified_name(key).into_iter().map(|detail| key_field.invalid(key, detail)));
+            for (index, value) in values.iter().enumerate() {
+                let reasons = label_value(value).into_iter();
+                errors
+                    .extend(reasons.map(|detail| values_field.index(index).invalid(value.as_str(), detail)));
+            }
+        }
+    }
+    errors
+}
+
+/// Returns the evaluation error for a valid selector that authorizers cannot use, or can use only in part.
+fn ignored_selector(review: &Document, name: &str) -> Option<String> {
+    let path = format!("spec.resourceAttributes.{name}");
+    let is_field_selector = name == FIELD_SELECTOR;
+    let raw = review.get(&path)?["rawSelector"].as_str().unwrap_or_default();
+    let is_parsed =
+        if is_field_selector { FieldSelector::parse(raw).is_ok() } else { LabelSelector::parse(raw).is_ok() };
+    let requirements = review.get_array(&format!("{path}.requirements"));
+    let is_usable = |requirement: &&Value| match requirement["operator"].as_str() {
+        Some("In" | "NotIn") => {
+            !is_field_selector || requirement["values"].as_array().is_some_and(|values| values.len() == 1)
+        }
+        Some("Exists" | "DoesNotExist") => !is_field_selector,
+        _ => false,
+    };
+    let usable = requirements.iter().filter(is_usable).count();
+    let extent = if usable == 0 { "" } else { "partially " };
+    (!is_parsed || usable < requirements.len()).then(|| format!("{path} {extent}ignored due to parse error"))
 }
 
 fn is_present(review: &Document, path: &str) -> bool {
@@ -335,6 +415,29 @@ pub const GROUPS: [&str; 2] = [AUTHENTICATION, AUTHORIZATION];
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn selectors_are_validated_and_reported_if_ignored() {
+        let one = |operator: &str, values: Value| json!({"key": "a", "operator": operator, "values": values});
+        let (usable, unknown) = (one("In", json!(["b"])), one("New", json!([])));
+        for (name, selector, errors, ignored) in [
+            ("fieldSelector", json!({"rawSelector": "a=b"}), 0, None),
+            ("fieldSelector", json!({}), 1, None),
+            ("fieldSelector", json!({"rawSelector": "a=b", "requirements": [usable]}), 1, None),
+            ("fieldSelector", json!({"rawSelector": "a"}), 0, Some("ignored")),
+            ("fieldSelector", json!({"requirements": [one("In", json!(["b", "c"]))]}), 0, Some("ignored")),
+            ("labelSelector", json!({"requirements": [one("In", json!(["b", "c"]))]}), 0, None),
+            ("labelSelector", json!({"requirements": [one("Exists", json!(["b c"]))]}), 2, None),
+            ("labelSelector", json!({"requirements": [usable, unknown]}), 0, Some("partially ignored")),
+        ] {
+            let review =
+                Document::from_value(json!({"spec": {"resourceAttributes": {name: selector}}})).unwrap();
+            assert_eq!(check_attributes(&review).len(), errors, "{selector}");
+            let expected =
+                ignored.map(|extent| format!("spec.resourceAttributes.{name} {extent} due to parse error"));
+            assert_eq!(ignored_selector(&review, name), expected, "{selector}");
+        }
+    }
 
     #[test]
     fn zero_values_in_metadata_count_as_absent() {

@@ -12,6 +12,7 @@ use serde_json::{Map, Value, json};
 use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, WatchedResource, res};
 use crate::controller::ObjectKey;
+use crate::workloads::hash::semantically_equal;
 
 /// Parses a `metav1.LabelSelector`. An empty selector matches everything. Returns `None`, which callers treat
 /// as matching nothing, if the selector is absent or has an unknown operator.
@@ -113,7 +114,7 @@ pub(crate) fn write_status(
     document: &Document,
     status: Value,
 ) -> Option<ReconcileAction> {
-    (*document.status().unwrap_or(&json!({})) != status).then(|| {
+    (!semantically_equal(document.status().unwrap_or(&json!({})), &status)).then(|| {
         let mut object = document.clone();
         object.set("status", status);
         ReconcileAction::Update {

@@ -9,8 +9,10 @@ mod autoscaler;
 
 use std::sync::Arc;
 
-use api_kinds::ResourceInfo;
+use api_kinds::{ResourceInfo, defaults, kinds, nulls};
 use api_machinery::{Document, Object, Status};
+
+use crate::normalize::normalize;
 
 /// Converts a stored object to the version of `resource`. Returns the same `Arc` if the body does not change.
 pub(crate) fn served_object(resource: &ResourceInfo, object: &Arc<Object>) -> Result<Arc<Object>, Status> {
@@ -19,6 +21,7 @@ pub(crate) fn served_object(resource: &ResourceInfo, object: &Arc<Object>) -> Re
     }
     let mut document = object.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
     to_served(resource, &mut document);
+    nulls::fill(resource.message, &mut document.0);
     let converted = Object::from_document(&document).map_err(|cause| Status::internal(cause.to_string()))?;
     Ok(Arc::new(converted))
 }
@@ -38,10 +41,11 @@ pub(crate) fn to_served(resource: &ResourceInfo, document: &mut Document) {
     document.set("apiVersion", resource.gvk.api_version());
     document.set("kind", resource.gvk.kind.to_string());
     match conversion(resource) {
-        BuiltinConversion::None => {}
+        BuiltinConversion::None => return,
         BuiltinConversion::Event => rename_fields(document, EVENT_FIELDS, false),
         BuiltinConversion::Autoscaler => autoscaler::to_v1(document),
     }
+    adjust_zero_values(resource, document);
 }
 
 pub(crate) fn to_storage(resource: &ResourceInfo, document: &mut Document) {
@@ -52,10 +56,19 @@ pub(crate) fn to_storage(resource: &ResourceInfo, document: &mut Document) {
     document.set("apiVersion", resource.storage.api_version());
     document.set("kind", resource.gvk.kind.to_string());
     match conversion(resource) {
-        BuiltinConversion::None => {}
+        BuiltinConversion::None => return,
         BuiltinConversion::Event => rename_fields(document, EVENT_FIELDS, true),
         BuiltinConversion::Autoscaler => autoscaler::to_v2(document),
     }
+    adjust_zero_values(kinds().stored(resource).unwrap_or(resource), document);
+}
+
+/// Drops the zero values that the version of `resource` omits, and adds those that it always has. For example,
+/// an autoscaler's `currentReplicas: 0` appears only in v1.
+fn adjust_zero_values(resource: &ResourceInfo, document: &mut Document) {
+    // Only a value from an annotation can be malformed here, and it stays as it is.
+    let _normalized = normalize(resource.message, &resource.gvk, document);
+    defaults::apply(resource.message, document);
 }
 
 enum BuiltinConversion {

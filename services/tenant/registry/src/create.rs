@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use api_kinds::defaults;
+use api_kinds::{defaults, nulls};
 use api_machinery::{Document, Gvr, Status};
 use store_mvcc::{ApplyError, KeyPrecondition, StoreKey, WriteOp};
 use store_raft::WriteError;
@@ -96,8 +96,23 @@ impl Registry {
         Ok(WrittenObject { object: unstored_object(resource, &object)?, created: true })
     }
 
-    /// Checks the type and namespace of a request body, normalizes it and converts it to the storage version.
+    /// Prunes a request body, checks its type and namespace, normalizes it and converts it to the storage
+    /// version.
     pub(crate) fn prepare_body(
+        &self,
+        resource: &ResourceHandle,
+        namespace: Option<&str>,
+        mut object: Document,
+    ) -> Result<Document, Status> {
+        if let Some(schema) = resource.custom().and_then(|custom| custom.schema()) {
+            // Unknown fields were already reported during decoding, according to `fieldValidation`.
+            schema.prune(&mut object).map_err(Status::bad_request)?;
+        }
+        self.prepare_pruned_body(resource, namespace, object)
+    }
+
+    /// Like [`Registry::prepare_body`], without pruning.
+    pub(crate) fn prepare_pruned_body(
         &self,
         resource: &ResourceHandle,
         namespace: Option<&str>,
@@ -105,10 +120,6 @@ impl Registry {
     ) -> Result<Document, Status> {
         metadata::check_type(&resource.gvk, &mut object)?;
         normalize(resource.message, &resource.gvk, &mut object)?;
-        if let Some(schema) = resource.custom().and_then(|custom| custom.schema()) {
-            // Unknown fields were already reported during decoding, according to `fieldValidation`.
-            schema.prune(&mut object).map_err(Status::bad_request)?;
-        }
         metadata::check_namespace(resource, namespace, &mut object)?;
         convert::to_storage(resource, &mut object);
         Ok(object)
@@ -132,7 +143,10 @@ impl Registry {
             if ctx.dry_run {
                 return match self.group.space().get(&object_key) {
                     Some(existing) => Err(self.already_exists_status(resource, &name, &existing)),
-                    None => Ok(WrittenObject { object: unstored_object(resource, &object)?, created: true }),
+                    None => Ok(WrittenObject {
+                        object: self.dry_run_object(resource, &object).await?,
+                        created: true,
+                    }),
                 };
             }
             let now_ms = self.now().as_millisecond();
@@ -184,14 +198,15 @@ impl Registry {
         if let Some(detail) = strategy.create_forbidden_reason() {
             return Err(Status::forbidden(&resource.gvr, &requested_name, detail));
         }
-        if requested_name.is_empty() && prefix.is_empty() {
-            let errors = meta::validate(&object, resource.namespaced, strategy);
-            return Err(self.invalid_status(resource, &requested_name, &errors));
-        }
         metadata::wipe_system_fields(&mut object);
+        let has_own_labels = object.get("metadata.labels").is_some();
         let message = self.storage_message(resource);
         defaults::apply(message, &mut object);
         strategy.defaults(&mut object);
+        if object.name().is_empty() && prefix.is_empty() {
+            let errors = meta::validate(&object, resource);
+            return Err(self.invalid_status(resource, &requested_name, &errors));
+        }
         let has_status = strategy.has_empty_status()
             && strategy.separates_status()
             && resource.subresource("status").is_some();
@@ -225,7 +240,7 @@ impl Registry {
         reject_resource_version(&object)?;
         if let Some(schema) = resource.custom().and_then(|custom| custom.schema()) {
             // Prune any unknown fields that a plug-in or webhook added.
-            schema.prune(&mut object).map_err(Status::bad_request)?;
+            schema.prune_keeping_nulls(&mut object).map_err(Status::bad_request)?;
         }
         // A webhook may choose the name, but may not change the namespace.
         metadata::ensure_namespace_unchanged(&namespace, &mut object)?;
@@ -234,7 +249,7 @@ impl Registry {
         }
         let name = object.name().to_owned();
         if name.is_empty() {
-            let errors = meta::validate(&object, resource.namespaced, strategy);
+            let errors = meta::validate(&object, resource);
             return Err(self.invalid_status(resource, &name, &errors));
         }
         defaults::apply(message, &mut object);
@@ -244,6 +259,7 @@ impl Registry {
         metadata::fill_system_fields(&mut object, now, strategy.generation_policy());
         let write_ctx = WriteContext {
             now,
+            verb: "create",
             user: &ctx.user,
             requested: &resource.gvr,
             resource,
@@ -254,10 +270,13 @@ impl Registry {
             object.set("status", serde_json::Map::new());
         }
         strategy.prepare_for_create(&write_ctx, &mut object);
+        if !has_own_labels {
+            strategy.inherit_labels(&mut object);
+        }
         defaults::apply_to(message, &mut object, "status");
         let mut ops = strategy.allocate(&write_ctx, Some(&mut object), None)?;
 
-        let mut errors = meta::validate(&object, resource.namespaced, strategy);
+        let mut errors = meta::validate(&object, resource);
         let (validation_errors, warnings) = run_validation(strategy, &object, None, WriteScope::Object).await;
         errors.extend(validation_errors);
         errors.extend(strategy.validate_in_context(&write_ctx, &object, None, WriteScope::Object));
@@ -267,6 +286,8 @@ impl Registry {
         warnings.into_iter().for_each(|text| ctx.warnings.add(text));
         let writes = self.admission.validate(&attributes, Some(&object), None).await?;
         ops.extend(self.side_write_ops(writes)?);
+        nulls::strip(message, &mut object.0);
+        nulls::fill(message, &mut object.0);
         Ok((object, ops))
     }
 

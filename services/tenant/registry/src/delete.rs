@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use api_kinds::nulls;
 use api_machinery::{Document, Gvr, Status, StatusDetails};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
@@ -21,7 +22,7 @@ use crate::context::{DeleteOutcome, ListOptions, ObjectList, RegistryResponse, R
 use crate::create::{attempts, put};
 use crate::error::write_status;
 use crate::metadata;
-use crate::registry::{Registry, key, unstored_object};
+use crate::registry::{Registry, key};
 use crate::resource::ResourceHandle;
 use crate::strategy::{GarbageCollectionPolicy, Strategy, WriteContext};
 
@@ -40,7 +41,7 @@ impl Registry {
     /// marked object. With `ctx.dry_run`, nothing is changed.
     ///
     /// # Errors
-    /// - `Forbidden` (403): admission denied the request.
+    /// - `Forbidden` (403): admission denied the request, or the object is a system PriorityClass.
     /// - `NotFound` (404): the resource or object does not exist.
     /// - `Conflict` (409): a precondition does not match, or retries reached the deadline.
     ///
@@ -93,6 +94,9 @@ impl Registry {
         options: &DeleteOptions,
     ) -> Result<DeleteOutcome, Status> {
         let strategy = resource.strategy();
+        if let Some(detail) = strategy.delete_forbidden_reason(name) {
+            return Err(Status::forbidden(&resource.gvr, name, detail));
+        }
         if options.propagation.is_none()
             && let Some(text) = strategy.warning_on_default_deletion()
         {
@@ -140,7 +144,10 @@ impl Registry {
             }
 
             let now = self.now();
-            let action = plan_delete(strategy, &old, options, now);
+            let mut action = plan_delete(strategy, &old, options, now);
+            if let DeleteAction::Mark(marked) = &mut action {
+                nulls::fill(self.storage_message(resource), &mut marked.0);
+            }
             let key = key(resource, namespace, name);
             let expect = KeyPrecondition::At(entry.modified);
             let op = match &action {
@@ -154,6 +161,7 @@ impl Registry {
                 DeleteAction::Remove => {
                     let write_ctx = WriteContext {
                         now,
+                        verb: "delete",
                         user: &ctx.user,
                         requested: &resource.gvr,
                         resource,
@@ -167,7 +175,7 @@ impl Registry {
             if ctx.dry_run {
                 return match action {
                     DeleteAction::Mark(marked) => {
-                        Ok(DeleteOutcome::Pending(unstored_object(resource, &marked)?))
+                        Ok(DeleteOutcome::Pending(self.dry_run_object(resource, &marked).await?))
                     }
                     _ => Ok(DeleteOutcome::Removed(self.deletion_response(
                         resource,

@@ -40,9 +40,28 @@ pub(crate) fn reset_fields(
             "status",
         ) => &["metadata", "spec"],
         (_, "status") => &["spec"],
-        ("namespaces", "finalize") => &["status"],
+        ("namespaces", "finalize") | ("nodes", "") => &["status"],
         (_, "") if strategy.separates_status() && resource.subresource("status").is_some() => &["status"],
         _ => &[],
+    }
+}
+
+/// Returns a test for the metadata fields that a status update cannot change.
+pub(crate) fn metadata_reset_by_status(resource: &ResourceHandle) -> impl Fn(&str) -> bool + use<> {
+    let paths = reset_fields(resource, resource.strategy(), "status");
+    // Where field ownership ignores all metadata, most of upstream's strategies still overlook some of it.
+    let overlooked: &'static [&'static str] = match &*resource.collection {
+        "apiservices" => &["generateName", "selfLink", "deletionTimestamp", "deletionGracePeriodSeconds"],
+        "resourceclaims" | "servicecidrs" | "validatingadmissionpolicies" | "volumeattachments" => {
+            &["generateName", "deletionGracePeriodSeconds"]
+        }
+        _ => &[],
+    };
+    move |name: &str| {
+        paths.iter().any(|path| match *path {
+            "metadata" => name != "managedFields" && !overlooked.contains(&name),
+            path => path.strip_prefix("metadata.") == Some(name),
+        })
     }
 }
 

@@ -194,7 +194,6 @@ pub(crate) fn copy_system_fields(new: &mut Document, old: &Document) {
     for name in [
         "name",
         "namespace",
-        "generateName",
         "uid",
         "creationTimestamp",
         "deletionTimestamp",
@@ -205,17 +204,13 @@ pub(crate) fn copy_system_fields(new: &mut Document, old: &Document) {
         match old_metadata.and_then(|old_metadata| old_metadata.get(name)) {
             Some(value) if metadata.get(name) == Some(value) => {}
             Some(value) => {
-                // A client may remove `generateName`. Setting or changing it is silently ignored.
-                if name != "generateName" || metadata.contains_key(name) {
-                    metadata.insert(name.to_owned(), value.clone());
-                }
+                metadata.insert(name.to_owned(), value.clone());
             }
             None => {
                 metadata.remove(name);
             }
         }
     }
-    metadata.remove("selfLink");
 }
 
 /// The metadata fields that a client may omit in an update.
@@ -238,16 +233,6 @@ pub(crate) fn restore_omitted_fields(new: &mut Document, old: &Document, omitted
             metadata.insert((*name).to_owned(), value.clone());
         }
     }
-}
-
-/// Restores the old metadata, for kinds whose status update may not change labels, finalizers and so on.
-/// `managedFields` is kept, because it already records this update.
-pub(crate) fn reset_metadata_for_status(new: &mut Document, old: &Document) {
-    let managed = new.metadata_mut().remove("managedFields");
-    let mut metadata = old.metadata().cloned().unwrap_or_default();
-    metadata.remove("managedFields");
-    metadata.extend(managed.map(|managed| ("managedFields".to_owned(), managed)));
-    new.0.insert("metadata".to_owned(), metadata.into());
 }
 
 /// Sets the generation of `new`, incrementing it if the change counts under `rule`.

@@ -3,9 +3,9 @@
 //! Upstream decodes into structs and encodes them again. That drops nulls, omitted zero values and empty
 //! optional lists and maps, makes quantities canonical and truncates times. Roadstead stores documents as
 //! JSON, so this module does the same using the field table. Unknown fields are left alone, because the
-//! decoder handles them.
+//! decoder handles them. The nulls that Go writes are added last, by [`nulls::fill`].
 
-use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageId, kinds};
+use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageId, MessageInfo, kinds, nulls};
 use api_machinery::{Document, Gvk, Quantity, Status};
 use base64::engine::general_purpose::STANDARD;
 use base64::{DecodeError, Engine};
@@ -17,7 +17,7 @@ const CORE: &str = "io.k8s.api.core.v1.";
 
 /// Maximum number of objects in all lists of one document. Without it, a body could hold a million empty
 /// containers, each getting defaults and half a dozen errors.
-const MAX_ITEMS: usize = 50_000;
+pub const MAX_ITEMS: usize = 50_000;
 
 /// Normalizes `document` in place. Returns 400 for undecodable values, such as malformed quantities and
 /// times, and for too many list items.
@@ -57,7 +57,7 @@ fn normalize_message(
                 for item in items.iter_mut() {
                     normalize_value(field, item, items_left)?;
                 }
-                if items.is_empty() && !field.required {
+                if items.is_empty() && !keeps_empty(message, field) {
                     removed.push(name.clone());
                 }
             }
@@ -69,7 +69,7 @@ fn normalize_message(
                         *item = amount.to_milli().to_string().into();
                     }
                 }
-                if items.is_empty() && !field.required {
+                if items.is_empty() && !keeps_empty(message, field) {
                     removed.push(name.clone());
                 }
             }
@@ -82,6 +82,13 @@ fn normalize_message(
         object.remove(&name);
     }
     Ok(())
+}
+
+/// Returns true if an empty list or map differs from an absent one: Go writes it, or validation rejects it.
+fn keeps_empty(message: &MessageInfo, field: &FieldInfo) -> bool {
+    field.null_when_unset
+        || (field.json == "policies" && message.name.ends_with(".HPAScalingRules"))
+        || (field.json == "dependencies" && message.name.ends_with(".JSONSchemaProps"))
 }
 
 fn normalize_value(field: &FieldInfo, value: &mut Value, items_left: &mut usize) -> Result<(), String> {
@@ -106,6 +113,60 @@ fn normalize_value(field: &FieldInfo, value: &mut Value, items_left: &mut usize)
         _ => {}
     }
     Ok(())
+}
+
+/// Returns `old` in the notation of `new`, or `None` if it already is. `512Mi` becomes `536870912` if `new` has
+/// that in the same place, and an absent list becomes `[]`.
+///
+/// Plain equality between `new` and the result is then upstream's `equality.Semantic`, which decides whether an
+/// immutable field or the generation changes.
+pub(crate) fn in_notation_of(
+    message: MessageId,
+    old: &Map<String, Value>,
+    new: &Map<String, Value>,
+) -> Option<Map<String, Value>> {
+    let message = kinds().message(message);
+    let mut result = None;
+    for (name, new_value) in new {
+        let Some(field) = message.field(name) else { continue };
+        let replacement = match old.get(name) {
+            Some(old_value) => field_in_notation_of(field, old_value, new_value),
+            None => nulls::is_unset(field, new_value).then(|| new_value.clone()),
+        };
+        if let Some(replacement) = replacement {
+            result.get_or_insert_with(|| old.clone()).insert(name.clone(), replacement);
+        }
+    }
+    result
+}
+
+fn field_in_notation_of(field: &FieldInfo, old: &Value, new: &Value) -> Option<Value> {
+    let convert = |old: &Value, new: &Value| match field.kind {
+        FieldKind::Message(id) => in_notation_of(id, old.as_object()?, new.as_object()?).map(Value::Object),
+        FieldKind::Quantity if old != new => {
+            (Quantity::from_json(old).ok()? == Quantity::from_json(new).ok()?).then(|| new.clone())
+        }
+        _ => None,
+    };
+    let mut result = None;
+    match field.cardinality {
+        Cardinality::One => result = convert(old, new),
+        Cardinality::List => {
+            for (index, (old_item, new_item)) in old.as_array()?.iter().zip(new.as_array()?).enumerate() {
+                if let Some(item) = convert(old_item, new_item) {
+                    result.get_or_insert_with(|| old.clone())[index] = item;
+                }
+            }
+        }
+        Cardinality::Map => {
+            for (key, old_item) in old.as_object()? {
+                if let Some(item) = new.get(key).and_then(|new_item| convert(old_item, new_item)) {
+                    result.get_or_insert_with(|| old.clone())[key] = item;
+                }
+            }
+        }
+    }
+    result
 }
 
 /// Returns the offset at which Go's decoder would report the error.

@@ -2,7 +2,7 @@
 //!
 //! Upstream: `apiserver/pkg/endpoints/handlers/patch.go`.
 
-use api_kinds::MessageId;
+use api_kinds::{MessageId, nulls};
 use api_machinery::{Document, FieldPath, Gvk, Gvr, Status, go};
 use api_patch::PatchError;
 use serde_json::Value;
@@ -73,6 +73,7 @@ impl Registry {
             resource,
             namespace: namespace.unwrap_or_default(),
             name,
+            verb: "patch",
             part: UpdatePart::Object,
             tracking: if is_apply { FieldTracking::Skip } else { FieldTracking::Update },
             // A patch describes only its own changes, so it needs no `resourceVersion`.
@@ -135,7 +136,7 @@ impl Registry {
         }
         let mut object = self.apply_config(ctx, resource, None, &config, "", false)?;
         object.metadata_mut().remove("resourceVersion");
-        let object = self.prepare_body(resource, namespace, object)?;
+        let object = self.prepare_pruned_body(resource, namespace, object)?;
         metadata::check_name(name, &object)?;
         self.authorize_create(ctx, resource, namespace.unwrap_or_default(), name)?;
         self.create_decoded(ctx, resource, object, FieldTracking::Skip).await
@@ -152,6 +153,10 @@ impl Registry {
     ) -> Result<Document, Status> {
         let mut current = old.clone();
         convert::to_served(resource, &mut current);
+        // The other patch types do not distinguish null from absent.
+        if matches!(patch, PatchRequest::Json(_) | PatchRequest::Apply { .. }) {
+            nulls::fill(resource.message, &mut current.0);
+        }
         let mut new = match patch {
             PatchRequest::Apply { document, force, .. } => {
                 let config = parse_apply_config(&resource.gvk, document)?;
@@ -255,7 +260,7 @@ impl Registry {
             )))
         })?;
         if let Some(schema) = resource.custom().and_then(|custom| custom.schema()) {
-            schema.prune(&mut new).map_err(Status::bad_request)?;
+            schema.prune_keeping_nulls(&mut new).map_err(Status::bad_request)?;
         }
         Ok(new)
     }

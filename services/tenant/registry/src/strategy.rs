@@ -14,6 +14,8 @@ use tenant_client::UserInfo;
 pub struct WriteContext<'a> {
     pub now: Timestamp,
     pub user: &'a UserInfo,
+    /// The request's verb, as in authorization: `create`, `update`, `patch` or `delete`.
+    pub verb: &'static str,
     /// The resource in the version that the request used. The document is in the storage version.
     pub requested: &'a Gvr,
     pub resource: &'a ResourceInfo,
@@ -87,6 +89,8 @@ pub trait Strategy: Send + Sync {
     /// and after admission, so it must be idempotent.
     fn defaults(&self, _new: &mut Document) {}
     fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, _new: &mut Document) {}
+    /// Runs after `prepare_for_create` if the client sent no labels.
+    fn inherit_labels(&self, _new: &mut Document) {}
     fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, _new: &mut Document, _old: &Document) {}
     /// Prepares a status update. `new` has the client's status, and the rest comes from `old`.
     fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, _new: &mut Document, _old: &Document) {
@@ -220,6 +224,10 @@ pub trait Strategy: Send + Sync {
     }
     /// Returns the reason why objects cannot currently be created, if any.
     fn create_forbidden_reason(&self) -> Option<&'static str> {
+        None
+    }
+    /// Returns the reason why the object with this name can never be deleted, if any.
+    fn delete_forbidden_reason(&self, _name: &str) -> Option<&'static str> {
         None
     }
     /// Returns a finalizer that is added on deletion, so that cleanup runs before the object is removed.

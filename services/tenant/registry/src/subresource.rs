@@ -8,7 +8,7 @@
 //!
 //! Upstream, for bindings and evictions: `pkg/registry/core/pod/storage/storage.go` and `eviction.go`.
 
-use api_kinds::{MessageId, ResourceInfo};
+use api_kinds::{MessageId, ResourceInfo, defaults};
 use api_machinery::{Document, ErrorList, FieldPath, Gvk, Gvr, Status, StatusCause};
 use api_patch::{ConvertedObject, FieldManagerContext, VersionConverter, scale, track_update};
 use serde_json::{Map, Value, json};
@@ -22,11 +22,12 @@ use crate::delete::check_preconditions;
 use crate::kinds;
 use crate::manage;
 use crate::metadata::{self, DedupStage};
+use crate::normalize::normalize;
 use crate::patch::{PatchSchema, parse_apply_config, patch_status};
 use crate::registry::Registry;
 use crate::resource::ResourceHandle;
 use crate::update::{FieldTracking, UpdatePart, UpdateTarget};
-use crate::validation::meta::validate_finalizer_name;
+use crate::validation::meta::{self, validate_finalizer_name};
 use crate::validation::pod_update;
 use crate::validation::selector::selector_text;
 
@@ -83,6 +84,12 @@ impl Registry {
             metadata::check_type(&subresource_info.gvk, &mut body)?;
             metadata::check_namespace(resource, namespace, &mut body)?;
             metadata::check_name(name, &body)?;
+            if !resource.is_custom() {
+                let errors = meta::validate(&body, resource);
+                if !errors.is_empty() {
+                    return Err(Status::invalid("autoscaling", "Scale", name, &errors));
+                }
+            }
             let mut mutate = |old_scale: &Document| Ok(self.track_scale_update(ctx, old_scale, body.clone()));
             return self.update_scale(ctx, resource, namespace, name, &mut mutate).await;
         }
@@ -125,7 +132,8 @@ impl Registry {
         } else {
             FieldTracking::Update
         };
-        let target = subresource_target(resource, namespace, name, subresource, tracking)?;
+        let mut target = subresource_target(resource, namespace, name, subresource, tracking)?;
+        target.verb = "patch";
         let mut mutate = |old: &Document| self.patch_object(ctx, resource, old, patch, subresource);
         Ok(RegistryResponse::Object(self.guaranteed_update(ctx, &target, &mut mutate).await?))
     }
@@ -253,6 +261,14 @@ impl Registry {
             && !is_internal_binding
             && let Some(message) = self.kinds.kind_message(gvk)
         {
+            normalize(message.id, gvk, body)?;
+            defaults::apply(message.id, body);
+            metadata::dedup_owner_references(body, DedupStage::BeforeAdmission, &ctx.warnings);
+            // In a subresource, the UID is a precondition.
+            if subresource.is_empty() {
+                metadata::wipe_system_fields(body);
+                metadata::check_namespace(resource, Some(namespace), body)?;
+            }
             manage::track_unstored(ctx, message.id, &gvk.api_version(), subresource, body, self.now());
         }
         self.admission.admit(&attributes, Some(body), None).await?;
@@ -387,6 +403,10 @@ impl Registry {
         name: &str,
         eviction: &Document,
     ) -> Result<RegistryResponse, Status> {
+        let errors = validate_eviction_options(eviction);
+        if !errors.is_empty() {
+            return Err(Status::invalid("meta.k8s.io", "DeleteOptions", "", &errors));
+        }
         let mut options = delete_options(eviction.get("deleteOptions"));
         let dry_run = ctx.dry_run || !eviction.get_array("deleteOptions.dryRun").is_empty();
         let ctx = &RequestContext { dry_run, ..ctx.clone() };
@@ -476,6 +496,7 @@ impl Registry {
             resource,
             namespace,
             name: &name,
+            verb: "update",
             part: UpdatePart::Subresource("status"),
             tracking: FieldTracking::Update,
             unconditional: true,
@@ -592,6 +613,26 @@ fn created_status() -> Status {
     status
 }
 
+fn validate_eviction_options(eviction: &Document) -> ErrorList {
+    const UNSAFE: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
+    let option = |name: &str| eviction.get("deleteOptions")?.get(name).filter(|value| !value.is_null());
+    let mut errors = ErrorList::new();
+    if option(UNSAFE) == Some(&Value::Bool(true)) {
+        let detail = "can not be set for pod eviction, try after removing the option";
+        errors.push(FieldPath::new(UNSAFE).invalid(true, detail));
+    }
+    if let Some(policy) = option("propagationPolicy").and_then(Value::as_str) {
+        let field = FieldPath::new("propagationPolicy");
+        if option("orphanDependents").is_some() {
+            errors.push(field.invalid(policy, "orphanDependents and deletionPropagation cannot be both set"));
+        }
+        if !matches!(policy, "Foreground" | "Background" | "Orphan") {
+            errors.push(field.not_supported(policy, &["Foreground", "Background", "Orphan", "nil"]));
+        }
+    }
+    errors
+}
+
 /// Parses `DeleteOptions` from a request body.
 pub(crate) fn delete_options(body: Option<&Value>) -> DeleteOptions {
     let text = |pointer: &str| body?.pointer(pointer)?.as_str().map(str::to_owned);
@@ -632,6 +673,7 @@ fn subresource_target<'a>(
         resource,
         namespace: namespace.unwrap_or_default(),
         name,
+        verb: "update",
         part,
         tracking,
         unconditional,
@@ -664,7 +706,10 @@ pub(crate) fn reset_other_fields(
             kinds::certificates::stamp_conditions(new, old, write_ctx.now);
             kinds::certificates::record_approver(new, old, write_ctx.user);
         }
-        "ephemeralcontainers" => keep_only(new, "spec.ephemeralContainers", false),
+        "ephemeralcontainers" => {
+            keep_only(new, "spec.ephemeralContainers", false);
+            kinds::pod_defaults::drop_disabled(new, Some(old), "spec");
+        }
         "resize" => {
             let spec = pod_update::resized_spec(new, old);
             new.set("spec", spec);

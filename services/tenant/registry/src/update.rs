@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use api_kinds::defaults;
+use api_kinds::{defaults, nulls};
 use api_machinery::{Document, Gvr, Status};
 use api_patch::{managed_fields_equal_ignoring_time, scale};
 use store_mvcc::{ApplyError, KeyPrecondition, StoredEntry, WriteCommand, WriteOp};
@@ -18,10 +18,11 @@ use crate::error::write_status;
 use crate::limit::put_within_limit;
 use crate::manage;
 use crate::metadata::{self, DedupStage};
+use crate::normalize::in_notation_of;
 use crate::read::parse_revision;
 use crate::registry::{Registry, key, unstored_object};
 use crate::resource::ResourceHandle;
-use crate::strategy::{Strategy, WriteContext, WriteScope, run_validation};
+use crate::strategy::{WriteContext, WriteScope, run_validation};
 use crate::subresource::{self, replicas_path, set_replicas_from_scale, to_scale};
 use crate::validation::meta;
 
@@ -70,6 +71,8 @@ pub(crate) struct UpdateTarget<'a> {
     pub(crate) resource: &'a ResourceHandle,
     pub(crate) namespace: &'a str,
     pub(crate) name: &'a str,
+    /// `update` or `patch`.
+    pub(crate) verb: &'static str,
     pub(crate) part: UpdatePart,
     pub(crate) tracking: FieldTracking,
     /// True if an update without a `resourceVersion` is allowed. It is retried after a conflict.
@@ -116,6 +119,7 @@ impl Registry {
             resource,
             namespace: namespace.unwrap_or_default(),
             name,
+            verb: "update",
             part: UpdatePart::Object,
             tracking: FieldTracking::Update,
             unconditional: resource.strategy().allow_unconditional_update(),
@@ -191,9 +195,10 @@ impl Registry {
                 current_entry = self.entry(resource, namespace, name);
                 continue;
             }
-            let Some((new, mut ops)) = plan? else { return self.served_object(resource, &entry).await };
+            let Some((mut new, mut ops)) = plan? else { return self.served_object(resource, &entry).await };
+            nulls::fill(self.storage_message(resource), &mut new.0);
             if ctx.dry_run {
-                return unstored_object(resource, &new);
+                return self.dry_run_object(resource, &new).await;
             }
             let key = key(resource, namespace, name);
             let expect = KeyPrecondition::At(entry.modified);
@@ -249,10 +254,15 @@ impl Registry {
         metadata::check_uid(resource, new.uid(), old, &path)?;
         let mut revision = new.resource_version().to_owned();
         let omitted = metadata::omitted_fields(&new);
+        if part == UpdatePart::Status {
+            let is_reset = manage::metadata_reset_by_status(resource);
+            new.metadata_mut().retain(|name, _| !is_reset(name));
+        }
         let deletion_errors = meta::validate_deletion(&new, old);
         metadata::copy_system_fields(&mut new, old);
         let write_ctx = WriteContext {
             now,
+            verb: target.verb,
             user: &ctx.user,
             requested: &resource.gvr,
             resource,
@@ -262,7 +272,8 @@ impl Registry {
         // Field tracking and admission need the defaulted object, and defaulting runs again below. Bindings
         // need neither and are very frequent.
         if part != UpdatePart::Subresource("binding") {
-            self.default_and_reset(&write_ctx, target, &mut new, old);
+            self.apply_defaults(resource, part, &mut new);
+            reset_other_parts(resource, part, &mut new, old);
         }
         // Track ownership before admission, so that fields added by admission have no manager.
         if target.tracking == FieldTracking::Update {
@@ -319,7 +330,7 @@ impl Registry {
         }
         if let Some(schema) = resource.custom().and_then(|custom| custom.schema()) {
             // Prune any unknown fields that a plug-in or webhook added.
-            schema.prune(&mut new).map_err(Status::bad_request)?;
+            schema.prune_keeping_nulls(&mut new).map_err(Status::bad_request)?;
         }
         metadata::copy_system_fields(&mut new, old);
         // Reset other fields only now, because admission and field tracking must see everything that was
@@ -327,10 +338,20 @@ impl Registry {
         if let UpdatePart::Subresource(name) = part {
             subresource::reset_other_fields(name, &mut new, old, &write_ctx);
         }
-        self.default_and_reset(&write_ctx, target, &mut new, old);
+        // The defaults of a built-in status depend on the submitted spec, which is gone by now.
+        if part != UpdatePart::Status || resource.is_custom() {
+            self.apply_defaults(resource, part, &mut new);
+        }
+        reset_other_parts(resource, part, &mut new, old);
 
+        // From here on, a difference in notation alone is not a change, although it is stored.
+        let message = self.storage_message(resource);
+        let (stored, comparable) = (old, in_notation_of(message, &old.0, &new.0).map(Document));
+        let old = comparable.as_ref().unwrap_or(stored);
         let mut ops = Vec::new();
-        if part != UpdatePart::Status {
+        if part == UpdatePart::Status {
+            strategy.prepare_for_status_update(&write_ctx, &mut new, old);
+        } else {
             if part == UpdatePart::Object {
                 strategy.prepare_for_update(&write_ctx, &mut new, old);
             }
@@ -340,8 +361,7 @@ impl Registry {
             ops = strategy.allocate(&write_ctx, Some(&mut new), Some(old))?;
         }
 
-        let mut errors = meta::validate(&new, resource.namespaced, strategy);
-        errors.extend(meta::validate_update(&new, old));
+        let mut errors = meta::validate_update(&new, old, resource, part.subresource());
         errors.extend(deletion_errors);
         let (validation_errors, warnings) = match part {
             UpdatePart::Object | UpdatePart::Status => {
@@ -373,94 +393,34 @@ impl Registry {
             };
             ops.extend(self.side_write_ops(writes)?);
         }
+        nulls::strip(message, &mut new.0);
+        // Upstream clears this obsolete field only when it stores an object.
+        if !ctx.dry_run {
+            new.metadata_mut().remove("selfLink");
+        }
         if should_delete_during_update(resource, &new) {
             ops.extend(strategy.allocate(&write_ctx, None, Some(old))?);
             return Ok(Some((new, ops)));
         }
         // A change of field ownership alone counts as a change: `kubectl apply --server-side` uses it to take
         // over fields from client-side apply. A change of only the ownership timestamps does not.
-        let is_unchanged = metadata::same_content(&new, old) && managed_fields_equal_ignoring_time(&new, old);
+        let is_unchanged =
+            metadata::same_content(&new, stored) && managed_fields_equal_ignoring_time(&new, stored);
         if is_unchanged && ops.is_empty() && strategy.ttl_ms().is_none() {
             return Ok(None);
         }
         Ok(Some((new, ops)))
     }
 
-    /// Applies defaults and resets the fields that this part may not change.
-    fn default_and_reset(
-        &self,
-        write_ctx: &WriteContext<'_>,
-        target: &UpdateTarget<'_>,
-        new: &mut Document,
-        old: &Document,
-    ) {
-        let UpdateTarget { resource, part, .. } = *target;
-        let strategy = resource.strategy();
-        // Schema defaults apply only to the submitted object. Fields kept from the old object stay as they
-        // were read.
-        let is_custom = resource.is_custom();
-        if is_custom && !matches!(part, UpdatePart::Subresource(_)) {
-            strategy.defaults(new);
-        }
-        self.reset_other_parts(write_ctx, strategy, part, new, old);
-        if !is_custom {
+    /// Applies the defaults of the kind. Fields that are later restored from the old object stay as they were
+    /// read.
+    fn apply_defaults(&self, resource: &ResourceHandle, part: UpdatePart, new: &mut Document) {
+        if !resource.is_custom() {
             defaults::apply(self.storage_message(resource), new);
-            strategy.defaults(new);
+        } else if matches!(part, UpdatePart::Subresource(_)) {
+            return;
         }
-    }
-
-    /// Resets the fields that this part may not change to their old values.
-    fn reset_other_parts(
-        &self,
-        write_ctx: &WriteContext<'_>,
-        strategy: &dyn Strategy,
-        part: UpdatePart,
-        new: &mut Document,
-        old: &Document,
-    ) {
-        match part {
-            UpdatePart::Object => {
-                if strategy.separates_status() && write_ctx.resource.subresource("status").is_some() {
-                    new.keep_status_of(old);
-                }
-            }
-            UpdatePart::Status => {
-                let status = new.0.remove("status");
-                // The other fields are nearly always unchanged, and comparing is much cheaper than copying.
-                new.0.retain(|name, value| name == "metadata" || old.0.get(name) == Some(value));
-                for (name, value) in &old.0 {
-                    if name != "status" && !new.0.contains_key(name) {
-                        new.0.insert(name.clone(), value.clone());
-                    }
-                }
-                // Some kinds do not let a status update change labels, or any metadata.
-                for path in manage::reset_fields(write_ctx.resource, strategy, "status") {
-                    if *path == "metadata" {
-                        let managed_fields = new.remove("metadata.managedFields");
-                        new.0.extend(
-                            old.metadata()
-                                .cloned()
-                                .map(|old_metadata| ("metadata".to_owned(), old_metadata.into())),
-                        );
-                        match managed_fields {
-                            Some(managed_fields) => new.set("metadata.managedFields", managed_fields),
-                            None => drop(new.remove("metadata.managedFields")),
-                        }
-                    } else if path.starts_with("metadata.") {
-                        match old.get(path) {
-                            Some(value) => new.set(path, value.clone()),
-                            None => drop(new.remove(path)),
-                        }
-                    }
-                }
-                match status {
-                    Some(status) => new.0.insert("status".to_owned(), status),
-                    None => new.0.remove("status"),
-                };
-                strategy.prepare_for_status_update(write_ctx, new, old);
-            }
-            UpdatePart::Subresource(_) => {}
-        }
+        resource.strategy().defaults(new);
     }
 
     /// Checks that the requested `resourceVersion` is the stored one. Some kinds require it to be set.
@@ -485,6 +445,37 @@ impl Registry {
             return Ok(());
         }
         Err(Status::stale(&target.resource.gvr, old.name()))
+    }
+}
+
+/// Resets the fields that this part may not change to their old values.
+fn reset_other_parts(resource: &ResourceHandle, part: UpdatePart, new: &mut Document, old: &Document) {
+    match part {
+        UpdatePart::Object => {
+            if resource.strategy().separates_status() && resource.subresource("status").is_some() {
+                new.keep_status_of(old);
+            }
+        }
+        UpdatePart::Status => {
+            // The other fields are nearly always unchanged, and comparing is much cheaper than copying.
+            new.0.retain(|name, value| {
+                name == "metadata" || name == "status" || old.0.get(name) == Some(&*value)
+            });
+            for (name, value) in &old.0 {
+                if name != "status" && !new.0.contains_key(name) {
+                    new.0.insert(name.clone(), value.clone());
+                }
+            }
+            let is_reset = manage::metadata_reset_by_status(resource);
+            let metadata = new.metadata_mut();
+            metadata.retain(|name, _| !is_reset(name));
+            for (name, value) in old.metadata().into_iter().flatten() {
+                if is_reset(name) {
+                    metadata.insert(name.clone(), value.clone());
+                }
+            }
+        }
+        UpdatePart::Subresource(_) => {}
     }
 }
 

@@ -20,7 +20,7 @@ mod typed;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use api_kinds::MessageId;
+use api_kinds::{MessageId, nulls};
 use api_machinery::{Document, StatusCause, go};
 use api_structural::{SchemaNode, StructuralSchema};
 use jiff::Timestamp;
@@ -271,7 +271,11 @@ fn record_update(
     new: &Document,
     managers: ManagedFields,
 ) -> Result<ManagedFields, PatchError> {
-    let (old, new) = (context.typed_object(live), context.typed_object(Some(new)));
+    let (mut old, mut new) = (context.typed_object(live), context.typed_object(Some(new)));
+    // Upstream compares Go structs, so a manager also owns the nulls in what it adds.
+    for object in [&mut old.object, &mut new.object].into_iter().filter_map(Value::as_object_mut) {
+        nulls::fill(context.message, object);
+    }
     let mut managers = reconcile_with_schema(context, &old, managers);
     let mut changes = VersionedChanges::new(context, old, new);
     changes.update_other_managers(&mut managers, None)?;

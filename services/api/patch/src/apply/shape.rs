@@ -228,15 +228,13 @@ impl<'a> MergeShape<'a> {
                 let embedded = field.cardinality == Cardinality::One
                     && by_value
                         .is_some_and(|default| default.as_object().is_some_and(serde_json::Map::is_empty));
-                let value = match (field.cardinality, field.kind) {
-                    (_, FieldKind::Message(id)) if embedded => {
+                let value = match (field.kind, &field.openapi_hints.zero_default) {
+                    (FieldKind::Message(id), _) if embedded => {
                         MergeShape::for_message(id).build_zero_value(depth + 1)
                     }
                     // Go serializes these fields even when they are empty.
-                    (Cardinality::List | Cardinality::Map, _) if field.required => Value::Null,
-                    (_, FieldKind::String) if field.required => "".into(),
-                    (_, FieldKind::Bool) if field.required => false.into(),
-                    (_, FieldKind::Int32 | FieldKind::Int64) if field.required => 0.into(),
+                    _ if field.null_when_unset => Value::Null,
+                    (_, Some(zero)) if field.always_serialized => zero.clone(),
                     _ => continue,
                 };
                 object.insert(field.json.to_owned(), value);

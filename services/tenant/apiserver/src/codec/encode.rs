@@ -27,6 +27,8 @@ use crate::transport::body::{Response, full};
 /// Minimum body size worth compressing. This is upstream's threshold.
 pub(crate) const GZIP_MIN_BYTES: usize = 128 * 1024;
 
+const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
+
 const STATUS: Gvk = Gvk::new("", "v1", "Status");
 pub(crate) const PARTIAL_METADATA: Gvk = Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadata");
 pub(crate) const PARTIAL_METADATA_LIST: Gvk = Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadataList");
@@ -234,7 +236,30 @@ pub fn event_object(
     }
 }
 
-/// Encodes the object of a bookmark event, which carries only a resource version.
+/// Encodes the bookmark that ends the initial events of a Table watch. A Table has no annotations, so clients
+/// look for the mark on the object of its only row.
+pub fn table_end_bookmark(
+    resource: &ResourceHandle,
+    revision: u64,
+    include: IncludeObject,
+    columns: bool,
+    now: Timestamp,
+) -> Vec<u8> {
+    let mut empty = Document::default();
+    empty.set("apiVersion", resource.gvk.api_version());
+    empty.set("metadata.name", "");
+    let cells = Object::from_document(&empty)
+        .map(|object| tables::row(resource, &Arc::new(object), IncludeObject::None, now).0)
+        .unwrap_or_default();
+    let gvk = if include == IncludeObject::Object { resource.gvk.clone() } else { PARTIAL_METADATA };
+    let embedded = json!({"kind": gvk.kind, "apiVersion": gvk.api_version(), "metadata": {
+        "resourceVersion": revision.to_string(), "annotations": {INITIAL_EVENTS_END: "true"},
+    }});
+    let head = ObjectList { revision, ..ObjectList::default() };
+    tables::render(resource, vec![(cells, None, embedded.to_string().into_bytes())], &head, columns)
+}
+
+/// Encodes the object of any other bookmark event, which carries only a resource version.
 pub fn bookmark_object(
     negotiated: NegotiatedFormat,
     resource: &ResourceHandle,
@@ -243,7 +268,7 @@ pub fn bookmark_object(
 ) -> Vec<u8> {
     let mut metadata = json!({"resourceVersion": revision.to_string()});
     if initial_events_end {
-        metadata["annotations"] = json!({"k8s.io/initial-events-end": "true"});
+        metadata["annotations"] = json!({INITIAL_EVENTS_END: "true"});
     }
     let value = match negotiated.representation {
         Representation::Object => json!({

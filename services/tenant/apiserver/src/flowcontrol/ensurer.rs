@@ -10,6 +10,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_kinds::{kinds, nulls};
 use api_machinery::{Document, Gvr, Status};
 use serde_json::{Value, json};
 use tenant_client::{CreateOptions, DeleteOptions, ListOptions, SharedApi, UserInfo};
@@ -73,7 +74,12 @@ async fn reconcile_once(api: &SharedApi, now: &str) -> Result<bool, Status> {
     let mut existing: [Vec<Document>; 2] = Default::default();
     for (resource, documents) in RESOURCES.iter().zip(&mut existing) {
         for object in api.list(resource, ListOptions::default()).await?.items {
-            documents.push(object.to_document().map_err(|cause| Status::internal(cause.to_string()))?);
+            let mut document = object.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
+            // The defaults that it is compared with have no nulls.
+            if let Some(info) = kinds().resource(resource) {
+                nulls::strip(info.message, &mut document.0);
+            }
+            documents.push(document);
         }
     }
     let actions = plan(&existing[0], &existing[1]);
@@ -201,8 +207,10 @@ fn with_dangling_condition(schema: &Document, levels: &HashSet<&str>) -> Option<
     if schema.get_array("status.conditions").iter().any(is_current) {
         return None;
     }
+    let others = schema.get_array("status.conditions").iter().filter(|other| other["type"] != "Dangling");
+    let conditions: Vec<Value> = std::iter::once(condition).chain(others.cloned()).collect();
     let mut schema = schema.clone();
-    schema.set("status.conditions", vec![condition]);
+    schema.set("status.conditions", conditions);
     Some(schema)
 }
 

@@ -227,6 +227,19 @@ impl WatchEncoder {
 
     fn make_frame(&mut self, item: &WatchItem) -> Bytes {
         match item {
+            WatchItem::Bookmark { revision, initial_events_end: true }
+                if self.negotiated.representation == Representation::Table =>
+            {
+                let columns = !std::mem::replace(&mut self.columns_sent, true);
+                let table = encode::table_end_bookmark(
+                    &self.resource,
+                    *revision,
+                    self.include,
+                    columns,
+                    self.clock.now(),
+                );
+                object_frame(self.negotiated, "BOOKMARK", table, &self.resource)
+            }
             WatchItem::Bookmark { revision, initial_events_end } => {
                 let object =
                     encode::bookmark_object(self.negotiated, &self.resource, *revision, *initial_events_end);

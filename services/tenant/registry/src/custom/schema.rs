@@ -29,6 +29,15 @@ impl CrdSchema {
         Ok(unknown_paths.into_iter().map(|path| format!("unknown field {path:?}")).collect())
     }
 
+    /// Like [`CrdSchema::prune`], but leaves the nulls that a server-side apply has set for validation to
+    /// reject. Upstream drops such nulls only when it decodes a whole object.
+    pub(crate) fn prune_keeping_nulls(&self, document: &mut Document) -> Result<(), String> {
+        let options = PruneOptions { keep_nulls: true, ..PruneOptions::default() };
+        with_value(document, |value| self.0.prune(value, options))
+            .map(drop)
+            .map_err(|error| error.to_string())
+    }
+
     /// Prunes a stored object, which may have been written under an older schema.
     pub(super) fn prune_stored(&self, document: &mut Document) {
         let options = PruneOptions { from_store: true, ..PruneOptions::default() };

@@ -9,7 +9,6 @@ use api_structural::{ScalePaths, UpdateScope};
 use serde_json::Value;
 
 use super::definition::CustomResource;
-use crate::metadata;
 use crate::strategy::{GenerationPolicy, Strategy, WriteContext, WriteScope, field_text};
 use crate::validation::meta;
 
@@ -27,9 +26,6 @@ impl Strategy for CustomResource {
         if self.has_status() {
             new.clear_status();
         }
-    }
-    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
-        metadata::reset_metadata_for_status(new, old);
     }
     fn validate_write(
         &self,

@@ -8,6 +8,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use api_kinds::nulls;
 use api_machinery::{Document, Object, Status};
 use parking_lot::Mutex;
 use store_mvcc::StoredEntry;
@@ -147,15 +148,31 @@ impl Registry {
         custom.serve(entry)
     }
 
+    /// Returns the result of a dry run: `document` as it would be read back after it was stored.
+    pub(crate) async fn dry_run_object(
+        &self,
+        resource: &ResourceHandle,
+        document: &Document,
+    ) -> Result<Arc<Object>, Status> {
+        let Some(custom) = resource.custom() else { return registry::unstored_object(resource, document) };
+        let stored = self.to_storage_version(resource, document).await?;
+        let stored = Object::from_document(&stored).map_err(|cause| Status::internal(cause.to_string()))?;
+        let mut objects = vec![Arc::new(stored)];
+        self.serve_all(custom, &mut objects).await?;
+        objects.pop().ok_or_else(|| Status::internal("conversion returned no object"))
+    }
+
     /// Decodes `entry` into the document that a write works on, with `apiVersion` and `kind` set. Built-in
-    /// objects are in the storage version, and custom objects in the requested version.
+    /// objects are in the storage version and have no [`nulls`]. Custom objects are in the requested version.
     pub(crate) async fn load_for_write(
         &self,
         resource: &ResourceHandle,
         entry: &StoredEntry,
     ) -> Result<Document, Status> {
         if resource.custom().is_none() {
-            return registry::document_from_entry(resource, entry);
+            let mut document = registry::document_from_entry(resource, entry)?;
+            nulls::strip(self.storage_message(resource), &mut document.0);
+            return Ok(document);
         }
         let object = self.served_object(resource, entry).await?;
         let mut document = object.to_document().map_err(|cause| Status::internal(cause.to_string()))?;

@@ -8,7 +8,6 @@
 use api_machinery::{Document, FieldPath};
 use serde_json::json;
 
-use crate::metadata;
 use crate::strategy::{NameRule, Strategy, WriteContext};
 use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::names;
@@ -37,9 +36,6 @@ impl Strategy for ApiServiceStrategy {
                 "lastTransitionTime": base_clock::rfc3339(write_ctx.now)});
             new.set("status", json!({"conditions": [available]}));
         }
-    }
-    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
-        metadata::reset_metadata_for_status(new, old);
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let spec = FieldCursor::top(new, "spec");

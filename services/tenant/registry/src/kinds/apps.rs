@@ -10,7 +10,7 @@
 use api_machinery::{Document, FieldPath};
 use serde_json::{Value, json};
 
-use super::pod_defaults::{self, default_string, objects_mut};
+use super::pod_defaults::{self, default_pointer, default_string, objects_mut};
 use crate::strategy::{GarbageCollectionPolicy, GenerationPolicy, NameRule, Strategy, WriteContext};
 use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{meta, names, pod, pod_warnings, selector, volume_warnings};
@@ -300,7 +300,10 @@ impl Strategy for ReplicaStrategy {
         validate_replica_counts(new, &counts, &parts)
     }
     fn selectable_fields(&self) -> &'static [&'static str] {
-        &["status.replicas"]
+        match self {
+            ReplicaStrategy::Set => &[],
+            ReplicaStrategy::Controller => &["status.replicas"],
+        }
     }
     /// A missing count is "0", as with upstream's integer fields.
     fn field_value(&self, object: &api_machinery::Object, path: &str) -> String {
@@ -360,11 +363,12 @@ impl Strategy for StatefulSetStrategy {
         new.set_default("spec.replicas", 1);
         new.set_default("spec.revisionHistoryLimit", 10);
         for claim in objects_mut(new.get_mut("spec.volumeClaimTemplates")) {
-            default_string(claim, "apiVersion", "v1");
-            default_string(claim, "kind", "PersistentVolumeClaim");
+            // Upstream's conversion overwrites whatever the client sent.
+            claim.insert("apiVersion".to_owned(), "v1".into());
+            claim.insert("kind".to_owned(), "PersistentVolumeClaim".into());
             let spec = claim.entry("spec").or_insert_with(|| json!({}));
             if let Value::Object(spec) = spec {
-                default_string(spec, "volumeMode", "Filesystem");
+                default_pointer(spec, "volumeMode", "Filesystem");
             }
             let status = claim.entry("status").or_insert_with(|| json!({}));
             if let Value::Object(status) = status {
@@ -406,6 +410,10 @@ impl Strategy for StatefulSetStrategy {
             let mut spec = document.spec().cloned().unwrap_or_default();
             if let Value::Object(spec) = &mut spec {
                 spec.retain(|name, _| !allowed.contains(&name.as_str()));
+                // An earlier release stored these as they were sent.
+                for claim in objects_mut(spec.get_mut("volumeClaimTemplates")) {
+                    claim.retain(|name, _| name != "apiVersion" && name != "kind");
+                }
             }
             spec
         };
@@ -480,7 +488,7 @@ fn with_claims(set: &Document) -> Document {
     let mut set = set.clone();
     let claims = set.get_array("spec.volumeClaimTemplates").iter();
     let names: std::collections::BTreeSet<String> =
-        claims.filter_map(|claim| Some(claim["metadata"]["name"].as_str()?.to_owned())).collect();
+        claims.map(|claim| claim["metadata"]["name"].as_str().unwrap_or_default().to_owned()).collect();
     let spec = set.object_mut("spec.template.spec");
     spec.remove("subdomain");
     spec.remove("hostname");

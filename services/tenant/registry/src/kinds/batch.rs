@@ -51,7 +51,12 @@ impl Strategy for JobStrategy {
                 labels.entry(key).or_insert_with(|| value.as_str().into());
             }
         }
-        default_labels_from_template(new);
+    }
+    /// Upstream's default makes the Job and its template share one map, so the Job gets the generated labels too.
+    fn inherit_labels(&self, new: &mut Document) {
+        if let Some(Value::Object(labels)) = new.get("spec.template.metadata.labels").cloned() {
+            new.object_mut("metadata.labels").extend(labels);
+        }
     }
     fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         pod_defaults::drop_disabled(new, Some(old), "spec.template.spec");

@@ -10,7 +10,6 @@ use api_machinery::{Document, FieldPath, Quantity};
 use serde_json::{Value, json};
 
 use super::storage;
-use crate::metadata;
 use crate::strategy::{Strategy, WriteContext};
 use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{meta, names, pod_warnings, selector};
@@ -57,6 +56,9 @@ pub(crate) fn validate_provisioner(cursor: &FieldCursor<'_>, errors: &mut ErrorL
         cursor.report_invalid(errors, names::qualified_name(&cursor.text().to_lowercase()));
     }
 }
+
+/// Belongs to a feature that is disabled in Kubernetes 1.36.
+const DISABLED_DRIVER_FIELD: &str = "spec.preventPodSchedulingIfMissing";
 
 pub(crate) struct CsiDriverStrategy;
 
@@ -126,7 +128,13 @@ impl Strategy for CsiDriverStrategy {
         }
         errors
     }
+    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
+        new.remove(DISABLED_DRIVER_FIELD);
+    }
     fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        if old.get(DISABLED_DRIVER_FIELD).is_none() {
+            new.remove(DISABLED_DRIVER_FIELD);
+        }
         // The generation starts at 0, because upstream does not set it on create.
         if new.spec() != old.spec() {
             new.set_generation(old.generation() + 1);
@@ -331,9 +339,6 @@ impl Strategy for VolumeAttachmentStrategy {
         let mut errors = self.validate(new);
         errors.extend(meta::check_immutable(new.get("spec"), old.get("spec"), &FieldPath::new("spec")));
         errors
-    }
-    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
-        metadata::reset_metadata_for_status(new, old);
     }
     fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
         let mut errors = ErrorList::new();

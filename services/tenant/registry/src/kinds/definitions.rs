@@ -30,14 +30,10 @@ impl Strategy for CrdStrategy {
     }
     fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         new.set("status", Map::new());
-        complete_status(new);
         record_storage_version(new);
     }
     fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, _old: &Document) {
         record_storage_version(new);
-    }
-    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, _old: &Document) {
-        complete_status(new);
     }
     fn validate(&self, new: &Document) -> ErrorList {
         api_structural::validate_definition(&to_value(new), None).into_iter().collect()
@@ -90,13 +86,6 @@ impl Strategy for CrdStrategy {
 
 fn storage_version(new: &Document) -> Option<&str> {
     new.get_array("spec.versions").iter().find(|version| version["storage"] == true)?["name"].as_str()
-}
-
-/// Ensures that all status fields are present, even if they are empty.
-fn complete_status(new: &mut Document) {
-    new.set_default("status.acceptedNames", json!({"kind": "", "plural": ""}));
-    new.set_default("status.conditions", Value::Null);
-    new.set_default("status.storedVersions", Value::Null);
 }
 
 /// Adds the storage version to `status.storedVersions`. A version stays there until a client removes it after

@@ -6,7 +6,7 @@
 use api_machinery::Document;
 use serde_json::Value;
 
-use super::pod_defaults::{default_string, objects_mut};
+use super::pod_defaults::{default_pointer, default_string, objects_mut};
 use crate::strategy::{GenerationPolicy, Strategy, WriteContext};
 use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::service::validate_non_special_ip;
@@ -103,7 +103,7 @@ impl Strategy for EndpointSliceStrategy {
     }
     fn defaults(&self, new: &mut Document) {
         for port in objects_mut(new.0.get_mut("ports")) {
-            default_string(port, "protocol", "TCP");
+            default_pointer(port, "protocol", "TCP");
             port.entry("name").or_insert_with(|| "".into());
         }
     }
@@ -174,7 +174,7 @@ fn validate_type_and_ports(new: &Document) -> ErrorList {
         if !seen.insert(name.text()) {
             errors.push(name.duplicate());
         }
-        port.get("protocol").must_be_one_of(&mut errors, &PROTOCOLS);
+        port.get("protocol").check_one_of(&mut errors, &PROTOCOLS);
         validate_app_protocol(&port, &mut errors);
     }
     errors

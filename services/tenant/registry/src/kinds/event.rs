@@ -7,7 +7,7 @@
 
 use api_machinery::{Document, FieldPath, Object};
 
-use crate::strategy::{GarbageCollectionPolicy, Strategy, WriteContext, WriteScope};
+use crate::strategy::{GarbageCollectionPolicy, NameRule, Strategy, WriteContext, WriteScope};
 use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{meta, names};
 
@@ -39,6 +39,13 @@ const MAX_NOTE_BYTES: usize = 1024;
 const MAX_SHORT_FIELD_BYTES: usize = 128;
 
 impl Strategy for EventStrategy {
+    /// An event is named after its object, whose name may be any path segment.
+    fn name_rule(&self) -> NameRule {
+        NameRule::PathSegment
+    }
+    fn allow_unqualified_finalizers(&self) -> bool {
+        true
+    }
     fn ttl_ms(&self) -> Option<i64> {
         Some(EVENT_TTL_MS)
     }
@@ -142,6 +149,8 @@ fn validate_common(new: &Document, reporter_field: &str) -> ErrorList {
 }
 
 fn validate_strict_create(new: &Document, errors: &mut ErrorList) {
+    errors.extend(meta::validate_names(new, NameRule::DnsSubdomain, NameRule::DnsSubdomain));
+    errors.extend(meta::require_qualified_finalizers(new));
     check_series(new, errors);
     FieldCursor::top(new, "eventTime").require(errors);
     let kind = FieldCursor::top(new, "type");
@@ -158,6 +167,7 @@ fn validate_strict_create(new: &Document, errors: &mut ErrorList) {
 }
 
 fn validate_strict_update(new: &Document, old: &Document, errors: &mut ErrorList) {
+    errors.extend(meta::require_qualified_finalizers(new));
     if new.get("series") != old.get("series") {
         check_series(new, errors);
     }

@@ -8,8 +8,7 @@ use api_machinery::Document;
 use serde_json::{Value, json};
 
 use crate::bootstrap::mandatory_spec;
-use crate::metadata;
-use crate::strategy::{GenerationPolicy, Strategy, WriteContext};
+use crate::strategy::{GenerationPolicy, Strategy};
 use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::names;
 
@@ -29,9 +28,6 @@ impl Strategy for FlowSchemaStrategy {
         if new.get_i64("spec.matchingPrecedence").unwrap_or(0) == 0 {
             new.set("spec.matchingPrecedence", 1000);
         }
-    }
-    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
-        metadata::reset_metadata_for_status(new, old);
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let spec = FieldCursor::top(new, "spec");
@@ -229,9 +225,6 @@ impl Strategy for PriorityLevelStrategy {
             new.set_default("spec.exempt.nominalConcurrencyShares", 0);
             new.set_default("spec.exempt.lendablePercent", 0);
         }
-    }
-    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
-        metadata::reset_metadata_for_status(new, old);
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let spec = FieldCursor::top(new, "spec");

@@ -7,9 +7,8 @@ use std::collections::HashSet;
 use api_machinery::{Document, FieldPath, Object};
 use serde_json::{Value, json};
 
-use super::pod_defaults::{default_string, objects_mut};
-use crate::metadata;
-use crate::strategy::{GenerationPolicy, NameRule, Strategy, WriteContext, WriteScope};
+use super::pod_defaults::{default_pointer, objects_mut};
+use crate::strategy::{GenerationPolicy, NameRule, Strategy, WriteScope};
 use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{addresses, meta, names, selector};
 
@@ -226,7 +225,7 @@ impl Strategy for NetworkPolicyStrategy {
         for list in ["spec.ingress", "spec.egress"] {
             for rule in objects_mut(new.get_mut(list)) {
                 for port in objects_mut(rule.get_mut("ports")) {
-                    default_string(port, "protocol", "TCP");
+                    default_pointer(port, "protocol", "TCP");
                 }
             }
         }
@@ -415,9 +414,6 @@ impl Strategy for IpAddressStrategy {
 pub(crate) struct ServiceCidrStrategy;
 
 impl Strategy for ServiceCidrStrategy {
-    fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
-        metadata::reset_metadata_for_status(new, old);
-    }
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = ErrorList::new();
         let cidrs = FieldCursor::top(new, "spec").get("cidrs");

@@ -230,7 +230,11 @@ impl Strategy for RuntimeClassStrategy {
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
         let (new_handler, old_handler) = (new.0.get("handler"), old.0.get("handler"));
-        meta::check_immutable(new_handler, old_handler, &FieldPath::new("handler")).into_iter().collect()
+        // An earlier release did not validate updates, so stored values stay acceptable.
+        let has_changed = ["overhead", "scheduling"].iter().any(|name| new.get(name) != old.get(name));
+        let mut errors = if has_changed { self.validate(new) } else { ErrorList::new() };
+        errors.extend(meta::check_immutable(new_handler, old_handler, &FieldPath::new("handler")));
+        errors
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
         let selector = FieldCursor::top(new, "scheduling").get("nodeSelector");

@@ -53,10 +53,12 @@ impl Strategy for PodStrategy {
             new.set_default("status.qosClass", class.clone());
         }
         keep_observed_generations(new, old);
+        drop_disabled_status(new);
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = ErrorList::new();
         pod::validate_pod(new, &mut errors);
+        annotations::validate_legacy_tolerations(&FieldCursor::top(new, "metadata"), &mut errors);
         let spec = FieldCursor::top(new, "spec");
         let ephemeral = spec.get("ephemeralContainers");
         if !ephemeral.is_empty() {
@@ -95,6 +97,7 @@ impl Strategy for PodStrategy {
     fn selectable_fields(&self) -> &'static [&'static str] {
         &[
             "spec.nodeName",
+            "spec.host",
             "spec.restartPolicy",
             "spec.schedulerName",
             "spec.serviceAccountName",
@@ -107,6 +110,7 @@ impl Strategy for PodStrategy {
     }
     fn field_value(&self, object: &Object, path: &str) -> String {
         match path {
+            "spec.host" => crate::strategy::field_text(object, "spec.nodeName"),
             "spec.hostNetwork" => (object.field(path) == Some(Value::Bool(true))).to_string(),
             _ => crate::strategy::field_text(object, path),
         }
@@ -166,6 +170,20 @@ fn merge_into_selector(term: &mut Map<String, Value>, labels: &std::collections:
         && let Value::Array(expressions) = selector.entry("matchExpressions").or_insert_with(|| json!([]))
     {
         expressions.append(&mut added);
+    }
+}
+
+/// Drops the status fields of features that are disabled in Kubernetes 1.36.
+fn drop_disabled_status(pod: &mut Document) {
+    pod.remove("status.nodeAllocatableResourceClaimStatuses");
+    for list in
+        ["status.initContainerStatuses", "status.containerStatuses", "status.ephemeralContainerStatuses"]
+    {
+        for status in pod_defaults::objects_mut(pod.get_mut(list)) {
+            for mount in pod_defaults::objects_mut(status.get_mut("volumeMounts")) {
+                mount.remove("volumeStatus");
+            }
+        }
     }
 }
 

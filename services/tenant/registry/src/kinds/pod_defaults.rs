@@ -209,9 +209,9 @@ fn default_volume(volume: &mut JsonObject) {
             default_string(source, "keyring", "/etc/ceph/keyring");
         }
         "azureDisk" => {
-            default_string(source, "cachingMode", "ReadWrite");
-            default_string(source, "kind", "Shared");
-            default_string(source, "fsType", "ext4");
+            default_pointer(source, "cachingMode", "ReadWrite");
+            default_pointer(source, "kind", "Shared");
+            default_pointer(source, "fsType", "ext4");
             source.entry("readOnly").or_insert(Value::Bool(false));
         }
         "scaleIO" => {
@@ -222,7 +222,7 @@ fn default_volume(volume: &mut JsonObject) {
             if let Some(Value::Object(template)) = source.get_mut("volumeClaimTemplate")
                 && let Some(Value::Object(spec)) = template.get_mut("spec")
             {
-                default_string(spec, "volumeMode", "Filesystem");
+                default_pointer(spec, "volumeMode", "Filesystem");
             }
         }
         _ => {}
@@ -295,6 +295,7 @@ fn default_pod_level_resources(spec: &mut JsonObject) {
 /// Returns an image's tag. Without one, it is `latest`, or empty if there is a digest. Returns `None` for an
 /// invalid reference.
 fn image_tag(image: &str) -> Option<&str> {
+    const MAX_PATH_BYTES: usize = 255;
     let (name, digest) = image.split_once('@').map_or((image, None), |(name, digest)| (name, Some(digest)));
     let start = name.rfind('/').map_or(0, |slash| slash + 1);
     let (path, tag) = match name[start..].find(':') {
@@ -327,7 +328,12 @@ fn image_tag(image: &str) -> Option<&str> {
             && part.bytes().last().is_some_and(is_lower_alphanumeric)
             && part.bytes().all(|b| is_lower_alphanumeric(b) || matches!(b, b'.' | b'_' | b'-'))
     };
+    // The limit includes the `library/` that an official image gets.
+    let prefix_bytes = if name.contains('/') { 0 } else { "library/".len() };
+    let is_image_id = image.len() == 64 && image.bytes().all(|b| b.is_ascii_hexdigit());
     let is_valid = path.split('/').all(is_valid_component)
+        && prefix_bytes + path.len() <= MAX_PATH_BYTES
+        && !is_image_id
         && tag.is_none_or(is_valid_tag)
         && digest.is_none_or(is_valid_digest);
     is_valid.then(|| tag.unwrap_or(if digest.is_some() { "" } else { "latest" }))
@@ -391,6 +397,11 @@ pub(crate) fn default_string(object: &mut JsonObject, name: &str, value: &str) {
     default_if_unset(object, name, value.into(), |present| present.as_str().is_some_and(str::is_empty));
 }
 
+/// Sets a string field that is a pointer in Go if it is missing or null. An empty string counts as set.
+pub(crate) fn default_pointer(object: &mut JsonObject, name: &str, value: &str) {
+    default_if_unset(object, name, value.into(), |_| false);
+}
+
 fn default_if_unset(
     object: &mut JsonObject,
     name: &str,
@@ -427,6 +438,7 @@ mod tests {
             ("Web", false),
             ("", false),
             ("a web", false),
+            ("0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef", false),
         ] {
             assert_eq!(tag_is_latest(image), latest, "{image}");
         }

@@ -10,13 +10,13 @@ use api_machinery::Document;
 use serde_json::{Map, Value};
 use tenant_admission::policy::{ExpressionChecker, ExpressionPurpose};
 
-use super::pod_defaults::{default_string, objects_mut};
+use super::pod_defaults::{default_pointer, objects_mut};
 use super::webhooks::{
     reserved_name_warnings, validate_expression, validate_match_conditions, validate_match_rule,
 };
 use crate::strategy::{GenerationPolicy, Strategy, WriteScope};
 use crate::validation::cursor::{ErrorList, FieldCursor, items_up_to};
-use crate::validation::{names, selector};
+use crate::validation::{conditions, names, selector};
 
 /// Annotations that one policy may add to an audit event.
 const MAX_ANNOTATIONS: usize = 20;
@@ -41,7 +41,7 @@ impl Strategy for AdmissionPolicyStrategy {
         GenerationPolicy::OnSpec
     }
     fn defaults(&self, new: &mut Document) {
-        default_string(new.object_mut("spec"), "failurePolicy", "Fail");
+        default_pointer(new.object_mut("spec"), "failurePolicy", "Fail");
         match_defaults(new.get_mut("spec.matchConstraints"));
     }
     fn validate(&self, new: &Document) -> ErrorList {
@@ -51,7 +51,9 @@ impl Strategy for AdmissionPolicyStrategy {
         self.check(new, Some(old))
     }
     fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
-        validate_type_checking(new)
+        let mut errors = validate_type_checking(new);
+        conditions::validate(&FieldCursor::top(new, "status").get("conditions"), &mut errors);
+        errors
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
         reserved_name_warnings(new)
@@ -72,7 +74,7 @@ impl AdmissionPolicyStrategy {
     fn check(&self, new: &Document, old: Option<&Document>) -> ErrorList {
         let spec = FieldCursor::top(new, "spec");
         let mut errors = ErrorList::new();
-        spec.get("failurePolicy").must_be_one_of(&mut errors, &["Fail", "Ignore"]);
+        spec.get("failurePolicy").check_one_of(&mut errors, &["Fail", "Ignore"]);
         let kind = spec.get("paramKind");
         if kind.is_set() {
             validate_param_kind(&kind, &mut errors);
@@ -357,7 +359,7 @@ fn validate_actions(action_list: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn validate_match_resources(constraints: &FieldCursor<'_>, errors: &mut ErrorList) {
-    constraints.get("matchPolicy").must_be_one_of(errors, &["Equivalent", "Exact"]);
+    constraints.get("matchPolicy").check_one_of(errors, &["Equivalent", "Exact"]);
     for name in ["namespaceSelector", "objectSelector"] {
         let selector_field = constraints.get(name);
         errors.extend(selector::validate(Some(selector_field.value), &selector_field.field));
@@ -388,13 +390,13 @@ fn validate_mutable_operations(constraints: &FieldCursor<'_>, errors: &mut Error
 
 fn match_defaults(constraints: Option<&mut Value>) {
     let Some(Value::Object(constraints)) = constraints else { return };
-    default_string(constraints, "matchPolicy", "Equivalent");
+    default_pointer(constraints, "matchPolicy", "Equivalent");
     for name in ["namespaceSelector", "objectSelector"] {
         constraints.entry(name).or_insert_with(|| Value::Object(Map::new()));
     }
     for list in ["resourceRules", "excludeResourceRules"] {
         for rule in objects_mut(constraints.get_mut(list)) {
-            default_string(rule, "scope", "*");
+            default_pointer(rule, "scope", "*");
         }
     }
 }

@@ -7,13 +7,16 @@ use api_machinery::Document;
 use serde_json::{Map, Value};
 
 use super::apps::{validate_at_most_100_percent, validate_count_or_percent};
-use crate::strategy::{GenerationPolicy, Strategy, WriteContext};
+use crate::strategy::{GenerationPolicy, NameRule, Strategy, WriteContext};
 use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{conditions, selector};
 
 pub(crate) struct PdbStrategy;
 
 impl Strategy for PdbStrategy {
+    fn name_rule(&self) -> NameRule {
+        NameRule::PathSegment
+    }
     fn generation_policy(&self) -> GenerationPolicy {
         GenerationPolicy::OnSpec
     }

@@ -21,6 +21,9 @@ impl Strategy for LimitRangeStrategy {
         true
     }
     fn defaults(&self, new: &mut Document) {
+        if new.name().is_empty() && new.generate_name().is_empty() {
+            new.set("metadata.name", uuid::Uuid::new_v4().to_string());
+        }
         for item in objects_mut(new.get_mut("spec.limits")) {
             if item.get("type").and_then(Value::as_str) != Some("Container") {
                 continue;

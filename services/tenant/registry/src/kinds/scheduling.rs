@@ -6,7 +6,7 @@
 use api_machinery::{Document, FieldPath};
 use serde_json::Value;
 
-use super::pod_defaults::default_string;
+use super::pod_defaults::default_pointer;
 use crate::strategy::{GenerationPolicy, Strategy};
 use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::meta;
@@ -23,11 +23,15 @@ impl Strategy for PriorityClassStrategy {
         GenerationPolicy::AlwaysOne
     }
     fn defaults(&self, new: &mut Document) {
-        default_string(&mut new.0, "preemptionPolicy", "PreemptLowerPriority");
+        default_pointer(&mut new.0, "preemptionPolicy", "PreemptLowerPriority");
         if new.get("globalDefault") == Some(&Value::Bool(false)) {
             new.remove("globalDefault");
         }
         new.set_default("value", 0);
+    }
+    fn delete_forbidden_reason(&self, name: &str) -> Option<&'static str> {
+        let is_system_class = SYSTEM_CLASSES.iter().any(|(class_name, _)| *class_name == name);
+        is_system_class.then_some("this is a system priority class and cannot be deleted")
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = ErrorList::new();
@@ -44,7 +48,7 @@ impl Strategy for PriorityClassStrategy {
             )));
         }
         FieldCursor::top(new, "preemptionPolicy")
-            .check_one_of(&mut errors, &["PreemptLowerPriority", "Never"]);
+            .must_be_one_of(&mut errors, &["PreemptLowerPriority", "Never"]);
         errors
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {

@@ -91,10 +91,12 @@ impl Strategy for ServiceStrategy {
     }
     fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         normalize_cluster_ips(new);
+        drop_unused_traffic_policy(new);
         new.set("status", json!({"loadBalancer": {}}));
     }
     fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         drop_type_dependent_fields(new, old);
+        drop_unused_traffic_policy(new);
         keep_allocated_values(new, old);
         normalize_cluster_ips(new);
         if new.get("status.loadBalancer").is_none() {
@@ -142,6 +144,14 @@ fn normalize_cluster_ips(new: &mut Document) {
         && new.get_array("spec.clusterIPs").is_empty()
     {
         new.set("spec.clusterIPs", json!([cluster_ip]));
+    }
+}
+
+/// Drops the internal traffic policy of an ExternalName Service. An invalid one is left for validation.
+fn drop_unused_traffic_policy(new: &mut Document) {
+    const POLICY: &str = "spec.internalTrafficPolicy";
+    if !needs_cluster_ip(new) && matches!(new.get_str(POLICY), Some("Cluster" | "Local")) {
+        new.remove(POLICY);
     }
 }
 
@@ -197,9 +207,17 @@ fn keep_allocated_values(new: &mut Document, old: &Document) {
 /// back unchanged.
 fn drop_type_dependent_fields(new: &mut Document, old: &Document) {
     let unchanged = |new: &Document, path: &str| new.get(path).is_some() && new.get(path) == old.get(path);
-    if needs_cluster_ip(old) && !needs_cluster_ip(new) && unchanged(new, "spec.clusterIP") {
-        for name in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy", "internalTrafficPolicy"] {
-            new.remove(&format!("spec.{name}"));
+    if needs_cluster_ip(old) && !needs_cluster_ip(new) {
+        let addresses = ["spec.clusterIP", "spec.clusterIPs"];
+        if addresses.into_iter().all(|path| new.get(path).is_none() || unchanged(new, path)) {
+            for path in addresses {
+                new.remove(path);
+            }
+        }
+        for path in ["spec.ipFamilies", "spec.ipFamilyPolicy"] {
+            if unchanged(new, path) {
+                new.remove(path);
+            }
         }
     }
     let has_node_ports = |service: &Document| matches!(service_type(service), "NodePort" | "LoadBalancer");

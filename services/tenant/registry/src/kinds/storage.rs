@@ -9,7 +9,7 @@ use api_machinery::{Document, FieldPath, Quantity};
 use serde_json::{Value, json};
 
 use super::csi;
-use super::pod_defaults::default_string;
+use super::pod_defaults::{default_pointer, default_string};
 use crate::strategy::{Strategy, WriteContext};
 use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::diff::unified_diff;
@@ -26,7 +26,7 @@ impl Strategy for PersistentVolumeStrategy {
         new.set_default("status.phase", "Pending");
         let spec = new.object_mut("spec");
         default_string(spec, "persistentVolumeReclaimPolicy", "Retain");
-        default_string(spec, "volumeMode", "Filesystem");
+        default_pointer(spec, "volumeMode", "Filesystem");
         if let Some(Value::Object(path)) = spec.get_mut("hostPath") {
             path.entry("type").or_insert_with(|| "".into());
         }
@@ -356,7 +356,7 @@ pub(crate) struct PvcStrategy;
 impl Strategy for PvcStrategy {
     fn defaults(&self, new: &mut Document) {
         new.set_default("status.phase", "Pending");
-        default_string(new.object_mut("spec"), "volumeMode", "Filesystem");
+        default_pointer(new.object_mut("spec"), "volumeMode", "Filesystem");
     }
     fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
         new.set("status", json!({"phase": "Pending"}));
@@ -418,7 +418,10 @@ fn normalize_data_sources(new: &mut Document, old: Option<&Document>) {
     }
     match (new.get(SOURCE).cloned(), new.get(REFERENCE).cloned()) {
         (Some(source), None) => new.set(REFERENCE, source),
-        (None, Some(reference)) if !is_cross_namespace(new) => new.set(SOURCE, reference),
+        (None, Some(reference)) if !is_cross_namespace(new) => {
+            new.set(SOURCE, reference);
+            new.remove("spec.dataSource.namespace");
+        }
         _ => {}
     }
 }
@@ -558,7 +561,15 @@ pub(crate) fn validate_claim_spec(spec: &FieldCursor<'_>, errors: &mut ErrorList
         }
     }
     let is_equal = |name: &str| source.get(name).value == reference.get(name).value;
-    if source.is_set() && reference.is_set() && !["apiGroup", "kind", "name"].into_iter().all(is_equal) {
+    let namespace = reference.get("namespace");
+    if !namespace.is_empty() {
+        namespace.report_invalid(errors, names::dns_label(namespace.text()));
+        if source.is_set() {
+            let detail = "may not be specified when dataSourceRef.namespace is specified";
+            errors.push(spec.field.invalid(json!({}), detail));
+        }
+    } else if source.is_set() && reference.is_set() && !["apiGroup", "kind", "name"].into_iter().all(is_equal)
+    {
         errors.push(spec.field.invalid(json!({}), "must match dataSourceRef"));
     }
 }
@@ -567,14 +578,17 @@ pub(crate) struct StorageClassStrategy;
 
 impl Strategy for StorageClassStrategy {
     fn defaults(&self, new: &mut Document) {
-        default_string(&mut new.0, "reclaimPolicy", "Delete");
-        default_string(&mut new.0, "volumeBindingMode", "Immediate");
+        default_pointer(&mut new.0, "reclaimPolicy", "Delete");
+        default_pointer(&mut new.0, "volumeBindingMode", "Immediate");
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = ErrorList::new();
         csi::validate_provisioner(&FieldCursor::top(new, "provisioner"), &mut errors);
         csi::validate_parameters(&FieldCursor::top(new, "parameters"), &mut errors);
-        FieldCursor::top(new, "reclaimPolicy").check_one_of(&mut errors, &["Delete", "Retain"]);
+        let policy = FieldCursor::top(new, "reclaimPolicy");
+        if !policy.is_empty() {
+            policy.check_one_of(&mut errors, &["Delete", "Retain"]);
+        }
         FieldCursor::top(new, "volumeBindingMode")
             .check_one_of(&mut errors, &["Immediate", "WaitForFirstConsumer"]);
         let topologies = FieldCursor::top(new, "allowedTopologies");

@@ -10,7 +10,7 @@ use api_machinery::Document;
 use serde_json::{Value, json};
 use tenant_admission::policy::{ExpressionChecker, ExpressionPurpose};
 
-use super::pod_defaults::{default_string, objects_mut};
+use super::pod_defaults::{default_pointer, objects_mut};
 use crate::strategy::{GenerationPolicy, Strategy, WriteScope};
 use crate::validation::cursor::{ErrorList, FieldCursor, items_up_to};
 use crate::validation::{names, selector};
@@ -38,17 +38,17 @@ impl Strategy for WebhookConfigStrategy {
     }
     fn defaults(&self, new: &mut Document) {
         for webhook in objects_mut(new.0.get_mut("webhooks")) {
-            default_string(webhook, "failurePolicy", "Fail");
-            default_string(webhook, "matchPolicy", "Equivalent");
+            default_pointer(webhook, "failurePolicy", "Fail");
+            default_pointer(webhook, "matchPolicy", "Equivalent");
             for name in ["namespaceSelector", "objectSelector"] {
                 webhook.entry(name).or_insert_with(|| json!({}));
             }
             webhook.entry("timeoutSeconds").or_insert_with(|| 10.into());
             if self.mutating {
-                default_string(webhook, "reinvocationPolicy", "Never");
+                default_pointer(webhook, "reinvocationPolicy", "Never");
             }
             for rule in objects_mut(webhook.get_mut("rules")) {
-                default_string(rule, "scope", "*");
+                default_pointer(rule, "scope", "*");
             }
             if let Some(Value::Object(client)) = webhook.get_mut("clientConfig")
                 && let Some(Value::Object(service)) = client.get_mut("service")

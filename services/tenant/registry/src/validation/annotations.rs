@@ -6,12 +6,13 @@
 use std::collections::HashSet;
 
 use api_machinery::FieldPath;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::cursor::{ErrorList, FieldCursor};
-use super::{security, volume_sources};
+use super::{scheduling, security, volume_sources};
 
 pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
+pub(crate) const TOLERATIONS: &str = "scheduler.alpha.kubernetes.io/tolerations";
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 pub(crate) const SECCOMP: &str = "seccomp.security.alpha.kubernetes.io/pod";
 pub(crate) const SECCOMP_CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";
@@ -39,6 +40,22 @@ pub(crate) fn validate(metadata: &FieldCursor<'_>, spec: &FieldCursor<'_>, error
                 errors.push(annotation.invalid(format!("invalid AppArmor profile name: {value:?}")));
             }
         }
+    }
+}
+
+/// Validates the annotation that held tolerations before the field existed. It has no effect any more.
+pub(crate) fn validate_legacy_tolerations(metadata: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let annotations = metadata.get("annotations");
+    let annotation = annotations.get(TOLERATIONS);
+    if annotation.is_empty() {
+        return;
+    }
+    match serde_json::from_str::<Option<Vec<Map<String, Value>>>>(annotation.text()) {
+        Ok(items) => {
+            let items = Value::from(items.unwrap_or_default());
+            scheduling::validate_tolerations(&FieldCursor::new(Some(&items), annotation.field), errors);
+        }
+        Err(cause) => errors.push(annotations.field.invalid(TOLERATIONS, cause.to_string())),
     }
 }
 

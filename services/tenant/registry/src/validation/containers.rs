@@ -284,21 +284,16 @@ const ENV_FIELDS: [&str; 9] = [
 ];
 
 /// Other pod fields that a field selector can name. Not every use of a selector supports them.
-const OTHER_POD_FIELDS: [&str; 6] = [
-    "metadata.annotations",
-    "metadata.labels",
-    "spec.host",
-    "spec.restartPolicy",
-    "spec.schedulerName",
-    "status.phase",
-];
+const OTHER_POD_FIELDS: [&str; 5] =
+    ["metadata.annotations", "metadata.labels", "spec.restartPolicy", "spec.schedulerName", "status.phase"];
 
 pub(crate) fn validate_field_ref(field: &FieldCursor<'_>, supported: &[&str], errors: &mut ErrorList) {
     let (version, path) = (field.get("apiVersion"), field.get("fieldPath"));
     if !version.require(errors) || !path.require(errors) {
         return;
     }
-    let text = path.text();
+    // Upstream still converts the name that this field had before version 1.0.
+    let text = if path.text() == "spec.host" { "spec.nodeName" } else { path.text() };
     let subscript =
         text.strip_suffix("']").and_then(|text| text.split_once("['")).filter(|(root, _)| !root.is_empty());
     let detail = match subscript {

@@ -8,7 +8,8 @@ use api_machinery::{Document, ErrorList, FieldError, FieldPath, go, truncate_val
 use serde_json::{Map, Value};
 
 use super::names;
-use crate::strategy::Strategy;
+use crate::resource::ResourceHandle;
+use crate::strategy::NameRule;
 
 /// Upstream's limit on the total size of an object's annotations.
 const MAX_ANNOTATION_BYTES: usize = 256 << 10;
@@ -16,13 +17,59 @@ const MAX_ANNOTATION_BYTES: usize = 256 << 10;
 /// Finalizers that need no domain prefix.
 const STANDARD_FINALIZERS: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
 
-pub(crate) fn validate(new: &Document, namespaced: bool, strategy: &dyn Strategy) -> ErrorList {
-    let rule = strategy.name_rule();
+/// Validates the metadata of a new object.
+pub(crate) fn validate(new: &Document, resource: &ResourceHandle) -> ErrorList {
+    let checks_prefix = !matches!(&*resource.collection, "deviceclasses" | "replicationcontrollers");
+    validate_any(new, resource, checks_prefix)
+}
+
+/// Returns true if upstream applies the name rule of the kind to `generateName` in this update. It does so
+/// where the update runs the validation of a create again.
+fn update_checks_prefix(resource: &ResourceHandle, subresource: &str) -> bool {
+    const COLLECTIONS: [&str; 26] = [
+        "apiservices",
+        "configmaps",
+        "controllerrevisions",
+        "csinodes",
+        "csistoragecapacities",
+        "endpoints",
+        "endpointslices",
+        "flowschemas",
+        "ingressclasses",
+        "ingresses",
+        "ipaddresses",
+        "jobs",
+        "limitranges",
+        "namespaces",
+        "nodes",
+        "persistentvolumeclaims",
+        "persistentvolumes",
+        "pods",
+        "prioritylevelconfigurations",
+        "resourceclaims",
+        "resourceclaimtemplates",
+        "runtimeclasses",
+        "secrets",
+        "serviceaccounts",
+        "storageclasses",
+        "volumeattributesclasses",
+    ];
+    match &*resource.collection {
+        "volumeattachments" => true,
+        _ if !subresource.is_empty() => false,
+        collection => {
+            COLLECTIONS.contains(&collection) || &*resource.gvr.group == "admissionregistration.k8s.io"
+        }
+    }
+}
+
+/// Validates `name` against `rule`, and `generateName` against `prefix_rule`.
+pub(crate) fn validate_names(new: &Document, rule: NameRule, prefix_rule: NameRule) -> ErrorList {
     let meta = FieldPath::new("metadata");
     let mut errors = ErrorList::new();
     let generate_name = new.generate_name();
     if !generate_name.is_empty() {
-        let reasons = names::check(rule, generate_name, true);
+        let reasons = names::check(prefix_rule, generate_name, true);
         errors.extend(
             reasons.into_iter().map(|detail| meta.child("generateName").invalid(generate_name, detail)),
         );
@@ -33,7 +80,16 @@ pub(crate) fn validate(new: &Document, namespaced: bool, strategy: &dyn Strategy
         let reasons = names::check(rule, new.name(), false);
         errors.extend(reasons.into_iter().map(|detail| meta.child("name").invalid(new.name(), detail)));
     }
-    if namespaced {
+    errors
+}
+
+/// Runs the checks of every write. Without `checks_prefix`, `generateName` only has to be a path segment.
+fn validate_any(new: &Document, resource: &ResourceHandle, checks_prefix: bool) -> ErrorList {
+    let strategy = resource.strategy();
+    let rule = strategy.name_rule();
+    let meta = FieldPath::new("metadata");
+    let mut errors = validate_names(new, rule, if checks_prefix { rule } else { NameRule::PathSegment });
+    if resource.namespaced {
         if new.namespace().is_empty() {
             errors.push(meta.child("namespace").required(""));
         } else {
@@ -94,11 +150,17 @@ pub(crate) fn validate_deletion(new: &Document, old: &Document) -> ErrorList {
     errors
 }
 
-/// Runs the checks that apply to updates in addition to [`validate`]. The server-managed fields were already
-/// copied from `old`.
-pub(crate) fn validate_update(new: &Document, old: &Document) -> ErrorList {
+/// Validates the metadata of an update. The server-managed fields were already copied from `old`.
+pub(crate) fn validate_update(
+    new: &Document,
+    old: &Document,
+    resource: &ResourceHandle,
+    subresource: &str,
+) -> ErrorList {
     let meta = FieldPath::new("metadata");
-    let mut errors = ErrorList::new();
+    let is_new_prefix = new.generate_name() != old.generate_name();
+    let mut errors =
+        validate_any(new, resource, is_new_prefix && update_checks_prefix(resource, subresource));
     if new.generation() < old.generation() {
         errors.push(meta.child("generation").invalid(new.generation(), "must not be decremented"));
     }
@@ -225,14 +287,16 @@ fn validate_finalizers(new: &Document, field: &FieldPath, allow_unqualified: boo
         errors.push(field.invalid(truncate_value(&finalizers.clone().into()), detail));
     }
     if !allow_unqualified {
-        errors.extend(
-            finalizers
-                .iter()
-                .enumerate()
-                .filter_map(|(index, name)| check_standard_finalizer(name, &field.index(index))),
-        );
+        errors.extend(require_qualified_finalizers(new));
     }
     errors
+}
+
+/// Checks that every finalizer is a standard one or has a domain prefix.
+pub(crate) fn require_qualified_finalizers(new: &Document) -> ErrorList {
+    let field = FieldPath::new("metadata").child("finalizers");
+    let names = new.finalizers().into_iter().enumerate();
+    names.filter_map(|(index, name)| check_standard_finalizer(name, &field.index(index))).collect()
 }
 
 pub(crate) fn validate_finalizer_name(name: &str, field: &FieldPath) -> ErrorList {

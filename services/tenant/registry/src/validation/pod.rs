@@ -66,6 +66,7 @@ pub(crate) fn validate_template(template: &FieldCursor<'_>, errors: &mut ErrorLi
     errors.extend(meta::validate_annotations(Some(metadata.get("annotations").value), &annotations_field));
     let metadata = FieldCursor::new(Some(metadata.value), template.field.clone());
     annotations::validate(&metadata, &spec, errors);
+    annotations::validate_legacy_tolerations(&metadata, errors);
     self::validate_spec(&spec, SpecOwner::Template, errors);
     annotations::validate_annotations_match_fields(&metadata, &spec, errors);
     let ephemeral = spec.get("ephemeralContainers");

@@ -55,11 +55,22 @@ pub(crate) fn validate(new: &Document, old: &Document) -> ErrorList {
         ("ephemeralContainerStatuses", None),
     ] {
         validate_state_transitions(&status.get(list), &old_status.get(list), old, containers, &mut errors);
-        validate_container_users(&status.get(list), &mut errors);
+        validate_container_users(&status.get(list), new, &mut errors);
+        let specs = containers.map(|list| FieldCursor::top(new, "spec").get(list));
+        validate_resource_health(&status.get(list), &old_status.get(list), specs.as_ref(), &mut errors);
+    }
+    let extended = status.get("extendedResourceClaimStatus");
+    if extended.is_set() && extended.value != old_status.get("extendedResourceClaimStatus").value {
+        validate_extended_claim_status(&extended, &FieldCursor::top(new, "spec"), &mut errors);
     }
     validate_claim_statuses(
         &status.get("resourceClaimStatuses"),
         &FieldCursor::top(new, "spec").get("resourceClaims"),
+        &mut errors,
+    );
+    validate_extended_claim(
+        &status.get("extendedResourceClaimStatus"),
+        &FieldCursor::top(new, "spec"),
         &mut errors,
     );
     validate_ip_list(&status.get("podIPs"), &old_status.get("podIPs"), &mut errors);
@@ -145,8 +156,115 @@ fn will_restart(container: &FieldCursor<'_>, spec: &FieldCursor<'_>, code: i64) 
     }
 }
 
-fn validate_container_users(statuses: &FieldCursor<'_>, errors: &mut ErrorList) {
+/// Validates the changed `allocatedResourcesStatus` lists. `containers` is `None` for ephemeral containers.
+fn validate_resource_health(
+    statuses: &FieldCursor<'_>,
+    old_statuses: &FieldCursor<'_>,
+    containers: Option<&FieldCursor<'_>>,
+    errors: &mut ErrorList,
+) {
+    const FIELD: &str = "allocatedResourcesStatus";
+    if statuses.items().all(|status| status.value.get(FIELD).is_none()) {
+        return;
+    }
+    let (old_statuses, containers) = (old_statuses.by_name(), containers.map(FieldCursor::by_name));
+    let mut seen = HashSet::new();
+    for status in statuses.items() {
+        let (name, list) = (status.get("name").text(), status.get(FIELD));
+        if list.is_empty() || old_statuses.get(name).is_some_and(|old| old.get(FIELD).value == list.value) {
+            continue;
+        }
+        let Some(containers) = &containers else {
+            errors.push(list.forbidden("must not be specified in container status"));
+            continue;
+        };
+        // A repeated container is skipped, because its claims would be collected again each time.
+        if let Some(container) = containers.get(name).filter(|_| seen.insert(name)) {
+            validate_allocated_names(&list, &container.get("resources"), errors);
+        }
+        for allocated in list.items() {
+            validate_device_health(&allocated.get("resources"), errors);
+        }
+    }
+}
+
+/// Checks that each item of `list` is named after a request or a claim in a container's `resources`.
+fn validate_allocated_names(list: &FieldCursor<'_>, resources: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let claim_name = |claim: FieldCursor<'_>| match claim.get("request").text() {
+        "" => format!("claim:{}", claim.get("name").text()),
+        request => format!("claim:{}/{request}", claim.get("name").text()),
+    };
+    let claims: HashSet<String> = resources.get("claims").items().map(claim_name).collect();
+    for name in list.items().map(|allocated| allocated.get("name")) {
+        if !name.text().starts_with("claim:") {
+            if !resources.get("requests").get(name.text()).is_set() {
+                errors.push(name.invalid("must match one of the container's resource requests"));
+            }
+        } else if !claims.contains(name.text()) {
+            errors.push(name.invalid("must match one of the container's resource claims in a format 'claim:<claimName>/<request>' or 'claim:<claimName>' if request is empty"));
+        }
+    }
+}
+
+fn validate_device_health(devices: &FieldCursor<'_>, errors: &mut ErrorList) {
+    const STATES: [&str; 3] = ["Healthy", "Unhealthy", "Unknown"];
+    const MAX_MESSAGE_BYTES: usize = 1024;
+    let mut seen = HashSet::new();
+    for device in devices.items() {
+        let (health, message, id) = (device.get("health"), device.get("message"), device.get("resourceID"));
+        if !STATES.contains(&health.text()) {
+            errors.push(health.unsupported(&STATES));
+        }
+        if message.is_set() && message.is_empty() {
+            errors.push(message.required("must be non-empty if specified"));
+        } else if message.text().len() > MAX_MESSAGE_BYTES {
+            errors.push(message.field.too_long(MAX_MESSAGE_BYTES));
+        }
+        if !seen.insert(id.text()) {
+            errors.push(id.duplicate());
+        }
+    }
+}
+
+fn validate_extended_claim_status(status: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let mut containers = spec.get("initContainers").by_name();
+    containers.extend(spec.get("containers").by_name());
+    let mappings = status.get("requestMappings");
+    if mappings.is_empty() {
+        errors.push(mappings.required("at least one request mapping is required"));
+    }
+    let mut seen = HashSet::new();
+    for mapping in mappings.items() {
+        let parts = ["containerName", "resourceName", "requestName"].map(|name| mapping.get(name));
+        let [container, resource, request] = &parts;
+        match containers.get(container.text()) {
+            None => errors.push(container.invalid(
+                "must match the name of an entry in spec.initContainers.name or spec.containers.name",
+            )),
+            Some(found) if !found.get("resources").get("requests").get(resource.text()).is_set() => {
+                errors.push(resource.invalid("must match the extended resource name of an entry in spec.initContainers.resources.requests or spec.containers.resources.requests"));
+            }
+            Some(_) => {}
+        }
+        // Upstream omits the mapping from this path.
+        FieldCursor::new(Some(request.value), status.field.child("requestName"))
+            .report_invalid(errors, names::dns_label(request.text()));
+        if !seen.insert((container.text(), resource.text(), request.text())) {
+            errors.extend(parts.iter().map(FieldCursor::duplicate));
+        }
+    }
+    let claim = status.get("resourceClaimName");
+    if claim.require(errors) {
+        claim.report_invalid(errors, names::dns_subdomain(claim.text()));
+    }
+}
+
+fn validate_container_users(statuses: &FieldCursor<'_>, pod: &Document, errors: &mut ErrorList) {
     for user in statuses.items().map(|status| status.get("user").get("linux")).filter(FieldCursor::is_set) {
+        if pod.get_str("spec.os.name") == Some("windows") {
+            errors.push(user.forbidden("cannot be set for a windows pod"));
+            continue;
+        }
         let groups: Vec<FieldCursor<'_>> = user.get("supplementalGroups").items().collect();
         for id in [user.get("uid"), user.get("gid")].iter().chain(&groups) {
             id.check_range(errors, 0, i64::from(i32::MAX));
@@ -167,6 +285,42 @@ fn validate_claim_statuses(statuses: &FieldCursor<'_>, claims: &FieldCursor<'_>,
         if claim_name.is_set() {
             claim_name.report_invalid(errors, names::dns_subdomain(claim_name.text()));
         }
+    }
+}
+
+/// Validates the record of the ResourceClaim that a scheduler created for the pod's extended resources.
+fn validate_extended_claim(claim: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
+    if !claim.is_set() {
+        return;
+    }
+    let mut containers = spec.get("initContainers").by_name();
+    containers.extend(spec.get("containers").by_name());
+    let (mappings, mut seen) = (claim.get("requestMappings"), HashSet::new());
+    if mappings.is_empty() {
+        errors.push(mappings.required("at least one request mapping is required"));
+    }
+    for mapping in mappings.items() {
+        let [container, resource, request] =
+            ["containerName", "resourceName", "requestName"].map(|name| mapping.get(name));
+        match containers.get(container.text()) {
+            None => errors.push(container.invalid(
+                "must match the name of an entry in spec.initContainers.name or spec.containers.name",
+            )),
+            Some(found) if !found.get("resources").get("requests").get(resource.text()).is_set() => {
+                errors.push(resource.invalid("must match the extended resource name of an entry in spec.initContainers.resources.requests or spec.containers.resources.requests"));
+            }
+            Some(_) => {}
+        }
+        let field = claim.field.child("requestName");
+        let reasons = names::dns_label(request.text()).into_iter();
+        errors.extend(reasons.map(|detail| field.invalid(request.text(), detail)));
+        if !seen.insert([container.text(), resource.text(), request.text()]) {
+            errors.extend([container.duplicate(), resource.duplicate(), request.duplicate()]);
+        }
+    }
+    let name = claim.get("resourceClaimName");
+    if name.require(errors) {
+        name.report_invalid(errors, names::dns_subdomain(name.text()));
     }
 }
 

@@ -32,6 +32,10 @@ pub(crate) fn validate_annotation_update(new: &Document, old: &Document, errors:
         _ if key.starts_with(APP_ARMOR) => Some("AppArmor annotations"),
         _ => None,
     };
+    let tolerations = super::annotations::TOLERATIONS;
+    if new.annotation(tolerations) != old.annotation(tolerations) {
+        super::annotations::validate_legacy_tolerations(&FieldCursor::top(new, "metadata"), errors);
+    }
     let (new_annotations, old_annotations) = (annotation_map(new), annotation_map(old));
     for (key, _) in old_annotations.iter().filter(|(key, value)| new_annotations.get(*key) != Some(*value)) {
         errors.extend(
@@ -298,7 +302,7 @@ fn validate_pod_level_resize(spec: &FieldCursor<'_>, old_spec: &FieldCursor<'_>,
     }
     forbid_removal(&new, &old, ["pod-level resource requests", "pod-level resource limits"], errors);
     let other_resources = |cursor: &FieldCursor<'_>| {
-        let mut value = cursor.value.clone();
+        let mut value = Value::Object(cursor.value.as_object().cloned().unwrap_or_default());
         remove_cpu_and_memory(&mut value);
         value
     };

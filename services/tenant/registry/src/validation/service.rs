@@ -49,9 +49,7 @@ pub(crate) fn validate(new: &Document, old: Option<&Document>) -> ErrorList {
         }
         "ExternalName" => {
             for name in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"].map(|name| spec.get(name)) {
-                if !name.is_empty() {
-                    errors.push(name.forbidden("may not be set for ExternalName services"));
-                }
+                name.forbid(&mut errors, "may not be set for ExternalName services");
             }
             let name = spec.get("externalName");
             let text = name.text().strip_suffix('.').unwrap_or(name.text());

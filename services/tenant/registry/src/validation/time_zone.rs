@@ -25,7 +25,9 @@ pub(crate) fn check(name: &str) -> Vec<String> {
         violations.extend((name != "Local").then(unknown));
         return violations;
     }
-    if jiff::tz::TimeZone::get(name).is_err() { vec![unknown()] } else { Vec::new() }
+    // The lookup ignores case, unlike Go's.
+    let is_known = jiff::tz::TimeZone::get(name).is_ok_and(|zone| zone.iana_name() == Some(name));
+    if is_known { Vec::new() } else { vec![unknown()] }
 }
 
 #[cfg(test)]
@@ -37,6 +39,7 @@ mod tests {
         for (name, expected_errors) in [
             ("Europe/Berlin", 0),
             ("UTC", 0),
+            ("europe/berlin", 1),
             ("", 1),
             ("Local", 1),
             ("../etc/passwd", 1),

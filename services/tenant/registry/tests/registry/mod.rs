@@ -6,6 +6,7 @@ mod crud;
 mod custom;
 mod dual_stack;
 mod extension;
+mod go_forms;
 mod messages;
 mod pods;
 mod reads;

@@ -478,7 +478,7 @@ impl DeploymentSync<'_> {
         if let Some(seconds) = recheck_seconds {
             self.plan.requeue_within(Duration::from_secs(seconds));
         }
-        if self.document.get("status") != Some(&status) {
+        if self.document.get("status").is_none_or(|stored| !hash::semantically_equal(stored, &status)) {
             self.document.set("status", status);
             self.write_status();
         }

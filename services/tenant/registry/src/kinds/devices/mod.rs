@@ -19,7 +19,6 @@ use serde_json::{Map, Value};
 pub(crate) use self::slices::ResourceSliceStrategy;
 use super::csi::validate_driver_name;
 use super::pod_defaults::{default_string, objects_mut};
-use crate::metadata;
 use crate::strategy::{GenerationPolicy, Strategy, WriteContext, WriteScope};
 use crate::validation::cursor::{ErrorList, FieldCursor, items_up_to};
 use crate::validation::{meta, names};
@@ -48,7 +47,6 @@ impl Strategy for ResourceClaimStrategy {
         default_requests(new.get_mut("spec.devices"));
     }
     fn prepare_for_status_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
-        metadata::reset_metadata_for_status(new, old);
         allocation::drop_deallocated_device_status(new, old);
     }
     fn validate(&self, new: &Document) -> ErrorList {

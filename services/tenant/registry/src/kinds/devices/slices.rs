@@ -39,11 +39,24 @@ impl Strategy for ResourceSliceStrategy {
     fn generation_policy(&self) -> GenerationPolicy {
         GenerationPolicy::OnSpec
     }
+    fn defaults(&self, new: &mut Document) {
+        for set in objects_mut(new.get_mut("spec.sharedCounters")) {
+            default_amounts(set.get_mut("counters"));
+        }
+        for device in objects_mut(new.get_mut("spec.devices")) {
+            default_amounts(device.get_mut("capacity"));
+            for consumption in objects_mut(device.get_mut("consumesCounters")) {
+                default_amounts(consumption.get_mut("counters"));
+            }
+        }
+    }
     fn prepare_for_create(&self, write_ctx: &WriteContext<'_>, new: &mut Document) {
         default_taint_times(new, write_ctx);
+        drop_disabled(new, None);
     }
-    fn prepare_for_update(&self, write_ctx: &WriteContext<'_>, new: &mut Document, _old: &Document) {
+    fn prepare_for_update(&self, write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
         default_taint_times(new, write_ctx);
+        drop_disabled(new, Some(old));
     }
     fn validate(&self, new: &Document) -> ErrorList {
         validate_slice(new, None)
@@ -62,6 +75,37 @@ impl Strategy for ResourceSliceStrategy {
     }
     fn selectable_fields(&self) -> &'static [&'static str] {
         &["spec.nodeName", "spec.driver"]
+    }
+}
+
+/// Sets the missing values in a map of counters or capacities. Go always writes them.
+fn default_amounts(amounts: Option<&mut Value>) {
+    let Some(Value::Object(amounts)) = amounts else { return };
+    for amount in amounts.values_mut().filter_map(Value::as_object_mut) {
+        amount.entry("value").or_insert_with(|| "0".into());
+    }
+}
+
+/// Drops the fields of features that are disabled in Kubernetes 1.36, unless `old` uses them.
+fn drop_disabled(new: &mut Document, old: Option<&Document>) {
+    const MAPPINGS: &str = "nodeAllocatableResourceMappings";
+    const LISTS: [&str; 4] = ["bools", "ints", "strings", "versions"];
+    let old_devices = old.map(|old| old.get_array("spec.devices")).unwrap_or_default();
+    let had_mappings = old_devices.iter().any(|device| device.get(MAPPINGS).is_some());
+    let had_lists = old_devices
+        .iter()
+        .filter_map(|device| device.get("attributes")?.as_object())
+        .flat_map(serde_json::Map::values)
+        .any(|attribute| LISTS.into_iter().any(|name| attribute.get(name).is_some()));
+    for device in objects_mut(new.get_mut("spec.devices")) {
+        if !had_mappings {
+            device.remove(MAPPINGS);
+        }
+        if !had_lists && let Some(Value::Object(attributes)) = device.get_mut("attributes") {
+            for attribute in attributes.values_mut().filter_map(Value::as_object_mut) {
+                attribute.retain(|name, _| !LISTS.contains(&name.as_str()));
+            }
+        }
     }
 }
 

@@ -1,0 +1,193 @@
+//! Table tests for behavior that follows from upstream's Go types: nulls, pointers and semantic equality. The
+//! expected values are those of kube-apiserver 1.36.
+
+use crate::registry::support::{cluster, doc};
+use api_machinery::{Document, Status};
+use serde_json::{Value, json};
+use tenant_client::DeleteOptions;
+
+const BUDGETS: &str = "policy/v1/poddisruptionbudgets";
+const CLAIMS: &str = "persistentvolumeclaims";
+const CLASSES: &str = "storage.k8s.io/v1/storageclasses";
+const DEPLOYMENTS: &str = "apps/v1/deployments";
+const DRIVERS: &str = "storage.k8s.io/v1/csidrivers";
+const EVENTS: &str = "events";
+const JOBS: &str = "batch/v1/jobs";
+const PODS: &str = "pods";
+const POLICIES: &str = "networking.k8s.io/v1/networkpolicies";
+const PRIORITIES: &str = "scheduling.k8s.io/v1/priorityclasses";
+const RANGES: &str = "limitranges";
+const ROLES: &str = "rbac.authorization.k8s.io/v1/roles";
+const RUNTIMES: &str = "node.k8s.io/v1/runtimeclasses";
+const SCALERS: &str = "autoscaling/v2/horizontalpodautoscalers";
+const SERVICES: &str = "services";
+const SLICES: &str = "discovery.k8s.io/v1/endpointslices";
+
+fn containers(memory: &str) -> Value {
+    json!([{"name": "c", "image": "web", "resources": {"limits": {"memory": memory}}}])
+}
+
+/// Returns a valid object of the resource.
+fn sample(resource: &str) -> Document {
+    let mut sample = doc(match resource {
+        CLAIMS => {
+            json!({"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}})
+        }
+        CLASSES => json!({"provisioner": "csi.example.com"}),
+        DEPLOYMENTS => json!({"spec": {"selector": {"matchLabels": {"a": "b"}},
+            "template": {"metadata": {"labels": {"a": "b"}}, "spec": {"containers": containers("512Mi")}}}}),
+        EVENTS => json!({"involvedObject": {"namespace": "default"}}),
+        JOBS => json!({"spec": {"template": {"metadata": {"labels": {"a": "b"}},
+            "spec": {"restartPolicy": "Never", "containers": containers("512Mi")}}}}),
+        PODS => json!({"spec": {"containers": containers("512Mi")}}),
+        RUNTIMES => json!({"handler": "runc"}),
+        SCALERS => json!({"spec": {"maxReplicas": 3,
+            "scaleTargetRef": {"kind": "Deployment", "name": "web", "apiVersion": "apps/v1"}}}),
+        SERVICES => json!({"spec": {"type": "ExternalName", "externalName": "example.com"}}),
+        SLICES => json!({"addressType": "IPv4"}),
+        _ => json!({}),
+    });
+    sample.set("metadata.name", "a");
+    sample
+}
+
+/// Returns the fields that a response rejects, separated by spaces.
+fn rejected_fields(response: &Result<Document, Status>) -> String {
+    let Err(status) = response else { return String::new() };
+    assert_eq!(status.code, 422, "{status}");
+    let causes = status.details.iter().flat_map(|details| &details.causes);
+    causes.map(|cause| cause.field.as_str()).collect::<Vec<_>>().join(" ")
+}
+
+#[tokio::test]
+async fn creates_get_upstreams_verdict() {
+    const TOLERATIONS: &str = "scheduler.alpha.kubernetes.io/tolerations";
+    let host = json!([{"name": "c", "image": "web",
+        "env": [{"name": "A", "valueFrom": {"fieldRef": {"fieldPath": "spec.host"}}}]}]);
+    for (resource, path, value, rejected) in [
+        // An empty string in a pointer field is set, and gets no default.
+        (CLAIMS, "spec.volumeMode", json!(""), "spec.volumeMode"),
+        (CLASSES, "volumeBindingMode", json!(""), "volumeBindingMode"),
+        (CLASSES, "reclaimPolicy", json!(""), ""),
+        (PRIORITIES, "preemptionPolicy", json!(""), "preemptionPolicy"),
+        (
+            POLICIES,
+            "spec.ingress",
+            json!([{"ports": [{"protocol": ""}]}]),
+            "spec.ingress[0].ports[0].protocol",
+        ),
+        (SLICES, "ports", json!([{"protocol": ""}]), "ports[0].protocol"),
+        (SCALERS, "spec.behavior.scaleUp.policies", json!([]), "spec.behavior.scaleUp.policies"),
+        (BUDGETS, "metadata.name", json!("A:b"), ""),
+        (EVENTS, "metadata.name", json!("system:a.1"), ""),
+        (EVENTS, "metadata.finalizers", json!(["a"]), ""),
+        (RANGES, "metadata.name", json!(""), ""),
+        (PODS, "spec.containers", host, ""),
+        (PODS, "metadata.annotations", json!({TOLERATIONS: "a"}), "metadata.annotations"),
+        (PODS, "metadata.annotations", json!({TOLERATIONS: "[]"}), ""),
+    ] {
+        let mut object = sample(resource);
+        object.set(path, value);
+        let response = cluster().await.create(resource, object.into_value()).await;
+        assert_eq!(rejected_fields(&response), rejected, "{resource} {path}");
+    }
+}
+
+#[tokio::test]
+async fn creates_return_upstreams_fields() {
+    let null = Some(Value::Null);
+    for (resource, change, pointer, expected) in [
+        (EVENTS, None, "/firstTimestamp", null.clone()),
+        (ROLES, None, "/rules", null.clone()),
+        (RANGES, None, "/spec/limits", null.clone()),
+        (SCALERS, None, "/status/currentMetrics", null.clone()),
+        (SLICES, None, "/endpoints", null.clone()),
+        (SLICES, Some(("ports", json!([]))), "/ports", null),
+        (JOBS, None, "/metadata/labels/job-name", Some(json!("a"))),
+        (JOBS, Some(("metadata.labels.a", json!("b"))), "/metadata/labels/job-name", None),
+        (SERVICES, Some(("spec.internalTrafficPolicy", json!("Local"))), "/spec/internalTrafficPolicy", None),
+        (
+            DRIVERS,
+            Some(("spec.preventPodSchedulingIfMissing", json!(true))),
+            "/spec/preventPodSchedulingIfMissing",
+            None,
+        ),
+    ] {
+        let mut object = sample(resource);
+        if let Some((path, value)) = change {
+            object.set(path, value);
+        }
+        let cluster = cluster().await;
+        let created = cluster.create(resource, object.into_value()).await.unwrap();
+        assert_eq!(created.clone().into_value().pointer(pointer), expected.as_ref(), "{resource} {pointer}");
+        let unchanged = cluster.update(resource, created.clone()).await.unwrap();
+        assert_eq!(unchanged.generation(), created.generation(), "{resource}: a null is not a change");
+    }
+}
+
+#[tokio::test]
+async fn updates_get_upstreams_verdict_and_keep_the_generation() {
+    const CONTAINERS: &str = "spec.template.spec.containers";
+    for (resource, path, value, rejected) in [
+        // Quantities are compared by value.
+        (CLAIMS, "spec.resources.requests.storage", json!("1073741824"), ""),
+        (JOBS, CONTAINERS, containers("536870912"), ""),
+        (JOBS, CONTAINERS, containers("536870913"), "spec.template"),
+        (DEPLOYMENTS, CONTAINERS, containers("536870912"), ""),
+        (RUNTIMES, "overhead.podFixed.cpu", json!("-1"), "overhead.limits[cpu]"),
+        // Only some kinds check `generateName` again.
+        (DEPLOYMENTS, "metadata.generateName", json!("A"), ""),
+        (CLAIMS, "metadata.generateName", json!("A"), "metadata.generateName"),
+    ] {
+        let cluster = cluster().await;
+        let created = cluster.create(resource, sample(resource).into_value()).await.unwrap();
+        let mut changed = created.clone();
+        changed.set(path, value);
+        let response = cluster.update(resource, changed).await;
+        assert_eq!(rejected_fields(&response), rejected, "{resource} {path}");
+        if let Ok(updated) = response {
+            assert_eq!(updated.generation(), created.generation(), "{resource} {path}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn pod_status_updates_get_upstreams_verdict() {
+    let health = |name: &str, health: &str| json!([{"name": "c", "allocatedResourcesStatus": [{"name": name, "resources": [{"resourceID": "a", "health": health}]}]}]);
+    const STATUSES: &str = "status.containerStatuses";
+    for (path, value, rejected) in [
+        ("metadata.deletionTimestamp", json!("2026-11-30T21:00:00Z"), ""),
+        (STATUSES, health("memory", "Healthy"), ""),
+        (
+            STATUSES,
+            health("claim:a", "Healthy"),
+            "status.containerStatuses[0].allocatedResourcesStatus[0].name",
+        ),
+        (
+            STATUSES,
+            health("memory", "Fine"),
+            "status.containerStatuses[0].allocatedResourcesStatus[0].resources[0].health",
+        ),
+        (
+            "status.extendedResourceClaimStatus.resourceClaimName",
+            json!("a"),
+            "status.extendedResourceClaimStatus.requestMappings",
+        ),
+    ] {
+        let cluster = cluster().await;
+        let mut pod = cluster.create(PODS, sample(PODS).into_value()).await.unwrap();
+        pod.set(path, value);
+        let response = cluster.status(PODS, pod).await;
+        assert_eq!(rejected_fields(&response), rejected, "{path}");
+        assert!(!response.is_ok_and(|pod| pod.is_deleting()), "{path}");
+    }
+}
+
+#[tokio::test]
+async fn system_priority_classes_cannot_be_deleted() {
+    let cluster = cluster().await;
+    for name in ["system-node-critical", "system-cluster-critical"] {
+        let status = cluster.delete(PRIORITIES, name, DeleteOptions::default()).await.unwrap_err();
+        assert_eq!(status.code, 403, "{name}");
+    }
+}
