@@ -221,6 +221,8 @@ async fn non_resource_paths_are_served() {
         ("/apis", aggregated, "APIGroupDiscoveryList"),
         ("/.well-known/openid-configuration", "", "jwks_uri"),
         ("/openid/v1/jwks", "", "\"keys\""),
+        ("/statusz", "", "Emulation version: 1.36"),
+        ("/flagz", "application/json;g=config.k8s.io;v=v1beta1;as=Flagz", "\"profiling\":\"false\""),
         ("/", "", "/readyz/etcd"),
     ] {
         let headers: Vec<(&str, &str)> = if accept.is_empty() { vec![] } else { vec![("accept", accept)] };
@@ -235,7 +237,9 @@ async fn non_resource_paths_are_served() {
         }
     }
     // Anonymous users may read only health and version.
-    for (path, code) in [("/readyz", 200), ("/version", 200), ("/metrics", 403), ("/api", 403)] {
+    for (path, code) in
+        [("/readyz", 200), ("/version", 200), ("/metrics", 403), ("/flagz", 403), ("/api", 403)]
+    {
         assert_eq!(cluster.send(None, "GET", path, &[], "").await.code, code, "{path}");
     }
 }

@@ -16,3 +16,4 @@ pub mod resources;
 mod reviews;
 mod scrape;
 pub(crate) mod watch;
+mod zpages;

@@ -11,17 +11,18 @@ use crate::VERSION;
 use crate::aggregation::MergedDiscovery;
 use crate::codec::encode;
 use crate::codec::negotiate::SupportedFormats;
-use crate::handlers::{discovery, health, openapi, resource_metrics, scrape};
+use crate::handlers::{discovery, health, openapi, resource_metrics, scrape, zpages};
 use crate::request::context::ApiRequest;
 use crate::transport::body::{Response, plain_response};
 
 /// Paths that `/` lists in addition to those of API groups and health checks.
-const INDEX_PATHS: [&str; 15] = [
+const INDEX_PATHS: [&str; 17] = [
     "/.well-known/openid-configuration",
     "/api",
     "/api/v1",
     "/apis",
     "/apis/",
+    "/flagz",
     "/healthz",
     "/livez",
     "/metrics",
@@ -31,6 +32,7 @@ const INDEX_PATHS: [&str; 15] = [
     "/openapi/v3/",
     "/openid/v1/jwks",
     "/readyz",
+    "/statusz",
     "/version",
 ];
 
@@ -50,6 +52,8 @@ pub async fn handle(request: &ApiRequest) -> Result<Response, Status> {
         }
         "/metrics" => return Ok(scrape::metrics(request)),
         "/metrics/slis" => return Ok(scrape::health_metrics(request).await),
+        "/statusz" => return zpages::statusz(request),
+        "/flagz" => return zpages::flagz(request),
         "/.well-known/openid-configuration" => {
             let document = request.plane.pki().issuer().discovery().to_string();
             return Ok(plain_response(200, "application/json", document));
