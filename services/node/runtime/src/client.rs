@@ -269,6 +269,23 @@ impl CriClient {
         call!(self.runtime, update_container_resources, message, CALL_TIMEOUT).map(drop)
     }
 
+    /// Writes a running container's memory and changed files to a tar archive at `location`. This needs
+    /// containerd 2 and CRIU. Without `timeout`, the default of all calls applies.
+    pub async fn checkpoint_container(
+        &self,
+        id: &str,
+        location: &str,
+        timeout: Option<Duration>,
+    ) -> Result<(), CriError> {
+        let timeout = timeout.unwrap_or(CALL_TIMEOUT);
+        let message = CheckpointContainerRequest {
+            container_id: id.to_owned(),
+            location: location.to_owned(),
+            timeout: timeout.as_secs().cast_signed(),
+        };
+        call!(self.runtime, checkpoint_container, message, timeout).map(drop)
+    }
+
     /// Makes the runtime open a new log file at the original path, after the log was rotated.
     pub async fn reopen_container_log(&self, id: &str) -> Result<(), CriError> {
         let message = ReopenContainerLogRequest { container_id: id.to_owned() };

@@ -14,13 +14,15 @@ mod streams;
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
+use api_wire::zpages::ZPage;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{FromRequestParts, Path, RawQuery, Request, State, WebSocketUpgrade};
 use axum::middleware;
 use axum::response::{IntoResponse, Redirect, Response};
-use axum::routing::{any, get};
+use axum::routing::{any, get, post};
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
 use hyper_util::rt::TokioIo;
@@ -33,7 +35,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_rustls::TlsAcceptor;
 
-use crate::config::ServingConfig;
+use crate::config::{KUBELET_VERSION, ServingConfig};
 use crate::context::KubeletContext;
 use crate::lifecycle::observed::ObservedContainer;
 use crate::lifecycle::worker::PodSnapshot;
@@ -65,6 +67,7 @@ pub enum ServerError {
 struct ServerState {
     kubelet: Arc<KubeletContext>,
     pods: PodManager,
+    started: Timestamp,
     /// The positions up to which clients have read the logs of `stdinOnce` containers. A later attach
     /// continues from there.
     log_cursors: Arc<Mutex<VecDeque<LogCursor>>>,
@@ -84,7 +87,8 @@ pub async fn start(
     let listen_error = |cause| ServerError::Listen { address: listen, cause };
     let listener = TcpListener::bind(listen).await.map_err(listen_error)?;
     let address = listener.local_addr().map_err(listen_error)?;
-    let app = ServerState { kubelet: kubelet.clone(), pods, log_cursors: Arc::default() };
+    let started = kubelet.config.clock.now();
+    let app = ServerState { kubelet: kubelet.clone(), pods, started, log_cursors: Arc::default() };
     kubelet.tasks.spawn(connections::accept(listener, TlsAcceptor::from(Arc::new(tls)), router(app)));
     Ok(address)
 }
@@ -114,6 +118,9 @@ fn router(app: ServerState) -> Router {
         .route("/attach/{namespace}/{pod}/{uid}/{container}", any(attach))
         .route("/portForward/{namespace}/{pod}", any(port_forward))
         .route("/portForward/{namespace}/{pod}/{uid}", any(port_forward))
+        .route("/checkpoint/{namespace}/{pod}/{container}", post(checkpoint))
+        .route("/statusz", get(statusz))
+        .route("/flagz", get(flagz))
         .route("/healthz", get(healthz))
         .layer(middleware::from_fn_with_state(
             access::RequestAuthorizer::new(app.kubelet.clone()),
@@ -130,6 +137,70 @@ async fn healthz(State(app): State<ServerState>) -> Response {
         Ok(_) => "ok".into_response(),
         Err(error) => {
             (StatusCode::INTERNAL_SERVER_ERROR, base_error::chain(&error).to_string()).into_response()
+        }
+    }
+}
+
+async fn statusz(State(app): State<ServerState>, headers: HeaderMap) -> Response {
+    let paths = ["/configz", "/flagz", "/healthz", "/logs", "/metrics", "/pods", "/runningpods", "/stats"];
+    let now = app.kubelet.config.clock.now();
+    zpage(ZPage::statusz("kubelet", KUBELET_VERSION, app.started, now, &paths), &headers)
+}
+
+/// Shows the settings that upstream has only as flags. `/configz` has the others.
+async fn flagz(State(app): State<ServerState>, headers: HeaderMap) -> Response {
+    let config = &app.kubelet.config;
+    let labels: Vec<String> = config.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let (addresses, labels) = (app.kubelet.host_ips().join(","), labels.join(","));
+    let root_dir = config.root_dir.display().to_string();
+    let flags = [
+        ("hostname-override", config.node_name.as_str()),
+        ("node-ip", addresses.as_str()),
+        ("node-labels", labels.as_str()),
+        ("root-dir", root_dir.as_str()),
+    ];
+    zpage(ZPage::flagz("kubelet", &flags), &headers)
+}
+
+fn zpage(page: ZPage, headers: &HeaderMap) -> Response {
+    match page.encode(headers.get("accept").and_then(|value| value.to_str().ok()).unwrap_or_default()) {
+        Ok((content_type, body)) => ([("content-type", content_type)], body).into_response(),
+        Err(status) => (StatusCode::NOT_ACCEPTABLE, status.to_string()).into_response(),
+    }
+}
+
+/// Makes the runtime checkpoint a running container, and returns the path of the archive on the node.
+async fn checkpoint(
+    State(app): State<ServerState>,
+    Path(path_params): PathParams,
+    RawQuery(query): RawQuery,
+) -> Response {
+    // The names in the path are safe in a file name, because they belong to an existing container.
+    let container = match find_running_container(&app, &path_params) {
+        Ok(container) => container,
+        Err(response) => return *response,
+    };
+    let timeout = match QueryParams::parse(query).get("timeout").map(str::parse::<u32>) {
+        None | Some(Ok(0)) => None,
+        Some(Ok(seconds)) => Some(Duration::from_secs(seconds.into())),
+        Some(Err(_)) => {
+            return (StatusCode::BAD_REQUEST, "cannot parse value of timeout parameter").into_response();
+        }
+    };
+    // An archive contains the container's memory, so only root may read the directory.
+    let dir = app.kubelet.config.root_dir.join("checkpoints");
+    if let Err(error) = tokio::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir).await {
+        return internal_error(&error);
+    }
+    let [namespace, pod, name] =
+        ["namespace", "pod", "container"].map(|key| path_params.get(key).map_or("", String::as_str));
+    let time = app.kubelet.config.clock.now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+    let location = format!("{}/checkpoint-{pod}_{namespace}-{name}-{time}.tar", dir.display());
+    match app.kubelet.cri.checkpoint_container(&container.id, &location, timeout).await {
+        Ok(()) => axum::Json(serde_json::json!({ "items": [location] })).into_response(),
+        Err(error) => {
+            let message = format!("checkpointing of {namespace}/{pod}/{name} failed ({error})");
+            (StatusCode::INTERNAL_SERVER_ERROR, message).into_response()
         }
     }
 }
