@@ -52,6 +52,9 @@ pub struct CertificateProfile {
     pub organizations: Vec<String>,
     pub dns_names: Vec<String>,
     pub ip_addresses: Vec<IpAddr>,
+    /// URI alternative names, such as SPIFFE IDs.
+    pub uris: Vec<String>,
+    pub email_addresses: Vec<String>,
     pub server: bool,
     pub client: bool,
     /// Validity period, counted from the time of issue.
@@ -356,6 +359,9 @@ fn certificate_params(profile: &CertificateProfile, now: SystemTime) -> Result<C
     let mut params = CertificateParams::default();
     params.distinguished_name = distinguished_name(&profile.common_name, &profile.organizations);
     params.subject_alt_names = alt_names(profile)?;
+    if profile.common_name.is_empty() && !params.subject_alt_names.is_empty() {
+        params.distinguished_name.remove(DnType::CommonName);
+    }
     params.is_ca = IsCa::ExplicitNoCa;
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
@@ -376,6 +382,15 @@ fn alt_names(profile: &CertificateProfile) -> Result<Vec<SanType>, PkiError> {
         names.push(SanType::DnsName(name));
     }
     names.extend(profile.ip_addresses.iter().copied().map(SanType::IpAddress));
+    for uri in &profile.uris {
+        let uri = uri.as_str().try_into().map_err(|cause| PkiError::Input { input: "URI", cause })?;
+        names.push(SanType::URI(uri));
+    }
+    for address in &profile.email_addresses {
+        let address =
+            address.as_str().try_into().map_err(|cause| PkiError::Input { input: "email address", cause })?;
+        names.push(SanType::Rfc822Name(address));
+    }
     Ok(names)
 }
 

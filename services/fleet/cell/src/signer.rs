@@ -17,6 +17,10 @@ use x509_parser::prelude::FromDer;
 const MIN_LIFETIME: Duration = Duration::from_secs(600);
 const MAX_LIFETIME: Duration = YEAR;
 
+/// The signers that copy URI and email alternative names. As in upstream, the two kubelet signers refuse them.
+const SIGNERS_WITH_URI_AND_EMAIL: [&str; 2] =
+    ["kubernetes.io/kube-apiserver-client", "kubernetes.io/legacy-unknown"];
+
 /// DNS names and gateway addresses.
 type ServingNames = (Vec<String>, Vec<IpAddr>);
 
@@ -87,10 +91,13 @@ impl CertificateSigner for ClusterSigner {
             .map_err(|_| bad_request("not a certificate request"))?;
         let subject = &request.certification_request_info.subject;
         let text = |value: &x509_parser::x509::AttributeTypeAndValue<'_>| value.as_str().map(str::to_owned);
-        let common_name = match subject.iter_common_name().next().map(text) {
-            Some(Ok(name)) => name,
-            _ => return Err(bad_request("no common name")),
-        };
+        let common_name = subject
+            .iter_common_name()
+            .next()
+            .map(text)
+            .transpose()
+            .map_err(|_| bad_request("the common name is not valid text"))?
+            .unwrap_or_default();
         let organizations = subject
             .iter_organization()
             .map(text)
@@ -104,6 +111,7 @@ impl CertificateSigner for ClusterSigner {
             lifetime: profile.lifetime.unwrap_or(MAX_LIFETIME).clamp(MIN_LIFETIME, MAX_LIFETIME),
             ..CertificateProfile::default()
         };
+        let allows_uri_and_email = SIGNERS_WITH_URI_AND_EMAIL.contains(&profile.signer_name.as_str());
         for extension in request.requested_extensions().into_iter().flatten() {
             let ParsedExtension::SubjectAlternativeName(names) = extension else { continue };
             for name in &names.general_names {
@@ -113,13 +121,23 @@ impl CertificateSigner for ClusterSigner {
                         parse_ip_address(bytes)
                             .ok_or_else(|| bad_request("an IP address has an invalid length"))?,
                     ),
+                    GeneralName::URI(uri) if allows_uri_and_email => requested.uris.push((*uri).to_owned()),
+                    GeneralName::RFC822Name(address) if allows_uri_and_email => {
+                        requested.email_addresses.push((*address).to_owned());
+                    }
                     _ => {
                         return Err(bad_request(
-                            "a subject alternative name is neither a DNS name nor an IP address",
+                            "this signer does not allow the type of a subject alternative name",
                         ));
                     }
                 }
             }
+        }
+        if requested.common_name.is_empty()
+            && requested.uris.is_empty()
+            && requested.email_addresses.is_empty()
+        {
+            return Err(bad_request("no common name, URI or email address"));
         }
         let serving_names = (self.serving_names)()
             .ok_or_else(|| SignError::Unavailable("the cluster has closed".to_owned()))?;
@@ -173,6 +191,39 @@ mod tests {
             let organizations = requested.organizations.join(" ");
             let actual = bound.is_ok().then_some((organizations.as_str(), requested.lifetime.as_secs()));
             assert_eq!(actual, expected, "{origin:?} {client} {server}");
+        }
+    }
+
+    #[test]
+    fn only_general_signers_copy_uris_and_email_addresses() {
+        const URI: &str = "spiffe://example.com/web";
+        const EMAIL: &str = "ann@example.com";
+        let ca = Arc::new(Ca::generate("test").unwrap());
+        let signer = ClusterSigner { ca, serving_names: Box::new(|| Some(ServingNames::default())) };
+        let with_uri = CertificateProfile { uris: vec![URI.to_owned()], ..CertificateProfile::default() };
+        let with_email = CertificateProfile {
+            common_name: "ann".to_owned(),
+            email_addresses: vec![EMAIL.to_owned()],
+            ..CertificateProfile::default()
+        };
+        for (requested, name) in
+            [(with_uri, GeneralName::URI(URI)), (with_email, GeneralName::RFC822Name(EMAIL))]
+        {
+            let (request, _) = base_net::pki::generate_csr(&requested).unwrap();
+            let sign = |signer_name: &str| {
+                let profile = SignProfile {
+                    signer_name: format!("kubernetes.io/{signer_name}"),
+                    usages: vec!["client auth".to_owned()],
+                    lifetime: None,
+                    origin: None,
+                };
+                signer.sign(&request, &profile)
+            };
+            assert!(sign("kubelet-serving").is_err());
+            assert!(sign("kube-apiserver-client-kubelet").is_err());
+            let chain = base_net::pki::certs_from_pem(&sign("kube-apiserver-client").unwrap()).unwrap();
+            let (_, certificate) = x509_parser::parse_x509_certificate(&chain[0]).unwrap();
+            assert_eq!(certificate.subject_alternative_name().unwrap().unwrap().value.general_names, [name]);
         }
     }
 

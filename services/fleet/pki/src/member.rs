@@ -61,10 +61,10 @@ impl MemberSubject {
             common_name: role.to_owned(),
             organizations: vec![format!("{prefix}{}/{}", self.name, self.zone)],
             dns_names: vec![role.to_owned(), server_name(self.role, self.id)],
-            ip_addresses: Vec::new(),
             server: self.role != FleetRole::Gateway,
             client: true,
             lifetime: CERTIFICATE_LIFETIME,
+            ..CertificateProfile::default()
         }
     }
 

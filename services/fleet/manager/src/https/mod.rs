@@ -249,6 +249,7 @@ fn fleet_profile(config: &ManagerConfig) -> CertificateProfile {
         server: true,
         client: false,
         lifetime: FLEET_CERTIFICATE_LIFETIME,
+        ..CertificateProfile::default()
     };
     if config.listen.ip().is_unspecified() {
         profile.ip_addresses.extend([IpAddr::from([127, 0, 0, 1]), std::net::Ipv6Addr::LOCALHOST.into()]);
