@@ -23,6 +23,7 @@ use crate::codec::encode;
 use crate::codec::negotiate::Accept;
 use crate::control_plane::{ControlPlane, StartError, serving_identity, serving_tls};
 use crate::handlers::non_resource;
+use crate::pipeline::impersonated_action;
 use crate::request::info::RequestInfo;
 use crate::request::query::QueryParams;
 use crate::transport::body::{Request, Response};
@@ -99,7 +100,12 @@ impl ControlPlane {
     /// Returns true if the request has valid credentials for this cluster.
     pub fn authenticates(&self, peer: &PeerCertificates, request: &Request) -> bool {
         let credentials = RequestCredentials { peer_certificates: peer, headers: request.headers() };
-        !credentials.is_empty() && self.authenticator.authenticate(&credentials, &*self.authorizer).is_ok()
+        let action = || {
+            let query = QueryParams::parse(request.uri().query());
+            impersonated_action(self, &RequestInfo::parse(request.method(), request.uri().path(), &query))
+        };
+        !credentials.is_empty()
+            && self.authenticator.authenticate(&credentials, &*self.authorizer, action).is_ok()
     }
 
     fn cluster_info(&self) -> Option<String> {

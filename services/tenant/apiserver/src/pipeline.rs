@@ -186,7 +186,7 @@ async fn process(
     let timeout = if long_running { REQUEST_TIMEOUT } else { request_timeout(&parsed.query)? };
     let (mut user, chain) = match parsed.request.extensions().get() {
         Some(PreauthorizedUser(user)) => (user.clone(), CredentialChain::default()),
-        None => authenticate(&plane, peer, parsed.request.headers(), &parsed.warnings, &span)?,
+        None => authenticate(&plane, peer, parsed.request.headers(), &parsed.info, &parsed.warnings, &span)?,
     };
     meter.set_user(&user.name);
     if parsed.info.resource.as_ref().is_some_and(|target| target.resource == "certificatesigningrequests") {
@@ -216,6 +216,15 @@ async fn process(
 
 fn mount_for(plane: &ControlPlane, info: &RequestInfo) -> Option<Arc<dyn MountedService>> {
     plane.mount.as_ref().filter(|mount| info.resource.is_none() && mount.handles_path(&info.path)).cloned()
+}
+
+/// Returns the action that constrained impersonation must allow. A mounted service has none, because one of its
+/// paths stands for many actions: `/history/` reads any object.
+pub(crate) fn impersonated_action(
+    plane: &ControlPlane,
+    info: &RequestInfo,
+) -> Option<tenant_client::RequestAttributes> {
+    mount_for(plane, info).is_none().then(|| info.authorization_attributes())
 }
 
 /// Puts the origin of the client's credentials into the user's `extra`, from where the registry copies it
@@ -417,11 +426,15 @@ fn authenticate(
     plane: &ControlPlane,
     peer: PeerCertificates,
     headers: &HeaderMap,
+    info: &RequestInfo,
     warnings: &WarningRecorder,
     span: &Span,
 ) -> Result<(UserInfo, CredentialChain), Status> {
     let credentials = RequestCredentials { peer_certificates: &peer, headers };
-    match plane.authenticator.authenticate(&credentials, &*plane.authorizer) {
+    match plane
+        .authenticator
+        .authenticate(&credentials, &*plane.authorizer, || impersonated_action(plane, info))
+    {
         Ok(identity) => {
             // The certificates of loopback calls are short-lived by design and would raise expiry alerts.
             if !peer.is_empty()

@@ -27,6 +27,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::authorizer::require;
 use crate::bootstrap_token;
+use crate::constrained_impersonation::{self, NODE_PREFIX};
 use crate::legacy_token::{self, LegacyTokenUse};
 use crate::origin::{CredentialChain, IssuedCredential, ORIGIN_GROUP_PREFIX};
 use crate::pki::{ClusterPki, PkiEntryError};
@@ -168,7 +169,8 @@ impl Authenticator {
     /// Authenticates a request and applies its impersonation headers.
     ///
     /// A request without credentials authenticates as `system:anonymous`. `authorizer` decides whether the
-    /// user may impersonate.
+    /// user may impersonate. `request` is called only for an impersonating request. It returns what the request
+    /// does, or `None` to rule out constrained impersonation.
     ///
     /// # Errors
     /// `Unauthorized` (401) for an invalid token or revoked credentials. `Impersonation` for forbidden (403)
@@ -177,10 +179,11 @@ impl Authenticator {
         &self,
         credentials: &RequestCredentials<'_>,
         authorizer: &dyn Authorizer,
+        request: impl FnOnce() -> Option<RequestAttributes>,
     ) -> Result<RequestIdentity, AuthenticationError> {
         let mut warning = None;
         let (user, chain) = self.authenticate_sender(credentials, &mut warning)?;
-        match impersonate(credentials.headers, &user, authorizer) {
+        match impersonate(credentials.headers, &user, authorizer, request) {
             Ok(None) => Ok(RequestIdentity { user, impersonator: None, chain, warning }),
             Ok(Some(impersonated)) => {
                 Ok(RequestIdentity { user: impersonated, impersonator: Some(user), chain, warning })
@@ -476,6 +479,7 @@ fn impersonate(
     headers: &HeaderMap,
     user: &UserInfo,
     authorizer: &dyn Authorizer,
+    request: impl FnOnce() -> Option<RequestAttributes>,
 ) -> Result<Option<UserInfo>, Status> {
     let name = first_header(headers, "impersonate-user").filter(|name| !name.is_empty());
     let groups = all_headers(headers, "impersonate-group");
@@ -500,37 +504,16 @@ fn impersonate(
         )));
     };
 
-    let authorize = |group: &str, resource: &str, subresource: &str, namespace: &str, name: &str| {
-        let target = AuthorizationTarget::Resource {
-            group: group.to_owned(),
-            version: "v1".to_owned(),
-            resource: resource.to_owned(),
-            subresource: subresource.to_owned(),
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-        };
-        let access =
-            RequestAttributes { verb: "impersonate".to_owned(), target, ..RequestAttributes::default() };
-        require(authorizer, user, &access)
-    };
-    let account = name.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'));
-    match account {
-        Some((namespace, account)) => authorize("", "serviceaccounts", "", namespace, account)?,
-        None => authorize("", "users", "", "", &name)?,
-    }
-    for group in &groups {
-        authorize("", "groups", "", "", group)?;
-    }
-    for (key, values) in &extra {
-        for value in values {
-            authorize("authentication.k8s.io", "userextras", key, "", value)?;
-        }
-    }
-    if !uid.is_empty() {
-        authorize("authentication.k8s.io", "uids", "", "", &uid)?;
-    }
-
     let mut impersonated = UserInfo { name, uid, groups, extra };
+    if request().is_some_and(|request| {
+        constrained_impersonation::is_allowed(authorizer, user, &impersonated, &request)
+    }) {
+        if impersonated.name.starts_with(NODE_PREFIX) {
+            impersonated.groups.push("system:nodes".to_owned());
+        }
+    } else {
+        require_unconstrained(authorizer, user, &impersonated)?;
+    }
     if impersonated.groups.is_empty()
         && let Some((namespace, account)) =
             impersonated.name.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'))
@@ -547,6 +530,45 @@ fn impersonate(
         impersonated.groups.push(UserInfo::AUTHENTICATED.to_owned());
     }
     Ok(Some(impersonated))
+}
+
+/// Checks that `user` has the verb `impersonate` on each attribute of `desired`.
+fn require_unconstrained(
+    authorizer: &dyn Authorizer,
+    user: &UserInfo,
+    desired: &UserInfo,
+) -> Result<(), Status> {
+    let UserInfo { name, uid, groups, extra } = desired;
+    let authorize = |group: &str, resource: &str, subresource: &str, namespace: &str, name: &str| {
+        let target = AuthorizationTarget::Resource {
+            group: group.to_owned(),
+            version: "v1".to_owned(),
+            resource: resource.to_owned(),
+            subresource: subresource.to_owned(),
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        };
+        let access =
+            RequestAttributes { verb: "impersonate".to_owned(), target, ..RequestAttributes::default() };
+        require(authorizer, user, &access)
+    };
+    let account = name.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'));
+    match account {
+        Some((namespace, account)) => authorize("", "serviceaccounts", "", namespace, account)?,
+        None => authorize("", "users", "", "", name)?,
+    }
+    for group in groups {
+        authorize("", "groups", "", "", group)?;
+    }
+    for (key, values) in extra {
+        for value in values {
+            authorize("authentication.k8s.io", "userextras", key, "", value)?;
+        }
+    }
+    if !uid.is_empty() {
+        authorize("authentication.k8s.io", "uids", "", "", uid)?;
+    }
+    Ok(())
 }
 
 fn first_header(headers: &HeaderMap, name: &str) -> Option<String> {

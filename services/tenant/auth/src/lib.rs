@@ -19,6 +19,7 @@
 mod authenticate;
 mod authorizer;
 mod bootstrap_token;
+mod constrained_impersonation;
 mod legacy_token;
 mod node;
 mod origin;

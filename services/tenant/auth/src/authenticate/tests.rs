@@ -83,7 +83,7 @@ impl TestCluster {
         let chain = cert_pem.map(|pem| certs_from_pem(pem).unwrap()).unwrap_or_default();
         let headers = headers(pairs);
         let credentials = RequestCredentials { peer_certificates: &chain, headers: &headers };
-        self.authenticator.authenticate(&credentials, &AllowList(&[])).map(|identity| identity.user)
+        self.authenticator.authenticate(&credentials, &AllowList(&[]), || None).map(|identity| identity.user)
     }
     fn bearer(&self, token: &str) -> Result<UserInfo, AuthenticationError> {
         self.authenticate(None, &[("Authorization", &format!("Bearer {token}"))])
@@ -164,7 +164,7 @@ fn legacy_token_gets_a_warning_if_its_account_lists_the_secret() {
         );
         let headers = headers(&[("Authorization", &format!("Bearer {token}"))]);
         let credentials = RequestCredentials { peer_certificates: &[], headers: &headers };
-        let identity = cluster.authenticator.authenticate(&credentials, &AllowList(&[])).unwrap();
+        let identity = cluster.authenticator.authenticate(&credentials, &AllowList(&[]), || None).unwrap();
         assert_eq!(identity.warning.is_some(), expected, "{secret}");
     }
 }
@@ -345,7 +345,7 @@ fn derived_credentials_end_with_their_origin() {
             RequestCredentials { peer_certificates: &peer, headers: &no_headers },
             RequestCredentials { peer_certificates: &[], headers: &join_token },
         ]
-        .map(|credentials| cluster.authenticator.authenticate(&credentials, &AllowList(&[])).ok())
+        .map(|credentials| cluster.authenticator.authenticate(&credentials, &AllowList(&[]), || None).ok())
     };
     let [by_certificate, by_token] = authenticate().map(Option::unwrap);
     assert_eq!(by_certificate.user.groups, ["ops", "system:authenticated"]);
@@ -582,7 +582,7 @@ fn each_impersonated_attribute_is_authorized() {
     let send = |allowed: &'static [&'static str], pairs: &[(&str, &str)]| {
         let headers = headers(pairs);
         let credentials = RequestCredentials { peer_certificates: &chain, headers: &headers };
-        cluster.authenticator.authenticate(&credentials, &AllowList(allowed))
+        cluster.authenticator.authenticate(&credentials, &AllowList(allowed), || None)
     };
     let bob = ("Impersonate-User", "bob");
     let identity = send(&["impersonate users/ /bob"], &[bob]).unwrap();
@@ -630,6 +630,61 @@ fn each_impersonated_attribute_is_authorized() {
         error.message,
         "users \"bob\" is forbidden: User \"ann\" cannot impersonate resource \"users\" in API group \"\" at the cluster scope"
     );
+}
+
+#[test]
+fn constrained_impersonation_needs_the_identity_and_the_action() {
+    const BOB: &[&str] = &[
+        "impersonate-on:user-info:list pods/ blue/",
+        "impersonate:user-info users/ /bob",
+        "impersonate:user-info groups/ /ops",
+        "impersonate:user-info groups/ /system:masters",
+    ];
+    const ACCOUNT: &[&str] = &[
+        "impersonate-on:serviceaccount:list pods/ blue/",
+        "impersonate:serviceaccount serviceaccounts/ red/ci",
+    ];
+    const OWN_NODE: &[&str] =
+        &["impersonate-on:associated-node:list pods/ blue/", "impersonate:associated-node nodes/ /*"];
+    const N2: &[&str] =
+        &["impersonate-on:arbitrary-node:list pods/ blue/", "impersonate:arbitrary-node nodes/ /n2"];
+    const MIXED: &[&str] =
+        &["impersonate-on:user-info:list pods/ blue/", "impersonate:arbitrary-node nodes/ /n2"];
+    let mut sender = UserInfo::service_account("blue", "web");
+    sender.extra.insert("authentication.kubernetes.io/node-name".to_owned(), vec!["n1".to_owned()]);
+    // The last column is one of the resulting groups, or `None` for a refusal.
+    for (allowed, verb, name, group, expected) in [
+        (BOB, "list", "bob", None, Some("system:authenticated")),
+        (BOB, "list", "bob", Some("ops"), Some("ops")),
+        (BOB, "list", "bob", Some("dev"), None),
+        (BOB, "list", "bob", Some("system:masters"), None),
+        (BOB, "watch", "bob", None, None),
+        (BOB, "list", "eve", None, None),
+        (ACCOUNT, "list", "system:serviceaccount:red:ci", None, Some("system:serviceaccounts:red")),
+        (ACCOUNT, "list", "system:serviceaccount:red:ci", Some("ops"), None),
+        (OWN_NODE, "list", "system:node:n1", None, Some("system:nodes")),
+        (OWN_NODE, "list", "system:node:n1", Some("ops"), None),
+        (OWN_NODE, "list", "system:node:n2", None, None),
+        (N2, "list", "system:node:n2", None, Some("system:nodes")),
+        (MIXED, "list", "system:node:n2", None, None),
+    ] {
+        let mut pairs = vec![("Impersonate-User", name)];
+        pairs.extend(group.map(|group| ("Impersonate-Group", group)));
+        let target = AuthorizationTarget::Resource {
+            group: String::new(),
+            version: "v1".to_owned(),
+            resource: "pods".to_owned(),
+            subresource: String::new(),
+            namespace: "blue".to_owned(),
+            name: String::new(),
+        };
+        let request = RequestAttributes { verb: verb.to_owned(), target, ..RequestAttributes::default() };
+        let actual = impersonate(&headers(&pairs), &sender, &AllowList(allowed), || Some(request));
+        match expected {
+            Some(expected) => assert!(actual.unwrap().unwrap().is_in_group(expected), "{verb} {pairs:?}"),
+            None => assert_eq!(actual.unwrap_err().code, 403, "{verb} {pairs:?}"),
+        }
+    }
 }
 
 #[test]
