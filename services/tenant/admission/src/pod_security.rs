@@ -3,7 +3,8 @@
 //! `enforce` rejects pods. `warn` returns warnings for pods and for workloads with pod templates. The three
 //! levels and the violation messages are upstream's
 //! (<https://kubernetes.io/docs/concepts/security/pod-security-standards/>). The latest version of the
-//! standards always applies, even if the labels pin another.
+//! standards always applies, even if the labels pin another. The exception is the relaxation for user
+//! namespaces, which an older version does not get.
 //!
 //! Upstream: `k8s.io/pod-security-admission`.
 
@@ -75,7 +76,7 @@ impl AdmissionPlugin for PodSecurity {
                 && attributes.subresource.is_empty()
                 && old.is_some_and(|old| old.spec() == new.spec());
             if let Some((level, level_label)) = level("enforce").filter(|_| !unchanged) {
-                let violations = violations(spec, annotations, level);
+                let violations = violations(spec, annotations, level, trusts_user_namespaces(&level_label));
                 if !violations.is_empty() {
                     return Err(attributes.forbidden(format!(
                         "violates PodSecurity {level_label:?}: {}",
@@ -86,7 +87,7 @@ impl AdmissionPlugin for PodSecurity {
         }
         // Without a `warn` label, workloads get warnings about the pods that `enforce` will reject.
         if let Some((level, level_label)) = level("warn").or_else(|| level("enforce").filter(|_| !is_pod)) {
-            let violations = violations(spec, annotations, level);
+            let violations = violations(spec, annotations, level, trusts_user_namespaces(&level_label));
             if !violations.is_empty() {
                 attributes
                     .warnings
@@ -141,8 +142,23 @@ struct PodSpecView<'a> {
     linux: bool,
 }
 
+/// Returns false if `level_label`, such as `baseline:v1.34`, pins a version from before the standards were relaxed
+/// for pods in a user namespace.
+fn trusts_user_namespaces(level_label: &str) -> bool {
+    level_label
+        .rsplit_once(":v1.")
+        .is_none_or(|(_, minor)| minor.parse::<u32>().is_ok_and(|minor| minor >= 35))
+}
+
 /// Returns the violations of `level` in a pod's `spec` and annotations, each as `reason (detail)`.
-fn violations(spec: &Value, annotations: Option<&Value>, level: SecurityLevel) -> Vec<String> {
+fn violations(
+    spec: &Value,
+    annotations: Option<&Value>,
+    level: SecurityLevel,
+    trusts_user_namespaces: bool,
+) -> Vec<String> {
+    // Root in a user namespace has no privileges on the node.
+    let is_relaxed = trusts_user_namespaces && bool_at(spec, "/hostUsers") == Some(false);
     let list = |name: &str| spec.get(name).and_then(Value::as_array).into_iter().flatten();
     let containers =
         list("initContainers").chain(list("containers")).chain(list("ephemeralContainers")).collect();
@@ -176,6 +192,7 @@ fn violations(spec: &Value, annotations: Option<&Value>, level: SecurityLevel) -
             pod.describe_containers_where(|container| {
                 string_at(container, "/securityContext/procMount").is_some_and(|mount| mount != "Default")
             })
+            .filter(|_| !is_relaxed || level == SecurityLevel::Restricted)
             .map(|subjects| format!("{subjects} must not set securityContext.procMount to \"Unmasked\"")),
         );
         report("seLinuxOptions", pod.selinux());
@@ -215,8 +232,10 @@ fn violations(spec: &Value, annotations: Option<&Value>, level: SecurityLevel) -
             report("unrestricted capabilities", pod.undropped_capabilities());
         }
         report("restricted volume types", pod.restricted_volumes());
-        report("runAsNonRoot != true", pod.run_as_non_root());
-        report("runAsUser=0", pod.run_as_user_zero());
+        if !is_relaxed {
+            report("runAsNonRoot != true", pod.run_as_non_root());
+            report("runAsUser=0", pod.run_as_user_zero());
+        }
         if pod.linux {
             report("seccompProfile", pod.seccomp_missing());
         }
@@ -606,7 +625,29 @@ mod tests {
                 ],
             ),
         ] {
-            assert_eq!(violations(spec, None, level), expected);
+            assert_eq!(violations(spec, None, level, true), expected);
+        }
+    }
+
+    #[test]
+    fn user_namespace_allows_root_and_at_baseline_an_unmasked_proc() {
+        let root = with_field(restricted_pod(), "securityContext.runAsUser", &json!(0));
+        let root = with_field(root, "securityContext.runAsNonRoot", &json!(false));
+        let container = with_field(restricted_container(), "securityContext.procMount", &json!("Unmasked"));
+        let unmasked = with_field(restricted_pod(), "containers", &json!([container]));
+        for (spec, host_users, label, expected) in [
+            (&root, false, "restricted:latest", 0),
+            (&root, false, "restricted:v1.35", 0),
+            (&root, false, "restricted:v1.34", 2),
+            (&root, true, "restricted:latest", 2),
+            (&unmasked, false, "baseline:latest", 0),
+            (&unmasked, true, "baseline:latest", 1),
+            (&unmasked, false, "restricted:latest", 1),
+        ] {
+            let spec = with_field(spec.clone(), "hostUsers", &json!(host_users));
+            let level = SecurityLevel::parse(label.split(':').next().unwrap()).unwrap();
+            let actual = violations(&spec, None, level, trusts_user_namespaces(label));
+            assert_eq!(actual.len(), expected, "{label} {spec}: {actual:?}");
         }
     }
 
@@ -629,7 +670,7 @@ mod tests {
     #[track_caller]
     fn check(spec: &Value, level: SecurityLevel, reason: &str) {
         for checked in [SecurityLevel::Privileged, SecurityLevel::Baseline, SecurityLevel::Restricted] {
-            let actual = violations(spec, None, checked);
+            let actual = violations(spec, None, checked, true);
             let reasons: Vec<&str> = actual.iter().filter_map(|message| message.split(" (").next()).collect();
             match checked.cmp(&level) {
                 std::cmp::Ordering::Less => assert!(reasons.is_empty(), "{spec}: {reasons:?}"),
@@ -721,7 +762,7 @@ mod tests {
             (json!({}), app_armor("localhost/strict"), ""),
         ] {
             let spec = json!({"securityContext": context, "containers": [{"name": "c"}]});
-            let actual = violations(&spec, Some(&annotations), SecurityLevel::Baseline).join(", ");
+            let actual = violations(&spec, Some(&annotations), SecurityLevel::Baseline, true).join(", ");
             assert_eq!(actual.split(" (").next(), Some(expected), "{context} {annotations}");
         }
     }
