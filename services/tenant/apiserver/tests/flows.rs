@@ -122,6 +122,28 @@ async fn watch_delivers_all_events_and_times_out() {
     assert_eq!(end["object"]["metadata"]["annotations"]["k8s.io/initial-events-end"], "true");
 }
 
+#[tokio::test]
+async fn table_watch_marks_the_end_of_initial_events_in_a_row() {
+    let cluster = cluster().await;
+    let path = format!(
+        "{CONFIGMAPS}?watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=1&labelSelector=none"
+    );
+    let response =
+        cluster.send_streaming(Some(&cluster.admin()), "GET", &path, &[("accept", TABLE)], "").await;
+    let body = response.into_body().collect().await.unwrap().to_bytes();
+    let end: Value = serde_json::from_slice(body.split(|byte| *byte == b'\n').next().unwrap()).unwrap();
+    for (pointer, expected) in [
+        ("/type", Some(json!("BOOKMARK"))),
+        ("/object/metadata/annotations", None),
+        ("/object/columnDefinitions/0/name", Some(json!("Name"))),
+        ("/object/rows/0/cells/0", Some(json!(""))),
+        ("/object/rows/0/object/metadata/annotations", Some(json!({"k8s.io/initial-events-end": "true"}))),
+        ("/object/rows/1", None),
+    ] {
+        assert_eq!(end.pointer(pointer), expected.as_ref(), "{pointer}");
+    }
+}
+
 /// A client retries after this error. It would mistake a response without events for an empty collection.
 #[tokio::test]
 async fn future_revision_is_reported_as_a_watch_error_event() {

@@ -10,7 +10,7 @@ use api_machinery::{Document, Gvk, Quantity, Status};
 use base64::engine::general_purpose::STANDARD;
 use base64::{DecodeError, Engine};
 use jiff::Timestamp;
-use serde_json::{Map, Value};
+use serde_json::{Map, Number, Value};
 
 /// The prefix of core types, in which maps of quantities are resource lists.
 const CORE: &str = "io.k8s.api.core.v1.";
@@ -97,6 +97,13 @@ fn normalize_value(field: &FieldInfo, value: &mut Value, items_left: &mut usize)
         (FieldKind::Quantity, Value::Null) => *value = Value::from("0"),
         (FieldKind::Quantity, raw) => {
             *value = Quantity::from_json(raw).map_err(|cause| cause.to_string())?.to_string().into();
+        }
+        // Go keeps only the digits of a large integer that a `float64` needs.
+        (FieldKind::Double, Value::Number(number)) if !number.is_f64() => {
+            if let Some(rounded) = number.as_f64().and_then(|float| float.to_string().parse::<Number>().ok())
+            {
+                *number = rounded;
+            }
         }
         (FieldKind::Bytes, Value::String(text)) => {
             if let Err(cause) = STANDARD.decode(text.as_str()) {
