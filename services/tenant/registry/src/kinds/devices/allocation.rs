@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use api_machinery::{Document, FieldPath};
 use serde_json::Value;
-use tenant_client::{AuthorizationTarget, RequestAttributes};
+use tenant_client::{AuthorizationTarget, RequestAttributes, UserInfo};
 
 use super::{MAX_CONFIGS, MAX_REQUESTS, validate_admin_namespace};
 use super::{
@@ -204,6 +204,8 @@ pub(super) fn validate_binding_conditions(device: &FieldCursor<'_>, errors: &mut
 
 /// Checks the permissions for a status update. Changing the allocation needs `resourceclaims/binding`, and
 /// changing a device's status needs `resourceclaims/driver`.
+///
+/// Upstream: `pkg/registry/resource/utils.go`.
 pub(super) fn authorize(write_ctx: &WriteContext<'_>, new: &Document, old: &Document) -> ErrorList {
     let mut errors = ErrorList::new();
     let (status, old_status) = (FieldCursor::top(new, "status"), FieldCursor::top(old, "status"));
@@ -218,46 +220,7 @@ pub(super) fn authorize(write_ctx: &WriteContext<'_>, new: &Document, old: &Docu
     if let Some(field) = admin_access_field(&status).filter(|_| admin_access_field(&old_status).is_none()) {
         errors.extend(validate_admin_namespace(write_ctx, new, &field));
     }
-    let has_changed = |part: &str| status.get(part).value != old_status.get(part).value;
-    if (has_changed("allocation") || has_changed("reservedFor"))
-        && !is_allowed(write_ctx, &[""], "binding", "", "")
-    {
-        let detail = "changing status.allocation or status.reservedFor requires resource=\"resourceclaims/binding\", verb=\"update\" permission";
-        errors.push(status.get("allocation").forbidden(detail));
-    }
-    if !status.get("allocation").is_set() {
-        return errors;
-    }
-    // A driver on the claim's own node may use the narrower `associated-node-` verbs.
-    let prefixes: &[&str] = if is_on_associated_node(write_ctx, &status) {
-        &["associated-node-", "arbitrary-node-"]
-    } else {
-        &["arbitrary-node-"]
-    };
-    // A valid claim cannot have more drivers than this.
-    for driver in changed_drivers(&status, &old_status).into_iter().take(2 * MAX_REQUESTS) {
-        if !is_allowed(write_ctx, prefixes, "driver", new.namespace(), driver) {
-            let verbs: Vec<String> = prefixes.iter().map(|prefix| format!("{prefix}update")).collect();
-            let detail = format!(
-                "changing status.devices requires resource=\"resourceclaims/driver\", verb=\"[{}]\" permission for {driver:?}",
-                verbs.join(" ")
-            );
-            errors.push(status.get("devices").forbidden(detail));
-        }
-    }
-    errors
-}
-
-/// Returns true if the user may update or patch. The two verbs are equally powerful.
-fn is_allowed(
-    write_ctx: &WriteContext<'_>,
-    prefixes: &[&str],
-    subresource: &str,
-    namespace: &str,
-    name: &str,
-) -> bool {
-    let verbs = prefixes.iter().flat_map(|prefix| ["update", "patch"].map(|verb| format!("{prefix}{verb}")));
-    verbs.into_iter().any(|verb| {
+    let is_allowed = |verb: &str, subresource: &str, namespace: &str, name: &str| {
         let target = AuthorizationTarget::Resource {
             group: write_ctx.requested.group.to_string(),
             version: write_ctx.requested.version.to_string(),
@@ -266,9 +229,58 @@ fn is_allowed(
             namespace: namespace.to_owned(),
             name: name.to_owned(),
         };
-        let access = RequestAttributes { verb, target, ..RequestAttributes::default() };
+        let access = RequestAttributes { verb: verb.to_owned(), target, ..RequestAttributes::default() };
         write_ctx.lookup.authorizer().authorize(write_ctx.user, &access).is_allowed()
-    })
+    };
+    errors.extend(check_permissions(write_ctx.user, write_ctx.verb, new, old, is_allowed));
+    errors
+}
+
+/// Returns an error for each missing permission. `is_allowed` takes a verb, a subresource of
+/// `resourceclaims`, a namespace and a name.
+fn check_permissions(
+    user: &UserInfo,
+    verb: &str,
+    new: &Document,
+    old: &Document,
+    is_allowed: impl Fn(&str, &str, &str, &str) -> bool,
+) -> ErrorList {
+    let mut errors = ErrorList::new();
+    let (status, old_status) = (FieldCursor::top(new, "status"), FieldCursor::top(old, "status"));
+    let denial = |verb: &str, subresource: &str| {
+        format!(
+            "is forbidden: User {:?} cannot {verb} resource \"resourceclaims/{subresource}\" in API group \"resource.k8s.io\"",
+            user.name
+        )
+    };
+    let has_changed = |part: &str| status.get(part).value != old_status.get(part).value;
+    if (has_changed("allocation") || has_changed("reservedFor")) && !is_allowed(verb, "binding", "", "") {
+        let detail = format!(
+            "changing status.allocation or status.reservedFor requires resource=\"resourceclaims/binding\", verb=\"{verb}\" permission: resourceclaims.resource.k8s.io {} at the cluster scope",
+            denial(verb, "binding")
+        );
+        errors.push(status.get("allocation").forbidden(detail));
+    }
+    if !status.get("allocation").is_set() {
+        return errors;
+    }
+    let mut verbs = vec![format!("arbitrary-node:{verb}")];
+    if is_on_associated_node(user, &status) {
+        verbs.insert(0, format!("associated-node:{verb}"));
+    }
+    let namespace = new.namespace();
+    // A valid claim cannot have more drivers than this.
+    for driver in changed_drivers(&status, &old_status).into_iter().take(2 * MAX_REQUESTS) {
+        if !verbs.iter().any(|verb| is_allowed(verb, "driver", namespace, driver)) {
+            let detail = format!(
+                "changing status.devices requires resource=\"resourceclaims/driver\", verb=\"[{}]\" permission: resourceclaims.resource.k8s.io {driver:?} {} in the namespace {namespace:?}",
+                verbs.join(" "),
+                denial(&verbs[0], "driver")
+            );
+            errors.push(status.get("devices").forbidden(detail));
+        }
+    }
+    errors
 }
 
 /// Returns the drivers whose device status has changed.
@@ -286,7 +298,7 @@ fn changed_drivers<'a>(status: &FieldCursor<'a>, old_status: &FieldCursor<'a>) -
 
 /// Returns true if the user is a service account whose token is bound to the one node that has the claim's
 /// devices.
-fn is_on_associated_node(write_ctx: &WriteContext<'_>, status: &FieldCursor<'_>) -> bool {
+fn is_on_associated_node(user: &UserInfo, status: &FieldCursor<'_>) -> bool {
     let terms = status.get("allocation").get("nodeSelector").get("nodeSelectorTerms");
     let Some(term) = terms.items().next().filter(|_| terms.len() == 1) else { return false };
     let fields = term.get("matchFields");
@@ -297,9 +309,49 @@ fn is_on_associated_node(write_ctx: &WriteContext<'_>, status: &FieldCursor<'_>)
         && field.get("operator").text() == "In"
         && values.len() == 1;
     let node = values.items().next().map(|value| value.text()).unwrap_or_default();
-    let bound = write_ctx.user.extra.get(NODE_NAME_EXTRA_KEY).map(Vec::as_slice).unwrap_or_default();
+    let bound = user.extra.get(NODE_NAME_EXTRA_KEY).map(Vec::as_slice).unwrap_or_default();
     is_one_node
         && !node.is_empty()
-        && write_ctx.user.name.starts_with("system:serviceaccount:")
+        && user.name.starts_with("system:serviceaccount:")
         && matches!(bound, [only] if only == node)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn status_changes_need_upstream_verbs() {
+        let on_node = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["n1"]}]});
+        let allocation = json!({"nodeSelector": {"nodeSelectorTerms": [on_node]}});
+        let claim = |status: Value| {
+            Document::from_value(json!({"metadata": {"namespace": "d"}, "status": status})).unwrap()
+        };
+        let old = claim(json!({"allocation": allocation}));
+        let reported = claim(json!({"allocation": allocation, "devices": [{"driver": "x.io"}]}));
+        let reserved = claim(json!({"allocation": allocation, "reservedFor": [{"uid": "p"}]}));
+        for (new, verb, node, granted, expected) in [
+            (&reported, "update", "n1", "associated-node:update driver d/x.io", true),
+            (&reported, "patch", "n1", "associated-node:patch driver d/x.io", true),
+            (&reported, "update", "n1", "arbitrary-node:update driver d/x.io", true),
+            (&reported, "update", "n2", "arbitrary-node:update driver d/x.io", true),
+            (&reported, "update", "n2", "associated-node:update driver d/x.io", false),
+            (&reported, "patch", "n1", "associated-node:update driver d/x.io", false),
+            (&reported, "update", "n1", "associated-node:update driver d/y.io", false),
+            (&reported, "update", "n1", "update driver d/x.io", false),
+            (&reserved, "patch", "n1", "patch binding /", true),
+            (&reserved, "patch", "n1", "update binding /", false),
+            (&old, "update", "n1", "", true),
+        ] {
+            let mut user = UserInfo { name: "system:serviceaccount:d:x".to_owned(), ..UserInfo::default() };
+            user.extra.insert(NODE_NAME_EXTRA_KEY.to_owned(), vec![node.to_owned()]);
+            let is_allowed = |verb: &str, subresource: &str, namespace: &str, name: &str| {
+                format!("{verb} {subresource} {namespace}/{name}") == granted
+            };
+            let errors = check_permissions(&user, verb, new, &old, is_allowed);
+            assert_eq!(errors.is_empty(), expected, "{verb} from {node} with {granted}");
+        }
+    }
 }
