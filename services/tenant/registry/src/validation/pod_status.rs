@@ -68,11 +68,6 @@ pub(crate) fn validate(new: &Document, old: &Document) -> ErrorList {
         &FieldCursor::top(new, "spec").get("resourceClaims"),
         &mut errors,
     );
-    validate_extended_claim(
-        &status.get("extendedResourceClaimStatus"),
-        &FieldCursor::top(new, "spec"),
-        &mut errors,
-    );
     validate_ip_list(&status.get("podIPs"), &old_status.get("podIPs"), &mut errors);
     let hosts = status.get("hostIPs");
     if let Some(first) = hosts.items().next().map(|first| first.get("ip"))
@@ -285,42 +280,6 @@ fn validate_claim_statuses(statuses: &FieldCursor<'_>, claims: &FieldCursor<'_>,
         if claim_name.is_set() {
             claim_name.report_invalid(errors, names::dns_subdomain(claim_name.text()));
         }
-    }
-}
-
-/// Validates the record of the ResourceClaim that a scheduler created for the pod's extended resources.
-fn validate_extended_claim(claim: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
-    if !claim.is_set() {
-        return;
-    }
-    let mut containers = spec.get("initContainers").by_name();
-    containers.extend(spec.get("containers").by_name());
-    let (mappings, mut seen) = (claim.get("requestMappings"), HashSet::new());
-    if mappings.is_empty() {
-        errors.push(mappings.required("at least one request mapping is required"));
-    }
-    for mapping in mappings.items() {
-        let [container, resource, request] =
-            ["containerName", "resourceName", "requestName"].map(|name| mapping.get(name));
-        match containers.get(container.text()) {
-            None => errors.push(container.invalid(
-                "must match the name of an entry in spec.initContainers.name or spec.containers.name",
-            )),
-            Some(found) if !found.get("resources").get("requests").get(resource.text()).is_set() => {
-                errors.push(resource.invalid("must match the extended resource name of an entry in spec.initContainers.resources.requests or spec.containers.resources.requests"));
-            }
-            Some(_) => {}
-        }
-        let field = claim.field.child("requestName");
-        let reasons = names::dns_label(request.text()).into_iter();
-        errors.extend(reasons.map(|detail| field.invalid(request.text(), detail)));
-        if !seen.insert([container.text(), resource.text(), request.text()]) {
-            errors.extend([container.duplicate(), resource.duplicate(), request.duplicate()]);
-        }
-    }
-    let name = claim.get("resourceClaimName");
-    if name.require(errors) {
-        name.report_invalid(errors, names::dns_subdomain(name.text()));
     }
 }
 
