@@ -34,5 +34,8 @@ mod tolerations;
 
 pub use pod::{ContainerRole, ContainerView, PodView, RequirementsView, ResourceListView, is_sidecar};
 pub use qos::QosClass;
-pub use resources::{ResourceAmounts, ResourceSum, is_pod_level_resource, parse_amounts};
+pub use resources::{
+    DEVICE_CLASS_RESOURCE_PREFIX, EXTENDED_RESOURCE_CLAIM_ANNOTATION, ResourceAmounts, ResourceSum,
+    is_extended_resource, is_pod_level_resource, parse_amounts,
+};
 pub use tolerations::{TaintView, TolerationView, tolerates};

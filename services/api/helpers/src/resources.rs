@@ -58,6 +58,17 @@ pub fn is_pod_level_resource(name: &str) -> bool {
     matches!(name, "cpu" | "memory") || name.starts_with("hugepages-")
 }
 
+/// Every DeviceClass can be requested as the extended resource with this prefix and its name (KEP-5004).
+pub const DEVICE_CLASS_RESOURCE_PREFIX: &str = "deviceclass.resource.kubernetes.io/";
+
+/// Has the value `true` on a ResourceClaim that a scheduler created for a pod's extended resources.
+pub const EXTENDED_RESOURCE_CLAIM_ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
+
+/// Returns true if a valid resource name is outside the domain `kubernetes.io`, or names a DeviceClass.
+pub fn is_extended_resource(name: &str) -> bool {
+    (name.contains('/') && !name.contains("kubernetes.io/")) || name.starts_with(DEVICE_CLASS_RESOURCE_PREFIX)
+}
+
 fn apply_pod_level(total: &mut impl ResourceSum, pod_level: &ResourceAmounts) {
     for (name, amount) in pod_level.iter().filter(|(name, _)| is_pod_level_resource(name)) {
         total.set(name, *amount);
@@ -87,8 +98,13 @@ impl<C: ContainerView> PodView<'_, C> {
     /// A container without a limit adds nothing, so the result is not always a bound on the pod's usage.
     pub fn limits(&self) -> ResourceAmounts {
         let pod_level = parse_amounts(self.pod_level.as_ref().and_then(|resources| resources.limits));
-        let mut total = self.container_limits();
-        apply_pod_level(&mut total, &pod_level);
+        self.total_limits(self.container_limits(), &pod_level)
+    }
+
+    /// Like [`PodView::limits`], for a caller that computes the containers' and the pod-level limits itself.
+    pub fn total_limits(&self, containers: ResourceAmounts, pod_level: &ResourceAmounts) -> ResourceAmounts {
+        let mut total = containers;
+        apply_pod_level(&mut total, pod_level);
         for (name, overhead) in self.overhead.into_iter().flat_map(ResourceListView::amounts) {
             if let Some(limit) = total.get_mut(name).filter(|limit| !limit.is_zero()) {
                 *limit = limit.plus(overhead);

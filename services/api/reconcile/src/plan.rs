@@ -102,6 +102,8 @@ pub enum ReconcileAction {
     CountQuotaUsage {
         gvr: Gvr,
         quota: Document,
+        /// The current time in Unix seconds. Pods stop counting some time after their deletion.
+        now_s: i64,
     },
     /// Signs a CertificateSigningRequest. `object` is its last observed state.
     Sign {

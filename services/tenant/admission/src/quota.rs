@@ -4,14 +4,18 @@
 //! last slot. The second request is admitted again and sees the first one's usage. Usage decreases only
 //! through the quota controller, which recounts it.
 //!
-//! Upstream: `apiserver/pkg/admission/plugin/resourcequota`.
+//! Upstream: `apiserver/pkg/admission/plugin/resourcequota` and `pkg/quota/v1/evaluator/core`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use api_helpers::{PodView, QosClass, is_pod_level_resource};
+use api_helpers::{
+    ContainerRole, DEVICE_CLASS_RESOURCE_PREFIX, EXTENDED_RESOURCE_CLAIM_ANNOTATION, PodView, QosClass,
+    ResourceSum, is_extended_resource, is_pod_level_resource, parse_amounts,
+};
 use api_machinery::{Document, Gvr, Object, Quantity, Status};
 use async_trait::async_trait;
+use jiff::Timestamp;
 use serde_json::{Map, Value};
 
 use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
@@ -22,6 +26,9 @@ use crate::storage::class_of;
 pub(crate) struct ResourceQuota;
 
 const QUOTAS: Gvr = Gvr::core("resourcequotas");
+const PODS: Gvr = Gvr::core("pods");
+const DEVICE_CLASSES: Gvr = Gvr::new("resource.k8s.io", "v1", "deviceclasses");
+const DEVICE_CLAIMS: &str = "resourceclaims.resource.k8s.io";
 /// The charge for a request for all matching devices: the most that one claim can be allocated.
 const MAX_DEVICES_PER_CLAIM: i64 = 32;
 
@@ -35,6 +42,7 @@ impl AdmissionPlugin for ResourceQuota {
     ) -> Result<Vec<SideWrite>, Status> {
         let Some(new) = object else { return Ok(Vec::new()) };
         let counted = attributes.subresource.is_empty() || attributes.subresource == "resize";
+        let counted = counted && !is_ignored_by_quota(attributes.gvr);
         if attributes.namespace.is_empty() || !counted || attributes.options.exempt {
             return Ok(Vec::new());
         }
@@ -43,19 +51,21 @@ impl AdmissionPlugin for ResourceQuota {
             return Ok(Vec::new());
         }
         let group_resource = attributes.gvr.group_resource();
-        let usage = object_usage(attributes.gvr, new);
+        let mut evaluator = QuotaEvaluator::new(attributes.lookup.now());
+        if group_resource == DEVICE_CLAIMS {
+            look_up_devices(&mut evaluator, attributes, new);
+        }
+        let usage = evaluator.object_usage(attributes.gvr, new);
         let mut increase = usage.clone();
         if attributes.operation == AdmissionOperation::Update
             && let Some(old) = old
         {
-            let before = object_usage(attributes.gvr, old);
+            let before = evaluator.object_usage(attributes.gvr, old);
             for (name, amount) in &mut increase {
                 if let Some(before) = before.get(name) {
                     *amount = amount.minus(*before);
                 }
             }
-            // Admission charges only increases. The quota controller handles decreases.
-            increase.retain(|_, amount| *amount > Quantity::ZERO);
         }
         let mut writes = Vec::new();
         for quota in quotas {
@@ -66,7 +76,11 @@ impl AdmissionPlugin for ResourceQuota {
             // An update can move an object into the quota's scope. Nothing has been charged for it there yet.
             let was_counted = old.is_some_and(|old| in_scope(&spec, old, &group_resource));
             let amounts = if was_counted { &increase } else { &usage };
-            if let Some(write) = charge(attributes, &quota, new, amounts, &group_resource)? {
+            let hard = crate::resources::amounts(spec.get("hard"));
+            if group_resource == "pods" && (!was_counted || attributes.subresource == "resize") {
+                check_required_resources(attributes, &quota.header.name, &hard, new)?;
+            }
+            if let Some(write) = charge(attributes, &quota, &hard, amounts)? {
                 writes.push(write);
             }
         }
@@ -74,32 +88,53 @@ impl AdmissionPlugin for ResourceQuota {
     }
 }
 
+/// Returns true for the resources that no quota limits. Events must be written especially when a namespace
+/// is at its limits, and the others are not stored.
+pub fn is_ignored_by_quota(gvr: &Gvr) -> bool {
+    matches!(
+        (&*gvr.group, &*gvr.resource),
+        ("" | "events.k8s.io", "events") | ("", "bindings") | ("authorization.k8s.io", _)
+    )
+}
+
+/// Adds the objects that the usage of a ResourceClaim depends on.
+fn look_up_devices(evaluator: &mut QuotaEvaluator, attributes: &AdmissionAttributes<'_>, claim: &Document) {
+    let (lookup, namespace) = (attributes.lookup, Some(attributes.namespace));
+    let classes = devices_by_class(claim).into_keys();
+    evaluator.add_device_classes(&Vec::from_iter(
+        classes.filter_map(|class| lookup.get(&DEVICE_CLASSES, None, class)),
+    ));
+    let owner = claim.owners().into_iter().find(|owner| owner.controller == Some(true));
+    if let Some(pod) = owner
+        .filter(|_| claim.annotation(EXTENDED_RESOURCE_CLAIM_ANNOTATION).is_some())
+        .and_then(|owner| lookup.get(&PODS, namespace, &owner.name))
+    {
+        evaluator.add_pods(&[pod], &lookup.list(attributes.gvr, namespace));
+    }
+}
+
+/// Checks that `increase` fits into the quota's `hard` limits, and returns the write of the new usage.
 fn charge(
     attributes: &AdmissionAttributes<'_>,
     quota: &Arc<Object>,
-    new: &Document,
+    hard: &ResourceList,
     increase: &ResourceList,
-    group_resource: &str,
 ) -> Result<Option<SideWrite>, Status> {
     let amounts = |path: &str| crate::resources::amounts(quota.field(path).as_ref());
-    let hard = amounts("spec.hard");
     let name = &quota.header.name;
-    if group_resource == "pods"
-        && (attributes.operation == AdmissionOperation::Create || attributes.subresource == "resize")
-    {
-        check_required_resources(attributes, name, &hard, new)?;
-    }
+    // Admission charges only increases. The quota controller handles decreases.
     let requested: ResourceList = increase
         .iter()
-        .filter(|(name, _)| hard.contains_key(*name))
+        .filter(|(name, amount)| hard.contains_key(*name) && **amount > Quantity::ZERO)
         .map(|(name, amount)| (name.clone(), *amount))
         .collect();
     if requested.is_empty() {
         return Ok(None);
     }
-    let status_hard = quota.field("status.hard");
-    let used = amounts("status.used");
-    if status_hard.is_none() {
+    // Until the controller has seen a limit, its usage starts at zero. Clients create a quota and the objects
+    // that it counts together, and upstream does not refuse them.
+    let (status_hard, used) = (amounts("status.hard"), amounts("status.used"));
+    if requested.keys().any(|name| status_hard.contains_key(name) && !used.contains_key(name)) {
         let names: Vec<&str> = requested.keys().map(String::as_str).collect();
         return Err(
             attributes.forbidden(format!("status unknown for quota: {name}, resources: {}", names.join(",")))
@@ -124,7 +159,7 @@ fn charge(
             "exceeded quota: {name}, requested: {}, used: {}, limited: {}",
             format_amounts(&requested),
             format_amounts(&used),
-            format_amounts(&hard)
+            format_amounts(hard)
         )));
     }
     if attributes.dry_run {
@@ -149,22 +184,112 @@ fn charge(
     }))
 }
 
-/// Returns the usage that `object`, of the resource `gvr`, has under a quota with this `spec`.
-///
-/// The result is keyed by quota resource name and has only names in `spec.hard`. It is empty if the object is
-/// outside the quota's scopes. The quota controller uses this same function, so its recount always agrees
-/// with admission.
-pub fn quota_usage(spec: &Value, gvr: &Gvr, object: &Document) -> BTreeMap<String, Quantity> {
-    if !in_scope(spec, object, &gvr.group_resource()) {
-        return ResourceList::new();
-    }
-    let mut usage = object_usage(gvr, object);
-    usage.retain(|name, _| spec["hard"].get(name).is_some());
-    usage
+/// Computes the quota usage of objects in one namespace. Admission and the quota controller both use it, so a
+/// recount always agrees with admission.
+pub struct QuotaEvaluator {
+    now: Timestamp,
+    /// `spec.extendedResourceName` by DeviceClass name.
+    extended_resources: HashMap<String, String>,
+    /// Pods by UID, each with the name of the claim for its extended resources, if it has one yet.
+    pods: HashMap<String, (Arc<Object>, Option<String>)>,
 }
 
-/// Returns the usage of one object, keyed by quota resource name.
-fn object_usage(gvr: &Gvr, object: &Document) -> ResourceList {
+impl QuotaEvaluator {
+    pub fn new(now: Timestamp) -> QuotaEvaluator {
+        QuotaEvaluator { now, extended_resources: HashMap::new(), pods: HashMap::new() }
+    }
+
+    /// Adds DeviceClasses. A ResourceClaim for a class also counts toward the class's extended resource.
+    pub fn add_device_classes(&mut self, classes: &[Arc<Object>]) {
+        for class in classes {
+            if let Some(Value::String(resource)) = class.field("spec.extendedResourceName") {
+                self.extended_resources.insert(class.header.name.to_string(), resource);
+            }
+        }
+    }
+
+    /// Adds pods, so that the claim for a pod's extended resources is not charged for them a second time.
+    /// `claims` are all ResourceClaims of the namespace.
+    pub fn add_pods(&mut self, pods: &[Arc<Object>], claims: &[Arc<Object>]) {
+        // Anybody can set the annotation, so only one claim per pod is exempt.
+        let mut first_claims: HashMap<&str, &str> = HashMap::new();
+        for claim in claims {
+            let is_extended = |annotations: Value| annotations[EXTENDED_RESOURCE_CLAIM_ANNOTATION] == "true";
+            if let Some(owner) = claim.controller()
+                && claim.field("metadata.annotations").is_some_and(is_extended)
+            {
+                let name: &str = &claim.header.name;
+                let first = first_claims.entry(owner.uid.as_str()).or_insert(name);
+                *first = name.min(*first);
+            }
+        }
+        for pod in pods {
+            let uid = pod.header.uid.to_string();
+            let recorded = pod.field("status.extendedResourceClaimStatus.resourceClaimName");
+            let claim = recorded.as_ref().and_then(Value::as_str);
+            let claim = claim.or(first_claims.get(uid.as_str()).copied()).map(str::to_owned);
+            self.pods.insert(uid, (pod.clone(), claim));
+        }
+    }
+
+    /// Returns the usage that `object`, of the resource `gvr`, has under a quota with this `spec`.
+    ///
+    /// The result is keyed by quota resource name and has only names in `spec.hard`. It is empty if the object
+    /// is outside the quota's scopes.
+    pub fn usage(&self, spec: &Value, gvr: &Gvr, object: &Document) -> BTreeMap<String, Quantity> {
+        if !in_scope(spec, object, &gvr.group_resource()) {
+            return ResourceList::new();
+        }
+        let mut usage = self.object_usage(gvr, object);
+        usage.retain(|name, _| spec["hard"].get(name).is_some());
+        usage
+    }
+
+    /// Returns the usage of one object, keyed by quota resource name.
+    fn object_usage(&self, gvr: &Gvr, object: &Document) -> ResourceList {
+        let mut usage = standalone_usage(gvr, object);
+        match (&*gvr.group, &*gvr.resource) {
+            ("", "pods") => usage.extend(pod_usage(object, self.now)),
+            ("resource.k8s.io", "resourceclaims") => usage.extend(self.device_usage(object)),
+            _ => {}
+        }
+        usage
+    }
+
+    /// Returns a ResourceClaim's devices under all names of their classes.
+    fn device_usage(&self, claim: &Document) -> ResourceList {
+        let (mut usage, mut extended) = (ResourceList::new(), ResourceList::new());
+        for (class, count) in devices_by_class(claim) {
+            usage.insert(format!("{class}.deviceclass.resource.k8s.io/devices"), count);
+            let implicit = format!("{DEVICE_CLASS_RESOURCE_PREFIX}{class}");
+            for resource in [&implicit].into_iter().chain(self.extended_resources.get(class)) {
+                let total = extended.entry(format!("requests.{resource}")).or_default();
+                *total = total.plus(count);
+            }
+        }
+        let charged = self.owner_usage(claim).unwrap_or_default();
+        for (name, count) in extended {
+            let rest = count.minus(charged.get(&name).copied().unwrap_or_default());
+            usage.extend((rest > Quantity::ZERO).then_some((name, rest)));
+        }
+        usage
+    }
+
+    /// Returns the usage of the pod for whose extended resources the claim was created, if there is one.
+    fn owner_usage(&self, claim: &Document) -> Option<ResourceList> {
+        let owner = claim.owners().into_iter().find(|owner| owner.controller == Some(true))?;
+        let (pod, name) = self.pods.get(&owner.uid)?;
+        if claim.annotation(EXTENDED_RESOURCE_CLAIM_ANNOTATION) != Some("true")
+            || name.as_ref().is_some_and(|name| name != claim.name())
+        {
+            return None;
+        }
+        Some(pod_usage(&pod.to_document().ok()?, self.now))
+    }
+}
+
+/// Returns the part of an object's usage that depends on neither the time nor other objects.
+fn standalone_usage(gvr: &Gvr, object: &Document) -> ResourceList {
     let one = Quantity::whole(1);
     let mut usage = ResourceList::new();
     let generic = if gvr.group.is_empty() {
@@ -173,14 +298,10 @@ fn object_usage(gvr: &Gvr, object: &Document) -> ResourceList {
         format!("count/{}.{}", gvr.resource, gvr.group)
     };
     usage.insert(generic, one);
-    if gvr.group == "resource.k8s.io" && gvr.resource == "resourceclaims" {
-        add_device_usage(object, &mut usage);
-    }
     if !gvr.group.is_empty() {
         return usage;
     }
     match &*gvr.resource {
-        "pods" => add_pod_usage(object, &mut usage),
         "services" => {
             usage.insert("services".to_owned(), one);
             let ports =
@@ -214,7 +335,8 @@ fn object_usage(gvr: &Gvr, object: &Document) -> ResourceList {
             let size = ["/spec/resources/requests/storage", "/status/allocatedResources/storage"]
                 .into_iter()
                 .filter_map(|pointer| Quantity::from_json(object.pointer(pointer)?).ok())
-                .reduce(|requested, allocated| if allocated > requested { allocated } else { requested });
+                .reduce(|requested, allocated| if allocated > requested { allocated } else { requested })
+                .map(|size| if size.is_whole() { size } else { Quantity::whole(size.value()) });
             let class = class_of(object);
             let class_resource = |rest: &str| format!("{class}.storageclass.storage.k8s.io/{rest}");
             if !class.is_empty() {
@@ -235,8 +357,9 @@ fn object_usage(gvr: &Gvr, object: &Document) -> ResourceList {
     usage
 }
 
-/// Adds a ResourceClaim's devices by class. Of a request's alternatives, the largest of each class counts.
-fn add_device_usage(claim: &Document, usage: &mut ResourceList) {
+/// Counts a ResourceClaim's devices by class. Of a request's alternatives, the largest of each class counts.
+fn devices_by_class(claim: &Document) -> BTreeMap<&str, Quantity> {
+    let mut totals: BTreeMap<&str, Quantity> = BTreeMap::new();
     for request in claim.get_array("spec.devices.requests") {
         let mut counts: BTreeMap<&str, i64> = BTreeMap::new();
         for alternative in
@@ -251,39 +374,61 @@ fn add_device_usage(claim: &Document, usage: &mut ResourceList) {
             *largest = count.max(*largest);
         }
         for (class, count) in counts {
-            let total =
-                usage.entry(format!("{class}.deviceclass.resource.k8s.io/devices")).or_insert(Quantity::ZERO);
+            let total = totals.entry(class).or_default();
             *total = total.plus(Quantity::whole(count));
         }
     }
+    totals
 }
 
-fn add_pod_usage(pod: &Document, usage: &mut ResourceList) {
-    // A terminated pod counts as an object but uses no compute resources.
-    if matches!(pod.get_str("status.phase"), Some("Succeeded" | "Failed")) {
-        return;
+/// Returns what a pod uses in addition to its object count.
+fn pod_usage(pod: &Document, now: Timestamp) -> ResourceList {
+    // A pod that is stuck in deletion, usually on a lost node, must not keep its replacement out.
+    let deletion = pod.get_str("metadata.deletionTimestamp").and_then(|text| text.parse::<Timestamp>().ok());
+    let is_overdue = deletion
+        .zip(pod.get_i64("metadata.deletionGracePeriodSeconds"))
+        .is_some_and(|(deletion, grace_s)| now.as_second() > deletion.as_second().saturating_add(grace_s));
+    if is_overdue || matches!(pod.get_str("status.phase"), Some("Succeeded" | "Failed")) {
+        return ResourceList::new();
     }
-    usage.insert("pods".to_owned(), Quantity::whole(1));
-    for (name, amount) in PodView::from(pod).requests() {
-        match &*name {
-            "cpu" | "memory" | "ephemeral-storage" => {
-                usage.insert(name.clone(), amount);
-                usage.insert(format!("requests.{name}"), amount);
+    let lists = ["status.initContainerStatuses", "status.containerStatuses"].into_iter();
+    let statuses: HashMap<&str, &Value> = lists
+        .flat_map(|list| pod.get_array(list))
+        .filter_map(|status| Some((status["name"].as_str()?, status)))
+        .collect();
+    // During a resize, a container keeps its old amounts until the kubelet reports the new ones.
+    let view = PodView::from(pod);
+    let peak = |pointers: &[&str]| -> ResourceList {
+        view.peak(|role, container| {
+            let mut amounts: ResourceList = parse_amounts(container.pointer(pointers[0]));
+            let status = statuses.get(container["name"].as_str().unwrap_or_default());
+            if let Some(status) = status.filter(|_| role != ContainerRole::Init) {
+                for pointer in pointers {
+                    amounts.raise_to(&parse_amounts(status.pointer(pointer)));
+                }
             }
-            _ if name.starts_with("hugepages-") => {
-                usage.insert(name.clone(), amount);
-                usage.insert(format!("requests.{name}"), amount);
-            }
-            _ => {
-                usage.insert(format!("requests.{name}"), amount);
-            }
+            amounts
+        })
+    };
+    let pod_level =
+        |kind: &str| -> ResourceList { parse_amounts(pod.pointer(&format!("/spec/resources/{kind}"))) };
+    let requests =
+        view.total_requests(peak(&["/resources/requests", "/allocatedResources"]), &pod_level("requests"));
+    let limits = view.total_limits(peak(&["/resources/limits"]), &pod_level("limits"));
+    let is_compute = |name: &str| matches!(name, "cpu" | "memory" | "ephemeral-storage");
+    let mut usage = ResourceList::from([("pods".to_owned(), Quantity::whole(1))]);
+    for (name, amount) in requests {
+        if is_compute(&name) || name.starts_with("hugepages-") {
+            usage.insert(name.clone(), amount);
+        } else if !is_extended_resource(&name) {
+            continue;
         }
+        usage.insert(format!("requests.{name}"), amount);
     }
-    for (name, amount) in PodView::from(pod).limits() {
-        if matches!(&*name, "cpu" | "memory" | "ephemeral-storage") {
-            usage.insert(format!("limits.{name}"), amount);
-        }
+    for (name, amount) in limits.into_iter().filter(|(name, _)| is_compute(name)) {
+        usage.insert(format!("limits.{name}"), amount);
     }
+    usage
 }
 
 /// If a quota limits CPU or memory, every container must specify the corresponding request or limit,
@@ -294,7 +439,7 @@ fn check_required_resources(
     hard: &ResourceList,
     pod: &Document,
 ) -> Result<(), Status> {
-    let mut missing: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut missing: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for name in hard.keys() {
         let (kind, resource) = match name.split_once('.') {
             Some((kind @ ("requests" | "limits"), resource)) => (kind, resource),
@@ -308,7 +453,7 @@ fn check_required_resources(
             for container in pod.get_array(list) {
                 if container.pointer(&format!("/resources/{kind}/{resource}")).is_none() {
                     let container = container["name"].as_str().unwrap_or_default().to_owned();
-                    missing.entry(name.clone()).or_default().push(container);
+                    missing.entry(name.clone()).or_default().insert(container);
                 }
             }
         }
@@ -322,7 +467,7 @@ fn check_required_resources(
     }
     let descriptions: Vec<String> = missing
         .into_iter()
-        .map(|(name, containers)| format!("{name} for: {}", containers.join(",")))
+        .map(|(name, containers)| format!("{name} for: {}", Vec::from_iter(containers).join(",")))
         .collect();
     Err(attributes.forbidden(format!("failed quota: {quota}: must specify {}", descriptions.join("; "))))
 }
@@ -369,8 +514,17 @@ fn scope_matches(scope: &str, operator: &str, values: &[&str], new: &Document, g
         _ => !value.is_empty(),
     };
     if scope == "VolumeAttributesClass" {
+        // While a volume is being modified, it counts toward its current class and its new class.
+        let paths = [
+            "spec.volumeAttributesClassName",
+            "status.currentVolumeAttributesClassName",
+            "status.modifyVolumeStatus.targetVolumeAttributesClassName",
+        ];
+        let classes = Vec::from_iter(
+            paths.into_iter().filter_map(|path| new.get_str(path)).filter(|class| !class.is_empty()),
+        );
         return group_resource == "persistentvolumeclaims"
-            && compare(new.get_str("spec.volumeAttributesClassName").unwrap_or_default());
+            && if classes.is_empty() { compare("") } else { classes.into_iter().any(compare) };
     }
     if group_resource != "pods" {
         return false;
@@ -384,8 +538,14 @@ fn scope_matches(scope: &str, operator: &str, values: &[&str], new: &Document, g
         "NotBestEffort" => !is_best_effort(),
         "PriorityClass" => compare(new.get_str("spec.priorityClassName").unwrap_or_default()),
         "CrossNamespacePodAffinity" => ["podAffinity", "podAntiAffinity"].iter().any(|kind| {
-            let text = new.get(&format!("spec.affinity.{kind}")).map(Value::to_string).unwrap_or_default();
-            text.contains("\"namespaces\"") || text.contains("\"namespaceSelector\"")
+            let terms = |prefix: &str| {
+                new.get_array(&format!("spec.affinity.{kind}.{prefix}DuringSchedulingIgnoredDuringExecution"))
+            };
+            let preferred = terms("preferred").iter().map(|weighted| &weighted["podAffinityTerm"]);
+            terms("required")
+                .iter()
+                .chain(preferred)
+                .any(|term| term["namespaces"].get(0).is_some() || term["namespaceSelector"].is_object())
         }),
         _ => false,
     }
@@ -413,7 +573,24 @@ mod tests {
         let two = json!({"deviceClassName": "gpu", "count": 2});
         let all = json!({"deviceClassName": "gpu", "allocationMode": "All"});
         let quota_count = json!({"hard": {"resourcequotas": "0"}});
+        let no_events = json!({"hard": {"count/events": "0"}});
+        let terminating_cpu = json!({"hard": {"cpu": "1"}, "scopes": ["Terminating"]});
+        let unbounded = |seconds: Option<i64>| json!({"spec": {"activeDeadlineSeconds": seconds, "containers": [{"name": "c"}]}});
+        let cross_namespace = json!({"hard": {"pods": "0"}, "scopes": ["CrossNamespacePodAffinity"]});
+        let affinity = |term: Value| json!({"spec": {"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}}});
+        let by_label = affinity(json!({"labelSelector": {"matchLabels": {"namespaces": "a"}}}));
+        let fast = json!({"scopeName": "VolumeAttributesClass", "operator": "In", "values": ["fast"]});
+        let no_fast =
+            json!({"hard": {"persistentvolumeclaims": "0"}, "scopeSelector": {"matchExpressions": [fast]}});
+        let class = |spec: &str, current: &str| json!({"spec": {"volumeAttributesClassName": spec}, "status": {"currentVolumeAttributesClassName": current}});
         for (spec, resource, new, old, expected) in [
+            (&no_events, "v1/events", json!({}), None, ""),
+            (&terminating_cpu, "v1/pods", unbounded(Some(9)), Some(unbounded(None)), "must specify"),
+            (&cross_namespace, "v1/pods", affinity(json!({"namespaceSelector": {}})), None, "exceeded"),
+            (&cross_namespace, "v1/pods", affinity(json!({"namespaces": ["a"]})), None, "exceeded"),
+            (&cross_namespace, "v1/pods", by_label, None, ""),
+            (&no_fast, claims, class("fast", "slow"), Some(class("slow", "slow")), "exceeded"),
+            (&no_fast, claims, class("fast", "fast"), Some(class("slow", "fast")), ""),
             (&cpu, "v1/pods", pod(json!({})), None, "must specify"),
             (&cpu, "v1/pods", pod(json!({"requests": {}})), None, "must specify"),
             (&cpu, "v1/pods", pod(json!({"requests": {"cpu": "1"}})), None, ""),
@@ -427,16 +604,69 @@ mod tests {
         ] {
             let mut cluster = FakeCluster::default();
             let metadata = json!({"name": "q", "namespace": "default"});
-            cluster.put(
-                "v1/resourcequotas",
-                json!({"metadata": metadata, "spec": spec, "status": {"hard": spec["hard"]}}),
-            );
+            cluster.put("v1/resourcequotas", json!({"metadata": metadata, "spec": spec}));
             let row = format!("{spec} {new}");
             let (new, old) = (Document::from_value(new), old.and_then(Document::from_value));
             let operation =
                 if old.is_some() { AdmissionOperation::Update } else { AdmissionOperation::Create };
             let request = request(&cluster, operation, resource, "", "default", "x");
             let outcome = ResourceQuota.validate(&request.attributes(), new.as_ref(), old.as_ref()).await;
+            assert_outcome(outcome, expected, &row);
+        }
+    }
+
+    #[test]
+    fn pods_use_their_old_amounts_until_resized_and_nothing_once_overdue() {
+        let cpu = |amount: &str| json!({"name": "c", "resources": {"requests": {"cpu": amount}, "limits": {"cpu": amount}}});
+        let deleted = |grace_s: i64| json!({"deletionTimestamp": "1970-01-01T00:00:00Z", "deletionGracePeriodSeconds": grace_s});
+        for (metadata, actual, expected) in [
+            (json!({}), "1", Some(2)),
+            (json!({}), "3", Some(3)),
+            (deleted(60), "2", Some(2)),
+            (deleted(59), "2", None),
+        ] {
+            let pod = json!({"metadata": metadata, "spec": {"containers": [cpu("2")]}, "status": {"containerStatuses": [cpu(actual)]}});
+            let usage = pod_usage(&Document::from_value(pod).unwrap(), Timestamp::from_second(60).unwrap());
+            for name in ["requests.cpu", "limits.cpu"] {
+                assert_eq!(usage.get(name).map(Quantity::value), expected, "{name} {metadata} {actual}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn claims_count_as_extended_resources_unless_their_pod_already_does() {
+        const UID: &str = "0190163d-8694-739b-aea5-966c26f8ad91";
+        let (claims, explicit) = ("resource.k8s.io/v1/resourceclaims", "requests.x.io/gpu");
+        let claim = |name: &str, is_extended: bool, count: i64| {
+            let owner =
+                json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": UID, "controller": true});
+            json!({"metadata": {"name": name, "namespace": "default", "ownerReferences": [owner],
+                    "annotations": {EXTENDED_RESOURCE_CLAIM_ANNOTATION: is_extended.to_string()}},
+                "spec": {"devices": {"requests": [{"exactly": {"deviceClassName": "gpu", "count": count}}]}}})
+        };
+        for (limit, new, has_other_claim, expected) in [
+            (explicit, claim("c", false, 1), false, "exceeded"),
+            (explicit, claim("c", true, 2), false, ""),
+            (explicit, claim("c", true, 3), false, "requested: requests.x.io/gpu=1,"),
+            (explicit, claim("c", true, 2), true, "exceeded"),
+            ("requests.deviceclass.resource.kubernetes.io/gpu", claim("c", true, 2), false, "exceeded"),
+            ("gpu.deviceclass.resource.k8s.io/devices", claim("c", true, 2), false, "exceeded"),
+        ] {
+            let mut cluster = FakeCluster::default();
+            let metadata = json!({"name": "p", "namespace": "default", "uid": UID});
+            let container = json!({"resources": {"requests": {"x.io/gpu": "2"}}});
+            cluster.put("v1/pods", json!({"metadata": metadata, "spec": {"containers": [container]}}));
+            cluster.put("v1/resourcequotas", json!({"metadata": metadata, "spec": {"hard": {limit: "0"}}}));
+            cluster.put(
+                "resource.k8s.io/v1/deviceclasses",
+                json!({"metadata": {"name": "gpu"}, "spec": {"extendedResourceName": "x.io/gpu"}}),
+            );
+            if has_other_claim {
+                cluster.put(claims, claim("other", true, 2));
+            }
+            let (row, new) = (format!("{limit} {new}"), Document::from_value(new));
+            let request = request(&cluster, AdmissionOperation::Create, claims, "", "default", "c");
+            let outcome = ResourceQuota.validate(&request.attributes(), new.as_ref(), None).await;
             assert_outcome(outcome, expected, &row);
         }
     }

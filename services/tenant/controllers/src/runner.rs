@@ -17,6 +17,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use futures::StreamExt;
 use futures::future::{BoxFuture, join_all};
 use serde_json::json;
+use tenant_admission::QuotaEvaluator;
 use tenant_client::{CreateOptions, DeleteOptions, ListOptions, PatchRequest, PropagationPolicy, SharedApi};
 
 use crate::catalog::{ResourceCatalog, ResourceId};
@@ -225,8 +226,8 @@ impl PlanExecutor {
                 let action_result = self.purge(&gvr, &namespace).await;
                 self.outcome.results.push(action_result);
             }
-            ReconcileAction::CountQuotaUsage { gvr, quota } => {
-                let action_result = count_quota_usage(&self.api, &gvr, &quota).await?;
+            ReconcileAction::CountQuotaUsage { gvr, quota, now_s } => {
+                let action_result = count_quota_usage(&self.api, &gvr, &quota, now_s).await?;
                 self.outcome.results.push(action_result);
             }
             ReconcileAction::Sign { object, profile } => self.sign(object, profile).await?,
@@ -501,13 +502,25 @@ async fn wait_for_quorum(api: &SharedApi, gvr: &Gvr, namespace: &str) {
     }
 }
 
-async fn count_quota_usage(api: &SharedApi, gvr: &Gvr, quota: &Document) -> Result<ActionResult, Status> {
+async fn count_quota_usage(
+    api: &SharedApi,
+    gvr: &Gvr,
+    quota: &Document,
+    now_s: i64,
+) -> Result<ActionResult, Status> {
     let options = ListOptions { namespace: Some(quota.namespace().to_owned()), ..ListOptions::default() };
-    let (objects, spec) = (api.list(gvr, options).await?.items, quota.spec().cloned().unwrap_or_default());
+    let objects = api.list(gvr, options.clone()).await?.items;
+    let spec = quota.spec().cloned().unwrap_or_default();
+    let mut evaluator = QuotaEvaluator::new(jiff::Timestamp::from_second(now_s).unwrap_or_default());
+    if gvr.group == "resource.k8s.io" && gvr.resource == "resourceclaims" && !objects.is_empty() {
+        let classes = Gvr::new("resource.k8s.io", "v1", "deviceclasses");
+        evaluator.add_device_classes(&api.list(&classes, ListOptions::default()).await?.items);
+        evaluator.add_pods(&api.list(&Gvr::core("pods"), options).await?.items, &objects);
+    }
     let (mut used, mut bytes) = (BTreeMap::<String, Quantity>::new(), 0);
     for object in &objects {
         let document = object.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
-        for (name, amount) in tenant_admission::quota_usage(&spec, gvr, &document) {
+        for (name, amount) in evaluator.usage(&spec, gvr, &document) {
             used.entry(name).and_modify(|sum| *sum = sum.plus(amount)).or_insert(amount);
         }
         bytes += object.body().len();

@@ -151,6 +151,18 @@ async fn concurrent_creates_never_exceed_quota() {
 }
 
 #[tokio::test]
+async fn update_cannot_move_a_pod_into_a_full_quota_scope() {
+    let cluster = cluster().await;
+    let mut created = cluster.create("pods", pod("p", |_| {})).await.unwrap();
+    let quota =
+        json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": "0"}, "scopes": ["Terminating"]}});
+    cluster.create("resourcequotas", quota).await.unwrap();
+    created.set("spec.activeDeadlineSeconds", 60);
+    let status = cluster.update("pods", created).await.unwrap_err();
+    assert!(status.code == 403 && status.message.contains("exceeded quota: q"), "{status}");
+}
+
+#[tokio::test]
 async fn limit_ranges_fill_and_bound() {
     let cluster = cluster().await;
     let range = json!({"metadata": {"name": "l"}, "spec": {"limits": [

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
+use api_helpers::{ResourceSum, is_extended_resource};
 use api_machinery::{Quantity, Status};
 use api_reconcile::{ReconcileAction, ReconcilePlan};
 use serde_json::{Map, Value, json};
@@ -24,6 +25,9 @@ use crate::workloads::pods::burst_limit;
 /// Cooldown after a count, per object counted. It is about ten times the cost of counting an object.
 const COOLDOWN_PER_OBJECT: Duration = Duration::from_micros(300);
 
+/// Limits the timer for a deleted pod, whose grace period can be any number.
+const MAX_RECOUNT_DELAY: Duration = Duration::from_secs(24 * 3600);
+
 #[derive(Default)]
 pub struct ResourceQuotaController {
     counts: HashMap<ObjectKey, QuotaCount>,
@@ -34,6 +38,8 @@ pub struct ResourceQuotaController {
 struct QuotaCount {
     /// The quota's revision when the count started.
     revision: u64,
+    /// The start of the count, in Unix seconds.
+    started_s: i64,
     used: BTreeMap<String, Quantity>,
     objects: usize,
     /// Resources that have not been counted yet. Each request holds a copy of the quota, so a large quota
@@ -68,7 +74,10 @@ impl Controller for ResourceQuotaController {
         if cache.count(res::QUOTAS) == 0 {
             return;
         }
-        if change.resource == res::DEFINITIONS {
+        // A DeviceClass decides which extended resource its claims count toward.
+        if change.resource == res::DEFINITIONS
+            || cache.catalog().get(change.resource).gvr.resource == "deviceclasses"
+        {
             cache.all(res::QUOTAS).for_each(|quota| enqueue(ObjectKey::for_object(res::QUOTAS, quota)));
         }
         let Some(namespace) = change.object.header.namespace.as_deref() else { return };
@@ -105,15 +114,19 @@ impl Controller for ResourceQuotaController {
         {
             return ReconcilePlan::after(*until - now.mono);
         }
+        let is_extended = |name: &String| name.strip_prefix("requests.").is_some_and(is_extended_resource);
+        let device_claims = hard.keys().any(is_extended).then_some(res::RESOURCE_CLAIMS);
         let mut count = count.unwrap_or_else(|| QuotaCount {
             revision: object.header.revision,
-            pending: counted.iter().map(|(_, id)| *id).collect(),
+            pending: counted.iter().map(|(_, id)| *id).chain(device_claims).collect(),
+            started_s: now.wall.as_second(),
             ..QuotaCount::default()
         });
         if !count.pending.is_empty() && count.revision == object.header.revision {
             let count_action = |id| ReconcileAction::CountQuotaUsage {
                 gvr: cache.catalog().get(id).gvr.clone(),
                 quota: quota.clone(),
+                now_s: now.wall.as_second(),
             };
             let requests = std::iter::from_fn(|| count.pending.pop_first())
                 .take(burst_limit(object))
@@ -129,6 +142,12 @@ impl Controller for ResourceQuotaController {
         }
         let mut plan =
             if count.is_outdated { ReconcilePlan::after(cooldown) } else { ReconcilePlan::empty() };
+        if counted.iter().any(|(_, id)| *id == res::PODS)
+            && let Some(overdue_s) = next_overdue_pod(cache, &key.namespace, count.started_s)
+        {
+            let wait_s = overdue_s.saturating_sub(now.wall.as_second()).max(1);
+            plan.requeue_within(Duration::from_secs(wait_s.unsigned_abs()).min(MAX_RECOUNT_DELAY));
+        }
         let amount = |name: &String| json!(count.used.get(name).copied().unwrap_or_default().to_string());
         let used: Map<String, Value> =
             counted.iter().map(|(name, _)| ((*name).clone(), amount(name))).collect();
@@ -145,7 +164,8 @@ impl Controller for ResourceQuotaController {
 
     fn on_result(&mut self, key: &ObjectKey, result: &ActionResult) {
         if let (ActionResult::Counted { used, objects }, Some(count)) = (result, self.counts.get_mut(key)) {
-            count.used.extend(used.clone());
+            // Both pods and ResourceClaims count toward extended resources.
+            ResourceSum::add(&mut count.used, used);
             count.objects += objects;
         }
     }
@@ -153,6 +173,17 @@ impl Controller for ResourceQuotaController {
     fn on_error(&mut self, key: &ObjectKey, _status: &Status) {
         self.counts.remove(key);
     }
+}
+
+/// Returns the first time after `after_s` at which a pod stops counting because its deletion is overdue. Both
+/// times are in Unix seconds.
+fn next_overdue_pod(cache: &InformerCache, namespace: &str, after_s: i64) -> Option<i64> {
+    let times = cache.in_namespace(res::PODS, namespace).filter_map(|pod| {
+        let deletion_s = pod.header.deleting_since?.as_second();
+        let grace_s = pod.field("metadata.deletionGracePeriodSeconds")?.as_i64()?;
+        Some(deletion_s.saturating_add(grace_s).saturating_add(1))
+    });
+    times.filter(|time_s| *time_s > after_s).min()
 }
 
 /// Returns the resource whose objects are charged to the quota entry `name`.
@@ -164,13 +195,17 @@ fn charged_resource(catalog: &ResourceCatalog, name: &str) -> Option<ResourceId>
             "persistentvolumeclaims"
         }
         _ if name.ends_with(".deviceclass.resource.k8s.io/devices") => "resourceclaims.resource.k8s.io",
-        _ if ["requests.", "limits.", "hugepages-"].iter().any(|prefix| name.starts_with(prefix)) => "pods",
+        "limits.cpu" | "limits.memory" | "limits.ephemeral-storage" => "pods",
+        _ if ["requests.", "hugepages-"].iter().any(|prefix| name.starts_with(prefix)) => "pods",
         _ => name.strip_prefix("count/").unwrap_or(name),
     };
     let (plural, group) = resource.split_once('.').unwrap_or((resource, ""));
     catalog.ids().find(|id| {
         let existing = catalog.get(*id);
-        existing.namespaced && existing.gvr.resource == plural && existing.gvr.group == group
+        existing.namespaced
+            && existing.gvr.resource == plural
+            && existing.gvr.group == group
+            && !tenant_admission::is_ignored_by_quota(&existing.gvr)
     })
 }
 

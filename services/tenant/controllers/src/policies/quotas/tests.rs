@@ -1,5 +1,5 @@
 use super::*;
-use crate::catalog::res::{CLAIMS, PODS, QUOTAS, SECRETS};
+use crate::catalog::res::{CLAIMS, PODS, QUOTAS, RESOURCE_CLAIMS, SECRETS};
 use crate::test_fixture::ControllerFixture;
 
 fn setup(spec: Value) -> ControllerFixture<ResourceQuotaController> {
@@ -33,6 +33,7 @@ fn counts_from_api_regardless_of_cache() {
         ("secrets", None, json!("1")),
         ("count/jobs.batch", None, json!("0")),
         ("count/unknown.example.com", None, Value::Null),
+        ("count/events", None, Value::Null),
     ] {
         let mut fixture = setup(json!({"hard": {name: "9"}, "scopes": Vec::from_iter(scope)}));
         fixture.reconcile_without_sync(QUOTAS, "q");
@@ -63,4 +64,18 @@ fn a_large_quota_is_counted_resource_by_resource() {
         assert_eq!(fixture.reconcile_without_sync(QUOTAS, "q"), expected);
     }
     assert_eq!(fixture.read(QUOTAS, "q")["status"]["used"], json!({"pods": "2", "secrets": "1"}));
+}
+
+#[test]
+fn extended_resources_of_pods_and_claims_add_up() {
+    let (resource, name) =
+        ("deviceclass.resource.kubernetes.io/gpu", "requests.deviceclass.resource.kubernetes.io/gpu");
+    let mut fixture = setup(json!({"hard": {name: "9"}}));
+    let container = json!({"resources": {"requests": {resource: "1"}}});
+    fixture.put_without_sync(PODS, "gpu", json!({"spec": {"containers": [container]}}));
+    let request = json!({"exactly": {"deviceClassName": "gpu", "count": 2}});
+    fixture.put_without_sync(RESOURCE_CLAIMS, "c", json!({"spec": {"devices": {"requests": [request]}}}));
+    fixture.reconcile_without_sync(QUOTAS, "q");
+    fixture.reconcile_without_sync(QUOTAS, "q");
+    assert_eq!(fixture.read(QUOTAS, "q")["status"]["used"][name], "3");
 }
