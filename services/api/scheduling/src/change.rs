@@ -23,8 +23,10 @@ pub enum ClusterEvent<'a> {
     Storage,
     /// A ResourceClaim changed. Holds its namespace and name.
     DeviceClaim(&'a str, &'a str),
-    /// Devices became free, or slices or classes changed.
+    /// Devices became free, or slices changed.
     Devices,
+    /// A DeviceClass changed, which may provide an extended resource.
+    DeviceClasses,
 }
 
 impl ClusterEvent<'_> {
@@ -51,6 +53,9 @@ impl ClusterEvent<'_> {
             .collect(),
             ClusterEvent::DeviceClaim(..) | ClusterEvent::Devices => {
                 [SchedulerPlugin::DynamicResources].into_iter().collect()
+            }
+            ClusterEvent::DeviceClasses => {
+                [SchedulerPlugin::DynamicResources, SchedulerPlugin::NodeResourcesFit].into_iter().collect()
             }
             ClusterEvent::Namespace => [SchedulerPlugin::InterPodAffinity].into_iter().collect(),
         }

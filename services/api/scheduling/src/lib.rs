@@ -32,7 +32,9 @@ mod topology;
 pub use change::ClusterEvent;
 pub use cluster::{NodeUpdate, SchedulerCache};
 pub use configuration::SchedulerConfiguration;
-pub use devices::{ClaimReservation, DeviceCache, DeviceKind};
+pub use devices::{
+    ClaimReservation, DeviceCache, DeviceKind, ExtendedResourceClaim, ExtendedResourceRequest,
+};
 pub use model::{HostPort, Labels, NodeInfo, NodeProperties, PodInfo, PodRequirements};
 pub use owners::OwnerSelectors;
 pub use plugins::default_preemption::{DisruptionBudget, PreemptionCandidate, preempt};

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{
     Node, Pod, PodAffinityTerm, PodSpec, Taint, Toleration, TopologySpreadConstraint, Volume,
 };
 
+use crate::devices::ExtendedResourceRequest;
 use crate::plugins::dynamic_resources::DeviceClaim;
 use crate::plugins::node_affinity::NodeAffinityMatcher;
 use crate::plugins::node_declared_features;
@@ -58,6 +59,8 @@ pub struct PodInfo {
     pub inter_pod: Arc<InterPodConstraints>,
     /// Not part of `requirements`, because pods from the same template have different claims.
     pub device_claims: Vec<DeviceClaim>,
+    /// The containers' requests for extended resources, which a DeviceClass may provide.
+    pub extended_resources: Vec<ExtendedResourceRequest>,
 }
 
 /// A pod's requirements for a node, excluding constraints that refer to other pods.
@@ -157,6 +160,7 @@ impl PodInfo {
                 .find(|owner| owner.controller == Some(true))
                 .map(|owner| (owner.kind.clone(), owner.name.clone())),
             device_claims: DeviceClaim::from_pod(pod, spec),
+            extended_resources: ExtendedResourceRequest::from_spec(spec),
             requirements: Arc::new(PodRequirements::from_pod(pod, spec)),
             inter_pod: Arc::new(InterPodConstraints::from_spec(spec, &namespace, &labels)),
             namespace,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::cluster::{NodeTable, SchedulerCache};
 use crate::counts::PodCounts;
-use crate::devices::{AllocationFailure, ClaimReservation};
+use crate::devices::{AllocationFailure, ClaimReservation, DeviceCache};
 use crate::model::{NodeInfo, PodInfo};
 use crate::owners::OwnerSelectors;
 use crate::plugins::dynamic_resources::{self, ResourceClaimState};
@@ -213,7 +213,7 @@ pub fn schedule_pod(
     let ties = scores.iter().filter(|score| **score == best).count().max(1);
     let mut winners = slots.iter().zip(&scores).filter(|(_, score)| **score == best);
     let slot = winners.nth((tie_breaker % ties as u64) as usize).map_or(slots[0], |(slot, _)| *slot);
-    cycle.reserve(slot, best)
+    cycle.reserve(slot, best, tie_breaker)
 }
 
 /// The feasible nodes (at least one) and their scores.
@@ -232,6 +232,7 @@ pub(crate) struct SchedulingCycle<'a> {
     profile: &'a SchedulerProfile,
     nodes: &'a NodeTable,
     storage: &'a StorageCache,
+    devices: &'a DeviceCache,
     owners: &'a OwnerSelectors,
     counts: &'a mut PodCounts,
     results: &'a mut ResultCache,
@@ -275,6 +276,7 @@ impl<'a> SchedulingCycle<'a> {
             profile,
             nodes,
             storage,
+            devices,
             owners,
             counts,
             results,
@@ -305,8 +307,14 @@ impl<'a> SchedulingCycle<'a> {
         tie_breaker: u64,
     ) -> Result<NodeRanking, FitError> {
         let (pod, profile, nodes) = (self.pod, self.profile, self.nodes);
-        let context =
-            PluginContext { pod, profile, nodes, storage: self.storage, volumes: self.volumes.as_ref() };
+        let context = PluginContext {
+            pod,
+            profile,
+            nodes,
+            storage: self.storage,
+            devices: self.devices,
+            volumes: self.volumes.as_ref(),
+        };
         let uncached;
         let class = if only_slots.is_none() && ResultCache::is_cacheable(pod) {
             self.results.results_for(&context)
@@ -354,7 +362,7 @@ impl<'a> SchedulingCycle<'a> {
     }
 
     /// Runs the reserve step: chooses the pod's volumes and devices on the node.
-    fn reserve(self, slot: usize, score: i64) -> Result<ScheduleResult, FitError> {
+    fn reserve(self, slot: usize, score: i64, tie_breaker: u64) -> Result<ScheduleResult, FitError> {
         let mut diagnosis = FitError::for_nodes(self.nodes);
         let Some(node) = self.nodes.get(slot) else { return Err(diagnosis) };
         let has_pre_bind = |plugin: SchedulerPlugin| self.profile.pre_binds.contains(plugin);
@@ -363,7 +371,7 @@ impl<'a> SchedulingCycle<'a> {
             .and_then(|volumes| plan_volume_writes(volumes, self.storage, node).ok())
             .unwrap_or_default();
         let claims = self.claims.filter(|_| has_pre_bind(SchedulerPlugin::DynamicResources));
-        match claims.map_or(Ok(Vec::new()), |claims| claims.reserve(node)) {
+        match claims.map_or(Ok(Vec::new()), |claims| claims.reserve(node, tie_breaker)) {
             Ok(claims) => Ok(ScheduleResult { node: node.name.clone(), score, volumes, claims }),
             Err(failure) => {
                 diagnosis.record_allocation_failure(failure, slot);

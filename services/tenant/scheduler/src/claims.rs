@@ -6,13 +6,14 @@
 
 use std::time::Duration;
 
-use api_machinery::{Gvk, Gvr, Status};
-use api_scheduling::{ClaimReservation, PodInfo};
+use api_helpers::EXTENDED_RESOURCE_CLAIM_ANNOTATION;
+use api_machinery::{Document, Gvk, Gvr, Status};
+use api_scheduling::{ClaimReservation, ExtendedResourceClaim, PodInfo};
 use k8s_openapi::api::resource::v1::{
     AllocationResult, ResourceClaim, ResourceClaimConsumerReference, ResourceClaimStatus,
 };
 use serde_json::{Value, json};
-use tenant_client::{PatchRequest, SharedApi};
+use tenant_client::{CreateOptions, DeleteOptions, PatchRequest, SharedApi};
 
 use crate::writes::POLL_BACKOFF;
 
@@ -22,6 +23,43 @@ const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 /// Maximum attempts after conflicts. Up to 256 pods can reserve one claim concurrently, and at least one
 /// succeeds in each round.
 const MAX_ATTEMPTS: usize = 300;
+
+/// Creates the claim for the pod's extended resources, and returns its UID.
+pub(crate) async fn create(
+    api: &SharedApi,
+    pod: &PodInfo,
+    name: &str,
+    contents: &ExtendedResourceClaim,
+) -> Result<String, Status> {
+    let owner =
+        json!({"apiVersion": "v1", "kind": "Pod", "name": pod.name, "uid": pod.uid, "controller": true});
+    let claim = json!({
+        "apiVersion": "resource.k8s.io/v1", "kind": "ResourceClaim",
+        "metadata": {"name": name, "namespace": pod.namespace, "ownerReferences": [owner],
+            "annotations": {EXTENDED_RESOURCE_CLAIM_ANNOTATION: "true"}},
+        "spec": {"devices": {"requests": contents.requests}},
+    });
+    let options = CreateOptions { namespace: Some(pod.namespace.clone()), subresource: None };
+    let created = api.create(&CLAIMS, Document::from_value(claim).unwrap_or_default(), options).await?;
+    Ok(created.header.uid.to_string())
+}
+
+/// Deletes the claim for the extended resources of a pod that is known to be unbound.
+pub(crate) async fn delete(
+    api: &SharedApi,
+    pod: &PodInfo,
+    reservation: &ClaimReservation,
+) -> Result<(), Status> {
+    let claim = read(api, reservation).await?;
+    if !claim.metadata.owner_references.iter().flatten().any(|owner| owner.uid == pod.uid) {
+        return Ok(());
+    }
+    // The claim controller removes the finalizer once the claim has no consumers.
+    let allocation = claim.status.and_then(|status| status.allocation).unwrap_or_default();
+    release(api, pod, &ClaimReservation { allocation, ..reservation.clone() }).await?;
+    let options = DeleteOptions { uid: claim.metadata.uid, ..DeleteOptions::default() };
+    api.delete(&CLAIMS, Some(&pod.namespace), &reservation.claim.1, options).await
+}
 
 /// Reserves the claim for the pod. `now` is the timestamp for a new allocation.
 pub(crate) async fn reserve(
@@ -181,7 +219,7 @@ pub(crate) async fn read_back(api: &SharedApi, reservations: &[ClaimReservation]
 async fn read(api: &SharedApi, reservation: &ClaimReservation) -> Result<ResourceClaim, Status> {
     let (namespace, name) = &reservation.claim;
     let claim = api.get(&CLAIMS, Some(namespace), name).await?;
-    if claim.header.uid.to_string() != reservation.uid {
+    if !reservation.uid.is_empty() && claim.header.uid.to_string() != reservation.uid {
         return Err(Status::not_found(&CLAIMS, name));
     }
     claim.view(&CLAIM).map_err(|error| Status::internal(error.to_string()))

@@ -115,13 +115,27 @@ async fn pre_bind(
         .await
         .map_err(plugin_error("VolumeBinding"))?;
     for reservation in &placement.claims {
-        claims::reserve(api, pod, reservation, &options.now)
-            .await
-            .map_err(plugin_error("DynamicResources"))?;
+        reserve_claim(api, pod, reservation, &options.now).await.map_err(plugin_error("DynamicResources"))?;
     }
     claims::wait_until_attached(api, &placement.claims, options.devices_timeout)
         .await
         .map_err(plugin_error("DynamicResources"))
+}
+
+/// Reserves a claim. The claim for extended resources is created first, and recorded in the pod's status.
+async fn reserve_claim(
+    api: &SharedApi,
+    pod: &PodInfo,
+    reservation: &ClaimReservation,
+    now: &str,
+) -> Result<(), Status> {
+    let Some(contents) = &reservation.extended else {
+        return claims::reserve(api, pod, reservation, now).await;
+    };
+    let uid = claims::create(api, pod, &reservation.claim.1, contents).await?;
+    claims::reserve(api, pod, &ClaimReservation { uid, ..reservation.clone() }, now).await?;
+    let status = json!({"resourceClaimName": reservation.claim.1, "requestMappings": contents.mappings});
+    patch_status(api, pod, json!({"extendedResourceClaimStatus": status})).await
 }
 
 /// Post-filter: deallocates a claim, so that it can get other devices.
@@ -139,6 +153,15 @@ async fn release(api: &SharedApi, pod: &PodInfo, claim: &ClaimReservation) -> Re
     match api.get(&PODS, Some(&pod.namespace), &pod.name).await {
         Ok(live) if live.field("spec.nodeName").is_some_and(|node| node != "") => Ok(()),
         Err(status) if !status.is_not_found() => Err(status),
+        live if claim.extended.is_some() => {
+            // The next attempt may choose a node on which the pod needs no claim.
+            if live.is_ok_and(|live| live.header.uid.to_string() == pod.uid) {
+                patch_status(api, pod, json!({"extendedResourceClaimStatus": null})).await?;
+            }
+            claims::delete(api, pod, claim)
+                .await
+                .or_else(|status| if status.is_not_found() { Ok(()) } else { Err(status) })
+        }
         _ => claims::release(api, pod, claim).await,
     }
 }

@@ -100,3 +100,29 @@ async fn a_pod_is_bound_only_once_its_device_is_attached() {
     set_device_condition("Attached");
     wait_until("it is bound", || node_of(&api, "a") == "n1").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn extended_resource_gets_a_new_claim_after_a_failed_binding() {
+    let (api, _stop) = start();
+    node_with_device(&api, "n1", json!({"name": "gpu"}));
+    let container = json!({"name": "c", "resources": {"requests": {"x.io/gpu": "1"}}});
+    api.put(&PODS, json!({"metadata": {"name": "a", "namespace": "d"}, "spec": {"containers": [container]}}));
+    wait_until("no class has the resource", || condition_text(&api, "a").contains("Insufficient x.io/gpu"))
+        .await;
+    api.fail_next("bind", "pods", Status::internal("not now"));
+    api.put(
+        &Gvr::new("resource.k8s.io", "v1", "deviceclasses"),
+        json!({"metadata": {"name": "gpus"}, "spec": {"extendedResourceName": "x.io/gpu"}}),
+    );
+    wait_until("it is bound", || node_of(&api, "a") == "n1").await;
+    let pod = api.read(&PODS, "d", "a").unwrap();
+    let status = &pod["status"]["extendedResourceClaimStatus"];
+    assert_eq!(
+        status["requestMappings"],
+        json!([{"containerName": "c", "resourceName": "x.io/gpu", "requestName": "container-0-request-0"}])
+    );
+    assert_eq!(claim_state(&api, status["resourceClaimName"].as_str().unwrap()), "n1 for 1");
+    let deleted =
+        api.all(&CLAIMS).into_iter().filter(|claim| claim["metadata"]["deletionTimestamp"].is_string());
+    assert_eq!(deleted.count(), 1, "the first claim waits for the claim controller");
+}

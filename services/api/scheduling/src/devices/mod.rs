@@ -4,18 +4,20 @@
 //! that drivers publish, and `request` models the requests in claims. `search` matches requests to devices on
 //! one node, and `allocation` converts the match to an allocation result. The plug-in that uses all this is
 //! `plugins::dynamic_resources`.
-//!
-//! Not here: extended resources backed by a DeviceClass (KEP-5004).
+//! `extended` turns requests for extended resources into a claim.
 
 mod allocation;
+pub(crate) mod extended;
 mod pool;
 mod request;
 mod search;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, HashMap};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use api_helpers::DEVICE_CLASS_RESOURCE_PREFIX;
 use api_machinery::Quantity;
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceClass, DeviceClassSpec, DeviceRequestAllocationResult, ResourceClaim,
@@ -23,8 +25,10 @@ use k8s_openapi::api::resource::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
+pub use self::extended::{ExtendedResourceClaim, ExtendedResourceRequest};
 use self::pool::{DevicePool, DeviceSlice, PoolId};
 pub(crate) use self::search::{AllocationFailure, DeviceAllocator, STEPS_PER_NODE};
+use crate::model::PodInfo;
 use crate::storage::NamespacedName;
 
 /// The kinds of objects in the device cache.
@@ -43,18 +47,28 @@ impl DeviceKind {
 #[derive(Debug, Clone, PartialEq)]
 pub struct ClaimReservation {
     pub claim: NamespacedName,
+    /// Empty if the claim does not exist yet.
     pub uid: String,
     /// The allocation that was used to choose the pod's node.
     pub allocation: AllocationResult,
     /// True if the claim is not allocated yet, so `allocation` must be written to it.
     pub is_new: bool,
+    /// Set on the claim for the pod's extended resources, which is created to reserve it and deleted to
+    /// release it.
+    pub extended: Option<ExtendedResourceClaim>,
 }
 
 /// The last observed DeviceClasses, devices and ResourceClaims.
 #[derive(Debug, Default)]
 pub struct DeviceCache {
     classes: HashMap<String, DeviceClassSpec>,
+    /// The creation time of each class, in Unix seconds.
+    class_created_s: HashMap<String, i64>,
+    /// The classes that name each extended resource, newest first and then by name.
+    classes_by_resource: HashMap<String, BTreeSet<(Reverse<i64>, String)>>,
     claims: HashMap<NamespacedName, ResourceClaim>,
+    /// The claims for extended resources, each after the UID of its pod.
+    extended_claims: BTreeSet<(String, NamespacedName)>,
     /// Allocations that are decided but not yet observed in the API, each with the UID of its pod.
     assumed: HashMap<NamespacedName, (String, AllocationResult)>,
     pools: HashMap<PoolId, DevicePool>,
@@ -75,7 +89,19 @@ struct DeviceUsage {
 
 impl DeviceCache {
     pub fn update_class(&mut self, class: DeviceClass) {
-        self.classes.insert(class.metadata.name.unwrap_or_default(), class.spec);
+        let name = class.metadata.name.unwrap_or_default();
+        self.remove_class(&name);
+        if let Some(resource) = class.spec.extended_resource_name.clone() {
+            let created_s = class.metadata.creation_timestamp.map_or(0, |time| time.0.as_second());
+            self.class_created_s.insert(name.clone(), created_s);
+            self.classes_by_resource.entry(resource).or_default().insert((Reverse(created_s), name.clone()));
+        }
+        self.classes.insert(name, class.spec);
+    }
+
+    /// Returns true if a DeviceClass provides one of the pod's extended resources.
+    pub fn provides_resources_for(&self, pod: &PodInfo) -> bool {
+        pod.extended_resources.iter().any(|request| self.class_for(&request.resource).is_some())
     }
 
     pub fn update_slice(&mut self, slice: ResourceSlice) {
@@ -96,9 +122,12 @@ impl DeviceCache {
             return false;
         }
         claim.metadata.managed_fields = None;
-        let cached = self.claims.remove(&name).and_then(|cached| cached.status?.allocation);
+        let cached = self.remove_claim(&name);
+        let was_extended = cached.as_ref().and_then(extended::owner_of).is_some();
+        let cached = cached.and_then(|cached| cached.status?.allocation);
         let assumed = allocation_of(&claim).and_then(|_| self.assumed.remove(&name));
-        let mut freed = false;
+        // A pod may be waiting for the deletion of this claim.
+        let mut freed = was_extended && extended::owner_of(&claim).is_none();
         for before in cached.into_iter().chain(assumed.map(|(_, allocation)| allocation)) {
             self.adjust_usage(&before, -1);
             freed |= allocation_of(&claim).is_none_or(|current| current.devices != before.devices);
@@ -106,16 +135,17 @@ impl DeviceCache {
         if let Some(allocation) = allocation_of(&claim) {
             self.adjust_usage(allocation, 1);
         }
+        self.extended_claims.extend(extended::owner_of(&claim).map(|pod| (pod.to_owned(), name.clone())));
         self.claims.insert(name, claim);
         freed
     }
 
     pub fn remove(&mut self, kind: DeviceKind, namespace: &str, name: &str) {
         match kind {
-            DeviceKind::Classes => drop(self.classes.remove(name)),
+            DeviceKind::Classes => self.remove_class(name),
             DeviceKind::Slices => self.remove_slice(name),
             DeviceKind::Claims => {
-                let removed = self.claims.remove(&(namespace.to_owned(), name.to_owned()));
+                let removed = self.remove_claim(&(namespace.to_owned(), name.to_owned()));
                 if let Some(allocation) = removed.as_ref().and_then(allocation_of) {
                     self.adjust_usage(allocation, -1);
                 }
@@ -151,8 +181,14 @@ impl DeviceCache {
     ) -> bool {
         let mut freed = false;
         for claim in fetched_claims {
-            // Do not restore a claim that the watch has since reported as deleted.
-            if self.claim(&name_of(&claim)).is_some_and(|cached| cached.metadata.uid == claim.metadata.uid) {
+            // Do not restore a claim that the watch has since reported as deleted. The watch reports the
+            // allocation first, which ends the assumption, so a claim that is still assumed was just created.
+            let name = name_of(&claim);
+            let is_current = match self.claim(&name) {
+                Some(cached) => cached.metadata.uid == claim.metadata.uid,
+                None => allocation_of(&claim).is_some() && self.is_being_allocated(&name),
+            };
+            if is_current {
                 freed |= self.update_claim(claim);
             }
         }
@@ -171,6 +207,38 @@ impl DeviceCache {
     }
     pub(crate) fn is_being_allocated(&self, name: &NamespacedName) -> bool {
         self.assumed.contains_key(name)
+    }
+
+    /// Returns the name of the class that provides an extended resource.
+    pub(crate) fn class_for(&self, resource: &str) -> Option<&str> {
+        match resource.strip_prefix(DEVICE_CLASS_RESOURCE_PREFIX) {
+            Some(class) => self.classes.get_key_value(class).map(|(name, _)| name.as_str()),
+            None => self.classes_by_resource.get(resource)?.first().map(|(_, name)| name.as_str()),
+        }
+    }
+    /// Returns a claim that was created for the pod's extended resources.
+    pub(crate) fn extended_claim_of(&self, pod: &PodInfo) -> Option<&ResourceClaim> {
+        let from = (pod.uid.clone(), (pod.namespace.clone(), String::new()));
+        let (uid, name) = self.extended_claims.range(from..).next()?;
+        self.claims.get(name).filter(|_| *uid == pod.uid && name.0 == pod.namespace)
+    }
+
+    fn remove_class(&mut self, name: &str) {
+        let resource = self.classes.remove(name).and_then(|class| class.extended_resource_name);
+        let Some((resource, created_s)) = resource.zip(self.class_created_s.remove(name)) else { return };
+        let Some(classes) = self.classes_by_resource.get_mut(&resource) else { return };
+        classes.remove(&(Reverse(created_s), name.to_owned()));
+        if classes.is_empty() {
+            self.classes_by_resource.remove(&resource);
+        }
+    }
+
+    fn remove_claim(&mut self, name: &NamespacedName) -> Option<ResourceClaim> {
+        let claim = self.claims.remove(name)?;
+        if let Some(pod) = extended::owner_of(&claim) {
+            self.extended_claims.remove(&(pod.to_owned(), name.clone()));
+        }
+        Some(claim)
     }
 
     fn remove_slice(&mut self, name: &str) {

@@ -103,8 +103,13 @@ impl<'a> DeviceAllocator<'a> {
     }
 
     /// Checks that the node can satisfy all claims, and returns the summed score of the chosen alternatives.
-    pub fn score(&mut self, node: &NodeProperties) -> Result<i64, AllocationFailure> {
-        self.search(node, |picks| {
+    /// `node_claim` is one more claim that the pod needs on this node.
+    pub fn score(
+        &mut self,
+        node: &NodeProperties,
+        node_claim: Option<&ResourceClaim>,
+    ) -> Result<i64, AllocationFailure> {
+        self.search(node, node_claim, |picks| {
             picks
                 .chunk_by(|a, b| std::ptr::eq(a.alternative, b.alternative))
                 .map(|group| group[0].alternative.score)
@@ -112,24 +117,47 @@ impl<'a> DeviceAllocator<'a> {
         })
     }
 
-    /// Returns one allocation per claim, for a node that [`DeviceAllocator::score`] accepted.
-    pub fn allocate(mut self, node: &NodeProperties) -> Result<Vec<AllocationResult>, AllocationFailure> {
+    /// Returns one allocation per claim, for a node that [`DeviceAllocator::score`] accepted. That of
+    /// `node_claim` is last.
+    pub fn allocate(
+        mut self,
+        node: &NodeProperties,
+        node_claim: Option<&ResourceClaim>,
+    ) -> Result<Vec<AllocationResult>, AllocationFailure> {
         self.steps_left = self.steps_per_node;
         let claims = std::mem::take(&mut self.claims);
-        self.search(node, |picks| {
-            claims.iter().map(|claim| allocation::build_result(claim, picks, node)).collect()
+        self.search(node, node_claim, |picks| {
+            claims
+                .iter()
+                .copied()
+                .chain(node_claim)
+                .map(|claim| allocation::build_result(claim, picks, node))
+                .collect()
         })
     }
 
     fn search<T>(
         &mut self,
         node: &NodeProperties,
+        node_claim: Option<&ResourceClaim>,
         on_success: impl FnOnce(&[Rc<DevicePick<'_>>]) -> T,
     ) -> Result<T, AllocationFailure> {
         let allowed = self.steps_per_node.min(self.steps_left);
+        let mut node_requests = Vec::new();
+        if let Some(claim) = node_claim {
+            for request in claim.spec.devices.iter().flat_map(|devices| devices.requests.iter().flatten()) {
+                let alternatives = RequestAlternative::from_request(claim, request, self.devices);
+                node_requests.push(alternatives.map_err(AllocationFailure::Error)?);
+            }
+        }
+        let mut requests: Vec<&[RequestAlternative<'_>]> = Vec::new();
+        for alternatives in &self.requests {
+            requests.push(alternatives);
+        }
+        requests.extend(node_requests.iter().map(Vec::as_slice));
         let mut search = DeviceSearch {
             devices: self.devices,
-            requests: &self.requests,
+            requests: &requests,
             selectors: &mut self.selectors,
             steps: StepBudget(allowed),
             candidates: Vec::new(),
@@ -185,7 +213,7 @@ struct MatchingDevices<'a> {
 
 struct DeviceSearch<'a> {
     devices: &'a DeviceCache,
-    requests: &'a [Vec<RequestAlternative<'a>>],
+    requests: &'a [&'a [RequestAlternative<'a>]],
     selectors: &'a mut SelectorCache,
     steps: StepBudget,
     candidates: Vec<CandidateDevice<'a>>,

@@ -389,3 +389,85 @@ fn pod_is_gated_until_its_claims_exist() {
         );
     }
 }
+
+fn class_for_resource(name: &str, created: &str) -> DeviceClass {
+    typed(json!({"metadata": {"name": name, "creationTimestamp": format!("{created}-01-01T00:00:00Z")},
+        "spec": {"extendedResourceName": "x.io/gpu"}}))
+}
+fn container_with(name: &str, resource: &str, count: usize) -> Value {
+    json!({"name": name, "resources": {"requests": {resource: count.to_string()}}})
+}
+
+#[test]
+fn extended_resources_become_one_claim() {
+    let gpu = |name: &str, count: usize| container_with(name, "x.io/gpu", count);
+    let implicit = container_with("m", "deviceclass.resource.kubernetes.io/gpu", 1);
+    let unknown = container_with("m", "x.io/other", 1);
+    for (init, main, expected) in [
+        (json!([]), json!([gpu("m", 2)]), "0:2 for m=0"),
+        (json!([]), json!([implicit]), "0:1 for m=0"),
+        (json!([]), json!([gpu("m", 1), gpu("n", 2)]), "0:1 1:2 for m=0 n=1"),
+        (json!([gpu("i", 1)]), json!([gpu("m", 1), gpu("n", 2)]), "1:1 2:2 for i=1 m=1 n=2"),
+        (json!([gpu("i", 2), gpu("j", 3)]), json!([gpu("m", 1)]), "1:2 2:1 for i=2 j=2 m=2 i=1 j=1"),
+        (json!([]), json!([gpu("m", 4)]), CANNOT_ALLOCATE),
+        (json!([]), json!([unknown]), "0/2 nodes are available: 2 Insufficient x.io/other."),
+    ] {
+        let mut cluster = cluster_with_slices(&[gpus(&[0, 0, 0])]);
+        cluster.devices.update_class(class_for_resource("any", "2026"));
+        let pod = pod("p", json!({"initContainers": init, "containers": main}));
+        let short = |name: &str| name.replace("container-", "").replace("-request-0", "");
+        let text = |mut result: ScheduleResult| {
+            let claim = result.claims.remove(0).extended.unwrap();
+            let requests = claim.requests.iter().map(|request| {
+                format!("{}:{}", short(&request.name), request.exactly.as_ref().unwrap().count.unwrap())
+            });
+            let mappings = claim
+                .mappings
+                .iter()
+                .map(|item| format!("{}={}", item.container_name, short(&item.request_name)));
+            format!("{} for {}", Vec::from_iter(requests).join(" "), Vec::from_iter(mappings).join(" "))
+        };
+        let result = schedule_pod(&pod, &mut cluster, &SchedulerProfile::default(), 0);
+        assert_eq!(result.map_or_else(|diagnosis| diagnosis.to_string(), text), expected);
+    }
+}
+
+#[test]
+fn a_node_with_its_own_extended_resource_needs_no_claim() {
+    let allocatable = json!({"cpu": "1", "pods": "9", "x.io/gpu": "1"});
+    let mut cluster = cluster(vec![node("a", json!({"allocatable": allocatable}))]);
+    cluster.devices.update_class(class_for_resource("any", "2026"));
+    let mut schedule = |count: usize| {
+        let pod = pod("p", json!({"containers": [container_with("m", "x.io/gpu", count)]}));
+        schedule_pod(&pod, &mut cluster, &SchedulerProfile::default(), 0)
+            .map_err(|diagnosis| diagnosis.to_string())
+    };
+    assert_eq!(schedule(1).unwrap().claims, []);
+    assert_eq!(schedule(2).unwrap_err(), "0/1 nodes are available: 1 Insufficient x.io/gpu.");
+}
+
+#[test]
+fn the_newest_class_provides_an_extended_resource() {
+    let mut devices = DeviceCache::default();
+    for (name, created) in [("a", "2025"), ("c", "2026"), ("b", "2026")] {
+        devices.update_class(class_for_resource(name, created));
+    }
+    for expected in ["b", "c", "a"] {
+        assert_eq!(devices.class_for("x.io/gpu"), Some(expected));
+        devices.remove(DeviceKind::Classes, "", expected);
+    }
+    assert_eq!(devices.class_for("x.io/gpu"), None);
+}
+
+#[test]
+fn a_created_claim_keeps_its_devices_before_the_watch_shows_it() {
+    let mut cluster = cluster_with_slices(&[gpus(&[0])]);
+    let container = container_with("m", "deviceclass.resource.kubernetes.io/gpu", 1);
+    let pod = pod("p", json!({"containers": [container]}));
+    let reservations = schedule_pod(&pod, &mut cluster, &SchedulerProfile::default(), 0).unwrap().claims;
+    cluster.devices.assume("p", &reservations);
+    let status = json!({"allocation": reservations[0].allocation});
+    let created = claim(&reservations[0].claim.1, 1, &json!({}), status);
+    assert!(!cluster.devices.finish_assumption("p", &reservations, vec![created]));
+    assert_eq!(describe_allocation(&mut cluster, &requests(&[json!({})])), CANNOT_ALLOCATE);
+}

@@ -161,7 +161,7 @@ fn find_candidate(
                 .unwrap_or(0);
         let mut candidate_count = 0;
         let budgets: Vec<&DisruptionBudget> = budgets.values().collect();
-        let context = PluginContext { pod, profile, nodes, storage, volumes: volumes.as_ref() };
+        let context = PluginContext { pod, profile, nodes, storage, devices, volumes: volumes.as_ref() };
         // The cache cannot be used if budgets or inter-pod constraints apply, since they change independently
         // of the node, or if the pod names specific nodes.
         let is_cacheable = !has_inter_pod_constraints

@@ -7,11 +7,13 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
-use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimConsumerReference};
+use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim, ResourceClaimConsumerReference};
 
 use crate::change::ClusterEvent;
+use crate::devices::extended::{self, ClassRequests};
 use crate::devices::{
-    AllocationFailure, ClaimReservation, DeviceAllocator, DeviceCache, allocation_of, name_of,
+    AllocationFailure, ClaimReservation, DeviceAllocator, DeviceCache, ExtendedResourceClaim, allocation_of,
+    name_of,
 };
 use crate::model::{NodeProperties, PodInfo};
 use crate::plugins::SchedulerPlugin;
@@ -91,6 +93,10 @@ pub(crate) struct ResourceClaimState<'a> {
     allocated: Vec<(ClaimReservation, NodeAffinityMatcher, ClaimUsage)>,
     unallocated: Vec<&'a ResourceClaim>,
     allocator: DeviceAllocator<'a>,
+    pod: &'a PodInfo,
+    extended: ClassRequests<'a>,
+    /// A claim for extended resources that is left from a failed attempt. It is deleted before the next one.
+    leftover: Option<&'a ResourceClaim>,
     /// For post-filter: a claim that caused a node to be rejected and that no other pod uses.
     pub deallocation_candidate: Option<ClaimReservation>,
 }
@@ -104,11 +110,17 @@ enum ClaimUsage {
 impl<'a> ResourceClaimState<'a> {
     /// Pre-filter. Returns `None` if there is nothing to check. An error applies to all nodes.
     pub fn new(
-        pod: &PodInfo,
+        pod: &'a PodInfo,
         profile: &SchedulerProfile,
         devices: &'a DeviceCache,
     ) -> Result<Option<ResourceClaimState<'a>>, String> {
-        if pod.device_claims.is_empty() || !profile.filters.contains(SchedulerPlugin::DynamicResources) {
+        if (pod.device_claims.is_empty() && pod.extended_resources.is_empty())
+            || !profile.filters.contains(SchedulerPlugin::DynamicResources)
+        {
+            return Ok(None);
+        }
+        let (extended, leftover) = (ClassRequests::new(pod, devices)?, devices.extended_claim_of(pod));
+        if pod.device_claims.is_empty() && extended.is_empty() && leftover.is_none() {
             return Ok(None);
         }
         let (mut allocated, mut unallocated) = (Vec::new(), Vec::new());
@@ -135,15 +147,37 @@ impl<'a> ResourceClaimState<'a> {
                 .map(NodeAffinityMatcher::from_node_selector)
                 .unwrap_or_default();
             let (uid, allocation) = (claim.metadata.uid.clone().unwrap_or_default(), allocation.clone());
-            allocated.push((ClaimReservation { claim: name, uid, allocation, is_new: false }, nodes, usage));
+            allocated.push((
+                ClaimReservation { claim: name, uid, allocation, is_new: false, extended: None },
+                nodes,
+                usage,
+            ));
         }
         let allocator = DeviceAllocator::new(devices, unallocated.clone(), profile.device_steps)?;
-        Ok(Some(ResourceClaimState { allocated, unallocated, allocator, deallocation_candidate: None }))
+        Ok(Some(ResourceClaimState {
+            allocated,
+            unallocated,
+            allocator,
+            pod,
+            extended,
+            leftover,
+            deallocation_candidate: None,
+        }))
     }
 
     /// Filters the node and returns its score before normalization.
     pub fn filter_and_score(&mut self, node: &NodeProperties) -> Result<i64, AllocationFailure> {
-        let score = self.allocator.score(node)?;
+        if let Some(claim) = self.leftover {
+            self.deallocation_candidate.get_or_insert_with(|| ClaimReservation {
+                claim: name_of(claim),
+                uid: claim.metadata.uid.clone().unwrap_or_default(),
+                allocation: AllocationResult::default(),
+                is_new: false,
+                extended: Some(ExtendedResourceClaim::default()),
+            });
+            return Err(AllocationFailure::Unschedulable("cannot schedule extended resource claim"));
+        }
+        let score = self.allocator.score(node, self.extended.claim_for(node).as_ref())?;
         let inaccessible = || self.allocated.iter().filter(|(_, nodes, _)| !nodes.matches(node));
         let Some((first, ..)) = inaccessible().next() else { return Ok(score) };
         if self.deallocation_candidate.is_none()
@@ -154,14 +188,38 @@ impl<'a> ResourceClaimState<'a> {
         Err(AllocationFailure::Unschedulable("resourceclaim not available on the node"))
     }
 
-    /// Reserve: returns the claim updates to write if the pod is assigned to this node.
-    pub fn reserve(self, node: &NodeProperties) -> Result<Vec<ClaimReservation>, AllocationFailure> {
-        let new =
-            self.unallocated.into_iter().zip(self.allocator.allocate(node)?).map(|(claim, allocation)| {
-                let uid = claim.metadata.uid.clone().unwrap_or_default();
-                ClaimReservation { claim: name_of(claim), uid, allocation, is_new: true }
+    /// Reserve: returns the claim updates to write if the pod is assigned to this node. `seed` makes the name
+    /// of a claim for extended resources unique.
+    pub fn reserve(
+        self,
+        node: &NodeProperties,
+        seed: u64,
+    ) -> Result<Vec<ClaimReservation>, AllocationFailure> {
+        let node_claim = self.extended.claim_for(node).map(|mut claim| {
+            claim.metadata.namespace = Some(self.pod.namespace.clone());
+            claim.metadata.name = Some(extended::claim_name(self.pod, seed));
+            // Share IDs are derived from the UID, which the claim does not have yet.
+            claim.metadata.uid = Some(format!("{}/{seed}", self.pod.uid));
+            claim
+        });
+        let mut allocations = self.allocator.allocate(node, node_claim.as_ref())?.into_iter();
+        let mut reservations =
+            Vec::from_iter(self.allocated.into_iter().map(|(reservation, ..)| reservation));
+        for (claim, allocation) in self.unallocated.into_iter().zip(&mut allocations) {
+            let (claim, uid) = (name_of(claim), claim.metadata.uid.clone().unwrap_or_default());
+            reservations.push(ClaimReservation { claim, uid, allocation, is_new: true, extended: None });
+        }
+        if let Some((claim, allocation)) = node_claim.zip(allocations.next()) {
+            let (claim, extended) = (name_of(&claim), Some(self.extended.contents_for(node)));
+            reservations.push(ClaimReservation {
+                claim,
+                uid: String::new(),
+                allocation,
+                is_new: true,
+                extended,
             });
-        Ok(self.allocated.into_iter().map(|(reservation, ..)| reservation).chain(new).collect())
+        }
+        Ok(reservations)
     }
 }
 
@@ -174,8 +232,10 @@ pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
         ClusterEvent::DeviceClaim(namespace, name) => {
             *namespace == pod.namespace && pod.device_claims.iter().any(|claim| claim.name() == Some(name))
         }
-        ClusterEvent::Devices | ClusterEvent::NodeAdded(_) => true,
-        ClusterEvent::NodeChanged(before, after) => before.labels != after.labels,
+        ClusterEvent::Devices | ClusterEvent::DeviceClasses | ClusterEvent::NodeAdded(_) => true,
+        ClusterEvent::NodeChanged(before, after) => {
+            before.labels != after.labels || before.allocatable.others != after.allocatable.others
+        }
         _ => false,
     }
 }

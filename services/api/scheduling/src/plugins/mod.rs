@@ -31,6 +31,7 @@ use std::borrow::Cow;
 
 use crate::change::ClusterEvent;
 use crate::cluster::NodeTable;
+use crate::devices::DeviceCache;
 use crate::model::{NodeInfo, PodInfo};
 use crate::plugins::volume_binding::PodVolumes;
 use crate::profile::SchedulerProfile;
@@ -201,6 +202,8 @@ pub(crate) struct PluginContext<'a> {
     pub profile: &'a SchedulerProfile,
     pub nodes: &'a NodeTable,
     pub storage: &'a StorageCache,
+    /// Only the classes may be read here, because results are cached until a class changes.
+    pub devices: &'a DeviceCache,
     /// The pod's claims, if it has any.
     pub volumes: Option<&'a PodVolumes<'a>>,
 }
@@ -247,7 +250,14 @@ pub(crate) mod testing {
         run: impl Fn(&PluginContext<'_>) -> T,
     ) -> T {
         let cluster = cluster(nodes);
-        run(&PluginContext { pod, profile, nodes: &cluster.nodes, storage: &cluster.storage, volumes: None })
+        run(&PluginContext {
+            pod,
+            profile,
+            nodes: &cluster.nodes,
+            storage: &cluster.storage,
+            devices: &cluster.devices,
+            volumes: None,
+        })
     }
     /// Returns `Plugin: reason, reason`, followed by `!` if preemption cannot help. Returns an empty string
     /// if the node fits.

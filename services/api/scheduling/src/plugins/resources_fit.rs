@@ -5,14 +5,14 @@
 
 use std::collections::BTreeMap;
 
-use api_helpers::{ContainerRole, PodView, ResourceSum, parse_amounts};
+use api_helpers::{ContainerRole, PodView, ResourceSum, is_extended_resource, parse_amounts};
 use api_machinery::Quantity;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
 use crate::change::ClusterEvent;
 use crate::model::{NodeInfo, NodeProperties, PodInfo};
-use crate::plugins::{FilterRejection, FilterResult, PluginContext};
+use crate::plugins::{FilterRejection, FilterResult, PluginContext, SchedulerPlugin};
 use crate::profile::SchedulerProfile;
 
 /// Amounts of all resources that the scheduler tracks. CPU is in millicores; memory and storage are in bytes.
@@ -221,15 +221,22 @@ fn max_per_resource<'a>(lists: impl IntoIterator<Item = Option<&'a ResourceList>
 /// Rejects the node with one reason for each insufficient resource.
 pub(crate) fn filter(context: &PluginContext<'_>, node: &NodeInfo) -> FilterResult {
     let pod_count = i64::try_from(node.pods.len()).unwrap_or(i64::MAX);
-    check_fit(context.pod, context.profile, &node.properties, &node.requested, pod_count)
+    let has_class = |name: &str| {
+        context.profile.filters.contains(SchedulerPlugin::DynamicResources)
+            && context.devices.class_for(name).is_some()
+    };
+    check_fit(context.pod, context.profile, &node.properties, &node.requested, pod_count, has_class)
 }
 
+/// `has_class` returns true for the extended resources that a DeviceClass provides. DynamicResources checks
+/// those on nodes that have none.
 fn check_fit(
     pod: &PodInfo,
     profile: &SchedulerProfile,
     node: &NodeProperties,
     used: &ResourceAmounts,
     pods: i64,
+    has_class: impl Fn(&str) -> bool,
 ) -> FilterResult {
     let (requested, allocatable) = (&pod.requirements.requests, &node.allocatable);
     let mut rejection = FilterRejection { reasons: Vec::new(), is_unresolvable: false };
@@ -257,7 +264,9 @@ fn check_fit(
     );
     for (name, requested) in requested.others.iter().filter(|(name, _)| !is_ignored(profile, name)) {
         let amount_in = |resources: &ResourceAmounts| resources.others.get(name).copied().unwrap_or(0);
-        check(name, *requested, amount_in(allocatable), amount_in(used));
+        if amount_in(allocatable) > 0 || !has_class(name) {
+            check(name, *requested, amount_in(allocatable), amount_in(used));
+        }
     }
     if rejection.reasons.is_empty() { Ok(()) } else { Err(rejection) }
 }
@@ -269,7 +278,11 @@ fn is_ignored(profile: &SchedulerProfile, name: &str) -> bool {
 }
 
 pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>, profile: &SchedulerProfile) -> bool {
-    let fits = |node: &NodeProperties| check_fit(pod, profile, node, &ResourceAmounts::default(), 0).is_ok();
+    // The classes are not known here, so assume that any extended resource has one.
+    let fits = |node: &NodeProperties| {
+        check_fit(pod, profile, node, &ResourceAmounts::default(), 0, is_extended_resource).is_ok()
+    };
+    let has_extended_resources = !pod.extended_resources.is_empty();
     let requested = &pod.requirements.requests;
     let has_increased = |before: &ResourceAmounts, after: &ResourceAmounts| {
         let grown = |requested: i64, before: i64, after: i64| requested > 0 && after > before;
@@ -286,9 +299,11 @@ pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>, profile: &
         ClusterEvent::NodeAdded(node) => fits(node),
         ClusterEvent::NodeChanged(before, after) => {
             let (before, current) = (&before.allocatable, &after.allocatable);
-            fits(after) && (current.pods > before.pods || has_increased(before, current))
+            let may_use_class = has_extended_resources && before.others != current.others;
+            fits(after) && (current.pods > before.pods || has_increased(before, current) || may_use_class)
         }
         ClusterEvent::PodDeleted(_) => true,
+        ClusterEvent::DeviceClasses => has_extended_resources,
         ClusterEvent::PodChanged(before, after) => {
             has_increased(&after.requirements.requests, &before.requirements.requests)
         }

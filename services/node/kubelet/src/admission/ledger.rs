@@ -179,6 +179,13 @@ impl PodAllocation {
     fn for_pod(pod: &Pod) -> PodAllocation {
         let mut requests = pod_requests(pod);
         requests.insert("pods".to_owned(), Amount::whole(1));
+        // A ResourceClaim provides these, even if a device plug-in has registered the same name since.
+        let claim = pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref());
+        for mapping in claim.into_iter().flat_map(|claim| &claim.request_mappings) {
+            if api_helpers::is_extended_resource(&mapping.resource_name) {
+                requests.remove(&mapping.resource_name);
+            }
+        }
         PodAllocation {
             requests,
             ports: sandbox::ports(pod),

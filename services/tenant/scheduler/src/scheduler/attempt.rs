@@ -39,13 +39,17 @@ impl Scheduler {
             status_writes.deferred = Some(pod);
         } else if !self.ensure_informers(&pod) {
             self.queue.put_back(&key);
-        } else if pod.device_claims.is_empty() && pod.requirements.claims.is_empty() {
+        } else if !self.needs_devices(&pod) && pod.requirements.claims.is_empty() {
             self.schedule_one(key, &pod, now);
         } else {
             // A search for devices or volumes can take a second and cannot yield, so offload it.
             base_fair_cpu::offload(|| self.schedule_one(key, &pod, now)).await;
         }
         true
+    }
+
+    fn needs_devices(&self, pod: &PodInfo) -> bool {
+        !pod.device_claims.is_empty() || self.state.cluster.devices.provides_resources_for(pod)
     }
 
     /// Starts the informers that this pod needs, and returns true if all of them have synced. Informers that
@@ -59,7 +63,10 @@ impl Scheduler {
         if !pod.requirements.claims.is_empty() {
             needed.extend(StorageKind::ALL.map(WatchedResource::Storage));
         }
-        if !pod.device_claims.is_empty() {
+        if !pod.extended_resources.is_empty() {
+            needed.push(WatchedResource::Devices(DeviceKind::Classes));
+        }
+        if self.needs_devices(pod) {
             needed.extend(DeviceKind::ALL.map(WatchedResource::Devices));
         }
         let mut all_synced = true;

@@ -84,7 +84,7 @@ impl Scheduler {
             }
             WatchedResource::Devices(source) => {
                 if self.state.update_devices(source, object) {
-                    self.requeue_for(&ClusterEvent::Devices);
+                    self.on_devices_change(source);
                 } else if source == DeviceKind::Claims {
                     self.requeue_for(&ClusterEvent::DeviceClaim(&key.0, &key.1));
                 }
@@ -95,6 +95,15 @@ impl Scheduler {
                     self.state.cluster.budgets.insert(name, DisruptionBudget::from_pdb(&budget));
                 }
             }
+        }
+    }
+
+    fn on_devices_change(&mut self, kind: DeviceKind) {
+        if kind == DeviceKind::Classes {
+            self.state.cluster.clear_results();
+            self.requeue_for(&ClusterEvent::DeviceClasses);
+        } else {
+            self.requeue_for(&ClusterEvent::Devices);
         }
     }
 
@@ -190,7 +199,7 @@ impl Scheduler {
             }
             WatchedResource::Devices(source) => {
                 self.state.cluster.devices.remove(source, &key.0, &key.1);
-                self.requeue_for(&ClusterEvent::Devices);
+                self.on_devices_change(source);
             }
             WatchedResource::Services
             | WatchedResource::ReplicationControllers

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_helpers::EXTENDED_RESOURCE_CLAIM_ANNOTATION;
 use api_machinery::{Document, Object};
 use api_reconcile::{EventText, PatchKind, ReconcileAction, ReconcilePlan};
 use serde_json::{Value, json};
@@ -125,7 +126,7 @@ impl ResourceClaimController {
     }
 }
 
-/// An entry of a pod's `spec.resourceClaims`.
+/// An entry of a pod's `spec.resourceClaims`, or the claim for its extended resources, whose entry has no name.
 struct PodClaimEntry {
     name: String,
     /// The claim's name from the spec, or from the status once the claim has been created from a template.
@@ -140,7 +141,8 @@ pub(super) fn claim_names_of(pod: &Object) -> impl Iterator<Item = String> {
 
 fn claim_entries(pod: &Object) -> Vec<PodClaimEntry> {
     // Fast path: this runs on every pod change, and few pods have claims.
-    if memchr::memmem::find(pod.body(), b"\"resourceClaims\"").is_none() {
+    let keys = ["\"resourceClaims\"", "\"extendedResourceClaimStatus\""];
+    if keys.iter().all(|key| memchr::memmem::find(pod.body(), key.as_bytes()).is_none()) {
         return Vec::new();
     }
     let text = |value: &Value| value.as_str().map(str::to_owned);
@@ -158,7 +160,10 @@ fn claim_entries(pod: &Object) -> Vec<PodClaimEntry> {
             template: text(&item["resourceClaimTemplateName"]),
         })
     };
-    array_field(pod, "spec.resourceClaims").iter().filter_map(entry).collect()
+    let extended = pod.field("status.extendedResourceClaimStatus.resourceClaimName");
+    let extended =
+        extended.map(|name| PodClaimEntry { name: String::new(), claim: text(&name), template: None });
+    array_field(pod, "spec.resourceClaims").iter().filter_map(entry).chain(extended).collect()
 }
 
 fn plan_pod(cache: &InformerCache, key: &ObjectKey, pod: &Object) -> ReconcilePlan {
@@ -321,7 +326,7 @@ fn plan_claim(
         plan.push(write(json!({"status": {"reservedFor": remaining}})));
     } else if can_deallocate && (was_deallocated || is_deleting) {
         plan.push(write(json!({"metadata": {"finalizers": other_finalizers}})));
-    } else if remaining.is_empty() && !is_deleting && pod_claim_name(claim).is_some() {
+    } else if remaining.is_empty() && !is_deleting && is_generated(claim) {
         // If the owning pod no longer exists, the garbage collector deletes the claim.
         let owner = claim.controller().and_then(|owner| cached_pod(&owner.name, &owner.uid));
         if owner.is_some_and(|pod| is_pod_finished(cache, pod)) {
@@ -342,6 +347,13 @@ fn is_allocated(claim: &Object) -> bool {
 }
 fn is_controlled(claim: &Object, pod: &Object) -> bool {
     claim.controller().is_some_and(|owner| owner.uid == pod.header.uid.to_string())
+}
+/// Returns true if the claim was created for one pod, from a template or for its extended resources.
+fn is_generated(claim: &Object) -> bool {
+    claim.field("metadata.annotations").is_some_and(|annotations| {
+        annotations[POD_CLAIM_NAME_ANNOTATION].is_string()
+            || annotations[EXTENDED_RESOURCE_CLAIM_ANNOTATION] == "true"
+    })
 }
 fn pod_claim_name(claim: &Object) -> Option<String> {
     claim.field("metadata.annotations")?[POD_CLAIM_NAME_ANNOTATION].as_str().map(str::to_owned)

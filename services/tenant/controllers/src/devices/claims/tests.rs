@@ -142,3 +142,15 @@ fn long_name_prefix_keeps_part_of_pod_and_entry() {
         format!("{}-{}-", "p".repeat(42), "e".repeat(14))
     );
 }
+
+#[test]
+fn releases_the_claim_for_extended_resources_when_pod_finishes() {
+    let mut fixture = ControllerFixture::new(ResourceClaimController::default());
+    let status = json!({"extendedResourceClaimStatus": {"resourceClaimName": "c"}});
+    fixture.put(PODS, "p", json!({"spec": {"nodeName": "n"}, "status": status}));
+    let status = json!({"allocation": {}, "reservedFor": [reservation(&fixture, "p")]});
+    fixture.put(RESOURCE_CLAIMS, "c", json!({"metadata": {"finalizers": [FINALIZER]}, "status": status}));
+    assert_eq!(state(&mut fixture), (1, true, 1));
+    fixture.edit(PODS, "p", json!({"status": {"phase": "Succeeded"}}));
+    assert_eq!(state(&mut fixture), (0, false, 0));
+}
