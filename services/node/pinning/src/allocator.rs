@@ -138,7 +138,7 @@ impl<'a> PodAllocator<'a> {
         if policy == TopologyPolicy::None || requested.is_empty() {
             return Ok(IdSet::default());
         }
-        let (sets, by_id) = (self.machine.node_sets(), ResourcePool::all(self.machine, self.devices));
+        let (sets, by_id) = (&self.machine.node_sets, ResourcePool::all(self.machine, self.devices));
         let fits = |nodes: &&IdSet| {
             requested.iter().all(|&(kind, amount)| self.has_free(kind, amount, nodes))
                 && (request.memory.is_empty() || self.may_pin_memory(nodes))
@@ -274,8 +274,9 @@ impl<'a> PodAllocator<'a> {
         };
         let rank =
             |nodes: &IdSet| (!nodes.is_superset(preferred_nodes), Reverse(self.reused_bytes(request, nodes)));
-        let best = self.machine.node_sets().into_iter().filter(fits).min_by_key(rank);
-        best.ok_or_else(|| AllocationError::Failed("no set of NUMA nodes having enough memory free".into()))
+        let best = self.machine.node_sets.iter().filter(|nodes| fits(nodes)).min_by_key(|nodes| rank(nodes));
+        best.cloned()
+            .ok_or_else(|| AllocationError::Failed("no set of NUMA nodes having enough memory free".into()))
     }
 
     /// Returns the bytes of `request` that the pod's init containers already hold on `nodes`.

@@ -7,9 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ExclusiveGrant, IdSet, MachineTopology};
 
-/// Maximum number of NUMA nodes, because every subset is tried for each container. Upstream has the same
-/// limit.
+/// The default maximum number of NUMA nodes, because every subset is tried for each container. Upstream has
+/// the same limit.
 const MAX_NUMA_NODES: usize = 8;
+/// Sets of NUMA nodes are tried by size, until the next size would exceed this number. That covers all sets of
+/// 16 nodes, and the sets of up to four of 34 nodes.
+const MAX_NODE_SETS: usize = 1 << 16;
 
 /// Settings of the CPU, memory and topology managers. By default nothing is pinned or aligned.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -24,6 +27,16 @@ pub struct PinningSettings {
     reserved_memory: Vec<ReservedMemory>,
     pub(crate) topology_manager_policy: TopologyPolicy,
     pub(crate) topology_manager_scope: TopologyScope,
+    topology_manager_policy_options: BTreeMap<TopologyOption, String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum TopologyOption {
+    /// Of equally large sets of NUMA nodes, prefers the one with the shortest distances (KEP-3545).
+    PreferClosestNumaNodes,
+    /// Raises the maximum number of NUMA nodes (KEP-4622).
+    MaxAllowableNumaNodes,
 }
 
 /// A manager's policy. Upstream writes the CPU manager's policy in lower case and capitalizes the memory
@@ -78,6 +91,8 @@ pub struct PinningMachine {
     pub(crate) settings: PinningSettings,
     pub(crate) topology: MachineTopology,
     pub(crate) reserved_cpus: IdSet,
+    /// The candidate sets of NUMA nodes, smallest first and then in order of preference.
+    pub(crate) node_sets: Vec<IdSet>,
 }
 
 impl PinningSettings {
@@ -120,8 +135,20 @@ impl PinningMachine {
         if settings.cpu_manager_policy_options.values().any(|value| value.parse::<bool>().is_err()) {
             return Err("values of cpuManagerPolicyOptions must be \"true\" or \"false\"".into());
         }
-        if settings.selects_numa_nodes() && topology.nodes.len() > MAX_NUMA_NODES {
-            return Err(format!("memory and topology managers support {MAX_NUMA_NODES} NUMA nodes at most"));
+        let option = |option: TopologyOption| settings.topology_manager_policy_options.get(&option);
+        let prefers_closest = option(TopologyOption::PreferClosestNumaNodes)
+            .map_or(Ok(false), |value| value.parse::<bool>())
+            .map_err(|_| "prefer-closest-numa-nodes must be \"true\" or \"false\"".to_owned())?;
+        let max_nodes = option(TopologyOption::MaxAllowableNumaNodes)
+            .map_or(Some(MAX_NUMA_NODES), |value| value.parse::<usize>().ok())
+            .filter(|max_nodes| *max_nodes >= MAX_NUMA_NODES)
+            .ok_or_else(|| {
+                format!("max-allowable-numa-nodes must be a number of at least {MAX_NUMA_NODES}")
+            })?;
+        if settings.selects_numa_nodes() && topology.nodes.len() > max_nodes {
+            return Err(format!(
+                "memory and topology managers support {max_nodes} NUMA nodes at most; see max-allowable-numa-nodes in topologyManagerPolicyOptions"
+            ));
         }
         let (cpus, mut reserved_cpus) = (topology.cpus(), settings.reserved_system_cpus.clone());
         if !reserved_cpus.is_subset(&cpus) {
@@ -154,7 +181,23 @@ impl PinningMachine {
                 "reservedMemory must add up to systemReserved and evictionHard: {reserved_memory_bytes} bytes, not {reserved_bytes}"
             ));
         }
-        Ok(PinningMachine { settings, topology, reserved_cpus })
+        let node_sets = node_sets(&topology, prefers_closest);
+        Ok(PinningMachine { settings, topology, reserved_cpus, node_sets })
+    }
+
+    /// Returns the CPUs that can be allocated exclusively, including those that are.
+    pub fn allocatable_cpus(&self) -> IdSet {
+        if self.settings.pins_cpus() { &self.topology.cpus() - &self.reserved_cpus } else { IdSet::default() }
+    }
+
+    /// Returns the memory that can be pinned, including what is, as (resource, NUMA node, bytes).
+    pub fn allocatable_memory(&self) -> Vec<(String, u16, u64)> {
+        let mut blocks = Vec::new();
+        for (resource, nodes) in self.topology.memory.iter().filter(|_| self.settings.pins_memory()) {
+            blocks.extend(nodes.iter().map(|(node, bytes)| (resource.clone(), *node, *bytes)));
+        }
+        blocks.retain(|(.., bytes)| *bytes > 0);
+        blocks
     }
 
     /// Returns the CPUs shared by all containers without exclusive CPUs. The set is never empty, because a
@@ -168,15 +211,29 @@ impl PinningMachine {
         }
         pool
     }
+}
 
-    /// Returns all non-empty sets of NUMA nodes, smallest first.
-    pub(crate) fn node_sets(&self) -> Vec<IdSet> {
-        let nodes = || self.topology.nodes.keys().enumerate();
-        let set = |bits: usize| {
-            nodes().filter(|(index, _)| bits >> index & 1 == 1).map(|(_, node)| *node).collect()
-        };
-        let mut sets: Vec<IdSet> = (1..1 << nodes().len()).map(set).collect();
-        sets.sort_by_key(|set| set.len());
-        sets
+/// Returns the non-empty sets of NUMA nodes, smallest first. If there are too many, the larger ones are left
+/// out, except the set of all nodes.
+fn node_sets(topology: &MachineTopology, prefers_closest: bool) -> Vec<IdSet> {
+    let (mut sets, mut level): (Vec<IdSet>, Vec<IdSet>) = (Vec::new(), vec![IdSet::default()]);
+    while !level.is_empty() {
+        let larger = topology.nodes.keys().flat_map(|node| {
+            let below = level.iter().filter(move |set| set.last().is_none_or(|last| last < node));
+            below.map(move |set| set.iter().chain([node]).copied().collect::<IdSet>())
+        });
+        level = larger.take(MAX_NODE_SETS + 1).collect();
+        if sets.len() + level.len() > MAX_NODE_SETS {
+            sets.push(topology.nodes.keys().copied().collect());
+            break;
+        }
+        sets.extend(level.iter().cloned());
     }
+    if prefers_closest {
+        sets.sort_by_cached_key(|set| {
+            let pairs = set.iter().flat_map(|from| set.iter().map(move |to| (*from, *to)));
+            (set.len(), pairs.filter_map(|pair| topology.distances.get(&pair)).sum::<u32>())
+        });
+    }
+    sets
 }

@@ -18,6 +18,7 @@ fn machine(settings: Value, reserved_cpu_millis: u64) -> Result<PinningMachine, 
         sockets: [ids("0-2,6-8"), ids("3-5,9-11")].into(),
         nodes: [(0, ids("0-2,6-8")), (1, ids("3-5,9-11"))].into(),
         memory: [("memory".into(), [(0, 10), (1, 10)].into())].into(),
+        distances: BTreeMap::new(),
     };
     PinningMachine::new(
         serde_json::from_value(settings).map_err(|error| error.to_string())?,
@@ -149,6 +150,8 @@ fn settings_that_do_not_fit_the_machine_are_refused() {
         (json!({ "reservedSystemCPUs": "11-12" }), "not among"),
         (json!({ "reservedSystemCPUs": "3-1" }), "not a list"),
         (json!({ "cpuManagerPolicyOptions": { "align-by-socket": "true" } }), "unknown variant"),
+        (json!({ "topologyManagerPolicyOptions": { "max-allowable-numa-nodes": "7" } }), "at least 8"),
+        (json!({ "topologyManagerPolicyOptions": { "prefer-closest-numa-nodes": "y" } }), "must be"),
         (json!({ "memoryManagerPolicy": "Static" }), "2 bytes, not 0"),
         (
             json!({ "reservedMemory": [{ "numaNode": 2, "limits": { "memory": "2" } }] }),
@@ -167,5 +170,33 @@ fn huge_pages_have_resource_and_cgroup_names() {
     {
         let pages = HugePages { page_kib, bytes: 0 };
         assert_eq!(format!("{} {}", pages.resource(), pages.cgroup_size()), names);
+    }
+}
+
+#[test]
+fn topology_options_choose_among_many_numa_nodes() {
+    for (node_count, options, cpus, expected) in [
+        (4, json!({}), 2, Some("0-1")),
+        (4, json!({ "prefer-closest-numa-nodes": "true" }), 2, Some("1,3")),
+        (9, json!({}), 2, None),
+        (9, json!({ "max-allowable-numa-nodes": "9" }), 3, Some("0-2")),
+        (80, json!({ "max-allowable-numa-nodes": "80" }), 3, Some("0-79")),
+    ] {
+        // Each NUMA node has one CPU. Nodes 1 and 3 are closer than the others.
+        let mut topology = MachineTopology::default();
+        for node in 0..node_count {
+            topology.nodes.insert(node, IdSet::from_iter([node]));
+            topology.cores.insert(IdSet::from_iter([node]));
+            topology.distances.extend((0..node_count).map(|other| ((node, other), 20)));
+        }
+        topology.distances.extend([((1, 3), 12), ((3, 1), 12)]);
+        let settings =
+            json!({ "topologyManagerPolicy": "best-effort", "topologyManagerPolicyOptions": options });
+        let machine = PinningMachine::new(serde_json::from_value(settings).unwrap(), topology, 0, 0);
+        let nodes = machine.ok().map(|machine| {
+            let request = ExclusiveRequest { cpus, ..ExclusiveRequest::default() };
+            PodAllocator::new(&machine, &DeviceTopology::new(), [].iter()).align(&request).unwrap()
+        });
+        assert_eq!(nodes, expected.map(ids), "{options}");
     }
 }

@@ -16,6 +16,8 @@ pub struct MachineTopology {
     pub(crate) sockets: BTreeSet<IdSet>,
     pub(crate) nodes: BTreeMap<u16, IdSet>,
     pub(crate) memory: NumaMemory,
+    /// The relative cost of memory access from one NUMA node to another.
+    pub(crate) distances: BTreeMap<(u16, u16), u32>,
 }
 
 /// The preallocated huge pages of one size (KEP-1539).
@@ -44,9 +46,14 @@ impl MachineTopology {
             topology.nodes.insert(0, cpus);
             return Ok(topology);
         }
-        for &node in ids("node/online")?.iter() {
+        let online = ids("node/online")?;
+        for &node in online.iter() {
             topology.nodes.insert(node, &ids(&format!("node/node{node}/cpulist"))? & &cpus);
             let dir = system.join(format!("node/node{node}"));
+            let distances = fs::read_to_string(dir.join("distance"))?;
+            for (&other, distance) in online.iter().zip(distances.split_whitespace()) {
+                topology.distances.insert((node, other), distance.parse().map_err(io::Error::other)?);
+            }
             let meminfo = fs::read_to_string(dir.join("meminfo"))?;
             let kib = meminfo.split_whitespace().skip_while(|word| *word != "MemTotal:").nth(1);
             let mut bytes = kib.unwrap_or_default().parse::<u64>().map_err(io::Error::other)? << 10;
