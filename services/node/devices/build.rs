@@ -1,4 +1,4 @@
-//! Generates the protocols of device plug-ins and DRA drivers.
+//! Generates the protocols of device plug-ins, DRA drivers and the PodResources API.
 
 use std::path::PathBuf;
 
@@ -8,13 +8,20 @@ const CHECKPOINTED_MESSAGES: [&str; 6] =
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let protos = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../../proto");
-    let files = ["deviceplugin/v1beta1/plugin.proto", "dra/v1/plugin.proto"].map(|file| protos.join(file));
+    let files = [
+        "deviceplugin/v1beta1/plugin.proto",
+        "dra/v1/plugin.proto",
+        "drahealth/v1alpha1/health.proto",
+        "podresources/v1/lister.proto",
+    ]
+    .map(|file| protos.join(file));
     for file in &files {
         println!("cargo::rerun-if-changed={}", file.display());
     }
     let mut generator = tonic_prost_build::configure().btree_map(".");
     for message in CHECKPOINTED_MESSAGES {
-        generator = generator.type_attribute(message, "#[derive(serde::Serialize, serde::Deserialize)]");
+        generator = generator
+            .type_attribute(message, "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]");
     }
     generator.compile_fds(protox::compile(files, [&protos])?)?;
     Ok(())

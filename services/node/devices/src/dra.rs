@@ -11,14 +11,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base_net::tasks::TaskGroup;
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::{Container, Pod, ResourceHealth};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
 use kube::Api;
 use kube::api::{DeleteParams, ListParams};
 use node_csi::PluginConnection;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::sync::{oneshot, watch};
 
+use crate::health::{HealthCache, HealthTable};
 use crate::proto::dra::{Claim, Claims, Device, PreparedClaims, UnpreparedClaims};
 use crate::{Checkpoint, call_with_timeout};
 
@@ -41,6 +43,7 @@ pub struct DraManager {
     /// In order of registration. A driver appears twice during a rolling update.
     registered: Mutex<Vec<DraDriver>>,
     uses: Checkpoint<Vec<ClaimUse>>,
+    health: Arc<HealthCache>,
     tasks: TaskGroup,
 }
 
@@ -52,6 +55,19 @@ struct DraDriver {
     service: &'static str,
     /// Prevents one pod from unpreparing a claim while another pod prepares it.
     operation_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Dropping the last copy stops the task that follows the driver's health reports.
+    _health_watcher: Arc<oneshot::Sender<()>>,
+}
+
+/// A prepared device that a container requests.
+pub struct ContainerDevice {
+    /// The container's entry in `resources.claims`, as `name` or `name/request`. `None` for a device that
+    /// provides an extended resource.
+    pub entry: Option<String>,
+    /// The name of the ResourceClaim.
+    pub claim: String,
+    pub driver: String,
+    pub device: Device,
 }
 
 /// One pod's use of one driver's part of a claim.
@@ -72,13 +88,16 @@ impl DraManager {
         tasks: &TaskGroup,
     ) -> Result<Arc<DraManager>> {
         let uses = Checkpoint::open(root.join("resource-claims.json"))?;
-        Ok(Arc::new(DraManager {
+        let manager = Arc::new(DraManager {
             node_name: node_name.to_owned(),
             client,
             registered: Mutex::default(),
             uses,
+            health: Arc::default(),
             tasks: tasks.clone(),
-        }))
+        });
+        tasks.spawn(manager.clone().wipe_slices_of_missing_drivers());
+        Ok(manager)
     }
 
     /// Adds a driver that registered on the socket `registration`.
@@ -90,12 +109,21 @@ impl DraManager {
             SERVICES.into_iter().find(|supported| services.iter().any(|offered| offered == supported));
         let service = service.with_context(|| format!("driver {name} supports none of {SERVICES:?}"))?;
         let operation_lock = self.driver(name).map(|older| older.operation_lock).unwrap_or_default();
+        let (watcher, removed) = oneshot::channel();
+        let (health, driver, socket) = (self.health.clone(), name.to_owned(), endpoint.clone());
+        self.tasks.spawn(async move {
+            tokio::select! {
+                _ = removed => health.forget(&driver),
+                () = health.follow(&driver, &socket) => {}
+            }
+        });
         self.registered.lock().push(DraDriver {
             name: name.to_owned(),
             registration: registration.to_owned(),
             endpoint,
             service,
             operation_lock,
+            _health_watcher: Arc::new(watcher),
         });
         Ok(())
     }
@@ -144,9 +172,18 @@ impl DraManager {
 
     /// Returns the CDI names of the prepared devices that this container requests.
     pub fn cdi_devices(&self, pod: &Pod, container: &Container) -> BTreeSet<String> {
+        self.devices(pod, container).into_iter().flat_map(|prepared| prepared.device.cdi_device_ids).collect()
+    }
+
+    /// Returns the prepared devices that this container requests. A device appears once for each entry that
+    /// requests it.
+    pub fn devices(&self, pod: &Pod, container: &Container) -> Vec<ContainerDevice> {
         let claims = container.resources.iter().flat_map(|resources| resources.claims.iter().flatten());
         let mut requested = Vec::from_iter(claims.filter_map(|entry| {
-            Some((claim_name(pod, &entry.name)??, entry.request.as_deref().unwrap_or_default()))
+            let request = entry.request.as_deref().unwrap_or_default();
+            let name =
+                if request.is_empty() { entry.name.clone() } else { format!("{}/{request}", entry.name) };
+            Some((Some(name), claim_name(pod, &entry.name)??, request))
         }));
         if let Some(extended) =
             pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref())
@@ -154,18 +191,25 @@ impl DraManager {
             let mappings =
                 extended.request_mappings.iter().filter(|entry| entry.container_name == container.name);
             requested.extend(
-                mappings.map(|entry| (extended.resource_claim_name.as_str(), entry.request_name.as_str())),
+                mappings
+                    .map(|entry| (None, extended.resource_claim_name.as_str(), entry.request_name.as_str())),
             );
         }
-        let mut names = BTreeSet::new();
+        let mut found = Vec::new();
         for claim_use in self.uses.read().iter().filter(|entry| pod.metadata.uid.as_ref() == Some(&entry.pod))
         {
-            for (_, request) in requested.iter().filter(|(claim, _)| *claim == claim_use.claim.name) {
+            for (entry, _, request) in requested.iter().filter(|(_, claim, _)| *claim == claim_use.claim.name)
+            {
                 let devices = claim_use.devices.iter().filter(|device| matches_request(device, request));
-                names.extend(devices.flat_map(|device| device.cdi_device_ids.clone()));
+                found.extend(devices.map(|device| ContainerDevice {
+                    entry: entry.clone(),
+                    claim: claim_use.claim.name.clone(),
+                    driver: claim_use.driver.clone(),
+                    device: device.clone(),
+                }));
             }
         }
-        names
+        found
     }
 
     /// Releases a pod's claims, and unprepares those that no other pod uses. All of its containers must have
@@ -193,6 +237,21 @@ impl DraManager {
         self.uses.read().iter().map(|claim_use| claim_use.pod.clone()).collect()
     }
 
+    /// Returns true if the pod has claims to unprepare.
+    pub fn has_claims(&self, pod_uid: &str) -> bool {
+        self.uses.read().iter().any(|claim_use| claim_use.pod == pod_uid)
+    }
+
+    /// Returns the device's entry for a container's `allocatedResourcesStatus`.
+    pub fn health_of(&self, device: &ContainerDevice) -> ResourceHealth {
+        self.health.status_of(&device.driver, &device.device)
+    }
+
+    /// Returns a receiver that is notified whenever [`DraManager::health_of`] may have changed.
+    pub fn health_changes(&self) -> watch::Receiver<HealthTable> {
+        self.health.changes()
+    }
+
     async fn prepare_one(&self, claim_use: ClaimUse) -> Result<()> {
         let driver = self.driver(&claim_use.driver)?;
         let _guard = driver.operation_lock.lock().await;
@@ -207,6 +266,26 @@ impl DraManager {
         let prepared = claim_result(response.by_uid, &claim_use.claim)?;
         ensure!(prepared.error.is_empty(), "NodePrepareResources: {}", prepared.error);
         record(prepared.devices)
+    }
+
+    /// Deletes the ResourceSlices of the drivers that were removed while the kubelet was down.
+    async fn wipe_slices_of_missing_drivers(self: Arc<Self>) {
+        let api = Api::<ResourceSlice>::all(self.client.clone());
+        let selector = ListParams::default().fields(&format!("spec.nodeName={}", self.node_name));
+        let slices = loop {
+            match api.list(&selector).await {
+                Ok(list) => break list.items,
+                Err(kube::Error::Api(response)) if response.code == 404 => return,
+                Err(error) => tracing::debug!(
+                    error = %base_error::chain(&error),
+                    "failed to list the node's ResourceSlices; will retry"
+                ),
+            }
+            tokio::time::sleep(SLICE_WIPE_DELAY).await;
+        };
+        for driver in BTreeSet::from_iter(slices.into_iter().map(|slice| slice.spec.driver)) {
+            self.tasks.spawn(self.clone().wipe_slices(driver));
+        }
     }
 
     async fn wipe_slices(self: Arc<Self>, driver: String) {

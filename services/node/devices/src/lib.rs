@@ -6,15 +6,17 @@
 //! because a caller can only report them to the pod's owner.
 //!
 //! Not here: choosing the devices for a container (`node-pinning`), watching `plugins_registry` (`node-csi`),
-//! the PodResources API, and device health in pod statuses.
+//! and the contents of pod statuses and PodResources responses (`node-kubelet`).
 
 mod checkpoint;
 pub mod dra;
 pub mod edits;
+mod health;
 pub mod plugins;
-mod registration;
+pub mod socket;
 
 pub use checkpoint::Checkpoint;
+pub use health::{DeviceHealth, HealthTable};
 
 /// The generated protocols.
 pub mod proto {
@@ -25,6 +27,14 @@ pub mod proto {
     /// The DRA driver API.
     pub mod dra {
         tonic::include_proto!("k8s.io.kubelet.pkg.apis.dra.v1");
+    }
+    /// The health API of DRA drivers.
+    pub mod health {
+        tonic::include_proto!("v1alpha1");
+    }
+    /// The PodResources API.
+    pub mod pod_resources {
+        tonic::include_proto!("v1");
     }
 }
 

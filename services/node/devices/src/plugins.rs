@@ -10,10 +10,15 @@ use base_net::tasks::TaskGroup;
 use node_csi::PluginConnection;
 use node_pinning::{DeviceTopology, IdSet};
 use tokio::sync::{oneshot, watch};
+use tonic::service::Routes;
+use tonic::{Request, Response, Status};
 
 use crate::proto::plugin::device_plugin_client::DevicePluginClient;
-use crate::proto::plugin::{Allocation, Choice, Choices, Device, DeviceIds, Empty, IdsByContainer, Options};
-use crate::{Checkpoint, call_with_timeout, registration};
+use crate::proto::plugin::registration_server::{Registration, RegistrationServer};
+use crate::proto::plugin::{
+    Allocation, Choice, Choices, Device, DeviceIds, Empty, IdsByContainer, Options, RegisterRequest,
+};
+use crate::{Checkpoint, call_with_timeout};
 
 /// Maximum number of resources. Each needs an entry in the Node's status and a connection.
 const MAX_RESOURCES: usize = 256;
@@ -33,7 +38,7 @@ const DIAL_INTERVAL: Duration = Duration::from_millis(200);
 ///
 /// Upstream: `pkg/kubelet/cm/devicemanager`.
 pub struct DevicePluginManager {
-    pub(crate) dir: PathBuf,
+    dir: PathBuf,
     resources: watch::Sender<BTreeMap<String, DeviceResource>>,
     /// Names of all resources ever registered. Without this checkpoint, a pod that arrives before its plug-in
     /// reconnects would start without its devices.
@@ -62,7 +67,8 @@ impl DevicePluginManager {
             names.read().iter().map(|name| (name.clone(), DeviceResource::default())).collect(),
         );
         let plugins = Arc::new(DevicePluginManager { dir, resources, names, tasks: tasks.clone() });
-        tasks.spawn(registration::serve(registration::listen(&plugins.dir), plugins.clone()));
+        let routes = Routes::new(RegistrationServer::new(RegistrationService(plugins.clone())));
+        crate::socket::start(plugins.dir.clone(), routes, tasks);
         Ok(plugins)
     }
 
@@ -112,6 +118,22 @@ impl DevicePluginManager {
     /// Returns a receiver that is notified whenever [`DevicePluginManager::counts`] may have changed.
     pub fn changes(&self) -> watch::Receiver<BTreeMap<String, DeviceResource>> {
         self.resources.subscribe()
+    }
+
+    /// Returns the healthy devices of all connected plug-ins.
+    pub fn topology(&self) -> DeviceTopology {
+        let resources = self.resources.borrow();
+        resources.iter().filter_map(|(name, state)| Some((name.clone(), state.healthy.clone()?))).collect()
+    }
+
+    /// Returns a device's health for a pod's status. It is `Unknown` while the plug-in is disconnected.
+    pub fn health(&self, resource: &str, id: &str) -> &'static str {
+        let resources = self.resources.borrow();
+        match resources.get(resource).and_then(|state| state.healthy.as_ref()) {
+            Some(healthy) if healthy.contains_key(id) => "Healthy",
+            Some(_) => "Unhealthy",
+            None => "Unknown",
+        }
     }
 
     /// Returns the healthy devices of these resources. Waits up to 30 seconds for disconnected plug-ins.
@@ -223,6 +245,24 @@ impl DevicePluginManager {
 
     fn update(&self, resource: &str, change: impl FnOnce(&mut DeviceResource)) {
         self.resources.send_modify(|states| change(states.entry(resource.to_owned()).or_default()));
+    }
+}
+
+struct RegistrationService(Arc<DevicePluginManager>);
+
+#[tonic::async_trait]
+impl Registration for RegistrationService {
+    async fn register(&self, request: Request<RegisterRequest>) -> tonic::Result<Response<Empty>> {
+        let RegisterRequest { version, endpoint, resource_name } = request.into_inner();
+        if endpoint.contains('/') {
+            return Err(Status::invalid_argument(
+                "the endpoint must be the name of a socket in the kubelet's device plug-in directory",
+            ));
+        }
+        let added = self.0.add(&resource_name, self.0.dir.join(endpoint), &[version]);
+        added
+            .map(|()| Response::new(Empty {}))
+            .map_err(|error| Status::invalid_argument(format!("{error:#}")))
     }
 }
 

@@ -196,8 +196,9 @@ impl Kubelet {
         tasks.spawn(kubelet.cluster.clone().watch_node(kubelet.config.node_name.clone()));
         tasks.spawn(kubelet.csi.clone().run(kubelet.hardware.clone()));
         tasks.spawn(hardware::run(kubelet.clone(), pods.clone()));
+        hardware::pod_resources::start(&kubelet, pods.clone());
         tasks.spawn(storage::delete_local_paths(kubelet.clone()));
-        tasks.spawn(storage::maintain_csi_volumes(kubelet.clone(), pods.clone()));
+        tasks.spawn(storage::maintain_volumes(kubelet.clone(), pods.clone()));
         tasks.spawn(eviction::run(kubelet.clone(), pods.clone()));
         tasks.spawn(gc::run(kubelet.clone(), pods.clone()));
         tasks.spawn(gc::rotate_logs(kubelet.clone(), pods.clone()));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api_helpers::QosClass;
 use k8s_openapi::api::core::v1::{Container, Pod};
-use node_pinning::{AllocationError, ExclusiveRequest, PinningSettings, PodAllocator};
+use node_pinning::{AllocationError, DeviceTopology, ExclusiveRequest, PinningSettings, PodAllocator};
 
 use super::ContainerAssignment;
 use crate::context::KubeletContext;
@@ -14,6 +14,10 @@ use crate::pods::PodManager;
 use crate::resources::amounts::{self, ResourceAmounts, pod_level, requests};
 use crate::resources::qos::qos_class;
 use crate::resources::resize::PendingResize;
+
+/// Maximum time that a new pod waits for the resources of deleted pods. It is twice the default grace period.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Allocates exclusive resources to all containers of a new pod, or to none of them.
 pub async fn admit(kubelet: &KubeletContext, pods: &PodManager, pod: &Pod) -> Result<(), AllocationError> {
@@ -27,16 +31,39 @@ pub async fn admit(kubelet: &KubeletContext, pods: &PodManager, pod: &Pod) -> Re
     while !pod.is_static() && !pods.is_synced() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let to_allocation_error = |error: anyhow::Error| AllocationError::Failed(format!("{error:#}"));
     let devices = plugins.healthy_devices(&Vec::from_iter(peak.devices.keys())).await;
+    // The scheduler considers a force-deleted pod's resources free while its containers are still stopping.
+    let mut stopping = Vec::from_iter(hardware.assignments.read().keys().cloned());
+    stopping.retain(|uid| pods.has_terminated(uid) && !pods.has_stopped(uid));
+    let result = allocate(kubelet, pods, pod, &peak, &devices).await;
+    if result.is_ok() || stopping.is_empty() {
+        return result;
+    }
+    let deadline = tokio::time::Instant::now() + RELEASE_TIMEOUT;
+    while stopping.iter().any(|uid| !pods.has_stopped(uid)) && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
+    }
+    allocate(kubelet, pods, pod, &peak, &devices).await
+}
+
+async fn allocate(
+    kubelet: &KubeletContext,
+    pods: &PodManager,
+    pod: &Pod,
+    peak: &ExclusiveRequest,
+    devices: &DeviceTopology,
+) -> Result<(), AllocationError> {
+    let (hardware, settings) = (&kubelet.hardware, &kubelet.config.machine.pinning);
+    let plugins = &hardware.plugins;
+    let to_allocation_error = |error: anyhow::Error| AllocationError::Failed(format!("{error:#}"));
     let _guard = hardware.allocation_lock.lock().await;
     hardware.release_terminated(pods).map_err(to_allocation_error)?;
     let mut allocator = PodAllocator::new(
         &hardware.machine,
-        &devices,
+        devices,
         hardware.assignments.read().values().flatten().map(|(_, assignment)| &assignment.grant),
     );
-    let (pod_nodes, mut pod_assignments) = (allocator.align_pod(&peak)?, BTreeMap::new());
+    let (pod_nodes, mut pod_assignments) = (allocator.align_pod(peak)?, BTreeMap::new());
     let request_for = request_calculator(pod, settings, |name| plugins.has_resource(name));
     for (role, container) in Vec::from_iter(pod.containers()) {
         let request = request_for(&requests(container.resources.as_ref()));

@@ -6,6 +6,8 @@
 
 pub mod grant;
 pub mod huge_pages;
+pub mod pod_resources;
+mod status;
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -95,7 +97,7 @@ impl HardwareManager {
 
     fn release_terminated(&self, pods: &PodManager) -> Result<()> {
         let mut terminated = Vec::from_iter(self.assignments.read().keys().cloned());
-        terminated.retain(|uid| pods.has_terminated(uid));
+        terminated.retain(|uid| pods.has_stopped(uid));
         self.assignments.update(|assignments| assignments.retain(|uid, _| !terminated.contains(uid)))
     }
 }
@@ -204,7 +206,7 @@ pub async fn run(kubelet: Arc<KubeletContext>, pods: PodManager) {
             tokio::time::sleep(interval).await;
         }
     };
-    tokio::join!(release_pinned, unprepare_claims);
+    tokio::join!(release_pinned, unprepare_claims, kubelet.hardware.follow_health(&pods));
 }
 
 /// Unprepares the claims of a pod that was deleted while the kubelet was down. For other pods, the worker

@@ -212,7 +212,8 @@ impl PodWorker {
         if let Some(reported) = &pod.status {
             recover_lost_containers(&mut observed, reported, now);
         }
-        let (plan, status) = self.compute_plan_and_status(pod, &observed, now);
+        let (plan, mut status) = self.compute_plan_and_status(pod, &observed, now);
+        kubelet.hardware.add_device_health(pod, &mut status);
         sync_probers(self, pod, &observed);
         self.record_metrics(&status);
         self.report(&desired, &observed, status);
@@ -399,7 +400,8 @@ impl PodWorker {
         }
         let api_pod = if desired.pod.is_static() { desired.mirror.as_ref() } else { Some(&desired.pod) };
         if let Some(api_pod) = api_pod.filter(|_| !desired.removed) {
-            self.status.set(api_pod.clone(), status.clone());
+            self.status
+                .set(api_pod.clone(), self.kubelet.hardware.delay_terminal_phase(api_pod, status.clone()));
         }
         self.snapshot.send_replace(PodSnapshot { observed: observed.clone(), status });
     }

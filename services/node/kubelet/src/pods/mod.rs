@@ -132,6 +132,23 @@ impl PodManager {
         })
     }
 
+    /// Returns true if the pod has terminated and none of its containers is still running.
+    pub fn has_stopped(&self, uid: &str) -> bool {
+        let table = self.table.lock();
+        table.workers.get(uid).map_or(table.synced && !table.orphans.contains(uid), |worker| {
+            let snapshot = worker.snapshot.borrow();
+            matches!(snapshot.status.phase.as_deref(), Some("Succeeded" | "Failed"))
+                && snapshot.observed.running().next().is_none()
+        })
+    }
+
+    /// Makes the pod's worker sync, if it has one.
+    pub fn wake(&self, uid: &str) {
+        if let Some(worker) = self.table.lock().workers.get(uid) {
+            worker.wake.notify_one();
+        }
+    }
+
     pub fn is_synced(&self) -> bool {
         self.table.lock().synced
     }

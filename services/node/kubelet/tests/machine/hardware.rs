@@ -4,6 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::Method;
+use node_csi::PluginConnection;
+use node_devices::proto::pod_resources::pod_resources_lister_client::PodResourcesListerClient;
+use node_devices::proto::pod_resources::{ContainerResources, Empty, PodName};
 use node_pinning::IdSet;
 use serde_json::{Value, json};
 
@@ -63,6 +66,13 @@ pub async fn plugin_device_is_allocated_to_one_container(rig: &mut NodeRig) {
     rig.create_pod("first", json!({}), one_gpu.clone()).await;
     assert_eq!(rig.sh("first", "test -c /dev/gpu-$GPU && echo $GPU /vendor/g*").await, "b /vendor/gpu.sock");
     assert_eq!(vendor.take_calls(), "allocate b, start b");
+    let (container, allocatable_devices) = pod_resources(rig, "first").await;
+    assert_eq!((container.devices[0].ids.concat().as_str(), allocatable_devices), ("b", 2));
+    let health = "/status/containerStatuses/0/allocatedResourcesStatus/0/resources/0/health";
+    for (healthy, expected) in [("a", "Unhealthy"), ("ab", "Healthy")] {
+        vendor.healthy.send_replace(healthy);
+        rig.wait_for_field(&pod("first"), health, expected).await;
+    }
 
     // The pod arrives before the plug-in has registered again.
     rig.restart(json!({})).await;
@@ -70,7 +80,8 @@ pub async fn plugin_device_is_allocated_to_one_container(rig: &mut NodeRig) {
     rig.create_pod("second", json!({}), one_gpu.clone()).await;
     vendor.register(&rig.config.root_dir).await;
     assert_eq!(rig.sh("second", "echo $GPU").await, "a");
-    rig.delete_pod("first").await;
+    // The next pod waits for the device until the container has stopped.
+    rig.api.call(Method::DELETE, &pod("first?gracePeriodSeconds=0"), None).await.unwrap();
     rig.create_pod("third", json!({}), one_gpu).await;
     assert_eq!(rig.sh("third", "echo $GPU").await, "b");
     rig.wait_for_field(NODE, allocatable, "2").await;
@@ -105,6 +116,11 @@ pub async fn claim_stays_prepared_until_its_last_pod_is_deleted(rig: &mut NodeRi
     assert_eq!(rig.sh("both", "echo /dev/gpu*").await, "/dev/gpu-left /dev/gpu-right");
     schedule("half", json!({ "name": "c", "request": "right" })).await;
     assert_eq!(rig.sh("half", "echo /dev/gpu*").await, "/dev/gpu-right");
+    let claimed = pod_resources(rig, "half").await.0.claims.remove(0);
+    assert_eq!(claimed.claim_name, "gpus");
+    assert_eq!(Vec::from_iter(claimed.devices.iter().map(|device| device.device_name.as_str())), ["right"]);
+    let entry = "/status/containerStatuses/0/allocatedResourcesStatus/0/name";
+    rig.wait_for_field(&pod("half"), entry, "claim:c/right").await;
     rig.delete_pod("both").await;
     assert_eq!(vendor.take_calls(), "");
 
@@ -127,6 +143,17 @@ pub async fn empty_dir_supports_huge_pages(rig: &NodeRig) {
     let mount = rig.sh("huge", "grep ' /v ' /proc/mounts").await;
     assert!(mount.contains("hugetlbfs") && mount.contains("pagesize=2M"), "{mount}");
     rig.delete_pod("huge").await;
+}
+
+/// Returns the pod's first container and the number of allocatable devices, from the PodResources API.
+async fn pod_resources(rig: &NodeRig, name: &str) -> (ContainerResources, usize) {
+    let connection = PluginConnection::open(&rig.config.root_dir.join("pod-resources/kubelet.sock")).unwrap();
+    let mut client = PodResourcesListerClient::new(connection.channel());
+    let request = PodName { name: name.to_owned(), namespace: "default".to_owned() };
+    let mut described = client.get(request).await.unwrap().into_inner().pod.unwrap();
+    assert!(client.list(Empty {}).await.unwrap().into_inner().pods.contains(&described));
+    let allocatable = client.get_allocatable_resources(Empty {}).await.unwrap().into_inner();
+    (described.containers.remove(0), allocatable.devices.len())
 }
 
 fn limits(limits: Value) -> Value {

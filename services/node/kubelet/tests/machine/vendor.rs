@@ -146,7 +146,10 @@ impl DraPlugin for FakeDeviceVendor {
         .unwrap();
         let devices = requests.map(|name| dra::Device {
             request_names: vec![name.into()],
+            pool_name: "n1".into(),
+            device_name: name.into(),
             cdi_device_ids: vec![format!("{RESOURCE}={name}")],
+            share_id: None,
         });
         let prepared = dra::Prepared { devices: devices.into(), error: String::new() };
         Ok(dra::PreparedClaims { by_uid: [(claim.uid, prepared)].into() }.into())
