@@ -34,7 +34,7 @@ async fn package_works_with_systemd_and_cgroup_v2_across_a_reboot() -> Result<()
     dev_testkit::write_demo_image(&dir.path().join("files")).await?;
     let mut guest: Command = dev_testkit::command_with_death_signal("sh", Signal::SIGKILL);
     guest.args(["-ec", RUN_GUEST]).current_dir(&dir).env("SCRIPTS", SCRIPTS).env("PACKAGE", package);
-    guest.env("IMAGE", Path::new(env!("CARGO_TARGET_TMPDIR")).join("debian-12"));
+    guest.env("IMAGE", Path::new(env!("CARGO_TARGET_TMPDIR")).join("debian-12-nfs"));
     let status = dev_testkit::spawn_child(guest)?.wait()?;
     let console = String::from_utf8_lossy(&std::fs::read(dir.path().join("console.log"))?).into_owned();
     eprintln!("{console}");

@@ -13,6 +13,27 @@ expect() {
     sleep 1
   done
 }
+# volume_pod NAME VOLUME_SOURCE [SUB_PATH]: a pod that has the volume at /data.
+volume_pod() {
+  kubectl create --validate=false -f - <<POD
+---
+{apiVersion: v1, kind: Pod, metadata: {name: $1, labels: {test: volumes}}, spec: {terminationGracePeriodSeconds: 1,
+  volumes: [{name: data, $2}], containers: [{name: main, image: "roadstead.local/demo:1", command: [sleep, "9999"],
+  volumeMounts: [{name: data, mountPath: /data, subPath: "${3:-}"}]}]}}
+POD
+}
+# claim NAME VOLUME_FIELDS: a PersistentVolume of this node and its claim.
+claim() {
+  common='accessModes: [ReadWriteOnce], storageClassName: manual'
+  kubectl create --validate=false -f - <<CLAIM
+---
+{apiVersion: v1, kind: PersistentVolume, metadata: {name: $1}, spec: {$common, capacity: {storage: 64Mi}, $2,
+  nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: Exists}]}]}}}}
+---
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: $1},
+  spec: {$common, volumeName: $1, resources: {requests: {storage: 64Mi}}}}
+CLAIM
+}
 # pod NAME RESTART_POLICY RESOURCES COMMAND
 pod() {
   kubectl create --validate=false -f - <<POD
@@ -23,6 +44,59 @@ POD
 }
 status() { kubectl get pod "$1" -o "jsonpath={.status.$2}"; }
 dedicated() { systemctl show --value -p "$1" roadstead-dedicated@1; }
+
+nfs_volumes() {
+  step 'NFS exports are mounted inline and through a claim with mount options'
+  mkdir -p /srv/export
+  echo '/srv/export 10.0.2.15(rw,no_root_squash,no_subtree_check)' >/etc/exports
+  systemctl restart nfs-server
+  export_source='server: 10.0.2.15, path: /srv/export'
+  claim share "nfs: {$export_source}, mountOptions: [nfsvers=3, nolock]"
+  volume_pod nfs-writer 'persistentVolumeClaim: {claimName: share}' dir
+  volume_pod nfs-reader "nfs: {$export_source, readOnly: true}"
+  expect '^kept$' kubectl exec nfs-writer -- sh -c 'echo kept | tee /data/file'
+  expect ' /data nfs .*vers=3' kubectl exec nfs-writer -- cat /proc/mounts
+  expect '^kept$' kubectl exec nfs-reader -- cat /data/dir/file
+  expect 'Read-only' kubectl exec nfs-reader -- sh -c 'touch /data/file || true'
+
+  step 'a stopped NFS server blocks neither other pods, statistics, a restart of the agent nor deletion'
+  systemctl stop nfs-server
+  volume_pod nfs-waiting "nfs: {$export_source}"
+  expect 'nfs-waiting.*failed to mount NFS export' kubectl get events
+  expect workingSetBytes kubectl get --request-timeout=30s --raw /api/v1/nodes/guest/proxy/stats/summary
+  systemctl restart roadstead-node
+  volume_pod bystander 'emptyDir: {}'
+  expect '^Running$' status bystander phase
+  kubectl delete pods -l test=volumes --timeout=300s
+  expect '^0$' sh -c 'grep -c kubernetes.io~nfs "/proc/$(systemctl show --value -p MainPID roadstead-node)/mounts" || true'
+  expect '^kept$' cat /srv/export/dir/file
+  systemctl start nfs-server
+}
+
+local_devices() {
+  step 'a blank local device is formatted once and expanded, and one with data is left alone'
+  truncate -s 64M /root/blank.img
+  head -c 16M /dev/urandom >/root/used.img
+  checksum=$(md5sum </root/used.img) blank=$(losetup --find --show /root/blank.img)
+  claim blank "local: {path: $blank}"
+  claim used "local: {path: $(losetup --find --show /root/used.img)}"
+  volume_pod used 'persistentVolumeClaim: {claimName: used}'
+  volume_pod first 'persistentVolumeClaim: {claimName: blank}'
+  expect '^kept$' kubectl exec first -- sh -c 'echo kept | tee /data/file'
+  kubectl delete pod first --timeout=300s
+  volume_pod second 'persistentVolumeClaim: {claimName: blank}'
+  expect '^kept$' kubectl exec second -- cat /data/file
+  truncate -s 256M /root/blank.img
+  losetup --set-capacity "$blank"
+  kubectl patch pv blank --type merge -p '{"spec": {"capacity": {"storage": "256Mi"}}}'
+  kubectl patch pvc blank --subresource status --type merge \
+    -p '{"status": {"allocatedResourceStatuses": {"storage": "NodeResizePending"}}}'
+  expect '^256Mi$' kubectl get pvc blank -o 'jsonpath={.status.capacity.storage}'
+  expect '^/dev/loop[0-9]+ +2[0-9]{5} ' kubectl exec second -- df -k /data
+  expect 'the device contains data' kubectl get events
+  kubectl delete pods -l test=volumes --timeout=300s
+  [ "$(md5sum </root/used.img)" = "$checksum" ]
+}
 
 first_boot() {
   step 'the machine is a bare Debian with cgroup v2'
@@ -65,6 +139,9 @@ first_boot() {
   kubectl label pod web app=web
   kubectl expose pod web --port 80 --target-port 8080
   expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
+
+  nfs_volumes
+  local_devices
 
   step 'the cluster moves to a dedicated cell, which has its own user, limits and seccomp filter'
   sh -c "$(roadstead fleet token create --role cell --zone a --dedicated)"

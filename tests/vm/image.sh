@@ -1,8 +1,9 @@
-# Creates a minimal Debian with systemd and Debian's kernel, and nothing that a node needs: sh image.sh DIRECTORY
+# Creates a minimal Debian with systemd and Debian's kernel, an NFS server, and no container runtime:
+# sh image.sh DIRECTORY
 set -eu
 root=$1
 rm -rf "$root.new"
-debootstrap --variant=minbase --include=systemd-sysv,udev,kmod,linux-image-"$(dpkg --print-architecture)" \
+debootstrap --variant=minbase --include=systemd-sysv,udev,kmod,e2fsprogs,nfs-kernel-server,linux-image-"$(dpkg --print-architecture)" \
   bookworm "$root.new" >/dev/null
 # The addresses are those of QEMU's user network.
 printf '[Match]\nType=ether\nKind=!*\n[Network]\nAddress=10.0.2.15/24\nGateway=10.0.2.2\n' \

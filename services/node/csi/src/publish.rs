@@ -16,6 +16,7 @@ use kube::{Api, ResourceExt};
 use node_volumes::{CSI_DIR, CsiSource, PublishedVolume, TokenParams, quantity};
 use serde_json::json;
 use tokio::time::Instant;
+use tonic::Code;
 
 use crate::driver::CsiDriver;
 use crate::proto::rpc::Type as Capability;
@@ -24,7 +25,7 @@ use crate::proto::{
     NodeStageVolumeRequest, NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest, VolumeUsage,
 };
 use crate::records::{LifecycleMode, MOUNT_DIR, PublicationRecord, list_dir, remove_mount_point};
-use crate::volume::{CsiVolume, pending_size};
+use crate::volume::CsiVolume;
 use crate::{CsiError, CsiManager};
 
 /// Maximum wait for an attachment in one attempt. Long enough for most clouds, but short because it also
@@ -35,10 +36,6 @@ const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
 const ATTACH_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const SERVICE_ACCOUNT_TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";
-
-/// Claim conditions that are removed once the file system has been expanded.
-const RESIZE_CONDITIONS: [&str; 4] =
-    ["Resizing", "FileSystemResizePending", "ControllerResizeError", "NodeResizeError"];
 
 type StringMap = BTreeMap<String, String>;
 
@@ -252,7 +249,7 @@ impl<'a> VolumePublication<'a> {
 
     async fn expand(&self, source: CsiSource<'_>) -> Result<bool, CsiError> {
         let CsiSource::Claim(bound) = source else { return Ok(false) };
-        let Some(size) = pending_size(bound).filter(|_| !self.volume.read_only) else { return Ok(false) };
+        let Some(size) = bound.pending_size().filter(|_| !self.volume.read_only) else { return Ok(false) };
         if !self.driver.supports(Capability::ExpandVolume) {
             return Err(CsiError::FailedPrecondition(format!(
                 "driver {} does not expand volumes on nodes",
@@ -268,20 +265,29 @@ impl<'a> VolumePublication<'a> {
             secrets: self.secrets(self.volume.source.node_expand_secret_ref.as_ref()).await?,
         };
         let response = self.driver.connect()?.node_client().node_expand_volume(request).await;
-        response.map_err(CsiError::for_call("NodeExpandVolume"))?;
-
-        let claim = &bound.claim;
-        let mut conditions =
-            claim.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
-        conditions.retain(|condition| !RESIZE_CONDITIONS.contains(&condition.type_.as_str()));
-        let patch = json!({
-            "metadata": { "resourceVersion": claim.resource_version() },
-            "status": { "capacity": { "storage": size }, "conditions": conditions, "allocatedResourceStatuses": null },
-        });
-        let namespace = claim.namespace().unwrap_or_default();
-        let claims = Api::<PersistentVolumeClaim>::namespaced(self.csi.client.clone(), &namespace);
-        claims.patch_status(&claim.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await?;
-        Ok(true)
+        let patch = match &response {
+            Ok(_) => Some(bound.expanded_patch(size)),
+            Err(status) => match status.code() {
+                // The expansion may still be running.
+                Code::Cancelled
+                | Code::DeadlineExceeded
+                | Code::Unavailable
+                | Code::ResourceExhausted
+                | Code::Aborted => None,
+                Code::InvalidArgument | Code::OutOfRange | Code::NotFound => {
+                    Some(bound.expansion_failed_patch(status.message(), true))
+                }
+                _ => Some(bound.expansion_failed_patch(status.message(), false)),
+            },
+        };
+        if let Some(patch) = patch {
+            let namespace = bound.claim.namespace().unwrap_or_default();
+            let claims = Api::<PersistentVolumeClaim>::namespaced(self.csi.client.clone(), &namespace);
+            claims
+                .patch_status(&bound.claim.name_any(), &PatchParams::default(), &Patch::Merge(patch))
+                .await?;
+        }
+        response.map(|_| true).map_err(CsiError::for_call("NodeExpandVolume"))
     }
 
     fn staging_target(&self) -> String {
@@ -325,7 +331,7 @@ impl<'a> VolumePublication<'a> {
 /// Treats `NotFound` as success. If the volume were still mounted, removing its directory would fail.
 fn ignore_not_found<T>(call: &'static str, response: Result<T, tonic::Status>) -> Result<(), CsiError> {
     match response {
-        Err(status) if status.code() != tonic::Code::NotFound => Err(CsiError::Driver { call, status }),
+        Err(status) if status.code() != Code::NotFound => Err(CsiError::Driver { call, status }),
         _ => Ok(()),
     }
 }

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Pod, SecretReference};
 use k8s_openapi::api::storage::v1::CSIDriverSpec;
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use node_volumes::{BoundClaim, CsiSource, quantity};
+use node_volumes::CsiSource;
 
 use crate::digest;
 use crate::proto::access_mode::Mode;
@@ -150,34 +149,22 @@ impl CsiVolume {
     }
 }
 
-/// Returns the size to expand a claim's file system to, once the resizer has expanded the volume and the node
-/// must finish the resize.
-pub(crate) fn pending_size(bound: &BoundClaim) -> Option<&Quantity> {
-    let status = bound.claim.status.as_ref()?;
-    let state = status.allocated_resource_statuses.as_ref().and_then(|statuses| statuses.get("storage"));
-    let awaits_node_resize = state
-        .is_some_and(|state| state == "NodeResizePending" || state == "NodeResizeInProgress")
-        || status.conditions.iter().flatten().any(|condition| condition.type_ == "FileSystemResizePending");
-    let size = bound.volume.spec.as_ref()?.capacity.as_ref()?.get("storage")?;
-    let current_size = status.capacity.as_ref()?.get("storage")?;
-    (awaits_node_resize && quantity::value(size) > quantity::value(current_size)).then_some(size)
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use node_volumes::BoundClaim;
+    use serde_json::{from_value, json};
 
     use super::*;
 
-    fn bound(mode: &str, fs_type: &str, status: Value) -> BoundClaim {
+    fn bound(mode: &str, fs_type: &str) -> BoundClaim {
         let csi = json!({ "driver": "disk", "volumeHandle": "v1", "fsType": fs_type });
         let spec = json!({ "csi": csi, "accessModes": [mode], "capacity": { "storage": "2Gi" } });
-        let claim = from_value(json!({ "status": status })).unwrap();
+        let claim = from_value(json!({})).unwrap();
         BoundClaim { claim, volume: from_value(json!({ "spec": spec })).unwrap(), read_only: false }
     }
 
     fn volume(mode: &str, fs_type: &str) -> CsiVolume {
-        CsiVolume::new(&Pod::default(), CsiSource::Claim(&bound(mode, fs_type, json!({}))))
+        CsiVolume::new(&Pod::default(), CsiSource::Claim(&bound(mode, fs_type)))
     }
 
     #[test]
@@ -228,19 +215,6 @@ mod tests {
         ] {
             let record = volume.record(&from_value(spec.clone()).unwrap(), "n1");
             assert_eq!(record.ok().map(|record| record.attachment.is_some()), attaches, "{spec}");
-        }
-    }
-
-    #[test]
-    fn file_system_is_expanded_after_its_volume() {
-        for (current_size, state, grows) in [
-            ("1Gi", "NodeResizePending", true),
-            ("1Gi", "NodeResizeInProgress", true),
-            ("1Gi", "ControllerResizeInProgress", false),
-            ("2048Mi", "NodeResizePending", false),
-        ] {
-            let status = json!({ "capacity": { "storage": current_size }, "allocatedResourceStatuses": { "storage": state } });
-            assert_eq!(pending_size(&bound("", "", status)).is_some(), grows, "{current_size} {state}");
         }
     }
 }

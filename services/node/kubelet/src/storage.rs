@@ -1,12 +1,13 @@
-//! Background tasks for persistent volumes: deleting local-path data and maintaining CSI volumes.
+//! Background tasks for persistent volumes: deleting local-path data, expanding volumes and republishing CSI
+//! volumes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, Pod, Volume};
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Volume};
 use kube::Api;
 use kube::api::{Patch, PatchParams};
-use node_volumes::{BoundClaim, CsiSource};
+use node_volumes::{BoundClaim, CsiSource, ReadyVolume, VolumeKind};
 use serde_json::json;
 
 use crate::context::KubeletContext;
@@ -22,7 +23,7 @@ const DELETION_ANNOTATION_PREFIX: &str = "local-path.roadstead.dev/";
 /// Retry delay while a deletion waits for a pod or for the API server.
 const DELETE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Number of housekeeping intervals between checks of CSI volumes. Each check costs three API reads per
+/// Number of housekeeping intervals between checks of CSI and local volumes. Each check costs three API reads per
 /// volume.
 const INTERVALS_PER_CSI_CHECK: u32 = 6;
 
@@ -67,23 +68,25 @@ async fn delete(kubelet: &KubeletContext, name: String) -> bool {
     nodes.patch(&kubelet.config.node_name, &PatchParams::default(), &patch).await.is_ok()
 }
 
-/// Periodically expands and republishes CSI volumes. This is separate from the pod workers, so that a slow
-/// driver does not block them.
-pub async fn maintain_csi_volumes(kubelet: Arc<KubeletContext>, pods: PodManager) {
+/// Periodically expands CSI and local volumes, and republishes CSI volumes. This is separate from the pod
+/// workers, so that a slow driver does not block them.
+pub async fn maintain_volumes(kubelet: Arc<KubeletContext>, pods: PodManager) {
     loop {
         tokio::time::sleep(kubelet.config.machine.interval() * INTERVALS_PER_CSI_CHECK).await;
         for (pod, _) in pods.all() {
             let Some(mounted) = kubelet.volumes.mounted(pod.uid()) else { continue };
             for volume in pod.spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default() {
-                if mounted.volume(&volume.name).is_ok_and(|ready| ready.csi) {
-                    maintain(&kubelet, &pod, volume).await;
+                if let Ok(ready) = mounted.volume(&volume.name)
+                    && !matches!(ready.kind, VolumeKind::Nfs | VolumeKind::Other)
+                {
+                    maintain(&kubelet, &pod, volume, ready).await;
                 }
             }
         }
     }
 }
 
-async fn maintain(kubelet: &KubeletContext, pod: &Pod, volume: &Volume) {
+async fn maintain(kubelet: &KubeletContext, pod: &Pod, volume: &Volume, ready: &ReadyVolume) {
     let name = &volume.name;
     let bound = BoundClaim::read(pod, volume, &*kubelet.cluster).await;
     let source = match (&bound, &volume.csi) {
@@ -92,7 +95,11 @@ async fn maintain(kubelet: &KubeletContext, pod: &Pod, volume: &Volume) {
         // The volume keeps working while its claim cannot be read.
         _ => return,
     };
-    match kubelet.csi.maintain(pod, source).await {
+    let expanded = match source {
+        CsiSource::Claim(bound) if ready.kind != VolumeKind::Csi => expand_local(kubelet, bound, ready).await,
+        _ => kubelet.csi.maintain(pod, source).await.map_err(|error| error.to_string()),
+    };
+    match expanded {
         Ok(false) => {}
         Ok(true) => {
             let message = format!("MountVolume.NodeExpandVolume succeeded for volume {name:?}");
@@ -103,4 +110,26 @@ async fn maintain(kubelet: &KubeletContext, pod: &Pod, volume: &Volume) {
             kubelet.events.pod(pod, None, EventType::Warning, "FailedMount", message);
         }
     }
+}
+
+/// Finishes a pending resize of a `local` volume, whose device and PersistentVolume an administrator has
+/// expanded. Returns true if there was one.
+async fn expand_local(
+    kubelet: &KubeletContext,
+    bound: &BoundClaim,
+    ready: &ReadyVolume,
+) -> Result<bool, String> {
+    let Some(size) = bound.pending_size().filter(|_| !ready.read_only) else { return Ok(false) };
+    let expanded = ready.expand_local().await.map_err(|error| error.to_string());
+    let patch = match &expanded {
+        Ok(()) => bound.expanded_patch(size),
+        Err(message) => bound.expansion_failed_patch(message, false),
+    };
+    let meta = &bound.claim.metadata;
+    let (namespace, name) =
+        (meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default());
+    let claims = Api::<PersistentVolumeClaim>::namespaced(kubelet.config.client.clone(), namespace);
+    let patched = claims.patch_status(name, &PatchParams::default(), &Patch::Merge(patch)).await;
+    expanded?;
+    patched.map(|_| true).map_err(|error| error.to_string())
 }

@@ -2,7 +2,8 @@
 //! claims of generic ephemeral volumes (KEP-1698).
 
 use k8s_openapi::api::core::v1::{
-    HostPathVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod, Volume,
+    HostPathVolumeSource, LocalVolumeSource, NFSVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod,
+    Volume,
 };
 
 use crate::VolumeSources;
@@ -25,7 +26,8 @@ pub(crate) enum VolumeBacking<'a> {
     /// A directory of the built-in provisioner. The volume's hostPath is only used by stock kubelets.
     LocalPath,
     HostPath(&'a HostPathVolumeSource),
-    Local(&'a str),
+    Local(&'a LocalVolumeSource),
+    Nfs(&'a NFSVolumeSource),
     Csi,
     Unsupported,
 }
@@ -73,6 +75,15 @@ impl BoundClaim {
         self.volume.spec.as_ref().is_some_and(|spec| spec.volume_mode.as_deref() == Some("Block"))
     }
 
+    pub(crate) fn mount_options(&self) -> Vec<String> {
+        self.volume.spec.as_ref().and_then(|spec| spec.mount_options.clone()).unwrap_or_default()
+    }
+
+    /// Returns the group that the PersistentVolume's annotation adds to every pod that uses it.
+    pub(crate) fn supplemental_group(&self) -> Option<u32> {
+        self.volume.metadata.annotations.as_ref()?.get("pv.beta.kubernetes.io/gid")?.parse().ok()
+    }
+
     pub(crate) fn backing(&self) -> VolumeBacking<'_> {
         let provisioner =
             self.volume.metadata.annotations.as_ref().and_then(|annotations| annotations.get(PROVISIONED_BY));
@@ -80,9 +91,9 @@ impl BoundClaim {
         match (&spec.host_path, &spec.local, &spec.csi) {
             (Some(_), ..) if provisioner.is_some_and(|name| name == LOCAL_PATH) => VolumeBacking::LocalPath,
             (Some(source), ..) => VolumeBacking::HostPath(source),
-            (_, Some(source), _) => VolumeBacking::Local(&source.path),
+            (_, Some(source), _) => VolumeBacking::Local(source),
             (.., Some(_)) => VolumeBacking::Csi,
-            (None, None, None) => VolumeBacking::Unsupported,
+            (None, None, None) => spec.nfs.as_ref().map_or(VolumeBacking::Unsupported, VolumeBacking::Nfs),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Pod volumes: emptyDir, hostPath, configMap, secret, downwardAPI, projected, and persistent volume claims.
+//! Pod volumes: emptyDir, hostPath, configMap, secret, downwardAPI, projected, nfs, and persistent volume
+//! claims.
 //!
 //! Start at [`VolumeManager::set_up`], which is idempotent. The first call creates a pod's volumes, later
 //! calls update their content (a changed ConfigMap, an expiring token), and a call after a restart adopts
@@ -6,21 +7,26 @@
 //! directories of pods that no longer exist.
 //!
 //! Not here: calls to CSI drivers (`node-csi`, behind [`CsiMounter`]) and image volumes (the kubelet).
-//! Upstream's in-tree network volumes (nfs, iscsi, fc) fail with [`VolumeError::Unsupported`]; use their CSI
+//! Upstream's in-tree iscsi, fc and cloud volumes fail with [`VolumeError::Unsupported`]; use their CSI
 //! drivers instead.
 
 mod atomic;
 mod claims;
+mod command;
 mod content;
+mod device;
 pub mod downward;
+mod expansion;
 pub mod host_path;
 mod huge_pages;
 mod mounted;
 mod mounts;
+mod nfs;
 pub mod quantity;
 mod set_up;
 mod sources;
 mod subpath;
+mod timeout;
 mod tree;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -33,8 +39,9 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
 pub use claims::BoundClaim;
-pub use mounted::{MountRequest, PodVolumes, ReadyVolume};
+pub use mounted::{MountRequest, PodVolumes, ReadyVolume, VolumeKind};
 pub use sources::{CsiMounter, CsiSource, PublishedVolume, ServiceAccountToken, TokenParams, VolumeSources};
+pub use timeout::access_with_timeout;
 pub use tree::{DiskUsage, disk_usage, remove_tree};
 
 /// The directory, relative to a pod's directory, where CSI drivers publish volumes. This crate never unmounts
@@ -166,7 +173,12 @@ impl VolumeManager {
         let csi_dir = dir.join(CSI_DIR);
         for point in mounts::mounted_below(&dir)? {
             // It may have been unmounted together with its parent mount.
-            if !point.starts_with(&csi_dir) && mounts::is_mounted(&point)? {
+            if point.starts_with(&csi_dir) || !mounts::is_mounted(&point)? {
+                continue;
+            }
+            if point.starts_with(dir.join(nfs::NFS_DIR)) {
+                nfs::unmount(&point)?;
+            } else {
                 mounts::unmount(&point)?;
             }
         }

@@ -1,9 +1,15 @@
 //! Resolves a container's volume mounts to host paths.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use crate::{VolumeError, file_error, host_path, mounts, subpath};
+use crate::{VolumeError, access_with_timeout, device, file_error, host_path, mounts, subpath};
+
+/// Maximum wait for a volume before a container starts. The start is retried, and the pod cannot be stopped
+/// in the meantime.
+const ACCESS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A pod's volumes, ready to be mounted into containers.
 #[derive(Debug, Clone, Default)]
@@ -24,8 +30,35 @@ pub struct ReadyVolume {
     pub block: bool,
     /// The PersistentVolumeClaim behind it.
     pub claim: Option<String>,
+    /// A group that the PersistentVolume adds to the pod's containers.
+    pub supplemental_group: Option<u32>,
+    pub kind: VolumeKind,
+}
+
+/// The kinds of volumes that need their own handling after set-up.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum VolumeKind {
     /// A CSI driver published it.
-    pub csi: bool,
+    Csi,
+    Nfs,
+    /// A `local` volume that is a directory, or a device in Block mode.
+    Local,
+    /// A `local` volume that is a file system on the device with this path.
+    LocalDevice(String),
+    #[default]
+    Other,
+}
+
+impl ReadyVolume {
+    /// Grows the file system of a `local` volume to the size of its device. Does nothing for other volumes.
+    ///
+    /// # Errors
+    /// Fails if the file system's type cannot be expanded, or its resize program is missing or fails.
+    pub async fn expand_local(&self) -> io::Result<()> {
+        let VolumeKind::LocalDevice(path) = self.kind.clone() else { return Ok(()) };
+        let target = self.path.clone();
+        crate::run_blocking(move || device::expand(&path, &target)).await
+    }
 }
 
 /// One entry of a container's `volumeMounts`.
@@ -50,6 +83,41 @@ impl PodVolumes {
     /// The volume of that name in the pod.
     pub fn volume(&self, name: &str) -> Result<&ReadyVolume, VolumeError> {
         self.volumes.get(name).ok_or_else(|| VolumeError::Unknown { volume: name.to_owned() })
+    }
+
+    /// Returns the groups that the pod's PersistentVolumes add to its containers.
+    pub fn supplemental_groups(&self) -> Vec<i64> {
+        self.volumes.values().filter_map(|ready| ready.supplemental_group).map(i64::from).collect()
+    }
+
+    /// Like [`PodVolumes::path`], but does not block, and fails if the volume does not respond. An NFS server
+    /// is always checked, because the runtime would otherwise wait for it without limit.
+    pub async fn resolve(&self, request: MountRequest<'_>) -> Result<PathBuf, VolumeError> {
+        let MountRequest { index, bidirectional, recursive_read_only, .. } = request;
+        let ready = self.volume(request.volume)?;
+        let nfs_mount = (ready.kind == VolumeKind::Nfs).then(|| ready.path.clone());
+        if nfs_mount.is_none() && request.sub_path.is_empty() && !recursive_read_only {
+            return Ok(ready.path.clone());
+        }
+        let names = [request.volume, request.sub_path, request.container].map(str::to_owned);
+        let volumes = self.clone();
+        let work = move || {
+            let (volume, sub_path, container) = (names[0].as_str(), names[1].as_str(), names[2].as_str());
+            if let Some(path) = nfs_mount {
+                // Only the wait matters: an export may deny access to root and allow it to the pod's user.
+                let _ = rustix::fs::statvfs(&path);
+            }
+            volumes.path(MountRequest {
+                volume,
+                sub_path,
+                container,
+                index,
+                bidirectional,
+                recursive_read_only,
+            })
+        };
+        let resolved = access_with_timeout(&ready.path, ACCESS_TIMEOUT, work).await;
+        resolved.map_err(file_error(request.volume, "failed to access the volume"))?
     }
 
     /// Returns the host path that the runtime should mount into a container that is about to start. For a

@@ -79,7 +79,11 @@ pub fn make_read_only(path: &Path) -> io::Result<()> {
 /// Lazily unmounts `path` and everything below it. A busy mount is released when its last user closes it.
 pub fn unmount(path: &Path) -> io::Result<()> {
     // Otherwise the unmount would propagate to the host's own mounts below a bind-mounted directory.
-    make_rslave(path)?;
+    match make_rslave(path) {
+        // The export was deleted on its NFS server. It can still be unmounted.
+        Err(error) if error.kind() == io::ErrorKind::StaleNetworkFileHandle => {}
+        result => result?,
+    }
     umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
     Ok(())
 }

@@ -6,13 +6,16 @@ use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod, PodSecurityContext, Volume};
+use k8s_openapi::api::core::v1::{
+    EmptyDirVolumeSource, LocalVolumeSource, NFSVolumeSource, Pod, PodSecurityContext, Volume,
+};
 
 use crate::claims::{BoundClaim, VolumeBacking};
+use crate::mounted::VolumeKind;
 use crate::tree::{self, FsGroupChangePolicy};
 use crate::{
-    CLAIMED_DIR, CsiSource, ReadyVolume, VolumeError, VolumeManager, VolumeSources, atomic, content,
-    file_error, host_path, huge_pages, mounts, quantity,
+    CLAIMED_DIR, CsiSource, ReadyVolume, VolumeError, VolumeManager, VolumeSources, atomic, command, content,
+    device, file_error, host_path, huge_pages, mounts, nfs, quantity,
 };
 
 /// The directory, relative to a pod's directory, with a marker file for each non-claim volume whose `fsGroup`
@@ -59,9 +62,11 @@ impl VolumeSetUp<'_> {
         if let Some(source) = &volume.csi {
             return self.set_up_csi(CsiSource::Inline { name: &volume.name, source }, marker).await;
         }
+        if let Some(source) = &volume.nfs {
+            return self.mount_nfs(source.clone(), Vec::new()).await;
+        }
         match BoundClaim::read(pod, volume, sources).await.map_err(|reason| self.source_error(reason))? {
             Some(bound) => self.set_up_claim(&bound).await,
-            None if volume.nfs.is_some() => Err(self.unsupported("nfs")),
             None if volume.iscsi.is_some() => Err(self.unsupported("iscsi")),
             None => Err(self.unsupported("in-tree driver")),
         }
@@ -128,42 +133,91 @@ impl VolumeSetUp<'_> {
     async fn set_up_claim(&self, bound: &BoundClaim) -> Result<ReadyVolume, VolumeError> {
         let name = &self.volume.name;
         let marker = self.pod_dir.join(CLAIMED_DIR).join(bound.name());
-        let (block, claim) = (bound.is_block(), bound.claim.metadata.name.clone());
-        let (path, needs_fs_group) = match bound.backing() {
+        let with_claim = |ready: ReadyVolume| ReadyVolume {
+            read_only: ready.read_only || bound.read_only,
+            block: bound.is_block(),
+            claim: bound.claim.metadata.name.clone(),
+            supplemental_group: bound.supplemental_group(),
+            ..ready
+        };
+        let (ready, needs_fs_group) = match bound.backing() {
             VolumeBacking::Csi => {
-                return Ok(ReadyVolume {
-                    block,
-                    claim,
-                    ..self.set_up_csi(CsiSource::Claim(bound), marker).await?
-                });
+                return self.set_up_csi(CsiSource::Claim(bound), marker).await.map(with_claim);
             }
             VolumeBacking::LocalPath => {
                 let path = self.volumes.local_path(bound.name());
                 let created = path.and_then(|path| create_world_writable_dir(&path).map(|()| path));
-                (created.map_err(file_error(name, "failed to create directory"))?, true)
+                (writable_volume(created.map_err(file_error(name, "failed to create directory"))?), true)
             }
             VolumeBacking::HostPath(source) => {
-                (host_path::resolve_and_check(&self.volumes.root, name, source)?, false)
+                (writable_volume(host_path::resolve_and_check(&self.volumes.root, name, source)?), false)
             }
-            VolumeBacking::Local(path) => {
-                let metadata = fs::metadata(path).map_err(file_error(name, &format!("path {path:?}")))?;
-                if metadata.file_type().is_block_device() && !block {
-                    return Err(self.unsupported("unmounted local"));
-                }
-                (path.into(), !block)
+            VolumeBacking::Local(source) => (self.set_up_local(bound, source).await?, !bound.is_block()),
+            VolumeBacking::Nfs(source) => {
+                let read_only = Some(bound.read_only || source.read_only == Some(true));
+                let source = NFSVolumeSource { read_only, ..source.clone() };
+                (self.mount_nfs(source, bound.mount_options()).await?, false)
             }
             VolumeBacking::Unsupported => return Err(self.unsupported("in-tree driver")),
         };
-        let ready = ReadyVolume { path, read_only: bound.read_only, block, claim, csi: false };
-        self.apply_fs_group(ready, needs_fs_group, marker).await
+        self.apply_fs_group(with_claim(ready), needs_fs_group, marker).await
+    }
+
+    /// As upstream, `fsGroup` does not apply to an export, which other clients share.
+    async fn mount_nfs(
+        &self,
+        source: NFSVolumeSource,
+        options: Vec<String>,
+    ) -> Result<ReadyVolume, VolumeError> {
+        let path = self.pod_dir.join(nfs::NFS_DIR).join(&self.volume.name);
+        let (target, read_only) = (path.clone(), source.read_only == Some(true));
+        let mounted = crate::run_blocking(move || nfs::mount(&source, &options, &target)).await;
+        mounted.map_err(file_error(&self.volume.name, "failed to mount NFS export"))?;
+        Ok(ReadyVolume { read_only, kind: VolumeKind::Nfs, ..writable_volume(path) })
+    }
+
+    async fn set_up_local(
+        &self,
+        bound: &BoundClaim,
+        source: &LocalVolumeSource,
+    ) -> Result<ReadyVolume, VolumeError> {
+        let (name, LocalVolumeSource { path, fs_type }) = (&self.volume.name, source.clone());
+        let metadata =
+            tokio::fs::metadata(&path).await.map_err(file_error(name, &format!("path {path:?}")))?;
+        let (is_device, options) = (metadata.file_type().is_block_device(), bound.mount_options());
+        if bound.is_block() && !is_device {
+            return Err(self.source_error(format!("path {path:?} is not a block device")));
+        }
+        if bound.is_block() || (!is_device && options.is_empty()) {
+            return Ok(ReadyVolume { kind: VolumeKind::Local, ..writable_volume(path.into()) });
+        }
+        let (target, read_only) = (self.path("local-volume"), bound.read_only);
+        let kind = if is_device { VolumeKind::LocalDevice(path.clone()) } else { VolumeKind::Local };
+        let ready = ReadyVolume { kind, ..writable_volume(target.clone()) };
+        let mount_error = file_error(name, &format!("failed to mount {path:?}"));
+        let mounted = crate::run_blocking(move || {
+            if is_device {
+                let fs_type = fs_type.as_deref().filter(|fs_type| !fs_type.is_empty());
+                device::mount(&path, fs_type, &options, read_only, &target)
+            } else if mounts::is_mounted(&target)? {
+                Ok(())
+            } else {
+                command::mount("none", &path, &target, &[vec!["bind".to_owned()], options].concat())
+            }
+        });
+        mounted.await.map_err(mount_error)?;
+        Ok(ready)
     }
 
     async fn set_up_csi(&self, source: CsiSource<'_>, marker: PathBuf) -> Result<ReadyVolume, VolumeError> {
         let drivers = self.volumes.drivers.as_ref().ok_or_else(|| self.unsupported("csi"))?;
         let published =
             drivers.publish(self.pod, source).await.map_err(|reason| self.source_error(reason))?;
-        let ready =
-            ReadyVolume { read_only: published.read_only, csi: true, ..writable_volume(published.path) };
+        let ready = ReadyVolume {
+            read_only: published.read_only,
+            kind: VolumeKind::Csi,
+            ..writable_volume(published.path)
+        };
         self.apply_fs_group(ready, published.needs_fs_group, marker).await
     }
 

@@ -125,9 +125,9 @@ async fn volumes_contain_the_requested_files() {
                  its PersistentVolume is bound to another claim"),
         ),
         (
-            json!({ "nfs": { "server": "files", "path": "/" } }),
+            json!({ "iscsi": { "targetPortal": "disks", "iqn": "iqn.2026-01.example:a", "lun": 0 } }),
             json!({}),
-            Err("volume \"v\": nfs volumes are not supported on this node"),
+            Err("volume \"v\": iscsi volumes are not supported on this node"),
         ),
         (
             json!({ "hostPath": { "path": "/etc/passwd", "type": "Directory" } }),

@@ -27,8 +27,8 @@ use crate::lifecycle::observed::ObservedState;
 use crate::pod::PodExt;
 use crate::pods::PodManager;
 
-/// Timeout for a CSI driver's volume statistics, so that a hung driver does not block the whole response.
-const CSI_STATS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for a volume's statistics, so that a hung driver or NFS server does not block the whole response.
+const VOLUME_STATS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// State that is kept between stats requests.
 pub struct StatsState {
@@ -142,9 +142,9 @@ impl PodSample {
         for volume in self.pod.spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default() {
             let Ok(ready) = mounted.volume(&volume.name) else { continue };
             let Some(claim) = ready.claim.clone().filter(|_| !ready.block) else { continue };
-            let filesystem = if ready.csi {
+            let filesystem = if ready.kind == node_volumes::VolumeKind::Csi {
                 let Ok(Ok(usage)) =
-                    tokio::time::timeout(CSI_STATS_TIMEOUT, kubelet.csi.usage(&ready.path)).await
+                    tokio::time::timeout(VOLUME_STATS_TIMEOUT, kubelet.csi.usage(&ready.path)).await
                 else {
                     continue;
                 };
@@ -158,7 +158,12 @@ impl PodSample {
                 level(Unit::Bytes)
                     .map(|bytes| FilesystemStats { bytes, inodes: level(Unit::Inodes).unwrap_or_default() })
             } else {
-                FilesystemStats::read(&ready.path, u64::MAX)
+                let path = ready.path.clone();
+                let read = move || FilesystemStats::read(&path, u64::MAX);
+                node_volumes::access_with_timeout(&ready.path, VOLUME_STATS_TIMEOUT, read)
+                    .await
+                    .ok()
+                    .flatten()
             };
             claims.extend(filesystem.map(|filesystem| ClaimSample {
                 volume: volume.name.clone(),

@@ -227,7 +227,7 @@ impl MetricsPage {
             let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
             for volume in volumes.filter(|volume| volume.image.is_none()) {
                 let ready = mounted.volume(&volume.name).ok();
-                let is_csi = ready.as_ref().is_some_and(|ready| ready.csi);
+                let is_csi = ready.as_ref().is_some_and(|ready| ready.kind == node_volumes::VolumeKind::Csi);
                 let plugin = if is_csi { "kubernetes.io/csi" } else { volume_plugin(volume) };
                 *counts.entry((plugin, "desired_state_of_world")).or_default() += 1;
                 *counts.entry((plugin, "actual_state_of_world")).or_default() += u64::from(ready.is_some());

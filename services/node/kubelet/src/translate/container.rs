@@ -25,6 +25,8 @@ pub struct ContainerStart<'a> {
     pub image: &'a Image,
     pub environment: &'a BTreeMap<String, String>,
     pub mounted: &'a PodVolumes,
+    /// The result of [`mounts::volume_mounts`].
+    pub volume_mounts: Vec<node_runtime::cri::Mount>,
     /// The file to mount as `/etc/hosts`.
     pub hosts_file: &'a Path,
     /// The host path of the termination message file.
@@ -82,7 +84,7 @@ pub fn config(start: &ContainerStart<'_>) -> Result<ContainerConfig, String> {
         envs: environment
             .map(|(key, value)| KeyValue { key: key.clone(), value: value.clone().into_bytes() })
             .collect(),
-        mounts: mounts::mounts(start, message_path)?,
+        mounts: mounts::mounts(start, message_path),
         devices: mounts::devices(start)?,
         cdi_devices: Vec::new(),
         labels: labels.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),

@@ -4,7 +4,7 @@ pub mod bandwidth;
 pub mod container;
 pub mod env;
 pub mod env_file;
-mod mounts;
+pub mod mounts;
 pub mod sandbox;
 pub mod security;
 pub mod user_namespaces;

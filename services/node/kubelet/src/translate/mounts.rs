@@ -3,26 +3,24 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::VolumeMount;
+use k8s_openapi::api::core::v1::{Container, VolumeMount};
 use node_runtime::cri::{Device, Mount, MountPropagation};
-use node_volumes::{MountRequest, format_with_source};
+use node_volumes::{MountRequest, PodVolumes, format_with_source};
 
 use crate::translate::container::ContainerStart;
 use crate::translate::env::expand;
 
 /// Returns the container's volume mounts, plus its hosts file and termination message file unless a volume is
 /// mounted at those paths.
-pub fn mounts(start: &ContainerStart<'_>, message_path: &str) -> Result<Vec<Mount>, String> {
-    let requested = start.container.volume_mounts.iter().flatten().enumerate();
-    let mut mounts =
-        requested.map(|(index, requested)| mount(start, index, requested)).collect::<Result<Vec<_>, _>>()?;
+pub fn mounts(start: &ContainerStart<'_>, message_path: &str) -> Vec<Mount> {
+    let mut mounts = start.volume_mounts.clone();
     for (path, source) in [("/etc/hosts", start.hosts_file), (message_path, start.message_file.as_path())] {
         if !mounts.iter().any(|mount| mount.container_path.trim_end_matches('/') == path) {
             let host_path = source.display().to_string();
             mounts.push(Mount { container_path: path.to_owned(), host_path, ..Mount::default() });
         }
     }
-    Ok(mounts)
+    mounts
 }
 
 /// The container's raw block volumes.
@@ -45,43 +43,49 @@ pub fn devices(start: &ContainerStart<'_>) -> Result<Vec<Device>, String> {
     Ok(devices)
 }
 
-fn mount(start: &ContainerStart<'_>, index: usize, requested: &VolumeMount) -> Result<Mount, String> {
-    let volume = start.mounted.volume(&requested.name).map_err(|error| format_with_source(&error))?;
-    if volume.block {
-        return Err(format!(
-            "volume {} has volumeMode Block, but is specified in volumeMounts",
-            requested.name
-        ));
+/// Returns the container's volume mounts, and creates the bind mounts that its `subPath`s need.
+pub async fn volume_mounts(
+    container: &Container,
+    environment: &BTreeMap<String, String>,
+    mounted: &PodVolumes,
+) -> Result<Vec<Mount>, String> {
+    let mut mounts = Vec::new();
+    for (index, requested) in container.volume_mounts.as_deref().unwrap_or_default().iter().enumerate() {
+        let volume = mounted.volume(&requested.name).map_err(|error| format_with_source(&error))?;
+        if volume.block {
+            return Err(format!(
+                "volume {} has volumeMode Block, but is specified in volumeMounts",
+                requested.name
+            ));
+        }
+        let propagation = match requested.mount_propagation.as_deref() {
+            Some("HostToContainer") => MountPropagation::PropagationHostToContainer,
+            Some("Bidirectional") => MountPropagation::PropagationBidirectional,
+            _ => MountPropagation::PropagationPrivate,
+        };
+        let sub_path = sub_path(requested, environment)?;
+        let request = MountRequest {
+            volume: &requested.name,
+            sub_path: &sub_path,
+            container: &container.name,
+            index,
+            bidirectional: propagation == MountPropagation::PropagationBidirectional,
+            recursive_read_only: matches!(
+                requested.recursive_read_only.as_deref(),
+                Some("Enabled" | "IfPossible")
+            ),
+        };
+        let host_path = mounted.resolve(request).await.map_err(|error| format_with_source(&error))?;
+        mounts.push(Mount {
+            // A relative path is relative to the container's root.
+            container_path: format!("/{}", requested.mount_path.trim_start_matches('/')),
+            host_path: host_path.display().to_string(),
+            readonly: volume.read_only || requested.read_only == Some(true),
+            propagation: propagation.into(),
+            ..Mount::default()
+        });
     }
-    let propagation = match requested.mount_propagation.as_deref() {
-        Some("HostToContainer") => MountPropagation::PropagationHostToContainer,
-        Some("Bidirectional") => MountPropagation::PropagationBidirectional,
-        _ => MountPropagation::PropagationPrivate,
-    };
-    let request = MountRequest {
-        volume: &requested.name,
-        sub_path: &sub_path(requested, start.environment)?,
-        container: &start.container.name,
-        index,
-        bidirectional: propagation == MountPropagation::PropagationBidirectional,
-        recursive_read_only: matches!(
-            requested.recursive_read_only.as_deref(),
-            Some("Enabled" | "IfPossible")
-        ),
-    };
-    Ok(Mount {
-        // A relative path is relative to the container's root.
-        container_path: format!("/{}", requested.mount_path.trim_start_matches('/')),
-        host_path: start
-            .mounted
-            .path(request)
-            .map_err(|error| format_with_source(&error))?
-            .display()
-            .to_string(),
-        readonly: volume.read_only || requested.read_only == Some(true),
-        propagation: propagation.into(),
-        ..Mount::default()
-    })
+    Ok(mounts)
 }
 
 /// Returns the `subPath`, with `subPathExpr` expanded. A variable without a value is an error, because the

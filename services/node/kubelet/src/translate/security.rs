@@ -85,7 +85,7 @@ pub fn container_context(start: &ContainerStart<'_>) -> Result<LinuxContainerSec
         run_as_group: to_int64_value(group),
         run_as_username: username.to_owned(),
         readonly_rootfs: context.read_only_root_filesystem.unwrap_or(false),
-        supplemental_groups: groups(&pod_context),
+        supplemental_groups: [groups(&pod_context), start.mounted.supplemental_groups()].concat(),
         supplemental_groups_policy: groups_policy(&pod_context).into(),
         no_new_privs: context.allow_privilege_escalation == Some(false) && !privileged,
         masked_paths: paths(MASKED_PATHS),

@@ -22,6 +22,10 @@ const PACKAGES: [(&str, &str); 7] = [
     ("ca-certificates", "sbin/update-ca-certificates"),
 ];
 
+/// Packages for NFS volumes and for local volumes on devices. They are installed together with missing
+/// [`PACKAGES`], but a machine can join without them.
+const VOLUME_PACKAGES: [&str; 2] = ["nfs-common", "e2fsprogs"];
+
 /// Checks that a service can be installed, and installs the missing packages. Call it before joining.
 pub fn prepare(data_dir: &Path) -> Result<()> {
     install::check_requirements()?;
@@ -54,7 +58,7 @@ pub fn prepare(data_dir: &Path) -> Result<()> {
         run(&mut command).with_context(|| format!("failed to install {list}"))
     };
     apt_get(&["update"])?;
-    apt_get(&[&["install", "--yes", "--no-install-recommends"], &missing[..]].concat())
+    apt_get(&[&["install", "--yes", "--no-install-recommends"], &missing[..], &VOLUME_PACKAGES[..]].concat())
 }
 
 /// Installs this binary and the unit, and starts the node that has joined in `data_dir`. Returns a line to print.

@@ -24,7 +24,7 @@ use crate::lifecycle::worker::PodWorker;
 use crate::pod::PodExt;
 use crate::translate::container;
 use crate::translate::env::{self, EnvSources};
-use crate::translate::{env_file, sandbox};
+use crate::translate::{env_file, mounts, sandbox};
 use crate::{hardware, log_links};
 
 /// Timeout for reading a ConfigMap or Secret from the API server.
@@ -122,6 +122,7 @@ async fn configure(
     }
     let ips = kubelet.pod_ips(pod, observed);
     let environment = environment(worker, pod, container, &mounted, &ips).await?;
+    let volume_mounts = mounts::volume_mounts(container, &environment, &mounted).await?;
     let hosts_file = kubelet.volumes.pod_dir(pod.uid()).join(container::HOSTS_FILE);
     let message_file = message_file(kubelet, pod, &container.name, attempt);
     let files = create_message_file(&message_file)
@@ -151,6 +152,7 @@ async fn configure(
         image,
         environment: &environment,
         mounted: &mounted,
+        volume_mounts,
         hosts_file: &hosts_file,
         message_file,
         seccomp_dir: kubelet.config.root_dir.join("seccomp"),
