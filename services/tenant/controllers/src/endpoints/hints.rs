@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::{Object, Quantity};
+use api_reconcile::EventText;
 use serde_json::{Value, json};
 
 use crate::cache::InformerCache;
@@ -75,16 +76,19 @@ impl TopologyCache {
 
 impl HintMode<'_> {
     /// Sets hints on the ready endpoints. All `endpoints` must belong to one Service and address family.
-    pub fn apply<'e>(&self, endpoints: impl Iterator<Item = &'e mut Value>) {
+    ///
+    /// # Errors
+    /// Returns the reason if the mode `Auto` sets no hints.
+    pub fn apply<'e>(&self, endpoints: impl Iterator<Item = &'e mut Value>) -> Result<(), String> {
         if let HintMode::None = self {
-            return;
+            return Ok(());
         }
         let ready: Vec<&mut Value> =
             endpoints.filter(|candidate| candidate["conditions"]["ready"] == true).collect();
         let mut zones: Vec<Option<String>> =
             ready.iter().map(|candidate| candidate["zone"].as_str().map(str::to_owned)).collect();
         if let HintMode::Proportional(capacities) = self {
-            zones = assign_zones(capacities, zones).unwrap_or_default();
+            zones = assign_zones(capacities, zones)?;
         }
         for (endpoint, zone) in ready.into_iter().zip(zones) {
             if let Some(zone) = zone {
@@ -94,15 +98,49 @@ impl HintMode<'_> {
                 endpoint["hints"]["forNodes"] = json!([{"name": node}]);
             }
         }
+        Ok(())
+    }
+
+    /// Returns the Event for the result of [`HintMode::apply`]. `had_hints` describes the existing slices.
+    pub fn event(&self, applied: Result<(), String>, had_hints: bool, family: &str) -> Option<EventText> {
+        let message = |text: &str| format!("{text}, addressType: {family}");
+        let disabled = |text: &str| Some(EventText::warning("TopologyAwareHintsDisabled", message(text)));
+        match (self, applied) {
+            (_, Err(reason)) => disabled(&reason),
+            (HintMode::None, _) if had_hints => disabled("Topology Aware Hints has been disabled"),
+            (HintMode::Proportional(_), _) if !had_hints => Some(EventText::normal(
+                "TopologyAwareHintsEnabled",
+                message("Topology Aware Hints has been enabled"),
+            )),
+            _ => None,
+        }
     }
 }
 
 /// Maps each endpoint's own zone to the zone that it should serve, moving as few endpoints as possible.
-/// Returns `None` if no hints should be set.
-fn assign_zones(capacities: &ZoneCapacities, mut zones: Vec<Option<String>>) -> Option<Vec<Option<String>>> {
-    if capacities.len() < 2 || zones.contains(&None) {
-        return None;
+/// Returns upstream's message for the Event if no hints should be set.
+fn assign_zones(
+    capacities: &ZoneCapacities,
+    mut zones: Vec<Option<String>>,
+) -> Result<Vec<Option<String>>, String> {
+    let counts = format!("({} endpoints, {} zones)", zones.len(), capacities.len());
+    if capacities.is_empty() {
+        return Err(
+            "Insufficient Node information: allocatable CPU or zone not specified on one or more nodes"
+                .into(),
+        );
+    } else if capacities.len() == 1 {
+        return Err("Nodes only ready in one zone".into());
+    } else if zones.len() < capacities.len() {
+        return Err(format!("Insufficient number of endpoints {counts}"));
+    } else if zones.contains(&None) {
+        return Err("One or more endpoints do not have a zone specified".into());
     }
+    let overloaded = || {
+        format!(
+            "Unable to allocate minimum required endpoints to each zone without exceeding overload threshold {counts}"
+        )
+    };
     let (count, total) = (zones.len() as u128, capacities.values().sum::<u128>());
     let min_endpoints = |cpu: u128| (count * cpu * 100).div_ceil(total * MAX_LOAD_PERCENT);
     let mut missing_by_zone: BTreeMap<&str, u128> =
@@ -116,10 +154,10 @@ fn assign_zones(capacities: &ZoneCapacities, mut zones: Vec<Option<String>>) -> 
     }
     for (zone, missing) in missing_by_zone {
         for _ in 0..missing {
-            zone.clone_into(spare.pop()?);
+            zone.clone_into(spare.pop().ok_or_else(overloaded)?);
         }
     }
-    Some(zones)
+    Ok(zones)
 }
 
 fn is_automatic(service: &Object) -> bool {
@@ -173,6 +211,7 @@ mod tests {
             let capacities = ('a'..).map(String::from).zip(cpus.iter().copied()).collect();
             let zones = within.chars().map(|zone| (zone != '?').then(|| zone.to_string())).collect();
             let assigned = assign_zones(&capacities, zones)
+                .ok()
                 .map(|assignments| assignments.into_iter().flatten().collect::<String>());
             assert_eq!(assigned.as_deref(), serving, "{within} on {cpus:?}");
         }
@@ -214,6 +253,16 @@ mod tests {
                 assert_eq!(hints.join(" "), expected);
                 fixture.remove(res::NODES, "b");
             }
+            fixture.events.dedup();
+            let expected: &[&str] = if both == single {
+                &[]
+            } else {
+                &[
+                    "TopologyAwareHintsEnabled: Topology Aware Hints has been enabled, addressType: IPv4",
+                    "TopologyAwareHintsDisabled: Nodes only ready in one zone, addressType: IPv4",
+                ]
+            };
+            assert_eq!(fixture.events, expected);
         }
     }
 }

@@ -17,8 +17,9 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use api_helpers::is_sidecar;
-use api_machinery::{LabelSelector, Object};
+use api_machinery::{Document, LabelSelector, Object};
 use api_reconcile::{EventText, ReconcileAction, ReconcilePlan};
+use base_clock::{Timestamp, rfc3339};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -35,11 +36,15 @@ const MAX_REPEATED_BYTES: usize = 4 << 20;
 /// Maximum number of ports in all slices of one Service, which is upstream's limit for one slice. A decoded port takes
 /// about 700 bytes, and a reconcile holds up to four copies of it.
 const MAX_REPEATED_PORTS: usize = 20_000;
+/// The annotation with the time of the change that caused a write. Proxies measure their latency from it.
+const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 
 /// The parsed selectors of all Services, to find the Services that a pod change affects without parsing them.
 #[derive(Default)]
 pub(crate) struct ServiceSelectors {
     by_service: HashMap<ObjectKey, LabelSelector>,
+    /// The earliest creation of a Service or readiness change of its pods since its last reconcile.
+    trigger_times: HashMap<ObjectKey, Timestamp>,
 }
 
 impl ServiceSelectors {
@@ -51,6 +56,9 @@ impl ServiceSelectors {
                 match convert::map_selector(change.object.field("spec.selector").as_ref()) {
                     Some(selector) if change.kind != ChangeKind::Deleted => {
                         self.by_service.insert(key.clone(), selector);
+                        if change.kind == ChangeKind::Added {
+                            self.trigger_times.insert(key.clone(), change.object.header.created);
+                        }
                     }
                     _ => drop(self.by_service.remove(&key)),
                 }
@@ -70,11 +78,44 @@ impl ServiceSelectors {
                     .peekable();
                 let old = change.old.filter(|_| change.kind == ChangeKind::Modified);
                 if affected.peek().is_some() && !old.is_some_and(|old| is_same_endpoint(old, change.object)) {
-                    affected.for_each(|(key, _)| enqueue(key.clone()));
+                    let changed_at = readiness_changed_at(change.object).filter(|time| {
+                        change.kind != ChangeKind::Deleted
+                            && old.and_then(|old| readiness_changed_at(old)) != Some(*time)
+                    });
+                    for (key, _) in affected {
+                        if let Some(time) = changed_at {
+                            let earliest = self.trigger_times.entry(key.clone()).or_insert(time);
+                            *earliest = time.min(*earliest);
+                        }
+                        enqueue(key.clone());
+                    }
                 }
             }
             _ => {}
         }
+    }
+
+    /// Returns and forgets the time for [`set_trigger_time`]. Every reconcile of a Service must call it.
+    pub fn take_trigger_time(&mut self, key: &ObjectKey) -> Option<Timestamp> {
+        self.trigger_times.remove(key)
+    }
+}
+
+fn readiness_changed_at(pod: &Object) -> Option<Timestamp> {
+    let conditions = pod.field("status.conditions")?;
+    convert::parse_time(convert::condition(conditions.as_array()?, "Ready")?.get("lastTransitionTime"))
+}
+
+/// Sets the annotation [`TRIGGER_TIME`]. Removes it for a change without a time, such as a pod's deletion,
+/// because an old time would appear as a long delay.
+fn set_trigger_time(document: &mut Document, time: Option<Timestamp>) {
+    let annotations = document.object_mut("metadata.annotations");
+    match time {
+        Some(time) => annotations.insert(TRIGGER_TIME.to_owned(), json!(rfc3339(time))),
+        None => annotations.remove(TRIGGER_TIME),
+    };
+    if annotations.is_empty() {
+        document.remove("metadata.annotations");
     }
 }
 
@@ -273,4 +314,35 @@ fn named_ports(pod: &Object, targets: &HashSet<(&str, &str)>) -> NamedPorts {
 
 pub(crate) fn is_family(ip: &str, family: &str) -> bool {
     ip.contains(':') == (family == "IPv6")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::ResourceId;
+    use crate::controller::Controller;
+    use crate::test_fixture::{ControllerFixture, timestamp_at};
+
+    fn check_trigger_time<C: Controller>(controller: C, written: ResourceId) {
+        let mut fixture = fixtures::service(controller, 3);
+        let trigger_time = |fixture: &mut ControllerFixture<C>| {
+            fixture.reconcile_until_idle();
+            fixture.read(written, &fixture.names(written)[0])["metadata"]["annotations"][TRIGGER_TIME].clone()
+        };
+        assert_eq!(trigger_time(&mut fixture), timestamp_at(0), "the Service's creation");
+        for (pod, seconds) in [("p0", 7), ("p1", 5)] {
+            let ready =
+                json!({"type": "Ready", "status": "False", "lastTransitionTime": timestamp_at(seconds)});
+            fixture.edit(res::PODS, pod, json!({"status": {"conditions": [ready]}}));
+        }
+        assert_eq!(trigger_time(&mut fixture), timestamp_at(5), "the earliest change");
+        fixture.remove(res::PODS, "p0");
+        assert_eq!(trigger_time(&mut fixture), Value::Null, "a deletion has no time");
+    }
+
+    #[test]
+    fn writes_have_the_time_of_the_change_that_caused_them() {
+        check_trigger_time(legacy::EndpointsController::default(), res::ENDPOINTS);
+        check_trigger_time(slices::EndpointSliceController::default(), res::SLICES);
+    }
 }

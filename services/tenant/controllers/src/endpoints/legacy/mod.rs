@@ -14,7 +14,7 @@ use crate::catalog::{ResourceId, res};
 use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
 
-use super::{ServiceBackend, ServiceSelectors, ServiceSpec, backends, is_family};
+use super::{ServiceBackend, ServiceSelectors, ServiceSpec, backends, is_family, set_trigger_time};
 
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const HEADLESS: &str = "service.kubernetes.io/headless";
@@ -61,6 +61,7 @@ impl Controller for EndpointsController {
     }
 
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
+        let trigger_time = self.selectors.take_trigger_time(key);
         let existing = cache.get(res::ENDPOINTS, &key.namespace, &key.name);
         if existing.is_none() || cache.get_by_key(key).is_some() {
             self.orphaned_endpoints.remove(key);
@@ -123,9 +124,7 @@ impl Controller for EndpointsController {
         } else {
             annotations.remove(OVER_CAPACITY);
         }
-        if annotations.is_empty() {
-            document.remove("metadata.annotations");
-        }
+        set_trigger_time(&mut document, trigger_time);
         let action = match existing {
             Some(_) => ReconcileAction::Update { gvr, subresource: None, object: document },
             None => {

@@ -15,7 +15,9 @@ use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
 
 use super::hints::{HintMode, TopologyCache};
-use super::{EndpointPorts, ServiceBackend, ServiceSelectors, ServiceSpec, backends, is_family};
+use super::{
+    EndpointPorts, ServiceBackend, ServiceSelectors, ServiceSpec, backends, is_family, set_trigger_time,
+};
 
 pub(super) const SERVICE_NAME: &str = "kubernetes.io/service-name";
 pub(super) const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
@@ -63,6 +65,7 @@ impl Controller for EndpointSliceController {
     }
 
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
+        let trigger_time = self.selectors.take_trigger_time(key);
         let Some(service) = cache.get_by_key(key) else { return ReconcilePlan::empty() };
         if cache.is_deleting(service) {
             return ReconcilePlan::empty();
@@ -88,11 +91,12 @@ impl Controller for EndpointSliceController {
         let labels = labels(service, &spec);
         let hints = self.topology.hints(cache, service);
         let families = spec.families();
+        let mut hint_events = Vec::new();
         for family in &families {
             let (family_slices, other_slices): (Vec<ExistingSlice>, Vec<ExistingSlice>) =
                 existing.into_iter().partition(|slice| slice.family == **family);
             existing = other_slices;
-            reconcile_family(
+            let hint_event = reconcile_family(
                 cache,
                 service,
                 &spec,
@@ -103,6 +107,12 @@ impl Controller for EndpointSliceController {
                 family_slices,
                 &mut plan,
             );
+            hint_events.extend(hint_event);
+        }
+        for action in &mut plan.actions {
+            if let ReconcileAction::Create { object, .. } | ReconcileAction::Update { object, .. } = action {
+                set_trigger_time(object, trigger_time);
+            }
         }
         // Slices of a family the Service no longer has.
         for slice in existing {
@@ -115,6 +125,7 @@ impl Controller for EndpointSliceController {
             .actions
             .into_iter()
             .map(|action| action.with_events(&regarding, None, failure_event.clone()))
+            .chain(hint_events.into_iter().map(|text| ReconcileAction::Event(regarding.clone(), text)))
             .collect();
         plan
     }
@@ -146,6 +157,7 @@ fn endpoint_key(endpoint: &Value) -> String {
     format!("{} {}", endpoint["targetRef"]["uid"].as_str().unwrap_or_default(), endpoint["addresses"][0])
 }
 
+/// Adds the writes for one address family to `plan`. Returns the Event about its topology hints, if any.
 #[allow(clippy::too_many_arguments)]
 fn reconcile_family(
     cache: &InformerCache,
@@ -157,7 +169,7 @@ fn reconcile_family(
     hints: &HintMode<'_>,
     existing: Vec<ExistingSlice>,
     plan: &mut ReconcilePlan,
-) {
+) -> Option<EventText> {
     // Pods may resolve a named port to different numbers. Each set of ports needs its own slices.
     let mut desired: BTreeMap<String, (Vec<Value>, BTreeMap<String, Value>)> = BTreeMap::new();
     for backend in backends {
@@ -167,7 +179,9 @@ fn reconcile_family(
             group.1.insert(endpoint_key(&endpoint), endpoint);
         }
     }
-    hints.apply(desired.values_mut().flat_map(|(_, group)| group.values_mut()));
+    let applied = hints.apply(desired.values_mut().flat_map(|(_, group)| group.values_mut()));
+    let had_hints =
+        existing.iter().flat_map(|slice| &slice.endpoints).any(|endpoint| endpoint["hints"].is_object());
     let mut reusable: Vec<ExistingSlice> = Vec::new();
     let mut retained_slices: Vec<(ExistingSlice, Vec<Value>)> = Vec::new();
     // Every pod can have ports of its own, so slices and groups are matched by key.
@@ -225,6 +239,7 @@ fn reconcile_family(
     for slice in reusable {
         plan.push(ReconcileAction::Delete(convert::delete_request(cache, res::SLICES, &slice.object)));
     }
+    hints.event(applied, had_hints, family)
 }
 
 fn endpoint_for_backend(backend: &ServiceBackend, spec: &ServiceSpec, family: &str) -> Option<Value> {

@@ -36,6 +36,9 @@ const NODE_GRACE_PERIOD: Duration = Duration::from_secs(40);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A check that runs this much too late indicates that the process was paused or overloaded.
 const STALL_THRESHOLD: Duration = Duration::from_secs(5);
+/// Only a node that is at most this old gets the Event RegisteredNode. Upstream writes it for every node at
+/// each start, which here would be each time that a cluster wakes.
+const NEW_NODE_AGE_S: i64 = 60;
 
 #[derive(Default)]
 pub struct NodeLifecycleController {
@@ -45,6 +48,8 @@ pub struct NodeLifecycleController {
     monitoring_since: Duration,
     /// True if the store has rejected a write since the last reconcile.
     store_unavailable: bool,
+    /// Events about added and removed nodes, which the node's next reconcile writes.
+    pending_events: HashMap<Arc<str>, Vec<ReconcileAction>>,
 }
 
 struct NodeObservation {
@@ -76,15 +81,25 @@ impl Controller for NodeLifecycleController {
 
     fn keys_for_event(
         &mut self,
-        _cache: &InformerCache,
+        cache: &InformerCache,
         change: &ObjectChange<'_>,
         now: ClockReading,
         enqueue: &mut dyn FnMut(ObjectKey),
     ) {
         let header = &change.object.header;
         match (change.resource, change.kind) {
-            (res::NODES, ChangeKind::Deleted) => drop(self.nodes.remove(&*header.name)),
+            (res::NODES, ChangeKind::Deleted) => {
+                self.nodes.remove(&*header.name);
+                let message = format!("Removing Node {} from Controller", header.name);
+                self.queue_event(cache, change.object, "RemovingNode", &message);
+                enqueue(ObjectKey::for_object(res::NODES, change.object));
+            }
             (res::NODES, _) => {
+                let age_s = now.wall.as_second() - header.created.as_second();
+                if age_s <= NEW_NODE_AGE_S && !self.nodes.contains_key(&*header.name) {
+                    let message = format!("Registered Node {} in Controller", header.name);
+                    self.queue_event(cache, change.object, "RegisteredNode", &message);
+                }
                 let (health, heartbeat) = readiness(change.object);
                 let initial =
                     NodeObservation { last_heartbeat_at: now.mono, health, heartbeat, must_mark_pods: false };
@@ -114,6 +129,33 @@ impl Controller for NodeLifecycleController {
     }
 
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        let mut plan = self.plan_health(cache, key, now);
+        if let Some(mut events) = self.pending_events.remove(&key.name) {
+            events.append(&mut plan.actions);
+            plan.actions = events;
+        }
+        plan
+    }
+
+    fn on_error(&mut self, _key: &ObjectKey, status: &Status) {
+        // If the controller cannot write, nodes cannot renew their Leases either.
+        self.store_unavailable |= matches!(status.code, 503 | 504 | 507);
+    }
+}
+
+impl NodeLifecycleController {
+    fn queue_event(&mut self, cache: &InformerCache, node: &Object, reason: &'static str, message: &str) {
+        let regarding = convert::involved_object(&cache.catalog().get(res::NODES).gvk, node);
+        let text = EventText::normal(reason, format!("Node {} event: {message}", node.header.name));
+        let events = self.pending_events.entry((*node.header.name).into()).or_default();
+        // Keep only the last two, however often the node is recreated before its next reconcile.
+        if events.len() == 2 {
+            events.remove(0);
+        }
+        events.push(ReconcileAction::Event(regarding, text));
+    }
+
+    fn plan_health(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
         let (Some((object, node)), Some(observed)) =
             (convert::get_with_document(cache, key), self.nodes.get_mut(&key.name))
         else {
@@ -160,13 +202,6 @@ impl Controller for NodeLifecycleController {
         plan
     }
 
-    fn on_error(&mut self, _key: &ObjectKey, status: &Status) {
-        // If the controller cannot write, nodes cannot renew their Leases either.
-        self.store_unavailable |= matches!(status.code, 503 | 504 | 507);
-    }
-}
-
-impl NodeLifecycleController {
     fn may_evict(
         &mut self,
         cache: &InformerCache,

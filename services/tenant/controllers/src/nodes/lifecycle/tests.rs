@@ -94,3 +94,23 @@ fn pods_are_marked_unready_even_if_the_first_try_fails() {
     );
     fixture.assert_event("NodeNotReady: Node s01 status is now: NodeNotReady");
 }
+
+#[test]
+fn only_new_and_removed_nodes_get_events() {
+    let mut fixture = setup("r");
+    fixture.reconcile_until_idle();
+    // The cluster wakes with a new controller.
+    fixture.advance(61);
+    fixture.controller = NodeLifecycleController::default();
+    fixture.edit(NODES, "r00", json!({"metadata": {"labels": {"a": "b"}}}));
+    fixture.reconcile_until_idle();
+    fixture.remove(NODES, "r00");
+    fixture.reconcile_until_idle();
+    assert_eq!(
+        fixture.events,
+        [
+            "RegisteredNode: Node r00 event: Registered Node r00 in Controller",
+            "RemovingNode: Node r00 event: Removing Node r00 from Controller",
+        ]
+    );
+}
