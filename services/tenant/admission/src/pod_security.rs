@@ -2,13 +2,16 @@
 //!
 //! `enforce` rejects pods. `warn` returns warnings for pods and for workloads with pod templates. The three
 //! levels and the violation messages are upstream's
-//! (<https://kubernetes.io/docs/concepts/security/pod-security-standards/>). The latest version of the
-//! standards always applies, even if the labels pin another. The exception is the relaxation for user
-//! namespaces, which an older version does not get.
+//! (<https://kubernetes.io/docs/concepts/security/pod-security-standards/>). A label can pin the standards of an
+//! earlier version. A change to a namespace's `enforce` labels returns warnings about its existing pods.
 //!
 //! Upstream: `k8s.io/pod-security-admission`.
 
-use api_machinery::{Document, Gvr, Status};
+use std::collections::{BTreeMap, HashSet};
+use std::fmt;
+use std::sync::Arc;
+
+use api_machinery::{Document, Gvr, Object, Status};
 use async_trait::async_trait;
 use serde_json::Value;
 
@@ -18,6 +21,15 @@ use crate::chain::AdmissionPlugin;
 pub(crate) struct PodSecurity;
 
 const NAMESPACES: Gvr = Gvr::core("namespaces");
+const PODS: Gvr = Gvr::core("pods");
+
+/// Maximum number of existing pods that are checked when a namespace's level changes, as upstream.
+const MAX_CHECKED_PODS: usize = 3000;
+/// Maximum total size of those pods. It takes the place of upstream's time limit of one second.
+const MAX_CHECKED_BYTES: usize = 16 << 20;
+
+/// The minor version that stands for `latest`.
+const LATEST: u32 = u32::MAX;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum SecurityLevel {
@@ -37,6 +49,41 @@ impl SecurityLevel {
     }
 }
 
+/// A level in one version of the standards. Displayed like `baseline:v1.34`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct SecurityPolicy {
+    level: SecurityLevel,
+    /// The minor version of Kubernetes, or [`LATEST`].
+    minor: u32,
+}
+
+impl SecurityPolicy {
+    /// Returns the policy for `mode`, `enforce` or `warn`. `label` looks up a label of the namespace.
+    fn from_labels<'a>(mode: &str, label: impl Fn(&str) -> Option<&'a str>) -> SecurityPolicy {
+        let get = |mode: &str, suffix: &str| label(&format!("pod-security.kubernetes.io/{mode}{suffix}"));
+        // Without a `warn` label, workloads get warnings about the pods that `enforce` will reject.
+        let source = if get(mode, "").is_some() { mode } else { "enforce" };
+        // Treat an unknown level as the strictest, so that a typo cannot disable enforcement.
+        let level =
+            get(source, "").map(|text| SecurityLevel::parse(text).unwrap_or(SecurityLevel::Restricted));
+        let version = get(mode, "-version").or_else(|| get(source, "-version"));
+        SecurityPolicy {
+            level: level.unwrap_or(SecurityLevel::Privileged),
+            minor: version.and_then(|text| text.strip_prefix("v1.")?.parse().ok()).unwrap_or(LATEST),
+        }
+    }
+}
+
+impl fmt::Display for SecurityPolicy {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let level = format!("{:?}", self.level).to_lowercase();
+        match self.minor {
+            LATEST => write!(out, "{level}:latest"),
+            minor => write!(out, "{level}:v1.{minor}"),
+        }
+    }
+}
+
 #[async_trait]
 impl AdmissionPlugin for PodSecurity {
     async fn validate(
@@ -48,6 +95,12 @@ impl AdmissionPlugin for PodSecurity {
         let Some(new) = object else { return Ok(Vec::new()) };
         if attributes.is_resource("", "namespaces") {
             check_labels(attributes, new)?;
+            if let Some(policy) = old.and_then(|old| stricter_policy(old, new)) {
+                let pods = attributes.lookup.list(&PODS, Some(new.name()));
+                for warning in existing_pod_warnings(new.name(), pods, policy).await {
+                    attributes.warnings.add(warning);
+                }
+            }
             return Ok(Vec::new());
         }
         let is_pod = attributes.is_resource("", "pods")
@@ -57,45 +110,104 @@ impl AdmissionPlugin for PodSecurity {
         if !is_pod && template.is_none() {
             return Ok(Vec::new());
         }
+        // A policy that was added later does not block an update that runs no new code.
+        if is_pod
+            && attributes.operation == AdmissionOperation::Update
+            && old.is_some_and(|old| images(old) == images(new))
+        {
+            return Ok(Vec::new());
+        }
         let Some(namespace) = attributes.lookup.get(&NAMESPACES, None, attributes.namespace) else {
             return Ok(Vec::new());
-        };
-        let level = |mode: &str| {
-            // Treat an unknown level as the strictest, so that a typo cannot disable enforcement.
-            let text = namespace.header.labels.get(&format!("pod-security.kubernetes.io/{mode}"))?;
-            let version = namespace.header.labels.get(&format!("pod-security.kubernetes.io/{mode}-version"));
-            let level_label = format!("{text}:{}", version.unwrap_or("latest"));
-            Some((SecurityLevel::parse(text).unwrap_or(SecurityLevel::Restricted), level_label))
         };
         let spec_path = template.as_deref().unwrap_or("spec");
         let Some(spec) = new.get(spec_path) else { return Ok(Vec::new()) };
         let annotations = new.get(&format!("{}metadata.annotations", spec_path.trim_end_matches("spec")));
-        if is_pod {
-            // An update that leaves the spec unchanged is not blocked by a policy that was added later.
-            let unchanged = attributes.operation == AdmissionOperation::Update
-                && attributes.subresource.is_empty()
-                && old.is_some_and(|old| old.spec() == new.spec());
-            if let Some((level, level_label)) = level("enforce").filter(|_| !unchanged) {
-                let violations = violations(spec, annotations, level, trusts_user_namespaces(&level_label));
-                if !violations.is_empty() {
-                    return Err(attributes.forbidden(format!(
-                        "violates PodSecurity {level_label:?}: {}",
-                        violations.join(", ")
-                    )));
-                }
-            }
+        let check = |mode: &str| {
+            let policy = SecurityPolicy::from_labels(mode, |key| namespace.header.labels.get(key));
+            let violations = violations(spec, annotations, policy);
+            (!violations.is_empty()).then(|| format!("PodSecurity \"{policy}\": {}", violations.join(", ")))
+        };
+        if is_pod && let Some(message) = check("enforce") {
+            return Err(attributes.forbidden(format!("violates {message}")));
         }
-        // Without a `warn` label, workloads get warnings about the pods that `enforce` will reject.
-        if let Some((level, level_label)) = level("warn").or_else(|| level("enforce").filter(|_| !is_pod)) {
-            let violations = violations(spec, annotations, level, trusts_user_namespaces(&level_label));
-            if !violations.is_empty() {
-                attributes
-                    .warnings
-                    .add(format!("would violate PodSecurity {level_label:?}: {}", violations.join(", ")));
-            }
+        if let Some(message) = check("warn") {
+            attributes.warnings.add(format!("would violate {message}"));
         }
         Ok(Vec::new())
     }
+}
+
+/// Returns the name and image of each of a pod's containers.
+fn images(pod: &Document) -> Vec<(&str, Option<&str>)> {
+    let lists = ["spec.initContainers", "spec.containers", "spec.ephemeralContainers"];
+    let containers = lists.into_iter().flat_map(|path| pod.get_array(path));
+    containers.map(|container| (name_of(container), container["image"].as_str())).collect()
+}
+
+/// Returns the namespace's new `enforce` policy if it may reject pods that the old one allowed.
+fn stricter_policy(old: &Document, new: &Document) -> Option<SecurityPolicy> {
+    let old = SecurityPolicy::from_labels("enforce", |key| old.label(key));
+    let new = SecurityPolicy::from_labels("enforce", |key| new.label(key));
+    (new.level != SecurityLevel::Privileged && (new.minor != old.minor || new.level > old.level))
+        .then_some(new)
+}
+
+/// Returns upstream's warnings about the `pods` that violate `policy`, grouped by their reasons.
+async fn existing_pod_warnings(
+    namespace: &str,
+    mut pods: Vec<Arc<Object>>,
+    policy: SecurityPolicy,
+) -> Vec<String> {
+    // Check one pod of each controller before any of their replicas.
+    let mut controllers = HashSet::new();
+    pods.sort_by_cached_key(|pod| {
+        pod.controller().is_some_and(|owner| !controllers.insert(owner.uid.clone()))
+    });
+    let (total, mut checked, mut checked_bytes) = (pods.len(), 0, 0);
+    let mut names_by_reasons: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    pods.truncate(MAX_CHECKED_PODS);
+    // Fewer pods take about a millisecond.
+    if total > 20 {
+        tenant_request_budget::offload_request().await;
+    }
+    for pod in pods {
+        checked_bytes += pod.body().len();
+        if checked_bytes > MAX_CHECKED_BYTES {
+            break;
+        }
+        checked += 1;
+        tenant_request_budget::reserve_to_decode(pod.body()).await;
+        tenant_request_budget::yield_if_offloaded().await;
+        let (spec, annotations) = (pod.field("spec").unwrap_or_default(), pod.field("metadata.annotations"));
+        let messages = violations(&spec, annotations.as_ref(), policy);
+        let reasons: Vec<&str> = messages.iter().filter_map(|message| message.split(" (").next()).collect();
+        if !reasons.is_empty() {
+            names_by_reasons.entry(reasons.join(", ")).or_default().push(pod.header.name.to_string());
+        }
+    }
+    let mut warnings = Vec::new();
+    if checked < total {
+        warnings.push(format!(
+            "new PodSecurity enforce level only checked against the first {checked} of {total} existing pods"
+        ));
+    }
+    if !names_by_reasons.is_empty() {
+        warnings.push(format!(
+            "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{policy}\""
+        ));
+    }
+    let summary_count = warnings.len();
+    for (reasons, mut names) in names_by_reasons {
+        names.sort();
+        warnings.push(match names.len() - 1 {
+            0 => format!("{}: {reasons}", names[0]),
+            1 => format!("{} (and 1 other pod): {reasons}", names[0]),
+            others => format!("{} (and {others} other pods): {reasons}", names[0]),
+        });
+    }
+    warnings[summary_count..].sort();
+    warnings
 }
 
 fn check_labels(attributes: &AdmissionAttributes<'_>, namespace: &Document) -> Result<(), Status> {
@@ -139,106 +251,93 @@ fn template_path(attributes: &AdmissionAttributes<'_>) -> Option<String> {
 struct PodSpecView<'a> {
     spec: &'a Value,
     containers: Vec<&'a Value>,
-    linux: bool,
+    /// The minor version of the standards.
+    minor: u32,
 }
 
-/// Returns false if `level_label`, such as `baseline:v1.34`, pins a version from before the standards were relaxed
-/// for pods in a user namespace.
-fn trusts_user_namespaces(level_label: &str) -> bool {
-    level_label
-        .rsplit_once(":v1.")
-        .is_none_or(|(_, minor)| minor.parse::<u32>().is_ok_and(|minor| minor >= 35))
-}
-
-/// Returns the violations of `level` in a pod's `spec` and annotations, each as `reason (detail)`.
-fn violations(
-    spec: &Value,
-    annotations: Option<&Value>,
-    level: SecurityLevel,
-    trusts_user_namespaces: bool,
-) -> Vec<String> {
+/// Returns the violations of `policy` in a pod's `spec` and annotations, each as `reason (detail)`, in
+/// upstream's order. A baseline check is skipped if a restricted check includes it.
+fn violations(spec: &Value, annotations: Option<&Value>, policy: SecurityPolicy) -> Vec<String> {
+    let SecurityPolicy { level, minor } = policy;
+    if level == SecurityLevel::Privileged {
+        return Vec::new();
+    }
+    let restricted_since = |version: u32| level == SecurityLevel::Restricted && minor >= version;
     // Root in a user namespace has no privileges on the node.
-    let is_relaxed = trusts_user_namespaces && bool_at(spec, "/hostUsers") == Some(false);
+    let is_relaxed = minor >= 35 && bool_at(spec, "/hostUsers") == Some(false);
+    let needs_linux_settings = minor < 25 || string_at(spec, "/os/name") != Some("windows");
     let list = |name: &str| spec.get(name).and_then(Value::as_array).into_iter().flatten();
     let containers =
         list("initContainers").chain(list("containers")).chain(list("ephemeralContainers")).collect();
-    let linux = spec.pointer("/os/name").and_then(Value::as_str) != Some("windows");
-    let pod = PodSpecView { spec, containers, linux };
+    let pod = PodSpecView { spec, containers, minor };
     let mut messages = Vec::new();
     let mut report = |reason: &str, detail: Option<String>| {
         if let Some(detail) = detail {
             messages.push(format!("{reason} ({detail})"));
         }
     };
-    if level >= SecurityLevel::Baseline {
-        report("host namespaces", pod.host_namespaces());
-        report(
-            "privileged",
-            pod.describe_containers_where(|container| {
-                bool_at(container, "/securityContext/privileged") == Some(true)
-            })
-            .map(|subjects| format!("{subjects} must not set securityContext.privileged=true")),
-        );
-        if level == SecurityLevel::Baseline {
-            report("non-default capabilities", pod.added_capabilities(&BASELINE_CAPABILITIES));
-        }
-        report(
-            "hostPath volumes",
-            pod.describe_volumes_of_types(&["hostPath"]).map(|subjects| subjects.to_owned()),
-        );
-        report("hostPort", pod.host_ports());
-        report(
-            "procMount",
-            pod.describe_containers_where(|container| {
-                string_at(container, "/securityContext/procMount").is_some_and(|mount| mount != "Default")
-            })
-            .filter(|_| !is_relaxed || level == SecurityLevel::Restricted)
-            .map(|subjects| format!("{subjects} must not set securityContext.procMount to \"Unmasked\"")),
-        );
-        report("seLinuxOptions", pod.selinux());
-        report(
-            "forbidden AppArmor profile",
-            pod.forbidden_profiles("appArmorProfile", &["RuntimeDefault", "Localhost"])
-                .map(|(subjects, value)| {
-                    format!("{subjects} must not set AppArmor profile type to {value:?}")
-                })
-                .or_else(|| forbidden_app_armor_annotation(annotations?)),
-        );
-        if level == SecurityLevel::Baseline {
-            report(
-                "seccompProfile",
-                pod.forbidden_profiles("seccompProfile", &["RuntimeDefault", "Localhost"]).map(
-                    |(subjects, value)| {
-                        format!("{subjects} must not set securityContext.seccompProfile.type to {value:?}")
-                    },
-                ),
-            );
-        }
-        report("forbidden sysctls", pod.sysctls());
-        report("hostProcess", pod.host_process());
+    report(
+        "forbidden AppArmor profile",
+        pod.forbidden_profiles("appArmorProfile", &["RuntimeDefault", "Localhost"])
+            .map(|(subjects, value)| format!("{subjects} must not set AppArmor profile type to {value:?}"))
+            .or_else(|| forbidden_app_armor_annotation(annotations?)),
+    );
+    if !restricted_since(22) {
+        report("non-default capabilities", pod.added_capabilities(&BASELINE_CAPABILITIES));
+    }
+    report("host namespaces", pod.host_namespaces());
+    if !restricted_since(0) {
+        report("hostPath volumes", pod.describe_volumes_of_types(&["hostPath"]));
+    }
+    report("hostPort", pod.host_ports());
+    if minor >= 34 {
         report("probe or lifecycle host", pod.probe_hosts());
     }
-    if level >= SecurityLevel::Restricted {
-        if pod.linux {
-            report(
-                "allowPrivilegeEscalation != false",
-                pod.describe_containers_where(|container| {
-                    bool_at(container, "/securityContext/allowPrivilegeEscalation") != Some(false)
-                })
-                .map(|subjects| {
-                    format!("{subjects} must set securityContext.allowPrivilegeEscalation=false")
-                }),
-            );
-            report("unrestricted capabilities", pod.undropped_capabilities());
-        }
+    report(
+        "privileged",
+        pod.describe_containers_where(|container| {
+            bool_at(container, "/securityContext/privileged") == Some(true)
+        })
+        .map(|subjects| format!("{subjects} must not set securityContext.privileged=true")),
+    );
+    if !restricted_since(35) && !is_relaxed {
+        report("procMount", pod.proc_mount());
+    }
+    report("seLinuxOptions", pod.selinux());
+    if minor < 19 {
+        report("seccompProfile", annotations.and_then(|annotations| pod.seccomp_annotations(annotations)));
+    } else if !restricted_since(19) {
+        report("seccompProfile", pod.seccomp_forbidden());
+    }
+    report("forbidden sysctls", pod.sysctls());
+    report("hostProcess", pod.host_process());
+
+    if restricted_since(8) && needs_linux_settings {
+        report(
+            "allowPrivilegeEscalation != false",
+            pod.describe_containers_where(|container| {
+                bool_at(container, "/securityContext/allowPrivilegeEscalation") != Some(false)
+            })
+            .map(|subjects| format!("{subjects} must set securityContext.allowPrivilegeEscalation=false")),
+        );
+    }
+    if restricted_since(22) && needs_linux_settings {
+        report("unrestricted capabilities", pod.undropped_capabilities());
+    }
+    if restricted_since(35) {
+        report("procMount", pod.proc_mount());
+    }
+    if restricted_since(0) {
         report("restricted volume types", pod.restricted_volumes());
-        if !is_relaxed {
-            report("runAsNonRoot != true", pod.run_as_non_root());
-            report("runAsUser=0", pod.run_as_user_zero());
-        }
-        if pod.linux {
-            report("seccompProfile", pod.seccomp_missing());
-        }
+    }
+    if restricted_since(0) && !is_relaxed {
+        report("runAsNonRoot != true", pod.run_as_non_root());
+    }
+    if restricted_since(23) && !is_relaxed {
+        report("runAsUser=0", pod.run_as_user_zero());
+    }
+    if restricted_since(19) && needs_linux_settings {
+        report("seccompProfile", pod.seccomp_forbidden().or_else(|| pod.seccomp_missing()));
     }
     messages
 }
@@ -269,19 +368,20 @@ const BASELINE_CAPABILITIES: [&str; 13] = [
     "SYS_CHROOT",
 ];
 
-const SAFE_SYSCTLS: [&str; 12] = [
-    "kernel.shm_rmid_forced",
-    "net.ipv4.ip_local_port_range",
-    "net.ipv4.ip_local_reserved_ports",
-    "net.ipv4.ip_unprivileged_port_start",
-    "net.ipv4.ping_group_range",
-    "net.ipv4.tcp_fin_timeout",
-    "net.ipv4.tcp_keepalive_intvl",
-    "net.ipv4.tcp_keepalive_probes",
-    "net.ipv4.tcp_keepalive_time",
-    "net.ipv4.tcp_rmem",
-    "net.ipv4.tcp_syncookies",
-    "net.ipv4.tcp_wmem",
+/// Each sysctl with the minor version that first allowed it.
+const SAFE_SYSCTLS: [(&str, u32); 12] = [
+    ("kernel.shm_rmid_forced", 0),
+    ("net.ipv4.ip_local_port_range", 0),
+    ("net.ipv4.ip_local_reserved_ports", 27),
+    ("net.ipv4.ip_unprivileged_port_start", 0),
+    ("net.ipv4.ping_group_range", 0),
+    ("net.ipv4.tcp_fin_timeout", 29),
+    ("net.ipv4.tcp_keepalive_intvl", 29),
+    ("net.ipv4.tcp_keepalive_probes", 29),
+    ("net.ipv4.tcp_keepalive_time", 29),
+    ("net.ipv4.tcp_rmem", 32),
+    ("net.ipv4.tcp_syncookies", 0),
+    ("net.ipv4.tcp_wmem", 32),
 ];
 
 fn bool_at(value: &Value, pointer: &str) -> Option<bool> {
@@ -476,7 +576,7 @@ impl PodSpecView<'_> {
             let options = value.pointer("/securityContext/seLinuxOptions")?;
             let get = |name: &str| options.get(name).and_then(Value::as_str).unwrap_or_default();
             let mut violations = Vec::new();
-            if !TYPES.contains(&get("type")) {
+            if !TYPES.contains(&get("type")) || (self.minor < 31 && get("type") == "container_engine_t") {
                 violations.push(format!("type {:?}", get("type")));
             }
             violations.extend(
@@ -508,7 +608,9 @@ impl PodSpecView<'_> {
     fn sysctls(&self) -> Option<String> {
         let sysctls =
             self.spec.pointer("/securityContext/sysctls").and_then(Value::as_array).into_iter().flatten();
-        let forbidden: Vec<&str> = sysctls.map(name_of).filter(|name| !SAFE_SYSCTLS.contains(name)).collect();
+        let is_safe =
+            |name: &str| SAFE_SYSCTLS.iter().any(|(safe, since)| *safe == name && self.minor >= *since);
+        let forbidden: Vec<&str> = sysctls.map(name_of).filter(|name| !is_safe(name)).collect();
         (!forbidden.is_empty()).then(|| forbidden.join(", "))
     }
 
@@ -573,12 +675,40 @@ impl PodSpecView<'_> {
         (!setters.is_empty()).then(|| format!("{} must not set runAsUser=0", setters.join(" and ")))
     }
 
-    fn seccomp_missing(&self) -> Option<String> {
-        if let Some((subjects, value)) =
-            self.forbidden_profiles("seccompProfile", &["RuntimeDefault", "Localhost"])
-        {
-            return Some(format!("{subjects} must not set securityContext.seccompProfile.type to {value:?}"));
+    fn proc_mount(&self) -> Option<String> {
+        self.describe_containers_where(|container| {
+            string_at(container, "/securityContext/procMount").is_some_and(|mount| mount != "Default")
+        })
+        .map(|subjects| format!("{subjects} must not set securityContext.procMount to \"Unmasked\""))
+    }
+
+    /// Checks the annotations that preceded `seccompProfile`.
+    fn seccomp_annotations(&self, annotations: &Value) -> Option<String> {
+        let mut keys = vec!["seccomp.security.alpha.kubernetes.io/pod".to_owned()];
+        for container in &self.containers {
+            keys.push(format!("container.seccomp.security.alpha.kubernetes.io/{}", name_of(container)));
         }
+        let mut forbidden = Vec::new();
+        for key in keys {
+            if let Some(profile) = annotations[key.as_str()].as_str()
+                && !matches!(profile, "runtime/default" | "docker/default")
+                && !profile.starts_with("localhost/")
+            {
+                forbidden.push(format!("{key}={profile:?}"));
+            }
+        }
+        forbidden.sort();
+        let noun = if forbidden.len() == 1 { "annotation" } else { "annotations" };
+        (!forbidden.is_empty()).then(|| format!("forbidden {noun} {}", forbidden.join(", ")))
+    }
+
+    fn seccomp_forbidden(&self) -> Option<String> {
+        let (subjects, value) =
+            self.forbidden_profiles("seccompProfile", &["RuntimeDefault", "Localhost"])?;
+        Some(format!("{subjects} must not set securityContext.seccompProfile.type to {value:?}"))
+    }
+
+    fn seccomp_missing(&self) -> Option<String> {
         if string_at(self.spec, "/securityContext/seccompProfile/type").is_some() {
             return None;
         }
@@ -617,15 +747,15 @@ mod tests {
                         "capabilities": {"add": ["NET_ADMIN"]}}, "ports": [{"hostPort": 80}]}]}),
                 SecurityLevel::Baseline,
                 vec![
-                    "host namespaces (hostNetwork=true, hostPID=true)",
-                    "privileged (container \"c\" must not set securityContext.privileged=true)",
                     "non-default capabilities (container \"c\" must not include \"NET_ADMIN\" in securityContext.capabilities.add)",
+                    "host namespaces (hostNetwork=true, hostPID=true)",
                     "hostPath volumes (volume \"v\")",
                     "hostPort (container \"c\" uses hostPort 80)",
+                    "privileged (container \"c\" must not set securityContext.privileged=true)",
                 ],
             ),
         ] {
-            assert_eq!(violations(spec, None, level, true), expected);
+            assert_eq!(violations(spec, None, latest(level)), expected);
         }
     }
 
@@ -645,10 +775,83 @@ mod tests {
             (&unmasked, false, "restricted:latest", 1),
         ] {
             let spec = with_field(spec.clone(), "hostUsers", &json!(host_users));
-            let level = SecurityLevel::parse(label.split(':').next().unwrap()).unwrap();
-            let actual = violations(&spec, None, level, trusts_user_namespaces(label));
+            let actual = violations(&spec, None, policy(label));
             assert_eq!(actual.len(), expected, "{label} {spec}: {actual:?}");
         }
+    }
+
+    fn latest(level: SecurityLevel) -> SecurityPolicy {
+        SecurityPolicy { level, minor: LATEST }
+    }
+
+    /// Returns a namespace that enforces `text`, such as `baseline:v1.30`.
+    fn namespace(text: &str) -> Document {
+        let (level, version) = text.split_once(':').unwrap();
+        let labels = json!({"pod-security.kubernetes.io/enforce": level, "pod-security.kubernetes.io/enforce-version": version});
+        Document::from_value(json!({"metadata": {"labels": labels}})).unwrap()
+    }
+
+    /// Returns the `warn` policy of that namespace, which defaults to its `enforce` policy.
+    fn policy(text: &str) -> SecurityPolicy {
+        let namespace = namespace(text);
+        SecurityPolicy::from_labels("warn", |key| namespace.label(key))
+    }
+
+    #[test]
+    fn a_pinned_version_has_the_checks_of_that_version() {
+        let container = |path: &str, value: Value| {
+            with_field(
+                restricted_pod(),
+                "containers",
+                &json!([with_field(restricted_container(), path, &value)]),
+            )
+        };
+        let sysctl =
+            with_field(restricted_pod(), "securityContext.sysctls", &json!([{"name": "net.ipv4.tcp_rmem"}]));
+        let engine = container("securityContext.seLinuxOptions.type", json!("container_engine_t"));
+        let escalating = container("securityContext.allowPrivilegeEscalation", json!(true));
+        let windows = with_field(escalating.clone(), "os.name", &json!("windows"));
+        for (spec, allowed, rejected) in [
+            (escalating, 7, 8),
+            (container("securityContext.seccompProfile.type", json!("Unconfined")), 18, 19),
+            (container("securityContext.capabilities.drop", json!([])), 21, 22),
+            (container("securityContext.runAsUser", json!(0)), 22, 23),
+            (windows, 25, 24),
+            (engine, 31, 30),
+            (sysctl, 32, 31),
+            (container("livenessProbe.tcpSocket.host", json!("10.0.0.1")), 33, 34),
+        ] {
+            let count = |minor: u32| violations(&spec, None, policy(&format!("restricted:v1.{minor}"))).len();
+            assert_eq!((count(allowed), count(rejected)), (0, 1), "{spec}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_stricter_level_warns_about_existing_pods() {
+        for (old, new, expected) in [
+            ("privileged:latest", "baseline:latest", true),
+            ("baseline:latest", "baseline:latest", false),
+            ("restricted:latest", "baseline:latest", false),
+            ("restricted:v1.20", "baseline:latest", true),
+            ("baseline:v1.20", "privileged:latest", false),
+        ] {
+            assert_eq!(stricter_policy(&namespace(old), &namespace(new)).is_some(), expected, "{old} {new}");
+        }
+        let pod = |name: &str, host_network: bool| {
+            let metadata = json!({"name": name, "uid": uuid::Uuid::nil().to_string(), "creationTimestamp": "2026-01-01T00:00:00Z"});
+            let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"hostNetwork": host_network}});
+            Arc::new(Object::from_document(&Document::from_value(pod).unwrap()).unwrap())
+        };
+        let mut pods = vec![pod("b", true), pod("a", true)];
+        pods.resize(MAX_CHECKED_PODS + 1, pod("c", false));
+        assert_eq!(
+            existing_pod_warnings("blue", pods, policy("baseline:v1.30")).await,
+            [
+                "new PodSecurity enforce level only checked against the first 3000 of 3001 existing pods",
+                "existing pods in namespace \"blue\" violate the new PodSecurity enforce level \"baseline:v1.30\"",
+                "a (and 1 other pod): host namespaces",
+            ]
+        );
     }
 
     fn restricted_container() -> Value {
@@ -670,7 +873,7 @@ mod tests {
     #[track_caller]
     fn check(spec: &Value, level: SecurityLevel, reason: &str) {
         for checked in [SecurityLevel::Privileged, SecurityLevel::Baseline, SecurityLevel::Restricted] {
-            let actual = violations(spec, None, checked, true);
+            let actual = violations(spec, None, latest(checked));
             let reasons: Vec<&str> = actual.iter().filter_map(|message| message.split(" (").next()).collect();
             match checked.cmp(&level) {
                 std::cmp::Ordering::Less => assert!(reasons.is_empty(), "{spec}: {reasons:?}"),
@@ -762,7 +965,7 @@ mod tests {
             (json!({}), app_armor("localhost/strict"), ""),
         ] {
             let spec = json!({"securityContext": context, "containers": [{"name": "c"}]});
-            let actual = violations(&spec, Some(&annotations), SecurityLevel::Baseline, true).join(", ");
+            let actual = violations(&spec, Some(&annotations), latest(SecurityLevel::Baseline)).join(", ");
             assert_eq!(actual.split(" (").next(), Some(expected), "{context} {annotations}");
         }
     }
