@@ -43,7 +43,10 @@ impl<'a> WireField<'a> {
     }
     fn double(&self) -> Result<f64, ProtobufError> {
         match self.content {
-            WireValue::Fixed64(bytes) => Ok(f64::from_le_bytes(bytes)),
+            // Objects are stored as JSON, which has no NaN or infinity.
+            WireValue::Fixed64(bytes) => Some(f64::from_le_bytes(bytes))
+                .filter(|number| number.is_finite())
+                .ok_or(ProtobufError::Malformed("number is not finite")),
             _ => Err(ProtobufError::Malformed("wrong wireType")),
         }
     }
