@@ -118,8 +118,6 @@ fn write_timeout_error() -> io::Error {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;

@@ -48,6 +48,7 @@ pub use convert::stored_object;
 pub use custom::{CrdCatalog, CrdSchema, CustomResource, ScaleFieldPaths};
 pub use kinds::service_allocation::service_allocations;
 pub use limit::OBJECT_LIMIT_BYTES;
+pub use normalize::MAX_ITEMS as MAX_LIST_ITEMS_PER_OBJECT;
 pub use read::ListScan;
 pub use registry::{Registry, object_from_entry};
 pub use resource::ResourceHandle;

@@ -217,14 +217,11 @@ impl Pacer {
 #[cfg(test)]
 mod tests {
     use base_fair_cpu::TenantShare;
-    use base_memory::{AccountingAllocator, MemoryAccount};
+    use base_memory::MemoryAccount;
 
     use super::*;
     use crate::ClusterBudget;
     use crate::RequestPriority::{Anonymous, Essential, Normal};
-
-    #[global_allocator]
-    static ALLOCATOR: AccountingAllocator<std::alloc::System> = AccountingAllocator(std::alloc::System);
 
     const MIB: usize = 1 << 20;
 
