@@ -44,8 +44,11 @@ async fn create_during_outage(fleet: &TestFleet) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_cell_is_filled_unless_rebalancing_is_paused() -> Result<()> {
     // A cell receives replicas only if 20 % of its disk is free, so the fleet gets a file system of its own.
-    let setup_script = "ip link set lo up && mount -t tmpfs -o size=4g disk /mnt && export TMPDIR=/mnt && ";
-    if let Some(status) = dev_testkit::rerun_in_namespaces(&["--net"], setup_script)? {
+    let setup_script =
+        "ip link set lo up && mount -t tmpfs -o size=4g disk /dev/shm && export TMPDIR=/dev/shm && ";
+    if dev_testkit::is_root()
+        && let Some(status) = dev_testkit::rerun_in_namespaces(&["--net"], setup_script)?
+    {
         ensure!(status.success(), "{status}");
         return Ok(());
     }

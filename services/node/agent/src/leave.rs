@@ -151,6 +151,8 @@ async fn remove_pods(socket: &Path) -> Result<(), CriError> {
 }
 
 fn remove_files(config: &NodeConfig) -> Result<(), AgentError> {
+    let plugins = Path::new(stock_paths::CNI_BIN_DIR);
+    check_removal(plugins, stock_paths::remove_plugins(plugins))?;
     for (own, stock) in run::cni_dirs(config) {
         check_removal(stock, stock_paths::unmount_dir(&own, stock))?;
     }

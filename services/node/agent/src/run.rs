@@ -296,6 +296,16 @@ fn mount_cni_dirs(config: &NodeConfig) -> PathBuf {
             warn!(error = %base_error::chain(&error), "failed to mount {}", stock_conf_dir.display())
         }
     }
+    // The mount would hide plug-ins that are installed at the stock path, also through a symbolic link.
+    let installed_dir = config.cni_bin_dir.canonicalize().unwrap_or_default();
+    if stock_bin_dir.canonicalize().is_ok_and(|stock| installed_dir.starts_with(stock)) {
+        return config.cni_bin_dir.clone();
+    }
+    let noexec = rustix::fs::StatVfsMountFlags::NOEXEC;
+    if rustix::fs::statvfs(&config.data_dir).is_ok_and(|stats| stats.f_flag.contains(noexec)) {
+        warn!("ignoring {}, because the data directory is mounted with noexec", stock_bin_dir.display());
+        return config.cni_bin_dir.clone();
+    }
     // If the machine has plug-ins of its own there, they are used.
     let prepared = stock_paths::mount_dir(&bin_dir, stock_bin_dir, config.own_namespaces)
         .and_then(|_| stock_paths::add_plugins(&config.cni_bin_dir, stock_bin_dir));

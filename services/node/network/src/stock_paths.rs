@@ -53,6 +53,20 @@ fn is_same_dir(left: &Path, right: &Path) -> bool {
     id(left).is_some_and(|left| Some(left) == id(right))
 }
 
+/// Removes the scripts that [`add_plugins`] has written to `dir`, and no other files.
+pub fn remove_plugins(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let is_small_file =
+            entry.metadata().is_ok_and(|file| file.is_file() && file.len() <= MAX_SCRIPT_BYTES);
+        if is_small_file && fs::read_to_string(entry.path()).is_ok_and(|text| text.starts_with(SCRIPT_HEADER))
+        {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
 /// Gives `dir` a script for each plug-in of `installed_dir` that it lacks. The script runs that plug-in.
 ///
 /// Installers copy their own versions over these files. From inside a container, that would fail for a
@@ -83,6 +97,22 @@ pub fn add_plugins(installed_dir: &Path, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Removes a socket file when it is dropped, unless another program has replaced it. Docker and kubeadm take
+/// the file for a running containerd.
+struct SocketFile<'a> {
+    path: &'a Path,
+    inode: u64,
+}
+
+impl Drop for SocketFile<'_> {
+    fn drop(&mut self) {
+        if fs::symlink_metadata(self.path).is_ok_and(|file| file.ino() == self.inode) {
+            // The next start replaces a socket that could not be removed.
+            let _ = fs::remove_file(self.path);
+        }
+    }
+}
+
 /// Listens on the socket `stock`, for root only, and relays its connections to the socket `own`. Returns only
 /// if it cannot listen.
 ///
@@ -108,6 +138,7 @@ pub async fn relay_socket(own: PathBuf, stock: &Path) -> io::Result<()> {
     let linked = fs::hard_link(&draft, stock);
     fs::remove_dir_all(&private_dir)?;
     linked?;
+    let _file = SocketFile { path: stock, inode: fs::symlink_metadata(stock)?.ino() };
     let mut connections = JoinSet::new();
     loop {
         let Ok((mut client, _)) = listener.accept().await else {
@@ -146,6 +177,8 @@ mod tests {
         add_plugins(new.path(), dir.path()).unwrap();
         let read = |name: &str| fs::read_to_string(dir.path().join(name)).unwrap();
         assert!(read("ptp").ends_with(&format!("exec '{}/ptp' \"$@\"\n", new.path().display())));
+        remove_plugins(dir.path()).unwrap();
+        assert!(!dir.path().join("ptp").exists());
         assert_eq!(read("portmap"), "from an installer");
     }
 
@@ -178,5 +211,6 @@ mod tests {
             result = relay_socket(own, &stock) => panic!("{result:?}"),
             byte = exchange => assert_eq!(byte, 7),
         }
+        assert!(!stock.exists());
     }
 }

@@ -50,7 +50,7 @@ impl MachineTopology {
         for &node in online.iter() {
             topology.nodes.insert(node, &ids(&format!("node/node{node}/cpulist"))? & &cpus);
             let dir = system.join(format!("node/node{node}"));
-            let distances = fs::read_to_string(dir.join("distance"))?;
+            let distances = fs::read_to_string(dir.join("distance")).unwrap_or_default();
             for (&other, distance) in online.iter().zip(distances.split_whitespace()) {
                 topology.distances.insert((node, other), distance.parse().map_err(io::Error::other)?);
             }

@@ -125,7 +125,7 @@ impl AllocationLedger {
         let resize = DeferredResize { uid: pod.uid().to_owned(), rank, increased };
         let mut deferred = self.deferred.lock();
         let position = deferred.iter().position(|other| other.uid == resize.uid).unwrap_or(deferred.len());
-        // The other pod's worker has been woken too, and its resize will wake this one again.
+        // Yielding cannot stall: the other pod's worker is woken too, and its resize wakes this pod's worker.
         let goes_first = |(index, other): (usize, &DeferredResize)| {
             index != position
                 && (other.rank, Reverse(index)) > (rank, Reverse(position))
