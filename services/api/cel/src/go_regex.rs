@@ -22,7 +22,7 @@ const MAX_COMPILED_BYTES: usize = 8 << 20;
 /// Maximum size of a compiled pattern with a Unicode class. Go needs one instruction for `\p{L}`, but the
 /// `regex` crate needs about 45 KB, and Go allows 1,000 repetitions.
 const MAX_COMPILED_UNICODE_BYTES: usize = 64 << 20;
-/// Between those two sizes, a pattern gets this much for each state that its caller has been charged for.
+/// Compiled bytes allowed per estimated state of a pattern with a Unicode class, within the two limits above.
 const BYTES_PER_STATE: usize = 128;
 /// Maximum size of the per-thread lazy DFA cache of one pattern. Most patterns need a few KiB.
 const MAX_DFA_CACHE_BYTES: usize = 256 << 10;

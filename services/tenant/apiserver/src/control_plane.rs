@@ -72,8 +72,6 @@ pub struct ControlPlane {
     pub(crate) tenant: ClusterId,
     /// The tenant ID as a string, for spans and logs. Formatting a UUID on every request would be measurable.
     pub(crate) tenant_text: Arc<str>,
-    /// The time at which this cluster's API server started on this replica.
-    pub(crate) started: jiff::Timestamp,
     pub(crate) registry: Arc<Registry>,
     pub(crate) authenticator: Authenticator,
     /// Makes long-running requests check their credentials again.
@@ -160,7 +158,6 @@ impl ControlPlane {
         let plane = Arc::new(ControlPlane {
             tenant,
             tenant_text: tenant.to_string().into(),
-            started: clock.now(),
             registry,
             authenticator,
             revocations_changed: watch::Sender::new(()),

@@ -178,6 +178,7 @@ pub struct ApiServerMetrics {
     pub health: HealthCounts,
     /// The controllers' work queues, while this replica is the leader.
     pub work_queues: Mutex<Weak<NamedQueueStats>>,
+    /// The time at which this cluster's API server started on this replica.
     pub started: Timestamp,
 }
 

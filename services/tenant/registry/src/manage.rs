@@ -46,10 +46,10 @@ pub(crate) fn reset_fields(
     }
 }
 
-/// Returns a test for the metadata fields that a status update cannot change.
+/// Returns a predicate for the metadata fields that a status update cannot change.
 pub(crate) fn metadata_reset_by_status(resource: &ResourceHandle) -> impl Fn(&str) -> bool + use<> {
     let paths = reset_fields(resource, resource.strategy(), "status");
-    // Where field ownership ignores all metadata, most of upstream's strategies still overlook some of it.
+    // Upstream lists all metadata as reset for these kinds, but their strategies do not reset these fields.
     let overlooked: &'static [&'static str] = match &*resource.collection {
         "apiservices" => &["generateName", "selfLink", "deletionTimestamp", "deletionGracePeriodSeconds"],
         "resourceclaims" | "servicecidrs" | "validatingadmissionpolicies" | "volumeattachments" => {

@@ -344,7 +344,7 @@ impl Registry {
         }
         reset_other_parts(resource, part, &mut new, old);
 
-        // From here on, a difference in notation alone is not a change, although it is stored.
+        // Validation and the generation treat `512Mi` and `536870912` as equal. The new notation is still stored.
         let message = self.storage_message(resource);
         let (stored, comparable) = (old, in_notation_of(message, &old.0, &new.0).map(Document));
         let old = comparable.as_ref().unwrap_or(stored);

@@ -24,7 +24,7 @@ pub fn statusz(request: &ApiRequest) -> Result<Response, Status> {
     let paths = ["/flagz", "/healthz", "/livez", "/metrics", "/readyz", "/version"];
     respond(
         request,
-        ZPage::statusz(COMPONENT, VERSION, request.plane.started, request.plane.clock.now(), &paths),
+        ZPage::statusz(COMPONENT, VERSION, request.plane.metrics.started, request.plane.clock.now(), &paths),
     )
 }
 

@@ -55,7 +55,11 @@ impl Strategy for JobStrategy {
     /// Upstream's default makes the Job and its template share one map, so the Job gets the generated labels too.
     fn inherit_labels(&self, new: &mut Document) {
         if let Some(Value::Object(labels)) = new.get("spec.template.metadata.labels").cloned() {
-            new.object_mut("metadata.labels").extend(labels);
+            // A label that admission has set on the Job keeps its value.
+            let job_labels = new.object_mut("metadata.labels");
+            for (key, value) in labels {
+                job_labels.entry(key).or_insert(value);
+            }
         }
     }
     fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
