@@ -138,6 +138,18 @@ impl CostMeter {
         self.count_work(
             go_regex::estimate_states(text).saturating_mul(10).saturating_add(1000 + 10 * text.len() as u64),
         )?;
+        // Patterns with Unicode classes can be very large, so together they get the limit of constant patterns.
+        let states = go_regex::unicode_pattern_states(text);
+        if states > crate::library::MAX_REGEX_STATES {
+            return Err(EvalError::failed("error parsing regexp: expression too large"));
+        }
+        if states > 0 {
+            let cached =
+                self.patterns.iter().map(|(cached_text, _)| go_regex::unicode_pattern_states(cached_text));
+            if cached.sum::<u64>() + states > crate::library::MAX_REGEX_STATES {
+                self.patterns.clear();
+            }
+        }
         let pattern = CompiledRegex::new(text)?;
         if self.patterns.len() >= MAX_CACHED_PATTERNS {
             self.patterns.remove(0);

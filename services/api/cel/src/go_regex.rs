@@ -74,6 +74,10 @@ pub fn estimate_states(text: &str) -> u64 {
     while pos < chars.len() {
         let (mut end, mut weight) = (pos + 1, 1);
         match chars[pos] {
+            '\\' if chars.get(pos + 1) == Some(&'Q') => {
+                end = translate_escape(&chars, pos, &mut String::new()).unwrap_or(chars.len());
+                weight = (end - pos) as u64;
+            }
             '\\' => {
                 end += 1;
                 weight = 2;
@@ -90,13 +94,15 @@ pub fn estimate_states(text: &str) -> u64 {
             '.' => weight = 10,
             '[' => {
                 weight = 10;
-                while end < chars.len() && !(chars[end] == ']' && end > pos + 1) {
+                // A pattern with an invalid class is never compiled.
+                let class_end = translate_class(&chars, pos, &mut String::new()).unwrap_or(chars.len());
+                while end + 1 < class_end {
                     let is_unicode_class =
                         chars[end] == '\\' && matches!(chars.get(end + 1), Some('p' | 'P'));
                     weight += if is_unicode_class { 500 } else { 2 };
                     end += 1 + usize::from(chars[end] == '\\');
                 }
-                end += 1;
+                end = class_end;
             }
             '(' => {
                 groups.push((0, 0));
@@ -276,6 +282,9 @@ fn translate_group_start(chars: &[char], start: usize, out: &mut String) -> Resu
                 if char == ':' || pos > start + 2 {
                     let minus = if is_clearing { "-" } else { "" };
                     out.push_str(&format!("(?{set}{minus}{cleared}{char}"));
+                } else {
+                    // Otherwise a repeat count would apply to the element before, which no estimate expects.
+                    out.push_str("(?:)");
                 }
                 return Ok(pos + 1);
             }
@@ -346,7 +355,8 @@ fn translate_escape(chars: &[char], pos: usize, out: &mut String) -> Result<usiz
             let rest = &chars[pos + 2..];
             let end = rest.windows(2).position(|pair| pair == ['\\', 'E']);
             let quoted: String = rest[..end.unwrap_or(rest.len())].iter().collect();
-            out.push_str(&regex::escape(&quoted));
+            // An empty quote is an element of its own, like `(?)`.
+            out.push_str(&if quoted.is_empty() { "(?:)".to_owned() } else { regex::escape(&quoted) });
             return Ok(end.map_or(chars.len(), |end| pos + 2 + end + 2));
         }
         _ => {
@@ -467,7 +477,11 @@ fn translate_class(chars: &[char], start: usize, out: &mut String) -> Result<usi
             }
             Some('[') if next == Some(':') => {
                 let mut name = chars[pos + 2..].windows(2).take(MAX_CLASS_NAME_CHARS);
-                if let Some(end) = name.position(|pair| pair == [':', ']']) {
+                if let Some(end) = name.position(|pair| pair == [':', ']'])
+                    && chars[pos + 2..pos + 2 + end]
+                        .iter()
+                        .all(|&char| char.is_ascii_lowercase() || char == '^')
+                {
                     out.extend(&chars[pos..pos + end + 4]);
                     pos += end + 4;
                     continue;
@@ -546,6 +560,7 @@ mod tests {
             ("^[ -\\x{D900}]\\x{D800}?$", "é", true),
             ("^a\\ b$", "a b", true),
             ("^a{01}$", "a{01}", true),
+            ("^\\pL(?){1000}\\pL\\Q\\E{1000}$", "ab", true),
             ("^\\p{L}{1,253}$", "été", true),
         ] {
             let compiled = compile(pattern).unwrap_or_else(|reason| panic!("{pattern}: {reason}"));
@@ -562,6 +577,9 @@ mod tests {
             ("a{100}", 100, 110),
             ("((a{100}){100}){100}", 1_000_000, 1_100_000),
             ("\\p{L}{10}", 5000, 6000),
+            ("[[:alpha:]\\pL]{10}", 5000, 6000),
+            ("[^]\\pL]{10}", 5000, 6000),
+            ("\\Q[\\E\\pL{10}", 5000, 6000),
             ("(((", 0, 10),
             (")))", 0, 10),
             ("[", 0, 20),

@@ -7,7 +7,7 @@
 use std::cell::Cell;
 
 use api_cel::CostBudget;
-use api_cel::go_regex::{case_folding_states, unicode_pattern_states};
+use api_cel::go_regex::{case_folding_states, estimate_states, unicode_pattern_states};
 use api_machinery::{FieldError, truncate_text};
 use serde_json::Value;
 
@@ -157,7 +157,10 @@ pub(crate) fn pattern_states(pattern: &str) -> u64 {
     let states =
         groups.iter().map(GroupStates::states).fold(case_folding_states(pattern), u64::saturating_add);
     // The compiler's size limit follows its own estimate, which counts 500 states for a Unicode class.
-    states.max(unicode_pattern_states(pattern) / 5 * 3)
+    // Only that estimate understands quotes, and a `]` that does not end its class.
+    let is_unusual = ["\\Q", "[]", "[^]", ":]"].into_iter().any(|syntax| pattern.contains(syntax));
+    let estimate = if is_unusual { estimate_states(pattern) } else { unicode_pattern_states(pattern) };
+    states.max(estimate / 5 * 3)
 }
 
 /// The number of steps that a validation may still take.
@@ -260,6 +263,7 @@ mod tests {
             ("\\p{L}{253}", 75_000, 80_000),
             ("\\pL{253}", 75_000, 80_000),
             ("a\\{1000}", 1, 20),
+            ("\\Q[\\E(a{100}){100}", 5_000, 20_000),
             ("))((", 1, 20),
         ] {
             let states = pattern_states(pattern);
