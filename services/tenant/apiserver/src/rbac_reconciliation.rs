@@ -19,6 +19,9 @@ use tenant_registry::bootstrap;
 
 use crate::control_plane::ControlPlane;
 
+/// The annotation with which an object opts out of reconciliation.
+const AUTO_UPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
+
 /// Backoff between retries. A write that was rejected because the term ended would fail again, but the caller
 /// drops the future before the first retry. The maximum is long because reconciliation fails permanently, and
 /// logs every attempt, if the owner has deleted `kube-public`.
@@ -46,6 +49,14 @@ pub async fn reconcile_rbac(plane: Arc<ControlPlane>, term: Term) {
 /// # Errors
 /// Returns the first error of the API, after trying all objects.
 pub async fn repair_access(plane: &ControlPlane, api: &SharedApi) -> Result<Vec<String>, Status> {
+    // The administrators' binding is useless without this role, so the role cannot opt out of a repair either.
+    let roles = Gvr::new("rbac.authorization.k8s.io", "v1", "clusterroles");
+    if let Ok(role) = api.get(&roles, None, "cluster-admin").await
+        && role.to_document().is_ok_and(|role| role.annotation(AUTO_UPDATE) == Some("false"))
+    {
+        let patch = serde_json::json!({"metadata": {"annotations": {AUTO_UPDATE: "true"}}});
+        api.patch(&roles, None, None, "cluster-admin", tenant_client::PatchRequest::Merge(patch)).await?;
+    }
     let changed = bootstrap::outdated_defaults(plane.registry().group().space(), policy::default_objects())
         .map_err(|cause| Status::internal(cause.to_string()))?;
     let (mut restored, mut failure) = (Vec::new(), None);
