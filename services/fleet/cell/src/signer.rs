@@ -249,7 +249,7 @@ mod tests {
             (&["*.default.svc"], "10.0.0.1", false),
             (&["k*.Default.svc.cluster.local"], "10.0.0.1", false),
             (&["kubernetes.default.svc."], "10.0.0.1", false),
-            (&["n1"], "192.0.2.1", false),
+            (&["n1"], "192.0.2.249", false),
             (&["*.roadstead.local"], "10.0.0.1", false),
             (&["*.k8s.example.com"], "10.0.0.1", false),
             (&["*.shop.svc"], "10.0.0.1", true),

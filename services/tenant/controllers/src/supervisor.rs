@@ -75,7 +75,7 @@ impl ControllerManagerConfig {
             custom_network: None,
             api_service_ip: std::net::Ipv4Addr::new(10, 96, 0, 1),
             // A documentation address (RFC 5737). Each node redirects it to its own agent.
-            api_endpoint: (std::net::Ipv4Addr::new(192, 0, 2, 1), 6443),
+            api_endpoint: (std::net::Ipv4Addr::new(192, 0, 2, 249), 6443),
             catalog: ResourceCatalog::built_in(),
             pending_work: Arc::default(),
         }

@@ -492,5 +492,6 @@ fn cluster_objects(options: &BootstrapOptions) -> Vec<(Gvr, Document)> {
 }
 
 /// The endpoint address of the `kubernetes` Service. Each node redirects it to its own tunnel, so it is a
-/// reserved documentation address (RFC 5737). The API server's certificate is valid for it.
-pub const API_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+/// reserved documentation address (RFC 5737). Some test networks use the first addresses of that range for their
+/// routers. The API server's certificate is valid for it.
+pub const API_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 249);

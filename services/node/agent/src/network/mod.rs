@@ -42,7 +42,7 @@ const HEALTHZ_PORT: u16 = 10256;
 const STATUS_PORT: u16 = 10249;
 /// The address in the EndpointSlices of the `kubernetes` and DNS Services. On each node it leads to that node's
 /// agent, so it works for clients that dial endpoints, and for any Service proxy.
-const AGENT_ENDPOINT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+const AGENT_ENDPOINT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 249));
 const API_ENDPOINT_PORT: u16 = 6443;
 /// Delay before another attempt to set up or remove the built-in pod network.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
