@@ -17,6 +17,7 @@ mod tests;
 
 use std::sync::Arc;
 
+use api_kinds::{kinds, nulls};
 use api_machinery::{Document, Gvk, Gvr, Status};
 use async_trait::async_trait;
 use futures::future::join_all;
@@ -114,7 +115,13 @@ async fn prepare_invocation<'a>(
     let [object, old] = match cached {
         Some(objects) => objects,
         None => {
-            let objects = both_in_version(attributes, [object, old], &matched.gvk).await?;
+            let mut objects = both_in_version(attributes, [object, old], &matched.gvk).await?;
+            // A webhook's patch may replace a field that Go writes as null. Normalization removes the nulls again.
+            if let Some(resource) = kinds().by_kind(&matched.gvk) {
+                for document in objects.iter_mut().flatten() {
+                    nulls::fill(resource.message, &mut document.0);
+                }
+            }
             let objects = objects.map(|document| document.map(Arc::new));
             versioned.push((matched.gvk.clone(), objects.clone()));
             objects

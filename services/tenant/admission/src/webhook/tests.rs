@@ -94,6 +94,11 @@ fn respond(_request: &Request<Bytes>, review: &Value) -> Response<Bytes> {
             response["patch"] = patch(json!([{"op": "replace", "path": "/kind", "value": "Secret"}])).into();
             response["patchType"] = "JSONPatch".into();
         }
+        "/replace-rules" => {
+            let operations = json!([{"op": "replace", "path": "/rules", "value": [{"verbs": ["get"]}]}]);
+            response["patch"] = patch(operations).into();
+            response["patchType"] = "JSONPatch".into();
+        }
         "/does-not-apply" => {
             response["patch"] = patch(json!([{"op": "remove", "path": "/nothing"}])).into();
             response["patchType"] = "JSONPatch".into();
@@ -503,4 +508,21 @@ async fn records_metrics_for_each_outcome() {
             assert!(exposed.contains(expected), "{path}: {expected} is not in\n{exposed}");
         }
     }
+}
+
+#[tokio::test]
+async fn webhook_can_replace_a_field_that_go_writes_as_null() {
+    let hooks = TestWebhookServer::start().await;
+    let mut cluster = FakeCluster::default();
+    let hook = hooks.hook("h.example.com", "/replace-rules", json!({}));
+    cluster.put(MUTATING, json!({"metadata": {"name": "1"}, "webhooks": [hook]}));
+    let roles = "rbac.authorization.k8s.io/v1/roles";
+    let request = request(&cluster, AdmissionOperation::Create, roles, "", "ns", "x");
+    let plugin = MutatingAdmissionWebhook::new(hooks.outbound.clone(), WebhookMetrics::default());
+    let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role",
+        "metadata": {"name": "x", "namespace": "ns"}});
+    let mut role = Document::from_value(role).unwrap();
+    plugin.admit(&request.attributes(), Some(&mut role), None).await.unwrap();
+    assert_eq!(role.get("rules"), Some(&json!([{"verbs": ["get"]}])));
+    assert_eq!(hooks.received.lock()[0].pointer("/request/object/rules"), Some(&Value::Null));
 }
