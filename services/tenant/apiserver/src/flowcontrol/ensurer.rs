@@ -69,20 +69,26 @@ pub fn spawn_reconcile(plane: &Arc<ControlPlane>) {
     }));
 }
 
+/// Calls [`plan`] with stored schemas and levels. It removes their nulls, which the defaults do not have.
+pub fn plan_stored(mut existing: [Vec<Document>; 2]) -> Vec<ReconcileAction> {
+    for (resource, documents) in RESOURCES.iter().zip(&mut existing) {
+        let Some(info) = kinds().resource(resource) else { continue };
+        for document in documents {
+            nulls::strip(info.message, &mut document.0);
+        }
+    }
+    plan(&existing[0], &existing[1])
+}
+
 /// Runs one pass. Returns true if there was nothing to do.
 async fn reconcile_once(api: &SharedApi, now: &str) -> Result<bool, Status> {
     let mut existing: [Vec<Document>; 2] = Default::default();
     for (resource, documents) in RESOURCES.iter().zip(&mut existing) {
         for object in api.list(resource, ListOptions::default()).await?.items {
-            let mut document = object.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
-            // The defaults that it is compared with have no nulls.
-            if let Some(info) = kinds().resource(resource) {
-                nulls::strip(info.message, &mut document.0);
-            }
-            documents.push(document);
+            documents.push(object.to_document().map_err(|cause| Status::internal(cause.to_string()))?);
         }
     }
-    let actions = plan(&existing[0], &existing[1]);
+    let actions = plan_stored(existing);
     for action in &actions {
         let result = match action.clone() {
             ReconcileAction::Create(resource, object) => {

@@ -122,13 +122,13 @@ impl FlowRules {
     }
 
     fn compile(source: [Vec<(Arc<str>, Bytes)>; 2]) -> FlowRules {
-        let [schemas, levels] = source.each_ref().map(|objects| {
+        let documents = source.each_ref().map(|objects| {
             objects
                 .iter()
                 .filter_map(|(_, body)| serde_json::from_slice(body).ok())
                 .collect::<Vec<Document>>()
         });
-        let is_reconciled = ensurer::plan(&schemas, &levels).is_empty();
+        let is_reconciled = ensurer::plan_stored(documents).is_empty();
         let [mut schemas, mut levels] = source.clone();
         // Without the mandatory objects some requests would match nothing, so add them if they are missing.
         for (objects, resource) in [(&mut schemas, SCHEMAS), (&mut levels, LEVELS)] {
@@ -480,6 +480,20 @@ mod tests {
         );
         let class = rules.classify(user, &info).unwrap();
         format!("{} {} {}", class.schema.name, class.level.name, class.flow).trim_end().to_owned()
+    }
+
+    #[test]
+    fn nulls_in_stored_defaults_need_no_reconciliation() {
+        let source = [SCHEMAS, LEVELS].map(|resource| {
+            let defaults = bootstrap::flow_control().iter().filter(|(gvr, _)| *gvr.resource == *resource);
+            let stored = defaults.map(|(gvr, object)| {
+                let mut object = object.clone();
+                api_kinds::nulls::fill(api_kinds::kinds().resource(gvr).unwrap().message, &mut object.0);
+                (Arc::<str>::from(object.name()), object.to_stored().0)
+            });
+            stored.collect::<Vec<_>>()
+        });
+        assert!(FlowRules::compile(source).is_reconciled);
     }
 
     #[test]
