@@ -320,6 +320,10 @@ async fn reviews_are_evaluated_and_not_stored() {
         )
         .await;
     assert_eq!(created.code, 201, "{}", created.text());
+    let elsewhere = json!({"metadata": {"namespace": "other"}, "spec": {}});
+    let refused =
+        cluster.admin_send("POST", "/api/v1/namespaces/default/serviceaccounts/robot/token", elsewhere).await;
+    assert_eq!(refused.code, 400, "{}", refused.text());
     let token = cluster
         .admin_send(
             "POST",

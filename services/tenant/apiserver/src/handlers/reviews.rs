@@ -74,6 +74,11 @@ pub async fn create_token(
     let message = kinds().kind_message(&subresource.gvk).map_or(resource.message, |message| message.id);
     let expected_type = ExpectedType { kind: &subresource.gvk, message, schema: None };
     let mut request = decode::object(api_request, body, &expected_type, options.field_validation).await?;
+    if !request.namespace().is_empty() && request.namespace() != target.namespace {
+        return Err(Status::bad_request(
+            "the namespace of the provided object does not match the namespace sent on the request",
+        ));
+    }
     request.set_default("spec.expirationSeconds", 3600);
     let ctx = api_request.context(&options);
     let registry = api_request.plane.registry();
