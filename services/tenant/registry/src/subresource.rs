@@ -85,7 +85,7 @@ impl Registry {
             metadata::check_namespace(resource, namespace, &mut body)?;
             metadata::check_name(name, &body)?;
             if !resource.is_custom() {
-                let errors = meta::validate(&body, resource);
+                let errors = meta::validate_scale(&body, resource);
                 if !errors.is_empty() {
                     return Err(Status::invalid("autoscaling", "Scale", name, &errors));
                 }

@@ -42,8 +42,12 @@ impl Strategy for ApiServiceStrategy {
         let (group, version) = (spec.get("group"), spec.get("version"));
         let mut errors = ErrorList::new();
         let expected = format!("{}.{}", version.text(), group.text());
+        let detail = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
+        let prefix = new.generate_name();
+        if !prefix.is_empty() && prefix != expected {
+            errors.push(FieldPath::new("metadata.generateName").invalid(prefix, detail.clone()));
+        }
         if new.name() != expected {
-            let detail = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
             errors.push(FieldPath::new("metadata.name").invalid(new.name(), detail));
         }
         if group.is_empty() {

@@ -6,11 +6,14 @@
 use std::collections::HashSet;
 
 use api_machinery::{Document, FieldPath, Object};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::strategy::{Strategy, WriteContext};
 use crate::validation::cursor::{ErrorList, FieldCursor, items_up_to};
 use crate::validation::{addresses, meta, names, pod, pod_warnings, resources, scheduling};
+
+/// The annotation that held taints before the field existed. It has no effect any more.
+const LEGACY_TAINTS: &str = "scheduler.alpha.kubernetes.io/taints";
 
 pub(crate) struct NodeStrategy;
 
@@ -51,6 +54,7 @@ impl Strategy for NodeStrategy {
         let mut errors = ErrorList::new();
         validate_node(new, &mut errors);
         validate_pod_cidrs(new, &mut errors);
+        validate_legacy_taints(new, None, &mut errors);
         errors
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
@@ -58,12 +62,14 @@ impl Strategy for NodeStrategy {
         validate_node(new, &mut errors);
         validate_pod_cidrs(new, &mut errors);
         validate_node_update(new, old, &mut errors);
+        validate_legacy_taints(new, Some(old), &mut errors);
         errors
     }
     fn validate_status_update(&self, new: &Document, old: &Document) -> ErrorList {
         let mut errors = ErrorList::new();
         validate_node(new, &mut errors);
         validate_node_update(new, old, &mut errors);
+        validate_legacy_taints(new, Some(old), &mut errors);
         errors
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
@@ -96,7 +102,11 @@ impl Strategy for NodeStrategy {
 /// Runs the checks that apply to every write of a node.
 fn validate_node(new: &Document, errors: &mut ErrorList) {
     let (spec, status) = (FieldCursor::top(new, "spec"), FieldCursor::top(new, "status"));
-    validate_taints(&spec.get("taints"), errors);
+    // Upstream reports these errors under `metadata`, where taints used to be.
+    validate_taints(
+        &FieldCursor::new(Some(spec.get("taints").value), FieldPath::new("metadata.taints")),
+        errors,
+    );
     for list in ["capacity", "allocatable"] {
         for (name, quantity) in status.get(list).members() {
             // Upstream's path uses a dot before the name, not brackets.
@@ -112,11 +122,28 @@ fn validate_node(new: &Document, errors: &mut ErrorList) {
     validate_declared_features(&status.get("declaredFeatures"), errors);
 }
 
-/// Validates taints. As upstream, errors are reported under `metadata`, where taints used to be.
+/// Validates [`LEGACY_TAINTS`] unless `old` has the same value, which an earlier release may have stored.
+fn validate_legacy_taints(new: &Document, old: Option<&Document>, errors: &mut ErrorList) {
+    fn annotation(node: &Document) -> Option<&str> {
+        node.get("metadata.annotations")?.get(LEGACY_TAINTS)?.as_str()
+    }
+    let text = annotation(new).unwrap_or_default();
+    if text.is_empty() || old.and_then(annotation) == Some(text) {
+        return;
+    }
+    let field = FieldPath::new("metadata.annotations");
+    match serde_json::from_str::<Option<Vec<Map<String, Value>>>>(text) {
+        Ok(items) => {
+            let items = Value::from(items.unwrap_or_default());
+            validate_taints(&FieldCursor::new(Some(&items), field.child(LEGACY_TAINTS)), errors);
+        }
+        Err(cause) => errors.push(field.invalid(LEGACY_TAINTS, cause.to_string())),
+    }
+}
+
 fn validate_taints(taints: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let taints = FieldCursor::new(Some(taints.value), FieldPath::new("metadata.taints"));
     let mut seen = HashSet::new();
-    for taint in items_up_to(&taints, scheduling::MAX_TAINTS, errors) {
+    for taint in items_up_to(taints, scheduling::MAX_TAINTS, errors) {
         let (key, value, effect) = (taint.get("key"), taint.get("value"), taint.get("effect"));
         key.report_invalid(errors, names::qualified_name(key.text()));
         let reasons = names::label_value(value.text());

@@ -23,6 +23,11 @@ pub(crate) fn validate(new: &Document, resource: &ResourceHandle) -> ErrorList {
     validate_any(new, resource, checks_prefix)
 }
 
+/// Validates the metadata of a Scale of `resource`. Its `generateName` is checked for every kind.
+pub(crate) fn validate_scale(scale: &Document, resource: &ResourceHandle) -> ErrorList {
+    validate_any(scale, resource, true)
+}
+
 /// Returns true if upstream applies the name rule of the kind to `generateName` in this update. It does so
 /// where the update runs the validation of a create again.
 fn update_checks_prefix(resource: &ResourceHandle, subresource: &str) -> bool {

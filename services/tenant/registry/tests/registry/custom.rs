@@ -660,3 +660,21 @@ async fn objects_that_are_too_deep_are_not_stored() {
     let refused = cluster.create(WIDGETS, widget("b", nested(100))).await.unwrap_err();
     assert_eq!((refused.code, refused.message.as_str()), (400, "exceeded max depth"));
 }
+
+#[tokio::test]
+async fn dry_runs_return_the_object_as_it_would_be_read() {
+    let cluster = cluster().await;
+    cluster.define(definition(vec![version("v1", true, spec())])).await;
+    cluster.create(WIDGETS, widget("a", json!({"replicas": 1}))).await.unwrap();
+    let dry = TestCluster { ctx: RequestContext { dry_run: true, ..cluster.ctx.clone() }, ..cluster };
+
+    let created = dry.create(WIDGETS, widget("b", json!({"replicas": 1, "unknown": true}))).await.unwrap();
+    assert_eq!(created.get("spec"), Some(&json!({"replicas": 1, "color": "blue"})));
+    assert_eq!(dry.get(WIDGETS, "default/b").await.unwrap_err().code, 404);
+
+    let patch = PatchRequest::Merge(json!({"spec": {"replicas": 2, "color": null}}));
+    let patched = dry.patch(WIDGETS, "default/a", patch).await.unwrap();
+    assert_eq!(patched.get("spec"), Some(&json!({"replicas": 2, "color": "blue"})));
+    assert_eq!(patched.generation(), 2);
+    assert_eq!(dry.get(WIDGETS, "default/a").await.unwrap().generation(), 1);
+}

@@ -4,15 +4,18 @@
 use crate::registry::support::{cluster, doc};
 use api_machinery::{Document, Status};
 use serde_json::{Value, json};
-use tenant_client::DeleteOptions;
+use tenant_client::{DeleteOptions, PatchRequest};
 
+const API_SERVICES: &str = "apiregistration.k8s.io/v1/apiservices";
 const BUDGETS: &str = "policy/v1/poddisruptionbudgets";
 const CLAIMS: &str = "persistentvolumeclaims";
 const CLASSES: &str = "storage.k8s.io/v1/storageclasses";
+const CONTROLLERS: &str = "replicationcontrollers";
 const DEPLOYMENTS: &str = "apps/v1/deployments";
 const DRIVERS: &str = "storage.k8s.io/v1/csidrivers";
 const EVENTS: &str = "events";
 const JOBS: &str = "batch/v1/jobs";
+const NODES: &str = "nodes";
 const PODS: &str = "pods";
 const POLICIES: &str = "networking.k8s.io/v1/networkpolicies";
 const PRIORITIES: &str = "scheduling.k8s.io/v1/priorityclasses";
@@ -22,6 +25,7 @@ const RUNTIMES: &str = "node.k8s.io/v1/runtimeclasses";
 const SCALERS: &str = "autoscaling/v2/horizontalpodautoscalers";
 const SERVICES: &str = "services";
 const SLICES: &str = "discovery.k8s.io/v1/endpointslices";
+const WEBHOOKS: &str = "admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
 
 fn containers(memory: &str) -> Value {
     json!([{"name": "c", "image": "web", "resources": {"limits": {"memory": memory}}}])
@@ -34,6 +38,8 @@ fn sample(resource: &str) -> Document {
             json!({"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}})
         }
         CLASSES => json!({"provisioner": "csi.example.com"}),
+        CONTROLLERS => json!({"spec": {"selector": {"a": "b"},
+            "template": {"metadata": {"labels": {"a": "b"}}, "spec": {"containers": containers("512Mi")}}}}),
         DEPLOYMENTS => json!({"spec": {"selector": {"matchLabels": {"a": "b"}},
             "template": {"metadata": {"labels": {"a": "b"}}, "spec": {"containers": containers("512Mi")}}}}),
         EVENTS => json!({"involvedObject": {"namespace": "default"}}),
@@ -62,6 +68,12 @@ fn rejected_fields(response: &Result<Document, Status>) -> String {
 #[tokio::test]
 async fn creates_get_upstreams_verdict() {
     const TOLERATIONS: &str = "scheduler.alpha.kubernetes.io/tolerations";
+    const TAINTS: &str = "scheduler.alpha.kubernetes.io/taints";
+    let webhooks = |scope: &str| {
+        json!([{"name": "a.example.com", "admissionReviewVersions": ["v1"], "sideEffects": "None",
+            "clientConfig": {"url": "https://example.com"},
+            "rules": [{"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["*"], "scope": scope}]}])
+    };
     let host = json!([{"name": "c", "image": "web",
         "env": [{"name": "A", "valueFrom": {"fieldRef": {"fieldPath": "spec.host"}}}]}]);
     for (resource, path, value, rejected) in [
@@ -85,6 +97,19 @@ async fn creates_get_upstreams_verdict() {
         (PODS, "spec.containers", host, ""),
         (PODS, "metadata.annotations", json!({TOLERATIONS: "a"}), "metadata.annotations"),
         (PODS, "metadata.annotations", json!({TOLERATIONS: "[]"}), ""),
+        (NODES, "metadata.annotations", json!({TAINTS: "a"}), "metadata.annotations"),
+        (NODES, "metadata.annotations", json!({TAINTS: "null"}), ""),
+        (NODES, "metadata.annotations", json!({TAINTS: r#"[{"key":"a","effect":"NoSchedule"}]"#}), ""),
+        (
+            NODES,
+            "metadata.annotations",
+            json!({TAINTS: r#"[{"key":"a"}]"#}),
+            "metadata.annotations.scheduler.alpha.kubernetes.io/taints[0].effect",
+        ),
+        (WEBHOOKS, "webhooks", webhooks("*"), ""),
+        (WEBHOOKS, "webhooks", webhooks(""), "webhooks[0].rules[0].scope"),
+        (RUNTIMES, "overhead.podFixed.cpu", json!("-1"), "overhead.limits[cpu]"),
+        (RUNTIMES, "overhead.podFixed", json!({"hugepages-2Mi": "2Mi"}), "overhead"),
     ] {
         let mut object = sample(resource);
         object.set(path, value);
@@ -103,6 +128,13 @@ async fn creates_return_upstreams_fields() {
         (SCALERS, None, "/status/currentMetrics", null.clone()),
         (SLICES, None, "/endpoints", null.clone()),
         (SLICES, Some(("ports", json!([]))), "/ports", null),
+        // Unlike the resource lists of core kinds, this one is not rounded to thousandths.
+        (
+            RUNTIMES,
+            Some(("overhead.podFixed.cpu", json!("0.0001"))),
+            "/overhead/podFixed/cpu",
+            Some(json!("100u")),
+        ),
         (JOBS, None, "/metadata/labels/job-name", Some(json!("a"))),
         (JOBS, Some(("metadata.labels.a", json!("b"))), "/metadata/labels/job-name", None),
         (SERVICES, Some(("spec.internalTrafficPolicy", json!("Local"))), "/spec/internalTrafficPolicy", None),
@@ -189,5 +221,59 @@ async fn system_priority_classes_cannot_be_deleted() {
     for name in ["system-node-critical", "system-cluster-critical"] {
         let status = cluster.delete(PRIORITIES, name, DeleteOptions::default()).await.unwrap_err();
         assert_eq!(status.code, 403, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn api_service_prefix_must_be_its_name() {
+    for (prefix, rejected) in [("a", "metadata.generateName"), ("v1.example.com", "")] {
+        let object = json!({"metadata": {"name": "v1.example.com", "generateName": prefix},
+            "spec": {"group": "example.com", "version": "v1", "groupPriorityMinimum": 1, "versionPriority": 1}});
+        let response = cluster().await.create(API_SERVICES, object).await;
+        assert_eq!(rejected_fields(&response), rejected, "{prefix}");
+    }
+}
+
+#[tokio::test]
+async fn autoscaling_v1_has_zero_counts() {
+    let object = sample(SCALERS);
+    let cluster = cluster().await;
+    let created =
+        cluster.create("autoscaling/v1/horizontalpodautoscalers", object.into_value()).await.unwrap();
+    assert_eq!(created.get("status"), Some(&json!({"currentReplicas": 0, "desiredReplicas": 0})));
+}
+
+#[tokio::test]
+async fn applying_null_clears_a_field() {
+    let config_map = ("configmaps", "v1", "ConfigMap");
+    let role = (ROLES, "rbac.authorization.k8s.io/v1", "Role");
+    let rules = json!([{"verbs": ["get"], "apiGroups": [""], "resources": ["pods"]}]);
+    for ((resource, api_version, kind), field, first, second, expected) in [
+        (config_map, "data", json!({"a": "b"}), Value::Null, None),
+        (config_map, "data", json!({"a": "b"}), json!({"a": null}), Some(json!({"a": ""}))),
+        (config_map, "immutable", json!(false), Value::Null, None),
+        (role, "rules", rules, Value::Null, Some(Value::Null)),
+    ] {
+        let apply = |value: Value| PatchRequest::Apply {
+            document: json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": "a"}, field: value}),
+            manager: "ann".to_owned(),
+            force: false,
+        };
+        let cluster = cluster().await;
+        cluster.patch(resource, "default/a", apply(first)).await.unwrap();
+        let applied = cluster.patch(resource, "default/a", apply(second)).await.unwrap();
+        assert_eq!(applied.0.get(field), expected.as_ref(), "{resource} {field}");
+    }
+}
+
+#[tokio::test]
+async fn scale_prefix_is_validated_for_every_kind() {
+    for resource in [DEPLOYMENTS, CONTROLLERS] {
+        let cluster = cluster().await;
+        cluster.create(resource, sample(resource).into_value()).await.unwrap();
+        let scale = doc(json!({"apiVersion": "autoscaling/v1", "kind": "Scale",
+            "metadata": {"name": "a", "generateName": "a".repeat(300)}}));
+        let response = cluster.update_subresource(resource, "scale", scale).await;
+        assert_eq!(rejected_fields(&response), "metadata.generateName", "{resource}");
     }
 }
