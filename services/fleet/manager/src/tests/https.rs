@@ -203,6 +203,8 @@ async fn managers_share_an_acme_certificate_and_its_challenge() {
     }
 
     public.stop().await;
+    // Pebble reuses an account's authorization in 1 % of the orders, even with reuse set to 0.
+    state.db.run(sql("DELETE FROM manager_keys WHERE name LIKE 'acme account %'")).await.unwrap();
     let error = acme::order_if_due(state, now + 61 * DAY).await.unwrap_err().to_string();
     assert!(error.starts_with("the ACME server could not validate localhost: Failed to connect"), "{error}");
     assert!(served(&hidden, "localhost", &pebble.root_pem).await.is_some(), "the certificate was dropped");
