@@ -95,6 +95,29 @@ impl AuthorizerValue {
             CheckStage::Decision(_) => "kubernetes.authorization.Decision",
         }
     }
+    /// Returns the total length of the attributes. Each call in a chain copies them.
+    pub(crate) fn text_bytes(&self) -> usize {
+        match &self.stage {
+            CheckStage::Authorizer => 0,
+            CheckStage::Path(text) | CheckStage::Group(text) => text.len(),
+            CheckStage::Resource(check) => {
+                let ResourceCheck {
+                    group,
+                    resource,
+                    subresource,
+                    namespace,
+                    name,
+                    field_selector,
+                    label_selector,
+                } = check;
+                [group, resource, subresource, namespace, name, field_selector, label_selector]
+                    .into_iter()
+                    .map(String::len)
+                    .sum()
+            }
+            CheckStage::Decision(decision) => decision.reason.len(),
+        }
+    }
     pub(crate) fn equals(&self, other: &AuthorizerValue) -> bool {
         Arc::ptr_eq(&self.authorizer, &other.authorizer)
             && self.stage == other.stage

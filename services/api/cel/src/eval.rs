@@ -89,6 +89,13 @@ impl EvalError {
 /// ten steps per unit. At upstream's cost limit, this allows about one second of work.
 pub(crate) const STEPS_PER_UNIT: u64 = 20;
 
+/// Bytes of text that one step reads, compares or hashes.
+const READ_BYTES_PER_STEP: u64 = 16;
+/// Bytes that one step allocates. At upstream's cost limit, an evaluation can allocate about 40 MB.
+const ALLOCATED_BYTES_PER_STEP: u64 = 2;
+/// The approximate size of one element of a list.
+const BYTES_PER_VALUE: usize = 32;
+
 /// Tracks the cost and the uncharged work of one evaluation.
 #[derive(Debug)]
 pub(crate) struct CostMeter {
@@ -127,7 +134,20 @@ impl CostMeter {
         if bytes > MAX_TEXT_BYTES {
             return Err(EvalError::failed("resulting text is too long"));
         }
-        self.count_work(bytes as u64 / 2)
+        self.count_allocation(bytes)
+    }
+    fn count_allocation(&mut self, bytes: usize) -> Result<(), EvalError> {
+        self.count_work(bytes as u64 / ALLOCATED_BYTES_PER_STEP)
+    }
+    /// Counts the memory of `count` list elements. Call it before allocating them, because a lazily joined list
+    /// can be longer than any memory.
+    pub fn count_values(&mut self, count: usize) -> Result<(), EvalError> {
+        self.count_allocation(count.saturating_mul(BYTES_PER_VALUE))
+    }
+    /// Counts one pass over the text in `value`. Calls with dynamic types, `size` and map look-ups cost one unit
+    /// for any length.
+    pub fn count_read(&mut self, value: &Value<'_>) -> Result<(), EvalError> {
+        self.count_work(value.text_bytes() as u64 / READ_BYTES_PER_STEP)
     }
     /// Compiles a regular expression or returns it from the cache. Compilation is much slower than matching
     /// and has no CEL cost, so it counts as work.
@@ -196,7 +216,14 @@ impl<'a> Interpreter<'_, 'a> {
     fn eval(&mut self, node: &'a PlanNode) -> EvalResult<'a> {
         match node {
             PlanNode::Const(value) => Ok(value.clone()),
-            other => ensure_stack(|| self.eval_inner(other)),
+            other => {
+                let outcome = ensure_stack(|| self.eval_inner(other));
+                // A message can repeat a long value, and a loop can absorb any number of errors.
+                if let Err(EvalError::Failed(message)) = &outcome {
+                    self.meter.count_work(message.len() as u64 / READ_BYTES_PER_STEP)?;
+                }
+                outcome
+            }
         }
     }
 
@@ -205,7 +232,13 @@ impl<'a> Interpreter<'_, 'a> {
             PlanNode::Const(value) => Ok(value.clone()),
             PlanNode::Attr(attr) => {
                 self.meter.charge(u64::from(!matches!(attr.base, AttributeBase::Conditional(_))))?;
-                self.resolve_attribute(attr)
+                let value = self.resolve_attribute(attr)?;
+                // A field with `format: byte` is decoded at each access.
+                let inner = if let Value::Optional(Some(inner)) = &value { &**inner } else { &value };
+                if let Value::Bytes(bytes) = inner {
+                    self.meter.count_allocation(bytes.len())?;
+                }
+                Ok(value)
             }
             PlanNode::Test(attr) => self.resolve_attribute(attr),
             PlanNode::And(terms) => self.eval_logical(terms, false),
@@ -214,6 +247,7 @@ impl<'a> Interpreter<'_, 'a> {
             PlanNode::Call(call) => self.eval_call(call),
             PlanNode::Member { arg, set } => {
                 let value = self.eval(arg)?;
+                self.meter.count_read(&value)?;
                 Ok(Value::Bool(set.contains(&value, &mut self.meter)?))
             }
             PlanNode::OrElse { optional, other, unwraps } => self.eval_or_else(optional, other, *unwraps),
@@ -364,6 +398,7 @@ impl<'a> Interpreter<'_, 'a> {
             QualifierKind::Attr(attr) => ensure_stack(|| self.resolve_attribute(attr))?,
             QualifierKind::Node(node) => self.eval(node)?,
         };
+        self.meter.count_read(&key)?;
         let selected = match operand {
             Value::Map(map) => map.get(&key).transpose()?,
             Value::Struct(value) => key.as_str().and_then(|name| value.get(name).cloned()),
@@ -406,6 +441,9 @@ impl<'a> Interpreter<'_, 'a> {
 
     fn eval_equality(&mut self, args: &'a [PlanNode; 2], negated: bool) -> EvalResult<'a> {
         let (left, right) = (self.eval_argument(&args[0])?, self.eval_argument(&args[1])?);
+        for value in left.iter().chain(&right) {
+            self.meter.count_read(value)?;
+        }
         let or_null = |value: &EvalResult<'a>| value.clone().unwrap_or(Value::Null);
         if left.is_err() || right.is_err() {
             self.meter.charge(runtime_cost::equality_cost(&or_null(&left), &or_null(&right), negated))?;
@@ -456,6 +494,7 @@ impl<'a> Interpreter<'_, 'a> {
         args: &[Value<'a>],
         err: EvalError,
     ) -> EvalResult<'a> {
+        args.iter().try_for_each(|arg| self.meter.count_read(arg))?;
         self.meter.charge(runtime_cost::call_cost(call, args, self.meter.limit()).unwrap_or(1))?;
         Err(err)
     }
@@ -467,7 +506,13 @@ impl<'a> Interpreter<'_, 'a> {
         if let Some(cost) = upfront_cost {
             self.meter.charge(cost)?;
         }
+        args.iter().try_for_each(|arg| self.meter.count_read(arg))?;
+        let work_before = self.meter.work;
         let result = (call.body)(&mut self.meter, call, args)?;
+        // Count the text that the function has allocated, unless it has counted as much itself.
+        let steps = result.unshared_bytes() as u64 / ALLOCATED_BYTES_PER_STEP;
+        let counted = self.meter.work - work_before;
+        self.meter.count_work(steps.saturating_sub(counted))?;
         if upfront_cost.is_none() {
             self.meter.charge(runtime_cost::result_cost(call, &result))?;
         }
@@ -492,6 +537,7 @@ impl<'a> Interpreter<'_, 'a> {
 
     #[inline(never)]
     fn eval_list(&mut self, items: &'a [PlanNode], optional: &[bool]) -> EvalResult<'a> {
+        self.meter.count_values(items.len())?;
         let mut values = Vec::with_capacity(items.len());
         for (index, item) in items.iter().enumerate() {
             let value = self.eval(item)?;
@@ -515,8 +561,10 @@ impl<'a> Interpreter<'_, 'a> {
     #[inline(never)]
     fn eval_map(&mut self, entries: &'a [(PlanNode, PlanNode, bool)]) -> EvalResult<'a> {
         let mut map_entries = crate::value::MapEntries::default();
+        self.meter.count_values(2 * entries.len())?;
         for (key, value, optional) in entries {
             let key = self.eval(key)?;
+            self.meter.count_read(&key)?;
             let value = self.eval(value)?;
             match value {
                 value if !optional => map_entries.set(key, value)?,
@@ -538,6 +586,7 @@ impl<'a> Interpreter<'_, 'a> {
         name: &'a Arc<str>,
         fields: &'a [(Arc<str>, PlanNode, bool)],
     ) -> EvalResult<'a> {
+        self.meter.count_values(fields.len())?;
         let mut field_values: Vec<(Arc<str>, Value<'a>)> = Vec::with_capacity(fields.len());
         for (field, value, optional) in fields {
             let value = self.eval(value)?;
@@ -696,8 +745,9 @@ impl<'a> Interpreter<'_, 'a> {
             let added = self.eval_argument(value)?;
             self.meter.charge(1)?;
             let Value::Map(map) = added? else { return Err(EvalError::no_such_overload()) };
-            self.meter.count_work(map.len() as u64)?;
+            self.meter.count_values(2 * map.len())?;
             for key in map.keys() {
+                self.meter.count_read(&key)?;
                 if let Some(value) = map.get(&key) {
                     library::insert_unique(entries, key, value?)?;
                 }
@@ -705,6 +755,7 @@ impl<'a> Interpreter<'_, 'a> {
             return Ok(());
         };
         let (key, value) = (self.eval(key)?, self.eval(value)?);
+        self.meter.count_read(&key)?;
         self.meter.charge(1)?;
         library::insert_unique(entries, key, value)
     }

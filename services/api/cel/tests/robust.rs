@@ -120,6 +120,38 @@ fn format_stops_while_it_writes_repeated_strings() {
     }
 }
 
+/// Each of these has a low CEL cost, whatever the size of its operands.
+#[test]
+fn cheap_operations_on_large_values_are_bounded() {
+    let data = json!({"big": "x".repeat(40_000), "items": vec![0; 250]});
+    let repeated = [
+        "bytes(x.big)",
+        "size(x.big)",
+        "x.big.charAt(1)",
+        "x.big == ''",
+        "[x.big] == [x.big]",
+        "x[?x.big]",
+        "{x.big: 1}",
+        "isURL(x.big)",
+        "dyn(x.items).sort()",
+    ];
+    let mut sources = Vec::from(repeated.map(|body| format!("x.items.map(i, {body})")));
+    let doubled = ".map(a, a + a)".repeat(45);
+    sources.extend([
+        "x.big.split('')".to_owned(),
+        "[url('/' + x.big)].map(u, lists.range(100).map(i, u.getEscapedPath()))".to_owned(),
+        "[bytes(x.big)].map(b, lists.range(100).map(i, string(dyn(b))))".to_owned(),
+        format!("dyn([[1]]{doubled}[0]).sort()"),
+        format!("optional.unwrap([[optional.of(1)]]{doubled}[0])"),
+    ]);
+    for source in sources {
+        let program = compile(&env(), &source).unwrap();
+        let mut budget = CostBudget { remaining: 10_000_000, per_call: 20_000 };
+        let outcome = program.eval(&[("x", Value::from_json(&data))], &mut budget);
+        assert_eq!(outcome.map(|_| ()), Err(EvalError::CostLimitExceeded), "{source}");
+    }
+}
+
 #[test]
 fn growth_is_bounded() {
     let doubled = |initial: &str, times: usize, last: &str| {

@@ -33,8 +33,9 @@ pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
         [Value::Int(count)] => Ok(Value::List(ListValue::new((0..*count).map(Value::Int).collect())?)),
         _ => no_overload(call, args),
     }),
-    ("reverse", |_, call, args| match args {
+    ("reverse", |meter, call, args| match args {
         [Value::List(list)] => {
+            meter.count_values(list.len())?;
             let mut values: Vec<Value<'_>> = list.iter().collect::<Result<_, _>>()?;
             values.reverse();
             Ok(Value::List(ListValue::new(values)?))
@@ -172,7 +173,7 @@ fn index_of<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>], l
     }
 }
 
-fn slice<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
+fn slice<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
     let [Value::List(list), Value::Int(start), Value::Int(end)] = args else {
         return no_overload(call, args);
     };
@@ -186,6 +187,7 @@ fn slice<'a>(_: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> EvalR
     if to > list.len() {
         return invalid(format!("list is length {}", list.len()));
     }
+    meter.count_values(to - from)?;
     let values = (from..to).filter_map(|index| list.get(index)).collect::<Result<Vec<_>, _>>()?;
     Ok(Value::List(ListValue::new(values)?))
 }
@@ -207,7 +209,7 @@ fn flatten_into<'a>(
     values: &mut Vec<Value<'a>>,
 ) -> Result<(), EvalError> {
     for value in list.iter() {
-        meter.count_work(4)?;
+        meter.count_values(1)?;
         match value? {
             Value::List(inner) if depth > 0 => {
                 crate::stack::ensure_stack(|| flatten_into(meter, &inner, depth - 1, values))?
@@ -229,10 +231,13 @@ fn sorted<'a>(meter: &mut CostMeter, list: &ListValue<'a>, keys: &ListValue<'a>)
     if list.is_empty() {
         return Ok(Value::List(list.clone()));
     }
+    // With a dynamic type, the call costs one unit for any length.
+    meter.count_values(list.len().saturating_mul(3))?;
     let mut pairs = Vec::with_capacity(list.len());
     for (value, key) in list.iter().zip(keys.iter()) {
-        meter.count_work(1)?;
-        pairs.push((key?, value?));
+        let key = key?;
+        meter.count_read(&key)?;
+        pairs.push((key, value?));
     }
     let key_type = pairs.first().map_or("", |(key, _)| key.type_name()).to_owned();
     if !matches!(

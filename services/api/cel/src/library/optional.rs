@@ -3,7 +3,7 @@
 //! Not here: `or` and `orValue`, which evaluate their argument lazily.
 
 use super::{FunctionImpl, no_overload};
-use crate::eval::{EvalError, EvalResult, bool_value};
+use crate::eval::{CostMeter, EvalError, EvalResult, bool_value};
 use crate::value::{ListValue, MAX_VALUE_DEPTH, Value, is_zero};
 
 pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
@@ -37,8 +37,8 @@ pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
         },
         _ => no_overload(call, args),
     }),
-    ("optional.unwrap", |_, _, args| unwrap_optionals(args)),
-    ("unwrapOpt", |_, _, args| unwrap_optionals(args)),
+    ("optional.unwrap", |meter, _, args| unwrap_optionals(meter, args)),
+    ("unwrapOpt", |meter, _, args| unwrap_optionals(meter, args)),
 ];
 
 fn wrap_in_optional<'a>(value: &Value<'a>) -> EvalResult<'a> {
@@ -55,8 +55,9 @@ fn optional_element_at<'a>(list: &ListValue<'a>, index: usize) -> EvalResult<'a>
     }
 }
 
-fn unwrap_optionals<'a>(args: &[Value<'a>]) -> EvalResult<'a> {
+fn unwrap_optionals<'a>(meter: &mut CostMeter, args: &[Value<'a>]) -> EvalResult<'a> {
     let [Value::List(list)] = args else { return Err(EvalError::no_such_overload()) };
+    meter.count_values(list.len())?;
     let mut values = Vec::new();
     for value in list.iter() {
         match value? {

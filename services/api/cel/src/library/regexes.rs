@@ -98,7 +98,8 @@ fn find_all<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -
                 continue;
             }
             previous_end = Some(matched.end());
-            meter.count_work(4 + matched.as_str().len() as u64 / 2)?;
+            meter.count_values(2)?;
+            meter.count_work(matched.as_str().len() as u64 / 2)?;
             parts.push(matched.as_str().to_owned());
         }
         Ok(Value::List(ListValue::from_strings(parts)))

@@ -114,6 +114,8 @@ fn split<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> E
         _ => return no_overload(call, args),
     };
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+    // Each part is a list element and an allocation.
+    meter.count_values(2 * text.matches(separator.as_str()).take(limit).count())?;
     let parts: Vec<String> = if limit == 0 {
         Vec::new()
     } else if separator.is_empty() {
@@ -129,7 +131,6 @@ fn split<'a>(meter: &mut CostMeter, call: &PlannedCall, args: &[Value<'a>]) -> E
     } else {
         text.splitn(limit, separator.as_str()).map(str::to_owned).collect()
     };
-    meter.count_work(4 * parts.len() as u64)?;
     Ok(Value::List(ListValue::from_strings(parts)))
 }
 

@@ -48,8 +48,11 @@ pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
     ("getHostname", |_, call, args| url_part(call, args, |url| url.host_and_port().0.to_owned())),
     ("getPort", |_, call, args| url_part(call, args, |url| url.host_and_port().1.to_owned())),
     ("getEscapedPath", |_, call, args| url_part(call, args, |url| url.path.clone())),
-    ("getQuery", |_, call, args| {
+    ("getQuery", |meter, call, args| {
         let Some(url) = url_of(args) else { return no_overload(call, args) };
+        // Each parameter can become a map entry with a list of its own.
+        meter.count_values(8 * url.query.split('&').count())?;
+        meter.count_output(url.query.len())?;
         let parts =
             url.query().into_iter().map(|(key, values)| (key, Value::List(ListValue::from_strings(values))));
         MapValue::with_string_keys(parts).map(Value::Map)

@@ -16,6 +16,10 @@ use crate::eval::{CostMeter, EvalError};
 /// Evaluates `left == other`.
 pub(crate) fn equal(left: &Value<'_>, other: &Value<'_>, meter: &mut CostMeter) -> Result<bool, EvalError> {
     meter.count_work(1)?;
+    // Texts of different lengths are not read.
+    if !matches!(left, Value::Optional(_)) && left.text_bytes() == other.text_bytes() {
+        meter.count_read(left)?;
+    }
     match (left, other) {
         (Value::String(left), Value::String(right)) => Ok(left.as_str() == right.as_str()),
         _ => crate::stack::ensure_stack(|| equal_inner(left, other, meter)),
@@ -149,6 +153,7 @@ fn maps_equal(left: &MapValue<'_>, right: &MapValue<'_>, meter: &mut CostMeter) 
         return Ok(false);
     }
     for key in left.keys() {
+        meter.count_read(&key)?;
         let is_equal = match (left.get(&key), right.get(&key)) {
             (None, None) => true,
             (Some(left), Some(right)) => equal(&left?, &right?, meter)?,

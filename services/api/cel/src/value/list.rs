@@ -90,6 +90,15 @@ impl<'a> ListValue<'a> {
             ListRepr::Join(join) => join.depth,
         }
     }
+    /// See [`Value::unshared_bytes`].
+    pub(super) fn unshared_bytes(&self) -> usize {
+        match &self.0 {
+            ListRepr::Items(items) if Arc::strong_count(items) == 1 => {
+                items.values.iter().map(Value::unshared_bytes).sum()
+            }
+            _ => 0,
+        }
+    }
     fn join_depth(&self) -> u16 {
         match &self.0 {
             ListRepr::Join(join) => join.join_depth,
@@ -167,6 +176,7 @@ impl<'a> ListValue<'a> {
             }
             meter.charge(len as u64)?;
         }
+        meter.count_values(len)?;
         let mut values = Vec::with_capacity(len);
         for value in self.iter().chain(other.iter()) {
             values.push(value?);
@@ -180,6 +190,7 @@ impl<'a> ListValue<'a> {
         list_kind: &'a ListKind,
         meter: &mut CostMeter,
     ) -> Result<ListValue<'a>, EvalError> {
+        meter.count_values(self.len())?;
         let mut values: Vec<Value<'a>> = self.iter().collect::<Result<_, _>>()?;
         for value in other.iter() {
             let value = value?;

@@ -209,6 +209,31 @@ impl<'a> Value<'a> {
             _ => 1,
         }
     }
+    /// Returns the length of the text that the value holds directly, which excludes that of its elements.
+    pub(crate) fn text_bytes(&self) -> usize {
+        match self {
+            Value::String(text) => text.len(),
+            Value::Bytes(bytes) => bytes.len(),
+            Value::Optional(Some(value)) => value.text_bytes(),
+            Value::Opaque(value) => match &**value {
+                OpaqueValue::Url(url) => url.text.len(),
+                OpaqueValue::Authorizer(authorizer) => authorizer.text_bytes(),
+                _ => 0,
+            },
+            _ => 0,
+        }
+    }
+    /// Returns the length of the text that no other value refers to. In a call's result, that text is new.
+    pub(crate) fn unshared_bytes(&self) -> usize {
+        match self {
+            Value::String(CelString::Shared(text)) if Arc::strong_count(text) == 1 => text.len(),
+            Value::Bytes(bytes) if Arc::strong_count(bytes) == 1 => bytes.len(),
+            Value::Optional(Some(value)) if Arc::strong_count(value) == 1 => value.unshared_bytes(),
+            Value::Opaque(value) if Arc::strong_count(value) == 1 => self.text_bytes(),
+            Value::List(list) => list.unshared_bytes(),
+            _ => 0,
+        }
+    }
 
     /// Returns the nesting depth of the containers that the expression built. Borrowed JSON counts as zero.
     pub(crate) fn depth(&self) -> u16 {
