@@ -309,7 +309,7 @@ fn webhook_through_a_node(kubectl: &Kubectl, server: &WebhookServer) -> Result<(
     kubectl.ok("delete pod relay --now")?;
     kubectl.wait_for_output(
         "get endpointslices -l kubernetes.io/service-name=hook -o jsonpath=[{.items[*].endpoints}]",
-        "[]",
+        "[null]",
         WAIT_TIMEOUT,
     )?;
     expect_failure(

@@ -55,7 +55,7 @@ impl CloudScenario<'_> {
         println!("Service to address: {} ms", started.elapsed().as_millis());
         ensure!(address.starts_with("198.19."), "{address} is not from the pool");
         self.wait_for_response(&address, "web-")?;
-        let from_a_pod = format!("exec deployment/web -- wget -qO- -T 5 http://{address}");
+        let from_a_pod = format!("exec deployment/web -- timeout 5 wget -qO- http://{address}");
         self.kubectl.wait_for_output(&from_a_pod, "web-", WAIT_TIMEOUT)?;
         let service = self.kubectl.ok("get service web -o json")?;
         for expected in ["service.kubernetes.io/load-balancer-cleanup", "\"ipMode\": \"VIP\""] {

@@ -78,13 +78,17 @@ const NOT_FIELDS: &[&str] = &[
     // Fields of types outside the table: webhook reviews, metrics, autoscaling/v1 annotations, OpenAPI
     // discovery, admin network policies, and the configuration of kubectl and the kubelet.
     "convertedObjects patch response timestamp usage targetValue serverRelativeURL subject",
-    "cluster cpuManagerPolicy",
+    "cluster cpuManagerPolicy serviceAccountAnnotations",
+    // The name of a metric.
+    "kubernetes_healthcheck",
+    // A field of `dataSourceRef` that is removed from its copy in `dataSource`.
+    "spec.dataSource.namespace",
     // A member of a JSON patch operation.
     "op",
     // Keys of maps.
     "chainID cpu dev.roadstead.CustomResource fault info kubeconfig memory",
     // Query parameters and HTTP headers.
-    "fieldValidation hash includeObject location sinceTime stream upgrade verbose",
+    "accept fieldValidation hash includeObject location sinceTime stream timeout upgrade verbose",
 ];
 
 /// The paths found in one file, with dots as separators.

@@ -44,7 +44,7 @@ const MASKS: &[(&str, &str)] = &[
     (r"^([IWE])\d{4} [\d:.]+ +\d+ ", "$1 "),
     (r#"(resourceVersion"?: ")\d+"#, "${1}NUMBER"),
     (r"(Resource Version: +)\d+", "${1}NUMBER"),
-    (r"\b127\.0\.0\.1:\d+", "IP:PORT"),
+    (r"\b127(\.\d{1,3}){3}:\d+", "IP:PORT"),
     (r"\b\d{1,3}(\.\d{1,3}){3}\b", "IP"),
     // Ages of new objects (5s, 2m10s, 5s (x2 over 1m)) and of old ones (354d, 2y3d).
     (r"(^|[\s(])(\d{1,3}s|\dm(\d{1,2}s)?|(\d+y)?\d+d)\b", "${1}AGE"),

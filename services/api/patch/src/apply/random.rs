@@ -185,8 +185,9 @@ fn apply_invariants_hold_for_random_objects() {
         }
         track_update(&context_for("edit"), Some(&created), &mut changed);
         for (manager, entry) in managed::read(&changed).unwrap() {
-            let existing_fields =
-                typed::fields(shape, &with_empty_structs(shape, unmanaged(&changed))).unwrap();
+            let mut serialized = with_empty_structs(shape, unmanaged(&changed));
+            nulls::fill(message, serialized.as_object_mut().unwrap());
+            let existing_fields = typed::fields(shape, &serialized).unwrap();
             let marked = existing_fields.mark_parents(shape, &MergeShape::step);
             let lost = entry.set.difference(&marked);
             // The parents of existing fields also count as fields, even if Go's types do not name them.

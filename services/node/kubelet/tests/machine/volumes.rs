@@ -1,10 +1,23 @@
 //! Tests volumes that need no CSI driver.
 
 use std::fs;
+use std::path::Path;
+use std::process::Command;
 
 use serde_json::{Value, json};
 
 use crate::machine::rig::{DEFAULT, NodeRig, VOLUMES, claim_spec, mount_tmpfs};
+
+/// Creates a block device of 1 MiB on the file `image`. The kernel detaches it when the returned file is closed.
+fn attach_loop_device(image: &Path) -> (String, fs::File) {
+    fs::write(image, vec![0; 1 << 20]).unwrap();
+    let attached = Command::new("losetup").args(["--find", "--show"]).arg(image).output().unwrap();
+    assert!(attached.status.success(), "{attached:?}");
+    let path = String::from_utf8(attached.stdout).unwrap().trim().to_owned();
+    let device = fs::File::open(&path).unwrap();
+    assert!(Command::new("losetup").args(["--detach", &path]).status().unwrap().success());
+    (path, device)
+}
 
 pub async fn claim_data_is_kept_until_the_claim_is_deleted(rig: &NodeRig) {
     let claims = format!("{DEFAULT}/persistentvolumeclaims");
@@ -17,7 +30,8 @@ pub async fn claim_data_is_kept_until_the_claim_is_deleted(rig: &NodeRig) {
     let (disk, scratch) = (rig.host_dir("disk"), rig.host_dir("scratch"));
     let mut read_only = rig.claim("local", local(json!(disk), "Filesystem", "n1")).await;
     read_only["persistentVolumeClaim"]["readOnly"] = json!(true);
-    let device = rig.claim("device", local(json!("/dev/zero"), "Block", "n1")).await;
+    let (device_path, _open_device) = attach_loop_device(&rig.host_dir("images").join("raw"));
+    let device = rig.claim("device", local(json!(device_path), "Block", "n1")).await;
     let spec = json!({ "hostPath": { "path": scratch }, "capacity": { "storage": "1Gi" }, "accessModes": ["ReadWriteOnce"] });
     rig.create(VOLUMES, "scratch", json!({ "spec": spec })).await;
     let ephemeral = json!({ "name": "scratch", "ephemeral": { "volumeClaimTemplate": { "spec": claim_spec("scratch") } } });

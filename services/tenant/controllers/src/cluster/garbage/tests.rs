@@ -88,7 +88,8 @@ fn foreground_deletion_unblocks_only_the_dependent_in_a_cycle() {
             fixture.put(SECRETS, name, json!({}));
         }
         for (name, owner) in owners {
-            let mut reference = fixture.owner_references(SECRETS, owner)[0].clone();
+            let uid = &fixture.read(SECRETS, owner)["metadata"]["uid"];
+            let mut reference = json!({"apiVersion": "v1", "kind": "Secret", "name": owner, "uid": uid});
             reference["blockOwnerDeletion"] = json!(is_cycle_blocking || name != "c");
             fixture.edit(SECRETS, name, owned(&[&reference]));
         }
