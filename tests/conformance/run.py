@@ -192,20 +192,6 @@ def select_specs(suite, options, out):
     return names
 
 
-def with_resolvable_server(kubeconfig, data):
-    """Returns a command prefix and a kubeconfig for e2e.test, which drops `tls-server-name`.
-
-    The kubeconfig has that name in its URL. The prefix adds the name to /etc/hosts in a private mount namespace.
-    """
-    config = yaml.safe_load(kubeconfig.read_text())
-    cluster = config["clusters"][0]["cluster"]
-    name = cluster["tls-server-name"]
-    cluster["server"] = f"https://{name}:{cluster['server'].rsplit(':', 1)[1]}"
-    (data / "e2e.kubeconfig").write_text(json.dumps(config))
-    (data / "hosts").write_text(f"{Path('/etc/hosts').read_text()}\n127.0.0.1 {name}\n")
-    return ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"', data / "hosts"], data / "e2e.kubeconfig"
-
-
 def run_specs(suite, options, out):
     """Returns whether the target is met, and the lines of the summary."""
     names = select_specs(suite, options, out)
@@ -217,13 +203,13 @@ def run_specs(suite, options, out):
     batches = {"parallel": [name for name in names if name not in serial], "serial": serial}
     results, problems = {}, []
     with Processes(out) as processes:
-        prefix, kubeconfig = with_resolvable_server(start_fleet(processes, options, 2), processes.data)
+        kubeconfig = start_fleet(processes, options, 2)
         for batch, specs in filter(lambda item: item[1], batches.items()):
             print(f"{suite}: running {len(specs)} {batch} specs; see {out}/{batch}.log", file=sys.stderr)
             chunks = (specs[start:start + SPECS_PER_ARGUMENT] for start in range(0, len(specs), SPECS_PER_ARGUMENT))
             focus = [f"--focus=^Kubernetes e2e suite (?:{'|'.join(map(re.escape, chunk))})$" for chunk in chunks]
             procs = 1 if batch == "serial" else min(options.procs, len(specs))
-            processes.start(batch, *prefix, "ginkgo", f"--procs={procs}", f"--seed={options.seed}", "--timeout=24h", "--no-color",
+            processes.start(batch, "ginkgo", f"--procs={procs}", f"--seed={options.seed}", "--timeout=24h", "--no-color",
                             "--silence-skips", f"--output-dir={out}", f"--json-report={batch}.json", *focus, shutil.which("e2e.test"),
                             "--", f"--kubeconfig={kubeconfig}", "--provider=skeleton", "--disable-log-dump").wait()
             report = read_report(out / f"{batch}.json")
