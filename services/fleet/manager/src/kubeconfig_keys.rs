@@ -24,7 +24,7 @@ impl KubeconfigKeys {
         KubeconfigKeys { organizations: KeyedLimiter::new(1), next: Mutex::default() }
     }
 
-    /// Returns a key that nobody else gets. A canceled call leaves its key to the next one.
+    /// Returns a key that is used only once. If a call is canceled, the next call gets its key.
     pub(crate) async fn take(&self, organization: OrgId) -> Result<RsaKey, ApiError> {
         let _turn = self.organizations.acquire(organization).await;
         let mut next = self.next.lock().await;

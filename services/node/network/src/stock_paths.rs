@@ -126,7 +126,7 @@ pub async fn relay_socket(own: PathBuf, stock: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => fs::remove_file(stock)?,
         _ => fs::create_dir_all(stock.parent().unwrap_or(stock))?,
     }
-    // Nobody can connect before the permissions are set, because the socket is still in a private directory.
+    // The socket is in a private directory until its permissions are set, so other users cannot connect.
     let private_dir = stock.with_file_name(".roadstead");
     fs::create_dir_all(&private_dir)?;
     fs::set_permissions(&private_dir, fs::Permissions::from_mode(0o700))?;
