@@ -467,7 +467,7 @@ impl tower::Service<http::Request<tonic::body::Body>> for Http2Connection {
         self.sender.poll_ready(cx)
     }
     fn call(&mut self, request: http::Request<tonic::body::Body>) -> Self::Future {
-        Box::pin(self.sender.send_request(request))
+        Box::pin(base_net::http_client::send_http2(self.sender.clone(), request))
     }
 }
 

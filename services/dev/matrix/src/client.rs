@@ -83,10 +83,10 @@ impl TlsServer {
         // In TLS 1.3, the client's handshake ends before the server checks the client's certificate.
         let tls =
             TlsConnector::from(config).connect(self.name.clone().try_into().unwrap(), tcp).await.unwrap();
-        let (mut sender, connection) =
+        let (sender, connection) =
             hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(tls)).await.ok()?;
         tokio::spawn(connection);
-        let response = sender.send_request(request).await.ok()?;
+        let response = base_net::http_client::send_http2(sender, request).await.ok()?;
         Some(match response.headers().get("grpc-status").map(|code| code.to_str().unwrap()) {
             None | Some("0") => response.status().as_str().to_owned(),
             Some("3") => "invalid".to_owned(),

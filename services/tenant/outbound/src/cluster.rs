@@ -199,7 +199,9 @@ impl ClusterOutbound {
             if sender.ready().await.is_err() && reused {
                 continue;
             }
-            match sender.try_send_request(request).await {
+            let response = sender.try_send_request(request);
+            let response = base_net::http_client::unless_lost(response, sender.is_closed()).await;
+            match response.ok_or_else(|| OutboundError::Http("EOF".to_owned()))? {
                 Ok(response) => {
                     let (parts, body) = response.into_parts();
                     let body = read_response(body, response_bytes).await?;

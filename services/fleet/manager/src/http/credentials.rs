@@ -323,9 +323,9 @@ async fn verify_join_token(
     };
     let attempts = async {
         loop {
-            if let Ok((mut sender, _)) = dial(target).await
+            if let Ok((sender, _)) = dial(target).await
                 && let Ok(request) = request()
-                && let Ok(response) = sender.send_request(request).await
+                && let Ok(response) = base_net::http_client::send_http2(sender, request).await
             {
                 if response.status() != StatusCode::UNAUTHORIZED {
                     return;

@@ -84,7 +84,7 @@ impl ClusterConnections {
     ) -> Result<Response<Incoming>, LinkError> {
         let mut sender = self.get_or_connect(target).await?;
         sender.ready().await?;
-        Ok(sender.send_request(request).await?)
+        Ok(base_net::http_client::send_http2(sender, request).await?)
     }
 
     async fn get_or_connect(&self, target: &ProxyTarget) -> Result<SendRequest<Body>, LinkError> {

@@ -92,7 +92,9 @@ async fn proxy_request(
     let to_proxy_error = |status: Status| ProxyError(status.code, status.message);
     let request =
         upgrade::build_request(api_request.method.clone(), &target, headers, body).map_err(to_proxy_error)?;
-    let response = sender.send_request(request).await.map_err(|cause| unreachable(cause.to_string()))?;
+    let response = base_net::http_client::send_http1(&mut sender, request)
+        .await
+        .map_err(|cause| unreachable(cause.to_string()))?;
     let response = response.map(erase);
     let code = response.status();
     if upgrading && code == StatusCode::SWITCHING_PROTOCOLS {

@@ -228,7 +228,9 @@ impl RemoteClient<'_> {
         let path = self.path(gvr, options.namespace.as_deref(), "");
         let target = format!("{path}?watch=true&allowWatchBookmarks=true&resourceVersion={}", options.after);
         let request = upgrade::build_request(Method::GET, &target, headers, empty())?;
-        let response = sender.send_request(request).await.map_err(|cause| unreachable(cause.to_string()))?;
+        let response = base_net::http_client::send_http1(&mut sender, request)
+            .await
+            .map_err(|cause| unreachable(cause.to_string()))?;
         let code = response.status();
         let body = erase(response.into_body());
         if !code.is_success() {

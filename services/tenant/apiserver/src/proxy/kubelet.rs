@@ -387,9 +387,10 @@ impl KubeletConnection {
 
     /// Sends a prepared request whose target is a path.
     pub async fn forward(&mut self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
-        let response = self.sender.send_request(request).await.map_err(|cause| {
-            Status::internal(format!("error sending request to https://{}: {cause}", self.authority))
-        })?;
+        let response =
+            base_net::http_client::send_http1(&mut self.sender, request).await.map_err(|cause| {
+                Status::internal(format!("error sending request to https://{}: {cause}", self.authority))
+            })?;
         Ok(response.map(erase))
     }
 

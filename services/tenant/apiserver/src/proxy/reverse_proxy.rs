@@ -224,7 +224,7 @@ impl ProxyBackend {
     async fn send(&mut self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
         match &mut self.sender {
             BackendSender::Kubelet(kubelet) => kubelet.forward(request).await,
-            BackendSender::Direct(sender) => match sender.send_request(request).await {
+            BackendSender::Direct(sender) => match base_net::http_client::send_http1(sender, request).await {
                 Ok(response) => Ok(response.map(erase)),
                 Err(cause) => Err(Status::unavailable(format!("error trying to reach service: {cause}"))),
             },
