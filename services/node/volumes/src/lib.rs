@@ -35,7 +35,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use parking_lot::Mutex;
 
 pub use claims::BoundClaim;
@@ -117,7 +117,8 @@ impl VolumeManager {
     }
 
     /// Creates the pod's volumes or updates their content. `now` decides whether tokens must be refreshed.
-    /// Image volumes are skipped.
+    /// Image volumes are skipped. As upstream, so are volumes that no container uses, whose sources need not
+    /// exist.
     ///
     /// # Errors
     /// Returns one error for each volume that failed. The other volumes are still set up.
@@ -134,8 +135,9 @@ impl VolumeManager {
         let mut mounted = self.mounted(uid).unwrap_or_else(empty_volumes);
         let mut errors = Vec::new();
         let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
+        let used = pod.spec.as_ref().map(used_volume_names).unwrap_or_default();
         for volume in volumes {
-            if volume.image.is_some() {
+            if volume.image.is_some() || !used.contains(volume.name.as_str()) {
                 continue;
             }
             let set_up_step = set_up::VolumeSetUp { volumes: self, pod_dir: &dir, pod, volume, sources };
@@ -230,6 +232,23 @@ impl VolumeManager {
         let names = entries.filter_map(Result::ok).filter_map(|entry| entry.file_name().into_string().ok());
         Ok(names.filter(|uid| !live.contains(uid)).collect())
     }
+}
+
+/// Returns the volumes that a container mounts, uses as a device, or reads an environment file from.
+fn used_volume_names(spec: &PodSpec) -> BTreeSet<&str> {
+    let regular = spec.init_containers.iter().flatten().chain(&spec.containers);
+    let regular = regular.map(|item| (&item.volume_mounts, &item.volume_devices, &item.env));
+    let ephemeral = spec.ephemeral_containers.iter().flatten();
+    let ephemeral = ephemeral.map(|item| (&item.volume_mounts, &item.volume_devices, &item.env));
+    let mut names = BTreeSet::new();
+    for (mounts, devices, env) in regular.chain(ephemeral) {
+        names.extend(mounts.iter().flatten().map(|mount| mount.name.as_str()));
+        names.extend(devices.iter().flatten().map(|device| device.name.as_str()));
+        let files =
+            env.iter().flatten().filter_map(|variable| variable.value_from.as_ref()?.file_key_ref.as_ref());
+        names.extend(files.map(|file| file.volume_name.as_str()));
+    }
+    names
 }
 
 /// Checks that `name` is a single path segment, so that it cannot refer to the directory that it is joined

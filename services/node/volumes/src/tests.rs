@@ -47,9 +47,10 @@ impl VolumeSources for FakeCluster {
 fn pod(volume: Value, security: Value) -> Pod {
     let mut volume = volume;
     volume["name"] = "v".into();
+    let container = json!({ "name": "main", "volumeMounts": [{ "name": "v", "mountPath": "/v" }] });
     serde_json::from_value(json!({
         "metadata": { "name": "web", "namespace": "blue", "uid": "u1", "labels": { "app": "web" } },
-        "spec": { "containers": [{ "name": "main" }], "volumes": [volume], "securityContext": security },
+        "spec": { "containers": [container], "volumes": [volume], "securityContext": security },
     }))
     .unwrap()
 }
@@ -153,6 +154,31 @@ async fn volumes_contain_the_requested_files() {
         volumes.remove("u1").unwrap();
         assert!(mounts::mounted_below(root.path()).unwrap().is_empty(), "{volume}");
         assert!(!volumes.pod_dir("u1").exists(), "{volume}");
+    }
+}
+
+#[tokio::test]
+async fn only_volumes_that_a_container_uses_are_set_up() {
+    let mounts = json!([{ "name": "c", "volumeMounts": [{ "name": "v", "mountPath": "/v" }] }]);
+    let devices = json!([{ "name": "c", "volumeDevices": [{ "name": "v", "devicePath": "/v" }] }]);
+    let file = json!({ "fileKeyRef": { "volumeName": "v", "path": "env", "key": "A" } });
+    let env = json!([{ "name": "c", "env": [{ "name": "A", "valueFrom": file }] }]);
+    for (list, containers, is_used) in [
+        ("containers", json!([{ "name": "c" }]), false),
+        ("containers", mounts.clone(), true),
+        ("initContainers", mounts.clone(), true),
+        ("ephemeralContainers", mounts, true),
+        ("containers", devices, true),
+        ("containers", env, true),
+    ] {
+        let root = tempfile::tempdir().unwrap();
+        let mut spec =
+            json!({ "containers": [], "volumes": [{ "name": "v", "configMap": { "name": "none" } }] });
+        spec[list] = containers;
+        let pod: Pod = serde_json::from_value(json!({ "metadata": { "uid": "u1" }, "spec": spec })).unwrap();
+        let (volumes, cluster) = (VolumeManager::new(root.path()), FakeCluster { greeting: "hi" });
+        let result = volumes.set_up(&pod, &cluster, Timestamp::UNIX_EPOCH).await;
+        assert_eq!(result.is_err(), is_used, "the ConfigMap is missing: {spec}");
     }
 }
 

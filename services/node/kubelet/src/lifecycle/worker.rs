@@ -25,7 +25,7 @@ use super::probing::schedule::{ProbeKind, sync_probers};
 use super::recovery::{self, recover_lost_containers};
 use super::status::writer::StatusWriter;
 use super::status::{self, StatusContext};
-use super::worker_state::{PodTermination, WorkerState};
+use super::worker_state::{PodTermination, VolumesState, WorkerState};
 use crate::admission;
 use crate::context::KubeletContext;
 use crate::events::EventType;
@@ -280,7 +280,7 @@ impl PodWorker {
     }
 
     /// Resets the pulls and backoffs that a change of the Pod has made obsolete, and refreshes volumes if its
-    /// labels or annotations changed.
+    /// labels, annotations or ephemeral containers changed.
     fn handle_pod_update(&mut self, new: &Arc<Pod>) {
         let old = std::mem::replace(&mut self.last_pod, new.clone());
         let mut state = self.state.lock();
@@ -292,6 +292,14 @@ impl PodWorker {
             if old != new {
                 state.restarts.remove(&new.name);
             }
+        }
+        // A new ephemeral container may mount a volume that was unused until now.
+        let ephemeral_count =
+            |pod: &Pod| pod.spec().and_then(|spec| spec.ephemeral_containers.as_ref()).map_or(0, Vec::len);
+        if ephemeral_count(&old) != ephemeral_count(new)
+            && let VolumesState::Ready { refresh_at } = &mut state.volumes
+        {
+            *refresh_at = Some(Timestamp::UNIX_EPOCH);
         }
         if old.metadata.labels != new.metadata.labels || old.metadata.annotations != new.metadata.annotations
         {

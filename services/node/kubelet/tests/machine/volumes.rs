@@ -73,6 +73,7 @@ pub async fn mounts_respect_read_only_sub_path_and_propagation(rig: &NodeRig) {
         { "name": "host", "mountPath": "/part", "subPathExpr": "$(PART)" },
         { "name": "host", "mountPath": "/follows", "mountPropagation": "HostToContainer" },
         { "name": "host", "mountPath": "/both", "mountPropagation": "Bidirectional" },
+        { "name": "root", "mountPath": "/registry" },
         { "name": "memory", "mountPath": "/memory" },
         { "name": "words", "mountPath": "/words" },
     ]);

@@ -153,8 +153,9 @@ async fn the_kubelet_is_killed_at_any_moment(node: &TestNode, round: u64) {
 async fn the_api_server_is_down_for_an_hour(node: &TestNode) {
     let volumes = json!([{ "name": "token", "projected": { "sources": [{ "serviceAccountToken": { "path": "token" } }] } }]);
     node.api.put("/api/v1/namespaces/blue/configmaps/words", json!({ "data": { "WORD": "kept" } })).await;
-    let main =
-        container("main", RUN_UNTIL_STOPPED, json!({ "envFrom": [{ "configMapRef": { "name": "words" } }] }));
+    let mounts = json!([{ "name": "out", "mountPath": "/out" }, { "name": "token", "mountPath": "/token" }]);
+    let fields = json!({ "envFrom": [{ "configMapRef": { "name": "words" } }], "volumeMounts": mounts });
+    let main = container("main", RUN_UNTIL_STOPPED, fields);
     node.run("alone", json!({ "volumes": volumes, "containers": [main] })).await;
     node.api.set_unavailable(true);
     *node.clock.offsets.lock() = (SignedDuration::from_hours(1), Duration::from_secs(3600));
