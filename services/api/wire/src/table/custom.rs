@@ -1,7 +1,11 @@
 //! Printer columns of custom resources (`additionalPrinterColumns`).
 //!
-//! Each column has a JSON path in the simple form that CRDs allow: fields, `[0]`, `[*]`, `['a.b']` and
-//! filters that compare one field, such as `[?(@.type=="Ready")]`. The cell shows the first match.
+//! Each column has a JSON path with fields, `[0]`, `[*]`, `['a.b']`, slices, unions, `..` and filters such as
+//! `[?(@.type=="Ready")]`. The cell shows the first match.
+//!
+//! Upstream: `client-go/util/jsonpath`.
+
+use std::cmp::Ordering;
 
 use api_machinery::Object;
 use jiff::Timestamp;
@@ -21,18 +25,44 @@ pub struct CustomColumns {
 #[derive(Debug, Clone, PartialEq)]
 enum PathStep {
     Field(String),
-    Index(i64),
+    /// The items `start..end` of a list. Negative positions count from its end.
+    Slice {
+        start: i64,
+        end: Option<i64>,
+        stride: usize,
+    },
     Wildcard,
-    Filter { path: Vec<PathStep>, equal: bool, expected: Value },
+    /// A value and all values nested in it: `..`.
+    Descendants,
+    Union(Vec<PathStep>),
+    /// The items in which `path` exists and satisfies `comparison`, if there is one.
+    Filter {
+        path: Vec<PathStep>,
+        comparison: Option<(&'static [Ordering], Operand)>,
+    },
 }
+
+/// The right side of a filter's comparison.
+#[derive(Debug, Clone, PartialEq)]
+enum Operand {
+    Literal(Value),
+    Path(Vec<PathStep>),
+}
+
+/// The comparison operators and the results that each accepts. An operator comes before its own prefix.
+const OPERATORS: [(&str, &[Ordering]); 6] = [
+    ("==", &[Ordering::Equal]),
+    ("!=", &[Ordering::Less, Ordering::Greater]),
+    ("<=", &[Ordering::Less, Ordering::Equal]),
+    (">=", &[Ordering::Greater, Ordering::Equal]),
+    ("<", &[Ordering::Less]),
+    (">", &[Ordering::Greater]),
+];
 
 impl CustomColumns {
     /// Parses `additionalPrinterColumns`. The name column always comes first. If `definitions` is empty, an
-    /// age column is added.
-    ///
-    /// # Errors
-    /// Returns a message that names the first JSON path that cannot be parsed.
-    pub fn parse(definitions: &[Value]) -> Result<CustomColumns, String> {
+    /// age column is added. As upstream, the columns end before the first JSON path that cannot be parsed.
+    pub fn parse(definitions: &[Value]) -> CustomColumns {
         let age = [json!({"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp",
             "description": "Time since the object was created."})];
         let definitions = if definitions.is_empty() { &age } else { definitions };
@@ -40,8 +70,7 @@ impl CustomColumns {
         for definition in definitions {
             let text_field = |key: &str| definition[key].as_str().unwrap_or_default().to_owned();
             let path = text_field("jsonPath");
-            let steps =
-                parse_path(&path).ok_or_else(|| format!("unrecognized column definition {path:?}"))?;
+            let Some(steps) = parse_path(&path) else { break };
             let description = match text_field("description") {
                 text if text.is_empty() => {
                     format!("Custom resource definition column (in JSONPath format): {path}")
@@ -58,7 +87,7 @@ impl CustomColumns {
             });
             parsed.paths.push(steps);
         }
-        Ok(parsed)
+        parsed
     }
 
     pub fn columns(&self) -> &[TableColumn] {
@@ -111,26 +140,76 @@ fn format_cell(typ: &str, value: &Value, now: Timestamp) -> Value {
 
 /// Returns the first match of `path`. Stops without a result after visiting `budget` values.
 fn first_match<'v>(value: &'v Value, path: &[PathStep], budget: &mut usize) -> Option<&'v Value> {
+    match path.split_first() {
+        Some((step, rest)) => follow(value, step, rest, budget),
+        None => {
+            *budget = budget.checked_sub(1)?;
+            (!value.is_null()).then_some(value)
+        }
+    }
+}
+
+/// Returns the first match of `step` followed by `rest`.
+fn follow<'v>(value: &'v Value, step: &PathStep, rest: &[PathStep], budget: &mut usize) -> Option<&'v Value> {
     *budget = budget.checked_sub(1)?;
-    let Some((step, rest)) = path.split_first() else {
-        return (!value.is_null()).then_some(value);
-    };
     match step {
         PathStep::Field(name) => first_match(value.get(name)?, rest, budget),
-        PathStep::Index(index) => {
+        PathStep::Slice { start, end, stride } => {
             let items = value.as_array()?;
-            let index = if *index < 0 { items.len() as i64 + index } else { *index };
-            first_match(items.get(usize::try_from(index).ok()?)?, rest, budget)
+            let length = items.len() as i64;
+            let position = |index: i64| usize::try_from(if index < 0 { length + index } else { index }).ok();
+            let items = items.get(position(*start)?..position(end.unwrap_or(length))?)?;
+            find(items.iter().step_by(*stride), budget, |item, budget| first_match(item, rest, budget))
         }
-        PathStep::Wildcard => match value {
-            Value::Array(items) => items.iter().find_map(|item| first_match(item, rest, budget)),
-            Value::Object(members) => members.values().find_map(|member| first_match(member, rest, budget)),
-            _ => None,
-        },
-        PathStep::Filter { path, equal, expected: to } => value.as_array()?.iter().find_map(|item| {
+        PathStep::Wildcard => find(children(value), budget, |child, budget| first_match(child, rest, budget)),
+        PathStep::Descendants => first_match(value, rest, budget)
+            .or_else(|| find(children(value), budget, |child, budget| follow(child, step, rest, budget))),
+        PathStep::Union(choices) => choices.iter().find_map(|choice| follow(value, choice, rest, budget)),
+        PathStep::Filter { path, comparison } => find(value.as_array()?.iter(), budget, |item, budget| {
             let actual = first_match(item, path, budget)?;
-            if (actual == to) == *equal { first_match(item, rest, budget) } else { None }
+            if let Some((accepted, operand)) = comparison {
+                let expected = match operand {
+                    Operand::Literal(literal) => literal,
+                    Operand::Path(path) => first_match(item, path, budget)?,
+                };
+                if !accepted.contains(&compare(actual, expected, budget)?) {
+                    return None;
+                }
+            }
+            first_match(item, rest, budget)
         }),
+    }
+}
+
+/// Returns the first result of `visit` for `items`. Skips the remaining items when the budget is spent.
+fn find<'v>(
+    items: impl Iterator<Item = &'v Value>,
+    budget: &mut usize,
+    visit: impl Fn(&'v Value, &mut usize) -> Option<&'v Value>,
+) -> Option<&'v Value> {
+    for item in items {
+        let found = visit(item, budget);
+        if found.is_some() || *budget == 0 {
+            return found;
+        }
+    }
+    None
+}
+
+fn children(value: &Value) -> impl Iterator<Item = &Value> {
+    let members = value.as_object().into_iter().flat_map(|members| members.values());
+    value.as_array().into_iter().flatten().chain(members)
+}
+
+/// Orders two scalars of the same type. Other values satisfy no comparison.
+fn compare(left: &Value, right: &Value, budget: &mut usize) -> Option<Ordering> {
+    match (left, right) {
+        (Value::String(left), Value::String(right)) => {
+            *budget = budget.saturating_sub(left.len().min(right.len()));
+            Some(left.cmp(right))
+        }
+        (Value::Bool(left), Value::Bool(right)) => Some(left.cmp(right)),
+        _ => left.as_f64()?.partial_cmp(&right.as_f64()?),
     }
 }
 
@@ -143,12 +222,13 @@ fn parse_path(path: &str) -> Option<Vec<PathStep>> {
     if path.len() > MAX_PATH_BYTES {
         return None;
     }
-    let mut rest = path.strip_prefix('$').unwrap_or(path);
+    let path = path.trim();
+    let mut rest = path.strip_prefix(['$', '@']).unwrap_or(path);
     let mut steps = Vec::new();
     if rest == "." {
         return Some(steps);
     }
-    if !rest.starts_with(['.', '[']) {
+    if path.is_empty() {
         return None;
     }
     while !rest.is_empty() {
@@ -156,13 +236,18 @@ fn parse_path(path: &str) -> Option<Vec<PathStep>> {
             let end = find_closing_bracket(bracket)?;
             steps.push(parse_bracket_step(&bracket[..end])?);
             rest = &bracket[end + 1..];
+        } else if rest.starts_with("...") {
+            return None;
+        } else if rest.starts_with("..") {
+            steps.push(PathStep::Descendants);
+            // The second dot also begins the next field.
+            rest = &rest[1..];
         } else {
             let (name, after) = parse_field_name(rest.strip_prefix('.')?);
             rest = after;
             match name.as_str() {
                 // `.[0]` is the same as `[0]`.
                 "" if rest.starts_with('[') => {}
-                "" => return None,
                 "*" => steps.push(PathStep::Wildcard),
                 _ => steps.push(PathStep::Field(name)),
             }
@@ -204,28 +289,52 @@ fn find_closing_bracket(text: &str) -> Option<usize> {
 
 fn parse_bracket_step(text: &str) -> Option<PathStep> {
     let text = text.trim();
+    if let Some(filter) = text.strip_prefix("?(").and_then(|text| text.strip_suffix(')')) {
+        return parse_filter(filter);
+    }
+    let mut choices = text.split(',').map(parse_subscript).collect::<Option<Vec<_>>>()?;
+    if choices.len() == 1 { choices.pop() } else { Some(PathStep::Union(choices)) }
+}
+
+/// Parses `*`, `'name'` or `start:end:stride`. An empty subscript selects the first item, as upstream.
+fn parse_subscript(text: &str) -> Option<PathStep> {
+    let text = text.trim();
     if text == "*" {
         return Some(PathStep::Wildcard);
     }
     if let Some(name) = strip_quotes(text) {
-        return Some(PathStep::Field(name.to_owned()));
+        return Some(PathStep::Field(name.replace('\\', "")));
     }
-    if let Some(filter) = text.strip_prefix("?(").and_then(|text| text.strip_suffix(')')) {
-        let (operator_pos, equal) = match (filter.find("=="), filter.find("!=")) {
-            (Some(operator_pos), None) => (operator_pos, true),
-            (None, Some(operator_pos)) => (operator_pos, false),
-            (Some(equal), Some(unequal)) => (equal.min(unequal), equal < unequal),
-            (None, None) => return None,
-        };
-        let path = parse_path(filter[..operator_pos].trim().strip_prefix('@')?)?;
-        let expected = filter[operator_pos + 2..].trim();
-        let expected = match strip_quotes(expected) {
-            Some(text) => text.into(),
-            None => serde_json::from_str(expected).ok()?,
-        };
-        return Some(PathStep::Filter { path, equal, expected });
+    let mut parts = text.splitn(3, ':');
+    let start: i64 = match parts.next()? {
+        "" => 0,
+        start => start.parse().ok()?,
+    };
+    let end = match parts.next() {
+        None => start.checked_add(1).filter(|end| *end != 0),
+        Some("") => None,
+        Some(end) => Some(end.parse().ok()?),
+    };
+    let stride: usize = parts.next().filter(|stride| !stride.is_empty()).unwrap_or("1").parse().ok()?;
+    (stride > 0).then_some(PathStep::Slice { start, end, stride })
+}
+
+/// Parses the text between `?(` and `)`.
+fn parse_filter(filter: &str) -> Option<PathStep> {
+    let (left, right) = filter.split_at(filter.find(['!', '<', '>', '=']).unwrap_or(filter.len()));
+    let path = parse_path(left)?;
+    if right.is_empty() {
+        return Some(PathStep::Filter { path, comparison: None });
     }
-    text.parse().ok().map(PathStep::Index)
+    let (accepted, right) = OPERATORS
+        .into_iter()
+        .find_map(|(operator, accepted)| Some((accepted, right.strip_prefix(operator)?.trim())))?;
+    let operand = match (strip_quotes(right), serde_json::from_str::<Value>(right)) {
+        (_, Ok(literal)) => Operand::Literal(literal),
+        (Some(text), Err(_)) => Operand::Literal(text.into()),
+        (None, Err(_)) => Operand::Path(parse_path(right)?),
+    };
+    Some(PathStep::Filter { path, comparison: Some((accepted, operand)) })
 }
 
 fn strip_quotes(text: &str) -> Option<&str> {
@@ -266,21 +375,35 @@ mod tests {
             ("integer", ".spec.list[-1].v", json!(2)),
             ("integer", ".spec.list[7].v", Value::Null),
             ("integer", ".spec.list[*].v", json!(1)),
+            ("integer", ".spec.list[].v", json!(1)),
+            ("integer", ".spec.list[-1:].v", json!(2)),
+            ("integer", ".spec.list[:1].v", json!(1)),
+            ("integer", ".spec.list[1:2:3].v", json!(2)),
+            ("integer", ".spec.list[1, 0].v", json!(2)),
+            ("integer", ".spec['absent','count']", json!(3)),
+            ("integer", ".spec..v", json!(1)),
+            ("integer", ".spec.list[?(@.v)].v", json!(1)),
+            ("integer", ".spec.list[?(@.v > 1)].v", json!(2)),
+            ("integer", ".spec.list[?(@.v<=0)].v", Value::Null),
+            ("integer", ".spec.list[?(@.v==@.v)].v", json!(1)),
+            ("integer", ".spec.count ", json!(3)),
+            ("integer", ".spec.count.", Value::Null),
+            ("string", ".metadata.labels['a\\.b/c']", json!("d")),
+            ("string", ".status.conditions[?(.type == 'Ready')].status", json!("True")),
             ("integer", ".spec.empty[*].v", Value::Null),
             ("date", ".metadata.creationTimestamp", json!("60m")),
             ("date", ".status.at", json!("<invalid>")),
             ("string", ".spec.absent", Value::Null),
         ] {
             let columns = CustomColumns::parse(&[json!({"name": "C", "type": typ, "jsonPath": path})]);
-            assert_eq!(columns.expect(path).cells(&object, now)[1], expected, "{typ} {path}");
+            assert_eq!(columns.cells(&object, now)[1], expected, "{typ} {path}");
         }
         let whole_object_column = json!({"name": "C", "type": "string", "jsonPath": "."});
-        let repeated =
-            CustomColumns::parse(&vec![whole_object_column; 1000]).expect("columns").cells(&object, now);
+        let repeated = CustomColumns::parse(&vec![whole_object_column; 1000]).cells(&object, now);
         let total_bytes: usize = repeated.iter().filter_map(Value::as_str).map(str::len).sum();
         assert!(repeated[1].is_string() && repeated[1000].is_null() && total_bytes < 20_000, "{total_bytes}");
 
-        let age = CustomColumns::parse(&[]).expect("the age");
+        let age = CustomColumns::parse(&[]);
         assert_eq!(age.cells(&object, now), [json!("x"), json!("60m")]);
         assert_eq!((age.columns().len(), &*age.columns()[1].name), (2, "Age"));
     }
@@ -288,8 +411,11 @@ mod tests {
     #[test]
     fn invalid_paths_are_rejected() {
         let deep = format!(".a{}", "[?(@".repeat(10_000));
-        for path in ["spec", ".spec[", ".spec..x", ".a[?(@.b)]", ".a[?(x==1)]", ".a[b]", "", &deep] {
+        for path in ["spec", ".spec[", ".a...b", ".a[::0]", ".a[?(@.b=1)]", ".a[?(x==1)]", ".a[b]", "", &deep]
+        {
             assert_eq!(parse_path(path), None, "{path}");
         }
+        let definitions = [".a", ".b[", ".c"].map(|path| json!({"name": path, "jsonPath": path}));
+        assert_eq!(CustomColumns::parse(&definitions).columns().len(), 2);
     }
 }

@@ -34,8 +34,7 @@ pub(super) fn run(data: &[u8]) {
         let _ = table::conditions(resource, &object);
     }
     for typ in ["string", "integer", "number", "boolean", "date"] {
-        if let Ok(columns) = CustomColumns::parse(&[json!({"name": "C", "type": typ, "jsonPath": path})]) {
-            assert_eq!(columns.cells(&object, now).len(), 2);
-        }
+        let columns = CustomColumns::parse(&[json!({"name": "C", "type": typ, "jsonPath": path})]);
+        assert_eq!(columns.cells(&object, now).len(), columns.columns().len());
     }
 }

@@ -78,13 +78,7 @@ pub fn render(resource: &ResourceHandle, rows: Vec<TableRow>, list: &ObjectList,
     table::write_rows(&head, rows)
 }
 
-/// Returns the printer columns, parsed once per CRD. If they are invalid, falls back to the Age column, as
-/// upstream does.
+/// Returns the printer columns, parsed once per CRD.
 fn printer_columns(custom: &CustomResource) -> &CustomColumns {
-    custom.memo().get_or_init(|| {
-        CustomColumns::parse(custom.printer_columns()).unwrap_or_else(|reason| {
-            tracing::info!(resource = %custom.info().gvr, reason, "failed to parse the printer columns");
-            CustomColumns::parse(&[]).expect("the default Age column is valid")
-        })
-    })
+    custom.memo().get_or_init(|| CustomColumns::parse(custom.printer_columns()))
 }
