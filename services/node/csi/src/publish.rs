@@ -2,13 +2,15 @@
 //!
 //! Set-up records the volume, reports it as in use, waits for the attachment, then stages, publishes and
 //! expands it. Tear-down runs in reverse. All driver calls are idempotent, so each attempt runs every step
-//! and no progress is stored.
+//! and no progress is stored. As upstream, a pod's deletion does not wait for a failing unstage, and a volume
+//! that the driver refused to stage is not unstaged.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_backoff::ExponentialBackoff;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, SecretReference};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachment};
 use kube::api::{Patch, PatchParams};
@@ -24,7 +26,9 @@ use crate::proto::{
     CapacityRange, NodeExpandVolumeRequest, NodeGetVolumeStatsRequest, NodePublishVolumeRequest,
     NodeStageVolumeRequest, NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest, VolumeUsage,
 };
-use crate::records::{LifecycleMode, MOUNT_DIR, PublicationRecord, list_dir, remove_mount_point};
+use crate::records::{
+    LifecycleMode, MOUNT_DIR, PublicationRecord, STAGING_MOUNT_DIR, list_dir, remove_mount_point,
+};
 use crate::volume::CsiVolume;
 use crate::{CsiError, CsiManager};
 
@@ -34,6 +38,10 @@ const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Attachments are polled because a node may read them but not watch them.
 const ATTACH_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The maximum is short, because another node may be waiting for the volume.
+const UNSTAGE_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_secs(1), max: Duration::from_secs(30) };
 
 const SERVICE_ACCOUNT_TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";
 
@@ -127,9 +135,9 @@ impl CsiManager {
         }
         let driver = self.driver(&record.driver_name)?;
         let connection = driver.connect()?;
-        let (target, volume_id) = (dir.join(MOUNT_DIR), record.volume_handle.clone());
+        let target = dir.join(MOUNT_DIR);
         let request = NodeUnpublishVolumeRequest {
-            volume_id: volume_id.clone(),
+            volume_id: record.volume_handle.clone(),
             target_path: driver.container_path(&target),
         };
         ignore_not_found(
@@ -137,18 +145,55 @@ impl CsiManager {
             connection.node_client().node_unpublish_volume(request).await,
         )?;
         remove_mount_point(&target)?;
-        if let Some(staging) =
-            self.staging_path(&driver, &record).filter(|_| self.records.user_count(&record) == 1)
-        {
-            let request =
-                NodeUnstageVolumeRequest { volume_id, staging_target_path: driver.container_path(&staging) };
-            ignore_not_found(
-                "NodeUnstageVolume",
-                connection.node_client().node_unstage_volume(request).await,
-            )?;
-            staging.ancestors().take(2).try_for_each(remove_mount_point)?;
+        if !self.unstage_if_unused(&record).await {
+            self.records.add(&record.staging_dir(&self.root), &record)?;
         }
         self.records.remove(dir)
+    }
+
+    /// Unstages the volumes whose last pod could not. Never returns.
+    pub(crate) async fn retry_unstaging(self: Arc<CsiManager>) {
+        let mut delays = UNSTAGE_BACKOFF.delays();
+        loop {
+            tokio::time::sleep(delays.next_delay()).await;
+            let mut all_done = true;
+            for record in self.records.pending_unstage(&self.root) {
+                let _lock = self.records.lock(&record).await;
+                all_done &= self.unstage_if_unused(&record).await;
+            }
+            if all_done {
+                delays.reset();
+            }
+        }
+    }
+
+    /// Unstages the volume if `record` is its only record. Returns false if that failed. The caller holds the
+    /// volume's lock.
+    async fn unstage_if_unused(&self, record: &PublicationRecord) -> bool {
+        if self.records.user_count(record) != 1 {
+            return true;
+        }
+        let Err(error) = self.unstage(record).await else { return true };
+        tracing::warn!(
+            volume = record.unique_name(),
+            error = %base_error::chain(&error),
+            "failed to unstage volume; will retry"
+        );
+        false
+    }
+
+    async fn unstage(&self, record: &PublicationRecord) -> Result<(), CsiError> {
+        let (driver, dir) = (self.driver(&record.driver_name)?, record.staging_dir(&self.root));
+        if let Some(path) = self.staging_path(&driver, record).filter(|_| dir.exists()) {
+            let request = NodeUnstageVolumeRequest {
+                volume_id: record.volume_handle.clone(),
+                staging_target_path: driver.container_path(&path),
+            };
+            let response = driver.connect()?.node_client().node_unstage_volume(request).await;
+            ignore_not_found("NodeUnstageVolume", response)?;
+            remove_mount_point(&path)?;
+        }
+        self.records.remove(&dir)
     }
 
     fn pod_csi_dir(&self, pod_uid: &str) -> PathBuf {
@@ -158,7 +203,7 @@ impl CsiManager {
     fn staging_path(&self, driver: &CsiDriver, record: &PublicationRecord) -> Option<PathBuf> {
         let persistent = record.volume_lifecycle_mode == LifecycleMode::Persistent;
         (persistent && driver.supports(Capability::StageUnstageVolume))
-            .then(|| record.staging_path(&self.root))
+            .then(|| record.staging_dir(&self.root).join(STAGING_MOUNT_DIR))
     }
 }
 
@@ -208,11 +253,6 @@ impl<'a> VolumePublication<'a> {
 
     async fn stage(&self, publish_context: StringMap) -> Result<(), CsiError> {
         let Some(path) = self.csi.staging_path(&self.driver, &self.record) else { return Ok(()) };
-        match tokio::fs::create_dir_all(&path).await {
-            // A mount whose server is unreachable does not appear as a directory. The driver repairs it.
-            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
-            result => result.map_err(CsiError::for_file(&path))?,
-        }
         let source = &self.volume.source;
         let request = NodeStageVolumeRequest {
             volume_id: source.volume_handle.clone(),
@@ -222,7 +262,18 @@ impl<'a> VolumePublication<'a> {
             secrets: self.secrets(source.node_stage_secret_ref.as_ref()).await?,
             volume_context: source.volume_attributes.clone().unwrap_or_default(),
         };
-        let response = self.driver.connect()?.node_client().node_stage_volume(request).await;
+        let connection = self.driver.connect()?;
+        let may_be_staged = self.record.staging_dir(&self.csi.root).exists();
+        match tokio::fs::create_dir_all(&path).await {
+            // A mount whose server is unreachable does not appear as a directory. The driver repairs it.
+            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
+            result => result.map_err(CsiError::for_file(&path))?,
+        }
+        let response = connection.node_client().node_stage_volume(request).await;
+        if !may_be_staged && response.as_ref().is_err_and(is_final_error) {
+            // If the driver left a mount or a file, the directories stay and the volume is unstaged later.
+            let _ = path.ancestors().take(2).try_for_each(remove_mount_point);
+        }
         response.map(drop).map_err(CsiError::for_call("NodeStageVolume"))
     }
 
@@ -267,18 +318,11 @@ impl<'a> VolumePublication<'a> {
         let response = self.driver.connect()?.node_client().node_expand_volume(request).await;
         let patch = match &response {
             Ok(_) => Some(bound.expanded_patch(size)),
-            Err(status) => match status.code() {
-                // The expansion may still be running.
-                Code::Cancelled
-                | Code::DeadlineExceeded
-                | Code::Unavailable
-                | Code::ResourceExhausted
-                | Code::Aborted => None,
-                Code::InvalidArgument | Code::OutOfRange | Code::NotFound => {
-                    Some(bound.expansion_failed_patch(status.message(), true))
-                }
-                _ => Some(bound.expansion_failed_patch(status.message(), false)),
-            },
+            Err(status) => is_final_error(status).then(|| {
+                let is_infeasible =
+                    matches!(status.code(), Code::InvalidArgument | Code::OutOfRange | Code::NotFound);
+                bound.expansion_failed_patch(status.message(), is_infeasible)
+            }),
         };
         if let Some(patch) = patch {
             let namespace = bound.claim.namespace().unwrap_or_default();
@@ -328,10 +372,46 @@ impl<'a> VolumePublication<'a> {
     }
 }
 
+/// Returns true if the call is known to have ended. After any other error, the driver may still be working.
+///
+/// Upstream: `isFinalError` in `pkg/volume/csi/csi_client.go`.
+fn is_final_error(status: &tonic::Status) -> bool {
+    // A status with a source comes from the connection. It can have any code.
+    std::error::Error::source(status).is_none()
+        && !matches!(
+            status.code(),
+            Code::Cancelled
+                | Code::DeadlineExceeded
+                | Code::Unavailable
+                | Code::ResourceExhausted
+                | Code::Aborted
+        )
+}
+
 /// Treats `NotFound` as success. If the volume were still mounted, removing its directory would fail.
 fn ignore_not_found<T>(call: &'static str, response: Result<T, tonic::Status>) -> Result<(), CsiError> {
     match response {
         Err(status) if status.code() != Code::NotFound => Err(CsiError::Driver { call, status }),
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Status;
+
+    use super::*;
+
+    #[test]
+    fn only_a_refusal_by_the_driver_is_final() {
+        for (status, expected) in [
+            (Status::invalid_argument(""), true),
+            (Status::unknown(""), true),
+            (Status::deadline_exceeded(""), false),
+            (Status::aborted(""), false),
+            (Status::from_error(Box::new(std::io::Error::other("connection reset"))), false),
+        ] {
+            assert_eq!(is_final_error(&status), expected, "{status}");
+        }
     }
 }

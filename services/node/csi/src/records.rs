@@ -1,5 +1,6 @@
 //! Records of volumes that are or may be published on this node. Each is a file next to the mount point,
-//! written first and removed last.
+//! written first and removed last. A volume that could not be unstaged has a record next to its staging path,
+//! which outlives its last pod.
 //!
 //! Nothing here removes recursively. A directory that is still mounted or not empty is kept.
 
@@ -18,6 +19,10 @@ use crate::{CsiError, digest};
 /// These file names match upstream, because backup tools and some drivers depend on them.
 const RECORD_FILE: &str = "vol_data.json";
 pub(crate) const MOUNT_DIR: &str = "mount";
+pub(crate) const STAGING_MOUNT_DIR: &str = "globalmount";
+
+/// The directory, relative to the kubelet's, with the staging directories of each driver.
+const STAGING_ROOT: &str = "plugins/kubernetes.io/csi";
 
 /// The data needed to unpublish a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,27 +53,31 @@ impl PublicationRecord {
         format!("kubernetes.io/csi/{}^{}", self.driver_name, self.volume_handle)
     }
 
-    /// Returns the staging path, which all pods share.
-    pub fn staging_path(&self, root: &Path) -> PathBuf {
-        let driver_dir = root.join("plugins/kubernetes.io/csi").join(&self.driver_name);
-        driver_dir.join(digest(&[&self.volume_handle])).join("globalmount")
+    /// Returns the parent of the staging path, which all pods share. It exists while the volume may be staged.
+    pub fn staging_dir(&self, root: &Path) -> PathBuf {
+        root.join(STAGING_ROOT).join(&self.driver_name).join(digest(&[&self.volume_handle]))
     }
 }
 
 impl PublicationRecords {
     pub fn load(root: &Path) -> io::Result<PublicationRecords> {
-        let mut by_dir = BTreeMap::new();
+        let mut dirs = Vec::new();
         for pod in list_dir(&root.join("pods"))? {
-            for dir in list_dir(&pod.join(CSI_DIR))? {
-                match fs::read(dir.join(RECORD_FILE)).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
-                    Ok(record) => drop(by_dir.insert(dir, record)),
-                    Err(error) => {
-                        tracing::warn!(
-                            dir = %dir.display(),
-                            error = %base_error::chain(&error),
-                            "failed to read the record of a CSI volume"
-                        )
-                    }
+            dirs.extend(list_dir(&pod.join(CSI_DIR))?);
+        }
+        for driver in list_dir(&root.join(STAGING_ROOT))? {
+            dirs.extend(list_dir(&driver)?.into_iter().filter(|dir| dir.join(RECORD_FILE).exists()));
+        }
+        let mut by_dir = BTreeMap::new();
+        for dir in dirs {
+            match fs::read(dir.join(RECORD_FILE)).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
+                Ok(record) => drop(by_dir.insert(dir, record)),
+                Err(error) => {
+                    tracing::warn!(
+                        dir = %dir.display(),
+                        error = %base_error::chain(&error),
+                        "failed to read the record of a CSI volume"
+                    )
                 }
             }
         }
@@ -124,12 +133,22 @@ impl PublicationRecords {
         remove_mount_point(dir)
     }
 
-    /// Returns the number of pods that use this volume.
+    /// Returns the records that keep volumes listed until they are unstaged. `root` is the kubelet's directory.
+    pub fn pending_unstage(&self, root: &Path) -> Vec<PublicationRecord> {
+        let (staging_root, records) = (root.join(STAGING_ROOT), self.by_dir.lock());
+        records
+            .iter()
+            .filter(|(dir, _)| dir.starts_with(&staging_root))
+            .map(|(_, record)| record.clone())
+            .collect()
+    }
+
+    /// Returns the number of records of this volume: one for each pod, and one for a pending unstage.
     pub fn user_count(&self, record: &PublicationRecord) -> usize {
         self.by_dir.lock().values().filter(|other| other.unique_name() == record.unique_name()).count()
     }
 
-    /// Returns the unique names of the attached volumes that are used by a pod.
+    /// Returns the unique names of the attached volumes that may be mounted.
     pub fn in_use(&self) -> Vec<String> {
         let records = self.by_dir.lock();
         let attached = records.values().filter(|record| record.attachment.is_some());
@@ -154,5 +173,27 @@ pub(crate) fn list_dir(dir: &Path) -> io::Result<Vec<PathBuf>> {
             Ok(Vec::new())
         }
         entries => entries?.map(|entry| Ok(entry?.path())).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volume_that_was_not_unstaged_is_in_use_after_a_restart() {
+        let root = tempfile::tempdir().unwrap();
+        let record = PublicationRecord {
+            driver_name: "disk".to_owned(),
+            volume_handle: "v1".to_owned(),
+            volume_lifecycle_mode: LifecycleMode::Persistent,
+            attachment: Some("csi-1".to_owned()),
+        };
+        let load = || PublicationRecords::load(root.path()).unwrap();
+        load().add(&record.staging_dir(root.path()), &record).unwrap();
+        assert_eq!(load().in_use(), ["kubernetes.io/csi/disk^v1"]);
+        load().add(&root.path().join("pods/u1").join(CSI_DIR).join("pv"), &record).unwrap();
+        assert_eq!(load().user_count(&record), 2);
+        assert_eq!(load().pending_unstage(root.path()), [record]);
     }
 }

@@ -55,6 +55,8 @@ impl CsiManager {
     /// returns.
     pub async fn run(self: Arc<CsiManager>, other_plugins: Arc<dyn PluginHandler>) {
         let mut tracked: BTreeMap<PathBuf, RegistrationSocket> = BTreeMap::new();
+        let mut unstaging = JoinSet::new();
+        unstaging.spawn(self.clone().retry_unstaging());
         loop {
             let discovered = find_sockets(&self.root.join(REGISTRY_DIR));
             for (path, mut socket) in std::mem::take(&mut tracked) {

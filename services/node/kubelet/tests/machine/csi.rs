@@ -23,6 +23,8 @@ pub async fn csi_driver_publishes_and_unpublishes_volumes(rig: &mut NodeRig) {
     let uid = mounts_once_attached(rig, &driver).await;
     tokio::join!(check_expansion(rig, &driver), serves_inline_volumes(rig, &driver));
     is_cleaned_up_after_a_restart(rig, &driver, &uid).await;
+    refused_volume_is_not_unstaged(rig, &driver).await;
+    unstage_is_retried_after_the_pod_is_deleted(rig, &driver).await;
     fs::remove_file(rig.config.root_dir.join(SOCKET)).unwrap();
     rig.wait_for_field(CSI_NODE, "/spec/drivers/0", Value::Null).await;
 }
@@ -50,9 +52,7 @@ async fn mounts_once_attached(rig: &NodeRig, driver: &FakeCsiDriver) -> String {
     rig.wait_for_field(NODE, "/status/volumesInUse/0", format!("kubernetes.io/csi/{NAME}^d1")).await;
     rig.wait_for_field(ATTACHMENTS, "/items/0/spec/nodeName", "n1").await;
     assert_eq!(driver.call_count("stage"), 0);
-    let name = rig.field(ATTACHMENTS, "/items/0/metadata/name").await;
-    let attached = json!({ "status": { "attached": true, "attachmentMetadata": { "device": "sdb" } } });
-    rig.patch(&format!("{ATTACHMENTS}/{}/status", name.as_str().unwrap()), attached).await;
+    attach(rig).await;
 
     assert_eq!(rig.sh("first", "echo rows > /v/table; stat -c %g /v/table").await, "2000");
     assert_eq!(rig.sh("second", "cat /v/table").await, "rows");
@@ -118,4 +118,41 @@ async fn is_cleaned_up_after_a_restart(rig: &mut NodeRig, driver: &FakeCsiDriver
     assert_eq!(driver.call_count("unstage d1"), 1);
     rig.wait_for_field(NODE, "/status/volumesInUse", Value::Null).await;
     assert_eq!(fs::read_to_string(rig.host_dir("disks").join("d1/table")).unwrap(), "rows\n");
+}
+
+async fn refused_volume_is_not_unstaged(rig: &NodeRig, driver: &FakeCsiDriver) {
+    driver.fail_stage.store(true, Ordering::SeqCst);
+    create_pod_with_new_attachment(rig, "refused").await;
+    attach(rig).await;
+    rig.wait_for_warning("the disk is unreadable").await;
+    rig.delete_pod("refused").await;
+    assert_eq!(driver.call_count("unstage d1"), 1, "only for the first pod");
+    driver.fail_stage.store(false, Ordering::SeqCst);
+}
+
+async fn unstage_is_retried_after_the_pod_is_deleted(rig: &NodeRig, driver: &FakeCsiDriver) {
+    driver.fail_unstage.store(true, Ordering::SeqCst);
+    create_pod_with_new_attachment(rig, "last").await;
+    attach(rig).await;
+    assert_eq!(rig.sh("last", "cat /v/table").await, "rows");
+    rig.delete_pod("last").await;
+    assert!(rig.field(NODE, "/status/volumesInUse/0").await.is_string(), "it must not be detached");
+    driver.fail_unstage.store(false, Ordering::SeqCst);
+    rig.wait_for_field(NODE, "/status/volumesInUse", Value::Null).await;
+    assert_eq!(driver.call_count("unstage d1"), 2);
+}
+
+async fn create_pod_with_new_attachment(rig: &NodeRig, name: &str) {
+    rig.wait_for_field(ATTACHMENTS, "/items/0", Value::Null).await;
+    rig.create_pod_with(name, json!({ "persistentVolumeClaim": { "claimName": "csi" } })).await;
+    rig.wait_for_field(ATTACHMENTS, "/items/0/spec/nodeName", "n1").await;
+}
+
+async fn attach(rig: &NodeRig) {
+    set_attachment_status(rig, json!({ "attached": true, "attachmentMetadata": { "device": "sdb" } })).await;
+}
+
+async fn set_attachment_status(rig: &NodeRig, status: Value) {
+    let name = rig.field(ATTACHMENTS, "/items/0/metadata/name").await;
+    rig.patch(&format!("{ATTACHMENTS}/{}/status", name.as_str().unwrap()), json!({ "status": status })).await;
 }

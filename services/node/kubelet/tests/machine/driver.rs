@@ -28,6 +28,9 @@ pub struct FakeCsiDriver {
     disks: PathBuf,
     /// If set, unpublish reports success without unmounting.
     pub skip_unpublish: AtomicBool,
+    /// If set, stage fails with a final error.
+    pub fail_stage: AtomicBool,
+    pub fail_unstage: AtomicBool,
     calls: Mutex<Vec<String>>,
     mounted: Mutex<Vec<PathBuf>>,
 }
@@ -119,6 +122,9 @@ impl Node for FakeCsiDriver {
     }
 
     async fn node_stage_volume(&self, request: Request<NodeStageVolumeRequest>) -> RpcResult<Empty> {
+        if self.fail_stage.load(Ordering::SeqCst) {
+            return Err(Status::invalid_argument("the disk is unreadable"));
+        }
         let received = request.into_inner();
         self.bind(&self.disks.join(&received.volume_id), &received.staging_target_path);
         self.record_call(format!(
@@ -128,6 +134,9 @@ impl Node for FakeCsiDriver {
     }
 
     async fn node_unstage_volume(&self, request: Request<NodeUnstageVolumeRequest>) -> RpcResult<Empty> {
+        if self.fail_unstage.load(Ordering::SeqCst) {
+            return Err(Status::internal("the disk is busy"));
+        }
         self.unbind(&request.get_ref().staging_target_path);
         self.record_call(format!("unstage {}", request.get_ref().volume_id))
     }
