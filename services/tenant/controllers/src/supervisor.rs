@@ -51,8 +51,7 @@ pub struct ControllerManagerConfig {
     /// The network components that the cluster has replaced. If `None`, they are not published, and neither the
     /// `kube-dns` Service nor the default StorageClass is created.
     pub custom_network: Option<crate::CustomNetwork>,
-    /// The cluster IP of the Service `kubernetes`. This and `api_endpoint` must match the values that the
-    /// cluster was created with.
+    /// The cluster IP of the Service `kubernetes`. It must match the value that the cluster was created with.
     pub api_service_ip: std::net::Ipv4Addr,
     /// The IP address and port behind the Service `kubernetes`.
     pub api_endpoint: (std::net::Ipv4Addr, u16),

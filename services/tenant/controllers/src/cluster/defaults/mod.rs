@@ -10,6 +10,7 @@ use api_machinery::Object;
 use api_reconcile::{ReconcileAction, ReconcilePlan};
 use serde_json::{Value, json};
 
+use super::endpoint::correct_endpoints;
 use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
 use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
@@ -58,7 +59,11 @@ impl ClusterDefaultsController {
         let mut actions = Vec::new();
         match cache.get(res::SLICES, NAMESPACE, DNS_SLICE) {
             None if is_served => actions.push(create(cache, res::SLICES, dns_slice(self.agent_endpoint))),
-            Some(slice) if !is_served && !cache.is_deleting(slice) => {
+            Some(_) if is_served => {
+                let slice_key = ObjectKey::new(res::SLICES, NAMESPACE, DNS_SLICE);
+                actions.extend(correct_endpoints(cache, &slice_key, &dns_slice(self.agent_endpoint)));
+            }
+            Some(slice) if !cache.is_deleting(slice) => {
                 actions.push(ReconcileAction::Delete(convert::delete_request(cache, res::SLICES, slice)));
             }
             _ => {}
@@ -185,7 +190,7 @@ fn holder_of_dns_address(cache: &InformerCache) -> Option<ObjectKey> {
 
 fn is_dns_slice(slice: &Object) -> bool {
     slice.header.namespace.as_deref() == Some(NAMESPACE)
-        && slice.header.labels.get(SERVICE_NAME) == Some(DNS_SERVICE)
+        && (&*slice.header.name == DNS_SLICE || slice.header.labels.get(SERVICE_NAME) == Some(DNS_SERVICE))
 }
 
 /// Returns true if the cluster's owner has put endpoints behind the `kube-dns` Service.

@@ -53,7 +53,7 @@ fn dns_objects_follow_the_setting_and_the_holder_of_the_address() {
     for (is_custom, holder, slice, expected, warns) in [
         (false, None, None, "create services kube-dns", false),
         (false, Some(DNS_SERVICE), None, "create endpointslices kube-dns-built-in", false),
-        (false, Some(DNS_SERVICE), Some(DNS_SLICE), "", false),
+        (false, Some(DNS_SERVICE), Some(DNS_SLICE), "update endpointslices kube-dns-built-in", false),
         (false, Some(DNS_SERVICE), OWN_PODS, "create endpointslices kube-dns-built-in", true),
         (false, Some("coredns"), None, "", true),
         (true, None, None, "", false),
@@ -72,5 +72,6 @@ fn dns_objects_follow_the_setting_and_the_holder_of_the_address() {
         let writes = fixture.reconcile(res::SERVICES, SERVICE);
         let warned = fixture.events.iter().any(|event| event.starts_with("BuiltInDNSActive"));
         assert_eq!((writes.as_str(), warned), (expected, warns), "{is_custom} {holder:?} {slice:?}");
+        assert_eq!(fixture.reconcile(res::SERVICES, SERVICE), "", "{is_custom} {holder:?} {slice:?}");
     }
 }
