@@ -3,6 +3,7 @@
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicI64;
 use std::time::Duration;
 
 use node_volumes::host_path::{STOCK_ROOT, translate_stock_path};
@@ -19,7 +20,10 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) struct CsiDriver {
     pub name: String,
+    /// The response at registration.
     pub info: NodeGetInfoResponse,
+    /// The latest `max_volumes_per_node`. Zero means no limit.
+    pub volume_limit: AtomicI64,
     pub capabilities: Vec<Capability>,
     socket: PathBuf,
     /// The kubelet's directory, if the driver's container mounts it at [`STOCK_ROOT`].
@@ -45,7 +49,8 @@ impl CsiDriver {
         let offered = response.map_err(CsiError::for_call("NodeGetCapabilities"))?.into_inner().capabilities;
         let capabilities = offered.iter().filter_map(|capability| Some(capability.rpc?.r#type())).collect();
         let mapped_root = (socket != endpoint).then(|| root.to_owned());
-        Ok(CsiDriver { name: name.to_owned(), info, capabilities, socket, mapped_root })
+        let volume_limit = AtomicI64::new(info.max_volumes_per_node);
+        Ok(CsiDriver { name: name.to_owned(), info, volume_limit, capabilities, socket, mapped_root })
     }
 
     pub fn supports(&self, capability: Capability) -> bool {

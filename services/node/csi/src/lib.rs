@@ -2,9 +2,9 @@
 //! kubernetes-csi.github.io/docs.
 //!
 //! [`CsiManager::run`] discovers drivers by their sockets (`registration`) and reports them to the API server
-//! (`node_info`). For a pod's volume, `publish` waits for the attachment, then stages, publishes and expands
-//! it. `volume` computes the parameters of those calls. Each publication is recorded on disk before the
-//! driver is called (`records`), so it can be undone after a crash without the Pod object.
+//! (`node_info`, `volume_limit`). For a pod's volume, `publish` waits for the attachment, then stages,
+//! publishes and expands it. `volume` computes the parameters of those calls. Each publication is recorded on
+//! disk before the driver is called (`records`), so it can be undone after a crash without the Pod object.
 //!
 //! Not here: provisioning and attaching (the driver's controller), SELinux mount options, volume health,
 //! device and DRA plug-ins (see [`PluginHandler`]), and upstream's translation of in-tree volumes.
@@ -15,6 +15,7 @@ mod publish;
 mod records;
 mod registration;
 mod volume;
+mod volume_limit;
 
 /// The generated protocols.
 pub mod proto {
@@ -29,7 +30,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Node, Pod};
-use node_volumes::{CsiMounter, CsiSource, PublishedVolume, VolumeSources};
+use node_volumes::{CsiMounter, CsiSource, PublishError, PublishedVolume, VolumeSources};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -52,6 +53,8 @@ pub enum CsiError {
     /// A required API object is missing or does not allow the operation.
     #[error("{0}")]
     FailedPrecondition(String),
+    #[error("volume is not attached, because the node has reached its volume attachment limit")]
+    AttachmentLimit,
 }
 
 /// Tracks a node's CSI drivers and the volumes they have published.
@@ -115,8 +118,11 @@ impl CsiManager {
 
 #[async_trait]
 impl CsiMounter for CsiManager {
-    async fn publish(&self, pod: &Pod, source: CsiSource<'_>) -> Result<PublishedVolume, String> {
-        self.set_up(pod, source).await.map_err(|error| error.to_string())
+    async fn publish(&self, pod: &Pod, source: CsiSource<'_>) -> Result<PublishedVolume, PublishError> {
+        self.set_up(pod, source).await.map_err(|error| PublishError {
+            reason: error.to_string(),
+            is_attachment_limit: matches!(error, CsiError::AttachmentLimit),
+        })
     }
 
     async fn unpublish(&self, pod_uid: &str) -> Result<(), String> {

@@ -1,6 +1,7 @@
 //! Reports this node's CSI state to the API server: the CSINode, topology labels, and the volumes in use.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, VolumeNodeResources};
@@ -20,7 +21,7 @@ impl CsiManager {
         let (mut entries, mut labels) = (BTreeMap::new(), BTreeMap::new());
         for driver in self.drivers.lock().values() {
             let segments = driver.info.accessible_topology.clone().unwrap_or_default().segments;
-            let count = i32::try_from(driver.info.max_volumes_per_node).unwrap_or(i32::MAX);
+            let count = i32::try_from(driver.volume_limit.load(Ordering::Relaxed)).unwrap_or(i32::MAX);
             let entry = CSINodeDriver {
                 name: driver.name.clone(),
                 node_id: driver.info.node_id.clone(),
@@ -40,9 +41,13 @@ impl CsiManager {
         let mut csi_node = existing.clone().unwrap_or_default();
         csi_node.metadata.name = Some(name.clone());
         csi_node.metadata.owner_references = Some(node.owner_ref(&()).into_iter().collect());
-        // Entries are immutable, so a changed entry is removed and added again.
+        // Only an entry's limit is mutable. After any other change, the entry is removed and added again.
         let previous_count = csi_node.spec.drivers.len();
-        csi_node.spec.drivers.retain(|entry| entries.get(&entry.name) == Some(entry));
+        csi_node.spec.drivers.retain(|old| {
+            entries
+                .get(&old.name)
+                .is_some_and(|new| new.node_id == old.node_id && new.topology_keys == old.topology_keys)
+        });
         if csi_node.spec.drivers.len() < previous_count {
             csi_node = csi_nodes.replace(name, &params, &csi_node).await?;
         }

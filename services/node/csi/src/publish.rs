@@ -30,6 +30,7 @@ use crate::records::{
     LifecycleMode, MOUNT_DIR, PublicationRecord, STAGING_MOUNT_DIR, list_dir, remove_mount_point,
 };
 use crate::volume::CsiVolume;
+use crate::volume_limit::update_period;
 use crate::{CsiError, CsiManager};
 
 /// Maximum wait for an attachment in one attempt. Long enough for most clouds, but short because it also
@@ -241,6 +242,12 @@ impl<'a> VolumePublication<'a> {
             let status = status.unwrap_or_default();
             if status.attached {
                 return Ok(status.attachment_metadata.unwrap_or_default());
+            }
+            let error_code = status.attach_error.as_ref().and_then(|error| error.error_code);
+            if error_code == Some(Code::ResourceExhausted as i32) && update_period(&self.spec).is_some() {
+                // The scheduler must know the real limit before it places the pod's replacement.
+                self.csi.update_volume_limit(&self.driver).await;
+                return Err(CsiError::AttachmentLimit);
             }
             if Instant::now() >= deadline {
                 let reason = status.attach_error.and_then(|error| error.message);

@@ -84,6 +84,7 @@ impl CsiManager {
         }
     }
 
+    /// Registers the plug-in. For a CSI driver, then follows its volume limit until the task is aborted.
     async fn register_with_retry(
         self: Arc<CsiManager>,
         socket: PathBuf,
@@ -93,13 +94,17 @@ impl CsiManager {
         loop {
             let error =
                 match tokio::time::timeout(REGISTER_TIMEOUT, self.register(&socket, &*other_plugins)).await {
-                    Ok(Ok(())) => return,
+                    Ok(Ok(())) => break,
                     Ok(Err(error)) => base_error::chain(&error).to_string(),
                     Err(elapsed) => elapsed.to_string(),
                 };
             tracing::warn!(socket = %socket.display(), error, "failed to register plug-in");
             self.deregister(&socket, &*other_plugins).await;
             tokio::time::sleep(delays.next_delay()).await;
+        }
+        let registered = self.drivers.lock().get(&socket).cloned();
+        if let Some(driver) = registered {
+            self.follow_volume_limit(&driver).await;
         }
     }
 
@@ -111,7 +116,7 @@ impl CsiManager {
         }
     }
 
-    async fn sync_node_info(&self) -> Result<(), CsiError> {
+    pub(crate) async fn sync_node_info(&self) -> Result<(), CsiError> {
         let Some(node) = self.node.borrow().clone() else { return Ok(()) };
         let mut announced_to = self.announced_to.lock().await;
         if *announced_to != node.metadata.uid {

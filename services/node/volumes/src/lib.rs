@@ -40,7 +40,9 @@ use parking_lot::Mutex;
 
 pub use claims::BoundClaim;
 pub use mounted::{MountRequest, PodVolumes, ReadyVolume, VolumeKind};
-pub use sources::{CsiMounter, CsiSource, PublishedVolume, ServiceAccountToken, TokenParams, VolumeSources};
+pub use sources::{
+    CsiMounter, CsiSource, PublishError, PublishedVolume, ServiceAccountToken, TokenParams, VolumeSources,
+};
 pub use timeout::access_with_timeout;
 pub use tree::{DiskUsage, disk_usage, remove_tree};
 
@@ -60,6 +62,9 @@ pub enum VolumeError {
     /// An object that the volume needs is missing or unreadable. It may appear later.
     #[error("MountVolume.SetUp failed for volume \"{volume}\" : {reason}")]
     Source { volume: String, reason: String },
+    /// No further volume of the CSI driver can be attached to this node.
+    #[error("MountVolume.SetUp failed for volume \"{volume}\" : {reason}")]
+    AttachmentLimit { volume: String, reason: String },
     #[error("MountVolume.SetUp failed for volume \"{volume}\" : {doing}")]
     File {
         volume: String,

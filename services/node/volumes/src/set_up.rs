@@ -211,8 +211,13 @@ impl VolumeSetUp<'_> {
 
     async fn set_up_csi(&self, source: CsiSource<'_>, marker: PathBuf) -> Result<ReadyVolume, VolumeError> {
         let drivers = self.volumes.drivers.as_ref().ok_or_else(|| self.unsupported("csi"))?;
-        let published =
-            drivers.publish(self.pod, source).await.map_err(|reason| self.source_error(reason))?;
+        let published = drivers.publish(self.pod, source).await.map_err(|error| {
+            if error.is_attachment_limit {
+                VolumeError::AttachmentLimit { volume: self.volume.name.clone(), reason: error.reason }
+            } else {
+                self.source_error(error.reason)
+            }
+        })?;
         let ready = ReadyVolume {
             read_only: published.read_only,
             kind: VolumeKind::Csi,

@@ -60,10 +60,18 @@ pub trait VolumeSources: Send + Sync {
 #[async_trait]
 pub trait CsiMounter: Send + Sync {
     /// Publishes a volume below the pod's [`crate::CSI_DIR`]. Idempotent.
-    async fn publish(&self, pod: &Pod, source: CsiSource<'_>) -> Result<PublishedVolume, String>;
+    async fn publish(&self, pod: &Pod, source: CsiSource<'_>) -> Result<PublishedVolume, PublishError>;
     /// Unpublishes all of a pod's volumes, including failed attempts and volumes published by an earlier
     /// process.
     async fn unpublish(&self, pod_uid: &str) -> Result<(), String>;
+}
+
+/// A failure to publish a volume.
+#[derive(Debug)]
+pub struct PublishError {
+    pub reason: String,
+    /// True if the driver reports that no further volume can be attached to this node (KEP-4876).
+    pub is_attachment_limit: bool,
 }
 
 /// A volume of a CSI driver.

@@ -69,6 +69,11 @@ impl RetryBackoff {
         RetryBackoff { policy: self.policy, last: Some((delay, failed_at)) }
     }
 
+    /// Returns true if the delay has reached its maximum.
+    pub fn is_at_max(&self) -> bool {
+        self.delay() >= self.policy.max
+    }
+
     /// Returns the current delay.
     pub fn delay(&self) -> SignedDuration {
         self.last.map_or(SignedDuration::ZERO, |(delay, _)| delay)

@@ -11,6 +11,7 @@ use crate::machine::rig::{DEFAULT, NODE, NodeRig, VOLUMES, pod};
 use crate::machine::server::{API_SERVER, get};
 
 const CSI_NODE: &str = "/apis/storage.k8s.io/v1/csinodes/n1";
+const VOLUME_LIMIT: &str = "/spec/drivers/0/allocatable/count";
 const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments";
 
 pub async fn csi_driver_publishes_and_unpublishes_volumes(rig: &mut NodeRig) {
@@ -20,8 +21,10 @@ pub async fn csi_driver_publishes_and_unpublishes_volumes(rig: &mut NodeRig) {
     let driver = FakeCsiDriver::serve(&rig.config.root_dir, &rig.host_dir("disks"));
     check_registration(rig, &driver).await;
     hung.iter().try_for_each(fs::remove_file).unwrap();
+    driver.lost_slots.store(1, Ordering::SeqCst);
     let uid = mounts_once_attached(rig, &driver).await;
     tokio::join!(check_expansion(rig, &driver), serves_inline_volumes(rig, &driver));
+    rig.wait_for_field(CSI_NODE, VOLUME_LIMIT, 7).await;
     is_cleaned_up_after_a_restart(rig, &driver, &uid).await;
     refused_volume_is_not_unstaged(rig, &driver).await;
     unstage_is_retried_after_the_pod_is_deleted(rig, &driver).await;
@@ -33,6 +36,7 @@ async fn check_registration(rig: &NodeRig, driver: &FakeCsiDriver) {
     let spec = json!({
         "podInfoOnMount": true, "requiresRepublish": true, "fsGroupPolicy": "File",
         "volumeLifecycleModes": ["Persistent", "Ephemeral"], "tokenRequests": [{ "audience": "vault" }],
+        "nodeAllocatableUpdatePeriodSeconds": 10,
     });
     rig.create("/apis/storage.k8s.io/v1/csidrivers", NAME, json!({ "spec": spec })).await;
     rig.eventually("the driver is registered", async || driver.call_count("registered true") > 0).await;
@@ -123,11 +127,20 @@ async fn is_cleaned_up_after_a_restart(rig: &mut NodeRig, driver: &FakeCsiDriver
 async fn refused_volume_is_not_unstaged(rig: &NodeRig, driver: &FakeCsiDriver) {
     driver.fail_stage.store(true, Ordering::SeqCst);
     create_pod_with_new_attachment(rig, "refused").await;
+    full_node_reports_its_limit(rig, driver).await;
     attach(rig).await;
     rig.wait_for_warning("the disk is unreadable").await;
     rig.delete_pod("refused").await;
     assert_eq!(driver.call_count("unstage d1"), 1, "only for the first pod");
     driver.fail_stage.store(false, Ordering::SeqCst);
+}
+
+async fn full_node_reports_its_limit(rig: &NodeRig, driver: &FakeCsiDriver) {
+    driver.lost_slots.store(2, Ordering::SeqCst);
+    let error = json!({ "errorCode": tonic::Code::ResourceExhausted as i32, "message": "no free slot" });
+    set_attachment_status(rig, json!({ "attached": false, "attachError": error })).await;
+    rig.wait_for_warning("the node has reached its volume attachment limit").await;
+    rig.wait_for_field(CSI_NODE, VOLUME_LIMIT, 6).await;
 }
 
 async fn unstage_is_retried_after_the_pod_is_deleted(rig: &NodeRig, driver: &FakeCsiDriver) {

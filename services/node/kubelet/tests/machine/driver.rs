@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use nix::mount::{MsFlags, mount};
 use node_csi::proto::node_server::{Node, NodeServer};
@@ -31,6 +31,8 @@ pub struct FakeCsiDriver {
     /// If set, stage fails with a final error.
     pub fail_stage: AtomicBool,
     pub fail_unstage: AtomicBool,
+    /// The number of the node's 8 attachment slots that other devices have taken.
+    pub lost_slots: AtomicI64,
     calls: Mutex<Vec<String>>,
     mounted: Mutex<Vec<PathBuf>>,
 }
@@ -108,7 +110,7 @@ impl Node for FakeCsiDriver {
         let accessible_topology = Some(Topology { segments: BTreeMap::from([("rack".into(), "r7".into())]) });
         Ok(Response::new(NodeGetInfoResponse {
             node_id: "i-1".into(),
-            max_volumes_per_node: 8,
+            max_volumes_per_node: 8 - self.lost_slots.load(Ordering::SeqCst),
             accessible_topology,
         }))
     }

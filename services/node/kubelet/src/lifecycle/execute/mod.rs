@@ -16,6 +16,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use kube::Api;
 use kube::api::{DeleteParams, Preconditions};
+use node_volumes::{VolumeError, VolumeErrors};
 
 use crate::context::KubeletContext;
 use crate::events::EventType;
@@ -23,7 +24,7 @@ use crate::lifecycle::backoff::{MOUNT_BACKOFF, RetryBackoff};
 use crate::lifecycle::observed::ObservedPod;
 use crate::lifecycle::plan::PodSyncAction;
 use crate::lifecycle::worker::PodWorker;
-use crate::lifecycle::worker_state::{RetryableFailure, VolumesState};
+use crate::lifecycle::worker_state::{PodTermination, RetryableFailure, VolumesState};
 use crate::metrics;
 use crate::pod::{ContainerRole, PodExt};
 use crate::source_watches::SourceSubscription;
@@ -175,6 +176,10 @@ async fn mount_volumes(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {
                 VolumesState::Failed { backoff, .. } => backoff.after_failure(now),
                 _ => RetryBackoff::new(MOUNT_BACKOFF).after_failure(now),
             };
+            if let Some(termination) = attachment_limit_termination(&errors, &backoff) {
+                kubelet.events.pod(pod, None, EventType::Warning, &termination.reason, &termination.message);
+                worker_state.termination.get_or_insert(termination);
+            }
             worker_state.volumes = match was_ready {
                 true => VolumesState::Ready { refresh_at },
                 false => {
@@ -189,6 +194,15 @@ async fn mount_volumes(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {
             false
         }
     }
+}
+
+/// Fails a pod whose volume cannot be attached because the node is full, so that its controller can replace it
+/// on another node. As upstream, other volumes get about two minutes to detach, which is how long the mount
+/// backoff takes to reach its maximum.
+fn attachment_limit_termination(errors: &VolumeErrors, backoff: &RetryBackoff) -> Option<PodTermination> {
+    let is_full = errors.0.iter().any(|error| matches!(error, VolumeError::AttachmentLimit { .. }));
+    (is_full && backoff.is_at_max())
+        .then(|| PodTermination::new("VolumeAttachmentLimitExceeded", format!("Pod was rejected: {errors}")))
 }
 
 /// Returns true if the pod has a volume whose content can change.
@@ -227,5 +241,26 @@ async fn confirm_deletion(worker: &mut PodWorker, pod: &Pod) {
     {
         worker.deletion_requested_at = Some(now);
         log_on_error(pod, "failed to delete Pod object; will retry", delete_now(&worker.kubelet, pod).await);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pod_fails_after_two_minutes_at_the_attachment_limit() {
+        let full = VolumeError::AttachmentLimit { volume: "v".to_owned(), reason: "full".to_owned() };
+        let other = VolumeError::Source { volume: "v".to_owned(), reason: "missing".to_owned() };
+        for (error, expected_s) in [(full, Some(127)), (other, None)] {
+            let errors = VolumeErrors(vec![error]);
+            let (mut backoff, mut now) = (RetryBackoff::new(MOUNT_BACKOFF), Timestamp::UNIX_EPOCH);
+            let failed_at_s = (0..20).find_map(|_| {
+                now += backoff.delay();
+                backoff = backoff.after_failure(now);
+                attachment_limit_termination(&errors, &backoff).map(|_| now.as_second())
+            });
+            assert_eq!(failed_at_s, expected_s, "{errors}");
+        }
     }
 }
