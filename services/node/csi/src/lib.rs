@@ -72,6 +72,9 @@ pub struct CsiManager {
     /// Registered drivers, by registration socket.
     drivers: Mutex<BTreeMap<PathBuf, Arc<CsiDriver>>>,
     records: PublicationRecords,
+    /// The size in bytes that each published volume is known to have on this node, by unique name. As
+    /// upstream, it starts from the claim's capacity, also after a restart.
+    known_sizes: Mutex<BTreeMap<String, i64>>,
     /// UID of the Node that all drivers have been reported to. A recreated Node has lost its labels and its
     /// CSINode. The lock is held while drivers are added, removed or reported.
     announced_to: tokio::sync::Mutex<Option<String>>,
@@ -105,6 +108,7 @@ impl CsiManager {
             node,
             sources,
             drivers: Mutex::default(),
+            known_sizes: Mutex::default(),
             announced_to: tokio::sync::Mutex::default(),
             reported_in_use: tokio::sync::Mutex::default(),
         })

@@ -13,6 +13,7 @@ use std::time::Duration;
 use base_backoff::ExponentialBackoff;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, SecretReference};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachment};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use node_volumes::{CSI_DIR, CsiSource, PublishedVolume, TokenParams, quantity};
@@ -85,7 +86,7 @@ impl CsiManager {
     }
 
     /// Republishes a volume if its driver sets `requiresRepublish`, and expands its file system if the claim
-    /// has a pending resize. Returns true if it was expanded.
+    /// has grown. Returns true if it was expanded.
     pub async fn maintain(&self, pod: &Pod, source: CsiSource<'_>) -> Result<bool, CsiError> {
         let publication = VolumePublication::read(self, pod, source).await?;
         let _lock = self.records.lock(&publication.record).await;
@@ -174,6 +175,7 @@ impl CsiManager {
         if self.records.user_count(record) != 1 {
             return true;
         }
+        self.known_sizes.lock().remove(&record.unique_name());
         let Err(error) = self.unstage(record).await else { return true };
         tracing::warn!(
             volume = record.unique_name(),
@@ -305,40 +307,68 @@ impl<'a> VolumePublication<'a> {
         response.map(drop).map_err(CsiError::for_call("NodePublishVolume"))
     }
 
+    /// Finishes a pending resize of the claim, or repeats one that another node has finished. Returns true if
+    /// the volume was expanded.
     async fn expand(&self, source: CsiSource<'_>) -> Result<bool, CsiError> {
         let CsiSource::Claim(bound) = source else { return Ok(false) };
-        let Some(size) = bound.pending_size().filter(|_| !self.volume.read_only) else { return Ok(false) };
-        if !self.driver.supports(Capability::ExpandVolume) {
+        let capacity_bytes = bound.capacity().and_then(quantity::value).unwrap_or_default();
+        let known_bytes =
+            *self.csi.known_sizes.lock().entry(self.record.unique_name()).or_insert(capacity_bytes);
+        if self.volume.read_only {
+            return Ok(false);
+        }
+        let can_expand = self.driver.supports(Capability::ExpandVolume);
+        let Some(size) = bound.pending_size() else {
+            return match bound.size_expanded_elsewhere(known_bytes) {
+                Some(size) if can_expand => self.expand_to(size).await.map(|()| true),
+                _ => Ok(false),
+            };
+        };
+        if !can_expand {
             return Err(CsiError::FailedPrecondition(format!(
                 "driver {} does not expand volumes on nodes",
                 self.driver.name
             )));
         }
+        let expanded = self.expand_to(size).await;
+        let patch = match &expanded {
+            Ok(()) => Some(bound.expanded_patch(size)),
+            Err(CsiError::Driver { status, .. }) if is_final_error(status) => {
+                let is_infeasible =
+                    matches!(status.code(), Code::InvalidArgument | Code::OutOfRange | Code::NotFound);
+                Some(bound.expansion_failed_patch(status.message(), is_infeasible))
+            }
+            Err(_) => None,
+        };
+        if let Some(patch) = patch {
+            let namespace = bound.claim.namespace().unwrap_or_default();
+            let claims = Api::<PersistentVolumeClaim>::namespaced(self.csi.client.clone(), &namespace);
+            let patched = claims
+                .patch_status(&bound.claim.name_any(), &PatchParams::default(), &Patch::Merge(patch))
+                .await;
+            match patched {
+                // Another node may have been faster. If the resize is still pending, the next check repeats it.
+                Err(kube::Error::Api(response)) if response.code == 409 => {}
+                patched => drop(patched?),
+            }
+        }
+        expanded.map(|()| true)
+    }
+
+    async fn expand_to(&self, size: &Quantity) -> Result<(), CsiError> {
+        let bytes = quantity::value(size);
         let request = NodeExpandVolumeRequest {
             volume_id: self.record.volume_handle.clone(),
             volume_path: self.driver.container_path(&self.dir.join(MOUNT_DIR)),
-            capacity_range: quantity::value(size).map(|required_bytes| CapacityRange { required_bytes }),
+            capacity_range: bytes.map(|required_bytes| CapacityRange { required_bytes }),
             staging_target_path: self.staging_target(),
             volume_capability: Some(self.volume.capability(&self.driver.capabilities)),
             secrets: self.secrets(self.volume.source.node_expand_secret_ref.as_ref()).await?,
         };
         let response = self.driver.connect()?.node_client().node_expand_volume(request).await;
-        let patch = match &response {
-            Ok(_) => Some(bound.expanded_patch(size)),
-            Err(status) => is_final_error(status).then(|| {
-                let is_infeasible =
-                    matches!(status.code(), Code::InvalidArgument | Code::OutOfRange | Code::NotFound);
-                bound.expansion_failed_patch(status.message(), is_infeasible)
-            }),
-        };
-        if let Some(patch) = patch {
-            let namespace = bound.claim.namespace().unwrap_or_default();
-            let claims = Api::<PersistentVolumeClaim>::namespaced(self.csi.client.clone(), &namespace);
-            claims
-                .patch_status(&bound.claim.name_any(), &PatchParams::default(), &Patch::Merge(patch))
-                .await?;
-        }
-        response.map(|_| true).map_err(CsiError::for_call("NodeExpandVolume"))
+        response.map_err(CsiError::for_call("NodeExpandVolume"))?;
+        self.csi.known_sizes.lock().insert(self.record.unique_name(), bytes.unwrap_or_default());
+        Ok(())
     }
 
     fn staging_target(&self) -> String {

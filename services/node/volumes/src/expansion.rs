@@ -11,7 +11,26 @@ use crate::{BoundClaim, quantity};
 const RESIZE_CONDITIONS: [&str; 4] =
     ["Resizing", "FileSystemResizePending", "ControllerResizeError", "NodeResizeError"];
 
+/// The resizer sets this annotation on a claim whose driver finished the expansion without any node.
+const NODE_EXPANSION_NOT_REQUIRED: &str = "volume.kubernetes.io/node-expansion-not-required";
+
 impl BoundClaim {
+    /// Returns the capacity in the claim's status, which grows when an expansion has finished.
+    pub fn capacity(&self) -> Option<&Quantity> {
+        self.claim.status.as_ref()?.capacity.as_ref()?.get("storage")
+    }
+
+    /// Returns the size to which another node has expanded a ReadWriteMany volume that had `known_bytes` on
+    /// this node. The first node finishes the claim's resize, but every node must expand its own mount.
+    pub fn size_expanded_elsewhere(&self, known_bytes: i64) -> Option<&Quantity> {
+        let is_shared =
+            self.claim.spec.as_ref()?.access_modes.iter().flatten().any(|mode| mode == "ReadWriteMany");
+        let annotations = self.claim.metadata.annotations.as_ref();
+        let is_exempt =
+            annotations.is_some_and(|annotations| annotations.contains_key(NODE_EXPANSION_NOT_REQUIRED));
+        self.capacity().filter(|size| is_shared && !is_exempt && quantity::value(size) > Some(known_bytes))
+    }
+
     /// Returns the size to expand the file system to, once the volume has been expanded and the node must
     /// finish the resize.
     pub fn pending_size(&self) -> Option<&Quantity> {
@@ -22,7 +41,7 @@ impl BoundClaim {
             None => status.conditions.iter().flatten().any(|entry| entry.type_ == "FileSystemResizePending"),
         };
         let size = self.volume.spec.as_ref()?.capacity.as_ref()?.get("storage")?;
-        let current_size = status.capacity.as_ref()?.get("storage")?;
+        let current_size = self.capacity()?;
         (awaits_node_resize && quantity::value(size) > quantity::value(current_size)).then_some(size)
     }
 
@@ -97,6 +116,25 @@ mod tests {
         ] {
             let claim = bound("3Gi", current_size, state);
             assert_eq!(claim.pending_size().is_some(), grows, "{current_size} {state}");
+        }
+    }
+
+    #[test]
+    fn shared_volume_is_expanded_on_every_node() {
+        for (mode, annotation, known_gib, grows) in [
+            ("ReadWriteMany", "other", 1_i64, true),
+            ("ReadWriteMany", "other", 3, false),
+            ("ReadWriteMany", NODE_EXPANSION_NOT_REQUIRED, 1, false),
+            ("ReadWriteOnce", "other", 1, false),
+        ] {
+            let claim = json!({
+                "metadata": { "annotations": { annotation: "true" } },
+                "spec": { "accessModes": [mode] },
+                "status": { "capacity": { "storage": "3Gi" } },
+            });
+            let bound = BoundClaim { claim: from_value(claim).unwrap(), ..bound("3Gi", "3Gi", "") };
+            let size = bound.size_expanded_elsewhere(known_gib << 30);
+            assert_eq!(size.is_some(), grows, "{mode} {annotation} {known_gib}");
         }
     }
 

@@ -50,7 +50,8 @@ async fn check_registration(rig: &NodeRig, driver: &FakeCsiDriver) {
 async fn mounts_once_attached(rig: &NodeRig, driver: &FakeCsiDriver) -> String {
     rig.create(&format!("{DEFAULT}/secrets"), "luks", json!({ "stringData": { "key": "sesame" } })).await;
     let source = json!({ "driver": NAME, "volumeHandle": "d1", "nodeStageSecretRef": { "namespace": "default", "name": "luks" } });
-    let volume = rig.claim("csi", json!({ "spec": { "csi": source } })).await;
+    let volume =
+        rig.claim("csi", json!({ "spec": { "csi": source, "accessModes": ["ReadWriteMany"] } })).await;
     let uid = rig.create_pod_with("first", volume.clone()).await;
     rig.create_pod_with("second", volume).await;
     rig.wait_for_field(NODE, "/status/volumesInUse/0", format!("kubernetes.io/csi/{NAME}^d1")).await;
@@ -83,6 +84,9 @@ async fn check_expansion(rig: &NodeRig, driver: &FakeCsiDriver) {
     rig.wait_for_field(&claim, "/status/capacity/storage", "2Gi").await;
     assert!(driver.call_count("expand to 2 GiB") > 0);
     assert_eq!(rig.field(&claim, "/status/conditions/0").await, Value::Null);
+    // Another node finishes the next resize.
+    rig.patch(&claim, json!({ "status": { "capacity": { "storage": "3Gi" } } })).await;
+    rig.eventually("this node expands too", async || driver.call_count("expand to 3 GiB") > 0).await;
     assert!(driver.call_count("publish for first") > 1, "the volume is republished, as the driver requires");
 }
 

@@ -167,9 +167,12 @@ impl NodeRig {
     /// Creates a bound PersistentVolume and claim with the same name, and returns the pod volume for it.
     pub async fn claim(&self, name: &str, mut volume: Value) -> Value {
         volume["spec"]["capacity"] = json!({ "storage": "1Gi" });
-        volume["spec"]["accessModes"] = json!(["ReadWriteOnce"]);
         volume["spec"]["claimRef"] = json!({ "namespace": "default", "name": name });
         let mut spec = claim_spec(name);
+        if let Some(modes) = volume["spec"].get("accessModes") {
+            spec["accessModes"] = modes.clone();
+        }
+        volume["spec"]["accessModes"] = spec["accessModes"].clone();
         spec["volumeMode"] = self.create(VOLUMES, name, volume).await["spec"]["volumeMode"].take();
         self.create(&format!("{DEFAULT}/persistentvolumeclaims"), name, json!({ "spec": spec })).await;
         self.wait_for_field(&format!("{DEFAULT}/persistentvolumeclaims/{name}"), "/status/phase", "Bound")
