@@ -90,7 +90,9 @@ impl EvalError {
 pub(crate) const STEPS_PER_UNIT: u64 = 20;
 
 /// Bytes of text that one step reads, compares or hashes.
-const READ_BYTES_PER_STEP: u64 = 16;
+pub(crate) const READ_BYTES_PER_STEP: u64 = 16;
+/// Keys or elements that one step copies into a temporary list.
+pub(crate) const ELEMENTS_COPIED_PER_STEP: u64 = 4;
 /// Bytes that one step allocates. At upstream's cost limit, an evaluation can allocate about 40 MB.
 const ALLOCATED_BYTES_PER_STEP: u64 = 2;
 /// The approximate size of one element of a list.
@@ -148,6 +150,10 @@ impl CostMeter {
     /// for any length.
     pub fn count_read(&mut self, value: &Value<'_>) -> Result<(), EvalError> {
         self.count_work(value.text_bytes() as u64 / READ_BYTES_PER_STEP)
+    }
+    /// Counts the decoding of an element with `format: byte`, which is repeated at each access.
+    pub fn count_decoding(&mut self, value: &Value<'_>) -> Result<(), EvalError> {
+        if matches!(value, Value::Bytes(_)) { self.count_read(value) } else { Ok(()) }
     }
     /// Compiles a regular expression or returns it from the cache. Compilation is much slower than matching
     /// and has no CEL cost, so it counts as work.
@@ -495,17 +501,27 @@ impl<'a> Interpreter<'_, 'a> {
         err: EvalError,
     ) -> EvalResult<'a> {
         args.iter().try_for_each(|arg| self.meter.count_read(arg))?;
-        self.meter.charge(runtime_cost::call_cost(call, args, self.meter.limit()).unwrap_or(1))?;
+        if !self.charge_before_call(call, args)? {
+            self.meter.charge(1)?;
+        }
         Err(err)
+    }
+
+    /// Charges for a call. Returns false and charges nothing if its cost depends on its result.
+    fn charge_before_call(&mut self, call: &PlannedCall, args: &[Value<'a>]) -> Result<bool, EvalError> {
+        let mut steps = 0;
+        let Some(cost) = runtime_cost::call_cost(call, args, self.meter.limit(), &mut steps) else {
+            return Ok(false);
+        };
+        self.meter.charge(cost)?;
+        self.meter.count_work(steps)?;
+        Ok(true)
     }
 
     fn invoke(&mut self, call: &'a PlannedCall, args: &[Value<'a>]) -> EvalResult<'a> {
         // Charge before the call, because the call may be slow. Only costs that depend on the result are
         // charged afterward.
-        let upfront_cost = runtime_cost::call_cost(call, args, self.meter.limit());
-        if let Some(cost) = upfront_cost {
-            self.meter.charge(cost)?;
-        }
+        let is_charged = self.charge_before_call(call, args)?;
         args.iter().try_for_each(|arg| self.meter.count_read(arg))?;
         let work_before = self.meter.work;
         let result = (call.body)(&mut self.meter, call, args)?;
@@ -513,7 +529,7 @@ impl<'a> Interpreter<'_, 'a> {
         let steps = result.unshared_bytes() as u64 / ALLOCATED_BYTES_PER_STEP;
         let counted = self.meter.work - work_before;
         self.meter.count_work(steps.saturating_sub(counted))?;
-        if upfront_cost.is_none() {
+        if !is_charged {
             self.meter.charge(runtime_cost::result_cost(call, &result))?;
         }
         Ok(result)
@@ -639,7 +655,7 @@ impl<'a> Interpreter<'_, 'a> {
             Value::Map(map) => {
                 let has_two_vars = fold.var2.is_some();
                 let keys = map.keys();
-                self.meter.count_work(keys.len() as u64)?;
+                self.meter.count_work(map.len() as u64)?;
                 let iterations = keys.into_iter().map(|key| {
                     let value = match has_two_vars {
                         true => Some(map.get(&key).ok_or_else(|| EvalError::no_such_key(&key))??),
@@ -666,7 +682,7 @@ impl<'a> Interpreter<'_, 'a> {
             FoldKind::General { condition, step } => {
                 self.bind_slot(fold.accu, VariableSlot::Lazy(&fold.init));
                 for iteration in iterations {
-                    self.bind_iteration_vars(fold, iteration?);
+                    self.bind_iteration_vars(fold, iteration?)?;
                     if let Ok(Value::Bool(false)) = self.eval_absorbing(condition)? {
                         break;
                     }
@@ -682,7 +698,7 @@ impl<'a> Interpreter<'_, 'a> {
                 // full.
                 let mut pending_error = None;
                 for iteration in iterations {
-                    self.bind_iteration_vars(fold, iteration?);
+                    self.bind_iteration_vars(fold, iteration?)?;
                     if let Some(filter) = filter
                         && !self.passes_filter(filter, &mut pending_error)?
                     {
@@ -708,7 +724,7 @@ impl<'a> Interpreter<'_, 'a> {
                 let mut entries = crate::value::MapEntries::default();
                 let mut pending_error = None;
                 for iteration in iterations {
-                    self.bind_iteration_vars(fold, iteration?);
+                    self.bind_iteration_vars(fold, iteration?)?;
                     if let Some(filter) = filter
                         && !self.passes_filter(filter, &mut pending_error)?
                     {
@@ -760,11 +776,17 @@ impl<'a> Interpreter<'_, 'a> {
         library::insert_unique(entries, key, value)
     }
 
-    fn bind_iteration_vars(&mut self, fold: &PlannedFold, (first, second): (Value<'a>, Option<Value<'a>>)) {
+    fn bind_iteration_vars(
+        &mut self,
+        fold: &PlannedFold,
+        (first, second): (Value<'a>, Option<Value<'a>>),
+    ) -> Result<(), EvalError> {
+        self.meter.count_decoding(second.as_ref().unwrap_or(&first))?;
         self.set_slot(fold.var, Ok(first));
         if let (Some(slot_index), Some(second)) = (fold.var2, second) {
             self.set_slot(slot_index, Ok(second));
         }
+        Ok(())
     }
 
     /// Returns true if the element passes the filter. If the filter fails, its error becomes the accumulator.

@@ -6,7 +6,7 @@
 //! Upstream: `k8s.io/apiserver/pkg/cel/library/cost.go`, which takes precedence, and cel-go's
 //! `interpreter/runtimecost.go`. The costs for lists and sets are from `ext/lists.go` and `ext/sets.go`.
 
-use crate::eval::STEPS_PER_UNIT;
+use crate::eval::{ELEMENTS_COPIED_PER_STEP, STEPS_PER_UNIT};
 use crate::plan::PlannedCall;
 use crate::stack::ensure_stack;
 use crate::value::{OpaqueValue, Value};
@@ -147,13 +147,13 @@ fn list_allocation_cost(factor: f64, size: u64) -> u64 {
 }
 
 /// Returns the cost of a call, or `None` if it depends on the result. Counting stops once the cost exceeds
-/// `limit`.
-pub(crate) fn call_cost(call: &PlannedCall, args: &[Value<'_>], limit: u64) -> Option<u64> {
+/// `limit`. The work of counting is added to `steps`.
+pub(crate) fn call_cost(call: &PlannedCall, args: &[Value<'_>], limit: u64, steps: &mut u64) -> Option<u64> {
     Some(match call.cost {
         CallCost::One => 1,
         CallCost::Authorize => AUTHZ_CHECK_COST,
         CallCost::Selector => selector_cost(arg_size(args, 1)),
-        CallCost::Traverse => args.first().map_or(0, |all| traversal_cost(all, limit)),
+        CallCost::Traverse => args.first().map_or(0, |all| traversal_cost(all, limit, steps)),
         CallCost::Read(times) => scaled(arg_size(args, 0), f64::from(times) * STRING_FACTOR),
         CallCost::ResultLength => return None,
         CallCost::Regex => {
@@ -240,9 +240,10 @@ pub(crate) fn result_cost(_: &PlannedCall, result: &Value<'_>) -> u64 {
 
 /// Returns the cost of traversing a whole value. Steps are limited too, because lists with shared parts can
 /// be huge while their elements cost nothing.
-fn traversal_cost(value: &Value<'_>, limit: u64) -> u64 {
+fn traversal_cost(value: &Value<'_>, limit: u64, steps: &mut u64) -> u64 {
     let mut walk = CostTraversal { cost: 0, steps: 0, limit };
     walk.visit(value);
+    *steps += walk.steps;
     if walk.exceeds_limit() { limit.saturating_add(1) } else { walk.cost }
 }
 
@@ -275,6 +276,7 @@ impl CostTraversal {
                 }
             }
             Value::Map(map) => {
+                self.steps += map.len() as u64 / ELEMENTS_COPIED_PER_STEP;
                 for key in map.keys() {
                     self.visit(&key);
                     if let Some(Ok(value)) = map.get(&key) {

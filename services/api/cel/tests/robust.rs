@@ -152,6 +152,21 @@ fn cheap_operations_on_large_values_are_bounded() {
     }
 }
 
+/// Each comparison or search ends at the first element, but only after a pass over all of them.
+#[test]
+fn passes_over_nested_values_are_bounded() {
+    let map = |value: u8| (0..4000).map(|key| (key.to_string(), json!(value))).collect::<Json>();
+    let data =
+        json!({"lists": vec![json!([]); 4000], "zeros": map(0), "ones": map(1), "items": vec![0; 500]});
+    for body in ["x.lists.indexOf(x.lists[0]) == 0", "[x.zeros] != [x.ones]"] {
+        let program = compile(&env(), &format!("x.items.all(i, {body})")).unwrap();
+        let mut budget = CostBudget { remaining: 10_000_000, per_call: 20_000 };
+        let (outcome, cost) = program.eval_with_cost(&[("x", Value::from_json(&data))], &mut budget);
+        assert_eq!(outcome.map(|_| ()), Err(EvalError::CostLimitExceeded), "{body}");
+        assert!(cost < 20_000, "{body} must be stopped for its work, but costs {cost}");
+    }
+}
+
 #[test]
 fn growth_is_bounded() {
     let doubled = |initial: &str, times: usize, last: &str| {

@@ -11,7 +11,7 @@ use serde_json::Value as Json;
 use super::{ListValue, MapValue, OpaqueValue, Value};
 use crate::decl::{DeclShape, ListKind};
 use crate::escape::escape;
-use crate::eval::{CostMeter, EvalError};
+use crate::eval::{CostMeter, ELEMENTS_COPIED_PER_STEP, EvalError, READ_BYTES_PER_STEP};
 
 /// Evaluates `left == other`.
 pub(crate) fn equal(left: &Value<'_>, other: &Value<'_>, meter: &mut CostMeter) -> Result<bool, EvalError> {
@@ -19,6 +19,9 @@ pub(crate) fn equal(left: &Value<'_>, other: &Value<'_>, meter: &mut CostMeter) 
     // Texts of different lengths are not read.
     if !matches!(left, Value::Optional(_)) && left.text_bytes() == other.text_bytes() {
         meter.count_read(left)?;
+    } else {
+        meter.count_decoding(left)?;
+        meter.count_decoding(other)?;
     }
     match (left, other) {
         (Value::String(left), Value::String(right)) => Ok(left.as_str() == right.as_str()),
@@ -104,6 +107,7 @@ fn unordered_lists_equal(
     list_kind: &ListKind,
     meter: &mut CostMeter,
 ) -> Result<bool, EvalError> {
+    meter.count_work(left.len() as u64 / ELEMENTS_COPIED_PER_STEP)?;
     let candidates: Vec<Value<'_>> = left.iter().collect::<Result<_, _>>()?;
     for (index, value) in right.iter().enumerate() {
         let value = value?;
@@ -137,7 +141,7 @@ pub(super) fn same_element(
     for key in keys {
         let ident = escape(key).unwrap_or_else(|| key.clone());
         let is_equal = match (left.field(&ident, Some(key)), right.field(&ident, Some(key))) {
-            (None, None) => true,
+            (None, None) => meter.count_work(1).map(|()| true)?,
             (Some(left), Some(right)) => equal(&left?, &right?, meter)?,
             _ => false,
         };
@@ -152,6 +156,8 @@ fn maps_equal(left: &MapValue<'_>, right: &MapValue<'_>, meter: &mut CostMeter) 
     if left.len() != right.len() {
         return Ok(false);
     }
+    // The keys are copied even if the first entries differ.
+    meter.count_work(left.len() as u64 / ELEMENTS_COPIED_PER_STEP)?;
     for key in left.keys() {
         meter.count_read(&key)?;
         let is_equal = match (left.get(&key), right.get(&key)) {
@@ -185,6 +191,7 @@ fn json_nodes(json: &Json, levels: u32) -> u64 {
         _ if levels == 0 => 1,
         Json::Array(items) => 1 + items.iter().map(|item| json_nodes(item, levels - 1)).sum::<u64>(),
         Json::Object(object) => 1 + object.values().map(|value| json_nodes(value, levels - 1)).sum::<u64>(),
+        Json::String(text) => 1 + text.len() as u64 / READ_BYTES_PER_STEP,
         _ => 1,
     }
 }
