@@ -257,6 +257,12 @@ fn signing_in(fleet: &TestFleet) -> Result<()> {
     operator.run(&format!("token get {id}"))?.fails(3, "no such token")?;
     let ci = CliUser::new(fleet, "ci")?;
     std::fs::write(ci.home.join("token"), secret)?;
+    // A token does not need `--org` either.
+    let list = format!(
+        "cluster list -o json --server https://{server} --token-file token --ca-file {}",
+        ca.display()
+    );
+    ensure!(ci.run(&list)?.json()?["items"] == serde_json::json!([]));
     ci.run(&format!("login https://{server} --token-file token --ca-file {}", ca.display()))?.ok()?;
     ensure!(ci.run("whoami")?.ok()?.contains("viewer"));
     let ended = CliUser::new(fleet, "ended")?;

@@ -341,6 +341,7 @@ fn tenant_isolation(fleet: &TestFleet) -> Result<()> {
         fleet.roadstead(&[args, &["--token-file", &file]].concat())
     };
     ensure!(as_red(&["cluster", "list", "--org", "red"])?.contains("red"));
+    ensure!(as_red(&["cluster", "list"])?.contains("red"));
     ensure!(!as_red(&["org", "list"])?.contains("demo"));
     for args in [
         vec!["cluster", "list", "--org", "demo"],

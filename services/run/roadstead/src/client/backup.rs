@@ -72,7 +72,7 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
     let client = &fleet.client;
     match command {
         BackupCommand::RestorePoints { cluster, org_args, output_args } => {
-            let points = client.restore_points(&fleet.org(&org_args)?, &cluster).await?;
+            let points = client.restore_points(&fleet.org(&org_args).await?, &cluster).await?;
             if points.failing {
                 print_stderr("new changes currently cannot be backed up; see the log of the cluster's cell");
             }
@@ -88,7 +88,7 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
         }
         BackupCommand::Restore { cluster, to, with_rbac, org_args, output_args } => {
             let result = client
-                .restore(&fleet.org(&org_args)?, &cluster, &RestoreCluster { point: to, with_rbac })
+                .restore(&fleet.org(&org_args).await?, &cluster, &RestoreCluster { point: to, with_rbac })
                 .await?;
             if result.rbac_withheld > 0 {
                 print_stderr(&format!(
@@ -99,7 +99,7 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
             print_one(output_args.output, &result, &RESTORE_COLUMNS)
         }
         BackupCommand::Fork { source, name, at, replicas, org_args, wait, output_args } => {
-            let org = fleet.org(&org_args)?;
+            let org = fleet.org(&org_args).await?;
             let request = CreateFork { source: source.to_string(), name, point: at, replicas };
             let mut fork = client.fork(&org, &request).await?;
             if let Some(id) = fork.cluster.operation.filter(|_| wait.wait) {
@@ -112,12 +112,12 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
             let request = Undelete { resource, namespace, name };
             print_one(
                 output_args.output,
-                &client.undelete(&fleet.org(&org_args)?, &cluster, &request).await?,
+                &client.undelete(&fleet.org(&org_args).await?, &cluster, &request).await?,
                 &RESTORE_COLUMNS,
             )
         }
         BackupCommand::View { cluster, at, org_args } => {
-            let org = fleet.org(&org_args)?;
+            let org = fleet.org(&org_args).await?;
             let point = client.restore_point(&org, &cluster, at).await?;
             let created = client.kubeconfig(&org, &cluster).await?;
             let mut kubeconfig: serde_json::Value = serde_yaml::from_str(&created.kubeconfig)?;

@@ -121,7 +121,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             wait,
             output_args,
         } => {
-            let org = fleet.org(&org_args)?;
+            let org = fleet.org(&org_args).await?;
             let labels = labels.into_iter().collect();
             let spec = ClusterSpec {
                 dual_stack,
@@ -149,11 +149,11 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
         }
         ClusterCommand::List { deleted: true, org_args, output_args } => print_list(
             output_args.output,
-            &client.deleted_clusters(&fleet.org(&org_args)?).await?,
+            &client.deleted_clusters(&fleet.org(&org_args).await?).await?,
             &deletion::DELETED_COLUMNS,
         ),
         ClusterCommand::List { deleted: false, org_args, output_args } => {
-            let clusters = client.clusters(&fleet.org(&org_args)?).await?;
+            let clusters = client.clusters(&fleet.org(&org_args).await?).await?;
             let columns = if has_multiple_providers(client, &clusters).await {
                 &CLUSTER_COLUMNS_WITH_PROVIDER
             } else {
@@ -163,7 +163,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             print_list(output_args.output, &clusters, columns)
         }
         ClusterCommand::Get { cluster, org_args, output_args } => {
-            let cluster = client.cluster(&fleet.org(&org_args)?, &cluster).await?;
+            let cluster = client.cluster(&fleet.org(&org_args).await?, &cluster).await?;
             warn_if_unavailable(&cluster);
             print_one(output_args.output, &cluster, &CLUSTER_COLUMNS)
         }
@@ -193,7 +193,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             }
             print_one(
                 output_args.output,
-                &client.update_cluster(&fleet.org(&org_args)?, &cluster, &change).await?,
+                &client.update_cluster(&fleet.org(&org_args).await?, &cluster, &change).await?,
                 &CLUSTER_COLUMNS,
             )
         }
@@ -201,44 +201,45 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             let request = Hibernation { reason: reason.unwrap_or_default() };
             print_one(
                 output_args.output,
-                &client.hibernate_cluster(&fleet.org(&org_args)?, &cluster, &request).await?,
+                &client.hibernate_cluster(&fleet.org(&org_args).await?, &cluster, &request).await?,
                 &CLUSTER_COLUMNS,
             )
         }
         ClusterCommand::Wake { cluster, org_args, output_args } => print_one(
             output_args.output,
-            &client.wake_cluster(&fleet.org(&org_args)?, &cluster).await?,
+            &client.wake_cluster(&fleet.org(&org_args).await?, &cluster).await?,
             &CLUSTER_COLUMNS,
         ),
         ClusterCommand::Resize { cluster, replicas, org_args, wait } => {
-            let operation = client.resize_cluster(&fleet.org(&org_args)?, &cluster, replicas).await?;
+            let operation = client.resize_cluster(&fleet.org(&org_args).await?, &cluster, replicas).await?;
             report_replica_change(client, &operation, &wait, "resized").await
         }
         ClusterCommand::Placement { cluster, org_args, output_args } => {
-            let placement = client.cluster_placement(&fleet.org(&org_args)?, &cluster).await?;
+            let placement = client.cluster_placement(&fleet.org(&org_args).await?, &cluster).await?;
             super::upgrade::print_placement(output_args.output, &placement)
         }
         ClusterCommand::Release { cluster, org_args, output_args } => print_one(
             output_args.output,
-            &client.release_cluster(&fleet.org(&org_args)?, &cluster).await?,
+            &client.release_cluster(&fleet.org(&org_args).await?, &cluster).await?,
             &CLUSTER_COLUMNS,
         ),
         ClusterCommand::Move { cluster, from, to, org_args, wait } => {
-            let operation =
-                client.move_replica(&fleet.org(&org_args)?, &cluster, &MoveReplica { from, to }).await?;
+            let operation = client
+                .move_replica(&fleet.org(&org_args).await?, &cluster, &MoveReplica { from, to })
+                .await?;
             report_replica_change(client, &operation, &wait, "moved").await
         }
         ClusterCommand::Delete { cluster, purge, yes, org_args, wait } => {
-            deletion::delete(&fleet, &fleet.org(&org_args)?, &cluster, purge, yes, &wait).await
+            deletion::delete(&fleet, &fleet.org(&org_args).await?, &cluster, purge, yes, &wait).await
         }
         ClusterCommand::Recover { cluster, name, org_args, output_args } => {
-            let recovered = deletion::recover(client, &fleet.org(&org_args)?, &cluster, name).await?;
+            let recovered = deletion::recover(client, &fleet.org(&org_args).await?, &cluster, name).await?;
             print_one(output_args.output, &recovered, &CLUSTER_COLUMNS)
         }
         ClusterCommand::Kubeconfig { cluster, expires_in, org_args } => {
             let seconds = expires_in.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX));
             let request = CreateKubeconfig { expires_in_seconds: seconds };
-            let created = client.create_kubeconfig(&fleet.org(&org_args)?, &cluster, &request).await?;
+            let created = client.create_kubeconfig(&fleet.org(&org_args).await?, &cluster, &request).await?;
             print_raw(&created.kubeconfig)?;
             // Print to standard error, because standard output is usually redirected to a file.
             print_stderr(&format!("valid until {}", created.expires_at));
@@ -247,21 +248,21 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
         ClusterCommand::JoinCommand { cluster, kubeadm, foreground, expires_in, org_args } => {
             let seconds = expires_in.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX));
             let request = CreateJoinToken { expires_in_seconds: seconds, description: None };
-            let token = client.create_join_token(&fleet.org(&org_args)?, &cluster, &request).await?;
+            let token = client.create_join_token(&fleet.org(&org_args).await?, &cluster, &request).await?;
             let command = token.install_command.as_ref().filter(|_| !foreground).unwrap_or(&token.command);
             Ok(print_line(&if kubeadm { kubeadm_commands(&token) } else { command.clone() })?)
         }
         ClusterCommand::JoinTokens { cluster, org_args, output_args } => print_list(
             output_args.output,
-            &client.join_tokens(&fleet.org(&org_args)?, &cluster).await?,
+            &client.join_tokens(&fleet.org(&org_args).await?, &cluster).await?,
             &JOIN_TOKEN_COLUMNS,
         ),
         ClusterCommand::DeleteJoinToken { cluster, id, org_args } => {
-            client.delete_join_token(&fleet.org(&org_args)?, &cluster, &id).await?;
+            client.delete_join_token(&fleet.org(&org_args).await?, &cluster, &id).await?;
             Ok(print_line(&format!("join token {id} deleted"))?)
         }
         ClusterCommand::RepairAccess { cluster, org_args } => {
-            let restored = client.repair_access(&fleet.org(&org_args)?, &cluster).await?.restored;
+            let restored = client.repair_access(&fleet.org(&org_args).await?, &cluster).await?.restored;
             if restored.is_empty() {
                 print_line("nothing to restore")?;
             }
@@ -275,12 +276,14 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
         ClusterCommand::Versions { output_args } => {
             print_list(output_args.output, &client.versions().await?, &VERSION_COLUMNS)
         }
-        ClusterCommand::Receipts { id: None, org_args, output_args } => {
-            print_list(output_args.output, &client.receipts(&fleet.org(&org_args)?).await?, &RECEIPT_COLUMNS)
-        }
+        ClusterCommand::Receipts { id: None, org_args, output_args } => print_list(
+            output_args.output,
+            &client.receipts(&fleet.org(&org_args).await?).await?,
+            &RECEIPT_COLUMNS,
+        ),
         ClusterCommand::Receipts { id: Some(id), org_args, output_args } => print_one(
             output_args.output,
-            &client.receipt(&fleet.org(&org_args)?, id).await?,
+            &client.receipt(&fleet.org(&org_args).await?, id).await?,
             &RECEIPT_COLUMNS,
         ),
     }
@@ -320,20 +323,20 @@ pub async fn operation(connection: &ConnectionArgs, command: OperationCommand) -
     match command {
         OperationCommand::List { state, org_args, output_args } => print_list(
             output_args.output,
-            &client.operations(&fleet.org(&org_args)?, state).await?,
+            &client.operations(&fleet.org(&org_args).await?, state).await?,
             &OPERATION_COLUMNS,
         ),
         OperationCommand::Get { id, org_args, output_args } => print_one(
             output_args.output,
-            &client.operation(&fleet.org(&org_args)?, id).await?,
+            &client.operation(&fleet.org(&org_args).await?, id).await?,
             &OPERATION_COLUMNS,
         ),
         OperationCommand::Wait { id, timeout, org_args } => {
-            wait::with_progress(client, &fleet.org(&org_args)?, id, timeout).await.map(drop)
+            wait::with_progress(client, &fleet.org(&org_args).await?, id, timeout).await.map(drop)
         }
         OperationCommand::Cancel { id, org_args, output_args } => print_one(
             output_args.output,
-            &client.cancel_operation(&fleet.org(&org_args)?, id).await?,
+            &client.cancel_operation(&fleet.org(&org_args).await?, id).await?,
             &OPERATION_COLUMNS,
         ),
     }

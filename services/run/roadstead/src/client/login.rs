@@ -100,10 +100,7 @@ pub async fn login(args: LoginArgs) -> Result<()> {
     };
     // Verify the token before storing it.
     let identity = ManagerClient::new(&server, &ca_pem, &token)?.identity().await?;
-    let organization = match identity.memberships.as_slice() {
-        [sole_membership] => Some(sole_membership.organization.clone()),
-        _ => None,
-    };
+    let organization = super::sole_organization(&identity);
     let path = login_file_path()
         .ok_or_else(|| anyhow!("cannot store the session because HOME is not set; set ROADSTEAD_CONFIG"))?;
     let directory = path.parent().unwrap_or(Path::new("."));

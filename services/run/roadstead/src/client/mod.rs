@@ -28,6 +28,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use base_ids::Slug;
 use fleet_client::ManagerClient;
+use fleet_model::Identity;
 
 pub use cells::cell;
 pub use clusters::{cluster, operation};
@@ -39,7 +40,7 @@ use crate::cli::{ConnectionArgs, OrgArgs};
 use crate::up::layout::DataDirLayout;
 use exit::CliError;
 
-/// The organization that `up` creates. It is the default if neither the options nor the session name one.
+/// The organization that `up` creates. It is the default if neither the options nor the credential name one.
 const DEFAULT_ORG: &str = "demo";
 
 /// The origin of a CA certificate that comes from `login.json`, as error messages name it.
@@ -50,20 +51,37 @@ struct FleetSession {
     client: ManagerClient,
     /// The session's organization, if the user belongs to exactly one.
     organization: Option<Slug>,
+    /// True if the credential is from `--token-file`, so that only the manager knows its organization.
+    has_token_file: bool,
 }
 
 impl FleetSession {
-    fn org(&self, org_args: &OrgArgs) -> Result<Slug> {
-        match org_args.org.clone().or_else(|| self.organization.clone()) {
+    /// Returns the organization that a command applies to.
+    async fn org(&self, org_args: &OrgArgs) -> Result<Slug> {
+        let org = match &org_args.org {
+            Some(org) => Some(org.clone()),
+            None if self.has_token_file => sole_organization(&self.client.identity().await?),
+            None => self.organization.clone(),
+        };
+        match org {
             Some(org) => Ok(org),
             None => DEFAULT_ORG.parse().context("invalid default organization"),
         }
     }
 }
 
+/// Returns the caller's organization, if the caller belongs to exactly one.
+fn sole_organization(identity: &Identity) -> Option<Slug> {
+    match identity.memberships.as_slice() {
+        [membership] => Some(membership.organization.clone()),
+        _ => None,
+    }
+}
+
 /// Connects to a fleet. In order of precedence, settings come from options and environment variables, the
 /// directory given with `--data`, the stored session, and `./.roadstead`.
 fn connect(connection: &ConnectionArgs) -> Result<FleetSession> {
+    let has_token_file = connection.token_file.is_some();
     let stored = if connection.data.is_none() { login::load_stored_login()? } else { None };
     // Use the stored session only for its own server, so that its secret is never sent to another.
     let stored =
@@ -78,7 +96,7 @@ fn connect(connection: &ConnectionArgs) -> Result<FleetSession> {
             None => (login.ca_pem, STORED_SESSION.to_owned()),
         };
         let client = ManagerClient::new(&login.server, &ca, &token)?.with_ca_source(&ca_source);
-        return Ok(FleetSession { client, organization: login.organization });
+        return Ok(FleetSession { client, organization: login.organization, has_token_file });
     }
     let data = connection.data.as_deref().unwrap_or(Path::new(".roadstead"));
     let layout = DataDirLayout::new(data);
@@ -91,9 +109,9 @@ fn connect(connection: &ConnectionArgs) -> Result<FleetSession> {
         bail!("the server must have the form https://HOST:PORT, not {server:?}");
     }
     let (ca, ca_source) = select_ca(connection.ca_file.as_deref(), &layout, &server)?;
-    let token = read_connection_file(&token_file, "API token", connection.token_file.is_some())?;
+    let token = read_connection_file(&token_file, "API token", has_token_file)?;
     let client = ManagerClient::new(&server, &ca, &token)?.with_ca_source(&ca_source);
-    Ok(FleetSession { client, organization: None })
+    Ok(FleetSession { client, organization: None, has_token_file })
 }
 
 /// Returns the CA certificate for `server` and the name of its file. Both are empty for the system's roots, which

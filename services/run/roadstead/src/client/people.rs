@@ -83,7 +83,8 @@ pub async fn member(connection: &ConnectionArgs, command: MemberCommand) -> Resu
     let client = &fleet.client;
     match command {
         MemberCommand::Create { email, role, org_args, output_args } => {
-            let created = client.create_member(&fleet.org(&org_args)?, &CreateMember { email, role }).await?;
+            let created =
+                client.create_member(&fleet.org(&org_args).await?, &CreateMember { email, role }).await?;
             print_one(output_args.output, &created, &MEMBER_COLUMNS)?;
             if let Some(invitation) = created.invitation.filter(|_| output_args.output == OutputFormat::Table)
             {
@@ -93,16 +94,18 @@ pub async fn member(connection: &ConnectionArgs, command: MemberCommand) -> Resu
             }
             Ok(())
         }
-        MemberCommand::List { org_args, output_args } => {
-            print_list(output_args.output, &client.members(&fleet.org(&org_args)?).await?, &MEMBER_COLUMNS)
-        }
+        MemberCommand::List { org_args, output_args } => print_list(
+            output_args.output,
+            &client.members(&fleet.org(&org_args).await?).await?,
+            &MEMBER_COLUMNS,
+        ),
         MemberCommand::Update { email, role, org_args, output_args } => {
-            let org = fleet.org(&org_args)?;
+            let org = fleet.org(&org_args).await?;
             let user = find_member_id(client, &org, &email).await?;
             print_one(output_args.output, &client.update_member(&org, user, role).await?, &MEMBER_COLUMNS)
         }
         MemberCommand::Delete { email, org_args } => {
-            let org = fleet.org(&org_args)?;
+            let org = fleet.org(&org_args).await?;
             let user = find_member_id(client, &org, &email).await?;
             client.delete_member(&org, user).await?;
             Ok(print_line(&format!("{email} was removed from {org}"))?)

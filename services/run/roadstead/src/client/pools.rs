@@ -65,7 +65,7 @@ pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) ->
             wait,
             output_args,
         } => {
-            let org = fleet.org(&cluster_args.org_args)?;
+            let org = fleet.org(&cluster_args.org_args).await?;
             let labels = labels.into_iter().collect();
             let request = CreateNodePool { name, size, machine_type, labels, taints, provider };
             let mut created = client.create_node_pool(&org, &cluster_args.cluster, &request).await?;
@@ -77,12 +77,13 @@ pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) ->
         }
         NodePoolCommand::List { cluster_args, output_args } => print_list(
             output_args.output,
-            &client.node_pools(&fleet.org(&cluster_args.org_args)?, &cluster_args.cluster).await?,
+            &client.node_pools(&fleet.org(&cluster_args.org_args).await?, &cluster_args.cluster).await?,
             &POOL_COLUMNS,
         ),
         NodePoolCommand::Get { pool, cluster_args, output_args } => {
-            let fetched_pool =
-                client.node_pool(&fleet.org(&cluster_args.org_args)?, &cluster_args.cluster, &pool).await?;
+            let fetched_pool = client
+                .node_pool(&fleet.org(&cluster_args.org_args).await?, &cluster_args.cluster, &pool)
+                .await?;
             print_one(output_args.output, &fetched_pool, &POOL_COLUMNS)?;
             if output_args.output == OutputFormat::Table && !fetched_pool.machines.is_empty() {
                 print_line("")?;
@@ -95,7 +96,7 @@ pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) ->
             if change == UpdateNodePool::default() {
                 return Err(nothing_to_change());
             }
-            let org = fleet.org(&cluster_args.org_args)?;
+            let org = fleet.org(&cluster_args.org_args).await?;
             print_one(
                 output_args.output,
                 &client.update_node_pool(&org, &cluster_args.cluster, &pool, &change).await?,
@@ -103,7 +104,7 @@ pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) ->
             )
         }
         NodePoolCommand::Resize { pool, size, cluster_args, wait, output_args } => {
-            let org = fleet.org(&cluster_args.org_args)?;
+            let org = fleet.org(&cluster_args.org_args).await?;
             let change = UpdateNodePool { size: Some(size), ..UpdateNodePool::default() };
             let mut changed = client.update_node_pool(&org, &cluster_args.cluster, &pool, &change).await?;
             if let Some(id) = changed.operation.filter(|_| wait.wait) {
@@ -113,7 +114,7 @@ pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) ->
             print_one(output_args.output, &changed, &POOL_COLUMNS)
         }
         NodePoolCommand::Delete { pool, cluster_args, wait } => {
-            let org = fleet.org(&cluster_args.org_args)?;
+            let org = fleet.org(&cluster_args.org_args).await?;
             let operation = client.delete_node_pool(&org, &cluster_args.cluster, &pool).await?;
             report_deletion(&fleet, &org, operation, &wait, "node pool").await
         }

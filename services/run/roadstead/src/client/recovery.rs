@@ -39,7 +39,7 @@ pub async fn run(connection: &ConnectionArgs, verb: FleetRecoveryCommand) -> Res
         }
         FleetRecoveryCommand::RebuildCluster { cluster, org_args } => {
             let fleet = connect(connection)?;
-            fleet.client.rebuild_cluster(&fleet.org(&org_args)?, &cluster).await?;
+            fleet.client.rebuild_cluster(&fleet.org(&org_args).await?, &cluster).await?;
             Ok(print_line(&format!(
                 "restoring cluster {cluster} from its backup; follow it with `roadstead fleet recovery-status`"
             ))?)

@@ -61,12 +61,12 @@ pub(super) async fn run_storage_command(fleet: &FleetSession, verb: StorageComma
     let client = &fleet.client;
     match verb {
         StorageCommand::Usage { cluster, org_args, output_args } => {
-            let usage = client.cluster_usage(&fleet.org(&org_args)?, &cluster).await?;
+            let usage = client.cluster_usage(&fleet.org(&org_args).await?, &cluster).await?;
             super::usage::print_usage(output_args.output, &usage)
         }
         StorageCommand::Storage { cluster, org_args, output_args } => print_one(
             output_args.output,
-            &client.store(&fleet.org(&org_args)?, &cluster).await?,
+            &client.store(&fleet.org(&org_args).await?, &cluster).await?,
             &STORAGE_COLUMNS,
         ),
         StorageCommand::SetQuota { cluster, mib, keys, memory_mib, org_args, output_args } => {
@@ -77,12 +77,12 @@ pub(super) async fn run_storage_command(fleet: &FleetSession, verb: StorageComma
             };
             print_one(
                 output_args.output,
-                &client.update_store(&fleet.org(&org_args)?, &cluster, &change).await?,
+                &client.update_store(&fleet.org(&org_args).await?, &cluster, &change).await?,
                 &STORAGE_COLUMNS,
             )
         }
         StorageCommand::RotateKey { cluster, org_args } => {
-            client.rotate_data_keys(&fleet.org(&org_args)?, &cluster).await?;
+            client.rotate_data_keys(&fleet.org(&org_args).await?, &cluster).await?;
             Ok(print_line(&format!("every replica of cluster {cluster} has a new data key"))?)
         }
     }
