@@ -92,7 +92,8 @@ impl RevisionHistory {
     }
 
     /// Returns deletes for the oldest revisions beyond the owner's history limit. Revisions that a pod uses,
-    /// and the one named `current_name`, are excluded.
+    /// and the one named `current_name`, are excluded. Plan them before any pod's creation, because a refused
+    /// pod ends the reconcile and the history would grow without a limit.
     pub fn prune(
         &self,
         cache: &InformerCache,

@@ -154,8 +154,8 @@ impl DaemonSetController {
             pod.set(REQUIRED_AFFINITY_PATH, json!({"nodeSelectorTerms": [{"matchFields": [name]}]}));
             pod
         });
-        plan.actions.extend(pods::resize(cache, (key.resource, object), creates.collect(), &changes.deletes));
         plan.push_concurrent(history.prune(cache, &set, &pods, ""));
+        plan.actions.extend(pods::resize(cache, (key.resource, object), creates.collect(), &changes.deletes));
         Ok(plan)
     }
 

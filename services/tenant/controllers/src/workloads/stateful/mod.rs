@@ -105,8 +105,8 @@ fn plan(cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> Result<Rec
     };
     plan.actions.extend(convert::write_status(cache, key.resource, &set, sync.status()));
     if !cache.is_deleting(object) {
-        sync.run(now, &mut plan);
         plan.push_concurrent(history.prune(cache, &set, &pods, &current.name));
+        sync.run(now, &mut plan);
     }
     Ok(plan)
 }

@@ -137,6 +137,18 @@ fn revisions_are_reused_limited_and_adopted() {
 }
 
 #[test]
+fn revisions_are_limited_while_pods_are_refused() {
+    let mut fixture = setup(json!({"revisionHistoryLimit": 0, "volumeClaimTemplates": []}));
+    for name in ["one", "two", "three"] {
+        fixture.edit(SETS, "web", image(name));
+        assert!(fixture.reconcile(SETS, "web").starts_with("create controllerrevisions"));
+        fixture.reject_next("create", PODS);
+        assert!(fixture.reconcile(SETS, "web").ends_with("failed 403"));
+    }
+    assert_eq!(fixture.names(res::REVISIONS).len(), 2, "the current and the newest revision");
+}
+
+#[test]
 fn huge_replica_count_makes_a_bounded_plan() {
     let mut fixture = setup(json!({"replicas": i32::MAX, "podManagementPolicy": "Parallel"}));
     fixture.reconcile(SETS, "web");
