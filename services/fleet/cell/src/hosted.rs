@@ -509,9 +509,15 @@ fn start_loops(
     };
     let pki = hosted.plane.pki().clone();
     let weak_cluster = Arc::downgrade(hosted);
+    let dual_stack = bootstrap::is_dual_stack(hosted.group.space());
     let config = tenant_controllers::ControllerManagerConfig {
         cluster_info: hosted.cluster_info(),
-        dual_stack: bootstrap::is_dual_stack(hosted.group.space()),
+        dual_stack,
+        system_objects: Some(tenant_controllers::SystemObjects {
+            client_ca_pem: pki.ca_pem().to_owned(),
+            front_proxy_ca_pem: pki.front_proxy_ca().cert_pem().to_owned(),
+            service_cidrs: bootstrap::service_cidrs(dual_stack),
+        }),
         custom_network: Some(custom_network(&hosted.assignment())),
         signer: Some(Arc::new(ClusterSigner {
             ca: hosted.plane.pki().ca().clone(),

@@ -10,6 +10,7 @@ use std::sync::{Arc, LazyLock};
 use api_machinery::{Gvk, Gvr, Object};
 
 use crate::cluster::defaults::NETWORK_CONFIG_MAP;
+use crate::cluster::system::{AUTHENTICATION_CONFIG_MAP, TOKEN_TRACKING_CONFIG_MAP};
 
 /// The index of a resource in the [`ResourceCatalog`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -131,8 +132,14 @@ fn is_gc_relevant(object: &Object) -> bool {
     !header.owners.is_empty() || !header.finalizers.is_empty() || header.deleting_since.is_some()
 }
 fn is_published_config_map(object: &Object) -> bool {
-    matches!(&*object.header.name, "kube-root-ca.crt" | "cluster-info" | NETWORK_CONFIG_MAP)
-        || is_gc_relevant(object)
+    matches!(
+        &*object.header.name,
+        "kube-root-ca.crt"
+            | "cluster-info"
+            | NETWORK_CONFIG_MAP
+            | AUTHENTICATION_CONFIG_MAP
+            | TOKEN_TRACKING_CONFIG_MAP
+    ) || is_gc_relevant(object)
 }
 /// Selects Secrets that hold a bootstrap token or a service account token.
 fn is_token_secret(object: &Object) -> bool {

@@ -43,6 +43,7 @@ mod workloads;
 pub use cache::InformerCache;
 pub use catalog::{ResourceCatalog, ResourceId, WatchedResource};
 pub use cluster::defaults::{CLUSTER_DEFAULTS, CustomNetwork};
+pub use cluster::system::SystemObjects;
 pub use controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 pub use pending_work::{PendingWork, PendingWorkProbe, TimerKind};
 pub use runner::{CertificateSigner, SignError, SignProfile};
@@ -79,6 +80,7 @@ fn all_controllers(config: &ControllerManagerConfig) -> Vec<Box<dyn Controller>>
             config.custom_network,
             config.api_endpoint.0,
         )),
+        Box::new(cluster::system::SystemObjectsController::new(config.system_objects.clone())),
         Box::new(cluster::definitions::CrdNamingController::default()),
         Box::new(cluster::definitions::CrdFinalizerController::default()),
         Box::new(cluster::migration::StorageMigrationController::default()),

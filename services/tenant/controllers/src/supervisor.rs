@@ -51,6 +51,8 @@ pub struct ControllerManagerConfig {
     /// The network components that the cluster has replaced. If `None`, they are not published, and neither the
     /// `kube-dns` Service nor the default StorageClass is created.
     pub custom_network: Option<crate::CustomNetwork>,
+    /// If `None`, the system namespaces, the default ServiceCIDR and the API server's ConfigMaps are not restored.
+    pub system_objects: Option<crate::SystemObjects>,
     /// The cluster IP of the Service `kubernetes`. It must match the value that the cluster was created with.
     pub api_service_ip: std::net::Ipv4Addr,
     /// The IP address and port behind the Service `kubernetes`.
@@ -72,6 +74,7 @@ impl ControllerManagerConfig {
             token_signer: None,
             dual_stack: false,
             custom_network: None,
+            system_objects: None,
             api_service_ip: std::net::Ipv4Addr::new(10, 96, 0, 1),
             // A documentation address (RFC 5737). Each node redirects it to its own agent.
             api_endpoint: (std::net::Ipv4Addr::new(192, 0, 2, 249), 6443),

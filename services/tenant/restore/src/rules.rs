@@ -58,6 +58,7 @@ pub(crate) fn classify(entry: &StoredEntry) -> RestoreClass {
         }
         // A copy of the cluster's settings. An old one would switch the network of all nodes for a moment.
         "configmaps" if name == "kube-system/roadstead-network" => RestoreClass::KeepCurrent,
+        "configmaps" if name == TOKEN_TRACKING => RestoreClass::KeepCurrent,
         "secrets" if field_is_one_of(entry, "type", &TOKEN_TYPES) => RestoreClass::Token,
         "roles" | "rolebindings" | "clusterroles" | "clusterrolebindings" => RestoreClass::Rbac,
         "pods" => RestoreClass::Pod,
@@ -66,6 +67,8 @@ pub(crate) fn classify(entry: &StoredEntry) -> RestoreClass {
 }
 
 const CA_BUNDLES: [&str; 2] = ["kube-public/cluster-info", "kube-system/extension-apiserver-authentication"];
+/// The date of the cluster's creation, which a fork does not inherit.
+const TOKEN_TRACKING: &str = "kube-system/kube-apiserver-legacy-service-account-token-tracking";
 const TOKEN_TYPES: [&str; 2] = ["bootstrap.kubernetes.io/token", "kubernetes.io/service-account-token"];
 
 /// Returns true if a write to `key` is only correct while the entry is unchanged since planning.

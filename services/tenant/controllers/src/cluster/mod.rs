@@ -8,3 +8,4 @@ pub(crate) mod endpoint;
 pub(crate) mod garbage;
 pub(crate) mod migration;
 pub(crate) mod namespaces;
+pub(crate) mod system;

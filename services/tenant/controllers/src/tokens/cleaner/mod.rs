@@ -3,7 +3,7 @@
 //!
 //! Releases before 1.24 created such tokens automatically, and they arrive with imported workloads. A token
 //! that is not listed, or that a pod refers to, is never changed. Token use is tracked from a cluster's
-//! creation, so upstream's ConfigMap with the start date of tracking is not needed.
+//! creation, so the ConfigMap with the start date of tracking is not read.
 //!
 //! Upstream: `pkg/controller/serviceaccount/legacy_serviceaccount_token_cleaner.go`.
 
