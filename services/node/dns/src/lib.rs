@@ -16,5 +16,5 @@ mod server;
 mod settings;
 pub mod zone;
 
-pub use server::{DnsConfig, DnsServer};
+pub use server::{DnsConfig, DnsServer, QueryObserver};
 pub use settings::DnsSettings;

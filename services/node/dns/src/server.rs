@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, ResponseCode};
 use hickory_proto::rr::{DNSClass, Record, RecordType};
@@ -64,7 +64,12 @@ pub struct DnsConfig {
 #[derive(Clone)]
 pub struct DnsServer {
     shared: Arc<ServerState>,
+    observer: QueryObserver,
 }
+
+/// Receives the protocol (`udp` or `tcp`), record type, response code and duration of each query. The texts
+/// come from fixed sets, so they are safe as metric labels.
+pub type QueryObserver = fn(&'static str, &'static str, &'static str, Duration);
 
 struct ServerState {
     zone: RwLock<ClusterZone>,
@@ -87,7 +92,13 @@ impl DnsServer {
                 ))),
                 query_slots: FairSlotPool::new(MAX_CONCURRENT_QUERIES),
             }),
+            observer: |_, _, _, _| {},
         }
+    }
+
+    /// Returns a server that reports each query to `observer`. Call it before [`DnsServer::bind`].
+    pub fn with_observer(self, observer: QueryObserver) -> DnsServer {
+        DnsServer { observer, ..self }
     }
 
     /// Applies new settings. If they differ from the current ones, the response cache is cleared.
@@ -157,20 +168,28 @@ impl DnsServer {
         if request.metadata.message_type != MessageType::Query {
             return None;
         }
+        let started = Instant::now();
+        let response = self.handle_query(client, &request).await;
+        let kind =
+            request.queries.first().map_or("other", |question| <&'static str>::from(question.query_type()));
+        let protocol = if over_tcp { "tcp" } else { "udp" };
+        (self.observer)(protocol, kind, code_name(response.metadata.response_code), started.elapsed());
+        encode(&request, response, over_tcp)
+    }
+
+    async fn handle_query(&self, client: IpAddr, request: &Message) -> Message {
         let question = match (request.metadata.op_code, request.queries.as_slice()) {
             (OpCode::Query, [question]) => question.clone(),
-            (OpCode::Query, _) => {
-                return encode(&request, empty_response(&request, ResponseCode::FormErr), over_tcp);
-            }
-            _ => return encode(&request, empty_response(&request, ResponseCode::NotImp), over_tcp),
+            (OpCode::Query, _) => return empty_response(request, ResponseCode::FormErr),
+            _ => return empty_response(request, ResponseCode::NotImp),
         };
         if question.query_class() != DNSClass::IN
             || matches!(question.query_type(), RecordType::AXFR | RecordType::IXFR)
         {
-            return encode(&request, empty_response(&request, ResponseCode::Refused), over_tcp);
+            return empty_response(request, ResponseCode::Refused);
         }
         if request.edns.as_ref().is_some_and(|edns| edns.version() > 0) {
-            return encode(&request, empty_response(&request, ResponseCode::BADVERS), over_tcp);
+            return empty_response(request, ResponseCode::BADVERS);
         }
         let question = QueryKey {
             name: question.name().clone(),
@@ -178,9 +197,9 @@ impl DnsServer {
             dnssec_ok: request.edns.as_ref().map(|edns| edns.flags().dnssec_ok),
             checking_disabled: request.metadata.checking_disabled,
         };
-        let mut response = empty_response(&request, ResponseCode::NoError);
+        let mut response = empty_response(request, ResponseCode::NoError);
         response.metadata.response_code = self.resolve(client, question, &mut response).await;
-        encode(&request, response, over_tcp)
+        response
     }
 
     /// Fills in `response` and returns its code. CNAMEs are followed here, because stub resolvers do not
@@ -336,6 +355,19 @@ async fn serve_connection(dns: &DnsServer, client: IpAddr, mut stream: TcpStream
         let len = u16::try_from(response.len()).map_err(|_| io::ErrorKind::InvalidData)?;
         let framed = [&len.to_be_bytes()[..], &response].concat();
         tokio::time::timeout(TCP_IDLE_TIMEOUT, stream.write_all(&framed)).await??;
+    }
+}
+
+/// Returns the name of a response code as `dig` prints it.
+fn code_name(code: ResponseCode) -> &'static str {
+    match code {
+        ResponseCode::NoError => "NOERROR",
+        ResponseCode::FormErr => "FORMERR",
+        ResponseCode::ServFail => "SERVFAIL",
+        ResponseCode::NXDomain => "NXDOMAIN",
+        ResponseCode::NotImp => "NOTIMP",
+        ResponseCode::Refused => "REFUSED",
+        _ => "other",
     }
 }
 

@@ -60,7 +60,10 @@ async fn start(resolvers: Vec<SocketAddr>) -> (DnsServer, SocketAddr) {
 
 async fn start_for(domain: &str, resolvers: Vec<SocketAddr>) -> (DnsServer, SocketAddr) {
     let ranges = vec!["10.96.0.0/16".parse().unwrap(), "10.244.0.0/16".parse().unwrap()];
-    let dns = DnsServer::new(DnsConfig { domain: domain.to_owned(), ranges, resolvers });
+    serve(DnsServer::new(DnsConfig { domain: domain.to_owned(), ranges, resolvers })).await
+}
+
+async fn serve(dns: DnsServer) -> (DnsServer, SocketAddr) {
     // The port assigned for UDP may already be in use for TCP.
     let bound = loop {
         match dns.bind("127.0.0.1:0".parse().unwrap()).await {
@@ -199,6 +202,23 @@ async fn responses_follow_the_specification() {
             assert!(response.metadata.authoritative);
         }
     }
+}
+
+#[tokio::test]
+async fn queries_are_reported_to_the_observer() {
+    static REPORTS: std::sync::Mutex<Vec<String>> = std::sync::Mutex::new(Vec::new());
+    let config = DnsConfig { domain: "cluster.local".to_owned(), ranges: Vec::new(), resolvers: Vec::new() };
+    let dns = DnsServer::new(config).with_observer(|protocol, kind, code, _| {
+        REPORTS.lock().unwrap().push(format!("{protocol} {kind} {code}"));
+    });
+    let (dns, address) = serve(dns).await;
+    add_test_records(&dns);
+    over_udp(address, &query("web.shop.svc.cluster.local.", RecordType::A)).await;
+    over_tcp(address, &query("absent.shop.svc.cluster.local.", RecordType::AAAA)).await;
+    over_udp(address, &query("example.org.", RecordType::A)).await;
+    over_udp(address, &query("cluster.local.", RecordType::AXFR)).await;
+    let expected = ["udp A NOERROR", "tcp AAAA NXDOMAIN", "udp A SERVFAIL", "udp AXFR REFUSED"];
+    assert_eq!(*REPORTS.lock().unwrap(), expected);
 }
 
 #[tokio::test]

@@ -111,6 +111,7 @@ impl Kubelet {
     /// address cannot be used.
     pub async fn run(config: KubeletConfig, tasks: &TaskGroup) -> Result<Kubelet, KubeletError> {
         config.machine.validate().and(config.pods.validate()).map_err(KubeletError::Settings)?;
+        metrics::create_error_counters();
         let credential_providers = images::providers::load(&config.root_dir, &config.pods)
             .map_err(KubeletError::CredentialProviders)?;
         let logs = config.root_dir.join("logs/pods");

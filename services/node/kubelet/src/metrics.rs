@@ -1,7 +1,8 @@
 //! Counters and histograms of the node's work, with upstream's names and labels.
 //!
-//! A process runs one node, so the registries are static. The node agent records its API requests and
-//! certificates here too. `stats::prometheus` adds the values that are read at each request.
+//! A process runs one node, so the registries are static. The node agent records its API requests,
+//! certificates, DNS queries and Service rules here too. `stats::prometheus` adds the values that are read at
+//! each request.
 //!
 //! Upstream: `pkg/kubelet/metrics`.
 
@@ -24,6 +25,10 @@ pub(crate) static CLIENT_CERTIFICATE_EXPIRY: Mutex<Option<SystemTime>> = Mutex::
 pub(crate) const POD_START_DURATION: &str = "kubelet_pod_start_duration_seconds";
 pub(crate) const RELIST_INTERVAL: &str = "kubelet_pleg_relist_interval_seconds";
 const RUNTIME_CALL_DURATION: &str = "kubelet_runtime_operations_duration_seconds";
+const DNS_QUERY_DURATION: &str = "coredns_dns_request_duration_seconds";
+const PROXY_SYNC_DURATION: &str = "kubeproxy_sync_proxy_rules_duration_seconds";
+const CLIENT_RENEWAL_ERRORS: &str = "kubelet_certificate_manager_client_expiration_renew_errors";
+const SERVING_RENEWAL_ERRORS: &str = "kubelet_server_expiration_renew_errors";
 
 pub(crate) type Labels<'a> = [(&'a str, &'a str)];
 
@@ -50,6 +55,10 @@ fn bucket_bounds(name: &str) -> &'static [f64] {
         RUNTIME_CALL_DURATION => {
             &[0.005, 0.0125, 0.03, 0.08, 0.2, 0.5, 1.25, 3.0, 8.0, 20.0, 50.0, 120.0, 300.0, 750.0]
         }
+        DNS_QUERY_DURATION | PROXY_SYNC_DURATION => &[
+            0.00025, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048,
+            4.096, 8.192,
+        ],
         // Prometheus's defaults. The alerts on these histograms rely on the last bound.
         _ => &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0],
     }
@@ -121,6 +130,14 @@ impl MetricRegistry {
     }
 }
 
+/// Creates the error counters at zero. Prometheus sees no increase in a series that starts at one, so an alert
+/// would miss the first failure.
+pub(crate) fn create_error_counters() {
+    for name in [CLIENT_RENEWAL_ERRORS, SERVING_RENEWAL_ERRORS] {
+        KUBELET.add(name, &[], 0);
+    }
+}
+
 /// Records a request to the API server at `host`. `status` is `None` if there was no response.
 pub fn record_api_request(
     host: &str,
@@ -140,12 +157,28 @@ pub fn record_client_certificate(cert_pem: &str) {
 
 /// Counts a failed renewal of the node's client certificate.
 pub fn record_client_renewal_error() {
-    KUBELET.add("kubelet_certificate_manager_client_expiration_renew_errors", &[], 1);
+    KUBELET.add(CLIENT_RENEWAL_ERRORS, &[], 1);
 }
 
 /// Counts a failed request for the kubelet's serving certificate.
 pub fn record_serving_renewal_error() {
-    KUBELET.add("kubelet_server_expiration_renew_errors", &[], 1);
+    KUBELET.add(SERVING_RENEWAL_ERRORS, &[], 1);
+}
+
+/// Records a query that the cluster DNS has handled, with CoreDNS's names. `protocol` is `udp` or `tcp`,
+/// `kind` a record type such as `AAAA`, and `code` a response code such as `NXDOMAIN`.
+pub fn record_dns_query(protocol: &'static str, kind: &'static str, code: &'static str, duration: Duration) {
+    // The labels of a CoreDNS with one server block, by which its dashboards and alerts group.
+    let (server, zone) = (("server", "dns://:53"), ("zone", "."));
+    KUBELET.add("coredns_dns_requests_total", &[("proto", protocol), server, ("type", kind), zone], 1);
+    KUBELET.add("coredns_dns_responses_total", &[("rcode", code), server, zone], 1);
+    KUBELET.observe(DNS_QUERY_DURATION, &[server, zone], duration);
+}
+
+/// Records an update of the Service rules in the kernel, with kube-proxy's names.
+pub fn record_proxy_sync(duration: Duration, succeeded: bool) {
+    KUBELET.observe(PROXY_SYNC_DURATION, &[], duration);
+    KUBELET.add("kubeproxy_sync_proxy_rules_nftables_sync_failures_total", &[], u64::from(!succeeded));
 }
 
 pub(crate) fn record_runtime_call(call: &'static str, duration: Duration, succeeded: bool) {

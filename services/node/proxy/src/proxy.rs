@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base_clock::SystemClock;
 use k8s_openapi::api::core::v1::Service;
@@ -36,6 +36,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct ServiceProxy {
     shared: Arc<ProxyState>,
+    observer: fn(Duration, bool),
 }
 
 struct ProxyState {
@@ -91,7 +92,13 @@ impl ServiceProxy {
                 pending_udp_targets: Mutex::default(),
                 wake_flows: Notify::new(),
             }),
+            observer: |_, _| {},
         }
+    }
+
+    /// Returns a proxy that reports the duration and success of each sync to `observer`.
+    pub fn with_observer(self, observer: fn(Duration, bool)) -> ServiceProxy {
+        ServiceProxy { observer, ..self }
     }
 
     /// Replaces the local Services. With `local_only`, the proxy handles only those: it removes its other rules
@@ -255,6 +262,7 @@ impl ServiceProxy {
                     }
                 }
             }
+            let started = Instant::now();
             let (generation, changes) = {
                 let mut model = self.shared.model.lock();
                 let Some(taken) = model.take_changes() else { continue };
@@ -267,6 +275,7 @@ impl ServiceProxy {
             // Flows to a local Service lead to its listener, whatever the Service's endpoints are.
             change.udp_targets.retain(|target, _| !self.shared.model.lock().is_local(target));
             in_kernel = (in_kernel && self.apply(&change, &mut netlink).await) || self.rebuild(&rules).await;
+            (self.observer)(started.elapsed(), in_kernel);
             self.queue_conntrack_cleanup(change.udp_targets);
             let health = self.shared.model.lock().health(in_kernel);
             // A port that fails to bind is retried on the next change or check.

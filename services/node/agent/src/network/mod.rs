@@ -77,7 +77,8 @@ pub async fn start(
         domain: config.cluster.domain.clone(),
         ranges: config.cluster.ranges().into(),
         resolvers: resolvers.servers.iter().map(|server| SocketAddr::new(*server, 53)).collect(),
-    });
+    })
+    .with_observer(node_kubelet::metrics::record_dns_query);
     let subject = "cluster DNS";
     let bound = listen(subject, address, DNS_PORT, |bind_address| dns.bind(bind_address)).await?;
     let dns_listener = bound.local_addr().map_err(|cause| AgentError::Listen {
@@ -155,7 +156,8 @@ fn start_service_proxy(
         healthz_port: Some(HEALTHZ_PORT),
         status_port: Some(STATUS_PORT),
     };
-    let proxy = ServiceProxy::new(SERVICES_TABLE, &config.name, node_config, Vec::new());
+    let proxy = ServiceProxy::new(SERVICES_TABLE, &config.name, node_config, Vec::new())
+        .with_observer(node_kubelet::metrics::record_proxy_sync);
     let (config, settings, scoped) = (config.clone(), settings.clone(), proxy.clone());
     let set_scope = move |custom: CustomComponents| {
         let services = local_services(&config, custom, api_listener, dns_listener);
