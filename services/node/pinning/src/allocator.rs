@@ -242,7 +242,7 @@ impl<'a> PodAllocator<'a> {
         let (topology, free, reusable) = (&self.machine.topology, &self.free.cpus, &self.reusable.cpus);
         let (local_cpus, mut cpus) = (topology.cpus_of(nodes), IdSet::default());
         for pool in [&(reusable & &local_cpus), reusable, &(free & &local_cpus), free] {
-            let additional = topology.take_packed(&(pool - &cpus), count - cpus.len());
+            let additional = self.machine.take_cpus(&(pool - &cpus), count - cpus.len());
             cpus.extend(additional.iter());
         }
         let splits_core =

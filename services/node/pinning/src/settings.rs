@@ -57,6 +57,10 @@ pub(crate) enum CpuOption {
     FullPcpusOnly,
     /// Reserved CPUs are not part of the shared pool either (KEP-4540).
     StrictCpuReservation,
+    /// Divides a container's CPUs evenly if they need several NUMA nodes (KEP-2902).
+    DistributeCpusAcrossNuma,
+    /// Takes a container's CPUs from as few level 3 caches as possible (KEP-4800).
+    PreferAlignCpusByUncorecache,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -135,6 +139,13 @@ impl PinningMachine {
         if settings.cpu_manager_policy_options.values().any(|value| value.parse::<bool>().is_err()) {
             return Err("values of cpuManagerPolicyOptions must be \"true\" or \"false\"".into());
         }
+        if settings.has_cpu_option(CpuOption::DistributeCpusAcrossNuma)
+            && settings.has_cpu_option(CpuOption::PreferAlignCpusByUncorecache)
+        {
+            return Err(
+                "distribute-cpus-across-numa and prefer-align-cpus-by-uncorecache cannot both be set".into(),
+            );
+        }
         let option = |option: TopologyOption| settings.topology_manager_policy_options.get(&option);
         let prefers_closest = option(TopologyOption::PreferClosestNumaNodes)
             .map_or(Ok(false), |value| value.parse::<bool>())
@@ -183,6 +194,20 @@ impl PinningMachine {
         }
         let node_sets = node_sets(&topology, prefers_closest);
         Ok(PinningMachine { settings, topology, reserved_cpus, node_sets })
+    }
+
+    /// Chooses up to `count` CPUs of `free` as the CPU policy options require.
+    pub(crate) fn take_cpus(&self, free: &IdSet, count: usize) -> IdSet {
+        let (settings, topology) = (&self.settings, &self.topology);
+        if settings.has_cpu_option(CpuOption::DistributeCpusAcrossNuma) {
+            let whole_cores = settings.has_cpu_option(CpuOption::FullPcpusOnly);
+            let threads_per_core = topology.cores.iter().map(|core| core.len()).max();
+            topology.take_distributed(free, count, threads_per_core.filter(|_| whole_cores).unwrap_or(1))
+        } else if settings.has_cpu_option(CpuOption::PreferAlignCpusByUncorecache) {
+            topology.take_by_cache(free, count)
+        } else {
+            topology.take_packed(free, count)
+        }
     }
 
     /// Returns the CPUs that can be allocated exclusively, including those that are.

@@ -1,6 +1,6 @@
 //! These tests admit pods one by one to a machine with two NUMA nodes. Each node has three cores of two
 //! threads (`n` and `n + 6`) and 10 bytes of memory. GPU `a` is on the first node, `b` and `c` are on the
-//! second. CPU 0 is reserved.
+//! second. A node's first two cores share a cache. CPU 0 is reserved.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +15,7 @@ fn ids(text: &str) -> IdSet {
 fn machine(settings: Value, reserved_cpu_millis: u64) -> Result<PinningMachine, String> {
     let topology = MachineTopology {
         cores: (0..6).map(|cpu| IdSet::from_iter([cpu, cpu + 6])).collect(),
+        caches: ["0-1,6-7", "2,8", "3-4,9-10", "5,11"].map(ids).into(),
         sockets: [ids("0-2,6-8"), ids("3-5,9-11")].into(),
         nodes: [(0, ids("0-2,6-8")), (1, ids("3-5,9-11"))].into(),
         memory: [("memory".into(), [(0, 10), (1, 10)].into())].into(),
@@ -75,6 +76,23 @@ fn cpus_are_taken_in_the_largest_whole_pieces() {
     check(json!({}), &[("2", "1,7"), ("1", "6"), ("6", "3-5,9-11"), ("3", INSUFFICIENT), ("1 1", "2 8")]);
     let full_cores = json!({ "cpuManagerPolicyOptions": { "full-pcpus-only": "true" } });
     check(full_cores, &[("1", "SMTAlignmentError"), ("10", "1-5,7-11"), ("2", "SMTAlignmentError")]);
+}
+
+#[test]
+fn cpus_are_divided_evenly_between_numa_nodes() {
+    let options = |full_cores: &str| json!({ "cpuManagerPolicyOptions": { "distribute-cpus-across-numa": "true", "full-pcpus-only": full_cores } });
+    check(json!({}), &[("8", "1,3-5,7,9-11")]);
+    check(options("false"), &[("8", "1-4,7-10"), ("3", "5-6,11"), ("1", INSUFFICIENT)]);
+    check(options("false"), &[("2", "3,9")]);
+    // Five CPUs on each node would split two cores.
+    check(options("true"), &[("10", "1-5,7-11")]);
+}
+
+#[test]
+fn cpus_come_from_as_few_caches_as_possible() {
+    check(json!({}), &[("4", "1-2,7-8")]);
+    let by_cache = json!({ "cpuManagerPolicyOptions": { "prefer-align-cpus-by-uncorecache": "true" } });
+    check(by_cache, &[("4", "3-4,9-10"), ("2", "5,11"), ("4", "1-2,6-7"), ("2", INSUFFICIENT)]);
 }
 
 #[test]
@@ -150,6 +168,10 @@ fn settings_that_do_not_fit_the_machine_are_refused() {
         (json!({ "reservedSystemCPUs": "11-12" }), "not among"),
         (json!({ "reservedSystemCPUs": "3-1" }), "not a list"),
         (json!({ "cpuManagerPolicyOptions": { "align-by-socket": "true" } }), "unknown variant"),
+        (
+            json!({ "cpuManagerPolicyOptions": { "distribute-cpus-across-numa": "true", "prefer-align-cpus-by-uncorecache": "true" } }),
+            "cannot both be set",
+        ),
         (json!({ "topologyManagerPolicyOptions": { "max-allowable-numa-nodes": "7" } }), "at least 8"),
         (json!({ "topologyManagerPolicyOptions": { "prefer-closest-numa-nodes": "y" } }), "must be"),
         (json!({ "memoryManagerPolicy": "Static" }), "2 bytes, not 0"),

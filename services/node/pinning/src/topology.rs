@@ -1,5 +1,6 @@
 //! Reads the CPU and memory topology from sysfs, and chooses CPUs that are close together.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::{fs, io};
@@ -9,10 +10,12 @@ use crate::IdSet;
 /// Bytes by resource (`memory`, `hugepages-2Mi`) and NUMA node.
 pub(crate) type NumaMemory = BTreeMap<String, BTreeMap<u16, u64>>;
 
-/// The CPUs of each core, socket and NUMA node, and each NUMA node's memory.
+/// The CPUs of each core, cache, socket and NUMA node, and each NUMA node's memory.
 #[derive(Debug, Clone, Default)]
 pub struct MachineTopology {
     pub(crate) cores: BTreeSet<IdSet>,
+    /// The CPUs that share each level 3 cache. Empty if the kernel does not report them.
+    pub(crate) caches: BTreeSet<IdSet>,
     pub(crate) sockets: BTreeSet<IdSet>,
     pub(crate) nodes: BTreeMap<u16, IdSet>,
     pub(crate) memory: NumaMemory,
@@ -40,6 +43,9 @@ impl MachineTopology {
         for cpu in cpus.iter() {
             topology.cores.insert(&ids(&format!("cpu/cpu{cpu}/topology/thread_siblings_list"))? & &cpus);
             topology.sockets.insert(&ids(&format!("cpu/cpu{cpu}/topology/core_siblings_list"))? & &cpus);
+            if let Ok(cache) = ids(&format!("cpu/cpu{cpu}/cache/index3/shared_cpu_list")) {
+                topology.caches.insert(&cache & &cpus);
+            }
         }
         // A kernel built without NUMA.
         if !system.join("node").exists() {
@@ -103,6 +109,45 @@ impl MachineTopology {
             }
         }
         chosen
+    }
+
+    /// Chooses `count` CPUs of `free` from as few NUMA nodes as can contribute equally, in multiples of `unit`
+    /// CPUs. Packs the CPUs if no even division exists.
+    pub(crate) fn take_distributed(&self, free: &IdSet, count: usize, unit: usize) -> IdSet {
+        let mut pools: Vec<IdSet> = self.nodes.values().map(|cpus| cpus & free).collect();
+        pools.sort_by_key(|pool| Reverse(pool.len()));
+        let units = count / unit;
+        for width in 1..=pools.len() {
+            let mut chosen = IdSet::default();
+            for (index, pool) in pools[..width].iter().enumerate() {
+                let share = units / width + usize::from(index < units % width);
+                chosen.extend(self.take_packed(pool, share * unit).iter());
+            }
+            if chosen.len() == count {
+                return chosen;
+            }
+        }
+        self.take_packed(free, count)
+    }
+
+    /// Chooses `count` CPUs of `free` from as few caches as possible. The last ones come from the fullest cache
+    /// that has enough, which keeps other caches whole. Packs the CPUs if the caches are unknown.
+    pub(crate) fn take_by_cache(&self, free: &IdSet, count: usize) -> IdSet {
+        let packed = self.take_packed(free, count);
+        let mut pools: Vec<IdSet> = self.caches.iter().map(|cpus| cpus & free).collect();
+        // Of equally large pools, prefer those on the sockets that packing would use.
+        pools.sort_by_key(|pool| (Reverse(pool.len()), pool.is_disjoint(&packed)));
+        let mut chosen = IdSet::default();
+        for (index, largest) in pools.iter().enumerate() {
+            let missing = count - chosen.len();
+            let sufficient = pools[index..].iter().filter(|pool| pool.len() >= missing);
+            if let Some(pool) = sufficient.min_by_key(|pool| pool.len()) {
+                chosen.extend(self.take_packed(pool, missing).iter());
+                return chosen;
+            }
+            chosen.extend(largest.iter());
+        }
+        packed
     }
 }
 
