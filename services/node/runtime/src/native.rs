@@ -2,7 +2,9 @@
 //! container exit events, images as read-only mounts (KEP-4639), and killing tasks that the CRI has lost
 //! track of.
 
+use std::fs::File;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::time::Duration;
 
@@ -25,6 +27,9 @@ const NAMESPACE: &str = "k8s.io";
 
 /// Maximum time to wait for a killed task to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The kernel silently truncates mount options at one page, which would drop an image's lowest layers.
+const MAX_MOUNT_DATA_BYTES: usize = 4095;
 
 /// A stream of container and sandbox exit events.
 #[derive(Debug)]
@@ -79,13 +84,8 @@ impl CriClient {
                 let flags = flags | MsFlags::MS_BIND | MsFlags::MS_REMOUNT;
                 mount(None::<&str>, target, None::<&str>, flags, None::<&str>)?;
             } else {
-                mount(
-                    Some(source.as_str()),
-                    target,
-                    Some(kind.as_str()),
-                    flags,
-                    Some(mount_data(&options)?.as_str()),
-                )?;
+                let (data, _open_layers) = mount_data(options)?;
+                mount(Some(source.as_str()), target, Some(kind.as_str()), flags, Some(data.as_str()))?;
             }
         }
         Ok(())
@@ -127,12 +127,22 @@ impl CriClient {
     }
 }
 
-/// Joins mount options. The kernel silently truncates them at one page, which would drop an image's lowest
-/// layers.
-fn mount_data(options: &[String]) -> io::Result<String> {
+/// Joins mount options. If they are too long, the layers are named by file descriptors, which must stay open
+/// until the mount is done. That leaves room for about 180 layers; image builders stop at 127.
+fn mount_data(mut options: Vec<String>) -> io::Result<(String, Vec<File>)> {
+    let mut layers: Vec<File> = Vec::new();
+    if options.join(",").len() > MAX_MOUNT_DATA_BYTES
+        && let Some(option) = options.iter_mut().find(|option| option.starts_with("lowerdir="))
+    {
+        layers =
+            option.trim_start_matches("lowerdir=").split(':').map(File::open).collect::<io::Result<_>>()?;
+        let paths: Vec<String> =
+            layers.iter().map(|layer| format!("/proc/self/fd/{}", layer.as_raw_fd())).collect();
+        *option = format!("lowerdir={}", paths.join(":"));
+    }
     let data = options.join(",");
-    if data.len() < 4096 {
-        Ok(data)
+    if data.len() <= MAX_MOUNT_DATA_BYTES {
+        Ok((data, layers))
     } else {
         Err(io::Error::other("the image has too many layers for a volume"))
     }
@@ -143,4 +153,29 @@ fn namespaced_request<T>(message: T) -> Request<T> {
     request.set_timeout(CALL_TIMEOUT);
     request.metadata_mut().insert("containerd-namespace", MetadataValue::from_static(NAMESPACE));
     request
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_layers_of_a_deep_image_fit_into_the_mount_options() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().canonicalize().unwrap();
+        let layers: Vec<String> = (0..300).map(|index| format!("{}/{index:080}", root.display())).collect();
+        for layer in &layers {
+            std::fs::create_dir(layer).unwrap();
+        }
+        let options =
+            |count: usize| vec!["index=off".to_owned(), format!("lowerdir={}", layers[..count].join(":"))];
+        assert_eq!(mount_data(options(2)).unwrap().0, options(2).join(","));
+        assert!(mount_data(options(300)).is_err());
+
+        let (data, _open_layers) = mount_data(options(127)).unwrap();
+        let links = data.strip_prefix("index=off,lowerdir=").unwrap().split(':');
+        let targets: Vec<String> =
+            links.map(|link| std::fs::read_link(link).unwrap().display().to_string()).collect();
+        assert_eq!(targets, layers[..127].to_vec());
+    }
 }
