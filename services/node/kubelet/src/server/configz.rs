@@ -24,7 +24,7 @@ pub fn render(config: &KubeletConfig) -> Value {
         "clusterDomain": config.cluster_domain,
         "containerRuntimeEndpoint": format!("unix://{}", config.cri_socket.display()),
         "enableSystemLogHandler": true,
-        "enableSystemLogQuery": false,
+        "enableSystemLogQuery": true,
         "failSwapOn": false,
         "maxPods": config.capacity.pods,
         "memorySwap": { "swapBehavior": config.pods.swap_behavior },

@@ -7,6 +7,7 @@
 mod access;
 mod configz;
 mod connections;
+mod log_query;
 mod node_logs;
 mod spdy;
 mod streams;
@@ -35,6 +36,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_rustls::TlsAcceptor;
 
+use self::log_query::LogQuery;
 use crate::config::{KUBELET_VERSION, ServingConfig};
 use crate::context::KubeletContext;
 use crate::lifecycle::observed::ObservedContainer;
@@ -109,7 +111,7 @@ fn router(app: ServerState) -> Router {
         .route("/metrics/probes", get(async || exposition(PROBES.render() + &prometheus::start_time())))
         .route("/metrics/slis", get(async || exposition(HEALTH_CHECKS.render() + &prometheus::start_time())))
         .route("/logs", get(async || Redirect::permanent("logs/")))
-        .route("/logs/", get(async |state: State<ServerState>| node_log(state, Path(String::new())).await))
+        .route("/logs/", get(node_log))
         .route("/logs/{*path}", get(node_log))
         .route("/containerLogs/{namespace}/{pod}/{container}", any(container_logs))
         .route("/exec/{namespace}/{pod}/{container}", any(exec))
@@ -238,8 +240,22 @@ fn pod_list(items: &[impl serde::Serialize]) -> Response {
     axum::Json(list).into_response()
 }
 
-async fn node_log(State(app): State<ServerState>, Path(path): Path<String>) -> Response {
-    node_logs::serve(app.kubelet.config.root_dir.clone(), path).await
+async fn node_log(
+    State(app): State<ServerState>,
+    path: Option<Path<String>>,
+    RawQuery(query): RawQuery,
+    headers: HeaderMap,
+) -> Response {
+    let path = match LogQuery::parse(&QueryParams::parse(query)) {
+        Ok(None) => path.map(|Path(path)| path).unwrap_or_default(),
+        Ok(Some(LogQuery::File(path))) => path,
+        Ok(Some(LogQuery::Services { names, filters })) => {
+            return log_query::serve_services(names, filters).await;
+        }
+        Err(error) => return error.into_response(),
+    };
+    let range = headers.get("range").and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned();
+    node_logs::serve(app.kubelet.config.root_dir.clone(), path, range).await
 }
 
 async fn summary(State(app): State<ServerState>, RawQuery(query): RawQuery) -> Response {

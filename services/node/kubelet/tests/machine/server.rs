@@ -77,6 +77,8 @@ pub async fn metrics_are_served_to_authorized_callers(rig: &NodeRig, token: &str
         ("/metrics", "kubelet_pod_start_duration_seconds_count ", ""),
         ("/metrics", "kubelet_pleg_relist_duration_seconds_bucket", "+Inf"),
         ("/metrics", "kubelet_certificate_manager_server_ttl_seconds ", ""),
+        ("/metrics", "kubelet_certificate_manager_client_expiration_renew_errors 0", ""),
+        ("/metrics", "kubelet_server_expiration_renew_errors 0", ""),
         ("/metrics", "volume_manager_total_volumes", "actual_state_of_world"),
         ("/metrics", "process_cpu_seconds_total ", ""),
         ("/runningpods", "{", "\"busy\""),
@@ -158,6 +160,8 @@ pub async fn a_collector_finds_logs_in_var_log(rig: &NodeRig) {
     );
 
     assert!(get(rig, API_SERVER, &format!("/logs/{link}")).await.1.contains("stdout F ahoy"));
+    assert_eq!(get(rig, API_SERVER, "/logs/?query=/syslog").await, (200, "booted".to_owned()));
+    assert_eq!(get(rig, API_SERVER, "/logs/?query").await.0, 400);
 
     let link = rig.config.root_dir.join("logs").join(link);
     std::fs::remove_file(&link).unwrap();
