@@ -98,6 +98,15 @@ pub struct PodSettings {
     /// other pulls.
     pub max_parallel_image_pulls: NonZeroUsize,
     pub swap_behavior: SwapBehavior,
+    /// Containers without a seccomp profile get `RuntimeDefault` instead of `Unconfined` (KEP-2413).
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub seccomp_default: bool,
+    /// The OOM killer ends one process instead of the whole container. cgroup v1 always does that.
+    #[serde(rename = "singleProcessOOMKill", skip_serializing_if = "std::ops::Not::not")]
+    pub single_process_oom_kill: bool,
+    /// If false, CPU limits are not enforced. The default is true.
+    #[serde(rename = "cpuCFSQuota", skip_serializing_if = "Option::is_none")]
+    pub cpu_cfs_quota: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub crash_loop_back_off: Option<CrashLoopSettings>,
     /// A CredentialProviderConfig file, or a directory of them (KEP-2133). Upstream has flags for this and
@@ -118,6 +127,10 @@ pub struct CrashLoopSettings {
 }
 
 impl PodSettings {
+    pub(crate) fn ignores_cpu_limits(&self) -> bool {
+        self.cpu_cfs_quota == Some(false)
+    }
+
     pub(crate) fn validate(&self) -> Result<(), &'static str> {
         match self.crash_loop_back_off.map(|settings| settings.max_container_restart_period.as_millis()) {
             None | Some(1000..=300_000) => Ok(()),
@@ -145,6 +158,9 @@ impl Default for PodSettings {
             pod_pids_limit: None,
             max_parallel_image_pulls: const { NonZeroUsize::new(4).unwrap() },
             swap_behavior: SwapBehavior::NoSwap,
+            seccomp_default: false,
+            single_process_oom_kill: false,
+            cpu_cfs_quota: None,
             crash_loop_back_off: None,
             image_credential_provider_config: None,
             image_credential_provider_bin_dir: None,

@@ -75,6 +75,8 @@ impl KubeletContext {
             memory_bytes: self.config.capacity.memory_bytes,
             cgroup_v2: self.cgroups.is_v2(),
             swap_bytes: self.cgroups.limits_swap(pod).then_some(swap_bytes),
+            single_process_oom_kill: self.config.pods.single_process_oom_kill,
+            ignores_cpu_limits: self.config.pods.ignores_cpu_limits(),
         }
     }
 

@@ -22,9 +22,14 @@ const TAIL_CHUNK_BYTES: u64 = 64 << 10;
 /// Poll interval of a followed file. Short enough to go unnoticed, and long enough to use little CPU.
 const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Upstream's defaults: 10 MiB per file, and five files including the current one.
-pub const ROTATE_BYTES: u64 = 10 << 20;
-const MAX_ROTATED_FILES: usize = 4;
+/// The limits of one container's log.
+#[derive(Debug, Clone, Copy)]
+pub struct LogRotation {
+    /// A larger file is rotated.
+    pub max_bytes: u64,
+    /// Includes the current file.
+    pub max_files: usize,
+}
 
 /// Selects the part of a log to read, and its format.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -234,9 +239,9 @@ pub async fn tail(path: &Path, lines: usize, limit: usize) -> String {
 
 /// Renames a log that has grown too large, removes the oldest rotated files, and returns the new path. The
 /// runtime must then reopen the log.
-pub fn rotate(path: &Path, now: Timestamp) -> io::Result<Option<PathBuf>> {
+pub fn rotate(path: &Path, limits: LogRotation, now: Timestamp) -> io::Result<Option<PathBuf>> {
     match std::fs::metadata(path) {
-        Ok(meta) if meta.len() > ROTATE_BYTES => {}
+        Ok(meta) if meta.len() > limits.max_bytes => {}
         Ok(_) => return Ok(None),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
@@ -246,7 +251,7 @@ pub fn rotate(path: &Path, now: Timestamp) -> io::Result<Option<PathBuf>> {
     };
     let rotated_path = dir.join(format!("{name}.{}", now.strftime("%Y%m%d-%H%M%S")));
     std::fs::rename(path, &rotated_path)?;
-    for path in rotated_files(path)?.iter().rev().skip(MAX_ROTATED_FILES) {
+    for path in rotated_files(path)?.iter().rev().skip(limits.max_files.saturating_sub(1)) {
         std::fs::remove_file(path)?;
     }
     Ok(Some(rotated_path))
@@ -412,14 +417,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("0.log");
         let mut now: Timestamp = "2026-11-30T21:00:00Z".parse().unwrap();
-        assert!(rotate(&path, now).unwrap().is_none());
+        let settings = serde_json::json!({ "containerLogMaxSize": "1Ki", "containerLogMaxFiles": 3 });
+        let limits = serde_json::from_value::<crate::MachineConfig>(settings).unwrap().log_rotation();
+        assert!(rotate(&path, limits, now).unwrap().is_none());
+        std::fs::File::create(&path).unwrap().set_len(1024).unwrap();
+        assert!(rotate(&path, limits, now).unwrap().is_none());
         for _ in 0..7 {
-            std::fs::File::create(&path).unwrap().set_len(ROTATE_BYTES + 1).unwrap();
-            assert!(rotate(&path, now).unwrap().is_some());
+            std::fs::File::create(&path).unwrap().set_len(1025).unwrap();
+            assert!(rotate(&path, limits, now).unwrap().is_some());
             assert!(!path.exists());
             now += jiff::SignedDuration::from_secs(1);
         }
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), MAX_ROTATED_FILES);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);
     }
 
     #[test]

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::NodeCapacity;
 use crate::eviction::thresholds::{EvictionSignal, EvictionThreshold, ThresholdValue};
+use crate::logs::LogRotation;
 use crate::pod::CRITICAL_PRIORITY;
 
 /// Upstream's default disk percentages are applied to at most this size, unless they are set explicitly. The
@@ -27,7 +28,16 @@ const MAX_DISK_BYTES_FOR_DEFAULTS: u64 = 50 << 30;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct MachineConfig {
-    system_reserved: SystemReserved,
+    system_reserved: ReservedResources,
+    /// Added to `system_reserved`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kube_reserved: Option<ReservedResources>,
+    /// The size above which a container's log is rotated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    container_log_max_size: Option<Quantity>,
+    /// The number of log files of a container, including the current one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    container_log_max_files: Option<usize>,
     /// Overrides the defaults per signal. `0` disables a threshold.
     eviction_hard: BTreeMap<EvictionSignal, ThresholdValue>,
     eviction_soft: BTreeMap<EvictionSignal, ThresholdValue>,
@@ -70,7 +80,7 @@ struct PriorityPeriod {
 /// Resources reserved for the operating system and the node's own processes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default, deny_unknown_fields)]
-struct SystemReserved {
+struct ReservedResources {
     cpu: Option<Quantity>,
     memory: Option<ThresholdValue>,
     ephemeral_storage: Option<ThresholdValue>,
@@ -79,7 +89,10 @@ struct SystemReserved {
 impl Default for MachineConfig {
     fn default() -> MachineConfig {
         MachineConfig {
-            system_reserved: SystemReserved::default(),
+            system_reserved: ReservedResources::default(),
+            kube_reserved: None,
+            container_log_max_size: None,
+            container_log_max_files: None,
             eviction_hard: BTreeMap::new(),
             eviction_soft: BTreeMap::new(),
             eviction_soft_grace_period: BTreeMap::new(),
@@ -104,9 +117,13 @@ impl MachineConfig {
     pub(crate) fn validate(&self) -> Result<(), &'static str> {
         let (high, low) = (self.image_gc_high_threshold_percent, self.image_gc_low_threshold_percent);
         let (high, low) = (high.unwrap_or(85), low.unwrap_or(80));
-        if self.system_reserved.cpu.as_ref().is_some_and(|cpu| quantity::milli(cpu).is_none_or(|cpu| cpu < 0))
-        {
-            Err("systemReserved.cpu must be a non-negative quantity")
+        let is_invalid = |amount: &Quantity| quantity::milli(amount).is_none_or(|amount| amount < 0);
+        if self.reservations().filter_map(|reserved| reserved.cpu.as_ref()).any(is_invalid) {
+            Err("systemReserved.cpu and kubeReserved.cpu must be non-negative quantities")
+        } else if self.container_log_max_size.as_ref().is_some_and(is_invalid) {
+            Err("containerLogMaxSize must be a non-negative quantity")
+        } else if self.container_log_max_files.is_some_and(|count| count < 2) {
+            Err("containerLogMaxFiles must be greater than 1")
         } else if !self.eviction_soft.keys().eq(self.eviction_soft_grace_period.keys()) {
             Err("evictionSoft and evictionSoftGracePeriod must name the same signals")
         } else if high > 100 || low >= high {
@@ -124,6 +141,19 @@ impl MachineConfig {
         } else {
             Ok(())
         }
+    }
+
+    /// Returns the limits of container logs. The defaults are upstream's.
+    pub(crate) fn log_rotation(&self) -> LogRotation {
+        let max_bytes = self.container_log_max_size.as_ref().and_then(quantity::value);
+        LogRotation {
+            max_bytes: max_bytes.map_or(10 << 20, i64::unsigned_abs),
+            max_files: self.container_log_max_files.unwrap_or(5),
+        }
+    }
+
+    fn reservations(&self) -> impl Iterator<Item = &ReservedResources> {
+        std::iter::once(&self.system_reserved).chain(&self.kube_reserved)
     }
 
     pub(crate) fn interval(&self) -> Duration {
@@ -150,18 +180,21 @@ impl MachineConfig {
 
     /// Returns the limits of all pods together: capacity minus reserved resources.
     pub(crate) fn capacity_for_pods(&self, capacity: &NodeCapacity) -> NodeCapacity {
-        let SystemReserved { cpu, memory, ephemeral_storage } = &self.system_reserved;
+        let cpu_millis = self.reservations().filter_map(|reserved| quantity::milli(reserved.cpu.as_ref()?));
         let cpu = match self.pinning.reserved_system_cpus.len() as u64 {
-            0 => cpu.as_ref().and_then(quantity::milli).map_or(0, i64::unsigned_abs),
+            0 => cpu_millis.map(i64::unsigned_abs).fold(0, u64::saturating_add),
             reserved_count => reserved_count * 1000,
         };
-        let minus_reserved = |total: u64, reserved: &Option<ThresholdValue>| {
-            total.saturating_sub(reserved.map_or(0, |reserved| reserved.resolve(total)))
+        let minus_reserved = |total: u64, amount_of: fn(&ReservedResources) -> Option<ThresholdValue>| {
+            let amounts = self.reservations().filter_map(amount_of);
+            amounts.map(|amount| amount.resolve(total)).fold(total, u64::saturating_sub)
         };
         NodeCapacity {
             cpu_millis: capacity.cpu_millis.saturating_sub(cpu),
-            memory_bytes: minus_reserved(capacity.memory_bytes, memory),
-            ephemeral_storage_bytes: minus_reserved(capacity.ephemeral_storage_bytes, ephemeral_storage),
+            memory_bytes: minus_reserved(capacity.memory_bytes, |reserved| reserved.memory),
+            ephemeral_storage_bytes: minus_reserved(capacity.ephemeral_storage_bytes, |reserved| {
+                reserved.ephemeral_storage
+            }),
             pods: capacity.pods,
         }
     }
@@ -237,6 +270,11 @@ mod tests {
             ),
             (json!({ "reservedSystemCPUs": "0", "systemReserved": { "cpu": "1m" } }), 20, (1000, 3996, 18)),
             (reserved, 20, (1500, 2972, 17)),
+            (
+                json!({ "systemReserved": { "cpu": "500m" }, "kubeReserved": { "cpu": "100m", "memory": "1Gi" } }),
+                20,
+                (1400, 2972, 18),
+            ),
             (json!({ "systemReserved": { "memory": "1Ti" } }), 20, (2000, 0, 18)),
         ] {
             let capacity = NodeCapacity {
@@ -279,6 +317,10 @@ mod tests {
             (json!({ "evictionHard": { "memory.available": "-1" } }), false),
             (json!({ "evictionSoft": { "memory.available": "1Gi" } }), false),
             (json!({ "systemReserved": { "cpu": "some" } }), false),
+            (json!({ "kubeReserved": { "cpu": "-1" } }), false),
+            (json!({ "containerLogMaxSize": "50Mi", "containerLogMaxFiles": 2 }), true),
+            (json!({ "containerLogMaxSize": "large" }), false),
+            (json!({ "containerLogMaxFiles": 1 }), false),
             (json!({ "cpuManagerPolicy": "static" }), true),
             (json!({ "cpuManagerPolice": "static" }), false),
             (json!({ "imageGCHighThresholdPercent": 70 }), false),

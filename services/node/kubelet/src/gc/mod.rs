@@ -98,7 +98,7 @@ pub async fn rotate_logs(kubelet: Arc<KubeletContext>, pods: PodManager) {
 }
 
 async fn rotate_log(kubelet: &KubeletContext, id: &str, path: &Path) -> io::Result<()> {
-    let rotated_path = logs::rotate(path, kubelet.config.clock.now())?;
+    let rotated_path = logs::rotate(path, kubelet.config.machine.log_rotation(), kubelet.config.clock.now())?;
     // The file is also missing if the previous kubelet was killed right after renaming it.
     if path.exists() {
         return Ok(());

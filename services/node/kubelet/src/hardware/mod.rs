@@ -158,10 +158,12 @@ pub async fn configure_container(
 /// Disables the CPU quota. On exclusive CPUs, throttling benefits no other container.
 pub const NO_QUOTA: i64 = -1;
 
-/// Adjusts the pod's cgroup for exclusive CPUs and huge pages. Call it whenever the pod's limits have been
-/// set.
+/// Adjusts the pod's cgroup for `cpuCFSQuota`, exclusive CPUs and huge pages. Call it whenever the pod's
+/// limits have been set.
 pub fn apply_pod_limits(kubelet: &KubeletContext, pod: &Pod) -> std::io::Result<()> {
-    if pod.containers().any(|(_, entry)| kubelet.hardware.has_exclusive_cpus(pod.uid(), &entry.name)) {
+    if kubelet.config.pods.ignores_cpu_limits()
+        || pod.containers().any(|(_, entry)| kubelet.hardware.has_exclusive_cpus(pod.uid(), &entry.name))
+    {
         kubelet.cgroups.remove_cpu_quota(pod)?;
     }
     let limits = huge_pages::pod_limits(&kubelet.hardware.huge_pages, pod);

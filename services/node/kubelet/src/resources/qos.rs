@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use node_runtime::cri::LinuxContainerResources;
 
 use super::amounts::{self, ResourceAmounts, limits, pod_level, requests};
+use crate::hardware::NO_QUOTA;
 use crate::pod::{ContainerRole, PodExt};
 
 /// The CFS period that CPU quotas refer to.
@@ -22,6 +23,8 @@ pub struct HostResources {
     pub cgroup_v2: bool,
     /// The swap that pods share. `None` if cgroups cannot limit it.
     pub swap_bytes: Option<u64>,
+    pub single_process_oom_kill: bool,
+    pub ignores_cpu_limits: bool,
 }
 
 /// Returns the pod's QoS class, computed from its spec.
@@ -35,9 +38,14 @@ pub fn container_resources(pod: &Pod, container: &Container, host: HostResources
     effective_limits.extend(limits(container.resources.as_ref()));
     let mut linux = linux_resources(&requests(container.resources.as_ref()), &effective_limits);
     linux.oom_score_adj = oom_score_adj(pod, container, host);
+    if host.ignores_cpu_limits {
+        linux.cpu_quota = NO_QUOTA;
+    }
     if host.cgroup_v2 {
-        // Kill all processes on OOM. A container that lost only one could keep running in a broken state.
-        linux.unified.insert("memory.oom.group".to_owned(), "1".to_owned());
+        // By default, kill all processes on OOM. A container that lost only one could keep running in a broken
+        // state.
+        let kills_group = u8::from(!host.single_process_oom_kill);
+        linux.unified.insert("memory.oom.group".to_owned(), kills_group.to_string());
         if host.swap_bytes.is_some() {
             linux.unified.insert("memory.swap.max".to_owned(), swap_bytes(pod, container, host).to_string());
         }
@@ -145,8 +153,13 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    const HOST: HostResources =
-        HostResources { memory_bytes: 1 << 30, cgroup_v2: true, swap_bytes: Some(4000) };
+    const HOST: HostResources = HostResources {
+        memory_bytes: 1 << 30,
+        cgroup_v2: true,
+        swap_bytes: Some(4000),
+        single_process_oom_kill: false,
+        ignores_cpu_limits: false,
+    };
 
     fn pod(containers: serde_json::Value) -> Pod {
         serde_json::from_value(json!({ "spec": { "containers": containers } })).unwrap()
@@ -214,6 +227,19 @@ mod tests {
                 (oom, swap),
                 "{spec}"
             );
+        }
+    }
+
+    #[test]
+    fn settings_disable_cpu_quotas_and_group_kills() {
+        let pod = pod(json!([{ "name": "main", "resources": { "limits": { "cpu": "1" } } }]));
+        for (host, expected) in [
+            (HOST, (100_000, "1")),
+            (HostResources { ignores_cpu_limits: true, ..HOST }, (NO_QUOTA, "1")),
+            (HostResources { single_process_oom_kill: true, ..HOST }, (100_000, "0")),
+        ] {
+            let linux = container_resources(&pod, &pod.spec.as_ref().unwrap().containers[0], host);
+            assert_eq!((linux.cpu_quota, linux.unified["memory.oom.group"].as_str()), expected);
         }
     }
 

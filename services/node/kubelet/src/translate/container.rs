@@ -32,6 +32,8 @@ pub struct ContainerStart<'a> {
     /// The host path of the termination message file.
     pub message_file: PathBuf,
     pub seccomp_dir: PathBuf,
+    /// See [`crate::PodSettings::seccomp_default`].
+    pub seccomp_default: bool,
     /// The container whose PID namespace an ephemeral container joins.
     pub target_id: Option<String>,
     /// The pod's own user namespace.

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use k8s_openapi::api::core::v1::{Pod, PodSecurityContext, PodSpec, SELinuxOptions};
+use k8s_openapi::api::core::v1::{Pod, PodSecurityContext, PodSpec, SELinuxOptions, SeccompProfile};
 use node_runtime::cri::security_profile::ProfileType;
 use node_runtime::cri::{
     Capability, Int64Value, LinuxContainerSecurityContext, LinuxSandboxSecurityContext, NamespaceMode,
@@ -73,7 +73,6 @@ pub fn container_context(start: &ContainerStart<'_>) -> Result<LinuxContainerSec
     let capabilities = context.capabilities.unwrap_or_default();
     let unmasked = privileged || context.proc_mount.as_deref() == Some("Unmasked");
     let paths = |list: &[&str]| list.iter().filter(|_| !unmasked).map(|path| (*path).to_owned()).collect();
-    let in_dir = |file: String| Path::join(&start.seccomp_dir, file).display().to_string();
     Ok(LinuxContainerSecurityContext {
         capabilities: Some(Capability {
             add_capabilities: capabilities.add.unwrap_or_default(),
@@ -90,12 +89,15 @@ pub fn container_context(start: &ContainerStart<'_>) -> Result<LinuxContainerSec
         no_new_privs: context.allow_privilege_escalation == Some(false) && !privileged,
         masked_paths: paths(MASKED_PATHS),
         readonly_paths: paths(READ_ONLY_PATHS),
-        seccomp: Some(
-            match context.seccomp_profile.or(pod_context.seccomp_profile).filter(|_| !privileged) {
-                Some(requested) => profile(&requested.type_, requested.localhost_profile.map(in_dir)),
-                None => profile("Unconfined", None),
-            },
-        ),
+        seccomp: Some(if privileged {
+            profile("Unconfined", None)
+        } else {
+            seccomp(
+                context.seccomp_profile.or(pod_context.seccomp_profile),
+                &start.seccomp_dir,
+                start.seccomp_default,
+            )
+        }),
         // A runtime without AppArmor rejects the container instead of running it unconfined.
         apparmor: context
             .app_armor_profile
@@ -172,6 +174,16 @@ fn groups_policy(pod_context: &PodSecurityContext) -> SupplementalGroupsPolicy {
         .unwrap_or_default()
 }
 
+/// Returns the seccomp profile of an unprivileged container. `dir` holds the node's profile files.
+fn seccomp(requested: Option<SeccompProfile>, dir: &Path, seccomp_default: bool) -> SecurityProfile {
+    let in_dir = |file: String| dir.join(file).display().to_string();
+    match requested {
+        Some(requested) => profile(&requested.type_, requested.localhost_profile.map(in_dir)),
+        None if seccomp_default => profile("RuntimeDefault", None),
+        None => profile("Unconfined", None),
+    }
+}
+
 /// Converts a seccomp or AppArmor profile. The API and the CRI use the same type names.
 fn profile(kind: &str, localhost: Option<String>) -> SecurityProfile {
     let kind = ProfileType::from_str_name(kind).unwrap_or(ProfileType::RuntimeDefault);
@@ -190,6 +202,19 @@ fn to_int64_value(value: Option<i64>) -> Option<Int64Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn seccomp_default_applies_only_without_a_profile() {
+        for (requested, seccomp_default, expected) in [
+            (None, false, ProfileType::Unconfined),
+            (None, true, ProfileType::RuntimeDefault),
+            (Some("Unconfined"), true, ProfileType::Unconfined),
+        ] {
+            let requested = requested
+                .map(|kind: &str| SeccompProfile { type_: kind.to_owned(), localhost_profile: None });
+            assert_eq!(seccomp(requested, Path::new("/"), seccomp_default).profile_type, i32::from(expected));
+        }
+    }
 
     #[test]
     fn a_user_that_wraps_around_counts_as_root() {

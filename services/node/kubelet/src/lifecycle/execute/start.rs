@@ -156,6 +156,7 @@ async fn configure(
         hosts_file: &hosts_file,
         message_file,
         seccomp_dir: kubelet.config.root_dir.join("seccomp"),
+        seccomp_default: kubelet.config.pods.seccomp_default,
         target_id: target.transpose()?.map(|candidate| candidate.id.clone()),
         user_namespace: user_namespace.clone(),
         host: kubelet.host_resources(pod),
