@@ -94,7 +94,9 @@ pub(crate) const READ_BYTES_PER_STEP: u64 = 16;
 /// Keys or elements that one step copies into a temporary list.
 pub(crate) const ELEMENTS_COPIED_PER_STEP: u64 = 4;
 /// Bytes that one step allocates. At upstream's cost limit, an evaluation can allocate about 40 MB.
-const ALLOCATED_BYTES_PER_STEP: u64 = 2;
+pub(crate) const ALLOCATED_BYTES_PER_STEP: u64 = 2;
+/// Steps that a supervisor counts for one cost unit, for which a concatenation allocates ten bytes.
+const SUPERVISED_STEPS_PER_UNIT: u64 = 5;
 /// The approximate size of one element of a list.
 const BYTES_PER_VALUE: usize = 32;
 
@@ -104,6 +106,8 @@ pub(crate) struct CostMeter {
     pub cost: u64,
     limit: u64,
     work: u64,
+    /// True if the thread's `Supervisor` may interrupt the evaluation.
+    is_supervised: bool,
     /// Cache of compiled non-constant regular expressions, because a loop often uses the same one repeatedly.
     patterns: Vec<(String, CompiledRegex)>,
 }
@@ -113,18 +117,32 @@ const MAX_CACHED_PATTERNS: usize = 16;
 
 impl CostMeter {
     pub fn new(limit: u64) -> CostMeter {
-        CostMeter { cost: 0, limit, work: 0, patterns: Vec::new() }
+        CostMeter { cost: 0, limit, work: 0, is_supervised: false, patterns: Vec::new() }
+    }
+    pub fn supervised(limit: u64) -> CostMeter {
+        CostMeter { is_supervised: true, ..CostMeter::new(limit) }
+    }
+    fn request_steps(&self, steps: u64) -> Result<(), EvalError> {
+        if self.is_supervised { crate::supervisor::request_steps(steps) } else { Ok(()) }
+    }
+    /// Announces the memory of `count` list elements whose number the cost limit bounds already.
+    pub fn request_values(&self, count: u64) -> Result<(), EvalError> {
+        self.request_steps(count.saturating_mul(BYTES_PER_VALUE as u64 / ALLOCATED_BYTES_PER_STEP))
     }
     pub fn charge(&mut self, cost: u64) -> Result<(), EvalError> {
         self.cost = self.cost.saturating_add(cost);
-        if self.cost > self.limit { Err(EvalError::CostLimitExceeded) } else { Ok(()) }
+        if self.cost > self.limit {
+            Err(EvalError::CostLimitExceeded)
+        } else {
+            self.request_steps(cost.saturating_mul(SUPERVISED_STEPS_PER_UNIT))
+        }
     }
     pub fn count_work(&mut self, steps: u64) -> Result<(), EvalError> {
         self.work = self.work.saturating_add(steps);
         if self.work > self.limit.saturating_mul(STEPS_PER_UNIT) {
             Err(EvalError::CostLimitExceeded)
         } else {
-            Ok(())
+            self.request_steps(steps)
         }
     }
     pub fn limit(&self) -> u64 {
@@ -192,13 +210,11 @@ pub(crate) fn run<'a>(
     node: &'a PlanNode,
     slots: usize,
     activation: &dyn Activation<'a>,
-    limit: u64,
+    meter: CostMeter,
 ) -> (EvalResult<'a>, u64, u64) {
-    let mut interpreter = Interpreter {
-        activation,
-        meter: CostMeter::new(limit),
-        slots: (0..slots).map(|_| VariableSlot::Empty).collect(),
-    };
+    let limit = meter.limit;
+    let mut interpreter =
+        Interpreter { activation, meter, slots: (0..slots).map(|_| VariableSlot::Empty).collect() };
     let outcome = interpreter.eval(node);
     let work = interpreter.meter.work.div_ceil(STEPS_PER_UNIT).min(limit.saturating_add(1));
     (outcome, interpreter.meter.cost, work)

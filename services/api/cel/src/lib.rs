@@ -42,6 +42,7 @@ mod parser;
 mod plan;
 mod runtime_cost;
 mod stack;
+mod supervisor;
 mod types;
 mod unescape;
 mod unify;
@@ -62,6 +63,7 @@ pub use eval::{Activation, CostBudget, EvalError};
 pub use issue::{CompileIssue, CompileStage, format_issues, join_issues};
 pub use library::url_parse_error;
 pub use parser::MAX_SOURCE_CHARS;
+pub use supervisor::{Interruption, Supervisor};
 pub use types::Type;
 pub use value::{
     CelString, CelTimestamp, ConvertError, ListIter, ListValue, MapKey, MapValue, OpaqueValue, StructValue,
@@ -164,7 +166,8 @@ impl Program {
         budget: &mut CostBudget,
     ) -> (Result<Value<'a>, EvalError>, u64) {
         let limit = budget.per_call.min(budget.remaining);
-        let (outcome, cost, work) = eval::run(&self.0.node, self.0.slots, activation, limit);
+        let (outcome, cost, work) =
+            eval::run(&self.0.node, self.0.slots, activation, eval::CostMeter::supervised(limit));
         // Otherwise a million evaluations with a low cost could each do a second of work.
         let charged = cost.max(work);
         let outcome = match outcome {

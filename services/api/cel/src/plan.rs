@@ -482,7 +482,7 @@ fn eval_constant(node: &PlanNode) -> Result<Value<'static>, EvalError> {
             None
         }
     }
-    let (outcome, _, _) = run(node, 0, &EmptyActivation, crate::limits::PER_CALL_LIMIT);
+    let (outcome, _, _) = run(node, 0, &EmptyActivation, CostMeter::new(crate::limits::PER_CALL_LIMIT));
     to_static(&outcome?).ok_or_else(EvalError::no_such_overload)
 }
 

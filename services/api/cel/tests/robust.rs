@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use api_cel::{CostBudget, DeclType, Env, EvalError, Type, Value, compile, format_issues};
+use api_cel::{
+    CostBudget, DeclType, Env, EvalError, Interruption, Supervisor, Type, Value, compile, format_issues,
+};
 use proptest::prelude::*;
 use serde_json::{Value as Json, json};
 
@@ -260,6 +262,39 @@ fn exhausted_budget_always_stops_evaluation() {
             "{remaining}"
         );
     }
+}
+
+#[test]
+fn supervisor_interrupts_evaluation_but_not_compilation() {
+    // The list takes about a million steps, and a MiB and a half.
+    let (large, small) = ("lists.range(50000).size()", "l.size()");
+    let numbers = json!([1, 2, 3]);
+    let evaluate = |source: &str| {
+        let program = compile(&env(), source).unwrap();
+        program.eval(&[("l", Value::from_json(&numbers))], &mut CostBudget::new(1_000_000)).is_ok()
+    };
+    let supervisor = |max_steps: u64, reserved_bytes: u64, has_room: bool| Supervisor {
+        max_steps,
+        reserved_bytes,
+        has_room: Box::new(move |_| has_room),
+    };
+    for (source, max_steps, reserved_bytes, has_room, expected) in [
+        (large, 1 << 25, 0, true, "true"),
+        (large, 1 << 25, 8 << 20, false, "true"),
+        (large, 1 << 25, 1 << 20, false, "no room"),
+        (large, 1 << 19, 0, true, "too many steps"),
+        (small, 1 << 19, 1 << 20, false, "true"),
+    ] {
+        let actual = match supervisor(max_steps, reserved_bytes, has_room).run(|| evaluate(source)) {
+            Ok(is_ok) => is_ok.to_string(),
+            Err(Interruption::NoRoom { .. }) => "no room".to_owned(),
+            Err(Interruption::TooManySteps) => "too many steps".to_owned(),
+        };
+        assert_eq!(actual, expected, "{source}, {max_steps}, {reserved_bytes}, {has_room}");
+        assert!(evaluate(large), "the supervision has ended");
+    }
+    let compile_constants = || compile(&env(), "l == [1, int('2')]").is_ok();
+    assert_eq!(supervisor(0, 0, false).run(compile_constants), Ok(true));
 }
 
 fn any_json() -> impl Strategy<Value = Json> {

@@ -324,7 +324,7 @@ impl CelInput {
         if self.inline_budget.swap(u64::MAX, Ordering::Relaxed) > 0 {
             return result;
         }
-        base_fair_cpu::offload(work).await
+        tenant_request_budget::offload_cel(work).await
     }
 
     fn remaining_budget(&self) -> u64 {

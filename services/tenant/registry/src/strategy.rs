@@ -260,7 +260,7 @@ pub(crate) async fn run_validation(
     if let Some(errors) = strategy.try_validate_inline(new, old, write, &mut warnings) {
         return with_warnings(errors, warnings);
     }
-    base_fair_cpu::offload(|| {
+    tenant_request_budget::offload_cel(|| {
         let mut warnings = Vec::new();
         let errors = strategy.validate_write(new, old, write, &mut warnings);
         with_warnings(errors, warnings)

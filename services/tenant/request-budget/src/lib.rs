@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `accounts` | the cluster's account, and the allowances that keep a full cluster usable |
 //! | `request` | the reservation of one request, and offloading its polls |
+//! | `cel` | long CEL evaluations |
 //! | [`estimate`] | the size of decoded JSON, YAML and protobuf |
 //!
 //! ```
@@ -30,10 +31,12 @@
 //! that outlives a request.
 
 mod accounts;
+mod cel;
 pub mod estimate;
 mod request;
 
 pub use accounts::{ClusterBudget, RequestBudget, RequestPriority};
+pub use cel::offload_cel;
 pub use request::{
     AdmittedRequest, Pacer, offload_request, reserve, reserve_and_offload, reserve_to_decode,
     reserve_to_delete, reserve_to_write, yield_if_offloaded,

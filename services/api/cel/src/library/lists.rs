@@ -28,9 +28,12 @@ pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
         [Value::List(list), Value::List(keys)] => sorted(meter, list, keys),
         _ => no_overload(call, args),
     }),
-    ("lists.range", |_, call, args| match args {
+    ("lists.range", |meter, call, args| match args {
         // The cost was charged before the call, so the count is bounded.
-        [Value::Int(count)] => Ok(Value::List(ListValue::new((0..*count).map(Value::Int).collect())?)),
+        [Value::Int(count)] => {
+            meter.request_values(u64::try_from(*count).unwrap_or(0))?;
+            Ok(Value::List(ListValue::new((0..*count).map(Value::Int).collect())?))
+        }
         _ => no_overload(call, args),
     }),
     ("reverse", |meter, call, args| match args {
