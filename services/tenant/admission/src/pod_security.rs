@@ -167,10 +167,7 @@ async fn existing_pod_warnings(
     let (total, mut checked, mut checked_bytes) = (pods.len(), 0, 0);
     let mut names_by_reasons: BTreeMap<String, Vec<String>> = BTreeMap::new();
     pods.truncate(MAX_CHECKED_PODS);
-    // Fewer pods take about a millisecond.
-    if total > 20 {
-        tenant_request_budget::offload_request().await;
-    }
+    let mut pacer = tenant_request_budget::Pacer::start();
     for pod in pods {
         checked_bytes += pod.body().len();
         if checked_bytes > MAX_CHECKED_BYTES {
@@ -178,7 +175,7 @@ async fn existing_pod_warnings(
         }
         checked += 1;
         tenant_request_budget::reserve_to_decode(pod.body()).await;
-        tenant_request_budget::yield_if_offloaded().await;
+        pacer.pace().await;
         let (spec, annotations) = (pod.field("spec").unwrap_or_default(), pod.field("metadata.annotations"));
         let messages = violations(&spec, annotations.as_ref(), policy);
         let reasons: Vec<&str> = messages.iter().filter_map(|message| message.split(" (").next()).collect();
