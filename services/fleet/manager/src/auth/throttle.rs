@@ -33,10 +33,11 @@ const ADDRESS_LIMIT: RateLimit = RateLimit { burst: 50, refill_interval: Duratio
 /// them grants the fewest extra attempts.
 const MAX_BUCKETS: usize = 20_000;
 
+/// The size and the refill rate of a token bucket.
 #[derive(Debug, Clone, Copy)]
-struct RateLimit {
-    burst: u32,
-    refill_interval: Duration,
+pub(crate) struct RateLimit {
+    pub(crate) burst: u32,
+    pub(crate) refill_interval: Duration,
 }
 
 /// The buckets that one attempt was charged to.
@@ -49,7 +50,7 @@ pub(crate) struct ChargedAttempt {
     address: Option<BucketKey>,
 }
 
-type BucketKey = [u8; 16];
+pub(crate) type BucketKey = [u8; 16];
 
 #[derive(Debug, Default)]
 pub(crate) struct SignInRateLimiter {
@@ -103,7 +104,7 @@ impl SignInRateLimiter {
     }
 }
 
-fn bucket_key(text: &[u8]) -> BucketKey {
+pub(crate) fn bucket_key(text: &[u8]) -> BucketKey {
     let mut key = BucketKey::default();
     key.copy_from_slice(&Sha256::digest(text)[..16]);
     key
@@ -117,9 +118,9 @@ fn address_key(address: IpAddr) -> BucketKey {
     }
 }
 
-/// Takes one token. A bucket is stored as the time at which it will be full again, so it needs no refill
-/// step.
-fn spend(
+/// Takes one token, or returns the time until one is available. A bucket is stored as the time at which it will
+/// be full again, so it needs no refill step.
+pub(crate) fn spend(
     buckets: &mut HashMap<BucketKey, Duration>,
     key: BucketKey,
     rate: RateLimit,

@@ -66,7 +66,7 @@ pub(super) async fn kubeconfig(
         return Err(ApiError::field("/expires_in_seconds", reason));
     }
     require_ready(&ctx.cluster)?;
-    let key = state.kubeconfig_keys.take(ctx.organization.id).await?;
+    let key = state.kubeconfig_keys.take(ctx.organization.id, ctx.role).await?;
     let now = state.now();
     let requested = saturating_add(now, Duration::from_secs(u64::from(seconds)));
     let expires_at = ctx.caller.expires_at().map_or(requested, |caller_expiry| requested.min(caller_expiry));
