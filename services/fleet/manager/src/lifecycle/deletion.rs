@@ -152,6 +152,11 @@ pub(crate) async fn recover(
 ) -> Result<(), ApiError> {
     let row = state.db.cluster_row(cluster.id).await?.ok_or(ApiError::NotFound("cluster"))?;
     super::isolation::check_organization(state, row.organization_id).await?;
+    // A lack of free cells is no reason to refuse: the tenant cannot end it, and the retention period could run out.
+    if cluster.isolation.is_dedicated() {
+        super::isolation::check_dedicated_limit(state, row.organization_id, cluster, cluster.replicas)
+            .await?;
+    }
     let (id, name) = (cluster.id, name.unwrap_or_else(|| cluster.name.clone()));
     let mut errors = FieldErrors::default();
     errors.check("/name", check_name(&name));

@@ -21,11 +21,8 @@ pub(crate) fn cells_per_organization(state: &ManagerState) -> u32 {
     configured.unwrap_or(DEFAULT_DEDICATED_CELLS_PER_ORGANIZATION)
 }
 
-/// Checks that `cluster` can have `replicas` replicas on dedicated cells, now or soon.
-///
-/// # Errors
-/// `Conflict` if that exceeds the organization's limit, or if the fleet has too few unused dedicated cells.
-pub(crate) async fn check_dedicated(
+/// Checks that the organization's limit allows `cluster` to have `replicas` replicas on dedicated cells.
+pub(crate) async fn check_dedicated_limit(
     state: &ManagerState,
     organization: OrgId,
     cluster: &Cluster,
@@ -39,6 +36,20 @@ pub(crate) async fn check_dedicated(
              {limit}"
         )));
     }
+    Ok(())
+}
+
+/// Checks that `cluster` can have `replicas` replicas on dedicated cells, now or soon.
+///
+/// # Errors
+/// `Conflict` if that exceeds the organization's limit, or if the fleet has too few unused dedicated cells.
+pub(crate) async fn check_dedicated(
+    state: &ManagerState,
+    organization: OrgId,
+    cluster: &Cluster,
+    replicas: u8,
+) -> Result<(), ApiError> {
+    check_dedicated_limit(state, organization, cluster, replicas).await?;
     let fleet = replication::observed_cells(state, &state.db.cells().await?);
     let polled_at = *state.replication.demand_polled_at.lock();
     let on_demand = polled_at.is_some_and(|at| state.clock.monotonic() < at + ON_DEMAND_PERIOD);

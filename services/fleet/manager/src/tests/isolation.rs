@@ -256,6 +256,26 @@ async fn quarantines_are_adopted_by_an_empty_database() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dedicated_cluster_is_recovered_only_within_the_limit() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = DatabaseUrl::Sqlite(dir.path().join("manager.db"));
+    let fleet = FakeFleet::start(database, Ca::generate("fleet").unwrap()).await;
+    fleet.harness.organization("red").await;
+    let _shared = fleet.add_cell("shared", false).await;
+    let deleted = fleet.create("deleted").await;
+    fleet.create("other").await;
+    fleet.send("DELETE", "/clusters/deleted", None).await.expect_status(202);
+    fleet.harness.manager.state.db.run(sql("UPDATE clusters SET isolation = 'dedicated'")).await.unwrap();
+
+    let path = format!("/deleted-clusters/{deleted}/recover");
+    let refused = fleet.send("POST", &path, None).await.expect_status(409);
+    assert!(refused.text("detail").contains("already uses 1 of its 1"), "{refused:?}");
+    fleet.set_isolation("other", "shared").await.expect_status(200);
+    let recovered = fleet.send("POST", &path, None).await;
+    assert!(recovered.status.is_success(), "{recovered:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dedicated_cluster_is_resized_and_forked() {
     let dir = tempfile::tempdir().unwrap();
     let database = DatabaseUrl::Sqlite(dir.path().join("manager.db"));
