@@ -79,6 +79,8 @@ async fn prometheus_scrapes_stable_families_and_the_series_of_its_rules() {
         "apiserver_client_certificate_expiration_seconds_bucket{le=\"7200\"} 6",
         "aggregator_unavailable_apiservice{name=\"v1.apps\"} 0",
         "kubernetes_build_info{build_date=",
+        "apiserver_validation_declarative_validation_mismatch_total 0",
+        "apiserver_validation_declarative_validation_panic_total 0",
         "process_cpu_seconds_total ",
         "process_resident_memory_bytes ",
         "process_start_time_seconds ",

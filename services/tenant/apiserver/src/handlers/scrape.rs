@@ -39,6 +39,16 @@ pub fn metrics(request: &ApiRequest) -> Response {
     expose_api_services(plane, &mut registry);
     expose_work_queues(plane, &mut registry);
     registry.register("kubernetes_build_info", "Version of this API server", build_info());
+    // Upstream validates objects in two ways and counts where they disagree. Its end-to-end suite fails without
+    // these series. Here each rule has one implementation, so they are always 0.
+    for outcome in ["mismatch", "panic"] {
+        let name = format!("apiserver_validation_declarative_validation_{outcome}");
+        registry.register(
+            name,
+            "Always 0, because objects are validated only once",
+            ConstCounter::new(0_u64),
+        );
+    }
     let cpu = ConstCounter::new(plane.cpu_share.cpu_time().as_secs_f64());
     registry.register("process_cpu_seconds", "Time for which the cluster's control plane has run", cpu);
     let memory = ConstGauge::new(plane.cpu_share.memory().allocated_bytes() as f64);
