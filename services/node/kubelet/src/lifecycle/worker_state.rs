@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{ConfigMap, Container, ResourceRequirements, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, ResourceRequirements, Secret};
 use tokio::sync::watch;
 
 use crate::lifecycle::backoff::RetryBackoff;
 use crate::lifecycle::observed::ObservedPod;
+use crate::resources::amounts::pod_level;
 use crate::resources::resize::{PendingResize, ResizeInProgress};
 
 /// A wall clock that drifts this far from the monotonic clock between two syncs is considered to have been
@@ -41,6 +42,9 @@ pub struct WorkerState {
     pub applied_resources: HashMap<String, ResourceRequirements>,
     /// The pod-level resources that have been applied.
     pub applied_pod_resources: Option<ResourceRequirements>,
+    /// The pod-level resources with which this kubelet started each running container, by container ID. They
+    /// can be newer than `applied_pod_resources` while a resize fails.
+    pub pod_resources_at_start: HashMap<String, ResourceRequirements>,
     pub resize_pending: Option<PendingResize>,
     pub resize_in_progress: Option<ResizeInProgress>,
     /// Started preStop hooks, by container ID. Each receiver is closed when its hook finishes.
@@ -72,10 +76,18 @@ impl WorkerState {
 
     /// Records that the container `id` was created. `previous_exit_at` is the exit time of the previous
     /// attempt.
-    pub fn record_created(&mut self, id: &str, container: &Container, previous_exit_at: Option<Timestamp>) {
+    pub fn record_created(
+        &mut self,
+        id: &str,
+        pod: &Pod,
+        container: &Container,
+        previous_exit_at: Option<Timestamp>,
+    ) {
         self.failed_starts.remove(&container.name);
         self.images.remove(&container.name);
         self.applied_resources.insert(id.to_owned(), container.resources.clone().unwrap_or_default());
+        self.pod_resources_at_start
+            .extend(pod_level(pod).map(|resources| (id.to_owned(), resources.clone())));
         if let Some(failed_at) = previous_exit_at {
             let backoff = self.restarts.entry(container.name.clone()).or_insert(self.initial_restart_backoff);
             *backoff = backoff.after_failure(failed_at);
@@ -118,6 +130,7 @@ impl WorkerState {
         self.pre_stops.retain(|id, _| may_run(id));
         self.stopping.retain(|id, _| may_run(id));
         self.applied_resources.retain(|id, _| may_run(id));
+        self.pod_resources_at_start.retain(|id, _| may_run(id));
         self.hooks.retain(|id, _| find(id).is_some());
         self.replaced.retain(|id| find(id).is_some());
         self.stopped_sandboxes.retain(|id| observed.sandboxes.iter().any(|item| item.id == *id));

@@ -48,6 +48,16 @@ pub fn limits(resources: Option<&ResourceRequirements>) -> ResourceAmounts {
     parse(resources.and_then(|resources| resources.limits.as_ref()))
 }
 
+/// Returns a container's limits. An unset limit defaults to the pod-level limit.
+pub fn effective_limits(
+    pod_level: Option<&ResourceRequirements>,
+    container: Option<&ResourceRequirements>,
+) -> ResourceAmounts {
+    let mut amounts = limits(pod_level);
+    amounts.extend(limits(container));
+    amounts
+}
+
 /// `spec.resources`
 pub fn pod_level(pod: &Pod) -> Option<&ResourceRequirements> {
     pod.spec()?.resources.as_ref()

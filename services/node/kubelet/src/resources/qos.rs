@@ -34,8 +34,7 @@ pub fn qos_class(pod: &Pod) -> QosClass {
 
 /// Returns a container's resources for the runtime. An unset limit defaults to the pod-level limit.
 pub fn container_resources(pod: &Pod, container: &Container, host: HostResources) -> LinuxContainerResources {
-    let mut effective_limits = limits(pod_level(pod));
-    effective_limits.extend(limits(container.resources.as_ref()));
+    let effective_limits = amounts::effective_limits(pod_level(pod), container.resources.as_ref());
     let mut linux = linux_resources(&requests(container.resources.as_ref()), &effective_limits);
     linux.oom_score_adj = oom_score_adj(pod, container, host);
     if host.ignores_cpu_limits {

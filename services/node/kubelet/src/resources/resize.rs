@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 
-use super::amounts::{limits, pod_level, requests};
+use super::amounts::{effective_limits, limits, pod_level, requests};
 use crate::lifecycle::worker_state::RetryableFailure;
 use crate::pod::{PodExt, container_statuses};
 
@@ -84,15 +84,21 @@ impl ResourceAllocation {
 }
 
 /// Returns true if a resource with resize policy `RestartContainer` differs between `applied` and the
-/// container's spec.
-pub fn needs_restart(container: &Container, applied: &ResourceRequirements) -> bool {
+/// container's spec. That includes a limit that the container inherits from its pod; `applied_to_pod` has the
+/// pod-level resources that the container runs with.
+pub fn needs_restart(
+    pod: &Pod,
+    container: &Container,
+    applied: &ResourceRequirements,
+    applied_to_pod: Option<&ResourceRequirements>,
+) -> bool {
     let (desired, applied) = (container.resources.as_ref(), Some(applied));
-    container.resize_policy.iter().flatten().filter(|policy| policy.restart_policy == "RestartContainer").any(
-        |policy| {
-            let name = &policy.resource_name;
-            [requests, limits]
-                .iter()
-                .any(|amounts_of| amounts_of(desired).get(name) != amounts_of(applied).get(name))
-        },
-    )
+    let mut policies = container.resize_policy.iter().flatten();
+    policies.any(|policy| {
+        let name = &policy.resource_name;
+        policy.restart_policy == "RestartContainer"
+            && (requests(desired).get(name) != requests(applied).get(name)
+                || effective_limits(pod_level(pod), desired).get(name)
+                    != effective_limits(applied_to_pod, applied).get(name))
+    })
 }

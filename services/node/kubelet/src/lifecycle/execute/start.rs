@@ -68,7 +68,7 @@ pub async fn start(
         let id = kubelet.cri.create_container(&sandbox.id, config, sandbox_config).await;
         let id = id.map_err(|error| ("CreateContainerError", error.message))?;
         record_event(EventType::Normal, "Created", "Container created");
-        worker.state.lock().record_created(&id, &container, previous_exit_at);
+        worker.state.lock().record_created(&id, pod, &container, previous_exit_at);
         kubelet.cri.start_container(&id).await.map_err(|error| ("RunContainerError", error.message))?;
         record_event(EventType::Normal, "Started", "Container started");
         log_links::link(&kubelet.config.root_dir, pod, name, attempt, &id);

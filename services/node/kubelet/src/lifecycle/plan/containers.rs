@@ -24,7 +24,7 @@ impl PodPlanner<'_> {
             }
             return;
         }
-        self.plan_resize();
+        let awaits_exits = self.plan_resize();
         let current_instance = |name: &str| {
             observed.latest(name).filter(|instance| instance.sandbox == sandbox.id && instance.run == run)
         };
@@ -32,7 +32,7 @@ impl PodPlanner<'_> {
             .containers()
             .any(|(role, main)| role == ContainerRole::Main && current_instance(&main.name).is_some());
         // Later containers are blocked by an init container, a starting sidecar or a postStart hook.
-        let mut blocked = false;
+        let mut blocked = awaits_exits;
         for (role, container) in &pod.all_containers() {
             let latest = current_instance(&container.name);
             let running = latest.filter(|instance| instance.is_running());
@@ -67,21 +67,27 @@ impl PodPlanner<'_> {
     }
 
     /// Plans a resize after the containers that need a restart for it have exited, and before they start
-    /// again.
-    fn plan_resize(&mut self) {
-        let Some(resize) = &self.worker_state.resize_in_progress else { return };
+    /// again. Returns true while it waits for those exits. No container may start then, because its new limits
+    /// could exceed those of the pod's cgroup.
+    fn plan_resize(&mut self) -> bool {
+        let Some(resize) = &self.worker_state.resize_in_progress else { return false };
+        let awaits_exits = self.pod.containers().any(|(_, container)| self.restarts_to_resize(container));
         if let Some(failure) = resize.failure.as_ref().filter(|failure| self.now < failure.retry_at) {
             self.plan.resync_by(failure.retry_at);
-        } else if !self.pod.containers().any(|(_, container)| self.restarts_to_resize(container)) {
+        } else if !awaits_exits {
             self.plan.actions.push(PodSyncAction::Resize);
         }
+        awaits_exits
     }
 
     fn restarts_to_resize(&self, container: &Container) -> bool {
+        let state = self.worker_state;
         let running = self.observed.latest(&container.name).filter(|instance| instance.is_running());
-        running
-            .and_then(|instance| self.worker_state.applied_resources.get(&instance.id))
-            .is_some_and(|applied| needs_restart(container, applied))
+        let Some(instance) = running else { return false };
+        let applied_to_pod =
+            state.pod_resources_at_start.get(&instance.id).or(state.applied_pod_resources.as_ref());
+        let applied = state.applied_resources.get(&instance.id);
+        applied.is_some_and(|applied| needs_restart(self.pod, container, applied, applied_to_pod))
     }
 
     fn keep_or_replace(&mut self, container: &Container, instance: &ObservedContainer) {

@@ -543,6 +543,39 @@ fn resize_restarts_only_for_resources_with_restart_policy() {
 }
 
 #[test]
+fn resize_of_a_pod_level_limit_restarts_the_containers_that_inherit_it() {
+    let policy = json!([{ "resourceName": "cpu", "restartPolicy": "RestartContainer" }]);
+    let own_limit = json!({ "limits": { "cpu": "1" } });
+    let spec = json!({ "resources": { "limits": { "cpu": "3" } }, "containers": [
+        { "name": "a", "resizePolicy": policy },
+        { "name": "b", "resizePolicy": policy },
+        { "name": "c", "resizePolicy": policy, "resources": own_limit },
+    ] });
+    let resizing = || {
+        fixture(spec.clone()).runs("c", 0).with_state(|worker_state| {
+            for (id, applied) in [("a-0", json!({})), ("b-0", json!({})), ("c-0", own_limit.clone())] {
+                worker_state.applied_resources.insert(id.into(), serde_json::from_value(applied).unwrap());
+            }
+            worker_state.applied_pod_resources =
+                serde_json::from_value(json!({ "limits": { "cpu": "2" } })).ok();
+            worker_state.resize_in_progress = Some(ResizeInProgress::default());
+        })
+    };
+    resizing().runs("a", 0).runs("b", 0).check("stop a-0 30s, stop b-0 30s");
+    // The pod's cgroup still has the old limit, so `a` cannot start yet.
+    resizing().exited("a", 0, 0, 99).runs("b", 0).check("stop b-0 30s");
+    resizing().exited("a", 0, 0, 99).exited("b", 0, 0, 99).check("resize, start a#1, start b#1");
+
+    // A container that already has the new limit keeps running while the resize is retried.
+    let mut restarted = resizing().runs("a", 1).runs("b", 1);
+    for (_, container) in restarted.pod.containers() {
+        let id = format!("{}-1", container.name);
+        restarted.worker_state.record_created(&id, &restarted.pod, container, None);
+    }
+    restarted.check("resize");
+}
+
+#[test]
 fn ephemeral_container_starts_immediately_and_runs_once() {
     let spec = json!({ "initContainers": [{ "name": "a" }], "containers": [{ "name": "main" }],
         "ephemeralContainers": [{ "name": "debug" }] });
