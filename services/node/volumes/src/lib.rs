@@ -35,7 +35,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
 pub use claims::BoundClaim;
@@ -140,12 +140,13 @@ impl VolumeManager {
         let mut mounted = self.mounted(uid).unwrap_or_else(empty_volumes);
         let mut errors = Vec::new();
         let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
-        let used = pod.spec.as_ref().map(used_volume_names).unwrap_or_default();
+        let uses = pod.spec.as_ref().map(set_up::volume_uses).unwrap_or_default();
         for volume in volumes {
-            if volume.image.is_some() || !used.contains(volume.name.as_str()) {
+            let Some(&usage) = uses.get(volume.name.as_str()).filter(|_| volume.image.is_none()) else {
                 continue;
-            }
-            let set_up_step = set_up::VolumeSetUp { volumes: self, pod_dir: &dir, pod, volume, sources };
+            };
+            let set_up_step =
+                set_up::VolumeSetUp { volumes: self, pod_dir: &dir, pod, volume, usage, sources };
             match set_up_step.run(mounted.volumes.get(&volume.name), now).await {
                 Ok(ready) => drop(mounted.volumes.insert(volume.name.clone(), ready)),
                 Err(error) => errors.push(error),
@@ -237,23 +238,6 @@ impl VolumeManager {
         let names = entries.filter_map(Result::ok).filter_map(|entry| entry.file_name().into_string().ok());
         Ok(names.filter(|uid| !live.contains(uid)).collect())
     }
-}
-
-/// Returns the volumes that a container mounts, uses as a device, or reads an environment file from.
-fn used_volume_names(spec: &PodSpec) -> BTreeSet<&str> {
-    let regular = spec.init_containers.iter().flatten().chain(&spec.containers);
-    let regular = regular.map(|item| (&item.volume_mounts, &item.volume_devices, &item.env));
-    let ephemeral = spec.ephemeral_containers.iter().flatten();
-    let ephemeral = ephemeral.map(|item| (&item.volume_mounts, &item.volume_devices, &item.env));
-    let mut names = BTreeSet::new();
-    for (mounts, devices, env) in regular.chain(ephemeral) {
-        names.extend(mounts.iter().flatten().map(|mount| mount.name.as_str()));
-        names.extend(devices.iter().flatten().map(|device| device.name.as_str()));
-        let files =
-            env.iter().flatten().filter_map(|variable| variable.value_from.as_ref()?.file_key_ref.as_ref());
-        names.extend(files.map(|file| file.volume_name.as_str()));
-    }
-    names
 }
 
 /// Checks that `name` is a single path segment, so that it cannot refer to the directory that it is joined

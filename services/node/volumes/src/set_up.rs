@@ -1,5 +1,6 @@
 //! Sets up one volume of a pod, by its kind.
 
+use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -7,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
-    EmptyDirVolumeSource, LocalVolumeSource, NFSVolumeSource, Pod, PodSecurityContext, Volume,
+    EmptyDirVolumeSource, LocalVolumeSource, NFSVolumeSource, Pod, PodSecurityContext, PodSpec, Volume,
 };
 
 use crate::claims::{BoundClaim, VolumeBacking};
@@ -22,6 +23,34 @@ use crate::{
 /// step is done.
 const PREPARED_DIR: &str = "volume-state/prepared";
 
+/// How a pod's containers use one of its volumes.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct VolumeUse {
+    as_files: bool,
+    as_device: bool,
+}
+
+/// Returns the volumes that a container mounts, uses as a device, or reads an environment file from.
+pub(crate) fn volume_uses(spec: &PodSpec) -> BTreeMap<&str, VolumeUse> {
+    let regular = spec.init_containers.iter().flatten().chain(&spec.containers);
+    let regular = regular.map(|item| (&item.volume_mounts, &item.volume_devices, &item.env));
+    let ephemeral = spec.ephemeral_containers.iter().flatten();
+    let ephemeral = ephemeral.map(|item| (&item.volume_mounts, &item.volume_devices, &item.env));
+    let mut uses: BTreeMap<&str, VolumeUse> = BTreeMap::new();
+    for (volume_mounts, devices, env) in regular.chain(ephemeral) {
+        let files =
+            env.iter().flatten().filter_map(|variable| variable.value_from.as_ref()?.file_key_ref.as_ref());
+        let mounted = volume_mounts.iter().flatten().map(|mount| mount.name.as_str());
+        for name in mounted.chain(files.map(|file| file.volume_name.as_str())) {
+            uses.entry(name).or_default().as_files = true;
+        }
+        for requested in devices.iter().flatten() {
+            uses.entry(requested.name.as_str()).or_default().as_device = true;
+        }
+    }
+    uses
+}
+
 /// The inputs for setting up one volume of one pod.
 pub(crate) struct VolumeSetUp<'a> {
     pub volumes: &'a VolumeManager,
@@ -29,6 +58,7 @@ pub(crate) struct VolumeSetUp<'a> {
     pub pod_dir: &'a Path,
     pub pod: &'a Pod,
     pub volume: &'a Volume,
+    pub usage: VolumeUse,
     pub sources: &'a dyn VolumeSources,
 }
 
@@ -132,6 +162,15 @@ impl VolumeSetUp<'_> {
 
     async fn set_up_claim(&self, bound: &BoundClaim) -> Result<ReadyVolume, VolumeError> {
         let name = &self.volume.name;
+        // Checked first, so that no disk is formatted for a pod that expects a raw device.
+        let mismatch = if bound.is_block() {
+            self.usage.as_files.then_some("Block, but is specified in volumeMounts")
+        } else {
+            self.usage.as_device.then_some("Filesystem, but is specified in volumeDevices")
+        };
+        if let Some(mismatch) = mismatch {
+            return Err(self.source_error(format!("volume {name} has volumeMode {mismatch}")));
+        }
         let marker = self.pod_dir.join(CLAIMED_DIR).join(bound.name());
         let with_claim = |ready: ReadyVolume| ReadyVolume {
             read_only: ready.read_only || bound.read_only,

@@ -183,6 +183,21 @@ async fn only_volumes_that_a_container_uses_are_set_up() {
 }
 
 #[tokio::test]
+async fn file_system_claim_is_not_set_up_for_a_device() {
+    let root = tempfile::tempdir().unwrap();
+    let mut pod = pod(json!({ "persistentVolumeClaim": { "claimName": "data" } }), json!({}));
+    let devices = serde_json::from_value(json!([{ "name": "v", "devicePath": "/v" }])).unwrap();
+    pod.spec.as_mut().unwrap().containers[0].volume_devices = devices;
+    let (volumes, cluster) = (VolumeManager::new(root.path()), FakeCluster { greeting: "hi" });
+    let error = volumes.set_up(&pod, &cluster, Timestamp::UNIX_EPOCH).await.unwrap_err().to_string();
+    assert!(
+        error.ends_with("volume v has volumeMode Filesystem, but is specified in volumeDevices"),
+        "{error}"
+    );
+    assert!(!root.path().join("local-path").exists());
+}
+
+#[tokio::test]
 async fn content_is_updated_and_sub_path_is_remounted() {
     if !nix::unistd::geteuid().is_root() {
         println!("skipped: mounting needs root");
