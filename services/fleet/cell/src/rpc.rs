@@ -12,6 +12,7 @@ use base_net::tasks::TaskGroup;
 use cloud_controllers::NodePoolSpec;
 use fleet_model::ClusterSpec;
 use fleet_rpc::backup_keys_server::BackupKeysServer;
+use fleet_rpc::backup_objects_server::BackupObjectsServer;
 use fleet_rpc::cell_server::{Cell, CellServer};
 use fleet_rpc::membership_server::MembershipServer;
 use fleet_rpc::{
@@ -27,6 +28,7 @@ use fleet_rpc::{
 };
 use futures::stream::{BoxStream, StreamExt};
 use tokio::net::TcpListener;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 use tonic::{Code, Request, Response, Status};
 use tracing::Instrument;
@@ -53,6 +55,8 @@ pub(crate) fn serve(
     tasks: &TaskGroup,
 ) {
     let managers_only = require_role(fleet_pki::MANAGER_ROLE);
+    let backup_objects = BackupObjectsServer::new(backup::BackupObjectService(shared.clone()))
+        .max_decoding_message_size(fleet_rpc::MAX_BACKUP_MESSAGE_BYTES);
     let server = Server::builder()
         // One cell sends many clusters' messages through one stream.
         .initial_stream_window_size(8 << 20)
@@ -65,6 +69,7 @@ pub(crate) fn serve(
             backup::BackupKeyService(shared.clone()),
             managers_only,
         ))
+        .add_service(InterceptedService::new(backup_objects, managers_only))
         .add_service(MembershipServer::with_interceptor(MembershipService(shared.clone()), managers_only))
         .add_service(CellServer::with_interceptor(CellService(shared), managers_only));
     let (incoming, stop) = (identity.incoming(listener, ClientAuth::Required), tasks.stopping());

@@ -13,12 +13,15 @@ use fleet_member::FleetLink;
 use fleet_model::fleet::{BackupSettings, FleetRole, FleetSecrets, FleetSettings};
 use fleet_rpc::backup_keys_client::BackupKeysClient;
 use fleet_rpc::backup_keys_server::{BackupKeys, BackupKeysServer};
+use fleet_rpc::backup_objects_client::BackupObjectsClient;
+use fleet_rpc::backup_objects_server::{BackupObjects, BackupObjectsServer};
 use fleet_rpc::cell_client::CellClient;
 use fleet_rpc::restore_cluster_request::Action;
 use fleet_rpc::{
-    AssignClusterRequest, Assignment, ConvertBackupKeyRequest, ConvertBackupKeyResponse,
-    DestroyBackupRequest, IssueCredentialRequest, ListRestorePointsRequest, RemoveClusterRequest, Replica,
-    RestoreClusterRequest, RestoreInPlace, StoreRequest, VerifyRestorePointRequest,
+    AccessObjectRequest, AccessObjectResponse, AssignClusterRequest, Assignment, ConvertBackupKeyRequest,
+    ConvertBackupKeyResponse, DestroyBackupRequest, IssueCredentialRequest, ListRestorePointsRequest,
+    RemoveClusterRequest, Replica, RestoreClusterRequest, RestoreInPlace, StoreRequest,
+    VerifyRestorePointRequest,
 };
 use futures::future::join_all;
 use reqwest::Method;
@@ -67,6 +70,7 @@ impl BackupFleet {
             options: self.s3.options(),
             retention_seconds: 3600,
             max_bytes_per_cluster: None,
+            relay_dedicated_cells: false,
         };
         self.settings.send_modify(|settings| settings.backup = Some(backup));
         let secrets = FleetSecrets { backup_key: "ab".repeat(32), backup_credentials: self.s3.credentials() };
@@ -79,26 +83,30 @@ impl BackupFleet {
         self.start_with_link(id, parent_dir, link).await
     }
 
-    /// Starts a dedicated cell, which gets the bucket's credentials but no backup key.
+    /// Starts a dedicated cell, which gets no backup key. It gets the bucket's credentials unless it is relayed.
     async fn start_dedicated_cell(&self, id: CellId, parent_dir: &Path) -> RunningCell {
         let mut link =
             FleetLink::fixed_dedicated(identity(&self.ca, FleetRole::Cell, id), FleetSettings::default());
-        let secrets = FleetSecrets { backup_key: String::new(), backup_credentials: self.s3.credentials() };
+        let is_relayed = self.settings.borrow().backup.as_ref().unwrap().relay_dedicated_cells;
+        let backup_credentials = if is_relayed { Default::default() } else { self.s3.credentials() };
+        let secrets = FleetSecrets { backup_key: String::new(), backup_credentials };
         (link.settings, link.secrets) = (self.settings.subscribe(), watch::channel(Some(secrets)).1);
         self.start_with_link(id, parent_dir, link).await
     }
 
-    /// Starts a manager that passes all requests for backup keys on to `shared`, and runs as long as that cell.
-    async fn start_key_relay(&self, shared: &RunningCell) {
+    /// Starts a manager that passes all requests for backups on to `shared`, and runs as long as that cell.
+    async fn start_relay(&self, shared: &RunningCell) {
         let manager = identity(&self.ca, FleetRole::Manager, CellId::generate());
         let server_name = fleet_pki::server_name(FleetRole::Cell, member_id(shared.id));
         let channel =
             manager.channel(&shared.cell.rpc_address.to_string(), &server_name, |endpoint| endpoint);
-        let service = BackupKeysServer::new(KeyRelay(BackupKeysClient::new(channel.unwrap())));
+        let relay = Relay(channel.unwrap());
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         self.settings.send_modify(|settings| settings.managers = vec![listener.local_addr().unwrap().into()]);
         let incoming = manager.incoming(listener, base_mtls::ClientAuth::Required);
-        let server = tonic::transport::Server::builder().add_service(service);
+        let server = tonic::transport::Server::builder()
+            .add_service(BackupKeysServer::new(relay.clone()))
+            .add_service(BackupObjectsServer::new(relay));
         shared.tasks.spawn(async move { server.serve_with_incoming(incoming).await.unwrap() });
     }
 
@@ -212,15 +220,27 @@ impl RunningCell {
     }
 }
 
-struct KeyRelay(BackupKeysClient<Channel>);
+#[derive(Clone)]
+struct Relay(Channel);
 
 #[tonic::async_trait]
-impl BackupKeys for KeyRelay {
+impl BackupKeys for Relay {
     async fn convert_backup_key(
         &self,
         request: tonic::Request<ConvertBackupKeyRequest>,
     ) -> Result<tonic::Response<ConvertBackupKeyResponse>, Status> {
-        let response = self.0.clone().convert_backup_key(request.into_inner()).await?;
+        let response = BackupKeysClient::new(self.0.clone()).convert_backup_key(request.into_inner()).await?;
+        Ok(tonic::Response::new(response.into_inner()))
+    }
+}
+
+#[tonic::async_trait]
+impl BackupObjects for Relay {
+    async fn access_object(
+        &self,
+        request: tonic::Request<AccessObjectRequest>,
+    ) -> Result<tonic::Response<AccessObjectResponse>, Status> {
+        let response = BackupObjectsClient::new(self.0.clone()).access_object(request.into_inner()).await?;
         Ok(tonic::Response::new(response.into_inner()))
     }
 }
@@ -438,11 +458,41 @@ async fn a_full_bucket_refuses_restores_and_blocks_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_relayed_cell_backs_up_and_reads_without_credentials() {
+    let (fleet, dir) = (BackupFleet::new(start_s3()), tempfile::tempdir().unwrap());
+    fleet.enable_backups(fleet.s3.url());
+    fleet.settings.send_modify(|settings| settings.backup.as_mut().unwrap().relay_dedicated_cells = true);
+    let shared = fleet.start_cell(CellId::generate(), dir.path()).await;
+    fleet.start_relay(&shared).await;
+    let dedicated = [fleet.start_dedicated_cell(CellId::generate(), dir.path()).await];
+    dedicated[0].assign(fleet.assignment(&dedicated)).await.unwrap();
+    let api = dedicated[0].api(&fleet.kubeconfig(&dedicated[0]).await);
+    for name in ["first", "second"] {
+        let written = revision(&create(&api, name).await);
+        assert!(eventually("the backup", async || fleet.verify(&dedicated[0]).await.ok()).await >= written);
+        assert!(fleet.verify(&shared).await.unwrap() >= written);
+    }
+
+    let manager = identity(&fleet.ca, FleetRole::Manager, CellId::generate());
+    let server_name = fleet_pki::server_name(FleetRole::Cell, member_id(shared.id));
+    let channel = manager.channel(&shared.cell.rpc_address.to_string(), &server_name, |endpoint| endpoint);
+    let mut client = BackupObjectsClient::new(channel.unwrap());
+    // The requests name another bucket.
+    for (name, expected) in [("../manifest", Code::InvalidArgument), ("manifest", Code::Unavailable)] {
+        let (cluster_id, name) = (fleet.cluster.to_string(), name.to_owned());
+        let request = AccessObjectRequest { cluster_id, name, ..AccessObjectRequest::default() };
+        assert_eq!(client.access_object(request).await.unwrap_err().code(), expected);
+    }
+    join_all(dedicated.map(RunningCell::stop)).await;
+    shared.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dedicated_cell_backs_up_one_cluster_without_the_fleets_key() {
     let (mut fleet, dir) = (BackupFleet::new(start_s3()), tempfile::tempdir().unwrap());
     fleet.enable_backups(fleet.s3.url());
     let shared = [fleet.start_cell(CellId::generate(), dir.path()).await];
-    fleet.start_key_relay(&shared[0]).await;
+    fleet.start_relay(&shared[0]).await;
     let source = fleet.cluster;
     shared[0].assign(fleet.assignment(&shared)).await.unwrap();
     create(&shared[0].api(&fleet.kubeconfig(&shared[0]).await), "original").await;

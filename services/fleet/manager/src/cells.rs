@@ -24,6 +24,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// One connection per cell, created on first use and cached.
 pub(crate) struct CellClients {
     identity: TlsIdentity,
+    call_timeout: Duration,
     channels: Mutex<HashMap<CellId, (SocketAddr, Channel)>>,
 }
 
@@ -32,7 +33,12 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 impl CellClients {
     pub(crate) fn new(identity: TlsIdentity) -> CellClients {
-        CellClients { identity, channels: Mutex::default() }
+        CellClients::with_call_timeout(identity, CALL_TIMEOUT)
+    }
+
+    /// Like [`CellClients::new`], for calls that may take longer than usual.
+    pub(crate) fn with_call_timeout(identity: TlsIdentity, call_timeout: Duration) -> CellClients {
+        CellClients { identity, call_timeout, channels: Mutex::default() }
     }
 
     /// Returns a client for `cell`. It connects lazily, on its first call.
@@ -51,7 +57,7 @@ impl CellClients {
         let server_name =
             fleet_pki::server_name(FleetRole::Cell, FleetMemberId::from_uuid(*cell.id.as_uuid()));
         let channel = self.identity.channel(&cell.rpc_address.to_string(), &server_name, |endpoint| {
-            endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT)
+            endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(self.call_timeout)
         })?;
         self.channels.lock().insert(cell.id, (cell.rpc_address, channel.clone()));
         Ok(channel)

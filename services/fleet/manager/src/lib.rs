@@ -12,7 +12,7 @@
 
 mod auth;
 mod authority;
-mod backup_keys;
+mod backup_relay;
 mod backup_verification;
 mod cell_calls;
 mod cell_resync;

@@ -3,7 +3,7 @@
 //! Clients without a certificate can connect, because joining machines have none. Every call except `Discover`
 //! and `Join` therefore checks its caller.
 //!
-//! Not here: what the calls do (`members`, `backup_keys`, `routing`).
+//! Not here: what the calls do (`members`, `backup_relay`, `routing`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use std::time::Duration;
 use base_clock::Timestamp;
 use base_mtls::{ClientAuth, require_role};
 use fleet_rpc::backup_keys_server::BackupKeysServer;
+use fleet_rpc::backup_objects_server::BackupObjectsServer;
 use fleet_rpc::enrollment_server::{Enrollment, EnrollmentServer};
 use fleet_rpc::routing_server::RoutingServer;
 use fleet_rpc::{
@@ -18,11 +19,12 @@ use fleet_rpc::{
     JoinResponse, RenewRequest,
 };
 use tokio::net::TcpListener;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
 use crate::ManagerState;
-use crate::backup_keys::BackupKeyService;
+use crate::backup_relay::{BackupRelay, dedicated_caller};
 use crate::members::{heartbeat, join};
 use crate::routing::RoutingService;
 
@@ -39,7 +41,12 @@ const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// Serves on `listener` until the manager's tasks stop.
 pub(crate) fn serve(state: &Arc<ManagerState>, listener: TcpListener) {
     let enrollment = EnrollmentServer::new(EnrollmentService(state.clone()));
-    let backup_keys = BackupKeysServer::new(BackupKeyService::new(state.clone()));
+    let relay = Arc::new(BackupRelay::new(state.clone()));
+    let backup_keys = BackupKeysServer::from_arc(relay.clone());
+    let backup_objects =
+        BackupObjectsServer::from_arc(relay).max_decoding_message_size(fleet_rpc::MAX_BACKUP_MESSAGE_BYTES);
+    // These messages are large, so the caller is checked before they are read.
+    let dedicated_only = |request: Request<()>| dedicated_caller(&request).map(|_| request);
     let gateways_only = require_role(fleet_pki::GATEWAY_ROLE);
     let server = Server::builder()
         .max_concurrent_streams(MAX_STREAMS_PER_CONNECTION)
@@ -47,6 +54,7 @@ pub(crate) fn serve(state: &Arc<ManagerState>, listener: TcpListener) {
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .add_service(enrollment.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(backup_keys.max_decoding_message_size(MAX_REQUEST_BYTES))
+        .add_service(InterceptedService::new(backup_objects, dedicated_only))
         .add_service(RoutingServer::with_interceptor(RoutingService(state.clone()), gateways_only));
     let (incoming, stop) = (state.identity.incoming(listener, ClientAuth::Optional), state.tasks.stopping());
     state.tasks.spawn(async move {

@@ -103,11 +103,13 @@ pub(crate) async fn publish(state: &ManagerState) {
     changefeed::announce(state, Topic::Settings).await;
 }
 
-/// Returns the secrets that cells receive. A `dedicated` cell does not get the backup key.
-pub(crate) fn secrets(config: &ManagerConfig, dedicated: bool) -> FleetSecrets {
+/// Returns the secrets that cells receive. A `dedicated` cell does not get the backup key, and gets the
+/// bucket's credentials only if `settings` tell it to use them.
+pub(crate) fn secrets(config: &ManagerConfig, settings: &FleetSettings, dedicated: bool) -> FleetSecrets {
+    let is_relayed = dedicated && settings.backup.as_ref().is_none_or(|backup| backup.relay_dedicated_cells);
     FleetSecrets {
         backup_key: if dedicated { String::new() } else { hex::encode(config.fleet_key.derive("backup")) },
-        backup_credentials: config.backup_credentials.clone(),
+        backup_credentials: if is_relayed { Default::default() } else { config.backup_credentials.clone() },
     }
 }
 

@@ -194,6 +194,9 @@ pub struct BackupSettings {
     /// The space that one cluster's backup may use. If `None`, 8 GiB.
     #[serde(default)]
     pub max_bytes_per_cluster: Option<u64>,
+    /// If true, dedicated cells get no credentials, and reach their cluster's backup through a manager.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub relay_dedicated_cells: bool,
 }
 
 /// Secrets that managers send to cells only.

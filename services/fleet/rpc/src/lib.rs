@@ -6,6 +6,10 @@
 
 tonic::include_proto!("roadstead.fleet.v1");
 
+/// Maximum size of a message of `BackupObjects`. An object has up to about 8 MiB, and the names of the largest backup
+/// about 16 MiB.
+pub const MAX_BACKUP_MESSAGE_BYTES: usize = 32 << 20;
+
 /// Metadata key on a cell's `UNAVAILABLE` status. It means that the cluster's data is intact but its
 /// encryption key is unavailable.
 pub const KEY_UNAVAILABLE: &str = "roadstead-key-unavailable";

@@ -95,3 +95,6 @@ backup:
   retention: 7d
   # The space that one cluster's backup may use. Default: 8Gi.
   #maxSizePerCluster: 8Gi
+  # Send the credentials to dedicated cells too. Their backups then continue while no manager runs, but a tenant who
+  # takes over such a cell can delete all backups. Default: false.
+  #trustDedicatedCells: true

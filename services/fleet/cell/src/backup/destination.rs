@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use super::relay::RelayedStore;
 use super::secrets::SecretsFile;
 use super::{BackupConfig, BackupService, RESERVE_BYTES};
 
@@ -46,6 +47,7 @@ pub(super) struct Destination {
 enum Backend {
     Directory(Arc<DirectoryStore>),
     Bucket(Bucket),
+    Relay(RelayedStore),
 }
 
 impl Destination {
@@ -59,21 +61,14 @@ impl Destination {
     }
 
     /// Opens the fleet's store. It sends no request, but blocks to load the system's root certificates.
-    /// `delegated_keys` take the place of the backup key in `secrets`.
+    /// `delegated_keys` take the place of the backup key in `secrets`. With `relay`, its managers take the
+    /// place of the credentials.
     fn of_fleet(
         settings: &BackupSettings,
         secrets: &FleetSecrets,
         delegated_keys: Option<Arc<dyn KeyProvider>>,
+        relay: Option<FleetLink>,
     ) -> io::Result<Destination> {
-        let backend = match base_object_store::directory_of(&settings.url) {
-            Some(directory) => Backend::Directory(Arc::new(DirectoryStore::new(directory, RESERVE_BYTES))),
-            None => {
-                let mut options = settings.options.clone();
-                options.extend(secrets.backup_credentials.clone());
-                let client = base_object_store::open(&settings.url, &options).map_err(io::Error::other)?;
-                Backend::Bucket(Bucket::new(client, Handle::current()))
-            }
-        };
         // The same URL names another bucket on another server or account.
         let servers = settings
             .options
@@ -81,12 +76,25 @@ impl Destination {
             .filter(|(key, _)| key.ends_with("endpoint") || key.ends_with("account_name"));
         let location =
             servers.fold(settings.url.clone(), |location, (_, server)| format!("{location} {server}"));
+        let id = destination_id(&location);
+        let backend = match (relay, base_object_store::directory_of(&settings.url)) {
+            (Some(link), _) => Backend::Relay(RelayedStore::new(link, id)),
+            (None, Some(directory)) => {
+                Backend::Directory(Arc::new(DirectoryStore::new(directory, RESERVE_BYTES)))
+            }
+            (None, None) => {
+                let mut options = settings.options.clone();
+                options.extend(secrets.backup_credentials.clone());
+                let client = base_object_store::open(&settings.url, &options).map_err(io::Error::other)?;
+                Backend::Bucket(Bucket::new(client, Handle::current()))
+            }
+        };
         let key_provider: Arc<dyn KeyProvider> = match delegated_keys {
             Some(keys) => keys,
             None => Arc::new(FixedKey::from_hex("the fleet's backup secrets", &secrets.backup_key)?),
         };
         Ok(Destination {
-            id: destination_id(&location),
+            id,
             backend,
             key_provider,
             retention: retention_policy(settings.retention_seconds, settings.max_bytes_per_cluster),
@@ -95,11 +103,16 @@ impl Destination {
 
     /// Returns the backups for one operation. Its requests to a bucket end when `cancel` is canceled.
     pub(super) fn store(&self, cancel: CancellationToken) -> BackupStore {
-        let objects: Arc<dyn ObjectStore> = match &self.backend {
+        BackupStore::new(self.objects(cancel), self.key_provider.clone(), self.retention)
+    }
+
+    /// Like [`Destination::store`], but returns the encrypted objects.
+    pub(super) fn objects(&self, cancel: CancellationToken) -> Arc<dyn ObjectStore> {
+        match &self.backend {
             Backend::Directory(directory) => directory.clone(),
             Backend::Bucket(bucket) => Arc::new(bucket.store(cancel)),
-        };
-        BackupStore::new(objects, self.key_provider.clone(), self.retention)
+            Backend::Relay(relay) => Arc::new(relay.with_cancel(cancel)),
+        }
     }
 }
 
@@ -123,8 +136,11 @@ pub(super) async fn follow(backups: Arc<BackupService>, mut link: FleetLink, fil
         let desired = Some((settings.clone(), received.clone()));
         if applied != desired || last_problem.is_some() {
             let file = file.clone();
-            let task =
-                tokio::task::spawn_blocking(move || resolve(settings, received, &file, delegated_keys));
+            let is_relayed = settings.as_ref().is_some_and(|settings| settings.relay_dedicated_cells);
+            let relay = (is_relayed && link.is_dedicated()).then(|| link.clone());
+            let task = tokio::task::spawn_blocking(move || {
+                resolve(settings, received, &file, delegated_keys, relay)
+            });
             let Ok((state, problem)) = task.await else { return };
             if let Some(error) = problem.as_ref().filter(|_| problem != last_problem) {
                 tracing::warn!(error, "failed to apply the fleet's backup settings; retrying");
@@ -147,6 +163,7 @@ fn resolve(
     received: Option<FleetSecrets>,
     file: &SecretsFile,
     delegated_keys: Option<Arc<dyn KeyProvider>>,
+    relay: Option<FleetLink>,
 ) -> (DestinationState, Option<String>) {
     let Some(settings) = settings else { return (DestinationState::Disabled, None) };
     let describe = |error: io::Error| base_error::chain(&error).to_string();
@@ -156,7 +173,8 @@ fn resolve(
         // This is normal until a new cell's first heartbeat, which brings the secrets.
         return (DestinationState::Unavailable("no manager has sent the backup key yet".to_owned()), None);
     };
-    let opened = secrets.and_then(|secrets| Destination::of_fleet(&settings, &secrets, delegated_keys));
+    let opened =
+        secrets.and_then(|secrets| Destination::of_fleet(&settings, &secrets, delegated_keys, relay));
     match opened.map_err(describe) {
         Ok(destination) => (DestinationState::Ready(Arc::new(destination)), save_problem),
         Err(reason) => (DestinationState::Unavailable(reason.clone()), Some(reason)),
@@ -184,14 +202,15 @@ mod tests {
             options: Default::default(),
             retention_seconds: 60,
             max_bytes_per_cluster: None,
+            relay_dedicated_cells: false,
         };
         assert!(matches!(
-            resolve(Some(settings.clone()), None, &file, None),
+            resolve(Some(settings.clone()), None, &file, None, None),
             (DestinationState::Unavailable(_), None)
         ));
         std::fs::write(dir.path().join("backup-secrets.json"), "damaged").unwrap();
         assert!(matches!(
-            resolve(Some(settings), None, &file, None),
+            resolve(Some(settings), None, &file, None, None),
             (DestinationState::Unavailable(_), Some(_))
         ));
     }

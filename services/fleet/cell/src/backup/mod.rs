@@ -12,6 +12,7 @@ mod destination;
 pub(crate) mod handlers;
 mod maintenance;
 pub(crate) mod recover;
+mod relay;
 mod restore;
 mod secrets;
 mod view;
@@ -42,6 +43,7 @@ use crate::{CellConfig, CellError, CellState, keys};
 
 pub(crate) use delegated::{BackupKeyService, SAVED_KEY_FILE};
 pub(crate) use destination::DestinationId;
+pub(crate) use relay::BackupObjectService;
 pub(crate) use restore::give_up as give_up_restore;
 pub(crate) use secrets::FILE_NAME as SECRETS_FILE;
 pub(crate) use view::HistoryMount;

@@ -68,7 +68,8 @@ pub(crate) async fn heartbeat(
         settings: (update.digest != request.settings_digest).then(|| SettingsUpdate::clone(&update)),
         secrets_json: match role {
             FleetRole::Cell => {
-                serde_json::to_string(&settings::secrets(&state.config, dedicated)).unwrap_or_default()
+                let secrets = settings::secrets(&state.config, &state.settings(), dedicated);
+                serde_json::to_string(&secrets).unwrap_or_default()
             }
             _ => String::new(),
         },

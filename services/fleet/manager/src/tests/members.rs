@@ -9,9 +9,12 @@ use base_mtls::TlsIdentity;
 use dev_matrix::{TlsServer, grpc};
 use fleet_member::{JoinOptions, Member, MemberError, MemberReport};
 use fleet_model::enrollment::EnrollmentToken;
-use fleet_model::fleet::{DedicatedCluster, DedicatedPlacements, FleetMember, FleetRole};
+use fleet_model::fleet::{
+    BackupSettings, DedicatedCluster, DedicatedPlacements, FleetMember, FleetRole, FleetSettings,
+};
 use fleet_pki::{CERTIFICATE_LIFETIME, FleetKey, MANAGER_ROLE, MemberKey, MemberSubject, derived_member_id};
 use fleet_rpc::backup_keys_client::BackupKeysClient;
+use fleet_rpc::backup_objects_client::BackupObjectsClient;
 use fleet_rpc::enrollment_client::EnrollmentClient;
 use fleet_rpc::routing_client::RoutingClient;
 use fleet_rpc::{HeartbeatRequest, JoinRequest, MemberDescription, RenewRequest, WatchRoutesRequest};
@@ -195,7 +198,7 @@ async fn authorization_of_every_method_and_every_caller() {
         ("manager", "Enrollment/"),
         ("cell", "Enrollment/"),
         ("provider", "Enrollment/"),
-        ("dedicated", "BackupKeys/"),
+        ("dedicated", "Backup"),
         ("gateway", "Routing/"),
     ] {
         matrix.assert_admits_only(caller, |route| {
@@ -204,6 +207,24 @@ async fn authorization_of_every_method_and_every_caller() {
         assert!(matrix.admitted(caller).iter().any(|route| route.starts_with(service)), "{caller}");
     }
     harness.stop().await;
+}
+
+#[test]
+fn a_dedicated_cell_gets_the_credentials_only_without_the_relay() {
+    let mut config = Harness::config(DatabaseUrl::Sqlite("unused.db".into()));
+    config.backup_credentials = [("aws_secret_access_key".to_owned(), "secret".to_owned())].into();
+    for (dedicated, relay_dedicated_cells, expected) in [(false, true, 1), (true, true, 0), (true, false, 1)]
+    {
+        let backup = Some(BackupSettings {
+            url: "s3://backups".to_owned(),
+            options: Default::default(),
+            retention_seconds: 3600,
+            max_bytes_per_cluster: None,
+            relay_dedicated_cells,
+        });
+        let fleet = FleetSettings { backup, ..FleetSettings::default() };
+        assert_eq!(settings::secrets(&config, &fleet, dedicated).backup_credentials.len(), expected);
+    }
 }
 
 async fn a_dedicated_cell_is_trusted_only_with_its_cluster(harness: &Harness) {
@@ -272,6 +293,11 @@ async fn a_dedicated_cell_is_trusted_only_with_its_cluster(harness: &Harness) {
         let mut client = BackupKeysClient::new(channel(harness, &caller.link().identity));
         let status = client.convert_backup_key(request).await.unwrap_err();
         assert_eq!(status.code(), expected, "{own_state}, wrap: {wrap}: {status}");
+        let request =
+            fleet_rpc::AccessObjectRequest { cluster_id: cluster.to_string(), ..Default::default() };
+        let mut client = BackupObjectsClient::new(channel(harness, &caller.link().identity));
+        let status = client.access_object(request).await.unwrap_err();
+        assert_eq!(status.code(), expected, "{own_state}, object: {status}");
     }
 
     let claim = |cluster: base_ids::ClusterId| fleet_rpc::ReplicaHealth {

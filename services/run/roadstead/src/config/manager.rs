@@ -99,6 +99,8 @@ pub struct BackupSection {
     #[serde(default = "BackupSection::default_retention")]
     pub retention: TimeSpan,
     pub max_size_per_cluster: Option<ByteSize>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub trust_dedicated_cells: bool,
 }
 
 impl BackupSection {
@@ -110,6 +112,7 @@ impl BackupSection {
             credentials_file: None,
             retention,
             max_size_per_cluster: None,
+            trust_dedicated_cells: false,
         }
     }
 
@@ -324,6 +327,7 @@ impl ManagerFile {
                 options: backup.options.clone(),
                 retention_seconds: backup.retention.seconds,
                 max_bytes_per_cluster: backup.max_size_per_cluster.map(|size| size.bytes),
+                relay_dedicated_cells: !backup.trust_dedicated_cells,
             }),
             backup_credentials: self
                 .backup
