@@ -200,6 +200,30 @@ fn enrollment_tokens_are_kept_after_use_and_expiry() -> Result<()> {
 }
 
 #[test]
+fn memory_budget_is_set_corrected_and_reset() -> Result<()> {
+    let budget = r#"
+resource "roadstead_memory_budget" "web" {
+  cluster = roadstead_cluster.web.id
+  mib     = 4096
+}
+"#;
+    let TestSetup { terraform, fake, _runtime } = setup_with(&format!("{WEB}{budget}"))?;
+    terraform.apply()?;
+    assert_eq!(fake.state().memory_mib, Some(4096));
+    ensure!(terraform.plan()?.is_empty(), "second plan: {:?}", terraform.plan()?);
+
+    fake.state().memory_mib = None;
+    assert_eq!(terraform.plan()?, ["roadstead_memory_budget.web: update"]);
+    terraform.apply()?;
+    assert_eq!(fake.state().memory_mib, Some(4096));
+
+    terraform.write(WEB)?;
+    terraform.apply()?;
+    assert_eq!(fake.state().memory_mib, None);
+    Ok(())
+}
+
+#[test]
 fn corrects_drift() -> Result<()> {
     let TestSetup { terraform, fake, _runtime } = setup_with(&format!("{WEB}{POOL}"))?;
     terraform.apply()?;

@@ -4,6 +4,7 @@
 use base_ids::Slug;
 use fleet_model::FieldProblem;
 use fleet_model::labels::{Labels, check_labels};
+use fleet_model::store::UpdateStorage;
 
 use crate::value::{TerraformValue, exact_u32};
 
@@ -82,6 +83,10 @@ pub fn enrollment_token_seconds(value: &TerraformValue) -> Result<(), String> {
     check_range(value, 1, fleet_model::enrollment::MAX_TOKEN_LIFETIME_SECONDS, "seconds")
 }
 
+pub fn memory_mib(value: &TerraformValue) -> Result<(), String> {
+    check_range(value, UpdateStorage::MIN_MEMORY_MIB, UpdateStorage::MAX_QUOTA, "MiB")
+}
+
 pub fn seconds(value: &TerraformValue) -> Result<(), String> {
     check_range(value, 1, u32::MAX, "seconds")
 }
@@ -142,6 +147,8 @@ mod tests {
             (size, TerraformValue::Number(-1.0), "-1 is not"),
             (size, TerraformValue::Number(1.5), "1.5 is not"),
             (size, TerraformValue::Number(f64::NAN), "NaN is not"),
+            (memory_mib, 16u32.into(), "fine"),
+            (memory_mib, 0u32.into(), "0 is not a whole number of MiB from 16"),
             (seconds, 0u32.into(), "0 is not"),
             (join_token_seconds, 2_592_001u32.into(), "2592001 is not"),
             (enrollment_token_seconds, 604_800u32.into(), "fine"),

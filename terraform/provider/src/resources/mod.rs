@@ -8,6 +8,7 @@ mod cluster;
 mod enrollment_token;
 mod join_token;
 pub(crate) mod kubeconfig;
+mod memory_budget;
 mod node_pool;
 
 use std::str::FromStr;
@@ -24,6 +25,7 @@ pub fn all() -> Vec<Box<dyn Resource>> {
         Box::new(api_token::ApiTokenResource),
         Box::new(kubeconfig::KubeconfigResource),
         Box::new(enrollment_token::EnrollmentTokenResource),
+        Box::new(memory_budget::MemoryBudgetResource),
     ]
 }
 

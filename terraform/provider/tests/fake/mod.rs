@@ -30,6 +30,8 @@ pub struct ManagerState {
     pub tokens: Vec<Value>,
     pub enrollment_tokens: Vec<Value>,
     pub members: Vec<Value>,
+    /// The memory budget of every cluster. `None` stands for the default of 8 GiB.
+    pub memory_mib: Option<u64>,
     /// The first response for each idempotency key.
     responses: HashMap<String, (String, StatusCode, Value)>,
     operations: u32,
@@ -297,7 +299,7 @@ impl ManagerState {
             ("GET", ["usage"]) => (
                 StatusCode::OK,
                 json!({
-                    "memory": {"used_bytes": 1, "budget_bytes": 1u64 << 33},
+                    "memory": {"used_bytes": 1, "budget_bytes": (self.memory_mib.unwrap_or(8192) << 20)},
                     "storage": {"used_bytes": 2, "quota_bytes": null, "used_keys": 3, "quota_keys": null},
                     "cpu_seconds": 0.5, "limits": {"object_bytes": 4}, "window_seconds": 300, "missing_replicas": 0,
                     "clients": [{
@@ -306,6 +308,11 @@ impl ManagerState {
                     }],
                 }),
             ),
+            ("PATCH", ["storage"]) => {
+                self.memory_mib = request["quota_memory_mib"].as_u64().filter(|mib| *mib > 0);
+                let quota = json!({"used": 1, "quota": 2, "alarm": false});
+                (StatusCode::OK, json!({"revision": 1, "bytes": quota, "keys": quota}))
+            }
             ("GET", ["join-tokens"]) => page(&self.join_tokens),
             ("POST", ["join-tokens"]) => {
                 let number = self.changes.len();
