@@ -37,6 +37,7 @@ import type {
   RestoreResult,
   Role,
   Session,
+  StorageStatus,
   Undelete,
   UpdateCluster,
   Version,
@@ -202,6 +203,8 @@ export const fleetCa = () => request<FleetCa>("/fleet/ca");
 export const rotateFleetCa = (currentHash: string) =>
   request<FleetCa>("/fleet/ca/rotate", { method: "POST", body: { ca_hash: currentHash } });
 export const usage = (o: string, c: string) => request<ClusterUsage>(`${cluster(o, c)}/usage`);
+export const setMemoryBudget = (o: string, c: string, mib: number) =>
+  request<StorageStatus>(`${cluster(o, c)}/storage`, { method: "PATCH", body: { quota_memory_mib: mib } });
 export const releaseCluster = (o: string, c: string) => request<Cluster>(`${cluster(o, c)}/release`, { method: "POST" });
 export const placement = (o: string, c: string) => request<ClusterPlacement>(`${cluster(o, c)}/placement`);
 export const rebalanceStatus = () => request<RebalanceStatus>("/fleet/rebalance");

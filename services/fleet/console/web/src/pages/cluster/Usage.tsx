@@ -3,8 +3,10 @@
 import * as calls from "../../api/calls";
 import type { ClusterUsage } from "../../api/types";
 import { bytes } from "../../kube/format";
-import { Card, Note, Table } from "../../ui/basics";
-import { Polled } from "../Polled";
+import { useIdentity } from "../../session";
+import { Button, Card, Note, Table, TextField } from "../../ui/basics";
+import { FormDialog } from "../../ui/overlays";
+import { Polled, refreshFleet } from "../Polled";
 import { useCluster } from "./context";
 
 const count = (value: number) => value.toLocaleString();
@@ -28,13 +30,14 @@ export function Usage() {
 }
 
 function Resources({ usage: { memory, storage, cpu_seconds } }: { usage: ClusterUsage }) {
+  const { operator } = useIdentity();
   const rows = [
     ["Memory", memory.used_bytes, memory.budget_bytes, bytes],
     ["Storage", storage.used_bytes, storage.quota_bytes, bytes],
     ["Stored keys", storage.used_keys, storage.quota_keys, count],
   ] as const;
   return (
-    <Card title="Usage">
+    <Card title="Usage" actions={operator && <SetMemoryBudget currentBytes={memory.budget_bytes} />}>
       <Table label="Usage" head={["Resource", "Used", "Limit"]}>
         {rows.map(([name, used, limit, format]) => (
           <tr key={name}>
@@ -50,6 +53,32 @@ function Resources({ usage: { memory, storage, cpu_seconds } }: { usage: Cluster
         </tr>
       </Table>
     </Card>
+  );
+}
+
+function SetMemoryBudget({ currentBytes }: { currentBytes: number | null | undefined }) {
+  const { org, cluster } = useCluster();
+  return (
+    <FormDialog
+      title={`Set the memory budget of ${cluster.name}`}
+      trigger={<Button>Set memory budget</Button>}
+      submit="Set budget"
+      onSubmit={async (form) => {
+        await calls.setMemoryBudget(org, cluster.id, Number(form.get("quota_memory_mib")));
+        await refreshFleet();
+      }}
+    >
+      <TextField
+        label="Budget in MiB"
+        name="quota_memory_mib"
+        type="number"
+        min={0}
+        required
+        autoFocus
+        defaultValue={currentBytes == null ? "" : Math.floor(currentBytes / 2 ** 20)}
+        hint="At least 16, for each replica. 0 returns the cluster to the default. Lowering a budget deletes nothing."
+      />
+    </FormDialog>
   );
 }
 
