@@ -20,7 +20,7 @@ use crate::convert;
 use crate::draft::ObjectDraft;
 
 /// Upstream's `--horizontal-pod-autoscaler-sync-period`.
-const SYNC_PERIOD: Duration = Duration::from_secs(15);
+pub(super) const SYNC_PERIOD: Duration = Duration::from_secs(15);
 /// Maximum retries after conflicts in one period. The scale is written at the revision that was read, so any
 /// change of the target's status causes a conflict.
 const MAX_CONFLICTS_PER_PERIOD: u8 = 4;
@@ -146,6 +146,11 @@ impl<'a> HpaEvaluation<'a> {
     }
 
     fn report_get_scale_failure(&mut self, error: &str) {
+        if self.now.mono < self.state.awaits_target_until {
+            self.state.due = self.state.awaits_target_until;
+            self.plan.requeue_within(self.state.due - self.now.mono);
+            return;
+        }
         self.state.selector = None;
         self.warn("FailedGetScale", error);
         let message = format!("the HPA controller was unable to get the target's current scale: {error}");
@@ -155,6 +160,7 @@ impl<'a> HpaEvaluation<'a> {
 
     /// Handles the cases that need no metrics. Otherwise starts reading the metrics.
     fn check_scale(&mut self, resource: Gvr, scale: Scale) {
+        self.state.awaits_target_until = Duration::ZERO;
         let current = i64::from(scale.spec.replicas);
         let behavior = ScalingBehavior::from_autoscaler(&self.object);
         self.state.history.seed(current, self.now.mono);

@@ -32,7 +32,7 @@ use crate::controller::{ActionResult, ClockReading, Controller, ObjectChange, Ob
 use crate::draft::ObjectDraft;
 use crate::pending_work::TimerKind;
 use behavior::ScalingHistory;
-use evaluation::{EvaluationStep, HpaEvaluation};
+use evaluation::{EvaluationStep, HpaEvaluation, SYNC_PERIOD};
 
 /// The API's response to a request: a JSON body or an error.
 type ApiResponse = Result<Arc<[u8]>, Box<Status>>;
@@ -51,6 +51,9 @@ struct AutoscalerState {
     response: Option<ApiResponse>,
     /// Monotonic time of the next evaluation.
     due: Duration,
+    /// Monotonic time until which a target that was never read is not reported. Manifests often create it after
+    /// the autoscaler, and upstream does not evaluate a new autoscaler for one period.
+    awaits_target_until: Duration,
     /// True if the spec has changed since the last evaluation began.
     spec_changed: bool,
     /// Number of conflicting writes to the scale in this sync period.
@@ -94,7 +97,10 @@ impl Controller for HpaController {
     }
 
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
-        let mut state = self.states.remove(key).unwrap_or_default();
+        let mut state = self.states.remove(key).unwrap_or_else(|| AutoscalerState {
+            awaits_target_until: now.mono + SYNC_PERIOD,
+            ..AutoscalerState::default()
+        });
         let Some(object) = ObjectDraft::load(cache, key) else { return ReconcilePlan::empty() };
         let plan = HpaEvaluation::new(cache, object, &mut state, &self.states, now).advance();
         self.states.insert(key.clone(), state);

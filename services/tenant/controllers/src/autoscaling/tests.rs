@@ -284,6 +284,16 @@ fn evaluates_spec_change_immediately_and_skips_unchanged_status() {
 }
 
 #[test]
+fn reports_missing_target_of_new_autoscaler_after_one_period() {
+    let mut fixture = setup(2, json!({"scaleTargetRef": {"kind": "Widget"}}));
+    assert_eq!(fixture.reconcile(res::AUTOSCALERS, "a"), "again in 15s");
+    assert!(fixture.events.is_empty());
+    fixture.advance(15);
+    fixture.reconcile(res::AUTOSCALERS, "a");
+    assert_eq!(fixture.events, ["FailedGetScale: no matches for kind \"Widget\" in group \"apps\""]);
+}
+
+#[test]
 fn overlapping_autoscalers_do_not_scale() {
     let mut fixture = setup(2, json!({}));
     fixture.put(res::AUTOSCALERS, "b", json!({"spec": fixture.read(res::AUTOSCALERS, "a")["spec"]}));
