@@ -111,6 +111,20 @@ const DEFAULT: TablePrinter = TablePrinter {
 const NAME_AND_AGE: TablePrinter =
     TablePrinter { columns: &[NAME, AGE], cells: |row| vec![row.name(), row.age()] };
 
+/// The columns of a `Scale`, which belongs to no single resource.
+pub const SCALE_COLUMNS: &[TableColumn] = &[
+    text("Name", "Name of the scaled object."),
+    number("Desired", "The desired number of replicas."),
+    number("Available", "The observed number of replicas."),
+    AGE,
+];
+
+/// Returns the cells of a `Scale`, in the order of [`SCALE_COLUMNS`].
+pub fn scale_cells(scale: &Object, now: Timestamp) -> Vec<Value> {
+    let row = RowSource::new(scale, now);
+    vec![row.name(), row.int("spec.replicas").into(), row.int("status.replicas").into(), row.age()]
+}
+
 /// Selects the printer by storage version. Both autoscaler versions therefore share a printer, and so do both
 /// event APIs.
 fn printer(resource: &ResourceInfo) -> &'static TablePrinter {

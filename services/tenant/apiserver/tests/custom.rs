@@ -71,6 +71,7 @@ async fn custom_resources_are_served_in_every_format() {
         (widget_path, "application/vnd.kubernetes.protobuf, application/json", 200, "/kind", json!("Widget")),
         (widget_path, "application/vnd.kubernetes.protobuf", 406, "/reason", json!("NotAcceptable")),
         (WIDGETS, "", 200, "/kind", json!("WidgetCollection")),
+        (WIDGETS, "", 200, "/metadata/continue", json!("")),
         (WIDGETS, "", 200, "/items/0/kind", json!("Widget")),
         (WIDGETS, "", 200, "/items/0/apiVersion", json!("example.com/v1")),
         (all_widgets_path, TABLE, 200, "/columnDefinitions/0/name", json!("Name")),
@@ -103,6 +104,9 @@ async fn custom_resources_are_served_in_every_format() {
         ("/apis/example.com/v2/widgets", "", 404, "/reason", json!("NotFound")),
         ("/apis/example.com/v1/widgets/a", "", 404, "/reason", json!("NotFound")),
         (&format!("{widget_path}/scale"), "", 200, "/spec/replicas", json!(1)),
+        (&format!("{widget_path}/scale"), TABLE, 200, "/columnDefinitions/1/name", json!("Desired")),
+        (&format!("{widget_path}/scale"), TABLE, 200, "/rows/0/cells/1", json!(1)),
+        (&format!("{widget_path}/scale"), TABLE, 200, "/rows/0/object/metadata/name", json!("a")),
         (&format!("{widget_path}/log"), "", 404, "/reason", json!("NotFound")),
         (
             "/apis/example.com/v1alpha1/namespaces/default/widgets/a/status",

@@ -100,6 +100,9 @@ pub fn object(
 
 /// Encodes a document that is not stored and has its own `apiVersion` and `kind`.
 pub fn document(format: &ResponseFormat, code: u16, document: &Document) -> Result<Response, Status> {
+    if format.negotiated.representation == Representation::Table && document.kind() == "Scale" {
+        return Ok(table(format, code, tables::render_scale(document, format.include, format.now)?));
+    }
     let gvk = Gvk::parse(document.api_version(), document.kind()).unwrap_or(STATUS);
     let json = serde_json::to_vec(document).map_err(|cause| Status::internal(cause.to_string()))?;
     response_from_json(format, code, json, &gvk)

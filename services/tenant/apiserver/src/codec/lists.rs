@@ -63,7 +63,12 @@ pub async fn respond_with_scan(
         scan.append_to(&mut list).await?;
         return table_response(format, resource, &list).await;
     }
-    let encoder = ListEncoder { metadata: list_metadata(&list), resource: resource.clone(), negotiated };
+    let mut metadata = list_metadata(&list);
+    // Upstream's lists of custom objects always have this key, and untyped clients may expect it.
+    if resource.is_custom() && negotiated.representation == Representation::Object {
+        metadata["continue"] = json!(list.continue_token.as_deref().unwrap_or_default());
+    }
+    let encoder = ListEncoder { metadata, resource: resource.clone(), negotiated };
     let mut bytes = stored_bytes(&list.items);
     while bytes <= MAX_UNSTREAMED_BYTES {
         let Some(batch) = scan.next_batch().await.transpose()? else {

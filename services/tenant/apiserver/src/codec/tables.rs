@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use api_machinery::{Object, Status};
+use api_machinery::{Document, Gvk, Object, Status};
 use api_wire::table::{self, CustomColumns, TableColumn, TableHeader};
 use jiff::Timestamp;
 use serde_json::Value;
@@ -61,6 +61,27 @@ pub fn row(
             (table::cells(resource, &stored, now), table::conditions(resource, &stored), embedded)
         }
     }
+}
+
+/// Renders the `Table` of a `Scale` as JSON.
+pub fn render_scale(scale: &Document, include: IncludeObject, now: Timestamp) -> Result<Vec<u8>, Status> {
+    let object = Object::from_document(scale).map_err(|cause| Status::internal(cause.to_string()))?;
+    let mut embedded = Vec::new();
+    match include {
+        IncludeObject::None => {}
+        IncludeObject::Metadata => partial_metadata(&object, &mut embedded),
+        IncludeObject::Object => {
+            object.write_json(Some(&Gvk::new("autoscaling", "v1", "Scale")), &mut embedded)
+        }
+    }
+    let head = TableHeader {
+        api_version: "meta.k8s.io/v1",
+        resource_version: Some(object.header.revision),
+        continue_token: None,
+        remaining: None,
+        columns: Some(table::SCALE_COLUMNS),
+    };
+    Ok(table::write_rows(&head, [(table::scale_cells(&object, now), None, embedded)]))
 }
 
 /// Renders a `Table` as JSON. `columns` is false for all but the first event of a watch.
