@@ -94,7 +94,8 @@ pub fn canonicalize(message: MessageId, document: &mut Document) -> Result<Vec<S
 }
 
 /// Like [`canonicalize`], for the result of a patch. Upstream converts such a result from unstructured data
-/// instead of decoding it. That accepts integers written as floats and has different error messages.
+/// instead of decoding it. That accepts integers written as floats, truncates those that are too large, and has
+/// different error messages.
 pub fn canonicalize_unstructured(
     message: MessageId,
     document: &mut Document,
@@ -390,6 +391,13 @@ impl Canonicalizer {
             // The cast saturates for values outside the 64-bit range.
             *value = Value::from(integral as i64);
         }
+        if self.from_unstructured
+            && field.kind == FieldKind::Int32
+            && let Some(number) = value.as_i64()
+        {
+            // Go's conversion keeps the low 32 bits.
+            *value = Value::from(number as i32);
+        }
         match field.kind {
             FieldKind::Message(id) => {
                 let message = kinds().message(id);
@@ -537,7 +545,7 @@ fn conversion_error(value: &Value, expected: &str) -> String {
         (_, expected) if expected.starts_with("[]") => format!("cannot restore slice from {actual}"),
         (_, expected) if expected.starts_with("map[") => format!("cannot restore map from {actual}"),
         (_, expected) if expected.contains('.') => format!("cannot restore struct from: {actual}"),
-        ("float64", "int32" | "int64") | ("int64", "int32" | "string") => {
+        ("float64", "int32" | "int64") | ("int64", "string") => {
             format!("cannot convert {actual} to {expected}")
         }
         _ => format!("unrecognized type: {expected}"),

@@ -114,12 +114,13 @@ fn apply_operation(
     let missing =
         |member: &str| PatchError::DoesNotApply(format!("{kind} operation does not apply: missing {member}"));
     let path = text("path").ok_or_else(|| missing("path"))?;
+    let path = from_first_slash(path);
     if !path.is_empty() && !path.starts_with('/') {
         return Err(missing_path(kind, path));
     }
     // A missing `value` is treated as null.
     let value = || operation.get("value").cloned().unwrap_or_default();
-    let from = || text("from").ok_or_else(|| missing("from"));
+    let from = || text("from").map(from_first_slash).ok_or_else(|| missing("from"));
     match kind {
         "add" => {
             let value = value();
@@ -180,6 +181,11 @@ fn apply_operation(
         }
         other => Err(PatchError::DoesNotApply(format!("Unexpected kind: {other}"))),
     }
+}
+
+/// Removes any text before the first slash of `path`, which upstream ignores.
+fn from_first_slash(path: &str) -> &str {
+    path.find('/').map_or(path, |index| &path[index..])
 }
 
 fn missing_path(kind: &str, path: &str) -> PatchError {
@@ -378,6 +384,7 @@ mod tests {
             (json!([{"op": "move", "from": "/o", "path": "/o/x"}]), None),
             (json!([{"op": "smash", "path": "/a"}]), None),
             (json!([{"op": "remove", "path": "a"}]), None),
+            (json!([{"op": "remove", "path": "ignored/o"}]), Some(json!({"a": 1, "list": [1, 2, 3]}))),
             (json!({"a": 1}), None),
         ] {
             assert_eq!(json_patch(&start, &patch).ok(), expected, "{patch}");

@@ -23,7 +23,7 @@ pub const MAX_ITEMS: usize = 50_000;
 /// times, and for too many list items.
 pub(crate) fn normalize(message: MessageId, gvk: &Gvk, document: &mut Document) -> Result<(), Status> {
     let mut items_left = MAX_ITEMS;
-    normalize_message(message, &mut document.0, &mut items_left).map_err(|detail| {
+    normalize_message(message, &mut document.0, &mut items_left, false).map_err(|detail| {
         Status::bad_request(format!(
             "{} in version {:?} cannot be handled as a {}: {detail}",
             gvk.kind, gvk.version, gvk.kind
@@ -31,20 +31,24 @@ pub(crate) fn normalize(message: MessageId, gvk: &Gvk, document: &mut Document) 
     })
 }
 
-/// Normalizes one message. `items_left` is the remaining budget of list items.
+/// Normalizes one message. `items_left` is the remaining budget of list items. `is_forbidden` is true inside one
+/// of the [`forbidden_fields`].
 fn normalize_message(
     message: MessageId,
     object: &mut Map<String, Value>,
     items_left: &mut usize,
+    is_forbidden: bool,
 ) -> Result<(), String> {
     let message = kinds().message(message);
+    let forbidden = forbidden_fields(message, object);
     let mut removed = Vec::new();
     for (name, value) in object.iter_mut() {
         let Some(field) = message.field(name) else { continue };
+        let is_forbidden = is_forbidden || forbidden.contains(&field.json);
         match (field.cardinality, &mut *value) {
             (_, Value::Null) => removed.push(name.clone()),
             (Cardinality::One, value) => {
-                normalize_value(field, value, items_left)?;
+                normalize_value(field, value, items_left, is_forbidden)?;
                 if field.is_unset_value(value) && !is_inlined_pointer(message, field) {
                     removed.push(name.clone());
                 }
@@ -55,21 +59,21 @@ fn normalize_message(
                     *items_left = items_left.checked_sub(items.len()).ok_or_else(too_many)?;
                 }
                 for item in items.iter_mut() {
-                    normalize_value(field, item, items_left)?;
+                    normalize_value(field, item, items_left, is_forbidden)?;
                 }
-                if items.is_empty() && !keeps_empty(message, field) {
+                if items.is_empty() && !is_forbidden && !keeps_empty(message, field) {
                     removed.push(name.clone());
                 }
             }
             (Cardinality::Map, Value::Object(items)) => {
                 for item in items.values_mut() {
-                    normalize_value(field, item, items_left)?;
+                    normalize_value(field, item, items_left, is_forbidden)?;
                     if field.kind == FieldKind::Quantity && message.name.starts_with(CORE) {
                         let amount = Quantity::from_json(item).map_err(|cause| cause.to_string())?;
                         *item = amount.to_milli().to_string().into();
                     }
                 }
-                if items.is_empty() && !keeps_empty(message, field) {
+                if items.is_empty() && !is_forbidden && !keeps_empty(message, field) {
                     removed.push(name.clone());
                 }
             }
@@ -82,6 +86,22 @@ fn normalize_message(
         object.remove(&name);
     }
     Ok(())
+}
+
+/// Returns the fields of `object` that validation rejects even if they hold only empty lists or maps. Those are
+/// kept for it to find, and so are never stored.
+fn forbidden_fields(message: &MessageInfo, object: &Map<String, Value>) -> &'static [&'static str] {
+    let is_list = |name: &str| object.get(name).is_some_and(Value::is_array);
+    match message.short_name() {
+        "EphemeralContainer" => &["ports", "resizePolicy", "resources", "restartPolicyRules"],
+        "PodSpec" if object.get("resources").is_some_and(|pod_level| pod_level["claims"].is_array()) => {
+            &["resources"]
+        }
+        "ResourceSliceSpec" if is_list("devices") && is_list("sharedCounters") => {
+            &["devices", "sharedCounters"]
+        }
+        _ => &[],
+    }
 }
 
 /// Returns true for the pointer fields of inlined Go structs, which the field table does not mark as optional.
@@ -97,9 +117,16 @@ fn keeps_empty(message: &MessageInfo, field: &FieldInfo) -> bool {
         || (field.json == "dependencies" && message.name.ends_with(".JSONSchemaProps"))
 }
 
-fn normalize_value(field: &FieldInfo, value: &mut Value, items_left: &mut usize) -> Result<(), String> {
+fn normalize_value(
+    field: &FieldInfo,
+    value: &mut Value,
+    items_left: &mut usize,
+    is_forbidden: bool,
+) -> Result<(), String> {
     match (field.kind, &mut *value) {
-        (FieldKind::Message(id), Value::Object(inner)) => normalize_message(id, inner, items_left)?,
+        (FieldKind::Message(id), Value::Object(inner)) => {
+            normalize_message(id, inner, items_left, is_forbidden)?
+        }
         (FieldKind::Quantity, Value::Null) => *value = Value::from("0"),
         (FieldKind::Quantity, raw) => {
             *value = Quantity::from_json(raw).map_err(|cause| cause.to_string())?.to_string().into();

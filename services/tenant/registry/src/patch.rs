@@ -178,6 +178,10 @@ impl Registry {
         if resource.is_custom() {
             metadata::check_custom_type(&resource.gvk, &new)?;
         }
+        if !new.kind().is_empty() && new.kind() != resource.gvk.kind {
+            let detail = format!("unable to decode the patched object into {}", go_kind(&resource.gvk));
+            return Err(Status::invalid("", "", "", &[FieldPath::new("patch").invalid(new.kind(), detail)]));
+        }
         metadata::check_type(&resource.gvk, &mut new)?;
         metadata::check_namespace(resource, Some(old.namespace()), &mut new)?;
         metadata::check_name(old.name(), &new)?;

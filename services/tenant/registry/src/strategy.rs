@@ -85,6 +85,10 @@ pub trait Strategy: Send + Sync {
     fn generation_policy(&self) -> GenerationPolicy {
         GenerationPolicy::Never
     }
+    /// Returns true if a field that `prepare_for_update` drops still increments the generation.
+    fn counts_dropped_fields(&self) -> bool {
+        false
+    }
     /// Applies the parts of upstream's `SetDefaults_*` that the field table cannot express. It runs before
     /// and after admission, so it must be idempotent.
     fn defaults(&self, _new: &mut Document) {}

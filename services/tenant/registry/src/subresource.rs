@@ -360,6 +360,18 @@ impl Registry {
             let error = FieldPath::new("target.name").required("");
             return Err(Status::invalid("", "Binding", name, &[error]));
         }
+        // Upstream accepts invalid labels and annotations too. It copies them, and the pod's updates then fail.
+        let mut copied = Vec::new();
+        for (path, validate) in [
+            ("metadata.labels", meta::validate_labels as fn(Option<&Value>, &FieldPath) -> ErrorList),
+            ("metadata.annotations", meta::validate_annotations),
+        ] {
+            if validate(binding.get(path), &FieldPath::new(path)).is_empty() {
+                copied.extend(binding.get(path).and_then(Value::as_object).map(|entries| (path, entries)));
+            } else {
+                ctx.warnings.add(format!("{path}: not copied to the pod, because an entry is invalid"));
+            }
+        }
         let gvr = Gvr::core("pods/binding");
         let conflict = |detail: String| Status::conflict(&gvr, name, &detail);
         let now = self.now();
@@ -377,11 +389,8 @@ impl Registry {
             let mut new = old.clone();
             new.set("spec.nodeName", node.as_str());
             new.remove("status.nominatedNodeName");
-            for part in ["labels", "annotations"] {
-                let path = format!("metadata.{part}");
-                if let Some(Value::Object(added)) = binding.get(&path).filter(|value| !value.is_null()) {
-                    new.object_mut(&path).extend(added.clone());
-                }
+            for &(path, entries) in &copied {
+                new.object_mut(path).extend(entries.clone());
             }
             let condition = json!({"type": "PodScheduled", "status": "True"});
             kinds::pod::set_condition(&mut new, condition, now);
@@ -619,7 +628,7 @@ fn validate_eviction_options(eviction: &Document) -> ErrorList {
     let mut errors = ErrorList::new();
     if option(UNSAFE) == Some(&Value::Bool(true)) {
         let detail = "can not be set for pod eviction, try after removing the option";
-        errors.push(FieldPath::new(UNSAFE).invalid(true, detail));
+        errors.push(FieldPath::new("deleteOptions").child(UNSAFE).invalid(true, detail));
     }
     if let Some(policy) = option("propagationPolicy").and_then(Value::as_str) {
         let field = FieldPath::new("propagationPolicy");

@@ -352,10 +352,14 @@ impl Registry {
         if part == UpdatePart::Status {
             strategy.prepare_for_status_update(&write_ctx, &mut new, old);
         } else {
+            let counts_dropped_fields = strategy.counts_dropped_fields();
+            if part.changes_desired_state() && counts_dropped_fields {
+                metadata::next_generation(strategy.generation_policy(), &mut new, old);
+            }
             if part == UpdatePart::Object {
                 strategy.prepare_for_update(&write_ctx, &mut new, old);
             }
-            if part.changes_desired_state() {
+            if part.changes_desired_state() && !counts_dropped_fields {
                 metadata::next_generation(strategy.generation_policy(), &mut new, old);
             }
             ops = strategy.allocate(&write_ctx, Some(&mut new), Some(old))?;

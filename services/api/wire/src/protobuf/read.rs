@@ -235,7 +235,7 @@ fn read_value(field: &FieldInfo, wire: &WireField<'_>, depth: usize) -> Result<O
             for inner in WireReader::new(wire.bytes()?) {
                 let inner = inner?;
                 if inner.number == 1 {
-                    amount = Some(inner.text()?).filter(|text| !text.is_empty()).unwrap_or(amount);
+                    amount = inner.text()?;
                 }
             }
             amount.into()

@@ -117,6 +117,12 @@ fn implicit_zeros_are_dropped_and_explicit_zeros_kept() {
 }
 
 #[test]
+fn empty_quantity_is_left_for_the_caller_to_reject() {
+    let encoded = encode(&pod(), &json!({"spec": {"overhead": {"cpu": ""}}})).unwrap();
+    assert_eq!(decode(&encoded, None).unwrap().1["spec"]["overhead"]["cpu"], "");
+}
+
+#[test]
 fn lists_are_put_together_from_encoded_items() {
     let item = |name: &str| encode_bare(&pod(), &json!({"metadata": {"name": name}})).unwrap();
     let items = [item("a"), item("b")];

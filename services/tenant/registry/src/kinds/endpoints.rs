@@ -101,6 +101,9 @@ impl Strategy for EndpointSliceStrategy {
     fn generation_policy(&self) -> GenerationPolicy {
         GenerationPolicy::OnContentOrLabels
     }
+    fn counts_dropped_fields(&self) -> bool {
+        true
+    }
     fn defaults(&self, new: &mut Document) {
         for port in objects_mut(new.0.get_mut("ports")) {
             default_pointer(port, "protocol", "TCP");

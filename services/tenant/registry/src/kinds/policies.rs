@@ -130,8 +130,17 @@ fn validate_type_checking(new: &Document) -> ErrorList {
     for warning in FieldCursor::top(new, "status").get("typeChecking").get("expressionWarnings").items() {
         warning.get("warning").require(&mut errors);
         let reference = warning.get("fieldRef");
-        if reference.text().trim().is_empty() {
+        let path = reference.text().trim();
+        if path.is_empty() {
             errors.push(reference.required(""));
+        }
+        // The server never evaluates this JSONPath, so only its first token is checked.
+        let first = path.trim_start_matches("..").chars().next();
+        if let Some(first) = first.filter(|&c| !c.is_alphanumeric() && !"_.[$@+-'\"".contains(c)) {
+            let code = u32::from(first);
+            let detail =
+                format!("invalid JSONPath: unrecognized character in action: U+{code:04X} '{first}'");
+            errors.push(reference.field.invalid(path, detail));
         }
     }
     errors

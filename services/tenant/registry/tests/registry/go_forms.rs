@@ -1,7 +1,7 @@
 //! Table tests for behavior that follows from upstream's Go types: nulls, pointers and semantic equality. The
 //! expected values are those of kube-apiserver 1.36.
 
-use crate::registry::support::{cluster, doc};
+use crate::registry::support::{cluster, doc, gvr};
 use api_machinery::{Document, Status};
 use serde_json::{Value, json};
 use tenant_client::{DeleteOptions, PatchRequest};
@@ -12,6 +12,7 @@ const CLAIMS: &str = "persistentvolumeclaims";
 const CLASSES: &str = "storage.k8s.io/v1/storageclasses";
 const CONTROLLERS: &str = "replicationcontrollers";
 const DEPLOYMENTS: &str = "apps/v1/deployments";
+const DEVICE_SLICES: &str = "resource.k8s.io/v1/resourceslices";
 const DRIVERS: &str = "storage.k8s.io/v1/csidrivers";
 const EVENTS: &str = "events";
 const JOBS: &str = "batch/v1/jobs";
@@ -42,6 +43,10 @@ fn sample(resource: &str) -> Document {
             "template": {"metadata": {"labels": {"a": "b"}}, "spec": {"containers": containers("512Mi")}}}}),
         DEPLOYMENTS => json!({"spec": {"selector": {"matchLabels": {"a": "b"}},
             "template": {"metadata": {"labels": {"a": "b"}}, "spec": {"containers": containers("512Mi")}}}}),
+        DEVICE_SLICES => {
+            json!({"spec": {"driver": "gpu.example.com", "nodeName": "n", "devices": [{"name": "a"}],
+            "pool": {"name": "a", "resourceSliceCount": 1}}})
+        }
         EVENTS => json!({"involvedObject": {"namespace": "default"}}),
         JOBS => json!({"spec": {"template": {"metadata": {"labels": {"a": "b"}},
             "spec": {"restartPolicy": "Never", "containers": containers("512Mi")}}}}),
@@ -95,6 +100,9 @@ async fn creates_get_upstreams_verdict() {
         (EVENTS, "metadata.finalizers", json!(["a"]), ""),
         (RANGES, "metadata.name", json!(""), ""),
         (PODS, "spec.containers", host, ""),
+        (PODS, "spec.resources.claims", json!([]), "spec.resources.claims"),
+        (DEVICE_SLICES, "spec.devices", json!([]), ""),
+        (DEVICE_SLICES, "spec.sharedCounters", json!([]), "spec"),
         (PODS, "metadata.annotations", json!({TOLERATIONS: "a"}), "metadata.annotations"),
         (PODS, "metadata.annotations", json!({TOLERATIONS: "[]"}), ""),
         (NODES, "metadata.annotations", json!({TAINTS: "a"}), "metadata.annotations"),
@@ -275,5 +283,90 @@ async fn scale_prefix_is_validated_for_every_kind() {
             "metadata": {"name": "a", "generateName": "a".repeat(300)}}));
         let response = cluster.update_subresource(resource, "scale", scale).await;
         assert_eq!(rejected_fields(&response), "metadata.generateName", "{resource}");
+    }
+}
+
+#[tokio::test]
+async fn dropped_fields_of_slices_increment_the_generation() {
+    for (resource, path, stored, dropped) in [
+        (SLICES, "endpoints", json!({"addresses": ["192.0.2.9"]}), "deprecatedTopology"),
+        (DEVICE_SLICES, "spec.devices", json!({"name": "a"}), "nodeAllocatableResourceMappings"),
+    ] {
+        let cluster = cluster().await;
+        let mut object = sample(resource);
+        object.set(path, json!([stored]));
+        let mut changed = cluster.create(resource, object.into_value()).await.unwrap();
+        let entry = if resource == SLICES { json!("b") } else { json!({}) };
+        changed.get_mut(path).unwrap()[0][dropped] = json!({"a": entry});
+        let updated = cluster.update(resource, changed).await.unwrap();
+        assert_eq!((updated.generation(), updated.get_array(path)[0].get(dropped)), (2, None), "{resource}");
+    }
+}
+
+#[tokio::test]
+async fn patches_get_upstreams_verdict() {
+    let replicas = |count: i64| json!({"spec": {"replicas": count}});
+    for (patch, rejected) in [
+        // Only the low 32 bits count, unless the result is decoded as JSON.
+        (PatchRequest::Strategic(replicas((1 << 32) + 2)), ""),
+        (PatchRequest::Strategic(replicas(1 << 31)), "spec.replicas"),
+        (PatchRequest::Merge(replicas((1 << 32) + 2)), "patch"),
+        (PatchRequest::Merge(json!({"kind": "ReplicaSet"})), "patch"),
+    ] {
+        let cluster = cluster().await;
+        cluster.create(DEPLOYMENTS, sample(DEPLOYMENTS).into_value()).await.unwrap();
+        let response = cluster.patch(DEPLOYMENTS, "default/a", patch).await;
+        assert_eq!(rejected_fields(&response), rejected);
+    }
+}
+
+#[tokio::test]
+async fn binding_with_invalid_metadata_binds_without_it() {
+    let cluster = cluster().await;
+    cluster.create(PODS, sample(PODS).into_value()).await.unwrap();
+    let binding =
+        doc(json!({"metadata": {"name": "a", "labels": {"a": "b"}, "annotations": {"Bad Key!": "b"}},
+        "target": {"name": "n"}}));
+    let pods = gvr(PODS);
+    cluster
+        .registry
+        .create_subresource(&cluster.ctx, &pods, Some("default"), "a", "binding", binding)
+        .await
+        .unwrap();
+    let pod = cluster.get(PODS, "default/a").await.unwrap();
+    assert_eq!(pod.get_str("spec.nodeName"), Some("n"));
+    assert_eq!((pod.label("a"), pod.annotation("Bad Key!")), (Some("b"), None));
+}
+
+#[tokio::test]
+async fn field_reference_must_start_like_a_json_path() {
+    const RESOURCE: &str = "admissionregistration.k8s.io/v1/validatingadmissionpolicies";
+    const FIELD: &str = "status.typeChecking.expressionWarnings[0].fieldRef";
+    let rule =
+        json!({"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]});
+    let policy = json!({"metadata": {"name": "a"},
+        "spec": {"matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": "true"}]}});
+    let cluster = cluster().await;
+    let mut policy = cluster.create(RESOURCE, policy).await.unwrap();
+    for (path, rejected) in
+        [("/a", FIELD), ("../a", FIELD), ("*", FIELD), ("spec.validations[0].expression", "")]
+    {
+        policy.set("status.typeChecking.expressionWarnings", json!([{"fieldRef": path, "warning": "a"}]));
+        assert_eq!(rejected_fields(&cluster.status(RESOURCE, policy.clone()).await), rejected, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn ephemeral_containers_may_not_have_empty_forbidden_fields() {
+    let cluster = cluster().await;
+    let mut pod = cluster.create(PODS, sample(PODS).into_value()).await.unwrap();
+    for (name, value, rejected) in [
+        ("ports", json!([]), "spec.ephemeralContainers[0].ports"),
+        ("resources", json!({"requests": {}}), "spec.ephemeralContainers[0].resources"),
+        ("resources", json!({}), ""),
+    ] {
+        pod.set("spec.ephemeralContainers", json!([{"name": "e", "image": "web", name: value}]));
+        let response = cluster.update_subresource(PODS, "ephemeralcontainers", pod.clone()).await;
+        assert_eq!(rejected_fields(&response), rejected, "{name}");
     }
 }

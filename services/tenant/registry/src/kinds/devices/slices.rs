@@ -39,6 +39,9 @@ impl Strategy for ResourceSliceStrategy {
     fn generation_policy(&self) -> GenerationPolicy {
         GenerationPolicy::OnSpec
     }
+    fn counts_dropped_fields(&self) -> bool {
+        true
+    }
     fn defaults(&self, new: &mut Document) {
         for set in objects_mut(new.get_mut("spec.sharedCounters")) {
             default_amounts(set.get_mut("counters"));
