@@ -11,7 +11,11 @@ use crate::strategy::{GarbageCollectionPolicy, NameRule, Strategy, WriteContext,
 use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{meta, names};
 
-pub(crate) struct EventStrategy;
+/// The two groups differ in the names of their selectable fields.
+pub(crate) enum EventStrategy {
+    CoreGroup,
+    EventsGroup,
+}
 
 const EVENT_TTL_MS: i64 = 60 * 60 * 1000;
 
@@ -74,24 +78,33 @@ impl Strategy for EventStrategy {
         errors
     }
     fn selectable_fields(&self) -> &'static [&'static str] {
-        &[
-            "involvedObject.kind",
-            "involvedObject.namespace",
-            "involvedObject.name",
-            "involvedObject.uid",
-            "involvedObject.apiVersion",
-            "involvedObject.resourceVersion",
-            "involvedObject.fieldPath",
-            "regarding.kind",
-            "regarding.namespace",
-            "regarding.name",
-            "regarding.uid",
-            "reason",
-            "reportingComponent",
-            "reportingController",
-            "source",
-            "type",
-        ]
+        match self {
+            EventStrategy::CoreGroup => &[
+                "involvedObject.kind",
+                "involvedObject.namespace",
+                "involvedObject.name",
+                "involvedObject.uid",
+                "involvedObject.apiVersion",
+                "involvedObject.resourceVersion",
+                "involvedObject.fieldPath",
+                "reason",
+                "reportingComponent",
+                "source",
+                "type",
+            ],
+            EventStrategy::EventsGroup => &[
+                "regarding.kind",
+                "regarding.namespace",
+                "regarding.name",
+                "regarding.uid",
+                "regarding.apiVersion",
+                "regarding.resourceVersion",
+                "regarding.fieldPath",
+                "reason",
+                "reportingController",
+                "type",
+            ],
+        }
     }
     fn field_value(&self, object: &Object, path: &str) -> String {
         let text = |path: &str| crate::strategy::field_text(object, path);

@@ -182,11 +182,18 @@ async fn events_are_served_in_both_api_groups() {
     let core = cluster.get("events", "default/e").await.unwrap();
     assert_eq!(core.get_str("message"), Some("hello"));
     assert_eq!(core.get_str("involvedObject.name"), Some("p"));
-    let options = ListOptions {
-        fields: FieldSelector::parse("involvedObject.name=p").unwrap(),
-        ..ListOptions::default()
-    };
-    assert_eq!(cluster.list("events", None, &options).await.unwrap().items.len(), 1);
+    for (resource, selector, expected) in [
+        ("events", "involvedObject.name=p", Ok(1)),
+        ("events", "regarding.name=p", Err(400)),
+        ("events.k8s.io/v1/events", "regarding.name=p,regarding.fieldPath=", Ok(1)),
+        ("events.k8s.io/v1/events", "regarding.apiVersion=other", Ok(0)),
+        ("events.k8s.io/v1/events", "involvedObject.name=p", Err(400)),
+    ] {
+        let options =
+            ListOptions { fields: FieldSelector::parse(selector).unwrap(), ..ListOptions::default() };
+        let listed = cluster.list(resource, None, &options).await;
+        assert_eq!(listed.map(|list| list.items.len()).map_err(|status| status.code), expected, "{selector}");
+    }
     let expired = cluster.registry.group().space().expired(i64::MAX, 10);
     assert_eq!(expired.len(), 1, "only events expire");
 }
