@@ -84,6 +84,14 @@ impl PluginConnection {
         open().map_err(CsiError::for_file(path))
     }
 
+    /// Returns true if a process accepts connections on the socket. A killed plug-in leaves its file behind.
+    pub async fn is_listening(path: &Path) -> bool {
+        let Ok(socket) = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) else {
+            return false;
+        };
+        tokio::net::UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd())).await.is_ok()
+    }
+
     /// Returns the channel, which is only usable while `self` is alive.
     pub fn channel(&self) -> Channel {
         self.channel.clone()

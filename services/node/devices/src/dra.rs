@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use base_net::tasks::TaskGroup;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceHealth};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
@@ -27,9 +28,12 @@ use crate::{Checkpoint, call_with_timeout};
 /// Supported gRPC services, in order of preference.
 const SERVICES: [&str; 2] = ["v1.DRAPlugin", "v1beta1.DRAPlugin"];
 
-/// The ResourceSlices of a driver that is unregistered for this long are deleted, so that no more pods are
-/// scheduled here. Matches upstream.
+/// The ResourceSlices of a driver that is unregistered or unreachable for this long are deleted, so that no
+/// more pods are scheduled here. Matches upstream.
 const SLICE_WIPE_DELAY: Duration = Duration::from_secs(30);
+
+/// Interval between checks of a driver's socket. It is short compared with [`SLICE_WIPE_DELAY`].
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeout for reading a claim from the API server.
 const CLAIM_READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,7 +59,9 @@ struct DraDriver {
     service: &'static str,
     /// Prevents one pod from unpreparing a claim while another pod prepares it.
     operation_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Dropping the last copy stops the task that follows the driver's health reports.
+    /// The result of the last check of `endpoint`.
+    is_reachable: Arc<AtomicBool>,
+    /// Dropping the last copy stops the task that follows the driver's socket and health reports.
     _health_watcher: Arc<oneshot::Sender<()>>,
 }
 
@@ -104,17 +110,29 @@ impl DraManager {
     ///
     /// # Errors
     /// Fails if none of `services` is supported.
-    pub fn add(&self, registration: &Path, name: &str, endpoint: PathBuf, services: &[String]) -> Result<()> {
+    pub fn add(
+        self: &Arc<Self>,
+        registration: &Path,
+        name: &str,
+        endpoint: PathBuf,
+        services: &[String],
+    ) -> Result<()> {
         let service =
             SERVICES.into_iter().find(|supported| services.iter().any(|offered| offered == supported));
         let service = service.with_context(|| format!("driver {name} supports none of {SERVICES:?}"))?;
         let operation_lock = self.driver(name).map(|older| older.operation_lock).unwrap_or_default();
         let (watcher, removed) = oneshot::channel();
-        let (health, driver, socket) = (self.health.clone(), name.to_owned(), endpoint.clone());
+        let is_reachable = Arc::new(AtomicBool::new(true));
+        let (manager, driver, socket, flag) =
+            (self.clone(), name.to_owned(), endpoint.clone(), is_reachable.clone());
         self.tasks.spawn(async move {
+            let follow = futures::future::join(
+                manager.health.follow(&driver, &socket),
+                manager.follow_socket(&driver, &socket, &flag),
+            );
             tokio::select! {
-                _ = removed => health.forget(&driver),
-                () = health.follow(&driver, &socket) => {}
+                _ = removed => manager.health.forget(&driver),
+                _ = follow => {}
             }
         });
         self.registered.lock().push(DraDriver {
@@ -123,6 +141,7 @@ impl DraManager {
             endpoint,
             service,
             operation_lock,
+            is_reachable,
             _health_watcher: Arc::new(watcher),
         });
         Ok(())
@@ -138,8 +157,8 @@ impl DraManager {
     /// Prepares all ResourceClaims of the pod.
     ///
     /// # Errors
-    /// Fails if a claim is missing, not allocated or not reserved for the pod, or if its driver is not
-    /// registered or returns an error.
+    /// Fails if a claim is missing, not allocated or not reserved for the pod, if an earlier claim with its
+    /// name is still prepared, or if its driver is not registered or returns an error.
     pub async fn prepare(&self, pod: &Pod) -> Result<()> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
@@ -161,6 +180,7 @@ impl DraManager {
                 uid: resource_claim.metadata.uid.unwrap_or_default(),
                 name: name.to_owned(),
             };
+            check_no_predecessor(&self.uses.read(), &claim)?;
             for driver in BTreeSet::from_iter(results.into_iter().map(|entry| entry.driver)) {
                 let claim_use =
                     ClaimUse { pod: uid.to_owned(), driver, claim: claim.clone(), devices: Vec::new() };
@@ -268,6 +288,18 @@ impl DraManager {
         record(prepared.devices)
     }
 
+    /// Keeps `is_reachable` up to date. A driver that was killed stays registered, because its socket files
+    /// remain. Never returns.
+    async fn follow_socket(self: &Arc<Self>, driver: &str, endpoint: &Path, is_reachable: &AtomicBool) {
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            let is_listening = PluginConnection::is_listening(endpoint).await;
+            if is_reachable.swap(is_listening, Ordering::Relaxed) && !is_listening {
+                self.tasks.spawn(self.clone().wipe_slices(driver.to_owned()));
+            }
+        }
+    }
+
     /// Deletes the ResourceSlices of the drivers that were removed while the kubelet was down.
     async fn wipe_slices_of_missing_drivers(self: Arc<Self>) {
         let api = Api::<ResourceSlice>::all(self.client.clone());
@@ -294,7 +326,7 @@ impl DraManager {
             ListParams::default().fields(&format!("spec.nodeName={},spec.driver={driver}", self.node_name));
         loop {
             tokio::time::sleep(SLICE_WIPE_DELAY).await;
-            if self.driver(&driver).is_ok() {
+            if self.driver(&driver).is_ok_and(|instance| instance.is_reachable.load(Ordering::Relaxed)) {
                 return;
             }
             let Err(error) = slices.delete_collection(&DeleteParams::default(), &selector).await else {
@@ -303,14 +335,14 @@ impl DraManager {
             tracing::warn!(
                 driver,
                 error = %base_error::chain(&error),
-                "failed to delete the ResourceSlices of an unregistered driver; will retry"
+                "failed to delete the ResourceSlices of a missing driver; will retry"
             );
         }
     }
 
     fn driver(&self, name: &str) -> Result<DraDriver> {
-        let latest = self.registered.lock().iter().rfind(|driver| driver.name == name).cloned();
-        latest.with_context(|| format!("DRA driver {name} is not registered"))
+        let instance = choose_instance(&self.registered.lock(), name).cloned();
+        instance.with_context(|| format!("DRA driver {name} is not registered"))
     }
 }
 
@@ -336,6 +368,26 @@ impl DraDriver {
 impl ClaimUse {
     fn is_same_claim(&self, other: &ClaimUse) -> bool {
         self.driver == other.driver && self.claim == other.claim
+    }
+}
+
+/// Returns the driver's newest instance that is reachable, or else its newest.
+fn choose_instance<'a>(registered: &'a [DraDriver], name: &str) -> Option<&'a DraDriver> {
+    let instances = registered.iter().filter(|driver| driver.name == name);
+    instances.max_by_key(|driver| driver.is_reachable.load(Ordering::Relaxed))
+}
+
+/// Fails while a deleted claim with the same name is still prepared. The scheduler considers its devices free,
+/// so the new claim is likely to have the same ones.
+fn check_no_predecessor(uses: &[ClaimUse], claim: &Claim) -> Result<()> {
+    let mut prepared = uses.iter().map(|claim_use| &claim_use.claim);
+    match prepared
+        .find(|old| old.namespace == claim.namespace && old.name == claim.name && old.uid != claim.uid)
+    {
+        Some(old) => {
+            bail!("old ResourceClaim with same name {} and different UID {} still exists", old.name, old.uid)
+        }
+        None => Ok(()),
     }
 }
 
@@ -381,4 +433,59 @@ fn claim_name<'a>(pod: &'a Pod, entry: &str) -> Option<Option<&'a str>> {
 fn matches_request(device: &Device, request: &str) -> bool {
     let names = &device.request_names;
     request.is_empty() || names.is_empty() || names.iter().any(|name| name.split('/').next() == Some(request))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reachable_instance_is_preferred_to_a_newer_one() {
+        for (reachable, expected) in [([true, true], "1"), ([true, false], "0"), ([false, false], "1")] {
+            let registered = [0, 1].map(|index: usize| DraDriver {
+                name: "x.io".to_owned(),
+                registration: PathBuf::new(),
+                endpoint: PathBuf::from(index.to_string()),
+                service: SERVICES[0],
+                operation_lock: Arc::default(),
+                is_reachable: Arc::new(AtomicBool::new(reachable[index])),
+                _health_watcher: Arc::new(oneshot::channel().0),
+            });
+            assert_eq!(choose_instance(&registered, "x.io").unwrap().endpoint.to_str(), Some(expected));
+            assert!(choose_instance(&registered, "y.io").is_none());
+        }
+    }
+
+    #[tokio::test]
+    async fn a_socket_file_without_a_listener_is_not_reachable() {
+        let dir = tempfile::tempdir().unwrap();
+        let (live, stale) = (dir.path().join("live.sock"), dir.path().join("stale.sock"));
+        let _listener = tokio::net::UnixListener::bind(&live).unwrap();
+        tokio::net::UnixSocket::new_stream().unwrap().bind(&stale).unwrap();
+        assert!(PluginConnection::is_listening(&live).await);
+        assert!(!PluginConnection::is_listening(&stale).await);
+        assert!(!PluginConnection::is_listening(&dir.path().join("absent.sock")).await);
+    }
+
+    #[test]
+    fn a_claim_waits_for_its_predecessor_to_be_unprepared() {
+        let claim = |namespace: &str, uid: &str| Claim {
+            namespace: namespace.into(),
+            uid: uid.into(),
+            name: "gpus".into(),
+        };
+        let uses = [ClaimUse {
+            pod: "p".into(),
+            driver: "x.io".into(),
+            claim: claim("a", "1"),
+            devices: Vec::new(),
+        }];
+        assert!(check_no_predecessor(&uses, &claim("a", "1")).is_ok());
+        assert!(check_no_predecessor(&uses, &claim("b", "2")).is_ok());
+        let error = check_no_predecessor(&uses, &claim("a", "2")).unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "old ResourceClaim with same name gpus and different UID 1 still exists"
+        );
+    }
 }
