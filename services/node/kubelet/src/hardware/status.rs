@@ -13,11 +13,13 @@ impl HardwareManager {
     /// released, it keeps the entries in `pod`, which may explain why it failed.
     pub fn add_device_health(&self, pod: &Pod, status: &mut PodStatus) {
         let has_devices = self.assignments.read().contains_key(pod.uid()) || self.dra.has_claims(pod.uid());
-        let mut old = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
-        // All three lists are in the order of the spec.
+        let old = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+        let old: BTreeMap<_, _> = old.map(|old| (&old.name, old)).collect();
         let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-        for (container, new) in containers.zip(status.container_statuses.iter_mut().flatten()) {
-            let old = old.next().filter(|old| old.name == new.name);
+        let containers: BTreeMap<_, _> = containers.map(|container| (&container.name, container)).collect();
+        for new in status.container_statuses.iter_mut().flatten() {
+            let Some(&container) = containers.get(&new.name) else { continue };
+            let old = old.get(&new.name).copied();
             let current = if has_devices { self.device_health(pod, container) } else { Vec::new() };
             new.allocated_resources_status = match current.is_empty() {
                 true => old.and_then(|old| old.allocated_resources_status.clone()),

@@ -113,6 +113,12 @@ pub fn status(
         ..old.clone()
     };
     status.conditions = Some(builder.conditions(&status, ready_sandbox.is_some(), context.now));
+    // Upstream sorts these two lists by name, and scripts select containers by their position in them.
+    for list in
+        [&mut status.container_statuses, &mut status.ephemeral_container_statuses].into_iter().flatten()
+    {
+        list.sort_by(|left, right| left.name.cmp(&right.name));
+    }
     status
 }
 

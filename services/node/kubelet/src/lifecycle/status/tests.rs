@@ -153,6 +153,20 @@ fn phases_and_conditions_follow_the_containers() {
 }
 
 #[test]
+fn only_init_containers_keep_the_order_of_the_spec() {
+    let spec = json!({
+        "initContainers": [{ "name": "z" }, { "name": "y" }],
+        "containers": [{ "name": "b" }, { "name": "a" }],
+    });
+    case(spec)
+        .exited("z", 0)
+        .exited("y", 0)
+        .runs("b")
+        .runs("a")
+        .check("Running |  | z:ended(0):true y:ended(0):true a:running:true b:running:true");
+}
+
+#[test]
 fn probes_and_gates_decide_on_readiness() {
     let spec = json!({ "containers": [{ "name": "main", "readinessProbe": {} }] });
     case(spec.clone()).runs("main").check("Running | Ready ContainersReady | main:running:false");
