@@ -4,7 +4,7 @@
 //! more in labels and annotations with upstream's names, so that a restarted kubelet recognizes them.
 
 use std::collections::{BTreeMap, HashMap};
-use std::io::Read;
+use std::io::{Read, Seek, SeekFrom};
 use std::path::Path;
 
 use jiff::Timestamp;
@@ -236,36 +236,40 @@ fn was_interrupted(status: &ContainerStatus) -> bool {
     status.reason == "StartError" && cancelled && !status.message.starts_with("failed to start")
 }
 
-/// Returns the termination message: the file that the container wrote, or the tail of its log if the policy
-/// allows that.
+/// Returns the termination message: the runtime's message, such as the reason why the container could not
+/// start, followed by the file that the container wrote or, if the policy allows that, the tail of its log.
 async fn termination_message(status: &ContainerStatus, logs: &Path) -> String {
     let path = status.annotations.get(label::MESSAGE_PATH).map(String::as_str).unwrap_or_default();
     let mount = status.mounts.iter().find(|mount| !path.is_empty() && mount.container_path == path);
-    if let Some(mount) = mount {
-        let message = read_message(mount.host_path.clone()).await;
-        if !message.is_empty() {
-            return message;
-        }
-    }
+    let mut message = match mount {
+        Some(mount) => read_message(mount.host_path.clone()).await,
+        None => String::new(),
+    };
     let fallback = status.annotations.get(label::MESSAGE_POLICY).map(String::as_str);
-    if status.exit_code != 0
+    if message.is_empty()
+        && status.exit_code != 0
         && fallback == Some("FallbackToLogsOnError")
         && Path::new(&status.log_path).starts_with(logs)
     {
-        return crate::logs::tail(Path::new(&status.log_path), MAX_MESSAGE_LOG_LINES, MAX_MESSAGE_LOG_BYTES)
-            .await;
+        message =
+            crate::logs::tail(Path::new(&status.log_path), MAX_MESSAGE_LOG_LINES, MAX_MESSAGE_LOG_BYTES)
+                .await;
     }
-    status.message.clone()
+    let separator = if status.message.is_empty() || message.is_empty() { "" } else { ": " };
+    format!("{}{separator}{message}", status.message)
 }
 
-/// Reads a termination message file. The path is untrusted, because a pod can mount any part of a volume in
-/// its place.
+/// Reads the end of a termination message file. The path is untrusted, because a pod can mount any part of a
+/// volume in its place.
 async fn read_message(path: String) -> String {
     let read = move || {
         let mut bytes = Vec::new();
         // An unreadable message is treated as empty.
-        let _ = crate::pod_file::open(Path::new("/"), &path)
-            .and_then(|file| file.take(MAX_MESSAGE_BYTES as u64).read_to_end(&mut bytes));
+        let _ = crate::pod_file::open(Path::new("/"), &path).and_then(|mut file| {
+            let start = file.metadata()?.len().saturating_sub(MAX_MESSAGE_BYTES as u64);
+            file.seek(SeekFrom::Start(start))?;
+            file.take(MAX_MESSAGE_BYTES as u64).read_to_end(&mut bytes)
+        });
         String::from_utf8_lossy(&bytes).into_owned()
     };
     tokio::task::spawn_blocking(read).await.unwrap_or_default()
@@ -279,6 +283,40 @@ pub fn timestamp_from_nanos(ns: i64) -> Timestamp {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn termination_message_follows_the_message_of_the_runtime() {
+        let directory = tempfile::tempdir().unwrap();
+        let (file, log) = (directory.path().join("message"), directory.path().join("0.log"));
+        std::fs::write(&log, "").unwrap();
+        let end = "x".repeat(MAX_MESSAGE_BYTES);
+        let too_long = format!("start{end}");
+        for (runtime_message, written, expected) in [
+            ("no such file", "", "no such file"),
+            ("killed", "why", "killed: why"),
+            ("", too_long.as_str(), end.as_str()),
+        ] {
+            std::fs::write(&file, written).unwrap();
+            let annotations =
+                [(label::MESSAGE_PATH, "/message"), (label::MESSAGE_POLICY, "FallbackToLogsOnError")];
+            let status = ContainerStatus {
+                exit_code: 128,
+                message: runtime_message.to_owned(),
+                log_path: log.display().to_string(),
+                annotations: annotations
+                    .into_iter()
+                    .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                    .collect(),
+                mounts: vec![node_runtime::cri::Mount {
+                    container_path: "/message".to_owned(),
+                    host_path: file.display().to_string(),
+                    ..Default::default()
+                }],
+                ..Default::default()
+            };
+            assert_eq!(termination_message(&status, directory.path()).await, expected);
+        }
+    }
 
     #[test]
     fn a_start_was_interrupted_only_if_no_process_can_have_run() {
