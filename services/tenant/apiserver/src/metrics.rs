@@ -240,6 +240,11 @@ impl ApiServerMetrics {
             .admit(labels, if is_custom { MAX_REQUEST_LABEL_SETS / 2 } else { MAX_REQUEST_LABEL_SETS })
     }
 
+    /// Returns the number of label sets that [`ApiServerMetrics::admit_request_labels`] has admitted.
+    pub fn request_label_sets(&self) -> usize {
+        self.request_labels.0.lock().len()
+    }
+
     /// Records a request for a deprecated resource. None of them has a release in which it will be removed.
     pub fn record_deprecated_request(&self, group: &str, version: &str, resource: &str) {
         let labels = DeprecationLabels {

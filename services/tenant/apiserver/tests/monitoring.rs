@@ -120,3 +120,23 @@ async fn health_checks_can_be_excluded_and_fail_with_their_condition() {
     let text = get("/readyz").await.text();
     assert!(text.contains("[-]poststarthook/crd-informer-synced failed: reason withheld\n"), "{text}");
 }
+
+#[tokio::test]
+async fn a_scrape_reserves_memory_for_its_series() {
+    let cluster = cluster().await;
+    let get = async |path: &str| cluster.admin_send("GET", path, Value::Null).await.code;
+    for resource in "pods services secrets configmaps endpoints events limitranges podtemplates".split(' ') {
+        let collection = format!("/api/v1/namespaces/default/{resource}");
+        for path in [format!("/api/v1/{resource}"), format!("{collection}/missing"), collection] {
+            get(&path).await;
+        }
+    }
+    // The compressed response alone would fit into the allowance of a full cluster.
+    let bearer = format!("Bearer {}", prometheus_token(&cluster).await);
+    let headers = [("authorization", bearer.as_str()), ("accept-encoding", "gzip")];
+    let get_metrics = async || cluster.send(None, "GET", "/metrics", &headers, "").await.code;
+    assert_eq!(get_metrics().await, 200);
+    let share = cluster.plane.with_cpu_share(async { base_fair_cpu::TenantShare::current().unwrap() }).await;
+    share.memory().set_limit_bytes(1);
+    assert_eq!((get("/version").await, get_metrics().await), (200, 413));
+}

@@ -50,7 +50,7 @@ pub async fn handle(request: &ApiRequest) -> Result<Response, Status> {
             request.accept.check_routable(SupportedFormats::JSON)?;
             return Ok(json_response(request, &version()));
         }
-        "/metrics" => return Ok(scrape::metrics(request)),
+        "/metrics" => return Ok(scrape::metrics(request).await),
         "/metrics/slis" => return Ok(scrape::health_metrics(request).await),
         "/statusz" => return zpages::statusz(request),
         "/flagz" => return zpages::flagz(request),

@@ -26,11 +26,16 @@ use crate::transport::body::Response;
 
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
 
+/// The requests with one set of labels have about 60 series, mostly the buckets of three histograms.
+const TEXT_BYTES_PER_LABEL_SET: usize = 16 << 10;
+
 type Labels = Vec<(&'static str, &'static str)>;
 
 /// Serves `/metrics`.
-pub fn metrics(request: &ApiRequest) -> Response {
+pub async fn metrics(request: &ApiRequest) -> Response {
     let plane = &*request.plane;
+    tenant_request_budget::reserve_and_offload(plane.metrics.request_label_sets() * TEXT_BYTES_PER_LABEL_SET)
+        .await;
     // Build the registry per scrape: keeping one per idle cluster would cost more than it saves.
     let mut registry = Registry::default();
     plane.metrics.expose(&mut registry, plane.registry());
