@@ -165,48 +165,94 @@ pub(crate) fn in_notation_of(
     old: &Map<String, Value>,
     new: &Map<String, Value>,
 ) -> Option<Map<String, Value>> {
-    let message = kinds().message(message);
-    let mut result = None;
-    for (name, new_value) in new {
-        let Some(field) = message.field(name) else { continue };
-        let replacement = match old.get(name) {
-            Some(old_value) => field_in_notation_of(field, old_value, new_value),
-            None => nulls::is_unset(field, new_value).then(|| new_value.clone()),
-        };
-        if let Some(replacement) = replacement {
-            result.get_or_insert_with(|| old.clone()).insert(name.clone(), replacement);
-        }
-    }
-    result
+    let edits = message_edits(message, old, new);
+    (!edits.is_empty()).then(|| {
+        let mut result = old.clone();
+        edit_members(&mut result, edits);
+        result
+    })
 }
 
-fn field_in_notation_of(field: &FieldInfo, old: &Value, new: &Value) -> Option<Value> {
-    let convert = |old: &Value, new: &Value| match field.kind {
-        FieldKind::Message(id) => in_notation_of(id, old.as_object()?, new.as_object()?).map(Value::Object),
-        FieldKind::Quantity if old != new => {
-            (Quantity::from_json(old).ok()? == Quantity::from_json(new).ok()?).then(|| new.clone())
-        }
-        _ => None,
-    };
-    let mut result = None;
-    match field.cardinality {
-        Cardinality::One => result = convert(old, new),
-        Cardinality::List => {
-            for (index, (old_item, new_item)) in old.as_array()?.iter().zip(new.as_array()?).enumerate() {
-                if let Some(item) = convert(old_item, new_item) {
-                    result.get_or_insert_with(|| old.clone())[index] = item;
-                }
+/// A change of notation. All changes are found first, because copying each changed message would multiply the
+/// size of a nested schema by its depth.
+enum NotationEdit<'a> {
+    Replace(&'a Value),
+    Members(Vec<(&'a str, NotationEdit<'a>)>),
+    Items(Vec<(usize, NotationEdit<'a>)>),
+}
+
+impl NotationEdit<'_> {
+    fn apply(self, target: &mut Value) {
+        match (self, target) {
+            (NotationEdit::Replace(value), target) => target.clone_from(value),
+            (NotationEdit::Members(edits), Value::Object(members)) => edit_members(members, edits),
+            (NotationEdit::Items(edits), Value::Array(items)) => {
+                edits.into_iter().for_each(|(index, edit)| edit.apply(&mut items[index]));
             }
-        }
-        Cardinality::Map => {
-            for (key, old_item) in old.as_object()? {
-                if let Some(item) = new.get(key).and_then(|new_item| convert(old_item, new_item)) {
-                    result.get_or_insert_with(|| old.clone())[key] = item;
-                }
-            }
+            _ => {}
         }
     }
-    result
+}
+
+fn edit_members(members: &mut Map<String, Value>, edits: Vec<(&str, NotationEdit<'_>)>) {
+    for (name, edit) in edits {
+        edit.apply(members.entry(name).or_insert(Value::Null));
+    }
+}
+
+fn message_edits<'a>(
+    message: MessageId,
+    old: &Map<String, Value>,
+    new: &'a Map<String, Value>,
+) -> Vec<(&'a str, NotationEdit<'a>)> {
+    let message = kinds().message(message);
+    let mut edits = Vec::new();
+    for (name, new_value) in new {
+        let Some(field) = message.field(name) else { continue };
+        let edit = match old.get(name) {
+            Some(old_value) => field_edit(field, old_value, new_value),
+            None => nulls::is_unset(field, new_value).then_some(NotationEdit::Replace(new_value)),
+        };
+        edits.extend(edit.map(|edit| (name.as_str(), edit)));
+    }
+    edits
+}
+
+fn field_edit<'a>(field: &FieldInfo, old: &Value, new: &'a Value) -> Option<NotationEdit<'a>> {
+    match field.cardinality {
+        Cardinality::One => value_edit(field, old, new),
+        Cardinality::List => {
+            let edits: Vec<_> = old
+                .as_array()?
+                .iter()
+                .zip(new.as_array()?)
+                .enumerate()
+                .filter_map(|(index, (old, new))| Some((index, value_edit(field, old, new)?)))
+                .collect();
+            (!edits.is_empty()).then_some(NotationEdit::Items(edits))
+        }
+        Cardinality::Map => {
+            let edits: Vec<_> = new
+                .as_object()?
+                .iter()
+                .filter_map(|(key, new)| Some((key.as_str(), value_edit(field, old.get(key)?, new)?)))
+                .collect();
+            (!edits.is_empty()).then_some(NotationEdit::Members(edits))
+        }
+    }
+}
+
+fn value_edit<'a>(field: &FieldInfo, old: &Value, new: &'a Value) -> Option<NotationEdit<'a>> {
+    match field.kind {
+        FieldKind::Message(id) => {
+            let edits = message_edits(id, old.as_object()?, new.as_object()?);
+            (!edits.is_empty()).then_some(NotationEdit::Members(edits))
+        }
+        FieldKind::Quantity if old != new => (Quantity::from_json(old).ok()?
+            == Quantity::from_json(new).ok()?)
+        .then_some(NotationEdit::Replace(new)),
+        _ => None,
+    }
 }
 
 /// Returns the offset at which Go's decoder would report the error.
@@ -222,4 +268,29 @@ fn parse_time(text: &str) -> Result<Timestamp, String> {
     text.parse().map_err(|_| {
         format!("parsing time {text:?} as \"2006-01-02T15:04:05Z07:00\": cannot parse {text:?} as \"2006\"")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_the_notation_is_taken_from_the_new_object() {
+        let pod = |memory: &str, cpu: &str| {
+            let container = json!({"resources": {"limits": {"memory": memory, "cpu": cpu}}});
+            json!({"spec": {"containers": [{"name": "first"}, container]}})
+        };
+        let message = kinds().kind_message(&Gvk::parse("v1", "Pod").unwrap()).unwrap().id;
+        let convert = |old: &Value, new: &Value| {
+            in_notation_of(message, old.as_object().unwrap(), new.as_object().unwrap()).map(Value::Object)
+        };
+        let old = pod("512Mi", "1");
+        assert_eq!(convert(&old, &pod("512Mi", "2")), None);
+        assert_eq!(convert(&old, &pod("536870912", "2")), Some(pod("536870912", "1")));
+        let mut with_list = old.clone();
+        with_list["spec"]["volumes"] = json!([]);
+        assert_eq!(convert(&old, &with_list), Some(with_list.clone()));
+    }
 }
