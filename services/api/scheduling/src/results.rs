@@ -207,13 +207,6 @@ fn evaluate_node(
         filter(context, &node_with_nominees)?;
     }
     filter(context, node)?;
-    let weigh = |plugin: SchedulerPlugin, score: fn(&PluginContext<'_>, &NodeInfo) -> i64| match context
-        .profile
-        .weight(plugin)
-    {
-        0 => 0,
-        weight => weight * score(context, node),
-    };
     let narrow = |value: i64| i32::try_from(value).unwrap_or(i32::MAX);
     Ok(NodeResult {
         rejection: 0,
@@ -223,10 +216,22 @@ fn evaluate_node(
         ))
         .unwrap_or(i16::MAX),
         preference: narrow(node_affinity::preference(context, node)),
-        score: weigh(SchedulerPlugin::NodeResourcesFit, resources_fit::score)
-            + weigh(SchedulerPlugin::NodeResourcesBalancedAllocation, balanced_allocation::score)
-            + weigh(SchedulerPlugin::ImageLocality, image_locality::score),
+        score: node_score(context, node),
     })
+}
+
+/// Returns the weighted sum of the scores that depend only on this node.
+pub(crate) fn node_score(context: &PluginContext<'_>, node: &NodeInfo) -> i64 {
+    let weigh = |plugin: SchedulerPlugin, score: fn(&PluginContext<'_>, &NodeInfo) -> i64| match context
+        .profile
+        .weight(plugin)
+    {
+        0 => 0,
+        weight => weight * score(context, node),
+    };
+    weigh(SchedulerPlugin::NodeResourcesFit, resources_fit::score)
+        + weigh(SchedulerPlugin::NodeResourcesBalancedAllocation, balanced_allocation::score)
+        + weigh(SchedulerPlugin::ImageLocality, image_locality::score)
 }
 
 /// Returns a copy of the node with its nominated pods of equal or higher priority added, or `None` if there

@@ -18,7 +18,7 @@ use crate::plugins::{
     taint_toleration,
 };
 use crate::profile::SchedulerProfile;
-use crate::results::{EquivalenceClass, ResultCache, nominees};
+use crate::results::{EquivalenceClass, ResultCache, node_score, nominees};
 use crate::storage::StorageCache;
 
 /// A successful scheduling decision: the chosen node, and the writes needed before the pod is bound.
@@ -345,7 +345,17 @@ impl<'a> SchedulingCycle<'a> {
             diagnosis.deallocate = claims.deallocation_candidate.take().map(Box::new);
         }
         if !slots.is_empty() {
-            let scores = score(&slots, class, &device_scores, inter_pod_state, profile, counts);
+            let mut scores = score(&slots, class, &device_scores, inter_pod_state, profile, counts);
+            // The cached scores ignore devices, whose usage changes independently of nodes.
+            if let Some(claims) = &mut self.claims {
+                for (slot, total) in slots.iter().zip(&mut scores) {
+                    if let Some(node) = nodes.get(*slot)
+                        && let Some(with_devices) = claims.with_device_counts(profile, node)
+                    {
+                        *total += node_score(&context, &with_devices) - node_score(&context, node);
+                    }
+                }
+            }
             return Ok(NodeRanking { slots, scores });
         }
         class.rejected_slots().for_each(|(rejection, slots)| diagnosis.reject_nodes(rejection, &slots));

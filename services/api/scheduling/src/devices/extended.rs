@@ -93,6 +93,13 @@ impl<'a> ClassRequests<'a> {
         self.by_resource.is_empty()
     }
 
+    /// Returns the class that provides `resource` on this node, if the pod requests it and the node has none of
+    /// its own.
+    pub fn class_on(&self, node: &NodeProperties, resource: &str) -> Option<&'a str> {
+        let has_own = node.allocatable.others.get(resource).is_some_and(|amount| *amount > 0);
+        self.by_resource.get(resource).filter(|_| !has_own).map(|(class, _)| *class)
+    }
+
     /// Returns the requests of the claim that the pod needs on this node. Calls `on_mapping` with each
     /// container's request and each request that names a device request which serves it.
     fn device_requests(
@@ -102,7 +109,7 @@ impl<'a> ClassRequests<'a> {
     ) -> Vec<DeviceRequest> {
         let mut device_requests = Vec::new();
         for (resource, (class, requests)) in &self.by_resource {
-            if node.allocatable.others.get(*resource).is_some_and(|amount| *amount > 0) {
+            if self.class_on(node, resource).is_none() {
                 continue;
             }
             let mut add = |request: &ExtendedResourceRequest, count: i64| {

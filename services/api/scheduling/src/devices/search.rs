@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 
 use api_machinery::Quantity;
-use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
+use k8s_openapi::api::resource::v1::{AllocationResult, DeviceRequest, ExactDeviceRequest, ResourceClaim};
 
 use super::pool::{CounterAmounts, DeviceInfo, DevicePool, PoolId, PoolState};
 use super::request::{RequestAlternative, SelectorCache, describe_claim};
@@ -136,6 +136,21 @@ impl<'a> DeviceAllocator<'a> {
         })
     }
 
+    /// Returns the number of devices of `class` that the node can access, and how many of them are in use.
+    /// Returns `None` if a selector fails or no steps are left.
+    pub fn count_devices(&mut self, node: &NodeProperties, class: &str) -> Option<(i64, i64)> {
+        let exactly =
+            ExactDeviceRequest { device_class_name: class.to_owned(), ..ExactDeviceRequest::default() };
+        let (claim, request) =
+            (ResourceClaim::default(), DeviceRequest { exactly: Some(exactly), ..DeviceRequest::default() });
+        let alternative = RequestAlternative::from_request(&claim, &request, self.devices).ok()?.pop()?;
+        let allowed = self.steps_per_node.min(self.steps_left);
+        let mut search = DeviceSearch::new(self.devices, &[], &mut self.selectors, allowed);
+        let counts = search.count_matches(node, &alternative);
+        self.steps_left -= allowed - search.steps.0;
+        counts.ok()
+    }
+
     fn search<T>(
         &mut self,
         node: &NodeProperties,
@@ -155,17 +170,7 @@ impl<'a> DeviceAllocator<'a> {
             requests.push(alternatives);
         }
         requests.extend(node_requests.iter().map(Vec::as_slice));
-        let mut search = DeviceSearch {
-            devices: self.devices,
-            requests: &requests,
-            selectors: &mut self.selectors,
-            steps: StepBudget(allowed),
-            candidates: Vec::new(),
-            unusable: None,
-            options: HashMap::new(),
-            counters: HashMap::new(),
-            picks: Vec::new(),
-        };
+        let mut search = DeviceSearch::new(self.devices, &requests, &mut self.selectors, allowed);
         let outcome = search.run(node);
         self.steps_left -= allowed - search.steps.0;
         outcome.map(|()| on_success(&search.picks))
@@ -227,6 +232,42 @@ struct DeviceSearch<'a> {
 }
 
 impl<'a> DeviceSearch<'a> {
+    fn new(
+        devices: &'a DeviceCache,
+        requests: &'a [&'a [RequestAlternative<'a>]],
+        selectors: &'a mut SelectorCache,
+        steps: usize,
+    ) -> DeviceSearch<'a> {
+        DeviceSearch {
+            devices,
+            requests,
+            selectors,
+            steps: StepBudget(steps),
+            candidates: Vec::new(),
+            unusable: None,
+            options: HashMap::new(),
+            counters: HashMap::new(),
+            picks: Vec::new(),
+        }
+    }
+
+    /// Returns the number of the node's devices that match the selectors, and how many of them are in use.
+    fn count_matches(
+        &mut self,
+        node: &NodeProperties,
+        alternative: &RequestAlternative<'_>,
+    ) -> Result<(i64, i64), AllocationFailure> {
+        self.collect_candidates(node)?;
+        let (mut total, mut used) = (0, 0);
+        for candidate in &self.candidates {
+            if self.selectors.matches(alternative, &candidate.id.driver, candidate.device, &mut self.steps)? {
+                total += 1;
+                used += i64::from(candidate.usage.is_some());
+            }
+        }
+        Ok((total, used))
+    }
+
     fn run(&mut self, node: &NodeProperties) -> Result<(), AllocationFailure> {
         if self.requests.is_empty() {
             return Ok(());

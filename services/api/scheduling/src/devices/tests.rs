@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::model::testing::{cluster, cpu_request, node, pod};
+use crate::plugins::resources_fit::{FitStrategy, ScoredResource};
 use crate::reference::random::SeededRandom;
 use crate::{
     ClusterEvent, PodInfo, ScheduleResult, SchedulerCache, SchedulerPlugin, SchedulerProfile, is_gated,
@@ -444,6 +445,30 @@ fn a_node_with_its_own_extended_resource_needs_no_claim() {
     };
     assert_eq!(schedule(1).unwrap().claims, []);
     assert_eq!(schedule(2).unwrap_err(), "0/1 nodes are available: 1 Insufficient x.io/gpu.");
+}
+
+#[test]
+fn devices_are_scored_as_the_extended_resource_that_they_provide() {
+    for (fit, expected) in [(FitStrategy::MostAllocated, "bba"), (FitStrategy::LeastAllocated, "aab")] {
+        let on_node = |name: &str, devices: Value| {
+            merge(
+                devices,
+                json!({"nodeName": name, "pool": {"name": name, "generation": 1, "resourceSliceCount": 1}}),
+            )
+        };
+        let mut cluster = cluster_with_slices(&[on_node("a", gpus(&[0; 5])), on_node("b", gpus(&[0; 2]))]);
+        cluster.devices.update_class(class_for_resource("any", "2026"));
+        let fit_resources = vec![(ScoredResource::from_name("x.io/gpu"), 1)];
+        let profile = SchedulerProfile { fit, fit_resources, ..SchedulerProfile::default() };
+        let pod = pod("p", json!({"containers": [container_with("m", "x.io/gpu", 1)]}));
+        let mut actual = String::new();
+        for seed in 0..3 {
+            let result = schedule_pod(&pod, &mut cluster, &profile, seed).unwrap();
+            cluster.devices.assume("p", &result.claims);
+            actual += &result.node;
+        }
+        assert_eq!(actual, expected);
+    }
 }
 
 #[test]

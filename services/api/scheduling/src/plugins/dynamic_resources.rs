@@ -5,6 +5,7 @@
 //! Upstream: `pkg/scheduler/framework/plugins/dynamicresources/dynamicresources.go`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim, ResourceClaimConsumerReference};
@@ -15,9 +16,10 @@ use crate::devices::{
     AllocationFailure, ClaimReservation, DeviceAllocator, DeviceCache, ExtendedResourceClaim, allocation_of,
     name_of,
 };
-use crate::model::{NodeProperties, PodInfo};
+use crate::model::{NodeInfo, NodeProperties, PodInfo};
 use crate::plugins::SchedulerPlugin;
 use crate::plugins::node_affinity::NodeAffinityMatcher;
+use crate::plugins::resources_fit::ScoredResource;
 use crate::profile::SchedulerProfile;
 
 /// The API's limit on entries in `status.reservedFor`.
@@ -186,6 +188,24 @@ impl<'a> ResourceClaimState<'a> {
             self.deallocation_candidate = Some(first.clone());
         }
         Err(AllocationFailure::Unschedulable("resourceclaim not available on the node"))
+    }
+
+    /// Returns a copy of the node's resources in which devices count as the extended resources that they
+    /// provide. Returns `None` if the profile scores none of those.
+    pub fn with_device_counts(&mut self, profile: &SchedulerProfile, node: &NodeInfo) -> Option<NodeInfo> {
+        let mut copy: Option<NodeInfo> = None;
+        for resource in
+            profile.fit_resources.iter().map(|(resource, _)| resource).chain(&profile.balanced_resources)
+        {
+            let ScoredResource::Other(name) = resource else { continue };
+            let Some(class) = self.extended.class_on(node, name) else { continue };
+            let (total, used) = self.allocator.count_devices(node, class)?;
+            let counted = copy.get_or_insert_with(|| node.clone());
+            Arc::make_mut(&mut counted.properties).allocatable.others.insert(name.clone(), total);
+            counted.requested.others.insert(name.clone(), used);
+            counted.scored.others.insert(name.clone(), used);
+        }
+        copy
     }
 
     /// Reserve: returns the claim updates to write if the pod is assigned to this node. `seed` makes the name
