@@ -107,8 +107,19 @@ fn every_field_has_linear_cost() {
     assert!(sizes.len() >= 2, "ROADSTEAD_GROWTH_MAX_KIB must be at least 16");
     let generated = cases::generate();
     let all = products::cases().into_iter().chain(generated.collections).chain(generated.strings);
-    let cases: Vec<_> =
-        all.filter(|case| case.name.contains(&filter)).map(|case| (case, Operation::ALL.to_vec())).collect();
+    let shard = std::env::var("ROADSTEAD_GROWTH_SHARD").unwrap_or_else(|_| "1/1".to_owned());
+    let (shard, shards) = shard.split_once('/').expect("a shard such as 2/8");
+    let [shard, shards] = [shard, shards].map(|text| text.parse::<usize>().expect("a shard such as 2/8"));
+    assert!((1..=shards).contains(&shard), "shards are counted from 1");
+    let start = std::env::var("ROADSTEAD_GROWTH_START").unwrap_or_default();
+    let cases: Vec<_> = all
+        .filter(|case| case.name.contains(&filter))
+        .skip(shard - 1)
+        .step_by(shards)
+        .skip_while(|case| !case.name.starts_with(&start))
+        .map(|case| (case, Operation::ALL.to_vec()))
+        .collect();
+    eprintln!("{} cases are selected", cases.len());
     assert_linear(&cases, &sizes);
 }
 
