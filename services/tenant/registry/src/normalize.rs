@@ -97,6 +97,14 @@ fn forbidden_fields(message: &MessageInfo, object: &Map<String, Value>) -> &'sta
         "PodSpec" if object.get("resources").is_some_and(|pod_level| pod_level["claims"].is_array()) => {
             &["resources"]
         }
+        "PodSpec"
+            if object.get("os").is_some_and(|os| os["name"] == "windows")
+                && object
+                    .get("securityContext")
+                    .is_some_and(|context| context["supplementalGroups"].is_array()) =>
+        {
+            &["securityContext"]
+        }
         "ResourceSliceSpec" if is_list("devices") && is_list("sharedCounters") => {
             &["devices", "sharedCounters"]
         }

@@ -316,7 +316,8 @@ fn image_tag(image: &str) -> Option<&str> {
     // The first segment is a registry if it is `localhost` or has a dot, a port or capital letters.
     let path = match path.split_once('/') {
         Some((host, rest))
-            if host == "localhost" || host.contains(['.', ':']) || host != host.to_lowercase() =>
+            if (host == "localhost" || host.contains(['.', ':']) || host != host.to_lowercase())
+                && is_registry_host(host) =>
         {
             rest
         }
@@ -326,7 +327,9 @@ fn image_tag(image: &str) -> Option<&str> {
     let is_valid_component = |part: &str| {
         part.bytes().next().is_some_and(is_lower_alphanumeric)
             && part.bytes().last().is_some_and(is_lower_alphanumeric)
-            && part.bytes().all(|b| is_lower_alphanumeric(b) || matches!(b, b'.' | b'_' | b'-'))
+            && part.as_bytes().split(|&b| is_lower_alphanumeric(b)).all(|separator| {
+                matches!(separator, b"." | b"_" | b"__") || separator.iter().all(|&b| b == b'-')
+            })
     };
     // The limit includes the `library/` that an official image gets.
     let prefix_bytes = if name.contains('/') { 0 } else { "library/".len() };
@@ -337,6 +340,20 @@ fn image_tag(image: &str) -> Option<&str> {
         && tag.is_none_or(is_valid_tag)
         && digest.is_none_or(is_valid_digest);
     is_valid.then(|| tag.unwrap_or(if digest.is_some() { "" } else { "latest" }))
+}
+
+/// Returns true for a DNS name or a bracketed IPv6 address, with an optional port.
+fn is_registry_host(host: &str) -> bool {
+    let is_port = |port: &str| !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit());
+    let host = host.rsplit_once(':').filter(|&(_, port)| is_port(port)).map_or(host, |(name, _)| name);
+    if let Some(address) = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        return !address.is_empty() && address.bytes().all(|b| b.is_ascii_hexdigit() || b == b':');
+    }
+    host.split('.').all(|label| {
+        !label.is_empty()
+            && label.trim_matches('-') == label
+            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+    })
 }
 
 fn tag_is_latest(image: &str) -> bool {
@@ -435,6 +452,9 @@ mod tests {
             ("web@sha256:abc", false),
             ("web:latest@sha256:0123456789abcdef0123456789abcdef", true),
             ("Registry/web", true),
+            ("[::1]:5000/a--b__c.d", true),
+            ("../web", false),
+            ("a..b", false),
             ("Web", false),
             ("", false),
             ("a web", false),

@@ -101,6 +101,12 @@ async fn creates_get_upstreams_verdict() {
         (RANGES, "metadata.name", json!(""), ""),
         (PODS, "spec.containers", host, ""),
         (PODS, "spec.resources.claims", json!([]), "spec.resources.claims"),
+        (
+            PODS,
+            "spec",
+            json!({"os": {"name": "windows"}, "securityContext": {"supplementalGroups": []}, "containers": containers("1Gi")}),
+            "spec.securityContext.supplementalGroups",
+        ),
         (DEVICE_SLICES, "spec.devices", json!([]), ""),
         (DEVICE_SLICES, "spec.sharedCounters", json!([]), "spec"),
         (PODS, "metadata.annotations", json!({TOLERATIONS: "a"}), "metadata.annotations"),
