@@ -21,6 +21,8 @@ pub trait ResourceSum: Default {
     fn set(&mut self, name: &str, amount: Quantity);
     /// Adds every amount of `other`.
     fn add(&mut self, other: &Self);
+    /// Like `add`, but may skip the resources that `self` lacks. The cost must not depend on the size of `other`.
+    fn add_to_present(&mut self, other: &Self);
     /// Raises every amount that is lower than the same amount in `other`.
     fn raise_to(&mut self, other: &Self);
 }
@@ -33,6 +35,13 @@ impl ResourceSum for ResourceAmounts {
         for (name, amount) in other {
             let sum = self.entry(name.clone()).or_default();
             *sum = sum.plus(*amount);
+        }
+    }
+    fn add_to_present(&mut self, other: &Self) {
+        for (name, sum) in self.iter_mut() {
+            if let Some(amount) = other.get(name) {
+                *sum = sum.plus(*amount);
+            }
         }
     }
     fn raise_to(&mut self, other: &Self) {
@@ -133,7 +142,8 @@ impl<C: ContainerView> PodView<'_, C> {
             let mut amounts = amounts_of(role, container);
             match role {
                 ContainerRole::Init => {
-                    amounts.add(&sidecars);
+                    // The sidecars' other resources are in `running` too.
+                    amounts.add_to_present(&sidecars);
                     init_peak.raise_to(&amounts);
                 }
                 ContainerRole::Sidecar => sidecars.add(&amounts),
@@ -189,6 +199,20 @@ mod tests {
         ] {
             check(json!({"initContainers": init, "containers": main}), expected, expected);
         }
+    }
+
+    /// Adding every resource of the sidecar to every init container would take 400 million steps.
+    #[test]
+    fn init_containers_do_not_multiply_with_a_sidecars_resources() {
+        const COUNT: usize = 20_000;
+        let mut large = container((0..COUNT).map(|index| (format!("example.com/{index}"), "1")).collect());
+        large["restartPolicy"] = json!("Always");
+        let mut init = vec![large, container(json!({"example.com/0": "2"}))];
+        init.resize(COUNT, json!({"name": "c"}));
+        let spec = json!({"initContainers": init, "containers": []});
+        let requests: ResourceAmounts = PodView::from_json_spec(&spec).requests();
+        assert_eq!(requests.len(), COUNT);
+        assert_eq!([requests["example.com/0"], requests["example.com/1"]], [3, 1].map(Quantity::whole));
     }
 
     #[test]

@@ -74,6 +74,11 @@ impl ResourceSum for ResourceAmounts {
     fn add(&mut self, other: &ResourceAmounts) {
         self.merge(other, i64::saturating_add);
     }
+    fn add_to_present(&mut self, other: &ResourceAmounts) {
+        let amount_of = |name: &String| Some((name.clone(), *other.others.get(name)?));
+        let others = self.others.keys().filter_map(amount_of).collect();
+        self.merge(&ResourceAmounts { others, ..*other }, i64::saturating_add);
+    }
     fn raise_to(&mut self, other: &ResourceAmounts) {
         self.merge(other, i64::max);
     }
