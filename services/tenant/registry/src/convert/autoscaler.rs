@@ -9,6 +9,8 @@
 use api_machinery::Document;
 use serde_json::{Map, Value, json};
 
+use crate::validation::meta::MAX_ANNOTATION_BYTES;
+
 const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";
 const CURRENT_METRICS: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
 const CONDITIONS: &str = "autoscaling.alpha.kubernetes.io/conditions";
@@ -180,6 +182,10 @@ pub(super) fn to_v2(document: &mut Document) {
 /// Removes and returns an annotation. Also removes the map if it becomes empty.
 fn take_annotation(document: &mut Document, key: &str) -> Option<String> {
     let annotations = document.get_mut("metadata.annotations")?.as_object_mut()?;
+    // A longer annotation stays and fails validation. Parsing it could take a hundred times its size.
+    if annotations.get(key)?.as_str().is_some_and(|text| text.len() > MAX_ANNOTATION_BYTES) {
+        return None;
+    }
     let value = annotations.remove(key)?;
     if annotations.is_empty() {
         document.remove("metadata.annotations");

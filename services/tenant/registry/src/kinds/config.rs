@@ -3,9 +3,10 @@
 //! Upstream: `pkg/registry/core/{configmap,secret,serviceaccount}/strategy.go` and
 //! `pkg/apis/core/validation/validation.go`.
 
-use api_machinery::{Document, ErrorList, FieldError, FieldPath, go};
+use api_machinery::{Document, ErrorList, FieldError, FieldPath};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::pod_defaults::objects_mut;
@@ -144,10 +145,16 @@ fn validate_docker_config(data: &FieldCursor<'_>, key: &str) -> Option<FieldErro
     let field = data.field.key(key);
     let Some(text) = data.get(key).value.as_str() else { return Some(field.required("")) };
     let bytes = STANDARD.decode(text).ok()?;
-    let detail = match serde_json::from_slice::<Value>(&bytes) {
-        Ok(Value::Object(_) | Value::Null) => return None,
-        Ok(other) => {
-            let json_type = go::json_type(&other);
+    // A parsed value could take a hundred times the size of its text.
+    let detail = match serde_json::from_slice::<IgnoredAny>(&bytes) {
+        Ok(IgnoredAny) => {
+            let json_type = match bytes.trim_ascii_start().first() {
+                Some(b'{' | b'n') => return None,
+                Some(b'[') => "array",
+                Some(b'"') => "string",
+                Some(b't' | b'f') => "bool",
+                _ => "number",
+            };
             format!("json: cannot unmarshal {json_type} into Go value of type map[string]interface {{}}")
         }
         Err(cause) if cause.is_eof() => "unexpected end of JSON input".to_owned(),

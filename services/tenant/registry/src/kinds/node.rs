@@ -128,7 +128,8 @@ fn validate_legacy_taints(new: &Document, old: Option<&Document>, errors: &mut E
         node.get("metadata.annotations")?.get(LEGACY_TAINTS)?.as_str()
     }
     let text = annotation(new).unwrap_or_default();
-    if text.is_empty() || old.and_then(annotation) == Some(text) {
+    // A longer annotation is rejected anyway, and parsing it could take a hundred times its size.
+    if text.is_empty() || text.len() > meta::MAX_ANNOTATION_BYTES || old.and_then(annotation) == Some(text) {
         return;
     }
     let field = FieldPath::new("metadata.annotations");

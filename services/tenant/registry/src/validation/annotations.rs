@@ -47,7 +47,8 @@ pub(crate) fn validate(metadata: &FieldCursor<'_>, spec: &FieldCursor<'_>, error
 pub(crate) fn validate_legacy_tolerations(metadata: &FieldCursor<'_>, errors: &mut ErrorList) {
     let annotations = metadata.get("annotations");
     let annotation = annotations.get(TOLERATIONS);
-    if annotation.is_empty() {
+    // A longer annotation is rejected anyway, and parsing it could take a hundred times its size.
+    if annotation.is_empty() || annotation.text().len() > super::meta::MAX_ANNOTATION_BYTES {
         return;
     }
     match serde_json::from_str::<Option<Vec<Map<String, Value>>>>(annotation.text()) {

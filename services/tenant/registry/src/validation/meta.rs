@@ -12,7 +12,7 @@ use crate::resource::ResourceHandle;
 use crate::strategy::NameRule;
 
 /// Upstream's limit on the total size of an object's annotations.
-const MAX_ANNOTATION_BYTES: usize = 256 << 10;
+pub(crate) const MAX_ANNOTATION_BYTES: usize = 256 << 10;
 
 /// Finalizers that need no domain prefix.
 const STANDARD_FINALIZERS: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];

@@ -74,6 +74,7 @@ fn rejected_fields(response: &Result<Document, Status>) -> String {
 async fn creates_get_upstreams_verdict() {
     const TOLERATIONS: &str = "scheduler.alpha.kubernetes.io/tolerations";
     const TAINTS: &str = "scheduler.alpha.kubernetes.io/taints";
+    let too_long = format!("[{{}}{}]", " ".repeat(256 << 10));
     let webhooks = |scope: &str| {
         json!([{"name": "a.example.com", "admissionReviewVersions": ["v1"], "sideEffects": "None",
             "clientConfig": {"url": "https://example.com"},
@@ -113,6 +114,9 @@ async fn creates_get_upstreams_verdict() {
         (PODS, "metadata.annotations", json!({TOLERATIONS: "[]"}), ""),
         (NODES, "metadata.annotations", json!({TAINTS: "a"}), "metadata.annotations"),
         (NODES, "metadata.annotations", json!({TAINTS: "null"}), ""),
+        // An annotation that is too long is not parsed.
+        (NODES, "metadata.annotations", json!({TAINTS: too_long}), "metadata.annotations"),
+        (PODS, "metadata.annotations", json!({TOLERATIONS: too_long}), "metadata.annotations"),
         (NODES, "metadata.annotations", json!({TAINTS: r#"[{"key":"a","effect":"NoSchedule"}]"#}), ""),
         (
             NODES,
