@@ -258,10 +258,10 @@ fn tolerate_full_disk(data: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The API server must reach host-network pods, because webhooks can run in them.
+/// The API server must reach host-network pods, because webhooks can run in them. This one declares no port.
 fn host_network_pod_is_reachable(kubectl: &Kubectl) -> Result<()> {
     let spec = r#"{"spec":{"nodeName":"second","hostNetwork":true}}"#;
-    kubectl.ok(&format!("run host --image=roadstead.local/demo:1 --port=8080 --overrides={spec}"))?;
+    kubectl.ok(&format!("run host --image=roadstead.local/demo:1 --overrides={spec}"))?;
     kubectl.wait_for_output(
         "get --raw /api/v1/namespaces/default/pods/host:8080/proxy/",
         "second",

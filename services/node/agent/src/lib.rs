@@ -18,6 +18,7 @@ mod drain;
 mod http_proxy;
 mod join;
 mod leave;
+mod listeners;
 mod lock;
 mod network;
 mod resolvers;

@@ -2,6 +2,7 @@
 //! connections to the `kubernetes` Service. The streams are implemented in `base-tunnel`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use tracing::{debug, warn};
 
 use crate::config::{AgentError, NodeConfig};
 use crate::connect::ApiConnector;
+use crate::listeners::is_pod_port;
 use crate::network::settings::NetworkSettings;
 use crate::run::listen;
 
@@ -93,11 +95,14 @@ pub async fn start(
 
 /// Returns true if the API server may connect to `destination`. Only the kubelet, pods and Services are
 /// allowed, and nothing else on the machine or its network. A host-network pod, such as many webhooks, is
-/// reachable only on the ports it declares.
+/// reachable only on the ports that it declares or listens on.
 fn is_allowed(destination: SocketAddr, node: IpAddr, config: &NodeConfig, host_pods: &[Arc<Pod>]) -> bool {
     let (ip, port) = (destination.ip(), destination.port());
     if ip == node || Some(ip) == config.node_ipv6 {
-        return port == config.kubelet_port || host_pods.iter().any(|pod| declares_tcp_port(pod, port));
+        let uids: Vec<&str> = host_pods.iter().filter_map(|pod| pod.metadata.uid.as_deref()).collect();
+        return port == config.kubelet_port
+            || host_pods.iter().any(|pod| declares_tcp_port(pod, port))
+            || (!uids.is_empty() && is_pod_port(Path::new("/proc"), &uids, port));
     }
     (ip == Ipv4Addr::LOCALHOST && port == config.kubelet_port)
         || config.cluster.ranges().iter().any(|range| range.contains(ip))
