@@ -3,19 +3,22 @@
     python3 apidiff.py OURS.kubeconfig UPSTREAM.kubeconfig [--seed N] [--focus REGEX] [--out differences.jsonl]
 
 Both clusters must be disposable, have no nodes, run their controllers and use Service addresses from 10.96.0.0.
-Seed objects are stored and deleted again. All mutations are dry runs.
+Seed objects are stored and deleted again. All mutations are dry runs. After SIGINT or SIGTERM, the figures so far are printed.
 
 Not here: starting the servers, which `cargo xtask conformance --suite apidiff` does.
 """
 
 import argparse
 import collections
+import functools
+import gc
 import itertools
 import json
 import math
 import os
 import random
 import re
+import signal
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -51,7 +54,7 @@ CLASS_WEIGHTS = {"valid": 3, "missing": 3, "empty": 2, "negative": 2, "duplicate
 
 def load(name):
     with open(os.path.join(os.path.dirname(os.path.abspath(__file__)), name)) as file:
-        return json.loads(json.dumps(yaml.safe_load(file)))  # The round trip copies YAML's shared nodes.
+        return json.loads(json.dumps(yaml.load(file, getattr(yaml, "CSafeLoader", yaml.SafeLoader))))  # The round trip copies YAML's shared nodes.
 
 
 def load_limits():
@@ -89,11 +92,13 @@ class Seed:
         self.label = "/".join(filter(None, (self.document["apiVersion"], self.kind, entry.get("name"))))
         self.collection = self.resource.collection(NAMESPACE)
         self.path = f"{self.collection}/{self.document['metadata'].get('name')}"
+        self._walked = None, []  # Consecutive groups often mutate the same document.
 
     def _group(self, op, document, within, weight):
         focus, within = re.compile(self.entry.get("focus", "")), re.compile(within)
-        found = [m for m in self._mutator.mutations(self._catalog.root(document), document)
-                 if within.match(m.path) and (document["kind"] != self.kind or focus.match(m.path))]
+        if self._walked[0] is not document:
+            self._walked = document, list(self._mutator.mutations(self._catalog.root(document), document))
+        found = [m for m in self._walked[1] if within.match(m.path) and (document["kind"] != self.kind or focus.match(m.path))]
         return Group(op, document, found, weight * self.entry.get("weight", 1))
 
     def groups(self):
@@ -147,6 +152,11 @@ def draw_protobuf(group, singles, count, rng):
     return [replace(mutation, form="protobuf") for mutation in itertools.islice(encodable, count)]
 
 
+@functools.cache
+def path_weight(path):
+    return math.prod(factor for pattern, factor in PATH_WEIGHTS if pattern.search(path))
+
+
 def draw(groups, budget, seed):
     """Reduces the groups to `budget` mutations in total, and adds pairs and protobuf requests.
 
@@ -159,9 +169,7 @@ def draw(groups, budget, seed):
         low, high = (level, high) if sum(min(len(g.mutations), int(level * g.weight)) for g in groups) <= budget else (low, level)
     for group in groups:
         def key(mutation):
-            weight, path = CLASS_WEIGHTS.get(mutation.kind, 1), mutation.path
-            for pattern, factor in PATH_WEIGHTS:
-                weight *= factor if pattern.search(path) else 1
+            weight = CLASS_WEIGHTS.get(mutation.kind, 1) * path_weight(mutation.path)
             if group.op in ("update", "apply"):
                 weight *= 0.4 ** mutation.added_parents
             return rng.expovariate(weight)
@@ -249,6 +257,7 @@ class Report:
         self._compared, self._equal = collections.Counter(), collections.Counter()
         self._kinds, self._not_counted = set(), collections.Counter()
         self.failed_seeds = []
+        self._started = time.monotonic()
 
     def add(self, kind, form, aspects, case):
         if reason := reason_not_counted(aspects, self._limits):
@@ -263,6 +272,10 @@ class Report:
             found = {aspect: found for aspect, found in aspects.items() if found}
             self._out.write(json.dumps({"kind": kind, "form": form, **case, **found}) + "\n")
 
+    def progress(self):
+        cases = sum(self._compared[form, "verdict"] for form in FORMS)
+        return f"{cases} cases, {cases / (time.monotonic() - self._started):.0f} per second"
+
     def print(self):
         """Prints the figures, and returns whether they meet the targets."""
         print(f"{'equal of compared':34}", *(f"{aspect:>13}" for aspect in ASPECTS))
@@ -275,6 +288,7 @@ class Report:
             if compared:
                 success &= 100 * equal >= target * compared
                 print(f"apidiff, {form}: same {aspect} in {equal} of {compared}, {100 * equal / compared:.2f} % (required: {target} %)")
+        print(f"apidiff, in total: {self.progress()}")
         for reason, count in sorted(self._not_counted.items()):
             print(f"apidiff, not counted: {count} ({reason})")
         for failure in self.failed_seeds:
@@ -351,6 +365,13 @@ def run_requests(upstream, ours, report):
                 "edits": [[key, entry[key]] for key in ("headers", "body", "text") if key in entry]})
 
 
+def interrupt(_number, _frame):
+    """Ends the run. Later signals are ignored, so that the figures are still printed."""
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.SIG_IGN)
+    raise KeyboardInterrupt
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("ours")
@@ -381,18 +402,26 @@ def main():
     for missing in sorted(catalog.creatable() - {(s.document["apiVersion"], s.kind) for s in seeds}):
         log("no seed for", *missing)
     ops = set(filter(None, options.ops.split(",")))
+    gc.disable()  # The mutations have no cycles, and scanning them again and again costs more than creating them.
     plan = [(seed, [g for g in seed.groups() if not ops or g.op in ops]) for seed in seeds if re.search(options.focus, seed.label)]
     groups = [group for _, of_seed in plan for group in of_seed]
     log(sum(len(g.mutations) for g in groups), "mutations to draw from")
     draw(groups, options.cases, options.seed)
+    gc.freeze()
+    gc.enable()
 
     with open(options.out, "w", buffering=1) as out, ThreadPoolExecutor(max(options.jobs, 2)) as pool:
         report = Report(out, limits)
-        for seed, of_seed in plan:
-            run_seed(seed, of_seed, upstream, ours, pool, report)
-            log("finished", seed.label)
-        if re.search(options.focus, "requests"):
-            run_requests(upstream, ours, report)
+        try:
+            for number in (signal.SIGINT, signal.SIGTERM):
+                signal.signal(number, interrupt)
+            for seed, of_seed in plan:
+                run_seed(seed, of_seed, upstream, ours, pool, report)
+                log(f"finished {seed.label} ({report.progress()})")
+            if re.search(options.focus, "requests"):
+                run_requests(upstream, ours, report)
+        except KeyboardInterrupt:
+            report.failed_seeds.append("to the end: the run was interrupted, so the figures cover only the first kinds")
     sys.exit(0 if report.print() else 1)
 
 

@@ -5,3 +5,5 @@
   message: '\.(shortNames|categories): Too many: \d+: must have at most 100 items$'
 - subject: keys in `x-kubernetes-list-map-keys`
   message: '\.x-kubernetes-list-map-keys: Too many: \d+: must have at most 64 items$'
+- subject: affinity terms of one kind in a pod; topology spread constraints; keys in `matchLabelKeys`
+  message: '\.(mismatch|match)LabelKeys: Too many: \d+: must have at most 100 items$'

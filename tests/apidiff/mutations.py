@@ -6,6 +6,7 @@ other. Every leaf of the schema is therefore reachable from a small seed.
 
 import re
 from dataclasses import dataclass
+from functools import cache
 
 REMOVE, DUPLICATE = object(), object()
 # One changed field as JSON, two changed fields as JSON, and one changed field as protobuf.
@@ -72,6 +73,7 @@ def combined(first, second):
     return Mutation(first.edits + extra, f"{first.field}+{second.field}", f"{first.kind}+{second.kind}", first.added_parents, "pair")
 
 
+@cache
 def show_path(path):
     return "".join(f"[{step}]" if isinstance(step, int) else "." + step for step in path).lstrip(".")
 

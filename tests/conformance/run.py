@@ -147,7 +147,16 @@ def run_apidiff(options, out):
     """Returns whether the targets are met, and the lines of the summary."""
     def tool(name, *arguments):
         with open(out / f"{name}.txt", "w") as file:
-            return subprocess.run([sys.executable, HERE.parent / f"apidiff/{name}.py", *arguments], stdout=file).returncode == 0
+            process = subprocess.Popen([sys.executable, HERE.parent / f"apidiff/{name}.py", *arguments], stdout=file)
+        try:
+            return process.wait() == 0
+        except (KeyboardInterrupt, SystemExit):
+            process.terminate()
+            process.wait()
+            # The tester has printed its figures so far, and they still belong in the summary.
+            if name != "apidiff":
+                raise
+            return False
 
     differences = out / "differences.jsonl"
     with Processes(out) as processes:
@@ -210,7 +219,7 @@ def run_specs(suite, options, out):
             focus = [f"--focus=^Kubernetes e2e suite (?:{'|'.join(map(re.escape, chunk))})$" for chunk in chunks]
             procs = 1 if batch == "serial" else min(options.procs, len(specs))
             processes.start(batch, "ginkgo", f"--procs={procs}", f"--seed={options.seed}", "--timeout=24h", "--no-color",
-                            "--silence-skips", f"--output-dir={out}", f"--json-report={batch}.json", *focus, shutil.which("e2e.test"),
+                            "--silence-skips", "--randomize-all", f"--output-dir={out}", f"--json-report={batch}.json", *focus, shutil.which("e2e.test"),
                             "--", f"--kubeconfig={kubeconfig}", "--provider=skeleton", "--disable-log-dump").wait()
             report = read_report(out / f"{batch}.json")
             results |= {name: report.get(name, {"State": "not run"}) for name in specs}
