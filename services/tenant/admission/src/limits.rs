@@ -3,6 +3,8 @@
 //!
 //! Upstream: `plugin/pkg/admission/limitranger/admission.go`.
 
+use std::collections::HashSet;
+
 use api_helpers::PodView;
 use api_machinery::{Document, Gvr, Quantity, Status};
 use async_trait::async_trait;
@@ -121,6 +123,9 @@ impl AdmissionPlugin for LimitRanger {
                 errors.truncate(MAX_VIOLATIONS);
             }
         }
+        // The messages do not name the container, so several containers can have the same one.
+        let mut seen = HashSet::new();
+        errors.retain(|error| seen.insert(error.clone()));
         match &errors[..] {
             [] => Ok(Vec::new()),
             [error] => Err(attributes.forbidden(error)),
@@ -185,6 +190,7 @@ fn check_pod(item: &Value, pod: &Document, errors: &mut Vec<String>) {
     }
 }
 
+/// Adds at most one error for each bound of each resource, as upstream does.
 fn check_bounds(
     item: &Value,
     kind: &str,
@@ -200,10 +206,11 @@ fn check_bounds(
             Some(request) if *request < min => {
                 errors.push(format!("minimum {name} usage per {kind} is {min}, but request is {request}"));
             }
-            _ => {}
-        }
-        if let Some(limit) = limits.get(&name).filter(|limit| **limit < min) {
-            errors.push(format!("minimum {name} usage per {kind} is {min}, but limit is {limit}"));
+            Some(_) => {
+                if let Some(limit) = limits.get(&name).filter(|limit| **limit < min) {
+                    errors.push(format!("minimum {name} usage per {kind} is {min}, but limit is {limit}"));
+                }
+            }
         }
     }
     for (name, max) in amounts(item.get("max")) {
@@ -212,10 +219,12 @@ fn check_bounds(
             Some(limit) if *limit > max => {
                 errors.push(format!("maximum {name} usage per {kind} is {max}, but limit is {limit}"));
             }
-            _ => {}
-        }
-        if let Some(request) = requests.get(&name).filter(|request| **request > max) {
-            errors.push(format!("maximum {name} usage per {kind} is {max}, but request is {request}"));
+            Some(_) => {
+                if let Some(request) = requests.get(&name).filter(|request| **request > max) {
+                    errors
+                        .push(format!("maximum {name} usage per {kind} is {max}, but request is {request}"));
+                }
+            }
         }
     }
     for (name, ratio) in amounts(item.get("maxLimitRequestRatio")) {
@@ -267,6 +276,30 @@ fn check_claim(item: &Value, claim: &Document, errors: &mut Vec<String>) {
 mod tests {
     use super::*;
     use crate::testing::{FakeCluster, assert_outcome, request};
+
+    #[tokio::test]
+    async fn each_violated_bound_is_reported_once() {
+        let limits = json!([{"type": "Container", "min": {"cpu": "2"}, "max": {"cpu": "4"}}]);
+        let mut cluster = FakeCluster::default();
+        cluster.put(
+            "v1/limitranges",
+            json!({"metadata": {"name": "a", "namespace": "default"}, "spec": {"limits": limits}}),
+        );
+        let request = request(&cluster, AdmissionOperation::Create, "v1/pods", "", "default", "p");
+        let attributes = request.attributes();
+        for (requested, limit, expected) in [
+            ("3", "3", ""),
+            ("1", "1", "forbidden: minimum cpu usage per Container is 2, but request is 1"),
+            ("3", "1", "forbidden: minimum cpu usage per Container is 2, but limit is 1"),
+            ("5", "5", "forbidden: maximum cpu usage per Container is 4, but limit is 5"),
+            ("5", "3", "forbidden: maximum cpu usage per Container is 4, but request is 5"),
+            ("1", "5", "forbidden: [minimum cpu usage per Container is 2, but request is 1, maximum"),
+        ] {
+            let container = json!({"resources": {"requests": {"cpu": requested}, "limits": {"cpu": limit}}});
+            let pod = Document::from_value(json!({"spec": {"containers": [container, container]}})).unwrap();
+            assert_outcome(LimitRanger.validate(&attributes, Some(&pod), None).await, expected, expected);
+        }
+    }
 
     #[tokio::test]
     async fn product_of_containers_and_limits_is_bounded() {
