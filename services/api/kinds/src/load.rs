@@ -23,6 +23,9 @@ const OPTIONAL: &str = include_str!("../data/optional.txt");
 const NULLS: &str = include_str!("../data/nulls.txt");
 /// `MESSAGE FIELD=TYPE...`: see [`FieldInfo::go_type`].
 const GO_TYPE_NAMES: &str = include_str!("../data/named.txt");
+/// The scalar pointers of inlined Go structs, which `OPTIONAL` does not cover.
+const INLINED_POINTERS: &[(&str, &str)] =
+    &[(".rule", "scope"), (".ephemeralContainerCommon", "restartPolicy")];
 /// Fields that Go omits when they are zero, although OpenAPI declares a zero default for them.
 const OMITTED_WHEN_ZERO: &[(&str, &str)] = &[
     (".ScaleSpec", "replicas"),
@@ -311,9 +314,13 @@ impl MessageTable {
         self.annotate_fields(text, |field, _| field.optional = true);
         for message in &mut self.list {
             for field in &mut message.fields {
-                let omitted = OMITTED_WHEN_ZERO.iter().any(|(message_suffix, name)| {
-                    message.name.ends_with(message_suffix) && field.json == *name
-                });
+                let is_in = |list: &[(&str, &str)]| {
+                    list.iter().any(|(message_suffix, name)| {
+                        message.name.ends_with(message_suffix) && field.json == *name
+                    })
+                };
+                let (omitted, is_pointer) = (is_in(OMITTED_WHEN_ZERO), is_in(INLINED_POINTERS));
+                field.optional |= is_pointer;
                 field.always_serialized = field.openapi_hints.zero_default.is_some() && !omitted;
             }
         }

@@ -49,7 +49,7 @@ fn normalize_message(
             (_, Value::Null) => removed.push(name.clone()),
             (Cardinality::One, value) => {
                 normalize_value(field, value, items_left, is_forbidden)?;
-                if field.is_unset_value(value) && !is_inlined_pointer(message, field) {
+                if field.is_unset_value(value) {
                     removed.push(name.clone());
                 }
             }
@@ -110,12 +110,6 @@ fn forbidden_fields(message: &MessageInfo, object: &Map<String, Value>) -> &'sta
         }
         _ => &[],
     }
-}
-
-/// Returns true for the pointer fields of inlined Go structs, which the field table does not mark as optional.
-fn is_inlined_pointer(message: &MessageInfo, field: &FieldInfo) -> bool {
-    (field.json == "scope" && message.name.ends_with("RuleWithOperations"))
-        || (field.json == "restartPolicy" && message.name.ends_with(".EphemeralContainer"))
 }
 
 /// Returns true if an empty list or map differs from an absent one: Go writes it, or validation rejects it.

@@ -117,6 +117,13 @@ fn implicit_zeros_are_dropped_and_explicit_zeros_kept() {
 }
 
 #[test]
+fn empty_pointer_of_an_inlined_struct_is_kept() {
+    let gvk = Gvk::new("admissionregistration.k8s.io", "v1", "ValidatingWebhookConfiguration");
+    let encoded = encode(&gvk, &json!({"webhooks": [{"rules": [{"scope": ""}]}]})).unwrap();
+    assert_eq!(decode(&encoded, None).unwrap().1["webhooks"][0]["rules"][0]["scope"], "");
+}
+
+#[test]
 fn empty_quantity_is_left_for_the_caller_to_reject() {
     let encoded = encode(&pod(), &json!({"spec": {"overhead": {"cpu": ""}}})).unwrap();
     assert_eq!(decode(&encoded, None).unwrap().1["spec"]["overhead"]["cpu"], "");
