@@ -336,6 +336,23 @@ async fn slowly_read_list_has_a_deadline() {
     assert!((290..400).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
 }
 
+#[tokio::test(start_paused = true)]
+async fn idle_http1_connection_lasts_as_long_as_upstreams_once_authenticated() {
+    let cluster = support::cluster().await;
+    let admin = base_net::pki::certs_from_pem(&cluster.admin().cert_pem).unwrap();
+    for (certificates, expected_seconds) in [(admin, 80..100), (Vec::new(), 20..40)] {
+        let ((mut client, server), plane) = (tokio::io::duplex(64 * 1024), cluster.plane.clone());
+        let peer: PeerCertificates = certificates.into();
+        tokio::spawn(async move { plane.serve(server, peer).await });
+        client.write_all(b"GET /api HTTP/1.1\r\nhost: k\r\n\r\n").await.unwrap();
+        client.read_u8().await.unwrap();
+        let started = tokio::time::Instant::now();
+        client.read_to_end(&mut Vec::new()).await.unwrap();
+        let idle_seconds = started.elapsed().as_secs();
+        assert!(expected_seconds.contains(&idle_seconds), "{idle_seconds} is not in {expected_seconds:?}");
+    }
+}
+
 /// Serves one connection with `handler`, and returns the client's end.
 fn connect_to<F>(handler: impl Fn() -> F + Send + Sync + 'static) -> DuplexStream
 where

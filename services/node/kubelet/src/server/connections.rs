@@ -34,8 +34,12 @@ const MAX_PROTECTED_CONNECTIONS_PER_SUBJECT: usize = 512;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Timeout for reading request headers, which also limits the idle time between requests.
-const HEADERS_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time in which an HTTP/1.1 client must send the headers of its next request. It equals upstream's idle timeout, so
+/// that a client that scrapes every 30 or 60 s does not race with the close.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Interval between HTTP/2 pings, and the time in which the client must respond to one.
+const PING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The identity from a verified client certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,13 +92,13 @@ pub async fn accept(listener: TcpListener, acceptor: TlsAcceptor, router: Router
                 },
             );
             let mut builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
-            builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADERS_TIMEOUT);
+            builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
             builder
                 .http2()
                 .timer(TokioTimer::new())
                 .max_header_list_size(64 * 1024)
-                .keep_alive_interval(HEADERS_TIMEOUT)
-                .keep_alive_timeout(HEADERS_TIMEOUT);
+                .keep_alive_interval(PING_INTERVAL)
+                .keep_alive_timeout(PING_INTERVAL);
             let served = builder
                 .serve_connection_with_upgrades(TokioIo::new(stream), TowerToHyperService::new(service));
             if let Some(Err(error)) = ticket.unless_evicted(served).await {
@@ -165,6 +169,12 @@ fn client_identity(certificate: &rustls::pki_types::CertificateDer<'_>) -> Optio
 
 #[cfg(test)]
 mod tests {
+    use std::net::SocketAddr;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpStream;
+    use tokio_rustls::client::TlsStream;
+
     use super::*;
 
     #[test]
@@ -187,11 +197,9 @@ mod tests {
         assert_eq!(client_identity(certificate), Some(expected));
     }
 
-    #[tokio::test]
-    async fn flood_evicts_only_connections_without_a_certificate() {
-        use tokio::io::{AsyncReadExt, AsyncWriteExt};
-        use tokio::net::TcpStream;
-
+    /// Starts a server. Returns its address, a connection with a client certificate and a newer one without. Each
+    /// has sent one request and read the first byte of the response.
+    async fn serve_two_clients() -> (SocketAddr, Vec<TlsStream<TcpStream>>) {
         base_net::tls::install_crypto_provider();
         let ca = base_net::pki::Ca::generate("test").unwrap();
         let profile = base_net::pki::CertificateProfile {
@@ -208,7 +216,6 @@ mod tests {
         let address = listener.local_addr().unwrap();
         tokio::spawn(accept(listener, TlsAcceptor::from(Arc::new(config)), Router::new()));
         let mut streams = Vec::new();
-        // The first is the oldest, so it would be evicted first.
         for identity in [Some(&certificate), None] {
             let config = base_net::tls::client(ca.cert_pem(), identity, &["http/1.1"]).unwrap();
             let (connector, tcp) =
@@ -219,17 +226,37 @@ mod tests {
             stream.read_u8().await.unwrap();
             streams.push(stream);
         }
+        (address, streams)
+    }
 
+    /// Returns true if a connection from [`serve_two_clients`] gets a response to a second request.
+    async fn is_open(stream: &mut TlsStream<TcpStream>) -> bool {
+        let _ = stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await;
+        let mut responses = Vec::new();
+        let _ = stream.read_to_end(&mut responses).await;
+        // The first response has lost its first byte.
+        String::from_utf8_lossy(&responses).contains("HTTP/1.1 404")
+    }
+
+    #[tokio::test]
+    async fn connection_survives_a_scrape_interval() {
+        let (_, mut streams) = serve_two_clients().await;
+        tokio::time::pause();
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        tokio::time::resume();
+        assert!(is_open(&mut streams[1]).await);
+    }
+
+    #[tokio::test]
+    async fn flood_evicts_only_connections_without_a_certificate() {
+        // The first is the oldest, so it would be evicted first.
+        let (address, mut streams) = serve_two_clients().await;
         let mut flood = Vec::new();
         for _ in 0..MAX_UNAUTHENTICATED_CONNECTIONS {
             flood.push(TcpStream::connect(address).await.unwrap());
         }
         // This read ends with the eviction, or else with the idle timeout of both connections.
         let _ = streams[1].read_to_end(&mut Vec::new()).await;
-        streams[0].write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
-        let mut responses = Vec::new();
-        let _ = streams[0].read_to_end(&mut responses).await;
-        // The first response has lost its first byte.
-        assert!(String::from_utf8_lossy(&responses).contains("HTTP/1.1 404"));
+        assert!(is_open(&mut streams[0]).await);
     }
 }

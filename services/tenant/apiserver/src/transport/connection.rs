@@ -34,6 +34,10 @@ pub struct ClientAddress(pub IpAddr);
 
 /// Timeout for the TLS handshake. A slower client is assumed to be dead.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time in which an HTTP/1.1 client must send the headers of its next request. It equals upstream's idle timeout,
+/// which clients rely on: Spark polls every 30 s, and its client does not retry on a connection that just closed.
+/// [`ConnectionMonitor`] closes a connection sooner if it has never authenticated.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Maximum concurrent streams per HTTP/2 connection. Upstream allows 100, but a node's tunnel uses one stream
 /// per followed log and per pod connection to the API.
 pub const MAX_CONCURRENT_STREAMS: u32 = 576;
@@ -61,7 +65,7 @@ fn http_builder(cpu_share: &TenantShare) -> Builder<StreamExecutor> {
     let mut builder = Builder::new(StreamExecutor(cpu_share.clone()));
     // Without this, hyper may copy a response, and `ConnectionMonitor` would consider it sent.
     builder.http1().writev(true);
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(Duration::from_secs(30));
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
     builder
         .http2()
         .timer(TokioTimer::new())
