@@ -39,6 +39,9 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(5);
 /// Only a node that is at most this old gets the Event RegisteredNode. Upstream writes it for every node at
 /// each start, which here would be each time that a cluster wakes.
 const NEW_NODE_AGE_S: i64 = 60;
+/// The seconds for which a kubelet may cache Secrets and ConfigMaps, unless it watches them. Upstream's TTL
+/// controller sets 0 in clusters of up to 100 nodes.
+const TTL_ANNOTATION: &str = "node.alpha.kubernetes.io/ttl";
 
 #[derive(Default)]
 pub struct NodeLifecycleController {
@@ -194,9 +197,15 @@ impl NodeLifecycleController {
         }
         let may_evict = health != NodeHealth::Ready && self.may_evict(cache, object, &node, now);
         let existing = node.get_array("spec.taints").to_vec();
+        let lacks_ttl = node.annotation(TTL_ANNOTATION).is_none();
         let desired = taints::desired_taints(&node.into_value(), may_evict, now.wall);
         if desired != existing {
-            plan.push(convert::patch(cache, res::NODES, object, None, json!({"spec": {"taints": desired}})));
+            let mut patch = json!({"spec": {"taints": desired}});
+            // Every new node's taints change when it becomes ready, so the annotation needs no write of its own.
+            if lacks_ttl {
+                patch["metadata"] = json!({"annotations": {TTL_ANNOTATION: "0"}});
+            }
+            plan.push(convert::patch(cache, res::NODES, object, None, patch));
         }
         plan.push_concurrent(not_ready_patches);
         plan

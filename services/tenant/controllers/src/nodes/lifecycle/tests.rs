@@ -58,6 +58,17 @@ fn taints_nodes_at_the_eviction_rate_of_their_zone() {
 }
 
 #[test]
+fn a_change_of_taints_adds_a_missing_ttl_annotation() {
+    for (annotations, expected) in [(json!({}), "0"), (json!({TTL_ANNOTATION: "30"}), "30")] {
+        let mut fixture = setup("r");
+        let change = json!({"metadata": {"annotations": annotations}, "spec": {"unschedulable": true}});
+        fixture.edit(NODES, "r00", change);
+        fixture.reconcile(NODES, "r00");
+        assert_eq!(fixture.read(NODES, "r00")["metadata"]["annotations"][TTL_ANNOTATION], expected);
+    }
+}
+
+#[test]
 fn grace_period_is_exact_and_restarts_after_stall() {
     for (seconds, expected) in [(39, "again in 1s"), (40, "patch nodes/status s01"), (46, "again in 40s")] {
         let mut fixture = setup("rs");
