@@ -11,7 +11,8 @@ use crate::mounts;
 /// deletion by minutes.
 const MOUNT_TIMEOUT: &str = "45s";
 
-/// Runs a program to its end. The error contains the program's error output.
+/// Runs a program to its end. The error contains the program's error output on one line, because
+/// `kubectl get events` shows only the first line of a message.
 pub(crate) fn run(name: &str, command: &mut Command) -> io::Result<()> {
     let output = command
         .output()
@@ -20,7 +21,10 @@ pub(crate) fn run(name: &str, command: &mut Command) -> io::Result<()> {
         return Ok(());
     }
     let outcome = if output.status.signal().is_some() { "timed out or was killed" } else { "failed" };
-    Err(io::Error::other(format!("{name} {outcome}: {}", String::from_utf8_lossy(&output.stderr).trim())))
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let words: Vec<&str> = stderr.split_whitespace().collect();
+    let separator = if words.is_empty() { "" } else { ": " };
+    Err(io::Error::other(format!("{name} {outcome}{separator}{}", words.join(" "))))
 }
 
 /// Mounts `source` at the directory `target`, which is created. Uses `mount(8)`, because the kernel does not
@@ -40,5 +44,21 @@ pub(crate) fn mount(fs_type: &str, source: &str, target: &Path, options: &[Strin
         Ok(())
     } else {
         Err(io::Error::other("mount succeeded without mounting"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_has_one_line() {
+        for (script, expected) in [
+            ("printf 'first\\n    second\\n' >&2; exit 1", "sh failed: first second"),
+            ("kill -KILL $$", "sh timed out or was killed"),
+        ] {
+            let error = run("sh", Command::new("sh").args(["-c", script])).unwrap_err();
+            assert_eq!(error.to_string(), expected);
+        }
     }
 }
