@@ -15,6 +15,9 @@ use crate::{command, mounts};
 /// The directory, relative to a pod's directory, that has the pod's NFS mounts.
 pub(crate) const NFS_DIR: &str = "volumes/kubernetes.io~nfs";
 
+/// Maximum wait for the thread that calls [`mount`]. It exceeds the time after which `mount(8)` is killed.
+pub(crate) const MOUNT_THREAD_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Maximum wait for an unmount. The mount is detached at once; the rest of the time is spent on the server.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 

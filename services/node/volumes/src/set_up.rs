@@ -210,7 +210,10 @@ impl VolumeSetUp<'_> {
     ) -> Result<ReadyVolume, VolumeError> {
         let path = self.pod_dir.join(nfs::NFS_DIR).join(&self.volume.name);
         let (target, read_only) = (path.clone(), source.read_only == Some(true));
-        let mounted = crate::run_blocking(move || nfs::mount(&source, &options, &target)).await;
+        // The process cannot exit before the runtime's blocking threads have finished. On one of them, a
+        // server that is down would delay a restart of the agent until the node is marked unreachable.
+        let mount = move || nfs::mount(&source, &options, &target);
+        let mounted = crate::access_with_timeout(&path, nfs::MOUNT_THREAD_TIMEOUT, mount).await.flatten();
         mounted.map_err(file_error(&self.volume.name, "failed to mount NFS export"))?;
         Ok(ReadyVolume { read_only, kind: VolumeKind::Nfs, ..writable_volume(path) })
     }
