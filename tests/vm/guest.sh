@@ -64,7 +64,12 @@ nfs_volumes() {
   volume_pod nfs-waiting "nfs: {$export_source}"
   expect 'nfs-waiting.*failed to mount NFS export' kubectl get events
   expect workingSetBytes kubectl get --request-timeout=30s --raw /api/v1/nodes/guest/proxy/stats/summary
-  systemctl restart roadstead-node
+  # Suspending the `timeout` process makes the next attempt to mount last until it is resumed.
+  expect '^suspended$' sh -c 'kill -STOP $(pidof timeout) && echo suspended'
+  systemctl stop roadstead-node
+  expect '^success$' systemctl show --value -p Result roadstead-node
+  kill -CONT $(pidof timeout) || true
+  systemctl start roadstead-node
   volume_pod bystander 'emptyDir: {}'
   expect '^Running$' status bystander phase
   kubectl delete pods -l test=volumes --timeout=300s
@@ -155,6 +160,8 @@ first_boot() {
   expect '^2147483648$' cat "$cgroup/memory.max"
   expect '^200000 100000$' cat "$cgroup/cpu.max"
   expect '^1024$' cat "$cgroup/pids.max"
+  expect '^20$' cat "$cgroup/cpu.weight"
+  expect '^100$' cat "$cgroup/../roadstead-cell.service/cpu.weight"
   expect '^Seccomp:[[:space:]]+2$' cat "/proc/$cell/status"
   expect '^NoNewPrivs:[[:space:]]+1$' cat "/proc/$cell/status"
   expect 'Permission denied' sh -c 'runuser -u roadstead-dedicated-1 -- ls /var/lib/roadstead-cell || true'
