@@ -334,7 +334,7 @@ def run_seed(seed, groups, upstream, ours, pool, report):
     stored = False
     try:
         for group in groups:
-            if group.op != "create" and not stored:
+            if group.op != "create" and (not stored or seed.entry.get("expires")):
                 stored = True
                 on_both(Side.store)
             if group.op == "transition":

@@ -201,6 +201,7 @@ seeds:
   ops: [create, update, apply, finalize]
   status: {phase: Active}
 - object: {apiVersion: v1, kind: Node, spec: {providerID: "example://a", podCIDR: 203.0.113.0/24, unschedulable: true}}
+  expires: true  # It is stored again for each operation, because it becomes unreachable within a minute.
   status: {capacity: {cpu: "2"}, addresses: [{type: InternalIP, address: 127.0.0.9}]}
 - object: {apiVersion: v1, kind: PersistentVolumeClaim, spec: {<<: *claim, storageClassName: ""}}
   status: {phase: Pending}
