@@ -64,11 +64,10 @@ nfs_volumes() {
   volume_pod nfs-waiting "nfs: {$export_source}"
   expect 'nfs-waiting.*failed to mount NFS export' kubectl get events
   expect workingSetBytes kubectl get --request-timeout=30s --raw /api/v1/nodes/guest/proxy/stats/summary
-  # Suspending the `timeout` process makes the next attempt to mount last until it is resumed.
+  # Suspending the `timeout` process makes a mount hang. The kernel ends it with SIGHUP when the agent exits.
   expect '^suspended$' sh -c 'kill -STOP $(pidof timeout) && echo suspended'
   systemctl stop roadstead-node
   expect '^success$' systemctl show --value -p Result roadstead-node
-  kill -CONT $(pidof timeout) || true
   systemctl start roadstead-node
   volume_pod bystander 'emptyDir: {}'
   expect '^Running$' status bystander phase
