@@ -132,7 +132,6 @@ impl Registry {
         template: Document,
         tracking: FieldTracking,
     ) -> Result<WrittenObject, Status> {
-        reject_resource_version(&template)?;
         reserve_to_write(estimate::map_bytes(&template.0)).await;
         let is_name_generated = template.name().is_empty() && !template.generate_name().is_empty();
         let mut names_left = MAX_NAME_ATTEMPTS;
@@ -237,7 +236,7 @@ impl Registry {
         };
         self.admission.admit(&attributes, Some(&mut object), None).await?;
         metadata::dedup_owner_references(&mut object, DedupStage::AfterAdmission, &ctx.warnings);
-        reject_resource_version(&object)?;
+        let resource_version_check = reject_resource_version(&object);
         if let Some(schema) = resource.custom().and_then(|custom| custom.schema()) {
             // Prune any unknown fields that a plug-in or webhook added.
             schema.prune_keeping_nulls(&mut object).map_err(Status::bad_request)?;
@@ -285,6 +284,8 @@ impl Registry {
         }
         warnings.into_iter().for_each(|text| ctx.warnings.add(text));
         let writes = self.admission.validate(&attributes, Some(&object), None).await?;
+        // Upstream's storage makes this check, so errors of validation and admission come first.
+        resource_version_check?;
         ops.extend(self.side_write_ops(writes)?);
         nulls::strip(message, &mut object.0);
         nulls::fill(message, &mut object.0);

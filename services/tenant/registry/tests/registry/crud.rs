@@ -41,7 +41,7 @@ async fn create_errors_match_upstream() {
             "ConfigMap \"\" is invalid: metadata.name: Required value: name or generateName is required",
         ),
         (
-            json!({"metadata": {"name": "A"}}),
+            json!({"metadata": {"name": "A", "resourceVersion": "7"}}),
             422,
             "ConfigMap \"A\" is invalid: metadata.name: Invalid value: \"A\": a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')",
         ),
