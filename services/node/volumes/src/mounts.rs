@@ -35,9 +35,10 @@ pub fn mounted_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Mounts a tmpfs of `size` bytes. Without a size, the limit is half of the machine's memory.
 pub fn mount_tmpfs(path: &Path, size: Option<i64>) -> io::Result<()> {
+    // The kernel's default mode, which upstream's memory volumes have.
     let options = match size {
-        Some(bytes) if bytes > 0 => format!("mode=0777,size={bytes}"),
-        _ => "mode=0777".to_owned(),
+        Some(bytes) if bytes > 0 => format!("mode=1777,size={bytes}"),
+        _ => "mode=1777".to_owned(),
     };
     mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some(options.as_str()))?;
     Ok(())

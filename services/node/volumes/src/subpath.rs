@@ -73,7 +73,7 @@ fn open_or_create(root: &OwnedFd, sub_path: &str) -> io::Result<OwnedFd> {
 fn copy_volume_mode(new_dir: &OwnedFd, volume_mode: u32) -> io::Result<()> {
     let path = format!("/proc/self/fd/{}", new_dir.as_raw_fd());
     let inherited = fstat(new_dir)?.st_mode & 0o2000;
-    fs::set_permissions(path, fs::Permissions::from_mode(volume_mode & 0o777 | inherited))
+    fs::set_permissions(path, fs::Permissions::from_mode(volume_mode & 0o1777 | inherited))
 }
 
 fn open_beneath(root: &OwnedFd, path: &str) -> io::Result<OwnedFd> {
@@ -116,12 +116,13 @@ mod tests {
     #[test]
     fn new_directory_gets_the_volume_mode() {
         let volume = tempfile::tempdir().unwrap();
-        for mode in [0o777, 0o750] {
+        for mode in [0o777, 0o750, 0o1777] {
             fs::set_permissions(volume.path(), fs::Permissions::from_mode(mode)).unwrap();
             let root = openat(CWD, volume.path(), OFlags::PATH | OFlags::DIRECTORY, Mode::empty()).unwrap();
             open_or_create(&root, &format!("{mode}/b")).unwrap();
             for created in [format!("{mode}"), format!("{mode}/b")] {
-                let actual = fs::metadata(volume.path().join(&created)).unwrap().permissions().mode() & 0o777;
+                let actual =
+                    fs::metadata(volume.path().join(&created)).unwrap().permissions().mode() & 0o1777;
                 assert_eq!(actual, mode, "{created}");
             }
         }

@@ -92,6 +92,7 @@ pub async fn mounts_respect_read_only_sub_path_and_propagation(rig: &NodeRig) {
         ("touch /ro/part/inner/kept; ls /part/inner", "kept"),
         ("touch /rro/part/inner/x", "touch: /rro/part/inner/x: Read-only file system"),
         ("touch /words/x", "touch: /words/x: Read-only file system"),
+        ("stat -c %a /memory", "1777"),
         ("ls /follows/late", "x"),
         ("ls /rro/late", ""),
         ("head -c 2000000 /dev/zero > /memory/x 2>/dev/null; wc -c < /memory/x", "1048576"),
