@@ -88,7 +88,7 @@ const NOT_FIELDS: &[&str] = &[
     // Keys of maps.
     "chainID cpu dev.roadstead.CustomResource fault info kubeconfig memory",
     // Query parameters and HTTP headers.
-    "accept fieldValidation hash includeObject location sinceTime stream timeout upgrade verbose",
+    "accept fieldValidation hash includeObject location range sinceTime stream timeout upgrade verbose",
 ];
 
 /// The paths found in one file, with dots as separators.
