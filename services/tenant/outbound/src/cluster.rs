@@ -17,7 +17,7 @@ use tokio::sync::Semaphore;
 
 use crate::destination::{CallLimits, Destination, DestinationLocation, OutboundError};
 use crate::egress::{EgressClientId, EgressDialer};
-use crate::endpoints::{DialTarget, ServiceResolver, resolve_service};
+use crate::endpoints::{DialTarget, NoServices, ServiceResolver, resolve_service};
 use crate::pool::{ConnectionPool, PoolKey, RequestSender, TlsConfigRef};
 use crate::tls::{TlsConfigCache, go_tls_error};
 
@@ -110,6 +110,11 @@ impl ClusterOutbound {
             pool: Arc::default(),
             tasks,
         })
+    }
+
+    /// Creates a client that belongs to no cluster, and so reaches only URLs.
+    pub fn external_only(egress: Arc<EgressDialer>, tasks: TaskGroup) -> Arc<ClusterOutbound> {
+        ClusterOutbound::new(Arc::new(NoServices), None, egress, tasks)
     }
 
     fn route(&self, destination: &Destination) -> Result<OutboundRoute, OutboundError> {

@@ -121,7 +121,7 @@ impl Destination {
     }
 }
 
-fn parse_url(text: &str) -> Result<Uri, DestinationError> {
+pub(crate) fn parse_url(text: &str) -> Result<Uri, DestinationError> {
     let invalid_url = || DestinationError::Url(text.to_owned());
     let uri: Uri = text.parse().map_err(|_| invalid_url())?;
     let authority = uri.authority().ok_or_else(invalid_url)?;

@@ -12,6 +12,19 @@ pub trait ServiceResolver: Send + Sync + 'static {
     fn endpoint_slices(&self, namespace: &str, service: &str) -> Vec<Document>;
 }
 
+/// The resolver of a client that belongs to no cluster.
+pub(crate) struct NoServices;
+
+impl ServiceResolver for NoServices {
+    fn service(&self, _namespace: &str, _name: &str) -> Option<Document> {
+        None
+    }
+
+    fn endpoint_slices(&self, _namespace: &str, _service: &str) -> Vec<Document> {
+        Vec::new()
+    }
+}
+
 /// A ready endpoint, with the node that runs it if that is known.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadyEndpoint {

@@ -21,7 +21,9 @@ mod cluster;
 mod destination;
 mod egress;
 mod endpoints;
+mod fetch;
 mod http1;
+pub mod oidc;
 mod pool;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -34,5 +36,6 @@ pub use destination::{
 };
 pub use egress::{EgressConfig, EgressDialer, HostResolver, SystemResolver};
 pub use endpoints::{ReadyEndpoint, ServiceResolver, port_name, ready_endpoints};
+pub use fetch::{download, fetch};
 pub use http1::{LenientEofStream, http1_handshake};
 pub use tls::unverified_tls_config;

@@ -7,15 +7,19 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use api_machinery::Document;
 use async_trait::async_trait;
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 use base_net::pki::{Ca, CertificateAndKey, CertificateProfile, YEAR};
 use base_net::tls::ClientAuth;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tenant_client::{NodeDialer, NodeStream};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -118,6 +122,56 @@ impl TlsServer {
     }
     pub fn requests(&self) -> usize {
         self.requests.load(Ordering::SeqCst)
+    }
+}
+
+/// An OpenID Connect issuer on a loopback address, which signs any claims with ES256.
+pub struct FakeIssuer {
+    pub url: String,
+    pub server: TlsServer,
+    key: EcdsaKeyPair,
+    next_id_token: Arc<Mutex<String>>,
+}
+
+impl FakeIssuer {
+    /// Serves the discovery document, the keys and a token endpoint.
+    pub async fn start() -> FakeIssuer {
+        let key = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("failed to generate a key");
+        let (x, y) = key.public_key().as_ref()[1..].split_at(32);
+        let (x, y) = (URL_SAFE_NO_PAD.encode(x), URL_SAFE_NO_PAD.encode(y));
+        let keys = json!({"keys": [{"kty": "EC", "crv": "P-256", "kid": "test", "x": x, "y": y}]});
+        let next_id_token = Arc::new(Mutex::new(String::new()));
+        let id_token = next_id_token.clone();
+        let server = TlsServer::start(&["127.0.0.1"], move |request| {
+            let host = request.headers().get(http::header::HOST).and_then(|host| host.to_str().ok());
+            let url = format!("https://{}", host.unwrap_or_default());
+            let body = match request.uri().path() {
+                "/keys" => keys.clone(),
+                "/token" => json!({"token_type": "Bearer", "id_token": id_token.lock().clone()}),
+                _ => json!({
+                    "issuer": url,
+                    "jwks_uri": format!("{url}/keys"),
+                    "authorization_endpoint": format!("{url}/authorize"),
+                    "token_endpoint": format!("{url}/token"),
+                }),
+            };
+            Response::new(Bytes::from(body.to_string()))
+        })
+        .await;
+        FakeIssuer { url: format!("https://{}", server.address), server, key, next_id_token }
+    }
+
+    /// Returns a token with exactly these claims.
+    pub fn sign(&self, claims: &Value) -> String {
+        let header = URL_SAFE_NO_PAD.encode(r#"{"alg":"ES256","kid":"test"}"#);
+        let message = format!("{header}.{}", URL_SAFE_NO_PAD.encode(claims.to_string()));
+        let signature = self.key.sign(&SystemRandom::new(), message.as_bytes()).expect("failed to sign");
+        format!("{message}.{}", URL_SAFE_NO_PAD.encode(signature.as_ref()))
+    }
+
+    /// Makes the token endpoint return an ID token with these claims.
+    pub fn issue_next(&self, claims: &Value) {
+        *self.next_id_token.lock() = self.sign(claims);
     }
 }
 

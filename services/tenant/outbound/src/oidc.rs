@@ -1,0 +1,277 @@
+//! Discovers an OpenID Connect issuer that a tenant named, and verifies its tokens.
+//!
+//! Start at [`OidcIssuer::discover`]. The rules are those of OpenID Connect Discovery 1.0, section 4, and of Core 1.0,
+//! section 3.1.3.7.
+//!
+//! Not here: caching and refreshing an issuer, the `nonce` and `azp` claims, and mapping claims to users.
+
+use std::time::Duration;
+
+use aws_lc_rs::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde::Deserialize;
+use serde_json::{Map, Value};
+
+use crate::{CallLimits, Outbound, OutboundError, download};
+
+/// The documents of large issuers have some tens of kilobytes.
+const LIMITS: CallLimits = CallLimits { timeout: Duration::from_secs(5), response_bytes: 256 << 10 };
+
+/// Bounds the signature checks for one token. Issuers publish a few keys.
+const MAX_KEYS: usize = 32;
+
+/// Allows a thousand group names.
+const MAX_TOKEN_BYTES: usize = 64 << 10;
+
+/// Tolerance for an issuer whose clock is ahead of ours.
+const CLOCK_SKEW_SECONDS: f64 = 60.0;
+
+/// The payload of a token.
+pub type TokenClaims = Map<String, Value>;
+
+/// The reason why an issuer cannot be used. The messages are meant for the tenant.
+#[derive(Debug, thiserror::Error)]
+pub enum DiscoveryError {
+    #[error("failed to fetch the issuer's {document}: {cause}")]
+    Fetch { document: &'static str, cause: OutboundError },
+    #[error("the issuer's {0} is not valid")]
+    Malformed(&'static str),
+    #[error(
+        "the discovery document names another issuer; the URL must match it exactly, including a final slash"
+    )]
+    OtherIssuer,
+}
+
+/// The reason why a token is refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum IdTokenError {
+    #[error("the token is not a signed JWT")]
+    Malformed,
+    /// The issuer may have rotated its keys. A caller may discover it again, at a limited rate.
+    #[error("no key of the issuer has signed the token")]
+    Signature,
+    #[error("the token is from another issuer")]
+    Issuer,
+    #[error("the token is for another audience")]
+    Audience,
+    #[error("the token has expired or is not valid yet")]
+    Lifetime,
+}
+
+/// An issuer's discovery document, and its signing keys at the time of the discovery.
+#[derive(Debug, Clone, Deserialize)]
+pub struct OidcIssuer {
+    pub issuer: String,
+    /// Absent for issuers without a sign-in page, such as CI systems.
+    pub authorization_endpoint: Option<String>,
+    pub token_endpoint: Option<String>,
+    pub userinfo_endpoint: Option<String>,
+    jwks_uri: String,
+    #[serde(skip)]
+    keys: Vec<JsonWebKey>,
+}
+
+#[derive(Deserialize)]
+struct JsonWebKeySet {
+    keys: Vec<JsonWebKey>,
+}
+
+/// A public key (RFC 7517). Absent members are empty.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct JsonWebKey {
+    kty: String,
+    kid: String,
+    alg: String,
+    #[serde(rename = "use")]
+    purpose: String,
+    n: String,
+    e: String,
+    x: String,
+    y: String,
+}
+
+impl OidcIssuer {
+    /// Fetches the discovery document and the keys of `issuer`, an `https` URL. It takes at most 10 s.
+    ///
+    /// # Errors
+    /// Fails if a document is unreachable or invalid, or belongs to another issuer.
+    pub async fn discover(
+        outbound: &dyn Outbound,
+        issuer: &str,
+        ca_pem: Option<&str>,
+    ) -> Result<OidcIssuer, DiscoveryError> {
+        let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
+        let mut discovered: OidcIssuer = read_document(outbound, &url, ca_pem, "discovery document").await?;
+        if discovered.issuer != issuer {
+            return Err(DiscoveryError::OtherIssuer);
+        }
+        let set: JsonWebKeySet = read_document(outbound, &discovered.jwks_uri, ca_pem, "key set").await?;
+        discovered.keys = set.keys.into_iter().filter(|key| key.purpose != "enc").take(MAX_KEYS).collect();
+        if discovered.keys.is_empty() {
+            return Err(DiscoveryError::Malformed("key set"));
+        }
+        Ok(discovered)
+    }
+
+    /// Returns the claims of `token` if this issuer signed it for one of `audiences`, and it is valid at
+    /// `now_seconds` since the Unix epoch.
+    ///
+    /// # Errors
+    /// Returns the first check that failed.
+    pub fn verify(
+        &self,
+        token: &str,
+        audiences: &[String],
+        now_seconds: i64,
+    ) -> Result<TokenClaims, IdTokenError> {
+        let SignedToken { header, claims, message, signature } =
+            SignedToken::parse(token).ok_or(IdTokenError::Malformed)?;
+        if text(&claims, "iss") != self.issuer {
+            return Err(IdTokenError::Issuer);
+        }
+        let (algorithm, key_id) = (text(&header, "alg"), text(&header, "kid"));
+        let mut candidates = self.keys.iter().filter(|key| key_id.is_empty() || key.kid == key_id);
+        if !candidates.any(|key| key.verify(algorithm, message.as_bytes(), &signature).is_some()) {
+            return Err(IdTokenError::Signature);
+        }
+        let is_accepted =
+            |value: &Value| audiences.iter().any(|audience| value.as_str() == Some(audience.as_str()));
+        let is_for_audience = match claims.get("aud") {
+            Some(Value::Array(values)) => values.iter().any(is_accepted),
+            other => other.is_some_and(is_accepted),
+        };
+        if !is_for_audience {
+            return Err(IdTokenError::Audience);
+        }
+        let (now, time) = (now_seconds as f64, |name: &str| claims.get(name).and_then(Value::as_f64));
+        if time("exp").is_none_or(|end| end <= now)
+            || time("nbf").is_some_and(|start| start > now + CLOCK_SKEW_SECONDS)
+        {
+            return Err(IdTokenError::Lifetime);
+        }
+        Ok(claims)
+    }
+}
+
+/// Returns the `iss` claim without any verification. Use it only to choose among configured issuers.
+pub fn claimed_issuer(token: &str) -> Option<String> {
+    Some(SignedToken::parse(token)?.claims.get("iss")?.as_str()?.to_owned())
+}
+
+async fn read_document<T: serde::de::DeserializeOwned>(
+    outbound: &dyn Outbound,
+    url: &str,
+    ca_pem: Option<&str>,
+    document: &'static str,
+) -> Result<T, DiscoveryError> {
+    let body = download(outbound, url, ca_pem, LIMITS).await;
+    let body = body.map_err(|cause| DiscoveryError::Fetch { document, cause })?;
+    serde_json::from_slice(&body).map_err(|_| DiscoveryError::Malformed(document))
+}
+
+/// The parts of a JWS in compact serialization (RFC 7515).
+struct SignedToken<'a> {
+    header: Map<String, Value>,
+    claims: TokenClaims,
+    message: &'a str,
+    signature: Vec<u8>,
+}
+
+impl<'a> SignedToken<'a> {
+    fn parse(token: &'a str) -> Option<SignedToken<'a>> {
+        if token.len() > MAX_TOKEN_BYTES {
+            return None;
+        }
+        let (message, signature) = token.rsplit_once('.')?;
+        let (header, claims) = message.split_once('.')?;
+        let object = |part: &str| serde_json::from_slice::<Map<String, Value>>(&decode(part)?).ok();
+        // `crit` names extensions that a verifier must understand.
+        let header = object(header).filter(|header| !header.contains_key("crit"))?;
+        Some(SignedToken { header, claims: object(claims)?, message, signature: decode(signature)? })
+    }
+}
+
+impl JsonWebKey {
+    /// Returns `Some` if the signature is valid. Symmetric algorithms and `none` never are.
+    fn verify(&self, algorithm: &str, message: &[u8], given: &[u8]) -> Option<()> {
+        if !self.alg.is_empty() && self.alg != algorithm {
+            return None;
+        }
+        let rsa = |parameters: &signature::RsaParameters| {
+            let key = RsaPublicKeyComponents { n: decode(&self.n)?, e: decode(&self.e)? };
+            key.verify(parameters, message, given).ok()
+        };
+        let ecdsa = |curve: &'static signature::EcdsaVerificationAlgorithm| {
+            let point = [vec![4], decode(&self.x)?, decode(&self.y)?].concat();
+            UnparsedPublicKey::new(curve, point).verify(message, given).ok()
+        };
+        match (self.kty.as_str(), algorithm) {
+            ("RSA", "RS256") => rsa(&signature::RSA_PKCS1_2048_8192_SHA256),
+            ("RSA", "RS384") => rsa(&signature::RSA_PKCS1_2048_8192_SHA384),
+            ("RSA", "RS512") => rsa(&signature::RSA_PKCS1_2048_8192_SHA512),
+            ("RSA", "PS256") => rsa(&signature::RSA_PSS_2048_8192_SHA256),
+            ("RSA", "PS384") => rsa(&signature::RSA_PSS_2048_8192_SHA384),
+            ("RSA", "PS512") => rsa(&signature::RSA_PSS_2048_8192_SHA512),
+            ("EC", "ES256") => ecdsa(&signature::ECDSA_P256_SHA256_FIXED),
+            ("EC", "ES384") => ecdsa(&signature::ECDSA_P384_SHA384_FIXED),
+            ("EC", "ES512") => ecdsa(&signature::ECDSA_P521_SHA512_FIXED),
+            _ => None,
+        }
+    }
+}
+
+fn decode(part: &str) -> Option<Vec<u8>> {
+    URL_SAFE_NO_PAD.decode(part.trim_end_matches('=')).ok()
+}
+
+fn text<'a>(object: &'a Map<String, Value>, name: &str) -> &'a str {
+    object.get(name).and_then(Value::as_str).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use base_net::tasks::TaskGroup;
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::FakeIssuer;
+    use crate::{ClusterOutbound, EgressConfig, EgressDialer};
+
+    #[tokio::test]
+    async fn only_current_tokens_of_the_issuer_for_the_audience_are_accepted() {
+        let (fake, stranger) = (FakeIssuer::start().await, FakeIssuer::start().await);
+        let config = EgressConfig { allow: vec![fake.server.address.to_string()], ..EgressConfig::default() };
+        let outbound = ClusterOutbound::external_only(EgressDialer::new(&config).unwrap(), TaskGroup::new());
+        let ca_pem = Some(fake.server.ca_pem.as_str());
+        let misnamed = OidcIssuer::discover(&*outbound, &format!("{}/", fake.url), ca_pem).await;
+        assert!(matches!(misnamed, Err(DiscoveryError::OtherIssuer)), "{misnamed:?}");
+        let issuer = OidcIssuer::discover(&*outbound, &fake.url, ca_pem).await.unwrap();
+
+        let valid = json!({"iss": fake.url, "aud": "app", "exp": 1001});
+        let with = |name: &str, value: Value| {
+            let mut claims = valid.clone();
+            claims[name] = value;
+            fake.sign(&claims)
+        };
+        let encode = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
+        let unsigned = format!("{}.{}.", encode(&json!({"alg": "none"})), encode(&valid));
+        for (token, expected) in [
+            (fake.sign(&valid), Ok(())),
+            (with("aud", json!(["other", "app"])), Ok(())),
+            (with("nbf", json!(1060)), Ok(())),
+            (with("nbf", json!(1061)), Err(IdTokenError::Lifetime)),
+            (with("exp", json!(1000)), Err(IdTokenError::Lifetime)),
+            (with("exp", Value::Null), Err(IdTokenError::Lifetime)),
+            (with("aud", json!("other")), Err(IdTokenError::Audience)),
+            (with("iss", json!(stranger.url)), Err(IdTokenError::Issuer)),
+            (stranger.sign(&valid), Err(IdTokenError::Signature)),
+            (unsigned, Err(IdTokenError::Signature)),
+            ("a.b".to_owned(), Err(IdTokenError::Malformed)),
+        ] {
+            assert_eq!(issuer.verify(&token, &["app".to_owned()], 1000).map(drop), expected, "{token}");
+        }
+        assert_eq!(claimed_issuer(&fake.sign(&valid)), Some(fake.url.clone()));
+    }
+}
