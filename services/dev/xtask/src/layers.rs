@@ -29,6 +29,8 @@ const BRIDGE_PACKAGES: &[(&str, &[&str])] = &[
 const EXCEPTIONS: &[(&str, &str)] = &[
     // Only for the API trait. The cloud loops watch and write through it, as other controllers do.
     ("cloud-controllers", "tenant-client"),
+    // The URLs that tenants give to the manager obey the same egress rules as their webhooks.
+    ("fleet-manager", "tenant-outbound"),
 ];
 
 pub fn check() -> Result<()> {

@@ -10,7 +10,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use base_ids::{CellId, ClusterId, Slug};
-use fleet_model::ClusterSpec;
+use fleet_model::{ClusterDirectives, ClusterSpec};
 use serde::{Deserialize, Serialize};
 
 /// The manager's desired state for one cluster on this cell.
@@ -26,6 +26,9 @@ pub struct ClusterAssignment {
     /// The cluster's settings. After creation, the cluster's store is authoritative for its IP families.
     #[serde(flatten)]
     pub spec: ClusterSpec,
+    /// The manager's other decisions about the cluster. Boxed, because assignments are copied into many futures.
+    #[serde(default)]
+    pub directives: Box<ClusterDirectives>,
     /// TLS server name through the gateway.
     pub server_name: String,
     /// Gateway addresses. The first one is published in the `cluster-info` ConfigMap.
@@ -194,6 +197,7 @@ pub(crate) mod tests {
             organization: "acme".parse().unwrap(),
             kubernetes_version: "v1.36.0".to_owned(),
             spec: ClusterSpec::from_json(r#"{"dual_stack":true}"#, false).unwrap(),
+            directives: Box::default(),
             server_name: "c1.roadstead.local".to_owned(),
             gateway_addresses: vec!["127.0.0.1:6443".parse().unwrap()],
             generation: 1,

@@ -18,7 +18,7 @@ use store_mvcc::{StoreKey, Term};
 use store_raft::RaftGroup;
 use tenant_apiserver::ControlPlane;
 use tenant_auth::{ClusterPki, PkiEntryError, TokenError, TokenIssuer, UserRevocation};
-use tenant_controllers::{ControllerManager, CustomNetwork};
+use tenant_controllers::ControllerManager;
 use tenant_registry::bootstrap;
 use tenant_scheduler::Scheduler;
 use tokio::sync::watch;
@@ -32,6 +32,7 @@ use crate::backup::{ClusterBackupState, HistoryMount};
 use crate::cloud::CloudControllerState;
 use crate::memory::{self, ClusterMemory};
 use crate::names::ClusterDomain;
+use crate::settings::{self, LeaderSettings};
 use crate::signer::ClusterSigner;
 use crate::stagger::StartStagger;
 use crate::tunnels::{TunnelDialer, TunnelMount, announce_tunnels};
@@ -153,7 +154,8 @@ pub(crate) struct HostedCluster {
     pub(crate) activity: UsageTracker,
     /// Client requests since the cell last sampled its metrics.
     pub(crate) recent_requests: AtomicU64,
-    pub(crate) activity_config: ActivityConfig,
+    /// The cell's thresholds. See [`HostedCluster::activity_config`].
+    default_activity: ActivityConfig,
     /// Set while this replica is the leader and has stopped its controllers because the cluster is idle.
     pub(crate) idle: parking_lot::Mutex<Option<IdleState>>,
     /// The leader's control loops do not start until this token is canceled. It holds them back while a user
@@ -208,7 +210,6 @@ impl HostedCluster {
             )
         };
         let plane = frontend.run("starting the API server", start).await?;
-        plane.revoke(revocations(&assignment));
         // This is the only place that sets the value, so it cannot fail.
         let _ = late_plane.set(Arc::downgrade(&plane));
         let cloud_state = CloudControllerState::new(cell.clouds.clone(), &assignment);
@@ -222,7 +223,7 @@ impl HostedCluster {
             backup: Arc::new(ClusterBackupState::new()),
             activity: UsageTracker::new(),
             recent_requests: AtomicU64::new(0),
-            activity_config: cell.activity,
+            default_activity: cell.activity,
             idle: parking_lot::Mutex::default(),
             loops_allowed: CancellationToken::new(),
             store_only: cell.is_quarantined(id),
@@ -233,6 +234,7 @@ impl HostedCluster {
             cloud_state,
             tasks,
         });
+        settings::apply(&hosted, &hosted.assignment());
         cell.update_memory_limit(&hosted);
         if hosted.manual_hibernation_reason().is_none() && !hosted.store_only {
             hosted.allow_loops();
@@ -260,9 +262,17 @@ impl HostedCluster {
     pub(crate) fn assignment(&self) -> ClusterAssignment {
         self.assignment.borrow().clone()
     }
+    /// Returns the cell's inactivity thresholds, overridden by the cluster's settings.
+    pub(crate) fn activity_config(&self) -> ActivityConfig {
+        let mut config = self.default_activity;
+        if let Some(seconds) = self.assignment.borrow().spec.settings.idle_after_seconds {
+            config.idle_after_seconds = seconds.into();
+        }
+        config
+    }
     /// Applies a new assignment and notifies its subscribers.
     pub(crate) fn reassign(&self, assignment: ClusterAssignment) {
-        self.plane.revoke(revocations(&assignment));
+        settings::apply(self, &assignment);
         self.cloud_state.reassign(&assignment);
         if assignment.hibernated.is_none() && !self.store_only {
             self.allow_loops();
@@ -422,7 +432,7 @@ async fn run_leader_loops(
     let mut leadership = hosted.group.leadership();
     let mut running: Option<(Term, CancellationToken, TaskGroup)> = None;
     let mut address = hosted.domain.address(hosted.id);
-    let mut network = custom_network(&hosted.assignment.borrow());
+    let mut leader_settings = LeaderSettings::of(&hosted.assignment.borrow());
     loop {
         let leader_term = *leadership.borrow_and_update();
         // Check the gate after leadership: by then a leader has applied the record of any restore that its
@@ -431,9 +441,9 @@ async fn run_leader_loops(
         let term = leader_term.filter(|_| is_gate_open);
         // The loops publish the cluster's address and refuse to sign for it, so they restart when it changes.
         let previous_address = std::mem::replace(&mut address, hosted.domain.address(hosted.id));
-        // They also publish the cluster's network settings.
-        let previous_network = std::mem::replace(&mut network, custom_network(&hosted.assignment.borrow()));
-        let has_new_settings = previous_address != address || previous_network != network;
+        let previous_settings =
+            std::mem::replace(&mut leader_settings, LeaderSettings::of(&hosted.assignment.borrow()));
+        let has_new_settings = previous_address != address || previous_settings != leader_settings;
         if running.as_ref().map(|(term, ..)| *term) != term || has_new_settings {
             if let Some((term, stop, loops)) = running.take() {
                 if leader_term != Some(term) {
@@ -458,23 +468,15 @@ async fn run_leader_loops(
             changed = leadership.changed() => if changed.is_err() { return },
             () = hosted.backup.gate.changed(is_gate_open) => {}
             () = hosted.domain.address_changed(hosted.id, &address) => {}
-            () = network_changed(&hosted, network) => {}
+            () = leader_settings_changed(&hosted, &leader_settings) => {}
         }
     }
 }
 
-fn custom_network(assignment: &ClusterAssignment) -> CustomNetwork {
-    let spec = &assignment.spec;
-    CustomNetwork {
-        pod_network: spec.custom_pod_network,
-        service_proxy: spec.custom_service_proxy,
-        dns: spec.custom_dns,
-    }
-}
-
-async fn network_changed(hosted: &HostedCluster, known: CustomNetwork) {
+async fn leader_settings_changed(hosted: &HostedCluster, known: &LeaderSettings) {
     // `hosted` owns the sender, so the channel cannot close during the wait.
-    let _ = hosted.assignment.subscribe().wait_for(|assignment| custom_network(assignment) != known).await;
+    let _ =
+        hosted.assignment.subscribe().wait_for(|assignment| LeaderSettings::of(assignment) != *known).await;
 }
 
 fn start_loops(
@@ -509,6 +511,7 @@ fn start_loops(
     };
     let pki = hosted.plane.pki().clone();
     let weak_cluster = Arc::downgrade(hosted);
+    let leader_settings = LeaderSettings::of(&hosted.assignment.borrow());
     let dual_stack = bootstrap::is_dual_stack(hosted.group.space());
     let config = tenant_controllers::ControllerManagerConfig {
         cluster_info: hosted.cluster_info(),
@@ -518,7 +521,7 @@ fn start_loops(
             front_proxy_ca_pem: pki.front_proxy_ca().cert_pem().to_owned(),
             service_cidrs: bootstrap::service_cidrs(dual_stack),
         }),
-        custom_network: Some(custom_network(&hosted.assignment())),
+        custom_network: Some(leader_settings.custom_network),
         signer: Some(Arc::new(ClusterSigner {
             ca: hosted.plane.pki().ca().clone(),
             serving_names: Box::new(move || Some(weak_cluster.upgrade()?.serving_names())),

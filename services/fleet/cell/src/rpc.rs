@@ -10,7 +10,7 @@ use base_mtls::{ClientAuth, TlsIdentity, require_role};
 use base_net::pki::{CertificateAndKey, CertificateProfile};
 use base_net::tasks::TaskGroup;
 use cloud_controllers::NodePoolSpec;
-use fleet_model::ClusterSpec;
+use fleet_model::{ClusterDirectives, ClusterSpec};
 use fleet_rpc::backup_keys_server::BackupKeysServer;
 use fleet_rpc::backup_objects_server::BackupObjectsServer;
 use fleet_rpc::cell_server::{Cell, CellServer};
@@ -80,10 +80,11 @@ pub(crate) fn serve(
     });
 }
 
-struct CellService(Arc<CellState>);
+pub(crate) struct CellService(pub(crate) Arc<CellState>);
 
 impl CellService {
-    async fn hosted(&self, id: &str) -> Result<Arc<HostedCluster>, Status> {
+    /// Returns the cluster, after waking it if it is hibernated.
+    pub(crate) async fn hosted(&self, id: &str) -> Result<Arc<HostedCluster>, Status> {
         let id = parse_cluster_id(id)?;
         self.0.get_or_wake(id).await.map_err(to_status)?.ok_or_else(|| match self.0.replicas.state(id) {
             ReplicaState::Damaged { status, .. } => status,
@@ -93,7 +94,7 @@ impl CellService {
     }
 
     /// Like `hosted`, for a request that reads or writes the cluster's objects. Refuses a quarantined cluster.
-    async fn served(&self, id: &str) -> Result<Arc<HostedCluster>, Status> {
+    pub(crate) async fn served(&self, id: &str) -> Result<Arc<HostedCluster>, Status> {
         let hosted = self.hosted(id).await?;
         if self.0.is_quarantined(hosted.id()) {
             return Err(Status::unavailable(crate::containment::QUARANTINE_MESSAGE));
@@ -343,6 +344,14 @@ impl Cell for CellService {
         Ok(Response::new(fleet_rpc::GetUsageResponse { json }))
     }
 
+    async fn query_cluster(
+        &self,
+        request: Request<fleet_rpc::QueryClusterRequest>,
+    ) -> Result<Response<fleet_rpc::QueryClusterResponse>, Status> {
+        let json = crate::queries::handle(self, &request.into_inner()).await?;
+        Ok(Response::new(fleet_rpc::QueryClusterResponse { json }))
+    }
+
     async fn rotate_data_key(
         &self,
         request: Request<RotateDataKeyRequest>,
@@ -465,6 +474,9 @@ fn parse_assignment(proto: fleet_rpc::Assignment) -> Result<ClusterAssignment, S
         kubernetes_version: proto.kubernetes_version,
         spec: ClusterSpec::from_json(&proto.spec_json, proto.legacy_dual_stack)
             .map_err(|error| invalid(&error))?,
+        directives: Box::new(
+            ClusterDirectives::from_json(&proto.directives_json).map_err(|error| invalid(&error))?,
+        ),
         server_name: proto.server_name,
         gateway_addresses: proto
             .gateway_addresses
@@ -513,7 +525,7 @@ fn parse_node_pool(proto: fleet_rpc::NodePool) -> Result<NodePoolSpec, Status> {
     })
 }
 
-fn parse_cluster_id(text: &str) -> Result<ClusterId, Status> {
+pub(crate) fn parse_cluster_id(text: &str) -> Result<ClusterId, Status> {
     text.parse().map_err(|error: base_ids::ParseIdError| Status::invalid_argument(error.to_string()))
 }
 

@@ -28,6 +28,8 @@ use reqwest::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub use lifecycle::cluster_path;
+
 /// Time limit for one request. The manager responds within 10 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -258,7 +260,11 @@ impl ManagerClient {
         self.get("/api/v1/fleet/status").await
     }
 
-    async fn all_pages<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ClientError> {
+    /// Returns the items of all pages of the list at `path`, which begins with `/api/v1` and may have a query.
+    ///
+    /// This method and the next four serve the endpoints that have no method of their own. Pass free-form parts of a
+    /// path through [`encode_segment`].
+    pub async fn all_pages<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ClientError> {
         let mut page: Page<T> = self.get(path).await?;
         let mut items = std::mem::take(&mut page.items);
         let separator = if path.contains('?') { '&' } else { '?' };
@@ -269,11 +275,13 @@ impl ManagerClient {
         Ok(items)
     }
 
-    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
+    /// Sends a GET request and returns its response.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         self.send(Method::GET, path, None::<&()>).await
     }
 
-    async fn post<T: DeserializeOwned>(
+    /// Sends a POST request with an idempotency key, and returns its response.
+    pub async fn post<T: DeserializeOwned>(
         &self,
         path: &str,
         body: Option<&impl Serialize>,
@@ -281,11 +289,17 @@ impl ManagerClient {
         self.send(Method::POST, path, body).await
     }
 
-    async fn patch<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, ClientError> {
+    /// Sends a JSON merge patch and returns the response.
+    pub async fn patch<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, ClientError> {
         self.send(Method::PATCH, path, Some(body)).await
     }
 
-    async fn delete(&self, path: &str) -> Result<(), ClientError> {
+    /// Sends a DELETE request and ignores the body of its response.
+    pub async fn delete(&self, path: &str) -> Result<(), ClientError> {
         self.request(Method::DELETE, path, None::<&()>).await.map(drop)
     }
 
@@ -376,7 +390,7 @@ fn check_idempotency_key(key: &str) -> Result<(), ClientError> {
 }
 
 /// Percent-encodes free-form text so that it stays a single path segment or query value.
-fn encode_segment(text: &str) -> String {
+pub fn encode_segment(text: &str) -> String {
     use std::fmt::Write;
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {

@@ -183,6 +183,7 @@ impl ManagerClient {
     }
 }
 
-pub(crate) fn cluster_path(org: &Slug, cluster: impl Into<ClusterRef>) -> String {
+/// Returns the REST path of a cluster.
+pub fn cluster_path(org: &Slug, cluster: impl Into<ClusterRef>) -> String {
     format!("/api/v1/organizations/{org}/clusters/{}", cluster.into())
 }

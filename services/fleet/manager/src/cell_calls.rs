@@ -6,11 +6,11 @@
 //! Not here: which cells host the cluster (`db`), and when to call them (`driver`, `http`).
 
 use base_ids::CellId;
-use fleet_model::Cluster;
 use fleet_model::usage::ClusterUsage;
+use fleet_model::{Cluster, ClusterQuery};
 use fleet_rpc::cell_client::CellClient;
 use fleet_rpc::replica::Role;
-use fleet_rpc::{AssignClusterRequest, Assignment, RemoveClusterRequest, Replica};
+use fleet_rpc::{AssignClusterRequest, Assignment, QueryClusterRequest, RemoveClusterRequest, Replica};
 use futures::future::join_all;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
@@ -19,6 +19,7 @@ use crate::ManagerState;
 use crate::db::CellRow;
 use crate::lifecycle::driver::DriveError;
 use crate::lifecycle::queue::Lane;
+use crate::problem::ApiError;
 
 /// Metadata key on the status of a call that was skipped or abandoned because its cell is unreachable.
 const CELL_UNREACHABLE: &str = "roadstead-cell-unreachable";
@@ -137,6 +138,62 @@ pub(crate) async fn usage(
         serde_json::from_str::<ClusterUsage>(&response.json).ok()
     });
     Ok(join_all(calls).await)
+}
+
+/// Sends a query to one of the cluster's replicas, starting with the leader.
+pub(crate) async fn query<Q: ClusterQuery>(
+    state: &ManagerState,
+    cluster: &Cluster,
+    query: &Q,
+) -> Result<Q::Response, ApiError> {
+    let request = query_request(cluster, query)?;
+    let response = call_one(state, cluster, |mut cell| {
+        let request = request.clone();
+        async move { cell.query_cluster(request).await }
+    });
+    parse_query_response::<Q>(response.await)
+}
+
+/// Sends a query to all of the cluster's replicas. Returns the result of each, in the order of `cluster.cells`.
+pub(crate) async fn query_all<Q: ClusterQuery>(
+    state: &ManagerState,
+    cluster: &Cluster,
+    query: &Q,
+) -> Result<Vec<Result<Q::Response, ApiError>>, ApiError> {
+    let (request, cells) = (query_request(cluster, query)?, cells(state, cluster).await?);
+    let calls = cells.iter().map(|cell| {
+        let request = request.clone();
+        call_cell(state, cell, true, move |mut client| async move { client.query_cluster(request).await })
+    });
+    let responses = join_all(calls).await.into_iter();
+    Ok(responses.map(|response| parse_query_response::<Q>(response.map_err(DriveError::Cell))).collect())
+}
+
+fn query_request<Q: ClusterQuery>(cluster: &Cluster, query: &Q) -> Result<QueryClusterRequest, ApiError> {
+    let json = serde_json::to_string(query).map_err(|error| ApiError::Internal(Box::new(error)))?;
+    Ok(QueryClusterRequest { cluster_id: cluster.id.to_string(), name: Q::NAME.to_owned(), json })
+}
+
+fn parse_query_response<Q: ClusterQuery>(
+    response: Result<fleet_rpc::QueryClusterResponse, DriveError>,
+) -> Result<Q::Response, ApiError> {
+    let status = match response {
+        Ok(response) => {
+            return serde_json::from_str(&response.json).map_err(|error| ApiError::Internal(Box::new(error)));
+        }
+        Err(DriveError::Cell(status)) => status,
+        Err(other) => return Err(other.into()),
+    };
+    let message = status.message().to_owned();
+    Err(match status.code() {
+        Code::InvalidArgument => ApiError::Invalid(message),
+        Code::OutOfRange => ApiError::Conflict(message),
+        Code::Aborted => ApiError::Unavailable(message),
+        Code::Unimplemented => ApiError::Unavailable(
+            "the cluster's cells do not support this until the fleet is upgraded".to_owned(),
+        ),
+        _ => DriveError::Cell(status).into(),
+    })
 }
 
 /// Combines the results of calls to several cells. An error from a reachable cell takes precedence, because it

@@ -19,6 +19,8 @@ mod cell_resync;
 mod cells;
 mod changefeed;
 mod db;
+mod documents;
+mod egress;
 mod fleet_id;
 mod fleet_id_check;
 mod http;
@@ -38,6 +40,7 @@ mod recovery;
 mod replication;
 mod routing;
 mod rpc;
+mod secrets;
 mod settings;
 mod status;
 #[cfg(test)]
@@ -71,6 +74,7 @@ pub use fleet_id_check::{FleetDirectory, verify_and_claim_database};
 pub use fleet_model::enrollment::EnrollmentToken;
 pub use https::{HttpsConfig, HttpsError};
 pub use recovery::{RecoverOptions, RecoveredFleet, RecoveryError, has_readable_dump, recover_fleet};
+pub use tenant_outbound::EgressConfig;
 
 /// Configuration of a manager: its identity, addresses and database, and the fleet's settings.
 #[derive(Clone)]
@@ -105,6 +109,8 @@ pub struct ManagerConfig {
     pub backup: Option<BackupSettings>,
     /// Secret options of the backup store. They are sent to cells and never stored.
     pub backup_credentials: BTreeMap<String, String>,
+    /// The addresses that URLs from tenants may lead to, such as those of issuers and webhooks.
+    pub egress: EgressConfig,
 }
 
 /// Omits the fields that contain secrets.
@@ -133,6 +139,8 @@ pub enum ManagerError {
     InvalidDomain(String),
     #[error("another cell named {0} is already registered; give this one a different name")]
     CellName(Slug),
+    #[error("invalid egress rules")]
+    Egress(#[from] tenant_outbound::NetworkError),
     #[error("failed to configure TLS")]
     Tls(#[from] TlsError),
     #[error("failed to process a certificate")]
@@ -190,6 +198,7 @@ pub(crate) struct ManagerState {
     pub(crate) fleet_settings: settings::SettingsCache,
     pub(crate) members: members::MemberTracker,
     pub(crate) cells: cells::CellClients,
+    pub(crate) egress: egress::EgressClients,
     pub(crate) routes: routing::RoutePublisher,
     pub(crate) observed: observe::ObservedFleet,
     pub(crate) feed: changefeed::ChangeFeed,
@@ -266,6 +275,7 @@ impl Manager {
             fleet_settings,
             members: members::MemberTracker::default(),
             cells,
+            egress: egress::EgressClients::new(&config, tasks)?,
             routes: routing::RoutePublisher::default(),
             observed: observe::ObservedFleet::default(),
             feed: changefeed::ChangeFeed::default(),
@@ -311,6 +321,7 @@ impl Manager {
         tasks.spawn(observe::run(state.clone()));
         tasks.spawn(leases::run_exclusively(state.clone(), "purge", lifecycle::deletion::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "backup-verification", backup_verification::run));
+        tasks.spawn(leases::run_exclusively(state.clone(), "workflows", lifecycle::workflows::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "expiry", delete_expired_rows));
         let (closing_state, stop) = (state.clone(), tasks.stopping());
         tasks.spawn_graceful(async move {

@@ -373,6 +373,7 @@ pub(crate) fn with_status(state: &ManagerState, mut cluster: Cluster) -> Cluster
 
 /// Sets the cells to follow. Only the change feed calls this, so that older rows never replace newer ones.
 pub(crate) fn set_cells(state: &ManagerState, rows: Vec<CellRow>) {
+    rows.iter().for_each(|row| state.egress.refuse(row.rpc_address.ip()));
     state.observed.links.send_modify(|links| {
         let mut previous = std::mem::take(links);
         for row in rows {

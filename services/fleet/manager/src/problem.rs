@@ -55,6 +55,12 @@ impl ApiError {
     pub(crate) fn field(field: impl Into<String>, detail: impl Into<String>) -> ApiError {
         ApiError::Fields(vec![FieldProblem::new(field, detail)])
     }
+
+    /// Prefixes the pointers of invalid fields with `pointer`, the location of the value that was checked.
+    pub(crate) fn nested_under(self, pointer: &str) -> ApiError {
+        let ApiError::Fields(problems) = self else { return self };
+        ApiError::Fields(problems.into_iter().map(|problem| problem.nested_under(pointer)).collect())
+    }
 }
 
 /// Maximum number of attempts to apply a patch when it conflicts with concurrent changes.
@@ -85,6 +91,12 @@ impl FieldErrors {
     /// Returns an error if any was recorded.
     pub(crate) fn into_result(self) -> Result<(), ApiError> {
         if self.0.is_empty() { Ok(()) } else { Err(ApiError::Fields(self.0)) }
+    }
+}
+
+impl From<FieldProblem> for ApiError {
+    fn from(problem: FieldProblem) -> ApiError {
+        ApiError::Fields(vec![problem])
     }
 }
 
@@ -158,7 +170,7 @@ fn join_errors(errors: &[FieldProblem]) -> String {
 
 impl ApiError {
     /// Returns the status, title and detail of the response. Logs internal errors.
-    fn response_parts(&self) -> (StatusCode, &'static str, String) {
+    pub(crate) fn response_parts(&self) -> (StatusCode, &'static str, String) {
         let fixed = |status, title, detail: &str| (status, title, detail.to_owned());
         match self {
             ApiError::Unauthorized => fixed(

@@ -12,7 +12,7 @@ use serde::de::{DeserializeSeed, Error, IntoDeserializer, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
 use crate::labels::Labels;
-use crate::{ClusterSpec, CreateCluster, Isolation};
+use crate::{ClusterSpec, ControlPlaneSettings, CreateCluster, Isolation, merge_patch};
 
 /// The names of the fields in [`OwnFields`].
 const OWN_FIELDS: [&str; 7] =
@@ -28,6 +28,17 @@ struct OwnFields {
     labels: Option<Labels>,
     deletion_protection: Option<bool>,
     isolation: Option<Isolation>,
+    /// Part of the specification, but read here because its type ignores unknown fields.
+    settings: Option<StrictSettings>,
+}
+
+struct StrictSettings(ControlPlaneSettings);
+
+impl<'de> Deserialize<'de> for StrictSettings {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<StrictSettings, D::Error> {
+        let document = serde_json::Value::deserialize(deserializer)?;
+        merge_patch::parse_strictly(&document).map(StrictSettings).map_err(D::Error::custom)
+    }
 }
 
 impl<'de> Deserialize<'de> for CreateCluster {
@@ -47,7 +58,8 @@ impl<'de> Visitor<'de> for RequestVisitor {
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<CreateCluster, A::Error> {
         let mut own_fields = OwnFields::default();
-        let spec = ClusterSpec::deserialize(SpecFields { map, own_fields: &mut own_fields, names: &[] })?;
+        let mut spec = ClusterSpec::deserialize(SpecFields { map, own_fields: &mut own_fields, names: &[] })?;
+        spec.settings = own_fields.settings.map(|strict| strict.0).unwrap_or_default();
         Ok(CreateCluster {
             name: own_fields.name.ok_or_else(|| A::Error::missing_field("name"))?,
             kubernetes_version: own_fields.kubernetes_version.flatten(),
@@ -106,6 +118,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for SpecFields<'_, A> {
                 "labels" => read_once(map, &key, &mut own_fields.labels)?,
                 "deletion_protection" => read_once(map, &key, &mut own_fields.deletion_protection)?,
                 "isolation" => read_once(map, &key, &mut own_fields.isolation)?,
+                "settings" => read_once(map, &key, &mut own_fields.settings)?,
                 name if names.contains(&name) => return seed.deserialize(name.into_deserializer()).map(Some),
                 // The manager parses this message, so it has the same format as serde's.
                 name => {

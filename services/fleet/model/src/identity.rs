@@ -187,8 +187,8 @@ pub struct AcceptInvitation {
 pub struct CreateMember {
     #[schema(value_type = String, max_length = 254, pattern = "^[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]+(\\.[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]+)*@[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?(\\.[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?)*$")]
     pub email: EmailAddress,
-    /// The member's role: `admin`, `developer` or `viewer`.
-    #[schema(value_type = String, pattern = "^(admin|developer|viewer)$")]
+    /// The member's role: `admin`, `developer`, `viewer` or `billing`.
+    #[schema(value_type = String, pattern = "^(admin|developer|viewer|billing)$")]
     pub role: Role,
 }
 
@@ -196,8 +196,8 @@ pub struct CreateMember {
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateMember {
-    /// The member's role: `admin`, `developer` or `viewer`.
-    #[schema(value_type = String, pattern = "^(admin|developer|viewer)$")]
+    /// The member's role: `admin`, `developer`, `viewer` or `billing`.
+    #[schema(value_type = String, pattern = "^(admin|developer|viewer|billing)$")]
     pub role: Role,
 }
 

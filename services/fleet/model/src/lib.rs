@@ -6,23 +6,28 @@
 //! Not here: SQL, HTTP and gRPC.
 
 mod activity;
+mod actor;
 mod address_range;
 pub mod backup;
 mod cluster;
 mod create_request;
+pub mod directives;
 pub mod enrollment;
 pub mod fleet;
 mod host_port;
 pub mod identity;
 pub mod isolation;
 pub mod labels;
+pub mod merge_patch;
 mod operation;
 pub mod placement;
 mod pool;
 mod problem;
+mod query;
 pub mod recovery;
 mod reference;
 pub mod replication;
+pub mod settings;
 mod spec;
 pub mod status;
 pub mod store;
@@ -31,12 +36,14 @@ pub mod usage;
 pub mod version;
 
 pub use activity::{ActivityState, Hibernation};
+pub use actor::{Actor, ActorKind};
 pub use address_range::AddressRange;
 pub use cluster::{
     AccessRepair, Cluster, ClusterState, CreateCluster, CreateJoinToken, CreateKubeconfig, JoinToken,
     JoinTokenInfo, Kubeconfig, NodeBinary, Receipt, ReceiptResource, RecoverCluster, Retention,
     UpdateCluster, Version,
 };
+pub use directives::ClusterDirectives;
 pub use host_port::{HostPort, ParseHostPortError};
 pub use isolation::{Isolation, Quarantine, QuarantineCause};
 pub use operation::{DeletedResource, Operation, OperationKind, OperationState, OrganizationEvent};
@@ -45,7 +52,9 @@ pub use pool::{
     TaintEffect, UpdateNodePool, check_taints,
 };
 pub use problem::{FieldProblem, Problem, pointer_step};
+pub use query::ClusterQuery;
 pub use reference::{ClusterRef, NodePoolRef, looks_like_id};
+pub use settings::ControlPlaneSettings;
 pub use spec::{ClusterSpec, TokenAlgorithm};
 
 pub use identity::{
@@ -83,10 +92,17 @@ pub struct Organization {
 
 /// The permissions of a member or an API token.
 ///
-/// Each role includes the permissions of the roles listed before it.
+/// Each of `viewer`, `developer`, `admin` and `operator` includes the permissions of those before it. `admin` also
+/// includes `billing`, and only `operator` includes `metrics`.
+// `Metrics` and `Billing` sort below `Viewer`, so that a comparison never gives them access to a cluster. Use
+// `Role::includes` if the required role can be one of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
+    /// Reads the fleet's metrics, and nothing else. Only API tokens have this role.
+    Metrics,
+    /// Reads one organization's plan, usage and statements, but not its clusters.
+    Billing,
     /// Read-only access to one organization.
     Viewer,
     /// Manages the organization's clusters, node pools, kubeconfigs and join tokens, but not its members or
@@ -107,10 +123,24 @@ impl Role {
             Role::Admin => "admin",
             Role::Developer => "developer",
             Role::Viewer => "viewer",
+            Role::Billing => "billing",
+            Role::Metrics => "metrics",
         }
     }
+    /// Returns true if this role has all permissions of `other`.
+    pub fn includes(self, other: Role) -> bool {
+        match other {
+            Role::Metrics => matches!(self, Role::Metrics | Role::Operator),
+            Role::Billing => matches!(self, Role::Billing | Role::Admin | Role::Operator),
+            Role::Viewer | Role::Developer | Role::Admin | Role::Operator => self >= other,
+        }
+    }
+    /// Returns the permissions that both roles have, or `None` if they have none in common.
+    pub fn intersection(self, other: Role) -> Option<Role> {
+        Some(self.min(other)).filter(|lower| self.max(other).includes(*lower))
+    }
     pub fn parse(text: &str) -> Option<Role> {
-        [Role::Viewer, Role::Developer, Role::Admin, Role::Operator]
+        [Role::Metrics, Role::Billing, Role::Viewer, Role::Developer, Role::Admin, Role::Operator]
             .into_iter()
             .find(|role| role.as_str() == text)
     }

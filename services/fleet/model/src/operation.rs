@@ -22,6 +22,19 @@ pub enum OperationKind {
     /// Records that the cluster was quarantined. It ends at once, and a move follows.
     #[serde(rename = "cluster.quarantine")]
     ClusterQuarantine,
+    /// Replaces the cluster's CA or its service account key.
+    #[serde(rename = "cluster.rotate")]
+    ClusterRotate,
+    #[serde(rename = "cluster.upgrade")]
+    ClusterUpgrade,
+    /// Tries an upgrade on a fork.
+    #[serde(rename = "cluster.rehearse")]
+    ClusterRehearse,
+    /// Returns to the version before an upgrade.
+    #[serde(rename = "cluster.rollback")]
+    ClusterRollback,
+    #[serde(rename = "cluster.restore")]
+    ClusterRestore,
     #[serde(rename = "nodepool.create")]
     NodePoolCreate,
     #[serde(rename = "nodepool.resize")]
@@ -34,12 +47,17 @@ pub enum OperationKind {
 }
 
 impl OperationKind {
-    const ALL: [OperationKind; 8] = [
+    const ALL: &[OperationKind] = &[
         OperationKind::ClusterCreate,
         OperationKind::ClusterDelete,
         OperationKind::ClusterResize,
         OperationKind::ClusterMove,
         OperationKind::ClusterQuarantine,
+        OperationKind::ClusterRotate,
+        OperationKind::ClusterUpgrade,
+        OperationKind::ClusterRehearse,
+        OperationKind::ClusterRollback,
+        OperationKind::ClusterRestore,
         OperationKind::NodePoolCreate,
         OperationKind::NodePoolResize,
         OperationKind::NodePoolDelete,
@@ -51,6 +69,11 @@ impl OperationKind {
             OperationKind::ClusterResize => "cluster.resize",
             OperationKind::ClusterMove => "cluster.move",
             OperationKind::ClusterQuarantine => "cluster.quarantine",
+            OperationKind::ClusterRotate => "cluster.rotate",
+            OperationKind::ClusterUpgrade => "cluster.upgrade",
+            OperationKind::ClusterRehearse => "cluster.rehearse",
+            OperationKind::ClusterRollback => "cluster.rollback",
+            OperationKind::ClusterRestore => "cluster.restore",
             OperationKind::NodePoolCreate => "nodepool.create",
             OperationKind::NodePoolResize => "nodepool.resize",
             OperationKind::NodePoolDelete => "nodepool.delete",
@@ -58,7 +81,7 @@ impl OperationKind {
         }
     }
     pub fn parse(text: &str) -> Option<OperationKind> {
-        OperationKind::ALL.into_iter().find(|kind| kind.as_str() == text)
+        OperationKind::ALL.iter().copied().find(|kind| kind.as_str() == text)
     }
 }
 

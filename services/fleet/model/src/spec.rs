@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use crate::FieldProblem;
+use crate::{ControlPlaneSettings, FieldProblem, merge_patch};
 
-/// The settings that are chosen when a cluster is created. Forks inherit them. Only those that `UpdateCluster`
-/// names can be changed later.
+/// The settings that are chosen when a cluster is created. Forks inherit them. Only `settings`, and those that
+/// `UpdateCluster` names, can be changed later.
 // Every field needs `#[serde(default)]`, because older database rows and assignment files lack it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterSpec {
@@ -36,6 +36,8 @@ pub struct ClusterSpec {
     #[serde(default)]
     #[schema(inline)]
     pub token_algorithm: TokenAlgorithm,
+    #[serde(default)]
+    pub settings: ControlPlaneSettings,
 }
 
 /// The algorithm that signs service account tokens. Choose `RS256` for verifiers that do not accept `ES256`. This
@@ -79,8 +81,9 @@ impl ClusterSpec {
             custom_service_proxy: _,
             custom_dns: _,
             token_algorithm: _,
+            settings,
         } = self;
-        Vec::new()
+        settings.validate().into_iter().map(|problem| problem.nested_under("/settings")).collect()
     }
 
     /// Returns the JSON text that the database and the gRPC assignment carry.
@@ -91,11 +94,7 @@ impl ClusterSpec {
 
     /// Like [`ClusterSpec::to_json`], but keeps the fields of `stored` that only a newer version knows.
     pub fn merged_into(&self, stored: &str) -> String {
-        let parse =
-            |json: &str| serde_json::from_str::<serde_json::Map<String, Value>>(json).unwrap_or_default();
-        let mut fields = parse(stored);
-        fields.extend(parse(&self.to_json()));
-        Value::Object(fields).to_string()
+        merge_patch::replace_stored(self, stored)
     }
 
     /// Parses the output of [`ClusterSpec::to_json`]. Older managers did not write it: if `json` is empty,

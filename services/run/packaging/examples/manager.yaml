@@ -80,6 +80,16 @@ clusters:
   # Dedicated cells that one organization may use, besides those of its first two quarantined clusters. Default: 6.
   dedicatedCellsPerOrganization: 6
 
+# The URLs that tenants give to the manager, such as issuers and webhooks, may lead to public addresses only, with
+# these exceptions.
+egress:
+  # Private CIDRs or IP:PORT that they may reach. Default: none.
+  #allow: [10.8.0.0/24]
+  # Public CIDRs that they may not reach, such as your own. Default: none.
+  #refuse: [203.0.113.0/24]
+  # IP:PORT that they may never reach, even through `allow`. Default: none.
+  never: [10.8.0.5:5432]
+
 # Without this section, neither the clusters nor the manager's database are backed up.
 backup:
   # s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, or file:///DIRECTORY on a shared file system.

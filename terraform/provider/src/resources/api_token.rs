@@ -143,7 +143,7 @@ async fn find_valid_token(client: &ManagerClient, id: &str) -> Result<Option<Api
 fn check_role(value: &TerraformValue) -> Result<(), String> {
     let TerraformValue::Text(text) = value else { return Ok(()) };
     match Role::parse(text) {
-        Some(role) if role != Role::Operator => Ok(()),
+        Some(role) if !matches!(role, Role::Operator | Role::Metrics) => Ok(()),
         _ => Err(format!("{text:?} is not a valid role. Use admin, developer or viewer.")),
     }
 }

@@ -380,6 +380,8 @@ fn create_request(planned: &AttributeMap) -> Result<CreateCluster, Diagnostic> {
                 .text("token_algorithm")
                 .and_then(|name| name.parse().ok())
                 .unwrap_or_default(),
+            // `roadstead_cluster_settings` manages them.
+            settings: Default::default(),
         },
         ..CreateCluster::named(name_of(planned)?)
     })

@@ -5,11 +5,13 @@ pub mod timeouts;
 
 mod api_token;
 mod cluster;
+mod cluster_settings;
 mod enrollment_token;
 mod join_token;
 pub(crate) mod kubeconfig;
 mod memory_budget;
 mod node_pool;
+mod rest;
 
 use std::str::FromStr;
 
@@ -20,6 +22,7 @@ use crate::value::AttributeMap;
 pub fn all() -> Vec<Box<dyn Resource>> {
     vec![
         Box::new(cluster::ClusterResource),
+        Box::new(cluster_settings::RESOURCE),
         Box::new(node_pool::NodePoolResource),
         Box::new(join_token::JoinTokenResource),
         Box::new(api_token::ApiTokenResource),

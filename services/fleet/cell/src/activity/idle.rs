@@ -51,7 +51,7 @@ pub(crate) async fn run(
     loop {
         let pending_work = Arc::new(PendingWorkProbe::default());
         let controller_tasks = start(pending_work.clone());
-        let Some(idle_threshold) = hosted.activity_config.idle_after() else { return };
+        let Some(idle_threshold) = hosted.activity_config().idle_after() else { return };
         let (heartbeats, due_ms) =
             wait_until_idle(hosted.group().space(), &pending_work, &clock, idle_threshold).await;
         controller_tasks.stop(crate::STOP_TIMEOUT).await;

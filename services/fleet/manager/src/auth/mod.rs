@@ -6,13 +6,14 @@ pub(crate) mod password;
 pub(crate) mod secret;
 pub(crate) mod throttle;
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use base_clock::Timestamp;
 use base_ids::{ClusterId, OrgId, Slug, UserId};
 use fleet_model::{
-    ApiToken, CreateToken, CreatedToken, Identity, Membership, Organization, Role, SecretString, Session,
-    User,
+    Actor, ActorKind, ApiToken, CreateToken, CreatedToken, Identity, Membership, Organization, Role,
+    SecretString, Session, User,
 };
 use sha2::{Digest, Sha256};
 
@@ -39,6 +40,8 @@ pub(crate) struct Caller {
     organizations: Vec<(Organization, Role)>,
     /// The cluster to which a token is limited, if any.
     pub(crate) only_cluster: Option<ClusterId>,
+    /// The client's IP address. `None` outside of a request.
+    pub(crate) address: Option<IpAddr>,
     /// The credential that the caller presented. See [`Caller::encryption_key`] and [`current_role`].
     credential: SecretString,
 }
@@ -52,6 +55,21 @@ enum CallerPrincipal {
 impl Caller {
     pub(crate) fn is_operator(&self) -> bool {
         self.operator
+    }
+
+    /// Returns true for the operator, and for a token with the metrics role.
+    pub(crate) fn may_read_metrics(&self) -> bool {
+        self.operator
+            || matches!(&self.principal, CallerPrincipal::Token { token, .. } if token.role == Role::Metrics)
+    }
+
+    /// Returns the record of this caller for audit entries and operations.
+    pub(crate) fn actor(&self) -> Actor {
+        let kind = match &self.principal {
+            CallerPrincipal::Person { .. } => ActorKind::User,
+            CallerPrincipal::Token { .. } => ActorKind::Token,
+        };
+        Actor { kind, name: self.name(), operator: self.operator, address: self.address }
     }
 
     pub(crate) fn is_admin_anywhere(&self) -> bool {
@@ -195,7 +213,7 @@ pub(crate) async fn access_ended(state: &ManagerState, caller: &Caller, organiza
             return;
         }
         interval = match current_role(state, caller, organization).await {
-            Ok(role) if role.is_none_or(|role| role < min_role) => return,
+            Ok(role) if role.is_none_or(|role| !role.includes(min_role)) => return,
             Ok(_) => MAX_RECHECK_INTERVAL,
             Err(_) => MIN_RECHECK_INTERVAL,
         };
@@ -239,6 +257,7 @@ async fn find_session(
         operator: row.operator,
         organizations: if row.operator { Vec::new() } else { organizations },
         only_cluster: None,
+        address: None,
         principal: CallerPrincipal::Person { user: row.user, session: id.to_owned(), session_ends_at },
         credential: SecretString::new(credential.trim()),
     }))
@@ -258,7 +277,7 @@ async fn find_token(
     let Some(role) = row.effective_role() else { return Ok(None) };
     let TokenRow { token, organization, created_by: made_by, .. } = row;
     let organizations = match (role, organization) {
-        (Role::Operator, _) => Vec::new(),
+        (Role::Operator | Role::Metrics, _) => Vec::new(),
         (_, Some(organization)) => vec![(organization, role)],
         (_, None) => return Ok(None),
     };
@@ -266,6 +285,7 @@ async fn find_token(
         operator: role == Role::Operator,
         organizations,
         only_cluster: token.cluster,
+        address: None,
         principal: CallerPrincipal::Token { token: Box::new(token), created_by: made_by },
         credential: SecretString::new(credential.trim()),
     }))

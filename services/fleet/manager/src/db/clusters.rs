@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use base_clock::Timestamp;
 use base_ids::{ClusterId, OrgId};
 use fleet_model::{
-    ActivityState, Cluster, ClusterRef, ClusterSpec, ClusterState, Hibernation, Isolation, OperationKind,
-    OperationState, Quarantine, QuarantineCause, Receipt, ReceiptResource, Retention, server_name,
+    ActivityState, Cluster, ClusterDirectives, ClusterRef, ClusterSpec, ClusterState, Hibernation, Isolation,
+    OperationKind, OperationState, Quarantine, QuarantineCause, Receipt, ReceiptResource, Retention,
+    merge_patch, server_name,
 };
 
 use super::forks::{ForkOrigin, insert_origin};
@@ -18,6 +19,7 @@ use super::{DbError, DbRow, FromDbRow, ManagerDb, sql, to_json, undecodable};
 pub(crate) struct ClusterRow {
     pub(crate) cluster: Cluster,
     pub(crate) organization_id: OrgId,
+    pub(crate) directives: ClusterDirectives,
     pub(crate) generation: i64,
     pub(crate) assigned_generation: i64,
     /// Set during deletion once all cloud resources are deleted. Lists every resource that the cluster had.
@@ -39,7 +41,7 @@ macro_rules! select_clusters {
         sql(concat!(
             "SELECT c.id, c.state, c.kubernetes_version, c.created_ms, c.labels, c.provider, c.hibernated,
                  c.generation, c.assigned_generation, c.drained, c.organization_id, o.name AS organization,
-                 c.spec, c.dual_stack, c.replicas, c.recovery_generation,
+                 c.spec, c.directives, c.dual_stack, c.replicas, c.recovery_generation,
                  COALESCE(c.deleted_name, c.name) AS name, c.deleted_ms, c.purge_ms, c.deletion_protection,
                  c.isolation, c.isolated, c.quarantine, c.released_generation, c.quarantined_with_organization,
                  (SELECT q.since_ms FROM quarantines q WHERE q.organization_id = c.organization_id
@@ -127,6 +129,8 @@ impl FromDbRow for ClusterRow {
         Ok(ClusterRow {
             cluster: Cluster::read(row)?,
             organization_id: row.parsed("organization_id")?,
+            directives: ClusterDirectives::from_json(&row.text("directives")?)
+                .map_err(|error| undecodable("directives", error))?,
             generation: row.number("generation")?,
             assigned_generation: row.number("assigned_generation")?,
             drained,
@@ -135,6 +139,15 @@ impl FromDbRow for ClusterRow {
             released_generation: row.number("released_generation")?,
             quarantined_with_organization: row.flag("quarantined_with_organization")?,
         })
+    }
+}
+
+/// The stored text of a cluster's directives. Another release may have written it.
+struct StoredDirectives(String);
+
+impl FromDbRow for StoredDirectives {
+    fn read(row: &DbRow) -> Result<StoredDirectives, sqlx::Error> {
+        Ok(StoredDirectives(row.text("directives")?))
     }
 }
 
@@ -274,6 +287,34 @@ impl ManagerDb {
         self.run(sql("UPDATE clusters SET generation = generation + 1 WHERE id = $1").bind(id))
             .await
             .map(drop)
+    }
+
+    /// Sends the assignments of all of an organization's clusters again. Call it after changing a row from which
+    /// directives are derived.
+    pub(crate) async fn bump_generations(&self, organization: OrgId) -> Result<(), DbError> {
+        let mut tx = self.begin().await?;
+        // Revocations update the same rows under this lock, which rules out a deadlock with them.
+        super::organization_members::lock_organization(&mut tx, organization).await?;
+        let bump = sql("UPDATE clusters SET generation = generation + 1
+             WHERE organization_id = $1 AND state <> 'deleting' AND deleted_ms IS NULL");
+        tx.run(bump.bind(organization)).await?;
+        tx.commit().await
+    }
+
+    /// Stores `directives` and bumps the generation. Returns false if the row has changed since `observed` was read.
+    pub(crate) async fn set_directives(
+        &self,
+        observed: &ClusterRow,
+        directives: &ClusterDirectives,
+    ) -> Result<bool, DbError> {
+        let id = observed.cluster.id;
+        let stored: Option<StoredDirectives> =
+            self.one(sql("SELECT directives FROM clusters WHERE id = $1").bind(id)).await?;
+        let json =
+            merge_patch::replace_stored(directives, &stored.map(|stored| stored.0).unwrap_or_default());
+        let update = sql("UPDATE clusters SET directives = $3, generation = generation + 1
+             WHERE id = $1 AND generation = $2 AND state <> 'deleting'");
+        Ok(self.run(update.bind(id).bind(observed.generation).bind(json)).await? > 0)
     }
 
     /// Sets or clears manual hibernation and bumps the generation. Returns false if the cluster is not ready,

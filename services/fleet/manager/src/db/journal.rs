@@ -34,6 +34,7 @@ const JOURNALED_TABLES: &[(&str, &[&str])] = &[
     ("api_tokens", ALL_CHANGES),
     ("cells", ALL_CHANGES),
     ("clusters", ALL_CHANGES),
+    ("documents", ALL_CHANGES),
     ("enrollment_tokens", ALL_CHANGES),
     ("fleet_authority", ALL_CHANGES),
     // A member's next heartbeat restores the updates of its row.

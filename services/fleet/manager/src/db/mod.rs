@@ -12,6 +12,7 @@ mod changes;
 mod clusters;
 mod deletion;
 mod descriptors;
+mod documents;
 pub(crate) mod dump;
 mod fleet;
 mod forks;
@@ -36,6 +37,7 @@ mod status;
 mod tokens;
 mod users;
 mod versions;
+mod workflows;
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -49,6 +51,7 @@ pub(crate) use cells::{CellRegistration, CellRow, RouteRow};
 pub(crate) use changes::ChangeRow;
 pub(crate) use clusters::ClusterRow;
 pub(crate) use descriptors::{Adoption, ClusterDescriptor};
+pub(crate) use documents::{Document, DocumentOwner};
 pub(crate) use forks::ForkOrigin;
 pub(crate) use idempotency::IdempotencyRowKey;
 pub(crate) use leases::LeaseRow;
@@ -61,6 +64,7 @@ pub(crate) use revocations::RevocationRow;
 pub(crate) use settings::{AuthorityRow, StoredCa};
 pub(crate) use statement::{CountRow, DbRow, DbTransaction, FromDbRow, SqlStatement, sql, undecodable};
 pub(crate) use tokens::{MAX_TOKENS, NewToken, TokenRow, TokenScope};
+pub(crate) use workflows::WorkflowStart;
 
 /// A failed database operation. `Busy` is the only variant for which an unchanged retry may succeed.
 #[derive(Debug, thiserror::Error)]

@@ -25,7 +25,7 @@ impl TokenRow {
     pub(crate) fn effective_role(&self) -> Option<Role> {
         match self.created_by {
             None => Some(self.token.role),
-            Some(_) => self.creator_role.map(|creator_role| creator_role.min(self.token.role)),
+            Some(_) => self.creator_role?.intersection(self.token.role),
         }
     }
 }

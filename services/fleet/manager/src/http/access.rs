@@ -144,12 +144,14 @@ async fn check_access(
         return Ok(AccessGrant::Anonymous);
     }
     let _turn = state.limits.access_checks.acquire(access_check_key(request)).await;
-    let caller = authenticate(state, &request.method, &request.uri, &request.headers).await?;
+    let mut caller = authenticate(state, &request.method, &request.uri, &request.headers).await?;
+    caller.address = request.extensions.get::<PeerAddress>().map(|peer| peer.0.ip().to_canonical());
     match required {
         RequiredAccess::Public => Ok(AccessGrant::Anonymous),
         RequiredAccess::SignedIn => Ok(AccessGrant::Caller(caller)),
         RequiredAccess::Operator if caller.is_operator() => Ok(AccessGrant::Caller(caller)),
-        RequiredAccess::Operator => Err(ApiError::NotFound("path")),
+        RequiredAccess::Metrics if caller.may_read_metrics() => Ok(AccessGrant::Caller(caller)),
+        RequiredAccess::Operator | RequiredAccess::Metrics => Err(ApiError::NotFound("path")),
         RequiredAccess::AnyAdmin if caller.is_admin_anywhere() => Ok(AccessGrant::Caller(caller)),
         RequiredAccess::AnyAdmin => Err(ApiError::Forbidden("only organization admins can manage tokens")),
         RequiredAccess::Organization(min_role) | RequiredAccess::Filtered(min_role) => {
@@ -248,12 +250,14 @@ async fn visible_organization(
 }
 
 fn require_role(role: Role, min_role: Role) -> ApiResult<()> {
-    if role >= min_role {
+    if role.includes(min_role) {
         return Ok(());
     }
     Err(ApiError::Forbidden(match min_role {
-        Role::Operator => "this action requires the operator role",
+        Role::Operator | Role::Metrics => "this action requires the operator role",
         Role::Admin => "this action requires the admin role in the organization",
+        Role::Billing => "this action requires the billing or admin role in the organization",
+        _ if role == Role::Billing => "the billing role has no access to clusters",
         Role::Developer | Role::Viewer => "this role has read-only access",
     }))
 }

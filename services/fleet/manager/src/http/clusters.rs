@@ -16,6 +16,7 @@ use super::extract::{NewId, PageQuery, page};
 use super::{ApiResult, AppState};
 use crate::db::ForkOrigin;
 use crate::lifecycle::deletion::{self, DeletionRequest};
+use crate::lifecycle::settings::{self, SettingsChange};
 use crate::lifecycle::{clusters, isolation};
 use crate::observe;
 use crate::problem::ApiError;
@@ -52,6 +53,9 @@ pub(super) async fn create(
     new_id: NewId,
     JsonBody(request): JsonBody<CreateCluster>,
 ) -> ApiResult<(StatusCode, HeaderMap, Json<Cluster>)> {
+    let (actor, desired) = (ctx.caller.actor(), &request.spec.settings);
+    let change = SettingsChange { organization: ctx.organization.id, actor: &actor, cluster: None, desired };
+    settings::admit(&state, &change).await.map_err(|error| error.nested_under("/settings"))?;
     create_from(state, ctx, new_id, request, None).await
 }
 

@@ -138,6 +138,7 @@ pub(super) async fn record_credential(
 /// binding that the cluster's owner can remove, unlike `system:masters`, which the proxy uses.
 fn certificate_group(role: Role) -> &'static str {
     match role {
+        Role::Metrics | Role::Billing => "system:authenticated",
         Role::Viewer => "roadstead:viewers",
         Role::Developer | Role::Admin | Role::Operator => "kubeadm:cluster-admins",
     }

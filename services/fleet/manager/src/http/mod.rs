@@ -29,6 +29,7 @@ mod recovery;
 mod replication;
 pub(crate) mod routes;
 mod session;
+mod settings;
 mod store;
 mod tokens;
 mod upgrade;

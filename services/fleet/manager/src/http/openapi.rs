@@ -59,6 +59,8 @@ use super::{
         deleted_clusters::list,
         deleted_clusters::recover,
         deleted_clusters::purge,
+        super::settings::get,
+        super::settings::update,
         hibernation::hibernate,
         hibernation::wake,
         credentials::kubeconfig,

@@ -115,9 +115,11 @@ pub(super) async fn delete(
 
 fn check_member_role(role: Role) -> ApiResult<()> {
     match role {
-        Role::Viewer | Role::Developer | Role::Admin => Ok(()),
-        Role::Operator => {
-            Err(ApiError::field("/role", "a member's role must be admin, developer or viewer, not operator"))
+        Role::Billing | Role::Viewer | Role::Developer | Role::Admin => Ok(()),
+        Role::Operator | Role::Metrics => {
+            let detail =
+                format!("a member's role must be admin, developer, viewer or billing, not {}", role.as_str());
+            Err(ApiError::field("/role", detail))
         }
     }
 }

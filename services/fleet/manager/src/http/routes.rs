@@ -34,6 +34,8 @@ pub(crate) enum RequiredAccess {
     SignedIn,
     /// The operator role. Other callers receive 404, so the fleet's internals stay hidden.
     Operator,
+    /// Like `Operator`, but tokens with the metrics role are accepted.
+    Metrics,
     /// The admin role in at least one organization.
     AnyAdmin,
     /// At least this role in `{organization}`. Tokens that are limited to one cluster are rejected.
@@ -61,7 +63,7 @@ pub(super) fn is_streamed(path: &str) -> bool {
 
 /// Returns the route table.
 pub(crate) fn all() -> Vec<RouteSpec> {
-    use RequiredAccess::{AnyAdmin, Cluster, Filtered, Operator, Organization, Public, SignedIn};
+    use RequiredAccess::{AnyAdmin, Cluster, Filtered, Metrics, Operator, Organization, Public, SignedIn};
     use Role::{Admin, Developer, Viewer};
     const ORG: &str = "/api/v1/organizations/{organization}";
     const RELEASE_ORG: &str = "/api/v1/organizations/{organization}/release";
@@ -72,6 +74,7 @@ pub(crate) fn all() -> Vec<RouteSpec> {
     const DELETED_CLUSTERS: &str = "/api/v1/organizations/{organization}/deleted-clusters";
     const DELETED_CLUSTER: &str = "/api/v1/organizations/{organization}/deleted-clusters/{id}";
     const RECOVER: &str = "/api/v1/organizations/{organization}/deleted-clusters/{id}/recover";
+    const SETTINGS: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/settings";
     const HIBERNATE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/hibernate";
     const WAKE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/wake";
     const RESIZE: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/resize";
@@ -128,6 +131,8 @@ pub(crate) fn all() -> Vec<RouteSpec> {
         route(GET, DELETED_CLUSTERS, Organization(Viewer), deleted_clusters::list),
         route(POST, RECOVER, Organization(Developer), deleted_clusters::recover),
         route(DELETE, DELETED_CLUSTER, Organization(Admin), deleted_clusters::purge),
+        route(GET, SETTINGS, Cluster(Viewer), super::settings::get),
+        route(PATCH, SETTINGS, Cluster(Admin), super::settings::update),
         route(POST, HIBERNATE, Cluster(Developer), hibernation::hibernate),
         route(POST, WAKE, Cluster(Developer), hibernation::wake),
         route(POST, RESIZE, Cluster(Developer), replication::resize),
@@ -192,7 +197,7 @@ pub(crate) fn all() -> Vec<RouteSpec> {
         route(GET, "/openapi.json", Public, fleet::openapi),
         route(GET, "/healthz", Public, fleet::healthy),
         route(GET, "/readyz", Public, fleet::ready),
-        route(GET, "/metrics", Operator, fleet::metrics),
+        route(GET, "/metrics", Metrics, fleet::metrics),
     ]
 }
 

@@ -58,16 +58,16 @@ pub(super) async fn create(
     }
     errors.into_result()?;
     let organization = match (&request.role, &request.organization) {
-        (Role::Operator, None) => {
+        (Role::Operator | Role::Metrics, None) => {
             if !caller.is_operator() {
                 return Err(ApiError::Forbidden(
-                    "only the operator can create a token with the operator role",
+                    "only the operator can create a token with the operator or metrics role",
                 ));
             }
             None
         }
-        (Role::Operator, Some(_)) => {
-            let reason = "a token with the operator role cannot belong to an organization";
+        (Role::Operator | Role::Metrics, Some(_)) => {
+            let reason = "a token with the operator or metrics role cannot belong to an organization";
             return Err(ApiError::Contradiction { field: "/organization", reason });
         }
         (_, None) => {
@@ -79,12 +79,12 @@ pub(super) async fn create(
     let cluster = match (&request.cluster, organization) {
         (None, _) => None,
         (Some(_), None) => {
-            let reason = "a token with the operator role cannot be limited to a cluster";
+            let reason = "a token with the operator or metrics role cannot be limited to a cluster";
             return Err(ApiError::Contradiction { field: "/cluster", reason });
         }
-        (Some(_), Some(_)) if request.role == Role::Admin => {
-            let reason = "a token limited to a cluster must have the developer or viewer role, because the admin role \
-             applies to the whole organization";
+        (Some(_), Some(_)) if matches!(request.role, Role::Admin | Role::Billing) => {
+            let reason = "a token limited to a cluster must have the developer or viewer role, because the other roles \
+             apply to the whole organization";
             return Err(ApiError::Contradiction { field: "/role", reason });
         }
         (Some(cluster), Some(organization)) => {

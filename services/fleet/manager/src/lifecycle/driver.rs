@@ -149,12 +149,14 @@ pub(crate) async fn prepare_assignment(
     let revocations = state.db.revocations(row.organization_id).await?;
     let revocation =
         |stored: RevocationRow| Revocation { user: stored.user, before_unix_ms: stored.before_ms };
+    let mut directives = row.directives.clone();
     let assignment = Assignment {
         cluster_id: cluster.id.to_string(),
         name: cluster.name.to_string(),
         organization: cluster.organization.to_string(),
         kubernetes_version: cluster.kubernetes_version.clone(),
         spec_json: cluster.spec.to_json(),
+        directives_json: directives.to_json(),
         legacy_dual_stack: cluster.spec.dual_stack,
         server_name: cluster.server_name.clone(),
         gateway_addresses: state.config.gateway_addresses.iter().map(ToString::to_string).collect(),

@@ -6,6 +6,7 @@
 //! [`plan`]; start reading there. [`changes`] notifies event streams that they should reread the rows.
 //! [`queue`] decides when the driver runs.
 //! [`deletion`] retains, recovers and purges clusters, and [`receipts`] signs the receipt of a purged cluster.
+//! [`settings`] changes a cluster while it serves, and [`workflows`] runs the operations that take several steps.
 //!
 //! Not here: HTTP (`http`), SQL (`db`), and creating machines (the cell's cloud controllers).
 
@@ -21,3 +22,5 @@ pub(crate) mod plan;
 pub(crate) mod queue;
 pub(crate) mod receipts;
 pub(crate) mod reports;
+pub(crate) mod settings;
+pub(crate) mod workflows;

@@ -112,6 +112,11 @@ pub(crate) fn cancel(kind: OperationKind, state: OperationState) -> CancelAction
             CancelAction::Refuse("the operation is from a newer version; try again after the upgrade")
         }
         OperationKind::ClusterQuarantine => CancelAction::Refuse("only the operator can end a quarantine"),
+        OperationKind::ClusterRotate
+        | OperationKind::ClusterUpgrade
+        | OperationKind::ClusterRehearse
+        | OperationKind::ClusterRollback
+        | OperationKind::ClusterRestore => CancelAction::Refuse("this operation cannot be canceled"),
         OperationKind::ClusterCreate => CancelAction::DeleteCluster,
         OperationKind::NodePoolCreate => CancelAction::DeletePool,
         OperationKind::NodePoolResize => CancelAction::ResizeBack,
@@ -157,6 +162,7 @@ mod tests {
                 operation: None,
             },
             organization_id: OrgId::generate(),
+            directives: Default::default(),
             generation,
             assigned_generation: assigned,
             drained: drained.then(Vec::new),

@@ -43,6 +43,7 @@ impl ClusterUser {
 /// Maps an organization role to its Kubernetes group.
 fn group(role: Role) -> &'static str {
     match role {
+        Role::Metrics | Role::Billing => "system:authenticated",
         Role::Viewer => "roadstead:viewers",
         Role::Developer | Role::Admin | Role::Operator => "system:masters",
     }

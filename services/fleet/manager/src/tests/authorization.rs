@@ -27,6 +27,7 @@ const LEGEND: &str = "\
 # stranger   admin of the organization blue       operator   an operator token
 # viewer     of red                               scoped     red's developer token for the cluster in the path
 # elsewhere  red's developer token for another cluster
+# billing    of red                               metrics    a token with the metrics role
 #
 ";
 
@@ -101,6 +102,8 @@ async fn callers(harness: &Harness) -> Vec<TestCaller> {
         ("admin", admin),
         ("forged", forged),
         ("operator", harness.operator_token().await),
+        ("billing", harness.member("red", "billing@red.example", "billing").await),
+        ("metrics", harness.token(None, Role::Metrics, None, None).await),
         ("elsewhere", scoped.clone()),
     ] {
         let cluster = harness.cluster(red.id, name).await;

@@ -26,6 +26,7 @@ mod recovery;
 mod replication;
 mod revocations;
 mod scaling;
+mod shared_parts;
 mod upgrade;
 
 use std::net::SocketAddr;
@@ -115,6 +116,10 @@ suite!(
     replication::only_optional_moves_are_abandoned,
     replication::clusters_that_cannot_be_placed_are_shown,
     replication::only_a_new_cluster_fails_with_its_cell,
+    shared_parts::settings_are_patched_and_reach_the_assignment,
+    shared_parts::documents_are_limited_and_end_with_their_owner,
+    shared_parts::a_cluster_has_one_workflow_at_a_time,
+    shared_parts::narrow_roles_reach_only_their_routes,
     upgrade::operations_of_a_newer_version_are_listed,
     upgrade::finalizing_needs_all_members,
 );
@@ -201,6 +206,8 @@ impl Harness {
             clusters: Default::default(),
             backup: None,
             backup_credentials: Default::default(),
+            // For the issuers and webhooks that tests start.
+            egress: crate::EgressConfig { allow: vec!["127.0.0.1/32".to_owned()], ..Default::default() },
         }
     }
 

@@ -14,6 +14,7 @@ mod recovery;
 #[cfg(test)]
 mod reference;
 mod roles;
+mod settings;
 mod store;
 mod upgrade;
 mod verbs;
@@ -27,6 +28,7 @@ pub use recovery::{FleetRecoveryCommand, RecoverArgs};
 pub use roles::{
     DEFAULT_OPERATOR_EMAIL, EnrollArgs, GatewayCommand, InitArgs, ManagerCommand, ProviderCommand, RunArgs,
 };
+pub use settings::{ClusterSettingsArgs, SettingsPatchArgs};
 pub use store::{InspectArgs, StorageCommand};
 pub use upgrade::{FleetMaintenanceCommand, UpgradeArgs};
 pub(crate) use verbs::parse_server;
@@ -223,8 +225,8 @@ pub struct UpArgs {
     pub stall_timeout: Option<std::time::Duration>,
     #[command(flatten)]
     pub backup: BackupArgs,
-    /// Private CIDR (such as 192.0.2.0/24) or IP:PORT that webhooks and aggregated APIs may connect to. May
-    /// be repeated
+    /// Private CIDR (such as 192.0.2.0/24) or IP:PORT at which webhooks, aggregated APIs and issuers may be
+    /// reached. May be repeated
     #[arg(long, env = "ROADSTEAD_EGRESS_ALLOW", value_delimiter = ',', value_name = "NETWORK")]
     pub egress_allow: Vec<String>,
     /// Additional cloud provider that runs separately. Its credentials are written to

@@ -120,6 +120,8 @@ pub enum ClusterCommand {
         #[arg(long, default_value = "shared", value_name = "MODE")]
         isolation: Isolation,
         #[command(flatten)]
+        settings: super::SettingsPatchArgs,
+        #[command(flatten)]
         org_args: OrgArgs,
         #[command(flatten)]
         wait: WaitArgs,
@@ -184,6 +186,13 @@ pub enum ClusterCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
+    /// Show or change the settings of a cluster while it serves. Changes require the admin role
+    #[command(after_help = examples(&[
+        "roadstead cluster settings prod",
+        "roadstead cluster settings prod --set idle_after_seconds=0",
+        "roadstead cluster settings prod --settings-file settings.yaml",
+    ]))]
+    Settings(super::ClusterSettingsArgs),
     /// Stop a cluster's control plane until `wake`. Its API returns 503, and its pods keep running
     #[command(after_help = examples(&[r#"roadstead cluster hibernate staging --reason "over budget""#]))]
     Hibernate {
@@ -590,7 +599,7 @@ pub enum MemberCommand {
     Create {
         /// The user's email address
         email: EmailAddress,
-        /// Role: admin, developer or viewer
+        /// Role: admin, developer, viewer or billing
         #[arg(long, value_parser = parse_role)]
         role: Role,
         #[command(flatten)]
@@ -611,7 +620,7 @@ pub enum MemberCommand {
     Update {
         /// The user's email address
         email: EmailAddress,
-        /// New role: admin, developer or viewer
+        /// New role: admin, developer, viewer or billing
         #[arg(long, value_parser = parse_role)]
         role: Role,
         #[command(flatten)]
@@ -638,7 +647,7 @@ pub enum TokenCommand {
     Create {
         /// Purpose of the token
         description: String,
-        /// Role: operator, admin, developer or viewer
+        /// Role: operator, metrics, admin, developer, viewer or billing
         #[arg(long, value_parser = parse_role)]
         role: Role,
         /// Organization of the token. Omit it for an operator token
@@ -680,7 +689,8 @@ pub enum TokenCommand {
 }
 
 fn parse_role(text: &str) -> Result<Role, String> {
-    Role::parse(text).ok_or_else(|| "must be one of operator, admin, developer, viewer".to_owned())
+    Role::parse(text)
+        .ok_or_else(|| "must be one of operator, admin, developer, viewer, billing, metrics".to_owned())
 }
 
 fn parse_state(text: &str) -> Result<OperationState, String> {

@@ -117,18 +117,23 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             token_algorithm,
             deletion_protection,
             isolation,
+            settings,
             org_args,
             wait,
             output_args,
         } => {
             let org = fleet.org(&org_args).await?;
             let labels = labels.into_iter().collect();
+            let settings =
+                fleet_model::merge_patch::patched(&Default::default(), &super::settings::to_patch(settings)?)
+                    .map_err(|problem| CliError::Usage(format!("invalid settings: {problem}")))?;
             let spec = ClusterSpec {
                 dual_stack,
                 custom_pod_network,
                 custom_service_proxy,
                 custom_dns,
                 token_algorithm,
+                settings,
             };
             let request = CreateCluster {
                 name,
@@ -197,6 +202,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
                 &CLUSTER_COLUMNS,
             )
         }
+        ClusterCommand::Settings(args) => super::settings::run(&fleet, args).await,
         ClusterCommand::Hibernate { cluster, reason, org_args, output_args } => {
             let request = Hibernation { reason: reason.unwrap_or_default() };
             print_one(

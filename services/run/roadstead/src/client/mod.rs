@@ -17,6 +17,7 @@ pub mod output;
 mod people;
 mod pools;
 mod recovery;
+mod settings;
 mod store;
 mod upgrade;
 mod usage;

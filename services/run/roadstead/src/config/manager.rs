@@ -8,12 +8,13 @@ use anyhow::{Context, Result, anyhow};
 use base_files::{ensure_private_dir, read_text, write_private};
 use base_ids::{FleetMemberId, Slug};
 use base_object_store::OpenError;
-use fleet_manager::{DatabaseUrl, HttpsConfig, ManagerConfig};
+use fleet_manager::{DatabaseUrl, EgressConfig, HttpsConfig, ManagerConfig};
 use fleet_model::fleet::{BackupSettings, ClusterSettings, FleetRole};
 use fleet_model::{AddressRange, HostPort};
 use fleet_pki::FleetKey;
 use serde::{Deserialize, Serialize};
 
+use super::member::EgressSection;
 use super::values::{ByteSize, TimeSpan};
 use super::{
     Port, PortSection, check_rules, default_admin_port, default_data_dir, host_name, host_port,
@@ -44,6 +45,7 @@ pub struct ManagerFile {
     pub admin: PortSection,
     pub clusters: ClustersSection,
     pub backup: Option<BackupSection>,
+    pub egress: EgressSection,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -313,6 +315,11 @@ impl ManagerFile {
                     HttpsConfig::Acme { directory_url, email, ca_file }
                 }
                 (None, None) => HttpsConfig::FleetCa,
+            },
+            egress: EgressConfig {
+                allow: self.egress.allow.clone(),
+                refuse: self.egress.refuse.clone(),
+                never: self.egress.never.iter().copied().chain([self.admin_port().listen]).collect(),
             },
             gateway_addresses: clusters.gateway_addresses.clone(),
             clusters: ClusterSettings {

@@ -81,6 +81,7 @@ pub(super) async fn start(
         ..ManagerFile::default()
     };
     file.api.listen = Some(options.manager);
+    file.egress.allow.clone_from(&options.egress_allow);
     file.clusters.gateway_addresses = gateways;
     file.clusters.address_range = super::address_range(options);
     file.clusters.default_replicas = previous.clusters.default_replicas;

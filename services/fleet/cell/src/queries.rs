@@ -1,0 +1,50 @@
+//! Dispatches the manager's typed requests about a cluster (`fleet_model::ClusterQuery`).
+//!
+//! A handler that needs the open cluster calls `CellService::served`, which wakes it, and does its work in
+//! `ClusterFrontend::run`, which charges it to the cluster. `fleet.proto` describes the status codes.
+
+use fleet_model::ClusterQuery;
+use fleet_rpc::QueryClusterRequest;
+use tonic::Status;
+
+use crate::rpc::CellService;
+
+/// Returns the JSON of the response.
+pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest) -> Result<String, Status> {
+    let (id, json) = (request.cluster_id.as_str(), request.json.as_str());
+    match request.name.as_str() {
+        unknown => Err(Status::unimplemented(format!("this cell does not know the query {unknown:?}"))),
+    }
+}
+
+async fn respond<Q: ClusterQuery, F: Future<Output = Result<Q::Response, Status>>>(
+    json: &str,
+    handler: impl FnOnce(Q) -> F,
+) -> Result<String, Status> {
+    let query: Q = serde_json::from_str(json).map_err(|error| Status::internal(error.to_string()))?;
+    let response = handler(query).await?;
+    serde_json::to_string(&response).map_err(|error| Status::internal(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+
+    #[derive(Serialize, Deserialize)]
+    struct Double(u32);
+
+    impl ClusterQuery for Double {
+        const NAME: &'static str = "double";
+        type Response = u32;
+    }
+
+    #[tokio::test]
+    async fn a_query_is_decoded_and_its_response_is_encoded() {
+        for (json, expected) in [("21", Some("42")), ("{", None)] {
+            let response = respond(json, |query: Double| async move { Ok(2 * query.0) }).await;
+            assert_eq!(response.ok().as_deref(), expected, "{json}");
+        }
+    }
+}

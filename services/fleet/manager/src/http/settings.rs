@@ -1,0 +1,34 @@
+//! Handlers for the settings that can be changed while a cluster serves.
+
+use axum::Json;
+use axum::http::StatusCode;
+use fleet_model::ControlPlaneSettings;
+use serde_json::Value;
+
+use super::access::ClusterContext;
+use super::body::JsonBody;
+use super::{ApiResult, AppState};
+use crate::lifecycle::settings;
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/settings", operation_id = "get_cluster_settings",
+    params(("organization" = String, Path), ("cluster" = String, Path)),
+    responses((status = 200, description = "All settings, including those that have their default.", body = ControlPlaneSettings)))]
+pub(super) async fn get(ctx: ClusterContext) -> Json<ControlPlaneSettings> {
+    Json(ctx.cluster.spec.settings)
+}
+
+#[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}/settings", operation_id = "update_cluster_settings",
+    description = "Applies a JSON merge patch (RFC 7396). A setting that is set to null returns to its default.",
+    params(("organization" = String, Path), ("cluster" = String, Path)),
+    request_body(content = ControlPlaneSettings, content_type = "application/merge-patch+json"),
+    responses((status = 200, description = "All replicas use the settings.", body = ControlPlaneSettings),
+        (status = 202, description = "The change is saved but has not reached all of the cluster's cells yet. It is retried automatically.", body = ControlPlaneSettings)))]
+pub(super) async fn update(
+    state: AppState,
+    ctx: ClusterContext,
+    JsonBody(patch): JsonBody<Value>,
+) -> ApiResult<(StatusCode, Json<ControlPlaneSettings>)> {
+    let patched = settings::patch(&state, ctx.cluster.id, &ctx.caller.actor(), &patch).await?;
+    let is_applied = settings::send_to_cells(&state, ctx.cluster.id).await?;
+    Ok((if is_applied { StatusCode::OK } else { StatusCode::ACCEPTED }, Json(patched)))
+}

@@ -1,0 +1,110 @@
+//! Changes the settings and the directives of a cluster that exists, and sends them to its cells.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base_ids::{ClusterId, OrgId};
+use fleet_model::{Actor, Cluster, ClusterDirectives, ClusterState, ControlPlaneSettings, merge_patch};
+use serde_json::Value;
+
+use super::driver::drive_soon;
+use crate::ManagerState;
+use crate::db::ClusterRow;
+use crate::problem::{ApiError, FieldErrors, MAX_PATCH_ATTEMPTS, concurrent_modification};
+
+/// Time that a request waits for the cluster's cells. The driver keeps retrying afterwards.
+const CELL_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The settings are part of every assignment and descriptor. A patch could otherwise grow them without end.
+const MAX_SETTINGS_BYTES: usize = 64 * 1024;
+
+/// A requested change of settings.
+pub(crate) struct SettingsChange<'a> {
+    pub(crate) organization: OrgId,
+    pub(crate) actor: &'a Actor,
+    /// The cluster before the change. `None` if it is being created.
+    pub(crate) cluster: Option<&'a Cluster>,
+    pub(crate) desired: &'a ControlPlaneSettings,
+}
+
+/// Decides whether a change may be stored. The checks that need the caller or I/O belong here. They skip the values
+/// that stay the same, so that an unreachable server does not block other changes. A fork is not checked again.
+///
+/// # Errors
+/// `Fields`, with pointers that start at the settings.
+pub(crate) async fn admit(state: &ManagerState, change: &SettingsChange<'_>) -> Result<(), ApiError> {
+    let mut errors = FieldErrors::default();
+    errors.add_nested("", change.desired.validate());
+    if serde_json::to_vec(change.desired).is_ok_and(|json| json.len() > MAX_SETTINGS_BYTES) {
+        errors.check::<(), _>("", Err("the settings must not exceed 64 KiB"));
+    }
+    errors.into_result()?;
+    tracing::debug!(
+        organization = %change.organization,
+        tenant = ?change.cluster.map(|cluster| cluster.id),
+        by = change.actor.name.as_str(),
+        "settings were admitted"
+    );
+    Ok(())
+}
+
+/// Applies a merge patch to the latest settings, and returns them. The caller then calls [`send_to_cells`].
+pub(crate) async fn patch(
+    state: &ManagerState,
+    id: ClusterId,
+    actor: &Actor,
+    patch: &Value,
+) -> Result<ControlPlaneSettings, ApiError> {
+    for _ in 0..MAX_PATCH_ATTEMPTS {
+        let row = changeable_row(state, id).await?;
+        let mut after = row.cluster.clone();
+        after.spec.settings = merge_patch::patched(&row.cluster.spec.settings, patch)?;
+        if after == row.cluster {
+            return Ok(after.spec.settings);
+        }
+        let (organization, desired) = (row.organization_id, &after.spec.settings);
+        admit(state, &SettingsChange { organization, actor, cluster: Some(&row.cluster), desired }).await?;
+        if state.db.update_cluster(&row.cluster, &after).await? {
+            return Ok(after.spec.settings);
+        }
+    }
+    Err(concurrent_modification())
+}
+
+/// Applies `change` to the latest directives, and returns its result. It runs again after a concurrent change of the
+/// cluster. The work queue sends the directives soon; [`send_to_cells`] also waits for that.
+///
+/// # Errors
+/// `Conflict` if the cluster is deleted, or the error of `change`, which then has no effect.
+pub(crate) async fn update_directives<T>(
+    state: &ManagerState,
+    id: ClusterId,
+    mut change: impl FnMut(&mut ClusterDirectives) -> Result<T, ApiError>,
+) -> Result<T, ApiError> {
+    for _ in 0..MAX_PATCH_ATTEMPTS {
+        let row = changeable_row(state, id).await?;
+        let mut directives = row.directives.clone();
+        let result = change(&mut directives)?;
+        if directives == row.directives || state.db.set_directives(&row, &directives).await? {
+            state.changes.notify();
+            return Ok(result);
+        }
+    }
+    Err(concurrent_modification())
+}
+
+/// Sends the cluster's row to its cells. Returns false if they have not all confirmed it after [`CELL_WAIT_TIMEOUT`].
+pub(crate) async fn send_to_cells(state: &Arc<ManagerState>, id: ClusterId) -> Result<bool, ApiError> {
+    state.changes.notify();
+    let _ = tokio::time::timeout(CELL_WAIT_TIMEOUT, drive_soon(state, id)).await;
+    let row = state.db.cluster_row(id).await?.ok_or(ApiError::NotFound("cluster"))?;
+    Ok(row.assigned_generation >= row.generation)
+}
+
+async fn changeable_row(state: &ManagerState, id: ClusterId) -> Result<ClusterRow, ApiError> {
+    let row = state.db.cluster_row(id).await?.ok_or(ApiError::NotFound("cluster"))?;
+    if matches!(row.cluster.state, ClusterState::Deleting | ClusterState::Deleted) {
+        return Err(ApiError::Conflict("the cluster is being deleted".to_owned()));
+    }
+    Ok(row)
+}

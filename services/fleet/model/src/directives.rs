@@ -1,0 +1,32 @@
+//! The manager's decisions about a cluster that its cells act on.
+//!
+//! They are stored in the cluster's row and travel as one JSON value in the assignment. Unlike the settings, tenants
+//! can neither read nor patch them, and forks do not inherit them.
+
+use serde::{Deserialize, Serialize};
+
+/// Everything that the manager tells a cluster's replicas besides the specification.
+// The defaults must describe how existing clusters behave.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClusterDirectives {
+    // Directives that are stored in the row.
+
+    // Directives that the manager derives from other rows for each assignment.
+}
+
+impl ClusterDirectives {
+    /// Parses the stored or transmitted text, which is empty if an older manager wrote it.
+    ///
+    /// # Errors
+    /// Fails if `json` is malformed or a field has the wrong type. Unknown fields are ignored.
+    pub fn from_json(json: &str) -> Result<ClusterDirectives, serde_json::Error> {
+        serde_json::from_str(if json.is_empty() { "{}" } else { json })
+    }
+
+    /// Returns the text that the assignment carries.
+    pub fn to_json(&self) -> String {
+        // Serializing cannot fail, because all keys are strings.
+        serde_json::to_string(self).unwrap_or_default()
+    }
+}

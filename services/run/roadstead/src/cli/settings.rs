@@ -1,0 +1,60 @@
+//! Command-line definitions for cluster settings. They name no setting, so a new one needs no change here.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use fleet_model::ClusterRef;
+use serde_json::Value;
+
+use super::{OrgArgs, OutputArgs};
+
+#[derive(Debug, Args)]
+pub struct ClusterSettingsArgs {
+    /// Cluster name or ID
+    pub cluster: ClusterRef,
+    #[command(flatten)]
+    pub changes: SettingsPatchArgs,
+    #[command(flatten)]
+    pub org_args: OrgArgs,
+    #[command(flatten)]
+    pub output_args: OutputArgs,
+}
+
+/// Options that together form a JSON merge patch.
+#[derive(Debug, Args)]
+pub struct SettingsPatchArgs {
+    /// YAML or JSON file with settings. Those that it does not name stay unchanged
+    #[arg(long, value_name = "FILE")]
+    pub settings_file: Option<PathBuf>,
+    /// Change one setting. NAME may contain dots, VALUE is YAML, and `null` restores the default. May be repeated
+    #[arg(long = "set", value_parser = parse_setting, value_name = "NAME=VALUE")]
+    pub settings: Vec<Value>,
+}
+
+/// Converts `a.b=1` to the patch `{"a": {"b": 1}}`.
+fn parse_setting(text: &str) -> Result<Value, String> {
+    let (path, value) = text.split_once('=').ok_or("must have the form NAME=VALUE")?;
+    let value: Value =
+        serde_yaml::from_str(value).map_err(|error| format!("the value is not YAML: {error}"))?;
+    Ok(path.rsplit('.').fold(value, |inner, name| serde_json::json!({name: inner})))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_setting_becomes_a_merge_patch() {
+        for (text, expected) in [
+            ("a=1", Some(json!({"a": 1}))),
+            ("a.b=null", Some(json!({"a": {"b": null}}))),
+            ("a=[10.0.0.0/8, x=y]", Some(json!({"a": ["10.0.0.0/8", "x=y"]}))),
+            ("a", None),
+            ("a=[", None),
+        ] {
+            assert_eq!(parse_setting(text).ok(), expected, "{text}");
+        }
+    }
+}
