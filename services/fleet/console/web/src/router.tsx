@@ -189,7 +189,19 @@ const pod = createRoute({
   component: lazyRouteComponent(clusterPages, "PodPage"),
 });
 
-const clusterTree = cluster.addChildren([overview, nodes, workloads, events, clusterHistory, usage, placement, pod]);
+const tabPages = () => import("./pages/TabPages");
+
+const clusterTab = createRoute({ getParentRoute: () => cluster, path: "/$tab", component: lazyRouteComponent(tabPages, "ClusterTab") });
+const fleetTab = createRoute({ getParentRoute: () => app, path: "/service/$tab", component: lazyRouteComponent(tabPages, "FleetTab") });
+const accountTab = createRoute({ getParentRoute: () => app, path: "/account/$tab", component: lazyRouteComponent(tabPages, "AccountTab") });
+
+const organizationTab = createRoute({
+  getParentRoute: () => app,
+  path: "/organizations/$org/$tab",
+  component: lazyRouteComponent(tabPages, "OrganizationTab"),
+});
+
+const clusterTree = cluster.addChildren([overview, nodes, workloads, events, clusterHistory, usage, placement, pod, clusterTab]);
 const organizationTree = organization.addChildren([
   organizationIndex,
   clusters,
@@ -200,7 +212,11 @@ const organizationTree = organization.addChildren([
 ]);
 
 export const router = createRouter({
-  routeTree: root.addChildren([signIn, accept, app.addChildren([home, fleet, fleetMaintenance, account, organizationTree])]),
+  routeTree: root.addChildren([
+    signIn,
+    accept,
+    app.addChildren([home, fleet, fleetMaintenance, fleetTab, account, accountTab, organizationTab, organizationTree]),
+  ]),
   context: {},
   defaultErrorComponent: Failed,
   defaultPendingComponent: () => <Loading label="the page" />,

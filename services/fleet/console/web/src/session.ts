@@ -40,5 +40,6 @@ export function usePermissions(organization: string): { admin: boolean; develope
 export const roles: readonly { value: Role; text: string }[] = [
   { value: "viewer", text: "Viewer: read-only access" },
   { value: "developer", text: "Developer: manage clusters, node pools and kubeconfigs" },
+  { value: "billing", text: "Billing: plan, usage and statements, but no clusters" },
   { value: "admin", text: "Admin: full access, including members and tokens" },
 ];

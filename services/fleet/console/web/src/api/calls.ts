@@ -1,4 +1,4 @@
-/** One function per REST API call. This is the only module that contains REST paths. */
+/** One function per REST API call. The pages of `pages/tabs.ts` name their own paths instead. */
 
 import { request } from "./http";
 import type {
@@ -44,13 +44,13 @@ import type {
 } from "./types";
 
 const seg = encodeURIComponent;
-const org = (name: string) => `/organizations/${seg(name)}`;
-const cluster = (o: string, c: string) => `${org(o)}/clusters/${seg(c)}`;
+export const org = (name: string) => `/organizations/${seg(name)}`;
+export const cluster = (o: string, c: string) => `${org(o)}/clusters/${seg(c)}`;
 
 /** Maximum number of pages fetched for one list. More rows would not be readable in one table. */
 const MAX_PAGES = 10;
 
-async function all<T>(path: string, signal?: AbortSignal): Promise<T[]> {
+export async function all<T>(path: string, signal?: AbortSignal): Promise<T[]> {
   const items: T[] = [];
   let next: string | null | undefined;
   for (let page = 0; page < MAX_PAGES; page++) {

@@ -12,10 +12,12 @@ import { Button, Loading, Note, ProblemNote } from "../ui/basics";
 import { Icon } from "../ui/icons";
 import { DropMenu, type MenuEntry, showErrorToast, Toasts } from "../ui/overlays";
 import { applyTheme, savedTheme, type Theme } from "../ui/theme";
+import { accountTabs, fleetTabs, organizationTabs, tabsFor } from "./tabs";
 
 export function Shell() {
   const identity = useIdentity();
   const { org } = useParams({ strict: false });
+  const organizationTab = org ? tabsFor(organizationTabs, roleIn(identity, org))[0] : undefined;
   return (
     // The content security policy forbids `<style>` elements, so Base UI's styles are in style.css.
     <CSPProvider disableStyleElements>
@@ -45,7 +47,17 @@ export function Shell() {
               )}
             </>
           )}
+          {org && organizationTab && (
+            <Link to="/organizations/$org/$tab" params={{ org, tab: organizationTab.slug }}>
+              Organization
+            </Link>
+          )}
           {identity.operator && <Link to="/fleet">Fleet</Link>}
+          {identity.operator && fleetTabs[0] && (
+            <Link to="/service/$tab" params={{ tab: fleetTabs[0].slug }}>
+              Service
+            </Link>
+          )}
         </nav>
         <UserMenu />
       </header>
@@ -113,6 +125,10 @@ function UserMenu() {
       entries={[
         { heading: identity.user?.email ?? "" },
         { text: "Account and password", onSelect: () => void navigate({ to: "/account" }) },
+        ...accountTabs.map(({ slug, title }) => ({
+          text: title,
+          onSelect: () => void navigate({ to: "/account/$tab", params: { tab: slug } }),
+        })),
         "separator",
         ...themes.map(({ value, text }) => ({
           text,

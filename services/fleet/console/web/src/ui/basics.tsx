@@ -8,6 +8,7 @@ import {
   type InputHTMLAttributes,
   type ReactNode,
   type SelectHTMLAttributes,
+  type TextareaHTMLAttributes,
   useId,
   useRef,
   useState,
@@ -85,6 +86,16 @@ function useField(name: string | undefined, { label, hint, compact }: FieldProps
 export function TextField({ label, hint, ...rest }: FieldProps & InputHTMLAttributes<HTMLInputElement>) {
   const { frame, described } = useField(rest.name, { label, hint });
   return frame(<input autoComplete="off" spellCheck={false} {...rest} {...described} />);
+}
+
+export function TextAreaField({ label, hint, ...rest }: FieldProps & TextareaHTMLAttributes<HTMLTextAreaElement>) {
+  const { frame, described } = useField(rest.name, { label, hint });
+  return frame(<textarea rows={4} spellCheck={false} {...rest} {...described} />);
+}
+
+export function CheckField({ label, hint, ...rest }: FieldProps & InputHTMLAttributes<HTMLInputElement>) {
+  const { frame, described } = useField(rest.name, { label, hint });
+  return frame(<input type="checkbox" {...rest} {...described} />);
 }
 
 type Option = { value: string; text: string };

@@ -8,7 +8,7 @@ export const FieldErrors = createContext<readonly FieldProblem[]>([]);
 
 /** Returns the validation error for the field with the API name `name`, if any. */
 export function useFieldError(name: string | undefined): string | undefined {
-  const own = useContext(FieldErrors).filter((one) => one.path[0] === name);
+  const own = useContext(FieldErrors).filter((one) => `${one.path.join(".")}.`.startsWith(`${name}.`));
   return own.length > 0 ? own.map((one) => one.detail).join("; ") : undefined;
 }
 

@@ -6,17 +6,18 @@ import * as calls from "../../api/calls";
 import type { Operation } from "../../api/types";
 import { KubeCluster, KubeContext } from "../../kube/hooks";
 import { findCluster, operationsOf, useLive } from "../../live";
-import { useIdentity, usePermissions } from "../../session";
+import { roleIn, useIdentity, usePermissions } from "../../session";
 import { Button, Empty, Note, Progress } from "../../ui/basics";
 import { showErrorToast } from "../../ui/overlays";
 import { Labels, ClusterState } from "../Clusters";
 import { QuarantineNote } from "../Quarantine";
+import { clusterTabs, tabsFor } from "../tabs";
 import { ClusterContext } from "./context";
 
 export function ClusterLayout() {
   const { org, cluster: name } = useParams({ from: "/app/o/$org/clusters/$cluster" });
   const live = useLive(org);
-  const { operator } = useIdentity();
+  const identity = useIdentity();
   const navigate = useNavigate();
   // Remember the cluster's ID, so the page can follow a rename made here or in another window.
   const lastId = useRef<string>(undefined);
@@ -90,7 +91,12 @@ export function ClusterLayout() {
         <Link to="/o/$org/clusters/$cluster/usage" params={params}>
           Usage
         </Link>
-        {operator && (
+        {tabsFor(clusterTabs, roleIn(identity, org)).map(({ slug, title }) => (
+          <Link key={slug} to="/o/$org/clusters/$cluster/$tab" params={{ ...params, tab: slug }}>
+            {title}
+          </Link>
+        ))}
+        {identity.operator && (
           <Link to="/o/$org/clusters/$cluster/placement" params={params}>
             Placement
           </Link>
@@ -119,6 +125,11 @@ const operationLabels: Record<string, string> = {
   "nodepool.create": "Creating a node pool",
   "cluster.resize": "Changing the number of replicas",
   "cluster.move": "Moving a replica",
+  "cluster.rotate": "Rotating credentials",
+  "cluster.upgrade": "Upgrading",
+  "cluster.rehearse": "Rehearsing an upgrade",
+  "cluster.rollback": "Rolling back the upgrade",
+  "cluster.restore": "Restoring",
   "nodepool.resize": "Resizing a node pool",
   "nodepool.delete": "Deleting a node pool",
 };

@@ -1,0 +1,33 @@
+/** The pages that need no route of their own. Each is a tab, and is loaded on its first visit. */
+
+import { type ComponentType, lazy } from "react";
+import type { Role } from "../api/types";
+
+export type Tab = {
+  /** The last segment of the page's URL. */
+  slug: string;
+  title: string;
+  /** The roles in the organization that see the tab. The default is all. An operator counts as an admin. */
+  roles?: readonly Role[];
+  /** `path` is the REST path of the tab's cluster or organization, or else `/fleet` or `/session`. */
+  Page: ComponentType<{ path: string }>;
+};
+
+/** These pages can also call `useCluster`. */
+export const clusterTabs: readonly Tab[] = [
+  { slug: "settings", title: "Settings", Page: lazy(() => import("./cluster/Settings")) },
+];
+
+export const organizationTabs: readonly Tab[] = [
+];
+
+/** Only operators see these. */
+export const fleetTabs: readonly Tab[] = [
+];
+
+export const accountTabs: readonly Tab[] = [
+];
+
+export function tabsFor(tabs: readonly Tab[], role: Role): Tab[] {
+  return tabs.filter((tab) => tab.roles?.includes(role) ?? true);
+}
