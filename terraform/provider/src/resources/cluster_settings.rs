@@ -12,11 +12,14 @@ pub const RESOURCE: RestResource = RestResource {
 };
 
 fn attributes() -> Vec<Attribute> {
-    vec![Attribute::number(
-        "idle_after_seconds",
-        "Seconds without writes after which the cluster becomes idle, at least 60. With 0, it never does. The \
+    vec![
+        // One attribute per field of `ControlPlaneSettings`.
+        Attribute::number(
+            "idle_after_seconds",
+            "Seconds without writes after which the cluster becomes idle, at least 60. With 0, it never does. The \
              default is set by the operator.",
-    )]
+        ),
+    ]
 }
 
 #[cfg(test)]
