@@ -137,7 +137,10 @@ async fn ensure_balancer(
             let resource = LedgerResource::Balancer { uid: view.uid.clone(), service: view.key() };
             let created_at = context.now();
             let entry = LedgerEntry { token, provider, resource, phase: LedgerPhase::Intended, created_at };
-            context.put(entry.clone()).await?;
+            reserve_balancer(context, desired.balancer_quota)?;
+            let stored = context.put(entry.clone()).await;
+            context.state.lock().reserved_balancers -= 1;
+            stored?;
             entry
         }
     };
@@ -169,6 +172,22 @@ async fn ensure_balancer(
         false => EventText::normal("EnsuredLoadBalancer", "Ensured load balancer"),
     });
     Ok(None)
+}
+
+/// Counts one more load balancer against `quota`. Several Services are reconciled at the same time.
+fn reserve_balancer(context: &CloudContext, quota: Option<crate::BalancerQuota>) -> Result<(), SyncError> {
+    let mut state = context.state.lock();
+    let is_balancer = |entry: &&LedgerEntry| matches!(entry.resource, LedgerResource::Balancer { .. });
+    let used = state.entries.values().filter(is_balancer).count() + state.reserved_balancers;
+    if let Some(quota) = quota.filter(|quota| used >= quota.granted as usize) {
+        return Err(SyncError::Reported(format!(
+            "waiting for quota for load_balancers: limit {} for the organization, used {used} by this cluster; see \
+             `roadstead billing quotas`",
+            quota.limit
+        )));
+    }
+    state.reserved_balancers += 1;
+    Ok(())
 }
 
 async fn ensure_at_provider(

@@ -115,12 +115,17 @@ impl LedgerEntry {
             LedgerResource::Balancer { service, .. } => service,
         }
     }
-    pub(crate) fn to_receipt_line(&self, now: Timestamp) -> DeletedResource {
+    /// Describes the resource as if it were deleted at `now`.
+    pub fn to_receipt_line(&self, now: Timestamp) -> DeletedResource {
         DeletedResource {
             kind: self.kind().to_owned(),
             id: self.id().unwrap_or_default().to_owned(),
             name: self.name().to_owned(),
             provider: self.provider.clone(),
+            machine_type: match &self.resource {
+                LedgerResource::Machine { machine_type, .. } => machine_type.clone(),
+                LedgerResource::Balancer { .. } => String::new(),
+            },
             created_at: self.created_at,
             deleted_at: now,
         }
@@ -138,6 +143,9 @@ pub struct DeletedResource {
     pub provider: String,
     pub created_at: Timestamp,
     pub deleted_at: Timestamp,
+    /// Empty for a load balancer, and for a machine of the provider's default type.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub machine_type: String,
 }
 
 /// A ledger operation failed, for example because there is no leader, leadership has changed, or the store is

@@ -21,7 +21,7 @@ mod services;
 
 pub use ledger::{CloudLedger, DeletedResource, LedgerEntry, LedgerError, LedgerPhase, LedgerResource};
 pub use model::{
-    BalancerStatus, CloudStatus, DesiredCloudState, JoinTokens, MachinePhase, MachineStatus, NodePoolSpec,
-    PoolStatus, ProviderRegistry,
+    BalancerQuota, BalancerStatus, CloudStatus, DesiredCloudState, JoinTokens, MachinePhase, MachineStatus,
+    NodePoolSpec, PoolStatus, ProviderRegistry,
 };
 pub use runner::{CloudControllerConfig, CloudControllerHandle, run};

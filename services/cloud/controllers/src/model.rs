@@ -18,6 +18,17 @@ pub struct DesiredCloudState {
     /// provider is used.
     pub provider: String,
     pub pools: Vec<NodePoolSpec>,
+    /// `None` allows any number of load balancers.
+    pub balancer_quota: Option<BalancerQuota>,
+}
+
+/// Limits new load balancers. Those that exist are never deleted because of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BalancerQuota {
+    /// The number that this cluster may have. The manager raises it as Services need more.
+    pub granted: u32,
+    /// The limit of the whole organization, for messages.
+    pub limit: u32,
 }
 
 /// The desired state of a node pool.
@@ -73,6 +84,8 @@ pub trait JoinTokens: Send + Sync + 'static {
 pub struct CloudStatus {
     pub pools: Vec<PoolStatus>,
     pub balancers: Vec<BalancerStatus>,
+    /// The number of Services that need a load balancer, or still have one.
+    pub desired_balancers: usize,
     pub draining: bool,
     /// The number of ledger entries, which are the resources that exist or may exist.
     pub remaining: usize,

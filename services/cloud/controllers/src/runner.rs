@@ -165,6 +165,8 @@ pub(crate) struct CloudState {
     pub applied_specs: BTreeMap<String, LoadBalancerSpec>,
     pub balancers: BTreeMap<ClientToken, CloudLoadBalancer>,
     pub balancer_errors: BTreeMap<String, String>,
+    /// The load balancers whose first ledger entry is being written. They count against the quota.
+    pub reserved_balancers: usize,
     pub provider_errors: BTreeMap<String, String>,
     /// The unrecognized resources that have been logged.
     pub reported: BTreeSet<ClientToken>,
@@ -598,6 +600,7 @@ impl CloudRunner {
             CloudStatus {
                 pools,
                 balancers: balancers.collect(),
+                desired_balancers: state.services.len(),
                 draining: state.draining,
                 remaining: state.entries.len(),
                 message: provider_error.cloned().unwrap_or_default(),

@@ -177,7 +177,7 @@ impl TestCluster {
             provider: String::new(),
         };
         change(&mut pool);
-        self.desired.send_replace(DesiredCloudState { provider: String::new(), pools: vec![pool] });
+        self.desired.send_replace(DesiredCloudState { pools: vec![pool], ..DesiredCloudState::default() });
     }
 
     /// Simulates booting: creates a Node for every running machine that has none.
@@ -532,6 +532,27 @@ async fn new_leader_keeps_the_targets_until_it_has_listed_the_machines() {
     listing.release();
     cluster.until("the update", |cluster| cluster.cloud.count(ProviderCall::EnsureBalancer) > calls).await;
     assert_eq!(cluster.cloud.balancers()[0].0.targets.len(), 1);
+}
+
+#[tokio::test]
+async fn load_balancers_wait_for_their_quota() {
+    let cluster = TestCluster::new();
+    let grant = |granted| {
+        let quota = cloud_controllers::BalancerQuota { granted, limit: 5 };
+        cluster.desired.send_modify(|desired| desired.balancer_quota = Some(quota));
+    };
+    grant(1);
+    for name in ["a", "b", "c"] {
+        cluster.service(name, "LoadBalancer");
+    }
+    let is_refused = |cluster: &TestCluster| cluster.reasons().contains(&"SyncLoadBalancerFailed".to_owned());
+    let is_settled = |cluster: &TestCluster| {
+        cluster.status().desired_balancers == 3 && !cluster.cloud.balancers().is_empty()
+    };
+    cluster.until("a refusal", |cluster| is_refused(cluster) && is_settled(cluster)).await;
+    assert_eq!(cluster.ledger.entries.lock().len(), 1);
+    grant(3);
+    cluster.until("all load balancers", |cluster| cluster.cloud.balancers().len() == 3).await;
 }
 
 #[tokio::test]

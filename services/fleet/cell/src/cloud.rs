@@ -45,10 +45,10 @@ use crate::rpc::truncate_message;
 use crate::{CellConfig, ClusterAssignment, join_tokens};
 
 /// The ledger's collection. The API does not expose it.
-const COLLECTION: &str = "_cloud";
-const ENTRY_PREFIX: &str = "entry/";
+pub(crate) const COLLECTION: &str = "_cloud";
+pub(crate) const ENTRY_PREFIX: &str = "entry/";
 /// Key prefix of the receipt lines, which sort oldest first.
-const DELETED_PREFIX: &str = "gone/";
+pub(crate) const DELETED_PREFIX: &str = "gone/";
 /// Exists while the cluster is drained. Its value is the generation at which the cluster was deleted, or `true` if
 /// the cluster cannot be recovered.
 const DRAINING_KEY: &str = "draining";
@@ -438,6 +438,13 @@ impl CloudControllerState {
             || group.space().snapshot(COLLECTION).range(ENTRY_PREFIX, None).next().is_some()
     }
 
+    /// Returns the number of load balancers that Services need, and the grant. `existing` is left at 0.
+    pub(crate) fn balancer_demand(&self) -> fleet_model::billing::BalancerDemand {
+        let desired = u32::try_from(self.control.status().borrow().desired_balancers).unwrap_or(u32::MAX);
+        let granted = self.desired.borrow().balancer_quota.map_or(0, |quota| quota.granted);
+        fleet_model::billing::BalancerDemand { existing: 0, desired, granted }
+    }
+
     pub(crate) fn report(&self) -> CloudReport {
         let status = self.control.status().borrow().clone();
         CloudReport {
@@ -499,7 +506,13 @@ fn recovery_time(group: &RaftGroup) -> Option<base_clock::Timestamp> {
 }
 
 fn desired_state(assignment: &ClusterAssignment) -> DesiredCloudState {
-    DesiredCloudState { provider: assignment.provider.clone(), pools: assignment.node_pools.clone() }
+    let limits = assignment.directives.limits;
+    let to_quota = |limit| cloud_controllers::BalancerQuota { granted: limits.granted_load_balancers, limit };
+    DesiredCloudState {
+        provider: assignment.provider.clone(),
+        pools: assignment.node_pools.clone(),
+        balancer_quota: limits.load_balancers.map(to_quota),
+    }
 }
 
 fn awake_generation(assignment: &ClusterAssignment) -> i64 {
@@ -544,7 +557,7 @@ struct RaftLedger {
     term: Term,
 }
 
-fn put_op(key: StoreKey, body: &[u8]) -> WriteOp {
+pub(crate) fn put_op(key: StoreKey, body: &[u8]) -> WriteOp {
     let value = StoredValue { body: Bytes::copy_from_slice(body), stamp: Bytes::new() };
     WriteOp::Put { key, value, expect: KeyPrecondition::Any, expires_at_ms: None, shared: false }
 }
@@ -843,6 +856,7 @@ mod tests {
 
         let line = DeletedResource {
             kind: "load-balancer".to_owned(),
+            machine_type: String::new(),
             id: "lb-two".to_owned(),
             name: "default/two".to_owned(),
             provider: "local".to_owned(),

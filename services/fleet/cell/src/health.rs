@@ -43,6 +43,7 @@ struct ReplicaStatus {
     condition: Condition,
     leader_term: u64,
     pools_digest: u64,
+    usage_digest: u64,
     fault: Option<ClusterFault>,
 }
 
@@ -104,6 +105,7 @@ fn replica_status(state: &ReplicaState, has_pools: bool) -> ReplicaStatus {
         if hosted.group().cells().len() > 1 {
             status.leader_term = term.0;
         }
+        status.usage_digest = crate::billing::usage_digest(hosted);
         if has_pools {
             status.pools_digest = crate::rpc::open_report(hosted).pools_digest;
         }
@@ -123,6 +125,7 @@ fn difference(sent: &HealthSample, current: &HealthSample) -> HealthUpdate {
         condition: status.condition.into(),
         leader_term: status.leader_term,
         pools_digest: status.pools_digest,
+        usage_digest: status.usage_digest,
         fault: status.fault,
     };
     let providers = current.providers.as_ref().filter(|_| current.providers != sent.providers);

@@ -270,6 +270,10 @@ impl HostedCluster {
         }
         config
     }
+    /// Returns the limits from the plan of the cluster's organization.
+    pub(crate) fn limits(&self) -> fleet_model::plan::ClusterLimits {
+        self.assignment.borrow().directives.limits
+    }
     /// Applies a new assignment and notifies its subscribers.
     pub(crate) fn reassign(&self, assignment: ClusterAssignment) {
         settings::apply(self, &assignment);
@@ -498,6 +502,7 @@ fn start_loops(
     }
     #[cfg(debug_assertions)]
     crate::containment::injection::spawn_control_loop(hosted, &loops);
+    loops.spawn(crate::billing::apply_storage_limit(hosted.clone(), clock.clone(), term));
     let plane = hosted.plane.clone();
     let (aggregation_plane, rbac_plane) = (plane.clone(), plane.clone());
     let api_for = move |component: &str| {

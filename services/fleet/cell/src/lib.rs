@@ -15,6 +15,7 @@ mod accept;
 mod activity;
 mod assignments;
 mod backup;
+mod billing;
 mod cloud;
 mod containment;
 mod dedicated;

@@ -351,6 +351,7 @@ impl CellState {
         let follows_total = self.dedicated && !self.memory.is_budget_configured;
         let dedicated_total_bytes = follows_total.then(|| self.memory.sample.lock().total_bytes);
         budget_bytes(hosted.group().space(), self.memory.default_budget_bytes, dedicated_total_bytes)
+            .min(crate::billing::mib_to_bytes(hosted.limits().memory_mib))
     }
 
     /// Sets the cluster's limit from its budget and the latest plan.

@@ -13,6 +13,9 @@ use crate::rpc::CellService;
 pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest) -> Result<String, Status> {
     let (id, json) = (request.cluster_id.as_str(), request.json.as_str());
     match request.name.as_str() {
+        fleet_model::billing::MeteringQuery::NAME => {
+            respond(json, |query| crate::billing::report(service, id, query)).await
+        }
         unknown => Err(Status::unimplemented(format!("this cell does not know the query {unknown:?}"))),
     }
 }

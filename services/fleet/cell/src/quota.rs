@@ -23,13 +23,17 @@ pub(crate) async fn handle(
     group.read_index().await.map_err(to_status)?;
     let space = group.space();
     let current_quota = space.quota();
+    let max_bytes = crate::billing::mib_to_bytes(hosted.limits().storage_mib);
     let quota = StorageQuota {
-        bytes: request.quota_bytes.unwrap_or(current_quota.bytes),
+        bytes: request.quota_bytes.map_or(current_quota.bytes, |bytes| bytes.min(max_bytes)),
         keys: request.quota_keys.unwrap_or(current_quota.keys),
     };
     let budget_op =
         request.quota_memory_bytes.map(|bytes| KeySpace::memory_budget_op((bytes > 0).then_some(bytes)));
-    let ops: Vec<_> = (quota != current_quota).then(|| quota.to_op()).into_iter().chain(budget_op).collect();
+    let quota_op = (quota != current_quota).then(|| quota.to_op());
+    // The new value replaces the one that the plan has lowered, unless the plan lowers it too.
+    let own_op = request.quota_bytes.map(|bytes| crate::billing::own_quota_op(space, bytes, max_bytes));
+    let ops: Vec<_> = [quota_op, budget_op, own_op.flatten()].into_iter().flatten().collect();
     if !ops.is_empty() {
         group.write(WriteCommand { ops, at_ms, ..WriteCommand::default() }).await.map_err(to_status)?;
     }

@@ -21,6 +21,7 @@ pub(crate) fn apply(hosted: &HostedCluster, assignment: &ClusterAssignment) {
 pub(crate) struct LeaderSettings {
     pub(crate) custom_network: CustomNetwork,
     idle_after_seconds: Option<u32>,
+    storage_limit_mib: Option<u32>,
 }
 
 impl LeaderSettings {
@@ -33,6 +34,7 @@ impl LeaderSettings {
                 dns: spec.custom_dns,
             },
             idle_after_seconds: spec.settings.idle_after_seconds,
+            storage_limit_mib: assignment.directives.limits.storage_mib,
         }
     }
 }

@@ -218,6 +218,7 @@ async fn apply_batch(state: &ManagerState, cursor: &mut Option<ChangeRow>) -> Re
     if !clusters.is_empty() {
         routing::reload_some(state, &clusters).await?;
         let rows = state.db.cluster_rows(&clusters).await?;
+        crate::billing::meter::notify(state, &clusters);
         state.queue.update(clusters, &rows);
     }
     let organizations: HashSet<_> = changes.iter().filter_map(|change| change.organization).collect();

@@ -14,6 +14,7 @@ mod auth;
 mod authority;
 mod backup_relay;
 mod backup_verification;
+mod billing;
 mod cell_calls;
 mod cell_resync;
 mod cells;
@@ -225,6 +226,7 @@ pub(crate) struct ManagerState {
     pub(crate) cluster_connections: proxy::ClusterConnections,
     pub(crate) tokens: proxy::TokenCache,
     pub(crate) limits: limits::ClientLimits,
+    pub(crate) meter: billing::meter::MeterQueue,
     pub(crate) https: https::HttpsCertificate,
     pub(crate) tasks: TaskGroup,
 }
@@ -298,6 +300,7 @@ impl Manager {
             cluster_connections: proxy::ClusterConnections::default(),
             tokens: proxy::TokenCache::default(),
             limits: limits::ClientLimits::default(),
+            meter: billing::meter::MeterQueue::default(),
             https: https::HttpsCertificate::default(),
             tasks: tasks.clone(),
             config,
@@ -322,6 +325,7 @@ impl Manager {
         tasks.spawn(leases::run_exclusively(state.clone(), "purge", lifecycle::deletion::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "backup-verification", backup_verification::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "workflows", lifecycle::workflows::run));
+        tasks.spawn(leases::run_exclusively(state.clone(), "metering", billing::meter::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "expiry", delete_expired_rows));
         let (closing_state, stop) = (state.clone(), tasks.stopping());
         tasks.spawn_graceful(async move {

@@ -46,6 +46,7 @@ pub(crate) struct ClientLimits {
     pub(crate) event_reads: KeyedLimiter<OrgId>,
     pub(crate) event_streams: StreamLimiter,
     pub(crate) proxied_requests: StreamLimiter,
+    pub(crate) request_rates: crate::billing::rate::RequestRates,
 }
 
 impl Default for ClientLimits {
@@ -60,6 +61,7 @@ impl Default for ClientLimits {
             event_reads: KeyedLimiter::new(MAX_CONCURRENT_EVENT_READS),
             event_streams: StreamLimiter::new(MAX_EVENT_STREAMS),
             proxied_requests: StreamLimiter::new(MAX_PROXIED_REQUESTS),
+            request_rates: Default::default(),
         }
     }
 }

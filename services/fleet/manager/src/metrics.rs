@@ -87,6 +87,8 @@ pub(crate) async fn collect(state: Arc<ManagerState>) -> MetricSet {
     );
     let help = "Clusters with a change that has not reached all of their replicas";
     metrics.gauge("roadstead_manager_unfinished_clusters", help, state.queue.unfinished_count());
+    let help = "Failed attempts to measure or record usage";
+    metrics.counter("roadstead_manager_metering_failures", help, state.meter.failures());
     let status = async {
         let status = status::without_cell_stats(&state, &state.db.cells().await?).await?;
         recovery::journal_lag(&state).await.map(|journal_lag| (status, journal_lag))

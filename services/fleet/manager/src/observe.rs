@@ -95,6 +95,7 @@ struct ReplicaStatus {
     condition: Condition,
     leader_term: u64,
     pools_digest: u64,
+    usage_digest: u64,
 }
 
 /// The reason why a replica is not serving.
@@ -153,6 +154,7 @@ impl FleetSnapshot {
                 condition: health.condition(),
                 leader_term: health.leader_term,
                 pools_digest: health.pools_digest,
+                usage_digest: health.usage_digest,
             };
             match replica == ReplicaStatus::default() {
                 true => status.replicas.remove(&cluster),
@@ -316,6 +318,20 @@ impl ObservedFleet {
         });
         // Only a leader becomes idle, and replicas hibernate one at a time. Mixed states therefore count as idle.
         states.reduce(|a, b| if a == b { a } else { ActivityState::Idle }).unwrap_or_default()
+    }
+
+    /// Returns the cluster's activity state, or `None` if none of its cells is reporting.
+    pub(crate) fn reported_activity(&self, cluster: &Cluster) -> Option<ActivityState> {
+        let is_reported = cluster.cells.iter().any(|cell| self.snapshot.read().cell(*cell).is_some());
+        is_reported.then(|| self.activity(cluster))
+    }
+
+    /// Returns a value that changes with the billable resources that the cluster's leader reports.
+    pub(crate) fn usage_digest(&self, cluster: &Cluster) -> u64 {
+        let snapshot = self.snapshot.read();
+        let replicas =
+            cluster.cells.iter().filter_map(|cell| snapshot.cell(*cell)?.replicas.get(&cluster.id));
+        replicas.map(|replica| replica.usage_digest).fold(0, u64::wrapping_add)
     }
 
     /// Returns the digest of the node pool report of each cluster that `cell` leads and that has pools.
@@ -509,11 +525,14 @@ async fn receive_health(
             drop_foreign_replicas(state, cell.id, &mut own_clusters, &mut update).await;
         }
         let changed = state.observed.snapshot.write().apply(cell.id, &update);
+        crate::billing::meter::notify(state, &changed);
         if !cell.dedicated && update.replicas.iter().any(|replica| replica.fault.is_some()) {
             state.replication.wake_isolation.notify_one();
         }
         if let Some(providers) = update.providers {
             state.providers.update(cell.id, providers.reports);
+            let types = state.providers.machine_types(|id| !state.observed.is_dedicated(id));
+            state.db.set_machine_types(types);
         }
         if update.replicas.iter().any(|replica| replica.pools_digest != 0) {
             link.pools_changed.send_replace(());

@@ -21,6 +21,11 @@ pub(crate) enum ApiError {
     WrongPassword(&'static str),
     /// Rate limited. The caller may retry after this duration.
     RateLimited(Duration),
+    /// The organization has used up the requests that its plan allows.
+    PlanRateLimited {
+        per_minute: u32,
+        wait: Duration,
+    },
     /// An earlier request with this idempotency key is still in progress.
     StillRunning,
     /// The idempotency key was used for a different request.
@@ -103,6 +108,7 @@ impl From<FieldProblem> for ApiError {
 impl From<DbError> for ApiError {
     fn from(error: DbError) -> ApiError {
         match error {
+            DbError::QuotaExceeded(message) => ApiError::Conflict(message),
             DbError::Nul => ApiError::Invalid("a text value contains a NUL character".to_owned()),
             DbError::Busy(_) | DbError::Restoring | DbError::Unreachable { .. } => {
                 tracing::warn!(error = %base_error::chain(&error), "failed to handle request");
@@ -184,6 +190,14 @@ impl ApiError {
                 "Too many requests",
                 "too many requests; retry after the time given in Retry-After",
             ),
+            ApiError::PlanRateLimited { per_minute, .. } => (
+                StatusCode::TOO_MANY_REQUESTS,
+                "Too many requests",
+                format!(
+                    "exceeded quota for requests_per_minute: limit {per_minute}, used {per_minute}; retry after the \
+                     time given in Retry-After"
+                ),
+            ),
             ApiError::StillRunning => fixed(
                 StatusCode::CONFLICT,
                 "Still running",
@@ -246,7 +260,7 @@ impl ApiError {
     /// Returns the value for the `Retry-After` header, in seconds.
     fn retry_after_seconds(&self) -> Option<u64> {
         match self {
-            ApiError::RateLimited(wait) => Some(wait.as_secs() + 1),
+            ApiError::RateLimited(wait) | ApiError::PlanRateLimited { wait, .. } => Some(wait.as_secs() + 1),
             ApiError::Unavailable(_) | ApiError::StillRunning => Some(1),
             _ => None,
         }

@@ -13,6 +13,8 @@ pub struct ClusterDirectives {
     // Directives that are stored in the row.
 
     // Directives that the manager derives from other rows for each assignment.
+    /// The cluster's part of the limits of its organization's plan.
+    pub limits: crate::plan::ClusterLimits,
 }
 
 impl ClusterDirectives {

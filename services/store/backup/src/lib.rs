@@ -58,4 +58,10 @@ impl BackupStore {
     ) -> BackupStore {
         BackupStore { objects, key_provider, retention }
     }
+
+    /// Returns a handle that retains at most `max_bytes` per tenant, if that is less than this one does.
+    pub fn limited_to(&self, max_bytes: u64) -> BackupStore {
+        let retention = RetentionPolicy { bytes: self.retention.bytes.min(max_bytes), ..self.retention };
+        BackupStore::new(self.objects.clone(), self.key_provider.clone(), retention)
+    }
 }

@@ -330,6 +330,12 @@ impl BackupService {
         self.destination().ok().map(|destination| destination.id)
     }
 
+    /// Returns the size of a cluster's backup and audit log, or `None` if they cannot be read.
+    pub(crate) async fn size_bytes(&self, id: ClusterId) -> Option<u64> {
+        let measure = move |store: &BackupStore| Ok(store.size_bytes(id)? + store.audit_bytes(id)?);
+        self.run_blocking(&self.flushes, Some(id), measure).await.ok()
+    }
+
     /// Returns true if this replica has changes to back up.
     fn is_behind(&self, hosted: &HostedCluster) -> bool {
         self.is_enabled()
@@ -421,8 +427,10 @@ impl BackupService {
             let destination = self.destination_id();
             let (id, space) = (hosted.id(), hosted.group().space().clone());
             let (backup_state, clock) = (hosted.backup.clone(), self.clock.clone());
+            let max_bytes = crate::billing::mib_to_bytes(hosted.limits().backup_mib);
             let flushed = self.run_blocking(&self.flushes, Some(id), move |store| {
                 let _flush_guard = flush_guard;
+                let store = store.limited_to(max_bytes);
                 store.flush(id, &backup_state.backlog, &space, clock.now().as_millisecond())?;
                 backup_state.schedule.lock().flushed_to = destination;
                 Ok(())

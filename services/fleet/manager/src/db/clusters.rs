@@ -174,6 +174,7 @@ impl ManagerDb {
         origin: Option<ForkOrigin>,
     ) -> Result<(), DbError> {
         let mut tx = self.begin().await?;
+        let guard = self.guard_quotas(&mut tx, organization).await?;
         tx.run(
             sql("INSERT INTO clusters
                      (id, organization_id, name, state, kubernetes_version, cell_id, created_ms, labels,
@@ -197,6 +198,8 @@ impl ManagerDb {
             .bind(cluster.isolation.as_str()),
         )
         .await?;
+        self.check_quotas(&mut tx, guard).await?;
+        tx.run(super::metering::start_metering(cluster.id, cluster.created_at)).await?;
         for (number, cell) in (1_i64..).zip(&cluster.cells) {
             tx.run(
                 sql("INSERT INTO cluster_replicas (cluster_id, number, cell_id) VALUES ($1, $2, $3)")
@@ -512,6 +515,7 @@ impl ManagerDb {
             .bind(message.as_str()),
         )
         .await?;
+        tx.run(super::metering::end_all_usage(id, receipt.deleted_at)).await?;
         tx.run(sql("DELETE FROM clusters WHERE id = $1").bind(id)).await?;
         tx.commit().await
     }

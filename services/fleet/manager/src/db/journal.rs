@@ -452,11 +452,13 @@ mod tests {
             "journal_outbox",
             "journal_state",
             "leases",
+            "load_balancer_grants",
             "operations",
             "placement_checks",
             "rebalance",
             "sent_descriptors",
             "stale_replicas",
+            "usage_intervals",
         ];
         let dir = tempfile::tempdir().unwrap();
         let db = ManagerDb::open(&DatabaseUrl::Sqlite(dir.path().join("manager.db"))).await.unwrap();

@@ -21,11 +21,13 @@ mod isolation;
 pub(crate) mod journal;
 mod leases;
 mod members;
+mod metering;
 mod operations;
 mod organization_members;
 mod organizations;
 mod placement;
 mod pools;
+mod quotas;
 mod receipts;
 pub(crate) mod recovery;
 mod replication;
@@ -56,6 +58,7 @@ pub(crate) use forks::ForkOrigin;
 pub(crate) use idempotency::IdempotencyRowKey;
 pub(crate) use leases::LeaseRow;
 pub(crate) use members::{EnrollmentTokenRow, MemberRow};
+pub(crate) use metering::{UsageInterval, UsageLevel};
 pub(crate) use operations::{OperationProgress, OperationRow};
 pub(crate) use organization_members::{InviteOutcome, MAX_MEMBERS, MemberChangeOutcome, NewInvitation};
 pub(crate) use pools::{MAX_POOLS, PoolChange, PoolPlanState};
@@ -90,6 +93,9 @@ pub enum DbError {
     Constraint,
     #[error("the database has no triggers; wait until its restore has finished, or else restart a manager")]
     Restoring,
+    /// The change would exceed a limit of the organization's plan. The message is safe to show to the tenant.
+    #[error("{0}")]
+    QuotaExceeded(String),
     /// PostgreSQL cannot store NUL in a text column.
     #[error("a value contains a NUL character")]
     Nul,
@@ -196,6 +202,7 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 pub(crate) struct ManagerDb {
     pool: statement::DbPool,
     replica_count_cache: changes::ReplicaCountCache,
+    machine_types: quotas::MachineTypeCache,
     /// The tables as of this manager's start.
     schema: std::sync::Arc<schema::Schema>,
 }
@@ -267,7 +274,12 @@ impl ManagerDb {
                 statement::DbPool::Postgres(pool)
             }
         };
-        let db = ManagerDb { pool, replica_count_cache: Default::default(), schema: Default::default() };
+        let db = ManagerDb {
+            pool,
+            replica_count_cache: Default::default(),
+            machine_types: Default::default(),
+            schema: Default::default(),
+        };
         db.install_triggers().await?;
         db.prepare_journal().await
     }

@@ -256,6 +256,7 @@ impl ManagerDb {
         operation: &OperationRow,
     ) -> Result<PoolChange, DbError> {
         let mut tx = self.begin().await?;
+        let guard = self.guard_cluster_quotas(&mut tx, cluster, None).await?;
         if !bump_generation(&mut tx, cluster).await? {
             return Ok(PoolChange::NoCluster);
         }
@@ -279,6 +280,7 @@ impl ManagerDb {
             .bind(pool.created_at),
         )
         .await?;
+        self.check_quotas(&mut tx, guard).await?;
         insert_operation(&mut tx, operation).await?;
         tx.commit().await?;
         Ok(PoolChange::Done)
@@ -297,6 +299,7 @@ impl ManagerDb {
     ) -> Result<PoolChange, DbError> {
         let id = before.id;
         let mut tx = self.begin().await?;
+        let guard = self.guard_cluster_quotas(&mut tx, cluster, None).await?;
         if !bump_generation(&mut tx, cluster).await? {
             return Ok(PoolChange::NoCluster);
         }
@@ -320,6 +323,7 @@ impl ManagerDb {
             drop(tx);
             return self.explain_no_match(cluster, id).await;
         }
+        self.check_quotas(&mut tx, guard).await?;
         if let Some(operation) = operation {
             let reason = format!("superseded by a resize to {}", after.size);
             cancel_running_operations(&mut tx, cluster, id, &reason, now).await?;

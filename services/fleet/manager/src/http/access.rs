@@ -113,7 +113,16 @@ async fn run_within_share(state: &ManagerState, request: Request, next: Next) ->
     if extensions.get::<MatchedPath>().is_some_and(|path| routes::is_streamed(path.as_str())) {
         return next.run(request).await;
     }
-    limits.handlers.run(key, next.run(request)).await
+    let subject = super::billing::request_subject(&request);
+    let run_within_plan = async move {
+        if let Some((organization, is_change)) = subject
+            && let Err(refusal) = crate::billing::admit_request(state, organization, is_change).await
+        {
+            return refusal.into_response();
+        }
+        next.run(request).await
+    };
+    limits.handlers.run(key, run_within_plan).await
 }
 
 /// Returns the key under which a request waits for the database before its caller is known. Anonymous clients
@@ -154,6 +163,16 @@ async fn check_access(
         RequiredAccess::Operator | RequiredAccess::Metrics => Err(ApiError::NotFound("path")),
         RequiredAccess::AnyAdmin if caller.is_admin_anywhere() => Ok(AccessGrant::Caller(caller)),
         RequiredAccess::AnyAdmin => Err(ApiError::Forbidden("only organization admins can manage tokens")),
+        RequiredAccess::Member => {
+            let (organization, role) = visible_organization(state, &caller, organization).await?;
+            if caller.only_cluster.is_some() {
+                return Err(ApiError::Forbidden("this token is limited to one cluster"));
+            }
+            if role != Role::Billing {
+                require_role(role, Role::Viewer)?;
+            }
+            Ok(AccessGrant::Organization(Box::new(OrganizationContext { caller, organization, role })))
+        }
         RequiredAccess::Organization(min_role) | RequiredAccess::Filtered(min_role) => {
             let (organization, role) = visible_organization(state, &caller, organization).await?;
             if caller.only_cluster.is_some() && !matches!(required, RequiredAccess::Filtered(_)) {

@@ -8,6 +8,7 @@
 
 mod access;
 mod backup;
+mod billing;
 mod body;
 mod clusters;
 mod credentials;

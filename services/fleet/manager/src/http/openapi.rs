@@ -118,6 +118,20 @@ use super::{
         replication::placement,
         replication::rebalance,
         replication::update_rebalance,
+        super::billing::list_plans,
+        super::billing::create_plan,
+        super::billing::get_plan,
+        super::billing::update_plan,
+        super::billing::delete_plan,
+        super::billing::get_prices,
+        super::billing::update_prices,
+        super::billing::get_subscription,
+        super::billing::update_subscription,
+        super::billing::quotas,
+        super::billing::estimate,
+        super::billing::get_statement,
+        super::billing::export_statement,
+        super::billing::availability,
         super::upgrade::format,
         super::upgrade::finalize,
         super::upgrade::check_stop,
@@ -138,6 +152,11 @@ impl Modify for Common {
         components.schemas.remove(&*ClusterSpec::name());
         if let Some(RefOr::T(Schema::Object(request))) = components.schemas.get_mut(&*CreateCluster::name()) {
             request.additional_properties = Some(Box::new(AdditionalProperties::FreeForm(false)));
+        }
+        for name in super::billing::STRICT_SCHEMAS {
+            if let Some(RefOr::T(Schema::Object(strict))) = components.schemas.get_mut(name) {
+                strict.additional_properties = Some(Box::new(AdditionalProperties::FreeForm(false)));
+            }
         }
         let bearer = HttpBuilder::new()
             .scheme(HttpAuthScheme::Bearer)
@@ -251,7 +270,11 @@ fn add_common_parts(operation: &mut Operation, route: &RouteSpec, method: &Metho
             takes_idempotency_key,
             "The Idempotency-Key was used for a different request, or fields contradict each other.",
         ),
-        ("429", !method.is_safe(), "Too many requests. Retry after the number of seconds in Retry-After."),
+        (
+            "429",
+            !is_public || !method.is_safe(),
+            "Too many requests. Retry after the number of seconds in Retry-After.",
+        ),
         ("503", true, "A required service is unavailable. Retry after the number of seconds in Retry-After."),
     ] {
         if applies && !operation.responses.responses.contains_key(status) {

@@ -40,6 +40,8 @@ pub(crate) enum RequiredAccess {
     AnyAdmin,
     /// At least this role in `{organization}`. Tokens that are limited to one cluster are rejected.
     Organization(Role),
+    /// Like `Organization`, for every role in `{organization}`, including the billing role.
+    Member,
     /// Like `Organization`, but tokens that are limited to one cluster are accepted. The handler must filter
     /// by [`super::access::OrganizationContext::only_cluster`].
     Filtered(Role),
@@ -194,6 +196,55 @@ pub(crate) fn all() -> Vec<RouteSpec> {
         route(PATCH, "/api/v1/fleet/rebalance", Operator, replication::update_rebalance),
         route(POST, "/api/v1/fleet/backups", Operator, recovery::back_up),
         route(GET, "/api/v1/fleet/recovery", Operator, recovery::status),
+        route(GET, "/api/v1/fleet/plans", Operator, super::billing::list_plans),
+        route(POST, "/api/v1/fleet/plans", Operator, super::billing::create_plan),
+        route(GET, "/api/v1/fleet/plans/{name}", Operator, super::billing::get_plan),
+        route(PATCH, "/api/v1/fleet/plans/{name}", Operator, super::billing::update_plan),
+        route(DELETE, "/api/v1/fleet/plans/{name}", Operator, super::billing::delete_plan),
+        route(GET, "/api/v1/fleet/prices", SignedIn, super::billing::get_prices),
+        route(PATCH, "/api/v1/fleet/prices", Operator, super::billing::update_prices),
+        route(
+            GET,
+            "/api/v1/organizations/{organization}/subscription",
+            RequiredAccess::Member,
+            super::billing::get_subscription,
+        ),
+        route(
+            PATCH,
+            "/api/v1/organizations/{organization}/subscription",
+            Organization(Role::Operator),
+            super::billing::update_subscription,
+        ),
+        route(
+            GET,
+            "/api/v1/organizations/{organization}/quotas",
+            RequiredAccess::Member,
+            super::billing::quotas,
+        ),
+        route(
+            POST,
+            "/api/v1/organizations/{organization}/estimates",
+            RequiredAccess::Member,
+            super::billing::estimate,
+        ),
+        route(
+            GET,
+            "/api/v1/organizations/{organization}/statements/{month}",
+            Organization(Role::Billing),
+            super::billing::get_statement,
+        ),
+        route(
+            GET,
+            "/api/v1/organizations/{organization}/statements/{month}/csv",
+            Organization(Role::Billing),
+            super::billing::export_statement,
+        ),
+        route(
+            GET,
+            "/api/v1/organizations/{organization}/clusters/{cluster}/availability",
+            Cluster(Viewer),
+            super::billing::availability,
+        ),
         route(GET, "/openapi.json", Public, fleet::openapi),
         route(GET, "/healthz", Public, fleet::healthy),
         route(GET, "/readyz", Public, fleet::ready),

@@ -150,6 +150,8 @@ pub(crate) async fn prepare_assignment(
     let revocation =
         |stored: RevocationRow| Revocation { user: stored.user, before_unix_ms: stored.before_ms };
     let mut directives = row.directives.clone();
+    let (limits, suspension) = crate::billing::cluster_terms(state, row).await?;
+    directives.limits = limits;
     let assignment = Assignment {
         cluster_id: cluster.id.to_string(),
         name: cluster.name.to_string(),
@@ -165,7 +167,7 @@ pub(crate) async fn prepare_assignment(
         revocations: revocations.into_iter().map(revocation).collect(),
         hibernated: match cluster.retention {
             Some(_) => Some("it was deleted".to_owned()),
-            None => cluster.hibernation.clone().map(|hibernation| hibernation.reason),
+            None => suspension.or(cluster.hibernation.clone().map(|hibernation| hibernation.reason)),
         },
         generation: row.generation,
         recover_from_backup: row.recover_from_backup,
@@ -321,7 +323,9 @@ async fn request_drain(
             .await?;
         return Ok(DrainOutcome::Waiting);
     }
-    Ok(DrainOutcome::Drained(drained.resources.into_iter().map(to_receipt_resource).collect()))
+    let resources: Vec<ReceiptResource> = drained.resources.into_iter().map(to_receipt_resource).collect();
+    state.db.record_drained_resources(row.organization_id, id, &resources, state.now()).await?;
+    Ok(DrainOutcome::Drained(resources))
 }
 
 /// Returns true if every replica is damaged or on a `lost` cell. A missing key or an unreachable cell does

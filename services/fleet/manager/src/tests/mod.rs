@@ -7,6 +7,7 @@
 mod adoption;
 mod authorization;
 mod backup_verification;
+mod billing;
 mod bodies;
 mod deletion;
 mod full_storage;
@@ -84,6 +85,10 @@ suite!(
     identity::an_expired_token_is_listed_for_a_while,
     identity::lists_come_in_pages,
     backup_verification::samples_rotate_and_repeat_failures,
+    billing::quotas_hold_under_concurrency,
+    billing::requests_are_limited_by_rate_and_suspension,
+    billing::statements_count_every_second_once,
+    billing::an_outage_lowers_the_availability,
     bodies::every_refused_field_is_named,
     limits::one_caller_cannot_use_up_a_pool,
     names::domain_reaches_existing_clusters_and_cannot_be_replaced,

@@ -1,0 +1,144 @@
+//! Plans, subscriptions, metering and statements.
+//!
+//! This file changes plans and subscriptions, and derives what cells enforce from them. `meter` records usage,
+//! `statement` adds it up, and `rate` limits requests. `docs/design/managed-service.md` gives the reasons.
+//!
+//! Not here: the check of a quota, which is part of the transaction that adds a resource (`db::quotas`).
+
+pub(crate) mod meter;
+pub(crate) mod rate;
+pub(crate) mod statement;
+
+use base_ids::{OrgId, Slug};
+use fleet_model::plan::{BillingPlan, ClusterLimits, PlanLimits, Subscription};
+
+use crate::db::{ClusterRow, DbError, DocumentOwner};
+use crate::problem::{ApiError, MAX_PATCH_ATTEMPTS, concurrent_modification};
+use crate::{ManagerState, documents};
+
+/// The plan of organizations that sign up by themselves. It is created on first use, and the operator may change it.
+const SIGN_UP_PLAN: &str = "sign-up";
+
+/// Gives a new organization the plan that has no machines and no load balancers. Idempotent.
+pub(crate) async fn assign_sign_up_plan(state: &ManagerState, organization: OrgId) -> Result<(), ApiError> {
+    let name = SIGN_UP_PLAN.parse::<Slug>().map_err(|error| ApiError::Internal(Box::new(error)))?;
+    // Enough to try the service, and too little to harm the fleet.
+    let limits = PlanLimits {
+        clusters: Some(3),
+        replicas: Some(9),
+        machines: Some(0),
+        load_balancers: Some(0),
+        requests_per_minute: Some(6000),
+        ..PlanLimits::default()
+    };
+    let plan = BillingPlan { name: name.clone(), limits };
+    documents::create(state, DocumentOwner::Fleet, SIGN_UP_PLAN, plan, true).await?;
+    let assign = |current: &Subscription| {
+        Ok(Subscription { plan: current.plan.clone().or(Some(name.clone())), ..current.clone() })
+    };
+    update_subscription(state, organization, assign).await.map(drop)
+}
+
+/// Stores the result of `change`, and returns it. The work queue then sends it to the organization's clusters.
+///
+/// # Errors
+/// `Conflict` if the plan does not exist, or the error of `change`.
+pub(crate) async fn update_subscription(
+    state: &ManagerState,
+    organization: OrgId,
+    change: impl Fn(&Subscription) -> Result<Subscription, ApiError>,
+) -> Result<Subscription, ApiError> {
+    for _ in 0..MAX_PATCH_ATTEMPTS {
+        let before = state.db.subscription(organization).await?;
+        let after = change(&before)?;
+        if after == before {
+            return Ok(after);
+        }
+        if let Some(name) = &after.plan
+            && after.plan != before.plan
+            && state.db.document::<BillingPlan>(DocumentOwner::Fleet, name.as_str()).await?.is_none()
+        {
+            return Err(ApiError::Conflict(format!("the fleet has no plan named {name}")));
+        }
+        match state.db.replace_subscription(organization, &before, &after).await {
+            Ok(true) => {
+                state.limits.request_rates.reload();
+                state.changes.notify();
+                return Ok(after);
+            }
+            Ok(false) => {}
+            Err(DbError::Constraint) => return Err(ApiError::NotFound("organization")),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Err(concurrent_modification())
+}
+
+/// Returns the organizations that have the plan `name`.
+pub(crate) async fn subscribers(state: &ManagerState, name: &str) -> Result<Vec<OrgId>, DbError> {
+    let subscriptions = state.db.documents_of_all_owners::<Subscription>().await?.into_iter();
+    let subscribed = subscriptions.filter_map(|row| match row.owner {
+        DocumentOwner::Organization(id)
+            if row.value.plan.as_ref().is_some_and(|plan| plan.as_str() == name) =>
+        {
+            Some(id)
+        }
+        _ => None,
+    });
+    Ok(subscribed.collect())
+}
+
+/// Applies a changed plan to the organizations that have it.
+pub(crate) async fn publish_plan(state: &ManagerState, name: &str) -> Result<(), DbError> {
+    state.limits.request_rates.reload();
+    for organization in subscribers(state, name).await? {
+        match state.db.bump_generations(organization).await {
+            // The organization may have just been deleted.
+            Ok(()) | Err(DbError::Constraint) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    state.changes.notify();
+    Ok(())
+}
+
+/// Returns the limits for a cluster's assignment, and the reason to hibernate it if its organization is suspended.
+pub(crate) async fn cluster_terms(
+    state: &ManagerState,
+    row: &ClusterRow,
+) -> Result<(ClusterLimits, Option<String>), DbError> {
+    let subscription = state.db.subscription(row.organization_id).await?;
+    let limits = state.db.plan_limits(&subscription).await?;
+    let granted = match limits.load_balancers {
+        Some(_) => state.db.granted_load_balancers(row.cluster.id).await?,
+        None => 0,
+    };
+    let reason = subscription.suspension_reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+    let suspension = subscription.suspended.then(|| format!("its organization is suspended{reason}"));
+    Ok((limits.for_cluster(granted), suspension))
+}
+
+/// Decides whether a member's request about an organization may run. `is_change` is false for the requests that a
+/// suspended organization may still make.
+///
+/// # Errors
+/// `PlanRateLimited`, or `Forbidden` during a suspension.
+pub(crate) async fn admit_request(
+    state: &ManagerState,
+    organization: OrgId,
+    is_change: bool,
+) -> Result<(), ApiError> {
+    let (rates, now) = (&state.limits.request_rates, state.clock.monotonic());
+    if rates.needs_limit(organization, now) {
+        let limits = state.db.plan_limits(&state.db.subscription(organization).await?).await?;
+        rates.set_limit(organization, limits.requests_per_minute, now);
+    }
+    rates.take(organization, now)?;
+    if is_change && state.db.subscription(organization).await?.suspended {
+        return Err(ApiError::Forbidden(
+            "the organization is suspended, so it can only read and delete; `roadstead billing subscription` shows \
+             the reason",
+        ));
+    }
+    Ok(())
+}

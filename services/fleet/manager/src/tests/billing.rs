@@ -1,0 +1,198 @@
+//! Tests of quotas, rate limits, suspension, metering and statements.
+
+use base_ids::ClusterId;
+use fleet_model::billing::{BalancerDemand, MeteredResource, meters};
+use fleet_model::{ClusterDirectives, ClusterState, OperationKind, Role};
+use fleet_rpc::Assignment;
+use futures::future::join_all;
+use serde_json::{Value, json};
+
+use super::{Harness, TestCredentials};
+use crate::db::{DbError, UsageLevel};
+use crate::lifecycle::driver::prepare_assignment;
+use crate::lifecycle::operations::new_operation;
+
+const RED: &str = "/api/v1/organizations/red";
+
+/// Gives the organization `red` a new plan, and returns an operator's credentials.
+async fn subscribe(harness: &Harness, limits: Value) -> TestCredentials {
+    let operator = harness.operator_token().await;
+    let plan = json!({"name": "small", "limits": limits});
+    harness.send(&operator, "POST", "/api/v1/fleet/plans", Some(plan)).await.expect_status(201);
+    let path = format!("{RED}/subscription");
+    harness.send(&operator, "PATCH", &path, Some(json!({"plan": "other"}))).await.expect_status(409);
+    harness.send(&operator, "PATCH", &path, Some(json!({"plan": "small"}))).await.expect_status(200);
+    operator
+}
+
+async fn assignment(harness: &Harness, id: ClusterId) -> Assignment {
+    let state = &harness.manager.state;
+    let row = state.db.cluster_row(id).await.unwrap().unwrap();
+    prepare_assignment(state, &row).await.unwrap().1
+}
+
+pub(super) async fn quotas_hold_under_concurrency(harness: &Harness) {
+    let (state, red) = (&harness.manager.state, harness.organization("red").await);
+    let (first, second) = (harness.cluster(red.id, "first").await, harness.cluster(red.id, "second").await);
+    let limits =
+        json!({"clusters": 4, "replicas": 5, "machines": 5, "load_balancers": 3, "storage_mib": 400});
+    let operator = subscribe(harness, limits).await;
+
+    let template = state.db.cluster_row(first).await.unwrap().unwrap().cluster;
+    let insert = |number: u32| {
+        let mut cluster = template.clone();
+        (cluster.id, cluster.name) = (ClusterId::generate(), format!("new-{number}").parse().unwrap());
+        let operation = new_operation(state, red.id, OperationKind::ClusterCreate, &cluster);
+        async move { state.db.insert_cluster(red.id, &cluster, &operation, None).await }
+    };
+    let refusals: Vec<DbError> =
+        join_all((0..6).map(insert)).await.into_iter().filter_map(Result::err).collect();
+    assert_eq!(refusals.len(), 4, "{refusals:?}");
+    assert!(refusals[0].to_string().contains("clusters: limit 4, used 4, requested 1"), "{refusals:?}");
+
+    let admin = harness.token(Some(red.id), Role::Admin, None, None).await;
+    let create_pool = |(cluster, name): (&str, &str)| {
+        let (path, body) = (format!("{RED}/clusters/{cluster}/nodepools"), json!({"name": name, "size": 2}));
+        let admin = &admin;
+        async move { harness.send(admin, "POST", &path, Some(body)).await.status.as_u16() }
+    };
+    let pools = [("first", "a"), ("first", "b"), ("second", "a"), ("second", "b")];
+    let mut statuses = join_all(pools.map(create_pool)).await;
+    statuses.sort_unstable();
+    assert_eq!(statuses, [201, 201, 409, 409]);
+
+    let mut placement = state.db.placement(first).await.unwrap().unwrap();
+    placement.replicas.desired = 3;
+    let resized = state.db.change_replicas(&placement, &Default::default(), None).await;
+    assert!(matches!(resized, Err(DbError::QuotaExceeded(_))), "{resized:?}");
+
+    // The second cluster gets the first one's grant only after that cell has confirmed the lower one.
+    for (cluster, [existing, desired, granted], expected) in [
+        (first, [0, 2, 0], 2),
+        (second, [0, 2, 0], 1),
+        (first, [0, 0, 2], 0),
+        (second, [1, 2, 1], 1),
+        (first, [0, 0, 0], 0),
+        (second, [1, 2, 1], 2),
+    ] {
+        state
+            .db
+            .grant_load_balancers(red.id, cluster, BalancerDemand { existing, desired, granted })
+            .await
+            .unwrap();
+        let directives =
+            ClusterDirectives::from_json(&assignment(harness, cluster).await.directives_json).unwrap();
+        assert_eq!(
+            (directives.limits.granted_load_balancers, directives.limits.storage_mib),
+            (expected, Some(100))
+        );
+    }
+
+    let quotas = harness.send(&operator, "GET", &format!("{RED}/quotas"), None).await.expect_status(200);
+    assert_eq!(quotas.body["items"][5], json!({"name": "machines", "limit": 5, "used": 4}));
+    harness.send(&operator, "DELETE", "/api/v1/fleet/plans/small", None).await.expect_status(409);
+}
+
+pub(super) async fn requests_are_limited_by_rate_and_suspension(harness: &Harness) {
+    let red = harness.organization("red").await;
+    let id = harness.cluster(red.id, "demo").await;
+    let admin = harness.token(Some(red.id), Role::Admin, None, None).await;
+    let operator = subscribe(harness, json!({"requests_per_minute": 2})).await;
+    let (cluster, subscription) = (format!("{RED}/clusters/demo"), format!("{RED}/subscription"));
+    for _ in 0..2 {
+        harness.send(&admin, "GET", &cluster, None).await.expect_status(200);
+    }
+    let refused = harness.send(&admin, "GET", &cluster, None).await.expect_status(429);
+    assert_eq!(refused.header("retry-after"), Some("31"));
+    harness.advance(30);
+    harness.send(&admin, "GET", &cluster, None).await.expect_status(200);
+
+    for (suspended, status, reason) in
+        [(true, 403, Some("its organization is suspended: unpaid")), (false, 200, None)]
+    {
+        let patch = json!({"plan": null, "suspended": suspended, "suspension_reason": "unpaid"});
+        harness.send(&operator, "PATCH", &subscription, Some(patch)).await.expect_status(200);
+        harness.send(&admin, "GET", &cluster, None).await.expect_status(200);
+        harness
+            .send(&admin, "PATCH", &cluster, Some(json!({"labels": {"a": "b"}})))
+            .await
+            .expect_status(status);
+        assert_eq!(assignment(harness, id).await.hibernated.as_deref(), reason);
+    }
+}
+
+pub(super) async fn statements_count_every_second_once(harness: &Harness) {
+    let (state, red) = (&harness.manager.state, harness.organization("red").await);
+    let (operator, created_at) = (harness.operator_token().await, harness.now());
+    let id = harness.cluster(red.id, "demo").await;
+    let prices =
+        json!({"control_plane_active_hour": 2, "machine_types": [{"name": "large", "machine_hour": 4}]});
+    harness.send(&operator, "PATCH", "/api/v1/fleet/prices", Some(prices)).await.expect_status(200);
+
+    harness.advance(5400);
+    let idle = [(id, vec![UsageLevel::control_plane(meters::IDLE)])];
+    let machine = MeteredResource {
+        kind: "machine".to_owned(),
+        id: "m-1".to_owned(),
+        provider: "local".to_owned(),
+        machine_type: "large".to_owned(),
+        created_at,
+        deleted_at: Some(harness.now()),
+    };
+    // A manager that takes over repeats the writes, and one whose clock was wrong has written into the future.
+    let future = harness.now() + base_clock::SignedDuration::from_hours(24);
+    for at in [future, harness.now(), harness.now()] {
+        state.db.record_levels(red.id, &idle, at).await.unwrap();
+        state.db.record_resources(red.id, id, std::slice::from_ref(&machine), at).await.unwrap();
+    }
+    harness.advance(100);
+    harness.send(&operator, "DELETE", &format!("{RED}/clusters/demo"), None).await.expect_status(202);
+    assert_eq!(state.db.cluster_row(id).await.unwrap().unwrap().cluster.state, ClusterState::Deleted);
+
+    // New prices leave the previous month as it was.
+    harness.advance(40 * 24 * 3600);
+    let prices = json!({"control_plane_active_hour": 9});
+    harness.send(&operator, "PATCH", "/api/v1/fleet/prices", Some(prices)).await.expect_status(200);
+    for (query, meter, expected) in [
+        ("", meters::ACTIVE, vec![5400]),
+        ("", meters::IDLE, vec![100]),
+        ("", meters::MACHINE, vec![5400]),
+        ("?hourly=true&day=1", meters::ACTIVE, vec![3600, 1800]),
+    ] {
+        let path = format!("{RED}/statements/2026-12{query}");
+        let statement = harness.send(&operator, "GET", &path, None).await.expect_status(200).body;
+        let lines = statement["lines"].as_array().unwrap().iter().filter(|line| line["meter"] == meter);
+        let quantities: Vec<u64> = lines.map(|line| line["quantity"].as_u64().unwrap()).collect();
+        assert_eq!((quantities, statement["total"].as_f64()), (expected, Some(9.0)), "{path}: {statement}");
+    }
+    let next_month = harness.send(&operator, "GET", &format!("{RED}/statements/2027-01"), None).await;
+    assert_eq!(next_month.body["lines"], json!([]));
+
+    let request = json!({"node_pools": [{"size": 2, "machine_type": "large"}]});
+    let estimate = harness.send(&operator, "POST", &format!("{RED}/estimates"), Some(request)).await;
+    assert_eq!(estimate.expect_status(200).body["total"].as_f64(), Some(730.0 * 17.0));
+}
+
+pub(super) async fn an_outage_lowers_the_availability(harness: &Harness) {
+    let (state, red) = (&harness.manager.state, harness.organization("red").await);
+    let id = harness.cluster(red.id, "demo").await;
+    // The cluster's cell never responds, so the manager's own loop records the outage.
+    let ids = std::collections::BTreeSet::from([id]);
+    let wait = async {
+        while !state
+            .db
+            .usage_levels(&ids)
+            .await
+            .unwrap()
+            .get(&id)
+            .is_some_and(|open| UsageLevel::downtime(true).is_recorded(open))
+        {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(60), wait).await.unwrap();
+    harness.advance(90);
+    let (operator, path) = (harness.operator_token().await, format!("{RED}/clusters/demo/availability"));
+    let availability = harness.send(&operator, "GET", &path, None).await.expect_status(200).body;
+    assert_eq!(availability, json!({"total_seconds": 90, "unavailable_seconds": 90, "percent": 0.0}));
+}

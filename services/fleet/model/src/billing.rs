@@ -1,0 +1,293 @@
+//! Meters, prices, estimates, statements and availability.
+//!
+//! Not here: limits (`plan`).
+
+use base_ids::ClusterId;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::{ClusterQuery, FieldProblem};
+
+/// The names of the meters. They are stored, so they must never change.
+pub mod meters {
+    pub const ACTIVE: &str = "control_plane_active_seconds";
+    pub const IDLE: &str = "control_plane_idle_seconds";
+    pub const HIBERNATED: &str = "control_plane_hibernated_seconds";
+    pub const MACHINE: &str = "machine_seconds";
+    pub const LOAD_BALANCER: &str = "load_balancer_seconds";
+    pub const VOLUME: &str = "volume_mib_seconds";
+    pub const BACKUP: &str = "backup_mib_seconds";
+    /// It has no price.
+    pub const UNAVAILABLE: &str = "unavailable_seconds";
+}
+
+/// The highest price. It allows for currencies with small units.
+const MAX_PRICE: f64 = 1_000_000.0;
+/// More than any provider offers in one region.
+const MAX_MACHINE_TYPES: usize = 1000;
+
+/// The fleet's prices. Each is for one hour, and is charged by the second. Null means free.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct PriceList {
+    /// An ISO 4217 code.
+    #[schema(value_type = Option<String>, pattern = "^[A-Z]{3}$")]
+    pub currency: String,
+    #[schema(minimum = 0, maximum = 1_000_000)]
+    pub control_plane_active_hour: Option<f64>,
+    #[schema(minimum = 0, maximum = 1_000_000)]
+    pub control_plane_idle_hour: Option<f64>,
+    #[schema(minimum = 0, maximum = 1_000_000)]
+    pub control_plane_hibernated_hour: Option<f64>,
+    /// The price of a machine whose type is not in `machine_types`.
+    #[schema(minimum = 0, maximum = 1_000_000)]
+    pub machine_hour: Option<f64>,
+    #[schema(minimum = 0, maximum = 1_000_000)]
+    pub load_balancer_hour: Option<f64>,
+    /// The price of one GiB of PersistentVolume capacity.
+    #[schema(minimum = 0, maximum = 1_000_000)]
+    pub volume_gib_hour: Option<f64>,
+    #[schema(minimum = 0, maximum = 1_000_000)]
+    pub backup_gib_hour: Option<f64>,
+    /// Prices of single machine types. The first entry for a type applies.
+    #[schema(max_items = 1000)]
+    pub machine_types: Option<Vec<MachineTypePrice>>,
+}
+
+/// The price of one machine type.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct MachineTypePrice {
+    #[schema(min_length = 1, max_length = 63)]
+    pub name: String,
+    #[schema(minimum = 0, maximum = 1_000_000)]
+    pub machine_hour: f64,
+}
+
+impl Default for PriceList {
+    fn default() -> PriceList {
+        PriceList {
+            currency: "USD".to_owned(),
+            control_plane_active_hour: None,
+            control_plane_idle_hour: None,
+            control_plane_hibernated_hour: None,
+            machine_hour: None,
+            load_balancer_hour: None,
+            volume_gib_hour: None,
+            backup_gib_hour: None,
+            machine_types: None,
+        }
+    }
+}
+
+impl PriceList {
+    /// Returns one problem for each invalid field.
+    pub fn validate(&self) -> Vec<FieldProblem> {
+        let mut problems = Vec::new();
+        let mut require = |is_valid: bool, field: &str, detail: &str| {
+            problems.extend((!is_valid).then(|| FieldProblem::new(field, detail)));
+        };
+        let is_code = self.currency.len() == 3 && self.currency.bytes().all(|byte| byte.is_ascii_uppercase());
+        require(is_code, "/currency", "must be three capital letters, such as USD");
+        let (range, out_of_range) = (0.0..=MAX_PRICE, format!("must be between 0 and {MAX_PRICE}"));
+        for (field, price) in [
+            ("/control_plane_active_hour", self.control_plane_active_hour),
+            ("/control_plane_idle_hour", self.control_plane_idle_hour),
+            ("/control_plane_hibernated_hour", self.control_plane_hibernated_hour),
+            ("/machine_hour", self.machine_hour),
+            ("/load_balancer_hour", self.load_balancer_hour),
+            ("/volume_gib_hour", self.volume_gib_hour),
+            ("/backup_gib_hour", self.backup_gib_hour),
+        ] {
+            require(price.is_none_or(|price| range.contains(&price)), field, &out_of_range);
+        }
+        let types = self.machine_types.as_deref().unwrap_or_default();
+        let too_many = format!("must have at most {MAX_MACHINE_TYPES} entries");
+        require(types.len() <= MAX_MACHINE_TYPES, "/machine_types", &too_many);
+        for (index, entry) in types.iter().enumerate() {
+            let field = |name: &str| format!("/machine_types/{index}/{name}");
+            require(
+                (1..=63).contains(&entry.name.chars().count()),
+                &field("name"),
+                "must have 1 to 63 characters",
+            );
+            require(range.contains(&entry.machine_hour), &field("machine_hour"), &out_of_range);
+        }
+        problems
+    }
+
+    /// Returns the cost of `quantity` units of a meter, rounded to six decimal places.
+    pub fn amount(&self, meter: &str, machine_type: &str, quantity: u64) -> f64 {
+        let per_mib = |price: Option<f64>| price.map(|per_gib| per_gib / 1024.0);
+        let per_hour = match meter {
+            meters::ACTIVE => self.control_plane_active_hour,
+            meters::IDLE => self.control_plane_idle_hour,
+            meters::HIBERNATED => self.control_plane_hibernated_hour,
+            meters::MACHINE => {
+                let listed = self.machine_types.iter().flatten().find(|entry| entry.name == machine_type);
+                listed.map(|entry| entry.machine_hour).or(self.machine_hour)
+            }
+            meters::LOAD_BALANCER => self.load_balancer_hour,
+            meters::VOLUME => per_mib(self.volume_gib_hour),
+            meters::BACKUP => per_mib(self.backup_gib_hour),
+            _ => None,
+        };
+        total([per_hour.unwrap_or(0.0) * quantity as f64 / 3600.0])
+    }
+}
+
+/// Adds amounts of money, and rounds the sum to six decimal places.
+pub fn total(amounts: impl IntoIterator<Item = f64>) -> f64 {
+    // `Sum` would return -0.0 for no amounts.
+    (amounts.into_iter().fold(0.0, |sum, amount| sum + amount) * 1e6).round() / 1e6
+}
+
+/// Request to estimate the cost of one cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct CreateEstimate {
+    #[serde(deserialize_with = "crate::objects")]
+    pub node_pools: Vec<EstimatedNodePool>,
+    #[serde(deserialize_with = "crate::required_whole_number")]
+    #[schema(maximum = 1_000_000)]
+    pub load_balancers: u32,
+    #[serde(deserialize_with = "crate::required_whole_number")]
+    #[schema(maximum = 1_000_000)]
+    pub volume_gib: u32,
+    #[serde(deserialize_with = "crate::required_whole_number")]
+    #[schema(maximum = 1_000_000)]
+    pub backup_gib: u32,
+}
+
+/// A node pool in a request for an estimate.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EstimatedNodePool {
+    #[serde(deserialize_with = "crate::required_whole_number")]
+    #[schema(maximum = 1_000_000)]
+    pub size: u32,
+    /// Empty selects the cloud provider's default.
+    #[serde(default)]
+    pub machine_type: String,
+}
+
+/// The cost of a cluster that is active for a month of 730 hours, at the current prices.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct CostEstimate {
+    pub currency: String,
+    pub lines: Vec<EstimateLine>,
+    pub total: f64,
+}
+
+/// The estimated usage of one meter.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct EstimateLine {
+    pub meter: String,
+    /// Empty except for machines.
+    pub machine_type: String,
+    pub quantity: u64,
+    pub amount: f64,
+}
+
+/// An organization's usage and its cost.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct BillingStatement {
+    pub organization: String,
+    #[schema(value_type = String, format = "date-time")]
+    pub start: Timestamp,
+    /// The end of the period, or the time of the request if that is earlier.
+    #[schema(value_type = String, format = "date-time")]
+    pub end: Timestamp,
+    pub currency: String,
+    pub lines: Vec<StatementLine>,
+    pub total: f64,
+}
+
+/// One cluster's usage of one meter.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct StatementLine {
+    /// The start of the hour in an hourly statement, and otherwise that of the statement.
+    #[schema(value_type = String, format = "date-time")]
+    pub start: Timestamp,
+    /// The cluster's name.
+    pub cluster: String,
+    #[schema(value_type = String, format = "uuid")]
+    pub cluster_id: ClusterId,
+    /// The name ends with the unit of `quantity`.
+    pub meter: String,
+    /// Empty except for machines.
+    pub machine_type: String,
+    pub quantity: u64,
+    pub amount: f64,
+}
+
+impl BillingStatement {
+    /// Returns the lines as CSV (RFC 4180) with a header. No value can contain a character that needs quotes.
+    pub fn to_csv(&self) -> String {
+        let header = "organization,start,cluster,cluster_id,meter,machine_type,quantity,amount,currency\r\n";
+        let (organization, currency) = (&self.organization, &self.currency);
+        let rows = self.lines.iter().map(|line| {
+            let StatementLine { start, cluster, cluster_id, meter, machine_type, quantity, amount } = line;
+            format!("{organization},{start},{cluster},{cluster_id},{meter},{machine_type},{quantity},{amount:.6},{currency}\r\n")
+        });
+        std::iter::once(header.to_owned()).chain(rows).collect()
+    }
+}
+
+/// The time for which a cluster could serve requests in one month.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterAvailability {
+    /// The time for which the cluster existed.
+    pub total_seconds: u64,
+    pub unavailable_seconds: u64,
+    /// 100 if the cluster did not exist.
+    pub percent: f64,
+}
+
+/// Asks a cluster's leader for its billable resources. It neither wakes the cluster nor keeps it awake.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MeteringQuery {
+    /// Also measures the backup, which costs a request to the object store.
+    pub with_backup: bool,
+}
+
+impl ClusterQuery for MeteringQuery {
+    const NAME: &'static str = "metering";
+    type Response = MeteringReport;
+}
+
+/// The response to [`MeteringQuery`]. `None` means that the value is unknown.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MeteringReport {
+    /// The machines and load balancers that exist, and the last ones that were deleted.
+    pub resources: Option<Vec<MeteredResource>>,
+    pub load_balancers: Option<BalancerDemand>,
+    pub volume_bytes: Option<u64>,
+    pub backup_bytes: Option<u64>,
+}
+
+/// A machine or a load balancer, with the times from the cluster's ledger.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MeteredResource {
+    /// `machine` or `load-balancer`.
+    pub kind: String,
+    pub id: String,
+    pub provider: String,
+    pub machine_type: String,
+    pub created_at: Timestamp,
+    pub deleted_at: Option<Timestamp>,
+}
+
+/// The numbers of one cluster's load balancers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BalancerDemand {
+    /// Those that exist, or may exist, at a cloud provider.
+    pub existing: u32,
+    /// Those that Services need.
+    pub desired: u32,
+    /// The grant that the cell is enforcing now.
+    pub granted: u32,
+}
