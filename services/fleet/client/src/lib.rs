@@ -356,6 +356,19 @@ impl ManagerClient {
                         return Err(ClientError::InProgress { server: self.server.clone() });
                     }
                 }
+                // The organization's rate limit refuses a request before it has any effect.
+                Ok(response)
+                    if response.status() == StatusCode::TOO_MANY_REQUESTS
+                        && path.starts_with("/api/v1/organizations/") =>
+                {
+                    let header = response.headers().get("retry-after").and_then(|value| value.to_str().ok());
+                    let seconds = header.and_then(|text| text.parse::<u32>().ok()).unwrap_or(1);
+                    let wait = Duration::from_secs(seconds.into());
+                    if started.elapsed() + wait > IN_PROGRESS_TIMEOUT {
+                        return Err(self.problem_error(response).await);
+                    }
+                    tokio::time::sleep(wait).await;
+                }
                 Ok(response) => return Err(self.problem_error(response).await),
                 Err(cause) if attempts < MAX_ATTEMPTS && !cause.is_connect() && !cause.is_timeout() => {
                     attempts += 1
