@@ -97,6 +97,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         CliCommand::Member(args) => client::member(&args.connection, args.verb).await,
         CliCommand::Cluster(args) => client::cluster(&args.connection, args.verb).await,
         CliCommand::Fleet(args) => client::fleet(&args.connection, args.verb).await,
+        CliCommand::Billing(args) => client::billing(&args.connection, args.verb).await,
         CliCommand::Org(args) => client::org(&args.connection, args.verb).await,
         CliCommand::Token(args) => client::token(&args.connection, args.verb).await,
         CliCommand::Completion { shell } => Ok(client::output::print_raw(&cli::completion(shell))?),

@@ -4,6 +4,7 @@ pub mod checks;
 pub mod timeouts;
 
 mod api_token;
+mod billing;
 mod cluster;
 mod cluster_settings;
 mod enrollment_token;
@@ -29,6 +30,9 @@ pub fn all() -> Vec<Box<dyn Resource>> {
         Box::new(kubeconfig::KubeconfigResource),
         Box::new(enrollment_token::EnrollmentTokenResource),
         Box::new(memory_budget::MemoryBudgetResource),
+        Box::new(billing::PLAN),
+        Box::new(billing::SUBSCRIPTION),
+        Box::new(billing::PRICE_LIST),
     ]
 }
 

@@ -6,6 +6,7 @@
 //! `docs/reference/cli.md` from these definitions.
 
 mod backup;
+mod billing;
 mod cell;
 mod fleet;
 mod fleet_members;
@@ -20,6 +21,7 @@ mod upgrade;
 mod verbs;
 
 pub use backup::{BackupArgs, BackupCommand};
+pub use billing::{BillingCommand, EstimateArgs, PlanCommand, StatementArgs};
 pub use cell::{CellArgs, CellCommand};
 pub use fleet::FleetCommand;
 pub use fleet_members::{EnrollmentTokenCommand, FleetMemberCommand, RotateCaArgs};
@@ -159,6 +161,8 @@ pub enum CliCommand {
     Member(ClientArgs<MemberCommand>),
     /// Create, list and delete API tokens
     Token(ClientArgs<TokenCommand>),
+    /// Show quotas, prices and statements, and manage plans and suspensions
+    Billing(ClientArgs<BillingCommand>),
     /// Print a completion script for your shell
     #[command(after_help = examples(&["roadstead completion bash > /etc/bash_completion.d/roadstead"]))]
     Completion {

@@ -6,6 +6,7 @@
 //! Not here: the HTTP requests (`fleet-client`).
 
 mod backup;
+mod billing;
 mod cells;
 mod clusters;
 mod deletion;
@@ -31,6 +32,7 @@ use base_ids::Slug;
 use fleet_client::ManagerClient;
 use fleet_model::Identity;
 
+pub use billing::billing;
 pub use cells::cell;
 pub use clusters::{cluster, operation};
 pub use people::{member, org, token};

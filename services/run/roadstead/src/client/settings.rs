@@ -8,7 +8,7 @@ use super::FleetSession;
 use super::output::{TableColumns, print};
 use crate::cli::{ClusterSettingsArgs, SettingsPatchArgs};
 
-const SETTING_COLUMNS: TableColumns<(String, String)> =
+pub(super) const SETTING_COLUMNS: TableColumns<(String, String)> =
     TableColumns { names: &["SETTING", "VALUE"], row: |(name, value)| vec![name.clone(), value.clone()] };
 
 /// Applies the changes, if there are any, and prints all settings.
@@ -52,7 +52,7 @@ fn overlay(patch: &mut Value, later: Value) {
 }
 
 /// Returns one row for each value that is not an object, with the name that `--set` takes.
-fn to_rows(path: &str, value: &Value) -> Vec<(String, String)> {
+pub(super) fn to_rows(path: &str, value: &Value) -> Vec<(String, String)> {
     let name = || path.trim_start_matches('.').to_owned();
     match value {
         Value::Object(members) => {

@@ -27,6 +27,7 @@ export function Fields({ fields, object }: { fields: readonly FieldSpec[]; objec
       return <SelectField key={name} {...common} options={required ? choices : [{ value: "", text: "Default" }, ...choices]} />;
     }
     if (type === "list" || type === "json" || type === "multiline") return <TextAreaField key={name} {...common} />;
+    if (type === "decimal") return <TextField key={name} {...common} type="number" step="any" />;
     return <TextField key={name} {...common} type={type === "secret" ? "password" : (type ?? "text")} />;
   });
 }

@@ -16,13 +16,17 @@ export type Tab = {
 /** These pages can also call `useCluster`. */
 export const clusterTabs: readonly Tab[] = [
   { slug: "settings", title: "Settings", Page: lazy(() => import("./cluster/Settings")) },
+  { slug: "availability", title: "Availability", Page: lazy(() => import("./cluster/Availability")) },
 ];
 
 export const organizationTabs: readonly Tab[] = [
+  { slug: "quotas", title: "Quotas", Page: lazy(() => import("./Quotas")) },
+  { slug: "billing", title: "Billing", roles: ["admin", "billing"], Page: lazy(() => import("./Billing")) },
 ];
 
 /** Only operators see these. */
 export const fleetTabs: readonly Tab[] = [
+  { slug: "plans", title: "Plans", Page: lazy(() => import("./Plans")) },
 ];
 
 export const accountTabs: readonly Tab[] = [

@@ -8,7 +8,7 @@ export type FieldSpec = {
   label: string;
   hint?: string;
   /** The default is `text`. A `list` has one string per line. An empty `secret` keeps the stored one. */
-  type?: "text" | "multiline" | "secret" | "number" | "boolean" | "list" | "json";
+  type?: "text" | "multiline" | "secret" | "number" | "decimal" | "boolean" | "list" | "json";
   /** Offers these values in a menu. */
   options?: readonly string[];
   required?: boolean;
@@ -49,7 +49,7 @@ function parse({ name, type }: FieldSpec, text: string): unknown {
   if (text.trim() === "") return null;
   if (type === "list") return text.split("\n").map((line) => line.trim()).filter(Boolean);
   if (type === "secret" || type === "multiline") return text;
-  if (type === "number") return Number(text);
+  if (type === "number" || type === "decimal") return Number(text);
   if (type !== "json") return text.trim();
   try {
     return JSON.parse(text);

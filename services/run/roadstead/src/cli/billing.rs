@@ -1,0 +1,154 @@
+//! Command-line definitions for quotas and billing.
+
+use base_ids::Slug;
+use clap::{Args, Subcommand};
+use fleet_model::ClusterRef;
+use fleet_model::billing::EstimatedNodePool;
+
+use super::{OrgArgs, OutputArgs, SettingsPatchArgs, examples};
+
+#[derive(Debug, Subcommand)]
+pub enum BillingCommand {
+    /// Show the organization's limits and their usage
+    #[command(after_help = examples(&["roadstead billing quotas"]))]
+    Quotas {
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Estimate the monthly cost of a cluster before you create it
+    #[command(after_help = examples(&["roadstead billing estimate --machines 3 --machines large=2 --load-balancers 1"]))]
+    Estimate(EstimateArgs),
+    /// Show the organization's usage and its cost for one month
+    #[command(after_help = examples(&[
+        "roadstead billing statement",
+        "roadstead billing statement --month 2026-11 --hourly --csv",
+    ]))]
+    Statement(StatementArgs),
+    /// Show a cluster's measured availability for one month
+    #[command(after_help = examples(&["roadstead billing availability demo --month 2026-11"]))]
+    Availability {
+        /// Cluster name or ID
+        cluster: ClusterRef,
+        /// Month in UTC. Default: the current one
+        #[arg(long, value_name = "YYYY-MM")]
+        month: Option<String>,
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Show the organization's plan and whether it is suspended, or change its plan (operator only)
+    #[command(after_help = examples(&["roadstead billing subscription", "roadstead billing subscription --org acme --plan team"]))]
+    Subscription {
+        /// Give the organization this plan
+        #[arg(long, value_name = "NAME")]
+        plan: Option<Slug>,
+        /// Remove the plan, and with it all limits
+        #[arg(long, conflicts_with = "plan")]
+        no_plan: bool,
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Hibernate an organization's clusters, and let it only read and delete (operator only)
+    #[command(after_help = examples(&["roadstead billing suspend acme --reason unpaid"]))]
+    Suspend {
+        /// Name of the organization
+        organization: Slug,
+        /// Reason that its members and clients see
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+    },
+    /// End the suspension of an organization (operator only)
+    #[command(after_help = examples(&["roadstead billing resume acme"]))]
+    Resume {
+        /// Name of the organization
+        organization: Slug,
+    },
+    /// Show the price list, or change it from the current month on (operator only)
+    #[command(after_help = examples(&["roadstead billing prices", "roadstead billing prices --set control_plane_active_hour=0.1"]))]
+    Prices {
+        #[command(flatten)]
+        changes: SettingsPatchArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Create, change, list and delete plans (operator only)
+    #[command(subcommand)]
+    Plan(PlanCommand),
+}
+
+#[derive(Debug, Subcommand)]
+pub enum PlanCommand {
+    /// List the plans with their limits
+    #[command(after_help = examples(&["roadstead billing plan list"]))]
+    List(OutputArgs),
+    /// Create a plan, or change its limits
+    ///
+    /// The limits are clusters, replicas, memory_mib, storage_mib, backup_mib, machines, vcpus, load_balancers and
+    /// requests_per_minute.
+    #[command(after_help = examples(&["roadstead billing plan set team --set clusters=10 --set machines=50"]))]
+    Set {
+        /// Name of the plan
+        name: Slug,
+        #[command(flatten)]
+        changes: SettingsPatchArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Delete a plan that no organization has
+    #[command(after_help = examples(&["roadstead billing plan delete team"]))]
+    Delete {
+        /// Name of the plan
+        name: Slug,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct EstimateArgs {
+    /// Machines of one node pool. Without a type, the provider's default applies. May be repeated
+    #[arg(long, value_parser = parse_machines, value_name = "[TYPE=]NUMBER")]
+    pub machines: Vec<EstimatedNodePool>,
+    /// Number of load balancers
+    #[arg(long, default_value_t = 0, value_name = "NUMBER")]
+    pub load_balancers: u32,
+    /// Capacity of all PersistentVolumes
+    #[arg(long, default_value_t = 0, value_name = "GIB")]
+    pub volume_gib: u32,
+    /// Size of the backup
+    #[arg(long, default_value_t = 0, value_name = "GIB")]
+    pub backup_gib: u32,
+    #[command(flatten)]
+    pub org_args: OrgArgs,
+    #[command(flatten)]
+    pub output_args: OutputArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct StatementArgs {
+    /// Month in UTC. Default: the current one
+    #[arg(long, value_name = "YYYY-MM")]
+    pub month: Option<String>,
+    /// Show only this day of the month
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=31), value_name = "NUMBER")]
+    pub day: Option<u8>,
+    /// Show one line for each hour
+    #[arg(long)]
+    pub hourly: bool,
+    /// Print CSV
+    #[arg(long, conflicts_with = "output")]
+    pub csv: bool,
+    #[command(flatten)]
+    pub org_args: OrgArgs,
+    #[command(flatten)]
+    pub output_args: OutputArgs,
+}
+
+fn parse_machines(text: &str) -> Result<EstimatedNodePool, String> {
+    let (machine_type, size) = text.split_once('=').unwrap_or(("", text));
+    let size = size.parse().map_err(|_| "must have the form NUMBER or TYPE=NUMBER".to_owned())?;
+    Ok(EstimatedNodePool { size, machine_type: machine_type.to_owned() })
+}

@@ -1,0 +1,84 @@
+//! `roadstead_plan`, `roadstead_subscription` and `roadstead_price_list`. All require the operator role.
+
+use super::checks;
+use super::rest::RestResource;
+use crate::schema::Attribute;
+
+pub const PLAN: RestResource = RestResource {
+    type_name: "roadstead_plan",
+    description: "A set of limits for organizations. It requires the operator role. Import it as `NAME`.",
+    path: "/api/v1/fleet/plans/{name}",
+    attributes: plan_attributes,
+};
+
+pub const SUBSCRIPTION: RestResource = RestResource {
+    type_name: "roadstead_subscription",
+    description: "The plan and the suspension of one organization. It requires the operator role. Destroying it \
+     removes all limits. Import it as `ORGANIZATION`.",
+    path: "/api/v1/organizations/{organization}/subscription",
+    attributes: subscription_attributes,
+};
+
+pub const PRICE_LIST: RestResource = RestResource {
+    type_name: "roadstead_price_list",
+    description: "The fleet's prices for the current and later months. It requires the operator role. An unset price \
+     is zero. Import it with any ID.",
+    path: "/api/v1/fleet/prices",
+    attributes: price_attributes,
+};
+
+fn plan_attributes() -> Vec<Attribute> {
+    let limits = vec![
+        Attribute::number("clusters", "Clusters, including forks."),
+        Attribute::number("replicas", "Control plane replicas of all clusters."),
+        Attribute::number("memory_mib", "Memory budgets of all control planes, in MiB."),
+        Attribute::number("storage_mib", "Storage for the Kubernetes objects of all clusters, in MiB."),
+        Attribute::number("backup_mib", "Backup space of all clusters, in MiB."),
+        Attribute::number("machines", "Sum of the sizes of all node pools."),
+        Attribute::number("vcpus", "Virtual CPUs of those machines."),
+        Attribute::number("load_balancers", "Load balancers of all clusters."),
+        Attribute::number("requests_per_minute", "Requests to the management API, for each manager."),
+    ];
+    vec![
+        Attribute::text("name", "Name of the plan.")
+            .required()
+            .requires_replace()
+            .with_validator(checks::name),
+        Attribute::single("limits", "The limits of each organization. An unset one does not apply.", limits),
+    ]
+}
+
+fn subscription_attributes() -> Vec<Attribute> {
+    vec![
+        Attribute::text("plan", "Name of the plan. Without one, the organization has no limits."),
+        Attribute::bool(
+            "suspended",
+            "Hibernates the organization's clusters, and lets it only read and delete.",
+        ),
+        Attribute::text("suspension_reason", "The reason that its members and clients see."),
+    ]
+}
+
+fn price_attributes() -> Vec<Attribute> {
+    let machine_type = vec![
+        Attribute::text("name", "Name of the machine type.").required(),
+        Attribute::number("machine_hour", "Price of one machine for an hour.").required(),
+    ];
+    vec![
+        Attribute::text("currency", "An ISO 4217 code. The default is `USD`.").optional_computed(),
+        Attribute::number("control_plane_active_hour", "Price of an active control plane for an hour."),
+        Attribute::number("control_plane_idle_hour", "Price of an idle control plane for an hour."),
+        Attribute::number(
+            "control_plane_hibernated_hour",
+            "Price of a hibernated control plane for an hour.",
+        ),
+        Attribute::number(
+            "machine_hour",
+            "Price for an hour of a machine whose type has no price of its own.",
+        ),
+        Attribute::number("load_balancer_hour", "Price of a load balancer for an hour."),
+        Attribute::number("volume_gib_hour", "Price of one GiB of PersistentVolumes for an hour."),
+        Attribute::number("backup_gib_hour", "Price of one GiB of backups for an hour."),
+        Attribute::set("machine_types", "Prices of single machine types.", machine_type),
+    ]
+}
