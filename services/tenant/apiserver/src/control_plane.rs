@@ -85,6 +85,8 @@ pub struct ControlPlane {
     pub(crate) outbound: Arc<dyn Outbound>,
     pub(crate) mount: Option<Arc<dyn MountedService>>,
     pub(crate) flow_control: FlowControl,
+    /// Requests are not audited until the host sets it.
+    pub(crate) audit: std::sync::OnceLock<Arc<dyn crate::AuditBackend>>,
     pub(crate) budget: ClusterBudget,
     pub(crate) metrics: ApiServerMetrics,
     pub(crate) clients: ClientTable,
@@ -169,6 +171,7 @@ impl ControlPlane {
             egress,
             outbound,
             mount,
+            audit: std::sync::OnceLock::new(),
             flow_control: FlowControl::new(group.space().clone()),
             budget: ClusterBudget::new(cpu_share.memory().clone()),
             metrics,
@@ -216,6 +219,13 @@ impl ControlPlane {
 
     pub fn pki(&self) -> &ClusterPki {
         &self.pki
+    }
+
+    /// Replaces all access entries. They apply to the next request, and the long-running requests that may depend on
+    /// a removed or changed entry end.
+    pub fn set_access_entries(&self, entries: Vec<tenant_auth::ClusterAccessEntry>) {
+        self.authorizer.rbac().set_access_entries(entries);
+        self.revocations_changed.send_replace(());
     }
 
     /// Replaces the complete list of revocations. Matching certificates and tokens are rejected from now on,

@@ -10,6 +10,7 @@
 //! | `transport` | TLS, HTTP connections and bodies |
 //! | `request` | URL and query parsing, and the context that handlers receive |
 //! | `flowcontrol` | API Priority and Fairness |
+//! | `audit` | audit events |
 //! | `handlers` | resource verbs, watches, discovery, OpenAPI and health checks |
 //! | `codec` | content negotiation, decoding and encoding |
 //! | `proxy` | logs, exec, attach, port-forward and the `proxy` subresource |
@@ -21,6 +22,7 @@
 //! (`tenant-auth`), and SNI routing (`fleet`).
 
 mod aggregation;
+mod audit;
 mod client_load;
 mod codec;
 mod control_plane;
@@ -43,6 +45,7 @@ mod service_directory;
 mod transport;
 
 pub use aggregation::availability::run as keep_availability;
+pub use audit::{AuditBackend, AuditScope};
 pub use client_load::{ClientLoad, LoadCounts};
 pub use control_plane::{ControlPlane, ControlPlaneConfig, StartError};
 pub use hibernation_stub::{HibernationStub, error_response};
@@ -51,6 +54,7 @@ pub use limits::FIXED_LIMITS;
 pub use local_client::LocalClient;
 pub use mount::MountedService;
 pub use rbac_reconciliation::{reconcile_rbac, repair_access};
+pub use request::info::RequestInfo;
 pub use transport::body::{Body, BodyError, Request, Response, erase, hold_while_streaming};
 pub use transport::connection::{AcceptError, ClientAddress, PeerCertificates, serve_connection};
 

@@ -393,8 +393,9 @@ impl ApiClient for LocalClient {
             RequestPriority::Essential,
             self.plane.registry().delete(&self.context(), gvr, namespace, name, &options).boxed(),
         )
-        .await
-        .map(drop)
+        .await?;
+        self.plane.audit_deletion(&self.user, gvr, namespace, name);
+        Ok(())
     }
 
     async fn get_raw(&self, path: &str) -> Result<Arc<[u8]>, Status> {
@@ -403,6 +404,10 @@ impl ApiClient for LocalClient {
 
     async fn aggregated_apis(&self) -> AggregatedApis {
         aggregation::served_resources(&self.plane).await
+    }
+
+    fn log_error(&self, component: &'static str, message: &str) {
+        self.plane.error_log().record(component, message);
     }
 
     fn publish_work_queues(&self, queues: Weak<NamedQueueStats>) {

@@ -6,7 +6,8 @@
 //! (`REQUEST_TIMEOUT`) is also enforced here.
 //!
 //! Errors are [`Status`] values and are encoded in one place at the end, where the common response headers,
-//! warnings and metrics are also added. A panic fails only its own request, with a 500.
+//! warnings and metrics are also added. A panic fails only its own request, with a 500. Auditing begins after
+//! authentication, whether or not that succeeds.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
@@ -30,6 +31,7 @@ use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
 use crate::aggregation;
+use crate::audit::{self, AuditedUsers, RequestAudit};
 use crate::client_load::RequestMeter;
 use crate::codec::encode;
 use crate::codec::negotiate::Accept;
@@ -105,8 +107,9 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     let request_id = parsed.request_id.clone();
     let mut classification = Classification::default();
     let mut delivery = DeliveryPolicy::default();
-    let work =
-        process(plane.clone(), peer, parsed, span.clone(), &mut classification, &mut meter, &mut delivery);
+    let mut audit: Option<Box<RequestAudit>> = None;
+    let outputs = (&mut delivery, &mut audit);
+    let work = process(plane.clone(), peer, parsed, span.clone(), &mut classification, &mut meter, outputs);
     let work = AssertUnwindSafe(work);
     let mut response = match work.catch_unwind().await {
         Ok(Ok(response)) => response,
@@ -114,6 +117,12 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
             let max_bytes =
                 if delivery.is_authenticated { MAX_ERROR_BYTES } else { MAX_UNAUTHENTICATED_ERROR_BYTES };
             encode::truncate_status(&mut status, max_bytes);
+            if let Some(audit) = &mut audit {
+                audit.fail(&status);
+            }
+            if status.code >= 500 && status.message.contains("conversion webhook for ") {
+                plane.error_log().record("webhook", &status.message);
+            }
             if status.code >= 500 {
                 let message = truncate_text(&status.message, MAX_LOGGED_BYTES);
                 span.in_scope(|| tracing::info!(code = status.code, message = %message, "request failed"));
@@ -122,6 +131,9 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
         }
         Err(panic) => {
             plane.metrics.record_panic();
+            if let Some(audit) = &mut audit {
+                audit.record_panic();
+            }
             let panic_message = panic_text(&*panic);
             span.in_scope(|| tracing::error!(panic_message, "request panicked"));
             // The client receives only the request ID. The panic message is logged for the operator.
@@ -135,8 +147,8 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     finish_headers(response.headers_mut(), &request_id, &warnings);
     let waited = classification.waited;
     classification.add_to(response.headers_mut());
-    for (key, value) in annotations.take() {
-        span.in_scope(|| tracing::debug!(key, value, "audit annotation"));
+    if let Some(audit) = audit {
+        response = audit.finish(response);
     }
     base_telemetry::record_response(&span, code, || labels.span_name());
     if matches!(labels.verb, "GET" | "LIST") {
@@ -169,11 +181,11 @@ struct ParsedRequest {
 async fn process(
     plane: Arc<ControlPlane>,
     peer: PeerCertificates,
-    parsed: ParsedRequest,
+    mut parsed: ParsedRequest,
     span: Span,
     classification: &mut Classification,
     meter: &mut RequestMeter<'_>,
-    delivery: &mut DeliveryPolicy,
+    (delivery, audit): (&mut DeliveryPolicy, &mut Option<Box<RequestAudit>>),
 ) -> Result<Response, Status> {
     if parsed.request.uri().path().len() > MAX_PATH_BYTES {
         return Ok(plain_response(414, "text/plain; charset=utf-8", "414 URI Too Long"));
@@ -184,9 +196,21 @@ async fn process(
     // Upstream validates `timeout` before authentication. Long-running requests ignore the parameter.
     let long_running = parsed.long_running_guard.is_some();
     let timeout = if long_running { REQUEST_TIMEOUT } else { request_timeout(&parsed.query)? };
-    let (mut user, chain) = match parsed.request.extensions().get() {
-        Some(PreauthorizedUser(user)) => (user.clone(), CredentialChain::default()),
-        None => authenticate(&plane, peer, parsed.request.headers(), &parsed.info, &parsed.warnings, &span)?,
+    let (mut user, chain) = {
+        let identity = match parsed.request.extensions().get() {
+            Some(PreauthorizedUser(user)) => Ok((user.clone(), CredentialChain::default(), None)),
+            None => {
+                authenticate(&plane, peer, parsed.request.headers(), &parsed.info, &parsed.warnings, &span)
+            }
+        };
+        let unknown = UserInfo::default();
+        let users = match &identity {
+            Ok((user, _, impersonator)) => AuditedUsers { user, impersonator: impersonator.as_ref() },
+            Err(_) => AuditedUsers { user: &unknown, impersonator: None },
+        };
+        let ParsedRequest { request, info, request_id, annotations, .. } = &mut parsed;
+        *audit = RequestAudit::begin(&plane, request, info, request_id, users, annotations);
+        identity.map(|(user, chain, _)| (user, chain))?
     };
     meter.set_user(&user.name);
     if parsed.info.resource.as_ref().is_some_and(|target| target.resource == "certificatesigningrequests") {
@@ -297,7 +321,7 @@ async fn serve(
         // An invalid selector is rejected later by the handler, with the parser's error message.
         access.fields = options::fields(&query).unwrap_or_default();
     }
-    plane.authorizer.require(&user, &access)?;
+    plane.authorizer.require(&user, &access).inspect_err(|_| annotations.add(audit::DECISION, "forbid"))?;
 
     let upgrade =
         request.headers().contains_key(http::header::UPGRADE).then(|| hyper::upgrade::on(&mut request));
@@ -422,6 +446,8 @@ fn too_many_requests(rejected: &FlowRejection) -> Response {
 
 /// Authenticates the request and applies impersonation. Takes `peer` by value so that the certificates are
 /// dropped before the next await.
+///
+/// Returns the effective user, the credentials, and the authenticated user if it impersonates another.
 fn authenticate(
     plane: &ControlPlane,
     peer: PeerCertificates,
@@ -429,7 +455,7 @@ fn authenticate(
     info: &RequestInfo,
     warnings: &WarningRecorder,
     span: &Span,
-) -> Result<(UserInfo, CredentialChain), Status> {
+) -> Result<(UserInfo, CredentialChain, Option<UserInfo>), Status> {
     let credentials = RequestCredentials { peer_certificates: &peer, headers };
     match plane
         .authenticator
@@ -446,7 +472,7 @@ fn authenticate(
             if let Some(warning) = identity.warning {
                 warnings.add(warning);
             }
-            Ok((identity.user, identity.chain))
+            Ok((identity.user, identity.chain, identity.impersonator))
         }
         Err(error) => {
             if let AuthenticationError::Unauthorized(reason) = &error {

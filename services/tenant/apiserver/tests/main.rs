@@ -1,6 +1,7 @@
 //! Integration tests of `tenant-apiserver`. They share one binary, because each binary is linked separately.
 
 mod aggregated;
+mod audit;
 mod authorization;
 mod bad_input;
 mod budget;

@@ -60,6 +60,8 @@ pub trait ApiClient: Send + Sync + 'static {
     }
     /// Publishes the controllers' work queues in the cluster's metrics, until their statistics are dropped.
     fn publish_work_queues(&self, _queues: Weak<NamedQueueStats>) {}
+    /// Adds an error to the log that the cluster's admins can read. See [`crate::ErrorLog`].
+    fn log_error(&self, _component: &'static str, _message: &str) {}
 }
 
 pub type SharedApi = Arc<dyn ApiClient>;

@@ -7,6 +7,7 @@
 //! Not here: HTTP (nodes use a standard client), and any decision logic.
 
 mod api;
+mod error_log;
 #[cfg(feature = "testing")]
 pub mod fake;
 mod identity;
@@ -17,6 +18,7 @@ pub use api::{
     AggregatedApis, AggregatedResource, ApiClient, CreateOptions, DeleteOptions, ListOptions, ObjectList,
     PatchRequest, PropagationPolicy, SharedApi, WatchEvent, WatchOptions, WatchStream,
 };
+pub use error_log::{ErrorLog, ErrorLogEntry};
 pub use identity::{
     AuthorizationDecision, AuthorizationTarget, Authorizer, NodeDialer, NodeStream, RequestAttributes,
     SharedAuthorizer, UserInfo,

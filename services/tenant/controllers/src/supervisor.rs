@@ -640,6 +640,12 @@ impl ControllerSupervisor {
                 self.notify_controllers(*id, kind, object, old.as_ref());
             }
         }
+        if let Some(status) = outcome.result.as_ref().err().filter(|status| !status.is_conflict()) {
+            let (name, key) = (self.slots[outcome.controller].controller.name(), &outcome.key);
+            let message =
+                format!("{name}: failed to reconcile {}/{}: {}", key.namespace, key.name, status.message);
+            self.api(name).log_error("controller", &message);
+        }
         let name = self.slots[outcome.controller].controller.name();
         if !outcome.events.is_empty() {
             let (api, source) = (self.api(name), self.slots[outcome.controller].controller.event_source());

@@ -59,6 +59,8 @@ pub struct WebhookMetrics {
     rejections: Family<RejectionLabels, Gauge>,
     fail_open: Family<FailOpenLabels, Gauge>,
     names: Arc<Mutex<HashSet<String>>>,
+    /// Receives the failed calls, including those that their failure policy ignores.
+    pub error_log: tenant_client::ErrorLog,
 }
 
 impl Default for WebhookMetrics {
@@ -69,6 +71,7 @@ impl Default for WebhookMetrics {
             rejections: Family::default(),
             fail_open: Family::default(),
             names: Arc::default(),
+            error_log: tenant_client::ErrorLog::default(),
         }
     }
 }
@@ -90,6 +93,17 @@ impl WebhookMetrics {
         failure: Option<&WebhookError>,
     ) {
         let CallInfo { hook, r#type, operation, fails_open } = *info;
+        match failure {
+            Some(WebhookError::CallFailed { message, .. }) => {
+                let effect = if fails_open { "ignored" } else { "request rejected" };
+                self.error_log
+                    .record("webhook", &format!("failed calling webhook {hook:?} ({effect}): {message}"));
+            }
+            Some(WebhookError::Internal(status)) => {
+                self.error_log.record("webhook", &format!("webhook {hook:?}: {}", status.message));
+            }
+            Some(WebhookError::Denied(_)) | None => {}
+        }
         if !self.try_track_name(hook) {
             return;
         }

@@ -66,7 +66,11 @@ pub async fn object(
     let body = to_json(media, &raw, expected)
         .await
         .map_err(|cause| unrecognized_body_error(expected, &cause, &raw))?;
-    decode(body, &raw, expected_type, validation, &request.warnings)
+    let document = decode(body, &raw, expected_type, validation, &request.warnings)?;
+    if request.info.verb == "create" {
+        request.annotations.add(crate::audit::OBJECT_NAME, document.name());
+    }
+    Ok(document)
 }
 
 struct JsonBody {

@@ -163,6 +163,10 @@ impl Scheduler {
     ) {
         let change = self.queue.record_failure(key, &message, self.clock.monotonic());
         if change != ReportChange::Unchanged {
+            self.api.log_error(
+                "scheduler",
+                &format!("failed to schedule pod {}/{}: {message}", pod.namespace, pod.name),
+            );
             let text = EventText::warning("FailedScheduling", message.clone()).action("Scheduling");
             self.record(involved_object(pod), &pod.scheduler, text);
         }
@@ -251,6 +255,8 @@ impl Scheduler {
     /// Handles a failed binding: frees the pod's assumed resources and retries it after its backoff.
     fn unreserve(&mut self, key: &ObjectKey, pod: &Arc<PodInfo>, placement: ScheduleResult, error: String) {
         tracing::debug!(pod = %pod.name, node = placement.node, error, "failed to bind pod");
+        self.api
+            .log_error("scheduler", &format!("failed to bind pod {}/{}: {error}", pod.namespace, pod.name));
         self.state.forget(key, pod, &placement);
         if !placement.volumes.is_empty() {
             self.requeue_for(&ClusterEvent::Storage);

@@ -1,0 +1,90 @@
+//! Tests the audit events of requests, and the log of webhook errors.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use tenant_apiserver::{AuditBackend, AuditScope, RequestInfo};
+use tenant_client::UserInfo;
+use tokio::sync::mpsc;
+
+use crate::support::cluster;
+
+/// Records both bodies of every request when it is complete.
+struct RecordAll(mpsc::UnboundedSender<Value>);
+
+impl AuditBackend for RecordAll {
+    fn scope(&self, _: &UserInfo, _: &RequestInfo) -> Option<AuditScope> {
+        let omitted_stages = [true, true, false, false];
+        Some(AuditScope {
+            request_object: true,
+            response_object: true,
+            omit_managed_fields: true,
+            omitted_stages,
+        })
+    }
+    fn write(&self, event: &str, _: bool) {
+        assert!(event.ends_with("}}") && !event.contains('\n'), "{event}");
+        let _ = self.0.send(serde_json::from_str(event).unwrap());
+    }
+}
+
+#[tokio::test]
+async fn events_name_the_user_and_the_object_but_hold_no_secret() {
+    const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+    const SECRETS: &str = "/api/v1/namespaces/default/secrets";
+    let (cluster, (sender, mut events)) = (cluster().await, mpsc::unbounded_channel());
+    cluster.plane.set_audit_backend(Arc::new(RecordAll(sender)));
+
+    cluster.admin_send("POST", MAPS, json!({"metadata": {"name": "a"}, "data": {"x": "1"}})).await;
+    let event = events.recv().await.unwrap();
+    for (pointer, expected) in [
+        ("/level", json!("RequestResponse")),
+        ("/stage", json!("ResponseComplete")),
+        ("/verb", json!("create")),
+        ("/user/username", json!("admin")),
+        ("/objectRef/name", json!("a")),
+        ("/responseStatus/code", json!(201)),
+        ("/requestObject/data/x", json!("1")),
+        ("/responseObject/kind", json!("ConfigMap")),
+        ("/responseObject/metadata/managedFields", Value::Null),
+    ] {
+        assert_eq!(event.pointer(pointer).unwrap_or(&Value::Null), &expected, "{pointer} in {event}");
+    }
+
+    let secret =
+        json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "s"}, "data": {"x": "aHVudGVy"}});
+    for (method, path, body) in
+        [("POST", SECRETS, &secret), ("GET", SECRETS, &Value::Null), ("POST", MAPS, &secret)]
+    {
+        cluster.admin_send(method, path, body.clone()).await;
+        let event = events.recv().await.unwrap();
+        assert!(event["requestURI"] == path && !event.to_string().contains("aHVudGVy"), "{event}");
+    }
+
+    cluster.send(Some(&cluster.admin()), "GET", MAPS, &[("impersonate-user", "bob")], "").await;
+    let event = events.recv().await.unwrap();
+    assert!(
+        event["user"]["username"] == "admin" && event["impersonatedUser"]["username"] == "bob",
+        "{event}"
+    );
+    assert_eq!(event["annotations"]["authorization.k8s.io/decision"], "forbid");
+
+    cluster.send(None, "GET", MAPS, &[("authorization", "Bearer wrong")], "").await;
+    assert_eq!(events.recv().await.unwrap()["responseStatus"]["code"], 401);
+}
+
+#[tokio::test]
+async fn an_ignored_webhook_failure_is_in_the_error_log() {
+    let cluster = cluster().await;
+    let configuration = json!({"metadata": {"name": "down"}, "webhooks": [{
+        "name": "down.example.com", "failurePolicy": "Ignore", "sideEffects": "None",
+        "admissionReviewVersions": ["v1"], "clientConfig": {"url": "https://127.0.0.1:1/"},
+        "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]}],
+    }]});
+    let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
+    assert_eq!(cluster.admin_send("POST", path, configuration).await.code, 201);
+    let map = json!({"metadata": {"name": "a"}});
+    assert_eq!(cluster.admin_send("POST", "/api/v1/namespaces/default/configmaps", map).await.code, 201);
+    let entries = cluster.plane.error_log().entries();
+    assert!(entries.iter().any(|entry| entry.message.contains("down.example.com")), "{entries:?}");
+}
