@@ -15,6 +15,9 @@ use crate::{ObjectStore, PutCondition};
 /// Name of the temporary file for the object being written. One name is enough because the directory is
 /// locked, and crashes then leave at most one such file.
 const TEMP_FILE: &str = ".unfinished";
+/// The audit log has its own lock and temporary file, so that its writes never make a backup fail.
+const AUDIT_LOCK_FILE: &str = ".audit-lock";
+const AUDIT_TEMP_FILE: &str = ".audit-unfinished";
 
 /// An [`ObjectStore`] backed by a directory on a local or mounted file system.
 #[derive(Debug)]
@@ -85,10 +88,15 @@ impl ObjectStore for DirectoryStore {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(error),
             }
-            let directory_lock = File::open(directory)?;
+            let (directory_file, is_audit) =
+                (File::open(directory)?, name.starts_with(crate::audit::OBJECT_PREFIX));
+            let audit_lock = is_audit.then(|| {
+                OpenOptions::new().mode(0o600).append(true).create(true).open(directory.join(AUDIT_LOCK_FILE))
+            });
+            let audit_lock = audit_lock.transpose()?;
             // Do not wait for the lock: its holder may be a stopped process, and other tenants need this
             // thread.
-            directory_lock.try_lock()?;
+            audit_lock.as_ref().unwrap_or(&directory_file).try_lock()?;
             let condition_holds = match condition {
                 PutCondition::Any => true,
                 PutCondition::Absent => !path.try_exists()?,
@@ -97,7 +105,7 @@ impl ObjectStore for DirectoryStore {
                 }
             };
             if condition_holds {
-                let temp_path = directory.join(TEMP_FILE);
+                let temp_path = directory.join(if is_audit { AUDIT_TEMP_FILE } else { TEMP_FILE });
                 let mut file = OpenOptions::new()
                     .mode(0o600)
                     .write(true)
@@ -107,7 +115,7 @@ impl ObjectStore for DirectoryStore {
                 file.write_all(bytes)?;
                 file.sync_data()?;
                 fs::rename(&temp_path, &path)?;
-                directory_lock.sync_all()?;
+                directory_file.sync_all()?;
             }
             Ok(condition_holds)
         })
@@ -117,7 +125,7 @@ impl ObjectStore for DirectoryStore {
         self.with_tenant_dir(tenant, |directory| {
             let mut names = Vec::new();
             for file in self.ignore_not_found(fs::read_dir(directory))?.into_iter().flatten() {
-                names.extend(file?.file_name().into_string().ok().filter(|name| name != TEMP_FILE));
+                names.extend(file?.file_name().into_string().ok().filter(|name| !name.starts_with('.')));
             }
             Ok(names)
         })

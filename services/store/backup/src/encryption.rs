@@ -68,7 +68,7 @@ impl BackupStore {
         self.open_with(tenant, &KeyCache::default())
     }
 
-    fn open_with(
+    pub(crate) fn open_with(
         &self,
         tenant: ClusterId,
         cache: &KeyCache,
@@ -151,6 +151,27 @@ impl EncryptedStore<'_> {
             .map_err(BackupError::from_object_store)
     }
 
+    /// Returns an object as it is stored, or `None` if it does not exist.
+    pub(crate) fn get_encrypted(&self, name: &str) -> Result<Option<Vec<u8>>, BackupError> {
+        self.objects.get(self.tenant, name).map_err(BackupError::from_object_store)
+    }
+
+    /// Writes an object and returns it as it is stored. Fails with `Conflict` unless it was stored as `previous`.
+    pub(crate) fn replace(
+        &self,
+        name: &str,
+        plaintext: &[u8],
+        previous: Option<&[u8]>,
+    ) -> Result<Vec<u8>, BackupError> {
+        let encrypted = self.encrypt(name, plaintext)?;
+        let condition = previous.map_or(PutCondition::Absent, PutCondition::Matches);
+        let is_written = self
+            .objects
+            .put(self.tenant, name, &encrypted, condition)
+            .map_err(BackupError::from_object_store)?;
+        if is_written { Ok(encrypted) } else { Err(BackupError::Conflict) }
+    }
+
     /// Replaces the manifest. Fails with `Conflict` if another writer has replaced it since it was read.
     pub(crate) fn commit(&mut self, manifest: &BackupManifest) -> Result<(), BackupError> {
         let encrypted = self.encrypt(MANIFEST_OBJECT, &manifest.encode())?;
@@ -185,7 +206,7 @@ impl EncryptedStore<'_> {
         Ok([&[FORMAT][..], &nonce.as_ref()[..], &bytes[..]].concat())
     }
 
-    fn decrypt(&self, name: &str, mut encrypted: Vec<u8>) -> Result<Vec<u8>, BackupError> {
+    pub(crate) fn decrypt(&self, name: &str, mut encrypted: Vec<u8>) -> Result<Vec<u8>, BackupError> {
         let altered_error = || BackupError::damaged(name, "was altered or truncated");
         let (head, bytes) = encrypted.split_at_mut_checked(1 + NONCE_LEN).ok_or_else(altered_error)?;
         if head[0] != FORMAT {

@@ -10,9 +10,12 @@
 //! from the applied state, and at [`BackupStore::read`] (`read`). All calls block, and the current time is an
 //! argument. The object store is a directory ([`DirectoryStore`]) or a bucket ([`Bucket`]).
 //!
+//! The tenant's audit log (`audit`) shares the backup's key and is destroyed with it.
+//!
 //! Not here: tasks and timers (`fleet/cell`), the Raft log, the meaning of the stored bytes, and how a
 //! restore uses them (`tenant/restore`).
 
+mod audit;
 mod backlog;
 mod bucket;
 mod directory;
@@ -29,6 +32,7 @@ use std::sync::Arc;
 use store_raft::KeyProvider;
 
 pub use self::object_store::{ObjectStore, PutCondition};
+pub use audit::{AUDIT_RETENTION_MS, AuditBatch, AuditKeyCache, AuditReader, AuditSegment};
 pub use backlog::BackupBacklog;
 pub use bucket::{Bucket, BucketStore};
 pub use directory::DirectoryStore;

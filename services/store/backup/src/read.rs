@@ -28,13 +28,15 @@ impl BackupStore {
         Ok(self.open(tenant)?.map(|(_, manifest)| manifest.windows()).unwrap_or_default())
     }
 
-    /// Returns the size of a tenant's backup before compression, as the retention policy counts it.
+    /// Returns the size of a tenant's backup and audit log before compression, as the retention policy counts it.
     ///
     /// # Errors
     /// Fails if the manifest, its key or the object store is unavailable.
     pub fn size_bytes(&self, tenant: ClusterId) -> Result<u64, BackupError> {
         let generations = self.open(tenant)?.map(|(_, manifest)| manifest.generations).unwrap_or_default();
-        Ok(generations.iter().map(|generation| generation.snapshot_bytes + generation.log_bytes).sum())
+        let bytes: u64 =
+            generations.iter().map(|generation| generation.snapshot_bytes + generation.log_bytes).sum();
+        Ok(bytes + self.audit_bytes(tenant)?)
     }
 
     /// Rebuilds the state at `point` from a snapshot and the log after it. A time after the last backed-up

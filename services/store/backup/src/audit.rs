@@ -1,0 +1,418 @@
+//! A tenant's audit log: one hash chain of JSON lines, stored next to its backup and under the same key.
+//!
+//! The *head* object holds the newest lines and is replaced by compare-and-swap, so all replicas extend the same
+//! chain. A full head never changes again. The next writer copies it to a numbered *segment* and starts a new one.
+//! Segments are consecutive, so no operation lists the store, and a missing one is noticed.
+//!
+//! Not here: the meaning of the events, queues and timers (`fleet/cell`).
+
+use std::fmt::Write;
+
+use aws_lc_rs::digest::{Context, SHA256};
+use base_ids::ClusterId;
+use store_mvcc::{DecodeError, WireReader, WireWriter};
+
+use crate::encryption::{EncryptedStore, KeyCache};
+use crate::{BackupError, BackupStore};
+
+/// The start of the names of all of the log's objects.
+pub(crate) const OBJECT_PREFIX: &str = "audit.";
+const HEAD_OBJECT: &str = "audit.head";
+
+/// The annotation of an event that stands for lost events. Its value is the explanation.
+const AUDIT_GAP_ANNOTATION: &str = "audit.roadstead.dev/gap";
+
+const DAY_MS: i64 = 24 * 3600 * 1000;
+/// Time for which events are kept. A segment spans at most a day, and is deleted when all of its events have expired.
+pub const AUDIT_RETENTION_MS: i64 = 30 * DAY_MS;
+/// Size at which the head is full. Every append writes it again, and a smaller size would mean more objects.
+const SEGMENT_BYTES: usize = 256 << 10;
+/// The log may take this fraction of the tenant's size limit.
+const SIZE_LIMIT_DIVISOR: u64 = 4;
+/// Maximum number of segments that one call deletes, so that it stays short.
+const MAX_EXPIRED_PER_CALL: u64 = 32;
+/// Maximum number of remembered writers. It is several times the largest number of replicas.
+const MAX_WRITERS: usize = 16;
+
+/// Keeps a tenant's backup key between calls, so that they need no key service.
+#[derive(Default)]
+pub struct AuditKeyCache(KeyCache);
+
+/// Events to append.
+#[derive(Debug, Clone, Copy)]
+pub struct AuditBatch<'a> {
+    /// One JSON object per line. The last member of each is the object `annotations`.
+    pub lines: &'a str,
+    /// The number of events that did not fit into the writer's queue.
+    pub dropped: u64,
+    /// Identifies the writer. Its `epoch` changes when it may have lost its queue, which is recorded as a gap.
+    pub writer: u64,
+    pub epoch: u64,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct AuditHead {
+    /// The number that `lines` will have as a segment. The segments from `oldest` up to it exist.
+    number: u64,
+    oldest: u64,
+    /// The segments from here up to `oldest` have expired, but a crash may have left them.
+    garbage_from: u64,
+    segment_bytes: u64,
+    /// No segment expires before this time.
+    next_expiry_ms: i64,
+    /// The end of the last segment that was deleted because of the size limit.
+    evicted_until_ms: i64,
+    sequence: u64,
+    hash: String,
+    writers: Vec<(u64, u64)>,
+    is_full: bool,
+    first_ms: i64,
+    last_ms: i64,
+    lines: String,
+}
+
+/// One part of the log.
+#[derive(Debug)]
+pub struct AuditSegment {
+    /// The time of the last append. No event is later, except by the difference between two clocks.
+    pub last_ms: i64,
+    pub lines: String,
+}
+
+/// A view of the log at one time.
+pub struct AuditReader<'a> {
+    store: EncryptedStore<'a>,
+    head: AuditHead,
+}
+
+impl AuditReader<'_> {
+    /// Returns the numbers of the oldest and the newest segment. Lines are still appended to the newest.
+    pub fn bounds(&self) -> (u64, u64) {
+        (self.head.oldest, self.head.number)
+    }
+
+    /// Returns the time up to which events were deleted early because of the size limit, or 0.
+    pub fn evicted_until_ms(&self) -> i64 {
+        self.head.evicted_until_ms
+    }
+
+    /// Returns a segment, or `None` if it is missing or was altered.
+    pub fn segment(&self, number: u64) -> Result<Option<AuditSegment>, BackupError> {
+        let stored = if number == self.head.number {
+            Some(self.head.clone())
+        } else {
+            read(&self.store, &segment_name(number))?.1
+        };
+        Ok(stored.map(|stored| AuditSegment { last_ms: stored.last_ms, lines: stored.lines }))
+    }
+}
+
+impl BackupStore {
+    /// Appends `batch` durably, and deletes expired segments.
+    ///
+    /// # Errors
+    /// `Conflict` if another replica wrote at the same time, or if the tenant has no backup yet. This never creates a
+    /// backup, so it cannot undo [`BackupStore::destroy`].
+    pub fn append_audit(
+        &self,
+        tenant: ClusterId,
+        key: &AuditKeyCache,
+        batch: AuditBatch<'_>,
+        now_ms: i64,
+    ) -> Result<(), BackupError> {
+        let opened = self.open_with(tenant, &key.0)?.filter(|(_, manifest)| !manifest.generations.is_empty());
+        let (store, _) = opened.ok_or(BackupError::Conflict)?;
+        let (stored, head) = read_head(&store, now_ms)?;
+        self.advance(&store, stored, head, Some(batch), now_ms).map(drop)
+    }
+
+    /// Deletes expired events of a tenant that appends none. Returns the time at which to call it again, if any.
+    pub fn prune_audit(&self, tenant: ClusterId, now_ms: i64) -> Result<Option<i64>, BackupError> {
+        let Some((store, _)) = self.open(tenant)? else { return Ok(None) };
+        let (stored, Some(mut head)) = read(&store, HEAD_OBJECT)? else { return Ok(None) };
+        if head.due_ms().is_some_and(|due_ms| due_ms <= now_ms) {
+            head = self.advance(&store, stored, head, None, now_ms)?;
+        }
+        Ok(head.due_ms())
+    }
+
+    /// Opens the log for reading. Returns `None` if the tenant has no backup.
+    pub fn read_audit(
+        &self,
+        tenant: ClusterId,
+        key: &AuditKeyCache,
+        now_ms: i64,
+    ) -> Result<Option<AuditReader<'_>>, BackupError> {
+        let Some((store, _)) = self.open_with(tenant, &key.0)? else { return Ok(None) };
+        let (_, head) = read_head(&store, now_ms)?;
+        Ok(Some(AuditReader { store, head }))
+    }
+
+    /// Returns the size of the log before compression.
+    pub fn audit_bytes(&self, tenant: ClusterId) -> Result<u64, BackupError> {
+        let Some((store, _)) = self.open(tenant)? else { return Ok(0) };
+        Ok(read(&store, HEAD_OBJECT)?.1.map_or(0, |head| head.bytes()))
+    }
+
+    /// Replaces the head, which was read as `stored`, and returns the new one.
+    fn advance(
+        &self,
+        store: &EncryptedStore<'_>,
+        mut stored: Option<Vec<u8>>,
+        mut head: AuditHead,
+        batch: Option<AuditBatch<'_>>,
+        now_ms: i64,
+    ) -> Result<AuditHead, BackupError> {
+        if !head.is_full && !head.lines.is_empty() && now_ms - head.first_ms >= DAY_MS {
+            // Other writers must agree on the segment's content before it is written.
+            head.is_full = true;
+            stored = Some(store.replace(HEAD_OBJECT, &head.encode(), stored.as_deref())?);
+        }
+        if head.is_full {
+            store.put(&segment_name(head.number), &head.encode())?;
+            if head.oldest == head.number {
+                head.next_expiry_ms = head.last_ms + AUDIT_RETENTION_MS;
+            }
+            (head.number, head.segment_bytes, head.is_full) = (head.number + 1, head.bytes(), false);
+            head.lines.clear();
+        }
+        if let Some(batch) = batch {
+            head.append(batch, now_ms);
+        }
+        let expired_from = head.oldest;
+        head.expire(store, self.retention.bytes / SIZE_LIMIT_DIVISOR, now_ms)?;
+        store.replace(HEAD_OBJECT, &head.encode(), stored.as_deref())?;
+        // The batch is stored, so a failure must not cause a retry. The next expiry deletes these again.
+        let _ = (expired_from..head.oldest).try_for_each(|number| store.delete(&segment_name(number)));
+        Ok(head)
+    }
+}
+
+fn segment_name(number: u64) -> String {
+    format!("{OBJECT_PREFIX}{number:012}")
+}
+
+/// Returns an object as it is stored, and its content unless it is missing or damaged.
+fn read(store: &EncryptedStore<'_>, name: &str) -> Result<(Option<Vec<u8>>, Option<AuditHead>), BackupError> {
+    let Some(stored) = store.get_encrypted(name)? else { return Ok((None, None)) };
+    let plaintext = store.decrypt(name, stored.clone()).ok();
+    Ok((Some(stored), plaintext.and_then(|plaintext| AuditHead::decode(&plaintext).ok())))
+}
+
+/// Reads the head. If it is lost, returns one that continues after the remaining segments with a gap.
+fn read_head(store: &EncryptedStore<'_>, now_ms: i64) -> Result<(Option<Vec<u8>>, AuditHead), BackupError> {
+    let (stored, head) = read(store, HEAD_OBJECT)?;
+    if let Some(head) = head {
+        return Ok((stored, head));
+    }
+    let numbers: Vec<u64> =
+        store.list()?.iter().filter_map(|name| name.strip_prefix(OBJECT_PREFIX)?.parse().ok()).collect();
+    let oldest = numbers.iter().copied().min().unwrap_or(0);
+    let number = numbers.iter().max().map_or(0, |newest| newest.saturating_add(1));
+    let mut head = AuditHead { number, oldest, garbage_from: oldest, ..AuditHead::default() };
+    if stored.is_some() || !numbers.is_empty() {
+        head.push_gap("the newest events were deleted from the object store or altered there", now_ms);
+    }
+    Ok((stored, head))
+}
+
+impl AuditHead {
+    fn bytes(&self) -> u64 {
+        self.segment_bytes + self.lines.len() as u64
+    }
+
+    fn due_ms(&self) -> Option<i64> {
+        let of_lines = (!self.lines.is_empty()).then_some(self.first_ms + AUDIT_RETENTION_MS);
+        (self.oldest < self.number).then_some(self.next_expiry_ms).or(of_lines)
+    }
+
+    fn append(&mut self, batch: AuditBatch<'_>, now_ms: i64) {
+        if self.writers.iter().any(|&(writer, epoch)| writer == batch.writer && epoch != batch.epoch) {
+            self.push_gap(
+                "a replica stopped unexpectedly, and may have lost its last events before that",
+                now_ms,
+            );
+        }
+        self.writers.retain(|(writer, _)| *writer != batch.writer);
+        self.writers.insert(0, (batch.writer, batch.epoch));
+        self.writers.truncate(MAX_WRITERS);
+        self.lines.reserve(batch.lines.len() + batch.lines.len() / 3);
+        batch.lines.lines().for_each(|line| self.push(line, now_ms));
+        if batch.dropped > 0 {
+            self.push_gap(
+                &format!("{} events were dropped because the queue was full", batch.dropped),
+                now_ms,
+            );
+        }
+        self.is_full = self.lines.len() >= SEGMENT_BYTES;
+    }
+
+    /// Adds an event with two more annotations: its sequence number, and the SHA-256 of the previous event's hash
+    /// followed by this line up to the comma before the hash.
+    fn push(&mut self, event: &str, now_ms: i64) {
+        let Some(open) = event.strip_suffix("}}") else { return };
+        let start = self.lines.len();
+        if start == 0 {
+            self.first_ms = now_ms;
+        }
+        (self.sequence, self.last_ms) =
+            (self.sequence + 1, if start == 0 { now_ms } else { self.last_ms.max(now_ms) });
+        let separator = if open.ends_with('{') { "" } else { "," };
+        // Writing to a string cannot fail.
+        let _ = write!(self.lines, r#"{open}{separator}"audit.roadstead.dev/sequence":"{}""#, self.sequence);
+        let mut context = Context::new(&SHA256);
+        context.update(self.hash.as_bytes());
+        context.update(&self.lines.as_bytes()[start..]);
+        self.hash.clear();
+        for byte in context.finish().as_ref() {
+            self.hash.extend(
+                [byte >> 4, byte & 15].into_iter().filter_map(|digit| char::from_digit(digit.into(), 16)),
+            );
+        }
+        let _ = writeln!(self.lines, r#","audit.roadstead.dev/hash":"{}"}}}}"#, self.hash);
+    }
+
+    /// `reason` must need no escaping in JSON.
+    fn push_gap(&mut self, reason: &str, now_ms: i64) {
+        let time = jiff::Timestamp::from_millisecond(now_ms).unwrap_or(jiff::Timestamp::UNIX_EPOCH);
+        let id: u128 = rand::random();
+        let event = [
+            r#"{"kind":"Event","apiVersion":"audit.k8s.io/v1","level":"Metadata","stage":"ResponseComplete","#,
+            &format!(r#""auditID":"{id:032x}","requestURI":"","verb":"","user":{{}},"#),
+            &format!(r#""requestReceivedTimestamp":"{time:.6}","stageTimestamp":"{time:.6}","#),
+            &format!(r#""annotations":{{"{AUDIT_GAP_ANNOTATION}":"{reason}"}}}}"#),
+        ];
+        self.push(&event.concat(), now_ms);
+    }
+
+    /// Advances `oldest` past the segments that are too old or exceed `max_bytes`.
+    fn expire(&mut self, store: &EncryptedStore<'_>, max_bytes: u64, now_ms: i64) -> Result<(), BackupError> {
+        if self.oldest == self.number || (self.bytes() <= max_bytes && now_ms < self.next_expiry_ms) {
+            return Ok(());
+        }
+        (self.garbage_from..self.oldest).try_for_each(|number| store.delete(&segment_name(number)))?;
+        self.garbage_from = self.oldest;
+        while self.oldest < self.number.min(self.garbage_from + MAX_EXPIRED_PER_CALL) {
+            if let (_, Some(segment)) = read(store, &segment_name(self.oldest))? {
+                self.next_expiry_ms = segment.last_ms + AUDIT_RETENTION_MS;
+                if now_ms < self.next_expiry_ms {
+                    if self.bytes() <= max_bytes {
+                        break;
+                    }
+                    self.evicted_until_ms = segment.last_ms;
+                }
+                self.segment_bytes = self.segment_bytes.saturating_sub(segment.lines.len() as u64);
+            }
+            self.oldest += 1;
+        }
+        if self.oldest == self.number {
+            self.segment_bytes = 0;
+        }
+        Ok(())
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut writer = WireWriter::with_capacity(self.lines.len() + 512);
+        for number in [self.number, self.oldest, self.garbage_from, self.segment_bytes, self.sequence] {
+            writer.varint(number);
+        }
+        for time in [self.next_expiry_ms, self.evicted_until_ms, self.first_ms, self.last_ms] {
+            writer.signed(time);
+        }
+        writer.byte(u8::from(self.is_full));
+        writer.bytes(self.hash.as_bytes());
+        writer.bytes(self.lines.as_bytes());
+        writer.varint(self.writers.len() as u64);
+        for &(id, epoch) in &self.writers {
+            writer.varint(id);
+            writer.varint(epoch);
+        }
+        writer.finish()
+    }
+
+    /// Ignores trailing bytes, where a later release may add fields.
+    fn decode(bytes: &[u8]) -> Result<AuditHead, DecodeError> {
+        let mut reader = WireReader::new(bytes);
+        let text = |bytes: &[u8]| std::str::from_utf8(bytes).unwrap_or_default().to_owned();
+        let mut head = AuditHead {
+            number: reader.varint()?,
+            oldest: reader.varint()?,
+            garbage_from: reader.varint()?,
+            segment_bytes: reader.varint()?,
+            sequence: reader.varint()?,
+            next_expiry_ms: reader.signed()?,
+            evicted_until_ms: reader.signed()?,
+            first_ms: reader.signed()?,
+            last_ms: reader.signed()?,
+            is_full: reader.byte()? != 0,
+            hash: text(reader.slice()?),
+            lines: text(reader.slice()?),
+            writers: Vec::new(),
+        };
+        for _ in 0..reader.count(2)? {
+            head.writers.push((reader.varint()?, reader.varint()?));
+        }
+        Ok(head)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use store_raft::FixedKey;
+
+    use super::*;
+    use crate::manifest::BackupGeneration;
+    use crate::{DirectoryStore, RetentionPolicy};
+
+    #[test]
+    fn the_chain_shows_gaps_and_ends_at_its_age_and_size() {
+        let (dir, tenant, key) =
+            (tempfile::tempdir().unwrap(), ClusterId::generate(), AuditKeyCache::default());
+        let backups = BackupStore::new(
+            Arc::new(DirectoryStore::new(dir.path(), 0)),
+            Arc::new(FixedKey::from_hex("test", &"01".repeat(32)).unwrap()),
+            RetentionPolicy { age_ms: DAY_MS, bytes: SIZE_LIMIT_DIVISOR * 4 * SEGMENT_BYTES as u64 },
+        );
+        let append = |lines: &str, dropped, epoch| {
+            backups.append_audit(tenant, &key, AuditBatch { lines, dropped, writer: 1, epoch }, 1)
+        };
+        let reader = || backups.read_audit(tenant, &key, 1).unwrap().unwrap();
+        let small = r#"{"annotations":{}}"#;
+        assert!(matches!(append(small, 0, 1), Err(BackupError::Conflict)), "there is no backup yet");
+        let (mut store, mut manifest) = backups.open_or_create(tenant, &key.0).unwrap();
+        manifest.generations.push(BackupGeneration::default());
+        store.commit(&manifest).unwrap();
+
+        append(small, 0, 1).unwrap();
+        append(small, 3, 2).unwrap();
+        let lines = reader().segment(0).unwrap().unwrap().lines;
+        let mut previous = "";
+        for (line, expected) in
+            lines.lines().zip(["sequence\":\"1", "stopped unexpectedly", "sequence\":\"3", "3 events"])
+        {
+            let (signed, hash) = line.rsplit_once(r#","audit.roadstead.dev/hash":""#).unwrap();
+            let digest = aws_lc_rs::digest::digest(&SHA256, [previous, signed].concat().as_bytes());
+            previous = hash.strip_suffix("\"}}").unwrap();
+            assert_eq!(
+                digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat(),
+                previous
+            );
+            assert!(line.contains(expected), "{line}");
+        }
+        assert_eq!(lines.lines().count(), 4);
+
+        let large = format!(r#"{{"x":"{}","annotations":{{}}}}"#, "x".repeat(SEGMENT_BYTES));
+        (0..5).for_each(|_| append(&large, 0, 2).unwrap());
+        assert_eq!((reader().bounds(), reader().evicted_until_ms()), ((2, 4), 1));
+        assert!(reader().segment(1).unwrap().is_none() && reader().segment(2).unwrap().is_some());
+
+        assert_eq!(backups.prune_audit(tenant, AUDIT_RETENTION_MS).unwrap(), Some(AUDIT_RETENTION_MS + 1));
+        assert_eq!(backups.prune_audit(tenant, AUDIT_RETENTION_MS + 1).unwrap(), None);
+        assert_eq!(backups.audit_bytes(tenant).unwrap(), 0);
+
+        std::fs::write(dir.path().join(tenant.to_string()).join(HEAD_OBJECT), "altered").unwrap();
+        assert!(reader().segment(0).unwrap().unwrap().lines.contains(AUDIT_GAP_ANNOTATION));
+    }
+}
