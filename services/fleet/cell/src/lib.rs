@@ -12,6 +12,7 @@
 //! manager).
 
 mod accept;
+mod access;
 mod activity;
 mod assignments;
 mod backup;
@@ -375,6 +376,7 @@ impl Cell {
                 |hosted| async move { hosted.stop(STOP_TIMEOUT).await },
             )
             .await;
+        self.shared.backups.close_audit().await;
         self.shared.host.close().await;
     }
 }
@@ -505,6 +507,7 @@ impl CellState {
         if let Some(hosted) = self.replicas.close(id) {
             hosted.stop(STOP_TIMEOUT).await;
         }
+        self.backups.remove_audit_queue(id).await;
         self.peers.forget_cluster(id);
         match self.host.delete(id).await {
             Ok(()) | Err(store_raft::HostError::Unknown(_)) => {}

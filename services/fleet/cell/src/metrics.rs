@@ -176,6 +176,7 @@ fn collect(cell: &CellState) -> MetricSet {
     let (stats, log, mut metrics) = (stats(cell), cell.host.log_stats(), MetricSet::default());
     let name = |suffix: &str| format!("roadstead_cell_{suffix}");
     metrics.connections(stats.connections, stats.connection_limit);
+    cell.backups.audit.add_metrics(&mut metrics);
     metrics.counter(
         &name("evicted_connections"),
         "Unauthenticated connections that were closed to make room for newer ones",

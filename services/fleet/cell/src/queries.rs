@@ -16,6 +16,21 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
         fleet_model::billing::MeteringQuery::NAME => {
             respond(json, |query| crate::billing::report(service, id, query)).await
         }
+        fleet_model::audit::FlushAudit::NAME => {
+            respond(json, |query| crate::backup::audit::queries::flush(service, id, query)).await
+        }
+        fleet_model::audit::SearchAudit::NAME => {
+            respond(json, |query| crate::backup::audit::queries::search(service, id, query)).await
+        }
+        fleet_model::audit::ReadAudit::NAME => {
+            respond(json, |query| crate::backup::audit::queries::read(service, id, query)).await
+        }
+        fleet_model::audit::ControlPlaneLogFilter::NAME => {
+            respond(json, |query: fleet_model::audit::ControlPlaneLogFilter| {
+                std::future::ready(crate::backup::audit::queries::control_plane_log(service, id, &query))
+            })
+            .await
+        }
         unknown => Err(Status::unimplemented(format!("this cell does not know the query {unknown:?}"))),
     }
 }

@@ -12,7 +12,11 @@ use crate::hosted::{HostedCluster, revocations};
 /// [`HostedCluster::assignment`] may still return the previous assignment.
 pub(crate) fn apply(hosted: &HostedCluster, assignment: &ClusterAssignment) {
     let plane = hosted.plane();
+    plane.set_access_entries(crate::access::to_cluster_entries(&assignment.directives.access_entries));
     plane.revoke(revocations(assignment));
+    let max_backup_bytes = crate::billing::mib_to_bytes(assignment.directives.limits.backup_mib);
+    hosted.audit.configure(&assignment.spec.settings.audit, max_backup_bytes);
+    plane.set_audit_backend(hosted.audit.clone());
 }
 
 /// The values that the leader's control loops read when they start. The loops restart if one changes, which also

@@ -10,6 +10,7 @@
 //! Not here: a cluster's keys and objects (the manager sees only certificates), and serving a cluster's
 //! clients.
 
+mod audit_sinks;
 mod auth;
 mod authority;
 mod backup_relay;
@@ -19,6 +20,7 @@ mod cell_calls;
 mod cell_resync;
 mod cells;
 mod changefeed;
+mod cluster_access;
 mod db;
 mod documents;
 mod egress;
@@ -210,6 +212,8 @@ pub(crate) struct ManagerState {
     pub(crate) node_binary: node_binary::NodeBinarySource,
     pub(crate) passwords: auth::password::PasswordService,
     pub(crate) kubeconfig_keys: kubeconfig_keys::KubeconfigKeys,
+    /// See [`Manager::set_own_organization`].
+    pub(crate) own_organization: std::sync::OnceLock<base_ids::Slug>,
     pub(crate) throttle: auth::throttle::SignInRateLimiter,
     /// Makes the work queue look for changed rows now.
     pub(crate) wake_driver: tokio::sync::Notify,
@@ -288,6 +292,7 @@ impl Manager {
             node_binary: node_binary::NodeBinarySource::default(),
             passwords: auth::password::PasswordService::new()?,
             kubeconfig_keys: kubeconfig_keys::KubeconfigKeys::new(),
+            own_organization: std::sync::OnceLock::new(),
             throttle: auth::throttle::SignInRateLimiter::default(),
             wake_driver: tokio::sync::Notify::new(),
             changes: lifecycle::changes::ChangeNotifier::default(),
@@ -326,6 +331,7 @@ impl Manager {
         tasks.spawn(leases::run_exclusively(state.clone(), "backup-verification", backup_verification::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "workflows", lifecycle::workflows::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "metering", billing::meter::run));
+        tasks.spawn(leases::run_exclusively(state.clone(), "audit-sinks", audit_sinks::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "expiry", delete_expired_rows));
         let (closing_state, stop) = (state.clone(), tasks.stopping());
         tasks.spawn_graceful(async move {
@@ -430,6 +436,12 @@ impl Manager {
         Ok(auth::create_token(&self.state, request, scope).await?)
     }
 
+    /// Names an organization that belongs to the operator, who then needs no grant for its clusters even if it has
+    /// members. Only the first call has an effect.
+    pub fn set_own_organization(&self, name: base_ids::Slug) {
+        self.state.own_organization.get_or_init(|| name);
+    }
+
     /// Returns true if a user with this email address exists.
     pub async fn has_user(&self, email: &EmailAddress) -> Result<bool, ManagerError> {
         Ok(self.state.db.user_by_email(email).await?.is_some())
@@ -525,6 +537,9 @@ async fn delete_expired_rows(state: Arc<ManagerState>) {
         let operations_before = now.saturating_sub(OPERATION_RETENTION).unwrap_or(now);
         if let Err(error) = state.db.delete_old_operations(operations_before).await {
             tracing::warn!(error = %base_error::chain(&error), "failed to delete old operations");
+        }
+        if let Err(error) = state.db.delete_old_audit_events(now).await {
+            tracing::warn!(error = %base_error::chain(&error), "failed to delete old audit events");
         }
         let responses_before = now.saturating_sub(http::idempotency::KEY_RETENTION).unwrap_or(now);
         if let Err(error) = state.db.delete_expired(now, responses_before).await {

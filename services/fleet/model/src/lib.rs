@@ -5,9 +5,12 @@
 //!
 //! Not here: SQL, HTTP and gRPC.
 
+pub mod access;
 mod activity;
 mod actor;
 mod address_range;
+pub mod audit;
+pub mod audit_policy;
 pub mod backup;
 pub mod billing;
 mod cluster;

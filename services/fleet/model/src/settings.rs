@@ -22,12 +22,15 @@ pub struct ControlPlaneSettings {
     /// hibernates by itself. The default is set by the operator.
     #[serde(deserialize_with = "crate::whole_number")]
     pub idle_after_seconds: Option<u32>,
+    /// The auditing of requests to the Kubernetes API.
+    pub audit: crate::audit_policy::AuditSettings,
 }
 
 impl ControlPlaneSettings {
     /// Validates the constraints that need no I/O. Returns one problem per invalid field.
     pub fn validate(&self) -> Vec<FieldProblem> {
         let mut problems = Vec::new();
+        problems.extend(self.audit.validate());
         if self.idle_after_seconds.is_some_and(|seconds| (1..MIN_IDLE_AFTER_SECONDS).contains(&seconds)) {
             let detail = format!("must be 0, or at least {MIN_IDLE_AFTER_SECONDS}");
             problems.push(FieldProblem::new("/idle_after_seconds", detail));

@@ -40,8 +40,10 @@ pub(super) async fn prune(cell: Arc<CellState>) {
             }
             // Insert first, so that the removal by a concurrent flush is not lost.
             backups.next_prune_ms.lock().insert(id, now_ms);
-            match backups.run_blocking(&backups.flushes, Some(id), move |store| store.prune(id, now_ms)).await
-            {
+            let prune = move |store: &store_backup::BackupStore| -> Result<_, store_backup::BackupError> {
+                Ok(store.prune(id, now_ms)?.into_iter().chain(store.prune_audit(id, now_ms)?).min())
+            };
+            match backups.run_blocking(&backups.flushes, Some(id), prune).await {
                 Ok(next_ms) => {
                     backups
                         .next_prune_ms

@@ -7,6 +7,7 @@
 //!
 //! Not here: the backup format (`store-backup`) and the restore rules for each kind (`tenant-restore`).
 
+pub(crate) mod audit;
 mod delegated;
 mod destination;
 pub(crate) mod handlers;
@@ -188,6 +189,7 @@ pub(crate) struct BackupService {
     flushes: KeyedLimiter<Option<ClusterId>>,
     reads: KeyedLimiter<Option<ClusterId>>,
     views: view::ViewCache,
+    pub(crate) audit: audit::AuditService,
     verifications: handlers::RunningVerifications,
     /// The time at which each backup next has expired data. It is unknown for clusters without an entry.
     next_prune_ms: Mutex<HashMap<ClusterId, i64>>,
@@ -284,6 +286,7 @@ impl BackupService {
             flushes: KeyedLimiter::new(MAX_CONCURRENT_FLUSHES_PER_CLUSTER).with_total(max_flushes),
             reads: KeyedLimiter::new(1).with_total(MAX_CONCURRENT_READS),
             views: view::ViewCache::default(),
+            audit: audit::AuditService::new(&cell.data_dir, cell.id),
             verifications: Default::default(),
             next_prune_ms: Mutex::default(),
             closed_behind: Mutex::default(),
@@ -521,6 +524,7 @@ pub(crate) async fn run(shared: Arc<CellState>) {
         shared.tasks.spawn(destination::follow(backups.clone(), link, secrets));
     }
     shared.tasks.spawn(maintenance::prune(shared.clone()));
+    shared.tasks.spawn(audit::run(shared.clone()));
     shared.tasks.spawn(maintenance::wake_clusters_without_backup(shared.clone()));
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -444,6 +444,8 @@ mod tests {
     async fn every_table_is_journaled_or_may_be_outdated() {
         let in_descriptors = ["cluster_origins", "cluster_replicas", "node_pools"];
         let may_be_outdated = [
+            "audit_deliveries",
+            "audit_events",
             "changes",
             "fleet",
             "fleet_versions",

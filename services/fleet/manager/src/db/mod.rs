@@ -6,6 +6,7 @@
 //!
 //! Not here: business decisions. Each method is one statement or a short transaction, and returns its result.
 
+mod audit;
 mod backup_verification;
 mod cells;
 mod changes;

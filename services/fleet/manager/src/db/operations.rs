@@ -53,7 +53,7 @@ macro_rules! select_operations {
     ($rest:literal) => {
         sql(concat!(
             "SELECT x.id, x.kind, x.cluster_id, x.node_pool_id, x.target, x.state, x.progress, x.message,
-                 x.size_before, x.created_ms, x.finished_ms, x.organization_id, o.name AS organization
+                 x.actor, x.size_before, x.created_ms, x.finished_ms, x.organization_id, o.name AS organization
              FROM operations x JOIN organizations o ON o.id = x.organization_id ",
             $rest
         ))
@@ -69,6 +69,7 @@ impl FromDbRow for Operation {
             organization: row.parsed("organization")?,
             cluster: row.maybe_text("cluster_id")?,
             target: row.text("target")?,
+            actor: row.maybe_text("actor")?.and_then(|json| serde_json::from_str(&json).ok()),
             state: OperationState::parse(&state).ok_or_else(|| undecodable("state", state))?,
             progress: read_progress(row)?,
             message: row.text("message")?,
@@ -118,8 +119,8 @@ pub(super) async fn insert_operation(tx: &mut DbTransaction, row: &OperationRow)
     let operation = &row.operation;
     tx.run(
         sql("INSERT INTO operations (id, organization_id, cluster_id, node_pool_id, kind, target, state,
-                 progress, message, size_before, created_ms)
-             VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)")
+                 progress, message, size_before, created_ms, actor)
+             VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12)")
         .bind(operation.id)
         .bind(row.organization_id)
         .bind(row.cluster_id)
@@ -130,7 +131,8 @@ pub(super) async fn insert_operation(tx: &mut DbTransaction, row: &OperationRow)
         .bind(u32::from(operation.progress))
         .bind(&operation.message)
         .bind(row.size_before)
-        .bind(operation.created_at),
+        .bind(operation.created_at)
+        .bind(operation.actor.as_ref().map(super::to_json)),
     )
     .await?;
     Ok(())

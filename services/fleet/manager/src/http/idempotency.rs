@@ -114,8 +114,8 @@ async fn handle_with_key(
     parts.extensions.insert(NewId { id: key_lease.id, is_retry: key_lease.is_retry });
     let request = Request::from_parts(parts, Body::from(body));
     // Run in a separate task, so that the outcome is recorded even if the client disconnects.
-    let work =
-        tokio::spawn(async move { run_handler(&state, &row_key, &cipher, key_lease, request, next).await });
+    let handler = async move { run_handler(&state, &row_key, &cipher, key_lease, request, next).await };
+    let work = tokio::spawn(crate::lifecycle::operations::with_actor(caller.actor(), handler));
     work.await.map_err(|error| ApiError::Internal(Box::new(error)))
 }
 

@@ -7,6 +7,9 @@
 //! Not here: the console's files (`fleet-console`), which are served for every path that is not a route.
 
 mod access;
+mod access_entries;
+mod audit;
+mod audit_logs;
 mod backup;
 mod billing;
 mod body;
@@ -22,6 +25,7 @@ pub(crate) mod idempotency;
 mod node_binary;
 pub(crate) mod openapi;
 mod operations;
+mod operator_grants;
 mod organization_members;
 mod organizations;
 mod pools;
@@ -191,6 +195,7 @@ pub(crate) fn router(state: Arc<ManagerState>) -> Router {
         } else {
             route.handler.route_layer(idempotency_layer)
         };
+        let handler = handler.route_layer(middleware::from_fn_with_state(state.clone(), audit::record));
         let mut handler = handler.route_layer(authorize_layer);
         // Health checks and the OpenAPI document must not need the database.
         if route.path.starts_with("/api/") {

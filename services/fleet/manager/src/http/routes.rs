@@ -47,6 +47,10 @@ pub(crate) enum RequiredAccess {
     Filtered(Role),
     /// At least this role in the organization of `{cluster}`, which is a name or an ID.
     Cluster(Role),
+    /// Admin rights on the whole of `{cluster}`: the admin role, or the developer role with such an access entry.
+    ClusterAdmin,
+    /// Like `ClusterAdmin`, for routes that reach the cluster's data. An operator also needs a grant.
+    ClusterData,
 }
 
 /// One entry of the route table.
@@ -66,6 +70,7 @@ pub(super) fn is_streamed(path: &str) -> bool {
 /// Returns the route table.
 pub(crate) fn all() -> Vec<RouteSpec> {
     use RequiredAccess::{AnyAdmin, Cluster, Filtered, Metrics, Operator, Organization, Public, SignedIn};
+    use RequiredAccess::{ClusterAdmin, ClusterData};
     use Role::{Admin, Developer, Viewer};
     const ORG: &str = "/api/v1/organizations/{organization}";
     const RELEASE_ORG: &str = "/api/v1/organizations/{organization}/release";
@@ -105,6 +110,11 @@ pub(crate) fn all() -> Vec<RouteSpec> {
     const RECEIPTS: &str = "/api/v1/organizations/{organization}/receipts";
     const RECEIPT: &str = "/api/v1/organizations/{organization}/receipts/{receipt}";
     const EVENTS: &str = "/api/v1/organizations/{organization}/events";
+    const ACCESS_ENTRIES: &str = "/api/v1/organizations/{organization}/clusters/{cluster}/access-entries";
+    const ACCESS_ENTRY: &str =
+        "/api/v1/organizations/{organization}/clusters/{cluster}/access-entries/{name}";
+    const GRANTS: &str = "/api/v1/organizations/{organization}/operator-grants";
+    const REVOKE_GRANT: &str = "/api/v1/organizations/{organization}/operator-grants/{grant}/revoke";
     const GET: Method = Method::GET;
     const POST: Method = Method::POST;
     const PUT: Method = Method::PUT;
@@ -128,16 +138,16 @@ pub(crate) fn all() -> Vec<RouteSpec> {
         route(GET, CLUSTERS, Filtered(Viewer), clusters::list),
         route(POST, CLUSTERS, Organization(Developer), clusters::create),
         route(GET, CLUSTER, Cluster(Viewer), clusters::get),
-        route(PATCH, CLUSTER, Cluster(Developer), clusters::update),
-        route(DELETE, CLUSTER, Cluster(Developer), clusters::delete),
+        route(PATCH, CLUSTER, ClusterAdmin, clusters::update),
+        route(DELETE, CLUSTER, ClusterAdmin, clusters::delete),
         route(GET, DELETED_CLUSTERS, Organization(Viewer), deleted_clusters::list),
         route(POST, RECOVER, Organization(Developer), deleted_clusters::recover),
         route(DELETE, DELETED_CLUSTER, Organization(Admin), deleted_clusters::purge),
         route(GET, SETTINGS, Cluster(Viewer), super::settings::get),
         route(PATCH, SETTINGS, Cluster(Admin), super::settings::update),
-        route(POST, HIBERNATE, Cluster(Developer), hibernation::hibernate),
-        route(POST, WAKE, Cluster(Developer), hibernation::wake),
-        route(POST, RESIZE, Cluster(Developer), replication::resize),
+        route(POST, HIBERNATE, ClusterAdmin, hibernation::hibernate),
+        route(POST, WAKE, ClusterAdmin, hibernation::wake),
+        route(POST, RESIZE, ClusterAdmin, replication::resize),
         route(POST, MOVE, Cluster(Role::Operator), replication::move_replica),
         route(POST, RELEASE, Cluster(Role::Operator), clusters::release),
         route(GET, PLACEMENT, Cluster(Role::Operator), replication::placement),
@@ -147,18 +157,18 @@ pub(crate) fn all() -> Vec<RouteSpec> {
         route(GET, STORAGE, Cluster(Viewer), store::get),
         route(PATCH, STORAGE, Cluster(Role::Operator), store::update),
         route(POST, ROTATE_KEY, Cluster(Role::Operator), store::rotate_key),
-        route(GET, JOIN_TOKENS, Cluster(Developer), credentials::list),
-        route(POST, JOIN_TOKENS, Cluster(Developer), credentials::create),
-        route(DELETE, JOIN_TOKEN, Cluster(Developer), credentials::delete),
+        route(GET, JOIN_TOKENS, ClusterAdmin, credentials::list),
+        route(POST, JOIN_TOKENS, ClusterData, credentials::create),
+        route(DELETE, JOIN_TOKEN, ClusterAdmin, credentials::delete),
         route(GET, NODE_POOLS, Cluster(Viewer), pools::list),
-        route(POST, NODE_POOLS, Cluster(Developer), pools::create),
+        route(POST, NODE_POOLS, ClusterAdmin, pools::create),
         route(GET, NODE_POOL, Cluster(Viewer), pools::get),
-        route(PATCH, NODE_POOL, Cluster(Developer), pools::update),
-        route(DELETE, NODE_POOL, Cluster(Developer), pools::delete),
+        route(PATCH, NODE_POOL, ClusterAdmin, pools::update),
+        route(DELETE, NODE_POOL, ClusterAdmin, pools::delete),
         route(GET, POINTS, Cluster(Viewer), backup::points),
-        route(GET, POINT, Cluster(Developer), backup::point),
-        route(POST, RESTORE, Cluster(Developer), backup::restore),
-        route(POST, UNDELETE, Cluster(Developer), backup::undelete),
+        route(GET, POINT, ClusterData, backup::point),
+        route(POST, RESTORE, ClusterData, backup::restore),
+        route(POST, UNDELETE, ClusterData, backup::undelete),
         route(POST, REBUILD, Cluster(Role::Operator), recovery::rebuild),
         route(POST, FORKS, Organization(Developer), backup::fork),
         route_any(PROXY, Cluster(Viewer), proxy::forward),
@@ -244,6 +254,57 @@ pub(crate) fn all() -> Vec<RouteSpec> {
             "/api/v1/organizations/{organization}/clusters/{cluster}/availability",
             Cluster(Viewer),
             super::billing::availability,
+        ),
+        route(
+            POST,
+            "/api/v1/organizations/{organization}/clusters/{cluster}/token",
+            Cluster(Viewer),
+            credentials::token,
+        ),
+        route(GET, ACCESS_ENTRIES, ClusterAdmin, super::access_entries::list),
+        route(POST, ACCESS_ENTRIES, Cluster(Admin), super::access_entries::create),
+        route(GET, ACCESS_ENTRY, ClusterAdmin, super::access_entries::get),
+        route(PATCH, ACCESS_ENTRY, Cluster(Admin), super::access_entries::update),
+        route(DELETE, ACCESS_ENTRY, Cluster(Admin), super::access_entries::delete),
+        route(GET, GRANTS, Organization(Viewer), super::operator_grants::list),
+        route(POST, GRANTS, Organization(Role::Operator), super::operator_grants::create),
+        route(POST, REVOKE_GRANT, Organization(Admin), super::operator_grants::revoke),
+        route(GET, "/api/v1/fleet/audit-events", Operator, super::audit_logs::of_fleet),
+        route(
+            GET,
+            "/api/v1/organizations/{organization}/audit-events",
+            Organization(Admin),
+            super::audit_logs::of_organization,
+        ),
+        route(
+            GET,
+            "/api/v1/organizations/{organization}/clusters/{cluster}/audit-events",
+            RequiredAccess::ClusterData,
+            super::audit_logs::of_cluster,
+        ),
+        route(
+            GET,
+            "/api/v1/organizations/{organization}/clusters/{cluster}/audit-sink",
+            Cluster(Admin),
+            super::audit_logs::get_sink,
+        ),
+        route(
+            PATCH,
+            "/api/v1/organizations/{organization}/clusters/{cluster}/audit-sink",
+            Cluster(Admin),
+            super::audit_logs::update_sink,
+        ),
+        route(
+            GET,
+            "/api/v1/organizations/{organization}/clusters/{cluster}/audit-sink/status",
+            Cluster(Admin),
+            super::audit_logs::sink_status,
+        ),
+        route(
+            GET,
+            "/api/v1/organizations/{organization}/clusters/{cluster}/logs",
+            RequiredAccess::ClusterData,
+            super::audit_logs::logs,
         ),
         route(GET, "/openapi.json", Public, fleet::openapi),
         route(GET, "/healthz", Public, fleet::healthy),

@@ -1,10 +1,19 @@
 //! Builds the row of a new operation.
 
 use base_ids::{OperationId, OrgId};
-use fleet_model::{Cluster, Operation, OperationKind, OperationState};
+use fleet_model::{Actor, Cluster, Operation, OperationKind, OperationState};
 
 use crate::ManagerState;
 use crate::db::OperationRow;
+
+tokio::task_local! {
+    static ACTOR: Actor;
+}
+
+/// Runs `work` so that the operations that it starts name `actor`. Tasks that it spawns do not inherit this.
+pub(crate) fn with_actor<F: Future>(actor: Actor, work: F) -> impl Future<Output = F::Output> {
+    ACTOR.scope(actor, work)
+}
 
 /// Builds a new running operation on a cluster.
 pub(crate) fn new_operation(
@@ -19,6 +28,11 @@ pub(crate) fn new_operation(
         organization: cluster.organization.clone(),
         cluster: Some(cluster.id.to_string()),
         target: cluster.name.to_string(),
+        // Viewers read operations, so the address is only in the audit log.
+        actor: Some(Actor {
+            address: None,
+            ..ACTOR.try_with(Actor::clone).unwrap_or_else(|_| Actor::system())
+        }),
         state: OperationState::Running,
         progress: 0,
         message: "started".to_owned(),

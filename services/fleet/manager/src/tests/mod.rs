@@ -5,10 +5,12 @@
 //! cell are covered by the end-to-end tests (`tests/`).
 
 mod adoption;
+mod audit;
 mod authorization;
 mod backup_verification;
 mod billing;
 mod bodies;
+mod cluster_access;
 mod deletion;
 mod full_storage;
 mod https;
@@ -89,7 +91,10 @@ suite!(
     billing::requests_are_limited_by_rate_and_suspension,
     billing::statements_count_every_second_once,
     billing::an_outage_lowers_the_availability,
+    audit::changes_and_credentials_are_recorded_without_secrets,
     bodies::every_refused_field_is_named,
+    cluster_access::an_entry_limits_a_developer,
+    cluster_access::the_operator_needs_a_grant,
     limits::one_caller_cannot_use_up_a_pool,
     names::domain_reaches_existing_clusters_and_cannot_be_replaced,
     idempotency::replays_first_response,

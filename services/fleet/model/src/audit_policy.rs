@@ -1,0 +1,303 @@
+//! A cluster's audit policy (`audit.k8s.io/v1`): its setting, its validation and the matching of requests.
+//!
+//! Upstream: `apiserver/pkg/audit/policy/checker.go` and `apiserver/pkg/apis/audit/validation`.
+
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::FieldProblem;
+
+/// Every request is compared with the rules. The policies of large providers have about 6 KiB.
+const MAX_POLICY_CHARS: usize = 32_768;
+/// The YAML parser takes quadratic time for nested brackets.
+const MAX_BRACKETS: usize = 2000;
+
+/// The policy of clusters that set none. It records who changed something, read a Secret or entered a container.
+pub const DEFAULT_AUDIT_POLICY: &str = r#"apiVersion: audit.k8s.io/v1
+kind: Policy
+omitStages: [RequestReceived]
+rules:
+- level: Metadata
+  verbs: [delete, deletecollection]
+- level: None
+  resources:
+  - {group: "", resources: [events]}
+  - {group: events.k8s.io}
+  - {group: coordination.k8s.io, resources: [leases]}
+  - {group: authentication.k8s.io}
+  - {group: authorization.k8s.io}
+- level: None
+  userGroups: ["system:nodes"]
+  resources:
+  - {group: "", resources: [nodes/status, pods/status]}
+- level: Metadata
+  verbs: [create, update, patch]
+- level: Metadata
+  resources:
+  - {group: "", resources: [secrets, pods/exec, pods/attach, pods/portforward, pods/log, "*/proxy"]}
+- level: Metadata
+  nonResourceURLs: ["/history/*"]
+"#;
+
+/// The auditing of requests to the cluster's Kubernetes API.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct AuditSettings {
+    /// The text of a `Policy` of `audit.k8s.io/v1`, in YAML or JSON. By default, the metadata of changes, of reads of
+    /// Secrets and of connections to containers is recorded.
+    #[schema(max_length = 32768)]
+    pub policy: Option<String>,
+}
+
+impl AuditSettings {
+    /// Returns the problem of the policy, if it has one, with a pointer that starts at the cluster's settings.
+    pub fn validate(&self) -> Option<FieldProblem> {
+        let reason = AuditPolicy::parse(self.policy.as_deref()?).err()?;
+        Some(FieldProblem::new("/audit/policy", reason))
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+pub enum AuditLevel {
+    None,
+    Metadata,
+    Request,
+    RequestResponse,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+pub enum AuditStage {
+    RequestReceived,
+    ResponseStarted,
+    ResponseComplete,
+    Panic,
+}
+
+/// A valid policy. The default records nothing.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+pub struct AuditPolicy {
+    api_version: String,
+    kind: String,
+    #[serde(rename = "metadata")]
+    _metadata: IgnoredAny,
+    rules: Vec<AuditRule>,
+    omit_stages: Vec<AuditStage>,
+    omit_managed_fields: bool,
+}
+
+/// A rule, which includes the policy's own `omitStages` and `omitManagedFields`. An empty list matches everything.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct AuditRule {
+    pub level: AuditLevel,
+    #[serde(default)]
+    pub omit_stages: Vec<AuditStage>,
+    pub omit_managed_fields: Option<bool>,
+    #[serde(default)]
+    users: Vec<String>,
+    #[serde(default)]
+    user_groups: Vec<String>,
+    #[serde(default)]
+    verbs: Vec<String>,
+    #[serde(default)]
+    resources: Vec<GroupResources>,
+    #[serde(default)]
+    namespaces: Vec<String>,
+    #[serde(default, rename = "nonResourceURLs")]
+    non_resource_urls: Vec<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+struct GroupResources {
+    group: String,
+    resources: Vec<String>,
+    resource_names: Vec<String>,
+}
+
+/// The attributes of a request that a policy can match. `resource` is `None` for a non-resource URL.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct AuditedRequest<'a> {
+    pub user: &'a str,
+    pub groups: &'a [String],
+    pub verb: &'a str,
+    pub path: &'a str,
+    pub resource: Option<AuditedResource<'a>>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub struct AuditedResource<'a> {
+    pub group: &'a str,
+    pub resource: &'a str,
+    pub subresource: &'a str,
+    pub namespace: &'a str,
+    pub name: &'a str,
+}
+
+impl AuditPolicy {
+    /// Parses and validates a policy.
+    ///
+    /// # Errors
+    /// Returns the first problem, with its place in the policy.
+    pub fn parse(text: &str) -> Result<AuditPolicy, String> {
+        if text.chars().count() > MAX_POLICY_CHARS || text.matches(['[', '{']).count() > MAX_BRACKETS {
+            return Err(format!(
+                "must have at most {MAX_POLICY_CHARS} characters and {MAX_BRACKETS} opening brackets"
+            ));
+        }
+        // Aliases could expand a small text to gigabytes.
+        let is_anchor = |(at, _): (usize, &str)| {
+            !text[..at].ends_with(|before: char| before.is_ascii_alphanumeric())
+                && !text[at + 1..].starts_with(' ')
+        };
+        if text.match_indices('&').any(is_anchor) {
+            return Err("must not contain YAML anchors (a word that starts with &)".to_owned());
+        }
+        let mut policy: AuditPolicy = serde_yaml::from_str(text).map_err(|error| error.to_string())?;
+        if policy.api_version != "audit.k8s.io/v1" || policy.kind != "Policy" {
+            return Err("must have the apiVersion audit.k8s.io/v1 and the kind Policy".to_owned());
+        }
+        if policy.rules.is_empty() {
+            return Err(
+                "must have at least one rule; a rule with the level None turns auditing off".to_owned()
+            );
+        }
+        for (index, rule) in policy.rules.iter_mut().enumerate() {
+            rule.validate().map_err(|reason| format!("rules[{index}]: {reason}"))?;
+            for stage in &policy.omit_stages {
+                if !rule.omit_stages.contains(stage) {
+                    rule.omit_stages.push(*stage);
+                }
+            }
+            rule.omit_managed_fields.get_or_insert(policy.omit_managed_fields);
+        }
+        Ok(policy)
+    }
+
+    /// Returns the first rule that matches, unless its level is `None`.
+    pub fn rule_for(&self, request: &AuditedRequest<'_>) -> Option<&AuditRule> {
+        self.rules.iter().find(|rule| rule.matches(request)).filter(|rule| rule.level != AuditLevel::None)
+    }
+}
+
+fn is_listed(list: &[String], value: &str) -> bool {
+    list.is_empty() || list.iter().any(|item| item == value)
+}
+
+impl AuditRule {
+    fn is_for_resources(&self) -> bool {
+        !self.resources.is_empty() || !self.namespaces.is_empty()
+    }
+
+    fn validate(&self) -> Result<(), &'static str> {
+        let is_url = |url: &String| {
+            url == "*" || (url.starts_with('/') && !url.strip_suffix('*').unwrap_or(url).contains('*'))
+        };
+        let is_group = |group: &str| {
+            group == "*" || group.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-'))
+        };
+        if self.is_for_resources() && !self.non_resource_urls.is_empty() {
+            Err("a rule cannot have both resources or namespaces and nonResourceURLs")
+        } else if !self.non_resource_urls.iter().all(is_url) {
+            Err("nonResourceURLs must start with /, and may have a * only at the end")
+        } else if !self.resources.iter().all(|entry| is_group(&entry.group)) {
+            Err("a group must be the name of an API group, without a version")
+        } else if self
+            .resources
+            .iter()
+            .any(|entry| entry.resources.is_empty() && !entry.resource_names.is_empty())
+        {
+            Err("resourceNames require at least one resource")
+        } else {
+            Ok(())
+        }
+    }
+
+    fn matches(&self, request: &AuditedRequest<'_>) -> bool {
+        let has_group = self.user_groups.is_empty()
+            || request.groups.iter().any(|group| self.user_groups.contains(group));
+        if !is_listed(&self.verbs, request.verb) || !is_listed(&self.users, request.user) || !has_group {
+            return false;
+        }
+        let is_path = |url: &String| {
+            url.strip_suffix('*').map_or(url == request.path, |prefix| request.path.starts_with(prefix))
+        };
+        match &request.resource {
+            None => {
+                !self.is_for_resources()
+                    && (self.non_resource_urls.is_empty() || self.non_resource_urls.iter().any(is_path))
+            }
+            Some(target) => {
+                self.non_resource_urls.is_empty()
+                    && is_listed(&self.namespaces, target.namespace)
+                    && (self.resources.is_empty() || self.resources.iter().any(|entry| entry.matches(target)))
+            }
+        }
+    }
+}
+
+impl GroupResources {
+    fn matches(&self, target: &AuditedResource<'_>) -> bool {
+        let is_resource = |pattern: &String| match pattern.split_once('/') {
+            None => pattern == "*" || (pattern == target.resource && target.subresource.is_empty()),
+            Some((resource, "*")) => resource == target.resource,
+            Some((resource, subresource)) => {
+                (resource == "*" || resource == target.resource)
+                    && !subresource.is_empty()
+                    && subresource == target.subresource
+            }
+        };
+        (self.group == target.group || self.group == "*")
+            && is_listed(&self.resource_names, target.name)
+            && (self.resources.is_empty() || self.resources.iter().any(is_resource))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_policy_records_changes_and_sensitive_reads() {
+        let policy = AuditPolicy::parse(DEFAULT_AUDIT_POLICY).unwrap();
+        for (verb, group, resource, subresource, expected) in [
+            ("delete", "apps", "deployments", "", true),
+            ("create", "", "configmaps", "", true),
+            ("list", "", "secrets", "", true),
+            ("get", "", "pods", "exec", true),
+            ("get", "", "nodes", "proxy", true),
+            ("get", "", "pods", "", false),
+            ("update", "coordination.k8s.io", "leases", "", false),
+        ] {
+            let target = AuditedResource { group, resource, subresource, ..AuditedResource::default() };
+            let request = AuditedRequest { verb, resource: Some(target), ..AuditedRequest::default() };
+            assert_eq!(policy.rule_for(&request).is_some(), expected, "{request:?}");
+        }
+        for (path, expected) in [("/history/7/api/v1/secrets", true), ("/healthz", false)] {
+            let rule = policy.rule_for(&AuditedRequest { verb: "get", path, ..AuditedRequest::default() });
+            assert_eq!(
+                rule.is_some_and(|rule| rule.omit_stages == [AuditStage::RequestReceived]),
+                expected,
+                "{path}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_invalid_policy_is_explained() {
+        for (rules, expected) in [
+            ("[]", "at least one rule"),
+            ("[{level: Everything}]", "Everything"),
+            ("[{level: None, verb: [get]}]", "unknown field"),
+            ("[{level: None}, {level: None, nonResourceURLs: [healthz]}]", "rules[1]: nonResourceURLs"),
+            ("[{level: None, resources: [{group: apps/v1}]}]", "without a version"),
+            ("[&a {level: None}, *a]", "anchors"),
+        ] {
+            let error =
+                AuditPolicy::parse(&format!("apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: {rules}"));
+            assert!(error.as_ref().is_err_and(|error| error.contains(expected)), "{rules}: {error:?}");
+        }
+    }
+}
