@@ -1,7 +1,9 @@
 //! Integration tests of `end-to-end`. They share one binary, because each binary is linked separately.
 
+mod access;
 mod activity;
 mod admission;
+mod audit;
 mod backup;
 mod cli;
 mod clients;

@@ -14,6 +14,14 @@ pub const RESOURCE: RestResource = RestResource {
 fn attributes() -> Vec<Attribute> {
     vec![
         // One attribute per field of `ControlPlaneSettings`.
+        Attribute::single(
+            "audit",
+            "The auditing of requests to the Kubernetes API.",
+            vec![Attribute::text(
+                "policy",
+                "Text of a `Policy` of `audit.k8s.io/v1`. By default, the metadata of changes is recorded.",
+            )],
+        ),
         Attribute::number(
             "idle_after_seconds",
             "Seconds without writes after which the cluster becomes idle, at least 60. With 0, it never does. The \

@@ -3,7 +3,9 @@
 pub mod checks;
 pub mod timeouts;
 
+mod access_entry;
 mod api_token;
+mod audit_sink;
 mod billing;
 mod cluster;
 mod cluster_settings;
@@ -24,6 +26,8 @@ pub fn all() -> Vec<Box<dyn Resource>> {
     vec![
         Box::new(cluster::ClusterResource),
         Box::new(cluster_settings::RESOURCE),
+        Box::new(audit_sink::RESOURCE),
+        Box::new(access_entry::RESOURCE),
         Box::new(node_pool::NodePoolResource),
         Box::new(join_token::JoinTokenResource),
         Box::new(api_token::ApiTokenResource),

@@ -5,6 +5,8 @@
 //! Every command has [`examples`] in its help. The tests in `reference.rs` parse them, and generate
 //! `docs/reference/cli.md` from these definitions.
 
+mod access;
+pub mod audit;
 mod backup;
 mod billing;
 mod cell;
@@ -20,6 +22,7 @@ mod store;
 mod upgrade;
 mod verbs;
 
+pub use access::{AccessCommand, GrantCommand, KubeconfigArgs};
 pub use backup::{BackupArgs, BackupCommand};
 pub use billing::{BillingCommand, EstimateArgs, PlanCommand, StatementArgs};
 pub use cell::{CellArgs, CellCommand};

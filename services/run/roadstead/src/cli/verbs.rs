@@ -193,6 +193,8 @@ pub enum ClusterCommand {
         "roadstead cluster settings prod --settings-file settings.yaml",
     ]))]
     Settings(super::ClusterSettingsArgs),
+    #[command(flatten)]
+    Audit(super::audit::ClusterAuditCommand),
     /// Stop a cluster's control plane until `wake`. Its API returns 503, and its pods keep running
     #[command(after_help = examples(&[r#"roadstead cluster hibernate staging --reason "over budget""#]))]
     Hibernate {
@@ -300,16 +302,20 @@ pub enum ClusterCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// Print a personal kubeconfig. It is revoked if you leave the organization or get a lower role
+    /// Print a personal kubeconfig, or add it to ~/.kube/config. It gets short-lived tokens from this program
     #[command(after_help = examples(&[
-        "roadstead cluster kubeconfig prod --expires-in 12h > prod.kubeconfig",
+        "roadstead cluster kubeconfig prod --merge",
+        "roadstead cluster kubeconfig prod --certificate --expires-in 12h > prod.kubeconfig",
     ]))]
-    Kubeconfig {
+    Kubeconfig(super::KubeconfigArgs),
+    /// Manage the access of developers and viewers to a cluster and its namespaces
+    #[command(subcommand)]
+    Access(super::AccessCommand),
+    /// Print a token for the cluster's Kubernetes API that is valid for 15 minutes, as kubectl's exec plug-in
+    #[command(after_help = examples(&["roadstead cluster token prod"]))]
+    Token {
         /// Cluster name or ID
         cluster: ClusterRef,
-        /// Lifetime of the client certificate, such as 90m or 12h. Default: 28 days
-        #[arg(long, value_parser = parse_duration, value_name = "TIME")]
-        expires_in: Option<Duration>,
         #[command(flatten)]
         org_args: OrgArgs,
     },
@@ -554,6 +560,9 @@ pub enum OperationCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum OrgCommand {
+    /// Manage the grants with which operators enter an organization's clusters
+    #[command(subcommand)]
+    Grant(super::GrantCommand),
     /// Create an organization (operator only)
     #[command(after_help = examples(&["roadstead org create acme"]))]
     Create {
@@ -576,6 +585,9 @@ pub enum OrgCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
+    /// Show who changed something in an organization or got a credential, newest first
+    #[command(after_help = examples(&["roadstead org audit --since 7d", "roadstead org audit --cluster prod -o json"]))]
+    Audit(super::audit::OrgAuditArgs),
     /// Stop counting the quarantines of an organization's deleted clusters against it (operator only)
     #[command(after_help = examples(&["roadstead org release acme"]))]
     Release {

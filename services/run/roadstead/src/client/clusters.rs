@@ -7,9 +7,7 @@ use base_ids::Slug;
 use fleet_client::ManagerClient;
 use fleet_model::labels::LabelsPatch;
 use fleet_model::replication::MoveReplica;
-use fleet_model::{
-    ClusterSpec, CreateCluster, CreateJoinToken, CreateKubeconfig, Hibernation, UpdateCluster,
-};
+use fleet_model::{ClusterSpec, CreateCluster, CreateJoinToken, Hibernation, UpdateCluster};
 
 use super::exit::CliError;
 use super::output::{
@@ -48,7 +46,7 @@ const CLUSTER_COLUMNS_WITH_PROVIDER: TableColumns<fleet_model::Cluster> = TableC
 };
 
 const OPERATION_COLUMNS: TableColumns<fleet_model::Operation> = TableColumns {
-    names: &["ID", "KIND", "TARGET", "STATE", "PROGRESS", "MESSAGE", "AGE"],
+    names: &["ID", "KIND", "TARGET", "STATE", "PROGRESS", "ACTOR", "MESSAGE", "AGE"],
     row: |operation| {
         vec![
             operation.id.to_string(),
@@ -56,6 +54,7 @@ const OPERATION_COLUMNS: TableColumns<fleet_model::Operation> = TableColumns {
             operation.target.clone(),
             operation.state.as_str().to_owned(),
             format!("{}%", operation.progress),
+            operation.actor.as_ref().map_or_else(|| "-".to_owned(), |actor| actor.name.clone()),
             operation.message.clone(),
             age(operation.created_at),
         ]
@@ -203,6 +202,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             )
         }
         ClusterCommand::Settings(args) => super::settings::run(&fleet, args).await,
+        ClusterCommand::Audit(command) => super::audit::cluster(&fleet, command).await,
         ClusterCommand::Hibernate { cluster, reason, org_args, output_args } => {
             let request = Hibernation { reason: reason.unwrap_or_default() };
             print_one(
@@ -242,14 +242,10 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             let recovered = deletion::recover(client, &fleet.org(&org_args).await?, &cluster, name).await?;
             print_one(output_args.output, &recovered, &CLUSTER_COLUMNS)
         }
-        ClusterCommand::Kubeconfig { cluster, expires_in, org_args } => {
-            let seconds = expires_in.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX));
-            let request = CreateKubeconfig { expires_in_seconds: seconds };
-            let created = client.create_kubeconfig(&fleet.org(&org_args).await?, &cluster, &request).await?;
-            print_raw(&created.kubeconfig)?;
-            // Print to standard error, because standard output is usually redirected to a file.
-            print_stderr(&format!("valid until {}", created.expires_at));
-            Ok(())
+        ClusterCommand::Kubeconfig(args) => super::kubeconfig::run(&fleet, connection, args).await,
+        ClusterCommand::Access(command) => super::access::entries(&fleet, command).await,
+        ClusterCommand::Token { cluster, org_args } => {
+            super::kubeconfig::print_token(&fleet, &fleet.org(&org_args).await?, &cluster).await
         }
         ClusterCommand::JoinCommand { cluster, kubeadm, foreground, expires_in, org_args } => {
             let seconds = expires_in.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX));

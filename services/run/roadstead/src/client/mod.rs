@@ -5,6 +5,8 @@
 //!
 //! Not here: the HTTP requests (`fleet-client`).
 
+mod access;
+mod audit;
 mod backup;
 mod billing;
 mod cells;
@@ -12,6 +14,7 @@ mod clusters;
 mod deletion;
 pub mod exit;
 mod fleet_members;
+mod kubeconfig;
 pub mod login;
 mod monitoring;
 pub mod output;

@@ -56,6 +56,7 @@ const CREATED_TOKEN_COLUMNS: TableColumns<fleet_model::CreatedToken> =
 pub async fn org(connection: &ConnectionArgs, command: OrgCommand) -> Result<()> {
     let client = connect(connection)?.client;
     match command {
+        OrgCommand::Grant(command) => super::access::grants(&connect(connection)?, command).await,
         OrgCommand::Create { name, output_args } => {
             print_one(output_args.output, &client.create_organization(&name).await?, &ORGANIZATION_COLUMNS)
         }
@@ -65,6 +66,7 @@ pub async fn org(connection: &ConnectionArgs, command: OrgCommand) -> Result<()>
         OrgCommand::Get { name, output_args } => {
             print_one(output_args.output, &client.organization(&name).await?, &ORGANIZATION_COLUMNS)
         }
+        OrgCommand::Audit(args) => super::audit::organization(&connect(connection)?, args).await,
         OrgCommand::Release { name } => {
             client.release_organization(&name).await?;
             Ok(print_line(&format!(

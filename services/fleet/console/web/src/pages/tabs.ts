@@ -15,17 +15,23 @@ export type Tab = {
 
 /** These pages can also call `useCluster`. */
 export const clusterTabs: readonly Tab[] = [
+  { slug: "access", title: "Access", roles: ["admin"], Page: lazy(() => import("./cluster/Access")) },
   { slug: "settings", title: "Settings", Page: lazy(() => import("./cluster/Settings")) },
+  { slug: "audit", title: "Audit", roles: ["admin"], Page: lazy(() => import("./cluster/Audit")) },
+  { slug: "control-plane-log", title: "Control plane log", roles: ["admin", "developer"], Page: lazy(() => import("./cluster/ControlPlaneLog")) },
   { slug: "availability", title: "Availability", Page: lazy(() => import("./cluster/Availability")) },
 ];
 
 export const organizationTabs: readonly Tab[] = [
+  { slug: "audit", title: "Audit", roles: ["admin"], Page: lazy(() => import("./ManagementAudit")) },
+  { slug: "operator-grants", title: "Operator grants", roles: ["admin"], Page: lazy(() => import("./OperatorGrants")) },
   { slug: "quotas", title: "Quotas", Page: lazy(() => import("./Quotas")) },
   { slug: "billing", title: "Billing", roles: ["admin", "billing"], Page: lazy(() => import("./Billing")) },
 ];
 
 /** Only operators see these. */
 export const fleetTabs: readonly Tab[] = [
+  { slug: "audit", title: "Audit", Page: lazy(() => import("./ManagementAudit")) },
   { slug: "plans", title: "Plans", Page: lazy(() => import("./Plans")) },
 ];
 

@@ -7,6 +7,17 @@ import { useCluster } from "./context";
 
 const sections: readonly (readonly [string, readonly FieldSpec[]])[] = [
   [
+    "Audit policy",
+    [
+      {
+        name: "audit.policy",
+        label: "Policy of audit.k8s.io/v1, in YAML",
+        hint: "If empty, the metadata of changes, of reads of Secrets and of connections to containers is recorded.",
+        type: "multiline",
+      },
+    ],
+  ],
+  [
     "Activity",
     [
       {

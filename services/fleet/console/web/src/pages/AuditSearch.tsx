@@ -1,0 +1,84 @@
+/** A search form above a log that is loaded one page at a time, newest first. */
+
+import { useInfiniteQuery } from "@tanstack/react-query";
+import { type ReactNode, useState } from "react";
+import { asApiError, request } from "../api/http";
+import { Button, Card, Empty, Form, Loading, Note, ProblemNote, Table } from "../ui/basics";
+import { type FieldSpec, valueAt } from "../ui/fields";
+import { useSubmit } from "../ui/submit";
+import { Fields } from "./Resource";
+
+type LogPage = { items: unknown[]; gaps?: string[]; continue?: string };
+
+type Props = {
+  title: string;
+  path: string;
+  /** Each field is a query parameter. */
+  filters: readonly FieldSpec[];
+  /** The title of each column, and the path of its value in an entry. */
+  columns: readonly (readonly [string, string])[];
+};
+
+export const sinceFilter: FieldSpec = { name: "since", label: "Since", hint: "A time such as 2030-01-31T12:00:00Z." };
+export const untilFilter: FieldSpec = { name: "until", label: "Until" };
+
+function cell(value: unknown): ReactNode {
+  if (value === undefined || value === null) return "";
+  return typeof value === "object" ? <code>{JSON.stringify(value)}</code> : String(value);
+}
+
+export function AuditSearch({ title, path, filters, columns }: Props) {
+  const [search, setSearch] = useState({ query: "", count: 0 });
+  const form = useSubmit(async (values) => {
+    const pairs = filters.map(({ name }) => [name, String(values.get(name) ?? "").trim()]).filter(([, text]) => text);
+    setSearch({ query: new URLSearchParams(pairs).toString(), count: search.count + 1 });
+  });
+  const log = useInfiniteQuery({
+    queryKey: ["log", path, search],
+    queryFn: ({ pageParam }) => {
+      const query = [search.query, pageParam && `continue=${encodeURIComponent(pageParam)}`].filter(Boolean).join("&");
+      return request<LogPage>(query ? `${path}?${query}` : path);
+    },
+    initialPageParam: "",
+    getNextPageParam: (page: LogPage) => page.continue,
+    gcTime: 0,
+    refetchOnWindowFocus: false,
+  });
+  const entries = log.data?.pages.flatMap((page) => page.items) ?? [];
+  const gaps = new Set(log.data?.pages.flatMap((page) => page.gaps ?? []));
+  return (
+    <Card title={title}>
+      <Form form={form} buttons={<Button type="submit">{filters.length > 0 ? "Search" : "Reload"}</Button>}>
+        <Fields fields={filters} />
+      </Form>
+      {log.isPending && <Loading label={title.toLowerCase()} />}
+      {log.error && <ProblemNote error={asApiError(log.error)} />}
+      {[...gaps].map((gap) => (
+        <Note key={gap}>The log has a gap: {gap}</Note>
+      ))}
+      {log.data && entries.length === 0 && !log.hasNextPage && <Empty title="No entries" />}
+      {entries.length > 0 && (
+        <Table wide label={title} head={[...columns.map(([name]) => name), "Details"]}>
+          {entries.map((entry, index) => (
+            <tr key={index}>
+              {columns.map(([name, field]) => (
+                <td key={name}>{cell(valueAt(entry, field))}</td>
+              ))}
+              <td>
+                <details>
+                  <summary>JSON</summary>
+                  <pre>{JSON.stringify(entry, null, 2)}</pre>
+                </details>
+              </td>
+            </tr>
+          ))}
+        </Table>
+      )}
+      {log.hasNextPage && (
+        <Button busy={log.isFetchingNextPage} onClick={() => void log.fetchNextPage()}>
+          Search older entries
+        </Button>
+      )}
+    </Card>
+  );
+}
