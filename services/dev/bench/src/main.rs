@@ -3,6 +3,7 @@
 //! Each row shows the measurement, the sample size and the target. Results that miss their target are printed
 //! like all others. Nothing here passes or fails.
 
+mod audit;
 mod backup;
 mod cell;
 mod cloud;
@@ -46,6 +47,7 @@ const SECTIONS: &[&str] = &[
     "puts",
     "groups",
     "restart",
+    "audit",
     "backup",
     "services",
     "node",
@@ -184,6 +186,13 @@ fn main() -> Result<()> {
         let options = FleetOptions { cells: 3, demo: false, ..FleetOptions::default() };
         let fleet = TestFleet::start_binary(&arguments.binary, options)?;
         runtime.block_on(measure_replicas(&fleet, &arguments, &mut results));
+    }
+    if arguments.is_selected("audit") {
+        let fleet = TestFleet::start_binary(
+            &arguments.binary,
+            FleetOptions { demo: true, ..FleetOptions::default() },
+        )?;
+        results.record("audit", runtime.block_on(audit::default_policy(&fleet, arguments.writes)));
     }
     if arguments.is_selected("first-write") {
         results.record("first write", runtime.block_on(arguments.failover.first_writes(&arguments.binary)));
