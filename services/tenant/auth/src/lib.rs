@@ -43,11 +43,12 @@ pub use legacy_token::LegacyTokenUse;
 pub use node::NodeAuthorizer;
 pub use origin::{CredentialChain, IssuedCredential, ORIGIN_GROUP_PREFIX};
 pub use pki::{API_SERVER_NAMES, ClusterPki, PkiEntryError, is_api_server_name, kubeconfig};
+pub use rbac::access_entries::ClusterAccessEntry;
 pub use rbac::{PolicyRule, RbacAuthorizer, RbacEscalationCheck, uncovered_rules};
 pub use revocations::UserRevocation;
 pub use token::{
     ISSUER, KubernetesClaims, ObjectRef, TokenBinding, TokenClaims, TokenError, TokenIssuer, TokenKeys,
 };
 pub use token_request::issue_token;
-pub use user_token::{MAX_USER_TOKEN_SECONDS, issue_user_token};
+pub use user_token::{MAX_USER_TOKEN_SECONDS, UserTokenSession, issue_session_token, issue_user_token};
 pub use verifier::CredentialVerifier;

@@ -1,4 +1,4 @@
-//! Short-lived tokens with which the manager's proxy acts for a signed-in user.
+//! Short-lived tokens for the manager's users: for kubectl's exec plug-in, and for the manager's proxy.
 //!
 //! They are JWTs signed with the cluster's service account key, because every replica has that key. They have
 //! their own issuer and audience. A verifier of service account tokens, inside the cluster or outside with
@@ -33,6 +33,19 @@ struct UserClaims {
     jti: String,
     groups: Vec<String>,
     sub: String,
+    /// The end of the token's streams, if it is later than `exp`.
+    #[serde(default)]
+    session_exp: i64,
+}
+
+/// The period in which a user token can be revoked. Streams and certificates that are requested with the token last
+/// until its end, so that the token's short lifetime does not interrupt a shell or a port forward.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct UserTokenSession {
+    /// The issue time in Unix seconds, by the clock that revocations use. The default is the current time.
+    pub issued_seconds: Option<i64>,
+    /// The length of the period. It is at least the token's lifetime.
+    pub seconds: i64,
 }
 
 /// Issues a token for `user` in `groups`, and returns it with its expiration time.
@@ -48,6 +61,18 @@ pub fn issue_user_token(
     groups: &[String],
     now: Timestamp,
     seconds: i64,
+) -> Result<(String, Timestamp), TokenError> {
+    issue_session_token(issuer, user, groups, now, seconds, UserTokenSession::default())
+}
+
+/// Like [`issue_user_token`], with a `session` that may outlast the token.
+pub fn issue_session_token(
+    issuer: &TokenIssuer,
+    user: &str,
+    groups: &[String],
+    now: Timestamp,
+    seconds: i64,
+    session: UserTokenSession,
 ) -> Result<(String, Timestamp), TokenError> {
     let is_reserved =
         |name: &str| name.is_empty() || name.starts_with("system:") && name != UserInfo::MASTERS;
@@ -65,7 +90,9 @@ pub fn issue_user_token(
     let claims = UserClaims {
         aud: USER_TOKEN_AUDIENCE.to_owned(),
         exp: expires_at,
-        iat: now.as_second(),
+        // The other clock may be ahead by more than verification allows.
+        iat: session.issued_seconds.unwrap_or(now.as_second()).min(now.as_second() + LEEWAY_SECONDS / 2),
+        session_exp: now.as_second().saturating_add(session.seconds),
         iss: USER_TOKEN_ISSUER.to_owned(),
         jti: uuid::Uuid::new_v4().to_string(),
         groups: groups.to_vec(),
@@ -99,8 +126,11 @@ pub(crate) fn authenticate(
     user.groups.push(UserInfo::AUTHENTICATED.to_owned());
     user.extra
         .insert("authentication.kubernetes.io/credential-id".to_owned(), vec![format!("JTI={}", claims.jti)]);
-    let issued =
-        IssuedCredential { user: user.name.clone(), issued_seconds: claims.iat, expires_seconds: claims.exp };
+    let issued = IssuedCredential {
+        user: user.name.clone(),
+        issued_seconds: claims.iat,
+        expires_seconds: claims.exp.max(claims.session_exp),
+    };
     Ok((user, issued))
 }
 
@@ -138,6 +168,17 @@ mod tests {
         let (long, expires_at) = issue_user_token(&issuer, "ada", &[], time_at(0), i64::MAX).unwrap();
         assert_eq!(expires_at, time_at(MAX_USER_TOKEN_SECONDS));
         assert!(authenticate(issuer.keys(), &long, time_at(MAX_USER_TOKEN_SECONDS)).is_err());
+    }
+
+    #[test]
+    fn session_outlasts_the_token_but_starts_no_request() {
+        let issuer = TokenIssuer::generate().unwrap();
+        let session = UserTokenSession { issued_seconds: Some(time_at(1).as_second()), seconds: 7200 };
+        let (token, _) = issue_session_token(&issuer, "ada", &[], time_at(0), 600, session).unwrap();
+        let (_, issued) = authenticate(issuer.keys(), &token, time_at(0)).unwrap();
+        assert_eq!(issued.issued_seconds, time_at(1).as_second());
+        assert_eq!(issued.expires_seconds, time_at(7200).as_second());
+        assert!(authenticate(issuer.keys(), &token, time_at(600)).is_err());
     }
 
     #[test]

@@ -19,18 +19,22 @@ impl ControlPlane {
         self.authenticator.is_valid(chain)
     }
 
-    /// Resolves when `chain` becomes invalid, or when the control plane is dropped and so learns of no more
-    /// revocations. Never resolves for an empty chain.
+    /// Resolves when `chain` becomes invalid, when its holder loses an access entry, or when the control plane is
+    /// dropped and so learns of no more revocations. Never resolves for an empty chain.
     pub(crate) fn credential_ended(
         self: &Arc<ControlPlane>,
         chain: CredentialChain,
     ) -> impl Future<Output = ()> + Send + use<> {
         let (weak_plane, mut changes) = (Arc::downgrade(self), self.revocations_changed.subscribe());
+        let entries = self.authorizer.rbac().access_entries_of(&chain);
         async move {
             let Some(expires_seconds) = chain.expires_seconds() else { return pending::<()>().await };
             loop {
-                let now =
-                    weak_plane.upgrade().filter(|plane| plane.accepts(&chain)).map(|plane| plane.clock.now());
+                let now = weak_plane.upgrade().and_then(|plane| {
+                    let current = plane.authorizer.rbac().access_entries_of(&chain);
+                    let keeps_entries = entries.iter().all(|entry| current.contains(entry));
+                    (keeps_entries && plane.accepts(&chain)).then(|| plane.clock.now())
+                });
                 let Some(now) = now else { return };
                 let remaining_ms = expires_seconds.saturating_mul(1000).saturating_sub(now.as_millisecond());
                 let remaining = Duration::from_millis(u64::try_from(remaining_ms).unwrap_or(0));

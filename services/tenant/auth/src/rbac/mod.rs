@@ -3,10 +3,12 @@
 //! [`RbacAuthorizer`] follows the four RBAC collections in a cluster's key space. It compares their
 //! persistent maps by pointer, so checking an unchanged policy costs a few loads even in a busy cluster. A
 //! changed policy is indexed again, from rules that are parsed once per process (`index`). `rule` matches
-//! rules against requests, and `escalation` restricts writes to roles and bindings.
+//! rules against requests, and `escalation` restricts writes to roles and bindings. `access_entries` adds the
+//! manager's bindings.
 //!
 //! Upstream: `plugin/pkg/auth/authorizer/rbac/rbac.go`.
 
+pub(crate) mod access_entries;
 mod escalation;
 mod index;
 mod rule;
@@ -33,6 +35,8 @@ const COLLECTIONS: [&str; 4] = ["clusterroles", "clusterrolebindings", "roles", 
 pub struct RbacAuthorizer {
     key_space: Arc<KeySpace>,
     policy: ArcSwapOption<IndexedPolicy>,
+    /// `None` if no manager controls access to the cluster.
+    access_entries: ArcSwapOption<Vec<access_entries::ClusterAccessEntry>>,
     /// Held while a changed policy is indexed, so that concurrent requests do not all rebuild it.
     indexing: Mutex<()>,
 }
@@ -53,7 +57,12 @@ impl std::fmt::Debug for RbacAuthorizer {
 
 impl RbacAuthorizer {
     pub fn new(key_space: Arc<KeySpace>) -> RbacAuthorizer {
-        RbacAuthorizer { key_space, policy: ArcSwapOption::empty(), indexing: Mutex::new(()) }
+        RbacAuthorizer {
+            key_space,
+            policy: ArcSwapOption::empty(),
+            access_entries: ArcSwapOption::empty(),
+            indexing: Mutex::new(()),
+        }
     }
 
     /// Returns the rules of each role that is bound to `user` in `namespace`, or only cluster-wide if it is
@@ -81,10 +90,15 @@ impl RbacAuthorizer {
         &self,
         user: &UserInfo,
         namespace: &str,
-        mut visitor: impl FnMut(&RuleSource<'_>, Arc<[PolicyRule]>) -> bool,
+        mut visitor: impl FnMut(&dyn std::fmt::Display, Arc<[PolicyRule]>) -> bool,
     ) -> Vec<String> {
         let index = self.index();
         let mut missing = Vec::new();
+        let (entry_rules, bound_user) = self.apply_access_entries(&index, user, namespace);
+        let user: &UserInfo = &bound_user;
+        if !entry_rules.into_iter().all(|rules| visitor(&"an access entry", rules)) {
+            return missing;
+        }
         // An access review can name any number of groups, and a binding any number of subjects.
         let mut sorted_groups: Vec<&str> = user.groups.iter().map(String::as_str).collect();
         sorted_groups.sort_unstable();
