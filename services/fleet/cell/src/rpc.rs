@@ -236,9 +236,19 @@ impl Cell for CellService {
         let pki = hosted.plane().pki();
         let seconds = i64::try_from(request.lifetime_seconds).unwrap_or(i64::MAX);
         let now = self.0.clock.now();
-        let (token, expires_at) =
-            tenant_auth::issue_user_token(pki.issuer(), &request.user, &request.groups, now, seconds)
-                .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let session = tenant_auth::UserTokenSession {
+            issued_seconds: (request.issued_unix_ms > 0).then_some(request.issued_unix_ms / 1000),
+            seconds: i64::from(request.session_seconds),
+        };
+        let (token, expires_at) = tenant_auth::issue_session_token(
+            pki.issuer(),
+            &request.user,
+            &request.groups,
+            now,
+            seconds,
+            session,
+        )
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(Response::new(IssueTokenResponse {
             token,
             ca_pem: pki.ca_pem().to_owned(),

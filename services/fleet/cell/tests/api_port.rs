@@ -60,8 +60,8 @@ impl TestCluster {
         let request = IssueTokenRequest {
             cluster_id: self.id.to_string(),
             user: "ann".to_owned(),
-            groups: Vec::new(),
             lifetime_seconds: 600,
+            ..Default::default()
         };
         self.fixture.manager().issue_token(request).await.unwrap().into_inner().token
     }

@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 #[serde(default)]
 pub struct ClusterDirectives {
     // Directives that are stored in the row.
+    /// The access of developers and viewers to the cluster.
+    pub access_entries: crate::access::AccessEntries,
 
     // Directives that the manager derives from other rows for each assignment.
     /// The cluster's part of the limits of its organization's plan.

@@ -178,9 +178,9 @@ impl ManagerDb {
         tx.run(
             sql("INSERT INTO clusters
                      (id, organization_id, name, state, kubernetes_version, cell_id, created_ms, labels,
-                      provider, replicas, spec, dual_stack, deletion_protection, isolation)
+                      provider, replicas, spec, dual_stack, deletion_protection, isolation, directives)
                  VALUES ($1, $2, $3, $4, $5, COALESCE($6, (SELECT MIN(id) FROM cells)), $7, $8, $9, $10, $11, $12,
-                     $13, $14)")
+                     $13, $14, $15)")
             .bind(cluster.id)
             .bind(organization)
             .bind(&cluster.name)
@@ -195,7 +195,8 @@ impl ManagerDb {
             // An older manager that is still running on this database reads only this column.
             .bind(cluster.spec.dual_stack)
             .bind(cluster.deletion_protection)
-            .bind(cluster.isolation.as_str()),
+            .bind(cluster.isolation.as_str())
+            .bind(serde_json::json!({"access_entries": fleet_model::access::AccessEntries::for_new_cluster()}).to_string()),
         )
         .await?;
         self.check_quotas(&mut tx, guard).await?;

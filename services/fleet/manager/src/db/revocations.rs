@@ -76,6 +76,27 @@ impl ManagerDb {
         Ok(issued_at)
     }
 
+    /// Revokes the credentials that were issued under the name `user` for the clusters of `organization`.
+    pub(crate) async fn revoke_holder(
+        &self,
+        organization: OrgId,
+        user: &str,
+        now: Timestamp,
+    ) -> Result<(), DbError> {
+        let mut tx = self.begin().await?;
+        lock_organization(&mut tx, organization).await?;
+        let insert = sql("INSERT INTO revocations (organization_id, user_name, before_ms, expires_ms)
+             SELECT k.organization_id, k.user_name,
+                 CASE WHEN k.issued_ms > $3 THEN k.issued_ms ELSE $3 END, k.expires_ms
+             FROM kubeconfigs k WHERE k.organization_id = $1 AND k.user_name = $2 AND k.expires_ms > $3
+             ON CONFLICT (organization_id, user_name)
+                 DO UPDATE SET before_ms = excluded.before_ms, expires_ms = excluded.expires_ms");
+        if tx.run(insert.bind(organization).bind(user).bind(now)).await? > 0 {
+            propagate_revocations(&mut tx, organization).await?;
+        }
+        tx.commit().await
+    }
+
     /// Returns the revocations that apply to the clusters of `organization`.
     pub(crate) async fn revocations(&self, organization: OrgId) -> Result<Vec<RevocationRow>, DbError> {
         self.all(

@@ -1,8 +1,8 @@
 //! Authentication and authorization. The [`authorize`] middleware runs before every handler.
 //!
 //! It identifies the caller, loads the resources named in the path, compares the caller's role with the
-//! route's [`RequiredAccess`], and stores the results for the handler. No other code in this crate makes
-//! access decisions.
+//! route's [`RequiredAccess`], and stores the results for the handler. Handlers that issue credentials, or whose
+//! path does not name the cluster, also call `cluster_access`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -181,13 +181,20 @@ async fn check_access(
             require_role(role, min_role)?;
             Ok(AccessGrant::Organization(Box::new(OrganizationContext { caller, organization, role })))
         }
-        RequiredAccess::Cluster(min_role) => {
+        RequiredAccess::Cluster(_) | RequiredAccess::ClusterAdmin | RequiredAccess::ClusterData => {
+            let min_role = if let RequiredAccess::Cluster(role) = required { role } else { Role::Developer };
             let (organization, role) = visible_organization(state, &caller, organization).await?;
             let stored_cluster = state.db.cluster(organization.id, cluster).await?;
             let cluster = stored_cluster
                 .filter(|cluster| caller.only_cluster.is_none_or(|allowed_id| allowed_id == cluster.id))
                 .ok_or(ApiError::NotFound("cluster"))?;
             require_role(role, min_role)?;
+            if !matches!(required, RequiredAccess::Cluster(_)) {
+                crate::cluster_access::require_cluster_admin(state, &caller, role, cluster.id).await?;
+            }
+            if required == RequiredAccess::ClusterData {
+                crate::cluster_access::require_grant(state, &caller, &organization, cluster.id).await?;
+            }
             Ok(AccessGrant::Cluster(Box::new(ClusterContext { caller, organization, role, cluster })))
         }
     }

@@ -112,6 +112,8 @@ pub(super) async fn fork(
 ) -> ApiResult<(StatusCode, HeaderMap, Json<Fork>)> {
     let source =
         state.db.cluster(ctx.organization.id, &request.source).await?.ok_or(ApiError::NotFound("cluster"))?;
+    crate::cluster_access::require_cluster_admin(&state, &ctx.caller, ctx.role, source.id).await?;
+    crate::cluster_access::require_grant(&state, &ctx.caller, &ctx.organization, source.id).await?;
     super::hibernation::check_not_hibernated_by_operator(&state, &ctx.caller, source.id).await?;
     // The copy would cause the same fault in a shared cell.
     isolation::check_not_quarantined(&source, "be forked")?;

@@ -70,6 +70,7 @@ pub(super) async fn create_from(
     let (id, organization) = (ClusterId::from_uuid(new_id.id), &ctx.organization);
     let (cluster, operation) =
         clusters::create(&state, organization, id, new_id.is_retry, request, origin).await?;
+    crate::cluster_access::add_creator(&state, &ctx.caller, ctx.role, &cluster).await?;
     let cluster = crate::names::with_endpoint(&state, cluster);
     Ok((StatusCode::CREATED, operation.map(operation_header).unwrap_or_default(), Json(cluster)))
 }

@@ -1,4 +1,4 @@
-//! Handlers for cluster credentials: kubeconfigs for users and join tokens for machines.
+//! Handlers for cluster credentials: kubeconfigs and tokens for users, and join tokens for machines.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,9 +8,10 @@ use axum::extract::Path;
 use axum::http::header::AUTHORIZATION;
 use axum::http::{Request, StatusCode};
 use base_clock::Timestamp;
+use fleet_model::access::ClusterAccessToken;
 use fleet_model::{
     AccessRepair, Cluster, ClusterState, CreateJoinToken, CreateKubeconfig, JoinToken, JoinTokenInfo,
-    Kubeconfig, Page, Problem, Role,
+    Kubeconfig, Page, Problem,
 };
 use fleet_rpc::{
     CreateJoinTokenRequest, DeleteJoinTokenRequest, IssueCredentialRequest, ListJoinTokensRequest,
@@ -21,6 +22,7 @@ use super::body::{JsonBody, JsonBodyOrDefault, check_description};
 use super::extract::{NewId, PageQuery, page};
 use super::{ApiResult, AppState};
 use crate::auth::{self, saturating_add};
+use crate::cluster_access::{kubernetes_groups, require_grant};
 use crate::problem::{ApiError, FieldErrors, concurrent_modification};
 use crate::proxy::{ProxyTarget, dial};
 use crate::{ManagerState, cell_calls, names};
@@ -30,6 +32,12 @@ use crate::{ManagerState, cell_calls, names};
 const MIN_KUBECONFIG_SECONDS: u32 = 600;
 const DEFAULT_KUBECONFIG_SECONDS: u32 = 28 * 24 * 3600;
 const MAX_KUBECONFIG_SECONDS: u32 = 365 * 24 * 3600;
+
+/// Lifetime of the exec plug-in's tokens, as in EKS.
+const TOKEN_LIFETIME: Duration = Duration::from_secs(15 * 60);
+
+/// Lifetime of the streams that such a token opens. A shell or a port forward should last a working day.
+const TOKEN_SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 
 /// Default lifetime of a join token (the same as kubeadm's) and its maximum.
 const DEFAULT_JOIN_TOKEN_SECONDS: u32 = 24 * 3600;
@@ -44,10 +52,10 @@ const TOKEN_CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/kubeconfig", operation_id = "create_kubeconfig",
-    description = "Issues a kubeconfig with a client certificate for the caller. Admins and developers become cluster \
-     administrators, and viewers get the ClusterRole `view`. The certificate is revoked when the user is \
+    description = "Issues a kubeconfig with a client certificate for the caller. Admins have full access, and \
+     others have that of their access entries. The certificate is revoked when the user is \
      removed or demoted, or when the API token that requested it is deleted. It never expires later than \
-     that token.",
+     that token, or than an operator's grant.",
     request_body(content = Option<CreateKubeconfig>),
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, body = Kubeconfig), (status = 400, body = Problem), (status = 401, body = Problem),
@@ -65,18 +73,17 @@ pub(super) async fn kubeconfig(
             format!("must be between {MIN_KUBECONFIG_SECONDS} and {MAX_KUBECONFIG_SECONDS}, not {seconds}");
         return Err(ApiError::field("/expires_in_seconds", reason));
     }
+    let deadline = access_deadline(&state, &ctx).await?;
     require_ready(&ctx.cluster)?;
     let key = state.kubeconfig_keys.take(ctx.organization.id, ctx.role).await?;
-    let now = state.now();
-    let requested = saturating_add(now, Duration::from_secs(u64::from(seconds)));
-    let expires_at = ctx.caller.expires_at().map_or(requested, |caller_expiry| requested.min(caller_expiry));
-    let (user, role) = (ctx.caller.name(), ctx.role);
+    let expires_at = saturating_add(state.now(), Duration::from_secs(u64::from(seconds))).min(deadline);
+    let groups = kubernetes_groups(&state, &ctx.caller, ctx.role, ctx.cluster.id).await?;
     let issued_at = record_credential(&state, &ctx, expires_at).await?;
     let cluster = names::with_endpoint(&state, ctx.cluster);
     let request = IssueCredentialRequest {
         cluster_id: cluster.id.to_string(),
-        user,
-        groups: vec![certificate_group(role).to_owned()],
+        user: ctx.caller.name(),
+        groups: groups.into_iter().map(str::to_owned).collect(),
         // The lifetime counts from the issue time in the certificate.
         lifetime_seconds: u64::try_from(expires_at.as_second() - issued_at.as_second()).unwrap_or(0).max(1),
         issued_unix_ms: issued_at.as_millisecond(),
@@ -95,6 +102,46 @@ pub(super) async fn kubeconfig(
     let address = gateway.map(|gateway| names::address_for_client(&state, cluster.id, *gateway));
     let kubeconfig = render_kubeconfig(&cluster, address.as_ref(), &issued);
     Ok(Json(Kubeconfig { kubeconfig, expires_at }))
+}
+
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/token", operation_id = "create_cluster_token",
+    description = "Issues a bearer token for the cluster's Kubernetes API that is valid for 15 minutes. Its \
+     permissions and its revocation are those of a kubeconfig.",
+    params(("organization" = String, Path), ("cluster" = String, Path)),
+    responses((status = 200, body = ClusterAccessToken)))]
+pub(super) async fn token(state: AppState, ctx: ClusterContext) -> ApiResult<Json<ClusterAccessToken>> {
+    let deadline = access_deadline(&state, &ctx).await?;
+    require_ready(&ctx.cluster)?;
+    let now = state.now();
+    let expires_at = saturating_add(now, TOKEN_LIFETIME).min(deadline);
+    let session_ends_at = saturating_add(now, TOKEN_SESSION_LIFETIME).min(deadline);
+    let groups = kubernetes_groups(&state, &ctx.caller, ctx.role, ctx.cluster.id).await?;
+    let issued_at =
+        record_credential(&state, &ctx, saturating_add(session_ends_at, CLOCK_SKEW_MARGIN)).await?;
+    let request = fleet_rpc::IssueTokenRequest {
+        cluster_id: ctx.cluster.id.to_string(),
+        user: ctx.caller.name(),
+        groups: groups.into_iter().map(str::to_owned).collect(),
+        lifetime_seconds: u64::from(seconds_until(now, expires_at)),
+        issued_unix_ms: issued_at.as_millisecond(),
+        session_seconds: seconds_until(now, session_ends_at),
+    };
+    let cluster = names::with_endpoint(&state, ctx.cluster);
+    let issued = cell_calls::call_one(&state, &cluster, |mut cell| {
+        let request = request.clone();
+        async move { cell.issue_token(request).await }
+    })
+    .await?;
+    let gateway = state.config.gateway_addresses.first();
+    let address = gateway.map(|gateway| names::address_for_client(&state, cluster.id, *gateway));
+    let (server, tls_server_name) = server_and_tls_name(&cluster, address.as_ref());
+    Ok(Json(ClusterAccessToken {
+        token: issued.token,
+        expires_at,
+        server,
+        tls_server_name: tls_server_name.map(str::to_owned),
+        ca_pem: issued.ca_pem,
+    }))
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/repair-access", operation_id = "repair_access",
@@ -125,6 +172,8 @@ pub(super) async fn record_credential(
 ) -> ApiResult<Timestamp> {
     let user = ctx.caller.name();
     let issued_at = state.db.record_kubeconfig(ctx.organization.id, &user, state.now(), expires_at).await?;
+    // A grant that was revoked before that record has ended without covering it.
+    require_grant(state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
     // Check the role again. A caller removed or demoted between authorization and that record would not be covered
     // by any revocation.
     match auth::current_role(state, &ctx.caller, &ctx.organization.name).await? {
@@ -134,14 +183,18 @@ pub(super) async fn record_credential(
     }
 }
 
-/// Returns the Kubernetes group for a role's client certificates. Administrators get their access through a
-/// binding that the cluster's owner can remove, unlike `system:masters`, which the proxy uses.
-fn certificate_group(role: Role) -> &'static str {
-    match role {
-        Role::Metrics | Role::Billing => "system:authenticated",
-        Role::Viewer => "roadstead:viewers",
-        Role::Developer | Role::Admin | Role::Operator => "kubeadm:cluster-admins",
-    }
+/// Returns the latest expiry for the caller's credentials: that of their API token or of their grant.
+///
+/// # Errors
+/// `Forbidden` for an operator who needs a grant and has none.
+async fn access_deadline(state: &ManagerState, ctx: &ClusterContext) -> ApiResult<Timestamp> {
+    let grant_expiry = require_grant(state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
+    Ok(grant_expiry.into_iter().chain(ctx.caller.expires_at()).min().unwrap_or(Timestamp::MAX))
+}
+
+/// Returns the lifetime of a credential that ends at `end`. It is at least 1.
+pub(super) fn seconds_until(now: Timestamp, end: Timestamp) -> u32 {
+    u32::try_from((end.as_second() - now.as_second()).max(1)).unwrap_or(u32::MAX)
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/join-tokens", operation_id = "list_join_tokens",
@@ -199,6 +252,8 @@ pub(super) async fn create(
     errors.check("/description", check_description(&description));
     errors.into_result()?;
     require_ready(&ctx.cluster)?;
+    let grant_expiry = require_grant(&state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
+    let seconds = grant_expiry.map_or(seconds, |end| seconds.min(seconds_until(state.now(), end)));
     let revocable_until =
         saturating_add(state.now(), Duration::from_secs(u64::from(seconds)) + CLOCK_SKEW_MARGIN);
     let issued_at = record_credential(&state, &ctx, revocable_until).await?;

@@ -55,6 +55,7 @@ pub(super) async fn recover(
     JsonBodyOrDefault(request): JsonBodyOrDefault<RecoverCluster>,
 ) -> ApiResult<(StatusCode, Json<Cluster>)> {
     let cluster = find(&state, &ctx, &path.1).await?.cluster;
+    crate::cluster_access::require_cluster_admin(&state, &ctx.caller, ctx.role, cluster.id).await?;
     if cluster.retention.is_some() {
         deletion::recover(&state, &cluster, request.name).await?;
         tracing::info!(tenant = %cluster.id, by = ctx.caller.name(), "cluster recovered");

@@ -96,6 +96,7 @@ pub(super) async fn cancel(
         role: ctx.role,
         cluster: row.cluster,
     };
+    crate::cluster_access::require_cluster_admin(&state, &ctx.caller, ctx.role, ctx.cluster.id).await?;
     revert(&state, &ctx, &operation_row, action).await?;
     // The reversing operation has already ended this one. Replace its generic message with the requester's
     // name.

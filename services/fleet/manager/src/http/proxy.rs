@@ -7,14 +7,15 @@ use axum::extract::Request;
 use axum::http::{StatusCode, Uri, Version};
 use axum::response::Response;
 use base_clock::Timestamp;
-use fleet_model::{Cluster, ClusterState, Problem};
+use fleet_model::{Cluster, ClusterState, Problem, Role};
 use fleet_rpc::IssueTokenRequest;
 use futures::StreamExt;
 use tokio::task::JoinSet;
 
 use super::access::ClusterContext;
-use super::credentials::{record_credential, require_ready};
+use super::credentials::{record_credential, require_ready, seconds_until};
 use super::{ApiResult, AppState};
+use crate::cluster_access::{kubernetes_groups, require_grant};
 use crate::problem::ApiError;
 use crate::proxy::{
     ClusterToken, ClusterUser, LIFETIME_SECONDS, LinkError, ProxyTarget, request_headers, response_headers,
@@ -26,7 +27,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/proxy/{path}", operation_id = "proxy",
     description = "Forwards a request with any method to the cluster's Kubernetes API as the signed-in user. \
-     Developers and higher roles have full access, and viewers get the ClusterRole `view`. Bodies are \
+     Admins have full access, and others have that of their access entries. An operator needs a grant. Bodies are \
      streamed in both directions, so watches and followed logs work. Connection upgrades (exec, attach, \
      port-forward) are not supported.",
     params(("organization" = String, Path), ("cluster" = String, Path), ("path" = String, Path, description = "Path and query string of the Kubernetes API request")),
@@ -36,10 +37,17 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 pub(super) async fn forward(state: AppState, ctx: ClusterContext, request: Request) -> ApiResult<Response> {
     let permit = state.limits.proxied_requests.try_acquire(ctx.organization.id, ctx.caller.name());
     let permit = permit.ok_or(ApiError::RateLimited(RETRY_AFTER))?;
-    let cluster_user = ClusterUser::new(ctx.cluster.id, ctx.caller.name(), ctx.role);
+    let grant_expiry = require_grant(&state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
+    let mut groups = kubernetes_groups(&state, &ctx.caller, ctx.role, ctx.cluster.id).await?;
+    if ctx.role >= Role::Admin {
+        // Flow control exempts this group, so an admin can repair a cluster that is overloaded.
+        groups.push("system:masters");
+    }
+    let cluster_user = ClusterUser { cluster: ctx.cluster.id, user: ctx.caller.name(), groups, grant_expiry };
     let cluster_token = get_or_issue_token(&state, &ctx.cluster, cluster_user.clone()).await?;
-    if !request.method().is_safe() {
-        // The request may create a certificate, which is valid for as long as the token.
+    if !request.method().is_safe() || grant_expiry.is_some() {
+        // The request may create a certificate, which is valid for as long as the token. An operator's watch must
+        // end when the grant is revoked.
         let expires_at = Timestamp::from_second(cluster_token.expires_at_seconds).unwrap_or(Timestamp::MAX);
         record_credential(&state, &ctx, expires_at).await?;
     }
@@ -95,11 +103,13 @@ async fn get_or_issue_token(
         return Ok(cluster_token);
     }
     require_ready(cluster)?;
+    let remaining_seconds = cluster_user.grant_expiry.map_or(u32::MAX, |end| seconds_until(state.now(), end));
     let request = IssueTokenRequest {
         cluster_id: cluster.id.to_string(),
         user: cluster_user.user.clone(),
-        groups: vec![cluster_user.group.to_owned()],
-        lifetime_seconds: LIFETIME_SECONDS,
+        groups: cluster_user.groups.iter().map(|&group| group.to_owned()).collect(),
+        lifetime_seconds: LIFETIME_SECONDS.min(u64::from(remaining_seconds)),
+        ..IssueTokenRequest::default()
     };
     let issued = cell_calls::call_one(state, cluster, |mut cell| {
         let request = request.clone();

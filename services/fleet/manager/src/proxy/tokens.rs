@@ -4,7 +4,6 @@ use std::collections::HashMap;
 
 use base_clock::Timestamp;
 use base_ids::ClusterId;
-use fleet_model::Role;
 use parking_lot::Mutex;
 
 /// Token lifetime requested from cells: long enough for a console page, and short enough to be of little use
@@ -31,22 +30,9 @@ pub(crate) struct ClusterToken {
 pub(crate) struct ClusterUser {
     pub(crate) cluster: ClusterId,
     pub(crate) user: String,
-    pub(crate) group: &'static str,
-}
-
-impl ClusterUser {
-    pub(crate) fn new(cluster: ClusterId, user: String, role: Role) -> ClusterUser {
-        ClusterUser { cluster, user, group: group(role) }
-    }
-}
-
-/// Maps an organization role to its Kubernetes group.
-fn group(role: Role) -> &'static str {
-    match role {
-        Role::Metrics | Role::Billing => "system:authenticated",
-        Role::Viewer => "roadstead:viewers",
-        Role::Developer | Role::Admin | Role::Operator => "system:masters",
-    }
+    pub(crate) groups: Vec<&'static str>,
+    /// The expiry of an operator's grant, which the token must not outlast.
+    pub(crate) grant_expiry: Option<Timestamp>,
 }
 
 #[derive(Debug, Default)]
@@ -82,7 +68,12 @@ mod tests {
     fn caches_token_per_user_until_near_expiry() {
         let tokens = TokenCache::default();
         let cluster = ClusterId::generate();
-        let ann = ClusterUser::new(cluster, "ann@example.com".to_owned(), Role::Admin);
+        let ann = ClusterUser {
+            cluster,
+            user: "ann@example.com".to_owned(),
+            groups: vec!["admins"],
+            grant_expiry: None,
+        };
         let cluster_token =
             ClusterToken { token: "t".to_owned(), ca_pem: String::new(), expires_at_seconds: 1000 };
         tokens.insert(ann.clone(), cluster_token);
@@ -92,22 +83,12 @@ mod tests {
             ("about to end", ann.clone(), 880, false),
             (
                 "the same user with a lower role",
-                ClusterUser::new(cluster, ann.user.clone(), Role::Viewer),
+                ClusterUser { groups: vec!["viewers"], ..ann.clone() },
                 400,
                 false,
             ),
-            (
-                "another person",
-                ClusterUser::new(cluster, "bob@example.com".to_owned(), Role::Admin),
-                400,
-                false,
-            ),
-            (
-                "another cluster",
-                ClusterUser::new(ClusterId::generate(), ann.user.clone(), Role::Admin),
-                400,
-                false,
-            ),
+            ("another person", ClusterUser { user: "bob@example.com".to_owned(), ..ann.clone() }, 400, false),
+            ("another cluster", ClusterUser { cluster: ClusterId::generate(), ..ann.clone() }, 400, false),
         ] {
             assert_eq!(tokens.find(&cluster_user, at(now)).is_some(), is_cached, "{row}");
         }

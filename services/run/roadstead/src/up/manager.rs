@@ -92,6 +92,7 @@ pub(super) async fn start(
     let limit = &mut config.clusters.dedicated_cells_per_organization;
     *limit = limit.or(Some(super::dedicated::cells_per_organization(options.max_dedicated_cells)));
     let manager = Manager::start(config, SystemClock::shared(), tasks).await?;
+    manager.set_own_organization(super::demo_name()?);
     manager.register_metrics(&admin);
     admin.set_ready(true);
     file.fleet.listen = Some(manager.rpc_address);

@@ -1,0 +1,101 @@
+//! Tests of access entries and the operator's grants. A request that is allowed gets 503 from the missing cell.
+
+use fleet_model::{ClusterDirectives, Role};
+use serde_json::json;
+
+use super::Harness;
+use crate::lifecycle::driver::prepare_assignment;
+
+const RED: &str = "/api/v1/organizations/red";
+const SHOP: &str = "/api/v1/organizations/red/clusters/shop";
+
+pub(super) async fn an_entry_limits_a_developer(harness: &Harness) {
+    let red = harness.organization("red").await;
+    let id = harness.cluster(red.id, "shop").await;
+    let admin = harness.member("red", "ann@red.example", "admin").await;
+    let bob = harness.member("red", "bob@red.example", "developer").await;
+    let (entries, point) = (format!("{SHOP}/access-entries"), format!("{SHOP}/restore-points/latest"));
+    harness.send(&bob, "GET", &entries, None).await.expect_status(200);
+
+    for (principal, namespace, field) in [
+        ("bob", "web", "/principal"),
+        ("system:admin", "web", "/principal"),
+        ("role:viewer", "", "/namespaces/0"),
+    ] {
+        let entry =
+            json!({"name": "bad", "principal": principal, "policy": "view", "namespaces": [namespace]});
+        let response = harness.send(&admin, "POST", &entries, Some(entry)).await.expect_status(400);
+        assert_eq!(response.body["errors"][0]["field"], field);
+    }
+    let entry =
+        json!({"name": "bob", "principal": "Bob@red.example", "policy": "admin", "namespaces": ["web"]});
+    harness.send(&bob, "POST", &entries, Some(entry.clone())).await.expect_status(403);
+    harness.send(&admin, "POST", &entries, Some(entry.clone())).await.expect_status(202);
+    harness.send(&admin, "POST", &entries, Some(entry)).await.expect_status(409);
+    for (method, path, body) in [
+        ("GET", point, None),
+        ("POST", format!("{SHOP}/restore"), None),
+        ("POST", format!("{SHOP}/undelete"), None),
+        ("POST", format!("{SHOP}/join-tokens"), None),
+        ("POST", format!("{SHOP}/nodepools"), None),
+        ("POST", format!("{RED}/forks"), Some(json!({"source": "shop", "name": "copy"}))),
+        ("DELETE", SHOP.to_owned(), None),
+    ] {
+        assert_eq!(harness.send(&bob, method, &path, body).await.status, 403, "{method} {path}");
+    }
+    harness.send(&bob, "POST", &format!("{SHOP}/token"), None).await.expect_status(503);
+    let state = &harness.manager.state;
+    let row = state.db.cluster_row(id).await.unwrap().unwrap();
+    let (_, assignment) = prepare_assignment(state, &row).await.unwrap();
+    let sent = ClusterDirectives::from_json(&assignment.directives_json).unwrap().access_entries.0;
+    let names: Vec<&str> = sent.iter().map(|entry| entry.name.as_str()).collect();
+    assert_eq!(names, ["bob", "developers", "viewers"]);
+
+    let widen = Some(json!({"namespaces": null}));
+    harness.send(&admin, "PATCH", &format!("{entries}/bob"), widen).await.expect_status(202);
+    harness.send(&bob, "GET", &entries, None).await.expect_status(200);
+    for name in names {
+        harness.send(&admin, "DELETE", &format!("{entries}/{name}"), None).await.expect_status(202);
+    }
+    harness.send(&bob, "GET", &entries, None).await.expect_status(403);
+    assert_eq!(harness.send(&admin, "GET", &entries, None).await.body["items"], json!([]));
+}
+
+pub(super) async fn the_operator_needs_a_grant(harness: &Harness) {
+    let red = harness.organization("red").await;
+    harness.cluster(red.id, "shop").await;
+    harness.cluster(red.id, "other").await;
+    let operator = harness.token(None, Role::Operator, None, None).await;
+    let (token, grants) = (format!("{SHOP}/token"), format!("{RED}/operator-grants"));
+    harness.send(&operator, "POST", &token, None).await.expect_status(503);
+    let admin = harness.member("red", "ann@red.example", "admin").await;
+    for (method, path, body) in [
+        ("POST", token.clone(), None),
+        ("POST", format!("{SHOP}/kubeconfig"), None),
+        ("POST", format!("{SHOP}/join-tokens"), Some(json!({}))),
+        ("POST", format!("{SHOP}/restore"), None),
+        ("GET", format!("{SHOP}/restore-points/latest"), None),
+        ("GET", format!("{SHOP}/proxy/api"), None),
+        ("POST", format!("{RED}/forks"), Some(json!({"source": "shop", "name": "copy"}))),
+    ] {
+        assert_eq!(harness.send(&operator, method, &path, body).await.status, 403, "{method} {path}");
+    }
+
+    let blank = json!({"cluster": "shop", "reason": " "});
+    harness.send(&operator, "POST", &grants, Some(blank)).await.expect_status(400);
+    let request = json!({"cluster": "shop", "reason": "ticket 7", "expires_in_seconds": 60});
+    harness.send(&operator, "POST", &grants, Some(request.clone())).await.expect_status(201);
+    harness.send(&operator, "POST", &token, None).await.expect_status(503);
+    harness.send(&operator, "POST", &format!("{RED}/clusters/other/token"), None).await.expect_status(403);
+    harness.send(&harness.operator_token().await, "POST", &token, None).await.expect_status(403);
+    harness.advance(60);
+    harness.send(&operator, "POST", &token, None).await.expect_status(403);
+
+    let grant = harness.send(&operator, "POST", &grants, Some(request)).await.expect_status(201);
+    let revoke = format!("{grants}/{}/revoke", grant.text("id"));
+    let revoked = harness.send(&admin, "POST", &revoke, None).await.expect_status(200);
+    assert_eq!(revoked.text("revoked_by"), "ann@red.example");
+    harness.send(&operator, "POST", &token, None).await.expect_status(403);
+    assert_eq!(harness.manager.state.db.revocations(red.id).await.unwrap()[0].user, grant.text("operator"));
+    assert_eq!(harness.send(&admin, "GET", &grants, None).await.body["items"][1]["reason"], "ticket 7");
+}

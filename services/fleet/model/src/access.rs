@@ -1,0 +1,251 @@
+//! Types for access to clusters: access entries, short-lived tokens and the operator's grants.
+//!
+//! Not here: enforcing entries on Kubernetes requests (`tenant_auth::ClusterAccessEntry`).
+
+use base_ids::{ClusterId, Slug};
+use jiff::Timestamp;
+use serde::{Deserialize, Deserializer, Serialize};
+use utoipa::ToSchema;
+use utoipa::openapi::schema::{Array, ArrayBuilder, ObjectBuilder, SchemaType, Type};
+
+use crate::FieldProblem;
+
+/// The Kubernetes groups in the credentials that the manager issues. Each holder is in exactly one of these three.
+pub const ADMINS_GROUP: &str = "roadstead:admins";
+pub const DEVELOPERS_GROUP: &str = "roadstead:developers";
+pub const VIEWERS_GROUP: &str = "roadstead:viewers";
+/// An additional group for API tokens that have the developer role and are limited to one cluster.
+pub const CLUSTER_TOKENS_GROUP: &str = "roadstead:cluster-tokens";
+
+/// The principals that stand for a group.
+const ROLE_PRINCIPALS: [(&str, &str); 3] = [
+    ("role:developer", DEVELOPERS_GROUP),
+    ("role:viewer", VIEWERS_GROUP),
+    ("role:cluster-token", CLUSTER_TOKENS_GROUP),
+];
+
+/// Every request of the principal searches this list. A second entry can name more.
+const MAX_NAMESPACES: usize = 50;
+
+/// The permissions that an access entry gives: those of the ClusterRole with this name. On the whole cluster, `admin`
+/// allows everything.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum AccessPolicy {
+    Admin,
+    Edit,
+    View,
+}
+
+impl AccessPolicy {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            AccessPolicy::Admin => "admin",
+            AccessPolicy::Edit => "edit",
+            AccessPolicy::View => "view",
+        }
+    }
+}
+
+/// Gives a principal access to a cluster or to some of its namespaces. A principal that entries name gets only those,
+/// and not the entries of its role. Admins need no entry, and viewers get at most `view`.
+// Unknown fields are rejected in stored entries too, because ignoring a restriction would widen access.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AccessEntry {
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
+    pub name: Slug,
+    /// A member's email address, `token:ID`, `service-account:NAME`, `role:developer`, `role:viewer`, or
+    /// `role:cluster-token` for the developer tokens that are limited to this cluster.
+    #[schema(
+        pattern = "^(role:(viewer|developer|cluster-token)|(token|service-account|sso):[!-~]{1,320}|[!-~]{1,320}@[!-?A-~]{1,320})$"
+    )]
+    pub principal: String,
+    pub policy: AccessPolicy,
+    /// Empty for the whole cluster.
+    #[serde(default)]
+    #[schema(schema_with = namespaces_schema)]
+    pub namespaces: Vec<String>,
+}
+
+impl AccessEntry {
+    /// Returns an entry for the whole cluster, or `None` if `name` is invalid.
+    pub fn cluster_wide(name: &str, principal: &str, policy: AccessPolicy) -> Option<AccessEntry> {
+        let (name, principal) = (name.parse().ok()?, principal.to_owned());
+        Some(AccessEntry { name, principal, policy, namespaces: Vec::new() })
+    }
+
+    /// Returns the Kubernetes group if the principal is a role, and `None` if it is a user name.
+    pub fn group(&self) -> Option<&'static str> {
+        ROLE_PRINCIPALS
+            .into_iter()
+            .find(|(principal, _)| *principal == self.principal)
+            .map(|(_, group)| group)
+    }
+
+    /// Returns one problem per invalid field.
+    pub fn validate(&self) -> Vec<FieldProblem> {
+        let mut problems = Vec::new();
+        let is_word =
+            |text: &str| (1..=320).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
+        let is_prefixed = ["token:", "service-account:", "sso:"]
+            .into_iter()
+            .any(|prefix| self.principal.strip_prefix(prefix).is_some_and(is_word));
+        let is_address =
+            self.principal.rsplit_once('@').is_some_and(|(local, domain)| is_word(local) && is_word(domain));
+        if !is_prefixed && !is_address && self.group().is_none() {
+            let detail = "must be an email address, token:ID, service-account:NAME, role:developer, role:viewer or \
+                          role:cluster-token";
+            problems.push(FieldProblem::new("/principal", detail));
+        }
+        if self.namespaces.len() > MAX_NAMESPACES {
+            problems
+                .push(FieldProblem::new("/namespaces", format!("must have at most {MAX_NAMESPACES} items")));
+        } else if let Some(index) = self.namespaces.iter().position(|name| !is_namespace_name(name)) {
+            let detail =
+                "must be 1 to 63 lowercase letters, digits and hyphens, without a hyphen at either end";
+            problems.push(FieldProblem::new(format!("/namespaces/{index}"), detail));
+        }
+        problems
+    }
+}
+
+fn is_namespace_name(name: &str) -> bool {
+    (1..=63).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
+        && !name.starts_with('-')
+        && !name.ends_with('-')
+}
+
+fn namespaces_schema() -> Array {
+    let name =
+        ObjectBuilder::new().schema_type(Type::String).pattern(Some("^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$"));
+    ArrayBuilder::new()
+        .items(name)
+        .max_items(Some(MAX_NAMESPACES))
+        .description(Some("The namespaces to which the entry is limited. Empty for the whole cluster."))
+        .build()
+}
+
+fn nullable_namespaces_schema() -> Array {
+    let mut schema = namespaces_schema();
+    schema.schema_type = SchemaType::Array(vec![Type::Array, Type::Null]);
+    schema
+}
+
+/// A merge patch for an access entry.
+#[derive(Debug, Clone, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateAccessEntry {
+    #[serde(default, deserialize_with = "given")]
+    #[schema(
+        nullable = false,
+        pattern = "^(role:(viewer|developer|cluster-token)|(token|service-account|sso):[!-~]{1,320}|[!-~]{1,320}@[!-?A-~]{1,320})$"
+    )]
+    pub principal: Option<String>,
+    #[serde(default, deserialize_with = "given")]
+    #[schema(nullable = false)]
+    pub policy: Option<AccessPolicy>,
+    #[serde(default, deserialize_with = "given_list")]
+    #[schema(schema_with = nullable_namespaces_schema)]
+    pub namespaces: Option<Vec<String>>,
+}
+
+fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(deserializer).map(Some)
+}
+
+/// Reads null as the empty list.
+fn given_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    Ok(Some(Option::<Vec<String>>::deserialize(deserializer)?.unwrap_or_default()))
+}
+
+/// All access entries of a cluster, sorted by name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct AccessEntries(pub Vec<AccessEntry>);
+
+/// Describes a cluster that is older than access entries, which every developer administers.
+impl Default for AccessEntries {
+    fn default() -> AccessEntries {
+        AccessEntries::with_admins("developers", "role:developer")
+    }
+}
+
+impl AccessEntries {
+    /// Returns the entries with which a cluster is created.
+    pub fn for_new_cluster() -> AccessEntries {
+        AccessEntries::with_admins("cluster-tokens", "role:cluster-token")
+    }
+
+    fn with_admins(name: &str, principal: &str) -> AccessEntries {
+        let admins = AccessEntry::cluster_wide(name, principal, AccessPolicy::Admin);
+        let viewers = AccessEntry::cluster_wide("viewers", "role:viewer", AccessPolicy::View);
+        AccessEntries(admins.into_iter().chain(viewers).collect())
+    }
+
+    /// Returns true if the developer `user`, who is in `groups`, has admin rights on the whole cluster.
+    pub fn makes_admin(&self, user: &str, groups: &[&str]) -> bool {
+        let is_named = |entry: &AccessEntry| entry.principal.eq_ignore_ascii_case(user);
+        let has_own_entry = self.0.iter().any(is_named);
+        self.0.iter().any(|entry| {
+            let by_role = !has_own_entry && entry.group().is_some_and(|group| groups.contains(&group));
+            (is_named(entry) || by_role) && entry.policy == AccessPolicy::Admin && entry.namespaces.is_empty()
+        })
+    }
+}
+
+/// A short-lived bearer token for a cluster's Kubernetes API, with the settings for connecting to it.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct ClusterAccessToken {
+    pub token: String,
+    /// After this time, no new request is accepted. Open streams, such as exec, continue for up to 12 hours.
+    #[schema(value_type = String, format = "date-time")]
+    pub expires_at: Timestamp,
+    /// The URL of the API server.
+    pub server: String,
+    /// The name to send and verify in TLS, if it differs from the URL's host.
+    pub tls_server_name: Option<String>,
+    /// The certificates that verify the API server.
+    pub ca_pem: String,
+}
+
+/// Request of an operator to enter a tenant's cluster.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CreateOperatorGrant {
+    /// The cluster's name or ID.
+    pub cluster: String,
+    /// Why access is needed. The organization's members see this.
+    #[schema(max_length = 200, pattern = "^ *[^\\x00-\\x20\\x7f-\\x9f][^\\x00-\\x1f\\x7f-\\x9f]*$")]
+    pub reason: String,
+    /// The default is one hour.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
+    #[schema(minimum = 1, maximum = 43_200)]
+    pub expires_in_seconds: Option<u32>,
+}
+
+/// One operator's permission to enter one cluster for a limited time. It stays listed after it has ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct OperatorGrant {
+    pub id: String,
+    /// The operator's user name, as in the cluster's audit log.
+    pub operator: String,
+    /// The cluster's name when the grant was created.
+    pub cluster: String,
+    #[schema(value_type = String, format = "uuid")]
+    pub cluster_id: ClusterId,
+    pub reason: String,
+    #[schema(value_type = String, format = "date-time")]
+    pub created_at: Timestamp,
+    #[schema(value_type = String, format = "date-time")]
+    pub expires_at: Timestamp,
+    /// The user who ended the grant before its expiry.
+    pub revoked_by: Option<String>,
+}
+
+impl OperatorGrant {
+    pub fn is_active(&self, now: Timestamp) -> bool {
+        self.revoked_by.is_none() && now < self.expires_at
+    }
+}
