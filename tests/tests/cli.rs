@@ -279,7 +279,7 @@ fn cluster_lifecycle(fleet: &TestFleet) -> Result<()> {
     ensure!(created["state"] == "ready" && created["labels"]["team"] == "a", "{created}");
     let id = created["id"].as_str().context("no id")?.to_owned();
     ann.run("cluster create demo")?.fails(5, "demo")?;
-    let kubeconfig = ann.run("cluster kubeconfig demo")?.ok()?;
+    let kubeconfig = ann.run("cluster kubeconfig demo --certificate")?.ok()?;
     let api = ApiClient::new(&Kubeconfig::parse(&kubeconfig)?)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(api.get("/api/v1/namespaces/default"))?;
@@ -368,7 +368,12 @@ fn kubeconfig_is_revoked_with_its_owner(fleet: &TestFleet) -> Result<()> {
     };
     let password = "correct horse battery staple\n";
     operator.run("cluster create kept --org acme")?.ok()?;
-    let operator_kubeconfig = operator.run("cluster kubeconfig kept --org acme")?.ok()?;
+    operator
+        .run("cluster access create kept all --principal role:developer --policy admin --org acme")?
+        .ok()?;
+    operator.run("cluster kubeconfig kept --org acme")?.fails(4, "grant")?;
+    operator.run("org grant create kept --reason test --org acme")?.ok()?;
+    let operator_kubeconfig = operator.run("cluster kubeconfig kept --org acme --certificate")?.ok()?;
     // The organization must keep at least one admin.
     let cat = CliUser::new(fleet, "cat")?;
     join(&cat, "cat@example.com", "admin", password)?;
@@ -389,7 +394,7 @@ fn kubeconfig_is_revoked_with_its_owner(fleet: &TestFleet) -> Result<()> {
         let ca = fleet.data().join("fleet-ca.pem");
         let login = format!("login https://{} --token-file token --ca-file {}", fleet.manager, ca.display());
         program.run(&login)?.ok()?;
-        let kubeconfig = program.run("cluster kubeconfig kept --org acme")?.ok()?;
+        let kubeconfig = program.run("cluster kubeconfig kept --org acme --certificate")?.ok()?;
         allowed(&kubeconfig)?;
         by_token.push((created["id"].as_str().context("no id")?.to_owned(), kubeconfig));
     }
@@ -402,7 +407,7 @@ fn kubeconfig_is_revoked_with_its_owner(fleet: &TestFleet) -> Result<()> {
     operator.run("member update bob@example.com --role viewer --org acme")?.ok()?;
     expect_unauthorized(&first)?;
     expect_unauthorized(&by_token[0].1)?;
-    let viewing = bob.run("cluster kubeconfig kept")?.ok()?;
+    let viewing = bob.run("cluster kubeconfig kept --certificate")?.ok()?;
     let (pods, secrets) = ("/api/v1/namespaces/default/pods", "/api/v1/namespaces/default/secrets");
     runtime.block_on(api(&viewing)?.get(pods))?;
     let (code, body) = runtime.block_on(api(&viewing)?.call(reqwest::Method::GET, secrets, None))?;
@@ -414,7 +419,7 @@ fn kubeconfig_is_revoked_with_its_owner(fleet: &TestFleet) -> Result<()> {
     operator.run("member delete bob@example.com --org acme")?.ok()?;
     expect_unauthorized(&viewing)?;
     join(&bob, "bob@example.com", "developer", password)?;
-    let rejoined = bob.run("cluster kubeconfig kept")?.ok()?;
+    let rejoined = bob.run("cluster kubeconfig kept --certificate")?.ok()?;
     allowed(&rejoined)?;
     expect_unauthorized(&first)?;
     expect_unauthorized(&viewing)?;

@@ -96,7 +96,10 @@ fn curl_reaches_a_cluster_or_gets_an_explanation(fleet: &TestFleet) -> Result<()
 fn rs256_tokens_authenticate(fleet: &TestFleet) -> Result<()> {
     fleet.roadstead(&["cluster", "create", "rsa", "--org", "demo", "--token-algorithm", "RS256"])?;
     let path = fleet.data().join("rsa.kubeconfig");
-    std::fs::write(&path, fleet.roadstead(&["cluster", "kubeconfig", "rsa", "--org", "demo"])?)?;
+    std::fs::write(
+        &path,
+        fleet.roadstead(&["cluster", "kubeconfig", "--certificate", "rsa", "--org", "demo"])?,
+    )?;
     let kubectl = Kubectl::new(&path);
     let keys = kubectl.ok("get --raw /openid/v1/jwks")?;
     ensure!(keys.contains("RS256"), "{keys}");

@@ -283,7 +283,7 @@ fn bad_input(fleet: &TestFleet) -> Result<()> {
 fn cli_commands(fleet: &TestFleet) -> Result<()> {
     let created = fleet.roadstead(&["cluster", "create", "acme", "--org", "demo"])?;
     ensure!(created.contains("acme") && created.contains("ready"), "{created}");
-    let kubeconfig = fleet.roadstead(&["cluster", "kubeconfig", "acme"])?;
+    let kubeconfig = fleet.roadstead(&["cluster", "kubeconfig", "acme", "--certificate"])?;
     let path = fleet.data().join("acme.kubeconfig");
     std::fs::write(&path, kubeconfig)?;
     let kubectl = Kubectl::new(&path);
@@ -311,7 +311,14 @@ fn cli_commands(fleet: &TestFleet) -> Result<()> {
 fn tenant_isolation(fleet: &TestFleet) -> Result<()> {
     fleet.roadstead(&["org", "create", "red"])?;
     fleet.roadstead(&["cluster", "create", "red", "--org", "red"])?;
-    let red = Kubeconfig::parse(&fleet.roadstead(&["cluster", "kubeconfig", "red", "--org", "red"])?)?;
+    let red = Kubeconfig::parse(&fleet.roadstead(&[
+        "cluster",
+        "kubeconfig",
+        "--certificate",
+        "red",
+        "--org",
+        "red",
+    ])?)?;
     let blue = fleet.kubeconfig()?;
     let runtime = runtime()?;
 

@@ -168,7 +168,7 @@ fn roles_are_set_up_and_run_as_services() -> Result<()> {
     machine.ok("org create acme")?;
     wait_until("a cluster can be created", || machine.ok("cluster create blue --org acme").is_ok())?;
     let kubeconfig = dir.path().join("blue.kubeconfig");
-    fs::write(&kubeconfig, machine.ok("cluster kubeconfig blue --org acme")?)?;
+    fs::write(&kubeconfig, machine.ok("cluster kubeconfig --certificate blue --org acme")?)?;
     let kubectl = Kubectl::new(&kubeconfig);
     kubectl.ok("create configmap kept")?;
     provider_runs_its_program_until_it_is_removed(&machine)?;

@@ -105,7 +105,8 @@ struct TranscriptResult {
 fn session(fleet: &TestFleet, version: &'static str) -> Result<Vec<TranscriptResult>> {
     let cluster = format!("with-{}", version.replace('.', "-"));
     fleet.roadstead(&["cluster", "create", &cluster, "--org", "acme"])?;
-    let kubeconfig = fleet.roadstead(&["cluster", "kubeconfig", &cluster, "--org", "acme"])?;
+    let kubeconfig =
+        fleet.roadstead(&["cluster", "kubeconfig", "--certificate", &cluster, "--org", "acme"])?;
     let user = ShellUser::new(&fleet.data().join("people"), version, &kubeconfig)?;
     let mut results = vec![user.run_transcript(&KUBECTL_WITHOUT_A_NODE, version)?];
     let pool = ["nodepool", "create", "workers", "--cluster", &cluster, "--size", "1", "--org", "acme"];

@@ -171,7 +171,7 @@ fn corrupt_files_and_restart(fleet: &mut TestFleet) -> Result<()> {
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
     let serves = |fleet: &TestFleet, name: &str| -> Result<()> {
-        let text = fleet.roadstead(&["cluster", "kubeconfig", name, "--org", "demo"])?;
+        let text = fleet.roadstead(&["cluster", "kubeconfig", "--certificate", name, "--org", "demo"])?;
         let api = ApiClient::new(&Kubeconfig::parse(&text)?)?;
         runtime.block_on(api.get("/api/v1/namespaces/default"))?;
         Ok(())

@@ -55,6 +55,7 @@ fn an_old_data_directory_is_served() -> Result<()> {
 #[test]
 fn an_old_backup_can_be_forked_and_restored() -> Result<()> {
     let fleet = start_old_fleet()?;
+    grant_access(&fleet, "acme", "single")?;
     cli(&fleet, &format!("cluster fork single early --org acme --at {EARLY_REVISION}"))?;
     kubectl(&fleet, "acme", "early")?.wait_for_output(GET_MARKER, "first", TIMEOUT)?;
 
@@ -75,8 +76,17 @@ fn cli(fleet: &TestFleet, command: &str) -> Result<String> {
     fleet.roadstead(&command.split(' ').collect::<Vec<_>>())
 }
 
+/// The operator needs a grant, because the old organization has a member.
+fn grant_access(fleet: &TestFleet, organization: &str, cluster: &str) -> Result<()> {
+    cli(fleet, &format!("org grant create {cluster} --org {organization} --reason test")).map(drop)
+}
+
 fn kubectl(fleet: &TestFleet, organization: &str, cluster: &str) -> Result<Kubectl> {
+    grant_access(fleet, organization, cluster)?;
     let path = fleet.data().join(format!("{organization}-{cluster}.kubeconfig"));
-    std::fs::write(&path, cli(fleet, &format!("cluster kubeconfig {cluster} --org {organization}"))?)?;
+    std::fs::write(
+        &path,
+        cli(fleet, &format!("cluster kubeconfig --certificate {cluster} --org {organization}"))?,
+    )?;
     Ok(Kubectl::new(&path))
 }

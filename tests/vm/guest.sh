@@ -125,7 +125,7 @@ first_boot() {
   done
   roadstead org create acme
   expect shop roadstead cluster create shop --org acme
-  roadstead cluster kubeconfig shop --org acme >"$KUBECONFIG"
+  roadstead cluster kubeconfig --certificate shop --org acme >"$KUBECONFIG"
 
   step 'join with the one-line command'
   install -D -t /var/lib/roadstead/images /test/demo-1.tar

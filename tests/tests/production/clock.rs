@@ -48,7 +48,7 @@ pub fn four_hundred_days_pass(fleet: &mut ProductionFleet) -> Result<()> {
 /// Sends a request with a new kubeconfig. kubectl cannot be used, because Go programs ignore libfaketime.
 fn curl(fleet: &ProductionFleet, cluster: &str, path: &str, arguments: &str) -> Result<String> {
     fleet.lab.run(&format!(
-        r#"roadstead cluster kubeconfig {cluster} --org acme > new.kubeconfig
+        r#"roadstead cluster kubeconfig --certificate {cluster} --org acme > new.kubeconfig
         field() {{ sed -n "s/^ *$1: //p" new.kubeconfig | tr -d '"'; }}
         for name in certificate-authority client-certificate client-key; do field $name-data | base64 -d > $name; done
         curl --silent --show-error --fail-with-body --cacert certificate-authority --cert client-certificate \

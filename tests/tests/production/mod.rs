@@ -156,7 +156,9 @@ impl ProductionFleet {
 
     fn create_cluster(&self, name: &str) -> Result<ClusterClient> {
         self.lab.run(&format!("roadstead cluster create {name} --org acme --timeout 30s"))?;
-        ClusterClient::new(&self.lab.run(&format!("roadstead cluster kubeconfig {name} --org acme"))?)
+        ClusterClient::new(
+            &self.lab.run(&format!("roadstead cluster kubeconfig --certificate {name} --org acme"))?,
+        )
     }
 
     /// Returns the zone of each of a cluster's replicas, in alphabetical order.
@@ -177,9 +179,9 @@ impl ProductionFleet {
         let token = self.json(&format!("token create {name} --role admin --org acme"))?;
         let token_file = format!("{name}.token");
         fs::write(self.lab.path(&token_file), token["secret"].as_str().context("no secret")?)?;
-        let kubeconfig = self
-            .lab
-            .run(&format!("roadstead cluster kubeconfig shop --org acme --token-file {token_file}"))?;
+        let kubeconfig = self.lab.run(&format!(
+            "roadstead cluster kubeconfig --certificate shop --org acme --token-file {token_file}"
+        ))?;
         let id = token["id"].as_str().context("no token ID")?.to_owned();
         let credential = Credential { id, token_file, client: ClusterClient::new(&kubeconfig)? };
         self.wait_for_status(&credential.client, 200)?;

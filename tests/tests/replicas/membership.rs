@@ -252,7 +252,7 @@ async fn delete_and_recover(fleet: &mut TestFleet) -> Result<()> {
     let (client, cluster) = create(fleet, 3).await?;
     let config = kubeconfig(&client, &cluster).await?;
     ApiClient::new(&config)?.create(CONFIG_MAPS, &config_map("kept")).await?;
-    let token = run(fleet, "token create ci --role developer --org acme -o json")?;
+    let token = run(fleet, "token create ci --role admin --org acme -o json")?;
     let token: fleet_model::CreatedToken = serde_json::from_str(&token)?;
     let revoked_config = kubeconfig(&fleet.client_with(&token.secret)?, &cluster).await?;
     ApiClient::new(&revoked_config)?.get(CONFIG_MAPS).await?;

@@ -135,7 +135,7 @@ fn other_clusters_have_their_own_families(fleet: &TestFleet) -> Result<()> {
             serde_json::from_str(&fleet.roadstead(&["cluster", "get", name, "-o", "json"])?)?;
         ensure!(cluster["dual_stack"] == expected, "{cluster}");
         let kubeconfig = fleet.data().join(format!("{name}.kubeconfig"));
-        std::fs::write(&kubeconfig, fleet.roadstead(&["cluster", "kubeconfig", name])?)?;
+        std::fs::write(&kubeconfig, fleet.roadstead(&["cluster", "kubeconfig", name, "--certificate"])?)?;
         let kubectl = Kubectl::new(&kubeconfig);
         apply(&kubectl, &service("other", json!({"ipFamilyPolicy": "PreferDualStack"})))?;
         apply(&kubectl, &json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n"}}))?;

@@ -125,7 +125,7 @@ impl FleetScenario<'_> {
         self.fleet.roadstead(&["org", "create", "acme"])?;
         let cluster = self.json(&["cluster", "create", "blue", "--provider", "aws"])?;
         ensure!(cluster["provider"] == "aws", "{cluster}");
-        let kubeconfig = self.roadstead(&["cluster", "kubeconfig", "blue"])?;
+        let kubeconfig = self.roadstead(&["cluster", "kubeconfig", "blue", "--certificate"])?;
         std::fs::write(self.fleet.data().join("blue.kubeconfig"), kubeconfig)?;
         // A cluster without an explicit provider uses the local one.
         let other = self.json(&["cluster", "create", "plain"])?;

@@ -10,9 +10,7 @@ use fleet_model::replication::MoveReplica;
 use fleet_model::{ClusterSpec, CreateCluster, CreateJoinToken, Hibernation, UpdateCluster};
 
 use super::exit::CliError;
-use super::output::{
-    TableColumns, age, print_line, print_list, print_one, print_raw, print_stderr, sanitize,
-};
+use super::output::{TableColumns, age, print_line, print_list, print_one, print_stderr, sanitize};
 use super::{connect, deletion, wait};
 use crate::cli::{ClusterCommand, ConnectionArgs, LabelChange, OperationCommand, WaitArgs};
 

@@ -121,7 +121,9 @@ function KubeconfigCard() {
   const file = `${cluster.name}.kubeconfig`;
   return (
     <Card title="Connect with kubectl">
-      <p>A kubeconfig contains your personal client certificate for this cluster. Protect it like a password.</p>
+      <p>With the CLI, kubectl gets short-lived tokens and stores no secret:</p>
+      <CopyBlock label="the CLI call" text={`roadstead cluster kubeconfig ${cluster.name} --org ${org} --merge`} />
+      <p>Or create a kubeconfig with your personal client certificate. Protect it like a password.</p>
       {!created && (
         <Button variant="primary" busy={busy} disabled={cluster.state !== "ready"} onClick={() => void run()}>
           Create kubeconfig

@@ -1,0 +1,138 @@
+//! Command-line definitions for access to clusters: kubeconfigs, access entries and the operator's grants.
+
+use std::time::Duration;
+
+use base_ids::Slug;
+use clap::{Args, Subcommand};
+use fleet_model::ClusterRef;
+
+use super::verbs::parse_duration;
+use super::{OrgArgs, OutputArgs, examples};
+
+const POLICIES: [&str; 3] = ["admin", "edit", "view"];
+
+#[derive(Debug, Args)]
+pub struct KubeconfigArgs {
+    /// Cluster name or ID
+    pub cluster: ClusterRef,
+    /// Add the cluster to ~/.kube/config, or to the first file in KUBECONFIG, and make it the current context
+    #[arg(long)]
+    pub merge: bool,
+    /// Include a client certificate, which works without this program and without the manager
+    #[arg(long)]
+    pub certificate: bool,
+    /// Lifetime of the client certificate, such as 90m or 12h. Implies --certificate. Default: 28 days
+    #[arg(long, value_parser = parse_duration, value_name = "TIME")]
+    pub expires_in: Option<Duration>,
+    #[command(flatten)]
+    pub org_args: OrgArgs,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum AccessCommand {
+    /// List a cluster's access entries
+    #[command(after_help = examples(&["roadstead cluster access list prod"]))]
+    List {
+        /// Cluster name or ID
+        cluster: ClusterRef,
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Give a member, a service account, a token or a role access to a cluster or to some of its namespaces
+    #[command(after_help = examples(&[
+        "roadstead cluster access create prod bob --principal bob@example.com --policy edit --namespace web",
+        "roadstead cluster access create prod developers --principal role:developer --policy view",
+    ]))]
+    Create {
+        /// Cluster name or ID
+        cluster: ClusterRef,
+        /// Name of the new entry
+        name: Slug,
+        /// An email address, service-account:NAME, token:ID, role:developer, role:viewer or role:cluster-token
+        #[arg(long)]
+        principal: String,
+        /// The permissions, which are those of the ClusterRole with this name
+        #[arg(long, value_parser = POLICIES)]
+        policy: String,
+        /// Limit the entry to this namespace. May be repeated. Default: the whole cluster
+        #[arg(long = "namespace", short = 'n', value_name = "NAME")]
+        namespaces: Vec<String>,
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Change the policy or the namespaces of an access entry
+    #[command(after_help = examples(&["roadstead cluster access update prod bob --policy view"]))]
+    Update {
+        /// Cluster name or ID
+        cluster: ClusterRef,
+        /// Name of the entry
+        name: Slug,
+        /// The permissions, which are those of the ClusterRole with this name
+        #[arg(long, value_parser = POLICIES)]
+        policy: Option<String>,
+        /// Replace the entry's namespaces. May be repeated
+        #[arg(long = "namespace", short = 'n', value_name = "NAME")]
+        namespaces: Vec<String>,
+        /// Apply the entry to the whole cluster
+        #[arg(long, conflicts_with = "namespaces")]
+        all_namespaces: bool,
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Delete an access entry. A principal without entries of its own gets those of its role
+    #[command(after_help = examples(&["roadstead cluster access delete prod bob"]))]
+    Delete {
+        /// Cluster name or ID
+        cluster: ClusterRef,
+        /// Name of the entry
+        name: Slug,
+        #[command(flatten)]
+        org_args: OrgArgs,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub enum GrantCommand {
+    /// List the grants with which operators have entered the organization's clusters
+    #[command(after_help = examples(&["roadstead org grant list --org acme"]))]
+    List {
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Allow yourself to enter a tenant's cluster for a limited time (operator only)
+    #[command(after_help = examples(&["roadstead org grant create prod --org acme --reason ticket-1234"]))]
+    Create {
+        /// Cluster name or ID
+        cluster: ClusterRef,
+        /// Why you need access. The organization's members see this
+        #[arg(long)]
+        reason: String,
+        /// Lifetime of the grant, at most 12h. Default: 1h
+        #[arg(long, value_parser = parse_duration, value_name = "TIME")]
+        expires_in: Option<Duration>,
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// End a grant now, and revoke the operator's credentials
+    #[command(after_help = examples(&[
+        "roadstead org grant revoke 01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10 --org acme",
+    ]))]
+    Revoke {
+        /// ID of the grant
+        id: String,
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+}
