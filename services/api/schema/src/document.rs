@@ -191,7 +191,7 @@ pub fn v3(path: &str) -> Option<OpenApiDocument> {
     if !v3_paths().iter().any(|candidate| candidate == path) {
         return None;
     }
-    Some(get_or_generate(path, || OpenApiDocument::new(built_in_hash(path), &v3_json(path, &[]))))
+    Some(get_or_generate(path, || OpenApiDocument::new(built_in_hash(path), &v3_json(path, &[], &[]))))
 }
 
 /// Generates the v3 document of a group version with custom resources. The result is not cached, so the
@@ -200,7 +200,21 @@ pub fn v3(path: &str) -> Option<OpenApiDocument> {
 /// `path` has the form `apis/GROUP/VERSION`. `hash` identifies the inputs, so that the index can list the
 /// document before it is generated. See [`custom_hash`].
 pub fn v3_with(path: &str, custom: &[CustomResourceSchema<'_>], hash: Arc<str>) -> OpenApiDocument {
-    OpenApiDocument::new(hash, &v3_json(path, custom))
+    v3_without(&[], path, custom, hash)
+}
+
+/// Like [`v3_with`], but leaves out the built-in resources `hidden`.
+pub fn v3_without(
+    hidden: &[&ResourceInfo],
+    path: &str,
+    custom: &[CustomResourceSchema<'_>],
+    hash: Arc<str>,
+) -> OpenApiDocument {
+    OpenApiDocument::new(hash, &v3_json(path, custom, hidden))
+}
+
+fn built_in_resources_without(hidden: &[&ResourceInfo]) -> Vec<&'static ResourceInfo> {
+    kinds().resources().iter().filter(|info| hidden.iter().all(|other| other.gvr != info.gvr)).collect()
 }
 
 /// Returns the hash for a document with custom resources. `custom` is any data that changes whenever those
@@ -210,15 +224,15 @@ pub fn custom_hash(custom: &[u8]) -> Arc<str> {
     digest(&[built_in.as_bytes(), custom])
 }
 
-fn v3_json(path: &str, custom: &[CustomResourceSchema<'_>]) -> Vec<u8> {
+fn v3_json(path: &str, custom: &[CustomResourceSchema<'_>], hidden: &[&ResourceInfo]) -> Vec<u8> {
     let parts: Vec<&str> = path.split('/').collect();
     let (group, version) = match parts[..] {
         ["api", version] => ("", version),
         ["apis", group, version] => (group, version),
         _ => ("", ""),
     };
-    let resources: Vec<&ResourceInfo> =
-        kinds().resources().iter().chain(custom.iter().map(|resource| resource.info)).collect();
+    let mut resources: Vec<&ResourceInfo> = built_in_resources_without(hidden);
+    resources.extend(custom.iter().map(|resource| resource.info));
     let mut paths: Vec<PathItem> = match parts[..] {
         _ if SERVER_PATHS.contains(&path) => paths::for_server_endpoint(path).into_iter().collect(),
         ["api"] => vec![paths::discovery(Some(""), "")],
@@ -253,13 +267,13 @@ fn v3_json(path: &str, custom: &[CustomResourceSchema<'_>]) -> Vec<u8> {
 
 /// Returns `/openapi/v2` with only the built-in kinds.
 pub fn v2() -> OpenApiDocument {
-    get_or_generate("v2", || build_v2(V2Encoding::Json, &[], &[]))
+    get_or_generate("v2", || build_v2(V2Encoding::Json, &[], &[], &[]))
 }
 
 /// Returns [`v2`] encoded as `application/com.github.proto-openapi.spec.v2.v1.0+protobuf`. For this document,
 /// [`OpenApiDocument::json`] returns the protobuf bytes.
 pub fn v2_protobuf() -> OpenApiDocument {
-    get_or_generate("v2.pb", || build_v2(V2Encoding::Protobuf, &[], &[]))
+    get_or_generate("v2.pb", || build_v2(V2Encoding::Protobuf, &[], &[], &[]))
 }
 
 /// Generates `/openapi/v2` with custom resources and aggregated APIs. The result is not cached, so the caller
@@ -270,7 +284,7 @@ pub fn v2_with(
     custom: &[CustomResourceSchema<'_>],
     aggregated_specs: &[Arc<AggregatedSpec>],
 ) -> OpenApiDocument {
-    build_v2(V2Encoding::Json, custom, aggregated_specs)
+    v2_without(&[], false, custom, aggregated_specs)
 }
 
 /// Like [`v2_with`], but encoded as protobuf.
@@ -278,7 +292,18 @@ pub fn v2_protobuf_with(
     custom: &[CustomResourceSchema<'_>],
     aggregated_specs: &[Arc<AggregatedSpec>],
 ) -> OpenApiDocument {
-    build_v2(V2Encoding::Protobuf, custom, aggregated_specs)
+    v2_without(&[], true, custom, aggregated_specs)
+}
+
+/// Like [`v2_with`] or [`v2_protobuf_with`], but leaves out the paths of the built-in resources `hidden`. The built-in
+/// part is kept for each value of `hidden`, so there must be few of them.
+pub fn v2_without(
+    hidden: &[&ResourceInfo],
+    protobuf: bool,
+    custom: &[CustomResourceSchema<'_>],
+    aggregated_specs: &[Arc<AggregatedSpec>],
+) -> OpenApiDocument {
+    build_v2(if protobuf { V2Encoding::Protobuf } else { V2Encoding::Json }, hidden, custom, aggregated_specs)
 }
 
 /// The encoding of a v2 document.
@@ -327,18 +352,25 @@ impl V2Sections {
 
 fn build_v2(
     encoding: V2Encoding,
+    hidden: &[&ResourceInfo],
     custom: &[CustomResourceSchema<'_>],
     aggregated_specs: &[Arc<AggregatedSpec>],
 ) -> OpenApiDocument {
-    static BUILT_IN: [OnceLock<[DeflateChunk; 3]>; 2] = [OnceLock::new(), OnceLock::new()];
-    let [paths, definitions, parameters] = BUILT_IN[encoding as usize].get_or_init(|| {
+    type BuiltInChunks = Arc<OnceLock<[DeflateChunk; 3]>>;
+    static BUILT_IN: Mutex<BTreeMap<String, BuiltInChunks>> = Mutex::new(BTreeMap::new());
+    let name = if encoding == V2Encoding::Json { "v2" } else { "v2.pb" };
+    let variant =
+        hidden.iter().fold(name.to_owned(), |variant, info| format!("{variant} without {}", info.gvr));
+    let chunks =
+        BUILT_IN.lock().unwrap_or_else(PoisonError::into_inner).entry(variant.clone()).or_default().clone();
+    let [paths, definitions, parameters] = chunks.get_or_init(|| {
         base_memory::unaccounted(|| {
-            v2_built_in(encoding).texts.each_ref().map(|text| DeflateChunk::new(text))
+            v2_built_in(encoding, hidden).texts.each_ref().map(|text| DeflateChunk::new(text))
         })
     });
     let cluster_sections = v2_cluster_specific(encoding, custom, aggregated_specs);
     let [cluster_paths, cluster_definitions, cluster_parameters] = &cluster_sections.texts;
-    let built_in = built_in_hash(if encoding == V2Encoding::Json { "v2" } else { "v2.pb" });
+    let built_in = built_in_hash(&variant);
     let hash = match cluster_sections.texts.iter().all(Vec::is_empty) {
         true => built_in,
         false => digest(&[built_in.as_bytes(), cluster_paths, cluster_definitions, cluster_parameters]),
@@ -353,7 +385,7 @@ fn build_v2(
 }
 
 /// Generates the sections that all clusters share.
-fn v2_built_in(encoding: V2Encoding) -> V2Sections {
+fn v2_built_in(encoding: V2Encoding, hidden: &[&ResourceInfo]) -> V2Sections {
     let mut sections = V2Sections::new(encoding);
     let head = json!({
         "swagger": "2.0",
@@ -372,7 +404,7 @@ fn v2_built_in(encoding: V2Encoding) -> V2Sections {
             parameters.extend_from_slice(b"},\"parameters\":{");
         }
     }
-    let built_in: Vec<&ResourceInfo> = kinds().resources().iter().collect();
+    let built_in = built_in_resources_without(hidden);
     let discovery_paths = v2_discovery(&built_in);
     let resource_paths = built_in.iter().flat_map(|info| paths::for_resource(info, true));
     for path in discovery_paths.iter().chain(&resource_paths.collect::<Vec<PathItem>>()) {

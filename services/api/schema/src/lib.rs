@@ -25,6 +25,6 @@ mod v3_conversion;
 
 pub use aggregated::AggregatedSpec;
 pub use document::{
-    CustomResourceSchema, OpenApiDocument, custom_hash, v2, v2_protobuf, v2_protobuf_with, v2_with, v3,
-    v3_index, v3_with,
+    CustomResourceSchema, OpenApiDocument, custom_hash, v2, v2_protobuf, v2_protobuf_with, v2_with,
+    v2_without, v3, v3_index, v3_with, v3_without,
 };

@@ -97,6 +97,7 @@ pub struct ControlPlane {
     pub(crate) front_proxy_identity: RenewingCache<Arc<base_net::pki::CertificateAndKey>>,
     pub(crate) aggregated: AggregationState,
     pub(crate) scrape_cache: ScrapeCache,
+    pub(crate) api_usage: Mutex<Vec<crate::ApiUsage>>,
     /// TLS client configuration for kubelets. Built on first use.
     pub(crate) kubelet_tls: RenewingCache<Arc<rustls::ClientConfig>>,
     /// The DNS names and IP addresses for the serving certificate.
@@ -180,6 +181,7 @@ impl ControlPlane {
             front_proxy_identity: RenewingCache::default(),
             aggregated: AggregationState::default(),
             scrape_cache: ScrapeCache::default(),
+            api_usage: Mutex::default(),
             kubelet_tls: RenewingCache::default(),
             serving_names: Mutex::new((dns_names, ip_addresses)),
             tls: RenewingCache::default(),

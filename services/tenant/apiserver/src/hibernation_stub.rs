@@ -74,7 +74,7 @@ impl ControlPlane {
             ("/healthz", TEXT, Some("ok".to_owned())),
             ("/livez", TEXT, Some("ok".to_owned())),
             ("/readyz", TEXT, Some("ok".to_owned())),
-            ("/version", JSON, Some(non_resource::version().to_string())),
+            ("/version", JSON, Some(non_resource::version(self.registry.emulation_version()).to_string())),
             ("/.well-known/openid-configuration", JSON, Some(self.pki.issuer().discovery().to_string())),
             ("/openid/v1/jwks", "application/jwk-set+json", Some(self.pki.issuer().jwks().to_string())),
             (CLUSTER_INFO, JSON, self.cluster_info()),

@@ -22,6 +22,7 @@
 //! (`tenant-auth`), and SNI routing (`fleet`).
 
 mod aggregation;
+mod api_usage;
 mod audit;
 mod client_load;
 mod codec;
@@ -45,6 +46,7 @@ mod service_directory;
 mod transport;
 
 pub use aggregation::availability::run as keep_availability;
+pub use api_usage::ApiUsage;
 pub use audit::{AuditBackend, AuditScope};
 pub use client_load::{ClientLoad, LoadCounts};
 pub use control_plane::{ControlPlane, ControlPlaneConfig, StartError};
@@ -58,5 +60,5 @@ pub use request::info::RequestInfo;
 pub use transport::body::{Body, BodyError, Request, Response, erase, hold_while_streaming};
 pub use transport::connection::{AcceptError, ClientAddress, PeerCertificates, serve_connection};
 
-/// The Kubernetes version that `/version` reports.
+/// The Kubernetes version of this implementation. A cluster may emulate an older one.
 pub const VERSION: &str = "v1.36.0";

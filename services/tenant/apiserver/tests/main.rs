@@ -7,6 +7,7 @@ mod bad_input;
 mod budget;
 mod certificates;
 mod custom;
+mod emulation;
 mod flows;
 mod hostile;
 mod lists;

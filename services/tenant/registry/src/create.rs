@@ -269,6 +269,8 @@ impl Registry {
             object.set("status", serde_json::Map::new());
         }
         strategy.prepare_for_create(&write_ctx, &mut object);
+        let version = self.emulation_version();
+        version.drop_fields(resource, &mut object, None);
         if !has_own_labels {
             strategy.inherit_labels(&mut object);
         }
@@ -279,6 +281,10 @@ impl Registry {
         let (validation_errors, warnings) = run_validation(strategy, &object, None, WriteScope::Object).await;
         errors.extend(validation_errors);
         errors.extend(strategy.validate_in_context(&write_ctx, &object, None, WriteScope::Object));
+        // Controllers are exempt, so that the workloads of a newer version keep getting pods after a rollback.
+        if errors.is_empty() && !ctx.is_internal() {
+            errors = version.validate(resource, "", &object, None);
+        }
         if !errors.is_empty() {
             return Err(self.invalid_status(resource, &name, &errors));
         }

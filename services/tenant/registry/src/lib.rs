@@ -22,6 +22,7 @@ mod convert;
 mod create;
 mod custom;
 mod delete;
+mod emulation;
 mod error;
 mod kinds;
 mod limit;
@@ -46,6 +47,7 @@ pub use context::{
 };
 pub use convert::stored_object;
 pub use custom::{CrdCatalog, CrdSchema, CustomResource, ScaleFieldPaths};
+pub use emulation::EmulationVersion;
 pub use kinds::service_allocation::service_allocations;
 pub use limit::OBJECT_LIMIT_BYTES;
 pub use normalize::MAX_ITEMS as MAX_LIST_ITEMS_PER_OBJECT;

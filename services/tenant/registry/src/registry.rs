@@ -1,6 +1,6 @@
 //! The [`Registry`] type and the helpers that all verbs share.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use api_kinds::{KindTable, ResourceInfo, defaults, kinds};
@@ -20,6 +20,7 @@ use tenant_request_budget::{estimate, reserve_and_offload};
 use crate::context::RequestContext;
 use crate::convert;
 use crate::custom::{CrdCatalog, ServedCache};
+use crate::emulation::EmulationVersion;
 use crate::error::write_status;
 use crate::normalize::normalize;
 use crate::resource::ResourceHandle;
@@ -43,6 +44,8 @@ pub struct Registry {
     pub(crate) catalog_rebuild_lock: Mutex<()>,
     /// The client for conversion webhooks.
     pub(crate) outbound: OnceLock<Arc<dyn Outbound>>,
+    /// The minor version of [`Registry::emulation_version`].
+    emulated_minor: AtomicU8,
 }
 
 impl Registry {
@@ -66,6 +69,7 @@ impl Registry {
             kinds,
             catalog,
             catalog_rebuild_lock,
+            emulated_minor: AtomicU8::new(EmulationVersion::LATEST.minor()),
             outbound,
         })
     }
@@ -75,6 +79,16 @@ impl Registry {
     pub fn set_outbound(&self, outbound: Arc<dyn Outbound>) {
         // Only the first call has an effect.
         let _set = self.outbound.set(outbound);
+    }
+
+    /// Returns the version whose API is served. It is the latest one until another is set.
+    pub fn emulation_version(&self) -> EmulationVersion {
+        EmulationVersion::closest_to(self.emulated_minor.load(Ordering::Relaxed))
+    }
+
+    /// Switches the served API for the next request. Running requests and watches continue.
+    pub fn set_emulation_version(&self, version: EmulationVersion) {
+        self.emulated_minor.store(version.minor(), Ordering::Relaxed);
     }
 
     pub fn group(&self) -> &RaftGroup {
@@ -104,7 +118,10 @@ impl Registry {
         version: &str,
         plural: &str,
     ) -> Result<ResourceHandle, Status> {
-        let served = |resource: &ResourceHandle| resource.custom().is_none_or(|custom| custom.is_served());
+        let served = |resource: &ResourceHandle| match resource.custom() {
+            Some(custom) => custom.is_served(),
+            None => self.emulation_version().serves(&resource.gvr),
+        };
         if let Some(handle) = self.find(group, version, plural).filter(served) {
             return Ok(handle);
         }
@@ -223,6 +240,10 @@ impl ClusterLookup for Registry {
         }
     }
     fn list(&self, gvr: &Gvr, namespace: Option<&str>) -> Vec<Arc<Object>> {
+        // Policies that a rollback has hidden must have no effect, because nobody could see or delete them.
+        if !self.emulation_version().serves(gvr) {
+            return Vec::new();
+        }
         let Ok(resource) = self.resource(gvr) else { return Vec::new() };
         let snapshot = self.group.space().snapshot(&resource.collection);
         let prefix = namespace.map(|namespace| format!("{namespace}/")).unwrap_or_default();

@@ -344,6 +344,9 @@ impl Registry {
         }
         reset_other_parts(resource, part, &mut new, old);
 
+        let version = self.emulation_version();
+        version.drop_fields(resource, &mut new, Some(old));
+
         // Validation and the generation treat `512Mi` and `536870912` as equal. The new notation is still stored.
         let message = self.storage_message(resource);
         let (stored, comparable) = (old, in_notation_of(message, &old.0, &new.0).map(Document));
@@ -383,6 +386,9 @@ impl Registry {
                 (subresource::validate_subresource_update(name, &new, old), Vec::new())
             }
         };
+        if validation_errors.is_empty() && !ctx.is_internal() {
+            errors.extend(version.validate(resource, part.subresource(), &new, Some(old)));
+        }
         errors.extend(validation_errors);
         if !errors.is_empty() {
             return Err(self.invalid_status(resource, name, &errors));

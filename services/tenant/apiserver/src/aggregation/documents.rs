@@ -30,13 +30,14 @@ impl MergedDiscovery {
         }
         let (registered, discovered) = discovery_cache::discover(plane).await;
         let catalog = plane.registry().crd_catalog();
+        let version = plane.registry().emulation_version();
         let mut cached = plane.aggregated.merged.lock();
-        if let Some(cached) =
-            cached.as_ref().filter(|cached| cached.is_built_from(&catalog, &registered, &discovered))
-        {
+        if let Some(cached) = cached.as_ref().filter(|cached| {
+            cached.documents.version == version && cached.is_built_from(&catalog, &registered, &discovered)
+        }) {
             return Some(cached.clone());
         }
-        let documents = DocumentCache::new(&catalog);
+        let documents = DocumentCache::new(&catalog, version);
         let merged = Arc::new(MergedDiscovery { catalog, api_services: registered, discovered, documents });
         Some(cached.insert(merged).clone())
     }

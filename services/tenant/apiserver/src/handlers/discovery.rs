@@ -1,11 +1,11 @@
 //! Serves API discovery and caches discovery and OpenAPI documents.
 //!
 //! Clients send `If-None-Match` and usually receive 304. Documents are built on first request. Clusters
-//! without custom resources share one set per process. Other clusters store their documents with their
-//! catalog, so they last until a CRD changes.
+//! without custom resources share one set per emulation version. Other clusters store their documents with
+//! their catalog, so they last until a CRD changes.
 
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, OnceLock};
 
 use api_kinds::discovery::{self, DiscoveryRoot};
 use api_kinds::{ResourceInfo, kinds};
@@ -16,7 +16,7 @@ use http::header::{CONTENT_TYPE, ETAG, IF_NONE_MATCH, VARY};
 use http::{HeaderValue, StatusCode};
 use parking_lot::Mutex;
 use serde_json::Value;
-use tenant_registry::CrdCatalog;
+use tenant_registry::{CrdCatalog, EmulationVersion};
 
 use crate::aggregation::MergedDiscovery;
 use crate::codec::encode;
@@ -44,6 +44,7 @@ impl CachedDocument {
 /// Documents by path and format. The size is bounded because only known paths are inserted.
 #[derive(Default)]
 pub struct DocumentCache {
+    pub version: EmulationVersion,
     /// Custom resources, as discovery shows them.
     custom: Vec<ResourceInfo>,
     discovery: Mutex<HashMap<String, Arc<CachedDocument>>>,
@@ -58,22 +59,28 @@ const fn legacy_gvk(kind: &'static str) -> Gvk {
     Gvk::new("", "v1", kind)
 }
 
-static SHARED: LazyLock<DocumentCache> = LazyLock::new(DocumentCache::default);
+type CacheByVersion = [OnceLock<DocumentCache>; EmulationVersion::COUNT];
+
+static SHARED: CacheByVersion = [const { OnceLock::new() }; EmulationVersion::COUNT];
 
 impl DocumentCache {
-    pub fn new(catalog: &CrdCatalog) -> DocumentCache {
+    pub fn new(catalog: &CrdCatalog, version: EmulationVersion) -> DocumentCache {
         DocumentCache {
+            version,
             custom: catalog.served().iter().map(|resource| resource.discovery_info()).collect(),
             ..DocumentCache::default()
         }
     }
 
-    /// Returns the cache for a cluster with this catalog.
-    pub fn for_catalog(catalog: &CrdCatalog) -> &DocumentCache {
-        if catalog.is_empty() {
-            return &SHARED;
-        }
-        catalog.memo().get_or_init(|| DocumentCache::new(catalog))
+    /// Returns the cache for a cluster with this catalog and version.
+    pub fn for_catalog(catalog: &CrdCatalog, version: EmulationVersion) -> &DocumentCache {
+        let caches =
+            if catalog.is_empty() { &SHARED } else { catalog.memo().get_or_init(CacheByVersion::default) };
+        caches[version.index()].get_or_init(|| DocumentCache::new(catalog, version))
+    }
+
+    fn for_request<'a>(request: &ApiRequest, catalog: &'a CrdCatalog) -> &'a DocumentCache {
+        DocumentCache::for_catalog(catalog, request.plane.registry().emulation_version())
     }
 
     fn get_or_build(
@@ -91,7 +98,8 @@ impl DocumentCache {
 
     /// All resources, built-in ones first.
     fn resources(&self) -> Vec<&ResourceInfo> {
-        kinds().resources().iter().chain(&self.custom).chain(&*resource_metrics::RESOURCES).collect()
+        let built_in = kinds().resources().iter().filter(|info| self.version.serves(&info.gvr));
+        built_in.chain(&self.custom).chain(&*resource_metrics::RESOURCES).collect()
     }
 }
 
@@ -119,7 +127,8 @@ fn serve_root(
 ) -> Result<Response, Status> {
     let catalog = request.plane.registry().crd_catalog();
     let merged = merged.filter(|_| root == DiscoveryRoot::Apis);
-    let documents = merged.map_or_else(|| DocumentCache::for_catalog(&catalog), |merged| &merged.documents);
+    let documents =
+        merged.map_or_else(|| DocumentCache::for_request(request, &catalog), |merged| &merged.documents);
     let mut response = match request.accept.discovery() {
         // Upstream serves `/apis/` with a different handler, which only supports legacy discovery.
         DiscoveryFormat::Aggregated(negotiated) if request.info.path != "/apis/" => {
@@ -175,7 +184,8 @@ fn serve_group(
     merged: Option<&MergedDiscovery>,
 ) -> Result<Response, Status> {
     let catalog = request.plane.registry().crd_catalog();
-    let documents = merged.map_or_else(|| DocumentCache::for_catalog(&catalog), |merged| &merged.documents);
+    let documents =
+        merged.map_or_else(|| DocumentCache::for_request(request, &catalog), |merged| &merged.documents);
     let document =
         documents.get_or_build(request.info.path.trim_end_matches('/'), |resources| match merged {
             Some(merged) => merged.group(discovery::group_list(resources), group),
@@ -189,7 +199,7 @@ fn serve_group(
 
 fn serve_resource_list(request: &ApiRequest, group: &str, version: &str) -> Result<Response, Status> {
     let catalog = request.plane.registry().crd_catalog();
-    let document = DocumentCache::for_catalog(&catalog)
+    let document = DocumentCache::for_request(request, &catalog)
         .get_or_build(request.info.path.trim_end_matches('/'), |resources| {
             discovery::resource_list(resources, group, version)
         });
@@ -253,9 +263,9 @@ pub fn with_etag(request: &ApiRequest, etag: &str, make: impl FnOnce() -> Respon
 }
 
 /// Returns the group paths for the index at `/`.
-pub fn group_paths(catalog: &CrdCatalog) -> Vec<String> {
+pub fn group_paths(catalog: &CrdCatalog, emulated: EmulationVersion) -> Vec<String> {
     let mut paths = Vec::new();
-    for (group, versions) in discovery::groups(&DocumentCache::for_catalog(catalog).resources()) {
+    for (group, versions) in discovery::groups(&DocumentCache::for_catalog(catalog, emulated).resources()) {
         if group.is_empty() {
             continue;
         }

@@ -6,6 +6,7 @@ use api_machinery::Status;
 use http::header::X_CONTENT_TYPE_OPTIONS;
 use http::{HeaderValue, Method};
 use serde_json::{Value, json};
+use tenant_registry::EmulationVersion;
 
 use crate::VERSION;
 use crate::aggregation::MergedDiscovery;
@@ -38,6 +39,7 @@ const INDEX_PATHS: [&str; 17] = [
 
 pub async fn handle(request: &ApiRequest) -> Result<Response, Status> {
     let path = request.info.path.as_str();
+    let emulated = request.plane.registry().emulation_version();
     let is_allowed = request.method == Method::GET || accepts_any_method(path);
     if !is_allowed && !path.starts_with("/api") {
         return Err(Status::method_not_allowed());
@@ -48,12 +50,12 @@ pub async fn handle(request: &ApiRequest) -> Result<Response, Status> {
         }
         "/version" | "/version/" => {
             request.accept.check_routable(SupportedFormats::JSON)?;
-            return Ok(json_response(request, &version()));
+            return Ok(json_response(request, &version(emulated)));
         }
         "/metrics" => return Ok(scrape::metrics(request).await),
         "/metrics/slis" => return Ok(scrape::health_metrics(request).await),
-        "/statusz" => return zpages::statusz(request),
-        "/flagz" => return zpages::flagz(request),
+        "/statusz" if emulated.has_zpages() => return zpages::statusz(request),
+        "/flagz" if emulated.has_zpages() => return zpages::flagz(request),
         "/.well-known/openid-configuration" => {
             let document = request.plane.pki().issuer().discovery().to_string();
             return Ok(plain_response(200, "application/json", document));
@@ -125,7 +127,9 @@ pub fn is_under_served_group(request: &ApiRequest) -> bool {
 
 fn index(request: &ApiRequest, merged: Option<&MergedDiscovery>) -> Response {
     let mut paths: Vec<String> = INDEX_PATHS.iter().map(|&path| path.to_owned()).collect();
-    paths.extend(discovery::group_paths(&request.plane.registry().crd_catalog()));
+    let emulated = request.plane.registry().emulation_version();
+    paths.retain(|path| emulated.has_zpages() || !matches!(path.as_str(), "/flagz" | "/statusz"));
+    paths.extend(discovery::group_paths(&request.plane.registry().crd_catalog(), emulated));
     paths.extend(merged.map(MergedDiscovery::paths).unwrap_or_default());
     paths.extend(health::paths());
     paths.sort();
@@ -133,16 +137,17 @@ fn index(request: &ApiRequest, merged: Option<&MergedDiscovery>) -> Response {
     json_response(request, &json!({"paths": paths}))
 }
 
-pub fn version() -> Value {
+/// Returns `/version`. As in upstream, `minor` and `gitVersion` describe the binary, whichever version it emulates.
+pub fn version(emulated: EmulationVersion) -> Value {
     let (major, minor) = VERSION[1..].split_once('.').unwrap_or(("1", "0"));
     let minor = minor.split('.').next().unwrap_or_default();
     json!({
         "major": major,
         "minor": minor,
         "emulationMajor": major,
-        "emulationMinor": minor,
+        "emulationMinor": emulated.minor().to_string(),
         "minCompatibilityMajor": major,
-        "minCompatibilityMinor": "35",
+        "minCompatibilityMinor": (emulated.minor() - 1).to_string(),
         "gitVersion": VERSION,
         "gitCommit": env!("CARGO_PKG_VERSION"),
         "gitTreeState": "clean",

@@ -13,7 +13,7 @@ use base_fair_cpu::offload;
 use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, LOCATION, VARY};
 use http::{HeaderValue, StatusCode};
 use serde_json::Value;
-use tenant_registry::{CrdCatalog, OpenApiVersion};
+use tenant_registry::{CrdCatalog, EmulationVersion, OpenApiVersion};
 use tenant_request_budget::{Pacer, estimate, offload_request, reserve};
 
 use crate::aggregation;
@@ -28,11 +28,13 @@ use crate::transport::body::{Response, empty, full};
 /// Builds and caches the OpenAPI documents of one cluster.
 struct OpenApiBuilder {
     plane: Arc<ControlPlane>,
+    emulated: EmulationVersion,
     catalog: Arc<CrdCatalog>,
 }
 
 /// The merged OpenAPI 2 document of a cluster with aggregated APIs. Cached until one of its inputs changes.
 pub struct MergedOpenApi {
+    emulated: EmulationVersion,
     catalog: Arc<CrdCatalog>,
     aggregated_specs: Vec<Arc<AggregatedSpec>>,
     json: OnceLock<OpenApiDocument>,
@@ -41,7 +43,8 @@ pub struct MergedOpenApi {
 
 impl OpenApiBuilder {
     fn new(request: &ApiRequest) -> OpenApiBuilder {
-        OpenApiBuilder { plane: request.plane.clone(), catalog: request.plane.registry().crd_catalog() }
+        let (plane, registry) = (request.plane.clone(), request.plane.registry());
+        OpenApiBuilder { plane, emulated: registry.emulation_version(), catalog: registry.crd_catalog() }
     }
 
     /// Returns the custom resources of one group version, such as `example.com/v1`, with their schemas.
@@ -59,7 +62,7 @@ impl OpenApiBuilder {
 
     /// Returns the cached document or builds it, which takes a second with hundreds of CRDs.
     async fn get_or_build(&self, key: &str, make: impl FnOnce() -> OpenApiDocument) -> OpenApiDocument {
-        let cache = &DocumentCache::for_catalog(&self.catalog).openapi;
+        let cache = &DocumentCache::for_catalog(&self.catalog, self.emulated).openapi;
         let lookup = || cache.lock().get(key).cloned();
         if let Some(document) = lookup() {
             return document;
@@ -95,7 +98,7 @@ impl OpenApiBuilder {
         if !aggregated_specs.is_empty() {
             return self.merged_v2(aggregated_specs, protobuf).await;
         }
-        if self.catalog.is_empty() {
+        if self.catalog.is_empty() && self.emulated.hidden_resources().is_empty() {
             return offload(if protobuf { api_schema::v2_protobuf } else { api_schema::v2 }).await;
         }
         self.get_or_build(if protobuf { "v2.pb" } else { "v2" }, || self.build_v2(&[], protobuf)).await
@@ -106,6 +109,7 @@ impl OpenApiBuilder {
             let mut cached = self.plane.aggregated.openapi.lock();
             let is_current = |cached: &&Arc<MergedOpenApi>| {
                 Arc::ptr_eq(&cached.catalog, &self.catalog)
+                    && cached.emulated == self.emulated
                     && cached.aggregated_specs.len() == aggregated_specs.len()
                     && cached.aggregated_specs.iter().zip(&aggregated_specs).all(|(a, b)| Arc::ptr_eq(a, b))
             };
@@ -115,7 +119,13 @@ impl OpenApiBuilder {
                     let catalog = self.catalog.clone();
                     let (json, protobuf) = (OnceLock::new(), OnceLock::new());
                     cached
-                        .insert(Arc::new(MergedOpenApi { catalog, aggregated_specs, json, protobuf }))
+                        .insert(Arc::new(MergedOpenApi {
+                            emulated: self.emulated,
+                            catalog,
+                            aggregated_specs,
+                            json,
+                            protobuf,
+                        }))
                         .clone()
                 }
             }
@@ -134,11 +144,7 @@ impl OpenApiBuilder {
             aggregation::api_for_group_version(&self.plane, &info.gvr.group, &info.gvr.version).is_none()
         });
         let custom = to_custom_schemas(&resources);
-        if protobuf {
-            api_schema::v2_protobuf_with(&custom, aggregated_specs)
-        } else {
-            api_schema::v2_with(&custom, aggregated_specs)
-        }
+        api_schema::v2_without(&self.emulated.hidden_resources(), protobuf, &custom, aggregated_specs)
     }
 
     async fn v3(&self, path: &str) -> Option<OpenApiDocument> {
@@ -147,15 +153,25 @@ impl OpenApiBuilder {
         let Some(hash) = hash else { return offload(|| api_schema::v3(path)).await };
         let make = || {
             let resources = self.custom_resources(path.strip_prefix("apis/"), OpenApiVersion::V3);
-            api_schema::v3_with(path, &to_custom_schemas(&resources), hash)
+            api_schema::v3_without(
+                &self.emulated.hidden_resources(),
+                path,
+                &to_custom_schemas(&resources),
+                hash,
+            )
         };
         Some(self.get_or_build(path, make).await)
     }
 
-    /// Returns the path and hash of each document with custom resources. The hash covers the inputs, so the
-    /// index does not need to build the documents.
+    /// Returns the path and hash of each document with custom or hidden resources. The hash covers the inputs,
+    /// so the index does not need to build the documents.
     fn hashes(&self) -> Vec<(String, Arc<str>)> {
         let mut versions: BTreeMap<String, String> = BTreeMap::new();
+        for info in self.emulated.hidden_resources() {
+            let root = if info.gvr.group.is_empty() { "api" } else { "apis" };
+            let inputs = versions.entry(format!("{root}/{}", info.gvr.api_version())).or_default();
+            *inputs += &format!("without {}\n", info.gvr.resource);
+        }
         for resource in self.catalog.served() {
             let info = resource.info();
             let inputs = versions.entry(format!("apis/{}", info.gvr.api_version())).or_default();

@@ -58,6 +58,11 @@ pub async fn handle(
         request.warnings.add(warning);
     }
     if !resource.is_custom() {
+        request.plane.record_api_usage(
+            &resource.gvr,
+            &request.user.name,
+            deprecation_warning(resource).is_some(),
+        );
         if tenant_auth::review::GROUPS.contains(&target.group.as_str()) {
             return reviews::handle(request, target, resource, payload.body).await;
         }

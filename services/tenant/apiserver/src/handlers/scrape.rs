@@ -82,7 +82,7 @@ fn respond(request: &ApiRequest, mut registry: Registry) -> Response {
 }
 
 fn build_info() -> Family<[(&'static str, String); 9], Gauge> {
-    let version = non_resource::version();
+    let version = non_resource::version(tenant_registry::EmulationVersion::LATEST);
     let labels = [
         ("build_date", "buildDate"),
         ("compiler", "compiler"),
