@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{Pod, Taint};
 use tokio::sync::watch;
 
-/// The Kubernetes version that this kubelet reports and is tested against.
+/// The Kubernetes version that this kubelet is tested against. In an older cluster, it reports the cluster's version.
 pub const KUBELET_VERSION: &str = "v1.36.0";
 
 /// The inputs of [`crate::Kubelet::run`]: the node's identity, paths, resources and settings.

@@ -39,6 +39,7 @@ mod source_watches;
 mod stats;
 mod storage;
 mod translate;
+mod version;
 
 use std::collections::HashMap;
 use std::fs::Permissions;

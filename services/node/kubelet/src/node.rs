@@ -65,13 +65,13 @@ pub async fn register(kubelet: &KubeletContext) -> String {
 async fn try_register(nodes: &Api<Node>, config: &KubeletConfig) -> Result<String, kube::Error> {
     let name = &config.node_name;
     let labels = labels(config);
-    let annotations = BTreeMap::from([(MANAGED_ATTACH.to_owned(), "true".to_owned())]);
+    let keys = [MANAGED_ATTACH, crate::version::FOLLOWS_CLUSTER_VERSION];
+    let annotations = BTreeMap::from(keys.map(|key| (key.to_owned(), "true".to_owned())));
     if let Some(existing) = nodes.get_opt(name).await? {
         let current = existing.metadata.labels.clone().unwrap_or_default();
-        let is_annotated = existing
-            .metadata
-            .annotations
-            .is_some_and(|existing_annotations| existing_annotations.contains_key(MANAGED_ATTACH));
+        let is_annotated = existing.metadata.annotations.is_some_and(|existing_annotations| {
+            keys.iter().all(|key| existing_annotations.contains_key(*key))
+        });
         if !is_annotated || labels.iter().any(|(key, value)| current.get(key) != Some(value)) {
             let patch = json!({ "metadata": { "labels": labels, "annotations": annotations } });
             nodes.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
@@ -164,6 +164,8 @@ pub async fn run_status_updates(kubelet: Arc<KubeletContext>, kubelet_port: u16,
                 }
             }
             let mut patch = status_patch(&status, addresses);
+            let version = crate::version::fetch(&kubelet).await;
+            patch["status"]["nodeInfo"]["kubeletVersion"] = json!(version);
             for (name, amount) in extended {
                 patch["status"]["allocatable"][name] = json!(amount);
             }

@@ -68,6 +68,7 @@ async fn pod_lifecycle(dir: std::path::PathBuf) {
     let config_map =
         json!({ "metadata": { "name": "words", "namespace": "blue" }, "data": { "greeting": "hi" } });
     cluster.put("/api/v1/namespaces/blue/configmaps/words", config_map).await;
+    cluster.put("/version", json!({ "metadata": {}, "minor": "36", "emulationMinor": "36" })).await;
     let kubernetes = json!({ "metadata": { "name": "kubernetes", "namespace": "default" },
         "spec": { "clusterIP": "10.96.0.1", "ports": [{ "name": "https", "port": 443, "protocol": "TCP" }] } });
     cluster.put("/api/v1/namespaces/default/services/kubernetes", kubernetes).await;
