@@ -18,6 +18,7 @@ mod assignments;
 mod backup;
 mod billing;
 mod cloud;
+mod cluster_upgrade;
 mod containment;
 mod dedicated;
 mod descriptors;

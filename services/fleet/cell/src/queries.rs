@@ -31,6 +31,18 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
             })
             .await
         }
+        fleet_model::cluster_upgrade::PreflightQuery::NAME => {
+            respond(json, |query| crate::cluster_upgrade::preflight(service, id, query)).await
+        }
+        fleet_model::cluster_upgrade::ServedVersionQuery::NAME => {
+            respond(json, |_: fleet_model::cluster_upgrade::ServedVersionQuery| {
+                crate::cluster_upgrade::served_version(service, id)
+            })
+            .await
+        }
+        fleet_model::cluster_upgrade::SetNodeVersion::NAME => {
+            respond(json, |query| crate::cluster_upgrade::set_node_version(service, id, query)).await
+        }
         unknown => Err(Status::unimplemented(format!("this cell does not know the query {unknown:?}"))),
     }
 }

@@ -14,6 +14,7 @@ pub(crate) fn apply(hosted: &HostedCluster, assignment: &ClusterAssignment) {
     let plane = hosted.plane();
     plane.set_access_entries(crate::access::to_cluster_entries(&assignment.directives.access_entries));
     plane.revoke(revocations(assignment));
+    plane.registry().set_emulation_version(crate::cluster_upgrade::emulation_version(assignment));
     let max_backup_bytes = crate::billing::mib_to_bytes(assignment.directives.limits.backup_mib);
     hosted.audit.configure(&assignment.spec.settings.audit, max_backup_bytes);
     plane.set_audit_backend(hosted.audit.clone());

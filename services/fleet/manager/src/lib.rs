@@ -330,6 +330,7 @@ impl Manager {
         tasks.spawn(leases::run_exclusively(state.clone(), "purge", lifecycle::deletion::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "backup-verification", backup_verification::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "workflows", lifecycle::workflows::run));
+        tasks.spawn(leases::run_exclusively(state.clone(), "upgrades", lifecycle::cluster_upgrade::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "metering", billing::meter::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "audit-sinks", audit_sinks::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "expiry", delete_expired_rows));

@@ -17,6 +17,9 @@ use crate::{Manager, ManagerState, https, recovery, status};
 /// A database that responds more slowly counts as unavailable. The admin port waits a second longer.
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// The versions are counted last, and must fit into the time that the admin port has left.
+const VERSION_COUNT_TIMEOUT: Duration = Duration::from_millis(800);
+
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct RequestLabels {
     pub(crate) method: String,
@@ -97,6 +100,12 @@ pub(crate) async fn collect(state: Arc<ManagerState>) -> MetricSet {
     metrics.gauge("roadstead_manager_database_up", "1 if the database responds", status.is_some());
     if let Some((status, journal_lag)) = status {
         add_fleet_metrics(&mut metrics, &status);
+        if let Ok(Ok(counts)) =
+            tokio::time::timeout(VERSION_COUNT_TIMEOUT, state.db.cluster_counts_by_version()).await
+        {
+            let help = "Clusters by Kubernetes version, including those that can be recovered";
+            metrics.labeled_gauge("roadstead_fleet_clusters_by_version", help, "version", counts);
+        }
         let help = "Age of the oldest change to the managers' database that is not in the bucket";
         metrics.gauge("roadstead_fleet_journal_lag_seconds", help, journal_lag);
     }

@@ -146,7 +146,9 @@ pub(crate) fn one() -> u8 {
 pub struct CreateCluster {
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub name: Slug,
-    /// A version from `/api/v1/versions`. Defaults to the version marked as default there.
+    /// A version from `/api/v1/versions`, as `1.36` or `v1.36.0`. Defaults to the version of the release channel in
+    /// `settings`, or else to the version marked as default.
+    #[schema(pattern = "^v?1[.](35|36)([.]0)?$")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes_version: Option<String>,
     /// Number of control plane replicas: 1, 3 or 5. The default is set by the operator, and is normally 3 in a
@@ -312,6 +314,9 @@ pub struct Version {
     pub version: String,
     /// True if clusters get this version unless they request another.
     pub default: bool,
+    /// The release channels whose clusters are upgraded to this version.
+    #[serde(default)]
+    pub channels: Vec<String>,
 }
 
 /// Signed proof that a cluster was purged. It lists the cluster's resources and when each was deleted.

@@ -13,6 +13,8 @@ pub struct ClusterDirectives {
     // Directives that are stored in the row.
     /// The access of developers and viewers to the cluster.
     pub access_entries: crate::access::AccessEntries,
+    /// The last change of the Kubernetes version. Only the manager reads it.
+    pub upgrade: crate::cluster_upgrade::UpgradeHistory,
 
     // Directives that the manager derives from other rows for each assignment.
     /// The cluster's part of the limits of its organization's plan.

@@ -14,6 +14,7 @@ pub mod audit_policy;
 pub mod backup;
 pub mod billing;
 mod cluster;
+pub mod cluster_upgrade;
 mod create_request;
 pub mod directives;
 pub mod enrollment;

@@ -24,6 +24,10 @@ pub struct ControlPlaneSettings {
     pub idle_after_seconds: Option<u32>,
     /// The auditing of requests to the Kubernetes API.
     pub audit: crate::audit_policy::AuditSettings,
+    /// If set, the cluster is upgraded automatically to the channel's Kubernetes version.
+    pub release_channel: Option<crate::cluster_upgrade::ReleaseChannel>,
+    /// The times at which automatic upgrades may happen.
+    pub maintenance_window: crate::cluster_upgrade::MaintenanceWindow,
 }
 
 impl ControlPlaneSettings {
@@ -31,6 +35,7 @@ impl ControlPlaneSettings {
     pub fn validate(&self) -> Vec<FieldProblem> {
         let mut problems = Vec::new();
         problems.extend(self.audit.validate());
+        problems.extend(self.maintenance_window.validate());
         if self.idle_after_seconds.is_some_and(|seconds| (1..MIN_IDLE_AFTER_SECONDS).contains(&seconds)) {
             let detail = format!("must be 0, or at least {MIN_IDLE_AFTER_SECONDS}");
             problems.push(FieldProblem::new("/idle_after_seconds", detail));

@@ -10,6 +10,7 @@ mod audit;
 mod backup_verification;
 mod cells;
 mod changes;
+mod cluster_upgrade;
 mod clusters;
 mod deletion;
 mod descriptors;

@@ -131,6 +131,7 @@ pub(super) async fn fork(
         replicas: request.replicas,
         provider,
         isolation: source.isolation,
+        kubernetes_version: Some(source.kubernetes_version),
         spec: source.spec,
         ..CreateCluster::named(request.name)
     };

@@ -13,6 +13,7 @@ mod audit_logs;
 mod backup;
 mod billing;
 mod body;
+mod cluster_upgrade;
 mod clusters;
 mod credentials;
 mod deleted_clusters;

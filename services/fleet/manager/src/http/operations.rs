@@ -209,8 +209,16 @@ pub(super) async fn receipt_key(state: AppState) -> ([(HeaderName, HeaderValue);
     responses((status = 200, body = Page<Version>), (status = 400, body = Problem), (status = 401, body = Problem)))]
 pub(super) async fn versions(query: PageQuery) -> ApiResult<Json<Page<Version>>> {
     let limit = query.limit()?;
-    let offered = [Version { version: DEFAULT_VERSION.to_owned(), default: true }];
-    let items = offered.into_iter().filter(|offer| offer.version.as_str() > query.after()).collect();
+    let offered = fleet_model::cluster_upgrade::KubernetesVersion::offered().map(|version| {
+        let channels = fleet_model::cluster_upgrade::ReleaseChannel::ALL.into_iter();
+        let channels = channels.filter(|channel| channel.version() == version);
+        Version {
+            version: version.to_string(),
+            default: version.to_string() == DEFAULT_VERSION,
+            channels: channels.map(|channel| channel.as_str().to_owned()).collect(),
+        }
+    });
+    let items = offered.filter(|offer| offer.version.as_str() > query.after()).collect();
     Ok(page(items, limit, |item| item.version.clone()))
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_ids::{ClusterId, OperationId, Slug};
+use fleet_model::cluster_upgrade::{KubernetesVersion, ReleaseChannel};
 use fleet_model::labels::check_labels;
 use fleet_model::replication::check_replicas;
 use fleet_model::{
@@ -85,18 +86,19 @@ async fn wait_until_created(state: &ManagerState, id: ClusterId) {
     {}
 }
 
+/// Returns the requested version in its stored form, or else that of the release channel, or else the default.
+fn initial_version(request: &CreateCluster) -> Result<String, String> {
+    let requested = request.kubernetes_version.as_deref().map(str::parse::<KubernetesVersion>).transpose()?;
+    let version = requested.or(request.spec.settings.release_channel.map(ReleaseChannel::version));
+    Ok(version.map_or_else(|| DEFAULT_VERSION.to_owned(), |version| version.to_string()))
+}
+
 /// Validates the constraints that the request's types do not express.
 fn validate_create(request: &CreateCluster) -> Result<(), ApiError> {
     let mut errors = FieldErrors::default();
     errors.check("/name", check_name(&request.name));
     errors.add_nested("/labels", check_labels(&request.labels));
-    if let Some(version) =
-        request.kubernetes_version.as_deref().filter(|version_name| *version_name != DEFAULT_VERSION)
-    {
-        let problem =
-            format!("version {version:?} is not offered; the available version is {DEFAULT_VERSION}");
-        errors.check::<(), _>("/kubernetes_version", Err(problem));
-    }
+    errors.check("/kubernetes_version", initial_version(request));
     errors.check("/replicas", request.replicas.map_or(Ok(()), check_replicas));
     errors.check("/provider", request.provider.as_deref().map_or(Ok(()), check_identifier));
     errors.add_nested("", request.spec.validate());
@@ -113,6 +115,7 @@ async fn insert(
     origin: Option<ForkOrigin>,
 ) -> Result<Option<OperationId>, ApiError> {
     super::deletion::check_deleted_cluster_limit(state, organization.id).await?;
+    let kubernetes_version = initial_version(&request).map_err(ApiError::Invalid)?;
     isolation::check_organization(state, organization.id).await?;
     let replicas = match request.replicas {
         Some(replicas) => replicas,
@@ -145,7 +148,7 @@ async fn insert(
         activity: fleet_model::ActivityState::Active,
         hibernation: None,
         unavailable: None,
-        kubernetes_version: request.kubernetes_version.unwrap_or_else(|| DEFAULT_VERSION.to_owned()),
+        kubernetes_version,
         spec: request.spec,
         replicas,
         cells: if is_placed_later { Vec::new() } else { cells },

@@ -12,6 +12,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod changes;
+pub(crate) mod cluster_upgrade;
 pub(crate) mod clusters;
 pub(crate) mod deletion;
 pub(crate) mod driver;

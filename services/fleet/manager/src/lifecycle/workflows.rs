@@ -34,6 +34,9 @@ pub(crate) type StepFunction =
 
 /// The step function of each kind of workflow.
 const WORKFLOWS: &[(OperationKind, StepFunction)] = &[
+    (OperationKind::ClusterUpgrade, |state, run| Box::pin(super::cluster_upgrade::step(state, run))),
+    (OperationKind::ClusterRehearse, |state, run| Box::pin(super::cluster_upgrade::step(state, run))),
+    (OperationKind::ClusterRollback, |state, run| Box::pin(super::cluster_upgrade::step(state, run))),
     // One entry per kind. A kind without an entry is never advanced.
 ];
 

@@ -11,6 +11,7 @@ mod backup_verification;
 mod billing;
 mod bodies;
 mod cluster_access;
+mod cluster_upgrade;
 mod deletion;
 mod full_storage;
 mod https;
@@ -95,6 +96,8 @@ suite!(
     bodies::every_refused_field_is_named,
     cluster_access::an_entry_limits_a_developer,
     cluster_access::the_operator_needs_a_grant,
+    cluster_upgrade::impossible_changes_are_refused,
+    cluster_upgrade::automatic_upgrades_respect_channel_window_and_rollback,
     limits::one_caller_cannot_use_up_a_pool,
     names::domain_reaches_existing_clusters_and_cannot_be_replaced,
     idempotency::replays_first_response,
