@@ -8,6 +8,7 @@ mod backup;
 mod cli;
 mod clients;
 mod cloud;
+mod cluster_upgrade;
 mod console;
 mod containment;
 mod control_plane;

@@ -343,13 +343,16 @@ fn errors_name_the_problem_and_its_location() -> Result<()> {
 }
 
 #[test]
-fn version_change_is_rejected_instead_of_replacing_the_cluster() -> Result<()> {
+fn version_change_rolls_back_or_upgrades_in_place() -> Result<()> {
     let TestSetup { terraform, fake, _runtime } = setup_with(WEB)?;
     terraform.apply()?;
-    terraform.write(&WEB.replace("name ", "kubernetes_version = \"v1.35.0\"\n  name "))?;
-    let stderr = terraform.error_output(&["plan", "-no-color"])?;
-    ensure!(stderr.contains("cannot change from v1.36.0 to v1.35.0") && stderr.contains("taint"), "{stderr}");
-    assert_eq!(fake.state().clusters.len(), 1);
+    let id = fake.state().clusters[0]["id"].clone();
+    for (configured, expected) in [("1.35", "v1.35.0"), ("v1.35.0", "v1.35.0"), ("1.36", "v1.36.0")] {
+        terraform.write(&WEB.replace("name ", &format!("kubernetes_version = \"{configured}\"\n  name ")))?;
+        terraform.apply()?;
+        let cluster = fake.state().clusters[0].clone();
+        ensure!(cluster["id"] == id && cluster["kubernetes_version"] == expected, "{configured}: {cluster}");
+    }
     Ok(())
 }
 

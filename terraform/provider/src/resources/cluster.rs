@@ -3,6 +3,7 @@
 use async_trait::async_trait;
 use base_ids::{ClusterId, Slug};
 use fleet_client::{ClientError, ManagerClient};
+use fleet_model::cluster_upgrade::KubernetesVersion;
 use fleet_model::labels::{Labels, LabelsPatch};
 use fleet_model::{
     Cluster, ClusterRef, ClusterSpec, ClusterState, CreateCluster, Isolation, OperationState, UpdateCluster,
@@ -47,15 +48,11 @@ impl Resource for ClusterResource {
                 .with_validator(checks::name),
                 Attribute::text(
                     "kubernetes_version",
-                    "Kubernetes version, for example `v1.36.0`. Defaults to the manager's default \
-                     version. Cannot be changed after creation.",
+                    "Kubernetes version, as `1.36` or `v1.36.0`. Defaults to the manager's default version. \
+                     Raising it upgrades the cluster in place, and lowering it rolls back an upgrade that is not \
+                     finalized. Leave it out for a cluster in a release channel.",
                 )
-                .optional_computed()
-                .immutable(
-                    "The Kubernetes version cannot be changed after creation, and replacing the cluster \
-                     would delete all its data. Restore the previous value, or create a second cluster. \
-                     To replace this cluster and lose its data, run `terraform taint` on it.",
-                ),
+                .optional_computed(),
                 Attribute::number(
                     "replicas",
                     "Number of control plane replicas: 1, 3 or 5. Defaults to the fleet's default at creation, which \
@@ -229,6 +226,13 @@ impl Resource for ClusterResource {
         };
         result.map_err(|error| client_diagnostic(&action, &error))?;
         let mut cluster = wait_until_ready(ctx, &org, id).await?;
+        if let Some(desired) = planned
+            .text("kubernetes_version")
+            .filter(|desired| Some(*desired) != state.text("kubernetes_version"))
+        {
+            change_version(ctx, &org, &cluster, desired, &action).await?;
+            cluster = wait_until_ready(ctx, &org, id).await?;
+        }
         if change.isolation.is_some() {
             cluster =
                 wait_for_isolation(ctx, &org, id).await.map_err(|reason| reason.into_diagnostic(&action))?;
@@ -295,6 +299,42 @@ pub(crate) async fn find_cluster(
         Err(error) if error.is_not_found() => Ok(None),
         Err(error) => Err(error),
     }
+}
+
+/// Upgrades or rolls back the cluster, unless it already runs `desired`.
+async fn change_version(
+    ctx: &RequestContext,
+    org: &Slug,
+    cluster: &Cluster,
+    desired: &str,
+    action: &str,
+) -> Result<(), Diagnostic> {
+    let current = &cluster.kubernetes_version;
+    if is_same_version(desired, current) {
+        return Ok(());
+    }
+    let is_rollback = KubernetesVersion::of_release(desired) < KubernetesVersion::of_release(current);
+    if is_rollback && cluster.spec.settings.release_channel.is_some() {
+        let detail = format!(
+            "The cluster runs {current} and is in a release channel, so this could undo an automatic upgrade. Remove \
+             or raise kubernetes_version, or run `roadstead cluster rollback`."
+        );
+        return Err(
+            Diagnostic::error("The cluster is not rolled back", detail).for_attribute("kubernetes_version")
+        );
+    }
+    let verb = if is_rollback { "rollback" } else { "upgrade" };
+    let path = format!("{}/{verb}", fleet_client::cluster_path(org, cluster.id));
+    let request = serde_json::json!({"version": desired});
+    let operation: fleet_model::Operation =
+        ctx.client().post(&path, Some(&request)).await.map_err(|error| client_diagnostic(action, &error))?;
+    wait_for_operation(ctx, org, operation.id).await.map_err(|reason| reason.into_diagnostic(action))
+}
+
+/// Returns true if `configured` is a spelling of `actual`, which has the form `v1.36.0`.
+fn is_same_version(configured: &str, actual: &str) -> bool {
+    let full = format!("v{}", configured.strip_prefix('v').unwrap_or(configured));
+    full == actual || format!("{full}.0") == actual
 }
 
 /// Waits until the operation succeeds.
@@ -438,10 +478,13 @@ fn id_of(state: &AttributeMap) -> Result<ClusterId, Diagnostic> {
 
 /// Converts a cluster into a state. `before` is the preceding plan or state.
 fn to_state(cluster: &Cluster, before: &AttributeMap) -> AttributeMap {
+    // Terraform requires the configured spelling.
+    let version =
+        before.text("kubernetes_version").filter(|text| is_same_version(text, &cluster.kubernetes_version));
     AttributeMap::default()
         .with("name", cluster.name.as_str())
         .with("organization", cluster.organization.as_str())
-        .with("kubernetes_version", cluster.kubernetes_version.as_str())
+        .with("kubernetes_version", version.unwrap_or(cluster.kubernetes_version.as_str()))
         .with("replicas", u32::from(cluster.replicas))
         .with("cloud_provider", cluster.provider.as_str())
         .with("dual_stack", cluster.spec.dual_stack)
@@ -538,7 +581,7 @@ mod tests {
             (config("web").with("replicas", 3u32), "{}"),
             (config("web").with("cloud_provider", "local"), "{}"),
             (config("web").with("cloud_provider", "aws"), "replaced by cloud_provider"),
-            (config("web").with("kubernetes_version", "v1.35.0"), "refused"),
+            (config("web").with("kubernetes_version", "v1.35.0"), "{}"),
             (config("web").with("deletion_protection", true), r#"{"deletion_protection":true}"#),
             (config("web").with("deletion_protection", false).with("purge_on_destroy", true), "{}"),
             (config("web").with("isolation", "shared"), "{}"),

@@ -14,6 +14,28 @@ pub const RESOURCE: RestResource = RestResource {
 fn attributes() -> Vec<Attribute> {
     vec![
         // One attribute per field of `ControlPlaneSettings`.
+        Attribute::text(
+            "release_channel",
+            "`rapid`, `regular` or `stable`. If set, the cluster is upgraded automatically to the channel's version.",
+        ),
+        Attribute::single(
+            "maintenance_window",
+            "The times at which automatic upgrades may happen, in UTC. By default, they may happen at any time.",
+            vec![
+                Attribute::text_list(
+                    "days",
+                    "Days on which the window opens, such as `saturday`. The default is every day.",
+                ),
+                Attribute::text(
+                    "start",
+                    "Time at which the window opens, as `HH:MM`. The default is midnight.",
+                ),
+                Attribute::number(
+                    "duration_hours",
+                    "From 1 to 24. The default is 4 if `start` is set, and otherwise 24.",
+                ),
+            ],
+        ),
         Attribute::single(
             "audit",
             "The auditing of requests to the Kubernetes API.",

@@ -292,6 +292,11 @@ impl ManagerState {
                 self.clusters.remove(index);
                 self.start_operation()
             }
+            ("POST", [verb @ ("upgrade" | "rollback")]) => {
+                self.clusters[index]["kubernetes_version"] =
+                    if *verb == "upgrade" { "v1.36.0" } else { "v1.35.0" }.into();
+                self.start_operation()
+            }
             ("POST", ["kubeconfig"]) => (
                 StatusCode::CREATED,
                 json!({"kubeconfig": *fake.kubeconfig, "expires_at": "2999-01-01T00:00:00Z"}),

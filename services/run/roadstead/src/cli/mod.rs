@@ -10,6 +10,7 @@ pub mod audit;
 mod backup;
 mod billing;
 mod cell;
+pub mod cluster_upgrade;
 mod fleet;
 mod fleet_members;
 mod monitoring;

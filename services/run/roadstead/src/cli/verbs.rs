@@ -195,6 +195,8 @@ pub enum ClusterCommand {
     Settings(super::ClusterSettingsArgs),
     #[command(flatten)]
     Audit(super::audit::ClusterAuditCommand),
+    #[command(flatten)]
+    Upgrade(super::cluster_upgrade::ClusterUpgradeCommand),
     /// Stop a cluster's control plane until `wake`. Its API returns 503, and its pods keep running
     #[command(after_help = examples(&[r#"roadstead cluster hibernate staging --reason "over budget""#]))]
     Hibernate {

@@ -68,8 +68,14 @@ const JOIN_TOKEN_COLUMNS: TableColumns<fleet_model::JoinTokenInfo> = TableColumn
 };
 
 const VERSION_COLUMNS: TableColumns<fleet_model::Version> = TableColumns {
-    names: &["VERSION", "DEFAULT"],
-    row: |version| vec![version.version.clone(), if version.default { "yes" } else { "" }.to_owned()],
+    names: &["VERSION", "DEFAULT", "CHANNELS"],
+    row: |version| {
+        vec![
+            version.version.clone(),
+            if version.default { "yes" } else { "" }.to_owned(),
+            version.channels.join(","),
+        ]
+    },
 };
 
 const RECEIPT_COLUMNS: TableColumns<fleet_model::Receipt> = TableColumns {
@@ -200,6 +206,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             )
         }
         ClusterCommand::Settings(args) => super::settings::run(&fleet, args).await,
+        ClusterCommand::Upgrade(command) => super::cluster_upgrade::run(&fleet, command).await,
         ClusterCommand::Audit(command) => super::audit::cluster(&fleet, command).await,
         ClusterCommand::Hibernate { cluster, reason, org_args, output_args } => {
             let request = Hibernation { reason: reason.unwrap_or_default() };

@@ -10,6 +10,7 @@ mod audit;
 mod backup;
 mod billing;
 mod cells;
+mod cluster_upgrade;
 mod clusters;
 mod deletion;
 pub mod exit;

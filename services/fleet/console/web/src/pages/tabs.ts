@@ -19,6 +19,7 @@ export const clusterTabs: readonly Tab[] = [
   { slug: "settings", title: "Settings", Page: lazy(() => import("./cluster/Settings")) },
   { slug: "audit", title: "Audit", roles: ["admin"], Page: lazy(() => import("./cluster/Audit")) },
   { slug: "control-plane-log", title: "Control plane log", roles: ["admin", "developer"], Page: lazy(() => import("./cluster/ControlPlaneLog")) },
+  { slug: "upgrade", title: "Upgrade", roles: ["admin", "developer"], Page: lazy(() => import("./cluster/Upgrade")) },
   { slug: "availability", title: "Availability", Page: lazy(() => import("./cluster/Availability")) },
 ];
 

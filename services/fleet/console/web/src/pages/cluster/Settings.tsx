@@ -7,6 +7,30 @@ import { useCluster } from "./context";
 
 const sections: readonly (readonly [string, readonly FieldSpec[]])[] = [
   [
+    "Automatic upgrades",
+    [
+      {
+        name: "release_channel",
+        label: "Release channel",
+        hint: "By default, the cluster is upgraded only on request.",
+        options: ["rapid", "regular", "stable"],
+      },
+      {
+        name: "maintenance_window.days",
+        label: "Days of the maintenance window",
+        hint: "One per line, such as saturday. If empty, the window opens every day.",
+        type: "list",
+      },
+      { name: "maintenance_window.start", label: "Start of the window, in UTC", hint: "As HH:MM. If empty, midnight." },
+      {
+        name: "maintenance_window.duration_hours",
+        label: "Length of the window, in hours",
+        hint: "From 1 to 24. If empty, 4 with a start, and otherwise 24.",
+        type: "number",
+      },
+    ],
+  ],
+  [
     "Audit policy",
     [
       {

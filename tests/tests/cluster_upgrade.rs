@@ -1,0 +1,43 @@
+//! Tests a rehearsal, an upgrade and a rollback with the CLI and kubectl.
+
+use anyhow::{Context, Result, ensure};
+use dev_testkit::{FleetOptions, Kubectl, TestFleet};
+use serde_json::{Value, json};
+
+#[test]
+fn a_cluster_is_rehearsed_upgraded_and_rolled_back() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions::default())?;
+    let run = |line: &str| fleet.roadstead(&line.split(' ').collect::<Vec<_>>());
+    run("cluster create old --kubernetes-version 1.35")?;
+    let path = fleet.data().join("old.kubeconfig");
+    std::fs::write(&path, run("cluster kubeconfig old --certificate")?)?;
+    let kubectl = Kubectl::new(&path);
+    let create_node = |name: &str, version: &str, follows: &str| {
+        let node = json!({"apiVersion": "v1", "kind": "Node", "status": {"nodeInfo": {"kubeletVersion": version}},
+            "metadata": {"name": name, "annotations": {"roadstead.dev/follows-cluster-version": follows}}});
+        kubectl.ok_with(&["create", "--validate=false", "-f", "-"], &node.to_string())
+    };
+    let expect_minor = |minor: &str| -> Result<()> {
+        let version: Value = serde_json::from_str(&kubectl.ok("get --raw /version")?)?;
+        ensure!(version["emulationMinor"] == minor, "{version}");
+        let node: Value = serde_json::from_str(&kubectl.ok("get --raw /api/v1/nodes/agent")?)?;
+        ensure!(node["status"]["nodeInfo"]["kubeletVersion"] == format!("v1.{minor}.0"), "{node}");
+        Ok(())
+    };
+    create_node("agent", "v1.35.0", "true")?;
+
+    run("cluster upgrade old --rehearse")?;
+    let clusters = run("cluster list")?;
+    let is_upgraded_fork = |line: &str| line.starts_with("old-rehearsal-") && line.contains("v1.36.0");
+    ensure!(clusters.lines().any(is_upgraded_fork), "{clusters}");
+    expect_minor("35")?;
+
+    run("cluster upgrade old --to 1.36")?;
+    expect_minor("36")?;
+
+    create_node("stock", "v1.36.2", "false")?;
+    let refusal = format!("{:#}", run("cluster rollback old").err().context("the rollback was accepted")?);
+    ensure!(refusal.contains("newer than v1.35.0 on stock"), "{refusal}");
+    run("cluster rollback old --force")?;
+    expect_minor("35")
+}
