@@ -15,7 +15,7 @@ impl ManagerClient {
     /// Signs in with email and password. Pass the session's secret to [`ManagerClient::new`] like an API
     /// token.
     pub async fn sign_in(server: &str, ca_pem: &str, email: &str, password: SecretString) -> Result<Session> {
-        let request = CreateSession { email: email.to_owned(), password };
+        let request = CreateSession { email: email.to_owned(), password, totp_code: None };
         ManagerClient::new(server, ca_pem, "")?.post("/api/v1/sessions", Some(&request)).await
     }
 

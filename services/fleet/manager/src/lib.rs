@@ -10,6 +10,7 @@
 //! Not here: a cluster's keys and objects (the manager sees only certificates), and serving a cluster's
 //! clients.
 
+mod accounts;
 mod audit_sinks;
 mod auth;
 mod authority;
@@ -32,6 +33,7 @@ mod kubeconfig_keys;
 mod leases;
 mod lifecycle;
 mod limits;
+mod mail;
 mod members;
 mod metrics;
 mod names;
@@ -76,6 +78,7 @@ pub use fleet_id::{DatabaseOwner, claim_database, database_owner};
 pub use fleet_id_check::{FleetDirectory, verify_and_claim_database};
 pub use fleet_model::enrollment::EnrollmentToken;
 pub use https::{HttpsConfig, HttpsError};
+pub use mail::{MailConfig, MailDestination};
 pub use recovery::{RecoverOptions, RecoveredFleet, RecoveryError, has_readable_dump, recover_fleet};
 pub use tenant_outbound::EgressConfig;
 
@@ -114,6 +117,10 @@ pub struct ManagerConfig {
     pub backup_credentials: BTreeMap<String, String>,
     /// The addresses that URLs from tenants may lead to, such as those of issuers and webhooks.
     pub egress: EgressConfig,
+    /// Without mail, addresses are not verified, and invitation codes are returned to the caller.
+    pub mail: Option<MailConfig>,
+    /// Lets anyone with an email address create an organization. It requires `mail`.
+    pub sign_up: bool,
 }
 
 /// Omits the fields that contain secrets.
@@ -142,6 +149,8 @@ pub enum ManagerError {
     InvalidDomain(String),
     #[error("another cell named {0} is already registered; give this one a different name")]
     CellName(Slug),
+    #[error("invalid mail settings: {0}")]
+    Mail(String),
     #[error("invalid egress rules")]
     Egress(#[from] tenant_outbound::NetworkError),
     #[error("failed to configure TLS")]
@@ -202,6 +211,7 @@ pub(crate) struct ManagerState {
     pub(crate) members: members::MemberTracker,
     pub(crate) cells: cells::CellClients,
     pub(crate) egress: egress::EgressClients,
+    pub(crate) mail: mail::Mailer,
     pub(crate) routes: routing::RoutePublisher,
     pub(crate) observed: observe::ObservedFleet,
     pub(crate) feed: changefeed::ChangeFeed,
@@ -282,6 +292,7 @@ impl Manager {
             members: members::MemberTracker::default(),
             cells,
             egress: egress::EgressClients::new(&config, tasks)?,
+            mail: mail::Mailer::new(&config)?,
             routes: routing::RoutePublisher::default(),
             observed: observe::ObservedFleet::default(),
             feed: changefeed::ChangeFeed::default(),
@@ -320,6 +331,7 @@ impl Manager {
         members::this_manager::start(&state, rpc_address).await?;
         rpc::serve(&state, rpc_listener);
         let rest_address = http::serve(state.clone(), tasks).await?;
+        state.mail.set_bound_address(rest_address);
         recovery::spawn(&state);
         tasks.spawn(changefeed::run(state.clone()));
         tasks.spawn(leases::run(state.clone()));
@@ -327,6 +339,7 @@ impl Manager {
         tasks.spawn(leases::run_exclusively(state.clone(), "reports", lifecycle::reports::run));
         tasks.spawn(replication::run(state.clone()));
         tasks.spawn(observe::run(state.clone()));
+        tasks.spawn(leases::run_exclusively(state.clone(), "time-to-live", lifecycle::time_to_live::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "purge", lifecycle::deletion::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "backup-verification", backup_verification::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "workflows", lifecycle::workflows::run));

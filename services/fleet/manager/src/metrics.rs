@@ -90,6 +90,8 @@ pub(crate) async fn collect(state: Arc<ManagerState>) -> MetricSet {
     );
     let help = "Clusters with a change that has not reached all of their replicas";
     metrics.gauge("roadstead_manager_unfinished_clusters", help, state.queue.unfinished_count());
+    let help = "Messages that the mail server did not accept";
+    metrics.counter("roadstead_manager_mail_failures", help, state.mail.failures());
     let help = "Failed attempts to measure or record usage";
     metrics.counter("roadstead_manager_metering_failures", help, state.meter.failures());
     let status = async {

@@ -19,6 +19,8 @@ use crate::lifecycle::driver::DriveError;
 pub(crate) enum ApiError {
     Unauthorized,
     WrongPassword(&'static str),
+    /// The first factor is right, but the field `totp_code` is missing or wrong.
+    SecondFactor(&'static str),
     /// Rate limited. The caller may retry after this duration.
     RateLimited(Duration),
     /// The organization has used up the requests that its plan allows.
@@ -184,6 +186,9 @@ impl ApiError {
                 "Not signed in",
                 "sign in, or send a valid API token: Authorization: Bearer rs_…",
             ),
+            ApiError::SecondFactor(reason) => {
+                fixed(StatusCode::UNAUTHORIZED, "Second factor required", reason)
+            }
             ApiError::WrongPassword(reason) => fixed(StatusCode::UNAUTHORIZED, "Not signed in", reason),
             ApiError::RateLimited(_) => fixed(
                 StatusCode::TOO_MANY_REQUESTS,
@@ -273,6 +278,9 @@ impl IntoResponse for ApiError {
         let retry_after_seconds = self.retry_after_seconds();
         let errors = match self {
             ApiError::Fields(errors) => errors,
+            ApiError::SecondFactor(reason) => {
+                vec![FieldProblem::new(fleet_model::accounts::TOTP_CODE_FIELD, reason)]
+            }
             ApiError::Contradiction { field, reason } => vec![FieldProblem::new(field, reason)],
             _ => Vec::new(),
         };

@@ -114,6 +114,10 @@ pub struct CreateSession {
     pub email: String,
     #[schema(value_type = String, format = "password")]
     pub password: SecretString,
+    /// A TOTP code or a recovery code, if the account has a second factor.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub totp_code: Option<SecretString>,
 }
 
 /// A new session. The response also sets its secret as a cookie.
@@ -165,7 +169,7 @@ pub struct ChangePassword {
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AcceptInvitation {
-    /// The invitation code (`rsi_…`) from the admin.
+    /// The invitation code (`rsi_…`), for an organization or for the operator role.
     #[schema(value_type = String)]
     pub invitation: SecretString,
     /// The user's display name. Required for a new account, and ignored for an existing one.
@@ -178,6 +182,10 @@ pub struct AcceptInvitation {
     /// The password for a new account, or the current password of an existing one.
     #[schema(value_type = String, format = "password", min_length = 12, max_length = 128)]
     pub password: SecretString,
+    /// A TOTP code or a recovery code, if the account has a second factor.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub totp_code: Option<SecretString>,
 }
 
 /// Request to invite a user to an organization.
@@ -211,7 +219,8 @@ pub struct Member {
     pub invited: bool,
     #[schema(value_type = String, format = "date-time")]
     pub created_at: Timestamp,
-    /// The invitation code (`rsi_…`) to send to the user. It is returned only when the invitation is created.
+    /// The invitation code (`rsi_…`) to send to the user. It is returned only when the invitation is created, and
+    /// only if the fleet does not send it by email.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invitation: Option<String>,
 }
@@ -254,7 +263,11 @@ mod tests {
 
     #[test]
     fn debug_output_redacts_password() {
-        let request = CreateSession { email: "a@b".to_owned(), password: SecretString::new("hunter2") };
+        let request = CreateSession {
+            email: "a@b".to_owned(),
+            password: SecretString::new("hunter2"),
+            totp_code: None,
+        };
         assert!(!format!("{request:?}").contains("hunter2"));
         assert!(serde_json::to_string(&request).unwrap_or_default().contains("hunter2"));
     }

@@ -6,11 +6,14 @@
 //! Not here: SQL, HTTP and gRPC.
 
 pub mod access;
+pub mod accounts;
 mod activity;
 mod actor;
 mod address_range;
+pub mod admission;
 pub mod audit;
 pub mod audit_policy;
+pub mod authentication;
 pub mod backup;
 pub mod billing;
 mod cluster;
@@ -24,6 +27,7 @@ pub mod identity;
 pub mod isolation;
 pub mod labels;
 pub mod merge_patch;
+pub mod network;
 mod operation;
 pub mod placement;
 pub mod plan;

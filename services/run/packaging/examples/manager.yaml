@@ -90,6 +90,20 @@ egress:
   # IP:PORT that they may never reach, even through `allow`. Default: none.
   never: [10.8.0.5:5432]
 
+# Sends invitations, and links for sign-up and password resets. The links start with api.url. Without this section,
+# addresses are not verified, and admins pass invitation codes on themselves.
+#mail:
+#  from: Roadstead <no-reply@example.com>
+#  # A file that contains smtps://USER:PASSWORD@HOST, or smtp://USER:PASSWORD@HOST?tls=required for STARTTLS.
+#  urlFile: /etc/roadstead/smtp.url
+#  # Instead of urlFile: a URL without a password.
+#  url: smtp://relay.internal:25
+#  # Instead of a server: write each message to a file in this directory.
+#  directory: /var/lib/roadstead-manager/mail
+
+# Let anyone with an email address create an organization, with the plan `sign-up`. It needs `mail`. Default: false.
+#signUp: true
+
 # Without this section, neither the clusters nor the manager's database are backed up.
 backup:
   # s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, or file:///DIRECTORY on a shared file system.

@@ -92,6 +92,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         CliCommand::Whoami { connection, output_args } => {
             client::login::whoami(&connection, &output_args).await
         }
+        CliCommand::Account(args) => client::accounts::account(&args.connection, args.verb).await,
         CliCommand::NodePool(args) => client::node_pool(&args.connection, args.verb).await,
         CliCommand::Operation(args) => client::operation(&args.connection, args.verb).await,
         CliCommand::Member(args) => client::member(&args.connection, args.verb).await,

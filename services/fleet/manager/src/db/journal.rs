@@ -320,6 +320,8 @@ impl ManagerDb {
 /// Ends all sessions, and assumes that anyone may hold a kubeconfig of which there is no record.
 pub(super) async fn distrust_credentials(tx: &mut DbTransaction, now: Timestamp) -> Result<(), DbError> {
     tx.run(sql("DELETE FROM sessions")).await?;
+    // They may have been used since the dump.
+    tx.run(sql("DELETE FROM email_links")).await?;
     mark_kubeconfigs_unknown(tx, None, now).await
 }
 
@@ -447,6 +449,7 @@ mod tests {
             "audit_deliveries",
             "audit_events",
             "changes",
+            "email_links",
             "fleet",
             "fleet_versions",
             "idempotency",

@@ -6,6 +6,7 @@
 //!
 //! Not here: business decisions. Each method is one statement or a short transaction, and returns its result.
 
+mod accounts;
 mod audit;
 mod backup_verification;
 mod cells;
@@ -50,6 +51,7 @@ use std::time::Duration;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions, SqliteSynchronous};
 
+pub(crate) use accounts::{EmailLink, LinkPurpose, ProvenAccount};
 pub(crate) use backup_verification::VerificationSummary;
 pub(crate) use cells::{CellRegistration, CellRow, RouteRow};
 pub(crate) use changes::ChangeRow;
@@ -238,6 +240,8 @@ impl ManagerDb {
                     // 128 KiB per connection. A reader drops its cache after every write, and the kernel's
                     // page cache holds all pages anyway.
                     .pragma("cache_size", "-128")
+                    // Overwrites deleted rows where that needs no extra I/O, so that erased accounts leave the file.
+                    .pragma("secure_delete", "FAST")
                     .busy_timeout(ACQUIRE_TIMEOUT);
                 let pool = |connections| {
                     SqlitePoolOptions::new()

@@ -48,6 +48,8 @@ pub(crate) struct NewInvitation<'a> {
     /// The inviting user and API token. The invitation is deleted when either loses its access.
     pub(crate) created_by: Option<UserId>,
     pub(crate) created_by_token: Option<&'a str>,
+    /// True if the code went to the mailbox, so that accepting it verifies the address.
+    pub(crate) mailed: bool,
     pub(crate) expires_at: Timestamp,
 }
 
@@ -182,15 +184,16 @@ impl ManagerDb {
         tx.run(delete_invitation(organization, user.id)).await?;
         tx.run(
             sql("INSERT INTO invitations (id, organization_id, user_id, secret_hash, expires_ms, created_by,
-                     created_by_token)
-                 VALUES ($1, $2, $3, $4, $5, $6, $7)")
+                     created_by_token, mailed)
+                 VALUES ($1, $2, $3, $4, $5, $6, $7, $8)")
             .bind(invitation.id)
             .bind(organization)
             .bind(user.id)
             .bind(invitation.secret_hash)
             .bind(invitation.expires_at)
             .bind(invitation.created_by)
-            .bind(invitation.created_by_token),
+            .bind(invitation.created_by_token)
+            .bind(invitation.mailed),
         )
         .await?;
         let member = tx
@@ -215,14 +218,12 @@ impl ManagerDb {
         .await
     }
 
-    /// Consumes an invitation. `account` holds the name and password hash for a new user; for an existing
-    /// user, the caller has verified the password. Returns false if the invitation was used or the account
-    /// was created in the meantime.
+    /// Consumes an invitation, and creates the account if it is new. Returns false if the invitation was used or the
+    /// account has changed in the meantime.
     pub(crate) async fn accept_invitation(
         &self,
         id: &str,
-        user: UserId,
-        account: Option<(&str, &str)>,
+        account: &super::ProvenAccount,
     ) -> Result<bool, DbError> {
         let mut tx = self.begin().await?;
         let joined = tx
@@ -230,23 +231,17 @@ impl ManagerDb {
                 sql("UPDATE members SET invited = 0 WHERE user_id = $2 AND invited = 1 AND organization_id =
                          (SELECT organization_id FROM invitations WHERE id = $1 AND user_id = $2)")
                 .bind(id)
-                .bind(user),
+                .bind(account.user.id),
             )
             .await?;
-        let deleted_invitations = tx.run(sql("DELETE FROM invitations WHERE id = $1").bind(id)).await?;
-        let mut updated_accounts = 1;
-        if let Some((name, hash)) = account {
-            updated_accounts = tx
-                .run(
-                    sql("UPDATE users SET name = $2, password_hash = $3
-                         WHERE id = $1 AND password_hash IS NULL")
-                    .bind(user)
-                    .bind(name)
-                    .bind(hash),
-                )
-                .await?;
-        }
-        if joined == 0 || deleted_invitations == 0 || updated_accounts == 0 {
+        let mailed: Option<CountRow> =
+            tx.one(sql("SELECT mailed AS n FROM invitations WHERE id = $1").bind(id)).await?;
+        let is_verified = mailed.is_some_and(|mailed| mailed.0 == 1);
+        let deleted = tx.run(sql("DELETE FROM invitations WHERE id = $1").bind(id)).await?;
+        if joined == 0
+            || deleted == 0
+            || !super::accounts::store_account(&mut tx, account, is_verified).await?
+        {
             return Ok(false);
         }
         tx.commit().await?;
@@ -343,7 +338,7 @@ async fn is_last_admin(tx: &mut DbTransaction, organization: OrgId, user: UserId
 }
 
 /// Deletes the pending invitations that `inviter` sent, directly or through a token.
-async fn delete_sent_invitations(
+pub(super) async fn delete_sent_invitations(
     tx: &mut DbTransaction,
     organization: OrgId,
     inviter: UserId,

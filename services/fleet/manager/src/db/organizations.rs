@@ -41,10 +41,11 @@ impl ManagerDb {
         .await
     }
 
-    /// Deletes an organization with its members and tokens. Returns false if it does not exist, and
-    /// [`DbError::Constraint`] if it still has clusters.
+    /// Deletes an organization with its members and tokens, and erases the accounts that belong to no other one.
+    /// Returns false if it does not exist, and [`DbError::Constraint`] if it still has clusters.
     pub(crate) async fn delete_organization(&self, id: OrgId) -> Result<bool, DbError> {
         let mut tx = self.begin().await?;
+        let people = super::accounts::people_of(&mut tx, id).await?;
         for statement in [
             "DELETE FROM api_tokens WHERE organization_id = $1",
             "DELETE FROM invitations WHERE organization_id = $1",
@@ -53,6 +54,9 @@ impl ManagerDb {
             tx.run(sql(statement).bind(id)).await?;
         }
         let deleted = tx.run(sql("DELETE FROM organizations WHERE id = $1").bind(id)).await?;
+        for user in &people {
+            super::accounts::erase_if_unused(&mut tx, user).await?;
+        }
         tx.commit().await?;
         Ok(deleted > 0)
     }

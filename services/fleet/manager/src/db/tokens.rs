@@ -270,7 +270,11 @@ pub(super) async fn delete_derived(tx: &mut DbTransaction, id: &str, now: Timest
 }
 
 /// Deletes one token and revokes its kubeconfigs. Returns false if it does not exist.
-async fn revoke_and_delete(tx: &mut DbTransaction, id: &str, now: Timestamp) -> Result<bool, DbError> {
+pub(super) async fn revoke_and_delete(
+    tx: &mut DbTransaction,
+    id: &str,
+    now: Timestamp,
+) -> Result<bool, DbError> {
     // Usually one organization, but an operator token may have kubeconfigs in several. Lock them in ID
     // order to avoid deadlocks.
     let organizations: Vec<IdRow> = tx

@@ -206,6 +206,7 @@ impl ManagerDb {
         deleted += self.run(sql("DELETE FROM invitations WHERE expires_ms <= $1").bind(now)).await?;
         deleted +=
             self.run(sql("DELETE FROM idempotency WHERE created_ms <= $1").bind(responses_before)).await?;
+        deleted += self.run(sql("DELETE FROM email_links WHERE expires_ms <= $1").bind(now)).await?;
         deleted += self.delete_expired_kubeconfigs(now).await?;
         let tokens_before = now - EXPIRED_TOKEN_RETENTION;
         deleted += self.run(sql("DELETE FROM api_tokens WHERE expires_ms <= $1").bind(tokens_before)).await?;

@@ -178,7 +178,11 @@ async fn check_access(
             if caller.only_cluster.is_some() && !matches!(required, RequiredAccess::Filtered(_)) {
                 return Err(ApiError::Forbidden("this token is limited to one cluster"));
             }
-            require_role(role, min_role)?;
+            // The billing role may read the organization itself, but nothing in it that a viewer may.
+            let route = request.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
+            if !(role == Role::Billing && min_role == Role::Viewer && route.ends_with("/{organization}")) {
+                require_role(role, min_role)?;
+            }
             Ok(AccessGrant::Organization(Box::new(OrganizationContext { caller, organization, role })))
         }
         RequiredAccess::Cluster(_) | RequiredAccess::ClusterAdmin | RequiredAccess::ClusterData => {

@@ -70,7 +70,9 @@ pub(super) async fn once(
     next: Next,
 ) -> Response {
     let caller = request.extensions().get::<Caller>().cloned();
-    let key = request.headers().get(HEADER).cloned();
+    // These bodies hold a password, of which not even a fast hash may be stored.
+    let has_password = request.uri().path().starts_with("/api/v1/session/totp");
+    let key = request.headers().get(HEADER).filter(|_| !has_password).cloned();
     match (request.method(), caller, key) {
         (&Method::POST, Some(caller), Some(key)) => handle_with_key(state, caller, key, request, next)
             .await

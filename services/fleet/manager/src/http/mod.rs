@@ -8,6 +8,7 @@
 
 mod access;
 mod access_entries;
+mod accounts;
 mod audit;
 mod audit_logs;
 mod backup;
@@ -27,6 +28,7 @@ mod node_binary;
 pub(crate) mod openapi;
 mod operations;
 mod operator_grants;
+mod operators;
 mod organization_members;
 mod organizations;
 mod pools;

@@ -1,7 +1,5 @@
 //! Handlers for organization members.
 
-use std::time::Duration;
-
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -12,13 +10,11 @@ use super::access::OrganizationContext;
 use super::body::JsonBody;
 use super::extract::{PageQuery, page};
 use super::{ApiResult, AppState};
+use crate::accounts::{INVITATION_LIFETIME, send_invitation};
 use crate::auth::{saturating_add, secret};
 use crate::changefeed::announce_access_change;
 use crate::db::{DbError, InviteOutcome, MAX_MEMBERS, MemberChangeOutcome, NewInvitation};
 use crate::problem::{ApiError, concurrent_modification};
-
-/// Time after which an unaccepted invitation expires.
-const INVITATION_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 
 const LAST_ADMIN: &str = "this is the organization's last admin; make another member an admin first";
 
@@ -38,7 +34,7 @@ pub(super) async fn list(
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/members", request_body = CreateMember,
     operation_id = "create_member", tag = "members", params(("organization" = String, Path)),
     responses((status = 201, body = Member,
-            description = "The user is invited. Send them the invitation code. Inviting a user again replaces the \
+            description = "The user is invited, by email unless the response has the code. Inviting a user again replaces the \
              earlier invitation."),
         (status = 409, body = Problem, description = "The user is already a member, or the organization has reached its member limit.")))]
 pub(super) async fn create(
@@ -48,19 +44,30 @@ pub(super) async fn create(
 ) -> ApiResult<(StatusCode, Json<Member>)> {
     check_member_role(request.role)?;
     let new_secret = secret::generate(secret::INVITATION_PREFIX);
+    // A member gets no message. The transaction below reports the conflict.
+    let member = match state.db.user_by_email(&request.email).await? {
+        Some(row) => state.db.member(ctx.organization.id, row.user.id).await?,
+        None => None,
+    };
+    let mailed = member.is_none_or(|member| member.invited)
+        && send_invitation(&state, &ctx.caller, &ctx.organization, &request.email, &new_secret.plaintext)
+            .await?;
     let now = state.now();
     let invitation = NewInvitation {
         id: &new_secret.id,
         secret_hash: &new_secret.hash,
         created_by: ctx.caller.responsible_user(),
         created_by_token: ctx.caller.token_id(),
+        mailed,
         expires_at: saturating_add(now, INVITATION_LIFETIME),
     };
     let organization = &ctx.organization;
     let conflict = |reason: String| Err(ApiError::Conflict(reason));
     match state.db.invite(organization.id, &request.email, request.role, &invitation, now).await {
         Ok(InviteOutcome::Done(member)) => {
-            Ok((StatusCode::CREATED, Json(Member { invitation: Some(new_secret.plaintext), ..*member })))
+            // An admin who knew the code could accept it, and so take someone else's address.
+            let code = state.mail.reveals_codes(ctx.caller.is_operator()).then_some(new_secret.plaintext);
+            Ok((StatusCode::CREATED, Json(Member { invitation: code, ..*member })))
         }
         Ok(InviteOutcome::IsMember) => {
             conflict(format!("{} is already a member of {}", request.email, organization.name))

@@ -65,7 +65,7 @@ pub(super) async fn get(ctx: OrganizationContext) -> Json<Organization> {
 
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}", params(("organization" = String, Path)),
     operation_id = "delete_organization",
-    responses((status = 204), (status = 401, body = Problem), (status = 403, body = Problem),
+    responses((status = 204, description = "The organization's data is erased, including the accounts of members who belong to no other organization."), (status = 401, body = Problem), (status = 403, body = Problem),
         (status = 404, body = Problem), (status = 409, body = Problem)))]
 pub(super) async fn delete(state: AppState, ctx: OrganizationContext) -> ApiResult<StatusCode> {
     match state.db.delete_organization(ctx.organization.id).await {

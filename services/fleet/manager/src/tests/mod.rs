@@ -4,6 +4,7 @@
 //! rows and never respond, except for the fakes in `adoption`, `isolation` and `scaling`. Behaviors that need a
 //! cell are covered by the end-to-end tests (`tests/`).
 
+mod accounts;
 mod adoption;
 mod audit;
 mod authorization;
@@ -11,6 +12,7 @@ mod backup_verification;
 mod billing;
 mod bodies;
 mod cluster_access;
+mod cluster_settings;
 mod cluster_upgrade;
 mod deletion;
 mod full_storage;
@@ -87,6 +89,10 @@ suite!(
     identity::unused_invited_user_is_deleted,
     identity::an_expired_token_is_listed_for_a_while,
     identity::lists_come_in_pages,
+    accounts::a_second_factor_guards_every_sign_in,
+    accounts::sessions_are_listed_and_ended,
+    accounts::operators_are_invited_and_removed,
+    accounts::deleting_an_organization_erases_its_people,
     backup_verification::samples_rotate_and_repeat_failures,
     billing::quotas_hold_under_concurrency,
     billing::requests_are_limited_by_rate_and_suspension,
@@ -130,6 +136,8 @@ suite!(
     replication::clusters_that_cannot_be_placed_are_shown,
     replication::only_a_new_cluster_fails_with_its_cell,
     shared_parts::settings_are_patched_and_reach_the_assignment,
+    cluster_settings::bad_settings_change_nothing,
+    cluster_settings::a_cluster_is_deleted_when_its_time_to_live_ends,
     shared_parts::documents_are_limited_and_end_with_their_owner,
     shared_parts::a_cluster_has_one_workflow_at_a_time,
     shared_parts::narrow_roles_reach_only_their_routes,
@@ -219,6 +227,8 @@ impl Harness {
             clusters: Default::default(),
             backup: None,
             backup_credentials: Default::default(),
+            mail: None,
+            sign_up: false,
             // For the issuers and webhooks that tests start.
             egress: crate::EgressConfig { allow: vec!["127.0.0.1/32".to_owned()], ..Default::default() },
         }

@@ -19,6 +19,18 @@ pub enum FleetCommand {
     Maintenance(super::FleetMaintenanceCommand),
     #[command(flatten)]
     Recovery(super::FleetRecoveryCommand),
+    /// Invite, list and remove the people who operate the fleet
+    #[command(subcommand)]
+    Operator(super::accounts::OperatorCommand),
+    /// Let a user who has lost the password or the second factor set a new password
+    ///
+    /// The link goes to the account's address, or is printed if the fleet has no mail server. Using it ends the
+    /// account's second factor, sessions, API tokens and kubeconfigs.
+    #[command(after_help = examples(&["roadstead fleet recover-account ann@example.com"]))]
+    RecoverAccount {
+        /// The account's email address
+        email: fleet_model::EmailAddress,
+    },
     /// Rewrap all data keys with the newest key-encryption key, so that older keys can be retired
     ///
     /// First rotate the key in the KMS, or add a new key at the top of the key file.

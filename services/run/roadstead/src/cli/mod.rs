@@ -6,6 +6,7 @@
 //! `docs/reference/cli.md` from these definitions.
 
 mod access;
+pub mod accounts;
 pub mod audit;
 mod backup;
 mod billing;
@@ -150,6 +151,8 @@ pub enum CliCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
+    /// Sign up, reset your password, and manage your second factor and your sessions
+    Account(ClientArgs<accounts::AccountCommand>),
     /// Create, access, restore and delete clusters
     Cluster(ClientArgs<ClusterCommand>),
     /// Create, list, resize and delete node pools
@@ -245,6 +248,16 @@ pub struct UpArgs {
     /// this machine. The demo organization is allowed unless --no-demo is given. May be repeated
     #[arg(long, value_delimiter = ',', value_name = "ORGANIZATION")]
     pub local_machines_for: Vec<base_ids::Slug>,
+    /// Let anyone with an email address create an organization
+    #[arg(long)]
+    pub sign_up: bool,
+    /// Mail server, as smtps://USER:PASSWORD@HOST or smtp://HOST:PORT. Default: write each message to the directory
+    /// `mail` inside --data. If the URL has a password, use the environment variable
+    #[arg(long, env = "ROADSTEAD_SMTP_URL", value_name = "URL", hide_env_values = true)]
+    pub smtp_url: Option<String>,
+    /// Sender of the fleet's mail
+    #[arg(long, default_value = "no-reply@roadstead.local", value_name = "ADDRESS")]
+    pub mail_from: String,
 }
 
 #[derive(Debug, Subcommand)]

@@ -56,6 +56,9 @@ pub struct LoginArgs {
     /// Read the password from standard input instead of prompting for it
     #[arg(long)]
     pub password_stdin: bool,
+    /// Code from your authenticator app, or a recovery code. You are prompted for it if your account needs one
+    #[arg(long, value_name = "CODE")]
+    pub totp_code: Option<String>,
     /// Use the API token in this file instead of a password
     #[arg(long, value_name = "FILE", conflicts_with_all = ["email", "password_stdin", "invitation_file"])]
     pub token_file: Option<PathBuf>,
@@ -80,6 +83,7 @@ pub enum ClusterCommand {
     /// Create a cluster
     #[command(after_help = examples(&[
         "roadstead cluster create staging",
+        "roadstead cluster create ci-1234 --set time_to_live_seconds=3600",
         "roadstead cluster create prod --org acme --replicas 3 --label team=shop",
     ]))]
     Create {
@@ -107,6 +111,16 @@ pub enum ClusterCommand {
         /// Algorithm that signs service account tokens: `ES256` or `RS256`. Cannot be changed later
         #[arg(long, default_value = "ES256", value_name = "NAME")]
         token_algorithm: TokenAlgorithm,
+        /// Private IPv4 range of pods. Each node gets a /24, so the default has room for 256 nodes, and a /14 for
+        /// 1,024. Cannot be changed later
+        #[arg(long, default_value_t = fleet_model::network::default_pod_cidr(), value_name = "CIDR")]
+        pod_cidr: String,
+        /// Private IPv4 range of Services. Cannot be changed later
+        #[arg(long, default_value_t = fleet_model::network::default_service_cidr(), value_name = "CIDR")]
+        service_cidr: String,
+        /// DNS domain of Services and pods. Cannot be changed later
+        #[arg(long, default_value_t = fleet_model::network::default_dns_domain(), value_name = "DOMAIN")]
+        dns_domain: String,
         /// Cloud provider for load balancers and node pools. Default: the fleet's first provider
         #[arg(long, value_name = "NAME")]
         provider: Option<String>,
@@ -596,7 +610,7 @@ pub enum OrgCommand {
         /// Name of the organization
         name: Slug,
     },
-    /// Delete an organization that has no clusters (operator only)
+    /// Delete an organization that has no clusters, and erase its personal data (operator only)
     #[command(after_help = examples(&["roadstead org delete acme"]))]
     Delete {
         /// Name of the organization
@@ -606,7 +620,7 @@ pub enum OrgCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum MemberCommand {
-    /// Invite a user to an organization, and print the invitation code
+    /// Invite a user to an organization by email, or print the invitation code if the fleet sends no email
     #[command(after_help = examples(&[
         "roadstead member create ann@example.com --org acme --role developer",
     ]))]
@@ -664,7 +678,7 @@ pub enum TokenCommand {
         /// Role: operator, metrics, admin, developer, viewer or billing
         #[arg(long, value_parser = parse_role)]
         role: Role,
-        /// Organization of the token. Omit it for an operator token
+        /// Organization of the token. Omit it for the operator and metrics roles
         #[arg(long)]
         org: Option<Slug>,
         /// Name or ID of a cluster to which the token is limited

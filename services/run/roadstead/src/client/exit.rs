@@ -70,6 +70,7 @@ pub fn advice(error: &anyhow::Error) -> Option<&'static str> {
         return Some("if the fleet CA was rotated, run `roadstead login URL --ca-file FILE` with the new CA");
     }
     match error.status() {
+        Some(401) if super::accounts::needs_second_factor(error) => Some("pass it with --totp-code"),
         Some(401) => Some("the credentials are invalid or expired; sign in with `roadstead login URL`"),
         _ => None,
     }

@@ -79,11 +79,19 @@ pub async fn login(args: LoginArgs) -> Result<()> {
         (Some(file), _) => (read_secret_file(file)?, None),
         (None, Some(file)) => {
             let request = AcceptInvitation {
-                invitation: SecretString::new(read_secret_file(file)?),
+                invitation: super::accounts::read_code(file)?,
+                totp_code: None,
                 name: args.name.clone(),
-                password: read_password(&args, "New password (at least 12 characters): ")?,
+                password: read_password(args.password_stdin, "New password (at least 12 characters): ")?,
             };
-            let session = ManagerClient::accept_invitation(&server, &ca_pem, &request).await?;
+            let (client, body) = (ManagerClient::new(&server, &ca_pem, "")?, serde_json::to_value(&request)?);
+            let session = super::accounts::start_session(
+                &client,
+                "/api/v1/invitations/accept",
+                body,
+                args.totp_code.clone(),
+            )
+            .await?;
             (session.secret, Some(session.expires_at))
         }
         (None, None) => {
@@ -91,10 +99,13 @@ pub async fn login(args: LoginArgs) -> Result<()> {
                 Some(email) => email.to_string(),
                 None => prompt_line("Email: ")?,
             };
-            let password = read_password(&args, "Password: ")?;
-            let session = ManagerClient::sign_in(&server, &ca_pem, &email, password)
-                .await
-                .map_err(explain_sign_in_error)?;
+            let password = read_password(args.password_stdin, "Password: ")?;
+            let client = ManagerClient::new(&server, &ca_pem, "")?;
+            let body = serde_json::json!({"email": email, "password": password});
+            let session =
+                super::accounts::start_session(&client, "/api/v1/sessions", body, args.totp_code.clone())
+                    .await
+                    .map_err(explain_sign_in_error)?;
             (session.secret, Some(session.expires_at))
         }
     };
@@ -171,14 +182,14 @@ fn display_name(identity: &Identity) -> String {
 /// Adds advice to a 401 from signing in. Like the manager, it uses one message for an unknown user and a
 /// wrong password.
 fn explain_sign_in_error(error: ClientError) -> anyhow::Error {
-    if error.status() == Some(401) {
+    if error.status() == Some(401) && !super::accounts::needs_second_factor(&error) {
         return anyhow::Error::from(error).context("incorrect email or password; try again");
     }
     error.into()
 }
 
-fn read_password(args: &LoginArgs, prompt: &str) -> Result<SecretString> {
-    let text = if args.password_stdin {
+pub(super) fn read_password(from_stdin: bool, prompt: &str) -> Result<SecretString> {
+    let text = if from_stdin {
         let mut text = String::new();
         std::io::stdin()
             .take(MAX_SECRET_BYTES)
@@ -207,7 +218,7 @@ pub(super) fn prompt_line(prompt: &str) -> Result<String> {
     Ok(line.trim().to_owned())
 }
 
-fn read_secret_file(path: &Path) -> Result<String> {
+pub(super) fn read_secret_file(path: &Path) -> Result<String> {
     let file = std::fs::File::open(path).with_context(|| format!("failed to read {}", path.display()))?;
     let mut text = String::new();
     file.take(MAX_SECRET_BYTES)

@@ -6,6 +6,7 @@
 //! Not here: the HTTP requests (`fleet-client`).
 
 mod access;
+pub mod accounts;
 mod audit;
 mod backup;
 mod billing;

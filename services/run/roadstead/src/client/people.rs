@@ -88,6 +88,9 @@ pub async fn member(connection: &ConnectionArgs, command: MemberCommand) -> Resu
             let created =
                 client.create_member(&fleet.org(&org_args).await?, &CreateMember { email, role }).await?;
             print_one(output_args.output, &created, &MEMBER_COLUMNS)?;
+            if created.invitation.is_none() && output_args.output == OutputFormat::Table {
+                print_line("\nThe invitation was sent by email. It can be used once and expires in a week.")?;
+            }
             if let Some(invitation) = created.invitation.filter(|_| output_args.output == OutputFormat::Table)
             {
                 print_line(&format!(

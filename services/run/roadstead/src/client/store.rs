@@ -98,6 +98,8 @@ pub async fn fleet(connection: &ConnectionArgs, verb: FleetCommand) -> Result<()
         FleetCommand::Monitoring(verb) => super::monitoring::run(connection, verb).await,
         FleetCommand::Maintenance(verb) => super::upgrade::run(connection, verb).await,
         FleetCommand::Recovery(verb) => super::recovery::run(connection, verb).await,
+        FleetCommand::Operator(verb) => super::accounts::operator(connection, verb).await,
+        FleetCommand::RecoverAccount { email } => super::accounts::recover(connection, &email).await,
         FleetCommand::RewrapKeys => rewrap(&connect(connection)?.client).await,
     }
 }

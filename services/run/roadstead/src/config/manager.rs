@@ -8,9 +8,9 @@ use anyhow::{Context, Result, anyhow};
 use base_files::{ensure_private_dir, read_text, write_private};
 use base_ids::{FleetMemberId, Slug};
 use base_object_store::OpenError;
-use fleet_manager::{DatabaseUrl, EgressConfig, HttpsConfig, ManagerConfig};
+use fleet_manager::{DatabaseUrl, EgressConfig, HttpsConfig, MailConfig, MailDestination, ManagerConfig};
 use fleet_model::fleet::{BackupSettings, ClusterSettings, FleetRole};
-use fleet_model::{AddressRange, HostPort};
+use fleet_model::{AddressRange, HostPort, SecretString};
 use fleet_pki::FleetKey;
 use serde::{Deserialize, Serialize};
 
@@ -46,6 +46,39 @@ pub struct ManagerFile {
     pub clusters: ClustersSection,
     pub backup: Option<BackupSection>,
     pub egress: EgressSection,
+    pub mail: Option<MailSection>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub sign_up: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct MailSection {
+    pub from: String,
+    pub url: Option<String>,
+    pub url_file: Option<PathBuf>,
+    pub directory: Option<PathBuf>,
+}
+
+impl MailSection {
+    fn has_one_destination(&self) -> bool {
+        u8::from(self.url.is_some()) + u8::from(self.url_file.is_some()) + u8::from(self.directory.is_some())
+            == 1
+    }
+
+    /// Reads the URL if it is in a file.
+    fn to_mail_config(&self) -> Result<MailConfig> {
+        let destination = match (&self.directory, &self.url_file) {
+            (Some(directory), _) => MailDestination::Directory(directory.clone()),
+            (None, Some(file)) => {
+                let text = std::fs::read_to_string(file)
+                    .with_context(|| format!("cannot read {}", file.display()))?;
+                MailDestination::Smtp(SecretString::new(text.trim()))
+            }
+            (None, None) => MailDestination::Smtp(SecretString::new(self.url.clone().unwrap_or_default())),
+        };
+        Ok(MailConfig { from: self.from.clone(), destination })
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -168,6 +201,9 @@ impl ManagerFile {
             file.backup.as_mut().and_then(|backup| backup.credentials_file.as_mut()),
         ];
         resolve_paths(&directory, paths);
+        if let Some(mail) = &mut file.mail {
+            resolve_paths(&directory, [mail.url_file.as_mut(), mail.directory.as_mut()]);
+        }
         if let Some(url) = &mut file.database.url
             && let Ok(DatabaseUrl::Sqlite(database)) = url.parse()
         {
@@ -188,6 +224,15 @@ impl ManagerFile {
                 !database.url.as_deref().is_some_and(has_password),
                 "database.url must not contain a password; put the URL in a file, and set database.urlFile",
             ),
+            (
+                self.mail.as_ref().is_none_or(MailSection::has_one_destination),
+                "set exactly one of mail.url, mail.urlFile and mail.directory",
+            ),
+            (
+                !self.mail.as_ref().and_then(|mail| mail.url.as_deref()).is_some_and(has_password),
+                "mail.url must not contain a password; put the URL in a file, and set mail.urlFile",
+            ),
+            (!self.sign_up || self.mail.is_some(), "signUp needs the section mail, to verify addresses"),
             (api.tls.is_none() || api.acme.is_none(), "set only one of api.tls and api.acme"),
             (
                 api.url.is_some() || (api.tls.is_none() && api.acme.is_none()),
@@ -342,6 +387,8 @@ impl ManagerFile {
                 .map(BackupSection::credentials)
                 .transpose()?
                 .unwrap_or_default(),
+            mail: self.mail.as_ref().map(MailSection::to_mail_config).transpose()?,
+            sign_up: self.sign_up,
             id: self.load_or_create_id()?,
         })
     }
@@ -361,8 +408,8 @@ impl ManagerFile {
     }
 }
 
-fn has_password(database_url: &str) -> bool {
-    url::Url::parse(database_url)
+fn has_password(text: &str) -> bool {
+    url::Url::parse(text)
         .is_ok_and(|url| url.password().is_some() || url.query_pairs().any(|(name, _)| name == "password"))
 }
 

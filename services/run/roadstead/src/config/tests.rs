@@ -88,6 +88,9 @@ fn mistakes_are_explained() {
         (Manager, "clusters: {domain: a.example, defaultReplicas: 2}", "1, 3 or 5"),
         (Manager, "database: {url: 'postgres://u:hunter2@db/x'}", "must not contain a password"),
         (Manager, "database: {url: 'postgres://db/x?password=hunter2'}", "must not contain a password"),
+        (Manager, "signUp: true", "needs the section mail"),
+        (Manager, "mail: {from: a@b}", "exactly one of mail.url"),
+        (Manager, "mail: {from: a@b, url: 'smtps://u:hunter2@b'}", "set mail.urlFile"),
         (Manager, "api: {url: 'http://a.example'}", "https://HOST"),
         (Manager, "api: {acme: {directoryUrl: x}}", "need api.url"),
         (

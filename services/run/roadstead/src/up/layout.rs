@@ -67,6 +67,14 @@ impl DataDirLayout {
     pub fn database_url(&self) -> PathBuf {
         self.root.join("database.url")
     }
+    /// The URL of a mail server, which may contain a password.
+    pub fn smtp_url(&self) -> PathBuf {
+        self.root.join("smtp.url")
+    }
+    /// The directory that gets the manager's mail if there is no mail server.
+    pub fn mail(&self) -> PathBuf {
+        self.root.join("mail")
+    }
     /// The CA's key in releases that did not store it in the database.
     pub fn fleet_ca_key(&self) -> PathBuf {
         self.root.join("fleet-ca.key")

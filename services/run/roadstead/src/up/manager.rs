@@ -81,6 +81,8 @@ pub(super) async fn start(
         ..ManagerFile::default()
     };
     file.api.listen = Some(options.manager);
+    file.mail = Some(mail_section(options, layout)?);
+    file.sign_up = options.sign_up;
     file.egress.allow.clone_from(&options.egress_allow);
     file.clusters.gateway_addresses = gateways;
     file.clusters.address_range = super::address_range(options);
@@ -101,6 +103,20 @@ pub(super) async fn start(
     let client =
         ManagerClient::new(&url, &manager.ca_bundle_pem(), &operator_token(layout, &manager).await?)?;
     Ok(LocalManager { manager, admin_address: admin.address(), client })
+}
+
+/// Returns the mail settings: the server from the options, or else the directory `mail`.
+fn mail_section(options: &UpArgs, layout: &DataDirLayout) -> Result<config::MailSection> {
+    let mut section =
+        config::MailSection { from: options.mail_from.clone(), url: None, url_file: None, directory: None };
+    match &options.smtp_url {
+        Some(url) => {
+            write_private(&layout.smtp_url(), format!("{url}\n").as_bytes())?;
+            section.url_file = Some(layout.smtp_url());
+        }
+        None => section.directory = Some(layout.mail()),
+    }
+    Ok(section)
 }
 
 /// Returns the previous address if it is free. Reusing it avoids rewriting the files that contain it, which
