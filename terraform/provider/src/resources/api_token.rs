@@ -29,7 +29,7 @@ impl Resource for ApiTokenResource {
                 Attribute::text("description", "Description of the token's purpose.")
                     .required()
                     .requires_replace(),
-                Attribute::text("role", "Role of the token: `admin`, `developer` or `viewer`.")
+                Attribute::text("role", "Role of the token: `admin`, `developer`, `viewer`, `billing` or `metrics`. Only an operator can create a `metrics` token, which has no organization.")
                     .required()
                     .requires_replace()
                     .with_validator(check_role),
@@ -68,12 +68,13 @@ impl Resource for ApiTokenResource {
     }
 
     async fn create(&self, ctx: &RequestContext, planned: &AttributeMap) -> Result<AttributeMap, ApplyError> {
-        let org = ctx.organization(planned)?;
-        let request = create_request(planned, &org)?;
+        let is_fleet_wide = planned.text("role") == Some("metrics") && planned.text("organization").is_none();
+        let org = if is_fleet_wide { None } else { Some(ctx.organization(planned)?) };
+        let request = create_request(planned, org.as_ref())?;
         let created = ctx
             .create_once(
                 TYPE,
-                org.as_str(),
+                org.as_ref().map_or("", Slug::as_str),
                 &request,
                 |client| {
                     let request = request.clone();
@@ -84,7 +85,8 @@ impl Resource for ApiTokenResource {
             )
             .await
             .map_err(|error| error.to_diagnostic("create an API token"))?;
-        Ok(to_state(&created.token, &created.secret, planned).with("organization", org.as_str()))
+        Ok(to_state(&created.token, &created.secret, planned)
+            .with("organization", org.as_ref().map(Slug::as_str)))
     }
 
     async fn read(
@@ -143,12 +145,12 @@ async fn find_valid_token(client: &ManagerClient, id: &str) -> Result<Option<Api
 fn check_role(value: &TerraformValue) -> Result<(), String> {
     let TerraformValue::Text(text) = value else { return Ok(()) };
     match Role::parse(text) {
-        Some(role) if !matches!(role, Role::Operator | Role::Metrics) => Ok(()),
-        _ => Err(format!("{text:?} is not a valid role. Use admin, developer or viewer.")),
+        Some(role) if role != Role::Operator => Ok(()),
+        _ => Err(format!("{text:?} is not a valid role. Use admin, developer, viewer, billing or metrics.")),
     }
 }
 
-fn create_request(planned: &AttributeMap, org: &Slug) -> Result<CreateToken, Diagnostic> {
+fn create_request(planned: &AttributeMap, org: Option<&Slug>) -> Result<CreateToken, Diagnostic> {
     let role = planned.text("role").unwrap_or_default();
     let role = check_role(&role.into())
         .and_then(|()| Role::parse(role).ok_or_else(|| "A value is required.".to_owned()))
@@ -156,7 +158,7 @@ fn create_request(planned: &AttributeMap, org: &Slug) -> Result<CreateToken, Dia
     Ok(CreateToken {
         description: planned.text("description").unwrap_or_default().to_owned(),
         role,
-        organization: Some(org.clone()),
+        organization: org.cloned(),
         cluster: planned.text("cluster").map(str::to_owned),
         expires_in_seconds: planned.unsigned("expires_in_seconds"),
     })
@@ -198,7 +200,7 @@ mod tests {
         ] {
             let planned = plan(&ApiTokenResource.schema(), None, &config).state;
             let actual =
-                create_request(&planned, &org).map(|request| serde_json::to_string(&request).unwrap());
+                create_request(&planned, Some(&org)).map(|request| serde_json::to_string(&request).unwrap());
             match (actual, expected) {
                 (Ok(actual), Ok(expected)) => assert_eq!(actual, expected),
                 (Err(actual), Err(attribute)) => {

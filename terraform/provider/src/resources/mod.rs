@@ -12,8 +12,10 @@ mod cluster_settings;
 mod enrollment_token;
 mod join_token;
 pub(crate) mod kubeconfig;
+mod member;
 mod memory_budget;
 mod node_pool;
+mod operator;
 mod rest;
 
 use std::str::FromStr;
@@ -31,6 +33,8 @@ pub fn all() -> Vec<Box<dyn Resource>> {
         Box::new(node_pool::NodePoolResource),
         Box::new(join_token::JoinTokenResource),
         Box::new(api_token::ApiTokenResource),
+        Box::new(member::MemberResource),
+        Box::new(operator::RESOURCE),
         Box::new(kubeconfig::KubeconfigResource),
         Box::new(enrollment_token::EnrollmentTokenResource),
         Box::new(memory_budget::MemoryBudgetResource),

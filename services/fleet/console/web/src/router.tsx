@@ -17,7 +17,7 @@ import { ApiError } from "./api/http";
 import { Accept } from "./pages/Accept";
 import { Failed, NotFound } from "./pages/Failed";
 import { SignIn } from "./pages/SignIn";
-import { sessionQuery } from "./session";
+import { roleIn, sessionQuery } from "./session";
 import { Loading } from "./ui/basics";
 
 export const queryClient = new QueryClient({
@@ -46,6 +46,16 @@ const signIn = createRoute({
 });
 
 const accept = createRoute({ getParentRoute: () => root, path: "/accept", component: Accept });
+
+const emailLinkPages = () => import("./pages/EmailLinks");
+
+const signUp = createRoute({ getParentRoute: () => root, path: "/sign-up", component: lazyRouteComponent(emailLinkPages, "SignUp") });
+
+const resetPassword = createRoute({
+  getParentRoute: () => root,
+  path: "/reset-password",
+  component: lazyRouteComponent(emailLinkPages, "ResetPassword"),
+});
 
 const app = createRoute({
   getParentRoute: () => root,
@@ -95,6 +105,12 @@ const account = createRoute({
 const organization = createRoute({
   getParentRoute: () => app,
   path: "/o/$org",
+  beforeLoad: ({ context, params }) => {
+    // All pages below need the organization's events, which the billing role may not watch.
+    if (roleIn(context.identity, params.org) === "billing") {
+      throw redirect({ to: "/organizations/$org/$tab", params: { org: params.org, tab: "billing" }, replace: true });
+    }
+  },
   component: lazyRouteComponent(signedInPages, "OrganizationLayout"),
 });
 
@@ -215,6 +231,8 @@ export const router = createRouter({
   routeTree: root.addChildren([
     signIn,
     accept,
+    signUp,
+    resetPassword,
     app.addChildren([home, fleet, fleetMaintenance, fleetTab, account, accountTab, organizationTab, organizationTree]),
   ]),
   context: {},

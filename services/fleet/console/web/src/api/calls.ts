@@ -92,8 +92,8 @@ async function trackSession<T>(signedIn: boolean, call: Promise<T>): Promise<T> 
   return response;
 }
 
-export const signIn = (email: string, password: string) =>
-  trackSession(true, request<Session>("/sessions", { method: "POST", body: { email, password } }));
+export const signIn = (email: string, password: string, secondFactor: { totp_code?: string } = {}) =>
+  trackSession(true, request<Session>("/sessions", { method: "POST", body: { email, password, ...secondFactor } }));
 export const signOut = () => trackSession(false, request<void>("/session", { method: "DELETE" }));
 export const identity = () => request<Identity>("/session");
 export const acceptInvitation = (body: AcceptInvitation) =>

@@ -1,10 +1,11 @@
-import { useNavigate } from "@tanstack/react-router";
+import { Link, useNavigate } from "@tanstack/react-router";
 import { useState } from "react";
 import * as calls from "../api/calls";
 import { ApiError } from "../api/http";
 import { Button, Form, TextField } from "../ui/basics";
 import { useSubmit } from "../ui/submit";
 import { AuthLayout } from "./AuthLayout";
+import { SecondFactorField, secondFactor } from "./SecondFactor";
 import { clearUserData } from "./SignIn";
 
 export const MIN_PASSWORD = 12;
@@ -27,6 +28,7 @@ export function Accept() {
       await calls.acceptInvitation({
         invitation: given || String(data.get("invitation")).trim(),
         name: String(data.get("name") ?? "").trim(),
+        ...secondFactor(data),
         password,
       });
     } catch (thrown) {
@@ -73,7 +75,13 @@ export function Accept() {
             <TextField label="Confirm password" name="again" type="password" autoComplete="new-password" required />
           </>
         )}
+        <SecondFactorField error={form.error} />
       </Form>
+      {known && (
+        <p>
+          <Link to="/reset-password">Reset the password, and then open your invitation again</Link>
+        </p>
+      )}
     </AuthLayout>
   );
 }

@@ -48,7 +48,7 @@ function MemberList({ org }: { org: string }) {
             const role = String(form.get("role")) as Role;
             const member = await calls.addMember(org, String(form.get("email")).trim(), role);
             setInvited(member.invitation ? member : undefined);
-            if (!member.invitation) showToast("Member added", `${member.user.email} can sign in with their existing account.`);
+            if (!member.invitation) showToast("Invitation sent", `The link was sent to ${member.user.email}. It expires in seven days.`);
             await refresh();
           }}
         >

@@ -67,6 +67,8 @@ type TableProps<T> = {
   noun: string;
   /** The collection. It may have a query. Items are at `path/ID`. */
   path: string;
+  /** Hides the items for which it returns false. */
+  only?: (item: T) => boolean;
   /** Returns an item's ID, which is unique in the list. */
   id: (item: T) => string;
   columns: readonly (readonly [string, (item: T) => ReactNode])[];
@@ -79,8 +81,8 @@ type TableProps<T> = {
 };
 
 /** Lists a collection, with dialogs that create, edit and delete its items. */
-export function ResourceTable<T>({ title, noun, path, id, columns, fields, editable, deletion, actions }: TableProps<T>) {
-  const query = useQuery({ queryKey: ["resource", path], queryFn: () => all<T>(path), staleTime: 0, refetchInterval: 10_000 });
+export function ResourceTable<T>({ title, noun, path, only, id, columns, fields, editable, deletion, actions }: TableProps<T>) {
+  const query = useQuery({ queryKey: ["resource", path], queryFn: async () => (await all<T>(path)).filter((item) => only?.(item) ?? true), staleTime: 0, refetchInterval: 10_000 });
   const [secret, setSecret] = useState<string>();
   const collection = path.split("?")[0] ?? path;
   const change = async (item: T, options: { method: "PATCH" | "DELETE"; body?: unknown }) => {

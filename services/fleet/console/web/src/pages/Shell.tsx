@@ -30,7 +30,7 @@ export function Shell() {
         </Link>
         <OrganizationSwitch current={org} />
         <nav aria-label="Main">
-          {org && (
+          {org && roleIn(identity, org) !== "billing" && (
             <>
               <Link to="/o/$org/clusters" params={{ org }}>
                 Clusters

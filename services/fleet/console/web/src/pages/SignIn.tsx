@@ -1,27 +1,31 @@
-import { useNavigate, useSearch } from "@tanstack/react-router";
+import { useQuery } from "@tanstack/react-query";
+import { Link, useNavigate, useSearch } from "@tanstack/react-router";
 import * as calls from "../api/calls";
-import { ApiError } from "../api/http";
+import { ApiError, request } from "../api/http";
+import type { SignUpPolicy } from "../api/types";
 import { useEffect } from "react";
 import { queryClient, signedInPages } from "../router";
 import { clearLive } from "../live";
 import { Button, Form, TextField } from "../ui/basics";
 import { useSubmit } from "../ui/submit";
 import { AuthLayout } from "./AuthLayout";
+import { needsSecondFactor, SecondFactorField, secondFactor } from "./SecondFactor";
 
 export function SignIn() {
   const { to } = useSearch({ from: "/sign-in" });
   const navigate = useNavigate();
   // Preload the next pages while the user types their password.
   useEffect(() => void signedInPages(), []);
+  const signUp = useQuery({ queryKey: ["sign-up"], queryFn: () => request<SignUpPolicy>("/sign-ups") });
   const form = useSubmit(async (data) => {
     try {
-      await calls.signIn(String(data.get("email")).trim(), String(data.get("password")));
+      await calls.signIn(String(data.get("email")).trim(), String(data.get("password")), secondFactor(data));
     } catch (thrown) {
-      if (thrown instanceof ApiError && thrown.status === 401) {
+      if (thrown instanceof ApiError && thrown.status === 401 && !needsSecondFactor(thrown)) {
         throw new ApiError(
           401,
           "Sign-in failed",
-          "Incorrect email address or password. If you have lost access, ask an organization admin to invite you again.",
+          "Incorrect email address or password.",
         );
       }
       throw thrown;
@@ -41,7 +45,16 @@ export function SignIn() {
       >
         <TextField label="Email" name="email" type="email" autoComplete="username" required autoFocus />
         <TextField label="Password" name="password" type="password" autoComplete="current-password" required />
+        <SecondFactorField error={form.error} />
       </Form>
+      <p>
+        <Link to="/reset-password">Forgot your password?</Link>
+      </p>
+      {signUp.data?.enabled && (
+        <p>
+          <Link to="/sign-up">Sign up for a new organization</Link>
+        </p>
+      )}
       <p className="hint">
         Invited but have no password yet? Open the invitation link from your admin. On a fleet started with{" "}
         <code>roadstead up</code>, the first account is <code>admin@roadstead.local</code> and its password is in

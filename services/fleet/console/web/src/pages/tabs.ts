@@ -34,9 +34,11 @@ export const organizationTabs: readonly Tab[] = [
 export const fleetTabs: readonly Tab[] = [
   { slug: "audit", title: "Audit", Page: lazy(() => import("./ManagementAudit")) },
   { slug: "plans", title: "Plans", Page: lazy(() => import("./Plans")) },
+  { slug: "operators", title: "Operators", Page: lazy(() => import("./Operators")) },
 ];
 
 export const accountTabs: readonly Tab[] = [
+  { slug: "security", title: "Security", Page: lazy(() => import("./Security")) },
 ];
 
 export function tabsFor(tabs: readonly Tab[], role: Role): Tab[] {
