@@ -1,6 +1,7 @@
 //! Integration tests of `end-to-end`. They share one binary, because each binary is linked separately.
 
 mod access;
+mod accounts;
 mod activity;
 mod admission;
 mod audit;

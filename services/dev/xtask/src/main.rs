@@ -216,6 +216,7 @@ fn install_test_tools() -> Result<()> {
     packages::install_for_tests()?;
     packages::extract_promtool(&target)?;
     python::moto(&target)?;
+    python::aiosmtpd(&target)?;
     python::schemathesis(&target)?;
     python::kubernetes(&target)?;
     python::operators(&target)?;

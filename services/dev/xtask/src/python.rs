@@ -45,6 +45,11 @@ pub fn moto(target: &Path) -> Result<PathBuf> {
     tool(target, "moto", include_str!("../python/moto.txt"))
 }
 
+/// Installs aiosmtpd, an SMTP server.
+pub fn aiosmtpd(target: &Path) -> Result<PathBuf> {
+    tool(target, "aiosmtpd", include_str!("../python/aiosmtpd.txt"))
+}
+
 /// Installs the dependencies of the scripts in `tests/conformance` and `tests/apidiff`.
 pub fn conformance(target: &Path) -> Result<PathBuf> {
     tool(target, "conformance", include_str!("../python/conformance.txt"))
