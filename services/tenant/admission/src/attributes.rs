@@ -185,6 +185,10 @@ pub trait ClusterLookup: Send + Sync {
     /// Returns the authorizer as an owned handle that an expression can keep while it runs.
     fn authorizer_handle(&self) -> SharedAuthorizer;
     fn now(&self) -> Timestamp;
+    /// Returns the cluster's optional plug-ins and Pod Security defaults, or `None` if it has none.
+    fn admission_settings(&self) -> Option<Arc<crate::AdmissionSettings>> {
+        None
+    }
     /// Returns every resource that serves the same objects as `gvr`, including `gvr` itself, with their
     /// kinds.
     fn equivalents(&self, gvr: &Gvr) -> Vec<(Gvr, Gvk)>;

@@ -170,7 +170,8 @@ impl AdmissionPlugin for AdmissionChain {
 }
 
 /// Returns upstream's default built-in plug-ins in upstream's order, plus NodeRestriction, which kubeadm
-/// enables. Plug-ins whose feature gates are off by default are omitted. All clusters in the process share
+/// enables, and the plug-ins that a cluster's settings can turn on.
+/// Plug-ins whose feature gates are off by default are omitted. All clusters in the process share
 /// this chain.
 ///
 /// Upstream: `pkg/kubeapiserver/options/plugins.go`.
@@ -185,6 +186,7 @@ pub fn default_chain() -> AdmissionChain {
             Arc::new(pod_security::PodSecurity),
             Arc::new(pod::Priority),
             Arc::new(pod::DefaultTolerationSeconds),
+            Arc::new(crate::optional::OptionalPlugins),
             Arc::new(storage::DefaultStorageClass),
             Arc::new(storage::StorageObjectInUseProtection),
             Arc::new(storage::PersistentVolumeClaimResize),

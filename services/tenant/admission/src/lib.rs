@@ -27,6 +27,7 @@ mod metrics;
 mod namespace;
 mod network;
 mod node;
+mod optional;
 mod parse_cache;
 mod pod;
 mod pod_security;
@@ -51,6 +52,7 @@ pub use chain::{AdmissionChain, AdmissionPlugin, default_chain, extended_chain};
 pub use metrics::{
     ADMISSION_DURATION_BUCKETS, AdmissionLabels, AdmissionMetrics, AdmissionPhase, AdmissionSeries,
 };
+pub use optional::{AdmissionSettings, EventRateLimiter, EventScope};
 pub use policy::{MutatingAdmissionPolicy, ValidatingAdmissionPolicy};
 pub use quota::{QuotaEvaluator, is_ignored_by_quota};
 pub use reinvocation::ReinvocationContext;

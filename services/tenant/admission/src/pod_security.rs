@@ -3,7 +3,8 @@
 //! `enforce` rejects pods. `warn` returns warnings for pods and for workloads with pod templates. The three
 //! levels and the violation messages are upstream's
 //! (<https://kubernetes.io/docs/concepts/security/pod-security-standards/>). A label can pin the standards of an
-//! earlier version. A change to a namespace's `enforce` labels returns warnings about its existing pods.
+//! earlier version. `audit` annotates the audit event. The cluster's settings provide the labels that a namespace lacks.
+//! A change to a namespace's `enforce` labels returns warnings about its existing pods.
 //!
 //! Upstream: `k8s.io/pod-security-admission`.
 
@@ -58,11 +59,11 @@ struct SecurityPolicy {
 }
 
 impl SecurityPolicy {
-    /// Returns the policy for `mode`, `enforce` or `warn`. `label` looks up a label of the namespace.
+    /// Returns the policy for `mode`: `enforce`, `warn` or `audit`. `label` looks up a label of the namespace.
     fn from_labels<'a>(mode: &str, label: impl Fn(&str) -> Option<&'a str>) -> SecurityPolicy {
         let get = |mode: &str, suffix: &str| label(&format!("pod-security.kubernetes.io/{mode}{suffix}"));
         // Without a `warn` label, workloads get warnings about the pods that `enforce` will reject.
-        let source = if get(mode, "").is_some() { mode } else { "enforce" };
+        let source = if mode == "warn" && get(mode, "").is_none() { "enforce" } else { mode };
         // Treat an unknown level as the strictest, so that a typo cannot disable enforcement.
         let level =
             get(source, "").map(|text| SecurityLevel::parse(text).unwrap_or(SecurityLevel::Restricted));
@@ -123,11 +124,19 @@ impl AdmissionPlugin for PodSecurity {
         let spec_path = template.as_deref().unwrap_or("spec");
         let Some(spec) = new.get(spec_path) else { return Ok(Vec::new()) };
         let annotations = new.get(&format!("{}metadata.annotations", spec_path.trim_end_matches("spec")));
+        let settings = attributes.lookup.admission_settings();
+        let default = |key: &str| settings.as_deref()?.pod_security_default(attributes.namespace, key);
         let check = |mode: &str| {
-            let policy = SecurityPolicy::from_labels(mode, |key| namespace.header.labels.get(key));
+            let policy = SecurityPolicy::from_labels(mode, |key| {
+                namespace.header.labels.get(key).or_else(|| default(key))
+            });
             let violations = violations(spec, annotations, policy);
             (!violations.is_empty()).then(|| format!("PodSecurity \"{policy}\": {}", violations.join(", ")))
         };
+        if let Some(message) = check("audit") {
+            let key = "pod-security.kubernetes.io/audit-violations";
+            attributes.annotations.add(key, format!("would violate {message}"));
+        }
         if is_pod && let Some(message) = check("enforce") {
             return Err(attributes.forbidden(format!("violates {message}")));
         }

@@ -20,6 +20,7 @@ use crate::reinvocation::ReinvocationContext;
 pub(crate) struct FakeCluster {
     objects: BTreeMap<(String, String, String), Arc<Object>>,
     revision: u64,
+    pub(crate) settings: Option<Arc<crate::AdmissionSettings>>,
 }
 
 pub(crate) fn gvr(text: &str) -> Gvr {
@@ -75,6 +76,9 @@ impl ClusterLookup for FakeCluster {
     }
     fn authorizer_handle(&self) -> SharedAuthorizer {
         Arc::new(AllowAnn)
+    }
+    fn admission_settings(&self) -> Option<Arc<crate::AdmissionSettings>> {
+        self.settings.clone()
     }
     fn now(&self) -> Timestamp {
         Timestamp::UNIX_EPOCH

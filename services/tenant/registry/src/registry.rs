@@ -36,6 +36,7 @@ const PARSE_BATCH_SIZE: usize = 256;
 pub struct Registry {
     pub(crate) group: RaftGroup,
     pub(crate) admission: Arc<dyn AdmissionPlugin>,
+    admission_settings: arc_swap::ArcSwapOption<tenant_admission::AdmissionSettings>,
     pub(crate) authorizer: SharedAuthorizer,
     pub(crate) clock: SharedClock,
     pub(crate) kinds: &'static KindTable,
@@ -64,6 +65,7 @@ impl Registry {
         Arc::new(Registry {
             group,
             admission,
+            admission_settings: arc_swap::ArcSwapOption::empty(),
             authorizer,
             clock,
             kinds,
@@ -72,6 +74,15 @@ impl Registry {
             emulated_minor: AtomicU8::new(EmulationVersion::LATEST.minor()),
             outbound,
         })
+    }
+
+    /// Applies `settings` to the next write. If they are unchanged, the rate limits keep their state.
+    pub fn set_admission_settings(&self, settings: tenant_admission::AdmissionSettings) {
+        let desired =
+            (settings != tenant_admission::AdmissionSettings::default()).then(|| Arc::new(settings));
+        if self.admission_settings.load_full() != desired {
+            self.admission_settings.store(desired);
+        }
     }
 
     /// Sets the client for conversion webhooks. Until it is set, requests that need a webhook fail. The
@@ -305,6 +316,9 @@ impl ClusterLookup for Registry {
     }
     fn authorizer(&self) -> &dyn Authorizer {
         &*self.authorizer
+    }
+    fn admission_settings(&self) -> Option<Arc<tenant_admission::AdmissionSettings>> {
+        self.admission_settings.load_full()
     }
     fn authorizer_handle(&self) -> SharedAuthorizer {
         self.authorizer.clone()
