@@ -30,7 +30,7 @@ use crate::mount::MountedService;
 use crate::renewal::RenewingCache;
 use crate::service_directory::ServiceDirectory;
 
-/// Cluster IP of the `kubernetes` Service. Pods connect to it, so the serving certificate must include it.
+/// Default cluster IP of the `kubernetes` Service. The host adds another one to the serving certificate's addresses.
 const SERVICE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 1));
 
 /// The dependencies and settings that [`ControlPlane::start`] needs.
@@ -235,6 +235,11 @@ impl ControlPlane {
     pub fn revoke(&self, revocations: impl IntoIterator<Item = UserRevocation>) {
         self.authenticator.set_revocations(revocations);
         self.revocations_changed.send_replace(());
+    }
+
+    /// Also accepts the tokens that `issuers` accepts. Only the first call has an effect.
+    pub fn set_external_issuers(&self, issuers: Arc<dyn tenant_auth::ExternalIssuers>) {
+        self.authenticator.set_external_issuers(issuers);
     }
 
     pub fn registry(&self) -> &Arc<Registry> {

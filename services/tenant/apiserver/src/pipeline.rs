@@ -196,6 +196,10 @@ async fn process(
     // Upstream validates `timeout` before authentication. Long-running requests ignore the parameter.
     let long_running = parsed.long_running_guard.is_some();
     let timeout = if long_running { REQUEST_TIMEOUT } else { request_timeout(&parsed.query)? };
+    let key_fetch = fetch_issuer_keys(&plane, parsed.request.headers());
+    if let Some(key_fetch) = key_fetch {
+        key_fetch.await;
+    }
     let (mut user, chain) = {
         let identity = match parsed.request.extensions().get() {
             Some(PreauthorizedUser(user)) => Ok((user.clone(), CredentialChain::default(), None)),
@@ -481,6 +485,11 @@ fn authenticate(
             Err(error.to_status())
         }
     }
+}
+
+fn fetch_issuer_keys(plane: &ControlPlane, headers: &HeaderMap) -> Option<tenant_auth::KeyFetch> {
+    let token = RequestCredentials { peer_certificates: &[], headers }.token()?;
+    plane.authenticator.fetch_keys(&token)
 }
 
 fn client_address(extensions: &http::Extensions) -> Option<std::net::IpAddr> {

@@ -28,6 +28,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::authorizer::require;
 use crate::bootstrap_token;
 use crate::constrained_impersonation::{self, NODE_PREFIX};
+use crate::external::{ExternalIssuers, KeyFetch};
 use crate::legacy_token::{self, LegacyTokenUse};
 use crate::origin::{CredentialChain, IssuedCredential, ORIGIN_GROUP_PREFIX};
 use crate::pki::{ClusterPki, PkiEntryError};
@@ -106,6 +107,7 @@ pub struct Authenticator {
     front_proxy_subject: Vec<u8>,
     token_cache: Mutex<HashMap<[u8; 32], CachedToken>>,
     revocations: RevocationList,
+    external_issuers: OnceLock<Arc<dyn ExternalIssuers>>,
     legacy_token_use: OnceLock<Box<dyn Fn(LegacyTokenUse) + Send + Sync>>,
 }
 
@@ -146,6 +148,7 @@ impl Authenticator {
             front_proxy_subject: certificate.subject().as_raw().to_vec(),
             token_cache: Mutex::default(),
             revocations: RevocationList::default(),
+            external_issuers: OnceLock::new(),
             legacy_token_use: OnceLock::new(),
         })
     }
@@ -154,6 +157,16 @@ impl Authenticator {
     /// runs on the request path, so it must be fast.
     pub fn on_legacy_token_use(&self, record: impl Fn(LegacyTokenUse) + Send + Sync + 'static) {
         self.legacy_token_use.get_or_init(|| Box::new(record));
+    }
+
+    /// Also accepts the tokens that `issuers` accepts. Only the first call has an effect.
+    pub fn set_external_issuers(&self, issuers: Arc<dyn ExternalIssuers>) {
+        self.external_issuers.get_or_init(|| issuers);
+    }
+
+    /// Returns a future to wait for before `token` is authenticated, if its issuer's keys are missing or old.
+    pub fn fetch_keys(&self, token: &str) -> Option<KeyFetch> {
+        self.external_issuers.get()?.fetch_keys(token)
     }
 
     /// Replaces the set of revocations. Credentials that only the previous set revoked become valid again.
@@ -208,7 +221,29 @@ impl Authenticator {
         self.verify_token(token, audiences, &mut None).map(|(user, audiences, _)| (user, audiences))
     }
 
+    /// The cluster's own tokens come first, so that no issuer can take them over.
     fn verify_token(
+        &self,
+        token: &str,
+        audiences: &[String],
+        warning: &mut Option<&'static str>,
+    ) -> Result<(UserInfo, Vec<String>, CredentialChain), TokenError> {
+        let own = self.verify_own_token(token, audiences, warning);
+        // As upstream, an issuer's token is valid only for the API server, and is checked only when a request starts.
+        let is_for_api = audiences.is_empty() || audiences.iter().any(|audience| audience == ISSUER);
+        let Some(issuers) = self.external_issuers.get().filter(|_| own.is_err() && is_for_api) else {
+            return own;
+        };
+        match issuers.authenticate(token, self.clock.now()) {
+            Ok(user) => {
+                Ok((with_authenticated_group(user), vec![ISSUER.to_owned()], CredentialChain::default()))
+            }
+            Err(TokenError::Foreign) => own,
+            Err(error) => Err(error),
+        }
+    }
+
+    fn verify_own_token(
         &self,
         token: &str,
         audiences: &[String],

@@ -20,6 +20,7 @@ mod authenticate;
 mod authorizer;
 mod bootstrap_token;
 mod constrained_impersonation;
+mod external;
 mod legacy_token;
 mod node;
 mod origin;
@@ -39,6 +40,7 @@ pub use authenticate::{
 };
 pub use authorizer::{ClusterAuthorizer, forbidden};
 pub use bootstrap_token::TOKEN_NODE_ANNOTATION;
+pub use external::{ExternalIssuers, KeyFetch};
 pub use legacy_token::LegacyTokenUse;
 pub use node::NodeAuthorizer;
 pub use origin::{CredentialChain, IssuedCredential, ORIGIN_GROUP_PREFIX};

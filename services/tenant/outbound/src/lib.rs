@@ -17,6 +17,7 @@
 //! (`tenant-apiserver`).
 
 mod addresses;
+pub mod claims;
 mod cluster;
 mod destination;
 mod egress;

@@ -48,6 +48,11 @@ pub async fn handle(
         }
         _ => {}
     }
+    let key_fetch =
+        review_object.get_str("spec.token").and_then(|token| plane.authenticator.fetch_keys(token));
+    if let Some(key_fetch) = key_fetch {
+        key_fetch.await;
+    }
     let result = review::evaluate(
         &target.resource,
         &plane.authenticator,
