@@ -94,6 +94,7 @@ pub async fn companion(
         let client = connector.client(None)?;
         let (address, port) = wait_for_kubelet_endpoint(&client, &config.name).await;
         config.kubelet_port = port;
+        config.cluster = network::addresses::read(&config, &connector, address).await;
         config.node_ipv6 = network::dual_stack::ipv6_node_address(&config, &connector, address).await?;
         let settings = NetworkSettings::start(&config, &connector, &tasks).await?;
         let api_listener = tunnel::start(&config, &connector, &client, &settings, address, &tasks).await?;

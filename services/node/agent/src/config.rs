@@ -138,7 +138,7 @@ impl std::fmt::Debug for BootstrapConfig {
     }
 }
 
-/// The cluster's address ranges and well-known addresses. They must match the control plane's.
+/// The cluster's address ranges and well-known addresses. Values that the cluster publishes replace them.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct ClusterAddresses {

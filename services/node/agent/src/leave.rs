@@ -33,7 +33,8 @@ const GRACE_S: i64 = 30;
 
 /// The entries of the data directory that are removed. Anything else in it is left alone.
 const DIRS_TO_REMOVE: [&str; 5] = ["kubelet/pods", "kubelet/logs", "containerd", "cni", "pki"];
-const FILES_TO_REMOVE: [&str; 9] = [
+const FILES_TO_REMOVE: [&str; 10] = [
+    network::addresses::CACHE_FILE,
     network::dual_stack::CACHE_FILE,
     network::settings::CACHE_FILE,
     "containerd.toml",
@@ -174,6 +175,7 @@ fn remove_companions_files(config: &NodeConfig) -> Result<(), AgentError> {
     for name in [
         network::dual_stack::CACHE_FILE,
         network::settings::CACHE_FILE,
+        network::addresses::CACHE_FILE,
         companion::KUBECONFIG_LINK,
         companion::COMPANION_CONFIG_FILE,
     ] {

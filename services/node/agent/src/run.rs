@@ -139,7 +139,7 @@ struct NodeAgent {
 impl NodeAgent {
     async fn start(mut config: NodeConfig, tasks: &TaskGroup) -> Result<NodeAgent, AgentError> {
         // Read this before `/run` is replaced, because systemd keeps the real server list there.
-        let resolvers = resolvers(&config);
+        let mut resolvers = resolvers(&config);
         if config.own_namespaces {
             ground::isolate(&config.name, &config.data_dir.join("cni/cache"))?;
         }
@@ -166,8 +166,11 @@ impl NodeAgent {
             })?,
         };
         let ipv6_address = network::dual_stack::ipv6_node_address(&config, &connector, address);
-        let (ipv6_address, ()) = tokio::join!(ipv6_address, warn_of_skew(&client, &target));
+        let cluster = network::addresses::read(&config, &connector, address);
+        let (cluster, ipv6_address, ()) = tokio::join!(cluster, ipv6_address, warn_of_skew(&client, &target));
         config.node_ipv6 = ipv6_address?;
+        config.cluster = cluster;
+        resolvers.servers.retain(|server| *server != config.cluster.dns_service);
 
         let network_settings = NetworkSettings::start(&config, &connector, tasks).await?;
         let api_listener =

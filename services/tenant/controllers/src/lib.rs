@@ -43,6 +43,7 @@ mod workloads;
 pub use cache::InformerCache;
 pub use catalog::{ResourceCatalog, ResourceId, WatchedResource};
 pub use cluster::defaults::{CLUSTER_DEFAULTS, CustomNetwork};
+pub use cluster::network::ClusterNetwork;
 pub use cluster::system::SystemObjects;
 pub use controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 pub use pending_work::{PendingWork, PendingWorkProbe, TimerKind};
@@ -73,12 +74,13 @@ fn all_controllers(config: &ControllerManagerConfig) -> Vec<Box<dyn Controller>>
         Box::new(cluster::accounts::ServiceAccountController),
         Box::new(cluster::accounts::RootCaPublisher::new(&config.root_ca_pem)),
         Box::new(cluster::endpoint::KubernetesServiceController::new(
-            config.api_service_ip,
+            config.network.api_address(),
             config.api_endpoint,
         )),
         Box::new(cluster::defaults::ClusterDefaultsController::new(
             config.custom_network,
             config.api_endpoint.0,
+            config.network.clone(),
         )),
         Box::new(cluster::system::SystemObjectsController::new(config.system_objects.clone())),
         Box::new(cluster::definitions::CrdNamingController::default()),
@@ -87,7 +89,7 @@ fn all_controllers(config: &ControllerManagerConfig) -> Vec<Box<dyn Controller>>
         Box::new(cluster::garbage::GarbageCollector::default()),
         Box::new(nodes::lifecycle::NodeLifecycleController::default()),
         Box::new(nodes::eviction::TaintEvictionController::default()),
-        Box::new(nodes::ranges::NodeIpamController::with_default_ranges(config.dual_stack)),
+        Box::new(nodes::ranges::NodeIpamController::new(config.network.pod_ranges(config.dual_stack))),
         Box::new(nodes::pod_gc::PodGcController::default()),
         Box::new(autoscaling::HpaController::default()),
         Box::new(addresses::cidrs::ServiceCidrController::default()),
@@ -107,7 +109,7 @@ fn all_controllers(config: &ControllerManagerConfig) -> Vec<Box<dyn Controller>>
         Box::new(volumes::protection::StorageProtectionController::for_attributes_classes()),
         Box::new(devices::claims::ResourceClaimController::default()),
         Box::new(devices::eviction::DeviceTaintEviction::default()),
-        Box::new(certificates::CsrController::default()),
+        Box::new(certificates::CsrController::new(config.network.clone())),
         Box::new(bootstrap::ClusterInfoSigner::new(config.cluster_info.clone())),
         Box::new(bootstrap::TokenCleaner),
     ]

@@ -53,8 +53,8 @@ pub struct ControllerManagerConfig {
     pub custom_network: Option<crate::CustomNetwork>,
     /// If `None`, the system namespaces, the default ServiceCIDR and the API server's ConfigMaps are not restored.
     pub system_objects: Option<crate::SystemObjects>,
-    /// The cluster IP of the Service `kubernetes`. It must match the value that the cluster was created with.
-    pub api_service_ip: std::net::Ipv4Addr,
+    /// The address ranges and the DNS domain. They must match those that the cluster was created with.
+    pub network: crate::ClusterNetwork,
     /// The IP address and port behind the Service `kubernetes`.
     pub api_endpoint: (std::net::Ipv4Addr, u16),
     /// The resources that the cluster serves at startup, normally [`ResourceCatalog::built_in`].
@@ -75,7 +75,7 @@ impl ControllerManagerConfig {
             dual_stack: false,
             custom_network: None,
             system_objects: None,
-            api_service_ip: std::net::Ipv4Addr::new(10, 96, 0, 1),
+            network: crate::ClusterNetwork::default(),
             // A documentation address (RFC 5737). Each node redirects it to its own agent.
             api_endpoint: (std::net::Ipv4Addr::new(192, 0, 2, 249), 6443),
             catalog: ResourceCatalog::built_in(),

@@ -15,6 +15,7 @@ use api_kinds::{ResourceInfo, defaults, kinds};
 use api_machinery::{Document, Gvr, ObjectStamp};
 use base_clock::rfc3339;
 use bytes::Bytes;
+use ipnet::Ipv4Net;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -28,7 +29,7 @@ use crate::strategy::GenerationPolicy;
 
 /// The internal collection that holds keys and certificates. It is not reachable through the API.
 pub const KEYS_COLLECTION: &str = "_keys";
-pub const KUBERNETES_IP: &str = "10.96.0.1";
+const DEFAULT_SERVICE_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 96, 0, 0), 16);
 
 /// This key exists in a dual-stack cluster. It is internal, so that neither editing a ServiceCIDR nor a
 /// restore can give Services different IP families than pods.
@@ -62,6 +63,14 @@ pub enum BootstrapError {
 /// # Errors
 /// `UnknownResource` if a default object is not of a built-in resource.
 pub fn command(options: &BootstrapOptions) -> Result<WriteCommand, BootstrapError> {
+    command_with_service_range(options, DEFAULT_SERVICE_RANGE)
+}
+
+/// Like [`command`], for a cluster whose Services get their IPv4 addresses from `service_range`.
+pub fn command_with_service_range(
+    options: &BootstrapOptions,
+    service_range: Ipv4Net,
+) -> Result<WriteCommand, BootstrapError> {
     let mut ops = Vec::new();
     let keys =
         options.keys.iter().map(|(name, content)| (StoreKey::new(KEYS_COLLECTION, *name), content.clone()));
@@ -89,7 +98,7 @@ pub fn command(options: &BootstrapOptions) -> Result<WriteCommand, BootstrapErro
             shared: true,
         });
     }
-    for (gvr, document) in cluster_objects(options) {
+    for (gvr, document) in cluster_objects(options, service_range) {
         let resource = kinds().resource(&gvr).ok_or(BootstrapError::UnknownResource(gvr))?;
         ops.push(WriteOp::Put {
             key: key(resource, document.namespace(), document.name()),
@@ -108,9 +117,8 @@ pub fn is_dual_stack(space: &KeySpace) -> bool {
 }
 
 /// Returns the ranges of the default ServiceCIDR, with the primary family first.
-pub fn service_cidrs(dual_stack: bool) -> &'static [&'static str] {
-    const IPV4: &str = "10.96.0.0/16";
-    if dual_stack { &[IPV4, "fd52:10:96::/112"] } else { &[IPV4] }
+pub fn service_cidrs(ipv4: Ipv4Net, dual_stack: bool) -> Vec<String> {
+    [ipv4.to_string()].into_iter().chain(dual_stack.then(|| "fd52:10:96::/112".to_owned())).collect()
 }
 
 /// Returns the entries of `defaults` that are missing from the cluster or differ from those of a new cluster.
@@ -427,7 +435,7 @@ fn flow_schemas() -> Vec<(Gvr, Document)> {
 
 // ---- cluster-specific objects ----
 
-fn cluster_objects(options: &BootstrapOptions) -> Vec<(Gvr, Document)> {
+fn cluster_objects(options: &BootstrapOptions, service_range: Ipv4Net) -> Vec<(Gvr, Document)> {
     let now = rfc3339(options.now);
     let stamped = |value: Value| {
         let mut document = document(value);
@@ -439,20 +447,19 @@ fn cluster_objects(options: &BootstrapOptions) -> Vec<(Gvr, Document)> {
     let ranges = stamped(json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR",
         "metadata": {"name": "kubernetes", "generation": 1,
             "finalizers": ["networking.k8s.io/service-cidr-finalizer"]},
-        "spec": {"cidrs": service_cidrs(options.dual_stack)},
+        "spec": {"cidrs": service_cidrs(service_range, options.dual_stack)},
         "status": {"conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": now,
             "reason": "", "message": "Kubernetes Service CIDR is ready"}]}}));
     objects.push((Gvr::new("networking.k8s.io", "v1", "servicecidrs"), ranges));
-    if let Ok(ip) = KUBERNETES_IP.parse::<IpAddr>() {
-        let address = ip_address(ip, "default", "kubernetes", options.now);
-        objects.push((Gvr::new("networking.k8s.io", "v1", "ipaddresses"), address));
-    }
+    let cluster_ip = IpAddr::V4(Ipv4Addr::from_bits(service_range.network().to_bits() | 1));
+    let address = ip_address(cluster_ip, "default", "kubernetes", options.now);
+    objects.push((Gvr::new("networking.k8s.io", "v1", "ipaddresses"), address));
     objects.push((
         Gvr::core("services"),
         stamped(json!({"apiVersion": "v1", "kind": "Service",
             "metadata": {"name": "kubernetes", "namespace": "default",
                 "labels": {"component": "apiserver", "provider": "kubernetes"}},
-            "spec": {"clusterIP": KUBERNETES_IP, "clusterIPs": [KUBERNETES_IP], "type": "ClusterIP",
+            "spec": {"clusterIP": cluster_ip, "clusterIPs": [cluster_ip], "type": "ClusterIP",
                 "internalTrafficPolicy": "Cluster", "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack",
                 "sessionAffinity": "None",
                 "ports": [{"name": "https", "port": 443, "protocol": "TCP", "targetPort": 6443}]},

@@ -5,6 +5,7 @@
 //! the agent stops, until [`clean_up`] removes them. `settings` tells which components the cluster has replaced
 //! with its own.
 
+pub mod addresses;
 mod admin_policies;
 pub mod dual_stack;
 mod nodes;

@@ -22,7 +22,7 @@ use super::watch::{KUBE_PROXY, ObjectEvent, ObjectKey, WatchClients, run_watch};
 use crate::config::{AgentError, NodeConfig, write_private};
 use crate::connect::ApiConnector;
 
-const CONFIG_MAP: &str = "roadstead-network";
+pub(super) const CONFIG_MAP: &str = "roadstead-network";
 /// The file in the data directory that caches the choice.
 pub const CACHE_FILE: &str = "custom-network.json";
 /// Timeout of the first read. It is short because pods wait for it, and the watch corrects a wrong guess.

@@ -21,9 +21,9 @@ use serde_json::{Value, json};
 
 use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
+use crate::cluster::network::ClusterNetwork;
 use crate::controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
-use crate::nodes::ranges;
 use crate::pending_work::TimerKind;
 
 use policy::{
@@ -33,6 +33,7 @@ use policy::{
 
 #[derive(Default)]
 pub struct CsrController {
+    network: ClusterNetwork,
     unsignable: HashMap<ObjectKey, String>,
     /// SubjectAccessReview results since the request was last reconciled, as (subresource, allowed). They are
     /// used only once, because a later role binding can change the result.
@@ -45,6 +46,12 @@ const FINISHED_RETENTION: Duration = Duration::from_secs(3600);
 /// later.
 const REVIEW_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const PENDING_RETENTION: Duration = Duration::from_secs(24 * 3600);
+
+impl CsrController {
+    pub fn new(network: ClusterNetwork) -> CsrController {
+        CsrController { network, ..CsrController::default() }
+    }
+}
 
 impl Controller for CsrController {
     fn name(&self) -> &'static str {
@@ -121,27 +128,28 @@ impl Controller for CsrController {
             object: document,
         };
         if !has_condition("Approved") {
-            let approval_message = match policy::evaluate(&document, |node| serving_context(cache, node)) {
-                ApprovalDecision::Undecided => None,
-                ApprovalDecision::Approve(message) => Some(message),
-                ApprovalDecision::CheckAccess(permissions) => match self.reviewed.remove(key) {
-                    None => {
-                        plan.actions.extend(
-                            permissions
-                                .iter()
-                                .map(|permission| access_review(&document, permission.subresource)),
-                        );
-                        return plan;
-                    }
-                    Some(results) => {
-                        plan.requeue_within(REVIEW_RETRY_INTERVAL);
-                        let allowed = |permission: &&ApprovalPermission| {
-                            results.contains(&(permission.subresource, true))
-                        };
-                        permissions.iter().find(allowed).map(|permission| permission.message)
-                    }
-                },
-            };
+            let approval_message =
+                match policy::evaluate(&document, |node| serving_context(cache, &self.network, node)) {
+                    ApprovalDecision::Undecided => None,
+                    ApprovalDecision::Approve(message) => Some(message),
+                    ApprovalDecision::CheckAccess(permissions) => match self.reviewed.remove(key) {
+                        None => {
+                            plan.actions.extend(
+                                permissions
+                                    .iter()
+                                    .map(|permission| access_review(&document, permission.subresource)),
+                            );
+                            return plan;
+                        }
+                        Some(results) => {
+                            plan.requeue_within(REVIEW_RETRY_INTERVAL);
+                            let allowed = |permission: &&ApprovalPermission| {
+                                results.contains(&(permission.subresource, true))
+                            };
+                            permissions.iter().find(allowed).map(|permission| permission.message)
+                        }
+                    },
+                };
             if let Some(message) = approval_message {
                 plan.push(update(
                     "approval",
@@ -186,11 +194,11 @@ impl Controller for CsrController {
 }
 
 /// Collects the state that limits a node's serving certificate. Returns `None` if the node does not exist.
-fn serving_context(cache: &InformerCache, name: &str) -> Option<ServingContext> {
+fn serving_context(cache: &InformerCache, network: &ClusterNetwork, name: &str) -> Option<ServingContext> {
     let node_addresses = |node: &Object| parse_list::<IpAddr>(node.field("status.addresses"), "/address");
     let mut context = ServingContext {
         reported: node_addresses(cache.get(res::NODES, "", name)?).into_iter().collect(),
-        taken: vec![ranges::IPV4.0, ranges::IPV6.0],
+        taken: vec![network.pod_range.into(), network.ipv6_pod_range().into()],
         namespaces: cache.all(res::NAMESPACES).map(|namespace| namespace.header.name.to_string()).collect(),
         services: Vec::new(),
     };

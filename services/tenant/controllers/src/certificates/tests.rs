@@ -38,7 +38,7 @@ fn addresses_of_other_nodes_services_and_pods_are_taken() {
     fixture.put(res::SERVICE_CIDRS, "kubernetes", json!({"spec": {"cidrs": ["10.96.0.0/16"]}}));
     let status = json!({"loadBalancer": {"ingress": [{"ip": "10.0.0.4"}]}});
     fixture.put(res::SERVICES, "web", json!({"spec": {"externalIPs": ["10.0.0.3"]}, "status": status}));
-    let context = serving_context(&fixture.cache, "n1").unwrap();
+    let context = serving_context(&fixture.cache, &ClusterNetwork::default(), "n1").unwrap();
     for (address, expected) in [
         ("10.0.0.1", false),
         ("10.0.0.2", true),

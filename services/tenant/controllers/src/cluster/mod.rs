@@ -8,4 +8,5 @@ pub(crate) mod endpoint;
 pub(crate) mod garbage;
 pub(crate) mod migration;
 pub(crate) mod namespaces;
+pub(crate) mod network;
 pub(crate) mod system;

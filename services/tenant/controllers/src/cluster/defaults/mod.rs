@@ -11,6 +11,7 @@ use api_reconcile::{ReconcileAction, ReconcilePlan};
 use serde_json::{Value, json};
 
 use super::endpoint::correct_endpoints;
+use super::network::ClusterNetwork;
 use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
 use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
@@ -28,8 +29,6 @@ pub(crate) const NETWORK_CONFIG_MAP: &str = "roadstead-network";
 const CLASS_CREATED: &str = "roadstead.dev/storage-class-created";
 const DNS_SERVICE: &str = "kube-dns";
 const DNS_SLICE: &str = "kube-dns-built-in";
-/// The address that kubelets give to pods as their name server.
-const DNS_ADDRESS: &str = "10.96.0.10";
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 /// The network components that a cluster runs itself, instead of the built-in ones.
@@ -45,16 +44,25 @@ pub struct ClusterDefaultsController {
     custom: Option<CustomNetwork>,
     /// The address that leads to each node's agent.
     agent_endpoint: Ipv4Addr,
+    network: ClusterNetwork,
+    /// The address that kubelets give to pods as their name server.
+    dns_address: String,
 }
 
 impl ClusterDefaultsController {
-    pub fn new(custom: Option<CustomNetwork>, agent_endpoint: Ipv4Addr) -> ClusterDefaultsController {
-        ClusterDefaultsController { custom, agent_endpoint }
+    pub fn new(
+        custom: Option<CustomNetwork>,
+        agent_endpoint: Ipv4Addr,
+        network: ClusterNetwork,
+    ) -> ClusterDefaultsController {
+        let dns_address = network.dns_address().to_string();
+        ClusterDefaultsController { custom, agent_endpoint, network, dns_address }
     }
 
     /// A custom DNS server inherits the Service, but the Service is not recreated for it.
     fn plan_dns(&self, cache: &InformerCache, is_custom: bool) -> Vec<ReconcileAction> {
-        let (key, holder) = (dns_key(), holder_of_dns_address(cache));
+        let address = self.dns_address.as_str();
+        let (key, holder) = (dns_key(), holder_of_address(cache, address));
         let is_served = !is_custom && holder.as_ref() == Some(&key);
         let mut actions = Vec::new();
         match cache.get(res::SLICES, NAMESPACE, DNS_SLICE) {
@@ -71,11 +79,11 @@ impl ClusterDefaultsController {
         match holder {
             _ if is_custom => {}
             None if cache.get_by_key(&key).is_none() => {
-                actions.push(create(cache, res::SERVICES, dns_service()))
+                actions.push(create(cache, res::SERVICES, dns_service(address)))
             }
             Some(holder) if holder != key || has_own_dns_endpoints(cache) => {
                 let message = format!(
-                    "Queries to {DNS_ADDRESS} are answered by the built-in DNS server and do not reach this \
+                    "Queries to {address} are answered by the built-in DNS server and do not reach this \
                      Service's endpoints. To replace that server, turn on the cluster's setting custom_dns."
                 );
                 let service = ObjectDraft::load(cache, &holder);
@@ -120,9 +128,8 @@ impl Controller for ClusterDefaultsController {
                 enqueue(settings_key());
                 enqueue(ObjectKey::new(res::STORAGE_CLASSES, "", local_path::STORAGE_CLASS));
             }
-            (res::SERVICES, Some(NAMESPACE), DNS_SERVICE) | (res::IP_ADDRESSES, _, DNS_ADDRESS) => {
-                enqueue(dns_key());
-            }
+            (res::SERVICES, Some(NAMESPACE), DNS_SERVICE) => enqueue(dns_key()),
+            (res::IP_ADDRESSES, _, address) if address == self.dns_address => enqueue(dns_key()),
             (res::SLICES, ..) if is_dns_slice(change.object) => enqueue(dns_key()),
             _ => {}
         }
@@ -131,7 +138,7 @@ impl Controller for ClusterDefaultsController {
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
         let Some(custom) = self.custom else { return ReconcilePlan::empty() };
         ReconcilePlan::from_actions(match key.resource {
-            res::CONFIG_MAPS => plan_settings(cache, custom),
+            res::CONFIG_MAPS => plan_settings(cache, custom, &self.network),
             res::STORAGE_CLASSES => plan_storage_class(cache),
             _ => self.plan_dns(cache, custom.dns),
         })
@@ -147,12 +154,26 @@ fn dns_key() -> ObjectKey {
 }
 
 /// The cluster's settings are the source of truth, so edits of the ConfigMap are undone.
-fn plan_settings(cache: &InformerCache, custom: CustomNetwork) -> Vec<ReconcileAction> {
-    let data = json!({
+fn plan_settings(
+    cache: &InformerCache,
+    custom: CustomNetwork,
+    network: &ClusterNetwork,
+) -> Vec<ReconcileAction> {
+    let mut data = json!({
         "customPodNetwork": custom.pod_network.to_string(),
         "customServiceProxy": custom.service_proxy.to_string(),
         "customDNS": custom.dns.to_string(),
     });
+    if *network != ClusterNetwork::default() {
+        for (key, value) in [
+            ("podCIDR", network.pod_range.to_string()),
+            ("ipv6PodCIDR", network.ipv6_pod_range().to_string()),
+            ("serviceCIDR", network.service_range.to_string()),
+            ("dnsDomain", network.dns_domain.clone()),
+        ] {
+            data[key] = value.into();
+        }
+    }
     let Some(mut map) = ObjectDraft::load(cache, &settings_key()) else {
         let metadata = json!({"name": NETWORK_CONFIG_MAP, "namespace": NAMESPACE});
         return vec![create(cache, res::CONFIG_MAPS, json!({"metadata": metadata, "data": data}))];
@@ -181,9 +202,9 @@ fn plan_storage_class(cache: &InformerCache) -> Vec<ReconcileAction> {
     actions
 }
 
-/// Returns the Service to which the DNS address is allocated.
-fn holder_of_dns_address(cache: &InformerCache) -> Option<ObjectKey> {
-    let parent = cache.get(res::IP_ADDRESSES, "", DNS_ADDRESS)?.field("spec.parentRef")?;
+/// Returns the Service to which `address` is allocated.
+fn holder_of_address(cache: &InformerCache, address: &str) -> Option<ObjectKey> {
+    let parent = cache.get(res::IP_ADDRESSES, "", address)?.field("spec.parentRef")?;
     let text = |field: &str| parent[field].as_str().unwrap_or_default().to_owned();
     Some(ObjectKey::new(res::SERVICES, &text("namespace"), &text("name")))
 }
@@ -203,7 +224,7 @@ fn has_own_dns_endpoints(cache: &InformerCache) -> bool {
 }
 
 /// Returns the Service with the labels, selector and ports that kubeadm gives it, because charts select by them.
-fn dns_service() -> Value {
+fn dns_service(address: &str) -> Value {
     let labels = json!({"k8s-app": DNS_SERVICE, "kubernetes.io/cluster-service": "true", "kubernetes.io/name": "CoreDNS"});
     let ports = json!([
         {"name": "dns", "port": 53, "protocol": "UDP"},
@@ -212,7 +233,7 @@ fn dns_service() -> Value {
     ]);
     json!({
         "metadata": {"name": DNS_SERVICE, "namespace": NAMESPACE, "labels": labels},
-        "spec": {"clusterIP": DNS_ADDRESS, "selector": {"k8s-app": DNS_SERVICE}, "ports": ports},
+        "spec": {"clusterIP": address, "selector": {"k8s-app": DNS_SERVICE}, "ports": ports},
     })
 }
 

@@ -3,10 +3,12 @@ use crate::test_fixture::ControllerFixture;
 
 const SERVICE: &str = "kube-system/kube-dns";
 const MAP: &str = "kube-system/roadstead-network";
+const DNS_ADDRESS: &str = "10.96.0.10";
 
 fn cluster(dns: bool) -> ControllerFixture<ClusterDefaultsController> {
     let custom = CustomNetwork { dns, ..CustomNetwork::default() };
-    let controller = ClusterDefaultsController::new(Some(custom), Ipv4Addr::new(192, 0, 2, 1));
+    let controller =
+        ClusterDefaultsController::new(Some(custom), Ipv4Addr::new(192, 0, 2, 1), ClusterNetwork::default());
     let mut fixture = ControllerFixture::new(controller);
     fixture.put(res::NAMESPACES, NAMESPACE, json!({}));
     fixture

@@ -52,7 +52,7 @@ pub struct SystemObjects {
     pub client_ca_pem: String,
     pub front_proxy_ca_pem: String,
     /// The ranges of the default ServiceCIDR.
-    pub service_cidrs: &'static [&'static str],
+    pub service_cidrs: Vec<String>,
 }
 
 pub struct SystemObjectsController {

@@ -8,7 +8,7 @@ fn cluster() -> ControllerFixture<SystemObjectsController> {
     let mut fixture = ControllerFixture::new(SystemObjectsController::new(Some(SystemObjects {
         client_ca_pem: "client CA\n".to_owned(),
         front_proxy_ca_pem: "proxy CA\n".to_owned(),
-        service_cidrs: &["10.96.0.0/16"],
+        service_cidrs: vec!["10.96.0.0/16".to_owned()],
     })));
     fixture.put(res::NAMESPACES, NAMESPACE, json!({}));
     fixture.reconcile_until_idle();

@@ -4,7 +4,6 @@
 //! Upstream: `pkg/controller/nodeipam`.
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use api_machinery::Object;
@@ -17,12 +16,6 @@ use crate::catalog::{ResourceId, res};
 use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
 
-/// The pod range of every cluster, which nodes also know, and the prefix length of a node's CIDR. Each family
-/// has room for 256 nodes.
-pub(crate) const IPV4: (IpNet, u8) = (IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(10, 244, 0, 0)), 16), 24);
-pub(crate) const IPV6: (IpNet, u8) =
-    (IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfd52, 0x10, 0x244, 0, 0, 0, 0, 0)), 56), 64);
-
 pub struct NodeIpamController {
     cidrs: Vec<(IpNet, u8)>,
     /// The CIDRs assigned to each node. Attempted assignments are included, because a write that reported
@@ -33,14 +26,9 @@ pub struct NodeIpamController {
 }
 
 impl NodeIpamController {
-    /// Creates the controller with the default pod ranges.
-    pub fn with_default_ranges(dual_stack: bool) -> NodeIpamController {
-        NodeIpamController::new(if dual_stack { vec![IPV4, IPV6] } else { vec![IPV4] })
-    }
-
     /// `cidrs` holds each family's range and the prefix length of a node's CIDR. If that CIDR is larger than
     /// the range, nothing can be allocated.
-    fn new(cidrs: Vec<(IpNet, u8)>) -> NodeIpamController {
+    pub fn new(cidrs: Vec<(IpNet, u8)>) -> NodeIpamController {
         NodeIpamController { cidrs, allocated: HashMap::new(), waiting: BTreeSet::new() }
     }
 
