@@ -231,10 +231,19 @@ async fn serve_dialed(
     match with_timeout(preamble::read(&mut stream)).await? {
         Preamble::Tls { client } => {
             let proxied = client.map(|client| (peer, client));
-            serve(stream, client.map_or(peer, |client| client.ip()), proxied, None, permits, shared).await
+            serve(
+                stream,
+                client.map_or(peer, |client| client.ip()),
+                client.is_none(),
+                proxied,
+                None,
+                permits,
+                shared,
+            )
+            .await
         }
         Preamble::TlsForCluster { client, cluster } => {
-            serve(stream, client.ip(), Some((peer, client)), Some(cluster), permits, shared).await
+            serve(stream, client.ip(), false, Some((peer, client)), Some(cluster), permits, shared).await
         }
         Preamble::Close { client } => {
             if let Some(close) = shared.clients.proxied.lock().get(&(peer, client)) {
@@ -270,13 +279,14 @@ async fn serve_handed_over(
 ) -> io::Result<()> {
     let stream = with_timeout(offer.receive_connection()).await?;
     let client_address = stream.client_address();
-    serve(stream, client_address, None, None, permits, shared).await
+    serve(stream, client_address, false, None, None, permits, shared).await
 }
 
 /// `addressed` is the cluster whose own address the client dialed, if the gateway routed it by that.
 async fn serve<S>(
     stream: S,
     client_address: IpAddr,
+    is_direct: bool,
     proxied: Option<ProxiedClient>,
     addressed: Option<ClusterId>,
     permits: ConnectionPermits,
@@ -350,7 +360,8 @@ where
         shared.clients.proxied.lock().insert(client, close.clone());
         ProxiedGuard(&shared.clients, client)
     });
-    let client = ConnectedClient { certificates: peer_certificates, address: client_address, ticket };
+    let client =
+        ConnectedClient { certificates: peer_certificates, address: client_address, is_direct, ticket };
     frontend.serve(shared.clone(), id, stream, client, close).await;
     Ok(())
 }

@@ -150,6 +150,7 @@ pub(crate) struct HostedCluster {
     pub(crate) backup: Arc<ClusterBackupState>,
     pub(crate) audit: Arc<crate::backup::audit::AuditQueue>,
     pub(crate) frontend: ClusterFrontend,
+    pub(crate) egress: Arc<tenant_outbound::EgressDialer>,
     pub(crate) memory: Arc<ClusterMemory>,
     pub(crate) domain: ClusterDomain,
     pub(crate) activity: UsageTracker,
@@ -221,6 +222,7 @@ impl HostedCluster {
             memory: ClusterMemory::new(id, &frontend.share, group.space()),
             frontend,
             domain: cell.domain.clone(),
+            egress: cell.egress.clone(),
             backup: Arc::new(ClusterBackupState::new()),
             audit: cell.backups.audit.queue(id),
             activity: UsageTracker::new(),
@@ -267,6 +269,9 @@ impl HostedCluster {
     /// Returns the cell's inactivity thresholds, overridden by the cluster's settings.
     pub(crate) fn activity_config(&self) -> ActivityConfig {
         let mut config = self.default_activity;
+        if let Some(seconds) = self.assignment.borrow().spec.settings.hibernate_after_seconds {
+            config.hibernate_after_seconds = seconds.into();
+        }
         if let Some(seconds) = self.assignment.borrow().spec.settings.idle_after_seconds {
             config.idle_after_seconds = seconds.into();
         }
@@ -384,14 +389,15 @@ pub(crate) async fn create_replica(
         return crate::backup::recover::found_group(cell, id, &cells).await;
     }
     let pki = generate_pki(assignment.spec.token_algorithm).await?;
-    let first_command = bootstrap::command(&bootstrap::BootstrapOptions {
+    let options = bootstrap::BootstrapOptions {
         now: cell.clock.now(),
         keys: pki.to_entries(),
         client_ca_pem: pki.ca_pem().to_owned(),
         front_proxy_ca_pem: pki.front_proxy_ca().cert_pem().to_owned(),
         defaults: tenant_auth::policy::default_objects(),
         dual_stack: assignment.spec.dual_stack,
-    })?;
+    };
+    let first_command = bootstrap::command_with_service_range(&options, assignment.spec.service_range())?;
     Ok(if cells.len() > 1 {
         cell.host.create_replicated(id, &cells, first_command).await?
     } else {
@@ -520,15 +526,17 @@ fn start_loops(
     let weak_cluster = Arc::downgrade(hosted);
     let leader_settings = LeaderSettings::of(&hosted.assignment.borrow());
     let dual_stack = bootstrap::is_dual_stack(hosted.group.space());
+    let network = settings::network(&hosted.assignment.borrow().spec);
     let config = tenant_controllers::ControllerManagerConfig {
         cluster_info: hosted.cluster_info(),
         dual_stack,
         system_objects: Some(tenant_controllers::SystemObjects {
             client_ca_pem: pki.ca_pem().to_owned(),
             front_proxy_ca_pem: pki.front_proxy_ca().cert_pem().to_owned(),
-            service_cidrs: bootstrap::service_cidrs(dual_stack),
+            service_cidrs: bootstrap::service_cidrs(network.service_range, dual_stack),
         }),
         custom_network: Some(leader_settings.custom_network),
+        network,
         signer: Some(Arc::new(ClusterSigner {
             ca: hosted.plane.pki().ca().clone(),
             serving_names: Box::new(move || Some(weak_cluster.upgrade()?.serving_names())),

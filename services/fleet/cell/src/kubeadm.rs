@@ -27,15 +27,20 @@ serverTLSBootstrap: true
 /// Creates the ConfigMaps that are missing. A failure does not prevent issuing the token, because the
 /// Roadstead node agent reads neither of them.
 pub(crate) async fn publish(api: &SharedApi, assignment: &ClusterAssignment) {
-    let (version, services) =
-        (&assignment.kubernetes_version, service_cidrs(assignment.spec.dual_stack).join(","));
+    let network = crate::settings::network(&assignment.spec);
+    let domain = &network.dns_domain;
+    let (version, services) = (
+        &assignment.kubernetes_version,
+        service_cidrs(network.service_range, assignment.spec.dual_stack).join(","),
+    );
     let cluster = format!(
         "apiVersion: kubeadm.k8s.io/v1beta4\nkind: ClusterConfiguration\nkubernetesVersion: {version}\n\
-         networking:\n  dnsDomain: cluster.local\n  serviceSubnet: {services}\n\
+         networking:\n  dnsDomain: {domain}\n  serviceSubnet: {services}\n\
          dns:\n  disabled: true\nproxy:\n  disabled: true\n"
     );
     // Calico's operator refuses a configuration without the pod range, which earlier releases left out.
-    let pods = if assignment.spec.dual_stack { "10.244.0.0/16,fd52:10:244::/56" } else { "10.244.0.0/16" };
+    let pod_ranges = network.pod_ranges(assignment.spec.dual_stack);
+    let pods = pod_ranges.iter().map(|(range, _)| range.to_string()).collect::<Vec<String>>().join(",");
     let outdated = json!({"ClusterConfiguration": cluster});
     let cluster = cluster.replace("networking:\n", &format!("networking:\n  podSubnet: {pods}\n"));
     let config_maps = Gvr::core("configmaps");

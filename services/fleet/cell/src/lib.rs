@@ -17,6 +17,7 @@ mod activity;
 mod assignments;
 mod backup;
 mod billing;
+mod client_policy;
 mod cloud;
 mod cluster_upgrade;
 mod containment;

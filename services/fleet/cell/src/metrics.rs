@@ -34,6 +34,7 @@ pub(crate) struct CellMetrics {
     latency: Histogram,
     latency_micros: AtomicU64,
     pub(crate) leader_changes: AtomicU64,
+    pub(crate) requests_from_excluded_sources: AtomicU64,
     /// The number of times that the watchdog saw a thread whose work has not yielded since its previous look.
     pub(crate) long_poll_samples: AtomicU64,
     last_sample: Mutex<RateSample>,
@@ -65,6 +66,7 @@ impl CellMetrics {
             latency: base_admin::latency_histogram(),
             latency_micros: AtomicU64::new(0),
             leader_changes: AtomicU64::new(0),
+            requests_from_excluded_sources: AtomicU64::new(0),
             long_poll_samples: AtomicU64::new(0),
             last_sample: Mutex::default(),
         }
@@ -208,6 +210,11 @@ fn collect(cell: &CellState) -> MetricSet {
             "leader_changes",
             "Times that a replica of a multi-replica cluster became its leader",
             stats.leader_changes,
+        ),
+        (
+            "requests_from_excluded_sources",
+            "Requests refused because their address is not among their cluster's allowed sources",
+            cell.metrics.requests_from_excluded_sources.load(Relaxed),
         ),
         ("fsyncs", "Syncs of the write-ahead log", log.syncs),
         ("slow_fsyncs", "Syncs of the write-ahead log that took longer than 100 ms", log.slow_syncs),

@@ -46,6 +46,13 @@ impl ClusterDomain {
         let mut names = vec![assignment.server_name.clone()];
         names.extend(self.address(assignment.cluster).map(|address| address.host().to_owned()));
         let gateways = assignment.gateway_addresses.iter().map(|address| address.ip());
-        (names, gateways.chain(self.ip_address(assignment.cluster)).collect())
+        let mut addresses: Vec<IpAddr> = gateways.chain(self.ip_address(assignment.cluster)).collect();
+        // The API server adds the name and the address of the Service `kubernetes` only for the default network.
+        let network = crate::settings::network(&assignment.spec);
+        if network != tenant_controllers::ClusterNetwork::default() {
+            names.push(format!("kubernetes.default.svc.{}", network.dns_domain));
+            addresses.push(network.api_address().into());
+        }
+        (names, addresses)
     }
 }

@@ -14,10 +14,67 @@ pub(crate) fn apply(hosted: &HostedCluster, assignment: &ClusterAssignment) {
     let plane = hosted.plane();
     plane.set_access_entries(crate::access::to_cluster_entries(&assignment.directives.access_entries));
     plane.revoke(revocations(assignment));
+    hosted.frontend.policy.configure(&assignment.spec.settings, &hosted.egress);
+    plane.set_external_issuers(hosted.frontend.policy.clone());
+    plane.registry().set_admission_settings(admission_settings(&assignment.spec.settings));
     plane.registry().set_emulation_version(crate::cluster_upgrade::emulation_version(assignment));
     let max_backup_bytes = crate::billing::mib_to_bytes(assignment.directives.limits.backup_mib);
     hosted.audit.configure(&assignment.spec.settings.audit, max_backup_bytes);
     plane.set_audit_backend(hosted.audit.clone());
+}
+
+fn admission_settings(settings: &fleet_model::ControlPlaneSettings) -> tenant_admission::AdmissionSettings {
+    use fleet_model::admission::{EventLimit, EventLimitScope, OptionalAdmissionPlugin as Plugin};
+    use tenant_admission::{EventRateLimiter, EventScope};
+
+    /// The example in Kubernetes' documentation, which ordinary workloads stay below.
+    const DEFAULT_EVENT_LIMITS: &[EventLimit] =
+        &[EventLimit { scope: EventLimitScope::Namespace, qps: 50, burst: 100 }];
+
+    let is_on = |plugin: Plugin| settings.admission_plugins.contains(&plugin);
+    let event_limits: &[EventLimit] = match settings.event_rate_limits.as_slice() {
+        _ if !is_on(Plugin::EventRateLimit) => &[],
+        [] => DEFAULT_EVENT_LIMITS,
+        limits => limits,
+    };
+    let limiter = |limit: &EventLimit| {
+        let scope = match limit.scope {
+            EventLimitScope::Server => EventScope::Server,
+            EventLimitScope::Namespace => EventScope::Namespace,
+            EventLimitScope::User => EventScope::User,
+            EventLimitScope::SourceAndObject => EventScope::SourceAndObject,
+        };
+        EventRateLimiter::new(scope, limit.qps, limit.burst)
+    };
+    let defaults = &settings.pod_security;
+    let mut labels = std::collections::BTreeMap::new();
+    for (mode, level) in [("enforce", defaults.enforce), ("warn", defaults.warn), ("audit", defaults.audit)] {
+        let key = format!("pod-security.kubernetes.io/{mode}");
+        labels.extend(defaults.version.clone().map(|version| (format!("{key}-version"), version)));
+        labels.extend(level.map(|level| (key, level.as_str().to_owned())));
+    }
+    let mut exempt_namespaces = defaults.exempt_namespaces.clone();
+    // Network and storage plug-ins need privileges.
+    exempt_namespaces.extend((!labels.is_empty()).then(|| "kube-system".to_owned()));
+    tenant_admission::AdmissionSettings {
+        always_pull_images: is_on(Plugin::AlwaysPullImages),
+        deny_service_external_ips: is_on(Plugin::DenyServiceExternalIps),
+        pod_node_selector: is_on(Plugin::PodNodeSelector),
+        pod_toleration_restriction: is_on(Plugin::PodTolerationRestriction),
+        owner_references_permission_enforcement: is_on(Plugin::OwnerReferencesPermissionEnforcement),
+        event_limits: event_limits.iter().map(limiter).collect(),
+        pod_security_labels: labels,
+        pod_security_exempt_namespaces: exempt_namespaces,
+    }
+}
+
+/// Returns the network that the cluster was created with.
+pub(crate) fn network(spec: &fleet_model::ClusterSpec) -> tenant_controllers::ClusterNetwork {
+    tenant_controllers::ClusterNetwork {
+        pod_range: spec.pod_range(),
+        service_range: spec.service_range(),
+        dns_domain: spec.dns_domain.clone(),
+    }
 }
 
 /// The values that the leader's control loops read when they start. The loops restart if one changes, which also

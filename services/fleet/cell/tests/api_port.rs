@@ -39,7 +39,12 @@ impl TestCluster {
 
     /// Returns the CA certificate of the cluster.
     async fn assign(&self, generation: i64, hibernated: Option<String>) -> String {
+        self.assign_spec(generation, hibernated, String::new()).await
+    }
+
+    async fn assign_spec(&self, generation: i64, hibernated: Option<String>, spec_json: String) -> String {
         let assignment = Assignment {
+            spec_json,
             cluster_id: self.id.to_string(),
             name: "web".to_owned(),
             organization: "acme".to_owned(),
@@ -254,5 +259,48 @@ async fn cell_without_memory_refuses_wakes_and_lowers_limits() {
         }
     };
     tokio::time::timeout(TEST_TIMEOUT, limited).await.expect("the cluster's limit is lowered");
+    cluster.fixture.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn settings_apply_to_open_and_hibernated_clusters() {
+    let issuer = tenant_outbound::testing::FakeIssuer::start().await;
+    let fixture =
+        start_cell_with(|config| config.egress.allow = vec![issuer.server.address.to_string()]).await;
+    let mut cluster = TestCluster { fixture, id: ClusterId::generate(), ca_pem: String::new() };
+    let spec = serde_json::json!({"service_cidr": "172.20.0.0/16", "settings": {
+        "allowed_sources": ["192.0.2.0/24"],
+        "oidc_issuers": [{"url": issuer.url, "ca_pem": issuer.server.ca_pem, "audiences": ["app"], "prefix": "corp:"}],
+    }});
+    cluster.ca_pem = cluster.assign_spec(1, None, spec.to_string()).await;
+    let token =
+        issuer.sign(&serde_json::json!({"iss": issuer.url, "aud": "app", "sub": "ann", "exp": u32::MAX}));
+    let review = r#"{"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"}"#;
+    let response = cluster.post_review(&token, review).await;
+    assert!(response.contains("corp:ann"), "a direct connection is exempt: {response}");
+
+    // Only an authenticated client learns the reason of a hibernation.
+    for (generation, hibernated, expected) in
+        [(2, None, "HTTP/1.1 200"), (3, Some("lunch".to_owned()), "(lunch)")]
+    {
+        cluster.assign_spec(generation, hibernated, spec.to_string()).await;
+        for (source, expected) in [("192.0.2.7:1", expected), ("198.51.100.7:1", "allowed sources")] {
+            let header = proxy_protocol::header(source.parse().unwrap()).unwrap();
+            let config = base_net::tls::client(&cluster.ca_pem, None, &["http/1.1"]).unwrap();
+            // Pods verify the address of the Service `kubernetes`.
+            let stream = cluster
+                .send(&[header.as_slice(), cluster_line(cluster.id).as_bytes()].concat())
+                .await
+                .unwrap();
+            let name = "172.20.0.1".try_into().unwrap();
+            let mut stream = tokio_rustls::TlsConnector::from(config).connect(name, stream).await.unwrap();
+            let request = format!(
+                "GET /api HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {token}\r\nConnection: close\r\n\r\n"
+            );
+            stream.write_all(request.as_bytes()).await.unwrap();
+            let response = read_until_closed(&mut stream).await;
+            assert!(response.contains(expected), "{source} in generation {generation}: {response}");
+        }
+    }
     cluster.fixture.stop().await;
 }

@@ -153,6 +153,8 @@ impl Operation {
 /// One message of an organization's event stream. The variant is the `event:` name and its value is the
 /// `data:`.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// Most events are clusters, so boxing them would save nothing.
+#[allow(clippy::large_enum_variant)]
 pub enum OrganizationEvent {
     Cluster(Cluster),
     NodePool(NodePool),

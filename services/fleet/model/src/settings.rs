@@ -11,6 +11,10 @@ use crate::FieldProblem;
 
 /// A shorter time would make the controllers list all objects again after almost every write.
 const MIN_IDLE_AFTER_SECONDS: u32 = 60;
+/// A shorter time would close and reopen the cluster between a user's commands.
+const MIN_HIBERNATE_AFTER_SECONDS: u32 = 60;
+/// A shorter time could end before the cluster is ready.
+const MIN_TIME_TO_LIVE_SECONDS: u32 = 60;
 
 /// The settings that can be changed while a cluster serves. Forks inherit them. Every viewer of the cluster can read
 /// them, so they contain no secrets.
@@ -22,6 +26,30 @@ pub struct ControlPlaneSettings {
     /// hibernates by itself. The default is set by the operator.
     #[serde(deserialize_with = "crate::whole_number")]
     pub idle_after_seconds: Option<u32>,
+    /// Seconds without use after which an idle cluster hibernates, at least 60. With 0, it never hibernates by itself.
+    /// The default is set by the operator.
+    #[serde(deserialize_with = "crate::whole_number")]
+    pub hibernate_after_seconds: Option<u32>,
+    /// Seconds from the cluster's creation until it is deleted, unless it has deletion protection. By default, it is
+    /// kept.
+    #[serde(deserialize_with = "crate::whole_number")]
+    #[schema(minimum = 60)]
+    pub time_to_live_seconds: Option<u32>,
+    /// The CIDRs or IP addresses from which the Kubernetes API may be used. If empty, all are allowed. Nodes, their pods
+    /// and the console are exempt. The list must include the address of the caller who changes it.
+    #[schema(max_items = 100)]
+    pub allowed_sources: Vec<String>,
+    /// The OpenID Connect issuers whose tokens the Kubernetes API accepts.
+    #[schema(max_items = 8)]
+    pub oidc_issuers: Vec<crate::authentication::ClusterOidcIssuer>,
+    /// The admission plug-ins that run in addition to the default ones.
+    #[schema(max_items = 6)]
+    pub admission_plugins: Vec<crate::admission::OptionalAdmissionPlugin>,
+    /// The limits of the plug-in EventRateLimit. If empty, each namespace gets 50 Events per second, and 100 at once.
+    #[schema(max_items = 4)]
+    pub event_rate_limits: Vec<crate::admission::EventLimit>,
+    /// The Pod Security levels of namespaces without labels.
+    pub pod_security: crate::admission::PodSecurityDefaults,
     /// The auditing of requests to the Kubernetes API.
     pub audit: crate::audit_policy::AuditSettings,
     /// If set, the cluster is upgraded automatically to the channel's Kubernetes version.
@@ -35,6 +63,20 @@ impl ControlPlaneSettings {
     pub fn validate(&self) -> Vec<FieldProblem> {
         let mut problems = Vec::new();
         problems.extend(self.audit.validate());
+        problems.extend(crate::authentication::validate_sources(&self.allowed_sources));
+        problems.extend(crate::authentication::validate_issuers(&self.oidc_issuers));
+        problems.extend(crate::admission::validate(self));
+        if self
+            .hibernate_after_seconds
+            .is_some_and(|seconds| (1..MIN_HIBERNATE_AFTER_SECONDS).contains(&seconds))
+        {
+            let detail = format!("must be 0, or at least {MIN_HIBERNATE_AFTER_SECONDS}");
+            problems.push(FieldProblem::new("/hibernate_after_seconds", detail));
+        }
+        if self.time_to_live_seconds.is_some_and(|seconds| seconds < MIN_TIME_TO_LIVE_SECONDS) {
+            let detail = format!("must be at least {MIN_TIME_TO_LIVE_SECONDS}");
+            problems.push(FieldProblem::new("/time_to_live_seconds", detail));
+        }
         problems.extend(self.maintenance_window.validate());
         if self.idle_after_seconds.is_some_and(|seconds| (1..MIN_IDLE_AFTER_SECONDS).contains(&seconds)) {
             let detail = format!("must be 0, or at least {MIN_IDLE_AFTER_SECONDS}");

@@ -17,7 +17,7 @@ use crate::{ControlPlaneSettings, FieldProblem, merge_patch};
 /// The settings that are chosen when a cluster is created. Forks inherit them. Only `settings`, and those that
 /// `UpdateCluster` names, can be changed later.
 // Every field needs `#[serde(default)]`, because older database rows and assignment files lack it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterSpec {
     /// True if pods have, and Services may have, both IPv4 and IPv6 addresses. This cannot be changed after
     /// creation, and forks inherit it.
@@ -30,14 +30,41 @@ pub struct ClusterSpec {
     /// True if the cluster runs its own Service proxy, such as kube-proxy.
     #[serde(default)]
     pub custom_service_proxy: bool,
-    /// True if the cluster runs its own DNS server behind the address 10.96.0.10, such as CoreDNS.
+    /// True if the cluster runs its own DNS server behind the tenth address of `service_cidr`, such as CoreDNS.
     #[serde(default)]
     pub custom_dns: bool,
     #[serde(default)]
     #[schema(inline)]
     pub token_algorithm: TokenAlgorithm,
+    /// The private IPv4 range of pods, from /8 to /23. Each node gets a /24 of it, so the default, 10.244.0.0/16, has
+    /// room for 256 nodes, and a /14 for 1,024. This cannot be changed after creation.
+    #[serde(default = "crate::network::default_pod_cidr")]
+    pub pod_cidr: String,
+    /// The private IPv4 range of Services, from /12 to /24. The default is 10.96.0.0/16. This cannot be changed after
+    /// creation.
+    #[serde(default = "crate::network::default_service_cidr")]
+    pub service_cidr: String,
+    /// The DNS domain of Services and pods. The default is `cluster.local`. This cannot be changed after creation.
+    #[serde(default = "crate::network::default_dns_domain")]
+    pub dns_domain: String,
     #[serde(default)]
     pub settings: ControlPlaneSettings,
+}
+
+impl Default for ClusterSpec {
+    fn default() -> ClusterSpec {
+        ClusterSpec {
+            dual_stack: false,
+            custom_pod_network: false,
+            custom_service_proxy: false,
+            custom_dns: false,
+            token_algorithm: TokenAlgorithm::default(),
+            pod_cidr: crate::network::default_pod_cidr(),
+            service_cidr: crate::network::default_service_cidr(),
+            dns_domain: crate::network::default_dns_domain(),
+            settings: ControlPlaneSettings::default(),
+        }
+    }
 }
 
 /// The algorithm that signs service account tokens. Choose `RS256` for verifiers that do not accept `ES256`. This
@@ -81,9 +108,14 @@ impl ClusterSpec {
             custom_service_proxy: _,
             custom_dns: _,
             token_algorithm: _,
+            pod_cidr,
+            service_cidr,
+            dns_domain,
             settings,
         } = self;
-        settings.validate().into_iter().map(|problem| problem.nested_under("/settings")).collect()
+        let mut problems = crate::network::validate(pod_cidr, service_cidr, dns_domain);
+        problems.extend(settings.validate().into_iter().map(|problem| problem.nested_under("/settings")));
+        problems
     }
 
     /// Returns the JSON text that the database and the gRPC assignment carry.

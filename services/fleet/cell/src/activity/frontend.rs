@@ -32,12 +32,16 @@ pub(crate) struct ClusterFrontend {
     pub(crate) stop: CancellationToken,
     /// The connections whose client has not authenticated.
     pub(crate) unauthenticated: EvictingPool,
+    pub(crate) policy: Arc<crate::client_policy::ClientPolicy>,
 }
 
 /// The client of one connection.
 pub(crate) struct ConnectedClient {
     pub(crate) certificates: PeerCertificates,
     pub(crate) address: IpAddr,
+    /// True if the client is a fleet member that did not come through a gateway, such as the manager's proxy. The
+    /// allowed sources do not apply to it.
+    pub(crate) is_direct: bool,
     pub(crate) ticket: EvictionTicket,
 }
 
@@ -91,23 +95,54 @@ impl ClusterFrontend {
     ) where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
+        let ConnectedClient { certificates, address, is_direct, ticket } = client;
+        self.policy.initialize(|| Some(shared.replicas.assignment(id)?.spec.settings), &shared.egress);
+        let (policy, peer) = (self.policy.clone(), certificates.clone());
         let handler = move |mut request: Request| {
-            request.extensions_mut().insert(ClientAddress(client.address));
-            let (peer, ticket) = (client.certificates.clone(), client.ticket.clone());
-            shared.clients.requests.track_future(handle_request(shared.clone(), id, peer, ticket, request))
+            request.extensions_mut().insert(ClientAddress(address));
+            let credentials = RequestCredentials { peer_certificates: &peer, headers: request.headers() };
+            let excluded = (!is_direct && !policy.admits(address, &credentials, &request)).then_some(address);
+            let response =
+                handle_request(shared.clone(), id, peer.clone(), ticket.clone(), excluded, request);
+            shared.clients.requests.track_future(response)
         };
-        tenant_apiserver::serve_connection(id, stream, &self.share, close, handler).await;
+        // Closing the connection ends the watches that began while its source was allowed.
+        let close_when_excluded = async {
+            self.policy.until_excluded(address).await;
+            let is_node =
+                RequestCredentials { peer_certificates: &certificates, headers: &Default::default() }
+                    .are_of_node();
+            if !is_direct && !is_node {
+                close.cancel();
+            }
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            () = tenant_apiserver::serve_connection(id, stream, &self.share, close.clone(), handler) => {}
+            () = close_when_excluded => {}
+        }
     }
 }
 
+/// `excluded` is the client's address, if the cluster's allowed sources refuse the request.
 async fn handle_request(
     shared: Arc<CellState>,
     id: ClusterId,
     peer: PeerCertificates,
     ticket: EvictionTicket,
+    excluded: Option<IpAddr>,
     mut request: Request,
 ) -> Response {
     let started = std::time::Instant::now();
+    if let Some(address) = excluded {
+        shared.metrics.requests_from_excluded_sources.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        let message =
+            format!("the address {} is not among the cluster's allowed sources", address.to_canonical());
+        return error_response(
+            &request,
+            &Status::failure(403, api_machinery::StatusReason::Forbidden, message),
+        );
+    }
     // This precedes authentication, which reads the cluster's objects.
     if shared.is_quarantined(id) {
         let status = Status::unavailable(QUARANTINE_MESSAGE).retry_after(QUARANTINE_RETRY_SECONDS);
@@ -163,8 +198,13 @@ async fn wake_for_request(
         && let Some(loaded) = shared.load_stub(id, &hibernated_cluster).await
         && let Some(assignment) = shared.replicas.assignment(id)
     {
-        let is_authenticated =
+        let mut is_authenticated =
             loaded.stub.authenticates(peer, request, revocations(&assignment), shared.clock.now());
+        let token = RequestCredentials { peer_certificates: peer, headers: request.headers() }.token();
+        if let Some(token) = token.filter(|_| !is_authenticated) {
+            is_authenticated =
+                hibernated_cluster.frontend.policy.accepts_token(&token, shared.clock.now()).await;
+        }
         if is_authenticated {
             shared.clients.promote(id, ticket);
         }

@@ -87,7 +87,7 @@ pub(crate) async fn run(shared: Arc<CellState>) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let idle = |hosted: &Arc<HostedCluster>| {
             let manual_delay = hosted.manual_hibernation_reason().map(|_| MANUAL_HIBERNATION_DELAY);
-            let idle_threshold = manual_delay.or(shared.activity.hibernate_after())?;
+            let idle_threshold = manual_delay.or(hosted.activity_config().hibernate_after())?;
             // Building a stub evaluates the cluster's RBAC rules, so a quarantined cluster stays open.
             let may_hibernate =
                 hosted.activity.is_idle(idle_threshold) && !shared.is_quarantined(hosted.id());

@@ -163,6 +163,7 @@ impl CellState {
             None => ClusterFrontend {
                 share: self.memory.share(id),
                 stop: self.clients.cluster_stop_token(),
+                policy: Arc::default(),
                 unauthenticated: EvictingPool::new(self.memory.max_unauthenticated_connections()),
             },
         }

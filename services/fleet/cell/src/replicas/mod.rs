@@ -156,6 +156,7 @@ mod tests {
             let id = assignment.cluster;
             let frontend = ClusterFrontend {
                 share: TenantShare::new(),
+                policy: Default::default(),
                 stop: stop.clone(),
                 unauthenticated: base_net::eviction::EvictingPool::new(1),
             };

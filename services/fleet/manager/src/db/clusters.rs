@@ -353,6 +353,29 @@ impl ManagerDb {
         Ok(rows.into_iter().map(|row| row.0).collect())
     }
 
+    /// Returns the clusters that have a time to live and are not deleted. The text search only spares decoding the
+    /// others.
+    pub(crate) async fn clusters_with_time_to_live(&self) -> Result<Vec<Cluster>, DbError> {
+        self.all(select_clusters!(
+            "WHERE c.deleted_ms IS NULL AND c.state <> 'deleting' AND c.spec LIKE '%\"time_to_live_seconds\":%'
+                 AND c.spec NOT LIKE '%\"time_to_live_seconds\":null%'"
+        ))
+        .await
+    }
+
+    /// Removes the time to live of a deleted cluster.
+    pub(crate) async fn clear_time_to_live(&self, id: ClusterId) -> Result<(), DbError> {
+        let stored: Option<StoredSpec> =
+            self.one(sql("SELECT spec, dual_stack FROM clusters WHERE id = $1").bind(id)).await?;
+        let Some(StoredSpec { mut spec, json }) = stored else { return Ok(()) };
+        if spec.settings.time_to_live_seconds.take().is_some() {
+            let update =
+                sql("UPDATE clusters SET spec = $2 WHERE id = $1 AND spec = $3 AND deleted_ms IS NOT NULL");
+            self.run(update.bind(id).bind(spec.merged_into(&json)).bind(json)).await?;
+        }
+        Ok(())
+    }
+
     /// Returns the rows of those clusters in `ids` that exist.
     pub(crate) async fn cluster_rows(&self, ids: &BTreeSet<ClusterId>) -> Result<Vec<ClusterRow>, DbError> {
         let statement = match self.is_shared() {

@@ -242,8 +242,8 @@ mod tests {
             ),
             (
                 cluster(r#"{"name":"a","colour":"red","size":3}"#),
-                "/colour: unknown field; expected one of name, kubernetes_version, replicas, provider, labels, deletion_protection, isolation, dual_stack, custom_pod_network, custom_service_proxy, custom_dns, token_algorithm, settings | \
-                 /size: unknown field; expected one of name, kubernetes_version, replicas, provider, labels, deletion_protection, isolation, dual_stack, custom_pod_network, custom_service_proxy, custom_dns, token_algorithm, settings",
+                "/colour: unknown field; expected one of name, kubernetes_version, replicas, provider, labels, deletion_protection, isolation, dual_stack, custom_pod_network, custom_service_proxy, custom_dns, token_algorithm, pod_cidr, service_cidr, dns_domain, settings | \
+                 /size: unknown field; expected one of name, kubernetes_version, replicas, provider, labels, deletion_protection, isolation, dual_stack, custom_pod_network, custom_service_proxy, custom_dns, token_algorithm, pod_cidr, service_cidr, dns_domain, settings",
             ),
             (cluster(r#"{"replicas":1}"#), "/name: this field is required"),
             (cluster(r#"{"name":"a","name":"b"}"#), "/name: duplicate field"),

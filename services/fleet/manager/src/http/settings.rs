@@ -28,6 +28,10 @@ pub(super) async fn update(
     ctx: ClusterContext,
     JsonBody(patch): JsonBody<Value>,
 ) -> ApiResult<(StatusCode, Json<ControlPlaneSettings>)> {
+    // An issuer gives access to the cluster, as a credential does.
+    if patch["oidc_issuers"].as_array().is_some_and(|issuers| !issuers.is_empty()) {
+        crate::cluster_access::require_grant(&state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
+    }
     let patched = settings::patch(&state, ctx.cluster.id, &ctx.caller.actor(), &patch).await?;
     let is_applied = settings::send_to_cells(&state, ctx.cluster.id).await?;
     Ok((if is_applied { StatusCode::OK } else { StatusCode::ACCEPTED }, Json(patched)))

@@ -161,6 +161,8 @@ pub(crate) async fn recover(
     let mut errors = FieldErrors::default();
     errors.check("/name", check_name(&name));
     errors.into_result()?;
+    // Otherwise the cluster could be deleted again at once.
+    state.db.clear_time_to_live(id).await?;
     match state.db.undelete_cluster(id, &name, state.now()).await {
         Ok(true) => {}
         Ok(false) => {

@@ -23,5 +23,7 @@ pub(crate) mod plan;
 pub(crate) mod queue;
 pub(crate) mod receipts;
 pub(crate) mod reports;
+mod setting_checks;
 pub(crate) mod settings;
+pub(crate) mod time_to_live;
 pub(crate) mod workflows;

@@ -39,6 +39,7 @@ pub(crate) async fn admit(state: &ManagerState, change: &SettingsChange<'_>) -> 
         errors.check::<(), _>("", Err("the settings must not exceed 64 KiB"));
     }
     errors.into_result()?;
+    super::setting_checks::check(state, change).await?;
     tracing::debug!(
         organization = %change.organization,
         tenant = ?change.cluster.map(|cluster| cluster.id),
