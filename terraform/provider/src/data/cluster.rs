@@ -55,6 +55,9 @@ impl DataSource for ClusterDataSource {
                 Attribute::bool("dual_stack", "True if the cluster supports IPv6 in addition to IPv4.")
                     .computed(),
                 Attribute::text("token_algorithm", "Algorithm that signs service account tokens.").computed(),
+                Attribute::text("pod_cidr", "IPv4 range of pods.").computed(),
+                Attribute::text("service_cidr", "IPv4 range of Services.").computed(),
+                Attribute::text("dns_domain", "DNS domain of Services and pods.").computed(),
                 Attribute::bool(
                     "custom_pod_network",
                     "True if the built-in pod network and NetworkPolicy enforcement are off.",
@@ -109,6 +112,9 @@ impl DataSource for ClusterDataSource {
             .with("custom_service_proxy", cluster.spec.custom_service_proxy)
             .with("custom_dns", cluster.spec.custom_dns)
             .with("token_algorithm", cluster.spec.token_algorithm.as_str())
+            .with("pod_cidr", cluster.spec.pod_cidr.as_str())
+            .with("service_cidr", cluster.spec.service_cidr.as_str())
+            .with("dns_domain", cluster.spec.dns_domain.as_str())
             .with("deletion_protection", cluster.deletion_protection)
             .with("isolation", cluster.isolation.as_str())
             .with("effective_isolation", cluster.effective_isolation.as_str())

@@ -19,6 +19,10 @@ use crate::value::{AttributeMap, TerraformValue};
 
 const TYPE: &str = "roadstead_cluster";
 
+const NETWORK_IS_FIXED: &str = "The address ranges and the DNS domain cannot be changed after creation, and replacing the \
+ cluster would delete all its data. Create a second cluster instead. To replace this cluster and lose its data, run \
+ `terraform taint` on it.";
+
 pub struct ClusterResource;
 
 #[async_trait]
@@ -91,6 +95,25 @@ impl Resource for ClusterResource {
                      delete all its data. Create a second cluster instead. To replace this cluster and \
                      lose its data, run `terraform taint` on it.",
                 ),
+                Attribute::text(
+                    "pod_cidr",
+                    "Private IPv4 range of pods. Each node gets a /24, so the default, `10.244.0.0/16`, has room for \
+                     256 nodes. Cannot be changed after creation.",
+                )
+                .optional_computed()
+                .immutable(NETWORK_IS_FIXED),
+                Attribute::text(
+                    "service_cidr",
+                    "Private IPv4 range of Services. Defaults to `10.96.0.0/16`. Cannot be changed after creation.",
+                )
+                .optional_computed()
+                .immutable(NETWORK_IS_FIXED),
+                Attribute::text(
+                    "dns_domain",
+                    "DNS domain of Services and pods. Defaults to `cluster.local`. Cannot be changed after creation.",
+                )
+                .optional_computed()
+                .immutable(NETWORK_IS_FIXED),
                 Attribute::bool(
                     "custom_pod_network",
                     "If true, the built-in pod network and NetworkPolicy enforcement are off, and you install your \
@@ -420,6 +443,15 @@ fn create_request(planned: &AttributeMap) -> Result<CreateCluster, Diagnostic> {
                 .text("token_algorithm")
                 .and_then(|name| name.parse().ok())
                 .unwrap_or_default(),
+            pod_cidr: planned
+                .text("pod_cidr")
+                .map_or_else(fleet_model::network::default_pod_cidr, str::to_owned),
+            service_cidr: planned
+                .text("service_cidr")
+                .map_or_else(fleet_model::network::default_service_cidr, str::to_owned),
+            dns_domain: planned
+                .text("dns_domain")
+                .map_or_else(fleet_model::network::default_dns_domain, str::to_owned),
             // `roadstead_cluster_settings` manages them.
             settings: Default::default(),
         },
@@ -492,6 +524,9 @@ fn to_state(cluster: &Cluster, before: &AttributeMap) -> AttributeMap {
         .with("custom_service_proxy", cluster.spec.custom_service_proxy)
         .with("custom_dns", cluster.spec.custom_dns)
         .with("token_algorithm", cluster.spec.token_algorithm.as_str())
+        .with("pod_cidr", cluster.spec.pod_cidr.as_str())
+        .with("service_cidr", cluster.spec.service_cidr.as_str())
+        .with("dns_domain", cluster.spec.dns_domain.as_str())
         .with("labels", labels_to_value(&cluster.labels, before))
         .with("deletion_protection", cluster.deletion_protection)
         .with("isolation", cluster.isolation.as_str())

@@ -14,6 +14,56 @@ pub const RESOURCE: RestResource = RestResource {
 fn attributes() -> Vec<Attribute> {
     vec![
         // One attribute per field of `ControlPlaneSettings`.
+        Attribute::text_list(
+            "allowed_sources",
+            "CIDRs or IP addresses from which the Kubernetes API may be used. They must include the address that \
+             Terraform runs at. Nodes, their pods and the console are exempt. By default, all are allowed.",
+        ),
+        Attribute::set(
+            "oidc_issuers",
+            "OpenID Connect issuers whose tokens the cluster accepts.",
+            issuer_attributes(),
+        ),
+        Attribute::text_list(
+            "admission_plugins",
+            "Additional admission plug-ins: `AlwaysPullImages`, `DenyServiceExternalIPs`, `PodNodeSelector`, \
+             `PodTolerationRestriction`, `EventRateLimit` or `OwnerReferencesPermissionEnforcement`.",
+        ),
+        Attribute::set(
+            "event_rate_limits",
+            "Limits of `EventRateLimit`. By default, each namespace gets 50 Events per second, and 100 at once.",
+            vec![
+                Attribute::text("type", "`Server`, `Namespace`, `User` or `SourceAndObject`.").required(),
+                Attribute::number("qps", "Events per second.").required(),
+                Attribute::number("burst", "Events that are accepted at once.").required(),
+            ],
+        ),
+        Attribute::single(
+            "pod_security",
+            "Pod Security levels of namespaces without labels: `privileged`, `baseline` or `restricted`.",
+            vec![
+                Attribute::text("enforce", "Level below which pods are refused."),
+                Attribute::text("warn", "Level below which clients get a warning."),
+                Attribute::text("audit", "Level below which the audit event is annotated."),
+                Attribute::text(
+                    "version",
+                    "Version of the standards, such as `v1.35`. Defaults to `latest`.",
+                ),
+                Attribute::text_list(
+                    "exempt_namespaces",
+                    "Namespaces without defaults, besides `kube-system`.",
+                ),
+            ],
+        ),
+        Attribute::number(
+            "hibernate_after_seconds",
+            "Seconds without use after which an idle cluster hibernates, at least 60. With 0, it never does. The \
+             default is set by the operator.",
+        ),
+        Attribute::number(
+            "time_to_live_seconds",
+            "Seconds from the cluster's creation until it is deleted, at least 60. By default, it is kept.",
+        ),
         Attribute::text(
             "release_channel",
             "`rapid`, `regular` or `stable`. If set, the cluster is upgraded automatically to the channel's version.",
@@ -49,6 +99,26 @@ fn attributes() -> Vec<Attribute> {
             "Seconds without writes after which the cluster becomes idle, at least 60. With 0, it never does. The \
              default is set by the operator.",
         ),
+    ]
+}
+
+fn issuer_attributes() -> Vec<Attribute> {
+    vec![
+        Attribute::text("url", "The `https` URL, exactly as in the `iss` claim.").required(),
+        Attribute::text_list("audiences", "A token must be for one of these audiences.").required(),
+        Attribute::text("prefix", "Start of every user and group name, such as `corp:`.").required(),
+        Attribute::text(
+            "ca_pem",
+            "CA certificates of the issuer's server. By default, public CAs are trusted.",
+        ),
+        Attribute::text("username_claim", "Claim with the user's name. Defaults to `sub`."),
+        Attribute::text("username_expression", "CEL expression of `claims`, instead of `username_claim`."),
+        Attribute::text("groups_claim", "Claim with the user's groups."),
+        Attribute::text("groups_expression", "CEL expression of `claims`, instead of `groups_claim`."),
+        Attribute::text("uid_expression", "CEL expression of `claims` that gives the user's UID."),
+        Attribute::text_map("extra", "CEL expressions of `claims` by the key of the user's extra attribute."),
+        Attribute::text_list("claim_rules", "CEL expressions of `claims` that must all be true."),
+        Attribute::text_list("user_rules", "CEL expressions of `user` that must all be true."),
     ]
 }
 

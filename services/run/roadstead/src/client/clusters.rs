@@ -118,6 +118,9 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
             custom_service_proxy,
             custom_dns,
             token_algorithm,
+            pod_cidr,
+            service_cidr,
+            dns_domain,
             deletion_protection,
             isolation,
             settings,
@@ -136,6 +139,9 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
                 custom_service_proxy,
                 custom_dns,
                 token_algorithm,
+                pod_cidr,
+                service_cidr,
+                dns_domain,
                 settings,
             };
             let request = CreateCluster {

@@ -96,6 +96,7 @@ function Create({ org }: { org: string }) {
   const form = useSubmit(async (data) => {
     const version = String(data.get("kubernetes_version") ?? "");
     const count = Number(data.get("replicas"));
+    const [pods, services, domain] = ["pod_cidr", "service_cidr", "dns_domain"].map((name) => String(data.get(name) ?? "").trim());
     const cluster = await calls.createCluster(org, {
       name: String(data.get("name")).trim(),
       ...(version && { kubernetes_version: version }),
@@ -104,6 +105,9 @@ function Create({ org }: { org: string }) {
       ...networkChanges(data, {}),
       deletion_protection: data.get("deletion_protection") === "yes",
       // A manager of an earlier release refuses these fields.
+      ...(pods && { pod_cidr: pods }),
+      ...(services && { service_cidr: services }),
+      ...(domain && { dns_domain: domain }),
       ...(data.get("token_algorithm") === "RS256" && { token_algorithm: "RS256" as const }),
       ...(isolationOf(data) === "dedicated" && { isolation: isolationOf(data) }),
     });
@@ -171,6 +175,14 @@ function Create({ org }: { org: string }) {
           options={tokenAlgorithms}
           hint="Signs service account tokens. Some external services accept only RS256. This cannot be changed later."
         />
+        <TextField
+          label="Pod range"
+          name="pod_cidr"
+          placeholder="10.244.0.0/16"
+          hint="A /16 has room for 256 nodes, and a /14 for 1,024. This cannot be changed later."
+        />
+        <TextField label="Service range" name="service_cidr" placeholder="10.96.0.0/16" hint="This cannot be changed later." />
+        <TextField label="DNS domain" name="dns_domain" placeholder="cluster.local" hint="This cannot be changed later." />
         <NetworkFields current={{}} />
         <SelectField label="Isolation" name="isolation" options={ISOLATION_OPTIONS} hint={ISOLATION_HINT} />
         <SelectField

@@ -7,6 +7,55 @@ import { useCluster } from "./context";
 
 const sections: readonly (readonly [string, readonly FieldSpec[]])[] = [
   [
+    "API access",
+    [
+      {
+        name: "allowed_sources",
+        label: "Allowed sources",
+        hint: "One CIDR per line, including your own address. If empty, all are allowed. Nodes and this console are exempt.",
+        type: "list",
+      },
+      {
+        name: "oidc_issuers",
+        label: "OpenID Connect issuers, in JSON",
+        hint: 'For example: [{"url": "https://id.example.com", "audiences": ["kubernetes"], "prefix": "corp:", "groups_claim": "groups"}]',
+        type: "json",
+      },
+    ],
+  ],
+  [
+    "Admission",
+    [
+      {
+        name: "admission_plugins",
+        label: "Additional plug-ins",
+        hint: "One per line: AlwaysPullImages, DenyServiceExternalIPs, PodNodeSelector, PodTolerationRestriction, EventRateLimit or OwnerReferencesPermissionEnforcement.",
+        type: "list",
+      },
+      {
+        name: "event_rate_limits",
+        label: "Limits of EventRateLimit, in JSON",
+        hint: 'If empty: [{"type": "Namespace", "qps": 50, "burst": 100}]',
+        type: "json",
+      },
+    ],
+  ],
+  [
+    "Pod Security defaults",
+    [
+      { name: "pod_security.enforce", label: "Refuse pods below", options: ["privileged", "baseline", "restricted"] },
+      { name: "pod_security.warn", label: "Warn of pods below", options: ["privileged", "baseline", "restricted"] },
+      { name: "pod_security.audit", label: "Audit pods below", options: ["privileged", "baseline", "restricted"] },
+      { name: "pod_security.version", label: "Version of the standards", hint: "Such as v1.35. If empty, the latest." },
+      {
+        name: "pod_security.exempt_namespaces",
+        label: "Exempt namespaces",
+        hint: "One per line. kube-system is always exempt. A namespace's own labels take precedence.",
+        type: "list",
+      },
+    ],
+  ],
+  [
     "Automatic upgrades",
     [
       {
@@ -48,6 +97,18 @@ const sections: readonly (readonly [string, readonly FieldSpec[]])[] = [
         name: "idle_after_seconds",
         label: "Seconds without writes until the cluster becomes idle",
         hint: "At least 60. With 0, it never becomes idle. If empty, the operator's default applies.",
+        type: "number",
+      },
+      {
+        name: "hibernate_after_seconds",
+        label: "Seconds without use until an idle cluster hibernates",
+        hint: "At least 60. With 0, it never hibernates. If empty, the operator's default applies.",
+        type: "number",
+      },
+      {
+        name: "time_to_live_seconds",
+        label: "Seconds from the cluster's creation until it is deleted",
+        hint: "If empty, the cluster is kept.",
         type: "number",
       },
     ],
