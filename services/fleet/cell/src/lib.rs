@@ -14,6 +14,7 @@
 mod accept;
 mod access;
 mod activity;
+mod addons;
 mod assignments;
 mod backup;
 mod billing;
@@ -34,6 +35,7 @@ mod membership;
 mod memory;
 mod metrics;
 mod names;
+mod node_counts;
 mod peers;
 mod queries;
 mod quota;

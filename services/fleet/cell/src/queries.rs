@@ -43,6 +43,16 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
         fleet_model::cluster_upgrade::SetNodeVersion::NAME => {
             respond(json, |query| crate::cluster_upgrade::set_node_version(service, id, query)).await
         }
+        fleet_model::addon::AddonHealthQuery::NAME => {
+            respond(json, |query| crate::addons::health(service, id, query)).await
+        }
+        fleet_model::cluster_status::CountNodes::NAME => {
+            respond(json, |_: fleet_model::cluster_status::CountNodes| crate::node_counts::count(service, id))
+                .await
+        }
+        fleet_model::backup::RestoreProgressQuery::NAME => {
+            respond(json, |query| crate::backup::handlers::restore_progress(service, id, query)).await
+        }
         unknown => Err(Status::unimplemented(format!("this cell does not know the query {unknown:?}"))),
     }
 }

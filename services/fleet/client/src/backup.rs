@@ -12,6 +12,14 @@ use crate::{ClientError, ManagerClient, encode_segment};
 
 type Result<T> = std::result::Result<T, ClientError>;
 
+/// The result of a restore, or its operation if it is still running.
+#[derive(serde::Deserialize)]
+#[serde(untagged)]
+enum RestoreResponse {
+    Finished(RestoreResult),
+    Running { id: base_ids::OperationId },
+}
+
 impl ManagerClient {
     /// Lists the time ranges that the cluster's backup covers.
     pub async fn restore_points(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<RestorePoints> {
@@ -38,7 +46,7 @@ impl ManagerClient {
         cluster: impl Into<ClusterRef>,
         request: &RestoreCluster,
     ) -> Result<RestoreResult> {
-        self.post(&format!("{}/restore", cluster_path(org, cluster)), Some(request)).await
+        self.run_restore(&cluster_path(org, cluster), "restore", request).await
     }
     /// Restores a deleted Kubernetes object. The change is complete and durable when this returns.
     pub async fn undelete(
@@ -47,7 +55,23 @@ impl ManagerClient {
         cluster: impl Into<ClusterRef>,
         request: &Undelete,
     ) -> Result<RestoreResult> {
-        self.post(&format!("{}/undelete", cluster_path(org, cluster)), Some(request)).await
+        self.run_restore(&cluster_path(org, cluster), "undelete", request).await
+    }
+    async fn run_restore(
+        &self,
+        cluster_path: &str,
+        action: &str,
+        request: &impl serde::Serialize,
+    ) -> Result<RestoreResult> {
+        let mut response: RestoreResponse =
+            self.post(&format!("{cluster_path}/{action}"), Some(request)).await?;
+        loop {
+            // The manager waits for the result, so this needs no delay.
+            response = match response {
+                RestoreResponse::Finished(result) => return Ok(result),
+                RestoreResponse::Running { id } => self.get(&format!("{cluster_path}/restores/{id}")).await?,
+            };
+        }
     }
     /// Restores the next sample of the fleet's backups in memory, and those that failed before. Operator only.
     pub async fn verify_backups(&self) -> Result<BackupVerification> {

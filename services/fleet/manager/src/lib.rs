@@ -11,6 +11,7 @@
 //! clients.
 
 mod accounts;
+mod addons;
 mod audit_sinks;
 mod auth;
 mod authority;
@@ -47,11 +48,13 @@ mod routing;
 mod rpc;
 mod secrets;
 mod settings;
+mod sso;
 mod status;
 #[cfg(test)]
 mod tests;
 mod upgrade;
 mod validation;
+mod webhooks;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -225,6 +228,7 @@ pub(crate) struct ManagerState {
     /// See [`Manager::set_own_organization`].
     pub(crate) own_organization: std::sync::OnceLock<base_ids::Slug>,
     pub(crate) throttle: auth::throttle::SignInRateLimiter,
+    pub(crate) issuer_calls: sso::IssuerCallLimiter,
     /// Makes the work queue look for changed rows now.
     pub(crate) wake_driver: tokio::sync::Notify,
     /// Wakes event streams.
@@ -305,6 +309,7 @@ impl Manager {
             kubeconfig_keys: kubeconfig_keys::KubeconfigKeys::new(),
             own_organization: std::sync::OnceLock::new(),
             throttle: auth::throttle::SignInRateLimiter::default(),
+            issuer_calls: sso::IssuerCallLimiter::default(),
             wake_driver: tokio::sync::Notify::new(),
             changes: lifecycle::changes::ChangeNotifier::default(),
             cluster_locks: KeyedLimiter::new(1),
@@ -346,6 +351,7 @@ impl Manager {
         tasks.spawn(leases::run_exclusively(state.clone(), "upgrades", lifecycle::cluster_upgrade::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "metering", billing::meter::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "audit-sinks", audit_sinks::run));
+        tasks.spawn(leases::run_exclusively(state.clone(), "webhooks", webhooks::run));
         tasks.spawn(leases::run_exclusively(state.clone(), "expiry", delete_expired_rows));
         let (closing_state, stop) = (state.clone(), tasks.stopping());
         tasks.spawn_graceful(async move {

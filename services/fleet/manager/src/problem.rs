@@ -50,6 +50,8 @@ pub(crate) enum ApiError {
     UnsupportedMediaType,
     MethodNotAllowed,
     Conflict(String),
+    /// `If-Match` does not name the resource's current tag.
+    PreconditionFailed(&'static str),
     /// A temporary failure. The caller should retry.
     Unavailable(String),
     /// The database's disk is full.
@@ -242,6 +244,9 @@ impl ApiError {
                 "Method not allowed",
                 "this path does not support that method; see /openapi.json",
             ),
+            ApiError::PreconditionFailed(reason) => {
+                fixed(StatusCode::PRECONDITION_FAILED, "Precondition failed", reason)
+            }
             ApiError::Conflict(reason) => fixed(StatusCode::CONFLICT, "Conflict", reason),
             ApiError::Unavailable(reason) => {
                 fixed(StatusCode::SERVICE_UNAVAILABLE, "Service unavailable", reason)

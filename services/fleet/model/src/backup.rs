@@ -89,6 +89,29 @@ pub struct RestoreResult {
     pub rbac_withheld: u64,
 }
 
+/// Asks the cluster's leader how far the restore with this ID has come.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RestoreProgressQuery {
+    pub request_id: String,
+}
+
+impl crate::ClusterQuery for RestoreProgressQuery {
+    const NAME: &'static str = "restore_progress";
+    type Response = RestoreProgress;
+}
+
+/// The response to a [`RestoreProgressQuery`].
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct RestoreProgress {
+    /// True while the replica works on any restore.
+    pub is_busy: bool,
+    /// True once the first changes of this restore are committed.
+    pub has_begun: bool,
+    /// Numbers of objects to write or delete.
+    pub applied: u64,
+    pub remaining: u64,
+}
+
 /// Request to create a cluster with the objects of another. The fork has its own CA and keys. It does not
 /// include the source's nodes, node pools, tokens, webhooks or cloud resources.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -9,6 +9,7 @@ pub mod access;
 pub mod accounts;
 mod activity;
 mod actor;
+pub mod addon;
 mod address_range;
 pub mod admission;
 pub mod audit;
@@ -17,6 +18,7 @@ pub mod authentication;
 pub mod backup;
 pub mod billing;
 mod cluster;
+pub mod cluster_status;
 pub mod cluster_upgrade;
 mod create_request;
 pub mod directives;
@@ -39,11 +41,13 @@ mod reference;
 pub mod replication;
 pub mod settings;
 mod spec;
+pub mod sso;
 pub mod status;
 pub mod store;
 pub mod upgrade;
 pub mod usage;
 pub mod version;
+pub mod webhook;
 
 pub use activity::{ActivityState, Hibernation};
 pub use actor::{Actor, ActorKind};
@@ -174,6 +178,10 @@ pub struct ApiToken {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub created_by: Option<EmailAddress>,
+    /// The holder's name in clusters and audit logs: `service-account:NAME`, or `sso:NAME` for a session from single
+    /// sign-on. Absent for other tokens, whose name is `token:ID`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub principal: Option<String>,
     #[schema(value_type = String, format = "date-time")]
     pub created_at: Timestamp,
     #[schema(value_type = Option<String>, format = "date-time")]

@@ -124,6 +124,16 @@ pub(crate) async fn restore(
     })
 }
 
+/// Handles a `RestoreProgressQuery`. It wakes the cluster, as the restore does.
+pub(crate) async fn restore_progress(
+    service: &crate::rpc::CellService,
+    id: &str,
+    query: fleet_model::backup::RestoreProgressQuery,
+) -> Result<fleet_model::backup::RestoreProgress, Status> {
+    let hosted = service.served(id).await?;
+    Ok(restore::progress(&hosted, &query.request_id))
+}
+
 /// Deletes the cluster's backup. Returns false if backups are disabled.
 pub(crate) async fn destroy(cell: &CellState, id: ClusterId) -> Result<bool, Status> {
     cell.backups.closed_behind.lock().remove(&id);

@@ -81,6 +81,9 @@ pub(super) struct RestoreJob {
     pub(super) written: u64,
     pub(super) deleted: u64,
     pub(super) rbac_withheld: u64,
+    /// The number of objects that are still to be written or deleted.
+    #[serde(default)]
+    remaining: u64,
 }
 
 /// Prevents the leader's control loops from running during a restore.
@@ -172,6 +175,7 @@ pub(super) async fn start(
         return Ok(job);
     }
     if let Some(job) = load_job(space, &PENDING).filter(|job| job.request == request) {
+        tracing::warn!(tenant = %id, revision = job.revision, "finishing an interrupted restore");
         return finish(backups, hosted, term, job).await;
     }
     // Only a filled fork accepts other jobs. A manager whose database was restored must not overwrite it.
@@ -204,6 +208,7 @@ pub(super) async fn start(
         written: 0,
         deleted: 0,
         rbac_withheld: 0,
+        remaining: 0,
     };
     apply(backups, hosted, term, job, past_state).await
 }
@@ -255,6 +260,19 @@ pub(crate) async fn give_up(group: &RaftGroup, term: Term, now: Timestamp) -> Re
         })
         .await
         .map(drop)
+}
+
+/// Returns how far the job of `request` has come.
+pub(super) fn progress(hosted: &HostedCluster, request: &str) -> fleet_model::backup::RestoreProgress {
+    let space = hosted.group().space();
+    let job =
+        load_job(space, &PENDING).or_else(|| load_job(space, &FINISHED)).filter(|job| job.request == request);
+    fleet_model::backup::RestoreProgress {
+        is_busy: hosted.backup.gate.restore_lock.try_lock().is_err(),
+        has_begun: job.is_some(),
+        applied: job.as_ref().map_or(0, |job| job.written + job.deleted),
+        remaining: job.map_or(0, |job| job.remaining),
+    }
 }
 
 /// Returns true if a job was abandoned and no later restore has replaced it.
@@ -440,6 +458,7 @@ async fn write_in_batches(
             }
             ops.push(op);
         }
+        updated_job.remaining = remaining_ops.len() as u64;
         let is_last = remaining_ops.as_slice().is_empty();
         let (key, obsolete_key): (&StoreKey, &StoreKey) =
             if is_last { (&FINISHED, &PENDING) } else { (&PENDING, &FINISHED) };
@@ -510,6 +529,7 @@ mod tests {
             written: 0,
             deleted: 0,
             rbac_withheld: 0,
+            remaining: 0,
         }
     }
 

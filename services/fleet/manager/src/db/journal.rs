@@ -461,9 +461,11 @@ mod tests {
             "operations",
             "placement_checks",
             "rebalance",
+            "resource_locks",
             "sent_descriptors",
             "stale_replicas",
             "usage_intervals",
+            "webhook_deliveries",
         ];
         let dir = tempfile::tempdir().unwrap();
         let db = ManagerDb::open(&DatabaseUrl::Sqlite(dir.path().join("manager.db"))).await.unwrap();

@@ -30,10 +30,12 @@ mod organization_members;
 mod organizations;
 mod placement;
 mod pools;
+mod principals;
 mod quotas;
 mod receipts;
 pub(crate) mod recovery;
 mod replication;
+mod resource_locks;
 mod revocations;
 mod schema;
 mod settings;
@@ -42,6 +44,7 @@ mod status;
 mod tokens;
 mod users;
 mod versions;
+mod webhooks;
 mod workflows;
 
 use std::path::{Path, PathBuf};
@@ -66,11 +69,13 @@ pub(crate) use metering::{UsageInterval, UsageLevel};
 pub(crate) use operations::{OperationProgress, OperationRow};
 pub(crate) use organization_members::{InviteOutcome, MAX_MEMBERS, MemberChangeOutcome, NewInvitation};
 pub(crate) use pools::{MAX_POOLS, PoolChange, PoolPlanState};
+pub(crate) use principals::{PrincipalToken, TokenChange};
 pub(crate) use replication::{ReplicaPlacement, StaleReplica};
 pub(crate) use revocations::RevocationRow;
 pub(crate) use settings::{AuthorityRow, StoredCa};
 pub(crate) use statement::{CountRow, DbRow, DbTransaction, FromDbRow, SqlStatement, sql, undecodable};
 pub(crate) use tokens::{MAX_TOKENS, NewToken, TokenRow, TokenScope};
+pub(crate) use webhooks::PendingEvent;
 pub(crate) use workflows::WorkflowStart;
 
 /// A failed database operation. `Busy` is the only variant for which an unchanged retry may succeed.

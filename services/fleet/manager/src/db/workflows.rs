@@ -70,6 +70,14 @@ impl ManagerDb {
         self.all(select.bind(only)).await
     }
 
+    /// Returns the data of a workflow, also after it has ended.
+    pub(crate) async fn workflow_data(&self, id: OperationId) -> Result<Option<Value>, DbError> {
+        let select = sql(
+            "SELECT id, kind, cluster_id, workflow FROM operations WHERE id = $1 AND workflow IS NOT NULL",
+        );
+        Ok(self.one::<WorkflowRow>(select.bind(id)).await?.map(|row| row.data))
+    }
+
     /// Replaces the data of a running workflow. Returns false if it has ended.
     pub(crate) async fn set_workflow_data(
         &self,

@@ -198,6 +198,11 @@ async fn complete(
             }
             stored => stored?,
         }
+        if status.is_success() {
+            let (kind, data) =
+                (fleet_model::webhook::WebhookEventType::ResourceChanged, serde_json::json!(event));
+            crate::webhooks::publish(state, organization, kind, &event.id, event.time, data).await?;
+        }
         event.id = Uuid::now_v7().to_string();
     }
     Ok(())

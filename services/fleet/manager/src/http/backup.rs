@@ -1,24 +1,16 @@
-//! Handlers for backups: restore points, restores, forks and undeletes.
+//! Handlers for backups: restore points and forks. Restores and undeletes are in `restores`.
 //!
 //! The manager only forwards requests and responses. Only cells see a backup's contents and its key.
 
 use axum::Json;
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
-use base_clock::Timestamp;
 use base_ids::ClusterId;
 use fleet_model::backup::{
-    BackupVerification, CreateFork, Fork, RestoreCluster, RestorePoint, RestorePoints, RestoreResult,
-    RestoreTarget, RestoreWindow, Undelete,
+    BackupVerification, CreateFork, Fork, RestorePoint, RestorePoints, RestoreTarget, RestoreWindow,
 };
 use fleet_model::{Cluster, CreateCluster, Problem};
-use fleet_rpc::restore_cluster_request::Action;
-use fleet_rpc::restore_point_selector::Which;
-use fleet_rpc::{
-    BackupPoint, BackupWindow, DeletedObject, ListRestorePointsRequest, RestoreClusterRequest,
-    RestoreInPlace, RestorePointSelector, VerifyRestorePointRequest,
-};
-use tonic::Code;
+use fleet_rpc::{BackupPoint, BackupWindow, ListRestorePointsRequest, VerifyRestorePointRequest};
 
 use super::access::{ClusterContext, OrganizationContext};
 use super::body::JsonBody;
@@ -26,9 +18,9 @@ use super::credentials::require_ready;
 use super::extract::NewId;
 use super::{ApiResult, AppState, clusters};
 use crate::db::ForkOrigin;
-use crate::lifecycle::driver::DriveError;
+use crate::lifecycle::restore::{to_restore_point, to_rpc_point};
 use crate::lifecycle::{backup, isolation};
-use crate::problem::{ApiError, DATA_LOST};
+use crate::problem::ApiError;
 use crate::{ManagerState, backup_verification};
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore-points", operation_id = "list_restore_points",
@@ -67,35 +59,6 @@ pub(super) async fn point(
 ) -> ApiResult<Json<RestorePoint>> {
     let point = path.2.parse().map_err(|_| ApiError::NotFound("point"))?;
     Ok(Json(to_restore_point(verify(&state, &ctx.cluster, point, false).await?)))
-}
-
-#[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restore", operation_id = "restore_cluster",
-    request_body = RestoreCluster, params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 200, body = RestoreResult),
-        (status = 409, description = "The backup does not contain this point, or cannot be read.", body = Problem)))]
-pub(super) async fn restore(
-    state: AppState,
-    ctx: ClusterContext,
-    new_id: NewId,
-    JsonBody(request): JsonBody<RestoreCluster>,
-) -> ApiResult<Json<RestoreResult>> {
-    let action = Action::InPlace(RestoreInPlace { with_rbac: request.with_rbac });
-    run_restore(&state, &ctx, new_id, request.point, action).await
-}
-
-#[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/undelete", operation_id = "undelete",
-    request_body = Undelete, params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 200, body = RestoreResult),
-        (status = 409, description = "The backup contains no such deleted object, or it cannot be restored.", body = Problem)))]
-pub(super) async fn undelete(
-    state: AppState,
-    ctx: ClusterContext,
-    new_id: NewId,
-    JsonBody(request): JsonBody<Undelete>,
-) -> ApiResult<Json<RestoreResult>> {
-    let Undelete { resource, namespace, name } = request;
-    let action = Action::Undelete(DeletedObject { resource, namespace, name });
-    run_restore(&state, &ctx, new_id, RestoreTarget::Latest, action).await
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/forks", operation_id = "fork_cluster",
@@ -166,58 +129,4 @@ async fn verify(
         cell.verify_restore_point(request).await
     });
     Ok(response.await?)
-}
-
-async fn run_restore(
-    state: &ManagerState,
-    ctx: &ClusterContext,
-    new_id: NewId,
-    point: RestoreTarget,
-    action: Action,
-) -> ApiResult<Json<RestoreResult>> {
-    require_ready(&ctx.cluster)?;
-    tracing::info!(tenant = %ctx.cluster.id, by = ctx.caller.name(), %point, ?action, "restore requested");
-    let request = RestoreClusterRequest {
-        cluster_id: ctx.cluster.id.to_string(),
-        request_id: new_id.id.to_string(),
-        point: Some(to_rpc_point(point)),
-        action: Some(action),
-        may_raise_quota: false,
-    };
-    let response = backup::restore(state, &ctx.cluster, &request).await.map_err(|error| match error {
-        DriveError::Cell(status) if status.code() == Code::DataLoss => {
-            ApiError::Conflict(DATA_LOST.to_owned())
-        }
-        DriveError::Cell(status) => {
-            tracing::warn!(tenant = %ctx.cluster.id, why = status.message(), "failed to get confirmation of a restore from any cell");
-            let reason = "the cluster's cell did not confirm the restore. If it has started, it will run to \
-             completion, and the cluster's restore points show `restoring` until then. It is safe to \
-             retry";
-            ApiError::Unavailable(reason.to_owned())
-        }
-        other => other.into(),
-    })?;
-    Ok(Json(RestoreResult {
-        point: to_restore_point(response.state.unwrap_or_default()),
-        previous_revision: response.previous_revision,
-        written: response.written,
-        deleted: response.deleted,
-        rbac_withheld: response.rbac_withheld,
-    }))
-}
-
-fn to_rpc_point(point: RestoreTarget) -> RestorePointSelector {
-    let which = match point {
-        RestoreTarget::Latest => None,
-        RestoreTarget::Revision(revision) => Some(Which::Revision(revision)),
-        RestoreTarget::Time(time) => Some(Which::UnixMs(time.as_millisecond())),
-    };
-    RestorePointSelector { which }
-}
-
-fn to_restore_point(state: BackupPoint) -> RestorePoint {
-    RestorePoint {
-        revision: state.revision,
-        time: Timestamp::from_millisecond(state.unix_ms).unwrap_or_default(),
-    }
 }

@@ -12,7 +12,8 @@ use serde::Deserialize;
 
 use super::access::{ClusterContext, OrganizationContext};
 use super::body::JsonBody;
-use super::extract::{NewId, PageQuery, page};
+use super::extract::{NewId, PageQuery};
+use super::filter::{ListFilter, filtered_page};
 use super::{ApiResult, AppState};
 use crate::db::ForkOrigin;
 use crate::lifecycle::deletion::{self, DeletionRequest};
@@ -25,18 +26,23 @@ use crate::problem::ApiError;
 const OPERATION_HEADER: HeaderName = HeaderName::from_static("roadstead-operation");
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters", operation_id = "list_clusters",
-    params(("organization" = String, Path), PageQuery),
+    params(("organization" = String, Path), ListFilter, PageQuery),
     responses((status = 200, body = Page<Cluster>), (status = 400, body = Problem), (status = 401, body = Problem),
         (status = 404, body = Problem)))]
 pub(super) async fn list(
     state: AppState,
     ctx: OrganizationContext,
+    filter: ListFilter,
     query: PageQuery,
 ) -> ApiResult<Json<Page<Cluster>>> {
-    let limit = query.limit()?;
-    let items = state.db.clusters(ctx.organization.id, ctx.only_cluster(), query.after(), limit + 1).await?;
+    let (db, organization, only) = (&state.db, ctx.organization.id, ctx.only_cluster());
+    let fetch =
+        |after: String, limit: i64| async move { db.clusters(organization, only, &after, limit).await };
+    let is_selected = |item: &Cluster| filter.matches(item.name.as_str(), &item.labels);
+    let Json(Page { items, next }) =
+        filtered_page(&query, |item: &Cluster| item.name.to_string(), is_selected, fetch).await?;
     let items = items.into_iter().map(|cluster| observe::with_status(&state, cluster)).collect();
-    Ok(page(items, limit, |item| item.name.to_string()))
+    Ok(Json(Page { items, next }))
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters", operation_id = "create_cluster", request_body = CreateCluster,

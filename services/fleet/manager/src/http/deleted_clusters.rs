@@ -10,7 +10,8 @@ use fleet_model::{Cluster, Operation, Page, Problem, RecoverCluster};
 
 use super::access::OrganizationContext;
 use super::body::JsonBodyOrDefault;
-use super::extract::{NewId, PageQuery, page};
+use super::extract::{NewId, PageQuery};
+use super::filter::{ListFilter, filtered_page};
 use super::{ApiResult, AppState};
 use crate::ManagerState;
 use crate::db::ClusterRow;
@@ -20,7 +21,7 @@ use crate::problem::ApiError;
 const NOT_FOUND: ApiError = ApiError::NotFound("cluster");
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/deleted-clusters", operation_id = "list_deleted_clusters",
-    params(("organization" = String, Path), PageQuery),
+    params(("organization" = String, Path), ListFilter, PageQuery),
     responses((status = 200, description = "The clusters that are deleted but not purged yet. Those in the state `deleted` can be \
      recovered.", body = Page<Cluster>),
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
@@ -28,12 +29,17 @@ const NOT_FOUND: ApiError = ApiError::NotFound("cluster");
 pub(super) async fn list(
     state: AppState,
     ctx: OrganizationContext,
+    filter: ListFilter,
     query: PageQuery,
 ) -> ApiResult<Json<Page<Cluster>>> {
-    let limit = query.limit()?;
-    let items = state.db.deleted_clusters(ctx.organization.id, query.after(), limit + 1).await?;
+    let (db, organization) = (&state.db, ctx.organization.id);
+    let fetch =
+        |after: String, limit: i64| async move { db.deleted_clusters(organization, &after, limit).await };
+    let is_selected = |item: &Cluster| filter.matches(item.name.as_str(), &item.labels);
+    let Json(Page { items, next }) =
+        filtered_page(&query, |item: &Cluster| item.id.to_string(), is_selected, fetch).await?;
     let items = items.into_iter().map(|cluster| crate::names::with_endpoint(&state, cluster)).collect();
-    Ok(page(items, limit, |item| item.id.to_string()))
+    Ok(Json(Page { items, next }))
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/deleted-clusters/{id}/recover", operation_id = "recover_cluster",

@@ -1,7 +1,8 @@
 //! The REST API's listener and middleware.
 //!
 //! A request passes through `observe`, `evict_unauthenticated`, `buffer_body`, `access::authorize`,
-//! `idempotency::once` and then its handler. Start reading at `routes`, the table of all routes and their required permissions. `extract` and
+//! `audit::record`, `idempotency::once`, `conditional::check` and then its handler.
+//! Start reading at `routes`, the table of all routes and their required permissions. `extract` and
 //! `body` contain the extractors, and [`crate::problem`] the error responses.
 //!
 //! Not here: the console's files (`fleet-console`), which are served for every path that is not a route.
@@ -9,17 +10,21 @@
 mod access;
 mod access_entries;
 mod accounts;
+mod addons;
 mod audit;
 mod audit_logs;
 mod backup;
 mod billing;
 mod body;
+mod cluster_status;
 mod cluster_upgrade;
 mod clusters;
+mod conditional;
 mod credentials;
 mod deleted_clusters;
 mod events;
 mod extract;
+mod filter;
 mod fleet;
 mod fleet_members;
 mod hibernation;
@@ -35,13 +40,17 @@ mod pools;
 mod proxy;
 mod recovery;
 mod replication;
+mod restores;
 pub(crate) mod routes;
+mod service_accounts;
 mod session;
 mod settings;
+mod sso;
 mod store;
 mod tokens;
 mod upgrade;
 mod usage;
+mod webhooks;
 
 use std::convert::Infallible;
 use std::io::Cursor;
@@ -188,7 +197,9 @@ where
 
 pub(crate) fn router(state: Arc<ManagerState>) -> Router {
     let mut router = Router::new();
+    let conditional_routes = conditional::ConditionalRoutes::new(&state);
     for route in routes::all() {
+        let route = conditional_routes.wrap(route);
         let authorize_layer =
             middleware::from_fn_with_state((state.clone(), route.access), access::authorize);
         let idempotency_layer = middleware::from_fn_with_state(state.clone(), idempotency::once);

@@ -33,7 +33,9 @@ use super::{
          that the caller is not allowed to see returns 404, as if it did not exist. Errors are \
          `application/problem+json` (RFC 9457), and `errors` lists each invalid body field by its JSON \
          pointer (RFC 6901). POST requests accept an `Idempotency-Key` header. A request repeated within \
-         a day with the same key and body takes effect once and returns the original response."
+         a day with the same key and body takes effect once and returns the original response. \
+         A resource that can be read and changed has an `ETag`. Send it as `If-Match` to make a change fail \
+         with 412 if the resource has changed since. Unknown query parameters are rejected."
     ),
     paths(
         session::create,
@@ -80,8 +82,10 @@ use super::{
         pools::delete,
         backup::points,
         backup::point,
-        backup::restore,
-        backup::undelete,
+        super::restores::restore,
+        super::restores::undelete,
+        super::restores::get,
+        super::cluster_status::get,
         backup::fork,
         backup::verify_sample,
         proxy::forward,
@@ -170,6 +174,33 @@ use super::{
         super::operators::get,
         super::operators::delete,
         super::operators::recover_account,
+        super::webhooks::list,
+        super::webhooks::create,
+        super::webhooks::get,
+        super::webhooks::update,
+        super::webhooks::delete,
+        super::addons::catalog,
+        super::addons::list_entries,
+        super::addons::create_entry,
+        super::addons::get_entry,
+        super::addons::update_entry,
+        super::addons::delete_entry,
+        super::addons::list,
+        super::addons::create,
+        super::addons::get,
+        super::addons::update,
+        super::addons::delete,
+        super::sso::get_provider,
+        super::sso::update_provider,
+        super::sso::create_cli_code,
+        super::sso::redeem_cli_code,
+        super::service_accounts::list,
+        super::service_accounts::create,
+        super::service_accounts::get,
+        super::service_accounts::update,
+        super::service_accounts::delete,
+        super::service_accounts::create_token,
+        super::service_accounts::exchange,
         super::upgrade::format,
         super::upgrade::finalize,
         super::upgrade::check_stop,
@@ -253,7 +284,7 @@ pub(crate) fn openapi_path(route: &RouteSpec) -> String {
     route.path.replace("{*", "{")
 }
 
-fn operations(item: &mut PathItem) -> Vec<(Method, &mut Operation)> {
+pub(super) fn operations(item: &mut PathItem) -> Vec<(Method, &mut Operation)> {
     let by_method = [
         (Method::GET, &mut item.get),
         (Method::POST, &mut item.post),
@@ -284,7 +315,7 @@ fn add_common_parts(operation: &mut Operation, route: &RouteSpec, method: &Metho
     for (status, applies, description) in [
         (
             "400",
-            takes_body || takes_query || takes_idempotency_key,
+            takes_body || takes_query || !is_public,
             "A value is invalid. `errors` lists each invalid field of the body.",
         ),
         ("401", !is_public, "The credentials are missing, invalid or expired."),
@@ -301,6 +332,7 @@ fn add_common_parts(operation: &mut Operation, route: &RouteSpec, method: &Metho
             is_cluster_route,
             "The cluster's state does not allow this, for example because it is being deleted.",
         ),
+        ("412", !is_public && !method.is_safe(), "If-Match does not name the resource's current ETag."),
         ("413", takes_body || takes_idempotency_key, "The body is larger than 64 KiB."),
         ("415", takes_body, "The body is not JSON."),
         (
@@ -363,6 +395,7 @@ fn title(status: &str) -> &'static str {
         "404" => "Not found",
         "408" => "Request timeout",
         "409" => "Conflict",
+        "412" => "Precondition failed",
         "413" => "Request too large",
         "415" => "Unsupported media type",
         "422" => "Idempotency key reused",

@@ -16,7 +16,8 @@ use fleet_model::{
 use super::access::ClusterContext;
 use super::body::JsonBody;
 use super::clusters::{accepted, operation_header};
-use super::extract::{NewId, PageQuery, page};
+use super::extract::{NewId, PageQuery};
+use super::filter::{ListFilter, filtered_page};
 use super::{ApiResult, AppState};
 use crate::ManagerState;
 use crate::db::{DbError, MAX_POOLS, OperationRow, PoolChange};
@@ -29,17 +30,19 @@ use crate::validation::{check_identifier, check_name};
 const RESERVED_LABELS: [&str; 3] = ["kubernetes.io/hostname", "kubernetes.io/os", "kubernetes.io/arch"];
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools", operation_id = "list_node_pools",
-    params(("organization" = String, Path), ("cluster" = String, Path), PageQuery),
+    params(("organization" = String, Path), ("cluster" = String, Path), ListFilter, PageQuery),
     responses((status = 200, body = Page<NodePool>), (status = 400, body = Problem), (status = 401, body = Problem),
         (status = 404, body = Problem)))]
 pub(super) async fn list(
     state: AppState,
     ctx: ClusterContext,
+    filter: ListFilter,
     query: PageQuery,
 ) -> ApiResult<Json<Page<NodePool>>> {
-    let limit = query.limit()?;
-    let items = state.db.pools(ctx.cluster.id, query.after(), limit + 1).await?;
-    Ok(page(items, limit, |item| item.name.to_string()))
+    let (db, cluster) = (&state.db, ctx.cluster.id);
+    let fetch = |after: String, limit: i64| async move { db.pools(cluster, &after, limit).await };
+    let is_selected = |item: &NodePool| filter.matches(item.name.as_str(), &item.labels);
+    filtered_page(&query, |item: &NodePool| item.name.to_string(), is_selected, fetch).await
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools", operation_id = "create_node_pool",

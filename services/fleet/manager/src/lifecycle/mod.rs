@@ -23,6 +23,7 @@ pub(crate) mod plan;
 pub(crate) mod queue;
 pub(crate) mod receipts;
 pub(crate) mod reports;
+pub(crate) mod restore;
 mod setting_checks;
 pub(crate) mod settings;
 pub(crate) mod time_to_live;

@@ -5,6 +5,7 @@
 //! cell are covered by the end-to-end tests (`tests/`).
 
 mod accounts;
+mod addons;
 mod adoption;
 mod audit;
 mod authorization;
@@ -14,6 +15,7 @@ mod bodies;
 mod cluster_access;
 mod cluster_settings;
 mod cluster_upgrade;
+mod conventions;
 mod deletion;
 mod full_storage;
 mod https;
@@ -100,10 +102,14 @@ suite!(
     billing::an_outage_lowers_the_availability,
     audit::changes_and_credentials_are_recorded_without_secrets,
     bodies::every_refused_field_is_named,
+    addons::only_a_manifest_with_its_digest_is_installed,
     cluster_access::an_entry_limits_a_developer,
     cluster_access::the_operator_needs_a_grant,
     cluster_upgrade::impossible_changes_are_refused,
     cluster_upgrade::automatic_upgrades_respect_channel_window_and_rollback,
+    conventions::a_tag_allows_one_change,
+    conventions::lists_are_filtered_and_unknown_parameters_refused,
+    conventions::a_webhook_gets_signed_events_until_it_confirms_them,
     limits::one_caller_cannot_use_up_a_pool,
     names::domain_reaches_existing_clusters_and_cannot_be_replaced,
     idempotency::replays_first_response,

@@ -1,0 +1,45 @@
+//! Types for what is observed about a cluster: its endpoint, zones, nodes and conditions.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::ClusterQuery;
+
+/// The observed status of a cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterStatus {
+    /// URL of the Kubernetes API. If its host is an IP address, clients must send the cluster's `server_name`.
+    pub endpoint: Option<String>,
+    /// The zones of the control plane's replicas.
+    pub zones: Vec<String>,
+    /// Null while the cluster is hibernated or does not respond.
+    pub nodes: Option<ClusterNodeCounts>,
+    pub conditions: Vec<ClusterCondition>,
+}
+
+/// The number of a cluster's nodes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterNodeCounts {
+    pub total: u32,
+    pub ready: u32,
+}
+
+/// One aspect of a cluster's status, in the form of a Kubernetes condition.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterCondition {
+    /// `Available`, `ReplicasHealthy`, `NodesReady`, `Progressing` or `Quarantined`.
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// `True`, `False` or `Unknown`.
+    pub status: String,
+    pub message: String,
+}
+
+/// Counts a cluster's nodes. The response is `None` if the cluster is hibernated, because it is not woken.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CountNodes {}
+
+impl ClusterQuery for CountNodes {
+    const NAME: &'static str = "count_nodes";
+    type Response = Option<ClusterNodeCounts>;
+}
