@@ -4,6 +4,7 @@ pub mod checks;
 pub mod timeouts;
 
 mod access_entry;
+mod addon;
 mod api_token;
 mod audit_sink;
 mod billing;
@@ -17,6 +18,7 @@ mod memory_budget;
 mod node_pool;
 mod operator;
 mod rest;
+mod webhook;
 
 use std::str::FromStr;
 
@@ -30,6 +32,9 @@ pub fn all() -> Vec<Box<dyn Resource>> {
         Box::new(cluster_settings::RESOURCE),
         Box::new(audit_sink::RESOURCE),
         Box::new(access_entry::RESOURCE),
+        Box::new(addon::ADDON),
+        Box::new(addon::CATALOG_ENTRY),
+        Box::new(webhook::RESOURCE),
         Box::new(node_pool::NodePoolResource),
         Box::new(join_token::JoinTokenResource),
         Box::new(api_token::ApiTokenResource),

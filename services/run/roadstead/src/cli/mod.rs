@@ -7,6 +7,7 @@
 
 mod access;
 pub mod accounts;
+pub mod addons;
 pub mod audit;
 mod backup;
 mod billing;
@@ -21,8 +22,10 @@ mod reference;
 mod roles;
 mod settings;
 mod store;
+pub mod transfer;
 mod upgrade;
 mod verbs;
+pub mod webhooks;
 
 pub use access::{AccessCommand, GrantCommand, KubeconfigArgs};
 pub use backup::{BackupArgs, BackupCommand};

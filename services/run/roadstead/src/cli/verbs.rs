@@ -127,6 +127,9 @@ pub enum ClusterCommand {
         /// Label for the cluster. May be repeated
         #[arg(long = "label", value_parser = parse_label, value_name = "KEY=VALUE")]
         labels: Vec<(String, String)>,
+        /// Install this add-on, such as `traefik` for HTTP routing. May be repeated
+        #[arg(long = "addon", value_name = "NAME")]
+        addons: Vec<Slug>,
         /// Refuse to delete the cluster until an admin turns this off
         #[arg(long)]
         deletion_protection: bool,
@@ -148,12 +151,15 @@ pub enum ClusterCommand {
         /// List the deleted clusters that have not been purged yet
         #[arg(long)]
         deleted: bool,
+        /// Conditions on labels, separated by commas: KEY=VALUE, KEY!=VALUE, KEY or !KEY
+        #[arg(long, short = 'l')]
+        selector: Option<String>,
         #[command(flatten)]
         org_args: OrgArgs,
         #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// Show one cluster
+    /// Show one cluster with its endpoint, zones, nodes and conditions
     #[command(after_help = examples(&["roadstead cluster get prod -o yaml"]))]
     Get {
         /// Cluster name or ID
@@ -211,6 +217,18 @@ pub enum ClusterCommand {
     Audit(super::audit::ClusterAuditCommand),
     #[command(flatten)]
     Upgrade(super::cluster_upgrade::ClusterUpgradeCommand),
+    /// Install, upgrade and remove add-ons, such as an ingress controller
+    #[command(subcommand)]
+    Addon(super::addons::AddonCommand),
+    /// Copy the objects of any Kubernetes cluster into a cluster, and report what could not be carried over
+    #[command(after_help = examples(&[
+        "roadstead cluster import prod --from old.kubeconfig --dry-run",
+        "roadstead cluster import prod --from old.kubeconfig",
+    ]))]
+    Import(super::transfer::ImportArgs),
+    /// Write a cluster's objects, including its Secrets, as YAML
+    #[command(after_help = examples(&["roadstead cluster export prod --to prod.yaml"]))]
+    Export(super::transfer::ExportArgs),
     /// Stop a cluster's control plane until `wake`. Its API returns 503, and its pods keep running
     #[command(after_help = examples(&[r#"roadstead cluster hibernate staging --reason "over budget""#]))]
     Hibernate {
@@ -463,6 +481,9 @@ pub enum NodePoolCommand {
     /// List a cluster's node pools
     #[command(after_help = examples(&["roadstead nodepool list --cluster prod"]))]
     List {
+        /// Conditions on labels, separated by commas: KEY=VALUE, KEY!=VALUE, KEY or !KEY
+        #[arg(long, short = 'l')]
+        selector: Option<String>,
         #[command(flatten)]
         cluster_args: ClusterRefArgs,
         #[command(flatten)]
@@ -579,6 +600,9 @@ pub enum OrgCommand {
     /// Manage the grants with which operators enter an organization's clusters
     #[command(subcommand)]
     Grant(super::GrantCommand),
+    /// Manage the URLs that receive an organization's events
+    #[command(subcommand)]
+    Webhook(super::webhooks::WebhookCommand),
     /// Create an organization (operator only)
     #[command(after_help = examples(&["roadstead org create acme"]))]
     Create {

@@ -14,7 +14,7 @@ use super::output::{TableColumns, age, print_line, print_list, print_one, print_
 use super::{connect, deletion, wait};
 use crate::cli::{ClusterCommand, ConnectionArgs, LabelChange, OperationCommand, WaitArgs};
 
-const CLUSTER_COLUMNS: TableColumns<fleet_model::Cluster> = TableColumns {
+pub(super) const CLUSTER_COLUMNS: TableColumns<fleet_model::Cluster> = TableColumns {
     names: &["NAME", "STATE", "ACTIVITY", "VERSION", "REPLICAS", "ID", "AGE"],
     row: |cluster| {
         let (state, activity) = match cluster.unavailable {
@@ -108,6 +108,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
     let client = &fleet.client;
     match command {
         ClusterCommand::Create {
+            addons,
             name,
             replicas,
             kubernetes_version,
@@ -154,20 +155,23 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
                 isolation,
                 spec,
             };
+            super::addons::check_names(client, &addons).await?;
             let mut created = client.create_cluster(&org, &request).await?;
             if let Some(id) = created.operation.filter(|_| wait.wait) {
                 wait::with_progress(client, &org, id, wait.timeout).await?;
                 created = client.cluster(&org, created.id).await?;
             }
+            super::addons::install_all(client, &created, &addons, &wait).await?;
             print_one(output_args.output, &created, &CLUSTER_COLUMNS)
         }
-        ClusterCommand::List { deleted: true, org_args, output_args } => print_list(
-            output_args.output,
-            &client.deleted_clusters(&fleet.org(&org_args).await?).await?,
-            &deletion::DELETED_COLUMNS,
-        ),
-        ClusterCommand::List { deleted: false, org_args, output_args } => {
-            let clusters = client.clusters(&fleet.org(&org_args).await?).await?;
+        ClusterCommand::List { deleted, selector, org_args, output_args } => {
+            let (org, list) =
+                (fleet.org(&org_args).await?, if deleted { "deleted-clusters" } else { "clusters" });
+            let path = format!("/api/v1/organizations/{org}/{list}{}", selector_query(selector));
+            let clusters: Vec<fleet_model::Cluster> = client.all_pages(&path).await?;
+            if deleted {
+                return print_list(output_args.output, &clusters, &deletion::DELETED_COLUMNS);
+            }
             let columns = if has_multiple_providers(client, &clusters).await {
                 &CLUSTER_COLUMNS_WITH_PROVIDER
             } else {
@@ -179,7 +183,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
         ClusterCommand::Get { cluster, org_args, output_args } => {
             let cluster = client.cluster(&fleet.org(&org_args).await?, &cluster).await?;
             warn_if_unavailable(&cluster);
-            print_one(output_args.output, &cluster, &CLUSTER_COLUMNS)
+            super::cluster_status::print(client, cluster, output_args.output).await
         }
         ClusterCommand::Update {
             cluster,
@@ -211,6 +215,9 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
                 &CLUSTER_COLUMNS,
             )
         }
+        ClusterCommand::Addon(command) => super::addons::run(&fleet, command).await,
+        ClusterCommand::Import(args) => super::transfer::import(&fleet, args).await,
+        ClusterCommand::Export(args) => super::transfer::export(&fleet, args).await,
         ClusterCommand::Settings(args) => super::settings::run(&fleet, args).await,
         ClusterCommand::Upgrade(command) => super::cluster_upgrade::run(&fleet, command).await,
         ClusterCommand::Audit(command) => super::audit::cluster(&fleet, command).await,
@@ -388,6 +395,13 @@ pub(super) async fn report_deletion(
         print_line(&format!("{kind} {target} is being deleted by operation {}", operation.id))?;
     }
     Ok(())
+}
+
+/// Returns the query string for a `--selector`.
+pub(super) fn selector_query(selector: Option<String>) -> String {
+    selector
+        .map(|text| format!("?label_selector={}", fleet_client::encode_segment(&text)))
+        .unwrap_or_default()
 }
 
 pub(super) fn labels_patch(change: LabelChange) -> LabelsPatch {

@@ -7,10 +7,12 @@
 
 mod access;
 pub mod accounts;
+mod addons;
 mod audit;
 mod backup;
 mod billing;
 mod cells;
+mod cluster_status;
 mod cluster_upgrade;
 mod clusters;
 mod deletion;
@@ -25,9 +27,11 @@ mod pools;
 mod recovery;
 mod settings;
 mod store;
+mod transfer;
 mod upgrade;
 mod usage;
 mod wait;
+mod webhooks;
 
 use std::net::IpAddr;
 use std::path::Path;

@@ -56,6 +56,7 @@ const CREATED_TOKEN_COLUMNS: TableColumns<fleet_model::CreatedToken> =
 pub async fn org(connection: &ConnectionArgs, command: OrgCommand) -> Result<()> {
     let client = connect(connection)?.client;
     match command {
+        OrgCommand::Webhook(command) => super::webhooks::run(&connect(connection)?, command).await,
         OrgCommand::Grant(command) => super::access::grants(&connect(connection)?, command).await,
         OrgCommand::Create { name, output_args } => {
             print_one(output_args.output, &client.create_organization(&name).await?, &ORGANIZATION_COLUMNS)

@@ -75,11 +75,16 @@ pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) ->
             }
             print_one(output_args.output, &created, &POOL_COLUMNS)
         }
-        NodePoolCommand::List { cluster_args, output_args } => print_list(
-            output_args.output,
-            &client.node_pools(&fleet.org(&cluster_args.org_args).await?, &cluster_args.cluster).await?,
-            &POOL_COLUMNS,
-        ),
+        NodePoolCommand::List { selector, cluster_args, output_args } => {
+            let cluster =
+                fleet_client::cluster_path(&fleet.org(&cluster_args.org_args).await?, &cluster_args.cluster);
+            let path = format!("{cluster}/nodepools{}", super::clusters::selector_query(selector));
+            print_list(
+                output_args.output,
+                &client.all_pages::<fleet_model::NodePool>(&path).await?,
+                &POOL_COLUMNS,
+            )
+        }
         NodePoolCommand::Get { pool, cluster_args, output_args } => {
             let fetched_pool = client
                 .node_pool(&fleet.org(&cluster_args.org_args).await?, &cluster_args.cluster, &pool)

@@ -166,7 +166,9 @@ async function requestRestore(at: string, how: "restore" | "undelete", body: unk
   const last = keys.get(requestKey);
   const idempotencyKey = last && Date.now() - last.at < RETRY_WINDOW_MS ? last.key : crypto.randomUUID();
   pendingRestores.set(at, keys.set(requestKey, { key: idempotencyKey, at: Date.now() }));
-  const restored = await request<RestoreResult>(`${at}/${how}`, { method: "POST", body, idempotencyKey });
+  let restored = await request<RestoreResult | Operation>(`${at}/${how}`, { method: "POST", body, idempotencyKey });
+  // A long restore responds with its operation. Each further request waits for the result.
+  while ("kind" in restored) restored = await request<RestoreResult | Operation>(`${at}/restores/${restored.id}`);
   // The cluster has changed, so the stored responses to earlier requests are stale too.
   pendingRestores.delete(at);
   return restored;

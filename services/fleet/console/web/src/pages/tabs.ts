@@ -19,13 +19,16 @@ export const clusterTabs: readonly Tab[] = [
   { slug: "settings", title: "Settings", Page: lazy(() => import("./cluster/Settings")) },
   { slug: "audit", title: "Audit", roles: ["admin"], Page: lazy(() => import("./cluster/Audit")) },
   { slug: "control-plane-log", title: "Control plane log", roles: ["admin", "developer"], Page: lazy(() => import("./cluster/ControlPlaneLog")) },
+  { slug: "addons", title: "Add-ons", roles: ["admin", "developer"], Page: lazy(() => import("./cluster/Addons")) },
   { slug: "upgrade", title: "Upgrade", roles: ["admin", "developer"], Page: lazy(() => import("./cluster/Upgrade")) },
+  { slug: "conditions", title: "Conditions", Page: lazy(() => import("./cluster/Status")) },
   { slug: "availability", title: "Availability", Page: lazy(() => import("./cluster/Availability")) },
 ];
 
 export const organizationTabs: readonly Tab[] = [
   { slug: "audit", title: "Audit", roles: ["admin"], Page: lazy(() => import("./ManagementAudit")) },
   { slug: "operator-grants", title: "Operator grants", roles: ["admin"], Page: lazy(() => import("./OperatorGrants")) },
+  { slug: "webhooks", title: "Webhooks", roles: ["admin"], Page: lazy(() => import("./Webhooks")) },
   { slug: "quotas", title: "Quotas", Page: lazy(() => import("./Quotas")) },
   { slug: "billing", title: "Billing", roles: ["admin", "billing"], Page: lazy(() => import("./Billing")) },
 ];
@@ -34,6 +37,7 @@ export const organizationTabs: readonly Tab[] = [
 export const fleetTabs: readonly Tab[] = [
   { slug: "audit", title: "Audit", Page: lazy(() => import("./ManagementAudit")) },
   { slug: "plans", title: "Plans", Page: lazy(() => import("./Plans")) },
+  { slug: "addons", title: "Add-ons", Page: lazy(() => import("./AddonCatalog")) },
   { slug: "operators", title: "Operators", Page: lazy(() => import("./Operators")) },
 ];
 
