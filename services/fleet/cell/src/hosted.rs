@@ -510,6 +510,12 @@ fn start_loops(
     }
     #[cfg(debug_assertions)]
     crate::containment::injection::spawn_control_loop(hosted, &loops);
+    let addons = hosted.assignment.borrow().directives.addons.clone();
+    if !addons.is_empty() {
+        let cluster = hosted.clone();
+        let apply = move || crate::addons::run(cluster.clone(), addons.clone(), term);
+        loops.spawn(hosted.plane.with_cpu_share(supervise(hosted.clone(), "add-ons", apply)));
+    }
     loops.spawn(crate::billing::apply_storage_limit(hosted.clone(), clock.clone(), term));
     let plane = hosted.plane.clone();
     let (aggregation_plane, rbac_plane) = (plane.clone(), plane.clone());

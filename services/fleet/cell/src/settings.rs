@@ -82,6 +82,7 @@ pub(crate) fn network(spec: &fleet_model::ClusterSpec) -> tenant_controllers::Cl
 #[derive(Debug, PartialEq)]
 pub(crate) struct LeaderSettings {
     pub(crate) custom_network: CustomNetwork,
+    pub(crate) addons: Vec<fleet_model::addon::DesiredAddon>,
     idle_after_seconds: Option<u32>,
     storage_limit_mib: Option<u32>,
 }
@@ -95,6 +96,7 @@ impl LeaderSettings {
                 service_proxy: spec.custom_service_proxy,
                 dns: spec.custom_dns,
             },
+            addons: assignment.directives.addons.clone(),
             idle_after_seconds: spec.settings.idle_after_seconds,
             storage_limit_mib: assignment.directives.limits.storage_mib,
         }

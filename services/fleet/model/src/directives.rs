@@ -13,6 +13,8 @@ pub struct ClusterDirectives {
     // Directives that are stored in the row.
     /// The access of developers and viewers to the cluster.
     pub access_entries: crate::access::AccessEntries,
+    /// The installed and the removed add-ons, in the order of their last change.
+    pub addons: Vec<crate::addon::DesiredAddon>,
     /// The last change of the Kubernetes version. Only the manager reads it.
     pub upgrade: crate::cluster_upgrade::UpgradeHistory,
 

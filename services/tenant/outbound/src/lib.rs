@@ -25,6 +25,7 @@ mod endpoints;
 mod fetch;
 mod http1;
 pub mod oidc;
+mod pinned;
 mod pool;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -39,4 +40,5 @@ pub use egress::{EgressConfig, EgressDialer, HostResolver, SystemResolver};
 pub use endpoints::{ReadyEndpoint, ServiceResolver, port_name, ready_endpoints};
 pub use fetch::{download, fetch};
 pub use http1::{LenientEofStream, http1_handshake};
+pub use pinned::{download_pinned, sha256_hex};
 pub use tls::unverified_tls_config;
