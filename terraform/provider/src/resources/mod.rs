@@ -18,6 +18,7 @@ mod memory_budget;
 mod node_pool;
 mod operator;
 mod rest;
+mod sso;
 mod webhook;
 
 use std::str::FromStr;
@@ -38,6 +39,8 @@ pub fn all() -> Vec<Box<dyn Resource>> {
         Box::new(node_pool::NodePoolResource),
         Box::new(join_token::JoinTokenResource),
         Box::new(api_token::ApiTokenResource),
+        Box::new(sso::SERVICE_ACCOUNT),
+        Box::new(sso::IDENTITY_PROVIDER),
         Box::new(member::MemberResource),
         Box::new(operator::RESOURCE),
         Box::new(kubeconfig::KubeconfigResource),

@@ -31,6 +31,9 @@ pub enum FleetCommand {
         /// The account's email address
         email: fleet_model::EmailAddress,
     },
+    /// Manage the catalog of add-ons
+    #[command(subcommand)]
+    Addon(super::addons::AddonCatalogCommand),
     /// Rewrap all data keys with the newest key-encryption key, so that older keys can be retired
     ///
     /// First rotate the key in the KMS, or add a new key at the top of the key file.

@@ -21,6 +21,7 @@ mod recovery;
 mod reference;
 mod roles;
 mod settings;
+pub mod sso;
 mod store;
 pub mod transfer;
 mod upgrade;
@@ -73,6 +74,9 @@ pub struct Cli {
 /// or else the fleet that `roadstead up` runs in `./.roadstead`.
 #[derive(Debug, Args)]
 pub struct ConnectionArgs {
+    /// Stored session to use, from `roadstead context list`. Default: the current one
+    #[arg(long, global = true, env = "ROADSTEAD_CONTEXT", value_parser = sso::parse_context, value_name = "NAME", help_heading = "Connection")]
+    pub context: Option<String>,
     /// Address of the manager, as https://HOST:PORT
     #[arg(
         long,
@@ -141,11 +145,21 @@ pub enum CliCommand {
     #[command(after_help = examples(&[
         "roadstead login https://fleet.example.com:8443 --email ann@example.com --ca-file ca.pem",
         "roadstead login https://fleet.example.com:8443 --token-file token.txt --ca-file ca.pem",
+        "roadstead login https://fleet.example.com:8443 --browser --context production",
+        "roadstead login https://fleet.example.com:8443 --sso acme",
+        "roadstead login https://fleet.example.com:8443 --org acme --service-account ci --oidc-token-file id.jwt",
     ]))]
     Login(LoginArgs),
     /// Sign out and delete the stored session
     #[command(after_help = examples(&["roadstead logout"]))]
-    Logout,
+    Logout {
+        /// Context to sign out of. Default: the current one
+        #[arg(long, env = "ROADSTEAD_CONTEXT", value_parser = sso::parse_context, value_name = "NAME")]
+        context: Option<String>,
+    },
+    /// List the stored sessions of several fleets, and switch between them
+    #[command(subcommand)]
+    Context(sso::ContextCommand),
     /// Show the current user and roles
     #[command(after_help = examples(&["roadstead whoami"]))]
     Whoami {
@@ -171,6 +185,8 @@ pub enum CliCommand {
     Member(ClientArgs<MemberCommand>),
     /// Create, list and delete API tokens
     Token(ClientArgs<TokenCommand>),
+    /// Manage service accounts, the identities for CI and other programs
+    ServiceAccount(ClientArgs<sso::ServiceAccountCommand>),
     /// Show quotas, prices and statements, and manage plans and suspensions
     Billing(ClientArgs<BillingCommand>),
     /// Print a completion script for your shell

@@ -50,6 +50,11 @@ pub struct LoginArgs {
     /// Address of the manager, as https://HOST:PORT
     #[arg(value_name = "URL", value_parser = parse_server)]
     pub server: String,
+    /// Name under which the session is stored. Default: the manager's host and port
+    #[arg(long, env = "ROADSTEAD_CONTEXT", value_parser = super::sso::parse_context, value_name = "NAME")]
+    pub context: Option<String>,
+    #[command(flatten)]
+    pub federated: super::sso::FederatedLoginArgs,
     /// Your email address. You are prompted for it if omitted
     #[arg(long)]
     pub email: Option<EmailAddress>,
@@ -597,6 +602,13 @@ pub enum OperationCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum OrgCommand {
+    /// Show or change an organization's single sign-on
+    #[command(after_help = examples(&[
+        "roadstead org sso --set issuer=https://login.example.com --set client_id=roadstead --secret-file secret.txt",
+        "roadstead org sso --set group_roles.platform=admin --set default_role=viewer",
+        "roadstead org sso --set issuer=null",
+    ]))]
+    Sso(super::sso::IdentityProviderArgs),
     /// Manage the grants with which operators enter an organization's clusters
     #[command(subcommand)]
     Grant(super::GrantCommand),

@@ -15,8 +15,10 @@ mod cells;
 mod cluster_status;
 mod cluster_upgrade;
 mod clusters;
+pub mod contexts;
 mod deletion;
 pub mod exit;
+mod federated_login;
 mod fleet_members;
 mod kubeconfig;
 pub mod login;
@@ -26,6 +28,7 @@ mod people;
 mod pools;
 mod recovery;
 mod settings;
+pub mod sso;
 mod store;
 mod transfer;
 mod upgrade;
@@ -91,10 +94,11 @@ fn sole_organization(identity: &Identity) -> Option<Slug> {
 }
 
 /// Connects to a fleet. In order of precedence, settings come from options and environment variables, the
-/// directory given with `--data`, the stored session, and `./.roadstead`.
+/// context given with `--context`, the directory given with `--data`, the current context, and `./.roadstead`.
 fn connect(connection: &ConnectionArgs) -> Result<FleetSession> {
     let has_token_file = connection.token_file.is_some();
-    let stored = if connection.data.is_none() { login::load_stored_login()? } else { None };
+    let context = connection.context.as_deref();
+    let stored = if context.is_some() || connection.data.is_none() { contexts::load(context)? } else { None };
     // Use the stored session only for its own server, so that its secret is never sent to another.
     let stored =
         stored.filter(|login| connection.server.as_ref().is_none_or(|server| *server == login.server));
@@ -109,6 +113,9 @@ fn connect(connection: &ConnectionArgs) -> Result<FleetSession> {
         };
         let client = ManagerClient::new(&login.server, &ca, &token)?.with_ca_source(&ca_source);
         return Ok(FleetSession { client, organization: login.organization, has_token_file });
+    }
+    if let Some(context) = context {
+        bail!("the context {context} is for another server than --server or ROADSTEAD_SERVER names");
     }
     let data = connection.data.as_deref().unwrap_or(Path::new(".roadstead"));
     let layout = DataDirLayout::new(data);

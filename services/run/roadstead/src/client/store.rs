@@ -100,6 +100,7 @@ pub async fn fleet(connection: &ConnectionArgs, verb: FleetCommand) -> Result<()
         FleetCommand::Recovery(verb) => super::recovery::run(connection, verb).await,
         FleetCommand::Operator(verb) => super::accounts::operator(connection, verb).await,
         FleetCommand::RecoverAccount { email } => super::accounts::recover(connection, &email).await,
+        FleetCommand::Addon(verb) => super::addons::catalog(&connect(connection)?.client, verb).await,
         FleetCommand::RewrapKeys => rewrap(&connect(connection)?.client).await,
     }
 }

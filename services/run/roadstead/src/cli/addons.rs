@@ -1,0 +1,80 @@
+//! Command-line definitions for add-ons and their catalog.
+
+use std::path::PathBuf;
+
+use base_ids::Slug;
+use clap::{Args, Subcommand};
+use fleet_model::ClusterRef;
+
+use super::{OrgArgs, OutputArgs, WaitArgs, examples};
+
+#[derive(Debug, Subcommand)]
+pub enum AddonCommand {
+    /// List the add-ons that clusters can install
+    #[command(after_help = examples(&["roadstead cluster addon catalog"]))]
+    Catalog(OutputArgs),
+    /// List a cluster's add-ons and their health
+    #[command(after_help = examples(&["roadstead cluster addon list prod"]))]
+    List {
+        /// Cluster name or ID
+        cluster: ClusterRef,
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Install an add-on, and wait until its objects are applied
+    #[command(after_help = examples(&["roadstead cluster addon install prod traefik"]))]
+    Install(AddonChangeArgs),
+    /// Change an add-on's version. With its present version, this repairs changed and deleted objects
+    #[command(after_help = examples(&["roadstead cluster addon upgrade prod traefik --version 3.7.1"]))]
+    Upgrade(AddonChangeArgs),
+    /// Delete an add-on's objects, except for namespaces, volumes and CustomResourceDefinitions
+    #[command(after_help = examples(&["roadstead cluster addon remove prod traefik"]))]
+    Remove {
+        /// Cluster name or ID
+        cluster: ClusterRef,
+        /// Name of the add-on
+        name: Slug,
+        #[command(flatten)]
+        org_args: OrgArgs,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct AddonChangeArgs {
+    /// Cluster name or ID
+    pub cluster: ClusterRef,
+    /// Name of the add-on, from `roadstead cluster addon catalog`
+    pub name: Slug,
+    /// Version of the add-on. Default: the catalog's default version
+    #[arg(long = "version", value_name = "VERSION")]
+    pub addon_version: Option<String>,
+    #[command(flatten)]
+    pub org_args: OrgArgs,
+    #[command(flatten)]
+    pub wait_args: WaitArgs,
+    #[command(flatten)]
+    pub output_args: OutputArgs,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum AddonCatalogCommand {
+    /// List the entries that operators have added
+    #[command(after_help = examples(&["roadstead fleet addon list"]))]
+    List(OutputArgs),
+    /// Add an entry to the catalog, or replace it. Installed add-ons do not change
+    #[command(after_help = examples(&["roadstead fleet addon apply cert-manager.yaml"]))]
+    Apply {
+        /// YAML or JSON file with `name`, `default_version` and `manifests`
+        file: PathBuf,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Delete an entry from the catalog. Clusters that have the add-on keep it
+    #[command(after_help = examples(&["roadstead fleet addon delete cert-manager"]))]
+    Delete {
+        /// Name of the entry
+        name: Slug,
+    },
+}

@@ -1,0 +1,58 @@
+//! Tests the life of an add-on with the CLI and kubectl.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use base64::Engine;
+use dev_testkit::{FleetOptions, TestFleet, WebhookServer};
+use serde_json::{Value, json};
+
+/// Returns the manifest at `/1` or `/2`. Each has a ConfigMap that the other lacks.
+fn manifest(path: &str) -> Value {
+    let version = path.trim_start_matches('/');
+    let config_map = |name: &str| {
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": "hello"},
+            "data": {"version": version}})
+    };
+    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "hello"}});
+    json!({"kind": "List", "items": [config_map("both"), config_map(&format!("only-{version}")), namespace]})
+}
+
+#[test]
+fn an_addon_is_installed_upgraded_and_removed() -> Result<()> {
+    let server = WebhookServer::start("127.0.0.1:0".parse()?, &["127.0.0.1"], |path, _| manifest(path))?;
+    let extra_args = vec!["--egress-allow".to_owned(), server.address.to_string()];
+    let fleet = TestFleet::start(FleetOptions { extra_args, ..FleetOptions::default() })?;
+    let run = |line: &str| fleet.roadstead(&line.split(' ').collect::<Vec<_>>());
+    let (file, mut manifests) = (fleet.data().join("addon.json"), Vec::new());
+    for version in ["1", "2"] {
+        std::fs::write(&file, manifest(version).to_string())?;
+        let digest = String::from_utf8(std::process::Command::new("sha256sum").arg(&file).output()?.stdout)?;
+        let url = format!("https://{}/{version}", server.address);
+        manifests
+            .push(json!({"version": version, "url": url, "sha256": digest.get(..64).context("no digest")?}));
+    }
+    let ca_pem = String::from_utf8(base64::engine::general_purpose::STANDARD.decode(&server.ca_base64)?)?;
+    let entry = json!({"name": "hello", "default_version": "1", "manifests": manifests, "ca_pem": ca_pem});
+    std::fs::write(&file, entry.to_string())?;
+    run(&format!("fleet addon apply {}", file.display()))?;
+    let kubectl = fleet.kubectl();
+    let list = "-n hello get configmaps -l roadstead.dev/addon -o jsonpath=<{.items[*].metadata.name}>";
+
+    let installed = run("cluster addon install demo hello")?;
+    ensure!(installed.contains("healthy"), "{installed}");
+    ensure!(kubectl.ok(list)? == "<both only-1>");
+
+    run("cluster addon upgrade demo hello --version 2")?;
+    ensure!(kubectl.ok(list)? == "<both only-2>");
+    kubectl.ok("-n hello delete configmap both")?;
+    let damaged = run("cluster addon list demo")?;
+    ensure!(damaged.contains("ConfigMap both is missing"), "{damaged}");
+
+    run("cluster addon remove demo hello")?;
+    kubectl.wait_for_output(list, "<>", Duration::from_secs(120))?;
+    kubectl.ok("get namespace hello")?;
+
+    run("cluster addon install demo traefik --version 3.7.1-ingress")?;
+    kubectl.ok("get ingressclass traefik").map(drop)
+}
