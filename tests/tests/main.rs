@@ -22,6 +22,7 @@ mod faults;
 mod join;
 mod lifecycle;
 mod lifecycle_pairs;
+mod managed_service;
 mod node;
 mod processes;
 mod production;

@@ -218,7 +218,7 @@ fn entity_tag(object: &Value) -> Option<HeaderValue> {
         members.filter(|(name, _)| !STATUS_FIELDS.contains(&name.as_str())).collect();
     // A quota comes with its usage, which is status too.
     for value in stable.values_mut() {
-        let member: &Value = value;
+        let member = *value;
         *value = member.get("used").and(member.get("quota")).unwrap_or(member);
     }
     let digest = Sha256::digest(serde_json::to_vec(&stable).ok()?);

@@ -1,0 +1,273 @@
+//! Follows a company from its sign-up to its statement, on PostgreSQL, with requests that alternate between two
+//! managers.
+
+use std::collections::BTreeSet;
+use std::process::Child;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use dev_testkit::{
+    FleetOptions, SmtpServer, TestFleet, TestPostgres, command_with_death_signal, free_port, spawn_child,
+};
+use fleet_client::ManagerClient;
+use fleet_model::{Cluster, Operation, OperationState};
+use jiff::Timestamp;
+use nix::sys::signal::Signal;
+use reqwest::header::{COOKIE, LOCATION, SET_COOKIE};
+use serde_json::{Value, json};
+use tenant_outbound::testing::FakeIssuer;
+
+const ORG: &str = "/api/v1/organizations/acme";
+const SHOP: &str = "/api/v1/organizations/acme/clusters/shop";
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_company_goes_from_sign_up_to_statement() -> Result<()> {
+    let (mut postgres, smtp) = (TestPostgres::start()?, SmtpServer::start()?);
+    let extra_args = vec![
+        "--sign-up".to_owned(),
+        format!("--smtp-url={}", smtp.url()),
+        "--egress-allow=127.0.0.1/32".to_owned(),
+    ];
+    let database = Some(postgres.database()?);
+    let fleet =
+        TestFleet::start(FleetOptions { demo: false, database, extra_args, ..FleetOptions::default() })?;
+    let managers = TwoManagers::start(&fleet).await?;
+    fleet.with_diagnostics(run_story(&managers, &smtp).await)
+}
+
+async fn run_story(managers: &TwoManagers, smtp: &SmtpServer) -> Result<()> {
+    let anonymous = managers.clients("")?;
+    post(&anonymous[0], "/api/v1/sign-ups", json!({"email": "ann@example.com"})).await?;
+    let link = smtp.link("ann@example.com")?;
+    let code = link.split_once('#').context("the link has no code")?.1;
+    let sign_up =
+        json!({"code": code, "organization": "acme", "name": "Ann", "password": "correct horse battery"});
+    let ann = managers
+        .clients(text(&post(&anonymous[1], "/api/v1/sign-ups/confirm", sign_up).await?, "secret")?)?;
+
+    let issuer = FakeIssuer::start().await;
+    let provider = json!({"issuer": issuer.url, "client_id": "roadstead", "secret": "client secret",
+        "ca_pem": issuer.server.ca_pem, "group_roles": {"engineers": "developer"}});
+    ann[0].patch::<Value>(&format!("{ORG}/identity-provider"), &provider).await?;
+
+    // CI has only a token from its own issuer.
+    let rule = json!({"issuer": issuer.url, "ca_pem": issuer.server.ca_pem, "audience": "roadstead", "claims": {"sub": "main"}});
+    post(
+        &ann[1],
+        &format!("{ORG}/service-accounts"),
+        json!({"name": "ci", "role": "developer", "trust": [rule]}),
+    )
+    .await?;
+    let exchange = json!({"organization": "acme", "service_account": "ci", "token": issuer.sign(&claims(&issuer, "main"))});
+    let ci = managers
+        .clients(text(&post(&anonymous[0], "/api/v1/token-exchanges", exchange).await?, "secret")?)?;
+    let clusters = format!("{ORG}/clusters");
+    post(&ci[1], &clusters, json!({"name": "shop", "kubernetes_version": "1.35"})).await?;
+    eventually(async || expect_minor(&ann[0], "35").await).await?;
+
+    let bob = managers.clients(&managers.sign_in_as_bob(&issuer).await?)?;
+    post(&ann[0], &format!("{SHOP}/proxy/api/v1/namespaces"), json!({"metadata": {"name": "web"}})).await?;
+    let entry =
+        json!({"name": "bob", "principal": "sso:bob@example.com", "policy": "edit", "namespaces": ["web"]});
+    post(&ann[1], &format!("{SHOP}/access-entries"), entry).await?;
+    let deployments = format!("{SHOP}/proxy/apis/apps/v1/namespaces/web/deployments");
+    let (labels, containers) = (json!({"app": "web"}), json!([{"name": "web", "image": "web"}]));
+    let deployment = json!({"metadata": {"name": "web"}, "spec": {"replicas": 0, "selector": {"matchLabels": labels},
+        "template": {"metadata": {"labels": labels}, "spec": {"containers": containers}}}});
+    // A controller aggregates the rules of `edit` shortly after the cluster is created.
+    eventually(async || post(&bob[0], &deployments, deployment.clone()).await).await?;
+    let review = json!({"spec": {"resourceAttributes": {"namespace": "default", "verb": "list", "resource": "secrets"}}});
+    let reviews = format!("{SHOP}/proxy/apis/authorization.k8s.io/v1/selfsubjectaccessreviews");
+    let elsewhere = post(&bob[1], &reviews, review).await?;
+    ensure!(elsewhere["status"]["allowed"] == false, "{elsewhere}");
+
+    // The plan of a new organization allows three clusters.
+    post(&ci[0], &clusters, json!({"name": "second"})).await?;
+    post(&ci[1], &clusters, json!({"name": "third"})).await?;
+    let refusal =
+        post(&ci[0], &clusters, json!({"name": "fourth"})).await.err().context("the quota was exceeded")?;
+    ensure!(refusal.to_string().contains("limit 3, used 3"), "{refusal}");
+
+    bob[1].delete(&format!("{deployments}/web")).await?;
+    eventually(async || {
+        let found: Value =
+            ann[0].get(&format!("{SHOP}/audit-events?verb=delete&resource=deployments&name=web")).await?;
+        ensure!(found["items"][0]["user"]["username"] == "sso:bob@example.com", "{found}");
+        Ok(())
+    })
+    .await?;
+
+    let is_done = AtomicBool::new(false);
+    let changes = async {
+        let outcome = rotate_upgrade_and_roll_back(&ann).await;
+        is_done.store(true, Ordering::Relaxed);
+        outcome
+    };
+    futures::future::try_join(changes, write_until(&ann[1], &is_done)).await?;
+
+    for name in ["shop", "second", "third"] {
+        ann[0].delete(&format!("{clusters}/{name}")).await?;
+    }
+    eventually(async || check_statement(&ann[1]).await).await
+}
+
+async fn rotate_upgrade_and_roll_back(ann: &[ManagerClient; 2]) -> Result<()> {
+    for (action, body, minor) in [
+        ("rotations", json!({"target": "ca"}), "35"),
+        ("upgrade", json!({}), "36"),
+        ("rollback", json!({}), "35"),
+    ] {
+        let started: Operation = ann[0].post(&format!("{SHOP}/{action}"), Some(&body)).await?;
+        let ended = eventually(async || {
+            let operation: Operation = ann[1].get(&format!("{ORG}/operations/{}", started.id)).await?;
+            ensure!(!operation.is_running(), "{operation:?}");
+            Ok(operation)
+        })
+        .await?;
+        ensure!(ended.state == OperationState::Succeeded, "{ended:?}");
+        expect_minor(&ann[0], minor).await?;
+    }
+    Ok(())
+}
+
+/// Creates ConfigMaps, and fails if any request does.
+async fn write_until(client: &ManagerClient, is_done: &AtomicBool) -> Result<()> {
+    let path = format!("{SHOP}/proxy/api/v1/namespaces/web/configmaps");
+    while !is_done.load(Ordering::Relaxed) {
+        post(client, &path, json!({"metadata": {"generateName": "load-"}}))
+            .await
+            .context("a write has failed")?;
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    Ok(())
+}
+
+/// Compares the billed seconds of control planes with the lifetimes of the clusters.
+async fn check_statement(client: &ManagerClient) -> Result<()> {
+    let deleted: Vec<Cluster> = client.all_pages(&format!("{ORG}/deleted-clusters")).await?;
+    let (mut expected, mut actual, mut months) = (0, 0, BTreeSet::new());
+    for cluster in &deleted {
+        let deleted_at = cluster.retention.context("the cluster is not retained")?.deleted_at;
+        expected += deleted_at.as_second() - cluster.created_at.as_second();
+        months.extend([cluster.created_at, deleted_at].map(|time| time.strftime("%Y-%m").to_string()));
+    }
+    for month in months {
+        let statement: Value = client.get(&format!("{ORG}/statements/{month}")).await?;
+        for line in statement["lines"].as_array().context("no lines")? {
+            if text(line, "meter")?.starts_with("control_plane_") {
+                actual += line["quantity"].as_i64().context("no quantity")?;
+            }
+        }
+    }
+    ensure!(deleted.len() == 3 && actual == expected, "{actual} s are billed for lifetimes of {expected} s");
+    Ok(())
+}
+
+async fn expect_minor(client: &ManagerClient, minor: &str) -> Result<()> {
+    let version: Value = client.get(&format!("{SHOP}/proxy/version")).await?;
+    ensure!(version["emulationMinor"] == minor, "{version}");
+    Ok(())
+}
+
+/// The manager of `roadstead up`, and a second one on the same database.
+struct TwoManagers {
+    urls: [String; 2],
+    ca_pem: String,
+    second: Child,
+}
+
+impl Drop for TwoManagers {
+    fn drop(&mut self) {
+        let _ = self.second.kill();
+        let _ = self.second.wait();
+    }
+}
+
+impl TwoManagers {
+    async fn start(fleet: &TestFleet) -> Result<TwoManagers> {
+        let (data, address) = (fleet.data(), free_port()?);
+        let mut config: Value = serde_yaml::from_str(&std::fs::read_to_string(data.join("manager.yaml"))?)?;
+        let changes = json!({"name": "second", "dataDir": data.join("second"), "keyFile": data.join("fleet.key"),
+            "api": {"listen": address}, "fleet": {"listen": free_port()?}, "admin": {"listen": free_port()?}});
+        fleet_model::merge_patch::apply(&mut config, &changes);
+        std::fs::create_dir(data.join("second"))?;
+        std::fs::write(data.join("second.yaml"), serde_yaml::to_string(&config)?)?;
+        let mut command = command_with_death_signal(fleet.binary(), Signal::SIGKILL);
+        command.args(["manager", "run", "--config"]).arg(data.join("second.yaml"));
+        let managers = TwoManagers {
+            urls: [format!("https://{}", fleet.manager), format!("https://{address}")],
+            ca_pem: std::fs::read_to_string(data.join("fleet-ca.pem"))?,
+            second: spawn_child(command)?,
+        };
+        let [_, second] = managers.clients(&std::fs::read_to_string(data.join("admin.token"))?)?;
+        eventually(async || {
+            let cells: Value = second.get("/api/v1/cells").await?;
+            ensure!(cells["items"][0]["reachable"] == true, "{cells}");
+            Ok(())
+        })
+        .await?;
+        Ok(managers)
+    }
+
+    fn clients(&self, token: &str) -> Result<[ManagerClient; 2]> {
+        Ok([
+            ManagerClient::new(&self.urls[0], &self.ca_pem, token)?,
+            ManagerClient::new(&self.urls[1], &self.ca_pem, token)?,
+        ])
+    }
+
+    /// Acts as a browser that starts at one manager and returns to the other. Returns the session's secret.
+    async fn sign_in_as_bob(&self, issuer: &FakeIssuer) -> Result<String> {
+        let ca = reqwest::Certificate::from_pem(self.ca_pem.as_bytes())?;
+        let browser = reqwest::Client::builder()
+            .tls_certs_only([ca])
+            .redirect(reqwest::redirect::Policy::none())
+            .build()?;
+        let first_cookie = |response: &reqwest::Response| -> Result<String> {
+            let cookie =
+                response.headers().get(SET_COOKIE).with_context(|| format!("no cookie in {response:?}"))?;
+            Ok(cookie.to_str()?.split(';').next().unwrap_or_default().to_owned())
+        };
+        let started = browser.get(format!("{}/api/v1/sso/acme/start", self.urls[0])).send().await?;
+        let flow = first_cookie(&started)?;
+        let location = reqwest::Url::parse(started.headers()[LOCATION].to_str()?)?;
+        let parameter = |name: &str| {
+            location.query_pairs().find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
+        };
+        let mut person = claims(issuer, "bob");
+        let details =
+            json!({"nonce": parameter("nonce"), "email": "bob@example.com", "groups": ["engineers"]});
+        fleet_model::merge_patch::apply(&mut person, &details);
+        issuer.issue_next(&person);
+        let state = fleet_client::encode_segment(&parameter("state").context("no state")?);
+        let callback = format!("{}/api/v1/sso/acme/callback?code=any&state={state}", self.urls[1]);
+        let session = first_cookie(&browser.get(callback).header(COOKIE, flow).send().await?)?;
+        Ok(session.split_once('=').context("the cookie has no value")?.1.to_owned())
+    }
+}
+
+fn claims(issuer: &FakeIssuer, subject: &str) -> Value {
+    let now = Timestamp::now().as_second();
+    json!({"iss": issuer.url, "aud": "roadstead", "sub": subject, "iat": now, "exp": now + 600})
+}
+
+async fn post(client: &ManagerClient, path: &str, body: Value) -> Result<Value> {
+    Ok(client.post(path, Some(&body)).await?)
+}
+
+fn text<'a>(object: &'a Value, field: &str) -> Result<&'a str> {
+    object[field].as_str().with_context(|| format!("no {field} in {object}"))
+}
+
+/// Repeats `attempt` until it succeeds, and returns its last error after [`TIMEOUT`].
+async fn eventually<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        match attempt().await {
+            Err(_) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(100)).await,
+            outcome => return outcome,
+        }
+    }
+}
