@@ -123,7 +123,7 @@ pub(crate) async fn require_cluster_admin(
 
 /// Returns the time at which the caller's grant for `cluster` expires, or `None` if the caller needs no grant.
 ///
-/// Only operators need one. They need none in their own organizations: those without members, and the one that
+/// Only operators need one. They need none in their own organizations: those without members or single sign-on, and the one that
 /// `Manager::set_own_organization` names.
 ///
 /// # Errors
@@ -143,7 +143,10 @@ pub(crate) async fn require_grant(
         .into_iter()
         .filter(|grant| grant.cluster_id == cluster && grant.operator == name && grant.is_active(now));
     let expires_at = active.map(|grant| grant.expires_at).max();
-    if expires_at.is_some() || state.db.members(organization.id, "", 1).await?.is_empty() {
+    if expires_at.is_some()
+        || (state.db.members(organization.id, "", 1).await?.is_empty()
+            && crate::sso::provider::get(state, organization.id).await?.issuer.is_none())
+    {
         return Ok(expires_at);
     }
     Err(ApiError::Forbidden(

@@ -49,10 +49,12 @@ impl RevocationList {
     }
 }
 
-/// Returns true for user names that the manager issues: an email address or an API token. Nodes, service
-/// accounts and components never match.
+/// Returns true for user names that the manager issues: an email address, an API token, an organization's
+/// service account, or a person from single sign-on. Nodes, Kubernetes service accounts and components never match.
 pub(crate) fn is_manager_user(user: &str) -> bool {
-    !user.starts_with("system:") && (user.contains('@') || user.starts_with("token:"))
+    !user.starts_with("system:")
+        && (user.contains('@')
+            || ["token:", "service-account:", "sso:"].iter().any(|prefix| user.starts_with(prefix)))
 }
 
 #[cfg(test)]

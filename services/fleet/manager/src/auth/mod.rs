@@ -67,9 +67,17 @@ impl Caller {
     pub(crate) fn actor(&self) -> Actor {
         let kind = match &self.principal {
             CallerPrincipal::Person { .. } => ActorKind::User,
+            CallerPrincipal::Token { .. } if self.is_single_sign_on() => ActorKind::User,
+            CallerPrincipal::Token { token, .. } if token.principal.is_some() => ActorKind::ServiceAccount,
             CallerPrincipal::Token { .. } => ActorKind::Token,
         };
         Actor { kind, name: self.name(), operator: self.operator, address: self.address }
+    }
+
+    /// Returns true for a person who used single sign-on. They have no account, and their session is an API token.
+    pub(crate) fn is_single_sign_on(&self) -> bool {
+        let CallerPrincipal::Token { token, .. } = &self.principal else { return false };
+        token.principal.as_ref().is_some_and(|name| name.starts_with(fleet_model::sso::SSO_PREFIX))
     }
 
     pub(crate) fn is_admin_anywhere(&self) -> bool {
@@ -145,11 +153,14 @@ impl Caller {
         }
     }
 
-    /// Returns the user name used in clusters and their audit logs: an email address or `token:<id>`.
+    /// Returns the user name used in clusters and their audit logs: an email address, `token:ID`,
+    /// `service-account:NAME` or `sso:NAME`.
     pub(crate) fn name(&self) -> String {
         match &self.principal {
             CallerPrincipal::Person { user, .. } => user.email.to_string(),
-            CallerPrincipal::Token { token, .. } => format!("token:{}", token.id),
+            CallerPrincipal::Token { token, .. } => {
+                token.principal.clone().unwrap_or_else(|| format!("token:{}", token.id))
+            }
         }
     }
 
@@ -339,6 +350,20 @@ pub(crate) async fn start_session(state: &ManagerState, user: User) -> Result<Se
     let expires_at = saturating_add(now, SESSION_IDLE_TIMEOUT);
     state.db.insert_session(&new_secret.id, user.id, &new_secret.hash, now, expires_at).await?;
     Ok(Session { id: new_secret.id, secret: new_secret.plaintext, expires_at, user })
+}
+
+/// Creates another session for a signed-in user. It has the same start time, so copying cannot prolong a session.
+/// Returns `None` for a token, and if the caller's session has ended.
+pub(crate) async fn copy_session(state: &ManagerState, caller: &Caller) -> Result<Option<Session>, DbError> {
+    let Some(id) = caller.session() else { return Ok(None) };
+    let Some(row) = state.db.session(id).await? else { return Ok(None) };
+    let copy = secret::generate(secret::SESSION_PREFIX);
+    state.db.insert_session(&copy.id, row.user.id, &copy.hash, row.created_at, row.expires_at).await?;
+    // A concurrent change of the password ends the original, but may miss the copy.
+    if state.db.session(id).await?.is_none() {
+        return state.db.delete_session(&copy.id).await.map(|()| None);
+    }
+    Ok(Some(Session { id: copy.id, secret: copy.plaintext, expires_at: row.expires_at, user: row.user }))
 }
 
 pub(crate) fn saturating_add(now: Timestamp, duration: Duration) -> Timestamp {

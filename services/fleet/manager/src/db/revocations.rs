@@ -256,15 +256,17 @@ pub(super) async fn revoke_user(
     if revoked > 0 { propagate_revocations(tx, organization).await } else { Ok(()) }
 }
 
-/// Revokes an API token's kubeconfigs in this organization. The caller holds the organization's lock.
+/// Revokes an API token's kubeconfigs in this organization. For a token with a principal, these are all kubeconfigs of
+/// that principal. The caller holds the organization's lock.
 pub(super) async fn revoke_token(
     tx: &mut DbTransaction,
     organization: OrgId,
     token: &str,
     now: Timestamp,
 ) -> Result<(), DbError> {
-    let assume =
-        assume_kubeconfigs!("SELECT 'token:' || id AS name, created_ms FROM api_tokens WHERE id = $2");
+    let assume = assume_kubeconfigs!(
+        "SELECT COALESCE(principal, 'token:' || id) AS name, created_ms FROM api_tokens WHERE id = $2"
+    );
     tx.run(assume.bind(organization).bind(token)).await?;
     let revoked = tx
         .run(
@@ -272,7 +274,8 @@ pub(super) async fn revoke_token(
                  SELECT k.organization_id, k.user_name,
                      CASE WHEN k.issued_ms > $3 THEN k.issued_ms ELSE $3 END, k.expires_ms
                  FROM kubeconfigs k
-                 WHERE k.organization_id = $1 AND k.user_name = 'token:' || $2 AND k.expires_ms > $3
+                 WHERE k.organization_id = $1 AND k.expires_ms > $3
+                     AND k.user_name = COALESCE((SELECT principal FROM api_tokens WHERE id = $2), 'token:' || $2)
                  ON CONFLICT (organization_id, user_name)
                      DO UPDATE SET before_ms = excluded.before_ms, expires_ms = excluded.expires_ms")
             .bind(organization)

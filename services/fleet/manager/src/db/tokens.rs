@@ -62,7 +62,7 @@ macro_rules! select_tokens {
     ($rest:literal) => {
         sql(concat!(
             "SELECT t.id, t.description, t.role, t.secret_hash, t.created_ms, t.expires_ms, t.cluster_id,
-                 t.created_by, o.id AS organization_id, o.name AS organization, o.created_ms AS organization_ms,
+                 t.principal, t.created_by, o.id AS organization_id, o.name AS organization, o.created_ms AS organization_ms,
                  u.email AS creator_email, u.provider AS creator_is_operator, m.role AS creator_role
              FROM api_tokens t
              LEFT JOIN organizations o ON o.id = t.organization_id
@@ -96,6 +96,7 @@ impl FromDbRow for TokenRow {
                 organization: organization.as_ref().map(|organization| organization.name.clone()),
                 cluster: row.maybe_parsed("cluster_id")?,
                 created_by: row.maybe_parsed("creator_email")?,
+                principal: row.maybe_text("principal")?,
                 created_at: row.time("created_ms")?,
                 expires_at: row.maybe_time("expires_ms")?,
             },
@@ -159,7 +160,8 @@ impl ManagerDb {
     }
 
     pub(crate) async fn token_count(&self, organization: OrgId) -> Result<i64, DbError> {
-        let count = sql("SELECT COUNT(*) AS n FROM api_tokens WHERE organization_id = $1").bind(organization);
+        let count = sql("SELECT COUNT(*) AS n FROM api_tokens WHERE organization_id = $1 AND federated = 0")
+            .bind(organization);
         let count: Option<CountRow> = self.one(count).await?;
         Ok(count.map_or(0, |count| count.0))
     }

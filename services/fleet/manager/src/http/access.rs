@@ -223,8 +223,10 @@ async fn authenticate(
     }
     let cookie = session_cookie(headers).ok_or(ApiError::Unauthorized)?;
     let caller = auth::authenticate(state, cookie).await?;
-    // Accept only sessions in the cookie. The server never puts an API token there.
-    let caller = caller.filter(|caller| caller.session().is_some()).ok_or(ApiError::Unauthorized)?;
+    // Accept only sessions in the cookie. The server never puts another token there.
+    let caller = caller
+        .filter(|caller| caller.session().is_some() || caller.is_single_sign_on())
+        .ok_or(ApiError::Unauthorized)?;
     if !method.is_safe() && !is_same_origin(uri, headers) {
         return Err(ApiError::Forbidden(
             "cross-origin changes are not allowed with cookie authentication; use an API token",

@@ -83,6 +83,9 @@ pub(super) async fn get(caller: Caller) -> Json<Identity> {
     responses((status = 204, description = "Signed out."),
         (status = 409, body = Problem, description = "The caller used an API token, which has no session to end.")))]
 pub(super) async fn delete(state: AppState, caller: Caller) -> ApiResult<Response> {
+    if caller.is_single_sign_on() {
+        return super::sso::sign_out(&state, &caller).await;
+    }
     let Some(session) = caller.session() else {
         return Err(ApiError::Conflict("this is an API token, not a session; delete the token".to_owned()));
     };

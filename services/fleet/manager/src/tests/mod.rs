@@ -35,6 +35,7 @@ mod replication;
 mod revocations;
 mod scaling;
 mod shared_parts;
+mod sso;
 mod upgrade;
 
 use std::net::SocketAddr;
@@ -147,6 +148,9 @@ suite!(
     shared_parts::documents_are_limited_and_end_with_their_owner,
     shared_parts::a_cluster_has_one_workflow_at_a_time,
     shared_parts::narrow_roles_reach_only_their_routes,
+    sso::groups_give_a_role_in_one_organization,
+    sso::a_service_account_outlives_its_creator,
+    sso::a_code_for_the_cli_needs_its_verifier,
     upgrade::operations_of_a_newer_version_are_listed,
     upgrade::finalizing_needs_all_members,
 );

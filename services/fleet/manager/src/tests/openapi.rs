@@ -10,7 +10,14 @@ use crate::http::openapi::{ApiDocument, openapi_path};
 use crate::http::routes::{self, RequiredAccess};
 
 /// Routes that are not part of the documented API.
-const NOT_DESCRIBED: [&str; 4] = ["/openapi.json", "/healthz", "/readyz", "/metrics"];
+const NOT_DESCRIBED: [&str; 6] = [
+    "/openapi.json",
+    "/healthz",
+    "/readyz",
+    "/metrics",
+    "/api/v1/sso/{organization}/start",
+    "/api/v1/sso/{organization}/callback",
+];
 
 fn document() -> Value {
     serde_json::to_value(ApiDocument::openapi()).unwrap()

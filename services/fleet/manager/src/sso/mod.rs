@@ -1,0 +1,143 @@
+//! Signs in people and programs with tokens from OpenID Connect issuers that an organization trusts.
+//!
+//! [`provider`] has single sign-on, and [`service_accounts`] the identities for programs. Both end in an API token
+//! that names its principal and belongs to one organization. [`cli_code`] passes a credential from a browser to the CLI.
+//!
+//! Not here: verifying an issuer's signature (`tenant_outbound::oidc`).
+
+pub(crate) mod provider;
+pub(crate) mod service_accounts;
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use base_ids::OrgId;
+use base_net::eviction::client_network;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use fleet_model::sso::{CliCredential, RedeemCliCode};
+use fleet_model::{CreatedToken, Organization};
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use sha2::{Digest, Sha256};
+use tenant_outbound::oidc::OidcIssuer;
+
+use crate::ManagerState;
+use crate::auth::secret;
+use crate::auth::throttle::{BucketKey, RateLimit, bucket_key, spend};
+use crate::db::{Document, PrincipalToken};
+use crate::problem::{ApiError, concurrent_modification};
+
+/// Anonymous requests of one client network that make the manager contact an issuer. The network may be a whole
+/// office, or a pool of CI runners.
+const CLIENT_LIMIT: RateLimit = RateLimit { burst: 300, refill_interval: Duration::from_millis(200) };
+
+/// The browser passes a code on at once. This also allows for managers whose clocks differ.
+const CLI_CODE_LIFETIME: Duration = Duration::from_secs(120);
+const CLI_CODE: &str = "cli-code";
+
+/// The rate limit for anonymous requests that cause calls to issuers.
+#[derive(Default)]
+pub(crate) struct IssuerCallLimiter(Mutex<HashMap<BucketKey, Duration>>);
+
+/// Counts a request of `client`, or fails with `RateLimited`.
+pub(crate) fn admit(state: &ManagerState, client: IpAddr) -> Result<(), ApiError> {
+    let key = bucket_key(client_network(client).to_string().as_bytes());
+    spend(&mut state.issuer_calls.0.lock(), key, CLIENT_LIMIT, state.clock.monotonic())
+        .map_err(ApiError::RateLimited)
+}
+
+/// Fetches an issuer's present endpoints and keys. Sign-ins are rare, so nothing is cached, and a withdrawn key stops
+/// working at once. The error is a message for the tenant.
+async fn discover(
+    state: &ManagerState,
+    organization: OrgId,
+    issuer: &str,
+    ca_pem: Option<&str>,
+) -> Result<OidcIssuer, String> {
+    let outbound = state.egress.for_organization(organization);
+    let discovered = OidcIssuer::discover(&*outbound, issuer, ca_pem).await;
+    discovered.map_err(|error| format!("the issuer {issuer} cannot be used: {error}"))
+}
+
+async fn find_organization(state: &ManagerState, name: &str) -> Result<Option<Organization>, ApiError> {
+    let Ok(name) = name.parse::<base_ids::Slug>() else { return Ok(None) };
+    Ok(state.db.organization(&name).await?)
+}
+
+/// Creates a token with the ID `id`, unless the document `basis`, which allows it, has changed.
+async fn issue<T: Document + PartialEq>(
+    state: &ManagerState,
+    basis: (&str, &T),
+    id: String,
+    token: &PrincipalToken<'_>,
+) -> Result<CreatedToken, ApiError> {
+    let new_secret = secret::with_id(secret::TOKEN_PREFIX, id);
+    if !state.db.put_principal_token(basis, (&new_secret.id, &new_secret.hash), token, state.now()).await? {
+        return Err(concurrent_modification());
+    }
+    let row = state.db.token(&new_secret.id).await?.ok_or_else(concurrent_modification)?;
+    Ok(CreatedToken { token: row.token, secret: new_secret.plaintext })
+}
+
+/// Tells clusters and open streams that tokens have ended.
+async fn announce_revocation(state: &ManagerState) {
+    state.wake_driver.notify_one();
+    crate::changefeed::announce_access_change(state, None).await;
+}
+
+/// Encrypts `value` for a URL or a cookie. Any manager of the fleet can read it for `lifetime`.
+fn encrypt(
+    state: &ManagerState,
+    purpose: &str,
+    value: &impl Serialize,
+    lifetime: Duration,
+) -> Result<String, ApiError> {
+    let expires_at = crate::auth::saturating_add(state.now(), lifetime).as_second();
+    let json =
+        serde_json::to_vec(&(expires_at, value)).map_err(|error| ApiError::Internal(Box::new(error)))?;
+    Ok(URL_SAFE_NO_PAD.encode(state.config.fleet_key.encrypt(&format!("sso:{purpose}"), &json)))
+}
+
+/// Reverses [`encrypt`]. Returns `None` if `text` is forged, expired, or for another purpose.
+fn decrypt<T: DeserializeOwned>(state: &ManagerState, purpose: &str, text: &str) -> Option<T> {
+    let json = state
+        .config
+        .fleet_key
+        .decrypt(&format!("sso:{purpose}"), &URL_SAFE_NO_PAD.decode(text).ok()?)
+        .ok()?;
+    let (expires_at, value): (i64, T) = serde_json::from_slice(&json).ok()?;
+    (state.now().as_second() < expires_at).then_some(value)
+}
+
+/// Returns the S256 challenge of RFC 7636.
+pub(crate) fn challenge_for(verifier: &str) -> String {
+    URL_SAFE_NO_PAD.encode(Sha256::digest(verifier.as_bytes()))
+}
+
+/// Returns true if `text` has the form of a result of [`challenge_for`].
+pub(crate) fn is_challenge(text: &str) -> bool {
+    text.len() == 43 && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+}
+
+/// Returns a code that only the holder of the verifier behind `challenge` can turn into `credential`.
+pub(crate) fn cli_code(
+    state: &ManagerState,
+    challenge: &str,
+    credential: &CliCredential,
+) -> Result<String, ApiError> {
+    encrypt(state, CLI_CODE, &(challenge, credential), CLI_CODE_LIFETIME)
+}
+
+/// Returns the credential in a result of [`cli_code`], or fails with 401.
+pub(crate) fn redeem_cli_code(
+    state: &ManagerState,
+    request: &RedeemCliCode,
+) -> Result<CliCredential, ApiError> {
+    decrypt::<(String, CliCredential)>(state, CLI_CODE, request.code.expose())
+        .filter(|(challenge, _)| *challenge == challenge_for(request.verifier.expose()))
+        .map(|(_, credential)| credential)
+        .ok_or(ApiError::WrongPassword("the code has expired, or belongs to another sign-in"))
+}
