@@ -88,7 +88,9 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         CliCommand::CloudLocal { config } => service::cloud_local(&config).await,
         CliCommand::Node(command) => service::node(command).await,
         CliCommand::Login(args) => client::login::login(args).await,
-        CliCommand::Logout => client::login::logout().await,
+        CliCommand::Logout { context } => client::login::logout(context.as_deref()).await,
+        CliCommand::Context(command) => client::contexts::run(command),
+        CliCommand::ServiceAccount(args) => client::sso::service_account(&args.connection, args.verb).await,
         CliCommand::Whoami { connection, output_args } => {
             client::login::whoami(&connection, &output_args).await
         }

@@ -57,6 +57,11 @@ const resetPassword = createRoute({
   component: lazyRouteComponent(emailLinkPages, "ResetPassword"),
 });
 
+const ssoPages = () => import("./pages/SingleSignOn");
+
+const singleSignOn = createRoute({ getParentRoute: () => root, path: "/sso", component: lazyRouteComponent(ssoPages, "SingleSignOn") });
+const cliSignIn = createRoute({ getParentRoute: () => root, path: "/cli-sign-in", component: lazyRouteComponent(ssoPages, "CliSignIn") });
+
 const app = createRoute({
   getParentRoute: () => root,
   id: "app",
@@ -229,6 +234,8 @@ const organizationTree = organization.addChildren([
 
 export const router = createRouter({
   routeTree: root.addChildren([
+    singleSignOn,
+    cliSignIn,
     signIn,
     accept,
     signUp,

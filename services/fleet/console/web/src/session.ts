@@ -9,6 +9,8 @@ import type { Identity, Role } from "./api/types";
 export const sessionQuery = queryOptions({
   queryKey: ["session"],
   queryFn: async (): Promise<Identity | null> => {
+    // The manager adds this fragment after a single sign-on.
+    if (location.hash === "#signed-in") calls.rememberSignedIn(true);
     if (!calls.maybeSignedIn()) return null;
     return await calls.identity().catch((thrown: unknown) => {
       if (!(thrown instanceof ApiError && thrown.status === 401)) throw thrown;

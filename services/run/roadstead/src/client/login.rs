@@ -3,13 +3,14 @@
 //! The file holds the manager's address, its CA certificate and a session secret or API token, but never a
 //! password. `ROADSTEAD_CONFIG` selects another directory.
 //!
-//! Not here: selecting the fleet for a command ([`super::connect`]).
+//! Not here: selecting the fleet for a command ([`super::connect`]), and the sessions of other fleets
+//! ([`super::contexts`]).
 
 use std::io::{BufRead, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow, bail};
-use base_files::{ensure_private_dir, write_private};
+use anyhow::{Context, Result, bail};
+use base_files::write_private;
 use base_ids::Slug;
 use fleet_client::{ClientError, ManagerClient};
 use fleet_model::{AcceptInvitation, Identity, SecretString};
@@ -36,12 +37,23 @@ pub struct StoredLogin {
     pub organization: Option<Slug>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<Timestamp>,
+    /// The name that the user gave this session.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub context: Option<String>,
 }
 
 /// Loads the stored session, if there is one.
 pub fn load_stored_login() -> Result<Option<StoredLogin>> {
-    let Some(path) = login_file_path() else { return Ok(None) };
-    match std::fs::read(&path) {
+    login_file_path().map_or(Ok(None), |path| read_login(&path))
+}
+
+/// Returns the name of the current context, if there is one.
+pub fn current_context() -> Option<String> {
+    load_stored_login().ok().flatten().as_ref().map(super::contexts::name_of)
+}
+
+pub(super) fn read_login(path: &Path) -> Result<Option<StoredLogin>> {
+    match std::fs::read(path) {
         Ok(bytes) => serde_json::from_slice(&bytes).map(Some).with_context(|| {
             format!("{} is damaged; sign in again with `roadstead login URL`", path.display())
         }),
@@ -64,7 +76,7 @@ pub(super) async fn update_stored_ca(client: &ManagerClient, bundle_pem: &str) -
     Ok(())
 }
 
-fn login_file_path() -> Option<PathBuf> {
+pub(super) fn login_file_path() -> Option<PathBuf> {
     let directory = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let config = directory("ROADSTEAD_CONFIG")
         .or_else(|| directory("XDG_CONFIG_HOME").map(|config| config.join("roadstead")))
@@ -75,6 +87,9 @@ fn login_file_path() -> Option<PathBuf> {
 pub async fn login(args: LoginArgs) -> Result<()> {
     let server = args.server.clone();
     let (ca_pem, _) = super::select_ca(args.ca_file.as_deref(), &DataDirLayout::new(&args.data), &server)?;
+    if let Some(credential) = super::federated_login::sign_in(&server, &ca_pem, &args.federated).await? {
+        return store(&args, ca_pem, credential.secret.expose().to_owned(), credential.expires_at).await;
+    }
     let (token, expires_at) = match (&args.token_file, &args.invitation_file) {
         (Some(file), _) => (read_secret_file(file)?, None),
         (None, Some(file)) => {
@@ -109,15 +124,16 @@ pub async fn login(args: LoginArgs) -> Result<()> {
             (session.secret, Some(session.expires_at))
         }
     };
-    // Verify the token before storing it.
+    store(&args, ca_pem, token, expires_at).await
+}
+
+/// Verifies the token, and makes it the current context.
+async fn store(args: &LoginArgs, ca_pem: String, token: String, expires_at: Option<Timestamp>) -> Result<()> {
+    let (server, context) = (args.server.clone(), args.context.clone());
     let identity = ManagerClient::new(&server, &ca_pem, &token)?.identity().await?;
     let organization = super::sole_organization(&identity);
-    let path = login_file_path()
-        .ok_or_else(|| anyhow!("cannot store the session because HOME is not set; set ROADSTEAD_CONFIG"))?;
-    let directory = path.parent().unwrap_or(Path::new("."));
-    ensure_private_dir(directory)?;
-    let saved = StoredLogin { server: server.clone(), ca_pem, token, organization, expires_at };
-    write_private(&path, &serde_json::to_vec_pretty(&saved)?)?;
+    let saved = StoredLogin { server: server.clone(), ca_pem, token, organization, expires_at, context };
+    super::contexts::make_current(&saved)?;
     Ok(print_line(&format!("signed in to {server} as {}", display_name(&identity)))?)
 }
 
@@ -126,22 +142,21 @@ pub async fn login(args: LoginArgs) -> Result<()> {
 /// If that request fails, for example because the manager is unreachable, the stored login is still deleted
 /// and a warning is printed. The session then stays valid until it expires. A stored API token is never
 /// revoked.
-pub async fn logout() -> Result<()> {
-    let Some(saved) = load_stored_login()? else {
+pub async fn logout(context: Option<&str>) -> Result<()> {
+    let Some(saved) = super::contexts::load(context)? else {
         return Ok(print_line("not signed in")?);
     };
-    if saved.token.starts_with("rss_") {
+    // A session from single sign-on has the form of an API token. The manager responds with 409 to other tokens.
+    if saved.token.starts_with("rss_") || saved.expires_at.is_some() {
         match ManagerClient::new(&saved.server, &saved.ca_pem, &saved.token)?.sign_out().await {
             Ok(()) => {}
-            Err(error) if error.status() == Some(401) => {}
+            Err(error) if matches!(error.status(), Some(401 | 409)) => {}
             Err(error) => {
                 print_stderr(&format!("failed to end the session, which will expire on its own: {error}"))
             }
         }
     }
-    if let Some(path) = login_file_path() {
-        std::fs::remove_file(&path).with_context(|| format!("failed to remove {}", path.display()))?;
-    }
+    super::contexts::remove(&super::contexts::name_of(&saved))?;
     Ok(print_line(&format!("signed out of {}", saved.server))?)
 }
 
@@ -172,6 +187,7 @@ pub async fn whoami(connection: &ConnectionArgs, output_args: &OutputArgs) -> Re
 fn display_name(identity: &Identity) -> String {
     match (&identity.user, &identity.token) {
         (Some(user), _) => user.email.to_string(),
+        (None, Some(fleet_model::ApiToken { principal: Some(name), .. })) => name.clone(),
         (None, Some(token)) => {
             format!("API token {} ({})", token.id, token.role.as_str())
         }

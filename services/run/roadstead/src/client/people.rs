@@ -57,6 +57,7 @@ pub async fn org(connection: &ConnectionArgs, command: OrgCommand) -> Result<()>
     let client = connect(connection)?.client;
     match command {
         OrgCommand::Webhook(command) => super::webhooks::run(&connect(connection)?, command).await,
+        OrgCommand::Sso(args) => super::sso::identity_provider(&connect(connection)?, args).await,
         OrgCommand::Grant(command) => super::access::grants(&connect(connection)?, command).await,
         OrgCommand::Create { name, output_args } => {
             print_one(output_args.output, &client.create_organization(&name).await?, &ORGANIZATION_COLUMNS)

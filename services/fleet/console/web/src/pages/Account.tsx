@@ -15,7 +15,7 @@ export function Account() {
       <Card>
         <Definitions
           rows={[
-            ["Name", identity.user?.name || "–"],
+            ["Name", identity.user?.name || identity.token?.principal || "–"],
             ["Email", identity.user?.email ?? "–"],
             ["Organizations", identity.operator ? "all (operator)" : memberships || "none"],
           ]}

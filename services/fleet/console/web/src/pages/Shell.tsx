@@ -103,7 +103,7 @@ function UserMenu() {
   const identity = useIdentity();
   const navigate = useNavigate();
   const [theme, setTheme] = useState(savedTheme);
-  const name = identity.user?.name || identity.user?.email || "Account";
+  const name = identity.user?.name || identity.user?.email || identity.token?.principal || "Account";
   const signOut = async () => {
     try {
       await calls.signOut();
@@ -123,7 +123,7 @@ function UserMenu() {
         </Button>
       }
       entries={[
-        { heading: identity.user?.email ?? "" },
+        { heading: identity.user?.email ?? name },
         { text: "Account and password", onSelect: () => void navigate({ to: "/account" }) },
         ...accountTabs.map(({ slug, title }) => ({
           text: title,

@@ -48,6 +48,9 @@ export function SignIn() {
         <SecondFactorField error={form.error} />
       </Form>
       <p>
+        <a href="/sso">Use single sign-on</a>
+      </p>
+      <p>
         <Link to="/reset-password">Forgot your password?</Link>
       </p>
       {signUp.data?.enabled && (

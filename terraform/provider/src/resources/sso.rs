@@ -1,0 +1,70 @@
+//! `roadstead_identity_provider` and `roadstead_service_account`.
+
+use super::checks;
+use super::rest::RestResource;
+use crate::schema::Attribute;
+
+const CA_DESCRIPTION: &str = "CAs that the issuer's certificate must come from. Defaults to the public CAs.";
+
+pub const IDENTITY_PROVIDER: RestResource = RestResource {
+    type_name: "roadstead_identity_provider",
+    description: "The OpenID Connect issuer for an organization's single sign-on. The client's redirect URI is \
+     `https://MANAGER/api/v1/sso/ORGANIZATION/callback`. It requires the admin role. Destroying it ends all sessions \
+     from single sign-on. Import it as `ORGANIZATION`.",
+    path: "/api/v1/organizations/{organization}/identity-provider",
+    attributes: provider_attributes,
+};
+
+pub const SERVICE_ACCOUNT: RestResource = RestResource {
+    type_name: "roadstead_service_account",
+    description: "An identity for programs, which does not end with the person who created it. It requires the admin \
+     role. Destroying it deletes its tokens. Import it as `ORGANIZATION/NAME`.",
+    path: "/api/v1/organizations/{organization}/service-accounts/{name}",
+    attributes: account_attributes,
+};
+
+fn provider_attributes() -> Vec<Attribute> {
+    vec![
+        Attribute::text("issuer", "HTTPS URL of the issuer, exactly as its discovery document gives it.")
+            .required(),
+        Attribute::text("client_id", "ID of the client at the issuer.").required(),
+        Attribute::text("secret", "Secret of the client, if it has one.").sensitive(),
+        Attribute::text("ca_pem", CA_DESCRIPTION),
+        Attribute::text("scopes", "Scopes, separated by spaces. Defaults to `openid email profile groups`."),
+        Attribute::text("username_claim", "Claim that names a person as `sso:VALUE`. Defaults to `email`."),
+        Attribute::text("groups_claim", "Claim that lists a person's groups. Defaults to `groups`."),
+        Attribute::text_map(
+            "group_roles",
+            "Role of each group: `admin`, `developer`, `viewer` or `billing`.",
+        ),
+        Attribute::text(
+            "default_role",
+            "Role of people who are in none of the groups. By default, they cannot sign in.",
+        ),
+    ]
+}
+
+fn account_attributes() -> Vec<Attribute> {
+    let rule = vec![
+        Attribute::text("issuer", "HTTPS URL of the issuer, exactly as the `iss` claim gives it.").required(),
+        Attribute::text("audience", "Audience that a token must have.").required(),
+        Attribute::text_map(
+            "claims",
+            "Claims that a token must have. A value that ends with `*` matches as a prefix.",
+        )
+        .required(),
+        Attribute::text("ca_pem", CA_DESCRIPTION),
+    ];
+    vec![
+        Attribute::text("name", "Name of the account. Access entries name it as `service-account:NAME`.")
+            .required()
+            .requires_replace()
+            .with_validator(checks::name),
+        Attribute::text("role", "`admin`, `developer`, `viewer` or `billing`.").required(),
+        Attribute::set(
+            "trust",
+            "Rules for the OIDC tokens that can be exchanged for a token of this account.",
+            rule,
+        ),
+    ]
+}
