@@ -29,6 +29,7 @@ mod production;
 mod recovery;
 mod replicas;
 mod rest_api;
+mod sso;
 mod store;
 mod streams;
 mod telemetry;

@@ -1,0 +1,121 @@
+//! Tests `roadstead login --sso` and contexts against npm's `oidc-provider`, which `cargo xtask packages` installs.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Child, Stdio};
+
+use anyhow::{Context, Result, bail, ensure};
+use base_net::pki::{Ca, CertificateProfile, YEAR};
+use dev_testkit::{FleetOptions, TestFleet, command_with_death_signal, output_of, spawn_child};
+use nix::sys::signal::Signal;
+
+struct KillOnDrop(Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn a_person_signs_in_at_a_real_issuer() -> Result<()> {
+    let extra_args = vec!["--egress-allow=127.0.0.1/32".to_owned()];
+    let fleet = TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })?;
+    let (server, dir) = (format!("https://{}", fleet.manager), tempfile::tempdir()?);
+    let ca = Ca::generate("issuer")?;
+    let identity = ca.issue(&CertificateProfile {
+        common_name: "issuer".to_owned(),
+        ip_addresses: vec!["127.0.0.1".parse()?],
+        server: true,
+        lifetime: YEAR,
+        ..CertificateProfile::default()
+    })?;
+    let mut node = command_with_death_signal("node", Signal::SIGKILL);
+    node.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("console/oidc-issuer.mjs"))
+        .arg(format!("{server}/api/v1/sso/acme/callback"))
+        .env("ISSUER_CERT", &identity.cert_pem)
+        .env("ISSUER_KEY", &identity.key_pem)
+        .stdout(Stdio::piped());
+    let mut issuer = KillOnDrop(spawn_child(node)?);
+    let mut issuer_output = BufReader::new(issuer.0.stdout.take().context("no output")?);
+    let issuer_url =
+        next_url(&mut issuer_output).context("the issuer did not start; run `cargo xtask packages`")?;
+
+    let settings = dir.path().join("sso.json");
+    let provider = serde_json::json!({"issuer": issuer_url, "client_id": "roadstead", "secret": "a secret+with/symbols",
+        "ca_pem": ca.cert_pem(), "group_roles": {"shop": "developer"}});
+    std::fs::write(&settings, provider.to_string())?;
+    fleet.roadstead(&["org", "create", "acme"])?;
+    fleet.roadstead(&["org", "sso", "--org=acme", &format!("--settings-file={}", settings.display())])?;
+
+    let fleet_ca = fleet.data().join("fleet-ca.pem");
+    let cli = |line: &str| {
+        let mut command = command_with_death_signal(fleet.binary(), Signal::SIGKILL);
+        command
+            .args(line.split(' '))
+            .env("ROADSTEAD_CONFIG", dir.path().join("config"))
+            .env("BROWSER", "true");
+        command
+    };
+    let run = |line: &str| -> Result<String> {
+        let output = output_of(cli(line))?;
+        ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(String::from_utf8(output.stdout)?)
+    };
+    let login = format!("login {server} --ca-file={}", fleet_ca.display());
+    let mut command = cli(&format!("{login} --sso=acme --context=work"));
+    command.stderr(Stdio::piped());
+    let mut waiting = KillOnDrop(spawn_child(command)?);
+    let mut messages = BufReader::new(waiting.0.stderr.take().context("no output")?);
+    let roots = format!("{}\n{}", std::fs::read_to_string(&fleet_ca)?, ca.cert_pem());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(browse(next_url(&mut messages)?, &roots))?;
+    ensure!(waiting.0.wait()?.success(), "{}", std::io::read_to_string(messages)?);
+
+    run(&format!("{login} --context=ops --token-file={}", fleet.data().join("admin.token").display()))?;
+    ensure!(run("whoami")?.contains("operator"));
+    let ann = run("whoami --context=work")?;
+    ensure!(ann.contains("sso:ann@example.com") && ann.contains("developer"), "{ann}");
+    run("context use work")?;
+    ensure!(run("whoami")? == ann);
+    run("logout")?;
+    ensure!(run("whoami --context=work").is_err());
+    ensure!(run("whoami --context=ops")?.contains("operator"));
+    Ok(())
+}
+
+/// Returns the next line that is a URL.
+fn next_url(output: &mut impl BufRead) -> Result<String> {
+    output
+        .lines()
+        .map_while(std::io::Result::ok)
+        .find(|line| line.starts_with("https://"))
+        .context("no URL was printed")
+}
+
+/// Follows redirects with cookies. All servers are on one host, so they share the cookies.
+async fn browse(start: String, roots_pem: &str) -> Result<()> {
+    base_net::tls::install_crypto_provider();
+    let client = reqwest::Client::builder()
+        .tls_certs_only(reqwest::Certificate::from_pem_bundle(roots_pem.as_bytes())?)
+        .redirect(reqwest::redirect::Policy::none())
+        .no_proxy()
+        .build()?;
+    let (mut url, mut cookies) = (reqwest::Url::parse(&start)?, BTreeMap::<String, String>::new());
+    for _ in 0..10 {
+        let header: Vec<String> = cookies.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        let response = client.get(url.clone()).header("cookie", header.join("; ")).send().await?;
+        for cookie in response.headers().get_all("set-cookie") {
+            let pair = cookie.to_str()?.split(';').next().and_then(|pair| pair.split_once('='));
+            cookies.extend(pair.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        }
+        let Some(location) = response.headers().get("location").cloned() else {
+            ensure!(response.status().is_success(), "{url}: {}", response.text().await?);
+            return Ok(());
+        };
+        url = url.join(location.to_str()?)?;
+    }
+    bail!("too many redirects")
+}
