@@ -132,7 +132,10 @@ impl Resource for ApiTokenResource {
 }
 
 /// Returns the token if it exists and has not expired.
-async fn find_valid_token(client: &ManagerClient, id: &str) -> Result<Option<ApiToken>, ClientError> {
+pub(super) async fn find_valid_token(
+    client: &ManagerClient,
+    id: &str,
+) -> Result<Option<ApiToken>, ClientError> {
     let now = jiff::Timestamp::now();
     let tokens = client.tokens(None).await?;
     Ok(tokens

@@ -18,6 +18,7 @@ mod memory_budget;
 mod node_pool;
 mod operator;
 mod rest;
+mod service_account_token;
 mod sso;
 mod webhook;
 
@@ -40,6 +41,7 @@ pub fn all() -> Vec<Box<dyn Resource>> {
         Box::new(join_token::JoinTokenResource),
         Box::new(api_token::ApiTokenResource),
         Box::new(sso::SERVICE_ACCOUNT),
+        Box::new(service_account_token::ServiceAccountTokenResource),
         Box::new(sso::IDENTITY_PROVIDER),
         Box::new(member::MemberResource),
         Box::new(operator::RESOURCE),
