@@ -77,7 +77,7 @@ pub struct ControlPlane {
     /// Makes long-running requests check their credentials again.
     pub(crate) revocations_changed: watch::Sender<()>,
     pub(crate) authorizer: Arc<ClusterAuthorizer>,
-    pub(crate) pki: ClusterPki,
+    pki: watch::Sender<ClusterPki>,
     pub(crate) clock: SharedClock,
     pub(crate) dialer: Option<Arc<dyn NodeDialer>>,
     pub(crate) egress: Arc<EgressDialer>,
@@ -166,7 +166,7 @@ impl ControlPlane {
             revocations_changed: watch::Sender::new(()),
             authorizer: cluster_authorizer,
             clients: ClientTable::new(clock.monotonic()),
-            pki,
+            pki: watch::Sender::new(pki),
             clock,
             dialer,
             egress,
@@ -204,8 +204,9 @@ impl ControlPlane {
     pub fn tls_config(&self) -> Result<Arc<rustls::ServerConfig>, StartError> {
         let names = self.serving_names.lock();
         self.tls.get_or_issue(self.clock.now(), || {
-            let identity = serving_identity(&self.pki, &names.0, names.1.clone())?;
-            serving_tls(&identity, &self.pki.client_ca_bundle())
+            let pki = self.pki();
+            let identity = serving_identity(&pki, &names.0, names.1.clone())?;
+            serving_tls(&identity, &pki.client_ca_bundle())
         })
     }
 
@@ -219,8 +220,36 @@ impl ControlPlane {
         }
     }
 
-    pub fn pki(&self) -> &ClusterPki {
-        &self.pki
+    /// Returns the current keys. A rotation replaces them, so do not keep the result.
+    pub fn pki(&self) -> ClusterPki {
+        self.pki.borrow().clone()
+    }
+
+    /// Returns a receiver of the keys.
+    pub fn pki_changes(&self) -> watch::Receiver<ClusterPki> {
+        self.pki.subscribe()
+    }
+
+    /// Replaces the keys with the result of `update`, which runs under a lock and must keep the front-proxy CA. Open
+    /// connections stay open.
+    ///
+    /// # Errors
+    /// The error of `update`, which then has no effect.
+    pub fn update_pki<E>(&self, update: impl FnOnce(&ClusterPki) -> Result<ClusterPki, E>) -> Result<(), E> {
+        let mut has_new_ca = Ok(false);
+        self.pki.send_if_modified(|current| {
+            has_new_ca = update(current).map(|new| {
+                self.authenticator.set_keys(&new);
+                let previous = std::mem::replace(current, new);
+                previous.ca_pem() != current.ca_pem()
+            });
+            has_new_ca.is_ok()
+        });
+        if has_new_ca? {
+            self.tls.clear();
+            self.kubelet_tls.clear();
+        }
+        Ok(())
     }
 
     /// Replaces all access entries. They apply to the next request, and the long-running requests that may depend on

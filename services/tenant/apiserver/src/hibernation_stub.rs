@@ -62,8 +62,9 @@ impl ControlPlane {
     ) -> Result<HibernationStub, StartError> {
         const TEXT: &str = "text/plain; charset=utf-8";
         const JSON: &str = "application/json";
+        let pki = self.pki();
         let CertificateAndKey { cert_pem, key_pem } =
-            serving_identity(&self.pki, dns_names, ip_addresses.clone())?;
+            serving_identity(&pki, dns_names, ip_addresses.clone())?;
         let anonymous = UserInfo {
             name: "system:anonymous".to_owned(),
             groups: vec![UserInfo::UNAUTHENTICATED.to_owned()],
@@ -75,8 +76,8 @@ impl ControlPlane {
             ("/livez", TEXT, Some("ok".to_owned())),
             ("/readyz", TEXT, Some("ok".to_owned())),
             ("/version", JSON, Some(non_resource::version(self.registry.emulation_version()).to_string())),
-            ("/.well-known/openid-configuration", JSON, Some(self.pki.issuer().discovery().to_string())),
-            ("/openid/v1/jwks", "application/jwk-set+json", Some(self.pki.issuer().jwks().to_string())),
+            ("/.well-known/openid-configuration", JSON, Some(pki.issuer().discovery().to_string())),
+            ("/openid/v1/jwks", "application/jwk-set+json", Some(pki.issuer().jwks().to_string())),
             (CLUSTER_INFO, JSON, self.cluster_info()),
         ] {
             let access =
@@ -90,9 +91,9 @@ impl ControlPlane {
             key_pem,
             dns_names: dns_names.to_vec(),
             ip_addresses,
-            ca_pem: self.pki.ca_pem().to_owned(),
-            front_proxy_ca_pem: self.pki.front_proxy_ca().cert_pem().to_owned(),
-            verifier: CredentialVerifier::new(&self.pki, self.registry.group().space(), self.clock.now()),
+            ca_pem: pki.ca_pem().to_owned(),
+            front_proxy_ca_pem: pki.front_proxy_ca().cert_pem().to_owned(),
+            verifier: CredentialVerifier::new(&pki, self.registry.group().space(), self.clock.now()),
             public_responses: public,
         })
     }

@@ -57,6 +57,7 @@ pub use local_client::LocalClient;
 pub use mount::MountedService;
 pub use rbac_reconciliation::{reconcile_rbac, repair_access};
 pub use request::info::RequestInfo;
+pub use transport::body::stream as stream_body;
 pub use transport::body::{Body, BodyError, Request, Response, erase, hold_while_streaming};
 pub use transport::connection::{AcceptError, ClientAddress, PeerCertificates, serve_connection};
 

@@ -278,7 +278,8 @@ impl ApiClient for LocalClient {
         if *subresource == "token" {
             let namespace = namespace.unwrap_or_default();
             let now = self.plane.clock.now();
-            let issuer = self.plane.pki().issuer();
+            let pki = self.plane.pki();
+            let issuer = pki.issuer();
             let issued = issue_token(registry.group().space(), issuer, namespace, name, object, now)?;
             return from_document(&issued);
         }

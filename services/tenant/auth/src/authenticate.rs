@@ -102,7 +102,9 @@ const BACKDATE_SECONDS: i64 = base_net::pki::BACKDATE.as_secs().cast_signed();
 pub struct Authenticator {
     key_space: Arc<KeySpace>,
     clock: SharedClock,
-    keys: TokenKeys,
+    keys: arc_swap::ArcSwap<TokenKeys>,
+    /// The DER-encoded subjects of the cluster's CAs. Empty until the CA is first rotated.
+    ca_subjects: arc_swap::ArcSwap<Vec<Vec<u8>>>,
     /// The DER-encoded subject of the front-proxy CA.
     front_proxy_subject: Vec<u8>,
     token_cache: Mutex<HashMap<[u8; 32], CachedToken>>,
@@ -115,6 +117,8 @@ pub struct Authenticator {
 #[derive(Debug, Clone)]
 struct CachedToken {
     claims: Arc<TokenClaims>,
+    /// The keys with which the signature was verified.
+    keys: Arc<TokenKeys>,
     /// The keys and revisions of the objects that the token is bound to.
     bound_revisions: Vec<(StoreKey, Revision)>,
     /// The time at which the token becomes invalid because one of those objects is being deleted.
@@ -144,13 +148,20 @@ impl Authenticator {
         Ok(Authenticator {
             key_space,
             clock,
-            keys: pki.issuer().keys().clone(),
+            keys: arc_swap::ArcSwap::from_pointee(pki.issuer().keys().clone()),
+            ca_subjects: arc_swap::ArcSwap::from_pointee(ca_subjects(pki)),
             front_proxy_subject: certificate.subject().as_raw().to_vec(),
             token_cache: Mutex::default(),
             revocations: RevocationList::default(),
             external_issuers: OnceLock::new(),
             legacy_token_use: OnceLock::new(),
         })
+    }
+
+    /// Replaces the trusted keys. Credentials from a dropped key are rejected from now on, also on open connections.
+    pub fn set_keys(&self, pki: &ClusterPki) {
+        self.keys.store(Arc::new(pki.issuer().keys().clone()));
+        self.ca_subjects.store(Arc::new(ca_subjects(pki)));
     }
 
     /// Sets the callback that records the use of legacy tokens. Only the first call has an effect. `record`
@@ -265,7 +276,7 @@ impl Authenticator {
         }
         // User tokens are also valid only for the API server's audience.
         if accepted_audiences.contains(&own_audiences[0]) {
-            match user_token::authenticate(&self.keys, token, now) {
+            match user_token::authenticate(&self.keys.load(), token, now) {
                 Err(TokenError::Foreign) => {}
                 result => {
                     let (user, issued) = result?;
@@ -283,7 +294,7 @@ impl Authenticator {
                     }
                 };
                 let (user, legacy_warning) =
-                    legacy_token::authenticate(&self.keys, &self.key_space, token, now, record)?;
+                    legacy_token::authenticate(&self.keys.load(), &self.key_space, token, now, record)?;
                 *warning = legacy_warning;
                 return Ok((user, own_audiences.to_vec(), CredentialChain::default()));
             }
@@ -311,6 +322,10 @@ impl Authenticator {
                     return Ok((with_authenticated_group(user), CredentialChain::default()));
                 }
             } else if let Some((user, chain)) = user_from_certificate(&certificate, leaf) {
+                let (subjects, issuer) = (self.ca_subjects.load(), certificate.issuer().as_raw());
+                if !subjects.is_empty() && !subjects.iter().any(|subject| subject.as_slice() == issuer) {
+                    return Err(unauthorized("the client certificate is from a CA that was rotated"));
+                }
                 chain.check(&self.revocations, now).map_err(AuthenticationError::Unauthorized)?;
                 return Ok((with_authenticated_group(user), chain));
             }
@@ -335,7 +350,9 @@ impl Authenticator {
     /// Returns the claims of a token that this cluster signed and whose bound objects still exist.
     fn verify_cached(&self, token: &str, now: Timestamp) -> Result<Arc<TokenClaims>, TokenError> {
         let hash: [u8; 32] = Sha256::digest(token.as_bytes()).into();
-        let cached = self.token_cache.lock().get(&hash).cloned();
+        let keys = self.keys.load_full();
+        let cached =
+            self.token_cache.lock().get(&hash).filter(|cached| Arc::ptr_eq(&cached.keys, &keys)).cloned();
         if let Some(cached) = &cached {
             let unchanged = |(key, revision): &(StoreKey, Revision)| {
                 self.key_space.get(key).is_some_and(|entry| entry.modified == *revision)
@@ -349,14 +366,15 @@ impl Authenticator {
         // For a cached token, skip the signature and check only the bound objects again.
         let claims = match cached {
             Some(cached) => cached.claims,
-            None => Arc::new(self.keys.verify(token)?),
+            None => Arc::new(keys.verify(token)?),
         };
         let (bound_revisions, until) = self.check_bindings(&claims, now)?;
         let mut token_cache = self.token_cache.lock();
         if token_cache.len() >= MAX_CACHED_TOKENS {
             token_cache.clear();
         }
-        token_cache.insert(hash, CachedToken { claims: claims.clone(), bound_revisions, invalid_at: until });
+        token_cache
+            .insert(hash, CachedToken { claims: claims.clone(), keys, bound_revisions, invalid_at: until });
         Ok(claims)
     }
 
@@ -409,6 +427,15 @@ impl Authenticator {
         }
         Ok((bound_revisions, valid_until))
     }
+}
+
+fn ca_subjects(pki: &ClusterPki) -> Vec<Vec<u8>> {
+    if !pki.has_rotated_ca() {
+        return Vec::new();
+    }
+    let certificates = base_net::pki::certs_from_pem(pki.ca_pem()).unwrap_or_default();
+    let parsed = certificates.iter().filter_map(|der| X509Certificate::from_der(der).ok());
+    parsed.map(|(_, certificate)| certificate.subject().as_raw().to_vec()).collect()
 }
 
 fn with_authenticated_group(mut user: UserInfo) -> UserInfo {

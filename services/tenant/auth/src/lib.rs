@@ -29,6 +29,7 @@ pub mod policy;
 mod rbac;
 pub mod review;
 mod revocations;
+mod rotation;
 mod stored;
 mod token;
 mod token_request;
@@ -48,6 +49,7 @@ pub use pki::{API_SERVER_NAMES, ClusterPki, PkiEntryError, is_api_server_name, k
 pub use rbac::access_entries::ClusterAccessEntry;
 pub use rbac::{PolicyRule, RbacAuthorizer, RbacEscalationCheck, uncovered_rules};
 pub use revocations::UserRevocation;
+pub use rotation::{KeyPhase, KeyRotation, RotatedKey};
 pub use token::{
     ISSUER, KubernetesClaims, ObjectRef, TokenBinding, TokenClaims, TokenError, TokenIssuer, TokenKeys,
 };

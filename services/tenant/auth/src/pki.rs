@@ -13,6 +13,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 
+use crate::rotation::{KeyPhase, KeyRotation, RotatedKey};
 use crate::token::TokenIssuer;
 
 /// An error from generating or loading a cluster's keys.
@@ -22,6 +23,8 @@ pub enum PkiEntryError {
     Missing(&'static str),
     #[error("the cluster's {0} is not valid UTF-8")]
     NotText(&'static str),
+    #[error("the cluster's {0} is malformed")]
+    Malformed(&'static str),
     #[error("the cluster's {item} is invalid")]
     Pki {
         item: &'static str,
@@ -41,13 +44,17 @@ pub struct ClusterPki {
     ca: Arc<Ca>,
     front_proxy_ca: Arc<Ca>,
     issuer: Arc<TokenIssuer>,
+    /// The certificates of the trusted CAs, starting with that of `ca`.
+    ca_bundle: Arc<str>,
+    ca_rotation: Arc<KeyRotation>,
+    token_rotation: Arc<KeyRotation>,
 }
 
-const CA_CERT: &str = "ca.crt";
-const CA_KEY: &str = "ca.key";
+pub(crate) const CA_CERT: &str = "ca.crt";
+pub(crate) const CA_KEY: &str = "ca.key";
 const FRONT_PROXY_CERT: &str = "front-proxy-ca.crt";
 const FRONT_PROXY_KEY: &str = "front-proxy-ca.key";
-const SERVICE_ACCOUNT_KEY: &str = "sa.key";
+pub(crate) const SERVICE_ACCOUNT_KEY: &str = "sa.key";
 
 /// The DNS names under which pods reach the API server, the same in every cluster.
 pub const API_SERVER_NAMES: [&str; 5] = [
@@ -73,8 +80,12 @@ impl ClusterPki {
     /// Generates three new P-256 keys. This takes a few milliseconds.
     pub fn generate() -> Result<ClusterPki, PkiEntryError> {
         let generate_ca = |item, name| Ca::generate(name).map_err(|cause| PkiEntryError::Pki { item, cause });
+        let ca = Arc::new(generate_ca("CA", "kubernetes")?);
         Ok(ClusterPki {
-            ca: Arc::new(generate_ca("CA", "kubernetes")?),
+            ca_bundle: ca.cert_pem().into(),
+            ca,
+            ca_rotation: Arc::default(),
+            token_rotation: Arc::default(),
             front_proxy_ca: Arc::new(generate_ca("front-proxy CA", "front-proxy-ca")?),
             issuer: Arc::new(TokenIssuer::generate().map_err(PkiEntryError::Token)?),
         })
@@ -85,7 +96,17 @@ impl ClusterPki {
         ClusterPki { issuer: Arc::new(issuer), ..self }
     }
 
-    /// Returns the keys and certificates as named PEM entries for the internal collection `_keys`.
+    /// Issues service account tokens as `url`, if given. Accepts every issuer that ends with `path`, so that tokens
+    /// stay valid when the URL changes or is no longer used.
+    ///
+    /// # Errors
+    /// Fails if the key cannot be loaded again.
+    pub fn with_public_issuer(self, path: &str, url: Option<&str>) -> Result<ClusterPki, PkiEntryError> {
+        let issuer = self.issuer.with_public_name(path, url).map_err(PkiEntryError::Token)?;
+        Ok(self.with_issuer(issuer))
+    }
+
+    /// Returns a new cluster's keys and certificates as named PEM entries for the internal collection `_keys`.
     pub fn to_entries(&self) -> Vec<(&'static str, Bytes)> {
         let text = |pem: &str| Bytes::copy_from_slice(pem.as_bytes());
         vec![
@@ -111,8 +132,24 @@ impl ClusterPki {
             parsed.map(Arc::new).map_err(|cause| PkiEntryError::Pki { item: cert, cause })
         };
         let issuer = TokenIssuer::from_pem(&text(SERVICE_ACCOUNT_KEY)?).map_err(PkiEntryError::Token)?;
+        let rotation = |key: RotatedKey| match entry(key.state_entry()) {
+            Some(json) => serde_json::from_slice::<KeyRotation>(&json)
+                .map_err(|_| PkiEntryError::Malformed(key.state_entry())),
+            None => Ok(KeyRotation::default()),
+        };
+        let (ca_rotation, token_rotation) =
+            (rotation(RotatedKey::Ca)?, rotation(RotatedKey::ServiceAccount)?);
+        let other_key = token_rotation.other_token_key.clone();
+        let issuer = issuer.with_other_key(other_key.filter(|_| token_rotation.phase != KeyPhase::Finished));
+        let signing_ca = ca(CA_CERT, CA_KEY)?;
+        let other_ca =
+            if ca_rotation.phase == KeyPhase::Finished { "" } else { ca_rotation.other_ca_pem.as_str() };
+        let ca_bundle = format!("{}{other_ca}", signing_ca.cert_pem()).into();
         Ok(ClusterPki {
-            ca: ca(CA_CERT, CA_KEY)?,
+            ca: signing_ca,
+            ca_bundle,
+            ca_rotation: Arc::new(ca_rotation),
+            token_rotation: Arc::new(token_rotation),
             front_proxy_ca: ca(FRONT_PROXY_CERT, FRONT_PROXY_KEY)?,
             issuer: Arc::new(issuer),
         })
@@ -127,15 +164,36 @@ impl ClusterPki {
     pub fn issuer(&self) -> &Arc<TokenIssuer> {
         &self.issuer
     }
-    /// Returns the CA certificate that clients trust, as in `kube-root-ca.crt` and
-    /// `certificate-authority-data`.
-    pub fn ca_pem(&self) -> &str {
-        self.ca.cert_pem()
+    /// Returns the state of the last rotation of `key`.
+    pub fn rotation(&self, key: RotatedKey) -> &KeyRotation {
+        match key {
+            RotatedKey::Ca => &self.ca_rotation,
+            RotatedKey::ServiceAccount => &self.token_rotation,
+        }
     }
-    /// Returns both CA certificates, for verifying client certificates in TLS. [`crate::Authenticator`]
+    /// Returns true if a rotation of the CA has ever started.
+    pub fn has_rotated_ca(&self) -> bool {
+        !self.ca_rotation.id.is_empty()
+    }
+    /// Returns the certificate of the CA that the last rotation has dropped.
+    pub fn retired_ca_pem(&self) -> Option<&str> {
+        let is_retired = self.has_rotated_ca() && self.ca_rotation.phase == KeyPhase::Finished;
+        is_retired.then_some(self.ca_rotation.other_ca_pem.as_str())
+    }
+    /// Extends the chain of a certificate from the CA, so that peers that know only the previous CA accept it.
+    pub fn with_cross_certificate(&self, mut issued: CertificateAndKey) -> CertificateAndKey {
+        issued.cert_pem.push_str(&self.ca_rotation.cross_certificate_pem);
+        issued
+    }
+    /// Returns the CA certificate that clients trust, as in `kube-root-ca.crt` and
+    /// `certificate-authority-data`. During a rotation there are two, and the first one signs.
+    pub fn ca_pem(&self) -> &str {
+        &self.ca_bundle
+    }
+    /// Returns all CA certificates, for verifying client certificates in TLS. [`crate::Authenticator`]
     /// interprets a certificate according to the CA that signed it.
     pub fn client_ca_bundle(&self) -> String {
-        format!("{}{}", self.ca.cert_pem(), self.front_proxy_ca.cert_pem())
+        format!("{}{}", self.ca_bundle, self.front_proxy_ca.cert_pem())
     }
 
     /// Issues the API server's serving certificate for `names`, `addresses` and the standard in-cluster
@@ -151,14 +209,15 @@ impl ClusterPki {
                 dns_names.push(name.to_owned());
             }
         }
-        self.ca.issue(&CertificateProfile {
+        let issued = self.ca.issue(&CertificateProfile {
             common_name: "kube-apiserver".to_owned(),
             dns_names,
             ip_addresses: addresses.to_vec(),
             server: true,
             lifetime: YEAR,
             ..CertificateProfile::default()
-        })
+        })?;
+        Ok(self.with_cross_certificate(issued))
     }
 
     /// Issues a client certificate for `user` in `groups`.

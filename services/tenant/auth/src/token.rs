@@ -28,7 +28,7 @@ use x509_parser::prelude::FromDer;
 use x509_parser::public_key::RSAPublicKey;
 use zeroize::Zeroizing;
 
-/// The issuer of every cluster's service-account tokens, and their default audience.
+/// The default audience of service account tokens, and their issuer unless the cluster has a public one.
 pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
 /// The path of the JSON Web Key Set on the API server.
@@ -63,6 +63,8 @@ pub struct TokenIssuer {
     key: SigningKey,
     key_pem: Zeroizing<String>,
     keys: TokenKeys,
+    /// The `iss` claim of service account tokens, if it is not [`ISSUER`].
+    public_url: Option<String>,
 }
 
 impl std::fmt::Debug for TokenIssuer {
@@ -107,7 +109,34 @@ impl TokenIssuer {
             Err(_) => SigningKey::Rsa(RsaKeyPair::from_pkcs8(der).map_err(|_| TokenError::Key)?),
         };
         let keys = TokenKeys::new(&key)?;
-        Ok(TokenIssuer { key, key_pem: key_pem.to_owned().into(), keys })
+        Ok(TokenIssuer { key, key_pem: key_pem.to_owned().into(), keys, public_url: None })
+    }
+
+    /// Generates another key for the same algorithm.
+    pub(crate) fn generate_successor(&self) -> Result<TokenIssuer, TokenError> {
+        if self.keys.is_rsa { TokenIssuer::generate_rsa() } else { TokenIssuer::generate() }
+    }
+
+    /// Also accepts and publishes `other`, during a rotation.
+    pub(crate) fn with_other_key(mut self, other: Option<TokenKeys>) -> TokenIssuer {
+        self.keys.other = other.map(Box::new);
+        self
+    }
+
+    /// See [`crate::ClusterPki::with_public_issuer`].
+    pub(crate) fn with_public_name(&self, path: &str, url: Option<&str>) -> Result<TokenIssuer, TokenError> {
+        let keys = TokenKeys { issuer_path: Some(path.to_owned()), ..self.keys.clone() };
+        Ok(TokenIssuer { keys, public_url: url.map(str::to_owned), ..TokenIssuer::from_pem(&self.key_pem)? })
+    }
+
+    /// Returns the cluster's public issuer, if it uses one.
+    pub fn public_url(&self) -> Option<&str> {
+        self.public_url.as_deref()
+    }
+
+    /// Returns the `iss` claim of new service account tokens.
+    pub fn url(&self) -> &str {
+        self.public_url.as_deref().unwrap_or(ISSUER)
     }
 
     pub fn key_pem(&self) -> &str {
@@ -122,7 +151,10 @@ impl TokenIssuer {
     }
 
     pub fn sign(&self, claims: &TokenClaims) -> Result<String, TokenError> {
-        self.sign_claims(claims)
+        match &self.public_url {
+            Some(url) => self.sign_claims(&TokenClaims { iss: url.clone(), ..claims.clone() }),
+            None => self.sign_claims(claims),
+        }
     }
 
     pub(crate) fn sign_claims(&self, claims: &impl Serialize) -> Result<String, TokenError> {
@@ -147,8 +179,8 @@ impl TokenIssuer {
     /// Returns the document for `/.well-known/openid-configuration`.
     pub fn discovery(&self) -> serde_json::Value {
         json!({
-            "issuer": ISSUER,
-            "jwks_uri": format!("{ISSUER}{JWKS_PATH}"),
+            "issuer": self.url(),
+            "jwks_uri": format!("{}{JWKS_PATH}", self.url()),
             "response_types_supported": ["id_token"],
             "subject_types_supported": ["public"],
             "id_token_signing_alg_values_supported": [self.keys.algorithm()],
@@ -157,23 +189,34 @@ impl TokenIssuer {
 
     /// Returns the document for `/openid/v1/jwks`, to be served as `application/jwk-set+json`.
     pub fn jwks(&self) -> serde_json::Value {
-        if self.keys.is_rsa
-            && let Ok((_, key)) = RSAPublicKey::from_der(&self.keys.public_key)
+        let keys: Vec<serde_json::Value> = self.keys.all().map(TokenKeys::jwk).collect();
+        json!({"keys": keys})
+    }
+}
+
+impl TokenKeys {
+    fn all(&self) -> impl Iterator<Item = &TokenKeys> {
+        std::iter::once(self).chain(self.other.as_deref())
+    }
+
+    fn jwk(&self) -> serde_json::Value {
+        if self.is_rsa
+            && let Ok((_, key)) = RSAPublicKey::from_der(&self.public_key)
         {
             // DER starts an integer with a zero if its top bit is set. RFC 7518, section 6.3.1, forbids that.
             let encode =
                 |integer: &[u8]| URL_SAFE_NO_PAD.encode(integer.strip_prefix(&[0]).unwrap_or(integer));
-            return json!({"keys": [{
-                "use": "sig", "kty": "RSA", "kid": self.keys.key_id, "alg": "RS256",
+            return json!({
+                "use": "sig", "kty": "RSA", "kid": self.key_id, "alg": "RS256",
                 "n": encode(key.modulus), "e": encode(key.exponent),
-            }]});
+            });
         }
         // An uncompressed point: 0x04, then x and y of 32 bytes each.
-        let (x, y) = self.keys.public_key[1..].split_at(32);
-        json!({"keys": [{
-            "use": "sig", "kty": "EC", "kid": self.keys.key_id, "crv": "P-256", "alg": "ES256",
+        let (x, y) = self.public_key[1..].split_at(32);
+        json!({
+            "use": "sig", "kty": "EC", "kid": self.key_id, "crv": "P-256", "alg": "ES256",
             "x": URL_SAFE_NO_PAD.encode(x), "y": URL_SAFE_NO_PAD.encode(y),
-        }]})
+        })
     }
 }
 
@@ -186,6 +229,12 @@ pub struct TokenKeys {
     public_key: Vec<u8>,
     #[serde(default)]
     is_rsa: bool,
+    /// The second trusted key during a rotation.
+    #[serde(default)]
+    other: Option<Box<TokenKeys>>,
+    /// The end of the cluster's public issuer URL.
+    #[serde(default)]
+    issuer_path: Option<String>,
 }
 
 impl TokenKeys {
@@ -200,6 +249,8 @@ impl TokenKeys {
             key_id: URL_SAFE_NO_PAD.encode(Sha256::digest(key_info.as_ref())),
             public_key: public_key.to_vec(),
             is_rsa: matches!(key, SigningKey::Rsa(_)),
+            other: None,
+            issuer_path: None,
         })
     }
 
@@ -238,20 +289,23 @@ impl TokenKeys {
         // The issuer is read before verification, only to distinguish another issuer's token from an invalid
         // one of ours.
         let IssuerClaim { iss } = serde_json::from_slice(&payload).map_err(|_| TokenError::Foreign)?;
-        if iss != issuer {
+        let is_public_name =
+            issuer == ISSUER && self.issuer_path.as_deref().is_some_and(|path| iss.ends_with(path));
+        if iss != issuer && !is_public_name {
             return Err(TokenError::Foreign);
         }
         let header: JwtHeader = serde_json::from_slice(&decode(header)?).map_err(|_| TokenError::Foreign)?;
         let invalid = |reason: &str| TokenError::Invalid(reason.to_owned());
-        if header.alg != self.algorithm() {
+        let key = self.all().find(|key| header.kid.as_ref() == Some(&key.key_id)).unwrap_or(self);
+        if header.alg != key.algorithm() {
             return Err(invalid("invalid bearer token: unexpected signature algorithm"));
         }
-        if header.kid.is_some_and(|kid| kid != self.key_id) {
+        if header.kid.is_some_and(|kid| kid != key.key_id) {
             return Err(invalid("invalid bearer token: unknown key"));
         }
         let algorithm: &'static dyn VerificationAlgorithm =
-            if self.is_rsa { &RSA_PKCS1_2048_8192_SHA256 } else { &ECDSA_P256_SHA256_FIXED };
-        UnparsedPublicKey::new(algorithm, &self.public_key)
+            if key.is_rsa { &RSA_PKCS1_2048_8192_SHA256 } else { &ECDSA_P256_SHA256_FIXED };
+        UnparsedPublicKey::new(algorithm, &key.public_key)
             .verify(signed.as_bytes(), &decode(signature)?)
             .map_err(|_| invalid("invalid signature"))?;
         Ok(payload)

@@ -448,6 +448,7 @@ fn client_config(plane: &Arc<ControlPlane>) -> Result<Arc<rustls::ClientConfig>,
             // No groups: kubelets authorize this name, and it has no special permissions on the API server.
             .issue_client("kube-apiserver-kubelet-client", &[], base_net::pki::YEAR)
             .map_err(|cause| cause.to_string())?;
+        let identity = pki.with_cross_certificate(identity);
         base_net::tls::client(pki.ca_pem(), Some(&identity), &["http/1.1"]).map_err(|cause| cause.to_string())
     })
 }
