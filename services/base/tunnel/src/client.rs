@@ -49,6 +49,9 @@ const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
 /// Time that open streams may continue on a connection that was drained or superseded.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Time that a replaced connection still accepts requests, unless the server supersedes it sooner.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Time that [`TunnelClient::dial`] waits for a connection while the tunnel is down.
 const CONNECTION_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -117,6 +120,7 @@ struct ClientInner {
     slots: Arc<Semaphore>,
     state: watch::Sender<TunnelState>,
     current: watch::Sender<Option<GrpcClient>>,
+    reconnect: tokio::sync::Notify,
 }
 
 type GrpcClient = tunnel_client::TunnelClient<Http2Connection>;
@@ -148,6 +152,7 @@ impl TunnelClient {
                 slots: Arc::new(Semaphore::new(MAX_STREAMS_PER_NODE)),
                 state: watch::Sender::new(TunnelState::Starting),
                 current: watch::Sender::new(None),
+                reconnect: tokio::sync::Notify::new(),
             }),
         }
     }
@@ -171,7 +176,7 @@ impl TunnelClient {
                     let connected_at = tokio::time::Instant::now();
                     let session_end = tokio::select! {
                         () = stop.cancelled() => break,
-                        session_end = session.serve(&self.shared) => session_end,
+                        session_end = self.serve_and_replace(&mut session, &mut lingering) => session_end,
                     };
                     if connected_at.elapsed() >= BACKOFF_RESET_AFTER {
                         backoff.reset();
@@ -210,6 +215,48 @@ impl TunnelClient {
         }
         self.shared.current.send_replace(None);
         self.shared.state.send_replace(TunnelState::Down { reason: "stopped".to_owned() });
+    }
+
+    /// Replaces the connection without a gap, for example to present a new certificate. Open streams continue on the
+    /// old one for a minute.
+    pub fn reconnect(&self) {
+        self.shared.reconnect.notify_one();
+    }
+
+    /// Serves `session` until it ends. After [`TunnelClient::reconnect`], continues with a new one in its place.
+    async fn serve_and_replace(
+        &self,
+        session: &mut TunnelSession,
+        lingering: &mut JoinSet<()>,
+    ) -> SessionEnd {
+        loop {
+            let next = {
+                let mut serving = std::pin::pin!(session.serve(&self.shared));
+                tokio::select! {
+                    session_end = &mut serving => return session_end,
+                    () = self.shared.reconnect.notified() => {}
+                }
+                let mut connecting = std::pin::pin!(self.connect_session());
+                tokio::select! {
+                    next = &mut connecting => {
+                        let _ = tokio::time::timeout(HANDOVER_TIMEOUT, &mut serving).await;
+                        next
+                    }
+                    _ = &mut serving => connecting.await,
+                }
+            };
+            match next {
+                Ok(next) => {
+                    self.shared.current.send_replace(Some(next.client.clone()));
+                    while lingering.try_join_next().is_some() {}
+                    let previous = std::mem::replace(session, next);
+                    // The new connection may end at another server, so this one must be told to stop using it.
+                    previous.end_control.cancel();
+                    lingering.spawn(previous.linger());
+                }
+                Err(error) => return SessionEnd::Broken(error.to_string()),
+            }
+        }
     }
 
     /// Opens a stream to the server-defined `target`. If the tunnel is down, waits up to 10 seconds for it.
@@ -265,6 +312,8 @@ struct TunnelSession {
     inbound: Streaming<ToNode>,
     responses: mpsc::Sender<FromNode>,
     streams: JoinSet<()>,
+    /// Ends the control stream, which makes the server forget the connection. Open streams continue.
+    end_control: CancellationToken,
     /// The task that drives the HTTP/2 connection. It is aborted when the session is dropped.
     _connection: JoinSet<()>,
 }
@@ -302,13 +351,24 @@ impl TunnelSession {
         let hello =
             proto::Hello { instance: shared.config.instance.clone(), version: shared.config.version.clone() };
         let _ = responses.try_send(FromNode { message: Some(from_node::Message::Hello(hello)) });
-        let mut inbound =
-            client.control(ReceiverStream::new(outbound)).await.map_err(status_to_io)?.into_inner();
+        let end_control = CancellationToken::new();
+        let outbound = futures::StreamExt::take_until(
+            ReceiverStream::new(outbound),
+            end_control.clone().cancelled_owned(),
+        );
+        let mut inbound = client.control(outbound).await.map_err(status_to_io)?.into_inner();
         match inbound.message().await.map_err(status_to_io)? {
             Some(ToNode { message: Some(to_node::Message::Welcome(_)) }) => {}
             _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "the server did not send Welcome")),
         }
-        Ok(TunnelSession { client, inbound, responses, streams: JoinSet::new(), _connection: tasks })
+        Ok(TunnelSession {
+            client,
+            inbound,
+            responses,
+            streams: JoinSet::new(),
+            end_control,
+            _connection: tasks,
+        })
     }
 
     async fn serve(&mut self, shared: &Arc<ClientInner>) -> SessionEnd {

@@ -15,6 +15,7 @@ use tracing::{info, warn};
 use crate::config::{AgentError, NodeConfig};
 use crate::connect::RotatingIdentity;
 use crate::join::{self, CLIENT_SIGNER, NodeCredentials, SERVING_SIGNER};
+use crate::trust::{self, RotatedBundle};
 
 /// A certificate is rotated at a random point in this part of its lifetime, so that nodes do not all renew at
 /// once. It is earlier than upstream's 70 to 90 %, so that a node that was switched off for three months
@@ -38,24 +39,24 @@ pub async fn rotate_client_certificate(
     credentials: NodeCredentials,
     identity: Arc<RotatingIdentity>,
     client: kube::Client,
+    bundle: RotatedBundle,
 ) {
-    let mut current = credentials;
+    let mut current = credentials.client;
     loop {
-        wait_until_due(&current.client).await;
+        wait_until_due(&current, &bundle).await;
         let profile = CertificateProfile { client: true, ..join::node_cert_profile(&config.name) };
         let issued = request_with_retry(&client, &profile, CLIENT_SIGNER, "client auth").await;
-        let next = NodeCredentials { ca_pem: current.ca_pem.clone(), client: issued };
         // Use it before storing it, so that this process keeps working even if the disk is full.
-        if let Err(error) = identity.set(&next.client) {
+        if let Err(error) = identity.set(&issued) {
             warn!(error = %base_error::chain(&error), "failed to load the new client certificate");
             tokio::time::sleep(RETRY_BACKOFF.max).await;
             continue;
         }
-        if let Err(error) = next.store(&config) {
+        if let Err(error) = NodeCredentials::store_client(&config, &issued) {
             warn!(error = %base_error::chain(&error), "failed to store the new client certificate");
         }
         info!("client certificate renewed");
-        current = next;
+        current = issued;
     }
 }
 
@@ -65,6 +66,7 @@ pub async fn rotate_serving_certificate(
     address: IpAddr,
     client: kube::Client,
     serving: watch::Sender<Option<CertificateAndKey>>,
+    bundle: RotatedBundle,
 ) {
     let path = config.data_dir.join("pki/serving.pem");
     let mut current = load_serving_certificate(&path, address);
@@ -86,7 +88,7 @@ pub async fn rotate_serving_certificate(
     let with_address = CertificateProfile { ip_addresses: vec![address], ..name_only.clone() };
     loop {
         if let Some(issued) = &current {
-            wait_until_due(issued).await;
+            wait_until_due(issued, &bundle).await;
         }
         let preferred = request_until_refused(&client, &with_address);
         let fallback = request_with_retry(&client, &name_only, SERVING_SIGNER, "server auth");
@@ -195,11 +197,16 @@ async fn request_with_retry(
     }
 }
 
-async fn wait_until_due(issued: &CertificateAndKey) {
+/// Waits until the certificate is old, or until another CA signs.
+async fn wait_until_due(issued: &CertificateAndKey, bundle: &RotatedBundle) {
     let Ok((not_before, not_after)) = join::validity(&issued.cert_pem) else { return };
     let due = rotation_deadline(not_before, not_after, rand::random());
     while Timestamp::now() < due {
         tokio::time::sleep(DEADLINE_CHECK_INTERVAL).await;
+        // After the pause, because the signer may learn of a new CA later than this node.
+        if trust::is_outdated(&issued.cert_pem, bundle) {
+            return;
+        }
     }
 }
 
@@ -305,8 +312,15 @@ mod tests {
         let before = presented_certificate().await;
 
         let (serving_tx, mut serving) = watch::channel(None);
-        tokio::spawn(rotate_serving_certificate(config.clone(), ADDRESS, client.clone(), serving_tx));
-        tokio::spawn(rotate_client_certificate(config, credentials, identity, client.clone()));
+        let (_, bundle) = watch::channel(None);
+        tokio::spawn(rotate_serving_certificate(
+            config.clone(),
+            ADDRESS,
+            client.clone(),
+            serving_tx,
+            bundle.clone(),
+        ));
+        tokio::spawn(rotate_client_certificate(config, credentials, identity, client.clone(), bundle));
         let renewed = async {
             while presented_certificate().await == before {
                 tokio::time::sleep(Duration::from_millis(20)).await;

@@ -131,6 +131,7 @@ async fn source_address_for(host: &str) -> io::Result<IpAddr> {
 #[derive(Debug, Default)]
 pub struct RotatingIdentity {
     current: RwLock<Option<Arc<CertifiedKey>>>,
+    cert_pem: RwLock<Option<String>>,
     /// Incremented when the certificate changes.
     generation: watch::Sender<u64>,
 }
@@ -148,7 +149,13 @@ impl RotatingIdentity {
         if previous.is_none_or(|previous| previous.cert != new.cert) {
             self.generation.send_modify(|generation| *generation += 1);
         }
+        *self.cert_pem.write() = Some(issued.cert_pem.clone());
         Ok(())
+    }
+
+    /// Returns the certificate that new requests use.
+    pub(crate) fn cert_pem(&self) -> Option<String> {
+        self.cert_pem.read().clone()
     }
 }
 
@@ -165,7 +172,7 @@ impl ResolvesClientCert for RotatingIdentity {
 #[derive(Clone)]
 pub struct ApiConnector {
     target: ServerTarget,
-    tls: TlsConnector,
+    tls: Arc<RwLock<TlsConnector>>,
     identity: Arc<RotatingIdentity>,
 }
 
@@ -176,17 +183,27 @@ impl ApiConnector {
         ca_pem: &str,
         identity: Option<Arc<RotatingIdentity>>,
     ) -> Result<ApiConnector, AgentError> {
+        let tls = Arc::new(RwLock::new(ApiConnector::tls_connector(ca_pem, identity.clone())?));
+        Ok(ApiConnector { target, tls, identity: identity.unwrap_or_default() })
+    }
+
+    /// Replaces the trusted CAs for the new connections of this connector and of its clones.
+    pub(crate) fn set_ca(&self, ca_pem: &str) -> Result<(), AgentError> {
+        *self.tls.write() = ApiConnector::tls_connector(ca_pem, Some(self.identity.clone()))?;
+        Ok(())
+    }
+
+    fn tls_connector(
+        ca_pem: &str,
+        identity: Option<Arc<RotatingIdentity>>,
+    ) -> Result<TlsConnector, AgentError> {
         let mut config = (*base_net::tls::client(ca_pem, None, &["h2", "http/1.1"])?).clone();
-        if let Some(identity) = identity.clone() {
+        if let Some(identity) = identity {
             config.client_auth_cert_resolver = identity;
             // A resumed session would keep using the original session's certificate.
             config.resumption = Resumption::disabled();
         }
-        Ok(ApiConnector {
-            target,
-            tls: TlsConnector::from(Arc::new(config)),
-            identity: identity.unwrap_or_default(),
-        })
+        Ok(TlsConnector::from(Arc::new(config)))
     }
 
     /// Creates a connector that does not verify the server's certificate. Only for data that is verified by
@@ -201,7 +218,8 @@ impl ApiConnector {
             .with_custom_certificate_verifier(Arc::new(InsecureCertVerifier(provider)))
             .with_no_client_auth();
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Ok(ApiConnector { target, tls: TlsConnector::from(Arc::new(config)), identity: Arc::default() })
+        let tls = Arc::new(RwLock::new(TlsConnector::from(Arc::new(config))));
+        Ok(ApiConnector { target, tls, identity: Arc::default() })
     }
 
     pub fn target(&self) -> &ServerTarget {
@@ -236,7 +254,8 @@ impl ApiConnector {
     ) -> io::Result<TlsStream<TcpStream>> {
         let tcp = with_timeout(tcp).await?;
         tcp.set_nodelay(true)?;
-        with_timeout(self.tls.connect(self.target.name.clone(), tcp)).await
+        let tls = self.tls.read().clone();
+        with_timeout(tls.connect(self.target.name.clone(), tcp)).await
     }
 
     /// Connects and requires HTTP/2, for the tunnel.

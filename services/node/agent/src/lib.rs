@@ -23,6 +23,7 @@ mod lock;
 mod network;
 mod resolvers;
 mod run;
+mod trust;
 mod tunnel;
 
 pub use companion::{CompanionOptions, companion};

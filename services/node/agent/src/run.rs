@@ -23,7 +23,7 @@ use tracing::{info, warn};
 use crate::certificates;
 use crate::config::{AgentError, NodeConfig};
 use crate::connect::{ApiConnector, RotatingIdentity, ServerTarget};
-use crate::join::{self, NodeCredentials};
+use crate::join;
 use crate::lock::DataDirLock;
 use crate::network;
 use crate::network::settings::NetworkSettings;
@@ -181,17 +181,35 @@ impl NodeAgent {
         tasks.spawn(serve_stock_socket(containerd.socket().to_path_buf()));
 
         let (serving_tx, serving) = watch::channel(None);
+        let (bundle_tx, bundle) = watch::channel(None);
+        let (client_ca_tx, client_ca) = watch::channel(credentials.ca_pem.clone());
+        tasks.spawn(crate::trust::follow(
+            config.clone(),
+            connector.clone(),
+            client.clone(),
+            client_ca_tx,
+            bundle_tx,
+        ));
+        tasks.spawn(crate::trust::confirm(
+            config.name.clone(),
+            client.clone(),
+            bundle.clone(),
+            identity.clone(),
+            serving.clone(),
+        ));
         tasks.spawn(certificates::rotate_serving_certificate(
             config.clone(),
             address,
             client.clone(),
             serving_tx,
+            bundle.clone(),
         ));
         tasks.spawn(certificates::rotate_client_certificate(
             config.clone(),
-            credentials.clone(),
+            credentials,
             identity,
             client.clone(),
+            bundle,
         ));
 
         let resolv_conf = config.data_dir.join("resolv.conf");
@@ -200,8 +218,7 @@ impl NodeAgent {
             path: resolv_conf.clone(),
             cause,
         })?;
-        let settings =
-            kubelet_config(&config, &credentials, client, &containerd, address, resolv_conf, serving);
+        let settings = kubelet_config(&config, client_ca, client, &containerd, address, resolv_conf, serving);
         let settings =
             node_kubelet::KubeletConfig { pod_address_hook: network.pod_address_hook(), ..settings };
         let kubelet = Kubelet::run(settings, tasks).await?;
@@ -385,7 +402,7 @@ where
 
 fn kubelet_config(
     config: &NodeConfig,
-    credentials: &NodeCredentials,
+    client_ca_pem: watch::Receiver<String>,
     client: kube::Client,
     containerd: &Containerd,
     address: IpAddr,
@@ -426,7 +443,7 @@ fn kubelet_config(
         serving: ServingConfig {
             listen: SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), config.kubelet_port),
             identity,
-            client_ca_pem: credentials.ca_pem.clone(),
+            client_ca_pem,
         },
         clock: SystemClock::shared(),
     }

@@ -72,17 +72,13 @@ pub async fn start(
     };
     let tunnel = TunnelClient::new(settings, connect, allow);
     let (running, stopping) = (tunnel.clone(), tasks.stopping());
-    tasks.spawn_graceful(async move {
+    tasks.spawn_graceful(async move { running.run(stopping).await });
+    let reconnecting = tunnel.clone();
+    tasks.spawn(async move {
         // A connection keeps the certificate that it was opened with, and new streams fail once that has
         // expired. The tunnel therefore reconnects after each renewal, as upstream's kubelet does.
-        while !stopping.is_cancelled() {
-            let disconnect = stopping.child_token();
-            let mut session = std::pin::pin!(running.run(disconnect.clone()));
-            tokio::select! {
-                () = &mut session => return,
-                Ok(()) = certificate_changes.changed() => disconnect.cancel(),
-            }
-            session.await;
+        while certificate_changes.changed().await.is_ok() {
+            reconnecting.reconnect();
         }
     });
 

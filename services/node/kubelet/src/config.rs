@@ -175,6 +175,6 @@ pub struct ServingConfig {
     pub listen: SocketAddr,
     /// The serving certificate. `None` until it is issued, and updated on each rotation.
     pub identity: watch::Receiver<Option<CertificateAndKey>>,
-    /// The CA that verifies client certificates (the cluster's CA), in PEM format.
-    pub client_ca_pem: String,
+    /// The CA that verifies client certificates (the cluster's CA), in PEM format. Updated when it is rotated.
+    pub client_ca_pem: watch::Receiver<String>,
 }

@@ -41,6 +41,9 @@ const APPROVAL_HINT_DELAY: Duration = Duration::from_secs(10);
 const SIGNING_TIMEOUT: Duration = Duration::from_secs(4);
 const SIGNING_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The CA bundle from before the first rotation. The hashes in the node's configuration still name it.
+const JOINED_CA_FILE: &str = "joined-ca.crt";
+
 /// The prefix of the node's name in its certificates.
 const NODE_PREFIX: &str = "system:node:";
 
@@ -152,7 +155,8 @@ impl NodeCredentials {
         }
         let pins = config.bootstrap.iter().flat_map(|bootstrap| &bootstrap.ca_cert_hashes);
         let pins: Vec<String> = pins.cloned().collect();
-        if !pins.is_empty() && !is_pinned(&ca_pem, &pins)? {
+        let known_cas = format!("{ca_pem}\n{}", read(JOINED_CA_FILE)?.unwrap_or_default());
+        if !pins.is_empty() && !is_pinned(&known_cas, &pins)? {
             return Err(AgentError::OtherCluster { dir });
         }
         let until = validity(&client.cert_pem)?.1;
@@ -164,18 +168,36 @@ impl NodeCredentials {
     }
 
     pub fn store(&self, config: &NodeConfig) -> Result<(), AgentError> {
-        let dir = NodeCredentials::pki_dir(config);
-        let write = |file: &str, text: &str| {
-            let path = dir.join(file);
-            crate::config::write_private(&path, text).map_err(|cause| AgentError::File {
-                subject: "this node's identity",
-                path,
-                cause,
-            })
-        };
-        write("ca.crt", &self.ca_pem)?;
+        // It exists only if an earlier identity has seen a rotation.
+        let _ = std::fs::remove_file(NodeCredentials::pki_dir(config).join(JOINED_CA_FILE));
+        NodeCredentials::write(config, "ca.crt", &self.ca_pem)?;
+        NodeCredentials::store_client(config, &self.client)
+    }
+
+    /// Stores a renewed client certificate.
+    pub fn store_client(config: &NodeConfig, client: &CertificateAndKey) -> Result<(), AgentError> {
         // Certificate and key in one file, so that a crash cannot leave one without the other.
-        write("client.pem", &join_pem(&self.client))
+        NodeCredentials::write(config, "client.pem", &join_pem(client))
+    }
+
+    /// Stores the CA bundle of a rotation.
+    pub fn replace_ca(config: &NodeConfig, ca_pem: &str) -> Result<(), AgentError> {
+        let dir = NodeCredentials::pki_dir(config);
+        if !dir.join(JOINED_CA_FILE).exists()
+            && let Ok(joined) = std::fs::read_to_string(dir.join("ca.crt"))
+        {
+            NodeCredentials::write(config, JOINED_CA_FILE, &joined)?;
+        }
+        NodeCredentials::write(config, "ca.crt", ca_pem)
+    }
+
+    fn write(config: &NodeConfig, file: &str, text: &str) -> Result<(), AgentError> {
+        let path = NodeCredentials::pki_dir(config).join(file);
+        crate::config::write_private(&path, text).map_err(|cause| AgentError::File {
+            subject: "this node's identity",
+            path,
+            cause,
+        })
     }
 }
 

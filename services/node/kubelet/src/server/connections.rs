@@ -51,7 +51,7 @@ pub struct ClientIdentity {
 }
 
 /// Serves `router` forever. Each request has an `Option<ClientIdentity>` extension.
-pub async fn accept(listener: TcpListener, acceptor: TlsAcceptor, router: Router) {
+pub async fn accept(listener: TcpListener, acceptor: watch::Receiver<TlsAcceptor>, router: Router) {
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let unauthenticated = EvictingPool::new(MAX_UNAUTHENTICATED_CONNECTIONS);
     let protected =
@@ -71,7 +71,7 @@ pub async fn accept(listener: TcpListener, acceptor: TlsAcceptor, router: Router
             }
         };
         let ticket = EvictionTicket::new(&unauthenticated, peer.ip());
-        let (acceptor, router, protected) = (acceptor.clone(), router.clone(), protected.clone());
+        let (acceptor, router, protected) = (acceptor.borrow().clone(), router.clone(), protected.clone());
         tokio::spawn(async move {
             let _permit = permit;
             // Disable Nagle's algorithm, so that keystrokes and a command's last output are not delayed.
@@ -214,7 +214,7 @@ mod tests {
         let config = tls(watch::channel(Some(certificate.clone())).1, ca.cert_pem()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        tokio::spawn(accept(listener, TlsAcceptor::from(Arc::new(config)), Router::new()));
+        tokio::spawn(accept(listener, watch::channel(TlsAcceptor::from(Arc::new(config))).1, Router::new()));
         let mut streams = Vec::new();
         for identity in [Some(&certificate), None] {
             let config = base_net::tls::client(ca.cert_pem(), identity, &["http/1.1"]).unwrap();

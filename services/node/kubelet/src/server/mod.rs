@@ -84,14 +84,27 @@ pub async fn start(
     kubelet: Arc<KubeletContext>,
     pods: PodManager,
 ) -> Result<std::net::SocketAddr, ServerError> {
-    let ServingConfig { listen, identity, client_ca_pem } = kubelet.config.serving.clone();
-    let tls = connections::tls(identity, &client_ca_pem)?;
+    let ServingConfig { listen, identity, mut client_ca_pem } = kubelet.config.serving.clone();
+    let acceptor_for =
+        move |pem: &str| connections::tls(identity.clone(), pem).map(|tls| TlsAcceptor::from(Arc::new(tls)));
+    let (acceptor_tx, acceptor) =
+        tokio::sync::watch::channel(acceptor_for(&client_ca_pem.borrow_and_update())?);
+    kubelet.tasks.spawn(async move {
+        while client_ca_pem.changed().await.is_ok() {
+            match acceptor_for(&client_ca_pem.borrow_and_update()) {
+                Ok(acceptor) => drop(acceptor_tx.send_replace(acceptor)),
+                Err(error) => {
+                    tracing::warn!(error = %base_error::chain(&error), "failed to load the new client CA")
+                }
+            }
+        }
+    });
     let listen_error = |cause| ServerError::Listen { address: listen, cause };
     let listener = TcpListener::bind(listen).await.map_err(listen_error)?;
     let address = listener.local_addr().map_err(listen_error)?;
     let started = kubelet.config.clock.now();
     let app = ServerState { kubelet: kubelet.clone(), pods, started, log_cursors: Arc::default() };
-    kubelet.tasks.spawn(connections::accept(listener, TlsAcceptor::from(Arc::new(tls)), router(app)));
+    kubelet.tasks.spawn(connections::accept(listener, acceptor, router(app)));
     Ok(address)
 }
 

@@ -281,7 +281,7 @@ async fn config(fleet: &TestFleet, dir: &Path, ca: &Ca) -> KubeletConfig {
         serving: ServingConfig {
             listen: "127.0.0.1:0".parse().unwrap(),
             identity,
-            client_ca_pem: ca.cert_pem().to_owned(),
+            client_ca_pem: tokio::sync::watch::channel(ca.cert_pem().to_owned()).1,
         },
         clock: base_clock::SystemClock::shared(),
         machine: machine(json!({})),
