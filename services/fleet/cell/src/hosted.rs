@@ -14,7 +14,7 @@ use base_net::tasks::TaskGroup;
 use fleet_model::TokenAlgorithm;
 use futures::FutureExt;
 use rustix::io::Errno;
-use store_mvcc::{StoreKey, Term};
+use store_mvcc::Term;
 use store_raft::RaftGroup;
 use tenant_apiserver::ControlPlane;
 use tenant_auth::{ClusterPki, PkiEntryError, TokenError, TokenIssuer, UserRevocation};
@@ -244,6 +244,7 @@ impl HostedCluster {
             hosted.allow_loops();
         }
         let _ = late_hosted.set(Arc::downgrade(&hosted));
+        hosted.tasks.spawn(crate::key_rotation::follow(hosted.clone()));
         hosted.tasks.spawn(run_leader_loops(
             hosted.clone(),
             cell.id.to_string(),
@@ -423,9 +424,7 @@ async fn wait_for_pki(group: &RaftGroup) -> Result<ClusterPki, ReplicaError> {
         }
         tokio::time::sleep(BOOTSTRAP_POLL_INTERVAL).await;
     }
-    Ok(ClusterPki::from_entries(|name| {
-        group.space().get(&StoreKey::new(KEYS_COLLECTION, name)).map(|entry| entry.value.body.clone())
-    })?)
+    Ok(crate::key_rotation::load(group.space())?)
 }
 
 /// Runs the controllers and the scheduler whenever this replica is the leader, fenced by its term.
@@ -444,6 +443,8 @@ async fn run_leader_loops(
     let mut leadership = hosted.group.leadership();
     let mut running: Option<(Term, CancellationToken, TaskGroup)> = None;
     let mut address = hosted.domain.address(hosted.id);
+    let mut key_changes = hosted.plane.pki_changes();
+    let mut keys = crate::key_rotation::leader_keys(&hosted.plane.pki());
     let mut leader_settings = LeaderSettings::of(&hosted.assignment.borrow());
     loop {
         let leader_term = *leadership.borrow_and_update();
@@ -456,7 +457,9 @@ async fn run_leader_loops(
         let previous_settings =
             std::mem::replace(&mut leader_settings, LeaderSettings::of(&hosted.assignment.borrow()));
         let has_new_settings = previous_address != address || previous_settings != leader_settings;
-        if running.as_ref().map(|(term, ..)| *term) != term || has_new_settings {
+        let latest_keys = crate::key_rotation::leader_keys(&key_changes.borrow_and_update());
+        let previous_keys = std::mem::replace(&mut keys, latest_keys);
+        if running.as_ref().map(|(term, ..)| *term) != term || has_new_settings || previous_keys != keys {
             if let Some((term, stop, loops)) = running.take() {
                 if leader_term != Some(term) {
                     tracing::info!(tenant = %hosted.id(), term = term.0, "leadership lost");
@@ -479,6 +482,7 @@ async fn run_leader_loops(
         tokio::select! {
             changed = leadership.changed() => if changed.is_err() { return },
             () = hosted.backup.gate.changed(is_gate_open) => {}
+            Ok(()) = key_changes.changed() => {}
             () = hosted.domain.address_changed(hosted.id, &address) => {}
             () = leader_settings_changed(&hosted, &leader_settings) => {}
         }
@@ -528,7 +532,8 @@ fn start_loops(
             _ => plane.client(user, Some(term)),
         }
     };
-    let pki = hosted.plane.pki().clone();
+    loops.spawn(hosted.plane.with_cpu_share(crate::key_rotation::withdraw_retired_ca(hosted.clone())));
+    let pki = hosted.plane.pki();
     let weak_cluster = Arc::downgrade(hosted);
     let leader_settings = LeaderSettings::of(&hosted.assignment.borrow());
     let dual_stack = bootstrap::is_dual_stack(hosted.group.space());

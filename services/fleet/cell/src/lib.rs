@@ -29,6 +29,7 @@ mod health;
 mod hosted;
 pub mod inspect;
 mod join_tokens;
+mod key_rotation;
 mod keys;
 mod kubeadm;
 mod membership;

@@ -53,6 +53,9 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
         fleet_model::backup::RestoreProgressQuery::NAME => {
             respond(json, |query| crate::backup::handlers::restore_progress(service, id, query)).await
         }
+        fleet_model::key_rotation::KeysQuery::NAME => {
+            respond(json, |query| crate::key_rotation::handle(service, id, query)).await
+        }
         unknown => Err(Status::unimplemented(format!("this cell does not know the query {unknown:?}"))),
     }
 }

@@ -14,6 +14,7 @@ pub(crate) fn apply(hosted: &HostedCluster, assignment: &ClusterAssignment) {
     let plane = hosted.plane();
     plane.set_access_entries(crate::access::to_cluster_entries(&assignment.directives.access_entries));
     plane.revoke(revocations(assignment));
+    crate::key_rotation::reload(hosted, |_| assignment.directives.issuer_url.clone());
     hosted.frontend.policy.configure(&assignment.spec.settings, &hosted.egress);
     plane.set_external_issuers(hosted.frontend.policy.clone());
     plane.registry().set_admission_settings(admission_settings(&assignment.spec.settings));

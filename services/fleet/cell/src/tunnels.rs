@@ -75,9 +75,10 @@ pub(crate) async fn announce_tunnels(
 /// Maximum length of a DNS subdomain. A certificate with a longer name does not identify a node.
 const MAX_NODE_NAME_BYTES: usize = 253;
 
-/// Passes tunnel requests from authenticated nodes to the tunnel registry.
+/// Passes tunnel requests from authenticated nodes to the tunnel registry, and tells them of a new CA bundle.
 pub(crate) struct TunnelMount {
     service: TunnelService<ApiServerDialHandler>,
+    plane: Arc<OnceLock<Weak<ControlPlane>>>,
     registry: TunnelRegistry,
     space: Arc<KeySpace>,
     tasks: TaskGroup,
@@ -92,8 +93,8 @@ impl TunnelMount {
         space: Arc<KeySpace>,
         tasks: TaskGroup,
     ) -> TunnelMount {
-        let service = registry.service(ApiServerDialHandler { plane, tasks: tasks.clone() });
-        TunnelMount { service, registry: registry.clone(), space, tasks, watching: Once::new() }
+        let service = registry.service(ApiServerDialHandler { plane: plane.clone(), tasks: tasks.clone() });
+        TunnelMount { service, plane, registry: registry.clone(), space, tasks, watching: Once::new() }
     }
 
     fn watch_nodes(&self) {
@@ -151,6 +152,13 @@ impl MountedService for TunnelMount {
         let node = user.name.strip_prefix("system:node:").filter(|node| {
             (1..=MAX_NODE_NAME_BYTES).contains(&node.len()) && user.is_in_group("system:nodes")
         });
+        if node.is_some()
+            && request.uri().path().ends_with("/CaBundle")
+            && let Some(plane) = self.plane.get().and_then(Weak::upgrade)
+        {
+            let known_version = request.uri().query().unwrap_or_default().to_owned();
+            return crate::key_rotation::serve_ca_bundle(&plane, known_version, self.tasks.stopping());
+        }
         if let Some(node) = node {
             self.watching.call_once(|| self.watch_nodes());
             request.extensions_mut().insert(NodeIdentity(node.to_owned()));

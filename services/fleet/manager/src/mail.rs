@@ -95,6 +95,11 @@ impl Mailer {
         self.console_url.get_or_init(|| format!("https://{address}"));
     }
 
+    /// Returns the manager's public URL. Without one in the configuration, it is unknown until the API listens.
+    pub(crate) fn manager_url(&self) -> Option<&str> {
+        self.console_url.get().map(String::as_str)
+    }
+
     pub(crate) fn is_configured(&self) -> bool {
         self.outbox.is_some()
     }

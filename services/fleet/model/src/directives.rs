@@ -19,6 +19,8 @@ pub struct ClusterDirectives {
     pub upgrade: crate::cluster_upgrade::UpgradeHistory,
 
     // Directives that the manager derives from other rows for each assignment.
+    /// The public issuer of service account tokens, if the cluster uses one.
+    pub issuer_url: Option<String>,
     /// The cluster's part of the limits of its organization's plan.
     pub limits: crate::plan::ClusterLimits,
 }

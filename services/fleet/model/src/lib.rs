@@ -27,6 +27,7 @@ pub mod fleet;
 mod host_port;
 pub mod identity;
 pub mod isolation;
+pub mod key_rotation;
 pub mod labels;
 pub mod merge_patch;
 pub mod network;

@@ -56,6 +56,8 @@ pub struct ControlPlaneSettings {
     pub release_channel: Option<crate::cluster_upgrade::ReleaseChannel>,
     /// The times at which automatic upgrades may happen.
     pub maintenance_window: crate::cluster_upgrade::MaintenanceWindow,
+    /// The issuer of service account tokens. The default is `public` if the manager has a public certificate.
+    pub service_account_issuer: Option<crate::key_rotation::ServiceAccountIssuer>,
 }
 
 impl ControlPlaneSettings {

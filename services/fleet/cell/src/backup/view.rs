@@ -153,7 +153,7 @@ impl<M> HistoryMount<M> {
         let plane = ControlPlane::start(tenant_apiserver::ControlPlaneConfig {
             tenant: hosted.id(),
             group: RaftGroup::in_memory_with(space.await.map_err(to_status)?),
-            pki: hosted.plane().pki().clone(),
+            pki: hosted.plane().pki(),
             clock: backups.clock.clone(),
             dialer: None,
             egress: self.egress.clone(),

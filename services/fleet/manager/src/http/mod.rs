@@ -29,6 +29,7 @@ mod fleet;
 mod fleet_members;
 mod hibernation;
 pub(crate) mod idempotency;
+mod key_rotation;
 mod node_binary;
 pub(crate) mod openapi;
 mod operations;

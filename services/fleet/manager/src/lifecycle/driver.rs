@@ -150,6 +150,7 @@ pub(crate) async fn prepare_assignment(
     let revocation =
         |stored: RevocationRow| Revocation { user: stored.user, before_unix_ms: stored.before_ms };
     let mut directives = row.directives.clone();
+    directives.issuer_url = super::key_rotation::issuer_url(state, cluster);
     let (limits, suspension) = crate::billing::cluster_terms(state, row).await?;
     directives.limits = limits;
     let assignment = Assignment {

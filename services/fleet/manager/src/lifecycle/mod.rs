@@ -17,6 +17,7 @@ pub(crate) mod clusters;
 pub(crate) mod deletion;
 pub(crate) mod driver;
 pub(crate) mod isolation;
+pub(crate) mod key_rotation;
 pub(crate) mod operations;
 pub(crate) mod placement;
 pub(crate) mod plan;

@@ -34,6 +34,7 @@ pub(crate) type StepFunction =
 
 /// The step function of each kind of workflow.
 const WORKFLOWS: &[(OperationKind, StepFunction)] = &[
+    (OperationKind::ClusterRotate, |state, run| Box::pin(super::key_rotation::step(state, run))),
     (OperationKind::ClusterRestore, |state, run| Box::pin(super::restore::step(state, run))),
     (OperationKind::ClusterUpgrade, |state, run| Box::pin(super::cluster_upgrade::step(state, run))),
     (OperationKind::ClusterRehearse, |state, run| Box::pin(super::cluster_upgrade::step(state, run))),
