@@ -20,6 +20,7 @@ mod durability;
 mod fail_static;
 mod faults;
 mod join;
+mod key_rotation;
 mod lifecycle;
 mod lifecycle_pairs;
 mod managed_service;

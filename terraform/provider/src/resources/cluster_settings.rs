@@ -65,6 +65,11 @@ fn attributes() -> Vec<Attribute> {
             "Seconds from the cluster's creation until it is deleted, at least 60. By default, it is kept.",
         ),
         Attribute::text(
+            "service_account_issuer",
+            "`public` gives service account tokens the issuer `SERVER/issuers/CLUSTER_ID`, and `in_cluster` the API \
+             server's own name. The default is `public` if the manager has a public certificate.",
+        ),
+        Attribute::text(
             "release_channel",
             "`rapid`, `regular` or `stable`. If set, the cluster is upgraded automatically to the channel's version.",
         ),

@@ -15,6 +15,7 @@ mod cell;
 pub mod cluster_upgrade;
 mod fleet;
 mod fleet_members;
+pub mod key_rotation;
 mod monitoring;
 mod recovery;
 #[cfg(test)]

@@ -234,6 +234,9 @@ pub enum ClusterCommand {
     /// Write a cluster's objects, including its Secrets, as YAML
     #[command(after_help = examples(&["roadstead cluster export prod --to prod.yaml"]))]
     Export(super::transfer::ExportArgs),
+    /// Rotate a cluster's CA or service account key, and show its token issuer
+    #[command(subcommand)]
+    Rotation(super::key_rotation::ClusterRotationCommand),
     /// Stop a cluster's control plane until `wake`. Its API returns 503, and its pods keep running
     #[command(after_help = examples(&[r#"roadstead cluster hibernate staging --reason "over budget""#]))]
     Hibernate {

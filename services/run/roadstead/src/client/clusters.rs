@@ -219,6 +219,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
         ClusterCommand::Import(args) => super::transfer::import(&fleet, args).await,
         ClusterCommand::Export(args) => super::transfer::export(&fleet, args).await,
         ClusterCommand::Settings(args) => super::settings::run(&fleet, args).await,
+        ClusterCommand::Rotation(command) => super::key_rotation::run(&fleet, command).await,
         ClusterCommand::Upgrade(command) => super::cluster_upgrade::run(&fleet, command).await,
         ClusterCommand::Audit(command) => super::audit::cluster(&fleet, command).await,
         ClusterCommand::Hibernate { cluster, reason, org_args, output_args } => {

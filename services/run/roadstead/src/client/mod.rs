@@ -20,6 +20,7 @@ mod deletion;
 pub mod exit;
 mod federated_login;
 mod fleet_members;
+mod key_rotation;
 mod kubeconfig;
 pub mod login;
 mod monitoring;

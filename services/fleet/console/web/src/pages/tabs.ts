@@ -20,6 +20,7 @@ export const clusterTabs: readonly Tab[] = [
   { slug: "audit", title: "Audit", roles: ["admin"], Page: lazy(() => import("./cluster/Audit")) },
   { slug: "control-plane-log", title: "Control plane log", roles: ["admin", "developer"], Page: lazy(() => import("./cluster/ControlPlaneLog")) },
   { slug: "addons", title: "Add-ons", roles: ["admin", "developer"], Page: lazy(() => import("./cluster/Addons")) },
+  { slug: "keys", title: "Keys", roles: ["admin"], Page: lazy(() => import("./cluster/Keys")) },
   { slug: "upgrade", title: "Upgrade", roles: ["admin", "developer"], Page: lazy(() => import("./cluster/Upgrade")) },
   { slug: "conditions", title: "Conditions", Page: lazy(() => import("./cluster/Status")) },
   { slug: "availability", title: "Availability", Page: lazy(() => import("./cluster/Availability")) },

@@ -56,6 +56,17 @@ const sections: readonly (readonly [string, readonly FieldSpec[]])[] = [
     ],
   ],
   [
+    "Workload identity",
+    [
+      {
+        name: "service_account_issuer",
+        label: "Issuer of service account tokens",
+        hint: "By default, it is public if the manager has a public certificate. The Keys tab shows the URL.",
+        options: ["public", "in_cluster"],
+      },
+    ],
+  ],
+  [
     "Automatic upgrades",
     [
       {

@@ -1,0 +1,58 @@
+//! Command-line definitions for a cluster's CA and service account key.
+
+use clap::{Args, Subcommand, ValueEnum};
+use fleet_model::ClusterRef;
+
+use super::{OrgArgs, OutputArgs, WaitArgs, examples};
+
+#[derive(Debug, Subcommand)]
+pub enum ClusterRotationCommand {
+    /// Start to replace a cluster's CA or service account key, without interrupting the cluster
+    #[command(after_help = examples(&[
+        "roadstead cluster rotation start prod --target ca",
+        "roadstead cluster rotation start prod --target service-account-key",
+    ]))]
+    Start {
+        #[command(flatten)]
+        args: RotationArgs,
+        /// The key to replace
+        #[arg(long, value_enum)]
+        target: RotationTargetArg,
+        /// Keep trusting the old CA until `rotation finish`. The old service account key always stays trusted
+        #[arg(long)]
+        hold: bool,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Show a cluster's token issuer, the phase of its keys, and the nodes that a rotation waits for
+    #[command(after_help = examples(&["roadstead cluster rotation status prod"]))]
+    Status(RotationArgs),
+    /// Stop trusting the old key. Nodes that are offline must then join again
+    #[command(after_help = examples(&["roadstead cluster rotation finish prod"]))]
+    Finish {
+        #[command(flatten)]
+        args: RotationArgs,
+        /// The key whose rotation to finish. Required only if both are being rotated
+        #[arg(long, value_enum)]
+        target: Option<RotationTargetArg>,
+        /// Finish although Ready nodes or running pods may still depend on the old key
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct RotationArgs {
+    /// Cluster name or ID
+    pub cluster: ClusterRef,
+    #[command(flatten)]
+    pub org_args: OrgArgs,
+    #[command(flatten)]
+    pub output_args: OutputArgs,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub enum RotationTargetArg {
+    Ca,
+    ServiceAccountKey,
+}

@@ -1,0 +1,72 @@
+//! Tests the public issuer and the rotation of a cluster's keys, with the CLI and kubectl.
+
+use anyhow::{Context, Result, ensure};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use dev_testkit::{FleetOptions, Kubectl, TestFleet};
+use serde_json::{Value, json};
+
+fn run(fleet: &TestFleet, line: &str) -> Result<String> {
+    fleet.roadstead(&line.split(' ').collect::<Vec<_>>())
+}
+
+fn kubectl_with_certificate(fleet: &TestFleet, file: &str) -> Result<Kubectl> {
+    let path = fleet.data().join(file);
+    std::fs::write(&path, run(fleet, "cluster kubeconfig demo --certificate")?)?;
+    Ok(Kubectl::new(&path))
+}
+
+fn fetch(fleet: &TestFleet, url: &str) -> Result<Value> {
+    base_net::tls::install_crypto_provider();
+    let ca = reqwest::Certificate::from_pem_bundle(&std::fs::read(fleet.data().join("fleet-ca.pem"))?)?;
+    let body = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let client = reqwest::Client::builder().no_proxy().tls_certs_only(ca).build()?;
+        client.get(url).send().await?.error_for_status()?.text().await
+    })?;
+    Ok(serde_json::from_str(&body)?)
+}
+
+#[test]
+fn old_credentials_work_until_a_rotation_is_finished() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions { demo: true, ..FleetOptions::default() })?;
+    let old = kubectl_with_certificate(&fleet, "old.kubeconfig")?;
+    old.ok_with(
+        &["create", "--validate=false", "-f", "-"],
+        &json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "switched-off"}}).to_string(),
+    )?;
+    run(&fleet, "cluster rotation start demo --target ca --hold")?;
+    let status = run(&fleet, "cluster rotation status demo")?;
+    ensure!(status.contains("overlap") && status.contains("switched-off"), "{status}");
+    let new = kubectl_with_certificate(&fleet, "new.kubeconfig")?;
+    old.ok("get --raw /api")?;
+    run(&fleet, "cluster rotation finish demo")?;
+    ensure!(!old.run("get --raw /api")?.success, "the old certificate is still accepted");
+
+    run(&fleet, "cluster settings demo --set service_account_issuer=public")?;
+    new.ok("create serviceaccount app")?;
+    let token = new.ok("create token app")?.trim().to_owned();
+    let claims: Value =
+        serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1).context("no claims")?)?)?;
+    let issuer = claims["iss"].as_str().context("no issuer")?;
+    let discovery = fetch(&fleet, &format!("{issuer}/.well-known/openid-configuration"))?;
+    ensure!(discovery["issuer"] == issuer, "{discovery}");
+    let expect = |key_count: usize, is_valid: bool| -> Result<()> {
+        let set = fetch(&fleet, discovery["jwks_uri"].as_str().context("no key set")?)?;
+        ensure!(set["keys"].as_array().map(Vec::len) == Some(key_count), "{set}");
+        let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token}});
+        let output =
+            new.ok_with(&["create", "--validate=false", "-o", "json", "-f", "-"], &review.to_string())?;
+        let review: Value = serde_json::from_str(&output)?;
+        ensure!(review["status"]["authenticated"].as_bool().unwrap_or_default() == is_valid, "{review}");
+        Ok(())
+    };
+    expect(1, true)?;
+    run(&fleet, "cluster rotation start demo --target service-account-key")?;
+    ensure!(
+        run(&fleet, "cluster rotation finish demo").is_err(),
+        "the overlap was cut short without --force"
+    );
+    expect(2, true)?;
+    run(&fleet, "cluster rotation finish demo --force")?;
+    expect(1, false)
+}
