@@ -181,6 +181,23 @@ fn idempotent_requests_survive_kill_9() -> Result<()> {
     Ok(())
 }
 
+/// A full store is not a temporary failure, so the response must not ask the client to retry.
+#[test]
+fn a_full_store_refuses_join_tokens_with_a_conflict() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions { demo: false, ..FleetOptions::default() })?;
+    let api = Api::new(&fleet)?;
+    runtime()?.block_on(async {
+        api.post_until_done("/organizations", "o", &json!({"name": "acme"})).await?;
+        api.post_until_done("/organizations/acme/clusters", "c", &json!({"name": "full"})).await?;
+        let cluster = "/organizations/acme/clusters/full";
+        let set_quota = api.request(Method::PATCH, &format!("{cluster}/storage"));
+        set_quota.json(&json!({"quota_bytes": 1})).send().await?.error_for_status()?;
+        let (status, problem) = api.post_with_key(&format!("{cluster}/join-tokens"), "t", &json!({})).await?;
+        ensure!(status == StatusCode::CONFLICT && problem.to_string().contains("store is full"), "{problem}");
+        Ok(())
+    })
+}
+
 /// With PostgreSQL, all writes survive `kill -9`.
 #[test]
 fn a_fleet_runs_on_postgres() -> Result<()> {

@@ -178,7 +178,7 @@ async fn belongs_to_request(hosted: &HostedCluster, id: &str, request: &str) -> 
 /// Converts an error from the cluster's API. The manager shows its message to the tenant.
 pub(crate) fn unavailable(status: api_machinery::Status) -> Status {
     let mut converted = Status::unavailable(crate::rpc::truncate_message(&status.message));
-    converted.metadata_mut().insert(fleet_rpc::CLUSTER_API_ERROR, 1.into());
+    converted.metadata_mut().insert(fleet_rpc::CLUSTER_API_ERROR, status.code.into());
     converted
 }
 

@@ -146,7 +146,13 @@ impl From<DriveError> for ApiError {
                 ApiError::Unavailable(reason.to_owned())
             }
             DriveError::Cell(status) if status.metadata().contains_key(fleet_rpc::CLUSTER_API_ERROR) => {
-                ApiError::Unavailable(format!("the cluster's API returned an error: {}", status.message()))
+                let reason = format!("the cluster's API returned an error: {}", status.message());
+                let code = status.metadata().get(fleet_rpc::CLUSTER_API_ERROR);
+                match code.and_then(|code| code.to_str().ok()?.parse::<u16>().ok()) {
+                    // The cluster's state causes these, for example a full store. A retry would not help.
+                    Some(400 | 403 | 409 | 413 | 422 | 507) => ApiError::Conflict(reason),
+                    _ => ApiError::Unavailable(reason),
+                }
             }
             // The cell's message names files and is meant only for the operator.
             DriveError::Cell(status) if status.code() == tonic::Code::DataLoss => {
