@@ -56,8 +56,9 @@ pub(crate) fn strategy(resource: &ResourceInfo) -> &'static dyn Strategy {
         ("", "limitranges") => &quota::LimitRangeStrategy,
         ("", "resourcequotas") => &quota::ResourceQuotaStrategy,
         ("policy", "poddisruptionbudgets") => &policy::PdbStrategy,
-        ("", "events") => &event::EventStrategy::CoreGroup,
-        ("events.k8s.io", "events") => &event::EventStrategy::EventsGroup,
+        // Both groups are stored as core Events.
+        ("", "events") if resource.gvr.group.is_empty() => &event::EventStrategy::CoreGroup,
+        ("", "events") => &event::EventStrategy::EventsGroup,
         ("coordination.k8s.io", "leases") => &lease::LeaseStrategy,
         ("apps", "deployments") => &apps::DeploymentStrategy,
         ("apps", "replicasets") => &apps::ReplicaStrategy::Set,
