@@ -77,10 +77,10 @@ pub enum ClientError {
     Untrusted { server: String, ca: Option<String>, cause: rustls::CertificateError },
     /// The change was accepted, but its operation failed or was canceled.
     #[error("{} of {} {}: {}", .0.kind.as_str(), .0.target, .0.state.as_str(), .0.message)]
-    OperationFailed(Operation),
+    OperationFailed(Box<Operation>),
     /// The wait timed out. The operation continues.
     #[error("{} of {} is still running after {waited_ms} ms ({}%: {})", .operation.kind.as_str(), .operation.target, .operation.progress, .operation.message)]
-    StillRunning { operation: Operation, waited_ms: u128 },
+    StillRunning { operation: Box<Operation>, waited_ms: u128 },
     #[error("invalid idempotency key {given:?}: it must be 1 to 128 printable ASCII characters")]
     InvalidIdempotencyKey { given: String },
 }

@@ -37,7 +37,7 @@ impl ManagerClient {
                     match operation.state {
                         OperationState::Succeeded => return Ok(operation),
                         OperationState::Failed | OperationState::Cancelled => {
-                            return Err(ClientError::OperationFailed(operation));
+                            return Err(ClientError::OperationFailed(Box::new(operation)));
                         }
                         OperationState::Running => last = Some(operation),
                     }
@@ -49,7 +49,7 @@ impl ManagerClient {
                 && let Some(operation) = last
             {
                 return Err(ClientError::StillRunning {
-                    operation,
+                    operation: Box::new(operation),
                     waited_ms: started.elapsed().as_millis(),
                 });
             }
