@@ -60,7 +60,7 @@ pub(super) async fn create(
 pub(super) async fn get(
     state: AppState,
     ctx: ClusterContext,
-    Path((_, _, name)): Path<(String, String, String)>,
+    Path((_organization, _cluster, name)): Path<(String, String, String)>,
 ) -> ApiResult<Json<AccessEntry>> {
     let all = entries(&state, ctx.cluster.id).await?.0;
     all.into_iter().find(|entry| entry.name.as_str() == name).map(Json).ok_or(NOT_FOUND)
@@ -74,7 +74,7 @@ pub(super) async fn get(
 pub(super) async fn update(
     state: AppState,
     ctx: ClusterContext,
-    Path((_, _, name)): Path<(String, String, String)>,
+    Path((_organization, _cluster, name)): Path<(String, String, String)>,
     JsonBody(patch): JsonBody<UpdateAccessEntry>,
 ) -> ApiResult<(StatusCode, Json<AccessEntry>)> {
     let (entry, is_applied) = change_entries(&state, ctx.cluster.id, |entries| {
@@ -100,7 +100,7 @@ pub(super) async fn update(
 pub(super) async fn delete(
     state: AppState,
     ctx: ClusterContext,
-    Path((_, _, name)): Path<(String, String, String)>,
+    Path((_organization, _cluster, name)): Path<(String, String, String)>,
 ) -> ApiResult<StatusCode> {
     let (_, is_applied) = change_entries(&state, ctx.cluster.id, |entries| {
         let index = entries.iter().position(|entry| entry.name.as_str() == name).ok_or(NOT_FOUND)?;

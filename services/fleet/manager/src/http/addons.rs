@@ -124,7 +124,7 @@ pub(super) async fn create(
 pub(super) async fn get(
     state: AppState,
     ctx: ClusterContext,
-    Path((_, _, name)): Path<(String, String, String)>,
+    Path((_organization, _cluster, name)): Path<(String, String, String)>,
 ) -> ApiResult<Json<ClusterAddon>> {
     let desired = find(&state, &ctx, &name).await?;
     addons::with_health(&state, &ctx.cluster, vec![desired]).await.pop().map(Json).ok_or(NOT_INSTALLED)
@@ -137,7 +137,7 @@ pub(super) async fn get(
 pub(super) async fn update(
     state: AppState,
     ctx: ClusterContext,
-    Path((_, _, name)): Path<(String, String, String)>,
+    Path((_organization, _cluster, name)): Path<(String, String, String)>,
     JsonBody(patch): JsonBody<Value>,
 ) -> ApiResult<Json<ClusterAddon>> {
     let current = find(&state, &ctx, &name).await?;
@@ -153,7 +153,7 @@ pub(super) async fn update(
 pub(super) async fn delete(
     state: AppState,
     ctx: ClusterContext,
-    Path((_, _, name)): Path<(String, String, String)>,
+    Path((_organization, _cluster, name)): Path<(String, String, String)>,
 ) -> ApiResult<StatusCode> {
     let (current, request) = (find(&state, &ctx, &name).await?, uuid::Uuid::new_v4().to_string());
     let removed = DesiredAddon { manifests: Vec::new(), ca_pem: None, request, ..current };

@@ -97,7 +97,7 @@ pub(super) async fn create(
 pub(super) async fn revoke(
     state: AppState,
     ctx: OrganizationContext,
-    Path((_, id)): Path<(String, String)>,
+    Path((_organization, id)): Path<(String, String)>,
 ) -> ApiResult<Json<OperatorGrant>> {
     let (now, owner) = (state.now(), DocumentOwner::Organization(ctx.organization.id));
     let grant = documents::update(&state, owner, &id, |grant: &mut OperatorGrant| {

@@ -69,7 +69,7 @@ pub(super) async fn undelete(
 pub(super) async fn get(
     state: AppState,
     ctx: ClusterContext,
-    Path((_, _, id)): Path<(String, String, String)>,
+    Path((_organization, _cluster, id)): Path<(String, String, String)>,
 ) -> ApiResult<Response> {
     wait(&state, &ctx, id.parse().map_err(|_| NOT_FOUND)?).await
 }

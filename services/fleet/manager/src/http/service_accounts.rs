@@ -56,7 +56,7 @@ pub(super) async fn create(
 pub(super) async fn get(
     state: AppState,
     ctx: OrganizationContext,
-    Path((_, name)): Path<(String, String)>,
+    Path((_organization, name)): Path<(String, String)>,
 ) -> ApiResult<Json<ServiceAccount>> {
     find(&state, &ctx, &name).await.map(Json)
 }
@@ -69,7 +69,7 @@ pub(super) async fn get(
 pub(super) async fn update(
     state: AppState,
     ctx: OrganizationContext,
-    Path((_, name)): Path<(String, String)>,
+    Path((_organization, name)): Path<(String, String)>,
     JsonBody(patch): JsonBody<UpdateServiceAccount>,
 ) -> ApiResult<Json<ServiceAccount>> {
     let before = find(&state, &ctx, &name).await?;
@@ -89,7 +89,7 @@ pub(super) async fn update(
 pub(super) async fn delete(
     state: AppState,
     ctx: OrganizationContext,
-    Path((_, name)): Path<(String, String)>,
+    Path((_organization, name)): Path<(String, String)>,
 ) -> ApiResult<StatusCode> {
     let account = find(&state, &ctx, &name).await?;
     service_accounts::replace(&state, ctx.organization.id, &account, None).await?;
@@ -104,7 +104,7 @@ pub(super) async fn create_token(
     state: AppState,
     ctx: OrganizationContext,
     new_id: NewId,
-    Path((_, name)): Path<(String, String)>,
+    Path((_organization, name)): Path<(String, String)>,
     JsonBodyOrDefault(request): JsonBodyOrDefault<CreateServiceAccountToken>,
 ) -> ApiResult<(StatusCode, Json<CreatedToken>)> {
     let mut errors = FieldErrors::default();

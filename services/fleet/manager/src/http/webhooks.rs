@@ -84,7 +84,7 @@ pub(super) async fn create(
 pub(super) async fn get(
     state: AppState,
     ctx: OrganizationContext,
-    Path((_, name)): Path<(String, String)>,
+    Path((_organization, name)): Path<(String, String)>,
 ) -> ApiResult<Json<Webhook>> {
     let stored = documents::get::<StoredWebhook>(&state, owner(&ctx), &name).await?;
     with_status(&state, stored).await.map(Json)
@@ -98,7 +98,7 @@ pub(super) async fn get(
 pub(super) async fn update(
     state: AppState,
     ctx: OrganizationContext,
-    Path((_, name)): Path<(String, String)>,
+    Path((_organization, name)): Path<(String, String)>,
     JsonBody(patch): JsonBody<UpdateWebhook>,
 ) -> ApiResult<Json<Webhook>> {
     if let Some(url) = patch.url.as_deref().filter(|url| is_https_url(url)) {
@@ -130,7 +130,7 @@ pub(super) async fn update(
 pub(super) async fn delete(
     state: AppState,
     ctx: OrganizationContext,
-    Path((_, name)): Path<(String, String)>,
+    Path((_organization, name)): Path<(String, String)>,
 ) -> ApiResult<StatusCode> {
     let stored = documents::get::<StoredWebhook>(&state, owner(&ctx), &name).await?;
     documents::delete::<StoredWebhook>(&state, owner(&ctx), &name).await?;

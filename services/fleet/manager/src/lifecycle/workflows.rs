@@ -61,11 +61,6 @@ impl WorkflowRun {
     pub(crate) fn data<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
         T::deserialize(&self.data).map_err(|error| ApiError::Internal(Box::new(error)))
     }
-
-    /// Returns true if all of the cluster's cells have confirmed its current row.
-    pub(crate) fn is_assigned(&self) -> bool {
-        self.row.assigned_generation >= self.row.generation
-    }
 }
 
 /// Starts a workflow with the parameters `data`. If the operation `id` exists, returns it unchanged.
