@@ -9,7 +9,7 @@ use fleet_model::Role;
 
 use super::documents::{Document, DocumentRow};
 use super::organization_members::lock_organization;
-use super::revocations::revoke_token;
+use super::revocations::{revoke_principals, revoke_token};
 use super::tokens::delete_derived;
 use super::{CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, sql, to_json};
 
@@ -132,6 +132,10 @@ impl ManagerDb {
         };
         tx.run(write).await?;
         if let Some(change) = change {
+            // A join token outlives the federated token that created it, whose row is gone once it has expired.
+            if change.role.is_none() || change.ends_federated {
+                revoke_principals(&mut tx, organization, change.principals, now).await?;
+            }
             let select = sql(
                 "SELECT id, role, federated FROM api_tokens WHERE organization_id = $1 AND principal LIKE $2",
             );

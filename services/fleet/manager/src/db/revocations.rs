@@ -286,6 +286,24 @@ pub(super) async fn revoke_token(
     if revoked > 0 { propagate_revocations(tx, organization).await } else { Ok(()) }
 }
 
+/// Revokes the cluster credentials of all principals that match the `LIKE` pattern, whether or not they still have an
+/// API token. The caller holds the organization's lock.
+pub(super) async fn revoke_principals(
+    tx: &mut DbTransaction,
+    organization: OrgId,
+    pattern: &str,
+    now: Timestamp,
+) -> Result<(), DbError> {
+    let insert = sql("INSERT INTO revocations (organization_id, user_name, before_ms, expires_ms)
+         SELECT k.organization_id, k.user_name,
+             CASE WHEN k.issued_ms > $3 THEN k.issued_ms ELSE $3 END, k.expires_ms
+         FROM kubeconfigs k WHERE k.organization_id = $1 AND k.user_name LIKE $2 AND k.expires_ms > $3
+         ON CONFLICT (organization_id, user_name)
+             DO UPDATE SET before_ms = excluded.before_ms, expires_ms = excluded.expires_ms");
+    let revoked = tx.run(insert.bind(organization).bind(pattern).bind(now)).await?;
+    if revoked > 0 { propagate_revocations(tx, organization).await } else { Ok(()) }
+}
+
 async fn propagate_revocations(tx: &mut DbTransaction, organization: OrgId) -> Result<(), DbError> {
     let count = sql("SELECT COUNT(*) AS n FROM revocations WHERE organization_id = $1").bind(organization);
     let count: Option<CountRow> = tx.one(count).await?;

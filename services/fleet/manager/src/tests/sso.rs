@@ -157,6 +157,17 @@ pub(super) async fn a_service_account_outlives_its_creator(harness: &Harness) {
     harness.send(&bob, "DELETE", &path, None).await.expect_status(204);
     whoami(harness, &lasting).await.expect_status(401);
     assert_eq!(revoked_names(harness, red.id).await, ["service-account:ci"]);
+
+    // A join token can be the account's only remaining credential.
+    harness
+        .send(&bob, "POST", ACCOUNTS, Some(json!({"name": "old", "role": "developer"})))
+        .await
+        .expect_status(201);
+    for name in ["service-account:old", "service-account:older"] {
+        harness.manager.state.db.record_kubeconfig(red.id, name, harness.now(), expiry).await.unwrap();
+    }
+    harness.send(&bob, "DELETE", &format!("{ACCOUNTS}/old"), None).await.expect_status(204);
+    assert_eq!(revoked_names(harness, red.id).await, ["service-account:ci", "service-account:old"]);
 }
 
 pub(super) async fn a_code_for_the_cli_needs_its_verifier(harness: &Harness) {
