@@ -56,6 +56,11 @@ pub(super) async fn start(
     headers: HeaderMap,
 ) -> ApiResult<Response> {
     sso::admit(&state, peer.0.ip())?;
+    // Otherwise, any page could replace its visitor's session with one in a hostile organization.
+    if headers.get("sec-fetch-site").is_some_and(|site| !matches!(site.as_bytes(), b"same-origin" | b"none"))
+    {
+        return Ok(redirect("/sso", Vec::new()));
+    }
     let cli = match (parameter(&uri, "port").map(|port| port.parse::<u16>()), parameter(&uri, "challenge")) {
         (None, None) => None,
         (Some(Ok(port)), Some(challenge)) if sso::is_challenge(&challenge) => {

@@ -64,6 +64,12 @@ pub(super) async fn groups_give_a_role_in_one_organization(harness: &Harness) {
         "group_roles": {"shop": "developer"}});
     assert!(!configure(provider).await.expect_status(200).body.to_string().contains("hunter2"));
 
+    for (site, starts) in [("none", true), ("same-origin", true), ("same-site", false), ("cross-site", false)]
+    {
+        let headers = [("sec-fetch-site", site)];
+        let response = harness.send_with(&Anonymous, "GET", "/api/v1/sso/red/start", None, &headers).await;
+        assert_eq!(response.expect_status(303).header("set-cookie").is_some(), starts, "{site}");
+    }
     for (changes, returns_to, status) in [
         (json!({}), "blue", 403),
         (json!({"groups": ["other"]}), "red", 403),
