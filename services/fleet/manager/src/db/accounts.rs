@@ -189,6 +189,8 @@ impl ManagerDb {
         if !use_link(&mut tx, link).await? || tx.run(update).await? == 0 {
             return Ok(false);
         }
+        // A recovery removes the second factor, which has protected the account from an earlier reset link.
+        delete_links(&mut tx, &link.email, LinkPurpose::Reset).await?;
         if has_new_holder {
             revoke_credentials(&mut tx, user, account.proven_at).await?;
             tx.run(sql("DELETE FROM documents WHERE user_id = $1").bind(user)).await?;

@@ -127,6 +127,9 @@ impl ManagerDb {
                     .bind(new_hash),
             )
             .await?;
+        let end_links = sql("DELETE FROM email_links
+             WHERE purpose = 'reset' AND email IN (SELECT email FROM users WHERE id = $1)");
+        tx.run(end_links.bind(id)).await?;
         tx.run(sql("DELETE FROM sessions WHERE user_id = $1 AND id <> $2").bind(id).bind(current_session))
             .await?;
         tx.commit().await?;

@@ -121,6 +121,13 @@ async fn an_address_belongs_to_the_owner_of_its_mailbox() {
         post_anonymously(&harness, "password-resets/confirm", reset.clone()).await.expect_status(401);
         harness.advance(3600);
         post_anonymously(&harness, "password-resets/confirm", reset).await.expect_status(404);
+
+        // A new password ends the reset links that were sent before it.
+        post_anonymously(&harness, "password-resets", json!({"email": ANN})).await.expect_status(202);
+        let reset = json!({"code": take_code(&mailbox, ANN), "password": PASSWORD});
+        let change = json!({"current": NEW_PASSWORD, "new": PASSWORD});
+        harness.send(&ann, "PUT", "/api/v1/session/password", Some(change)).await.expect_status(204);
+        post_anonymously(&harness, "password-resets/confirm", reset).await.expect_status(404);
         harness.stop().await;
     }
 }
