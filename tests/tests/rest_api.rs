@@ -21,9 +21,8 @@ const SCHEMATHESIS_CONFIG: &str = "[checks.positive_data_acceptance]
 expected-statuses = [\"2xx\", 401, 403, 404, 409, 422, 429, 503]
 
 # A schema cannot express which versions, providers, labels and points in time exist.
-# Neither can it express which issuers respond, which CEL compiles, or which sources include the caller.
 [[operations]]
-include-operation-id = [\"create_cluster\", \"update_cluster_settings\", \"update_cluster\", \"create_node_pool\", \"update_node_pool\", \"restore_cluster\", \"fork_cluster\"]
+include-operation-id = [\"create_cluster\", \"update_cluster\", \"create_node_pool\", \"update_node_pool\", \"restore_cluster\", \"fork_cluster\"]
 checks.positive_data_acceptance.enabled = false
 ";
 

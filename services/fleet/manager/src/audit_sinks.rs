@@ -88,13 +88,14 @@ pub(crate) async fn patch(
     let mut sink = merge_patch::patched(&current, patch)?;
     validate(&sink)?;
     if let Some(url) = sink.url.as_ref().filter(|_| sink.url != current.url) {
-        let probe = Request::head(url)
-            .body(Bytes::new())
-            .map_err(|_| ApiError::field("/url", "must be a valid URL"))?;
+        let unusable =
+            |detail: String| ApiError::Unusable(vec![fleet_model::FieldProblem::new("/url", detail)]);
+        url::Url::parse(url).map_err(|error| unusable(error.to_string()))?;
+        let probe = Request::head(url).body(Bytes::new()).map_err(|error| unusable(error.to_string()))?;
         let outbound = state.egress.for_organization(organization);
         let probed = tenant_outbound::fetch(&*outbound, probe, sink.ca_pem.as_deref(), PROBE_LIMITS).await;
         if let Err(error @ OutboundError::Refused(_)) = probed {
-            return Err(ApiError::field("/url", error.to_string()));
+            return Err(unusable(error.to_string()));
         }
     }
     let secret = sink
@@ -166,8 +167,8 @@ fn is_https_url(url: &str) -> bool {
     let (host, port) = authority.split_once(':').unwrap_or((authority, "443"));
     !host.is_empty()
         && host.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-'))
-        && !port.starts_with('+')
-        && port.parse::<u16>().is_ok()
+        && !port.is_empty()
+        && port.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// The versions of a cluster's audit queues (`FlushAudit`) at which its sink had all events.

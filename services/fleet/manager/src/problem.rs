@@ -39,6 +39,8 @@ pub(crate) enum ApiError {
     Invalid(String),
     /// Invalid fields of the body. See [`FieldErrors`].
     Fields(Vec<FieldProblem>),
+    /// Fields that match the OpenAPI schema but cannot be used, such as CEL that does not compile.
+    Unusable(Vec<FieldProblem>),
     /// Each field is valid, but the combination is not. `field` is the one to change.
     Contradiction {
         field: &'static str,
@@ -67,8 +69,14 @@ impl ApiError {
 
     /// Prefixes the pointers of invalid fields with `pointer`, the location of the value that was checked.
     pub(crate) fn nested_under(self, pointer: &str) -> ApiError {
-        let ApiError::Fields(problems) = self else { return self };
-        ApiError::Fields(problems.into_iter().map(|problem| problem.nested_under(pointer)).collect())
+        let nest = |problems: Vec<FieldProblem>| -> Vec<FieldProblem> {
+            problems.into_iter().map(|problem| problem.nested_under(pointer)).collect()
+        };
+        match self {
+            ApiError::Fields(problems) => ApiError::Fields(nest(problems)),
+            ApiError::Unusable(problems) => ApiError::Unusable(nest(problems)),
+            other => other,
+        }
     }
 }
 
@@ -95,6 +103,15 @@ impl FieldErrors {
     /// Records errors found inside the field at the JSON pointer `field`.
     pub(crate) fn add_nested(&mut self, field: &str, problems: Vec<FieldProblem>) {
         self.0.extend(problems.into_iter().map(|problem| problem.nested_under(field)));
+    }
+
+    /// Like `into_result`, but returns `Unusable` if `is_beyond_schema` holds for the pointer of every error. A request
+    /// that matches the OpenAPI schema must never get 400.
+    pub(crate) fn into_unusable(self, is_beyond_schema: impl Fn(&str) -> bool) -> Result<(), ApiError> {
+        if !self.0.is_empty() && self.0.iter().all(|problem| is_beyond_schema(&problem.field)) {
+            return Err(ApiError::Unusable(self.0));
+        }
+        self.into_result()
     }
 
     /// Returns an error if any was recorded.
@@ -227,6 +244,9 @@ impl ApiError {
             ApiError::Forbidden(reason) => fixed(StatusCode::FORBIDDEN, "Not allowed", reason),
             ApiError::Invalid(reason) => fixed(StatusCode::BAD_REQUEST, "Invalid request", reason),
             ApiError::Fields(errors) => (StatusCode::BAD_REQUEST, "Invalid request", join_errors(errors)),
+            ApiError::Unusable(errors) => {
+                (StatusCode::UNPROCESSABLE_ENTITY, "Unusable value", join_errors(errors))
+            }
             ApiError::Contradiction { reason, .. } => {
                 fixed(StatusCode::UNPROCESSABLE_ENTITY, "Fields contradict each other", reason)
             }
@@ -288,7 +308,7 @@ impl IntoResponse for ApiError {
         let (status, title, detail) = self.response_parts();
         let retry_after_seconds = self.retry_after_seconds();
         let errors = match self {
-            ApiError::Fields(errors) => errors,
+            ApiError::Fields(errors) | ApiError::Unusable(errors) => errors,
             ApiError::SecondFactor(reason) => {
                 vec![FieldProblem::new(fleet_model::accounts::TOTP_CODE_FIELD, reason)]
             }

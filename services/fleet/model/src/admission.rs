@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+use utoipa::openapi::schema::{Array, ArrayBuilder, ObjectBuilder, SchemaType, Type};
 
 use crate::network::is_dns_label;
 use crate::{ControlPlaneSettings, FieldProblem};
@@ -80,8 +81,20 @@ pub struct PodSecurityDefaults {
     #[schema(pattern = "^(latest|v1\\.[0-9]{1,3})$")]
     pub version: Option<String>,
     /// Further namespaces to which the defaults do not apply.
-    #[schema(max_items = 100)]
+    #[schema(schema_with = exempt_namespaces_schema)]
     pub exempt_namespaces: Vec<String>,
+}
+
+fn exempt_namespaces_schema() -> Array {
+    let name =
+        ObjectBuilder::new().schema_type(Type::String).pattern(Some("^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$"));
+    let mut schema = ArrayBuilder::new()
+        .items(name)
+        .max_items(Some(MAX_EXEMPT_NAMESPACES))
+        .description(Some("Further namespaces to which the defaults do not apply."))
+        .build();
+    schema.schema_type = SchemaType::Array(vec![Type::Array, Type::Null]);
+    schema
 }
 
 /// Returns the problems of the settings `admission_plugins`, `event_rate_limits` and `pod_security`.

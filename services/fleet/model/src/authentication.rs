@@ -19,7 +19,7 @@ const MAX_ISSUERS: usize = 8;
 /// The limit for each list of an issuer. All rules are evaluated for every request.
 const MAX_ITEMS: usize = 16;
 /// The limit for a URL, a name or an expression.
-const MAX_TEXT_CHARS: usize = 2048;
+pub const MAX_TEXT_CHARS: usize = 2048;
 const MAX_PREFIX_BYTES: usize = 32;
 
 /// Kubernetes or the manager gives out the names with these prefixes.

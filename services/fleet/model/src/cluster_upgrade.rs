@@ -116,7 +116,7 @@ pub enum MaintenanceDay {
 #[serde(default)]
 pub struct MaintenanceWindow {
     /// The days on which the window opens. If empty, it opens every day.
-    #[schema(max_items = 7)]
+    #[schema(value_type = Option<Vec<MaintenanceDay>>, max_items = 7)]
     pub days: Vec<MaintenanceDay>,
     /// The time at which the window opens, as `HH:MM`. The default is midnight.
     #[schema(pattern = "^([01][0-9]|2[0-3]):[0-5][0-9]$")]

@@ -37,7 +37,9 @@ struct StrictSettings(ControlPlaneSettings);
 impl<'de> Deserialize<'de> for StrictSettings {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<StrictSettings, D::Error> {
         let document = serde_json::Value::deserialize(deserializer)?;
-        merge_patch::parse_strictly(&document).map(StrictSettings).map_err(D::Error::custom)
+        merge_patch::patched(&ControlPlaneSettings::default(), &document)
+            .map(StrictSettings)
+            .map_err(D::Error::custom)
     }
 }
 

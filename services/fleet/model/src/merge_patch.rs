@@ -42,14 +42,17 @@ pub fn between(old: &Value, new: &Value) -> Value {
     Value::Object(removed.chain(changed).collect())
 }
 
-/// Returns `current` with `patch` applied. A field that the patch sets to null gets its default.
+/// Returns `current` with `patch` applied. A field that the patch sets to null gets its default. It cannot remove an
+/// entry from a map, whose key would count as an unknown field.
 ///
 /// # Errors
 /// Returns the first field that is unknown or has the wrong type.
 pub fn patched<T: Serialize + DeserializeOwned>(current: &T, patch: &Value) -> Result<T, FieldProblem> {
     let mut document = to_value(current);
     apply(&mut document, patch);
-    parse_strictly(&document)
+    let parsed: T = parse_strictly(&document)?;
+    // The merge has dropped the unknown fields whose value is null.
+    find_unknown_field(patch, &to_value(&parsed)).map_or(Ok(parsed), Err)
 }
 
 /// Parses a request's JSON.
@@ -143,6 +146,7 @@ mod tests {
             (json!({"size": null}), Ok(0)),
             (json!({"size": "8"}), Err("/size")),
             (json!({"sise": 8}), Err("/sise")),
+            (json!({"sise": null}), Err("/sise")),
             (json!({"parent": {"color": 1}}), Err("/parent/color")),
             (json!({"parent": [1]}), Err("/parent")),
             (json!({"children": [{}, {"color": 1}]}), Err("/children/1/color")),

@@ -6,6 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+use utoipa::openapi::schema::{ObjectBuilder, OneOfBuilder, Type};
 
 use crate::FieldProblem;
 
@@ -25,10 +26,12 @@ pub struct ControlPlaneSettings {
     /// Seconds without writes after which the cluster becomes idle, at least 60. With 0, it never becomes idle or
     /// hibernates by itself. The default is set by the operator.
     #[serde(deserialize_with = "crate::whole_number")]
+    #[schema(schema_with = idle_after_schema)]
     pub idle_after_seconds: Option<u32>,
     /// Seconds without use after which an idle cluster hibernates, at least 60. With 0, it never hibernates by itself.
     /// The default is set by the operator.
     #[serde(deserialize_with = "crate::whole_number")]
+    #[schema(schema_with = hibernate_after_schema)]
     pub hibernate_after_seconds: Option<u32>,
     /// Seconds from the cluster's creation until it is deleted, unless it has deletion protection. By default, it is
     /// kept.
@@ -37,27 +40,55 @@ pub struct ControlPlaneSettings {
     pub time_to_live_seconds: Option<u32>,
     /// The CIDRs or IP addresses from which the Kubernetes API may be used. If empty, all are allowed. Nodes, their pods
     /// and the console are exempt. The list must include the address of the caller who changes it.
-    #[schema(max_items = 100)]
+    #[schema(value_type = Option<Vec<String>>, max_items = 100)]
     pub allowed_sources: Vec<String>,
     /// The OpenID Connect issuers whose tokens the Kubernetes API accepts.
-    #[schema(max_items = 8)]
+    #[schema(value_type = Option<Vec<crate::authentication::ClusterOidcIssuer>>, max_items = 8)]
     pub oidc_issuers: Vec<crate::authentication::ClusterOidcIssuer>,
     /// The admission plug-ins that run in addition to the default ones.
-    #[schema(max_items = 6)]
+    #[schema(value_type = Option<Vec<crate::admission::OptionalAdmissionPlugin>>, max_items = 6)]
     pub admission_plugins: Vec<crate::admission::OptionalAdmissionPlugin>,
     /// The limits of the plug-in EventRateLimit. If empty, each namespace gets 50 Events per second, and 100 at once.
-    #[schema(max_items = 4)]
+    #[schema(value_type = Option<Vec<crate::admission::EventLimit>>, max_items = 4)]
     pub event_rate_limits: Vec<crate::admission::EventLimit>,
     /// The Pod Security levels of namespaces without labels.
+    #[schema(value_type = Option<crate::admission::PodSecurityDefaults>)]
     pub pod_security: crate::admission::PodSecurityDefaults,
     /// The auditing of requests to the Kubernetes API.
+    #[schema(value_type = Option<crate::audit_policy::AuditSettings>)]
     pub audit: crate::audit_policy::AuditSettings,
     /// If set, the cluster is upgraded automatically to the channel's Kubernetes version.
     pub release_channel: Option<crate::cluster_upgrade::ReleaseChannel>,
     /// The times at which automatic upgrades may happen.
+    #[schema(value_type = Option<crate::cluster_upgrade::MaintenanceWindow>)]
     pub maintenance_window: crate::cluster_upgrade::MaintenanceWindow,
     /// The issuer of service account tokens. The default is `public` if the manager has a public certificate.
     pub service_account_issuer: Option<crate::key_rotation::ServiceAccountIssuer>,
+}
+
+/// The valid values have a gap, which attributes cannot express.
+fn zero_or_at_least(min: u32) -> OneOfBuilder {
+    let range = |min: u32, max: u32| {
+        ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(min)).maximum(Some(max))
+    };
+    OneOfBuilder::new()
+        .item(ObjectBuilder::new().schema_type(Type::Null))
+        .item(range(0, 0))
+        .item(range(min, u32::MAX))
+}
+
+fn idle_after_schema() -> OneOfBuilder {
+    zero_or_at_least(MIN_IDLE_AFTER_SECONDS).description(Some(
+        "Seconds without writes after which the cluster becomes idle. With 0, it never becomes idle or hibernates by \
+         itself. The default is set by the operator.",
+    ))
+}
+
+fn hibernate_after_schema() -> OneOfBuilder {
+    zero_or_at_least(MIN_HIBERNATE_AFTER_SECONDS).description(Some(
+        "Seconds without use after which an idle cluster hibernates. With 0, it never hibernates by itself. The \
+         default is set by the operator.",
+    ))
 }
 
 impl ControlPlaneSettings {

@@ -278,7 +278,6 @@ fn group_roles_schema() -> Object {
         .additional_properties(Some(
             nullable(Type::String).pattern(Some("^(admin|developer|viewer|billing)$")),
         ))
-        .max_properties(Some(MAX_MAP_ENTRIES))
         .build()
 }
 

@@ -46,8 +46,9 @@ pub(super) async fn list_entries(
 pub(super) async fn create_entry(
     state: AppState,
     new_id: NewId,
-    JsonBody(entry): JsonBody<AddonCatalogEntry>,
+    JsonBody(request): JsonBody<Value>,
 ) -> ApiResult<(StatusCode, Json<AddonCatalogEntry>)> {
+    let entry: AddonCatalogEntry = merge_patch::parse_strictly(&request)?;
     validate(&entry)?;
     let name = entry.name.to_string();
     let entry = documents::create(&state, DocumentOwner::Fleet, &name, entry, new_id.is_retry).await?;

@@ -21,10 +21,6 @@ use crate::db::DocumentOwner;
 use crate::problem::{ApiError, FieldErrors};
 use crate::{ManagerState, billing, documents};
 
-/// The schemas whose requests reject unknown fields without `deny_unknown_fields` (`merge_patch::parse_strictly`).
-pub(super) const STRICT_SCHEMAS: [&str; 6] =
-    ["BillingPlan", "UpdateBillingPlan", "PlanLimits", "Subscription", "PriceList", "MachineTypePrice"];
-
 /// Returns the organization that an authorized request is about, and whether a suspension forbids the request.
 pub(super) fn request_subject(request: &Request) -> Option<(OrgId, bool)> {
     let extensions = request.extensions();

@@ -9,7 +9,9 @@ use axum::http::Method;
 use fleet_model::{ClusterSpec, CreateCluster};
 use utoipa::openapi::header::HeaderBuilder;
 use utoipa::openapi::path::{Operation, Parameter, ParameterBuilder, ParameterIn, PathItem};
-use utoipa::openapi::schema::{AdditionalProperties, ArrayItems, ObjectBuilder, Schema, SchemaType, Type};
+use utoipa::openapi::schema::{
+    AdditionalProperties, ArrayItems, KnownFormat, ObjectBuilder, Schema, SchemaFormat, SchemaType, Type,
+};
 use utoipa::openapi::security::{
     ApiKey, ApiKeyValue, HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme,
 };
@@ -214,6 +216,38 @@ pub(crate) struct ApiDocument;
 
 const PROBLEM_CONTENT_TYPE: &str = "application/problem+json";
 
+/// The schemas whose requests reject unknown fields without `deny_unknown_fields` (`merge_patch::parse_strictly`).
+const STRICT_SCHEMAS: &[&str] = &[
+    "AddonCatalogEntry",
+    "AddonManifest",
+    "AuditSettings",
+    "AuditSink",
+    "BillingPlan",
+    "ClusterOidcIssuer",
+    "ControlPlaneSettings",
+    "EventLimit",
+    "MachineTypePrice",
+    "MaintenanceWindow",
+    "PlanLimits",
+    "PodSecurityDefaults",
+    "PriceList",
+    "Subscription",
+    "UpdateAddonCatalogEntry",
+    "UpdateBillingPlan",
+    "UpdateClusterAddon",
+];
+
+/// The fields of requests that accept every `u32` above their minimum. utoipa gives them the format `int32`.
+const UNBOUNDED_FIELDS: [(&str, &str); 4] = [
+    ("ControlPlaneSettings", "time_to_live_seconds"),
+    ("CreateServiceAccountToken", "expires_in_seconds"),
+    ("EventLimit", "burst"),
+    ("EventLimit", "qps"),
+];
+
+/// The lists of a `ClusterOidcIssuer`. Attributes cannot limit the length of their items.
+const ISSUER_TEXT_LISTS: [&str; 3] = ["audiences", "claim_rules", "user_rules"];
+
 /// Adds the parts of the document that all routes share.
 struct Common;
 
@@ -225,7 +259,25 @@ impl Modify for Common {
         if let Some(RefOr::T(Schema::Object(request))) = components.schemas.get_mut(&*CreateCluster::name()) {
             request.additional_properties = Some(Box::new(AdditionalProperties::FreeForm(false)));
         }
-        for name in super::billing::STRICT_SCHEMAS {
+        for (name, field) in UNBOUNDED_FIELDS {
+            if let Some(RefOr::T(Schema::Object(object))) = components.schemas.get_mut(name)
+                && let Some(RefOr::T(Schema::Object(number))) = object.properties.get_mut(field)
+            {
+                number.format = Some(SchemaFormat::KnownFormat(KnownFormat::Int64));
+                number.maximum = Some(u32::MAX.into());
+            }
+        }
+        for field in ISSUER_TEXT_LISTS {
+            if let Some(RefOr::T(Schema::Object(issuer))) = components.schemas.get_mut("ClusterOidcIssuer")
+                && let Some(RefOr::T(Schema::Array(list))) = issuer.properties.get_mut(field)
+                && let ArrayItems::RefOrSchema(item) = &mut list.items
+                && let RefOr::T(Schema::Object(text)) = &mut **item
+            {
+                (text.min_length, text.max_length) =
+                    (Some(1), Some(fleet_model::authentication::MAX_TEXT_CHARS));
+            }
+        }
+        for name in STRICT_SCHEMAS.iter().copied() {
             if let Some(RefOr::T(Schema::Object(strict))) = components.schemas.get_mut(name) {
                 strict.additional_properties = Some(Box::new(AdditionalProperties::FreeForm(false)));
             }
@@ -335,18 +387,24 @@ fn add_common_parts(operation: &mut Operation, route: &RouteSpec, method: &Metho
             is_cluster_route,
             "The cluster's state does not allow this, for example because it is being deleted.",
         ),
+        ("409", !method.is_safe(), "The current state does not allow this, or a limit is reached."),
         ("412", !is_public && !method.is_safe(), "If-Match does not name the resource's current ETag."),
         ("413", takes_body || takes_idempotency_key, "The body is larger than 64 KiB."),
         ("415", takes_body, "The body is not JSON."),
         (
             "422",
             takes_idempotency_key,
-            "The Idempotency-Key was used for a different request, or fields contradict each other.",
+            "The Idempotency-Key was used for a different request, a value cannot be used, or fields contradict each other.",
         ),
         (
             "429",
             !is_public || !method.is_safe(),
             "Too many requests. Retry after the number of seconds in Retry-After.",
+        ),
+        (
+            "422",
+            takes_body,
+            "A value matches the schema but cannot be used, or fields contradict each other.",
         ),
         ("503", true, "A required service is unavailable. Retry after the number of seconds in Retry-After."),
     ] {
@@ -401,7 +459,7 @@ fn title(status: &str) -> &'static str {
         "412" => "Precondition failed",
         "413" => "Request too large",
         "415" => "Unsupported media type",
-        "422" => "Idempotency key reused",
+        "422" => "Unusable value",
         "429" => "Too many requests",
         "503" => "Service unavailable",
         _ => "Error",

@@ -16,7 +16,7 @@ use crate::problem::{ApiError, FieldErrors};
 /// Checks the values that `change` alters. They must be valid by themselves.
 ///
 /// # Errors
-/// `Fields`, with pointers that start at the settings.
+/// `Unusable`, with pointers that start at the settings.
 pub(super) async fn check(state: &ManagerState, change: &SettingsChange<'_>) -> Result<(), ApiError> {
     let (desired, current) = (change.desired, change.cluster.map(|cluster| &cluster.spec.settings));
     let mut errors = FieldErrors::default();
@@ -47,7 +47,7 @@ pub(super) async fn check(state: &ManagerState, change: &SettingsChange<'_>) -> 
     for (index, problem) in join_all(checks).await.into_iter().enumerate() {
         errors.add_nested(&format!("/oidc_issuers/{index}"), problem.into_iter().collect());
     }
-    errors.into_result()
+    errors.into_unusable(|_| true)
 }
 
 async fn check_issuer(

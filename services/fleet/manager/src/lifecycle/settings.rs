@@ -31,14 +31,20 @@ pub(crate) struct SettingsChange<'a> {
 /// that stay the same, so that an unreachable server does not block other changes. A fork is not checked again.
 ///
 /// # Errors
-/// `Fields`, with pointers that start at the settings.
+/// `Fields` or `Unusable`, with pointers that start at the settings.
 pub(crate) async fn admit(state: &ManagerState, change: &SettingsChange<'_>) -> Result<(), ApiError> {
     let mut errors = FieldErrors::default();
     errors.add_nested("", change.desired.validate());
     if serde_json::to_vec(change.desired).is_ok_and(|json| json.len() > MAX_SETTINGS_BYTES) {
         errors.check::<(), _>("", Err("the settings must not exceed 64 KiB"));
     }
-    errors.into_result()?;
+    // A schema cannot express the size, the syntax of a policy or a CIDR, or how an issuer's fields depend on each other.
+    errors.into_unusable(|field| {
+        field.is_empty()
+            || ["/audit/", "/allowed_sources/", "/oidc_issuers/"]
+                .iter()
+                .any(|parent| field.starts_with(*parent))
+    })?;
     super::setting_checks::check(state, change).await?;
     tracing::debug!(
         organization = %change.organization,

@@ -116,10 +116,14 @@ pub(crate) async fn update(
     if let Some(stored) = &stored {
         before = IdentityProvider { secret: stored.secret(state, organization)?, ..stored.provider.clone() };
     }
-    let mut provider = merge_patch::patched(&before, patch)?;
+    // `merge_patch::patched` would take a group that the patch removes for an unknown field.
+    let mut document = serde_json::json!(before);
+    merge_patch::apply(&mut document, patch);
+    let mut provider: IdentityProvider = merge_patch::parse_strictly(&document)?;
     let mut errors = FieldErrors::default();
     errors.add_nested("", provider.validate());
-    errors.into_result()?;
+    // The number of groups also depends on the stored ones.
+    errors.into_unusable(|field| field == "/group_roles")?;
     if serde_json::to_vec(&provider).is_ok_and(|json| json.len() > MAX_PROVIDER_BYTES) {
         return Err(ApiError::Conflict("an identity provider must not exceed 64 KiB".to_owned()));
     }

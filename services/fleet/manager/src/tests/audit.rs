@@ -15,7 +15,9 @@ pub(super) async fn changes_and_credentials_are_recorded_without_secrets(harness
     let sink = format!("{ORG}/clusters/demo/audit-sink");
     for (patch, status) in [
         (json!({"url": "http://example.com/"}), 400),
-        (json!({"url": "https://169.254.169.254/"}), 400),
+        (json!({"url": "https://169.254.169.254/"}), 422),
+        (json!({"url": "https://127.0.0.1:65536/"}), 422),
+        (json!({"color": null}), 400),
         (json!({"url": "https://127.0.0.1:1/", "kind": "s3"}), 422),
         (json!({"region": "north"}), 200),
         (json!({"region": "south", "secret": "hunter2"}), 200),

@@ -22,18 +22,20 @@ pub(super) async fn bad_settings_change_nothing(harness: &Harness) {
     harness.clock.advance(std::time::Duration::from_secs(100));
     let before = harness.send(&admin, "GET", PATH, None).await.body;
     // The harness sends its requests from 192.0.2.1.
-    for (patch, field) in [
-        (json!({"allowed_sources": ["192.0.2.0/33"]}), "/allowed_sources/0"),
-        (json!({"allowed_sources": ["198.51.100.0/24"]}), "/allowed_sources"),
-        (json!({"admission_plugins": ["AlwaysAdmit"]}), "/admission_plugins/0"),
-        (json!({"pod_security": {"version": "1.35"}}), "/pod_security/version"),
-        (json!({"hibernate_after_seconds": 5}), "/hibernate_after_seconds"),
-        (json!({"time_to_live_seconds": 60}), "/time_to_live_seconds"),
-        (issuers(&fake.url, "claims."), "/oidc_issuers/0/claim_rules/0"),
-        (issuers(&format!("{}/", fake.url), "true"), "/oidc_issuers/0/url"),
-        (issuers("https://169.254.169.254", "true"), "/oidc_issuers/0/url"),
+    for (patch, status, field) in [
+        (json!({"allowed_sources": ["192.0.2.0/33"]}), 422, "/allowed_sources/0"),
+        (json!({"allowed_sources": ["198.51.100.0/24"]}), 422, "/allowed_sources"),
+        (json!({"admission_plugins": ["AlwaysAdmit"]}), 400, "/admission_plugins/0"),
+        (json!({"audit": {"policy": "rules"}}), 422, "/audit/policy"),
+        (json!({"pod_security": {"color": null}}), 400, "/pod_security/color"),
+        (json!({"pod_security": {"version": "1.35"}}), 400, "/pod_security/version"),
+        (json!({"hibernate_after_seconds": 5}), 400, "/hibernate_after_seconds"),
+        (json!({"time_to_live_seconds": 60}), 422, "/time_to_live_seconds"),
+        (issuers(&fake.url, "claims."), 422, "/oidc_issuers/0/claim_rules/0"),
+        (issuers(&format!("{}/", fake.url), "true"), 422, "/oidc_issuers/0/url"),
+        (issuers("https://169.254.169.254", "true"), 422, "/oidc_issuers/0/url"),
     ] {
-        let response = harness.send(&admin, "PATCH", PATH, Some(patch)).await.expect_status(400);
+        let response = harness.send(&admin, "PATCH", PATH, Some(patch)).await.expect_status(status);
         assert_eq!(response.body["errors"][0]["field"], field);
     }
     assert_eq!(harness.send(&admin, "GET", PATH, None).await.body, before);

@@ -124,3 +124,29 @@ fn cluster_spec_fields_are_top_level_properties() {
     }
     assert_eq!(schemas["CreateCluster"]["additionalProperties"], false);
 }
+
+#[test]
+fn merge_patches_declare_the_fields_that_they_accept() {
+    let document = document();
+    for (path, item) in document["paths"].as_object().unwrap() {
+        let schema = &item["patch"]["requestBody"]["content"]["application/merge-patch+json"]["schema"];
+        if schema.is_object() {
+            assert!(item["patch"]["responses"]["409"].is_object(), "{path}");
+            assert!(item["patch"]["responses"]["422"].is_object(), "{path}");
+        }
+    }
+    let schemas = &document["components"]["schemas"];
+    for name in ["ControlPlaneSettings", "ClusterOidcIssuer", "AuditSink", "UpdateAddonCatalogEntry"] {
+        assert_eq!(schemas[name]["additionalProperties"], false, "{name}");
+    }
+    let settings = &schemas["ControlPlaneSettings"]["properties"];
+    for (name, schema) in settings.as_object().unwrap() {
+        let mut types = schema["type"].as_array().into_iter().flatten();
+        let mut variants = schema["oneOf"].as_array().into_iter().flatten();
+        assert!(
+            types.any(|kind| kind == "null") || variants.any(|variant| variant["type"] == "null"),
+            "{name}"
+        );
+    }
+    assert_eq!(settings["time_to_live_seconds"]["maximum"], u32::MAX);
+}
