@@ -9,6 +9,17 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::{Actor, ClusterQuery, SecretString};
 
+/// Reads a time of a filter. RFC 3339 allows about a day more than [`Timestamp::MAX`], such as `9999-12-31T23:59:59Z`.
+fn time_bound<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Timestamp>, D::Error> {
+    let Some(text) = Option::<String>::deserialize(deserializer)? else { return Ok(None) };
+    let is_valid_in_another_year = |rest: &str| format!("2001{rest}").parse::<Timestamp>().is_ok();
+    match text.parse::<Timestamp>() {
+        Ok(time) => Ok(Some(time)),
+        Err(_) if text.strip_prefix("9999").is_some_and(is_valid_in_another_year) => Ok(Some(Timestamp::MAX)),
+        Err(error) => Err(serde::de::Error::custom(error)),
+    }
+}
+
 /// A request that changed something through the management API, or that issued a credential.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ManagementAuditEvent {
@@ -48,9 +59,11 @@ pub struct ManagementAuditFilter {
     pub cluster: Option<String>,
     /// The earliest time.
     #[param(value_type = Option<String>, format = DateTime)]
+    #[serde(default, deserialize_with = "time_bound")]
     pub since: Option<Timestamp>,
     /// The latest time.
     #[param(value_type = Option<String>, format = DateTime)]
+    #[serde(default, deserialize_with = "time_bound")]
     pub until: Option<Timestamp>,
 }
 
@@ -70,9 +83,11 @@ pub struct ClusterAuditFilter {
     pub name: Option<String>,
     /// The earliest time.
     #[param(value_type = Option<String>, format = DateTime)]
+    #[serde(default, deserialize_with = "time_bound")]
     pub since: Option<Timestamp>,
     /// The latest time.
     #[param(value_type = Option<String>, format = DateTime)]
+    #[serde(default, deserialize_with = "time_bound")]
     pub until: Option<Timestamp>,
 }
 
@@ -218,6 +233,7 @@ pub struct ControlPlaneLogFilter {
     pub component: Option<String>,
     /// The earliest time.
     #[param(value_type = Option<String>, format = DateTime)]
+    #[serde(default, deserialize_with = "time_bound")]
     pub since: Option<Timestamp>,
 }
 

@@ -28,6 +28,14 @@ pub(super) async fn changes_and_credentials_are_recorded_without_secrets(harness
     let request = json!({"description": "ci", "role": "viewer", "organization": "red"});
     let token = harness.send(&ann, "POST", "/api/v1/tokens", Some(request)).await.expect_status(201);
 
+    for (time, status) in
+        [("9999-12-31T23:59:59Z", 200), ("0001-01-01T00:00:00Z", 200), ("9999-12-32T00:00:00Z", 400)]
+    {
+        harness
+            .send(&ann, "GET", &format!("{ORG}/audit-events?until={time}"), None)
+            .await
+            .expect_status(status);
+    }
     let path = format!("{ORG}/audit-events?actor=ann@red.example");
     let log = harness.send(&ann, "GET", &path, None).await.expect_status(200).body;
     let actions: Vec<_> =
