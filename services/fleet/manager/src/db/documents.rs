@@ -71,6 +71,10 @@ impl ManagerDb {
         owner: DocumentOwner,
         name: &str,
     ) -> Result<Option<DocumentRow<T>>, DbError> {
+        // No stored name contains NUL, and the database would refuse the query.
+        if name.contains('\0') {
+            return Ok(None);
+        }
         let select = "SELECT * FROM documents WHERE kind = $1 AND owner = $2 AND title = $3";
         self.one(keyed::<T>(select, owner, name)).await
     }

@@ -168,8 +168,20 @@ async fn advance(
 /// Shows a step's error as a response would, without the operator's details.
 fn progress_after(error: &ApiError, percent: u8) -> OperationProgress {
     let (status, _, message) = error.response_parts();
+    // The message may quote the request. If the database refused it, the operation would never end.
+    let message = message.replace('\0', "");
     if status.is_server_error() || matches!(error, ApiError::RateLimited(_)) {
         return OperationProgress::running(percent, format!("waiting: {message}"));
     }
     OperationProgress { state: OperationState::Failed, percent, message }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_that_quotes_nul_can_be_stored() {
+        assert_eq!(progress_after(&ApiError::Conflict("no a\0b".to_owned()), 0).message, "no ab");
+    }
 }

@@ -104,6 +104,7 @@ pub(super) async fn a_webhook_gets_signed_events_until_it_confirms_them(harness:
     let request = |url: &str| {
         Some(json!({"name": "w", "url": url, "ca_pem": server.ca_pem, "events": ["operation.succeeded"]}))
     };
+    harness.send(&operator, "GET", &format!("{hooks}/%00"), None).await.expect_status(404);
     harness.send(&operator, "POST", &hooks, request("http://example.com/")).await.expect_status(400);
     harness.send(&operator, "POST", &hooks, request("https://169.254.169.254/")).await.expect_status(422);
     let created =
