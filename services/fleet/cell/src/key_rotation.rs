@@ -143,11 +143,22 @@ async fn take_step(hosted: &HostedCluster, step: RotationStep, now: Timestamp) -
     let ops = entries.into_iter().map(put).collect();
     let command = WriteCommand { ops, at_ms: now.as_millisecond(), ..WriteCommand::default() };
     let written = hosted.group().write(command).await;
-    written.map_err(|error| Status::aborted(format!("failed to store the cluster's keys: {error}")))?;
+    written.map_err(|error| write_failure(&error))?;
     // A follower may not have applied the write yet.
     hosted.group().read_index().await.map_err(|error| Status::unavailable(error.to_string()))?;
     tracing::info!(tenant = %hosted.id(), ?key, ?phase, "key rotation advanced");
     Ok(())
+}
+
+/// A full store ends the operation, because retries would keep all other operations of the cluster from starting.
+fn write_failure(error: &store_raft::WriteError) -> Status {
+    use store_mvcc::ApplyError::{OverKeyQuota, OverQuota};
+    match error {
+        store_raft::WriteError::Rejected(OverQuota { .. } | OverKeyQuota { .. }) => Status::out_of_range(
+            "the cluster's store is full; delete objects or raise its quota, and try again",
+        ),
+        _ => Status::aborted(format!("failed to store the cluster's keys: {error}")),
+    }
 }
 
 fn internal(error: impl std::fmt::Display) -> Status {

@@ -170,6 +170,7 @@ pub(crate) async fn query_all<Q: ClusterQuery>(
 }
 
 fn query_request<Q: ClusterQuery>(cluster: &Cluster, query: &Q) -> Result<QueryClusterRequest, ApiError> {
+    require_cells(cluster)?;
     let json = serde_json::to_string(query).map_err(|error| ApiError::Internal(Box::new(error)))?;
     Ok(QueryClusterRequest { cluster_id: cluster.id.to_string(), name: Q::NAME.to_owned(), json })
 }
@@ -249,4 +250,12 @@ where
         }
     }
     Err(failure)
+}
+
+/// Refuses a request for a cluster that still waits for its dedicated cells.
+pub(crate) fn require_cells(cluster: &Cluster) -> Result<(), ApiError> {
+    if cluster.cells.is_empty() {
+        return Err(ApiError::Conflict("the cluster has no cell yet; wait until it is ready".to_owned()));
+    }
+    Ok(())
 }

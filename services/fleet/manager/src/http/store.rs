@@ -57,6 +57,7 @@ pub(super) async fn update(
     responses((status = 200, description = "Every replica is encrypted with a new data key.", body = RotateKeyResult),
         (status = 503, description = "A replica did not finish the rotation. No data is lost, and it is safe to retry.", body = Problem)))]
 pub(super) async fn rotate_key(state: AppState, ctx: ClusterContext) -> ApiResult<Json<RotateKeyResult>> {
+    cell_calls::require_cells(&ctx.cluster)?;
     let cells = cell_calls::cells(&state, &ctx.cluster).await?;
     let mut rotations = Vec::new();
     for cell in &cells {
@@ -105,6 +106,7 @@ async fn call_store(
     cluster: &Cluster,
     change: UpdateStorage,
 ) -> ApiResult<Json<StorageStatus>> {
+    cell_calls::require_cells(cluster)?;
     let call = cell_calls::call_one(state, cluster, |mut cell| {
         let request = StoreRequest {
             cluster_id: cluster.id.to_string(),

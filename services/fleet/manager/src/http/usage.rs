@@ -14,6 +14,7 @@ use crate::problem::ApiError;
     responses((status = 200, description = "The cluster's limits, usage and heaviest clients. A hibernated cluster is not woken.", body = ClusterUsage),
         (status = 503, description = "No replica responded.", body = Problem)))]
 pub(super) async fn get(state: AppState, ctx: ClusterContext) -> ApiResult<Json<ClusterUsage>> {
+    cell_calls::require_cells(&ctx.cluster)?;
     let replicas = cell_calls::usage(&state, &ctx.cluster).await?;
     let usage = ClusterUsage::merge(&replicas).map(Json);
     usage.ok_or_else(|| ApiError::Unavailable("no replica of the cluster reported its usage".to_owned()))
