@@ -175,6 +175,15 @@ impl ManagerDb {
     ) -> Result<(), DbError> {
         let mut tx = self.begin().await?;
         let guard = self.guard_quotas(&mut tx, organization).await?;
+        // A fork has its source's data, so it must not be open to more users than the source.
+        let source: Option<ClusterRow> = match origin {
+            Some(origin) => tx.one(select_clusters!("WHERE c.id = $1").bind(origin.source)).await?,
+            None => None,
+        };
+        let access_entries = source
+            .map_or_else(fleet_model::access::AccessEntries::for_new_cluster, |source| {
+                source.directives.access_entries
+            });
         tx.run(
             sql("INSERT INTO clusters
                      (id, organization_id, name, state, kubernetes_version, cell_id, created_ms, labels,
@@ -196,7 +205,7 @@ impl ManagerDb {
             .bind(cluster.spec.dual_stack)
             .bind(cluster.deletion_protection)
             .bind(cluster.isolation.as_str())
-            .bind(serde_json::json!({"access_entries": fleet_model::access::AccessEntries::for_new_cluster()}).to_string()),
+            .bind(serde_json::json!({"access_entries": access_entries}).to_string()),
         )
         .await?;
         self.check_quotas(&mut tx, guard).await?;
