@@ -28,8 +28,10 @@ pub(super) async fn update(
     ctx: ClusterContext,
     JsonBody(patch): JsonBody<Value>,
 ) -> ApiResult<(StatusCode, Json<ControlPlaneSettings>)> {
-    // An issuer gives access to the cluster, as a credential does.
-    if patch["oidc_issuers"].as_array().is_some_and(|issuers| !issuers.is_empty()) {
+    let audit_policy = ctx.cluster.spec.settings.audit.policy.as_deref();
+    let changes_audit = patch.get("audit").is_some_and(|audit| audit["policy"].as_str() != audit_policy);
+    // An issuer gives access to the cluster, as a credential does, and an audit policy can hide that access.
+    if patch["oidc_issuers"].as_array().is_some_and(|issuers| !issuers.is_empty()) || changes_audit {
         crate::cluster_access::require_grant(&state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
     }
     let patched = settings::patch(&state, ctx.cluster.id, &ctx.caller.actor(), &patch).await?;

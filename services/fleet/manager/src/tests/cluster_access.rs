@@ -1,10 +1,13 @@
 //! Tests of access entries and the operator's grants. A request that is allowed gets 503 from the missing cell.
 
-use fleet_model::{ClusterDirectives, Role};
+use base_ids::ClusterId;
+use fleet_model::{Cluster, ClusterDirectives, OperationKind, Role};
 use serde_json::json;
 
 use super::Harness;
+use crate::db::ForkOrigin;
 use crate::lifecycle::driver::prepare_assignment;
+use crate::lifecycle::operations::new_operation;
 
 const RED: &str = "/api/v1/organizations/red";
 const SHOP: &str = "/api/v1/organizations/red/clusters/shop";
@@ -59,6 +62,16 @@ pub(super) async fn an_entry_limits_a_developer(harness: &Harness) {
     }
     harness.send(&bob, "GET", &entries, None).await.expect_status(403);
     assert_eq!(harness.send(&admin, "GET", &entries, None).await.body["items"], json!([]));
+
+    // A fork does not give viewers the access that its source denies them.
+    let origin = ForkOrigin { source: id, state: fleet_rpc::BackupPoint::default(), by_operator: false };
+    for (name, origin, expected) in [("fork", Some(origin), 0), ("new", None, 2)] {
+        let new = Cluster { id: ClusterId::generate(), name: name.parse().unwrap(), ..row.cluster.clone() };
+        let operation = new_operation(state, red.id, OperationKind::ClusterCreate, &new);
+        state.db.insert_cluster(red.id, &new, &operation, origin).await.unwrap();
+        let stored = state.db.cluster_row(new.id).await.unwrap().unwrap();
+        assert_eq!(stored.directives.access_entries.0.len(), expected, "{name}");
+    }
 }
 
 pub(super) async fn the_operator_needs_a_grant(harness: &Harness) {
@@ -72,6 +85,7 @@ pub(super) async fn the_operator_needs_a_grant(harness: &Harness) {
     for (method, path, body) in [
         ("POST", token.clone(), None),
         ("POST", format!("{SHOP}/kubeconfig"), None),
+        ("PATCH", format!("{SHOP}/settings"), Some(json!({"audit": {"policy": "rules: []"}}))),
         ("POST", format!("{SHOP}/join-tokens"), Some(json!({}))),
         ("POST", format!("{SHOP}/restore"), None),
         ("GET", format!("{SHOP}/restore-points/latest"), None),
