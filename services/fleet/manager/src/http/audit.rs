@@ -84,7 +84,7 @@ async fn run_audited(state: &ManagerState, route: &str, request: Request, next: 
         diff: request_json.as_ref().and_then(to_diff),
         previous: None,
     };
-    let call = AuditedCall {
+    let mut call = AuditedCall {
         event,
         caller,
         organization: organization.or(cluster.map(|ctx| ctx.organization.id)),
@@ -92,6 +92,16 @@ async fn run_audited(state: &ManagerState, route: &str, request: Request, next: 
         has_diff,
         method: parts.method.clone(),
     };
+    // A new token names its organization in the body. That organization must see the event even if it is never
+    // completed, because the client can disconnect and fetch the token later with its idempotency key.
+    let named =
+        request_json.as_ref().and_then(|json| json["organization"].as_str()?.parse::<base_ids::Slug>().ok());
+    if route == "/api/v1/tokens"
+        && let Some(name) = named
+        && call.caller.as_ref().is_some_and(|caller| caller.role_in(&name) >= Some(fleet_model::Role::Admin))
+    {
+        call.organization = state.db.organization(&name).await?.map(|found| found.id);
+    }
     if let Some(caller) = &call.caller {
         let only_organization =
             Some(caller.organizations()).filter(|all| all.len() == 1).map(|all| all[0].0.id);
@@ -127,7 +137,7 @@ async fn complete(
     body: &Value,
 ) -> Result<(), DbError> {
     let status = response.status;
-    if status.is_client_error() || response.headers.contains_key("idempotency-replayed") {
+    if is_refused(&call.event.action, status) || response.headers.contains_key("idempotency-replayed") {
         return if call.caller.is_some() {
             state.db.delete_audit_event(&call.event.id).await
         } else {
@@ -208,6 +218,11 @@ async fn complete(
     Ok(())
 }
 
+/// Returns true if the request has changed nothing. A rehearsal can end in a conflict after it has created its fork.
+fn is_refused(action: &str, status: StatusCode) -> bool {
+    status.is_client_error() && (action, status) != ("clusters.upgrade.create", StatusCode::CONFLICT)
+}
+
 fn issued_credential<'a>(response: &'a response::Parts, body: &'a Value) -> Option<&'a str> {
     let mut cookies =
         response.headers.get_all(header::SET_COOKIE).into_iter().filter_map(|value| value.to_str().ok());
@@ -253,5 +268,23 @@ fn redact(value: &Value, depth: usize) -> Value {
         Value::Object(members) => Value::Object(members.iter().map(redact_member).collect::<Map<_, _>>()),
         Value::Array(items) => items.iter().map(|item| redact(item, depth + 1)).collect(),
         other => other.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_conflict_that_may_leave_a_fork_is_recorded() {
+        for (route, status, expected) in [
+            ("upgrade", StatusCode::CONFLICT, false),
+            ("upgrade", StatusCode::BAD_REQUEST, true),
+            ("wake", StatusCode::CONFLICT, true),
+            ("wake", StatusCode::SERVICE_UNAVAILABLE, false),
+        ] {
+            let route = format!("/api/v1/organizations/{{organization}}/clusters/{{cluster}}/{route}");
+            assert_eq!(is_refused(&action(&Method::POST, &route), status), expected, "{route} {status}");
+        }
     }
 }
