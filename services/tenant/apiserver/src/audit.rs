@@ -258,7 +258,9 @@ impl RequestAudit {
         for (key, value) in &self.annotations {
             // A webhook's patch is a part of the object.
             let is_patch = key.starts_with("patch.webhook.admission.k8s.io/");
-            if key == OBJECT_NAME || (is_patch && !self.scope.request_object) {
+            // Webhooks and admission policies can copy any field of a Secret into their annotations.
+            let may_quote_secret = self.target.as_ref().is_some_and(has_secrets) && key != DECISION;
+            if key == OBJECT_NAME || may_quote_secret || (is_patch && !self.scope.request_object) {
                 continue;
             }
             if total_bytes + key.len() + value.len() > MAX_ANNOTATION_BYTES {
