@@ -80,10 +80,11 @@ struct MachineCountRow {
 
 impl FromDbRow for MachineCountRow {
     fn read(row: &DbRow) -> Result<MachineCountRow, sqlx::Error> {
+        let existing: Vec<serde::de::IgnoredAny> = row.json("machines")?;
         Ok(MachineCountRow {
             provider: row.text("provider")?,
             machine_type: row.text("machine_type")?,
-            machines: row.number("machines")?.unsigned_abs(),
+            machines: row.number("size")?.unsigned_abs().max(existing.len() as u64),
         })
     }
 }
@@ -222,7 +223,8 @@ impl ManagerDb {
         tx.commit().await.map(|()| usage)
     }
 
-    /// A node pool that is being deleted counts until its machines are gone.
+    /// A node pool that is being shrunk or deleted counts its machines until they are gone. In a hibernated cluster,
+    /// they keep running.
     async fn read_usage(
         &self,
         tx: &mut DbTransaction,
@@ -234,10 +236,9 @@ impl ManagerDb {
                   JOIN clusters c ON c.id = g.cluster_id WHERE c.organization_id = $1) AS load_balancers
              FROM clusters WHERE organization_id = $1 AND state <> 'deleting' AND deleted_ms IS NULL");
         let mut usage: OrganizationUsage = tx.one(totals.bind(organization)).await?.unwrap_or_default();
-        let pools = sql("SELECT p.provider, p.machine_type, CAST(SUM(p.size) AS BIGINT) AS machines
+        let pools = sql("SELECT p.provider, p.machine_type, p.size, p.machines
              FROM node_pools p JOIN clusters c ON c.id = p.cluster_id
-             WHERE c.organization_id = $1 AND c.state <> 'deleting' AND c.deleted_ms IS NULL
-             GROUP BY p.provider, p.machine_type");
+             WHERE c.organization_id = $1 AND c.state <> 'deleting' AND c.deleted_ms IS NULL");
         let pools: Vec<MachineCountRow> = tx.all(pools.bind(organization)).await?;
         let types = self.machine_types.read();
         for MachineCountRow { provider, machine_type, machines } in pools {

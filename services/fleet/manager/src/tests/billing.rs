@@ -90,6 +90,13 @@ pub(super) async fn quotas_hold_under_concurrency(harness: &Harness) {
 
     let quotas = harness.send(&operator, "GET", &format!("{RED}/quotas"), None).await.expect_status(200);
     assert_eq!(quotas.body["items"][5], json!({"name": "machines", "limit": 5, "used": 4}));
+    // Shrinking the pools frees no quota while their machines still run.
+    let machine = json!({"id": "m", "name": "m", "state": "joined"});
+    for (machines, expected) in [(json!([machine, machine]), 4), (json!([]), 2)] {
+        let shrink = crate::db::sql("UPDATE node_pools SET size = 1, machines = $1");
+        state.db.run(shrink.bind(machines.to_string())).await.unwrap();
+        assert_eq!(state.db.organization_usage(red.id).await.unwrap().machines, expected);
+    }
     harness.send(&operator, "DELETE", "/api/v1/fleet/plans/small", None).await.expect_status(409);
 }
 
