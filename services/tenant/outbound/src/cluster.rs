@@ -197,9 +197,9 @@ impl ClusterOutbound {
         let mut pooled = self.pool.take(&route.key);
         loop {
             let reused = pooled.is_some();
-            let mut sender = match pooled.take() {
-                Some(sender) => sender,
-                None => self.new_http_connection(&route).await?,
+            let (mut sender, opened_at) = match pooled.take() {
+                Some(connection) => connection,
+                None => (self.new_http_connection(&route).await?, tokio::time::Instant::now()),
             };
             if sender.ready().await.is_err() && reused {
                 continue;
@@ -210,7 +210,7 @@ impl ClusterOutbound {
                 Ok(response) => {
                     let (parts, body) = response.into_parts();
                     let body = read_response(body, response_bytes).await?;
-                    self.pool.put(route.key, sender, &self.tasks);
+                    self.pool.put(route.key, sender, opened_at, &self.tasks);
                     return Ok(Response::from_parts(parts, body));
                 }
                 // If the server had closed the idle connection and the request was not sent, retry on a new

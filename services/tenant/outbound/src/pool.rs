@@ -42,8 +42,9 @@ impl std::hash::Hash for TlsConfigRef {
     }
 }
 
-/// Time that an idle connection is kept. It is less than the 90 s that Go servers allow.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Age after which a connection gets no new call. A node ends the streams of a replaced tunnel after 60 s, and a
+/// webhook call takes at most 30 s, so none is interrupted. Go servers allow 90 s without a call.
+const MAX_AGE: Duration = Duration::from_secs(30);
 const MAX_IDLE_PER_KEY: usize = 8;
 const MAX_IDLE_TOTAL: usize = 64;
 
@@ -52,6 +53,7 @@ pub(crate) struct ConnectionPool(Mutex<PoolState>);
 
 #[derive(Default)]
 struct PoolState {
+    /// Each connection with the time at which it was opened.
     idle: HashMap<PoolKey, Vec<(RequestSender, Instant)>>,
     count: usize,
     /// True while the task that closes idle connections is running.
@@ -59,15 +61,15 @@ struct PoolState {
 }
 
 impl ConnectionPool {
-    /// Takes the newest idle connection that the server has not closed.
-    pub(crate) fn take(&self, key: &PoolKey) -> Option<RequestSender> {
+    /// Takes the last used connection that is neither closed nor too old, with the time at which it was opened.
+    pub(crate) fn take(&self, key: &PoolKey) -> Option<(RequestSender, Instant)> {
         let mut state = self.0.lock();
         let mut usable = None;
         if let Some(senders) = state.idle.get_mut(key) {
             let initial_len = senders.len();
-            while let Some((sender, _)) = senders.pop() {
-                if !sender.is_closed() {
-                    usable = Some(sender);
+            while let Some((sender, opened_at)) = senders.pop() {
+                if !sender.is_closed() && opened_at.elapsed() < MAX_AGE {
+                    usable = Some((sender, opened_at));
                     break;
                 }
             }
@@ -80,7 +82,13 @@ impl ConnectionPool {
         usable
     }
 
-    pub(crate) fn put(self: &Arc<ConnectionPool>, key: PoolKey, sender: RequestSender, tasks: &TaskGroup) {
+    pub(crate) fn put(
+        self: &Arc<ConnectionPool>,
+        key: PoolKey,
+        sender: RequestSender,
+        opened_at: Instant,
+        tasks: &TaskGroup,
+    ) {
         let mut state = self.0.lock();
         if sender.is_closed() || state.count >= MAX_IDLE_TOTAL {
             return;
@@ -89,20 +97,19 @@ impl ConnectionPool {
         if senders.len() >= MAX_IDLE_PER_KEY {
             return;
         }
-        senders.push((sender, Instant::now()));
+        senders.push((sender, opened_at));
         state.count += 1;
         if !std::mem::replace(&mut state.sweeper_running, true) {
             tasks.spawn(sweep(Arc::downgrade(self)));
         }
     }
 
-    /// Closes the connections that have been idle too long. Returns false if none are left.
+    /// Closes the connections that are too old. Returns false if none are left.
     fn close_expired(&self) -> bool {
         let mut state = self.0.lock();
         let now = Instant::now();
         state.idle.retain(|_, senders| {
-            senders
-                .retain(|(sender, since)| !sender.is_closed() && now.duration_since(*since) < IDLE_TIMEOUT);
+            senders.retain(|(sender, since)| !sender.is_closed() && now.duration_since(*since) < MAX_AGE);
             !senders.is_empty()
         });
         state.count = state.idle.values().map(Vec::len).sum();
@@ -114,7 +121,7 @@ impl ConnectionPool {
 /// Periodically closes expired connections, and exits when the pool is empty.
 async fn sweep(pool: Weak<ConnectionPool>) {
     loop {
-        tokio::time::sleep(IDLE_TIMEOUT / 2).await;
+        tokio::time::sleep(MAX_AGE / 2).await;
         match pool.upgrade() {
             Some(pool) if pool.close_expired() => {}
             _ => return,

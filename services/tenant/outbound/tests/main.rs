@@ -159,6 +159,21 @@ async fn connections_are_reused_and_replaced_when_the_other_side_closes_them() {
     assert_eq!(server.requests(), 5);
 }
 
+#[tokio::test]
+async fn a_connection_in_constant_use_is_replaced_before_its_tunnel_may_end() {
+    let server = TlsServer::start(&["127.0.0.1"], |_| Response::new(Bytes::from_static(b"ok"))).await;
+    let outbound = outbound_client(&[server.address.to_string()]);
+    let destination = url(server.address, "/", ca(&server));
+    // No pause is long enough to make the connection idle.
+    for seconds in [0, 10, 10, 10] {
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(seconds)).await;
+        tokio::time::resume();
+        assert_eq!(call_result(&outbound, &destination, LIMITS).await, "200 ok");
+    }
+    assert_eq!(server.connections(), 2);
+}
+
 fn slice(ip: &str, port: u16, node: Option<&str>) -> Value {
     let mut endpoint = json!({"addresses": [ip]});
     if let Some(node) = node {
