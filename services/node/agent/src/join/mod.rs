@@ -41,7 +41,7 @@ const APPROVAL_HINT_DELAY: Duration = Duration::from_secs(10);
 const SIGNING_TIMEOUT: Duration = Duration::from_secs(4);
 const SIGNING_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The CA bundle from before the first rotation. The hashes in the node's configuration still name it.
+/// The CA bundles that rotations have replaced. The hashes in the node's configuration may name any of them.
 const JOINED_CA_FILE: &str = "joined-ca.crt";
 
 /// The prefix of the node's name in its certificates.
@@ -183,10 +183,10 @@ impl NodeCredentials {
     /// Stores the CA bundle of a rotation.
     pub fn replace_ca(config: &NodeConfig, ca_pem: &str) -> Result<(), AgentError> {
         let dir = NodeCredentials::pki_dir(config);
-        if !dir.join(JOINED_CA_FILE).exists()
-            && let Ok(joined) = std::fs::read_to_string(dir.join("ca.crt"))
-        {
-            NodeCredentials::write(config, JOINED_CA_FILE, &joined)?;
+        let read = |file: &str| std::fs::read_to_string(dir.join(file)).unwrap_or_default();
+        let (earlier, replaced) = (read(JOINED_CA_FILE), read("ca.crt"));
+        if !earlier.contains(&replaced) {
+            NodeCredentials::write(config, JOINED_CA_FILE, &format!("{earlier}\n{replaced}"))?;
         }
         NodeCredentials::write(config, "ca.crt", ca_pem)
     }

@@ -149,3 +149,21 @@ async fn invalid_node_name_is_rejected_before_connecting() {
         assert!(matches!(join(options).await, Err(AgentError::NameInvalid { .. })), "{name:?}");
     }
 }
+
+#[test]
+fn a_pin_of_any_earlier_ca_names_the_same_cluster() {
+    let cas = ["first", "second", "third", "foreign"].map(|name| pki::Ca::generate(name).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = NodeConfig::new("n", dir.path(), "https://127.0.0.1:6443".to_owned());
+    let profile = CertificateProfile { client: true, lifetime: pki::YEAR, ..node_cert_profile("n") };
+    let client = cas[0].issue(&profile).unwrap();
+    NodeCredentials { ca_pem: cas[0].cert_pem().to_owned(), client }.store(&config).unwrap();
+    for ca in &cas[1..3] {
+        NodeCredentials::replace_ca(&config, ca.cert_pem()).unwrap();
+    }
+    for (ca, expected) in cas.iter().zip([true, true, true, false]) {
+        let ca_cert_hashes = vec![pki::public_key_hash(ca.cert_pem()).unwrap()];
+        config.bootstrap = Some(BootstrapConfig { token: TOKEN.to_owned(), ca_file: None, ca_cert_hashes });
+        assert_eq!(matches!(NodeCredentials::load(&config), Ok(Some(_))), expected);
+    }
+}
