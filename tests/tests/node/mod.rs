@@ -27,7 +27,6 @@ fn kubectl_runs_a_real_deployment_on_a_real_node() -> Result<()> {
     let kubectl = fleet.kubectl();
     fleet.with_diagnostics(session(&fleet, &kubectl))?;
     pods_survive_a_restart(&mut fleet).context("restart")?;
-    fleet.with_diagnostics(node_follows_a_ca_rotation(&fleet)).context("CA rotation")?;
     Ok(())
 }
 
@@ -44,16 +43,6 @@ fn session(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
     rollback_and_scale(kubectl).context("rollback and scale")?;
     node_survives_api_server_restart(fleet, kubectl).context("API server killed")?;
     Ok(())
-}
-
-/// The rotation ends only after the node has confirmed the new CA. Both directions must then work without the old one.
-fn node_follows_a_ca_rotation(fleet: &TestFleet) -> Result<()> {
-    fleet.roadstead(&["cluster", "rotation", "start", "demo", "--target", "ca"])?;
-    let path = fleet.data().join("rotated.kubeconfig");
-    std::fs::write(&path, fleet.roadstead(&["cluster", "kubeconfig", "demo", "--certificate"])?)?;
-    let kubectl = Kubectl::new(&path);
-    nodes_are_ready(&kubectl)?;
-    logs_and_exec(&kubectl)
 }
 
 fn nodes_are_ready(kubectl: &Kubectl) -> Result<()> {

@@ -2,6 +2,7 @@
 //! tests cover the path from the API to the kernel.
 
 mod admin;
+mod ca_rotation;
 mod custom;
 mod dual_stack;
 
@@ -29,6 +30,8 @@ fn run_steps(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
     policies_are_enforced(fleet, kubectl).context("policies")?;
     admin::enforced_while_crds_exist(fleet, kubectl).context("the administrator's policies")?;
     the_silent_node_is_reported(fleet, kubectl).context("silent node")?;
+    // This follows the deletion of the silent node, because a rotation waits for every node.
+    ca_rotation::interrupts_nothing(fleet, kubectl).context("CA rotation")?;
     kubectl.ok("delete pod web")?;
     wait_for_no_trace(fleet, &["bwp", "CNI-DN"])?;
     custom::built_in_components_can_be_replaced(fleet, kubectl).context("custom components")
