@@ -1,8 +1,41 @@
 //! Tests a rehearsal, an upgrade and a rollback with the CLI and kubectl.
 
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{FleetOptions, Kubectl, TestFleet};
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Kubectl, TestFleet};
 use serde_json::{Value, json};
+
+/// Writes an object, and reads it and the discovery document, which depends on the version.
+async fn write_and_read(client: &ApiClient) -> Result<()> {
+    const PATH: &str = "/api/v1/namespaces/default/configmaps";
+    let created = client.create(PATH, &json!({"metadata": {"generateName": "load-"}})).await?;
+    client.get(&format!("{PATH}/{}", created["metadata"]["name"].as_str().context("no name")?)).await?;
+    client.get("/apis").await.map(drop)
+}
+
+/// Runs the command `line` with requests before, during and after it, and prints its duration. Fails if a request does.
+fn run_under_load(fleet: &TestFleet, kubeconfig: &Kubeconfig, line: &str) -> Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let client = ApiClient::new(kubeconfig)?;
+    runtime.block_on(write_and_read(&client))?;
+    std::thread::scope(|scope| -> Result<()> {
+        let command = scope.spawn(|| {
+            let started = Instant::now();
+            fleet.roadstead(&line.split(' ').collect::<Vec<_>>()).map(|_| started.elapsed())
+        });
+        let mut rounds = 0_u32;
+        while !command.is_finished() {
+            runtime.block_on(write_and_read(&client)).with_context(|| format!("during `{line}`"))?;
+            rounds += 1;
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        let elapsed = command.join().ok().context("the command's thread has panicked")??;
+        println!("`{line}` took {:.2} s, during {rounds} rounds of requests", elapsed.as_secs_f64());
+        Ok(())
+    })?;
+    runtime.block_on(write_and_read(&client))
+}
 
 #[test]
 fn a_cluster_is_rehearsed_upgraded_and_rolled_back() -> Result<()> {
@@ -32,12 +65,13 @@ fn a_cluster_is_rehearsed_upgraded_and_rolled_back() -> Result<()> {
     ensure!(clusters.lines().any(is_upgraded_fork), "{clusters}");
     expect_minor("35")?;
 
-    run("cluster upgrade old --to 1.36")?;
+    let kubeconfig = Kubeconfig::read(&path)?;
+    run_under_load(&fleet, &kubeconfig, "cluster upgrade old --to 1.36")?;
     expect_minor("36")?;
 
     create_node("stock", "v1.36.2", "false")?;
     let refusal = format!("{:#}", run("cluster rollback old").err().context("the rollback was accepted")?);
     ensure!(refusal.contains("newer than v1.35.0 on stock"), "{refusal}");
-    run("cluster rollback old --force")?;
+    run_under_load(&fleet, &kubeconfig, "cluster rollback old --force")?;
     expect_minor("35")
 }
