@@ -6,10 +6,12 @@
 
 use base_clock::Timestamp;
 use base_ids::{OrgId, UserId};
+use fleet_model::sso::ServiceAccount;
 
+use super::documents::Document;
 use super::organization_members::lock_organization;
 use super::schema::{Record, number, text};
-use super::tokens::delete_derived;
+use super::tokens::{TokenIdRow, delete_derived};
 use super::{CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, sql};
 
 /// Maximum number of revocations per organization, because cells hold them in memory. Beyond it, the older
@@ -107,6 +109,17 @@ impl ManagerDb {
         .await
     }
 
+    /// Treats the organization's revocations as if their requests were lost in a restore.
+    #[cfg(test)]
+    pub(crate) async fn withdraw_revoked(&self, organization: OrgId, now: Timestamp) -> Result<(), DbError> {
+        let revocations = self.revocations(organization).await?;
+        let mut tx = self.begin().await?;
+        for revocation in &revocations {
+            withdraw_access(&mut tx, organization, revocation, now).await?;
+        }
+        tx.commit().await
+    }
+
     /// Deletes the kubeconfig records and revocations that have expired by `now`.
     pub(super) async fn delete_expired_kubeconfigs(&self, now: Timestamp) -> Result<u64, DbError> {
         let deleted = self.run(sql("DELETE FROM kubeconfigs WHERE expires_ms <= $1").bind(now)).await?;
@@ -191,18 +204,27 @@ pub(super) async fn merge_revocations(
     Ok(added)
 }
 
-/// Deletes the token or the membership that a revocation names, unless it is newer. It is used when the request
-/// behind the revocation was lost. That request may have been only a demotion, but this is the safe assumption.
+/// Deletes the tokens, the membership or the service account that a revocation names, unless they are newer. It is used
+/// when the request behind the revocation was lost. That request may have been only a demotion, but this is the safe
+/// assumption.
 pub(super) async fn withdraw_access(
     tx: &mut DbTransaction,
     organization: OrgId,
     revocation: &RevocationRow,
     now: Timestamp,
 ) -> Result<(), DbError> {
-    let mut deleted = 0;
+    let delete =
+        sql("DELETE FROM api_tokens WHERE ('token:' || id = $2 OR principal = $2) AND created_ms <= $3
+         AND (organization_id = $1 OR organization_id IS NULL) RETURNING id");
+    let tokens: Vec<TokenIdRow> =
+        tx.all(delete.bind(organization).bind(&revocation.user).bind(revocation.before_ms)).await?;
+    // Its trust rules would issue new tokens. A token that remains is newer, and shows that the account was kept.
+    let delete =
+        sql("DELETE FROM documents WHERE kind = $3 AND owner = $1 AND 'service-account:' || title = $2
+         AND NOT EXISTS (SELECT 1 FROM api_tokens WHERE organization_id = $1 AND principal = $2)");
+    let mut deleted =
+        tx.run(delete.bind(organization).bind(&revocation.user).bind(ServiceAccount::KIND)).await?;
     for statement in [
-        "DELETE FROM api_tokens WHERE 'token:' || id = $2 AND created_ms <= $3
-             AND (organization_id = $1 OR organization_id IS NULL)",
         "DELETE FROM api_tokens WHERE organization_id = $1 AND created_ms <= $3
              AND created_by IN (SELECT id FROM users WHERE email = $2)",
         "DELETE FROM invitations WHERE organization_id = $1 AND created_by IN (SELECT m.user_id
@@ -215,10 +237,10 @@ pub(super) async fn withdraw_access(
             .run(sql(statement).bind(organization).bind(&revocation.user).bind(revocation.before_ms))
             .await?;
     }
-    if deleted > 0 {
-        if let Some(token) = revocation.user.strip_prefix("token:") {
-            delete_derived(tx, token, now).await?;
-        }
+    for TokenIdRow(token) in &tokens {
+        delete_derived(tx, token, now).await?;
+    }
+    if deleted > 0 || !tokens.is_empty() {
         tracing::warn!(%organization, user = revocation.user, "removed access that was revoked before the restore");
     }
     Ok(())

@@ -116,7 +116,7 @@ impl FromDbRow for IdRow {
     }
 }
 
-struct TokenIdRow(String);
+pub(super) struct TokenIdRow(pub(super) String);
 
 impl FromDbRow for TokenIdRow {
     fn read(row: &DbRow) -> Result<TokenIdRow, sqlx::Error> {

@@ -176,6 +176,27 @@ pub(super) async fn a_service_account_outlives_its_creator(harness: &Harness) {
     assert_eq!(revoked_names(harness, red.id).await, ["service-account:ci", "service-account:old"]);
 }
 
+pub(super) async fn a_restore_does_not_bring_back_a_service_account(harness: &Harness) {
+    let (red, db) = (harness.organization("red").await, &harness.manager.state.db);
+    let admin = harness.token(Some(red.id), fleet_model::Role::Admin, None, None).await;
+    let expiry: Timestamp = "2027-01-01T00:00:00Z".parse().unwrap();
+    for (name, has_newer_token, expected) in [("deleted", false, 404), ("kept", true, 200)] {
+        let (path, principal) = (format!("{ACCOUNTS}/{name}"), format!("service-account:{name}"));
+        let (account, tokens) = (json!({"name": name, "role": "developer"}), format!("{path}/tokens"));
+        harness.send(&admin, "POST", ACCOUNTS, Some(account)).await.expect_status(201);
+        let old = Bearer(harness.send(&admin, "POST", &tokens, None).await.expect_status(201).text("secret"));
+        db.record_kubeconfig(red.id, &principal, harness.now(), expiry).await.unwrap();
+        db.revoke_holder(red.id, &principal, harness.now()).await.unwrap();
+        harness.advance(1);
+        if has_newer_token {
+            harness.send(&admin, "POST", &tokens, None).await.expect_status(201);
+        }
+        db.withdraw_revoked(red.id, harness.now()).await.unwrap();
+        whoami(harness, &old).await.expect_status(401);
+        harness.send(&admin, "GET", &path, None).await.expect_status(expected);
+    }
+}
+
 pub(super) async fn a_code_for_the_cli_needs_its_verifier(harness: &Harness) {
     harness.organization("red").await;
     let ann = harness.member("red", "ann@red.example", "viewer").await;
