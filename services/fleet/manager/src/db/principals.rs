@@ -37,6 +37,8 @@ pub(crate) struct TokenChange<'a> {
     /// The new role of the tokens that remain. `None` deletes all of them.
     pub(crate) role: Option<Role>,
     pub(crate) ends_federated: bool,
+    /// True if the new role lacks a permission of the old one.
+    pub(crate) is_demotion: bool,
 }
 
 struct HeldToken {
@@ -133,7 +135,7 @@ impl ManagerDb {
         tx.run(write).await?;
         if let Some(change) = change {
             // A join token outlives the federated token that created it, whose row is gone once it has expired.
-            if change.role.is_none() || change.ends_federated {
+            if change.role.is_none() || change.ends_federated || change.is_demotion {
                 revoke_principals(&mut tx, organization, change.principals, now).await?;
             }
             let select = sql(
@@ -162,7 +164,8 @@ impl ManagerDb {
         tx.commit().await.map(|()| true)
     }
 
-    /// Deletes the principal's tokens whose role `role` does not include. Returns true if there were any.
+    /// Deletes the principal's tokens whose role `role` does not include, and revokes its join tokens if `role` cannot
+    /// create any. Returns true if anything has ended.
     pub(crate) async fn end_tokens_above(
         &self,
         organization: OrgId,
@@ -175,6 +178,20 @@ impl ManagerDb {
         let select =
             sql("SELECT id, role, federated FROM api_tokens WHERE organization_id = $1 AND principal = $2");
         let mut tokens: Vec<HeldToken> = tx.all(select.bind(organization).bind(principal)).await?;
+        // The earlier role is unknown once the expired tokens are pruned. Only join tokens can have outlived them.
+        if tokens.is_empty() && role.is_none_or(|role| !role.includes(Role::Developer)) {
+            let unrevoked = sql("SELECT COUNT(*) AS n FROM kubeconfigs k
+                 WHERE k.organization_id = $1 AND k.user_name = $2 AND k.expires_ms > $3
+                     AND NOT EXISTS (SELECT 1 FROM revocations r
+                         WHERE r.organization_id = $1 AND r.user_name = $2 AND r.before_ms >= k.issued_ms)");
+            let count: Option<CountRow> =
+                tx.one(unrevoked.bind(organization).bind(principal).bind(now)).await?;
+            tx.commit().await?;
+            if count.is_none_or(|count| count.0 == 0) {
+                return Ok(false);
+            }
+            return self.revoke_holder(organization, principal, now).await.map(|()| true);
+        }
         tokens.retain(|token| role.zip(token.role).is_none_or(|(role, held)| !role.includes(held)));
         for token in &tokens {
             end_token(&mut tx, organization, &token.id, now).await?;

@@ -64,6 +64,7 @@ pub(crate) async fn replace(
         principals: &principal,
         role: after.map(|after| after.role),
         ends_federated: after.is_none_or(|after| before.trust.iter().any(|rule| !after.trust.contains(rule))),
+        is_demotion: after.is_some_and(|after| !after.role.includes(before.role)),
     };
     if !state
         .db

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use base_clock::Timestamp;
-use fleet_model::merge_patch;
+use fleet_model::{Role, merge_patch};
 use serde_json::{Value, json};
 use tenant_outbound::testing::FakeIssuer;
 
@@ -55,7 +55,7 @@ pub(super) async fn groups_give_a_role_in_one_organization(harness: &Harness) {
     let (red, issuer) = (harness.organization("red").await, FakeIssuer::start().await);
     harness.organization("blue").await;
     harness.member("blue", "ann@red.example", "admin").await;
-    let admin = harness.token(Some(red.id), fleet_model::Role::Admin, None, None).await;
+    let admin = harness.token(Some(red.id), Role::Admin, None, None).await;
     let configure = |patch: Value| harness.send(&admin, "PATCH", PROVIDER, Some(patch));
     configure(json!({"issuer": "https://127.0.0.1:1", "client_id": "app"})).await.expect_status(409);
     configure(json!({"group_roles": {"shop": "operator"}})).await.expect_status(400);
@@ -178,7 +178,7 @@ pub(super) async fn a_service_account_outlives_its_creator(harness: &Harness) {
 
 pub(super) async fn a_restore_does_not_bring_back_a_service_account(harness: &Harness) {
     let (red, db) = (harness.organization("red").await, &harness.manager.state.db);
-    let admin = harness.token(Some(red.id), fleet_model::Role::Admin, None, None).await;
+    let admin = harness.token(Some(red.id), Role::Admin, None, None).await;
     let expiry: Timestamp = "2027-01-01T00:00:00Z".parse().unwrap();
     for (name, has_newer_token, expected) in [("deleted", false, 404), ("kept", true, 200)] {
         let (path, principal) = (format!("{ACCOUNTS}/{name}"), format!("service-account:{name}"));
@@ -195,6 +195,26 @@ pub(super) async fn a_restore_does_not_bring_back_a_service_account(harness: &Ha
         whoami(harness, &old).await.expect_status(401);
         harness.send(&admin, "GET", &path, None).await.expect_status(expected);
     }
+}
+
+pub(super) async fn a_demotion_revokes_join_tokens_without_an_api_token(harness: &Harness) {
+    let (red, db) = (harness.organization("red").await, &harness.manager.state.db);
+    let admin = harness.token(Some(red.id), Role::Admin, None, None).await;
+    let (account, path) = (json!({"name": "ci", "role": "developer"}), format!("{ACCOUNTS}/ci"));
+    harness.send(&admin, "POST", ACCOUNTS, Some(account)).await.expect_status(201);
+    let expiry: Timestamp = "2027-01-01T00:00:00Z".parse().unwrap();
+    for name in ["service-account:ci", "sso:ann"] {
+        db.record_kubeconfig(red.id, name, harness.now(), expiry).await.unwrap();
+    }
+    for (role, expected) in [("admin", 0), ("developer", 1)] {
+        harness.send(&admin, "PATCH", &path, Some(json!({"role": role}))).await.expect_status(200);
+        assert_eq!(revoked_names(harness, red.id).await.len(), expected, "{role}");
+    }
+    for (role, expected) in [(Some(Role::Developer), false), (Some(Role::Viewer), true), (None, false)] {
+        let has_ended = db.end_tokens_above(red.id, "sso:ann", role, harness.now()).await.unwrap();
+        assert_eq!(has_ended, expected, "{role:?}");
+    }
+    assert_eq!(revoked_names(harness, red.id).await, ["service-account:ci", "sso:ann"]);
 }
 
 pub(super) async fn a_code_for_the_cli_needs_its_verifier(harness: &Harness) {
