@@ -8,20 +8,24 @@
 pub(crate) mod provider;
 pub(crate) mod service_accounts;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base_ids::OrgId;
 use base_net::eviction::client_network;
+use base_net::limiter::KeyedLimiter;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use fleet_model::sso::{CliCredential, RedeemCliCode};
 use fleet_model::{CreatedToken, Organization};
+use futures::future::{BoxFuture, FutureExt, Shared};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
+use tenant_outbound::Outbound;
 use tenant_outbound::oidc::OidcIssuer;
 
 use crate::ManagerState;
@@ -38,26 +42,91 @@ const CLIENT_LIMIT: RateLimit = RateLimit { burst: 300, refill_interval: Duratio
 const CLI_CODE_LIFETIME: Duration = Duration::from_secs(120);
 const CLI_CODE: &str = "cli-code";
 
-/// The rate limit for anonymous requests that cause calls to issuers.
-#[derive(Default)]
-pub(crate) struct IssuerCallLimiter(Mutex<HashMap<BucketKey, Duration>>);
+/// The longest time that a discovery takes, so an issuer gets one at a time. It is also the delay until an issuer's new
+/// key works, and a withdrawn one stops working.
+const DISCOVERY_LIFETIME: Duration = Duration::from_secs(10);
+
+/// A result can have some hundred kilobytes.
+const MAX_CACHED_DISCOVERIES: usize = 256;
+
+/// Anyone can cause a call to a token endpoint with a made-up code. This leaves most of an organization's connections
+/// to its webhooks and audit sinks.
+const MAX_CONCURRENT_CALLS_PER_ORGANIZATION: usize = 8;
+
+struct CachedDiscovery {
+    /// The organization, the issuer's URL and its CA.
+    key: (OrgId, String, Option<String>),
+    /// By the monotonic clock.
+    expires_at: Duration,
+    result: Shared<BoxFuture<'static, Result<Arc<OidcIssuer>, String>>>,
+}
+
+/// Limits the calls to issuers that anonymous requests cause.
+pub(crate) struct IssuerCallLimiter {
+    clients: Mutex<HashMap<BucketKey, Duration>>,
+    /// The oldest is first.
+    discoveries: Mutex<VecDeque<CachedDiscovery>>,
+    calls: KeyedLimiter<OrgId>,
+}
+
+impl Default for IssuerCallLimiter {
+    fn default() -> IssuerCallLimiter {
+        IssuerCallLimiter {
+            clients: Mutex::default(),
+            discoveries: Mutex::default(),
+            calls: KeyedLimiter::new(MAX_CONCURRENT_CALLS_PER_ORGANIZATION),
+        }
+    }
+}
 
 /// Counts a request of `client`, or fails with `RateLimited`.
 pub(crate) fn admit(state: &ManagerState, client: IpAddr) -> Result<(), ApiError> {
     let key = bucket_key(client_network(client).to_string().as_bytes());
-    spend(&mut state.issuer_calls.0.lock(), key, CLIENT_LIMIT, state.clock.monotonic())
+    spend(&mut state.issuer_calls.clients.lock(), key, CLIENT_LIMIT, state.clock.monotonic())
         .map_err(ApiError::RateLimited)
 }
 
-/// Fetches an issuer's present endpoints and keys. Sign-ins are rare, so nothing is cached, and a withdrawn key stops
-/// working at once. The error is a message for the tenant.
+/// Fetches an issuer's present endpoints and keys, for an admin's request. The error is a message for the tenant.
 async fn discover(
     state: &ManagerState,
     organization: OrgId,
     issuer: &str,
     ca_pem: Option<&str>,
 ) -> Result<OidcIssuer, String> {
-    let outbound = state.egress.for_organization(organization);
+    discover_with(state.egress.for_organization(organization), issuer, ca_pem).await
+}
+
+/// Like [`discover`], for anonymous requests. They share one result, even a failure, for [`DISCOVERY_LIFETIME`].
+fn discover_cached(
+    state: &ManagerState,
+    organization: OrgId,
+    issuer: &str,
+    ca_pem: Option<&str>,
+) -> Shared<BoxFuture<'static, Result<Arc<OidcIssuer>, String>>> {
+    let key = (organization, issuer.to_owned(), ca_pem.map(str::to_owned));
+    let (now, mut cache) = (state.clock.monotonic(), state.issuer_calls.discoveries.lock());
+    cache.retain(|cached| now < cached.expires_at);
+    if let Some(cached) = cache.iter().find(|cached| cached.key == key) {
+        return cached.result.clone();
+    }
+    if cache.len() >= MAX_CACHED_DISCOVERIES {
+        cache.pop_front();
+    }
+    let (outbound, issuer, ca_pem) =
+        (state.egress.for_organization(organization), key.1.clone(), key.2.clone());
+    let discovery = async move { discover_with(outbound, &issuer, ca_pem.as_deref()).await.map(Arc::new) };
+    let result = discovery.boxed().shared();
+    // Otherwise, a client that disconnects would leave the discovery to time out for everyone.
+    state.tasks.spawn(result.clone().map(drop));
+    cache.push_back(CachedDiscovery { key, expires_at: now + DISCOVERY_LIFETIME, result: result.clone() });
+    result
+}
+
+async fn discover_with(
+    outbound: Arc<dyn Outbound>,
+    issuer: &str,
+    ca_pem: Option<&str>,
+) -> Result<OidcIssuer, String> {
     let discovered = OidcIssuer::discover(&*outbound, issuer, ca_pem).await;
     discovered.map_err(|error| format!("the issuer {issuer} cannot be used: {error}"))
 }

@@ -19,7 +19,9 @@ use tenant_outbound::CallLimits;
 use tenant_outbound::oidc::{OidcIssuer, TokenClaims};
 use url::{Url, form_urlencoded};
 
-use super::{announce_revocation, challenge_for, decrypt, discover, encrypt, find_organization, issue};
+use super::{
+    announce_revocation, challenge_for, decrypt, discover, discover_cached, encrypt, find_organization, issue,
+};
 use crate::auth::{Caller, saturating_add, secret};
 use crate::db::{Document, DocumentOwner, PrincipalToken, TokenChange};
 use crate::problem::{ApiError, FieldErrors, concurrent_modification};
@@ -181,7 +183,7 @@ pub(crate) async fn start(
     let organization = find_organization(state, name).await?.ok_or_else(missing)?;
     let provider = get(state, organization.id).await?;
     let (issuer, client_id) = provider.issuer.zip(provider.client_id).ok_or_else(missing)?;
-    let discovered = discover(state, organization.id, &issuer, provider.ca_pem.as_deref()).await;
+    let discovered = discover_cached(state, organization.id, &issuer, provider.ca_pem.as_deref()).await;
     let mut url =
         discovered.and_then(|issuer| authorization_endpoint(&issuer)).map_err(ApiError::Unavailable)?;
     let flow = SignInFlow {
@@ -302,7 +304,8 @@ async fn fetch_claims(
 ) -> Result<TokenClaims, ApiError> {
     let (provider, organization) = (&stored.provider, flow.organization);
     let (client_id, ca_pem) = (provider.client_id.clone().unwrap_or_default(), provider.ca_pem.as_deref());
-    let issuer = discover(state, organization, &flow.issuer, ca_pem).await.map_err(ApiError::Unavailable)?;
+    let issuer =
+        discover_cached(state, organization, &flow.issuer, ca_pem).await.map_err(ApiError::Unavailable)?;
     let encode = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
     let mut form = format!(
         "grant_type=authorization_code&code={}&redirect_uri={}&code_verifier={}",
@@ -358,6 +361,7 @@ async fn call(
     body: String,
 ) -> Result<TokenClaims, ApiError> {
     let request = request.header(ACCEPT, "application/json").body(Bytes::from(body)).map_err(invalid)?;
+    let _permit = state.issuer_calls.calls.acquire(organization).await;
     let outbound = state.egress.for_organization(organization);
     let response = tenant_outbound::fetch(&*outbound, request, ca_pem, LIMITS).await;
     let response =

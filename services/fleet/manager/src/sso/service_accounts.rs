@@ -8,9 +8,9 @@ use fleet_model::sso::{
     CreateServiceAccountToken, CreateTokenExchange, ServiceAccount, ServiceAccountTrustRule,
 };
 use serde_json::Value;
-use tenant_outbound::oidc::{IdTokenError, OidcIssuer, TokenClaims, claimed_issuer};
+use tenant_outbound::oidc::{IdTokenError, TokenClaims, claimed_issuer};
 
-use super::{announce_revocation, discover, find_organization, issue};
+use super::{announce_revocation, discover, discover_cached, find_organization, issue};
 use crate::ManagerState;
 use crate::auth::{saturating_add, secret};
 use crate::db::{Document, DocumentOwner, PrincipalToken, TokenChange};
@@ -117,18 +117,14 @@ pub(crate) async fn exchange(
         state.db.document::<ServiceAccount>(DocumentOwner::Organization(organization), name.as_str()).await?;
     let account = row.ok_or_else(untrusted)?.value;
     let mut refusal = untrusted();
-    let mut discovered: Option<(Option<&str>, OidcIssuer)> = None;
     for rule in &account.trust {
         if rule.issuer != claimed {
             continue;
         }
         let ca_pem = rule.ca_pem.as_deref();
-        let issuer = match discovered.take() {
-            Some((known_ca, issuer)) if known_ca == ca_pem => issuer,
-            _ => discover(state, organization, &claimed, ca_pem).await.map_err(ApiError::Unavailable)?,
-        };
+        let issuer =
+            discover_cached(state, organization, &claimed, ca_pem).await.map_err(ApiError::Unavailable)?;
         let verified = issuer.verify(given, std::slice::from_ref(&rule.audience), state.now().as_second());
-        discovered = Some((ca_pem, issuer));
         refusal = match verified {
             Ok(claims) if has_claims(rule, &claims) => {
                 let subject = claims.get("sub").and_then(Value::as_str).unwrap_or_default();

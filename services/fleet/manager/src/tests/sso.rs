@@ -64,6 +64,12 @@ pub(super) async fn groups_give_a_role_in_one_organization(harness: &Harness) {
         "group_roles": {"shop": "developer"}});
     assert!(!configure(provider).await.expect_status(200).body.to_string().contains("hunter2"));
 
+    for (seconds, expected_requests) in [(0, 2), (9, 0), (1, 2)] {
+        harness.advance(seconds);
+        let before = issuer.server.requests();
+        harness.send(&Anonymous, "GET", "/api/v1/sso/red/start", None).await.expect_status(303);
+        assert_eq!(issuer.server.requests() - before, expected_requests, "after {seconds} s");
+    }
     for (site, starts) in [("none", true), ("same-origin", true), ("same-site", false), ("cross-site", false)]
     {
         let headers = [("sec-fetch-site", site)];
@@ -124,7 +130,7 @@ pub(super) async fn a_service_account_outlives_its_creator(harness: &Harness) {
     harness.send(&bob, "DELETE", &member, None).await.expect_status(204);
     assert_eq!(whoami(harness, &lasting).await.body["token"]["principal"], "service-account:ci");
 
-    let anonymous = Anonymous;
+    let (anonymous, requests_before) = (Anonymous, issuer.server.requests());
     let exchange = |changes: Value| {
         let mut claims = json!({"iss": issuer.url, "aud": "fleet", "exp": harness.now().as_second() + 60, "sub": "repo:red/shop"});
         merge_patch::apply(&mut claims, &changes);
@@ -140,6 +146,7 @@ pub(super) async fn a_service_account_outlives_its_creator(harness: &Harness) {
     ] {
         assert_eq!(exchange(changes.clone()).await.status, 401, "{changes}");
     }
+    assert_eq!(issuer.server.requests() - requests_before, 2, "one discovery serves all exchanges");
     let expired = Bearer(exchange(json!({})).await.expect_status(201).text("secret"));
     harness.advance(3600);
     whoami(harness, &expired).await.expect_status(401);
