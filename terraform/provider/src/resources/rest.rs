@@ -52,7 +52,8 @@ impl RestResource {
             object.set("organization", organization.as_str());
         }
         let parts: Vec<&str> = placeholders.iter().filter_map(|name| object.text(name)).collect();
-        let id = parts.join("/");
+        // An update must keep the planned ID, and an object without placeholders is imported with any ID.
+        let id = object.text("id").map_or_else(|| parts.join("/"), str::to_owned);
         Ok(object.with("id", id))
     }
 
@@ -64,6 +65,22 @@ impl RestResource {
                 .filter_map(|field| Some((field.name.to_owned(), to_json(object.get(field.name))?)))
                 .collect(),
         )
+    }
+
+    /// Returns the merge patch for an update. It repeats secrets, because the manager does not send a stored one to a
+    /// new address.
+    fn patch(&self, state: &AttributeMap, planned: &AttributeMap) -> Value {
+        let body = self.body(planned);
+        let mut patch = merge_patch::between(&self.body(state), &body);
+        for field in (self.attributes)() {
+            if field.sensitive
+                && patch.get(field.name).is_none()
+                && let Some(secret) = body.get(field.name)
+            {
+                patch[field.name] = secret.clone();
+            }
+        }
+        patch
     }
 
     /// Fills in the unknown values of a plan. Terraform requires all others to stay as planned.
@@ -160,7 +177,7 @@ impl Resource for RestResource {
         planned: &AttributeMap,
     ) -> Result<AttributeMap, ApplyError> {
         let planned = self.identified(ctx, planned)?;
-        let patch = merge_patch::between(&self.body(state), &self.body(&planned));
+        let patch = self.patch(state, &planned);
         let response = ctx.client().patch::<Value>(&fill(self.path, &planned), &patch).await;
         let response =
             response.map_err(|error| client_diagnostic(&self.action("update", &planned), &error))?;
@@ -290,7 +307,7 @@ mod tests {
             vec![
                 Attribute::text("name", "Name."),
                 Attribute::text_list("tags", "Tags."),
-                Attribute::text("secret", "Secret."),
+                Attribute::text("secret", "Secret.").sensitive(),
                 Attribute::set("parts", "Parts.", part),
             ]
         },
@@ -320,6 +337,17 @@ mod tests {
                 expected_change,
                 "{response}"
             );
+        }
+    }
+
+    #[test]
+    fn an_update_repeats_the_secret() {
+        let before = state(&json!({"name": "a", "secret": "s"}));
+        for (planned, expected) in [
+            (json!({"name": "b", "secret": "s"}), json!({"name": "b", "secret": "s"})),
+            (json!({"name": "a"}), json!({"secret": null})),
+        ] {
+            assert_eq!(WIDGET.patch(&before, &state(&planned)), expected);
         }
     }
 

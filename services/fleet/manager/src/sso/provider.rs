@@ -101,7 +101,8 @@ pub(crate) async fn get(state: &ManagerState, organization: OrgId) -> Result<Ide
 /// Applies a merge patch. A change that could take a role from someone ends all sessions from single sign-on.
 ///
 /// # Errors
-/// `Fields`, or `Conflict` if a new issuer cannot be used. Nothing is stored then.
+/// `Fields`, `Contradiction` for a new issuer without the secret, or `Conflict` if a new issuer cannot be used. Nothing
+/// is stored then.
 pub(crate) async fn update(
     state: &ManagerState,
     organization: OrgId,
@@ -131,6 +132,12 @@ pub(crate) async fn update(
     }
     if provider.issuer.is_some() && provider.client_id.is_none() {
         return Err(ApiError::Contradiction { field: "/client_id", reason: "an issuer needs a client ID" });
+    }
+    // Otherwise, a caller who does not know the stored secret could have it sent to their own server.
+    let has_new_issuer = provider.issuer.is_some() && provider.issuer != before.issuer;
+    if has_new_issuer && before.secret.is_some() && patch.get("secret").is_none() {
+        let reason = "a new issuer needs the client secret again, or null if its client has none";
+        return Err(ApiError::Contradiction { field: "/secret", reason });
     }
     // Roles can be taken away while the issuer is down.
     if let Some(issuer) = &provider.issuer

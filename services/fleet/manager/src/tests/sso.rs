@@ -109,6 +109,17 @@ pub(super) async fn groups_give_a_role_in_one_organization(harness: &Harness) {
     configure(json!({"group_roles": {"shop": "viewer"}})).await.expect_status(200);
     whoami(harness, &sessions[0]).await.expect_status(401);
     assert_eq!(revoked_names(harness, red.id).await, ["sso:ann@red.example"]);
+
+    let other = FakeIssuer::start().await;
+    for (patch, expected) in [
+        (json!({"issuer": other.url, "ca_pem": other.server.ca_pem}), 422),
+        (json!({"issuer": null}), 200),
+        (json!({"issuer": other.url, "ca_pem": other.server.ca_pem}), 422),
+        (json!({"issuer": other.url, "ca_pem": other.server.ca_pem, "secret": "hunter3"}), 200),
+        (json!({"issuer": issuer.url, "ca_pem": issuer.server.ca_pem, "secret": null}), 200),
+    ] {
+        assert_eq!(configure(patch.clone()).await.status, expected, "{patch}");
+    }
 }
 
 pub(super) async fn a_service_account_outlives_its_creator(harness: &Harness) {

@@ -7,7 +7,7 @@ import { ResourceForm } from "./Resource";
 const fields: readonly FieldSpec[] = [
   { name: "issuer", label: "Issuer URL", hint: "Leave it empty to turn single sign-on off." },
   { name: "client_id", label: "Client ID" },
-  { name: "secret", label: "Client secret", hint: "Leave it empty to keep the stored one.", type: "secret" },
+  { name: "secret", label: "Client secret", hint: "Leave it empty to keep it. A new issuer needs it again.", type: "secret" },
   { name: "group_roles", label: "Roles of groups", hint: 'For example: {"platform": "admin", "shop": "developer"}', type: "json" },
   { name: "default_role", label: "Role of everyone else", hint: "By default, they cannot sign in.", options: ["viewer", "billing", "developer", "admin"] },
   { name: "scopes", label: "Scopes", hint: "The default is: openid email profile groups" },
