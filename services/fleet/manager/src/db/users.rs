@@ -193,6 +193,13 @@ impl ManagerDb {
         Ok(())
     }
 
+    /// Deletes all sessions of `user` except `current`.
+    pub(crate) async fn delete_other_sessions(&self, user: UserId, current: &str) -> Result<(), DbError> {
+        self.run(sql("DELETE FROM sessions WHERE user_id = $1 AND id <> $2").bind(user).bind(current))
+            .await
+            .map(drop)
+    }
+
     pub(crate) async fn delete_session(&self, id: &str) -> Result<(), DbError> {
         self.run(sql("DELETE FROM sessions WHERE id = $1").bind(id)).await?;
         Ok(())

@@ -240,7 +240,11 @@ pub(super) async fn confirm_totp(
     caller: Caller,
     JsonBody(request): JsonBody<ConfirmationCode>,
 ) -> ApiResult<Json<TotpRecoveryCodes>> {
-    let recovery_codes = totp::confirm(&state, signed_in_user(&caller)?.id, &request.code).await?;
+    let user = signed_in_user(&caller)?.id;
+    let recovery_codes = totp::confirm(&state, user, &request.code).await?;
+    // The other sessions began with only the password, which someone else may know.
+    state.db.delete_other_sessions(user, caller.session().unwrap_or_default()).await?;
+    announce_access_change(&state, Some(user)).await;
     Ok(Json(TotpRecoveryCodes { recovery_codes }))
 }
 

@@ -137,7 +137,10 @@ pub(super) async fn a_second_factor_guards_every_sign_in(harness: &Harness) {
     harness.organization("blue").await;
     let (ann, operator) = (harness.member("red", ANN, "admin").await, harness.operator_token().await);
     post(harness, &ann, "session/totp", json!({"password": "wrong"})).await.expect_status(403);
+    let other =
+        bearer(post_anonymously(harness, "sessions", json!({"email": ANN, "password": PASSWORD})).await);
     let (key, recovery_codes) = enable_totp(harness, &ann, PASSWORD).await;
+    get(harness, &other, "session").await.expect_status(401);
     post(harness, &ann, "session/totp", json!({"password": PASSWORD})).await.expect_status(409);
     harness.advance(30);
     let code = json!(authenticator_code(&key, harness.now()));
