@@ -345,14 +345,16 @@ impl ManagerClient {
             }
             match request.send().await {
                 Ok(response) if response.status().is_success() => return Ok(response),
-                // An earlier attempt of this request is still running. Do not report this as a rejection, or
-                // the caller would lose track of any resource that the request creates.
+                // Another request changed the resource first, or an earlier attempt of this one is still running.
+                // Do not report a POST as rejected, or the caller would lose track of any resource that it creates.
                 Ok(response)
-                    if key.is_some()
-                        && response.status() == StatusCode::CONFLICT
+                    if response.status() == StatusCode::CONFLICT
                         && response.headers().contains_key("retry-after") =>
                 {
                     if started.elapsed() > IN_PROGRESS_TIMEOUT {
+                        if key.is_none() {
+                            return Err(self.problem_error(response).await);
+                        }
                         return Err(ClientError::InProgress { server: self.server.clone() });
                     }
                 }

@@ -30,6 +30,8 @@ pub(crate) enum ApiError {
     },
     /// An earlier request with this idempotency key is still in progress.
     StillRunning,
+    /// Another request changed the resource first. This one had no effect, and the caller should retry.
+    ConcurrentModification,
     /// The idempotency key was used for a different request.
     KeyReused,
     /// Also returned for an existing resource that the caller may not see (`docs/architecture.md`).
@@ -83,9 +85,9 @@ impl ApiError {
 /// Maximum number of attempts to apply a patch when it conflicts with concurrent changes.
 pub(crate) const MAX_PATCH_ATTEMPTS: usize = 5;
 
-/// The error for a patch that kept conflicting with concurrent changes.
+/// The error for a request that conflicted with concurrent changes: 409 with `Retry-After`, which clients retry.
 pub(crate) fn concurrent_modification() -> ApiError {
-    ApiError::Unavailable("the resource was modified concurrently; try again".to_owned())
+    ApiError::ConcurrentModification
 }
 
 /// Collects validation errors per field, so that one response reports all of them.
@@ -233,6 +235,9 @@ impl ApiError {
                 "Still running",
                 "an earlier request with this Idempotency-Key is still in progress",
             ),
+            ApiError::ConcurrentModification => {
+                fixed(StatusCode::CONFLICT, "Conflict", "the resource was modified concurrently; try again")
+            }
             ApiError::KeyReused => fixed(
                 StatusCode::UNPROCESSABLE_ENTITY,
                 "Idempotency key reused",
@@ -297,7 +302,7 @@ impl ApiError {
     fn retry_after_seconds(&self) -> Option<u64> {
         match self {
             ApiError::RateLimited(wait) | ApiError::PlanRateLimited { wait, .. } => Some(wait.as_secs() + 1),
-            ApiError::Unavailable(_) | ApiError::StillRunning => Some(1),
+            ApiError::Unavailable(_) | ApiError::StillRunning | ApiError::ConcurrentModification => Some(1),
             _ => None,
         }
     }

@@ -15,7 +15,7 @@ use super::body::{JsonBody, JsonBodyOrDefault, check_description};
 use super::extract::{NewId, PageQuery, page};
 use super::{ApiResult, AppState, PeerAddress};
 use crate::db::{DocumentOwner, MAX_TOKENS};
-use crate::problem::{ApiError, FieldErrors};
+use crate::problem::{ApiError, FieldErrors, MAX_PATCH_ATTEMPTS, concurrent_modification};
 use crate::sso::service_accounts;
 use crate::{ManagerState, documents};
 
@@ -72,15 +72,20 @@ pub(super) async fn update(
     Path((_organization, name)): Path<(String, String)>,
     JsonBody(patch): JsonBody<UpdateServiceAccount>,
 ) -> ApiResult<Json<ServiceAccount>> {
-    let before = find(&state, &ctx, &name).await?;
-    let after = ServiceAccount {
-        name: before.name.clone(),
-        role: patch.role.unwrap_or(before.role),
-        trust: patch.trust.unwrap_or_else(|| before.trust.clone()),
-    };
-    service_accounts::check(&state, ctx.organization.id, &after, &before.trust).await?;
-    service_accounts::replace(&state, ctx.organization.id, &before, Some(&after)).await?;
-    Ok(Json(after))
+    for _ in 0..MAX_PATCH_ATTEMPTS {
+        let before = find(&state, &ctx, &name).await?;
+        let after = ServiceAccount {
+            name: before.name.clone(),
+            role: patch.role.unwrap_or(before.role),
+            trust: patch.trust.clone().unwrap_or_else(|| before.trust.clone()),
+        };
+        service_accounts::check(&state, ctx.organization.id, &after, &before.trust).await?;
+        match service_accounts::replace(&state, ctx.organization.id, &before, Some(&after)).await {
+            Err(ApiError::ConcurrentModification) => {}
+            result => return result.map(|()| Json(after)),
+        }
+    }
+    Err(concurrent_modification())
 }
 
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/service-accounts/{name}", operation_id = "delete_service_account",

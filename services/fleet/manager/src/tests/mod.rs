@@ -150,6 +150,7 @@ suite!(
     shared_parts::narrow_roles_reach_only_their_routes,
     sso::groups_give_a_role_in_one_organization,
     sso::a_service_account_outlives_its_creator,
+    sso::concurrent_patches_of_a_service_account_succeed,
     sso::a_demotion_revokes_join_tokens_without_an_api_token,
     sso::a_restore_does_not_bring_back_a_service_account,
     sso::a_code_for_the_cli_needs_its_verifier,

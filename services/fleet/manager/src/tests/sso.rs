@@ -235,6 +235,21 @@ pub(super) async fn a_demotion_revokes_join_tokens_without_an_api_token(harness:
     assert_eq!(revoked_names(harness, red.id).await, ["service-account:ci", "sso:ann"]);
 }
 
+pub(super) async fn concurrent_patches_of_a_service_account_succeed(harness: &Harness) {
+    let red = harness.organization("red").await;
+    let admin = harness.token(Some(red.id), Role::Admin, None, None).await;
+    let (account, path) = (json!({"name": "ci", "role": "billing"}), format!("{ACCOUNTS}/ci"));
+    harness.send(&admin, "POST", ACCOUNTS, Some(account)).await.expect_status(201);
+    // Each can lose to the others at most twice.
+    let patches = ["viewer", "developer", "admin"]
+        .map(|role| harness.send(&admin, "PATCH", &path, Some(json!({"role": role}))));
+    for response in futures::future::join_all(patches).await {
+        response.expect_status(200);
+    }
+    let refusal = axum::response::IntoResponse::into_response(crate::problem::concurrent_modification());
+    assert_eq!((refusal.status().as_u16(), refusal.headers().contains_key("retry-after")), (409, true));
+}
+
 pub(super) async fn a_code_for_the_cli_needs_its_verifier(harness: &Harness) {
     harness.organization("red").await;
     let ann = harness.member("red", "ann@red.example", "viewer").await;
