@@ -18,6 +18,10 @@ const CELL_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The settings are part of every assignment and descriptor. A patch could otherwise grow them without end.
 const MAX_SETTINGS_BYTES: usize = 64 * 1024;
 
+/// An attempt fails only if another change succeeds, so this many simultaneous changes of one cluster all succeed.
+/// Terraform sends 10 at once by default, for example for access entries.
+const MAX_DIRECTIVE_ATTEMPTS: usize = 32;
+
 /// A requested change of settings.
 pub(crate) struct SettingsChange<'a> {
     pub(crate) organization: OrgId,
@@ -88,7 +92,7 @@ pub(crate) async fn update_directives<T>(
     id: ClusterId,
     mut change: impl FnMut(&mut ClusterDirectives) -> Result<T, ApiError>,
 ) -> Result<T, ApiError> {
-    for _ in 0..MAX_PATCH_ATTEMPTS {
+    for _ in 0..MAX_DIRECTIVE_ATTEMPTS {
         let row = changeable_row(state, id).await?;
         let mut directives = row.directives.clone();
         let result = change(&mut directives)?;

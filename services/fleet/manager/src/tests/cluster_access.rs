@@ -1,6 +1,7 @@
 //! Tests of access entries and the operator's grants. A request that is allowed gets 503 from the missing cell.
 
 use base_ids::ClusterId;
+use fleet_model::access::{AccessEntry, AccessPolicy};
 use fleet_model::{Cluster, ClusterDirectives, OperationKind, Role};
 use serde_json::json;
 
@@ -8,6 +9,7 @@ use super::Harness;
 use crate::db::ForkOrigin;
 use crate::lifecycle::driver::prepare_assignment;
 use crate::lifecycle::operations::new_operation;
+use crate::lifecycle::settings::update_directives;
 
 const RED: &str = "/api/v1/organizations/red";
 const SHOP: &str = "/api/v1/organizations/red/clusters/shop";
@@ -112,4 +114,21 @@ pub(super) async fn the_operator_needs_a_grant(harness: &Harness) {
     harness.send(&operator, "POST", &token, None).await.expect_status(403);
     assert_eq!(harness.manager.state.db.revocations(red.id).await.unwrap()[0].user, grant.text("operator"));
     assert_eq!(harness.send(&admin, "GET", &grants, None).await.body["items"][1]["reason"], "ticket 7");
+}
+
+pub(super) async fn simultaneous_changes_are_all_stored(harness: &Harness) {
+    let red = harness.organization("red").await;
+    let (state, id) = (&harness.manager.state, harness.cluster(red.id, "shop").await);
+    let before = crate::cluster_access::entries(state, id).await.unwrap().0.len();
+    let mut changes = Vec::new();
+    for index in 0..16 {
+        let entry =
+            AccessEntry::cluster_wide(&format!("team-{index}"), "role:viewer", AccessPolicy::View).unwrap();
+        changes.push(update_directives(state, id, move |directives| {
+            directives.access_entries.0.push(entry.clone());
+            Ok(())
+        }));
+    }
+    futures::future::try_join_all(changes).await.unwrap();
+    assert_eq!(crate::cluster_access::entries(state, id).await.unwrap().0.len(), before + 16);
 }

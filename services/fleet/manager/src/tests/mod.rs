@@ -105,6 +105,7 @@ suite!(
     bodies::every_refused_field_is_named,
     addons::only_a_manifest_with_its_digest_is_installed,
     cluster_access::an_entry_limits_a_developer,
+    cluster_access::simultaneous_changes_are_all_stored,
     cluster_access::the_operator_needs_a_grant,
     cluster_upgrade::impossible_changes_are_refused,
     cluster_upgrade::automatic_upgrades_respect_channel_window_and_rollback,
