@@ -9,8 +9,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
-use dev_testkit::{FleetOptions, Kubectl, TerraformWorkspace, TestFleet, is_root};
+use dev_testkit::{FleetOptions, Kubectl, TerraformWorkspace, TestFleet, WebhookServer, is_root};
 use fleet_model::{Cluster, ClusterState, MachineState, NodePool};
+use serde_json::{Value, json};
+use tenant_outbound::testing::FakeIssuer;
 
 /// A machine boots in seconds. The rest is a margin for a busy host.
 const TIMEOUT: Duration = Duration::from_secs(180);
@@ -105,6 +107,67 @@ fn replicas_and_deletion_settings_change_in_place() -> Result<()> {
     terraform.apply()?;
     terraform.ok(&["destroy", "-auto-approve", "-no-color"])?;
     fleet.roadstead(&["cluster", "receipts", &id])?;
+    Ok(())
+}
+
+/// A plan refreshes every resource, so an empty one shows that the manager has stored the configured values.
+#[test]
+fn managed_service_resources_change_in_place() -> Result<()> {
+    base_net::tls::install_crypto_provider();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let issuer = runtime.block_on(FakeIssuer::start());
+    let manifest = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "hello", "namespace": "default"}});
+    let manifest_text = manifest.to_string();
+    let files = WebhookServer::start("127.0.0.1:0".parse()?, &["127.0.0.1"], move |_, _| manifest.clone())?;
+    let extra_args = vec!["--egress-allow=127.0.0.1/32".to_owned()];
+    let fleet = TestFleet::start(FleetOptions { extra_args, ..FleetOptions::default() })?;
+    let get = |path: &str| -> Result<Value> {
+        runtime.block_on(async { Ok(fleet.client()?.get::<Value>(&format!("/api/v1{path}")).await?) })
+    };
+    let mut terraform = TerraformWorkspace::new(&TerraformWorkspace::provider()?)?;
+    terraform.set_env("ROADSTEAD_DATA", &fleet.data().display().to_string());
+    terraform.set_env("TF_VAR_issuer", &issuer.url);
+    terraform.set_env("TF_VAR_issuer_ca", &issuer.server.ca_pem);
+    terraform.set_env("TF_VAR_manifest", &manifest_text);
+    terraform.set_env("TF_VAR_manifest_server", &files.address.to_string());
+    terraform.set_env("TF_VAR_manifest_ca_base64", &files.ca_base64);
+    terraform.set_env("TF_VAR_updated", "false");
+    terraform.write(include_str!("terraform_managed_service.tf"))?;
+    terraform.init()?;
+    terraform.apply()?;
+    assert_eq!(terraform.plan()?, Vec::<String>::new(), "after the creation");
+
+    let without_update =
+        ["roadstead_api_token.metrics", "roadstead_operator.olga", "roadstead_service_account_token.ci"];
+    let updatable =
+        terraform.state()?.into_keys().filter(|address| !without_update.contains(&address.as_str()));
+    let mut expected: Vec<String> = updatable.map(|address| format!("{address}: update")).collect();
+    expected.sort();
+    terraform.set_env("TF_VAR_updated", "true");
+    assert_eq!(terraform.plan()?, expected);
+    terraform.apply()?;
+    assert_eq!(terraform.plan()?, Vec::<String>::new(), "after the update");
+    // A refresh ignores nested attributes that are unset.
+    assert_eq!(get("/fleet/plans/team")?["limits"]["machines"], Value::Null);
+    assert_eq!(get("/organizations/demo/clusters/shop")?["kubernetes_version"], "v1.36.0");
+
+    terraform.ok(&["destroy", "-auto-approve", "-no-color"])?;
+    for (path, removed) in [
+        ("/fleet/addons", "hello"),
+        ("/fleet/operators", "olga@"),
+        ("/fleet/plans", "team"),
+        ("/fleet/prices", "EUR"),
+        ("/organizations/demo/clusters", "shop"),
+        ("/organizations/demo/identity-provider", "https://"),
+        ("/organizations/demo/members", "bob@"),
+        ("/organizations/demo/service-accounts", "https://"),
+        ("/organizations/demo/subscription", "team"),
+        ("/organizations/demo/webhooks", "https://"),
+        ("/tokens", "monitoring"),
+    ] {
+        let remaining = get(path)?.to_string();
+        ensure!(!remaining.contains(removed), "{path}: {remaining}");
+    }
     Ok(())
 }
 
