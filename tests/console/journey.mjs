@@ -11,7 +11,7 @@ import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { request } from "playwright-core";
 import { screenshotter, accessibilityViolations, TIMEOUT_MS, watchedPage } from "./browser.mjs";
-import { button, dismissToasts, env, field, link, row, runSteps, settings, submitDialog, textBlock } from "./steps.mjs";
+import { button, card, dismissToasts, env, field, link, row, runSteps, settings, submitDialog, textBlock } from "./steps.mjs";
 
 const { url, email, password, screenshotDir } = settings();
 const demoKubeconfig = env("CONSOLE_KUBECONFIG");
@@ -25,6 +25,16 @@ function journey({ browser, watched, directory, kubectl }) {
   const checkPage = async (name, options) => {
     await screenshot(name, options);
     assert.deepEqual(await accessibilityViolations(page), [], `accessibility violations in ${name}`);
+  };
+  /** Opens and checks tabs of `owner`. Each is given as its title, and the title of a card that the one before lacks. */
+  const checkTabs = async (owner, tabs) => {
+    for (const [title, cardTitle] of Object.entries(tabs)) {
+      await link(page.getByRole("navigation", { name: `Pages of ${owner}`, exact: true }), title).click();
+      await card(page, cardTitle).waitFor();
+      await page.locator(".loading").first().waitFor({ state: "detached" });
+      assert.deepEqual(await page.getByRole("main").getByRole("alert").allTextContents(), [], title);
+      await checkPage(`${owner} ${title}`.toLowerCase().replaceAll(" ", "-"));
+    }
   };
   const kubeconfig = join(directory, "azure.kubeconfig");
   return [
@@ -296,6 +306,104 @@ function journey({ browser, watched, directory, kubectl }) {
       await link(page, "Fleet").click();
       await row(page, "Cells", "cell-1").getByText("serving").waitFor();
       await checkPage("fleet");
+    }],
+    ["an access entry is added, edited and deleted", async () => {
+      await page.goto(`${url}/o/demo/clusters/azure/access`);
+      await button(page, "Add access entry").click();
+      await field(page, "Name").fill("shop-team");
+      await field(page, "Principal").fill("bob@example.com");
+      await field(page, "Namespaces").fill("web\napi");
+      await checkPage("add-access-entry");
+      await submitDialog(page, "Add");
+      const entry = row(page, "Access entries", "shop-team");
+      await entry.getByText("web, api").waitFor();
+      await button(page, "Edit the access entry shop-team").click();
+      await field(page, "Policy").selectOption("admin");
+      await field(page, "Namespaces").fill("");
+      await submitDialog(page, "Save");
+      await entry.filter({ hasText: "admin" }).getByText("Whole cluster").waitFor();
+      await button(page, "Delete the access entry shop-team").click();
+      await submitDialog(page, "Delete");
+      await entry.waitFor({ state: "detached" });
+    }],
+    ["cluster settings are saved", async () => {
+      await link(page, "Settings").click();
+      await field(page, "Warn of pods below").selectOption("baseline");
+      await field(page, "Exempt namespaces").fill("ops\ntools");
+      // The toast disappears after a moment, so wait for the response instead.
+      const saved = page.waitForResponse((response) => response.request().method() === "PATCH");
+      await button(card(page, "Pod Security defaults"), "Save").click();
+      assert((await saved).ok());
+      await page.reload();
+      assert.equal(await field(page, "Warn of pods below").inputValue(), "baseline");
+      assert.equal(await field(page, "Exempt namespaces").inputValue(), "ops\ntools");
+    }],
+    ["the cluster's management tabs are shown", () => checkTabs("azure", {
+      Settings: "Activity",
+      Access: "Access entries",
+      Audit: "Audit sink",
+      "Control plane log": "Control plane errors",
+      "Add-ons": "Installed add-ons",
+      Keys: "Service account key",
+      Upgrade: "Kubernetes version",
+      Conditions: "Conditions",
+      Availability: "Availability in this month",
+    })],
+    ["the organization's tabs are shown", async () => {
+      await link(page, "Organization").click();
+      await checkTabs("demo", {
+        "Single sign-on": "Identity provider",
+        Audit: "Operations",
+        "Operator grants": "Operator grants",
+        Webhooks: "Webhooks",
+        Quotas: "Subscription",
+        Billing: "Statement",
+        "Service accounts": "Service accounts",
+      });
+    }],
+    ["a service account's token works until the account is deleted", async () => {
+      await button(page, "Add service account").click();
+      await field(page, "Name").fill("deployer");
+      await field(page, "Role").selectOption("developer");
+      await submitDialog(page, "Add");
+      const account = row(page, "Service accounts", "deployer");
+      await account.getByText("developer").waitFor();
+      await button(page, "Create token for deployer").click();
+      await field(page, "Description").fill("nightly deployment");
+      await submitDialog(page, "Create");
+      const authorization = `Bearer ${await textBlock(page, "the token").textContent()}`;
+      const api = await request.newContext({ ignoreHTTPSErrors: true, extraHTTPHeaders: { authorization } });
+      const clusters = `${url}/api/v1/organizations/demo/clusters`;
+      assert.equal((await api.get(clusters)).status(), 200);
+      await button(page, "Delete the service account deployer").click();
+      await submitDialog(page, "Delete");
+      await account.waitFor({ state: "detached" });
+      assert.equal((await api.get(clusters)).status(), 401);
+      await api.dispose();
+    }],
+    ["the operator's tabs are shown, and a plan is added", async () => {
+      await link(page, "Service").click();
+      await checkTabs("Service", { Audit: "Audit log", "Add-ons": "Whole catalog", Operators: "Operators", Plans: "Plans" });
+      await button(page, "Add plan").click();
+      await field(page, "Name").fill("team");
+      await field(page, "Clusters").fill("5");
+      await submitDialog(page, "Add");
+      await row(page, "Plans", "team").getByText("clusters: 5").waitFor();
+    }],
+    ["the pages for accounts and other ways to sign in are shown", async () => {
+      await page.goto(`${url}/account/security`);
+      await checkTabs("Account", { Security: "Second factor" });
+      await row(page, "Sessions", "(this one)").waitFor();
+      for (const [name, query, submit] of [
+        ["sign-up", "", "Send link"],
+        ["reset-password", "#code", "Set password"],
+        ["sso", "", "Continue with single sign-on"],
+        ["cli-sign-in", `?port=1234&challenge=${"a".repeat(43)}`, "Continue"],
+      ]) {
+        await page.goto(`${url}/${name}${query}`);
+        await button(page, submit).waitFor();
+        await checkPage(name);
+      }
     }],
     ["a cluster is deleted once its name is typed", async () => {
       await page.goto(`${url}/o/demo/clusters/azure`);

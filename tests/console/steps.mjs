@@ -62,8 +62,9 @@ export async function runSteps(plan) {
 
 export const button = (page, name) => page.getByRole("button", { name, exact: true });
 export const link = (page, name) => page.getByRole("link", { name, exact: true });
+export const card = (page, title) => page.getByRole("region", { name: title, exact: true });
 // Matches only form controls, so that a toast or dialog with a similar name is never selected.
-export const field = (page, label) => page.getByLabel(label, { exact: true }).and(page.locator("input, select"));
+export const field = (page, label) => page.getByLabel(label, { exact: true }).and(page.locator("input, select, textarea"));
 /** The text of a `CopyBlock`. An inexact label would also match its copy button. */
 export const textBlock = (page, label) => page.getByLabel(label, { exact: true });
 // An open dialog hides the page behind it, so rows would appear to be gone. Toasts also have the role `dialog`,
