@@ -233,6 +233,8 @@ fn signing_in(fleet: &TestFleet) -> Result<()> {
     ann.run("member list")?.fails(4, "admin")?;
     ann.run("org create evil")?.fails(3, "no such")?;
     ann.run("cluster list --org elsewhere")?.fails(3, "no such organization")?;
+    operator.run("token create early --role admin --org acme")?.fails(4, "grant")?;
+    let grant = operator.run("org grant create --reason test --org acme -o json")?.json()?;
     operator.run("member update ann@example.com --role viewer --org acme")?.ok()?;
     ann.run("cluster create demo")?.fails(4, "read-only access")?;
     operator.run("member update ann@example.com --role developer --org acme")?.ok()?;
@@ -265,6 +267,8 @@ fn signing_in(fleet: &TestFleet) -> Result<()> {
     ensure!(ci.run(&list)?.json()?["items"] == serde_json::json!([]));
     ci.run(&format!("login https://{server} --token-file token --ca-file {}", ca.display()))?.ok()?;
     ensure!(ci.run("whoami")?.ok()?.contains("viewer"));
+    operator.run(&format!("org grant revoke {} --org acme", grant["id"].as_str().context("no id")?))?.ok()?;
+    ensure!(ci.run("whoami")?.code == 4, "a token has outlived its grant");
     let ended = CliUser::new(fleet, "ended")?;
     ended.login("ann@example.com", "correct horse battery staple")?.ok()?;
     let stored = std::fs::read(ended.config().join("login.json"))?;
@@ -368,12 +372,13 @@ fn kubeconfig_is_revoked_with_its_owner(fleet: &TestFleet) -> Result<()> {
     };
     let password = "correct horse battery staple\n";
     operator.run("cluster create kept --org acme")?.ok()?;
-    operator
-        .run("cluster access create kept all --principal role:developer --policy admin --org acme")?
-        .ok()?;
     operator.run("cluster kubeconfig kept --org acme")?.fails(4, "grant")?;
     operator.run("org grant create kept --reason test --org acme")?.ok()?;
     let operator_kubeconfig = operator.run("cluster kubeconfig kept --org acme --certificate")?.ok()?;
+    operator
+        .run("cluster access create kept all --principal role:developer --policy admin --org acme")?
+        .ok()?;
+    operator.run("org grant create --reason members --org acme")?.ok()?;
     // The organization must keep at least one admin.
     let cat = CliUser::new(fleet, "cat")?;
     join(&cat, "cat@example.com", "admin", password)?;

@@ -121,37 +121,73 @@ pub(crate) async fn require_cluster_admin(
     ))
 }
 
-/// Returns the time at which the caller's grant for `cluster` expires, or `None` if the caller needs no grant.
-///
-/// Only operators need one. They need none in their own organizations: those without members or single sign-on, and the one that
-/// `Manager::set_own_organization` names.
-///
-/// # Errors
-/// `Forbidden` if a grant is needed and none is active.
+/// Like [`find_grant`] for one cluster, but returns the time at which the grant expires.
 pub(crate) async fn require_grant(
     state: &ManagerState,
     caller: &Caller,
     organization: &Organization,
     cluster: ClusterId,
 ) -> Result<Option<Timestamp>, ApiError> {
+    Ok(find_grant(state, caller, organization, Some(cluster)).await?.map(|grant| grant.expires_at))
+}
+
+/// Returns the caller's longest grant for `cluster`, or `None` if the caller needs no grant. Without a cluster, the
+/// grant must cover the whole organization, because members and tokens reach all of its clusters.
+///
+/// Only operators need one. They need none in their own organizations: those without members or single sign-on, and the one that
+/// `Manager::set_own_organization` names.
+///
+/// # Errors
+/// `Forbidden` if a grant is needed and none is active.
+pub(crate) async fn find_grant(
+    state: &ManagerState,
+    caller: &Caller,
+    organization: &Organization,
+    cluster: Option<ClusterId>,
+) -> Result<Option<OperatorGrant>, ApiError> {
     if !caller.is_operator() || state.own_organization.get() == Some(&organization.name) {
         return Ok(None);
     }
     let (name, now) = (caller.name(), state.now());
-    let active = grants(state, organization)
+    let grant = grants(state, organization)
         .await?
         .into_iter()
-        .filter(|grant| grant.cluster_id == cluster && grant.operator == name && grant.is_active(now));
-    let expires_at = active.map(|grant| grant.expires_at).max();
-    if expires_at.is_some()
+        .filter(|grant| grant.cluster_id.is_none() || grant.cluster_id == cluster)
+        .filter(|grant| grant.operator == name && grant.is_active(now))
+        .max_by_key(|grant| grant.expires_at);
+    if grant.is_some()
         || (state.db.members(organization.id, "", 1).await?.is_empty()
             && crate::sso::provider::get(state, organization.id).await?.issuer.is_none())
     {
-        return Ok(expires_at);
+        return Ok(grant);
     }
-    Err(ApiError::Forbidden(
-        "an operator needs a grant to enter a tenant's cluster; create one with `roadstead org grant create`",
-    ))
+    Err(ApiError::Forbidden(if cluster.is_some() {
+        "an operator needs a grant to enter a tenant's cluster; create one with `roadstead org grant create`"
+    } else {
+        "an operator needs a grant for the whole organization to give access to it; create one with \
+         `roadstead org grant create`, without a cluster"
+    }))
+}
+
+/// Records a new API token in the grant with which it was created, so that revoking the grant deletes it.
+///
+/// # Errors
+/// `Forbidden` if the grant has been revoked in the meantime. The token's secret must not be returned then.
+pub(crate) async fn bind_token(
+    state: &ManagerState,
+    organization: &Organization,
+    grant: &OperatorGrant,
+    token: &str,
+) -> Result<(), ApiError> {
+    let owner = DocumentOwner::Organization(organization.id);
+    let record = |latest: &mut OperatorGrant| {
+        if latest.revoked_by.is_some() {
+            return Err(ApiError::Forbidden("the operator's grant has been revoked"));
+        }
+        latest.tokens.push(token.to_owned());
+        Ok(())
+    };
+    crate::documents::update(state, owner, &grant.id, record).await.map(drop)
 }
 
 /// Returns all grants of an organization, including those that have ended.

@@ -210,12 +210,14 @@ pub struct ClusterAccessToken {
     pub ca_pem: String,
 }
 
-/// Request of an operator to enter a tenant's cluster.
+/// Request of an operator to enter a tenant's cluster or organization.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateOperatorGrant {
-    /// The cluster's name or ID.
-    pub cluster: String,
+    /// The cluster's name or ID. Without it, the grant covers all clusters, and also the organization's members, API
+    /// tokens, service accounts and single sign-on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
     /// Why access is needed. The organization's members see this.
     #[schema(max_length = 200, pattern = "^ *[^\\x00-\\x20\\x7f-\\x9f][^\\x00-\\x1f\\x7f-\\x9f]*$")]
     pub reason: String,
@@ -225,16 +227,17 @@ pub struct CreateOperatorGrant {
     pub expires_in_seconds: Option<u32>,
 }
 
-/// One operator's permission to enter one cluster for a limited time. It stays listed after it has ended.
+/// One operator's permission to enter a cluster or an organization for a limited time. It stays listed after it has
+/// ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OperatorGrant {
     pub id: String,
     /// The operator's user name, as in the cluster's audit log.
     pub operator: String,
-    /// The cluster's name when the grant was created.
-    pub cluster: String,
-    #[schema(value_type = String, format = "uuid")]
-    pub cluster_id: ClusterId,
+    /// The cluster's name when the grant was created. Null if the grant covers the whole organization.
+    pub cluster: Option<String>,
+    #[schema(value_type = Option<String>, format = "uuid")]
+    pub cluster_id: Option<ClusterId>,
     pub reason: String,
     #[schema(value_type = String, format = "date-time")]
     pub created_at: Timestamp,
@@ -242,6 +245,9 @@ pub struct OperatorGrant {
     pub expires_at: Timestamp,
     /// The user who ended the grant before its expiry.
     pub revoked_by: Option<String>,
+    /// The IDs of the API tokens that the operator has created with this grant. They end with it.
+    #[serde(default)]
+    pub tokens: Vec<String>,
 }
 
 impl OperatorGrant {

@@ -40,6 +40,7 @@ pub(super) async fn create(
     JsonBody(entry): JsonBody<AccessEntry>,
 ) -> ApiResult<(StatusCode, Json<AccessEntry>)> {
     validate(&entry)?;
+    crate::cluster_access::require_grant(&state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
     let ((), is_applied) = change_entries(&state, ctx.cluster.id, |entries| {
         match entries.iter().position(|existing| existing.name == entry.name) {
             None => entries.push(entry.clone()),
@@ -77,6 +78,7 @@ pub(super) async fn update(
     Path((_organization, _cluster, name)): Path<(String, String, String)>,
     JsonBody(patch): JsonBody<UpdateAccessEntry>,
 ) -> ApiResult<(StatusCode, Json<AccessEntry>)> {
+    crate::cluster_access::require_grant(&state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
     let (entry, is_applied) = change_entries(&state, ctx.cluster.id, |entries| {
         let entry = entries.iter_mut().find(|entry| entry.name.as_str() == name).ok_or(NOT_FOUND)?;
         if let Some(principal) = &patch.principal {

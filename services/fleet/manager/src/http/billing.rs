@@ -28,7 +28,9 @@ pub(super) fn request_subject(request: &Request) -> Option<(OrgId, bool)> {
     let organization =
         of_cluster.or(extensions.get::<OrganizationContext>().map(|context| context.organization.id))?;
     // A suspended organization can still stop its costs, and revoke access.
-    Some((organization, !request.method().is_safe() && request.method() != Method::DELETE))
+    let route = extensions.get::<axum::extract::MatchedPath>().map_or("", |path| path.as_str());
+    let is_removal = request.method() == Method::DELETE || route.ends_with("/{grant}/revoke");
+    Some((organization, !request.method().is_safe() && !is_removal))
 }
 
 fn check_limits(limits: &PlanLimits) -> ApiResult<()> {

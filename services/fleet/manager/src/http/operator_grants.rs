@@ -15,7 +15,8 @@ use super::body::{JsonBody, check_description};
 use super::extract::{NewId, PageQuery, page};
 use super::{ApiResult, AppState};
 use crate::auth::saturating_add;
-use crate::db::DocumentOwner;
+use crate::changefeed::announce_access_change;
+use crate::db::{DocumentOwner, TokenScope};
 use crate::lifecycle::settings::send_to_cells;
 use crate::problem::{ApiError, FieldErrors};
 use crate::{cluster_access, documents};
@@ -41,8 +42,8 @@ pub(super) async fn list(
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/operator-grants", operation_id = "create_operator_grant",
-    description = "Lets the calling operator enter one cluster for a limited time. The organization's members see \
-     the grant and its reason.",
+    description = "Lets the calling operator enter one cluster, or the whole organization, for a limited time. The \
+     organization's members see the grant and its reason.",
     params(("organization" = String, Path)), request_body = CreateOperatorGrant,
     responses((status = 201, body = OperatorGrant)))]
 pub(super) async fn create(
@@ -62,11 +63,12 @@ pub(super) async fn create(
         errors.check::<(), _>("/expires_in_seconds", Err(reason));
     }
     errors.into_result()?;
-    let cluster = state
-        .db
-        .cluster(ctx.organization.id, &request.cluster)
-        .await?
-        .ok_or(ApiError::NotFound("cluster"))?;
+    let cluster = match &request.cluster {
+        Some(name) => {
+            Some(state.db.cluster(ctx.organization.id, name).await?.ok_or(ApiError::NotFound("cluster"))?)
+        }
+        None => None,
+    };
     let (now, owner) = (state.now(), DocumentOwner::Organization(ctx.organization.id));
     for old in cluster_access::grants(&state, &ctx.organization).await? {
         if saturating_add(old.expires_at, RETENTION) < now {
@@ -77,21 +79,22 @@ pub(super) async fn create(
     let grant = OperatorGrant {
         id: id.clone(),
         operator: ctx.caller.name(),
-        cluster: cluster.name.to_string(),
-        cluster_id: cluster.id,
+        cluster: cluster.as_ref().map(|cluster| cluster.name.to_string()),
+        cluster_id: cluster.map(|cluster| cluster.id),
         reason: request.reason,
         created_at: now,
         expires_at: saturating_add(now, Duration::from_secs(seconds.into())),
         revoked_by: None,
+        tokens: Vec::new(),
     };
     let grant = documents::create(&state, owner, &id, grant, new_id.is_retry).await?;
-    tracing::info!(tenant = %cluster.id, by = grant.operator.as_str(), seconds, "operator grant created");
+    tracing::info!(organization = %ctx.organization.name, by = grant.operator.as_str(), seconds, "operator grant created");
     Ok((StatusCode::CREATED, Json(grant)))
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/operator-grants/{grant}/revoke", operation_id = "revoke_operator_grant",
     description = "Ends a grant before its expiry, and revokes the operator's credentials for all of the \
-     organization's clusters. The grant stays listed.",
+     organization's clusters. The API tokens that were created with the grant are deleted. The grant stays listed.",
     params(("organization" = String, Path), ("grant" = String, Path)),
     responses((status = 200, body = OperatorGrant)))]
 pub(super) async fn revoke(
@@ -111,9 +114,16 @@ pub(super) async fn revoke(
     // for a repeated request, because the earlier one may have failed in between.
     if now < grant.expires_at {
         state.db.revoke_holder(ctx.organization.id, &grant.operator, now).await?;
+        for token in &grant.tokens {
+            let creator = state.db.token(token).await?.and_then(|row| row.created_by);
+            state.db.delete_token(TokenScope::default(), token, now).await?;
+            announce_access_change(&state, creator).await;
+        }
         state.wake_driver.notify_one();
-        if state.db.cluster_row(grant.cluster_id).await?.is_some() {
-            send_to_cells(&state, grant.cluster_id).await?;
+        if let Some(cluster) = grant.cluster_id
+            && state.db.cluster_row(cluster).await?.is_some()
+        {
+            send_to_cells(&state, cluster).await?;
         }
     }
     Ok(Json(grant))

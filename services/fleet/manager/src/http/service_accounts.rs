@@ -14,6 +14,7 @@ use super::access::OrganizationContext;
 use super::body::{JsonBody, JsonBodyOrDefault, check_description};
 use super::extract::{NewId, PageQuery, page};
 use super::{ApiResult, AppState, PeerAddress};
+use crate::cluster_access::{bind_token, find_grant};
 use crate::db::{DocumentOwner, MAX_TOKENS};
 use crate::problem::{ApiError, FieldErrors, MAX_PATCH_ATTEMPTS, concurrent_modification};
 use crate::sso::service_accounts;
@@ -46,6 +47,7 @@ pub(super) async fn create(
     new_id: NewId,
     JsonBody(account): JsonBody<ServiceAccount>,
 ) -> ApiResult<(StatusCode, Json<ServiceAccount>)> {
+    find_grant(&state, &ctx.caller, &ctx.organization, None).await?;
     service_accounts::check(&state, ctx.organization.id, &account, &[]).await?;
     let (owner, name) = (DocumentOwner::Organization(ctx.organization.id), account.name.to_string());
     Ok((StatusCode::CREATED, Json(documents::create(&state, owner, &name, account, new_id.is_retry).await?)))
@@ -72,6 +74,7 @@ pub(super) async fn update(
     Path((_organization, name)): Path<(String, String)>,
     JsonBody(patch): JsonBody<UpdateServiceAccount>,
 ) -> ApiResult<Json<ServiceAccount>> {
+    find_grant(&state, &ctx.caller, &ctx.organization, None).await?;
     for _ in 0..MAX_PATCH_ATTEMPTS {
         let before = find(&state, &ctx, &name).await?;
         let after = ServiceAccount {
@@ -118,13 +121,19 @@ pub(super) async fn create_token(
         errors.check::<(), _>("/expires_in_seconds", Err("must be at least 1"));
     }
     errors.into_result()?;
+    let grant = find_grant(&state, &ctx.caller, &ctx.organization, None).await?;
     let (account, organization) = (find(&state, &ctx, &name).await?, ctx.organization.id);
     if !new_id.is_retry && state.db.token_count(organization).await? >= MAX_TOKENS {
         let reason = format!("an organization can have at most {MAX_TOKENS} API tokens; delete unused ones");
         return Err(ApiError::Conflict(reason));
     }
     let id = new_id.id.simple().to_string();
-    let created = service_accounts::create_token(&state, organization, &account, id, &request).await?;
+    let max_expires_at = grant.as_ref().map(|grant| grant.expires_at);
+    let created =
+        service_accounts::create_token(&state, organization, &account, id, &request, max_expires_at).await?;
+    if let Some(grant) = &grant {
+        bind_token(&state, &ctx.organization, grant, &created.token.id).await?;
+    }
     Ok((StatusCode::CREATED, Json(created)))
 }
 

@@ -13,6 +13,7 @@ use super::{ApiResult, AppState};
 use crate::ManagerState;
 use crate::auth::{self, Caller, NewTokenScope};
 use crate::changefeed::announce_access_change;
+use crate::cluster_access::{bind_token, find_grant};
 use crate::db::{DbError, MAX_TOKENS, TokenScope};
 use crate::problem::{ApiError, FieldErrors, concurrent_modification};
 
@@ -57,7 +58,7 @@ pub(super) async fn create(
         errors.check::<(), _>("/expires_in_seconds", Err("must be at least 1"));
     }
     errors.into_result()?;
-    let organization = match (&request.role, &request.organization) {
+    let owner = match (&request.role, &request.organization) {
         (Role::Operator | Role::Metrics, None) => {
             if !caller.is_operator() {
                 return Err(ApiError::Forbidden(
@@ -74,8 +75,9 @@ pub(super) async fn create(
             let reason = "organization is required for this role";
             return Err(ApiError::Contradiction { field: "/organization", reason });
         }
-        (_, Some(name)) => Some(administered_organization(&state, &caller, name.as_str()).await?.id),
+        (_, Some(name)) => Some(administered_organization(&state, &caller, name.as_str()).await?),
     };
+    let organization = owner.as_ref().map(|owner| owner.id);
     let cluster = match (&request.cluster, organization) {
         (None, _) => None,
         (Some(_), None) => {
@@ -92,6 +94,10 @@ pub(super) async fn create(
             Some(stored_cluster.ok_or(ApiError::NotFound("cluster"))?.id)
         }
     };
+    let grant = match &owner {
+        Some(owner) => find_grant(&state, &caller, owner, cluster).await?,
+        None => None,
+    };
     // A retry replaces its own token, so it does not count against the limit.
     if let Some(organization) = organization
         && !new_id.is_retry
@@ -106,13 +112,20 @@ pub(super) async fn create(
         cluster,
         created_by: caller.responsible_user(),
         created_by_token: caller.token_id().map(str::to_owned),
-        max_expires_at: caller.expires_at(),
+        max_expires_at: caller
+            .expires_at()
+            .into_iter()
+            .chain(grant.as_ref().map(|grant| grant.expires_at))
+            .min(),
     };
-    match auth::create_token(&state, &request, scope).await {
-        Ok(created) => Ok((StatusCode::CREATED, Json(created))),
-        Err(DbError::Constraint) => Err(concurrent_modification()),
-        Err(error) => Err(error.into()),
+    let created = match auth::create_token(&state, &request, scope).await {
+        Err(DbError::Constraint) => return Err(concurrent_modification()),
+        result => result?,
+    };
+    if let (Some(owner), Some(grant)) = (&owner, &grant) {
+        bind_token(&state, owner, grant, &created.token.id).await?;
     }
+    Ok((StatusCode::CREATED, Json(created)))
 }
 
 #[utoipa::path(get, path = "/api/v1/tokens/{token}", params(("token" = String, Path)),

@@ -84,16 +84,18 @@ pub(crate) async fn create_token(
     account: &ServiceAccount,
     id: String,
     request: &CreateServiceAccountToken,
+    max_expires_at: Option<base_clock::Timestamp>,
 ) -> Result<CreatedToken, ApiError> {
+    let requested = request
+        .expires_in_seconds
+        .map(|seconds| saturating_add(state.now(), Duration::from_secs(seconds.into())));
     let token = PrincipalToken {
         organization,
         principal: &account.principal(),
         role: account.role,
         description: &request.description,
         federated: false,
-        expires_at: request
-            .expires_in_seconds
-            .map(|seconds| saturating_add(state.now(), Duration::from_secs(seconds.into()))),
+        expires_at: requested.into_iter().chain(max_expires_at).min(),
     };
     issue(state, (account.name.as_str(), account), id, &token).await
 }

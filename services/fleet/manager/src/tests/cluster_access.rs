@@ -5,7 +5,7 @@ use fleet_model::access::{AccessEntry, AccessPolicy};
 use fleet_model::{Cluster, ClusterDirectives, OperationKind, Role};
 use serde_json::json;
 
-use super::Harness;
+use super::{Harness, TestCredentials};
 use crate::db::ForkOrigin;
 use crate::lifecycle::driver::prepare_assignment;
 use crate::lifecycle::operations::new_operation;
@@ -114,6 +114,55 @@ pub(super) async fn the_operator_needs_a_grant(harness: &Harness) {
     harness.send(&operator, "POST", &token, None).await.expect_status(403);
     assert_eq!(harness.manager.state.db.revocations(red.id).await.unwrap()[0].user, grant.text("operator"));
     assert_eq!(harness.send(&admin, "GET", &grants, None).await.body["items"][1]["reason"], "ticket 7");
+}
+
+pub(super) async fn the_operator_gives_access_only_with_a_grant(harness: &Harness) {
+    let red = harness.organization("red").await;
+    harness.cluster(red.id, "shop").await;
+    let admin = harness.member("red", "ann@red.example", "admin").await;
+    let (operator, grants) = (harness.operator_token().await, format!("{RED}/operator-grants"));
+    let (ann, accounts) = (harness.user_id("ann@red.example").await, format!("{RED}/service-accounts"));
+    let token = json!({"description": "", "role": "admin", "organization": "red"});
+    let entry = json!({"name": "eve", "principal": "eve@red.example", "policy": "admin"});
+    let changes = [
+        ("POST", format!("{SHOP}/access-entries"), entry, 202),
+        ("PATCH", format!("{SHOP}/access-entries/eve"), json!({"policy": "view"}), 202),
+        ("POST", format!("{RED}/members"), json!({"email": "eve@red.example", "role": "admin"}), 201),
+        ("PATCH", format!("{RED}/members/{ann}"), json!({"role": "admin"}), 200),
+        ("PATCH", format!("{RED}/identity-provider"), json!({"client_id": "roadstead"}), 200),
+        ("POST", accounts.clone(), json!({"name": "ci", "role": "viewer"}), 201),
+        ("PATCH", format!("{accounts}/ci"), json!({"role": "developer"}), 200),
+        ("POST", format!("{accounts}/ci/tokens"), json!({}), 201),
+        ("POST", "/api/v1/tokens".to_owned(), token.clone(), 201),
+    ];
+    for (method, path, body, _) in &changes {
+        let response = harness.send(&operator, method, path, Some(body.clone())).await;
+        assert_eq!(response.status, 403, "{method} {path}");
+    }
+    // An admin's token reaches all clusters, so a grant for one of them is not enough.
+    let for_shop = json!({"cluster": "shop", "reason": "ticket 7"});
+    harness.send(&operator, "POST", &grants, Some(for_shop)).await.expect_status(201);
+    harness.send(&operator, "POST", "/api/v1/tokens", Some(token)).await.expect_status(403);
+
+    let (grant, mut tokens) = (harness.grant(&operator, "red").await, Vec::new());
+    for (method, path, body, expected) in changes {
+        let response = harness.send(&operator, method, &path, Some(body)).await.expect_status(expected);
+        if path.ends_with("/tokens") {
+            let expires_at = harness.now() + base_clock::SignedDuration::from_hours(1);
+            assert_eq!(response.text("expires_at"), expires_at.to_string(), "{path}");
+            let token = TestCredentials::Bearer(response.text("secret"));
+            harness.send(&token, "GET", RED, None).await.expect_status(200);
+            tokens.push(token);
+        }
+    }
+    // A suspension does not prevent the revocation.
+    let suspend = Some(json!({"suspended": true}));
+    harness.send(&operator, "PATCH", &format!("{RED}/subscription"), suspend).await.expect_status(200);
+    let revoke = format!("{grants}/{}/revoke", grant.text("id"));
+    harness.send(&admin, "POST", &revoke, None).await.expect_status(200);
+    for token in &tokens {
+        harness.send(token, "GET", RED, None).await.expect_status(401);
+    }
 }
 
 pub(super) async fn simultaneous_changes_are_all_stored(harness: &Harness) {

@@ -200,11 +200,7 @@ pub(super) async fn an_invitation_works_once(harness: &Harness) {
     harness.send(&admin, "POST", MEMBERS, Some(repeated_invite)).await.expect_status(409);
     // Expired.
     let late = json!({"email": "late@red.example", "role": "viewer"});
-    let late = harness
-        .send(&harness.operator_token().await, "POST", MEMBERS, Some(late))
-        .await
-        .expect_status(201)
-        .text("invitation");
+    let late = harness.send(&admin, "POST", MEMBERS, Some(late)).await.expect_status(201).text("invitation");
     harness.advance(7 * 24 * 3600);
     accept(&late, PASSWORD).await.expect_status(404);
 }
@@ -244,6 +240,7 @@ pub(super) async fn last_admin_cannot_be_removed_or_demoted(harness: &Harness) {
     let ann = harness.member("red", "ann@red.example", "admin").await;
     let (ann_id, operator) = (harness.user_id("ann@red.example").await, harness.operator_token().await);
     let member_path = |id: &str| format!("{MEMBERS}/{id}");
+    harness.grant(&operator, "red").await;
     // An invited user does not count as an admin yet.
     let invite = json!({"email": "bob@red.example", "role": "admin"});
     harness.send(&ann, "POST", MEMBERS, Some(invite)).await.expect_status(201);
@@ -463,6 +460,7 @@ pub(super) async fn unused_invited_user_is_deleted(harness: &Harness) {
     harness.organization("red").await;
     let operator = harness.operator_token().await;
     harness.member("red", "ann@red.example", "viewer").await;
+    harness.grant(&operator, "red").await;
     let invite = json!({"email": "gone@red.example", "role": "viewer"});
     harness.send(&operator, "POST", MEMBERS, Some(invite)).await.expect_status(201);
     let db = &harness.manager.state.db;
@@ -499,6 +497,7 @@ pub(super) async fn an_expired_token_is_listed_for_a_while(harness: &Harness) {
 pub(super) async fn lists_come_in_pages(harness: &Harness) {
     let red = harness.organization("red").await;
     let operator = harness.operator_token().await;
+    harness.grant(&operator, "red").await;
     for number in 0..5 {
         harness.organization(&format!("org-{number}")).await;
         harness.cluster(red.id, &format!("cluster-{number}")).await;

@@ -107,6 +107,7 @@ suite!(
     cluster_access::an_entry_limits_a_developer,
     cluster_access::simultaneous_changes_are_all_stored,
     cluster_access::the_operator_needs_a_grant,
+    cluster_access::the_operator_gives_access_only_with_a_grant,
     cluster_upgrade::impossible_changes_are_refused,
     cluster_upgrade::automatic_upgrades_respect_channel_window_and_rollback,
     conventions::a_tag_allows_one_change,
@@ -330,14 +331,24 @@ impl Harness {
         organization
     }
 
+    /// Gives an operator a grant for a whole organization.
+    pub(super) async fn grant(&self, operator: &TestCredentials, organization: &str) -> TestResponse {
+        let path = format!("/api/v1/organizations/{organization}/operator-grants");
+        self.send(operator, "POST", &path, Some(json!({"reason": "test"}))).await.expect_status(201)
+    }
+
     /// Creates a member with `PASSWORD` and returns their session.
     pub(super) async fn member(&self, organization: &str, email: &str, role: &str) -> TestCredentials {
         let operator = self.operator_token().await;
         let path = format!("/api/v1/organizations/{organization}/members");
-        let created = self
-            .send(&operator, "POST", &path, Some(json!({"email": email, "role": role})))
-            .await
-            .expect_status(201);
+        let invitation = Some(json!({"email": email, "role": role}));
+        let mut created = self.send(&operator, "POST", &path, invitation.clone()).await;
+        // Only the first member is invited without a grant.
+        if created.status == StatusCode::FORBIDDEN {
+            self.grant(&operator, organization).await;
+            created = self.send(&operator, "POST", &path, invitation).await;
+        }
+        let created = created.expect_status(201);
         let accept = json!({"invitation": created.text("invitation"), "name": email, "password": PASSWORD});
         let session = self
             .send(&TestCredentials::Anonymous, "POST", "/api/v1/invitations/accept", Some(accept))

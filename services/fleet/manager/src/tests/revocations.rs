@@ -183,6 +183,7 @@ pub(super) async fn deleting_a_token_ends_what_it_created(harness: &Harness) {
     let (grandchild_id, grandchild) = create_token(harness, &child, "admin").await;
     assert_eq!(request_kubeconfig(harness, &grandchild, None).await, 503);
     let ended = invite(harness, &grandchild, "ended@red.example").await;
+    harness.grant(&sibling, "red").await;
     let kept = invite(harness, &sibling, "kept@red.example").await;
     for creator in [&child, &sibling] {
         let body = json!({"role": "cell", "zone": "a"});

@@ -107,11 +107,11 @@ pub enum GrantCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// Allow yourself to enter a tenant's cluster for a limited time (operator only)
+    /// Allow yourself to enter a tenant's cluster or organization for a limited time (operator only)
     #[command(after_help = examples(&["roadstead org grant create prod --org acme --reason ticket-1234"]))]
     Create {
-        /// Cluster name or ID
-        cluster: ClusterRef,
+        /// Cluster name or ID. Default: all clusters, and the organization's members, tokens and single sign-on
+        cluster: Option<ClusterRef>,
         /// Why you need access. The organization's members see this
         #[arg(long)]
         reason: String,

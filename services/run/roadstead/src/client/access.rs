@@ -30,7 +30,7 @@ const GRANT_COLUMNS: TableColumns<OperatorGrant> = TableColumns {
         };
         vec![
             grant.id.clone(),
-            grant.cluster.clone(),
+            grant.cluster.clone().unwrap_or_else(|| "(all)".to_owned()),
             grant.operator.clone(),
             state,
             age(grant.created_at),
@@ -81,7 +81,8 @@ pub(super) async fn grants(fleet: &FleetSession, command: GrantCommand) -> Resul
         }
         GrantCommand::Create { cluster, reason, expires_in, org_args, output_args } => {
             let expires_in_seconds = expires_in.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX));
-            let request = CreateOperatorGrant { cluster: cluster.to_string(), reason, expires_in_seconds };
+            let cluster = cluster.as_ref().map(ToString::to_string);
+            let request = CreateOperatorGrant { cluster, reason, expires_in_seconds };
             let grant: OperatorGrant =
                 client.post(&path(fleet.org(&org_args).await?), Some(&request)).await?;
             print_one(output_args.output, &grant, &GRANT_COLUMNS)

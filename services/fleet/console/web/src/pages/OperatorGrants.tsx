@@ -37,7 +37,7 @@ export default function OperatorGrants({ path }: { path: string }) {
       columns={[
         ["Created", (grant) => localTime(grant.created_at)],
         ["Operator", (grant) => grant.operator],
-        ["Cluster", (grant) => grant.cluster],
+        ["Cluster", (grant) => grant.cluster ?? "Whole organization"],
         ["Reason", (grant) => grant.reason],
         ["State", stateOf],
       ]}
