@@ -87,6 +87,12 @@ pub(crate) async fn patch(
         stored.as_ref().map(|stored| stored.with_secret(state, cluster)).transpose()?.unwrap_or_default();
     let mut sink = merge_patch::patched(&current, patch)?;
     validate(&sink)?;
+    // Otherwise, a caller who does not know the stored secret could have it sent to their own server.
+    let has_new_url = sink.url.is_some() && sink.url != current.url;
+    if has_new_url && current.secret.is_some() && patch.get("secret").is_none() {
+        let reason = "a new URL needs the secret again, or null if it has none";
+        return Err(ApiError::Contradiction { field: "/secret", reason });
+    }
     if let Some(url) = sink.url.as_ref().filter(|_| sink.url != current.url) {
         let unusable =
             |detail: String| ApiError::Unusable(vec![fleet_model::FieldProblem::new("/url", detail)]);

@@ -21,6 +21,7 @@ pub(super) async fn changes_and_credentials_are_recorded_without_secrets(harness
         (json!({"url": "https://127.0.0.1:1/", "kind": "s3"}), 422),
         (json!({"region": "north"}), 200),
         (json!({"region": "south", "secret": "hunter2"}), 200),
+        (json!({"url": "https://127.0.0.1:1/"}), 422),
     ] {
         let response = harness.send(&ann, "PATCH", &sink, Some(patch)).await.expect_status(status);
         assert!(response.body.get("secret").is_none(), "{response:?}");

@@ -40,7 +40,7 @@ export default function Audit({ path }: { path: string }) {
           { name: "ca_pem", label: "CA certificates", hint: "If empty, the public CAs are trusted.", type: "multiline" },
           { name: "region", label: "Region of the bucket" },
           { name: "access_key_id", label: "Access key ID of the bucket" },
-          { name: "secret", label: "Secret access key or bearer token", hint: "If empty, it stays unchanged.", type: "secret" },
+          { name: "secret", label: "Secret access key or bearer token", hint: "If empty, it stays unchanged. A new URL needs it again.", type: "secret" },
         ]}
       />
     </>
