@@ -56,7 +56,12 @@ async fn view_fork_and_restore_do_not_revive_revoked_access() -> Result<()> {
         (200, 403)
     );
 
+    let settings = "/api/v1/organizations/demo/clusters/demo/settings";
+    let time_to_live = json!({"time_to_live_seconds": 86_400});
+    fleet.client()?.patch::<Value>(settings, &time_to_live).await?;
     cli(&fleet, &format!("fork demo copy --at {old_revision}"))?;
+    let inherited: Value = fleet.client()?.get("/api/v1/organizations/demo/clusters/copy/settings").await?;
+    assert_eq!(inherited["time_to_live_seconds"], Value::Null);
     let copy = TestCluster::open(&fleet, "copy")?;
     assert_eq!(copy.names().await?, ["old"]);
     assert_ne!(copy.config.ca_pem, demo.config.ca_pem);

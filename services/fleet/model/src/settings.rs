@@ -34,7 +34,7 @@ pub struct ControlPlaneSettings {
     #[schema(schema_with = hibernate_after_schema)]
     pub hibernate_after_seconds: Option<u32>,
     /// Seconds from the cluster's creation until it is deleted, unless it has deletion protection. By default, it is
-    /// kept.
+    /// kept. Forks do not inherit this.
     #[serde(deserialize_with = "crate::whole_number")]
     #[schema(minimum = 60)]
     pub time_to_live_seconds: Option<u32>,

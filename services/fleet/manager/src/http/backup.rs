@@ -90,12 +90,15 @@ pub(super) async fn fork(
         }
     };
     let provider = Some(source.provider).filter(|name| !name.is_empty());
+    let mut spec = source.spec;
+    // A copy is often made to outlast its source.
+    spec.settings.time_to_live_seconds = None;
     let cluster = CreateCluster {
         replicas: request.replicas,
         provider,
         isolation: source.isolation,
         kubernetes_version: Some(source.kubernetes_version),
-        spec: source.spec,
+        spec,
         ..CreateCluster::named(request.name)
     };
     let (status, headers, Json(cluster)) =
