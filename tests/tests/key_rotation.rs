@@ -28,7 +28,7 @@ fn fetch(fleet: &TestFleet, url: &str) -> Result<Value> {
 
 #[test]
 fn old_credentials_work_until_a_rotation_is_finished() -> Result<()> {
-    let fleet = TestFleet::start(FleetOptions { demo: true, ..FleetOptions::default() })?;
+    let mut fleet = TestFleet::start(FleetOptions { demo: true, ..FleetOptions::default() })?;
     let old = kubectl_with_certificate(&fleet, "old.kubeconfig")?;
     old.ok_with(
         &["create", "--validate=false", "-f", "-"],
@@ -68,5 +68,11 @@ fn old_credentials_work_until_a_rotation_is_finished() -> Result<()> {
     );
     expect(2, true)?;
     run(&fleet, "cluster rotation finish demo --force")?;
-    expect(1, false)
+    expect(1, false)?;
+
+    let invalid = std::fs::read(fleet.demo_kubeconfig())?;
+    fleet.stop()?;
+    fleet.restart()?;
+    ensure!(std::fs::read(fleet.demo_kubeconfig())? != invalid, "the demo kubeconfig was not replaced");
+    Ok(())
 }

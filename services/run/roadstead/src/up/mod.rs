@@ -23,7 +23,7 @@ use base_net::tasks::TaskGroup;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use fleet_client::{ClientError, ManagerClient};
-use fleet_model::{AddressRange, Cluster, ClusterState, CreateCluster};
+use fleet_model::{AddressRange, Cluster, ClusterState, CreateCluster, OperationKind};
 
 use crate::cli::{DEFAULT_OPERATOR_EMAIL, UpArgs};
 use crate::client::output::print_stderr;
@@ -304,11 +304,22 @@ async fn demo_kubeconfig(
         server.set_ip(range.address_of(cluster.id));
     }
     let is_usable = read_text(&path)?.is_some_and(|text| is_current(&text, server, &cluster.server_name));
-    if !is_usable {
+    if !is_usable || has_rotated_since(client, cluster, fs::metadata(&path)?.modified()?).await? {
         let issued = client.kubeconfig(&cluster.organization, &cluster.name).await?.kubeconfig;
         write_private(&path, issued.as_bytes())?;
     }
     Ok(path)
+}
+
+/// Returns true if a rotation of one of the cluster's keys has ended after `time`. A new CA makes earlier kubeconfigs
+/// invalid. This asks only the manager, so that it works while the cluster hibernates or starts.
+async fn has_rotated_since(client: &ManagerClient, cluster: &Cluster, time: SystemTime) -> Result<bool> {
+    let id = Some(cluster.id.to_string());
+    Ok(client.operations(&cluster.organization, None).await?.iter().any(|operation| {
+        operation.kind == OperationKind::ClusterRotate
+            && operation.cluster == id
+            && operation.finished_at.is_some_and(|end| SystemTime::from(end) > time)
+    }))
 }
 
 /// A kubeconfig that expires within this time is replaced at startup.
