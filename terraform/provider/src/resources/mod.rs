@@ -87,7 +87,9 @@ mod tests {
             names.dedup();
             assert_eq!(names.len(), attributes.len(), "{type_name}: duplicate attribute name");
             for attribute in attributes {
-                let is_valid = attribute.name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+                // Terraform accepts digits, except at the start.
+                let is_valid = attribute.name.starts_with(|first: char| first.is_ascii_lowercase())
+                    && attribute.name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
                 assert!(is_valid && !RESERVED.contains(&attribute.name), "{type_name}.{}", attribute.name);
                 assert!(
                     !attribute.description.is_empty(),
