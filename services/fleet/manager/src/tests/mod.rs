@@ -66,12 +66,22 @@ pub(super) const PASSWORD: &str = "correct horse battery";
 macro_rules! suite {
     ($($module:ident :: $name:ident),* $(,)?) => {
         async fn suite(mut place: impl FnMut() -> DatabaseUrl) {
-            $(
-                eprintln!(concat!(stringify!($module), "::", stringify!($name)));
+            use futures::FutureExt as _;
+            // Each case is boxed in its own function. All futures together would overflow the stack.
+            type Case = fn(&Harness) -> futures::future::LocalBoxFuture<'_, ()>;
+            let cases: &[(&str, Case)] = &[$(
+                (concat!(stringify!($module), "::", stringify!($name)), |harness| Box::pin($module::$name(harness))),
+            )*];
+            let mut failed = Vec::new();
+            for (name, case) in cases {
+                eprintln!("{name}");
                 let harness = Harness::start(place()).await;
-                $module::$name(&harness).await;
+                if std::panic::AssertUnwindSafe(case(&harness)).catch_unwind().await.is_err() {
+                    failed.push(name);
+                }
                 harness.stop().await;
-            )*
+            }
+            assert!(failed.is_empty(), "these cases failed: {failed:?}");
         }
     };
 }
