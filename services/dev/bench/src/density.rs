@@ -202,14 +202,14 @@ impl DensityBench {
 }
 
 /// A fleet whose clusters have a replica on every cell and are identified by number.
-struct DensityFleet {
-    fleet: TestFleet,
+pub struct DensityFleet {
+    pub fleet: TestFleet,
     org: Slug,
     replicas: u8,
 }
 
 impl DensityFleet {
-    async fn start(
+    pub async fn start(
         binary: &Path,
         replicas: u8,
         idle_after: &str,
@@ -237,7 +237,7 @@ impl DensityFleet {
         Ok(self.fleet.client()?.create_token(&request).await?.secret)
     }
 
-    async fn create(&self, count: usize) -> Result<()> {
+    pub async fn create(&self, count: usize) -> Result<()> {
         for first in (0..count).step_by(CHANGES_PER_TOKEN) {
             let manager = self.fleet.client_with(&self.token().await?)?;
             let request =
@@ -257,7 +257,7 @@ impl DensityFleet {
         self.wait_for_all(None).await
     }
 
-    async fn kubeconfigs(&self, numbers: impl Iterator<Item = usize>) -> Result<Vec<Kubeconfig>> {
+    pub async fn kubeconfigs(&self, numbers: impl Iterator<Item = usize>) -> Result<Vec<Kubeconfig>> {
         let manager = self.fleet.client()?;
         for_each_cluster(numbers, async |name| {
             Kubeconfig::parse(&manager.kubeconfig(&self.org, &name).await?.kubeconfig)
@@ -266,7 +266,7 @@ impl DensityFleet {
     }
 
     /// Waits until all clusters are in the given activity state, or, for `None`, until all are deleted.
-    async fn wait_for_all(&self, activity: Option<ActivityState>) -> Result<()> {
+    pub async fn wait_for_all(&self, activity: Option<ActivityState>) -> Result<()> {
         let (manager, started) = (self.fleet.client()?, Instant::now());
         loop {
             // The manager's view lags by one second.
@@ -281,7 +281,7 @@ impl DensityFleet {
         }
     }
 
-    fn memory(&self, process: &str) -> Result<u64> {
+    pub fn memory(&self, process: &str) -> Result<u64> {
         self.status(process, "RssAnon:")
     }
 
@@ -292,7 +292,7 @@ impl DensityFleet {
         )
     }
 
-    async fn cpu_ms_per_second(&self, window: Duration) -> Result<f64> {
+    pub async fn cpu_ms_per_second(&self, window: Duration) -> Result<f64> {
         let (before, started) = (cell::cpu_ticks(&self.fleet)?, Instant::now());
         tokio::time::sleep(window).await;
         Ok((cell::cpu_ticks(&self.fleet)? - before) as f64 * 10.0 / started.elapsed().as_secs_f64())
@@ -343,6 +343,6 @@ async fn renew(api: &ApiClient, lease: &mut Value, number: u32) -> Result<()> {
     Ok(())
 }
 
-fn mebibytes(bytes: u64) -> String {
+pub fn mebibytes(bytes: u64) -> String {
     format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }

@@ -25,6 +25,7 @@ mod services;
 mod store;
 mod subject;
 mod table;
+mod tenants;
 mod workloads;
 
 use std::path::PathBuf;
@@ -45,6 +46,7 @@ const SECTIONS: &[&str] = &[
     "hibernated",
     "heartbeats",
     "churn",
+    "tenants",
     "puts",
     "groups",
     "restart",
@@ -74,6 +76,8 @@ struct BenchArgs {
     failover: failover::FailoverBench,
     #[command(flatten)]
     density: density::DensityBench,
+    #[command(flatten)]
+    tenants: tenants::TenantsBench,
     #[command(flatten)]
     store: store::StoreBench,
     #[command(flatten)]
@@ -210,6 +214,9 @@ fn main() -> Result<()> {
     }
     if arguments.is_selected("churn") {
         results.record("churn", runtime.block_on(arguments.density.churn(&arguments.binary)));
+    }
+    if arguments.is_selected("tenants") {
+        results.record("tenants", runtime.block_on(arguments.tenants.run(&arguments.binary)));
     }
     if arguments.is_selected("backup") {
         results.record("backup", runtime.block_on(arguments.backup.run(&arguments.binary)));
