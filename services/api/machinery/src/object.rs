@@ -6,7 +6,6 @@
 //! differ between tenants for otherwise identical objects, or are known only when a write is applied. They
 //! are spliced in when the object is served.
 
-use std::collections::BTreeMap;
 use std::io::Write;
 
 use bytes::Bytes;
@@ -16,7 +15,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::names::Gvk;
-use crate::{Document, Labels};
+use crate::{Document, JsonCursor, Labels};
 
 /// The prefix of every stored body. The omitted metadata fields are spliced in directly after it.
 pub(crate) const BODY_START: &[u8] = b"{\"metadata\":{";
@@ -175,6 +174,15 @@ impl Object {
         self.body.slice(self.body.len() - rest..)
     }
 
+    /// Appends the member `"metadata":{…}` to `out`, as [`Object::write_json`] would write it.
+    pub fn write_metadata_member(&self, out: &mut Vec<u8>) {
+        let metadata_start = BODY_START.len() - 1;
+        // Cannot fail: the body was parsed to build the header.
+        let metadata = JsonCursor::new(&self.body[metadata_start..]).skip().unwrap_or(b"{}");
+        self.write_metadata_head(out);
+        out.extend_from_slice(&metadata[1..]);
+    }
+
     /// Writes the generated prefix. Returns the number of trailing body bytes that must follow it.
     fn write_json_head(&self, gvk: Option<&Gvk>, out: &mut Vec<u8>) -> usize {
         out.push(b'{');
@@ -189,6 +197,11 @@ impl Object {
             out.extend_from_slice(gvk.kind.as_bytes());
             out.extend_from_slice(b"\",");
         }
+        self.write_metadata_head(out)
+    }
+
+    /// Like `write_json_head`, from the key `metadata` on.
+    fn write_metadata_head(&self, out: &mut Vec<u8>) -> usize {
         out.extend_from_slice(&BODY_START[1..]);
         // This runs for every object in every list, so it must not allocate.
         out.extend_from_slice(b"\"creationTimestamp\":\"");
@@ -234,13 +247,7 @@ impl Object {
     /// Returns the field at a dot-separated path such as `spec.nodeName`, without building the rest of the
     /// tree. Returns `None` if it is absent.
     pub fn field(&self, path: &str) -> Option<Value> {
-        let mut raw: &serde_json::value::RawValue = serde_json::from_slice(&self.body).ok()?;
-        for part in path.split('.') {
-            let map: BTreeMap<std::borrow::Cow<'_, str>, &serde_json::value::RawValue> =
-                serde_json::from_str(raw.get()).ok()?;
-            raw = map.get(part)?;
-        }
-        serde_json::from_str(raw.get()).ok()
+        JsonCursor::new(&self.body).at(path).to_value()
     }
 
     /// Returns the owner reference with `controller: true`, if any.
@@ -303,6 +310,18 @@ mod tests {
             let rest = object.split_json(gvk, &mut parts);
             parts.extend_from_slice(&rest);
             assert_eq!(String::from_utf8(parts), String::from_utf8(whole));
+        }
+    }
+
+    #[test]
+    fn metadata_member_is_part_of_the_whole_object() {
+        for document in [document(), Document::default()] {
+            let object = Object::from_document(&document).unwrap();
+            let mut json = b"{".to_vec();
+            object.write_metadata_member(&mut json);
+            json.push(b'}');
+            let expected = serde_json::json!({"metadata": object.to_document().unwrap().0["metadata"]});
+            assert_eq!(serde_json::from_slice::<Value>(&json).unwrap(), expected);
         }
     }
 
