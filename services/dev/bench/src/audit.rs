@@ -40,10 +40,6 @@ pub async fn default_policy(fleet: &TestFleet, count: usize) -> Result<Vec<Resul
             cost(seconds),
             "under 10 %",
         ),
-        ResultRow::new(
-            "the same, per second of the cell's and the gateway's CPU",
-            cost(cpu_seconds),
-            "under 10 %",
-        ),
+        ResultRow::new("the same, per second of the fleet's CPU time", cost(cpu_seconds), "under 10 %"),
     ])
 }

@@ -1,10 +1,10 @@
-//! Load generators for an API server. They send the same requests to Roadstead and to any other server.
+//! Loads and objects that several sections share.
 //!
-//! Not here: formatting the results (`rows`, `server`, `comparison`).
+//! Not here: formatting the results (`rows`, `server`), and the loads of the comparison with upstream (`compare`).
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use dev_testkit::ApiClient;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use hdrhistogram::Histogram;
@@ -15,10 +15,6 @@ use crate::subject::ServerUnderTest;
 
 /// Number of concurrent writes, as the performance targets specify.
 pub const IN_FLIGHT: usize = 64;
-
-/// Interval between events, long enough for any server to notify all watchers. Without it, a server with
-/// faster writes would get more events at once and appear slower.
-const EVENT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time limit for a new namespace to get the default ServiceAccount, which pods need.
 const SERVICE_ACCOUNT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -72,12 +68,9 @@ pub struct ListStats {
     pub bytes: usize,
     pub first_byte: Histogram<u64>,
     pub full_response: Histogram<u64>,
-    /// Times for the whole list in protobuf, which Go's typed clients request.
-    pub protobuf: Histogram<u64>,
-    pub cpu_seconds_per_list: f64,
 }
 
-/// Creates `pods` pods and lists them repeatedly without pagination, in JSON and in protobuf.
+/// Creates `pods` pods and lists them repeatedly without pagination, as JSON.
 pub async fn lists(server: &ServerUnderTest, namespace: &str, pods: usize) -> Result<ListStats> {
     const LISTS: u32 = 10;
     let api = server.client()?;
@@ -100,7 +93,6 @@ pub async fn lists(server: &ServerUnderTest, namespace: &str, pods: usize) -> Re
         .await?;
     let (mut first_byte, mut full_response) = (Histogram::<u64>::new(3)?, Histogram::<u64>::new(3)?);
     let mut bytes = 0;
-    let cpu_before = server.cpu_ticks()?;
     for _ in 0..LISTS {
         let started = Instant::now();
         let mut response = api.request(Method::GET, &path).send().await?;
@@ -114,61 +106,7 @@ pub async fn lists(server: &ServerUnderTest, namespace: &str, pods: usize) -> Re
         }
         full_response.record(micros(started.elapsed()))?;
     }
-    let cpu_seconds_per_list = (server.cpu_ticks()? - cpu_before) as f64 / 100.0 / f64::from(LISTS);
-    let mut protobuf = Histogram::<u64>::new(3)?;
-    for _ in 0..LISTS {
-        let started = Instant::now();
-        let request = api.request(Method::GET, &path).header("accept", "application/vnd.kubernetes.protobuf");
-        let mut response = request.send().await?.error_for_status()?;
-        while response.chunk().await?.is_some() {}
-        protobuf.record(micros(started.elapsed()))?;
-    }
-    Ok(ListStats { bytes, first_byte, full_response, protobuf, cpu_seconds_per_list })
-}
-
-pub struct WatchStats {
-    pub latencies: Histogram<u64>,
-    /// CPU time of the server's processes per event delivered to one watcher.
-    pub cpu_micros_per_event: f64,
-}
-
-/// Measures the time from sending a write until each watcher reads its event. Every watcher has its own
-/// connection and receives every event. The write rate is the same for all servers.
-pub async fn watchers(
-    server: &ServerUnderTest,
-    namespace: &str,
-    watchers: usize,
-    events: usize,
-) -> Result<WatchStats> {
-    let api = server.client()?;
-    let path = format!("/api/v1/namespaces/{namespace}/configmaps");
-    let resource_version = api.get(&format!("{path}?limit=1")).await?;
-    let resource_version =
-        resource_version["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?.to_owned();
-    let origin = Instant::now();
-    let mut readers = Vec::new();
-    for _ in 0..watchers {
-        let response = watch(&server.client()?, &path, &resource_version).await?;
-        readers.push(tokio::spawn(delays(response, events, origin)));
-    }
-    let cpu_before = server.cpu_ticks()?;
-    let payload = "x".repeat(1024);
-    let mut pace = tokio::time::interval(EVENT_INTERVAL);
-    for number in 0..events {
-        pace.tick().await;
-        let written_micros = micros(origin.elapsed());
-        let body = json!({"metadata": {"name": format!("e{number}")}, "data": {"at": format!("{written_micros};"), "x": payload}});
-        api.create(&path, &body).await?;
-    }
-    let mut times = Histogram::<u64>::new(3)?;
-    for reader in readers {
-        for delay in reader.await?? {
-            times.record(delay)?;
-        }
-    }
-    ensure!(times.len() == (watchers * events) as u64, "received {} events", times.len());
-    let cpu_micros_per_event = (server.cpu_ticks()? - cpu_before) as f64 * 10_000.0 / times.len() as f64;
-    Ok(WatchStats { latencies: times, cpu_micros_per_event })
+    Ok(ListStats { bytes, first_byte, full_response })
 }
 
 pub struct CrdStats {
@@ -216,10 +154,15 @@ pub async fn definitions(server: &ServerUnderTest, namespace: &str, count: usize
     Ok(CrdStats { usable, published })
 }
 
-const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+pub const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
 /// Repeats a request every millisecond while it returns 404, and returns the time of the first success.
-async fn poll_until_found(api: &ApiClient, method: Method, path: String, body: &Value) -> Result<Instant> {
+pub async fn poll_until_found(
+    api: &ApiClient,
+    method: Method,
+    path: String,
+    body: &Value,
+) -> Result<Instant> {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         match api.call(method.clone(), &path, Some(body).filter(|body| !body.is_null())).await? {
@@ -238,35 +181,14 @@ pub async fn watch(api: &ApiClient, path: &str, resource_version: &str) -> Resul
     Ok(response)
 }
 
-/// Returns the delay in microseconds between the write and the receipt of each event.
-async fn delays(mut response: Response, events: usize, origin: Instant) -> Result<Vec<u64>> {
-    let mut delays = Vec::with_capacity(events);
-    let mut buffer = Vec::new();
-    while delays.len() < events {
-        let chunk = response.chunk().await?.context("the watch ended early")?;
-        let now = micros(origin.elapsed());
-        buffer.extend_from_slice(&chunk);
-        while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = buffer.drain(..=end).collect();
-            // Skip events from other writers: a new namespace gets a ConfigMap with the cluster's CA.
-            delays.extend(written_at(&line).map(|written_micros| now.saturating_sub(written_micros)));
-        }
-    }
-    Ok(delays)
-}
-
-/// Extracts the number between `"at":"` and the semicolon. Parsing the whole event would measure the parser.
-fn written_at(event: &[u8]) -> Option<u64> {
-    const KEY: &[u8] = b"\"at\":\"";
-    let start = event.windows(KEY.len()).position(|window| window == KEY)? + KEY.len();
-    let length = event[start..].iter().position(|byte| *byte == b';')?;
-    std::str::from_utf8(&event[start..start + length]).ok()?.parse().ok()
+pub fn object_name(number: usize) -> String {
+    format!("p{number}")
 }
 
 /// Returns a pod that is never scheduled, because it names a scheduler that does not exist.
 pub fn pod(number: usize) -> Value {
     json!({
-        "metadata": {"name": format!("p{number}"), "labels": {"app": "many", "number": format!("{number}")}},
+        "metadata": {"name": object_name(number), "labels": {"app": "many", "number": format!("{number}")}},
         "spec": {
             "schedulerName": "no-such-scheduler",
             "containers": [{

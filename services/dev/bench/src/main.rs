@@ -7,9 +7,11 @@ mod audit;
 mod autoscaler;
 mod backup;
 mod cell;
+mod chart;
 mod cloud;
-mod comparison;
+mod compare;
 mod console;
+mod curves;
 mod density;
 mod etcd;
 mod failover;
@@ -28,17 +30,19 @@ mod table;
 mod tenants;
 mod workloads;
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 use clap::Parser;
 use dev_testkit::{FleetOptions, TestFleet};
 
-use crate::subject::ServerUnderTest;
-use crate::table::{ResultRow, print, print_pairs};
+use crate::table::{ResultRow, print};
 
 /// The values that `--only` accepts.
 const SECTIONS: &[&str] = &[
+    "compare",
+    "curves",
     "cell",
     "replicas",
     "first-write",
@@ -72,6 +76,10 @@ struct BenchArgs {
     /// Run only these sections
     #[arg(long, value_delimiter = ',', value_parser = clap::builder::PossibleValuesParser::new(SECTIONS))]
     only: Vec<String>,
+    #[command(flatten)]
+    compare: compare::CompareBench,
+    #[command(flatten)]
+    curves: curves::CurvesBench,
     #[command(flatten)]
     failover: failover::FailoverBench,
     #[command(flatten)]
@@ -109,12 +117,6 @@ struct BenchArgs {
     /// Number of ConfigMaps to search in one cluster
     #[arg(long, default_value_t = 100_000, value_parser = at_least_one)]
     objects: usize,
-    /// Number of watchers that all receive the same events
-    #[arg(long, default_value_t = 200, value_parser = at_least_one)]
-    watchers: usize,
-    /// Number of events that each watcher receives
-    #[arg(long, default_value_t = 1_000, value_parser = at_least_one)]
-    events: usize,
     /// Number of CustomResourceDefinitions to create and wait for
     #[arg(long, default_value_t = 50, value_parser = at_least_one)]
     definitions: usize,
@@ -122,21 +124,17 @@ struct BenchArgs {
     /// Chromium
     #[arg(long)]
     sources: Option<PathBuf>,
-    /// URL of another API server to compare under the same load (`https://127.0.0.1:6443`). No other
-    /// benchmark runs
-    #[arg(long, requires = "token", requires = "pids")]
-    beside: Option<String>,
-    /// Bearer token with full permissions on the other API server
-    #[arg(long)]
-    token: Option<String>,
-    /// Process IDs of the other API server, including its database
-    #[arg(long, value_delimiter = ',')]
-    pids: Vec<i32>,
+    /// Serve the floor of the section `compare` at this address, as its child process
+    #[arg(long, hide = true)]
+    floor_server: Option<SocketAddr>,
 }
 
 impl BenchArgs {
     fn is_selected(&self, section: &str) -> bool {
-        self.only.is_empty() || self.only.iter().any(|selected| selected == section)
+        if self.only.is_empty() {
+            return self.compare.upstream.is_none() || section == "compare";
+        }
+        self.only.iter().any(|selected| selected == section)
     }
 }
 
@@ -168,15 +166,18 @@ impl BenchResults {
 fn main() -> Result<()> {
     let arguments = BenchArgs::parse();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    if let Some(address) = arguments.floor_server {
+        return runtime.block_on(compare::floor::serve(address));
+    }
     let mut results = BenchResults::default();
-    if let (Some(url), Some(token)) = (&arguments.beside, &arguments.token) {
-        let fleet = TestFleet::start_binary(
-            &arguments.binary,
-            FleetOptions { demo: true, ..FleetOptions::default() },
-        )?;
-        let other = ServerUnderTest::external(url, token, &arguments.pids);
-        print_pairs(&runtime.block_on(comparison::compare(&fleet, &other, &arguments))?);
-        return Ok(());
+    if arguments.is_selected("compare") {
+        // This section prints a table of its own.
+        let compared = runtime.block_on(arguments.compare.run(&arguments.binary));
+        results.record("compare", compared.map(|()| Vec::new()));
+    }
+    if arguments.is_selected("curves") {
+        let curves = arguments.curves.run(&arguments.binary, arguments.compare.scale);
+        results.record("curves", runtime.block_on(curves));
     }
     if arguments.is_selected("cell") {
         let fleet = TestFleet::start_binary(
@@ -262,7 +263,9 @@ fn main() -> Result<()> {
     if arguments.is_selected("restart") {
         results.record("restart", runtime.block_on(arguments.store.restart(&arguments.binary)));
     }
-    print(&results.rows);
+    if !results.rows.is_empty() {
+        print(&results.rows);
+    }
     match results.errors.is_empty() {
         true => Ok(()),
         false => bail!(
@@ -279,7 +282,6 @@ async fn measure_cell(fleet: &TestFleet, arguments: &BenchArgs, results: &mut Be
     results.record("writes", rows::writes(fleet, arguments.writes).await);
     results.record("list", rows::list(fleet, arguments.pods).await);
     results.record("objects", server::objects(fleet, arguments.objects).await);
-    results.record("watchers", server::watchers(fleet, arguments.watchers, arguments.events).await);
     results.record("definitions", server::definitions(fleet, arguments.definitions).await);
     results.record("idle watches", server::idle_watches(fleet).await);
     results.record("large lists", server::large_lists(fleet).await);

@@ -71,9 +71,9 @@ pub async fn writes(fleet: &TestFleet, count: usize) -> Result<Vec<ResultRow>> {
             "",
         ),
         ResultRow::new(
-            "the same, per second of the cell's and the gateway's CPU",
+            "the same, per second of the fleet's CPU time",
             format!("{:.0}", stats.per_cpu_second()),
-            "3 times kube-apiserver's",
+            "",
         ),
         ResultRow::new("the same, p50", millis(stats.latencies.value_at_quantile(0.5)), ""),
         ResultRow::new("the same, p99", millis(stats.latencies.value_at_quantile(0.99)), ""),
@@ -90,14 +90,13 @@ pub async fn list(fleet: &TestFleet, count: usize) -> Result<Vec<ResultRow>> {
         ResultRow::new(
             format!("list of {count} pods ({mib:.1} MiB of JSON), p50 of {}", stats.full_response.len()),
             millis(stats.full_response.value_at_quantile(0.5)),
-            "10 times quicker than kube-apiserver",
+            "",
         ),
         ResultRow::new(
             "the same, to the first byte",
             millis(stats.first_byte.value_at_quantile(0.5)),
             "under 5 ms",
         ),
-        ResultRow::new("the same as protobuf, p50", millis(stats.protobuf.value_at_quantile(0.5)), ""),
     ])
 }
 

@@ -238,7 +238,7 @@ struct PodSpec {
 }
 
 /// Reads the watch until `count` pods are bound, and sends their names to `bound`.
-async fn watch_bindings(
+pub async fn watch_bindings(
     mut events: reqwest::Response,
     count: usize,
     bound: UnboundedSender<String>,
@@ -272,7 +272,7 @@ async fn report_running(api: &ApiClient, name: String) -> Result<()> {
 }
 
 /// Creates the nodes and waits until the initial taint has been removed from all of them.
-async fn add_nodes(api: &ApiClient, count: usize) -> Result<()> {
+pub async fn add_nodes(api: &ApiClient, count: usize) -> Result<()> {
     create_all(api, NODES, (0..count).map(|number| node(&format!("n{number}"), number % 3, "110"))).await?;
     let started = Instant::now();
     while api
@@ -297,7 +297,7 @@ fn node(name: &str, zone: usize, pods: &str) -> Value {
         "status": {"capacity": amounts, "allocatable": amounts, "conditions": [{"type": "Ready", "status": "True"}]}})
 }
 
-fn pod(name: &str, cpu: &str, mut spec: Value) -> Value {
+pub fn pod(name: &str, cpu: &str, mut spec: Value) -> Value {
     spec["automountServiceAccountToken"] = json!(false);
     spec["terminationGracePeriodSeconds"] = json!(0);
     spec["containers"] =

@@ -1,4 +1,4 @@
-//! Measures the cost of many objects, many watchers and large responses on one API server.
+//! Measures the cost of many objects, idle watches and large responses on one API server.
 //!
 //! The client and the cell share the machine, so each result includes the client's work.
 
@@ -57,29 +57,6 @@ pub async fn objects(fleet: &TestFleet, count: usize) -> Result<Vec<ResultRow>> 
             format!("list by a label that none of {count} objects has, p50 of 20"),
             millis(times.value_at_quantile(0.5)),
             "under 5 ms",
-        ),
-    ])
-}
-
-/// Measures the delivery of every event to every watcher. See [`load::watchers`].
-pub async fn watchers(fleet: &TestFleet, watchers: usize, events: usize) -> Result<Vec<ResultRow>> {
-    let subject = ServerUnderTest::cluster(fleet, cluster_config(fleet, "watchers").await?)?;
-    let stats = load::watchers(&subject, "default", watchers, events).await?;
-    Ok(vec![
-        ResultRow::new(
-            format!("write to receipt, {watchers} watchers x {events} events, p50"),
-            millis(stats.latencies.value_at_quantile(0.5)),
-            "",
-        ),
-        ResultRow::new(
-            "the same, p99",
-            millis(stats.latencies.value_at_quantile(0.99)),
-            "a quarter of kube-apiserver's",
-        ),
-        ResultRow::new(
-            "the same, CPU per received event",
-            format!("{:.0} µs", stats.cpu_micros_per_event),
-            "",
         ),
     ])
 }
@@ -179,10 +156,19 @@ pub(crate) async fn create_cluster(fleet: &TestFleet, name: &str) -> Result<ApiC
 }
 
 async fn cluster_config(fleet: &TestFleet, name: &str) -> Result<Kubeconfig> {
+    replicated_cluster_config(fleet, name, None).await
+}
+
+/// Creates a cluster in an organization of its own. `None` gives it the fleet's default number of replicas.
+pub(crate) async fn replicated_cluster_config(
+    fleet: &TestFleet,
+    name: &str,
+    replicas: Option<u8>,
+) -> Result<Kubeconfig> {
     let manager = fleet.client()?;
     let (org, name): (Slug, Slug) = (format!("of-{name}").parse()?, name.parse()?);
     manager.create_organization(&org).await?;
-    manager.create_cluster(&org, &CreateCluster::named(name.clone())).await?;
+    manager.create_cluster(&org, &CreateCluster { replicas, ..CreateCluster::named(name.clone()) }).await?;
     Kubeconfig::parse(&manager.kubeconfig(&org, &name).await?.kubeconfig)
 }
 

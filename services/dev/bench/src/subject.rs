@@ -1,7 +1,16 @@
 //! The API server under test: how clients reach it, and its processes.
 
+use std::collections::HashMap;
+use std::ffi::OsString;
+use std::time::Duration;
+
 use anyhow::{Context, Result};
 use dev_testkit::{ApiClient, Kubeconfig, TestFleet};
+
+/// A server is idle if it uses less than a tenth of a core for this long.
+const IDLE_WINDOW: Duration = Duration::from_millis(100);
+/// Ends the wait for a server whose background work never stops.
+const MAX_IDLE_WINDOWS: usize = 50;
 
 pub struct ServerUnderTest {
     access: ServerCredentials,
@@ -14,10 +23,12 @@ enum ServerCredentials {
 }
 
 impl ServerUnderTest {
-    /// Targets one cluster of a fleet. Resource usage covers the cells and gateways.
+    /// Targets one cluster of a fleet. Resource usage covers the cells, the gateways and the manager.
     pub fn cluster(fleet: &TestFleet, config: Kubeconfig) -> Result<ServerUnderTest> {
         let mut processes = fleet.children("cell")?;
         processes.extend(fleet.children("gateway")?);
+        // The manager runs in the process of `roadstead up`.
+        processes.push(fleet.pid()?.as_raw());
         Ok(ServerUnderTest { access: ServerCredentials::Certificate(Box::new(config)), processes })
     }
 
@@ -41,9 +52,64 @@ impl ServerUnderTest {
         self.processes.iter().map(|pid| cpu_ticks(*pid)).sum()
     }
 
+    pub fn processes(&self) -> &[i32] {
+        &self.processes
+    }
+
+    /// Reads the CPU time of the processes precisely enough to measure a single request.
+    pub fn cpu(&self) -> Result<CpuReading> {
+        let mut thread_nanos = HashMap::new();
+        for pid in &self.processes {
+            for thread in std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
+                // A thread may exit during the scan.
+                let Ok(stat) = std::fs::read_to_string(thread.path().join("schedstat")) else { continue };
+                let Some((nanos, _)) = stat.split_once(' ') else { continue };
+                thread_nanos.insert(thread.file_name(), nanos.parse()?);
+            }
+        }
+        // User and system time are rounded separately.
+        let rounding_ticks = 2 * self.processes.len() as u64;
+        Ok(CpuReading { thread_nanos, ticks: self.cpu_ticks()?, rounding_ticks })
+    }
+
+    /// Waits until the server is idle, and returns the reading from the start of the idle period.
+    pub async fn cpu_when_idle(&self) -> Result<CpuReading> {
+        let mut reading = self.cpu()?;
+        for _ in 0..MAX_IDLE_WINDOWS {
+            tokio::time::sleep(IDLE_WINDOW).await;
+            let next = self.cpu()?;
+            if next.since(&reading) < IDLE_WINDOW / 10 {
+                break;
+            }
+            reading = next;
+        }
+        Ok(reading)
+    }
+
     /// Returns the total resident memory of the processes, excluding mapped files.
     pub fn memory_bytes(&self) -> Result<u64> {
         self.processes.iter().map(|pid| proc_status_bytes(*pid, "RssAnon:")).sum()
+    }
+}
+
+/// The CPU time of a server's processes at one moment.
+pub struct CpuReading {
+    thread_nanos: HashMap<OsString, u64>,
+    ticks: u64,
+    /// The largest possible error in a difference of `ticks`.
+    rounding_ticks: u64,
+}
+
+impl CpuReading {
+    /// Returns the CPU time used since `earlier`. The threads' counters are exact, but omit threads that have
+    /// exited. The processes' ticks include those, but are coarse. The result is the larger of the two lower
+    /// bounds.
+    pub fn since(&self, earlier: &CpuReading) -> Duration {
+        let threads = self.thread_nanos.iter().map(|(thread, nanos)| {
+            nanos.saturating_sub(earlier.thread_nanos.get(thread).copied().unwrap_or_default())
+        });
+        let ticks = self.ticks.saturating_sub(earlier.ticks + self.rounding_ticks);
+        Duration::from_nanos(threads.sum()).max(Duration::from_millis(10 * ticks))
     }
 }
 

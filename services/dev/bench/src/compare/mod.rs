@@ -1,0 +1,213 @@
+//! Measures the CPU time of common API operations, and compares it with a stock Kubernetes control plane and
+//! with the floor.
+//!
+//! [`plan`] lists the loads, [`generator`] sends them, and [`upstream`] and [`floor`] start the other servers. The
+//! servers run one after the other and get the same requests. `docs/performance.md` describes the method.
+
+pub mod floor;
+pub mod generator;
+pub mod plan;
+mod upstream;
+
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use clap::ValueEnum;
+use dev_testkit::{FleetOptions, TestFleet};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use self::floor::FloorServer;
+use self::generator::Measurement;
+use self::plan::{Operation, Step};
+use self::upstream::UpstreamControlPlane;
+use crate::server::replicated_cluster_config;
+use crate::subject::ServerUnderTest;
+use crate::table::print_cells;
+
+/// The size of the warm-up, relative to the measured run.
+const WARM_UP_SCALE: f64 = 0.03;
+
+#[derive(Debug, clap::Args)]
+pub struct CompareBench {
+    /// Directory with etcd, kube-apiserver, kube-controller-manager and kube-scheduler, to compare with.
+    /// Without --only, no other section runs
+    #[arg(long, value_name = "DIR")]
+    pub upstream: Option<PathBuf>,
+    /// Rows of the section `compare` to measure. Default: all
+    #[arg(long, value_delimiter = ',')]
+    rows: Vec<Operation>,
+    /// Factor for the numbers of objects and requests in the sections `compare` and `curves`
+    #[arg(long, default_value_t = 1.0)]
+    pub scale: f64,
+    /// Compare three replicas with three etcd members, instead of one with one
+    #[arg(long)]
+    three_replicas: bool,
+    /// Measure the floor even without --upstream
+    #[arg(long)]
+    floor: bool,
+    /// Time between the writes that watchers receive, in milliseconds
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
+    event_interval_ms: u64,
+    /// Directory in which `perf record` writes a profile of Roadstead for each row
+    #[arg(long, value_name = "DIR")]
+    profiles: Option<PathBuf>,
+}
+
+impl CompareBench {
+    /// Measures each server and prints the table.
+    pub async fn run(&self, binary: &Path) -> Result<()> {
+        let replicas = if self.three_replicas { 3 } else { 1 };
+        let roadstead = {
+            let options = FleetOptions { cells: replicas, demo: false, ..FleetOptions::default() };
+            let fleet = TestFleet::start_binary(binary, options)?;
+            let config = replicated_cluster_config(&fleet, "compare", Some(replicas)).await?;
+            let (cells, gateways) = (fleet.children("cell")?, fleet.children("gateway")?);
+            eprintln!("Roadstead's PIDs: cells {cells:?}, gateways {gateways:?}, manager {}", fleet.pid()?);
+            let server = ServerUnderTest::cluster(&fleet, config)?;
+            self.measure("Roadstead", &server, self.profiles.as_deref()).await?
+        };
+        let mut upstream = Vec::new();
+        if let Some(directory) = &self.upstream {
+            let control_plane = UpstreamControlPlane::start(directory, replicas).await?;
+            let measured = self.measure("upstream", &control_plane.server(), None).await;
+            upstream = measured.with_context(|| control_plane.logs())?;
+        }
+        let mut steps = self.steps("measured", self.scale, self.selected());
+        steps.retain(|step| step.row.is_some());
+        let mut floor = Vec::new();
+        if self.floor || self.upstream.is_some() {
+            let server = FloorServer::start(binary).await?;
+            for (step, ours) in steps.iter().zip(&roadstead) {
+                floor.push(server.measure(&step.load, &ours.response).await.context("the floor")?);
+            }
+        }
+        let mut lines = Vec::new();
+        for (index, row) in steps.iter().filter_map(|step| step.row.as_ref()).enumerate() {
+            let target = row.target.filter(|_| !self.three_replicas);
+            lines.push(cells(&row.label, target, &roadstead[index], upstream.get(index), floor.get(index)));
+        }
+        let header = [
+            "CPU time per operation",
+            "Roadstead",
+            "upstream",
+            "ratio",
+            "target",
+            "floor",
+            "times the floor",
+            "p99 latency",
+            "upstream's p99",
+        ];
+        print_cells(header, &lines);
+        Ok(())
+    }
+
+    fn selected(&self) -> &[Operation] {
+        if self.rows.is_empty() { Operation::value_variants() } else { &self.rows }
+    }
+
+    fn steps(&self, namespace: &str, scale: f64, operations: &[Operation]) -> Vec<Step> {
+        plan::steps(namespace, scale, Duration::from_millis(self.event_interval_ms), operations)
+    }
+
+    /// Warms the server up, and returns one measurement for each row.
+    async fn measure(
+        &self,
+        name: &str,
+        server: &ServerUnderTest,
+        profiles: Option<&Path>,
+    ) -> Result<Vec<Measurement>> {
+        plan::prepare(&server.client()?, &["warm-up", "measured"]).await.with_context(|| name.to_owned())?;
+        // Nodes have no namespace, so those of a warm-up would take part in the measurement.
+        let mut warm_up = self.selected().to_vec();
+        warm_up.retain(|operation| *operation != Operation::Schedule);
+        for step in self.steps("warm-up", self.scale * WARM_UP_SCALE, &warm_up) {
+            step.load.run(server).await.with_context(|| format!("{name}: warm-up"))?;
+        }
+        let mut measurements = Vec::new();
+        for step in self.steps("measured", self.scale, self.selected()) {
+            let Some(row) = &step.row else {
+                step.load.run(server).await.with_context(|| format!("{name}: setup"))?;
+                continue;
+            };
+            let profiler = profiles.map(|directory| Profiler::start(server, directory, &row.name));
+            let _profiler = profiler.transpose()?;
+            let measured = step.load.measure(server).await;
+            let measured = measured.with_context(|| format!("{name}: {}", row.label))?;
+            eprintln!(
+                "{name}: {}: {} of CPU time each, {:.0}/s, response of {} bytes",
+                row.name,
+                format_time(measured.cpu_per_operation),
+                measured.per_second,
+                measured.response.len()
+            );
+            measurements.push(measured);
+        }
+        eprintln!("{name}: {} MiB of memory after the last row", server.memory_bytes()? >> 20);
+        Ok(measurements)
+    }
+}
+
+fn cells(
+    label: &str,
+    target: Option<u32>,
+    roadstead: &Measurement,
+    upstream: Option<&Measurement>,
+    floor: Option<&Measurement>,
+) -> [String; 9] {
+    let ours = roadstead.cpu_per_operation;
+    let ratio = upstream.map(|upstream| upstream.cpu_per_operation.div_duration_f64(ours));
+    let target = match (target, ratio) {
+        (Some(target), Some(ratio)) if ratio < f64::from(target) => format!("{target}×: missed"),
+        (Some(target), _) => format!("{target}×"),
+        (None, _) => String::new(),
+    };
+    let time = |time: Option<Duration>| time.map(format_time).unwrap_or_default();
+    let factor = |factor: Option<f64>| factor.map(|factor| format!("{factor:.1}×")).unwrap_or_default();
+    [
+        label.to_owned(),
+        format_time(ours),
+        time(upstream.map(|upstream| upstream.cpu_per_operation)),
+        factor(ratio),
+        target,
+        time(floor.map(|floor| floor.cpu_per_operation)),
+        factor(floor.map(|floor| ours.div_duration_f64(floor.cpu_per_operation))),
+        time(roadstead.p99),
+        time(upstream.and_then(|upstream| upstream.p99)),
+    ]
+}
+
+fn format_time(time: Duration) -> String {
+    let micros = time.as_secs_f64() * 1e6;
+    if micros < 100.0 {
+        format!("{micros:.1} µs")
+    } else if micros < 10_000.0 {
+        format!("{micros:.0} µs")
+    } else {
+        format!("{:.1} ms", micros / 1000.0)
+    }
+}
+
+/// A `perf record` of a server's processes. Dropping it ends the recording.
+struct Profiler(Child);
+
+impl Profiler {
+    fn start(server: &ServerUnderTest, directory: &Path, name: &str) -> Result<Profiler> {
+        std::fs::create_dir_all(directory)?;
+        let pids: Vec<String> = server.processes().iter().map(i32::to_string).collect();
+        let mut command = dev_testkit::command_with_death_signal("perf", Signal::SIGINT);
+        command.args(["record", "--quiet", "--no-buildid", "-g", "--pid", &pids.join(","), "--output"]);
+        command.arg(directory.join(format!("{name}.data"))).stdin(Stdio::null());
+        Ok(Profiler(dev_testkit::spawn_child(command)?))
+    }
+}
+
+impl Drop for Profiler {
+    fn drop(&mut self) {
+        // If `perf` has exited already, it has printed the reason.
+        let _ = kill(Pid::from_raw(self.0.id().cast_signed()), Signal::SIGINT);
+        let _ = self.0.wait();
+    }
+}
