@@ -10,8 +10,11 @@
 //! Long computations must yield, or use [`offload`] if they cannot. [`inspect_threads`] deals with those that do
 //! neither. Everything that a poll allocates is charged to [`TenantShare::memory`].
 //!
+//! [`TaskMultiplexer`] runs the requests of one connection in one task, under one permit.
+//!
 //! No task waits while its cluster may take a free permit, and an idle cluster costs a few counters.
 
+mod multiplex;
 mod watchdog;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -29,6 +32,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinHandle;
 
+pub use multiplex::{TaskMultiplexer, after_batch};
 pub use watchdog::{
     LongRunningWork, RunningWork, WATCHDOG_INTERVAL, describe, inspect_threads, work_on_thread,
 };
@@ -378,13 +382,15 @@ where
 ///
 /// `work` runs on the calling thread, which releases its CPU permit meanwhile. The runtime continues on
 /// another thread. A cluster offloads one job at a time. Offloading costs a thread wake-up, so use it for
-/// work of a millisecond or more. Other futures of the same task wait until `work` returns.
+/// work of a millisecond or more. Other futures of the same task wait until `work` returns, except for those of a
+/// [`TaskMultiplexer`].
 pub async fn offload<T>(work: impl FnOnce() -> T) -> T {
     // Outside the scheduler there are no other clusters to protect. Inside a job, the slots are already taken.
     let is_in_job = |slice: &&TimeSlice| matches!(slice.permit, SlicePermit::Offloaded { .. });
     let share =
         with_slice(|slice| slice.as_ref().filter(|slice| !is_in_job(slice)).map(|slice| slice.share.clone()));
     let Some(share) = share else { return work() };
+    multiplex::leave().await;
     // Only a running thread holds slots, never a waiting future, because a future that is not polled would hold them
     // forever. For the same reason there is no queue: the cluster with the least virtual runtime is polled first, so
     // that cluster gets the free slot.

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_fair_cpu::TenantShare;
+use base_fair_cpu::{TaskMultiplexer, TenantShare};
 use base_ids::ClusterId;
 use base_net::drain::DrainOnDrop;
 use futures::FutureExt;
@@ -59,10 +59,9 @@ pub enum AcceptError {
     Certificate(#[from] StartError),
 }
 
-/// Builds the HTTP settings, which are the same for every cluster. Tasks spawned by a connection count toward
-/// its tenant's CPU share.
-fn http_builder(cpu_share: &TenantShare) -> Builder<StreamExecutor> {
-    let mut builder = Builder::new(StreamExecutor(cpu_share.clone()));
+/// Builds the HTTP settings, which are the same for every cluster. `streams` runs the HTTP/2 streams.
+fn http_builder(streams: TaskMultiplexer) -> Builder<StreamExecutor> {
+    let mut builder = Builder::new(StreamExecutor(streams));
     // Without this, hyper may copy a response, and `ConnectionMonitor` would consider it sent.
     builder.http1().writev(true);
     builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
@@ -145,9 +144,10 @@ pub async fn serve_connection<S, F>(
             |request: hyper::Request<Incoming>| handler(request.map(|body| erase(DrainOnDrop::new(body))));
         service_monitor.handle(request, handle).map(Ok::<_, Infallible>)
     });
-    let http = http_builder(cpu_share);
+    let streams = TaskMultiplexer::new(cpu_share.clone());
+    let http = http_builder(streams.clone());
     let mut connection = pin!(http.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service));
-    let result = cpu_share.schedule(stream.drive(async {
+    let serving = pin!(async {
         tokio::select! {
             result = std::future::poll_fn(|context| {
                 stream.limit_reads(monitor.read_limit_bytes());
@@ -162,8 +162,11 @@ pub async fn serve_connection<S, F>(
                 tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, connection.as_mut()).await.unwrap_or(Ok(()))
             }
         }
-    }));
-    let result = result.await.unwrap_or_else(|cause| Err(cause.into()));
+    });
+    let result = cpu_share
+        .schedule(stream.drive(streams.run(serving)))
+        .await
+        .unwrap_or_else(|cause| Err(cause.into()));
     if let Err(cause) = result {
         // Clients drop connections all the time, so log at debug level only.
         tracing::debug!(%tenant, error = %base_error::chain(&*cause), "connection ended");

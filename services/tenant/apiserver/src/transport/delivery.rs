@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use base_fair_cpu::TenantShare;
+use base_fair_cpu::TaskMultiplexer;
 use base_memory::{MemoryAccount, Reservation};
 use bytes::Bytes;
 use futures::FutureExt;
@@ -62,9 +62,9 @@ tokio::task_local! {
     static STREAM: AbortHandle;
 }
 
-/// Runs the task of each HTTP/2 stream under the cluster's share. Aborting the task resets the stream.
+/// Runs the future of each HTTP/2 stream in its connection's task. Aborting the future resets the stream.
 #[derive(Clone)]
-pub struct StreamExecutor(pub TenantShare);
+pub struct StreamExecutor(pub TaskMultiplexer);
 
 impl<F> hyper::rt::Executor<F> for StreamExecutor
 where
@@ -73,7 +73,7 @@ where
 {
     fn execute(&self, work: F) {
         let (work, stream) = futures::future::abortable(work);
-        tokio::spawn(self.0.schedule(STREAM.scope(stream, work)));
+        self.0.spawn(STREAM.scope(stream, work).map(drop));
     }
 }
 

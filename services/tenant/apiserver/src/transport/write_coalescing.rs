@@ -1,9 +1,9 @@
-//! Coalesces the HTTP/2 frames of a long response into fewer writes.
+//! Coalesces the HTTP/2 frames of a connection into fewer writes.
 //!
-//! HTTP/2 flushes after each frame, and a default-sized frame is nine bytes larger than a TLS record. That
-//! costs two records, a system call and a client wakeup per 16 KiB. As with `TCP_CORK`, the writes of one
-//! poll of the connection are buffered, starting with the first full frame, and sent when the poll ends.
-//! Nothing waits for a timer or for more data, and a connection without long responses has no buffer.
+//! HTTP/2 flushes after each data frame. That costs a TLS record, a system call and a client wakeup for each
+//! response, for each watch event and for every 16 KiB of a list. As with `TCP_CORK`, the writes of one poll of
+//! the connection are buffered, and sent when the poll ends. Nothing waits for a timer or for more data, and a
+//! quiet connection has no buffer.
 //!
 //! Not used for HTTP/1.1, which already writes large chunks and may hand its stream to another task.
 
@@ -11,11 +11,12 @@ use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Buf, BytesMut};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::task::coop::unconstrained;
 
 /// The largest frame unless the client allows more (RFC 9113, 4.2).
 const FRAME_BYTES: usize = 16 * 1024;
@@ -29,8 +30,10 @@ pub struct CorkedStream<S>(Arc<Mutex<CorkState<S>>>);
 struct CorkState<S> {
     stream: S,
     enabled: bool,
-    /// Present from the first full frame until all data is sent and flushed.
+    /// Present from the first write until all data is sent and flushed.
     buffer: Option<BytesMut>,
+    /// The writer that found the buffer full. `drive` may replace its registration with the stream.
+    blocked_writer: Option<Waker>,
     /// See [`CorkedStream::limit_reads`].
     read_limit_bytes: Option<usize>,
 }
@@ -44,7 +47,8 @@ impl<S> Clone for CorkedStream<S> {
 impl<S: AsyncWrite + Unpin> CorkedStream<S> {
     /// Wraps `stream`. Writes are not buffered until `enable` is called.
     pub fn new(stream: S) -> CorkedStream<S> {
-        let state = CorkState { stream, enabled: false, buffer: None, read_limit_bytes: None };
+        let state =
+            CorkState { stream, enabled: false, buffer: None, blocked_writer: None, read_limit_bytes: None };
         CorkedStream(Arc::new(Mutex::new(state)))
     }
 
@@ -71,11 +75,8 @@ impl<S: AsyncWrite + Unpin> CorkedStream<S> {
             if state.buffer.is_none() {
                 return Poll::Pending;
             }
-            ready!(state.poll_send(cx))?;
-            ready!(Pin::new(&mut state.stream).poll_flush(cx))?;
-            state.buffer = None;
-            // The connection may be waiting for the buffer space that was just freed.
-            cx.waker().wake_by_ref();
+            // The connection may have used up the task's cooperative budget, and this work is bounded.
+            ready!(pin!(unconstrained(poll_fn(|cx| state.poll_drain(cx)))).poll(cx))?;
             Poll::Pending
         })
         .await
@@ -85,6 +86,24 @@ impl<S: AsyncWrite + Unpin> CorkedStream<S> {
 impl<S: AsyncWrite + Unpin> CorkState<S> {
     fn is_full(&self) -> bool {
         self.buffer.as_ref().is_some_and(|buffer| buffer.len() >= MAX_BUFFERED_BYTES)
+    }
+
+    /// Sends and frees the buffer.
+    fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_send(cx))?;
+        ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
+        self.buffer = None;
+        if let Some(writer) = self.blocked_writer.take() {
+            writer.wake();
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Like `poll_send`, for the connection.
+    fn poll_make_room(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let sent = self.poll_send(cx);
+        self.blocked_writer = sent.is_pending().then(|| cx.waker().clone());
+        sent
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -134,13 +153,15 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CorkedStream<S> {
     ) -> Poll<io::Result<usize>> {
         let mut state = self.0.lock();
         let length: usize = slices.iter().map(|slice| slice.len()).sum();
-        if state.buffer.is_none() && !(state.enabled && (FRAME_BYTES..MAX_BUFFERED_BYTES).contains(&length)) {
+        if state.buffer.is_none() && !(state.enabled && length < MAX_BUFFERED_BYTES) {
             return Pin::new(&mut state.stream).poll_write_vectored(cx, slices);
         }
         if state.is_full() {
-            ready!(state.poll_send(cx))?;
+            ready!(state.poll_make_room(cx))?;
         }
-        let buffer = state.buffer.get_or_insert_with(|| BytesMut::with_capacity(MAX_BUFFERED_BYTES));
+        // A full frame is usually followed by more.
+        let capacity = if length < FRAME_BYTES { length } else { MAX_BUFFERED_BYTES };
+        let buffer = state.buffer.get_or_insert_with(|| BytesMut::with_capacity(capacity));
         let initial_len = buffer.len();
         for slice in slices {
             buffer.extend_from_slice(&slice[..slice.len().min(MAX_BUFFERED_BYTES - buffer.len())]);
@@ -162,7 +183,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CorkedStream<S> {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.0.lock();
-        ready!(state.poll_send(cx))?;
+        ready!(state.poll_make_room(cx))?;
         state.buffer = None;
         Pin::new(&mut state.stream).poll_shutdown(cx)
     }
@@ -173,6 +194,23 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, BufWriter};
 
     use super::*;
+
+    #[tokio::test]
+    async fn writes_of_one_poll_are_sent_together() {
+        let cork = CorkedStream::new(Vec::new());
+        cork.enable();
+        let mut stream = cork.clone();
+        let writer = cork.drive(async {
+            for response in [b"one", b"two"] {
+                stream.write_all(response).await.unwrap();
+                stream.flush().await.unwrap();
+            }
+            assert_eq!(cork.0.lock().stream, b"");
+            tokio::task::yield_now().await;
+            assert_eq!(cork.0.lock().stream, b"onetwo");
+        });
+        writer.await.unwrap();
+    }
 
     /// The writer waits for a reply, so data left in a buffer would deadlock both sides.
     #[tokio::test(start_paused = true)]
@@ -191,7 +229,9 @@ mod tests {
             let cork = CorkedStream::new(BufWriter::new(local));
             cork.enable();
             let mut stream = cork.clone();
-            let writer = cork.drive(async {
+            // The multiplexer gives the writer another waker than `drive` has.
+            let multiplexer = base_fair_cpu::TaskMultiplexer::new(base_fair_cpu::TenantShare::new());
+            let writer = cork.drive(multiplexer.run(async {
                 for frame in &frames {
                     stream.write_all(frame).await.unwrap();
                     stream.flush().await.unwrap();
@@ -200,7 +240,7 @@ mod tests {
                 assert!(cork.0.lock().buffer.is_none(), "a quiet connection keeps no buffer");
                 stream.write_all(&frames[1]).await.unwrap();
                 stream.shutdown().await.unwrap();
-            });
+            }));
             tokio::time::timeout(std::time::Duration::from_secs(1), writer).await.unwrap().unwrap();
             assert_eq!(reader.await.unwrap(), frames[1].len());
         }

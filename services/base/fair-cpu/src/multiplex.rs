@@ -1,0 +1,328 @@
+//! Runs the many short futures of one connection inside the connection's task. Start at [`TaskMultiplexer`].
+//!
+//! With a task for each request, a request and its response each cross threads, and each response is sent alone.
+//! Here, all requests that have arrived run one after another under one CPU permit. Their responses then share a
+//! system call, and their writes share an fsync ([`after_batch`]).
+//!
+//! A future that would delay the others moves to a task of its own: before it offloads a job, and after a long poll.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::{Duration, Instant};
+
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+
+use crate::TenantShare;
+
+/// Time after which a batch ends, so that its output is sent and other clusters can run. A future with a poll of
+/// this length moves to its own task.
+const BATCH_TIME: Duration = Duration::from_millis(1);
+
+/// The ID of the future that is passed to [`TaskMultiplexer::run`].
+const MAIN: u64 = 0;
+
+thread_local! {
+    static POLLING: Cell<Polling> = const { Cell::new(Polling::OwnTask) };
+    static AFTER_BATCH: RefCell<Vec<Box<dyn FnOnce()>>> = const { RefCell::new(Vec::new()) };
+}
+
+/// The kind of future that a thread is polling.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Polling {
+    OwnTask,
+    Multiplexed,
+    /// A multiplexed future that waits to be moved to its own task.
+    Leaving,
+}
+
+/// An executor whose futures run inside the task that awaits [`TaskMultiplexer::run`]. Clones refer to the same
+/// executor.
+#[derive(Clone)]
+pub struct TaskMultiplexer {
+    share: TenantShare,
+    queue: Arc<Mutex<RunQueue>>,
+}
+
+#[derive(Default)]
+struct RunQueue {
+    ready: VecDeque<Runnable>,
+    /// Present only while no batch is running or scheduled, so that wake-ups within a batch cost no task switch.
+    parked: Option<Waker>,
+    is_closed: bool,
+}
+
+enum Runnable {
+    New(BoxFuture<'static, ()>),
+    Woken(u64),
+}
+
+fn enqueue(queue: &Mutex<RunQueue>, runnable: Runnable) {
+    let mut queue = queue.lock();
+    if queue.is_closed {
+        // The future's destructor may wake another one.
+        drop(queue);
+        return;
+    }
+    queue.ready.push_back(runnable);
+    let parked = queue.parked.take();
+    drop(queue);
+    if let Some(waker) = parked {
+        waker.wake();
+    }
+}
+
+struct QueueWaker {
+    id: u64,
+    is_queued: AtomicBool,
+    queue: Weak<Mutex<RunQueue>>,
+}
+
+impl QueueWaker {
+    fn new(id: u64, queue: &Arc<Mutex<RunQueue>>) -> Arc<QueueWaker> {
+        Arc::new(QueueWaker { id, is_queued: AtomicBool::new(false), queue: Arc::downgrade(queue) })
+    }
+
+    fn poll<F: Future + ?Sized>(self: &Arc<Self>, future: Pin<&mut F>) -> Poll<F::Output> {
+        // A swap, so that the poll sees everything that happened before the wake-ups that it absorbs.
+        self.is_queued.swap(false, Ordering::AcqRel);
+        future.poll(&mut Context::from_waker(&Waker::from(self.clone())))
+    }
+}
+
+impl Wake for QueueWaker {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        if !self.is_queued.swap(true, Ordering::AcqRel)
+            && let Some(queue) = self.queue.upgrade()
+        {
+            enqueue(&queue, Runnable::Woken(self.id));
+        }
+    }
+}
+
+struct MultiplexedTask {
+    future: BoxFuture<'static, ()>,
+    waker: Arc<QueueWaker>,
+}
+
+/// The futures of a running multiplexer. Dropping it drops them, including those that have not started.
+struct RunningTasks<'a> {
+    multiplexer: &'a TaskMultiplexer,
+    tasks: BTreeMap<u64, MultiplexedTask>,
+    last_id: u64,
+}
+
+impl TaskMultiplexer {
+    /// Creates an executor. Futures that move to their own task run under `share`.
+    pub fn new(share: TenantShare) -> TaskMultiplexer {
+        TaskMultiplexer { share, queue: Arc::default() }
+    }
+
+    /// Adds a future. A panic in it ends only that future.
+    pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
+        enqueue(&self.queue, Runnable::New(Box::pin(future)));
+    }
+
+    /// Runs `main` and the added futures in the order in which they are woken, until `main` ends. The futures that
+    /// have not moved to their own task are then dropped. Call it only once.
+    pub async fn run<F: Future>(&self, main: F) -> F::Output {
+        let mut running = RunningTasks { multiplexer: self, tasks: BTreeMap::new(), last_id: MAIN };
+        let (mut main, main_waker) = (pin!(main), QueueWaker::new(MAIN, &self.queue));
+        main_waker.wake_by_ref();
+        poll_fn(|context| {
+            let (_batch, started) = (BatchGuard, Instant::now());
+            let mut now = started;
+            while let Some(runnable) = self.next_or_park(context.waker()) {
+                match runnable {
+                    Runnable::Woken(MAIN) => {
+                        if let Poll::Ready(output) = main_waker.poll(main.as_mut()) {
+                            return Poll::Ready(output);
+                        }
+                    }
+                    Runnable::Woken(id) => running.poll(id, now),
+                    Runnable::New(future) => {
+                        let id = running.insert(future);
+                        running.poll(id, now);
+                    }
+                }
+                now = Instant::now();
+                let is_over = now - started >= BATCH_TIME || !tokio::task::coop::has_budget_remaining();
+                if is_over && !self.queue.lock().ready.is_empty() {
+                    context.waker().wake_by_ref();
+                    break;
+                }
+            }
+            Poll::Pending
+        })
+        .await
+    }
+
+    fn next_or_park(&self, waker: &Waker) -> Option<Runnable> {
+        let mut queue = self.queue.lock();
+        let next = queue.ready.pop_front();
+        queue.parked = next.is_none().then(|| waker.clone());
+        next
+    }
+}
+
+impl RunningTasks<'_> {
+    fn insert(&mut self, future: BoxFuture<'static, ()>) -> u64 {
+        self.last_id += 1;
+        let waker = QueueWaker::new(self.last_id, &self.multiplexer.queue);
+        self.tasks.insert(self.last_id, MultiplexedTask { future, waker });
+        self.last_id
+    }
+
+    fn poll(&mut self, id: u64, started: Instant) {
+        let Some(task) = self.tasks.get_mut(&id) else { return };
+        let outer = POLLING.replace(Polling::Multiplexed);
+        let polled = catch_unwind(AssertUnwindSafe(|| task.waker.poll(task.future.as_mut())));
+        let is_leaving = POLLING.replace(outer) == Polling::Leaving;
+        if !matches!(polled, Ok(Poll::Pending)) {
+            self.tasks.remove(&id);
+        } else if (is_leaving || started.elapsed() >= BATCH_TIME)
+            && let Some(task) = self.tasks.remove(&id)
+        {
+            tokio::spawn(self.multiplexer.share.schedule(task.future));
+        }
+    }
+}
+
+impl Drop for RunningTasks<'_> {
+    fn drop(&mut self) {
+        let closed = RunQueue { is_closed: true, ..RunQueue::default() };
+        let previous = std::mem::replace(&mut *self.multiplexer.queue.lock(), closed);
+        drop(previous);
+    }
+}
+
+/// Runs the actions of [`after_batch`] on drop, also after a panic.
+struct BatchGuard;
+
+impl Drop for BatchGuard {
+    fn drop(&mut self) {
+        for action in AFTER_BATCH.take() {
+            action();
+        }
+    }
+}
+
+/// Runs `action` once the other ready futures of the caller's [`TaskMultiplexer`] have run, which takes about a
+/// millisecond at most. Outside of a multiplexer, it runs `action` at once.
+pub fn after_batch(action: impl FnOnce() + 'static) {
+    if POLLING.get() == Polling::OwnTask {
+        action();
+    } else {
+        AFTER_BATCH.with_borrow_mut(|actions| actions.push(Box::new(action)));
+    }
+}
+
+/// Resolves when the caller is not part of a [`TaskMultiplexer`]'s task.
+pub(crate) async fn leave() {
+    poll_fn(|context| {
+        if POLLING.get() == Polling::OwnTask {
+            return Poll::Ready(());
+        }
+        POLLING.set(Polling::Leaving);
+        // A combinator such as `FuturesUnordered` polls only the futures that were woken.
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::{mpsc, oneshot};
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn no_wake_up_is_lost_and_a_panic_ends_only_its_future() {
+        let multiplexer = TaskMultiplexer::new(TenantShare::new());
+        let (sender, mut finished) = mpsc::unbounded_channel();
+        for number in 0..300 {
+            let sender = sender.clone();
+            multiplexer.spawn(async move {
+                for _ in 0..10 {
+                    tokio::spawn(async {}).await.unwrap();
+                    tokio::task::yield_now().await;
+                }
+                assert!(number != 7, "intentional panic");
+                sender.send(number).unwrap();
+            });
+        }
+        drop(sender);
+        let count = multiplexer.run(async {
+            let mut count = 0;
+            while finished.recv().await.is_some() {
+                count += 1;
+            }
+            count
+        });
+        assert_eq!(count.await, 299);
+    }
+
+    /// The job ends only after the main future has run, which it could not do if they shared a task.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn offloaded_job_does_not_block_the_other_futures() {
+        let share = TenantShare::new();
+        let multiplexer = TaskMultiplexer::new(share.clone());
+        let ((started, has_started), (finished, has_finished)) = (oneshot::channel(), oneshot::channel());
+        let (release, released) = std::sync::mpsc::channel();
+        multiplexer.spawn(async move {
+            let job = move || {
+                started.send(()).unwrap();
+                released.recv_timeout(Duration::from_secs(60))
+            };
+            finished.send(crate::offload(job).await).unwrap();
+        });
+        let main = async move {
+            has_started.await.unwrap();
+            release.send(7).unwrap();
+            has_finished.await.unwrap()
+        };
+        let connection = share.schedule(async move { multiplexer.run(main).await });
+        assert_eq!(tokio::spawn(connection).await.unwrap(), Ok(7));
+    }
+
+    #[tokio::test]
+    async fn action_waits_for_the_end_of_its_batch() {
+        let multiplexer = TaskMultiplexer::new(TenantShare::new());
+        let (sender, mut steps) = mpsc::unbounded_channel();
+        let deferred = sender.clone();
+        multiplexer.spawn(async move {
+            after_batch(move || deferred.send("action").unwrap());
+            sender.send("future").unwrap();
+        });
+        let order = multiplexer.run(async { [steps.recv().await, steps.recv().await] }).await;
+        assert_eq!(order, [Some("future"), Some("action")]);
+
+        let (sender, mut has_run) = oneshot::channel();
+        after_batch(move || sender.send(()).unwrap());
+        assert_eq!(has_run.try_recv(), Ok(()), "there is no batch to wait for");
+    }
+
+    #[tokio::test]
+    async fn futures_that_have_not_started_are_dropped_with_the_main_one() {
+        let multiplexer = TaskMultiplexer::new(TenantShare::new());
+        let held = Arc::new(());
+        let spawn = || {
+            let captured = (held.clone(), multiplexer.clone());
+            multiplexer.spawn(async move { drop(captured) });
+        };
+        multiplexer.run(async { spawn() }).await;
+        spawn();
+        assert_eq!(Arc::strong_count(&held), 1);
+    }
+}
