@@ -65,6 +65,8 @@ pub enum SyncUrgency {
     Now,
     /// Waits for a sync that another write triggers, but at most one second.
     Soon,
+    /// The caller triggers the sync with [`WriteAheadLog::sync_queued`], after it has queued more changes.
+    Deferred,
 }
 
 /// While this guard exists, the log does not accept writes that add data. See
@@ -271,7 +273,7 @@ impl WriteAheadLog {
         let frames =
             changes.into_iter().map(|change| apply_to_index(&mut state.index, group, change)).collect();
         // If an urgent write is queued, the writer has already been woken.
-        let needs_wake = !state.urgent;
+        let needs_wake = !state.urgent && urgency != SyncUrgency::Deferred;
         state.queue.push(group, WriteRequest { frames, done: Some(Box::new(done)) });
         state.urgent |= urgency == SyncUrgency::Now;
         drop(state);
@@ -279,6 +281,16 @@ impl WriteAheadLog {
             self.shared.waiter.wake();
         }
         Ok(())
+    }
+
+    /// Triggers a sync of all queued changes, if there are any.
+    pub fn sync_queued(&self) {
+        let mut state = self.shared.state.lock();
+        if !state.urgent && !state.queue.is_empty() {
+            state.urgent = true;
+            drop(state);
+            self.shared.waiter.wake();
+        }
     }
 
     /// Like [`WriteAheadLog::submit`], but waits until the changes are durable.

@@ -115,8 +115,11 @@ impl RaftMember {
             (oneshot::channel(), oneshot::channel());
         let done = move |result| drop(synced_sender.send(result));
         let (log, group) = (&self.replica.log, self.replica.group);
-        log.submit(group, vec![LogChange::Append(record)], SyncUrgency::Now, done)
+        log.submit(group, vec![LogChange::Append(record)], SyncUrgency::Deferred, done)
             .map_err(unavailable_error)?;
+        // The other requests that arrived on the same connection share the sync.
+        let log = log.clone();
+        base_fair_cpu::after_batch(move || log.sync_queued());
         writes.last = position;
         writes.waiting.push_back(PendingWrite {
             entry: Entry { log_id: log_id(position), payload },
