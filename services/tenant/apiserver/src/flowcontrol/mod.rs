@@ -18,7 +18,7 @@ mod seats;
 mod work;
 
 use std::hash::{BuildHasher, RandomState};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ use arc_swap::ArcSwapOption;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
-use store_mvcc::{CollectionSnapshot, KeySpace, Revision};
+use store_mvcc::{CollectionSnapshot, KeySpace};
 use tenant_client::UserInfo;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -59,7 +59,7 @@ type SharedSeats = Arc<Mutex<SeatAllocator<oneshot::Sender<()>>>>;
 /// Compiled rules and the snapshots that they were built from.
 struct CompiledConfig {
     /// The latest revision at which the snapshots were known to be current.
-    checked_revision: Revision,
+    checked_revision: AtomicU64,
     schemas: CollectionSnapshot,
     levels: CollectionSnapshot,
     rules: Arc<FlowRules>,
@@ -213,7 +213,7 @@ impl FlowControl {
 
     fn current(&self) -> Option<Arc<CompiledConfig>> {
         let compiled = self.compiled.load_full()?;
-        if self.space.revision() == compiled.checked_revision {
+        if self.space.revision().0 == compiled.checked_revision.load(Ordering::Relaxed) {
             return Some(compiled);
         }
         let (schemas, levels) = self.snapshots();
@@ -222,8 +222,11 @@ impl FlowControl {
             current.entries.ptr_eq(&previous.entries)
                 || (current.entries.is_empty() && previous.entries.is_empty())
         };
-        (is_unchanged(&schemas, &compiled.schemas) && is_unchanged(&levels, &compiled.levels))
-            .then(|| self.store_compiled(schemas, levels, compiled.rules.clone()))
+        if !is_unchanged(&schemas, &compiled.schemas) || !is_unchanged(&levels, &compiled.levels) {
+            return None;
+        }
+        compiled.checked_revision.store(schemas.revision.min(levels.revision).0, Ordering::Relaxed);
+        Some(compiled)
     }
 
     fn snapshots(&self) -> (CollectionSnapshot, CollectionSnapshot) {
@@ -237,7 +240,8 @@ impl FlowControl {
         rules: Arc<FlowRules>,
     ) -> Arc<CompiledConfig> {
         let checked = schemas.revision.min(levels.revision);
-        let compiled = Arc::new(CompiledConfig { checked_revision: checked, schemas, levels, rules });
+        let compiled =
+            Arc::new(CompiledConfig { checked_revision: checked.0.into(), schemas, levels, rules });
         self.compiled.store(Some(compiled.clone()));
         compiled
     }

@@ -15,10 +15,11 @@ mod rule;
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
-use store_mvcc::{CollectionSnapshot, KeySpace, Revision};
+use store_mvcc::{CollectionSnapshot, KeySpace};
 use tenant_client::{AuthorizationDecision, AuthorizationTarget, Authorizer, RequestAttributes, UserInfo};
 
 pub use escalation::RbacEscalationCheck;
@@ -44,7 +45,7 @@ pub struct RbacAuthorizer {
 /// An index and the snapshots that it was built from.
 struct IndexedPolicy {
     /// The latest revision at which `snapshots` were verified to be current.
-    verified_revision: Revision,
+    verified_revision: AtomicU64,
     snapshots: [CollectionSnapshot; 4],
     index: Arc<PolicyIndex>,
 }
@@ -152,7 +153,7 @@ impl RbacAuthorizer {
         let policy = self.policy.load();
         let policy = policy.as_ref()?;
         let revision = self.key_space.revision();
-        if revision == policy.verified_revision {
+        if revision.0 == policy.verified_revision.load(Ordering::Relaxed) {
             return Some(policy.index.clone());
         }
         let latest = COLLECTIONS.map(|name| self.key_space.snapshot(name));
@@ -163,15 +164,19 @@ impl RbacAuthorizer {
         if !is_unchanged {
             return None;
         }
-        let index = policy.index.clone();
-        self.store_policy(latest, index.clone());
-        Some(index)
+        let verified = latest.iter().map(|snapshot| snapshot.revision.0).min().unwrap_or_default();
+        policy.verified_revision.store(verified, Ordering::Relaxed);
+        Some(policy.index.clone())
     }
 
     fn store_policy(&self, snapshots: [CollectionSnapshot; 4], index: Arc<PolicyIndex>) {
         // All four snapshots are known to be current only up to the oldest of their revisions.
         let checked = snapshots.iter().map(|snapshot| snapshot.revision).min().unwrap_or_default();
-        self.policy.store(Some(Arc::new(IndexedPolicy { verified_revision: checked, snapshots, index })));
+        self.policy.store(Some(Arc::new(IndexedPolicy {
+            verified_revision: checked.0.into(),
+            snapshots,
+            index,
+        })));
     }
 }
 
