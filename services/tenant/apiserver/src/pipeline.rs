@@ -24,7 +24,7 @@ use http_body::Body as _;
 use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 use tenant_admission::{AuditAnnotations, WarningRecorder};
-use tenant_auth::{AuthenticationError, CredentialChain, RequestCredentials};
+use tenant_auth::{AuthenticationError, CertificateCache, CredentialChain, RequestCredentials};
 use tenant_client::UserInfo;
 use tenant_request_budget::{AdmittedRequest, RequestPriority};
 use tokio::time::Instant;
@@ -205,9 +205,7 @@ async fn process(
     let (mut user, chain) = {
         let identity = match parsed.request.extensions().get() {
             Some(PreauthorizedUser(user)) => Ok((user.clone(), CredentialChain::default(), None)),
-            None => {
-                authenticate(&plane, peer, parsed.request.headers(), &parsed.info, &parsed.warnings, &span)
-            }
+            None => authenticate(&plane, peer, &parsed.request, &parsed.info, &parsed.warnings, &span),
         };
         let unknown = UserInfo::default();
         let users = match &identity {
@@ -457,16 +455,16 @@ fn too_many_requests(rejected: &FlowRejection) -> Response {
 fn authenticate(
     plane: &ControlPlane,
     peer: PeerCertificates,
-    headers: &HeaderMap,
+    request: &Request,
     info: &RequestInfo,
     warnings: &WarningRecorder,
     span: &Span,
 ) -> Result<(UserInfo, CredentialChain, Option<UserInfo>), Status> {
-    let credentials = RequestCredentials { peer_certificates: &peer, headers };
-    match plane
-        .authenticator
-        .authenticate(&credentials, &*plane.authorizer, || impersonated_action(plane, info))
-    {
+    let credentials = RequestCredentials { peer_certificates: &peer, headers: request.headers() };
+    let empty_cache = CertificateCache::default();
+    let cache = request.extensions().get::<Arc<CertificateCache>>().map_or(&empty_cache, Arc::as_ref);
+    let action = || impersonated_action(plane, info);
+    match plane.authenticator.authenticate_on_connection(cache, &credentials, &*plane.authorizer, action) {
         Ok(identity) => {
             // The certificates of loopback calls are short-lived by design and would raise expiry alerts.
             if !peer.is_empty()
@@ -507,7 +505,11 @@ fn request_id(headers: &HeaderMap) -> Arc<str> {
     let client_id = headers.get("audit-id").and_then(|value| value.to_str().ok());
     match client_id.filter(|id| id.len() <= 64 && id.bytes().all(|b| b.is_ascii_graphic())) {
         Some(id) if !id.is_empty() => id.into(),
-        _ => uuid::Uuid::new_v4().to_string().into(),
+        // `Uuid::new_v4` would make a system call.
+        _ => {
+            let id = uuid::Builder::from_random_bytes(rand::random()).into_uuid();
+            Arc::from(&*id.hyphenated().encode_lower(&mut [0; 36]))
+        }
     }
 }
 

@@ -35,7 +35,7 @@ use crate::pki::{ClusterPki, PkiEntryError};
 use crate::revocations::{RevocationList, UserRevocation};
 use crate::stored;
 use crate::token::{ISSUER, ObjectRef, TokenClaims, TokenError, TokenKeys};
-use crate::user_token;
+use crate::user_token::{self, UserClaims};
 
 /// The start of a WebSocket subprotocol that carries a bearer token in base64url.
 pub const BEARER_PROTOCOL_PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
@@ -47,6 +47,39 @@ pub struct RequestCredentials<'a> {
     /// certificate.
     pub peer_certificates: &'a [CertificateDer<'a>],
     pub headers: &'a HeaderMap,
+}
+
+/// Keeps the parsed client certificate of one connection, so that its requests do not parse and hash it again.
+/// Expiry, revocations and the CA are still checked for each request.
+#[derive(Debug, Default)]
+pub struct CertificateCache(OnceLock<Arc<ClientCertificate>>);
+
+#[derive(Debug)]
+struct ClientCertificate {
+    der: Vec<u8>,
+    /// The DER-encoded name of the CA.
+    issuer: Vec<u8>,
+    not_after_seconds: i64,
+    /// See [`user_from_certificate`].
+    identity: Option<(UserInfo, CredentialChain)>,
+}
+
+impl CertificateCache {
+    /// Returns `None` if `der` is malformed.
+    fn parse(&self, der: &[u8]) -> Option<Arc<ClientCertificate>> {
+        if let Some(cached) = self.0.get().filter(|cached| cached.der == der) {
+            return Some(cached.clone());
+        }
+        let (_, certificate) = X509Certificate::from_der(der).ok()?;
+        let parsed = Arc::new(ClientCertificate {
+            der: der.to_vec(),
+            issuer: certificate.issuer().as_raw().to_vec(),
+            not_after_seconds: certificate.validity().not_after.timestamp(),
+            identity: user_from_certificate(&certificate, der),
+        });
+        self.0.get_or_init(|| parsed.clone());
+        Some(parsed)
+    }
 }
 
 /// The result of authenticating a request.
@@ -86,6 +119,11 @@ impl AuthenticationError {
 /// Maximum cached verified tokens. Pods use their tokens many times a minute, and each uncached use costs a
 /// signature verification. Eviction costs only that verification.
 const MAX_CACHED_TOKENS: usize = 512;
+/// The same for user tokens, of which a cluster has far fewer.
+const MAX_CACHED_USER_TOKENS: usize = 64;
+
+/// The SHA-256 of a token.
+type TokenHash = [u8; 32];
 
 /// A token stays valid this long after the `deletionTimestamp` of its bound object, to allow for clock skew.
 /// The value is upstream's.
@@ -97,8 +135,8 @@ const BACKDATE_SECONDS: i64 = base_net::pki::BACKDATE.as_secs().cast_signed();
 /// Authenticates requests to one cluster.
 ///
 /// It supports client certificates, front proxy headers, service account tokens (bound and legacy), bootstrap
-/// tokens, user tokens and impersonation. All lookups read the in-memory key space. Verified service account
-/// tokens are cached, and checked again when an object that they are bound to changes.
+/// tokens, user tokens and impersonation. All lookups read the in-memory key space. Verified tokens are cached.
+/// A service account token is checked again when an object that it is bound to changes.
 pub struct Authenticator {
     key_space: Arc<KeySpace>,
     clock: SharedClock,
@@ -107,14 +145,15 @@ pub struct Authenticator {
     ca_subjects: arc_swap::ArcSwap<Vec<Vec<u8>>>,
     /// The DER-encoded subject of the front-proxy CA.
     front_proxy_subject: Vec<u8>,
-    token_cache: Mutex<HashMap<[u8; 32], CachedToken>>,
+    token_cache: Mutex<HashMap<TokenHash, Arc<CachedToken>>>,
+    user_token_cache: Mutex<HashMap<TokenHash, CachedUserToken>>,
     revocations: RevocationList,
     external_issuers: OnceLock<Arc<dyn ExternalIssuers>>,
     legacy_token_use: OnceLock<Box<dyn Fn(LegacyTokenUse) + Send + Sync>>,
 }
 
 /// A verified token, and the state that its validity depends on.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 struct CachedToken {
     claims: Arc<TokenClaims>,
     /// The keys with which the signature was verified.
@@ -123,6 +162,12 @@ struct CachedToken {
     bound_revisions: Vec<(StoreKey, Revision)>,
     /// The time at which the token becomes invalid because one of those objects is being deleted.
     invalid_at: Option<Timestamp>,
+}
+
+/// A user token whose signature was verified with `keys`.
+struct CachedUserToken {
+    claims: Arc<UserClaims>,
+    keys: Arc<TokenKeys>,
 }
 
 impl std::fmt::Debug for Authenticator {
@@ -152,6 +197,7 @@ impl Authenticator {
             ca_subjects: arc_swap::ArcSwap::from_pointee(ca_subjects(pki)),
             front_proxy_subject: certificate.subject().as_raw().to_vec(),
             token_cache: Mutex::default(),
+            user_token_cache: Mutex::default(),
             revocations: RevocationList::default(),
             external_issuers: OnceLock::new(),
             legacy_token_use: OnceLock::new(),
@@ -205,8 +251,19 @@ impl Authenticator {
         authorizer: &dyn Authorizer,
         request: impl FnOnce() -> Option<RequestAttributes>,
     ) -> Result<RequestIdentity, AuthenticationError> {
+        self.authenticate_on_connection(&CertificateCache::default(), credentials, authorizer, request)
+    }
+
+    /// Like [`Authenticator::authenticate`], with the `cache` of the request's connection.
+    pub fn authenticate_on_connection(
+        &self,
+        cache: &CertificateCache,
+        credentials: &RequestCredentials<'_>,
+        authorizer: &dyn Authorizer,
+        request: impl FnOnce() -> Option<RequestAttributes>,
+    ) -> Result<RequestIdentity, AuthenticationError> {
         let mut warning = None;
-        let (user, chain) = self.authenticate_sender(credentials, &mut warning)?;
+        let (user, chain) = self.authenticate_sender(cache, credentials, &mut warning)?;
         match impersonate(credentials.headers, &user, authorizer, request) {
             Ok(None) => Ok(RequestIdentity { user, impersonator: None, chain, warning }),
             Ok(Some(impersonated)) => {
@@ -274,19 +331,21 @@ impl Authenticator {
             user.groups.push(UserInfo::AUTHENTICATED.to_owned());
             return Ok((user, own_audiences.to_vec(), chain));
         }
+        let hash: TokenHash = Sha256::digest(token.as_bytes()).into();
+        let is_of_service_account = self.token_cache.lock().contains_key(&hash);
         // User tokens are also valid only for the API server's audience.
-        if accepted_audiences.contains(&own_audiences[0]) {
-            match user_token::authenticate(&self.keys.load(), token, now) {
+        if !is_of_service_account && accepted_audiences.contains(&own_audiences[0]) {
+            match self.verify_user_token(token, hash) {
                 Err(TokenError::Foreign) => {}
-                result => {
-                    let (user, issued) = result?;
+                claims => {
+                    let (user, issued) = user_token::user_from_claims(&*claims?, now)?;
                     let chain = CredentialChain::new(issued);
                     chain.check(&self.revocations, now).map_err(TokenError::Invalid)?;
                     return Ok((user, own_audiences.to_vec(), chain));
                 }
             }
         }
-        let claims = match self.verify_cached(token, now) {
+        let claims = match self.verify_cached(token, hash, now) {
             Err(TokenError::Foreign) if accepted_audiences.contains(&own_audiences[0]) => {
                 let record = |token_use| {
                     if let Some(record) = self.legacy_token_use.get() {
@@ -304,26 +363,44 @@ impl Authenticator {
         Ok((service_account_user(&claims), common_audiences, CredentialChain::default()))
     }
 
+    /// Returns the claims of a user token that this cluster signed.
+    fn verify_user_token(&self, token: &str, hash: TokenHash) -> Result<Arc<UserClaims>, TokenError> {
+        let keys = self.keys.load_full();
+        if let Some(cached) = self.user_token_cache.lock().get(&hash)
+            && Arc::ptr_eq(&cached.keys, &keys)
+        {
+            return Ok(cached.claims.clone());
+        }
+        let claims = Arc::new(user_token::verify(&keys, token)?);
+        let mut cache = self.user_token_cache.lock();
+        if cache.len() >= MAX_CACHED_USER_TOKENS {
+            cache.clear();
+        }
+        cache.insert(hash, CachedUserToken { claims: claims.clone(), keys });
+        Ok(claims)
+    }
+
     fn authenticate_sender(
         &self,
+        cache: &CertificateCache,
         credentials: &RequestCredentials<'_>,
         warning: &mut Option<&'static str>,
     ) -> Result<(UserInfo, CredentialChain), AuthenticationError> {
         let unauthorized = |reason: &str| AuthenticationError::Unauthorized(reason.to_owned());
         if let Some(leaf) = credentials.peer_certificates.first() {
-            let (_, certificate) = X509Certificate::from_der(leaf)
-                .map_err(|_| unauthorized("failed to parse client certificate"))?;
+            let certificate =
+                cache.parse(leaf).ok_or_else(|| unauthorized("failed to parse client certificate"))?;
             let now = self.clock.now();
-            if certificate.validity().not_after.timestamp() < now.as_second() {
+            if certificate.not_after_seconds < now.as_second() {
                 return Err(unauthorized("the client certificate has expired"));
             }
-            if certificate.issuer().as_raw() == self.front_proxy_subject {
+            if certificate.issuer == self.front_proxy_subject {
                 if let Some(user) = user_from_front_proxy(credentials.headers) {
                     return Ok((with_authenticated_group(user), CredentialChain::default()));
                 }
-            } else if let Some((user, chain)) = user_from_certificate(&certificate, leaf) {
-                let (subjects, issuer) = (self.ca_subjects.load(), certificate.issuer().as_raw());
-                if !subjects.is_empty() && !subjects.iter().any(|subject| subject.as_slice() == issuer) {
+            } else if let Some((user, chain)) = certificate.identity.clone() {
+                let subjects = self.ca_subjects.load();
+                if !subjects.is_empty() && !subjects.contains(&certificate.issuer) {
                     return Err(unauthorized("the client certificate is from a CA that was rotated"));
                 }
                 chain.check(&self.revocations, now).map_err(AuthenticationError::Unauthorized)?;
@@ -348,8 +425,12 @@ impl Authenticator {
     }
 
     /// Returns the claims of a token that this cluster signed and whose bound objects still exist.
-    fn verify_cached(&self, token: &str, now: Timestamp) -> Result<Arc<TokenClaims>, TokenError> {
-        let hash: [u8; 32] = Sha256::digest(token.as_bytes()).into();
+    fn verify_cached(
+        &self,
+        token: &str,
+        hash: TokenHash,
+        now: Timestamp,
+    ) -> Result<Arc<TokenClaims>, TokenError> {
         let keys = self.keys.load_full();
         let cached =
             self.token_cache.lock().get(&hash).filter(|cached| Arc::ptr_eq(&cached.keys, &keys)).cloned();
@@ -365,7 +446,7 @@ impl Authenticator {
         }
         // For a cached token, skip the signature and check only the bound objects again.
         let claims = match cached {
-            Some(cached) => cached.claims,
+            Some(cached) => cached.claims.clone(),
             None => Arc::new(keys.verify(token)?),
         };
         let (bound_revisions, until) = self.check_bindings(&claims, now)?;
@@ -373,8 +454,8 @@ impl Authenticator {
         if token_cache.len() >= MAX_CACHED_TOKENS {
             token_cache.clear();
         }
-        token_cache
-            .insert(hash, CachedToken { claims: claims.clone(), keys, bound_revisions, invalid_at: until });
+        let verified = CachedToken { claims: claims.clone(), keys, bound_revisions, invalid_at: until };
+        token_cache.insert(hash, Arc::new(verified));
         Ok(claims)
     }
 

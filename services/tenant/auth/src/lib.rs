@@ -37,7 +37,8 @@ mod user_token;
 mod verifier;
 
 pub use authenticate::{
-    AuthenticationError, Authenticator, BEARER_PROTOCOL_PREFIX, RequestCredentials, RequestIdentity,
+    AuthenticationError, Authenticator, BEARER_PROTOCOL_PREFIX, CertificateCache, RequestCredentials,
+    RequestIdentity,
 };
 pub use authorizer::{ClusterAuthorizer, forbidden};
 pub use bootstrap_token::TOKEN_NODE_ANNOTATION;

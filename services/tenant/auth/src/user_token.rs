@@ -25,7 +25,7 @@ const USER_TOKEN_AUDIENCE: &str = "roadstead:apiserver";
 pub const MAX_USER_TOKEN_SECONDS: i64 = 3600;
 
 #[derive(Debug, Serialize, Deserialize)]
-struct UserClaims {
+pub(crate) struct UserClaims {
     aud: String,
     exp: i64,
     iat: i64,
@@ -109,10 +109,21 @@ pub(crate) fn authenticate(
     token: &str,
     now: Timestamp,
 ) -> Result<(UserInfo, IssuedCredential), TokenError> {
-    let payload = keys.verified_payload(token, USER_TOKEN_ISSUER)?;
+    user_from_claims(&verify(keys, token)?, now)
+}
+
+/// The part of [`authenticate`] that does not depend on the time.
+pub(crate) fn verify(keys: &TokenKeys, token: &str) -> Result<UserClaims, TokenError> {
+    serde_json::from_slice(&keys.verified_payload(token, USER_TOKEN_ISSUER)?)
+        .map_err(|_| TokenError::Invalid("the token has unreadable claims".to_owned()))
+}
+
+/// The rest of [`authenticate`].
+pub(crate) fn user_from_claims(
+    claims: &UserClaims,
+    now: Timestamp,
+) -> Result<(UserInfo, IssuedCredential), TokenError> {
     let invalid = |reason: &str| TokenError::Invalid(reason.to_owned());
-    let claims: UserClaims =
-        serde_json::from_slice(&payload).map_err(|_| invalid("the token has unreadable claims"))?;
     if claims.aud != USER_TOKEN_AUDIENCE {
         return Err(invalid("the token is for another audience"));
     }
@@ -122,7 +133,8 @@ pub(crate) fn authenticate(
     if now.as_second() < claims.iat.saturating_sub(LEEWAY_SECONDS) {
         return Err(invalid("the token is issued in the future"));
     }
-    let mut user = UserInfo { name: claims.sub, groups: claims.groups, ..UserInfo::default() };
+    let mut user =
+        UserInfo { name: claims.sub.clone(), groups: claims.groups.clone(), ..UserInfo::default() };
     user.groups.push(UserInfo::AUTHENTICATED.to_owned());
     user.extra
         .insert("authentication.kubernetes.io/credential-id".to_owned(), vec![format!("JTI={}", claims.jti)]);

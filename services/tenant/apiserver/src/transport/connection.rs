@@ -15,6 +15,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use rustls_pki_types::CertificateDer;
+use tenant_auth::CertificateCache;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
@@ -136,7 +137,9 @@ pub async fn serve_connection<S, F>(
     let cork = stream.clone();
     let monitor = ConnectionMonitor::new(cpu_share.memory().clone());
     let service_monitor = monitor.clone();
-    let service = service_fn(move |request: hyper::Request<Incoming>| {
+    let certificate_cache = Arc::<CertificateCache>::default();
+    let service = service_fn(move |mut request: hyper::Request<Incoming>| {
+        request.extensions_mut().insert(certificate_cache.clone());
         if request.version() == http::Version::HTTP_2 {
             cork.enable();
         }

@@ -17,6 +17,8 @@ struct TestCluster {
     key_space: Arc<KeySpace>,
     clock: Arc<ManualClock>,
     authenticator: Authenticator,
+    /// All requests of a test share it, whatever their certificate is.
+    connection: CertificateCache,
 }
 
 const SA_UID: &str = "0190163d-8694-739b-aea5-966c26f8ad91";
@@ -35,7 +37,7 @@ fn cluster() -> TestCluster {
     put(&key_space, "pods", pod(json!({})));
     put(&key_space, "nodes", json!({"metadata": {"name": "n1", "uid": NODE_UID}}));
     let authenticator = Authenticator::new(&pki, key_space.clone(), clock.clone()).unwrap();
-    TestCluster { pki, key_space, clock, authenticator }
+    TestCluster { pki, key_space, clock, authenticator, connection: CertificateCache::default() }
 }
 
 fn pod(extra_metadata: serde_json::Value) -> serde_json::Value {
@@ -83,7 +85,13 @@ impl TestCluster {
         let chain = cert_pem.map(|pem| certs_from_pem(pem).unwrap()).unwrap_or_default();
         let headers = headers(pairs);
         let credentials = RequestCredentials { peer_certificates: &chain, headers: &headers };
-        self.authenticator.authenticate(&credentials, &AllowList(&[]), || None).map(|identity| identity.user)
+        let (authenticator, authorizer) = (&self.authenticator, AllowList(&[]));
+        let cached =
+            authenticator.authenticate_on_connection(&self.connection, &credentials, &authorizer, || None);
+        if cert_pem.is_some() {
+            assert_eq!(cached, authenticator.authenticate(&credentials, &authorizer, || None));
+        }
+        cached.map(|identity| identity.user)
     }
     fn bearer(&self, token: &str) -> Result<UserInfo, AuthenticationError> {
         self.authenticate(None, &[("Authorization", &format!("Bearer {token}"))])
@@ -247,6 +255,17 @@ fn user_token_authenticates_until_it_expires() {
     assert_eq!(c.authenticator.authenticate_token(&token, &vault), Err(TokenError::Foreign));
     c.clock.advance(std::time::Duration::from_secs(600));
     assert!(matches!(c.bearer(&token), Err(AuthenticationError::Unauthorized(_))));
+}
+
+#[test]
+fn cached_user_token_ends_with_its_key() {
+    let cluster = cluster();
+    let (token, _) =
+        crate::issue_user_token(cluster.pki.issuer(), "ada@example.com", &[], cluster.clock.now(), 600)
+            .unwrap();
+    cluster.bearer(&token).unwrap();
+    cluster.authenticator.set_keys(&ClusterPki::generate().unwrap());
+    assert!(matches!(cluster.bearer(&token), Err(AuthenticationError::Unauthorized(_))));
 }
 
 #[test]
