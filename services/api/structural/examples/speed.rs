@@ -39,7 +39,6 @@ fn main() {
         time("validate the definition", 20, || assert!(validate_definition(&definition, None).is_empty()));
         time("parse the schema", 20, || StructuralSchema::parse(schema).map(|_| ()).unwrap_or_default());
         let structural = StructuralSchema::parse(schema).unwrap_or_else(|errors| panic!("{errors:?}"));
-        time("look up the cached schema", 20, || drop(black_box(StructuralSchema::parse(schema))));
         let start = Instant::now();
         structural.validate(&object, None, UpdateScope::Whole);
         println!(

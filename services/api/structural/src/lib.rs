@@ -28,6 +28,7 @@ mod publish;
 mod rules;
 mod scale;
 mod schema;
+mod sharing;
 mod structural;
 mod value;
 
@@ -35,8 +36,9 @@ pub use definition::{
     ApprovalState, approval_state, default_definition, definition_warnings, is_protected_group,
     validate_client_config, validate_definition, validate_definition_status,
 };
-pub use outline::parse_without_schemas;
+pub use outline::{CrdSchemas, parse_without_schemas, split_schemas};
 pub use publish::{OpenApiVersion, PublishOptions, publish};
 pub use scale::{ScalePaths, validate_scale};
 pub use schema::{ListType, MAX_DEPTH, SchemaNode};
-pub use structural::{PruneOptions, SchemaValidation, StructuralSchema, UpdateScope, set_schema_sharing};
+pub use sharing::{SchemaSource, SharedByDigest, set_schema_sharing};
+pub use structural::{PruneOptions, SchemaValidation, StructuralSchema, UpdateScope};

@@ -3,30 +3,37 @@
 //! Schemas make up almost all of a CRD, and clusters have hundreds of CRDs. Skipping the schemas takes a
 //! tenth of the time needed to parse them.
 
+use std::sync::Arc;
+
 use serde::Deserialize;
-use serde::de::IgnoredAny;
+use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
+use crate::SchemaSource;
+
+/// The schema of each version of a CRD, in the order of `spec.versions`.
+pub type CrdSchemas = Vec<Option<Arc<SchemaSource>>>;
+
 #[derive(Deserialize)]
-struct CrdOutline {
-    #[serde(default)]
-    spec: Option<SpecOutline>,
+struct CrdOutline<'a> {
+    #[serde(default, borrow)]
+    spec: Option<SpecOutline<'a>>,
     #[serde(flatten)]
     rest: Map<String, Value>,
 }
 
 #[derive(Deserialize)]
-struct SpecOutline {
-    #[serde(default)]
-    versions: Option<Vec<VersionOutline>>,
+struct SpecOutline<'a> {
+    #[serde(default, borrow)]
+    versions: Option<Vec<VersionOutline<'a>>>,
     #[serde(flatten)]
     rest: Map<String, Value>,
 }
 
 #[derive(Deserialize)]
-struct VersionOutline {
-    #[serde(default, rename = "schema")]
-    _schema: IgnoredAny,
+struct VersionOutline<'a> {
+    #[serde(default, borrow)]
+    schema: Option<&'a RawValue>,
     #[serde(flatten)]
     rest: Map<String, Value>,
 }
@@ -34,9 +41,25 @@ struct VersionOutline {
 /// Parses the JSON of a CRD and omits `spec.versions[*].schema`. Returns `None` if the input is not valid
 /// JSON or does not have the structure of a CRD.
 pub fn parse_without_schemas(definition: &[u8]) -> Option<Map<String, Value>> {
+    parse_outline(definition, |_| {})
+}
+
+/// Like [`parse_without_schemas`], but also returns the schemas.
+pub fn split_schemas(definition: &[u8]) -> Option<(Map<String, Value>, CrdSchemas)> {
+    let mut schemas = Vec::new();
+    let outline =
+        parse_outline(definition, |schema| schemas.push(schema.map(|json| SchemaSource::share(json.get()))))?;
+    Some((outline, schemas))
+}
+
+fn parse_outline(
+    definition: &[u8],
+    mut on_schema: impl FnMut(Option<&RawValue>),
+) -> Option<Map<String, Value>> {
     let CrdOutline { spec, mut rest } = serde_json::from_slice(definition).ok()?;
     if let Some(SpecOutline { versions, rest: mut spec }) = spec {
         if let Some(versions) = versions {
+            versions.iter().for_each(|version| on_schema(version.schema));
             let versions: Vec<Value> = versions.into_iter().map(|version| version.rest.into()).collect();
             spec.insert("versions".to_owned(), versions.into());
         }
@@ -63,6 +86,9 @@ mod tests {
         let full_crd =
             crd_with(json!({"openAPIV3Schema": {"type": "object", "properties": {"a": {"default": [1]}}}}));
         assert_eq!(parse_without_schemas(full_crd.to_string().as_bytes()).map(Value::Object), Some(expected));
+        let (_, schemas) = split_schemas(full_crd.to_string().as_bytes()).unwrap();
+        let schemas: Vec<_> = schemas.iter().map(|schema| schema.as_ref()?.to_value()).collect();
+        assert_eq!(schemas, [Some(full_crd["spec"]["versions"][0]["schema"].clone()), None]);
         for (input, is_crd) in
             [("{}", true), (r#"{"spec": null}"#, true), (r#"{"spec": 1}"#, false), ("[", false)]
         {

@@ -1,17 +1,11 @@
 //! The structural schema of one version of a custom resource.
-//!
-//! Thousands of clusters install the same CRDs, so parsed schemas are shared across the process while they
-//! are in use. [`StructuralSchema::parse`] returns the same `Arc` for equal schemas.
 
-use std::collections::HashMap;
 use std::ops::Deref;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock};
 
 use api_cel::CostBudget;
 use api_machinery::{FieldError, FieldErrorKind, FieldPath};
 use serde_json::Value;
-use sha2::{Digest, Sha256};
 
 use crate::bounds::{self, MAX_ERRORS, StepBudget};
 use crate::correlate::CorrelatedValue;
@@ -70,52 +64,17 @@ impl Deref for StructuralSchema {
     }
 }
 
-/// The schemas in use, keyed by the SHA-256 hash of their JSON.
-static SCHEMA_CACHE: LazyLock<Mutex<HashMap<[u8; 32], Weak<StructuralSchema>>>> =
-    LazyLock::new(Mutex::default);
-
-static IS_SHARING: AtomicBool = AtomicBool::new(true);
-
-/// Sets whether [`StructuralSchema::parse`] shares equal schemas in this process, which it does by default.
-///
-/// A shared schema is charged to the cluster that parsed it first, and may outlive that cluster. A cell turns
-/// sharing off while such memory, which counts toward no budget, exceeds its limit.
-pub fn set_schema_sharing(is_enabled: bool) {
-    IS_SHARING.store(is_enabled, Ordering::Relaxed);
-}
-
 impl StructuralSchema {
-    /// Parses `openAPIV3Schema`, or returns the shared instance if an equal schema is in use. Use
-    /// [`StructuralSchema::violations`] to check that the schema is structural.
+    /// Parses `openAPIV3Schema`. Use [`StructuralSchema::violations`] to check that the schema is structural, and
+    /// [`crate::SchemaSource`] to share it with other clusters.
     ///
     /// # Errors
     /// Fails if the schema is nested too deeply or uses a keyword that custom resources do not support.
     pub fn parse(props: &Value) -> Result<Arc<StructuralSchema>, Vec<FieldError>> {
-        if !IS_SHARING.load(Ordering::Relaxed) {
-            return StructuralSchema::parse_uncached(props).map(Arc::new);
-        }
-        let mut hasher = Sha256::new();
-        // Writing to a hasher cannot fail. Object keys are sorted, so the hash is deterministic.
-        let _ = serde_json::to_writer(&mut hasher, props);
-        let hash: [u8; 32] = hasher.finalize().into();
-        let cache = || SCHEMA_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(cached) = cache().get(&hash).and_then(Weak::upgrade) {
-            return Ok(cached);
-        }
-        let parsed = Arc::new(StructuralSchema::parse_uncached(props)?);
-        let mut cache = cache();
-        // If two threads parse the same schema concurrently, the first result is kept.
-        if let Some(cached) = cache.get(&hash).and_then(Weak::upgrade) {
-            return Ok(cached);
-        }
-        if cache.len() == cache.capacity() {
-            cache.retain(|_, schema| schema.strong_count() > 0);
-        }
-        cache.insert(hash, Arc::downgrade(&parsed));
-        Ok(parsed)
+        StructuralSchema::from_props(props).map(Arc::new)
     }
 
-    fn parse_uncached(props: &Value) -> Result<StructuralSchema, Vec<FieldError>> {
+    pub(crate) fn from_props(props: &Value) -> Result<StructuralSchema, Vec<FieldError>> {
         let root = SchemaNode::from_props(props).map_err(|error| vec![error])?;
         match nonstructural::find_unsupported_keyword(&root) {
             Some(reason) => Err(vec![FieldPath::new("openAPIV3Schema").invalid("", reason)]),

@@ -350,6 +350,7 @@ impl Cell {
         tasks.spawn(backup::run(shared.clone()));
         tasks.spawn(membership::repair(shared.clone()));
         tasks.spawn(activity::idle::compress_unused(shared.clone()));
+        tasks.spawn(activity::idle::compress_unused_crds(shared.clone()));
         tasks.spawn(activity::hibernate::run(shared.clone()));
         tasks.spawn(activity::wake::run_timers(shared.clone()));
         tasks.spawn(clouds.clone().follow_settings());

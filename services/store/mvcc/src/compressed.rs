@@ -37,8 +37,22 @@ pub(crate) struct CompressibleEntries {
 struct CompressedEntries {
     collection: Arc<str>,
     bytes: DeflatedBytes,
+    size: CollectionSize,
     /// The account that is charged for the decompressed entries, regardless of which task reads them first.
     memory: Option<MemoryAccount>,
+}
+
+/// The number of entries in a collection, and the uncompressed size of their values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CollectionSize {
+    pub entries: usize,
+    pub value_bytes: usize,
+}
+
+impl CollectionSize {
+    fn of(map: &EntriesByName) -> CollectionSize {
+        CollectionSize { entries: map.len(), value_bytes: map.values().map(|entry| entry.value.len()).sum() }
+    }
 }
 
 /// The `expect` message that explains why decompression cannot fail.
@@ -70,10 +84,26 @@ impl KeySpace {
     /// Compresses the collections that were neither read nor written since the last call, and returns their
     /// number. This is CPU-intensive, but does not hold the lock while compressing.
     pub fn compress_unused(&self) -> usize {
+        self.compress_unused_where(|_| true)
+    }
+
+    /// Returns the size of a collection. This neither decompresses it nor counts as a use.
+    pub fn collection_size(&self, collection: &str) -> CollectionSize {
+        match self.read(|state| Some(state.collections.get(collection)?.entries.share())) {
+            Some(CompressibleEntries { compressed: Some(compressed), .. }) => compressed.size,
+            entries => {
+                entries.and_then(|entries| entries.map.get().map(CollectionSize::of)).unwrap_or_default()
+            }
+        }
+    }
+
+    /// Like [`KeySpace::compress_unused`], for the collections whose name `include` accepts.
+    pub fn compress_unused_where(&self, include: impl Fn(&str) -> bool) -> usize {
         let _account = self.enter_account();
         let unused: Vec<(Arc<str>, CompressibleEntries)> = self.read(|state| {
             let collections = state.collections.iter().map(|(name, collection)| (name, &collection.entries));
-            let unused = collections.filter(|(_, entries)| !entries.used.swap(false, Ordering::Relaxed));
+            let unused = collections
+                .filter(|(name, entries)| include(name) && !entries.used.swap(false, Ordering::Relaxed));
             unused.map(|(name, entries)| (name.clone(), entries.share())).collect()
         });
         let mut count = 0;
@@ -162,6 +192,7 @@ impl CompressedEntries {
         Some(CompressedEntries {
             collection: collection.clone(),
             bytes: DeflatedBytes::compress(&uncompressed.finish())?,
+            size: CollectionSize::of(map),
             memory: memory.cloned(),
         })
     }
@@ -205,6 +236,13 @@ mod tests {
         assert!(watch.poll().unwrap().events.is_empty());
         assert_eq!(space.image().encode(), twin.image().encode());
         assert_eq!(space.collections(), twin.collections());
+        assert_eq!(space.last_change("things"), Some(Revision(100)));
+        for space in [&*space, &twin] {
+            assert_eq!(
+                space.collection_size("things"),
+                CollectionSize { entries: 100, value_bytes: 100_100 }
+            );
+        }
         assert_eq!(
             [space.compress_unused(), space.compress_unused()],
             [0, 0],
@@ -213,6 +251,8 @@ mod tests {
 
         both(7, KeyPrecondition::At(Revision(7)));
         assert_eq!(watch.poll().unwrap().events.len(), 1);
+        assert_eq!((space.last_change("things"), space.last_change("other")), (Some(Revision(101)), None));
+        assert_eq!([0; 2].map(|_| space.compress_unused_where(|name| name == "other")), [0, 0]);
         assert_eq!([space.compress_unused(), space.compress_unused()], [0, 1]);
         assert_eq!(space.get(&StoreKey::new("things", "7")).unwrap().modified, Revision(101));
         assert_eq!((space.image().encode(), space.usage()), (twin.image().encode(), twin.usage()));

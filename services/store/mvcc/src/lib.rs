@@ -25,6 +25,7 @@ mod watch;
 mod wire;
 
 pub use codec::{ImageOutline, KeySpaceImage};
+pub use compressed::CollectionSize;
 pub use export::{ChangeSet, EntryMap};
 pub use memo::{EntryMark, MemoSlot};
 pub use quota::{QuotaAlarms, StorageQuota};

@@ -215,6 +215,15 @@ impl KeySpace {
         CollectionSnapshot { revision: state.revision, entries }
     }
 
+    /// Returns a revision since which the collection has not changed, or `None` if it is empty. Equal results mean
+    /// equal contents, so a cache can be checked without holding or decompressing the entries.
+    pub fn last_change(&self, collection: &str) -> Option<Revision> {
+        let state = self.state.read();
+        let collection =
+            state.collections.get(collection).filter(|collection| !collection.entries.is_empty())?;
+        Some(collection.ring.newest().unwrap_or(collection.ring.complete_after))
+    }
+
     /// Returns one collection as it was at `revision`, rebuilt by undoing later events.
     ///
     /// # Errors

@@ -26,7 +26,6 @@ use prometheus_client::registry::Registry;
 use tenant_admission::{AdmissionMetrics, WebhookMetrics};
 
 use crate::codec::decode::APPLY_PATCH;
-use crate::flowcontrol::estimate_bytes;
 use crate::handlers::health::HealthCounts;
 use crate::request::info::RequestInfo;
 
@@ -421,13 +420,13 @@ fn expose_stored(registry: &mut Registry, objects: &tenant_registry::Registry) {
             continue;
         }
         let (group, resource) = (info.storage.group.to_string(), info.storage.resource.to_string());
-        let snapshot = space.snapshot(&info.collection);
-        let count = i64::try_from(snapshot.entries.len()).unwrap_or(i64::MAX);
+        let size = space.collection_size(&info.collection);
+        let count = i64::try_from(size.entries).unwrap_or(i64::MAX);
         let name = if group.is_empty() { resource.clone() } else { format!("{resource}.{group}") };
         deprecated_counts.get_or_create(&[("resource", name)]).set(count);
         let labels = StoredLabels { group, resource };
         counts.get_or_create(&labels).set(count);
-        let estimated_bytes = i64::try_from(estimate_bytes(&snapshot, None)).unwrap_or(i64::MAX);
+        let estimated_bytes = i64::try_from(size.value_bytes).unwrap_or(i64::MAX);
         bytes.get_or_create(&labels).set(estimated_bytes);
     }
     registry.register("resource_objects", "Stored objects by resource", counts);

@@ -11,7 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use api_machinery::{LabelSelector, Object};
+use api_machinery::{Document, LabelSelector, Object};
+use api_structural::CrdSchemas;
 use uuid::Uuid;
 
 use crate::catalog::{ResourceCatalog, ResourceId, res};
@@ -32,6 +33,8 @@ pub struct InformerCache {
     /// The state and node name of each pod.
     pods: HashMap<Uuid, (PodState, Option<Arc<str>>)>,
     selectors: HashMap<Uuid, LabelSelector>,
+    /// The schemas of each CRD. The cached CRDs have none, so that the store can compress the complete ones.
+    schemas: HashMap<Uuid, CrdSchemas>,
     /// Objects whose deletion the API has accepted but no watch has delivered yet.
     pending_deletes: HashSet<Uuid>,
 }
@@ -57,6 +60,7 @@ impl InformerCache {
             pods_by_node: BTreeMap::new(),
             pods: HashMap::new(),
             selectors: HashMap::new(),
+            schemas: HashMap::new(),
             pending_deletes: HashSet::new(),
         }
     }
@@ -140,6 +144,19 @@ impl InformerCache {
     /// Returns the parsed selector of a workload or disruption budget.
     pub fn selector(&self, object: &Object) -> Option<&LabelSelector> {
         self.selectors.get(&object.header.uid)
+    }
+    /// Returns a CRD including its schemas, which the cached object lacks. This is slow.
+    pub(crate) fn definition_with_schemas(&self, name: &str) -> Option<Document> {
+        let definition = self.get(res::DEFINITIONS, "", name)?;
+        let mut document = definition.to_document().ok()?;
+        let versions = document.get_mut("spec.versions").and_then(serde_json::Value::as_array_mut);
+        let schemas = self.schemas.get(&definition.header.uid).into_iter().flatten();
+        for (version, schema) in versions.into_iter().flatten().zip(schemas) {
+            if let Some(schema) = schema {
+                version["schema"] = schema.to_value()?;
+            }
+        }
+        Some(document)
     }
     /// Returns the workloads or disruption budgets of one resource whose selector matches `object`.
     pub fn selecting<'a>(
@@ -290,6 +307,8 @@ impl InformerCache {
         if !self.catalog.should_cache(resource, object) {
             return Some(existing);
         }
+        let outline = if resource == res::DEFINITIONS { self.take_schemas(object) } else { None };
+        let object = outline.as_ref().unwrap_or(object);
         let key = ObjectKey::for_object(resource, object);
         for owner in &object.header.owners {
             if let Ok(uid) = Uuid::parse_str(&owner.uid) {
@@ -312,6 +331,16 @@ impl InformerCache {
         Some(existing)
     }
 
+    /// Records the schemas of a CRD, and returns a copy of the CRD without them.
+    fn take_schemas(&mut self, definition: &Object) -> Option<Arc<Object>> {
+        let (outline, schemas) = api_structural::split_schemas(definition.body())?;
+        let (body, stamp) = Document(outline).to_stored();
+        let mut outline = Object::from_stored(body, &stamp.encode(), definition.header.revision).ok()?;
+        outline.header = definition.header.clone();
+        self.schemas.insert(definition.header.uid, schemas);
+        Some(Arc::new(outline))
+    }
+
     fn remove(&mut self, resource: ResourceId, object: &Arc<Object>) {
         self.stores[usize::from(resource.0)].objects.remove(&namespaced_name(object));
         let key = ObjectKey::for_object(resource, object);
@@ -325,6 +354,7 @@ impl InformerCache {
             }
         }
         self.selectors.remove(&object.header.uid);
+        self.schemas.remove(&object.header.uid);
         if resource == res::PODS
             && let Some((_, Some(node))) = self.pods.remove(&object.header.uid)
             && let Some(pods) = self.pods_by_node.get_mut(&node)
@@ -397,6 +427,26 @@ mod tests {
         );
         assert_eq!(names(&cache), Vec::<String>::new());
         assert_eq!(cache.pods_on("n1").count(), 0);
+    }
+
+    #[test]
+    fn crds_are_cached_without_their_schemas() {
+        let schema = json!({"openAPIV3Schema": {"type": "object", "description": "Large."}});
+        let value = json!({
+            "apiVersion": "apiextensions.k8s.io/v1",
+            "metadata": {"name": "as.x.io", "uid": Uuid::from_bytes([1; 16]).to_string(), "resourceVersion": "7"},
+            "spec": {"group": "x.io", "versions": [{"name": "v0"}, {"name": "v1", "schema": schema}]},
+        });
+        let complete = Arc::new(Object::from_document(&Document::from_value(value).unwrap()).unwrap());
+        let mut cache = InformerCache::new(Arc::new(ResourceCatalog::well_known()));
+        cache.observe(res::DEFINITIONS, &complete);
+        assert_eq!(Arc::strong_count(&complete), 1);
+        let cached = cache.get(res::DEFINITIONS, "", "as.x.io").unwrap();
+        assert_eq!(cached.header, complete.header);
+        assert_eq!(cached.field("spec.versions"), Some(json!([{"name": "v0"}, {"name": "v1"}])));
+        assert_eq!(cache.definition_with_schemas("as.x.io"), complete.to_document().ok());
+        cache.observe_deletion(res::DEFINITIONS, &complete);
+        assert!(cache.schemas.is_empty());
     }
 
     #[test]

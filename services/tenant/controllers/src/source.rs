@@ -33,12 +33,28 @@ const NOT_SERVED_RETRY_INTERVAL: Duration = Duration::from_secs(600);
 /// A stream of list results and watch events. It ends only when it is stopped.
 pub(crate) struct ResourceWatcher {
     api: SharedApi,
-    catalog: Arc<ResourceCatalog>,
+    target: WatchTarget,
     id: ResourceId,
     list_permits: Arc<Semaphore>,
-    /// Set to true to end the stream. `None` for built-in resources, which are never removed.
-    stopped: Option<Arc<AtomicBool>>,
     state: WatcherState,
+}
+
+/// The resource that a [`ResourceWatcher`] follows.
+pub(crate) enum WatchTarget {
+    /// A resource of the initial catalog. It is never removed.
+    BuiltIn(Arc<ResourceCatalog>),
+    /// A custom or aggregated resource. It does not refer to the catalog, because each new resource causes a new
+    /// copy of that. Setting `stopped` ends the stream.
+    Added { gvr: Box<Gvr>, stopped: Arc<AtomicBool> },
+}
+
+impl WatchTarget {
+    fn gvr(&self, id: ResourceId) -> &Gvr {
+        match self {
+            WatchTarget::BuiltIn(catalog) => &catalog.get(id).gvr,
+            WatchTarget::Added { gvr, .. } => gvr,
+        }
+    }
 }
 
 enum WatcherState {
@@ -57,18 +73,17 @@ impl ResourceWatcher {
     /// `list_permits` limits the number of concurrent list requests of the tenant's supervisor.
     pub(crate) fn new(
         api: SharedApi,
-        catalog: Arc<ResourceCatalog>,
+        target: WatchTarget,
         id: ResourceId,
         list_permits: Arc<Semaphore>,
-        stopped: Option<Arc<AtomicBool>>,
     ) -> ResourceWatcher {
         let start = WatcherStep::List { wait: Duration::ZERO, failures: 0 };
-        let state = state_for_step(&api, &catalog.get(id).gvr, &list_permits, start);
-        ResourceWatcher { api, catalog, id, list_permits, stopped, state }
+        let state = state_for_step(&api, target.gvr(id), &list_permits, start);
+        ResourceWatcher { api, target, id, list_permits, state }
     }
 
     fn start_step(&mut self, next: WatcherStep) {
-        self.state = state_for_step(&self.api, &self.catalog.get(self.id).gvr, &self.list_permits, next);
+        self.state = state_for_step(&self.api, self.target.gvr(self.id), &self.list_permits, next);
     }
 }
 
@@ -78,7 +93,7 @@ impl Stream for ResourceWatcher {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<(ResourceId, WatcherEvent)>> {
         let this = &mut *self;
         loop {
-            if this.stopped.as_ref().is_some_and(|stopped| stopped.load(Ordering::Relaxed)) {
+            if matches!(&this.target, WatchTarget::Added { stopped, .. } if stopped.load(Ordering::Relaxed)) {
                 return Poll::Ready(None);
             }
             let next = match &mut this.state {
@@ -105,7 +120,7 @@ impl Stream for ResourceWatcher {
                         WatcherStep::List { wait: RETRY_BACKOFF.initial, failures: 0 }
                     }
                     Some(Err(status)) => {
-                        let wait = retry_delay(&this.catalog.get(this.id).gvr, "watch", &status, 1);
+                        let wait = retry_delay(this.target.gvr(this.id), "watch", &status, 1);
                         WatcherStep::Watch { wait, failures: 1, after: *after }
                     }
                     // Servers close watches from time to time. The delay prevents a busy loop if one closes

@@ -29,7 +29,7 @@ use crate::cluster::endpoint::API_SERVER;
 use crate::controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::pending_work::{PendingWork, PendingWorkProbe, TimerKind};
 use crate::runner::{CertificateSigner, PlanJob, PlanOutcome};
-use crate::source::{ResourceWatcher, WatcherEvent};
+use crate::source::{ResourceWatcher, WatchTarget, WatcherEvent};
 
 /// The settings of one tenant's controllers. Start with [`ControllerManagerConfig::new`] and override the
 /// fields that differ.
@@ -285,13 +285,8 @@ impl ControllerSupervisor {
         for id in self.catalog.ids() {
             if !self.subscribers[usize::from(id.0)].is_empty() {
                 let list_permits = self.builtin_list_permits.clone();
-                watchers.push(ResourceWatcher::new(
-                    client.clone(),
-                    self.catalog.clone(),
-                    id,
-                    list_permits,
-                    None,
-                ));
+                let resource = WatchTarget::BuiltIn(self.catalog.clone());
+                watchers.push(ResourceWatcher::new(client.clone(), resource, id, list_permits));
             }
         }
         let mut last_yield_at = self.clock.monotonic();
@@ -427,6 +422,11 @@ impl ControllerSupervisor {
 
     fn observe(&mut self, id: ResourceId, object: &Arc<Object>) {
         if let Some(old) = self.cache.observe(id, object) {
+            // Several controllers parse a changed CRD, and the cached copy is much smaller.
+            let outline =
+                (id == res::DEFINITIONS).then(|| self.cache.get(id, "", &object.header.name).cloned());
+            let outline = outline.flatten();
+            let object = outline.as_ref().unwrap_or(object);
             let kind = if old.is_some() { ChangeKind::Modified } else { ChangeKind::Added };
             self.notify_controllers(id, kind, object, old.as_ref());
         }
@@ -505,13 +505,8 @@ impl ControllerSupervisor {
         if origin == ResourceOrigin::Aggregated {
             self.aggregated.insert(id);
         }
-        self.new_watchers.push(ResourceWatcher::new(
-            api,
-            self.catalog.clone(),
-            id,
-            list_permits,
-            Some(stopped),
-        ));
+        let resource = WatchTarget::Added { gvr: Box::new(self.catalog.get(id).gvr.clone()), stopped };
+        self.new_watchers.push(ResourceWatcher::new(api, resource, id, list_permits));
     }
 
     fn stop_watching(&mut self, plural: &str, group: &str, origin: ResourceOrigin) {

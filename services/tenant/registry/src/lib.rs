@@ -39,14 +39,14 @@ mod update;
 mod validation;
 mod watch;
 
-pub use api_structural::{OpenApiVersion, set_schema_sharing};
+pub use api_structural::{OpenApiVersion, SharedByDigest, set_schema_sharing};
 pub use budget::has_room_to_cache;
 pub use context::{
     DeleteOutcome, FieldValidation, GetOptions, ListOptions, ObjectList, RegistryResponse, RequestContext,
     WatchOptions, WrittenObject,
 };
 pub use convert::stored_object;
-pub use custom::{CrdCatalog, CrdSchema, CustomResource, ScaleFieldPaths};
+pub use custom::{CRD_COLLECTION, CrdCatalog, CrdSchema, CustomResource, ScaleFieldPaths};
 pub use emulation::EmulationVersion;
 pub use kinds::service_allocation::service_allocations;
 pub use limit::OBJECT_LIMIT_BYTES;

@@ -3,15 +3,6 @@ use serde_json::json;
 use super::*;
 
 #[test]
-fn equal_schemas_are_shared() {
-    let schema = json!({"type": "object", "properties": {"once": {"type": "string"}}});
-    let first = StructuralSchema::parse(&schema).unwrap();
-    assert!(Arc::ptr_eq(&first, &StructuralSchema::parse(&schema.clone()).unwrap()));
-    let other = StructuralSchema::parse(&json!({"type": "object"})).unwrap();
-    assert!(!Arc::ptr_eq(&first, &other));
-}
-
-#[test]
 fn an_object_is_decoded_and_defaulted() {
     let schema = StructuralSchema::parse(&json!({"type": "object", "properties": {
         "metadata": {"type": "object", "properties": {"name": {"type": "string", "default": "x"}}},

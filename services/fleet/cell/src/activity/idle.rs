@@ -13,6 +13,7 @@ use base_net::tasks::TaskGroup;
 use serde_json::Value;
 use store_mvcc::{CollectionWatch, KeySpace, Revision, StoreEvent, StoredEntry};
 use tenant_controllers::{PendingWork, PendingWorkProbe};
+use tenant_registry::CRD_COLLECTION;
 use tokio::time::Instant;
 
 use super::{IDLE_COLLECTION, MIN_INACTIVE_MS, WAKE_LEAD_MS};
@@ -29,6 +30,8 @@ const EVENTS: &str = "events";
 const NODE_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between checks of an active cluster's writes and of the wall clock, which may jump.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between compressions of unused CRDs. They are compressed after one to two intervals without a reader.
+const CRD_COMPRESSION_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The leader's state while its cluster is idle.
 #[derive(Debug, Clone, Copy)]
@@ -77,6 +80,24 @@ pub(crate) async fn compress_unused(shared: Arc<CellState>) {
         };
         if let Ok(collections @ 1..) = tokio::task::spawn_blocking(compress).await {
             tracing::debug!(collections, "compressed unused objects");
+        }
+    }
+}
+
+/// Periodically compresses the unused CRDs of all clusters, even of active ones. CRDs are most of a typical
+/// cluster's bytes, and neither the registry nor the controllers hold references to them. Never returns.
+pub(crate) async fn compress_unused_crds(shared: Arc<CellState>) {
+    loop {
+        tokio::time::sleep(CRD_COMPRESSION_INTERVAL).await;
+        let clusters = shared.replicas.open_clusters();
+        let spaces: Vec<_> =
+            clusters.into_iter().map(|hosted| Arc::downgrade(hosted.group().space())).collect();
+        let compress = move || {
+            let compress = |space: Arc<KeySpace>| space.compress_unused_where(|name| name == CRD_COLLECTION);
+            spaces.iter().filter_map(Weak::upgrade).map(compress).sum::<usize>()
+        };
+        if let Ok(clusters @ 1..) = tokio::task::spawn_blocking(compress).await {
+            tracing::debug!(clusters, "compressed unused CRDs");
         }
     }
 }

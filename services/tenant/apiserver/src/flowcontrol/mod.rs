@@ -39,7 +39,7 @@ use rules::{FlowRules, RequestClass};
 use seats::{EnterOutcome, RejectReason, SeatAllocator, SeatClaim};
 
 pub use ensurer::spawn_reconcile;
-pub use work::{estimate_bytes, estimate_width};
+pub use work::estimate_width;
 
 pub struct FlowControl {
     space: Arc<KeySpace>,

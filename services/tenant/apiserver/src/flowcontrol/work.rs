@@ -42,7 +42,7 @@ pub fn estimate_width(registry: &Registry, info: &RequestInfo, query: &QueryPara
 }
 
 /// Estimates the size of `limit` objects of a collection, or of all of them.
-pub fn estimate_bytes(collection: &CollectionSnapshot, limit: Option<usize>) -> usize {
+fn estimate_bytes(collection: &CollectionSnapshot, limit: Option<usize>) -> usize {
     let entries = &collection.entries;
     let sample = entries.len().min(SAMPLE_SIZE);
     let sum: usize = entries.values().take(SAMPLE_SIZE).map(|entry| entry.value.len()).sum();

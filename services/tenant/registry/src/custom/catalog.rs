@@ -13,8 +13,9 @@ use crate::resource::ResourceHandle;
 
 /// The custom resources that a cluster's CRDs define, at one snapshot of the CRD collection.
 pub struct CrdCatalog {
-    /// The snapshot that this catalog was built from.
-    source: CollectionSnapshot,
+    /// The last change of the CRD collection that this catalog includes. The catalog holds none of its entries, so
+    /// that the store can compress them.
+    last_change: Option<Revision>,
     /// By name, which is `<plural>.<group>`.
     definitions: BTreeMap<Arc<str>, (Revision, Arc<ParsedCrd>)>,
     served: Vec<Arc<CustomResource>>,
@@ -27,7 +28,7 @@ static EMPTY_CATALOG: LazyLock<Arc<CrdCatalog>> = LazyLock::new(|| Arc::new(CrdC
 impl CrdCatalog {
     fn new_empty() -> CrdCatalog {
         CrdCatalog {
-            source: CollectionSnapshot { revision: Revision(0), entries: Default::default() },
+            last_change: None,
             definitions: BTreeMap::new(),
             served: Vec::new(),
             memo: MemoSlot::default(),
@@ -70,13 +71,9 @@ impl CrdCatalog {
         &self.memo
     }
 
-    fn is_built_from(&self, snapshot: &CollectionSnapshot) -> bool {
-        self.source.entries.ptr_eq(&snapshot.entries)
-    }
-
     /// Builds the catalog for `snapshot`, reusing the definitions that have not changed since `self` was
     /// built.
-    fn rebuild(&self, snapshot: CollectionSnapshot) -> CrdCatalog {
+    fn rebuild(&self, last_change: Option<Revision>, snapshot: &CollectionSnapshot) -> CrdCatalog {
         let mut definitions = BTreeMap::new();
         for entry in snapshot.range("", None) {
             let name = &entry.key.name;
@@ -101,7 +98,7 @@ impl CrdCatalog {
             };
             key(a).cmp(&key(b))
         });
-        CrdCatalog { source: snapshot, definitions, served, memo: MemoSlot::default() }
+        CrdCatalog { last_change, definitions, served, memo: MemoSlot::default() }
     }
 }
 
@@ -109,22 +106,21 @@ impl Registry {
     /// Returns the cluster's custom resources as of this replica's applied state, rebuilding the catalog if a
     /// CRD has changed.
     pub fn crd_catalog(&self) -> Arc<CrdCatalog> {
-        let snapshot = self.group.space().snapshot(CRD_COLLECTION);
+        let space = self.group.space();
         let cached = self.catalog.load_full();
-        if cached.is_built_from(&snapshot) {
+        if cached.last_change == space.last_change(CRD_COLLECTION) {
             return cached;
         }
         let _guard = self.catalog_rebuild_lock.lock();
         // Check again: the previous lock holder may have rebuilt it, and the CRDs may have changed meanwhile.
-        let snapshot = self.group.space().snapshot(CRD_COLLECTION);
-        let cached = self.catalog.load_full();
-        if cached.is_built_from(&snapshot) {
+        let (cached, last_change) = (self.catalog.load_full(), space.last_change(CRD_COLLECTION));
+        if cached.last_change == last_change {
             return cached;
         }
-        let rebuilt = if snapshot.entries.is_empty() {
-            CrdCatalog::empty()
-        } else {
-            Arc::new(cached.rebuild(snapshot))
+        // The snapshot may be newer than `last_change`. That only causes one more rebuild.
+        let rebuilt = match last_change {
+            None => CrdCatalog::empty(),
+            Some(_) => Arc::new(cached.rebuild(last_change, &space.snapshot(CRD_COLLECTION))),
         };
         self.catalog.store(rebuilt.clone());
         rebuilt
@@ -136,10 +132,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn empty_catalog_matches_any_empty_snapshot() {
-        let catalog = CrdCatalog::empty();
-        let empty = CollectionSnapshot { revision: Revision(9), entries: Default::default() };
-        assert!(catalog.is_built_from(&empty) && catalog.is_empty());
+    fn empty_catalog_matches_an_empty_collection() {
+        let (catalog, space) = (CrdCatalog::empty(), store_mvcc::KeySpace::new(Default::default()));
+        assert!(catalog.last_change == space.last_change(CRD_COLLECTION) && catalog.is_empty());
         assert!(catalog.find("example.com", "v1", "widgets").is_none());
     }
 }

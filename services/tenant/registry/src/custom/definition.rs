@@ -5,10 +5,9 @@ use std::sync::{Arc, OnceLock};
 
 use api_kinds::discovery::version_priority;
 use api_kinds::{ResourceInfo, StaticStr, Subresource, kinds};
-use api_machinery::{Document, Gvk, Gvr, Object, Status};
-use api_structural::{OpenApiVersion, PublishOptions};
+use api_machinery::{Document, Gvk, Gvr, ObjectHeader, Status};
+use api_structural::{CrdSchemas, OpenApiVersion, PublishOptions, SchemaSource};
 use serde_json::Value;
-use serde_json::value::RawValue;
 use store_mvcc::{MemoSlot, StoredEntry};
 use uuid::Uuid;
 
@@ -36,8 +35,9 @@ pub struct CustomResource {
 pub(super) struct CrdSpec {
     uid: Uuid,
     generation: i64,
-    /// The CRD object, from which schemas are compiled on demand.
-    source: Arc<Object>,
+    name: Box<str>,
+    /// The JSON of the spec without its schemas.
+    outline: Box<str>,
     pub(super) group: String,
     pub(super) versions: Vec<CrdVersion>,
     /// Index of the storage version in `versions`.
@@ -55,6 +55,7 @@ pub(super) struct CrdVersion {
     columns: Vec<Value>,
     /// Selectable field paths as written in selectors, such as `spec.host`.
     selectable: Vec<String>,
+    source: Option<Arc<SchemaSource>>,
     /// Compiled on first use, so an idle cluster with hundreds of CRDs holds no compiled schemas.
     schema: OnceLock<Option<CrdSchema>>,
 }
@@ -77,18 +78,14 @@ impl ParsedCrd {
     /// Parses a stored CRD. `previous` is the same CRD from the previous catalog. A request may be waiting
     /// for hundreds of CRDs to be parsed, so their large parts are parsed lazily.
     pub(super) fn read(entry: &StoredEntry, previous: Option<&ParsedCrd>) -> Result<ParsedCrd, Status> {
-        let source = object_from_entry(entry)?;
-        let document = api_structural::parse_without_schemas(source.body()).map(Document);
-        let document =
-            document.ok_or_else(|| Status::internal("failed to parse a stored CustomResourceDefinition"))?;
-        let (uid, generation) = (source.header.uid, source.header.generation);
-        let cached_spec =
-            previous.map(|previous| &previous.spec).filter(|cached_spec| cached_spec.uid == uid);
-        let spec = match cached_spec
-            .filter(|cached_spec| cached_spec.generation == generation || cached_spec.has_same_spec(&source))
-        {
-            Some(cached_spec) => cached_spec.clone(),
-            None => Arc::new(CrdSpec::read(source, &document)),
+        let object = object_from_entry(entry)?;
+        let (outline, schemas) = api_structural::split_schemas(object.body())
+            .ok_or_else(|| Status::internal("failed to parse a stored CustomResourceDefinition"))?;
+        let document = Document(outline);
+        let spec = CrdSpec::read(&object.header, &document, schemas);
+        let spec = match previous.filter(|previous| previous.spec.is_same(&spec)) {
+            Some(previous) => previous.spec.clone(),
+            None => Arc::new(spec),
         };
         let resources = resources(&spec, &document);
         Ok(ParsedCrd { spec, resources })
@@ -102,33 +99,29 @@ impl ParsedCrd {
 }
 
 impl CrdSpec {
-    fn read(source: Arc<Object>, document: &Document) -> CrdSpec {
+    fn read(header: &ObjectHeader, document: &Document, schemas: CrdSchemas) -> CrdSpec {
         let group = document.get_str("spec.group").unwrap_or_default().to_owned();
         let kind = document.get_str("spec.names.kind").unwrap_or_default();
         let raw_versions = document.get_array("spec.versions");
         let versions: Vec<CrdVersion> = raw_versions
             .iter()
-            .map(|version| CrdVersion::read(version, &group, kind, raw_versions))
+            .zip(schemas)
+            .map(|(version, source)| CrdVersion::read(version, source, &group, kind, raw_versions))
             .collect();
         let storage = raw_versions.iter().position(|version| version["storage"] == true).unwrap_or_default();
         let by_webhook = document.get_str("spec.conversion.strategy") == Some("Webhook");
         let webhook = document.get("spec.conversion.webhook").filter(|_| by_webhook).cloned();
-        let (uid, generation) = (source.header.uid, source.header.generation);
-        CrdSpec { uid, generation, source, group, versions, storage, webhook }
+        let outline = document.spec().map(Value::to_string).unwrap_or_default().into();
+        let (uid, generation, name) = (header.uid, header.generation, header.name.clone());
+        CrdSpec { uid, generation, name, outline, group, versions, storage, webhook }
     }
 
-    /// Returns true if `definition` still has this spec. Deleting a CRD increments its generation without
+    /// Returns true if both are the same spec of the same CRD. Deleting a CRD increments its generation without
     /// changing the spec.
-    fn has_same_spec(&self, definition: &Object) -> bool {
-        #[derive(serde::Deserialize)]
-        struct SpecOnly<'a> {
-            #[serde(borrow)]
-            spec: &'a RawValue,
-        }
-        let text = |object: &'_ Object| {
-            serde_json::from_slice::<SpecOnly<'_>>(object.body()).map(|body| body.spec.get().to_owned()).ok()
-        };
-        text(&self.source).is_some_and(|spec| Some(spec) == text(definition))
+    fn is_same(&self, other: &CrdSpec) -> bool {
+        let digests =
+            |spec: &CrdSpec| spec.versions.iter().map(CrdVersion::schema_digest).collect::<Vec<_>>();
+        self.uid == other.uid && self.outline == other.outline && digests(self) == digests(other)
     }
 
     pub(super) fn version(&self, name: &str) -> Option<&CrdVersion> {
@@ -137,22 +130,30 @@ impl CrdSpec {
 
     /// Returns the compiled schema of a version, or `None` if it has none or it no longer compiles.
     pub(super) fn schema<'s>(&'s self, version: &'s CrdVersion) -> Option<&'s CrdSchema> {
-        let compile = || {
-            let document = self.source.to_document().ok()?;
-            let raw_versions = document.get_array("spec.versions");
-            let raw_version = raw_versions.iter().find(|candidate| candidate["name"] == *version.name)?;
-            let schema = raw_version.pointer("/schema/openAPIV3Schema")?;
-            CrdSchema::compile(schema)
-                .inspect_err(|detail| tracing::error!(definition = %self.source.header.name, detail, "failed to compile a stored CRD schema"))
-                .ok()
-        };
-        version.schema.get_or_init(compile).as_ref()
+        version.schema.get_or_init(|| self.compile(version)).as_ref()
+    }
+
+    fn compile(&self, version: &CrdVersion) -> Option<CrdSchema> {
+        CrdSchema::compile(version.source.as_ref()?).unwrap_or_else(|detail| {
+            tracing::error!(definition = %self.name, detail, "failed to compile a stored CRD schema");
+            None
+        })
     }
 }
 
 impl CrdVersion {
+    fn schema_digest(&self) -> Option<[u8; 32]> {
+        self.source.as_ref().map(|source| *source.digest())
+    }
+
     /// Parses one version. `all_versions` holds all versions that the CRD lists.
-    fn read(version: &Value, group: &str, kind: &str, all_versions: &[Value]) -> CrdVersion {
+    fn read(
+        version: &Value,
+        source: Option<Arc<SchemaSource>>,
+        group: &str,
+        kind: &str,
+        all_versions: &[Value],
+    ) -> CrdVersion {
         let text = |pointer: &str| version.pointer(pointer).and_then(Value::as_str).map(str::to_owned);
         let name = text("/name").unwrap_or_default();
         let path = |pointer: &str| text(pointer).map(|path| path.trim_start_matches('.').to_owned());
@@ -178,6 +179,7 @@ impl CrdVersion {
             scale,
             columns: list("additionalPrinterColumns"),
             selectable,
+            source,
             schema: OnceLock::new(),
             name,
         }
@@ -314,7 +316,15 @@ impl CustomResource {
             selectable_fields: &fields,
             preserve_unknown_fields: false,
         };
-        api_structural::publish(self.schema().map(|schema| &***schema.structural()), dialect, options)
+        // Do not keep a schema that is compiled only for this: a document publishes all, and few are used.
+        let schema = self.spec.compile(self.version());
+        api_structural::publish(schema.as_ref().map(|schema| &***schema.structural()), dialect, options)
+    }
+    /// Returns a text that covers all inputs of [`CustomResource::openapi_schema`] other than the dialect. It is
+    /// equal in all clusters that have this resource.
+    pub fn openapi_inputs(&self) -> String {
+        let Gvk { group, version, kind } = &self.info.gvk;
+        format!("{:?}", (group, version, kind, self.selectable(), self.version().schema_digest()))
     }
     /// Returns the CRD's UID and generation, which change whenever its spec changes.
     pub fn spec_version(&self) -> (Uuid, i64) {

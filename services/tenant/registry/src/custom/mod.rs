@@ -1,7 +1,7 @@
 //! Custom resources: adapts the generic verbs to CustomResourceDefinitions (CRDs).
 //!
 //! [`CrdCatalog`] lists a cluster's custom resources. It is derived from the store and cached with the
-//! snapshot that it was built from. The first request that sees a newer snapshot rebuilds the changed
+//! revision that it was built from. The first request that sees a newer revision rebuilds the changed
 //! entries, so there is no task or watch, and every replica serves the CRDs it has applied. `definition`
 //! parses one CRD, `strategy` holds the strategy of custom objects, `versions` converts between stored and
 //! requested versions, and `conversion` calls conversion webhooks.
@@ -22,4 +22,4 @@ pub use schema::CrdSchema;
 pub(crate) use versions::ServedCache;
 
 /// The collection that definitions are stored in.
-pub(crate) const CRD_COLLECTION: &str = "customresourcedefinitions";
+pub const CRD_COLLECTION: &str = "customresourcedefinitions";

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use api_machinery::{Document, FieldError};
-use api_structural::{PruneOptions, StructuralSchema, UpdateScope};
+use api_structural::{PruneOptions, SchemaSource, StructuralSchema, UpdateScope};
 use serde_json::{Map, Value};
 
 /// The compiled schema of one CRD version. The underlying structural schema is shared.
@@ -11,11 +11,9 @@ use serde_json::{Map, Value};
 pub struct CrdSchema(Arc<StructuralSchema>);
 
 impl CrdSchema {
-    pub(super) fn compile(schema: &Value) -> Result<CrdSchema, String> {
-        let join_errors = |errors: Vec<FieldError>| {
-            errors.iter().map(ToString::to_string).collect::<Vec<String>>().join(", ")
-        };
-        StructuralSchema::parse(schema).map(CrdSchema).map_err(join_errors)
+    /// Returns `None` if `source` has no schema.
+    pub(super) fn compile(source: &SchemaSource) -> Result<Option<CrdSchema>, String> {
+        Ok(source.parse()?.map(CrdSchema))
     }
 
     /// Removes fields that the schema does not define and returns a `fieldValidation` message for each.

@@ -51,7 +51,8 @@ fn document_without_schemas(definition: &Object) -> Option<Document> {
     api_structural::parse_without_schemas(definition.body()).map(Document)
 }
 
-fn full_document(cache: &InformerCache, object: &Object) -> Option<Document> {
+/// Returns a cached CRD as a document. It has no schemas, so it is only fit for a status update.
+fn cached_document(cache: &InformerCache, object: &Object) -> Option<Document> {
     convert::document(cache.catalog().get(res::DEFINITIONS), object)
 }
 
@@ -115,13 +116,10 @@ impl Controller for CrdNamingController {
 
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
         let Some(object) = cache.get_by_key(key) else { return ReconcilePlan::empty() };
-        let Some(mut outline) = document_without_schemas(object) else { return ReconcilePlan::empty() };
-        let names_in_use = self.names_used_by_others(object);
-        if !update_names_and_conditions(&mut outline, &names_in_use, now.wall) {
+        let Some(mut document) = cached_document(cache, object) else { return ReconcilePlan::empty() };
+        if !update_names_and_conditions(&mut document, &self.names_used_by_others(object), now.wall) {
             return ReconcilePlan::empty();
         }
-        let Some(mut document) = full_document(cache, object) else { return ReconcilePlan::empty() };
-        document.set("status", outline.get("status").cloned().unwrap_or_default());
         ReconcilePlan::from_actions(vec![status_update(cache, document)])
     }
 }
@@ -335,7 +333,7 @@ impl Controller for CrdFinalizerController {
         let Some(object) = cache.get_by_key(key).filter(|object| awaits_cleanup(object)) else {
             return ReconcilePlan::empty();
         };
-        let Some(mut document) = full_document(cache, object) else { return ReconcilePlan::empty() };
+        let Some(mut document) = cached_document(cache, object) else { return ReconcilePlan::empty() };
         let Some((gvr, ..)) = served_resource(object) else {
             let message = ("NeverEstablished", "resource was never established");
             set_terminating_condition(&mut document, "False", message.0, message.1, now.wall);

@@ -56,8 +56,7 @@ impl Controller for PolicyStatusController {
                     &*catalog.get(id).gvr.resource
                 }
             };
-            let name = format!("{plural}.{group}");
-            cache.get_by_key(&ObjectKey::new(res::DEFINITIONS, "", &name))?.to_document().ok()
+            cache.definition_with_schemas(&format!("{plural}.{group}"))
         };
         let warnings = expression_warnings(&document, &definitions);
         document.set("status.observedGeneration", document.generation());
