@@ -5,6 +5,7 @@ use std::io::{Read, Write};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use api_kinds::{ResourceInfo, discovery, kinds};
+use api_machinery::Gvk;
 use bytes::Bytes;
 use flate2::Crc;
 use serde_json::{Value, json};
@@ -26,17 +27,76 @@ const GENERATOR_VERSION: u32 = 4;
 pub struct OpenApiDocument {
     /// Identifies the content. Used in URLs (`?hash=`) and entity tags.
     pub hash: Arc<str>,
-    gzip: Bytes,
+    body: DocumentBody,
     len: usize,
+}
+
+#[derive(Debug, Clone)]
+enum DocumentBody {
+    Gzip(Bytes),
+    /// Parts that other documents may contain too. They are joined for each response.
+    Chunks(Arc<[DocumentChunk]>),
+}
+
+#[derive(Debug, Clone)]
+enum DocumentChunk {
+    Text(Arc<DeflateChunk>),
+    Schema(Arc<SchemaFragment>),
+}
+
+impl DocumentChunk {
+    fn new(text: &[u8]) -> DocumentChunk {
+        DocumentChunk::Text(Arc::new(DeflateChunk::new(text)))
+    }
+
+    fn deflated(&self) -> &DeflateChunk {
+        match self {
+            DocumentChunk::Text(chunk) => chunk,
+            DocumentChunk::Schema(fragment) => &fragment.chunk,
+        }
+    }
+}
+
+/// The kind of document that a [`SchemaFragment`] is encoded for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FragmentEncoding {
+    Json,
+    V2Protobuf,
+}
+
+/// The schema of one custom resource, encoded and compressed as a part of a document.
+///
+/// It depends only on the kind and the schema, so the documents of all clusters with this resource can share it.
+#[derive(Debug)]
+pub struct SchemaFragment {
+    chunk: DeflateChunk,
+    content_hash: [u8; 32],
+    definition_digest: DefinitionDigest,
+}
+
+impl SchemaFragment {
+    /// `schema` describes one object in the document's OpenAPI version, including `apiVersion`, `kind` and
+    /// `metadata`.
+    pub fn new(gvk: &Gvk, schema: &Value, encoding: FragmentEncoding) -> SchemaFragment {
+        let (name, mut text) = (paths::schema_name(gvk), Vec::new());
+        match encoding {
+            FragmentEncoding::Json => append_member(&mut text, &name, schema),
+            FragmentEncoding::V2Protobuf => gnostic::append(&mut text, &V2Part::Definition(&name), schema),
+        }
+        SchemaFragment {
+            chunk: DeflateChunk::new(&text),
+            content_hash: sha2::Sha256::digest(&text).into(),
+            definition_digest: aggregated::definition_digest(schema),
+        }
+    }
 }
 
 /// A custom resource to publish in addition to the built-in resources.
 #[derive(Debug, Clone)]
 pub struct CustomResourceSchema<'a> {
     pub info: &'a ResourceInfo,
-    /// The schema of one object in the document's OpenAPI version, including `apiVersion`, `kind` and
-    /// `metadata`.
-    pub schema: &'a Value,
+    /// The schema in the document's OpenAPI version and encoding.
+    pub schema: Arc<SchemaFragment>,
 }
 
 impl OpenApiDocument {
@@ -45,36 +105,46 @@ impl OpenApiDocument {
         // Writing to a `Vec` cannot fail, so no error is returned.
         let written = encoder.write_all(json).and_then(|()| encoder.finish());
         let gzip = written.map(Bytes::from).unwrap_or_default();
-        OpenApiDocument { hash, gzip, len: json.len() }
+        OpenApiDocument { hash, body: DocumentBody::Gzip(gzip), len: json.len() }
     }
     /// Builds a document from separately compressed chunks.
-    fn from_chunks(hash: Arc<str>, chunks: &[&DeflateChunk]) -> OpenApiDocument {
-        // The gzip header: deflate, no file name, no timestamp, unknown OS. An empty final block follows the
-        // chunks.
-        let mut gzip = vec![0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
-        let (mut crc, mut len) = (Crc::new(), 0);
-        for chunk in chunks {
-            gzip.extend_from_slice(&chunk.deflated);
-            crc.combine(&chunk.crc);
-            len += chunk.len;
-        }
-        gzip.extend_from_slice(&[3, 0]);
-        gzip.extend_from_slice(&crc.sum().to_le_bytes());
-        gzip.extend_from_slice(&crc.amount().to_le_bytes());
-        OpenApiDocument { hash, gzip: gzip.into(), len }
+    fn from_chunks(hash: Arc<str>, chunks: Vec<DocumentChunk>) -> OpenApiDocument {
+        let len = chunks.iter().map(|chunk| chunk.deflated().len).sum();
+        OpenApiDocument { hash, body: DocumentBody::Chunks(chunks.into()), len }
     }
     /// Creates a document whose hash is computed from its content. Used for documents that are not built in.
     pub(crate) fn by_content(json: &[u8]) -> OpenApiDocument {
         OpenApiDocument::new(digest(&[json]), json)
     }
     /// Returns the body for a response with `Content-Encoding: gzip`.
-    pub fn gzip(&self) -> &Bytes {
-        &self.gzip
+    pub fn gzip(&self) -> Bytes {
+        let chunks = match &self.body {
+            DocumentBody::Gzip(gzip) => return gzip.clone(),
+            DocumentBody::Chunks(chunks) => chunks,
+        };
+        let (mut gzip, mut crc) = (Vec::with_capacity(self.gzip_copy_bytes()), Crc::new());
+        // The gzip header: deflate, no file name, no timestamp, unknown OS. An empty final block follows the
+        // chunks.
+        gzip.extend_from_slice(&[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff]);
+        for chunk in chunks.iter().map(DocumentChunk::deflated) {
+            gzip.extend_from_slice(&chunk.deflated);
+            crc.combine(&chunk.crc);
+        }
+        gzip.extend_from_slice(&[3, 0]);
+        gzip.extend_from_slice(&crc.sum().to_le_bytes());
+        gzip.extend_from_slice(&crc.amount().to_le_bytes());
+        gzip.into()
+    }
+    /// Returns the number of bytes that [`OpenApiDocument::gzip`] allocates.
+    pub fn gzip_copy_bytes(&self) -> usize {
+        const HEADER_AND_TRAILER_BYTES: usize = 20;
+        let DocumentBody::Chunks(chunks) = &self.body else { return 0 };
+        HEADER_AND_TRAILER_BYTES + chunks.iter().map(|chunk| chunk.deflated().deflated.len()).sum::<usize>()
     }
     /// Returns the decompressed document, for the rare client that does not accept gzip.
     pub fn json(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.len);
-        let read = flate2::read::GzDecoder::new(&self.gzip[..]).read_to_end(&mut out);
+        let read = flate2::read::GzDecoder::new(&self.gzip()[..]).read_to_end(&mut out);
         // The data was compressed by this type and is immutable, so decompression cannot fail.
         read.map(|_| out).unwrap_or_default()
     }
@@ -89,6 +159,7 @@ impl OpenApiDocument {
 
 /// A separately compressed part of a document. It has no back-references to earlier data and ends on a byte
 /// boundary, so chunks can be concatenated.
+#[derive(Debug)]
 struct DeflateChunk {
     deflated: Vec<u8>,
     crc: Crc,
@@ -105,7 +176,8 @@ impl DeflateChunk {
         let mut encoder = flate2::write::DeflateEncoder::new(Vec::new(), flate2::Compression::default());
         // Writing to a `Vec` cannot fail. Flush without finishing the stream, because more chunks follow.
         let written = encoder.write_all(text).and_then(|()| encoder.flush());
-        let deflated = written.map(|()| std::mem::take(encoder.get_mut())).unwrap_or_default();
+        let mut deflated = written.map(|()| std::mem::take(encoder.get_mut())).unwrap_or_default();
+        deflated.shrink_to_fit();
         DeflateChunk { deflated, crc, len: text.len() }
     }
 }
@@ -191,7 +263,9 @@ pub fn v3(path: &str) -> Option<OpenApiDocument> {
     if !v3_paths().iter().any(|candidate| candidate == path) {
         return None;
     }
-    Some(get_or_generate(path, || OpenApiDocument::new(built_in_hash(path), &v3_json(path, &[], &[]))))
+    Some(get_or_generate(path, || {
+        OpenApiDocument::new(built_in_hash(path), &[&v3_json_start(path, &[], &[])[..], V3_END].concat())
+    }))
 }
 
 /// Generates the v3 document of a group version with custom resources. The result is not cached, so the
@@ -210,7 +284,14 @@ pub fn v3_without(
     custom: &[CustomResourceSchema<'_>],
     hash: Arc<str>,
 ) -> OpenApiDocument {
-    OpenApiDocument::new(hash, &v3_json(path, custom, hidden))
+    let mut chunks = vec![DocumentChunk::new(&v3_json_start(path, custom, hidden))];
+    chunks.extend(schema_chunks(custom));
+    chunks.push(DocumentChunk::new(V3_END));
+    OpenApiDocument::from_chunks(hash, chunks)
+}
+
+fn schema_chunks(custom: &[CustomResourceSchema<'_>]) -> Vec<DocumentChunk> {
+    custom.iter().map(|resource| DocumentChunk::Schema(resource.schema.clone())).collect()
 }
 
 fn built_in_resources_without(hidden: &[&ResourceInfo]) -> Vec<&'static ResourceInfo> {
@@ -224,7 +305,10 @@ pub fn custom_hash(custom: &[u8]) -> Arc<str> {
     digest(&[built_in.as_bytes(), custom])
 }
 
-fn v3_json(path: &str, custom: &[CustomResourceSchema<'_>], hidden: &[&ResourceInfo]) -> Vec<u8> {
+const V3_END: &[u8] = b"}}}";
+
+/// Returns a v3 document up to its last schemas, which are the fragments of `custom`. [`V3_END`] follows them.
+fn v3_json_start(path: &str, custom: &[CustomResourceSchema<'_>], hidden: &[&ResourceInfo]) -> Vec<u8> {
     let parts: Vec<&str> = path.split('/').collect();
     let (group, version) = match parts[..] {
         ["api", version] => ("", version),
@@ -261,7 +345,6 @@ fn v3_json(path: &str, custom: &[CustomResourceSchema<'_>], hidden: &[&ResourceI
     let group_version = format!("{group}/{version}");
     let put = |name: &str, schema: &Value| append_member(&mut out, name, schema);
     for_each_schema(OpenApiVersion::V3, roots, custom, Some(&group_version), put);
-    out.extend_from_slice(b"}}}");
     out
 }
 
@@ -356,7 +439,7 @@ fn build_v2(
     custom: &[CustomResourceSchema<'_>],
     aggregated_specs: &[Arc<AggregatedSpec>],
 ) -> OpenApiDocument {
-    type BuiltInChunks = Arc<OnceLock<[DeflateChunk; 3]>>;
+    type BuiltInChunks = Arc<OnceLock<[DocumentChunk; 3]>>;
     static BUILT_IN: Mutex<BTreeMap<String, BuiltInChunks>> = Mutex::new(BTreeMap::new());
     let name = if encoding == V2Encoding::Json { "v2" } else { "v2.pb" };
     let variant =
@@ -365,23 +448,26 @@ fn build_v2(
         BUILT_IN.lock().unwrap_or_else(PoisonError::into_inner).entry(variant.clone()).or_default().clone();
     let [paths, definitions, parameters] = chunks.get_or_init(|| {
         base_memory::unaccounted(|| {
-            v2_built_in(encoding, hidden).texts.each_ref().map(|text| DeflateChunk::new(text))
+            v2_built_in(encoding, hidden).texts.each_ref().map(|text| DocumentChunk::new(text))
         })
     });
     let cluster_sections = v2_cluster_specific(encoding, custom, aggregated_specs);
     let [cluster_paths, cluster_definitions, cluster_parameters] = &cluster_sections.texts;
     let built_in = built_in_hash(&variant);
+    let schemas: Vec<u8> = custom.iter().flat_map(|resource| resource.schema.content_hash).collect();
     let hash = match cluster_sections.texts.iter().all(Vec::is_empty) {
         true => built_in,
-        false => digest(&[built_in.as_bytes(), cluster_paths, cluster_definitions, cluster_parameters]),
+        false => {
+            digest(&[built_in.as_bytes(), cluster_paths, cluster_definitions, &schemas, cluster_parameters])
+        }
     };
     let [cluster_paths, cluster_definitions, cluster_parameters] =
-        cluster_sections.texts.each_ref().map(|text| DeflateChunk::new(text));
-    let end = DeflateChunk::new(if encoding == V2Encoding::Json { b"}}" } else { b"" });
-    OpenApiDocument::from_chunks(
-        hash,
-        &[paths, &cluster_paths, definitions, &cluster_definitions, parameters, &cluster_parameters, &end],
-    )
+        cluster_sections.texts.each_ref().map(|text| DocumentChunk::new(text));
+    let end = DocumentChunk::new(if encoding == V2Encoding::Json { b"}}" } else { b"" });
+    let mut chunks = vec![paths.clone(), cluster_paths, definitions.clone(), cluster_definitions];
+    chunks.extend(schema_chunks(custom));
+    chunks.extend([parameters.clone(), cluster_parameters, end]);
+    OpenApiDocument::from_chunks(hash, chunks)
 }
 
 /// Generates the sections that all clusters share.
@@ -417,7 +503,7 @@ fn v2_built_in(encoding: V2Encoding, hidden: &[&ResourceInfo]) -> V2Sections {
     sections
 }
 
-/// Generates the sections for one cluster's custom resources and aggregated APIs.
+/// Generates the sections for one cluster's custom resources and aggregated APIs, without the fragments of `custom`.
 fn v2_cluster_specific(
     encoding: V2Encoding,
     custom: &[CustomResourceSchema<'_>],
@@ -438,11 +524,11 @@ fn v2_cluster_specific(
     for resource in custom {
         let name = paths::schema_name(&resource.info.gvk);
         let list = list_schema(resource.info, &name, OpenApiVersion::V2);
-        for (name, schema) in [(paths::list_name(resource.info), &list), (name, resource.schema)] {
-            sections.put(&V2Part::Definition(&name), schema);
-            if !aggregated_specs.is_empty() {
-                custom_digests.insert(name, aggregated::definition_digest(schema));
-            }
+        let list_name = paths::list_name(resource.info);
+        sections.put(&V2Part::Definition(&list_name), &list);
+        if !aggregated_specs.is_empty() {
+            custom_digests.insert(list_name, aggregated::definition_digest(&list));
+            custom_digests.insert(name, resource.schema.definition_digest);
         }
     }
     if aggregated_specs.is_empty() {
@@ -518,7 +604,8 @@ fn bearer_token_scheme() -> Value {
     })
 }
 
-/// Calls `put` for each schema in `roots` and for every schema that they refer to.
+/// Calls `put` for each schema in `roots` and for every schema that they refer to, except for the
+/// fragments of `custom`.
 fn for_each_schema(
     openapi_version: OpenApiVersion,
     roots: BTreeSet<String>,
@@ -527,15 +614,15 @@ fn for_each_schema(
     mut put: impl FnMut(&str, &Value),
 ) {
     let descriptions = FieldDescriptions::load();
-    let mut custom_schemas: HashMap<String, Value> = HashMap::new();
+    let mut custom_schemas: BTreeMap<String, Value> = BTreeMap::new();
+    let mut visited: BTreeSet<String> = BTreeSet::new();
     for resource in custom {
         let name = paths::schema_name(&resource.info.gvk);
         custom_schemas
             .insert(paths::list_name(resource.info), list_schema(resource.info, &name, openapi_version));
-        custom_schemas.insert(name, resource.schema.clone());
+        visited.insert(name);
     }
     // Writing each schema as it is found keeps only one in memory at a time.
-    let mut visited: BTreeSet<String> = BTreeSet::new();
     let mut pending: Vec<String> = roots.into_iter().collect();
     pending.extend(custom_schemas.keys().cloned());
     while let Some(name) = pending.pop() {
@@ -590,7 +677,7 @@ fn append_json(text: &mut Vec<u8>, value: &Value) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api_machinery::{Gvk, Gvr};
+    use api_machinery::Gvr;
 
     fn parsed(document: &OpenApiDocument) -> Value {
         let json = document.json();
@@ -706,8 +793,16 @@ mod tests {
         };
         let schema = json!({"type": "object", "properties": {"metadata":
             {"$ref": "#/components/schemas/io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"}}});
-        let custom = [CustomResourceSchema { info: &info, schema: &schema }];
+        let with_schema = |schema: &Value, encoding| {
+            [CustomResourceSchema {
+                info: &info,
+                schema: Arc::new(SchemaFragment::new(&info.gvk, schema, encoding)),
+            }]
+        };
+        let custom = with_schema(&schema, FragmentEncoding::Json);
         let document = v3_with("apis/example.com/v1", &custom, custom_hash(b"one"));
+        assert_eq!(document.gzip().len(), document.gzip_copy_bytes());
+        assert_eq!(Arc::strong_count(&custom[0].schema), 2, "the document shares the fragment");
         let parsed = parsed(&document);
         check_references(&parsed, &parsed);
         assert_eq!(parsed["components"]["schemas"]["com.example.v1.Widget"], schema);
@@ -716,12 +811,13 @@ mod tests {
         assert!(String::from_utf8_lossy(&index).contains(&*document.hash));
         let v2_schema = schema.to_string().replace("#/components/schemas", "#/definitions");
         let v2_schema: Value = serde_json::from_str(&v2_schema).expect("JSON");
-        let v2_document = v2_with(&[CustomResourceSchema { info: &info, schema: &v2_schema }], &[]).json();
+        let v2_document = v2_with(&with_schema(&v2_schema, FragmentEncoding::Json), &[]).json();
         let v2_document: Value = serde_json::from_slice(&v2_document).expect("JSON");
         check_references(&v2_document, &v2_document);
+        assert_eq!(v2_document["definitions"]["com.example.v1.Widget"], v2_schema);
         assert!(v2_document["definitions"]["com.example.v1.WidgetList"].is_object());
         let protobuf_with =
-            |schema: &Value| v2_protobuf_with(&[CustomResourceSchema { info: &info, schema }], &[]);
+            |schema: &Value| v2_protobuf_with(&with_schema(schema, FragmentEncoding::V2Protobuf), &[]);
         let (first, second) = (protobuf_with(&v2_schema), protobuf_with(&json!({"type": "object"})));
         assert_eq!(first.json().len(), first.len());
         assert!(first.hash != second.hash && first.hash != v2_protobuf().hash);

@@ -4,7 +4,7 @@
 //! `/openapi/v2`. Each document is generated on first request, cached in gzip form (which clients prefer) and
 //! shared by all clusters in the process. No built-in document is ever held as a complete JSON tree. A
 //! cluster with custom resources gets its own documents from [`v3_with`] and [`v2_with`], and caches them
-//! itself.
+//! itself. They refer to a [`SchemaFragment`] for each custom resource, which clusters can share.
 //!
 //! `schema` generates the schemas and `paths` generates the operations, for both OpenAPI versions. `gnostic`
 //! encodes v2 as protobuf. `aggregated` merges the documents of aggregated API servers, and `v3_conversion`
@@ -25,6 +25,6 @@ mod v3_conversion;
 
 pub use aggregated::AggregatedSpec;
 pub use document::{
-    CustomResourceSchema, OpenApiDocument, custom_hash, v2, v2_protobuf, v2_protobuf_with, v2_with,
-    v2_without, v3, v3_index, v3_with, v3_without,
+    CustomResourceSchema, FragmentEncoding, OpenApiDocument, SchemaFragment, custom_hash, v2, v2_protobuf,
+    v2_protobuf_with, v2_with, v2_without, v3, v3_index, v3_with, v3_without,
 };

@@ -4,16 +4,18 @@
 //! hash is immutable, so clients may cache it forever.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
-use api_kinds::ResourceInfo;
 use api_machinery::Status;
-use api_schema::{AggregatedSpec, CustomResourceSchema, OpenApiDocument};
+use api_schema::{AggregatedSpec, CustomResourceSchema, FragmentEncoding, OpenApiDocument, SchemaFragment};
 use base_fair_cpu::offload;
 use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, LOCATION, VARY};
 use http::{HeaderValue, StatusCode};
-use serde_json::Value;
-use tenant_registry::{CrdCatalog, EmulationVersion, OpenApiVersion};
+use sha2::{Digest, Sha256};
+use tenant_registry::{
+    CRD_COLLECTION, CrdCatalog, CustomResource, EmulationVersion, OpenApiVersion, SharedByDigest,
+};
 use tenant_request_budget::{Pacer, estimate, offload_request, reserve};
 
 use crate::aggregation;
@@ -53,11 +55,17 @@ impl OpenApiBuilder {
         &self,
         version: Option<&str>,
         dialect: OpenApiVersion,
-    ) -> Vec<(&ResourceInfo, Value)> {
+        encoding: FragmentEncoding,
+    ) -> Vec<CustomResourceSchema<'_>> {
         let served = self.catalog.served().iter();
         let selected = served
             .filter(|resource| version.is_none_or(|version| resource.info().gvr.api_version() == version));
-        selected.map(|resource| (resource.info(), resource.openapi_schema(dialect))).collect()
+        selected
+            .map(|resource| CustomResourceSchema {
+                info: resource.info(),
+                schema: shared_fragment(resource, dialect, encoding),
+            })
+            .collect()
     }
 
     /// Returns the cached document or builds it, which takes a second with hundreds of CRDs.
@@ -81,7 +89,7 @@ impl OpenApiBuilder {
 
     /// Reserves memory for the schemas of one API group, or of all groups, and for the document.
     async fn reserve_to_build(&self, group: Option<&str>) {
-        let snapshot = self.plane.registry().group().space().snapshot("customresourcedefinitions");
+        let snapshot = self.plane.registry().group().space().snapshot(CRD_COLLECTION);
         let definitions: Vec<_> = snapshot.entries.values().cloned().collect();
         let (mut pacer, mut bytes) = (Pacer::start(), 0);
         for entry in definitions {
@@ -139,11 +147,11 @@ impl OpenApiBuilder {
     }
 
     fn build_v2(&self, aggregated_specs: &[Arc<AggregatedSpec>], protobuf: bool) -> OpenApiDocument {
-        let mut resources = self.custom_resources(None, OpenApiVersion::V2);
-        resources.retain(|(info, _)| {
+        let encoding = if protobuf { FragmentEncoding::V2Protobuf } else { FragmentEncoding::Json };
+        let mut custom = self.custom_resources(None, OpenApiVersion::V2, encoding);
+        custom.retain(|CustomResourceSchema { info, .. }| {
             aggregation::api_for_group_version(&self.plane, &info.gvr.group, &info.gvr.version).is_none()
         });
-        let custom = to_custom_schemas(&resources);
         api_schema::v2_without(&self.emulated.hidden_resources(), protobuf, &custom, aggregated_specs)
     }
 
@@ -152,13 +160,9 @@ impl OpenApiBuilder {
             self.hashes().into_iter().find(|(document_path, _)| document_path == path).map(|(_, hash)| hash);
         let Some(hash) = hash else { return offload(|| api_schema::v3(path)).await };
         let make = || {
-            let resources = self.custom_resources(path.strip_prefix("apis/"), OpenApiVersion::V3);
-            api_schema::v3_without(
-                &self.emulated.hidden_resources(),
-                path,
-                &to_custom_schemas(&resources),
-                hash,
-            )
+            let resources =
+                self.custom_resources(path.strip_prefix("apis/"), OpenApiVersion::V3, FragmentEncoding::Json);
+            api_schema::v3_without(&self.emulated.hidden_resources(), path, &resources, hash)
         };
         Some(self.get_or_build(path, make).await)
     }
@@ -184,8 +188,17 @@ impl OpenApiBuilder {
     }
 }
 
-fn to_custom_schemas<'a>(resources: &'a [(&'a ResourceInfo, Value)]) -> Vec<CustomResourceSchema<'a>> {
-    resources.iter().map(|(info, schema)| CustomResourceSchema { info, schema }).collect()
+/// Returns the published schema of `resource`. It is built only if no document of any cluster contains it.
+fn shared_fragment(
+    resource: &CustomResource,
+    dialect: OpenApiVersion,
+    encoding: FragmentEncoding,
+) -> Arc<SchemaFragment> {
+    static FRAGMENTS: SharedByDigest<SchemaFragment> = SharedByDigest::new();
+    let digest = Sha256::digest(format!("{dialect:?} {encoding:?} {}", resource.openapi_inputs())).into();
+    let build = || SchemaFragment::new(&resource.info().gvk, &resource.openapi_schema(dialect), encoding);
+    let Ok(fragment) = FRAGMENTS.get_or_build(digest, || Ok::<_, Infallible>(build()));
+    fragment
 }
 
 /// Serves `path`, the part after `/openapi/`. Returns `None` if it is not an OpenAPI path. Aggregated servers
@@ -305,14 +318,16 @@ async fn document_response(
     content_type: &'static str,
 ) -> Response {
     if !request.gzip {
-        reserve(spec.len()).await;
+        reserve(spec.len() + spec.gzip_copy_bytes()).await;
         offload_request().await;
+    } else if spec.gzip_copy_bytes() > 0 {
+        reserve(spec.gzip_copy_bytes()).await;
     }
     let mut response = with_etag(request, &format!("\"{}\"", spec.hash), || {
         if !request.gzip {
             return encode::bytes(false, 200, content_type, spec.json());
         }
-        let mut response = Response::new(full(spec.gzip().clone()));
+        let mut response = Response::new(full(spec.gzip()));
         response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
         response
