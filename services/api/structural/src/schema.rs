@@ -4,7 +4,8 @@
 //! `nonstructural` module checks which keywords are allowed where. The fields follow `JSONSchemaProps` in
 //! `apiextensions.k8s.io/v1`.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, HashMap};
 
 use api_machinery::{FieldError, FieldPath, go};
 use serde_json::{Map, Value};
@@ -14,6 +15,13 @@ use crate::pattern::LazyPattern;
 /// Maximum nesting depth of a schema. Real schemas are far shallower, and requests are rejected at 100 levels
 /// of JSON. The limit makes recursive traversals safe.
 pub const MAX_DEPTH: usize = 100;
+
+/// The schemas are boxed, because a node of the map has room for eleven of them and most objects have fewer.
+pub(crate) type SchemasByName = BTreeMap<String, Box<SchemaNode>>;
+
+/// The patterns of one schema by their text. Generated schemas repeat a few patterns many times, and each is
+/// compiled only once.
+type PatternsByText<'a> = RefCell<HashMap<&'a str, LazyPattern>>;
 
 /// One node of a custom resource's OpenAPI v3 schema, with read-only access to its children and its
 /// `x-kubernetes-*` extensions.
@@ -30,7 +38,7 @@ pub struct SchemaNode {
     pub(crate) nullable: bool,
 
     pub(crate) items: Option<Box<SchemaNode>>,
-    pub(crate) properties: BTreeMap<String, SchemaNode>,
+    pub(crate) properties: SchemasByName,
     pub(crate) additional: Option<SchemaOrBool>,
 
     pub(crate) maximum: Option<f64>,
@@ -90,10 +98,10 @@ pub(crate) struct UnsupportedKeywords {
     pub id: String,
     pub schema: String,
     pub reference: Option<String>,
-    pub pattern_properties: BTreeMap<String, SchemaNode>,
-    pub definitions: BTreeMap<String, SchemaNode>,
+    pub pattern_properties: SchemasByName,
+    pub definitions: SchemasByName,
     /// `Some` if the keyword is present. Holds only the entries that are schemas.
-    pub dependencies: Option<BTreeMap<String, SchemaNode>>,
+    pub dependencies: Option<SchemasByName>,
     pub additional_items: Option<SchemaOrBool>,
     /// `items` given as a list of schemas.
     pub item_list: Vec<SchemaNode>,
@@ -112,17 +120,17 @@ impl SchemaNode {
     /// Parses `JSONSchemaProps`. Keywords with the wrong JSON type are ignored, because decoding the CRD
     /// already rejects them.
     pub(crate) fn from_props(props: &Value) -> Result<SchemaNode, FieldError> {
-        Ok(*read_node(props, 0)?)
+        Ok(*read_node(props, 0, &PatternsByText::default())?)
     }
 
     // Accessors for server-side apply, printer columns and tables.
 
     pub fn property(&self, key: &str) -> Option<&SchemaNode> {
-        self.properties.get(key)
+        self.properties.get(key).map(Box::as_ref)
     }
     /// Returns the properties, sorted by name.
     pub fn properties(&self) -> impl Iterator<Item = (&str, &SchemaNode)> {
-        self.properties.iter().map(|(key, schema)| (key.as_str(), schema))
+        self.properties.iter().map(|(key, schema)| (key.as_str(), &**schema))
     }
     /// Returns the `additionalProperties` schema, which applies to fields that `properties` does not declare.
     pub fn additional(&self) -> Option<&SchemaNode> {
@@ -213,7 +221,8 @@ impl SchemaNode {
             return true;
         }
         let additional = self.additional.iter().filter_map(|additional| additional.schema.as_deref());
-        let children = self.items.as_deref().into_iter().chain(self.properties.values()).chain(additional);
+        let properties = self.properties.values().map(Box::as_ref);
+        let children = self.items.as_deref().into_iter().chain(properties).chain(additional);
         let junctors = self.all_of.iter().chain(&self.any_of).chain(&self.one_of).chain(self.not.as_deref());
         if children.chain(junctors).any(|child| child.any(predicate)) {
             return true;
@@ -224,8 +233,7 @@ impl SchemaNode {
         let named = keywords.pattern_properties.values().chain(keywords.definitions.values());
         let dependencies = keywords.dependencies.iter().flat_map(BTreeMap::values);
         additional_items
-            .chain(named)
-            .chain(dependencies)
+            .chain(named.chain(dependencies).map(Box::as_ref))
             .chain(&keywords.item_list)
             .any(|child| child.any(predicate))
     }
@@ -252,13 +260,17 @@ impl ValidationRule {
 }
 
 /// Keeps its stack frame small, because it recurses as deeply as a request may nest.
-fn read_node(props: &Value, depth: usize) -> Result<Box<SchemaNode>, FieldError> {
+fn read_node<'a>(
+    props: &'a Value,
+    depth: usize,
+    patterns: &PatternsByText<'a>,
+) -> Result<Box<SchemaNode>, FieldError> {
     let mut schema = Box::<SchemaNode>::default();
     let Value::Object(props) = props else { return Ok(schema) };
     if depth > MAX_DEPTH {
         return Err(too_deep());
     }
-    let reader = PropsReader { props, depth };
+    let reader = PropsReader { props, depth, patterns };
     reader.read_leaf_keywords(&mut schema);
     reader.read_subschema("items", &mut schema.items)?;
     reader.read_subschema("not", &mut schema.not)?;
@@ -296,12 +308,13 @@ fn read_rule(value: &Value) -> ValidationRule {
     }
 }
 
-struct PropsReader<'a> {
+struct PropsReader<'a, 'p> {
     props: &'a Map<String, Value>,
     depth: usize,
+    patterns: &'p PatternsByText<'a>,
 }
 
-impl<'a> PropsReader<'a> {
+impl<'a> PropsReader<'a, '_> {
     fn text(&self, key: &str) -> String {
         self.optional_text(key).unwrap_or_default()
     }
@@ -327,6 +340,17 @@ impl<'a> PropsReader<'a> {
     fn texts(&self, key: &str) -> Vec<String> {
         self.list(key).filter_map(Value::as_str).map(str::to_owned).collect()
     }
+    fn pattern(&self) -> Option<LazyPattern> {
+        let props: &'a Map<String, Value> = self.props;
+        let text = props.get("pattern")?.as_str().filter(|text| !text.is_empty())?;
+        Some(
+            self.patterns
+                .borrow_mut()
+                .entry(text)
+                .or_insert_with(|| LazyPattern::new(text.to_owned()))
+                .clone(),
+        )
+    }
     /// Reads the keywords that contain no subschemas.
     #[inline(never)]
     fn read_leaf_keywords(&self, schema: &mut SchemaNode) {
@@ -344,7 +368,7 @@ impl<'a> PropsReader<'a> {
         schema.exclusive_minimum = self.flag("exclusiveMinimum");
         schema.max_length = self.integer("maxLength");
         schema.min_length = self.integer("minLength");
-        schema.pattern = Some(self.text("pattern")).filter(|text| !text.is_empty()).map(LazyPattern::new);
+        schema.pattern = self.pattern();
         schema.max_items = self.integer("maxItems");
         schema.min_items = self.integer("minItems");
         schema.unique_items = self.flag("uniqueItems");
@@ -365,23 +389,19 @@ impl<'a> PropsReader<'a> {
 
     fn read_subschema(&self, key: &str, target: &mut Option<Box<SchemaNode>>) -> Result<(), FieldError> {
         if let Some(props @ Value::Object(_)) = self.props.get(key) {
-            *target = Some(read_node(props, self.depth + 1)?);
+            *target = Some(read_node(props, self.depth + 1, self.patterns)?);
         }
         Ok(())
     }
     fn read_subschema_list(&self, key: &str, target: &mut Vec<SchemaNode>) -> Result<(), FieldError> {
         for props in self.list(key) {
-            target.push(*read_node(props, self.depth + 1)?);
+            target.push(*read_node(props, self.depth + 1, self.patterns)?);
         }
         Ok(())
     }
-    fn read_subschema_map(
-        &self,
-        key: &str,
-        target: &mut BTreeMap<String, SchemaNode>,
-    ) -> Result<(), FieldError> {
+    fn read_subschema_map(&self, key: &str, target: &mut SchemasByName) -> Result<(), FieldError> {
         for (name, props) in self.props.get(key).and_then(Value::as_object).into_iter().flatten() {
-            target.insert(name.clone(), *read_node(props, self.depth + 1)?);
+            target.insert(name.clone(), read_node(props, self.depth + 1, self.patterns)?);
         }
         Ok(())
     }
@@ -389,8 +409,10 @@ impl<'a> PropsReader<'a> {
         match self.props.get(key) {
             Some(Value::Bool(allows)) => *target = Some(SchemaOrBool { allows: *allows, schema: None }),
             Some(props @ Value::Object(_)) => {
-                *target =
-                    Some(SchemaOrBool { allows: true, schema: Some(read_node(props, self.depth + 1)?) });
+                *target = Some(SchemaOrBool {
+                    allows: true,
+                    schema: Some(read_node(props, self.depth + 1, self.patterns)?),
+                });
             }
             _ => {}
         }
@@ -407,7 +429,7 @@ impl<'a> PropsReader<'a> {
         if let Some(Value::Object(members)) = self.props.get("dependencies") {
             let schemas = keywords.dependencies.insert(BTreeMap::new());
             for (name, props) in members.iter().filter(|(_, props)| props.is_object()) {
-                schemas.insert(name.clone(), *read_node(props, self.depth + 1)?);
+                schemas.insert(name.clone(), read_node(props, self.depth + 1, self.patterns)?);
             }
         }
         self.read_schema_or_bool("additionalItems", &mut keywords.additional_items)?;

@@ -42,7 +42,8 @@ impl Strategy for CrdStrategy {
         api_structural::validate_definition(&to_value(new), Some(&to_value(old))).into_iter().collect()
     }
     fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
-        api_structural::validate_definition_status(&to_value(new)).into_iter().collect()
+        // Copy only the status, because the schemas are large.
+        api_structural::validate_definition_status(&json!({"status": new.status()})).into_iter().collect()
     }
     fn warnings(&self, new: &Document, old: Option<&Document>) -> Vec<String> {
         api_structural::definition_warnings(&to_value(new), old.map(to_value).as_ref())
