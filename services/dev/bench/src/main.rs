@@ -16,6 +16,7 @@ mod density;
 mod etcd;
 mod failover;
 mod fleet;
+mod large;
 mod load;
 mod neighbors;
 mod node;
@@ -62,6 +63,7 @@ const SECTIONS: &[&str] = &[
     "namespace",
     "idle",
     "scheduling",
+    "large",
     "fleet",
     "neighbors",
     "autoscaler",
@@ -98,6 +100,8 @@ struct BenchArgs {
     workloads: workloads::WorkloadsBench,
     #[command(flatten)]
     scheduling: scheduling::SchedulingBench,
+    #[command(flatten)]
+    large: large::LargeClusterBench,
     #[command(flatten)]
     fleet: fleet::FleetBench,
     #[command(flatten)]
@@ -224,6 +228,9 @@ fn main() -> Result<()> {
     }
     if arguments.is_selected("scheduling") {
         results.record("scheduling", runtime.block_on(arguments.scheduling.run(&arguments.binary)));
+    }
+    if arguments.is_selected("large") {
+        results.record("large", runtime.block_on(arguments.large.run(&arguments.binary)));
     }
     if arguments.is_selected("fleet") {
         results.record("fleet", runtime.block_on(arguments.fleet.run(&arguments.binary)));
