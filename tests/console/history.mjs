@@ -37,6 +37,12 @@ await runArea(({ page, url, kubectl, apply, open, sidebar, inNarrowWindow, check
       await button(page, "Back to the present").click();
       await button(page, "Back to the present").waitFor({ state: "detached" });
     }],
+    ["a new change appears without a reload", async () => {
+      await sidebar("History");
+      await change("created", "flags").waitFor();
+      apply(configMap("latest", {}));
+      await change("created", "latest").waitFor();
+    }],
     ["filters are in the URL, and a creation is undone in a narrow window", () => inNarrowWindow(async () => {
       await sidebar("History");
       await field(page, "Change").selectOption("created");

@@ -11,7 +11,7 @@ import { useSearchParam } from "../../ui/search";
 import { useLinks } from "../cluster/links";
 import { NamespaceSelect } from "../cluster/Namespaces";
 import { localInput, revisionAt, useChanges } from "./past";
-import { Timeline } from "./Timeline";
+import { RefreshButton, Timeline } from "./Timeline";
 
 /** Each search replays the backup, so wait until the user stops typing. */
 const TYPING_DELAY_MS = 400;
@@ -28,9 +28,7 @@ export default function History({ path }: { path: string }) {
   if (resource && !known.some((one) => one.id === resource)) resources.push({ value: resource, text: resource });
   const actions = (
     <>
-      <Button icon="restart" busy={query.isRefetching} onClick={() => void query.refetch()}>
-        Refresh
-      </Button>
+      <RefreshButton query={query} />
       <FormDialog
         title="Browse the cluster as it was"
         trigger={<Button icon="clock">Browse the cluster as it was</Button>}

@@ -11,7 +11,7 @@ import { useCluster } from "../cluster/context";
 import type { ObjectProps } from "../resources/views";
 import type { Change, ObjectId } from "./changes";
 import { readObject, revisionAt, useChanges } from "./past";
-import { Timeline } from "./Timeline";
+import { RefreshButton, Timeline } from "./Timeline";
 
 export default function ObjectHistory({ resource, object: { metadata } }: ObjectProps) {
   const [system, setSystem] = useSearchParam("system");
@@ -25,12 +25,10 @@ export default function ObjectHistory({ resource, object: { metadata } }: Object
           <input type="checkbox" checked={system === "true"} onChange={(event) => setSystem(event.target.checked ? "true" : "")} />
           Include status updates
         </label>
-        <Button icon="restart" busy={query.isRefetching} onClick={() => void query.refetch()}>
-          Refresh
-        </Button>
+        <RefreshButton query={query} />
       </div>
       <div className="stack">
-        <Timeline query={query} empty={<Empty title="No changes">Nobody has edited this object since the history began.</Empty>} />
+        <Timeline query={query} empty={<Empty title="No changes">This object has not been edited since the history began.</Empty>} />
         {query.data?.pages[0]?.oldest && <Compare id={id} changes={query.data.pages.flatMap((page) => page.items)} />}
       </div>
     </>

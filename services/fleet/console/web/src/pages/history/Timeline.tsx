@@ -2,7 +2,7 @@
 
 import { useQuery } from "@tanstack/react-query";
 import { Link } from "@tanstack/react-router";
-import { type ReactNode, useState } from "react";
+import { type ReactNode, useEffect, useState } from "react";
 import { useDiscovery, useKube } from "../../kube/hooks";
 import { Badge, Button, Empty } from "../../ui/basics";
 import { Icon } from "../../ui/icons";
@@ -10,13 +10,35 @@ import { Loaded } from "../../ui/layout";
 import { ObjectDiff } from "../../ui/lazy";
 import { useLinks } from "../cluster/links";
 import { byDay, type Change } from "./changes";
-import { MAX_PAGES, readObject, type useChanges } from "./past";
+import { MAX_PAGES, readObject, type useChanges, useFollowing } from "./past";
 import { Undo } from "./Undo";
 import "./timeline.css";
 
 const tones = { created: "good", updated: "idle", deleted: "bad" } as const;
 
-export function Timeline({ query, empty }: { query: ReturnType<typeof useChanges>; empty: ReactNode }) {
+type ChangesQuery = ReturnType<typeof useChanges>;
+
+/** Shows a spinner only for the user's own request, not for the automatic reloads. */
+export function RefreshButton({ query }: { query: ChangesQuery }) {
+  const [busy, setBusy] = useState(false);
+  const refresh = async () => {
+    setBusy(true);
+    await query.refetch();
+    setBusy(false);
+  };
+  return (
+    <Button icon="restart" busy={busy} onClick={() => void refresh()}>
+      Refresh
+    </Button>
+  );
+}
+
+export function Timeline({ query, empty }: { query: ChangesQuery; empty: ReactNode }) {
+  const [openEntries, setOpenEntries] = useState(0);
+  const loaded = query.data?.pages ?? [];
+  // New changes would move the entry that the user is reading, and a reload costs one replay for each page.
+  const isPaused = openEntries > 0 || loaded.length > 1 || query.isFetchingNextPage;
+  useFollowing(query.refetch, Boolean(loaded[0]?.oldest) && !isPaused);
   return (
     <Loaded query={query} label="the history">
       {({ pages }) => {
@@ -30,7 +52,7 @@ export function Timeline({ query, empty }: { query: ReturnType<typeof useChanges
                 <h3>{day}</h3>
                 <ol>
                   {changes.map((change) => (
-                    <Entry key={`${change.revision} ${change.time}`} change={change} />
+                    <Entry key={`${change.revision} ${change.time}`} change={change} setOpenEntries={setOpenEntries} />
                   ))}
                 </ol>
               </div>
@@ -49,8 +71,13 @@ export function Timeline({ query, empty }: { query: ReturnType<typeof useChanges
   );
 }
 
-function Entry({ change }: { change: Change }) {
+function Entry({ change, setOpenEntries }: { change: Change; setOpenEntries: (update: (count: number) => number) => void }) {
   const [open, setOpen] = useState(false);
+  useEffect(() => {
+    if (!open) return;
+    setOpenEntries((count) => count + 1);
+    return () => setOpenEntries((count) => count - 1);
+  }, [open, setOpenEntries]);
   const kind = useDiscovery().data?.find((one) => one.id === change.resource)?.kind ?? change.resource;
   return (
     <li>

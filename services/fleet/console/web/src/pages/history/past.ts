@@ -1,6 +1,7 @@
 /** Reads changes, and objects as they were. */
 
 import { useInfiniteQuery } from "@tanstack/react-query";
+import { useEffect } from "react";
 import { ApiError, request } from "../../api/http";
 import type { RestorePoint } from "../../api/types";
 import { discoveryQuery, type KubeCluster, useKube } from "../../kube/hooks";
@@ -8,6 +9,7 @@ import { type ApiResource, resourcePath } from "../../kube/resources";
 import type { AnyObject } from "../../kube/types";
 import { queryClient } from "../../router";
 import type { ChangePage, ObjectId } from "./changes";
+import { follow } from "./follow";
 
 /** Each change is a row in the document. Older changes need a filter. */
 export const MAX_PAGES = 20;
@@ -25,6 +27,22 @@ export function useChanges(filter: Record<string, string | undefined>, version?:
     gcTime: 0,
     refetchOnWindowFocus: false,
   });
+}
+
+/** Calls `reload` when the cluster has changed, for as long as `enabled` is true. */
+export function useFollowing(reload: () => Promise<unknown>, enabled: boolean): void {
+  const kube = useKube();
+  useEffect(() => {
+    if (!enabled) return;
+    const controller = new AbortController();
+    // Every list has the revision of the whole cluster.
+    const revision = async () => {
+      const list = await kube.at().request("/api/v1/namespaces", { query: { limit: "1" } }).catch(() => undefined);
+      return list?.metadata.resourceVersion;
+    };
+    void follow({ revision, reload, isHidden: () => document.hidden }, controller.signal);
+    return () => controller.abort();
+  }, [kube, reload, enabled]);
 }
 
 export const refreshChanges = () => queryClient.invalidateQueries({ queryKey: ["changes"] });
