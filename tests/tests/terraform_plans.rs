@@ -68,6 +68,16 @@ module "blog" {
 module "fleet" {
   source = "./terraform/examples/fleet"
 }
+provider "roadstead" {
+  alias                  = "storing"
+  organization           = "demo"
+  store_invitation_codes = true
+}
+resource "roadstead_member" "stored" {
+  provider = roadstead.storing
+  email    = "stored@example.com"
+  role     = "viewer"
+}
 "#;
     std::os::unix::fs::symlink(terraform_dir(), work.join("terraform"))?;
     fs::write(work.join("modules.tf"), modules)?;
@@ -105,6 +115,7 @@ module "fleet" {
     assert_eq!(state["roadstead_cluster.staging"]["kubernetes_version"], "v1.35.0");
     assert_eq!(state["roadstead_member.bob"]["secret"], Value::Null);
     assert_eq!(state["roadstead_operator.olga"]["secret"], Value::Null);
+    assert!(state["roadstead_member.stored"]["secret"].is_string());
     Ok(())
 }
 

@@ -9,6 +9,5 @@ terraform {
 
 # The address and the token come from `roadstead login`, or from ROADSTEAD_SERVER and ROADSTEAD_TOKEN_FILE.
 provider "roadstead" {
-  organization           = "demo"
-  store_invitation_codes = false
+  organization = "demo"
 }

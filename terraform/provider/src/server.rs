@@ -121,7 +121,7 @@ impl ProviderService {
             client,
             organization: settings.organization,
             journal: CreationJournal::in_dir(&data_dir),
-            store_invitation_codes: config.bool("store_invitation_codes").unwrap_or(true),
+            store_invitation_codes: config.bool("store_invitation_codes").unwrap_or(false),
             stop: self.inner.stop.clone(),
         })))
     }

@@ -54,8 +54,9 @@ pub fn schema() -> Schema {
             .with_validator(checks::name),
             Attribute::bool(
                 "store_invitation_codes",
-                "A fleet without a mail server returns the code of a new invitation, and the state keeps it in the \
-                 attribute `secret` of `roadstead_member` or `roadstead_operator`. Set this to false to discard it.",
+                "A fleet without a mail server returns the code of a new invitation. If this is true, the state keeps \
+                 the code in the attribute `secret` of `roadstead_member` or `roadstead_operator`. The default is \
+                 false, which discards it.",
             ),
         ],
     }

@@ -37,7 +37,7 @@ impl Resource for MemberResource {
                     .required()
                     .with_validator(check_role),
                 Attribute::text("id", "ID of the user.").computed(),
-                Attribute::text("secret", "The invitation code, if the fleet does not send it by email.")
+                Attribute::text("secret", "The invitation code, if the fleet has no mail server and the provider has `store_invitation_codes = true`.")
                     .computed()
                     .sensitive(),
             ],

@@ -18,7 +18,7 @@ fn attributes() -> Vec<Attribute> {
             .required()
             .requires_replace()
             .with_validator(check_email),
-        Attribute::text("secret", "The invitation code, if the fleet has no mail server.")
+        Attribute::text("secret", "The invitation code, if the fleet has no mail server and the provider has `store_invitation_codes = true`.")
             .computed()
             .sensitive(),
     ]
