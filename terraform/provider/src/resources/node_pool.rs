@@ -67,10 +67,14 @@ impl Resource for NodePoolResource {
                 Attribute::text(
                     "cloud_provider",
                     "Cloud provider that creates the machines. Defaults to the cluster's cloud provider. \
-                     Changing it replaces the node pool.",
+                     Cannot be changed after creation.",
                 )
                 .optional_computed()
-                .requires_replace(),
+                .immutable(
+                    "The cloud provider cannot be changed after creation, and replacing the node pool would \
+                     delete all its machines before the new ones exist. Add a second node pool, and then \
+                     remove this one.",
+                ),
                 Attribute::text_map("labels", "Labels for the pool's nodes. Can be updated in place.").with_validator(checks::labels),
                 Attribute::set("taints", "Taints for the pool's nodes. Can be updated in place.", taint)
                     .with_validator(check_all_taints),
@@ -504,10 +508,12 @@ mod tests {
                 r#"{"config":{"autoscaling":{}}}"#,
             ),
             (config().with("machine_type", "large"), r#"{"machine_type":"large"}"#),
-            (config().with("cloud_provider", "aws"), "replaced by cloud_provider"),
+            (config().with("cloud_provider", "aws"), "cloud_provider cannot change from local to aws"),
         ] {
             let planned = plan(&NodePoolResource.schema(), Some(&state), &config);
-            let actual = if planned.requires_replace.is_empty() {
+            let actual = if let Some(error) = planned.errors.first() {
+                error.summary.clone()
+            } else if planned.requires_replace.is_empty() {
                 serde_json::to_string(&update_request(&state, &planned.state).unwrap()).unwrap()
             } else {
                 format!("replaced by {}", planned.requires_replace.join(", "))
