@@ -6,9 +6,9 @@
 //! Not here: the cell's metrics (`base-telemetry`), flow control metrics (`flowcontrol`), and the endpoint with the
 //! metrics that are read at scrape time (`handlers::scrape`).
 
-use std::collections::HashSet;
-use std::hash::{BuildHasher, Hash};
-use std::sync::Weak;
+use std::collections::{BTreeMap, HashSet};
+use std::hash::{BuildHasher, Hash, RandomState};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use api_kinds::{ResourceInfo, kinds};
@@ -62,6 +62,27 @@ impl RequestLabels {
         let path: Vec<&str> = path.into_iter().map(String::as_str).filter(|part| !part.is_empty()).collect();
         if path.is_empty() { self.verb.to_owned() } else { format!("{} {}", self.verb, path.join("/")) }
     }
+}
+
+/// One set of request labels, and its most used series. A series is created by its first sample.
+#[derive(Debug)]
+pub struct LabeledSeries {
+    pub labels: RequestLabels,
+    duration: OnceLock<Histogram>,
+    sli_duration: OnceLock<Histogram>,
+    size: OnceLock<Histogram>,
+    /// The counter of the first successful outcome, which nearly all later requests share.
+    success: OnceLock<(OutcomeLabels, Counter)>,
+}
+
+/// The served resource that a request is for.
+#[derive(Debug, Clone, Copy, Default, Hash)]
+pub struct LabeledResource<'a> {
+    pub group: &'a str,
+    pub version: &'a str,
+    pub resource: &'a str,
+    pub subresource: &'a str,
+    pub is_custom: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -169,6 +190,9 @@ pub struct ApiServerMetrics {
     api_service_outages: Family<OutageLabels, Counter>,
     outbound_requests: Family<OutboundLabels, Counter>,
     request_labels: LabelLimiter,
+    /// By the hash of their labels under `hasher`. `request_labels` limits those that name a resource.
+    labeled_series: Mutex<BTreeMap<u64, Arc<LabeledSeries>>>,
+    hasher: RandomState,
     deprecation_labels: LabelLimiter,
     outage_labels: LabelLimiter,
     outbound_labels: LabelLimiter,
@@ -222,6 +246,8 @@ impl ApiServerMetrics {
             api_service_outages: Family::default(),
             outbound_requests: Family::default(),
             request_labels: LabelLimiter::default(),
+            labeled_series: Mutex::default(),
+            hasher: RandomState::new(),
             deprecation_labels: LabelLimiter::default(),
             outage_labels: LabelLimiter::default(),
             outbound_labels: LabelLimiter::default(),
@@ -233,13 +259,42 @@ impl ApiServerMetrics {
         }
     }
 
-    /// Returns true if `labels`, which name a served resource, may have series. Counts them toward the limit.
-    pub fn admit_request_labels(&self, labels: &RequestLabels, is_custom: bool) -> bool {
-        self.request_labels
-            .admit(labels, if is_custom { MAX_REQUEST_LABEL_SETS / 2 } else { MAX_REQUEST_LABEL_SETS })
+    /// Returns the series of a request. Above the limit on label sets, they do not name the resource.
+    pub fn series_for(
+        &self,
+        verb: &'static str,
+        scope: &'static str,
+        resource: Option<LabeledResource<'_>>,
+    ) -> Arc<LabeledSeries> {
+        let hash = self.hasher.hash_one((verb, scope, resource));
+        if let Some(series) = self.labeled_series.lock().get(&hash) {
+            return series.clone();
+        }
+        let names = resource.unwrap_or_default();
+        let labels = RequestLabels {
+            verb,
+            group: names.group.to_owned(),
+            version: names.version.to_owned(),
+            resource: names.resource.to_owned(),
+            subresource: names.subresource.to_owned(),
+            scope,
+            component: "apiserver",
+        };
+        let max = if names.is_custom { MAX_REQUEST_LABEL_SETS / 2 } else { MAX_REQUEST_LABEL_SETS };
+        if resource.is_some() && !self.request_labels.admit(&labels, max) {
+            return self.series_for(verb, scope, None);
+        }
+        let series = LabeledSeries {
+            labels,
+            duration: OnceLock::new(),
+            sli_duration: OnceLock::new(),
+            size: OnceLock::new(),
+            success: OnceLock::new(),
+        };
+        self.labeled_series.lock().entry(hash).or_insert(Arc::new(series)).clone()
     }
 
-    /// Returns the number of label sets that [`ApiServerMetrics::admit_request_labels`] has admitted.
+    /// Returns the number of label sets that name a resource.
     pub fn request_label_sets(&self) -> usize {
         self.request_labels.0.lock().len()
     }
@@ -284,22 +339,30 @@ impl ApiServerMetrics {
     }
 
     /// Records a completed request.
-    pub fn record_request(&self, labels: RequestLabels, completed: &CompletedRequest) {
+    pub fn record_request(&self, series: &LabeledSeries, completed: &CompletedRequest) {
         let CompletedRequest { code, dry_run, system_client, duration, waited, webhook_time, long_running } =
             *completed;
-        let dry_run = DryRunLabel { dry_run };
-        if !long_running {
-            if dry_run.dry_run.is_empty() {
-                let sli_seconds = duration.saturating_sub(waited + webhook_time).as_secs_f64();
-                self.sli_durations.get_or_create(&labels).observe(sli_seconds);
-            }
-            self.durations.get_or_create(&(labels.clone(), dry_run)).observe(duration.as_secs_f64());
+        let outcome = OutcomeLabels { code, system_client };
+        let labels = || (series.labels.clone(), DryRunLabel { dry_run });
+        let durations = || self.durations.get_or_create(&labels()).clone();
+        let counter = || self.requests.get_or_create(&(labels(), outcome)).clone();
+        if !long_running && dry_run.is_empty() {
+            let sli =
+                series.sli_duration.get_or_init(|| self.sli_durations.get_or_create(&series.labels).clone());
+            sli.observe(duration.saturating_sub(waited + webhook_time).as_secs_f64());
+            series.duration.get_or_init(durations).observe(duration.as_secs_f64());
+        } else if !long_running {
+            durations().observe(duration.as_secs_f64());
         }
-        self.requests.get_or_create(&((labels, dry_run), OutcomeLabels { code, system_client })).inc();
+        let is_success = code < 400 && dry_run.is_empty();
+        match is_success.then(|| series.success.get_or_init(|| (outcome, counter()))) {
+            Some((cached_outcome, cached)) if *cached_outcome == outcome => cached.inc(),
+            _ => counter().inc(),
+        };
     }
     /// Returns the response size histogram, to be updated after the last byte is sent.
-    pub fn response_size_histogram(&self, labels: &RequestLabels) -> Histogram {
-        self.sizes.get_or_create(labels).clone()
+    pub fn response_size_histogram(&self, series: &LabeledSeries) -> Histogram {
+        series.size.get_or_init(|| self.sizes.get_or_create(&series.labels).clone()).clone()
     }
     /// Counts a request that the server terminated because of overload or a timeout.
     pub fn record_termination(&self, labels: RequestLabels, code: u16) {
@@ -522,6 +585,33 @@ mod tests {
         let limiter = LabelLimiter::default();
         let admitted = ["a", "b", "a", "c", "b"].map(|labels| limiter.admit(&labels, 2));
         assert_eq!(admitted, [true, true, true, false, true]);
+    }
+
+    #[test]
+    fn each_outcome_is_counted_under_its_own_labels() {
+        let metrics = ApiServerMetrics::new(Timestamp::UNIX_EPOCH);
+        let pods = LabeledResource { version: "v1", resource: "pods", ..LabeledResource::default() };
+        let series = || metrics.series_for("POST", "resource", Some(pods));
+        let outcomes = [(409, "", 1), (201, "All", 2), (201, "", 3), (200, "", 4)];
+        for (code, dry_run, count) in outcomes {
+            let completed = CompletedRequest {
+                code,
+                dry_run,
+                system_client: "",
+                duration: Duration::ZERO,
+                waited: Duration::ZERO,
+                webhook_time: Duration::ZERO,
+                long_running: false,
+            };
+            (0..count).for_each(|_| metrics.record_request(&series(), &completed));
+        }
+        for (code, dry_run, expected) in outcomes {
+            let labels = (
+                (series().labels.clone(), DryRunLabel { dry_run }),
+                OutcomeLabels { code, system_client: "" },
+            );
+            assert_eq!(metrics.requests.get_or_create(&labels).get(), expected, "{code} {dry_run}");
+        }
     }
 
     #[test]

@@ -38,7 +38,9 @@ use crate::codec::negotiate::Accept;
 use crate::control_plane::ControlPlane;
 use crate::flowcontrol::{self, Classification, FlowRejection};
 use crate::handlers::{non_resource, resources};
-use crate::metrics::{CompletedRequest, GaugeGuard, RequestLabels, system_client, verb_label};
+use crate::metrics::{
+    CompletedRequest, GaugeGuard, LabeledResource, LabeledSeries, system_client, verb_label,
+};
 use crate::mount::MountedService;
 use crate::request::budget::{self, MAX_ERROR_BYTES, MAX_UNAUTHENTICATED_ERROR_BYTES};
 use crate::request::context::{ApiRequest, PreauthorizedUser, RequestPayload};
@@ -77,7 +79,8 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     });
     let long_running = info.is_long_running();
     let is_watch = info.verb == "watch";
-    let labels = request_labels(&plane, &info, &request);
+    let series = labeled_series(&plane, &info, &request);
+    let labels = &series.labels;
     let dry_run = if query.non_empty("dryRun").is_some() { "All" } else { "" };
     let system_client = system_client(header_str(&request, &USER_AGENT));
     let error_format = accept.choose_for_error();
@@ -102,7 +105,7 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
         request_id,
         warnings: warnings.clone(),
         annotations: annotations.clone(),
-        long_running_guard: long_running.then(|| plane.metrics.long_running(&labels)),
+        long_running_guard: long_running.then(|| plane.metrics.long_running(labels)),
     };
     let request_id = parsed.request_id.clone();
     let mut classification = Classification::default();
@@ -152,7 +155,7 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     }
     base_telemetry::record_response(&span, code, || labels.span_name());
     if matches!(labels.verb, "GET" | "LIST") {
-        response = with_size_metric(&plane, &labels, response);
+        response = with_size_metric(&plane, &series, response);
     }
     if matches!(code, 429 | 504) {
         plane.metrics.record_termination(labels.clone(), code);
@@ -161,7 +164,7 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     let webhook_time = annotations.webhook_time();
     let completed =
         CompletedRequest { code, dry_run, system_client, duration, waited, webhook_time, long_running };
-    plane.metrics.record_request(labels, &completed);
+    plane.metrics.record_request(&series, &completed);
     let latency = (!long_running).then_some(duration);
     plane.request_series.record(plane.clock.now(), code, latency, || plane.registry.group().space().usage());
     meter.finish(response, is_watch, waited)
@@ -513,38 +516,25 @@ fn request_id(headers: &HeaderMap) -> Arc<str> {
     }
 }
 
-fn request_labels(plane: &ControlPlane, info: &RequestInfo, request: &Request) -> RequestLabels {
-    let labels = RequestLabels {
-        verb: verb_label(info, request.method(), header_str(request, &CONTENT_TYPE)),
-        group: String::new(),
-        version: String::new(),
-        resource: String::new(),
-        subresource: String::new(),
-        scope: info.scope(),
-        component: "apiserver",
-    };
+fn labeled_series(plane: &ControlPlane, info: &RequestInfo, request: &Request) -> Arc<LabeledSeries> {
     // Only served resources become label values, and only a bounded number of them, so clients cannot create
     // arbitrary time series.
-    if let Some(target) = &info.resource
-        && let Some(resource) = plane.registry.find(&target.group, &target.version, &target.resource)
-    {
-        let subresource = resource.subresource(&target.subresource).map(|_| target.subresource.clone());
-        let resource_labels = RequestLabels {
-            group: target.group.clone(),
-            version: target.version.clone(),
-            resource: target.resource.clone(),
-            subresource: subresource.unwrap_or_default(),
-            ..labels
-        };
-        if plane.metrics.admit_request_labels(&resource_labels, resource.is_custom()) {
-            return resource_labels;
-        }
-    }
-    labels
+    let resource = info.resource.as_ref().and_then(|target| {
+        let served = plane.registry.find(&target.group, &target.version, &target.resource)?;
+        Some(LabeledResource {
+            group: &target.group,
+            version: &target.version,
+            resource: &target.resource,
+            subresource: served.subresource(&target.subresource).map_or("", |_| target.subresource.as_str()),
+            is_custom: served.is_custom(),
+        })
+    });
+    let verb = verb_label(info, request.method(), header_str(request, &CONTENT_TYPE));
+    plane.metrics.series_for(verb, info.scope(), resource)
 }
 
 /// Wraps `response` so that its size is recorded in the metrics after it has been sent.
-fn with_size_metric(plane: &ControlPlane, labels: &RequestLabels, response: Response) -> Response {
+fn with_size_metric(plane: &ControlPlane, series: &LabeledSeries, response: Response) -> Response {
     struct SizeRecorder {
         bytes: f64,
         sizes: Histogram,
@@ -559,7 +549,7 @@ fn with_size_metric(plane: &ControlPlane, labels: &RequestLabels, response: Resp
             self.sizes.observe(self.bytes);
         }
     }
-    let mut recorder = SizeRecorder { bytes: 0.0, sizes: plane.metrics.response_size_histogram(labels) };
+    let mut recorder = SizeRecorder { bytes: 0.0, sizes: plane.metrics.response_size_histogram(series) };
     if let Some(exact_size) = response.body().size_hint().exact() {
         recorder.add(exact_size as f64);
         return response;
