@@ -169,7 +169,8 @@ impl BackupStore {
             stored = Some(store.replace(HEAD_OBJECT, &head.encode(), stored.as_deref())?);
         }
         if head.is_full {
-            store.put(&segment_name(head.number), &head.encode())?;
+            // Only a head that was read or written can be full.
+            store.put_copy(HEAD_OBJECT, stored.clone().unwrap_or_default(), &segment_name(head.number))?;
             if head.oldest == head.number {
                 head.next_expiry_ms = head.last_ms + AUDIT_RETENTION_MS;
             }

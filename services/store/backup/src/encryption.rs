@@ -144,9 +144,19 @@ impl EncryptedStore<'_> {
     }
 
     pub(crate) fn put(&self, name: &str, plaintext: &[u8]) -> Result<(), BackupError> {
-        let encrypted = self.encrypt(name, plaintext)?;
+        self.put_encrypted(name, &self.encrypt(name, plaintext)?)
+    }
+
+    /// Writes the content of the object `from`, which was read as `stored`, as the object `to`, without compressing
+    /// it again.
+    pub(crate) fn put_copy(&self, from: &str, mut stored: Vec<u8>, to: &str) -> Result<(), BackupError> {
+        let compressed = self.decrypt_in_place(from, &mut stored)?.to_vec();
+        self.put_encrypted(to, &self.encrypt_compressed(to, compressed)?)
+    }
+
+    fn put_encrypted(&self, name: &str, encrypted: &[u8]) -> Result<(), BackupError> {
         self.objects
-            .put(self.tenant, name, &encrypted, PutCondition::Any)
+            .put(self.tenant, name, encrypted, PutCondition::Any)
             .map(drop)
             .map_err(BackupError::from_object_store)
     }
@@ -198,7 +208,10 @@ impl EncryptedStore<'_> {
 
     /// Compresses and encrypts an object. The layout is `format, nonce, ciphertext, tag`.
     fn encrypt(&self, name: &str, plaintext: &[u8]) -> Result<Vec<u8>, BackupError> {
-        let mut bytes = lz4_flex::compress_prepend_size(plaintext);
+        self.encrypt_compressed(name, lz4_flex::compress_prepend_size(plaintext))
+    }
+
+    fn encrypt_compressed(&self, name: &str, mut bytes: Vec<u8>) -> Result<Vec<u8>, BackupError> {
         let nonce = self
             .key
             .seal_in_place_append_tag(self.associated_data(name), &mut bytes)
@@ -207,20 +220,28 @@ impl EncryptedStore<'_> {
     }
 
     pub(crate) fn decrypt(&self, name: &str, mut encrypted: Vec<u8>) -> Result<Vec<u8>, BackupError> {
-        let altered_error = || BackupError::damaged(name, "was altered or truncated");
-        let (head, bytes) = encrypted.split_at_mut_checked(1 + NONCE_LEN).ok_or_else(altered_error)?;
+        let compressed = self.decrypt_in_place(name, &mut encrypted)?;
+        lz4_flex::decompress_size_prepended(compressed).map_err(|_| altered_error(name))
+    }
+
+    /// Returns the object's compressed content.
+    fn decrypt_in_place<'a>(&self, name: &str, encrypted: &'a mut [u8]) -> Result<&'a mut [u8], BackupError> {
+        let (head, bytes) =
+            encrypted.split_at_mut_checked(1 + NONCE_LEN).ok_or_else(|| altered_error(name))?;
         if head[0] != FORMAT {
             return Err(BackupError::Format { object: name.to_owned(), found: head[0] });
         }
-        let nonce = Nonce::try_assume_unique_for_key(&head[1..]).map_err(|_| altered_error())?;
-        let compressed =
-            self.key.open_in_place(nonce, self.associated_data(name), bytes).map_err(|_| altered_error())?;
-        lz4_flex::decompress_size_prepended(compressed).map_err(|_| altered_error())
+        let nonce = Nonce::try_assume_unique_for_key(&head[1..]).map_err(|_| altered_error(name))?;
+        self.key.open_in_place(nonce, self.associated_data(name), bytes).map_err(|_| altered_error(name))
     }
 
     fn associated_data(&self, name: &str) -> Aad<String> {
         Aad::from(format!("{FORMAT}/{}/{name}", self.tenant))
     }
+}
+
+fn altered_error(name: &str) -> BackupError {
+    BackupError::damaged(name, "was altered or truncated")
 }
 
 fn random_error(_: aws_lc_rs::error::Unspecified) -> BackupError {
