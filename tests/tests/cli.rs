@@ -337,6 +337,14 @@ fn cluster_lifecycle(fleet: &TestFleet) -> Result<()> {
 
 /// A kubeconfig gets 401 after its member is removed or demoted, or its token is deleted. A member who
 /// rejoins needs a new one.
+/// Returns the code in the link of the newest message. The names of the files sort by time.
+fn latest_mailed_code(fleet: &TestFleet) -> Result<String> {
+    let files = std::fs::read_dir(fleet.data().join("mail"))?.flatten().map(|entry| entry.path());
+    let message = std::fs::read_to_string(files.max().context("no message")?)?;
+    let (_, code) = message.lines().find_map(|line| line.split_once("/accept#")).context("no link")?;
+    Ok(code.to_owned())
+}
+
 fn kubeconfig_is_revoked_with_its_owner(fleet: &TestFleet) -> Result<()> {
     let operator = operator(fleet)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -356,20 +364,20 @@ fn kubeconfig_is_revoked_with_its_owner(fleet: &TestFleet) -> Result<()> {
             std::thread::sleep(Duration::from_millis(50));
         }
     };
-    let join = |user: &CliUser<'_>, email: &str, role: &str, password: &str| -> Result<()> {
-        let invited =
-            operator.run(&format!("member create {email} --role {role} --org acme -o json"))?.json()?;
-        let file = user.home.join("invitation");
-        std::fs::write(&file, invited["invitation"].as_str().context("no invitation")?)?;
-        let ca = fleet.data().join("fleet-ca.pem");
-        let line = format!(
-            "login https://{} --invitation-file {} --name Bob --password-stdin --ca-file {}",
-            fleet.manager,
-            file.display(),
-            ca.display()
-        );
-        user.run_with(&line, Some(password))?.ok().map(drop)
-    };
+    let join =
+        |inviter: &CliUser<'_>, user: &CliUser<'_>, email: &str, role: &str, password: &str| -> Result<()> {
+            inviter.run(&format!("member create {email} --role {role} --org acme"))?.ok()?;
+            let file = user.home.join("invitation");
+            std::fs::write(&file, latest_mailed_code(fleet)?)?;
+            let ca = fleet.data().join("fleet-ca.pem");
+            let line = format!(
+                "login https://{} --invitation-file {} --name Bob --password-stdin --ca-file {}",
+                fleet.manager,
+                file.display(),
+                ca.display()
+            );
+            user.run_with(&line, Some(password))?.ok().map(drop)
+        };
     let password = "correct horse battery staple\n";
     operator.run("cluster create kept --org acme")?.ok()?;
     operator.run("cluster kubeconfig kept --org acme")?.fails(4, "grant")?;
@@ -381,9 +389,10 @@ fn kubeconfig_is_revoked_with_its_owner(fleet: &TestFleet) -> Result<()> {
     operator.run("org grant create --reason members --org acme")?.ok()?;
     // The organization must keep at least one admin.
     let cat = CliUser::new(fleet, "cat")?;
-    join(&cat, "cat@example.com", "admin", password)?;
+    join(&operator, &cat, "cat@example.com", "admin", password)?;
+    operator.run("member create eve@example.com --role admin --org acme")?.fails(4, "ask an admin")?;
     let bob = CliUser::new(fleet, "bob")?;
-    join(&bob, "bob@example.com", "admin", password)?;
+    join(&cat, &bob, "bob@example.com", "admin", password)?;
     let output = bob.run("cluster kubeconfig kept --expires-in 1h")?;
     ensure!(output.err.contains("valid until 20"), "{}", output.err);
     let first = output.ok()?;
@@ -423,7 +432,7 @@ fn kubeconfig_is_revoked_with_its_owner(fleet: &TestFleet) -> Result<()> {
 
     operator.run("member delete bob@example.com --org acme")?.ok()?;
     expect_unauthorized(&viewing)?;
-    join(&bob, "bob@example.com", "developer", password)?;
+    join(&cat, &bob, "bob@example.com", "developer", password)?;
     let rejoined = bob.run("cluster kubeconfig kept --certificate")?.ok()?;
     allowed(&rejoined)?;
     expect_unauthorized(&first)?;

@@ -145,7 +145,7 @@ pub(crate) async fn find_grant(
     organization: &Organization,
     cluster: Option<ClusterId>,
 ) -> Result<Option<OperatorGrant>, ApiError> {
-    if !caller.is_operator() || state.own_organization.get() == Some(&organization.name) {
+    if !is_foreign_operator(state, caller, organization) {
         return Ok(None);
     }
     let (name, now) = (caller.name(), state.now());
@@ -167,6 +167,30 @@ pub(crate) async fn find_grant(
         "an operator needs a grant for the whole organization to give access to it; create one with \
          `roadstead org grant create`, without a cluster"
     }))
+}
+
+/// Like [`find_grant`], for a change that gives access beyond the end of a grant, or for a credential that can make such
+/// a change. An operator may make it only while the organization has no admin who could.
+///
+/// # Errors
+/// `Forbidden` for an operator if the organization has an admin, or if a grant is needed and none is active.
+pub(crate) async fn admit_lasting_access(
+    state: &ManagerState,
+    caller: &Caller,
+    organization: &Organization,
+    cluster: Option<ClusterId>,
+) -> Result<Option<OperatorGrant>, ApiError> {
+    if is_foreign_operator(state, caller, organization) && state.db.has_admin(organization.id).await? {
+        return Err(ApiError::Forbidden(
+            "this change could give access that outlasts an operator's grant; ask an admin of the organization to \
+             make it",
+        ));
+    }
+    find_grant(state, caller, organization, cluster).await
+}
+
+fn is_foreign_operator(state: &ManagerState, caller: &Caller, organization: &Organization) -> bool {
+    caller.is_operator() && state.own_organization.get() != Some(&organization.name)
 }
 
 /// Records a new API token in the grant with which it was created, so that revoking the grant deletes it.

@@ -117,6 +117,14 @@ impl ManagerDb {
         .await
     }
 
+    /// Returns true if an admin has accepted an invitation. This stays true, because the last admin cannot leave.
+    pub(crate) async fn has_admin(&self, organization: OrgId) -> Result<bool, DbError> {
+        let count = sql("SELECT COUNT(*) AS n FROM members
+             WHERE organization_id = $1 AND role = 'admin' AND invited = 0");
+        let count: Option<CountRow> = self.one(count.bind(organization)).await?;
+        Ok(count.is_some_and(|count| count.0 > 0))
+    }
+
     /// Invites a person, creating the user if necessary and replacing any earlier invitation. Returns
     /// [`DbError::Constraint`] if the organization, the user or the inviting token was deleted concurrently.
     pub(crate) async fn invite(

@@ -10,7 +10,7 @@ use super::access::ClusterContext;
 use super::body::JsonBody;
 use super::extract::{NewId, PageQuery, page};
 use super::{ApiResult, AppState};
-use crate::cluster_access::{change_entries, entries};
+use crate::cluster_access::{admit_lasting_access, change_entries, entries};
 use crate::problem::{ApiError, FieldErrors};
 
 const NOT_FOUND: ApiError = ApiError::NotFound("access entry");
@@ -40,7 +40,7 @@ pub(super) async fn create(
     JsonBody(entry): JsonBody<AccessEntry>,
 ) -> ApiResult<(StatusCode, Json<AccessEntry>)> {
     validate(&entry)?;
-    crate::cluster_access::require_grant(&state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
+    admit_lasting_access(&state, &ctx.caller, &ctx.organization, Some(ctx.cluster.id)).await?;
     let ((), is_applied) = change_entries(&state, ctx.cluster.id, |entries| {
         match entries.iter().position(|existing| existing.name == entry.name) {
             None => entries.push(entry.clone()),
@@ -78,7 +78,7 @@ pub(super) async fn update(
     Path((_organization, _cluster, name)): Path<(String, String, String)>,
     JsonBody(patch): JsonBody<UpdateAccessEntry>,
 ) -> ApiResult<(StatusCode, Json<AccessEntry>)> {
-    crate::cluster_access::require_grant(&state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
+    admit_lasting_access(&state, &ctx.caller, &ctx.organization, Some(ctx.cluster.id)).await?;
     let (entry, is_applied) = change_entries(&state, ctx.cluster.id, |entries| {
         let entry = entries.iter_mut().find(|entry| entry.name.as_str() == name).ok_or(NOT_FOUND)?;
         if let Some(principal) = &patch.principal {
@@ -104,6 +104,11 @@ pub(super) async fn delete(
     ctx: ClusterContext,
     Path((_organization, _cluster, name)): Path<(String, String, String)>,
 ) -> ApiResult<StatusCode> {
+    if !entries(&state, ctx.cluster.id).await?.0.iter().any(|entry| entry.name.as_str() == name) {
+        return Err(NOT_FOUND);
+    }
+    // A principal without entries gets those of its role, which may allow more.
+    admit_lasting_access(&state, &ctx.caller, &ctx.organization, Some(ctx.cluster.id)).await?;
     let (_, is_applied) = change_entries(&state, ctx.cluster.id, |entries| {
         let index = entries.iter().position(|entry| entry.name.as_str() == name).ok_or(NOT_FOUND)?;
         Ok(entries.remove(index))

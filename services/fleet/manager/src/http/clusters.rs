@@ -60,6 +60,9 @@ pub(super) async fn create(
     JsonBody(request): JsonBody<CreateCluster>,
 ) -> ApiResult<(StatusCode, HeaderMap, Json<Cluster>)> {
     let (actor, desired) = (ctx.caller.actor(), &request.spec.settings);
+    if !desired.oidc_issuers.is_empty() {
+        crate::cluster_access::admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
+    }
     let change = SettingsChange { organization: ctx.organization.id, actor: &actor, cluster: None, desired };
     settings::admit(&state, &change).await.map_err(|error| error.nested_under("/settings"))?;
     create_from(state, ctx, new_id, request, None).await

@@ -13,7 +13,7 @@ use super::{ApiResult, AppState};
 use crate::accounts::{INVITATION_LIFETIME, send_invitation};
 use crate::auth::{saturating_add, secret};
 use crate::changefeed::announce_access_change;
-use crate::cluster_access::find_grant;
+use crate::cluster_access::{admit_lasting_access, find_grant};
 use crate::db::{DbError, InviteOutcome, MAX_MEMBERS, MemberChangeOutcome, NewInvitation};
 use crate::problem::{ApiError, concurrent_modification};
 
@@ -44,7 +44,7 @@ pub(super) async fn create(
     JsonBody(request): JsonBody<CreateMember>,
 ) -> ApiResult<(StatusCode, Json<Member>)> {
     check_member_role(request.role)?;
-    find_grant(&state, &ctx.caller, &ctx.organization, None).await?;
+    admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
     let new_secret = secret::generate(secret::INVITATION_PREFIX);
     // A member gets no message. The transaction below reports the conflict.
     let member = match state.db.user_by_email(&request.email).await? {
@@ -96,7 +96,12 @@ pub(super) async fn update(
 ) -> ApiResult<Json<Member>> {
     check_member_role(request.role)?;
     let user = parse_user_id(&user)?;
-    find_grant(&state, &ctx.caller, &ctx.organization, None).await?;
+    let before = state.db.member(ctx.organization.id, user).await?;
+    if before.is_some_and(|member| !member.role.includes(request.role)) {
+        admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
+    } else {
+        find_grant(&state, &ctx.caller, &ctx.organization, None).await?;
+    }
     to_result(state.db.set_role(ctx.organization.id, user, request.role, state.now()).await?)?;
     // A demotion revokes kubeconfigs, which must reach the clusters.
     state.wake_driver.notify_one();

@@ -14,7 +14,7 @@ use super::access::OrganizationContext;
 use super::body::{JsonBody, JsonBodyOrDefault, check_description};
 use super::extract::{NewId, PageQuery, page};
 use super::{ApiResult, AppState, PeerAddress};
-use crate::cluster_access::{bind_token, find_grant};
+use crate::cluster_access::{admit_lasting_access, bind_token};
 use crate::db::{DocumentOwner, MAX_TOKENS};
 use crate::problem::{ApiError, FieldErrors, MAX_PATCH_ATTEMPTS, concurrent_modification};
 use crate::sso::service_accounts;
@@ -47,7 +47,7 @@ pub(super) async fn create(
     new_id: NewId,
     JsonBody(account): JsonBody<ServiceAccount>,
 ) -> ApiResult<(StatusCode, Json<ServiceAccount>)> {
-    find_grant(&state, &ctx.caller, &ctx.organization, None).await?;
+    admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
     service_accounts::check(&state, ctx.organization.id, &account, &[]).await?;
     let (owner, name) = (DocumentOwner::Organization(ctx.organization.id), account.name.to_string());
     Ok((StatusCode::CREATED, Json(documents::create(&state, owner, &name, account, new_id.is_retry).await?)))
@@ -74,7 +74,7 @@ pub(super) async fn update(
     Path((_organization, name)): Path<(String, String)>,
     JsonBody(patch): JsonBody<UpdateServiceAccount>,
 ) -> ApiResult<Json<ServiceAccount>> {
-    find_grant(&state, &ctx.caller, &ctx.organization, None).await?;
+    admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
     for _ in 0..MAX_PATCH_ATTEMPTS {
         let before = find(&state, &ctx, &name).await?;
         let after = ServiceAccount {
@@ -121,7 +121,7 @@ pub(super) async fn create_token(
         errors.check::<(), _>("/expires_in_seconds", Err("must be at least 1"));
     }
     errors.into_result()?;
-    let grant = find_grant(&state, &ctx.caller, &ctx.organization, None).await?;
+    let grant = admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
     let (account, organization) = (find(&state, &ctx, &name).await?, ctx.organization.id);
     if !new_id.is_retry && state.db.token_count(organization).await? >= MAX_TOKENS {
         let reason = format!("an organization can have at most {MAX_TOKENS} API tokens; delete unused ones");

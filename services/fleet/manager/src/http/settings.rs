@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::access::ClusterContext;
 use super::body::JsonBody;
 use super::{ApiResult, AppState};
+use crate::cluster_access::{admit_lasting_access, require_grant};
 use crate::lifecycle::settings;
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/settings", operation_id = "get_cluster_settings",
@@ -30,9 +31,11 @@ pub(super) async fn update(
 ) -> ApiResult<(StatusCode, Json<ControlPlaneSettings>)> {
     let audit_policy = ctx.cluster.spec.settings.audit.policy.as_deref();
     let changes_audit = patch.get("audit").is_some_and(|audit| audit["policy"].as_str() != audit_policy);
-    // An issuer gives access to the cluster, as a credential does, and an audit policy can hide that access.
-    if patch["oidc_issuers"].as_array().is_some_and(|issuers| !issuers.is_empty()) || changes_audit {
-        crate::cluster_access::require_grant(&state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
+    // An issuer gives access to the cluster, and an audit policy can hide an operator's access.
+    if patch["oidc_issuers"].as_array().is_some_and(|issuers| !issuers.is_empty()) {
+        admit_lasting_access(&state, &ctx.caller, &ctx.organization, Some(ctx.cluster.id)).await?;
+    } else if changes_audit {
+        require_grant(&state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
     }
     let patched = settings::patch(&state, ctx.cluster.id, &ctx.caller.actor(), &patch).await?;
     let is_applied = settings::send_to_cells(&state, ctx.cluster.id).await?;

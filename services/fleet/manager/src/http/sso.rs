@@ -44,7 +44,7 @@ pub(super) async fn update_provider(
     ctx: OrganizationContext,
     JsonBody(patch): JsonBody<Value>,
 ) -> ApiResult<Json<IdentityProvider>> {
-    crate::cluster_access::find_grant(&state, &ctx.caller, &ctx.organization, None).await?;
+    crate::cluster_access::admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
     provider::update(&state, ctx.organization.id, &patch).await.map(Json)
 }
 

@@ -13,7 +13,7 @@ use super::{ApiResult, AppState};
 use crate::ManagerState;
 use crate::auth::{self, Caller, NewTokenScope};
 use crate::changefeed::announce_access_change;
-use crate::cluster_access::{bind_token, find_grant};
+use crate::cluster_access::{admit_lasting_access, bind_token, find_grant};
 use crate::db::{DbError, MAX_TOKENS, TokenScope};
 use crate::problem::{ApiError, FieldErrors, concurrent_modification};
 
@@ -95,6 +95,10 @@ pub(super) async fn create(
         }
     };
     let grant = match &owner {
+        // The holder of an admin's token is not an operator, and so could add members.
+        Some(owner) if request.role == Role::Admin => {
+            admit_lasting_access(&state, &caller, owner, cluster).await?
+        }
         Some(owner) => find_grant(&state, &caller, owner, cluster).await?,
         None => None,
     };

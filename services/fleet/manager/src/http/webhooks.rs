@@ -12,7 +12,7 @@ use super::access::OrganizationContext;
 use super::body::JsonBody;
 use super::extract::{NewId, PageQuery, page};
 use super::{ApiResult, AppState};
-use crate::cluster_access::find_grant;
+use crate::cluster_access::{admit_lasting_access, find_grant};
 use crate::db::DocumentOwner;
 use crate::problem::{ApiError, FieldErrors};
 use crate::secrets::EncryptedSecret;
@@ -60,7 +60,7 @@ pub(super) async fn create(
     new_id: NewId,
     JsonBody(request): JsonBody<CreateWebhook>,
 ) -> ApiResult<(StatusCode, Json<Webhook>)> {
-    find_grant(&state, &ctx.caller, &ctx.organization, None).await?;
+    admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
     let CreateWebhook { name, url, events, ca_pem, secret } = request;
     let created_at = state.now();
     let webhook =
@@ -103,7 +103,7 @@ pub(super) async fn update(
     Path((_organization, name)): Path<(String, String)>,
     JsonBody(patch): JsonBody<UpdateWebhook>,
 ) -> ApiResult<Json<Webhook>> {
-    find_grant(&state, &ctx.caller, &ctx.organization, None).await?;
+    admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
     if let Some(url) = patch.url.as_deref().filter(|url| is_https_url(url)) {
         check_egress(&state, ctx.organization.id, url).await?;
     }

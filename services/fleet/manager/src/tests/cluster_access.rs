@@ -119,7 +119,9 @@ pub(super) async fn the_operator_needs_a_grant(harness: &Harness) {
 pub(super) async fn the_operator_gives_access_only_with_a_grant(harness: &Harness) {
     let red = harness.organization("red").await;
     harness.cluster(red.id, "shop").await;
-    let admin = harness.member("red", "ann@red.example", "admin").await;
+    // No member is an admin, so the operator administers this organization.
+    let admin = harness.token(Some(red.id), Role::Admin, None, None).await;
+    harness.member("red", "ann@red.example", "viewer").await;
     let (operator, grants) = (harness.operator_token().await, format!("{RED}/operator-grants"));
     let (ann, accounts) = (harness.user_id("ann@red.example").await, format!("{RED}/service-accounts"));
     let token = json!({"description": "", "role": "admin", "organization": "red"});
@@ -132,7 +134,7 @@ pub(super) async fn the_operator_gives_access_only_with_a_grant(harness: &Harnes
         ("POST", format!("{SHOP}/access-entries"), entry, 202),
         ("PATCH", format!("{SHOP}/access-entries/eve"), json!({"policy": "view"}), 202),
         ("POST", format!("{RED}/members"), json!({"email": "eve@red.example", "role": "admin"}), 201),
-        ("PATCH", format!("{RED}/members/{ann}"), json!({"role": "admin"}), 200),
+        ("PATCH", format!("{RED}/members/{ann}"), json!({"role": "developer"}), 200),
         ("DELETE", format!("{RED}/members/{bob}"), json!({}), 204),
         ("POST", format!("{RED}/webhooks"), webhook("other"), 201),
         ("PATCH", format!("{RED}/webhooks/own"), json!({"url": "https://127.0.0.1:2/"}), 200),
@@ -171,6 +173,50 @@ pub(super) async fn the_operator_gives_access_only_with_a_grant(harness: &Harnes
     for token in &tokens {
         harness.send(token, "GET", RED, None).await.expect_status(401);
     }
+}
+
+pub(super) async fn a_grant_gives_no_lasting_access(harness: &Harness) {
+    let red = harness.organization("red").await;
+    harness.cluster(red.id, "shop").await;
+    let admin = harness.member("red", "ann@red.example", "admin").await;
+    harness.member("red", "bob@red.example", "developer").await;
+    let bob = format!("{RED}/members/{}", harness.user_id("bob@red.example").await);
+    let (operator, accounts) = (harness.operator_token().await, format!("{RED}/service-accounts"));
+    harness.grant(&operator, "red").await;
+    let (entries, tokens) = (format!("{SHOP}/access-entries"), "/api/v1/tokens".to_owned());
+    let token = |role: &str| json!({"description": "", "role": role, "organization": "red"});
+    let issuers =
+        json!({"oidc_issuers": [{"url": "https://127.0.0.1:1", "audiences": ["app"], "prefix": "corp:"}]});
+    for (method, path, body) in [
+        ("PATCH", format!("{SHOP}/settings"), issuers.clone()),
+        ("POST", format!("{RED}/clusters"), json!({"name": "new", "settings": issuers})),
+    ] {
+        assert_eq!(harness.send(&operator, method, &path, Some(body)).await.status, 403, "{method} {path}");
+    }
+    for (method, path, body) in [
+        ("POST", entries.clone(), json!({"name": "eve", "principal": "eve@red.example", "policy": "view"})),
+        ("PATCH", format!("{entries}/eve"), json!({"policy": "admin"})),
+        ("DELETE", format!("{entries}/eve"), json!({})),
+        ("POST", format!("{RED}/members"), json!({"email": "eve@red.example", "role": "viewer"})),
+        ("PATCH", bob.clone(), json!({"role": "admin"})),
+        ("POST", format!("{RED}/webhooks"), json!({"name": "hook", "url": "https://127.0.0.1:1/"})),
+        ("PATCH", format!("{RED}/webhooks/hook"), json!({"url": "https://127.0.0.1:2/"})),
+        ("PATCH", format!("{RED}/identity-provider"), json!({"client_id": "roadstead"})),
+        ("POST", accounts.clone(), json!({"name": "ci", "role": "viewer"})),
+        ("PATCH", format!("{accounts}/ci"), json!({"role": "developer"})),
+        ("POST", format!("{accounts}/ci/tokens"), json!({})),
+        ("POST", tokens.clone(), token("admin")),
+    ] {
+        let refused = harness.send(&operator, method, &path, Some(body.clone())).await;
+        assert_eq!(refused.status, 403, "{method} {path}");
+        assert!(refused.text("detail").contains("outlasts"), "{method} {path}: {refused:?}");
+        assert!(harness.send(&admin, method, &path, Some(body)).await.status.is_success(), "{method} {path}");
+    }
+
+    // The operator can still take access away, and use a token that ends with the grant.
+    harness.send(&operator, "PATCH", &bob, Some(json!({"role": "viewer"}))).await.expect_status(200);
+    harness.send(&operator, "DELETE", &bob, None).await.expect_status(204);
+    harness.send(&operator, "POST", &tokens, Some(token("developer"))).await.expect_status(201);
 }
 
 pub(super) async fn an_audit_sink_ends_with_its_grant(harness: &Harness) {

@@ -57,7 +57,7 @@ use serde_json::{Value, json};
 use tower::ServiceExt;
 
 use crate::auth::secret;
-use crate::db::{NewToken, sql};
+use crate::db::{NewInvitation, NewToken, sql};
 use crate::http::PeerAddress;
 use crate::{DatabaseUrl, Manager, ManagerConfig};
 
@@ -123,6 +123,7 @@ suite!(
     cluster_access::simultaneous_changes_are_all_stored,
     cluster_access::the_operator_needs_a_grant,
     cluster_access::the_operator_gives_access_only_with_a_grant,
+    cluster_access::a_grant_gives_no_lasting_access,
     cluster_access::an_audit_sink_ends_with_its_grant,
     cluster_upgrade::impossible_changes_are_refused,
     cluster_upgrade::automatic_upgrades_respect_channel_window_and_rollback,
@@ -358,19 +359,35 @@ impl Harness {
         let operator = self.operator_token().await;
         let path = format!("/api/v1/organizations/{organization}/members");
         let invitation = Some(json!({"email": email, "role": role}));
-        let mut created = self.send(&operator, "POST", &path, invitation.clone()).await;
-        // Only the first member is invited without a grant.
-        if created.status == StatusCode::FORBIDDEN {
-            self.grant(&operator, organization).await;
-            created = self.send(&operator, "POST", &path, invitation).await;
-        }
-        let created = created.expect_status(201);
-        let accept = json!({"invitation": created.text("invitation"), "name": email, "password": PASSWORD});
+        let created = self.send(&operator, "POST", &path, invitation).await;
+        // The operator invites only the first member without a grant.
+        let code = match created.status {
+            StatusCode::FORBIDDEN => self.insert_invitation(organization, email, role).await,
+            _ => created.expect_status(201).text("invitation"),
+        };
+        let accept = json!({"invitation": code, "name": email, "password": PASSWORD});
         let session = self
             .send(&TestCredentials::Anonymous, "POST", "/api/v1/invitations/accept", Some(accept))
             .await
             .expect_status(201);
         TestCredentials::Bearer(session.text("secret"))
+    }
+
+    /// Creates an invitation directly in the database, and returns its code.
+    async fn insert_invitation(&self, organization: &str, email: &str, role: &str) -> String {
+        let (db, code) = (&self.manager.state.db, secret::generate(secret::INVITATION_PREFIX));
+        let organization = db.organization(&organization.parse().unwrap()).await.unwrap().unwrap();
+        let invitation = NewInvitation {
+            id: &code.id,
+            secret_hash: &code.hash,
+            created_by: None,
+            created_by_token: None,
+            mailed: false,
+            expires_at: self.now() + Duration::from_secs(3600),
+        };
+        let (email, role) = (email.parse::<EmailAddress>().unwrap(), Role::parse(role).unwrap());
+        db.invite(organization.id, &email, role, &invitation, self.now()).await.unwrap();
+        code.plaintext
     }
 
     pub(super) async fn user_id(&self, email: &str) -> String {
