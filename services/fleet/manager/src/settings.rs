@@ -74,7 +74,7 @@ async fn read(db: &ManagerDb, key: &FleetKey) -> Result<LoadedSettings, DbError>
         .map(|decision| decision.sign(key))
         .collect();
     let for_others = to_update(&settings, decisions.clone());
-    settings.dedicated_cells = Some(db.dedicated_placements().await?);
+    settings.dedicated_cells = Some(crate::cloud::access::dedicated_cells(db).await?);
     let for_providers = to_update(&settings, decisions);
     Ok(LoadedSettings { settings: Arc::new(settings), for_providers, for_others })
 }

@@ -142,6 +142,9 @@ pub struct DedicatedCluster {
     /// `None` if a manager of an older release has sent it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub organization_id: Option<base_ids::OrgId>,
+    /// The providers at which the operator does not let the organization create resources.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub denied_providers: BTreeSet<String>,
 }
 
 /// A cloud provider that cells may call.

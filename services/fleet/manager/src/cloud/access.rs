@@ -1,4 +1,5 @@
-//! Decides which organizations may create resources at which cloud provider. Cells enforce the decision.
+//! Decides which organizations may create resources at which cloud provider. The manager refuses requests for new
+//! machines, cells refuse all new resources, and providers refuse the machines and volumes of a dedicated cell.
 //!
 //! Not here: the list in a provider's own configuration (`machinesOnlyFor`), which applies in addition.
 
@@ -8,9 +9,10 @@ use std::sync::Arc;
 use base_ids::{OrgId, Slug};
 use fleet_model::FieldProblem;
 use fleet_model::cloud::CloudProviderAccess;
+use fleet_model::fleet::DedicatedPlacements;
 use serde::{Deserialize, Serialize};
 
-use crate::db::{DbError, Document, DocumentOwner};
+use crate::db::{DbError, Document, DocumentOwner, ManagerDb};
 use crate::problem::ApiError;
 use crate::{ManagerState, documents};
 
@@ -45,7 +47,19 @@ pub(super) async fn denied_providers(
     Ok(rules.filter(|row| !row.value.admits(organization)).map(|row| row.name).collect())
 }
 
-/// Refuses a request that names a denied provider. This only gives an early, clear error.
+/// Returns the cluster of each dedicated cell, with its denied providers. Its tenant may control such a cell.
+pub(crate) async fn dedicated_cells(db: &ManagerDb) -> Result<DedicatedPlacements, DbError> {
+    let mut cells = db.dedicated_placements().await?;
+    let rules = db.documents_of_all_owners::<StoredAccess>().await?;
+    for hosted in cells.values_mut() {
+        let Some(organization) = hosted.organization_id else { continue };
+        let denying = rules.iter().filter(|row| !row.value.admits(organization));
+        hosted.denied_providers = denying.map(|row| row.name.clone()).collect();
+    }
+    Ok(cells)
+}
+
+/// Refuses a request that needs new resources at a denied provider.
 pub(crate) async fn require(
     state: &ManagerState,
     organization: OrgId,

@@ -25,6 +25,7 @@ impl FromDbRow for DedicatedRow {
             cluster: row.parsed("id")?,
             organization: row.parsed("organization")?,
             organization_id: Some(row.parsed("organization_id")?),
+            denied_providers: Default::default(),
         };
         Ok(DedicatedRow(row.parsed("cell_id")?, cluster))
     }

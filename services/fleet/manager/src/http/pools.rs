@@ -180,6 +180,12 @@ pub(super) async fn update(
             pool_config::check_machine_type(&state, &ctx.cluster, &after.provider, &after.machine_type)
                 .map_err(|problem| ApiError::Unusable(vec![problem]))?;
         }
+        let max_size = |pool: &NodePool| pool.config.size_limits(pool.size).1;
+        if max_size(&after) > max_size(&before)
+            || (max_size(&after) > 0 && after.may_replace_machines_of(&before))
+        {
+            crate::cloud::access::require(&state, ctx.organization.id, &after.provider).await?;
+        }
         pool_config::admit(&state, &ctx, &after.provider, &before.config, &after.config).await?;
         if after == before || try_update(&state, &ctx, &before, &after).await? {
             return reload_pool(&state, &ctx.cluster, before.id).await.map(Json);

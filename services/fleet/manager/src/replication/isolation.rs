@@ -185,7 +185,7 @@ pub(crate) async fn run_round(state: &Arc<ManagerState>) -> Result<(), DbError> 
         outcome = outcome.and(take_step(state, candidate, shown, &mut fleet).await);
     }
     // Cloud providers accept a dedicated cell only for the cluster that the settings name.
-    if Some(state.db.dedicated_placements().await?) != state.settings().dedicated_cells {
+    if Some(crate::cloud::access::dedicated_cells(&state.db).await?) != state.settings().dedicated_cells {
         settings::publish(state).await;
     }
     outcome

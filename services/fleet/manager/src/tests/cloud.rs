@@ -142,6 +142,21 @@ pub(super) async fn a_provider_admits_only_the_listed_organizations(harness: &Ha
     harness.send(&operator, "POST", &pools, Some(pool.clone())).await.expect_status(422);
     harness.send(&operator, "DELETE", &format!("{rules}/aws"), None).await.expect_status(204);
     harness.send(&operator, "POST", &pools, Some(pool)).await.expect_status(201);
+
+    // A pool that exists can shrink, but cannot get new machines.
+    let rule = json!({"name": "aws", "organizations": []});
+    harness.send(&operator, "POST", rules, Some(rule)).await.expect_status(201);
+    for (patch, expected) in [
+        (json!({"size": 2}), 422),
+        (json!({"config": {"autoscaling": {"max_size": 5}}}), 422),
+        (json!({"config": {"machine": {"disk_gib": 50}}}), 422),
+        (json!({"labels": {"team": "a"}}), 200),
+        (json!({"size": 0}), 200),
+    ] {
+        let response = harness.send(&operator, "PATCH", &format!("{pools}/a"), Some(patch.clone())).await;
+        assert_eq!(response.status, expected, "{patch}");
+        assert!(expected == 200 || response.text("detail").contains("has not enabled"), "{response:?}");
+    }
 }
 
 pub(super) async fn an_agent_release_needs_a_matching_signature(harness: &Harness) {

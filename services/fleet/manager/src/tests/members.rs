@@ -257,6 +257,10 @@ async fn a_dedicated_cell_is_trusted_only_with_its_cluster(harness: &Harness) {
     let place = sql("INSERT INTO cluster_replicas (cluster_id, number, cell_id) VALUES ($1, 99, $2)");
     state.db.run(place.bind(own).bind(cell.id)).await.unwrap();
 
+    let rule = Some(serde_json::json!({"name": "cloud", "organizations": []}));
+    let operator = harness.operator_token().await;
+    harness.send(&operator, "POST", "/api/v1/fleet/cloud-providers", rule).await.expect_status(201);
+
     // Only providers learn which cluster a dedicated cell has, and they remember it without a manager.
     let (provider_machine, provider) = Machine::running(harness, FleetRole::Provider, "cloud").await;
     machine.heartbeat(&member).await;
@@ -265,6 +269,7 @@ async fn a_dedicated_cell_is_trusted_only_with_its_cluster(harness: &Harness) {
         cluster: own,
         organization: "acme".parse().unwrap(),
         organization_id: Some(organization),
+        denied_providers: ["cloud".to_owned()].into(),
     };
     let expected = Some(DedicatedPlacements::from([(member.id(), hosted)]));
     for loaded in [&provider, &provider_machine.restart(harness)] {

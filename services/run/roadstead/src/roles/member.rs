@@ -205,17 +205,22 @@ pub(super) fn write_identity(member: &Member, file: &ProviderFile) -> Result<()>
         cert_pem: certificate.cert_pem,
         key_pem: certificate.key_pem,
         removed_members,
-        grants: dedicated_cells.map(|cells| to_grants(&cells, file.machines_only_for.as_deref())),
+        grants: dedicated_cells
+            .map(|cells| to_grants(&cells, member.name().as_str(), file.machines_only_for.as_deref())),
     };
     write_private(&file.member().data_dir.join(IDENTITY_FILE), &serde_json::to_vec_pretty(&identity)?)
 }
 
-/// Returns the rights of dedicated cells at a provider. With `machines_only_for`, only those organizations may
+/// Returns the rights of dedicated cells at `provider`. With `machines_only_for`, only those organizations may
 /// create machines.
-pub fn to_grants(cells: &DedicatedPlacements, machines_only_for: Option<&[Slug]>) -> CellGrants {
+pub fn to_grants(
+    cells: &DedicatedPlacements,
+    provider: &str,
+    machines_only_for: Option<&[Slug]>,
+) -> CellGrants {
     let grants = cells.iter().map(|(cell, hosted)| {
-        let may_create_machines =
-            machines_only_for.is_none_or(|allowed| allowed.contains(&hosted.organization));
+        let may_create_machines = !hosted.denied_providers.contains(provider)
+            && machines_only_for.is_none_or(|allowed| allowed.contains(&hosted.organization));
         (
             *cell,
             ClusterGrant {
@@ -253,14 +258,20 @@ mod tests {
         let (cell, cluster) = (FleetMemberId::generate(), ClusterId::generate());
         let [red, blue]: [Slug; 2] = ["red", "blue"].map(|name| name.parse().unwrap());
         let organization = Some(base_ids::OrgId::generate());
-        let hosted = DedicatedCluster { cluster, organization: red.clone(), organization_id: organization };
+        let hosted = DedicatedCluster {
+            cluster,
+            organization: red.clone(),
+            organization_id: organization,
+            denied_providers: ["denied".to_owned()].into(),
+        };
         let cells = DedicatedPlacements::from([(cell, hosted)]);
         for (allowed, may_create_machines) in
             [(None, true), (Some(vec![red]), true), (Some(vec![blue]), false), (Some(Vec::new()), false)]
         {
             let expected =
                 CellGrants::from([(cell, ClusterGrant { cluster, may_create_machines, organization })]);
-            assert_eq!(to_grants(&cells, allowed.as_deref()), expected, "{allowed:?}");
+            assert_eq!(to_grants(&cells, "aws", allowed.as_deref()), expected, "{allowed:?}");
+            assert!(!to_grants(&cells, "denied", allowed.as_deref())[&cell].may_create_machines);
         }
     }
 }

@@ -188,8 +188,9 @@ impl IdentityFile {
     /// Issues a new certificate and rewrites the file if `stored`, its present content, is out of date.
     fn update(&self, manager: &Manager, stored: &mut Option<ProviderIdentity>) -> Result<()> {
         let (ca_pem, removed_members) = (manager.ca_bundle_pem(), manager.removed_members());
-        let grants =
-            manager.dedicated_cells().map(|cells| to_grants(&cells, self.machines_only_for.as_deref()));
+        let grants = manager
+            .dedicated_cells()
+            .map(|cells| to_grants(&cells, &self.name, self.machines_only_for.as_deref()));
         let is_current = stored.as_ref().is_some_and(|stored| {
             (stored.address, &stored.ca_pem, &stored.removed_members, &stored.grants)
                 == (self.address, &ca_pem, &removed_members, &grants)
