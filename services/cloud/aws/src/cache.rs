@@ -11,7 +11,7 @@ use cloud_interface::CloudError;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::budget::with_reserve;
+use crate::budget::as_shared_listing;
 
 /// No listing is served this long after its first request was sent. The controllers rely on this.
 const MAX_AGE: Duration = Duration::from_secs(15);
@@ -124,7 +124,7 @@ impl<T: Clone> SharedListing<T> {
         load: impl Future<Output = Result<Vec<ListedResource<T>>, CloudError>>,
     ) -> Listing<T> {
         let started = Instant::now();
-        let loaded = tokio::time::timeout(MAX_AGE, with_reserve(true, load))
+        let loaded = tokio::time::timeout(MAX_AGE, as_shared_listing(load))
             .await
             .unwrap_or_else(|_| Err(CloudError::Unavailable("timed out listing the account".to_owned())));
         let mut writes = self.writes.lock();

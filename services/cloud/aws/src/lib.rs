@@ -56,7 +56,7 @@ pub use config::{AwsConfig, LoadBalancerScheme, NodeBinary};
 pub use permissions::iam_policy;
 
 use accounts::{Account, Accounts};
-use budget::with_reserve;
+use budget::charged_to;
 use locks::TokenLocks;
 
 /// Timeout for one attempt of a request. AWS normally responds within one or two seconds.
@@ -213,7 +213,7 @@ impl CloudProvider for AwsProvider {
     async fn describe(&self) -> Result<ProviderDescription, CloudError> {
         let mut description = ProviderDescription::clone(&self.description);
         if !cloud_interface::is_default(&self.scope.access) {
-            description.zones = with_reserve(true, self.scope_zones()).await?;
+            description.zones = charged_to(self.scope.organization, true, self.scope_zones()).await?;
         }
         Ok(description)
     }
@@ -223,22 +223,23 @@ impl CloudProvider for AwsProvider {
 
     async fn create_machine(&self, spec: &MachineSpec) -> Result<Machine, CloudError> {
         let _guard = self.locks.lock(spec.cluster, spec.client_token.as_str()).await;
-        let call = with_reserve(spec.options.is_repair, self.create_instance(spec));
+        let call = charged_to(self.scope.organization, spec.options.is_repair, self.create_instance(spec));
         let result = self.account.machines.write(spec.cluster, call).await;
         let machine = result.inspect_err(|error| self.recheck_network(spec.cluster, error))?;
         self.account.machines.record(spec.cluster, &machine.id, Some(machine.clone()));
         Ok(machine)
     }
     async fn list_machines(&self, cluster: ClusterId) -> Result<Vec<Machine>, CloudError> {
-        with_reserve(true, self.list_instances(cluster)).await
+        charged_to(self.scope.organization, true, self.list_instances(cluster)).await
     }
     async fn delete_machine(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
-        with_reserve(true, self.terminate_instance(cluster, id)).await
+        charged_to(self.scope.organization, true, self.terminate_instance(cluster, id)).await
     }
 
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
         let _guard = self.locks.lock(spec.cluster, spec.client_token.as_str()).await;
-        let result = self.account.balancers.write(spec.cluster, Box::pin(self.ensure_nlb(spec))).await;
+        let call = charged_to(self.scope.organization, false, self.ensure_nlb(spec));
+        let result = self.account.balancers.write(spec.cluster, call).await;
         let balancer = result.inspect_err(|error| self.recheck_network(spec.cluster, error))?;
         self.account.balancers.record(spec.cluster, &balancer.id, Some(balancer.clone()));
         Ok(balancer)
@@ -247,7 +248,7 @@ impl CloudProvider for AwsProvider {
         self.account.balancers.list(cluster, Box::pin(self.load_nlbs())).await
     }
     async fn delete_balancer(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
-        with_reserve(true, self.delete_nlb(cluster, id)).await
+        charged_to(self.scope.organization, true, self.delete_nlb(cluster, id)).await
     }
 
     async fn ensure_resource(&self, spec: &ResourceSpec) -> Result<CloudResource, CloudError> {
@@ -260,7 +261,7 @@ impl CloudProvider for AwsProvider {
             ResourceKind::Volume => spec.id.is_some(),
             ResourceKind::Snapshot => false,
         };
-        let call = with_reserve(may_use_reserve, async {
+        let call = charged_to(self.scope.organization, may_use_reserve, async {
             match kind {
                 ResourceKind::Network => self.ensure_network(spec).await,
                 _ => self.ensure_storage(spec).await,
@@ -289,11 +290,13 @@ impl CloudProvider for AwsProvider {
         id: &str,
     ) -> Result<(), CloudError> {
         match kind {
-            ResourceKind::Network => with_reserve(true, self.delete_network(cluster, id)).await,
+            ResourceKind::Network => {
+                charged_to(self.scope.organization, true, self.delete_network(cluster, id)).await
+            }
             // No ID of EC2 is this long, and the listing would have to remember it.
             _ if id.len() > 64 => Ok(()),
             _ => {
-                with_reserve(true, self.delete_storage(cluster, kind, id)).await?;
+                charged_to(self.scope.organization, true, self.delete_storage(cluster, kind, id)).await?;
                 self.account.listing(kind).record(cluster, id, None);
                 Ok(())
             }
@@ -301,12 +304,12 @@ impl CloudProvider for AwsProvider {
     }
 
     async fn check_account(&self) -> Result<AccountCheck, CloudError> {
-        Box::pin(self.check_scope()).await
+        charged_to(self.scope.organization, false, self.check_scope()).await
     }
     async fn list_inventory(&self) -> Result<Vec<InventoryItem>, CloudError> {
-        Box::pin(self.inventory()).await
+        charged_to(self.scope.organization, false, self.inventory()).await
     }
     async fn delete_inventory_item(&self, item: &InventoryItem) -> Result<(), CloudError> {
-        Box::pin(self.delete_from_inventory(item)).await
+        charged_to(self.scope.organization, false, self.delete_from_inventory(item)).await
     }
 }
