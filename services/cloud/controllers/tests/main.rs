@@ -107,6 +107,7 @@ struct TestCluster {
     control: CloudControllerHandle,
     metrics: Arc<CloudMetrics>,
     seed: Option<u64>,
+    recovered_at: Option<base_clock::Timestamp>,
     clock: SharedClock,
     leader: Option<tokio::task::JoinHandle<()>>,
 }
@@ -125,6 +126,7 @@ impl TestCluster {
             clock,
             metrics: Arc::default(),
             seed: None,
+            recovered_at: None,
             leader: None,
         };
         cluster.start_leader();
@@ -152,7 +154,7 @@ impl TestCluster {
             control: self.control.clone(),
             random_seed: self.seed.map(|seed| (seed << 32) + u64::from(term)),
             metrics: self.metrics.clone(),
-            recovered_at: None,
+            recovered_at: self.recovered_at,
         };
         self.leader = Some(tokio::spawn(run(config, CancellationToken::new())));
     }

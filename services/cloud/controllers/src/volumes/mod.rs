@@ -46,6 +46,8 @@ const MAX_INDEXED_OBJECTS: usize = 4096;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum VolumeKey {
     Install,
+    /// The volumes and snapshots at this provider that a recovered ledger lacks.
+    Adoption(String),
     /// A claim that may need a volume, or that has an intent in the ledger.
     Claim {
         namespace: String,
@@ -216,6 +218,11 @@ impl VolumeController {
         let mut watches = futures::stream::empty::<(Gvr, WatchUpdate)>().boxed();
         if self.drain != DrainState::Final {
             self.queue.add(VolumeKey::Install);
+            if self.context.recovered_at.is_some() {
+                for (provider, _) in &self.context.providers.0 {
+                    self.queue.add(VolumeKey::Adoption(provider.clone()));
+                }
+            }
             for resource in [VOLUMES, ATTACHMENTS, CLAIMS, CONTENTS, SNAPSHOTS] {
                 let updates = list_and_watch(self.context.api.clone(), resource.clone());
                 let updates = updates.map(move |update| (resource.clone(), update));
@@ -369,6 +376,7 @@ impl VolumeController {
         let result = match &key {
             VolumeKey::Removal(token) => self.sync_removal(token).await,
             VolumeKey::Volume(id) => self.sync_volume(id).await,
+            VolumeKey::Adoption(provider) => self.adopt(provider).await,
             // During a drain, `context.api` may be empty.
             _ if self.drain != DrainState::NotDraining => Ok(JobProgress::Done),
             VolumeKey::Install => self.install().await,

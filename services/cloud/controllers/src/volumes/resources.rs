@@ -1,4 +1,4 @@
-//! Ledger entries and provider calls for volumes and snapshots: limits, creation and deletion.
+//! Ledger entries and provider calls for volumes and snapshots: limits, creation, adoption and deletion.
 
 use api_machinery::{Document, truncate_text};
 use cloud_interface::{
@@ -18,6 +18,13 @@ const SNAPSHOT_LIMITS: (usize, u64) = (500, 64 << 40);
 
 /// The value of an EC2 tag has at most 256 characters.
 const MAX_NAME_BYTES: usize = 200;
+
+/// Stands for the claim or the VolumeSnapshot of an adopted resource, which providers do not report.
+const UNKNOWN_OWNER: &str = "unknown";
+
+fn limits_of(kind: ResourceKind) -> (usize, u64) {
+    if kind == ResourceKind::Volume { VOLUME_LIMITS } else { SNAPSHOT_LIMITS }
+}
 
 /// The fields that volume and snapshot entries have in common.
 pub(super) struct StorageFields {
@@ -62,8 +69,7 @@ impl VolumeController {
     /// Checks that the cluster stays within its limits if `entry` has `size_bytes`.
     pub(super) fn check_limits(&self, entry: &LedgerEntry, size_bytes: u64) -> Result<(), StorageError> {
         let kind = fields_of(entry).kind;
-        let (max_count, max_bytes) =
-            if kind == ResourceKind::Volume { VOLUME_LIMITS } else { SNAPSHOT_LIMITS };
+        let (max_count, max_bytes) = limits_of(kind);
         let state = self.context.state.lock();
         let others = state.entries.values().filter(|other| other.token != entry.token).map(fields_of);
         let sizes: Vec<u64> =
@@ -139,6 +145,47 @@ impl VolumeController {
             return Err(StorageError::new("ResourceFailed", message));
         }
         Ok(resource)
+    }
+
+    /// Records the cluster's volumes and snapshots at `provider` that are newer than the backup from which the ledger was
+    /// recovered. Their policy is lost, so they are retained until an object says otherwise.
+    pub(super) async fn adopt(&mut self, provider: &str) -> JobResult {
+        if !self.context.description(provider).await?.capabilities.volumes {
+            return Ok(JobProgress::Done);
+        }
+        let cloud = self.context.cloud(provider).map_err(CloudError::Unavailable)?;
+        for kind in [ResourceKind::Volume, ResourceKind::Snapshot] {
+            for listed in cloud.list_resources(self.context.cluster, kind).await? {
+                let CloudResource { id, client_token: token, state, size_bytes, zone, created_at, .. } =
+                    listed;
+                if state == ResourceState::Deleting || !self.has_room_for(&token, kind) {
+                    continue;
+                }
+                let owner = UNKNOWN_OWNER.to_owned();
+                let resource = match kind {
+                    ResourceKind::Volume => {
+                        LedgerResource::Volume { claim: owner, size_bytes, zone, retain: true }
+                    }
+                    _ => LedgerResource::Snapshot { snapshot: owner, size_bytes, retain: true },
+                };
+                let phase = LedgerPhase::Created { id: id.clone(), at: self.context.now() };
+                let entry = LedgerEntry { token, provider: provider.to_owned(), resource, phase, created_at };
+                self.context.put(entry).await?;
+                tracing::warn!(tenant = %self.context.cluster, provider, ?kind, id, "adopted a cloud resource after a recovery");
+                if kind == ResourceKind::Volume {
+                    self.queue.add(super::VolumeKey::Volume(id));
+                }
+            }
+        }
+        Ok(JobProgress::Done)
+    }
+
+    /// Returns true if `token` is free and one more entry is allowed. A tenant can tag any number of resources in its own
+    /// account.
+    fn has_room_for(&self, token: &ClientToken, kind: ResourceKind) -> bool {
+        let state = self.context.state.lock();
+        let count = state.entries.values().filter(|entry| fields_of(entry).kind == kind).count();
+        !state.entries.contains_key(token) && count < limits_of(kind).0
     }
 
     /// Returns the provider's resources with the entry's token. After a lost response there can be several snapshots.

@@ -333,3 +333,36 @@ async fn volumes_stay_until_the_final_drain_and_retained_ones_beyond_it() {
     let kept: Vec<String> = lines.iter().filter(|line| line.kept).map(|line| line.id.clone()).collect();
     assert_eq!(kept, retained_ids);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_recovery_adopts_the_volumes_and_snapshots_that_are_newer_than_the_backup() {
+    let mut cluster = with_machine().await;
+    let volume = bound_claim(&cluster, "data").await;
+    let spec = json!({"source": {"persistentVolumeClaimName": "data"}});
+    cluster.api.put(&SNAPSHOTS, json!({"metadata": {"name": "copy", "namespace": "default"}, "spec": spec}));
+    run_for(&cluster, 5).await;
+    let mut ids = storage_ids(&cluster);
+    ids.sort();
+    assert_eq!(ids.len(), 2);
+
+    cluster.kill().await;
+    cluster.ledger.entries.lock().retain(|_, entry| !entry.is_storage());
+    let content = cluster.api.all(&CONTENTS).remove(0);
+    cluster.api.remove(&CONTENTS, "", content["metadata"]["name"].as_str().unwrap());
+    cluster.api.remove(&SNAPSHOTS, "default", "copy");
+    cluster.api.remove(&VOLUMES, "", &volume);
+    cluster.api.remove(&CLAIMS, "default", "data");
+    cluster.recovered_at = Some(cluster.clock.now());
+    cluster.start_leader();
+    run_for(&cluster, 10).await;
+    assert!(cluster.reasons().contains(&"VolumeUnused".to_owned()));
+
+    // Their policy is unknown, so the purge keeps them.
+    *cluster.ledger.draining.lock() = true;
+    cluster.control.drain();
+    run_for(&cluster, 200).await;
+    let lines = cluster.ledger.receipt_lines.lock();
+    let mut kept: Vec<String> = lines.iter().filter(|line| line.kept).map(|line| line.id.clone()).collect();
+    kept.sort();
+    assert_eq!((kept, storage_ids(&cluster).len()), (ids, 2));
+}
