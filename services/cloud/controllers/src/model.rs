@@ -20,6 +20,8 @@ pub struct DesiredCloudState {
     pub pools: Vec<NodePoolSpec>,
     /// `None` allows any number of load balancers.
     pub balancer_quota: Option<BalancerQuota>,
+    /// Limits the total size of volumes and snapshots. Those that exist are never deleted because of it.
+    pub volume_quota_gib: Option<u32>,
     pub machine_prices: MachinePrices,
 }
 

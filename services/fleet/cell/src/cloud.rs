@@ -592,6 +592,7 @@ fn desired_state(assignment: &ClusterAssignment) -> DesiredCloudState {
         provider: assignment.provider.clone(),
         pools: assignment.node_pools.clone(),
         balancer_quota: limits.load_balancers.map(to_quota),
+        volume_quota_gib: limits.volume_gib,
         machine_prices: assignment.directives.cloud.machine_prices.clone(),
     }
 }

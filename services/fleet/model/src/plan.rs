@@ -17,6 +17,8 @@ const MAX_LIMIT: u32 = 1_000_000_000;
 const MEMORY_SHARE_MIB: (u32, u32) = (UpdateStorage::MIN_MEMORY_MIB, 1024);
 const STORAGE_SHARE_MIB: (u32, u32) = (1, 512);
 const BACKUP_SHARE_MIB: (u32, u32) = (1, 8192);
+/// The same for cloud volumes and snapshots, in GiB. A cluster works without any.
+const VOLUME_SHARE_GIB: (u32, u32) = (0, 1024);
 
 /// A named set of limits that the operator assigns to organizations.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -73,6 +75,10 @@ pub struct PlanLimits {
     #[serde(deserialize_with = "crate::whole_number")]
     #[schema(maximum = 1_000_000_000)]
     pub load_balancers: Option<u32>,
+    /// Cloud volumes and snapshots of all clusters, in GiB. Each cluster reserves a share, as for storage.
+    #[serde(deserialize_with = "crate::whole_number")]
+    #[schema(maximum = 1_000_000_000)]
+    pub volume_gib: Option<u32>,
     /// Requests about the organization to the management API, for each manager.
     #[serde(deserialize_with = "crate::whole_number")]
     #[schema(minimum = 1, maximum = 1_000_000_000)]
@@ -112,6 +118,8 @@ pub struct ClusterLimits {
     pub memory_mib: Option<u32>,
     pub storage_mib: Option<u32>,
     pub backup_mib: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub volume_gib: Option<u32>,
     /// The limit of the whole organization.
     pub load_balancers: Option<u32>,
     /// The number of those that this cluster may have.
@@ -122,7 +130,7 @@ pub struct ClusterLimits {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OrganizationUsage {
     pub clusters: u64,
-    /// Clusters in their retention period. They keep their shares of storage and backup space.
+    /// Clusters in their retention period. They keep their shares of storage, backup space and volumes.
     pub deleted_clusters: u64,
     pub replicas: u64,
     pub machines: u64,
@@ -154,6 +162,7 @@ impl PlanLimits {
             memory_mib: share(self.memory_mib, MEMORY_SHARE_MIB),
             storage_mib: share(self.storage_mib, STORAGE_SHARE_MIB),
             backup_mib: share(self.backup_mib, BACKUP_SHARE_MIB),
+            volume_gib: share(self.volume_gib, VOLUME_SHARE_GIB),
             load_balancers: self.load_balancers,
             granted_load_balancers: granted_load_balancers.min(self.load_balancers.unwrap_or(0)),
         }
@@ -173,6 +182,7 @@ impl PlanLimits {
             ("machines", self.machines, Some(usage.machines)),
             ("vcpus", self.vcpus, Some(usage.cpu_millis.div_ceil(1000))),
             ("load_balancers", self.load_balancers, Some(usage.load_balancers)),
+            ("volume_gib", self.volume_gib, stored(shares.volume_gib)),
             ("requests_per_minute", self.requests_per_minute, None),
         ];
         quotas.map(|(name, limit, used)| OrganizationQuota { name: name.to_owned(), limit, used }).into()
@@ -189,8 +199,8 @@ impl PlanLimits {
             if let (Some(limit), Some(used), Some(desired)) = (before.limit, before.used, after.used)
                 && desired > used.max(limit.into())
             {
-                let counts_deleted =
-                    has_deleted && matches!(before.name.as_str(), "storage_mib" | "backup_mib");
+                let counts_deleted = has_deleted
+                    && matches!(before.name.as_str(), "storage_mib" | "backup_mib" | "volume_gib");
                 let advice = if counts_deleted { "purge a deleted cluster" } else { "free some" };
                 return Err(format!(
                     "exceeded quota for {}: limit {limit}, used {used}, requested {}; {advice}, or ask the \
@@ -249,6 +259,9 @@ mod tests {
             (json!({"clusters": 2, "storage_mib": 10}), one_deleted(1), one_deleted(2), "purge a deleted"),
             (json!({"clusters": 2, "backup_mib": 10}), one_deleted(1), one_deleted(2), "limit 10, used 10"),
             (json!({"clusters": 2, "storage_mib": 10}), one_deleted(1), clusters(2), "allowed"),
+            (json!({"volume_gib": 0}), clusters(1), clusters(2), "allowed"),
+            (json!({"volume_gib": 2048}), clusters(2), clusters(3), "volume_gib: limit 2048, used 2048"),
+            (json!({"clusters": 2, "volume_gib": 10}), one_deleted(1), one_deleted(2), "purge a deleted"),
             (json!({"vcpus": 2}), cpus(2000), cpus(2500), "vcpus: limit 2, used 2, requested 1"),
             (json!({"vcpus": 2}), cpus(0), unknown, "is unknown"),
         ] {

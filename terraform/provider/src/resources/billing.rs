@@ -37,6 +37,7 @@ fn plan_attributes() -> Vec<Attribute> {
         Attribute::number("machines", "Sum of the sizes of all node pools."),
         Attribute::number("vcpus", "Virtual CPUs of those machines."),
         Attribute::number("load_balancers", "Load balancers of all clusters."),
+        Attribute::number("volume_gib", "Cloud volumes and snapshots of all clusters, in GiB."),
         Attribute::number("requests_per_minute", "Requests to the management API, for each manager."),
     ];
     vec![

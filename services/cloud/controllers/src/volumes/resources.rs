@@ -70,8 +70,21 @@ impl VolumeController {
     pub(super) fn check_limits(&self, entry: &LedgerEntry, size_bytes: u64) -> Result<(), StorageError> {
         let kind = fields_of(entry).kind;
         let (max_count, max_bytes) = limits_of(kind);
+        let quota_gib = self.context.desired.borrow().volume_quota_gib;
         let state = self.context.state.lock();
         let others = state.entries.values().filter(|other| other.token != entry.token).map(fields_of);
+        let used: u64 = others.clone().map(|other| other.size_bytes).sum();
+        if let Some(quota_gib) =
+            quota_gib.filter(|gib| used.saturating_add(size_bytes) > u64::from(*gib) << 30)
+        {
+            let message = format!(
+                "exceeded this cluster's share of the quota for volume_gib: limit {quota_gib}Gi, used {}, requested {}; \
+                 delete volumes or snapshots, or ask the operator for a larger plan",
+                format_bytes(used),
+                format_bytes(size_bytes)
+            );
+            return Err(StorageError::new("QuotaExceeded", message));
+        }
         let sizes: Vec<u64> =
             others.filter(|other| other.kind == kind).map(|other| other.size_bytes).collect();
         if sizes.len() < max_count && sizes.iter().sum::<u64>().saturating_add(size_bytes) <= max_bytes {

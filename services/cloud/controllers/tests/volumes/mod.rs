@@ -366,3 +366,21 @@ async fn a_recovery_adopts_the_volumes_and_snapshots_that_are_newer_than_the_bac
     kept.sort();
     assert_eq!((kept, storage_ids(&cluster).len()), (ids, 2));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_plan_limits_new_and_growing_volumes_until_it_is_raised() {
+    let cluster = with_machine().await;
+    cluster.desired.send_modify(|desired| desired.volume_quota_gib = Some(2));
+    bound_claim(&cluster, "data").await;
+    edit(&cluster, &CLAIMS, "data", |claim| claim["spec"]["resources"]["requests"]["storage"] = json!("3Gi"));
+    create_claim(&cluster, "second", "2Gi", None);
+    run_for(&cluster, 5).await;
+    for claim in ["data", "second"] {
+        assert_eq!(failure_reason(&cluster, claim), "QuotaExceeded", "{claim}");
+    }
+    let total_gib = || cluster.cloud.resources().iter().map(|item| item.size_bytes >> 30).sum::<u64>();
+    assert_eq!(total_gib(), 1);
+    cluster.desired.send_modify(|desired| desired.volume_quota_gib = Some(5));
+    run_for(&cluster, 60).await;
+    assert_eq!(total_gib(), 5);
+}

@@ -88,8 +88,8 @@ pub enum PlanCommand {
     List(OutputArgs),
     /// Create a plan, or change its limits
     ///
-    /// The limits are clusters, replicas, memory_mib, storage_mib, backup_mib, machines, vcpus, load_balancers and
-    /// requests_per_minute.
+    /// The limits are clusters, replicas, memory_mib, storage_mib, backup_mib, machines, vcpus, load_balancers,
+    /// volume_gib and requests_per_minute.
     #[command(after_help = examples(&["roadstead billing plan set team --set clusters=10 --set machines=50"]))]
     Set {
         /// Name of the plan

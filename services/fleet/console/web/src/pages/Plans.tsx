@@ -18,6 +18,7 @@ const planFields: readonly FieldSpec[] = [
   number("limits.machines", "Machines"),
   number("limits.vcpus", "vCPUs"),
   number("limits.load_balancers", "Load balancers"),
+  number("limits.volume_gib", "Volumes and snapshots in GiB"),
   number("limits.requests_per_minute", "Requests per minute"),
 ];
 
