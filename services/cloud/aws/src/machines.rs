@@ -10,9 +10,10 @@ use std::net::IpAddr;
 use aws_sdk_ec2::Client;
 use aws_sdk_ec2::operation::run_instances::builders::RunInstancesFluentBuilder;
 use aws_sdk_ec2::types::{
-    BlockDeviceMapping, EbsBlockDevice, Filter, HttpTokensState, IamInstanceProfileSpecification, Instance,
-    InstanceLifecycleType, InstanceMarketOptionsRequest, InstanceMetadataOptionsRequest, InstanceStateName,
-    InstanceType, MarketType, ResourceType, Tag, TagSpecification, VolumeType,
+    BlockDeviceMapping, EbsBlockDevice, Filter, GpuDeviceInfo, GpuInfo, HttpTokensState,
+    IamInstanceProfileSpecification, Instance, InstanceLifecycleType, InstanceMarketOptionsRequest,
+    InstanceMetadataOptionsRequest, InstanceStateName, InstanceType, MarketType, ResourceType, Tag,
+    TagSpecification, VolumeType,
 };
 use base_clock::Timestamp;
 use base_ids::ClusterId;
@@ -69,7 +70,14 @@ pub(crate) async fn describe_machine_types(
             .find(|item| item.instance_type().map(InstanceType::as_str) == Some(name))?;
         let cpus = u32::try_from(info.v_cpu_info()?.default_v_cpus()?).ok()?;
         let memory_mib = u64::try_from(info.memory_info()?.size_in_mib()?).ok()?;
-        Some(MachineType { name: name.clone(), cpu_millis: cpus * 1000, memory_bytes: memory_mib << 20 })
+        let gpus = info.gpu_info().map(GpuInfo::gpus).unwrap_or_default();
+        let extended_resources = gpus.iter().filter_map(gpu_resource).collect();
+        Some(MachineType {
+            name: name.clone(),
+            cpu_millis: cpus * 1000,
+            memory_bytes: memory_mib << 20,
+            extended_resources,
+        })
     };
     names
         .iter()
@@ -79,6 +87,17 @@ pub(crate) async fn describe_machine_types(
             })
         })
         .collect()
+}
+
+/// Returns the resource under which the manufacturer's device plug-in offers these GPUs, and their number.
+fn gpu_resource(gpus: &GpuDeviceInfo) -> Option<(String, u32)> {
+    let name = match gpus.manufacturer()? {
+        "NVIDIA" => "nvidia.com/gpu",
+        "AMD" => "amd.com/gpu",
+        _ => return None,
+    };
+    // A fraction of a GPU has the count 0, and appears as one device.
+    Some((name.to_owned(), u32::try_from(gpus.count()?).ok()?.max(1)))
 }
 
 impl AwsProvider {

@@ -298,8 +298,15 @@ async fn duplicate_instance_is_terminated() {
 }
 
 #[tokio::test]
-async fn invalid_configuration_fails_at_startup() {
+async fn the_configuration_is_checked_and_machine_types_are_read_at_startup() {
     let moto = MotoServer::start().await.unwrap();
+    let mut config = moto.config();
+    config.machine_types = vec!["t3.medium".to_owned(), "g4dn.12xlarge".to_owned()];
+    let provider = AwsProvider::connect(config, SystemClock::shared()).await.unwrap();
+    let types = cloud_interface::CloudProvider::describe(&provider).await.unwrap().machine_types;
+    let gpus: Vec<_> = types.iter().map(|item| item.extended_resources.get("nvidia.com/gpu")).collect();
+    assert_eq!(gpus, [None, Some(&4)]);
+
     for (change, expected) in [
         (
             Box::new(|c: &mut cloud_aws::AwsConfig| c.subnet_ids = vec!["subnet-0".to_owned()])

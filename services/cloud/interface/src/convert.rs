@@ -110,6 +110,7 @@ impl From<ProviderDescription> for proto::DescribeResponse {
                     name: item.name,
                     cpu_millis: item.cpu_millis,
                     memory_bytes: item.memory_bytes,
+                    extended_resources: item.extended_resources.into_iter().collect(),
                 })
                 .collect(),
             address_pools: value.address_pools,
@@ -139,6 +140,7 @@ impl From<proto::DescribeResponse> for ProviderDescription {
                     name: item.name,
                     cpu_millis: item.cpu_millis,
                     memory_bytes: item.memory_bytes,
+                    extended_resources: item.extended_resources.into_iter().collect(),
                 })
                 .collect(),
             address_pools: value.address_pools,

@@ -222,6 +222,7 @@ impl CloudProvider for FakeProvider {
             name: name.to_owned(),
             cpu_millis,
             memory_bytes,
+            extended_resources: Default::default(),
         };
         self.run_call(ProviderCall::Describe, "", |state| {
             let all = state.has_all_features;
@@ -238,7 +239,10 @@ impl CloudProvider for FakeProvider {
                 zones: if all { vec!["nowhere-1".to_owned(), "nowhere-2".to_owned()] } else { Vec::new() },
                 machine_types: vec![
                     machine_type("small", 1000, 1 << 30),
-                    machine_type("large", 8000, 16 << 30),
+                    MachineType {
+                        extended_resources: [("example.com/gpu".to_owned(), 1)].into(),
+                        ..machine_type("large", 8000, 16 << 30)
+                    },
                 ],
                 address_pools: vec!["198.51.100.0/24".to_owned()],
                 region: "nowhere".to_owned(),

@@ -147,6 +147,9 @@ pub struct MachineType {
     pub name: String,
     pub cpu_millis: u32,
     pub memory_bytes: u64,
+    /// The resources that the usual device plug-ins add to a node, such as `nvidia.com/gpu`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub extended_resources: BTreeMap<String, u32>,
 }
 
 /// An idempotency key that the caller chooses to identify a resource before it exists: 1 to 64 characters of

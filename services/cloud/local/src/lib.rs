@@ -82,6 +82,7 @@ pub fn default_machine_types() -> Vec<MachineType> {
         name: name.to_owned(),
         cpu_millis,
         memory_bytes,
+        extended_resources: Default::default(),
     };
     vec![
         machine_type("small", 1000, 2 << 30),

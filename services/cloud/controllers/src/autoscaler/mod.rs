@@ -277,11 +277,15 @@ impl Autoscaler {
             };
             let Some(spec) = desired.pools.iter().find(|spec| spec.id == *pool) else { continue };
             let node = self.objects.node(name);
+            let description = descriptions.get(pool).and_then(|result| result.as_ref().ok());
+            let description: Option<&ProviderDescription> = description.map(|shared| &**shared);
             let stage = match node {
                 _ if entry.is_deleting() || spec.deleting || replaced.contains(&entry.token) => {
                     MachineStage::Leaving
                 }
-                Some(node) if !self.samples.is_starting(*pool, machine_type, node, context.now()) => {
+                Some(node)
+                    if !self.samples.is_starting(*pool, machine_type, description, node, context.now()) =>
+                {
                     let is_complete = node.is_ready && node.properties.allocatable.pods > 0;
                     if is_complete && hashes.get(pool) == Some(&placement.template_hash) {
                         self.samples.record(*pool, machine_type, &placement.template_hash, node);
@@ -291,7 +295,6 @@ impl Autoscaler {
                 _ => {
                     let (machine_type, zone) = (machine_type.clone(), placement.zone.clone());
                     let choice = MachineChoice { machine_type, zone, spot: placement.spot };
-                    let description = descriptions.get(pool).and_then(|result| result.as_ref().ok());
                     let expected =
                         description.and_then(|description| self.samples.predict(spec, &choice, description));
                     MachineStage::Starting(expected.map(|node| Box::new(with_name(&node, name.clone()))))

@@ -1,7 +1,7 @@
 //! Predicts the Node that a machine becomes.
 //!
 //! The first prediction comes from the provider's description of the machine type. A real node corrects it, because only
-//! that shows the memory that the kernel takes and the devices that plug-ins add.
+//! that shows the memory that the kernel takes and the devices that plug-ins really add.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -60,21 +60,25 @@ impl SampleNodes {
         &self,
         pool: NodePoolId,
         machine_type: &str,
+        description: Option<&ProviderDescription>,
         node: &ObservedNode,
         now: Timestamp,
     ) -> bool {
         let is_startup_taint =
             |taint: &Taint| STARTUP_TAINTS.iter().any(|prefix| taint.key.starts_with(prefix));
-        let lacks_devices = |sample: &NodeProperties| {
+        let lacks_devices = || {
+            let described = || description?.machine_type(machine_type).map(devices_of);
+            let sampled = self.get(pool, machine_type).map(|sample| sample.allocatable.others.clone());
             let offered = &node.properties.allocatable.others;
-            sample.allocatable.others.iter().any(|(name, amount)| offered.get(name).unwrap_or(&0) < amount)
+            let expected = sampled.or_else(described).unwrap_or_default();
+            expected.iter().any(|(name, amount)| offered.get(name).unwrap_or(&0) < amount)
         };
         node.created + STARTUP_PERIOD > now
             && !node.properties.unschedulable
             && (!node.is_ready
                 || !node.is_initialized
                 || node.properties.taints.iter().any(is_startup_taint)
-                || self.get(pool, machine_type).is_some_and(lacks_devices))
+                || lacks_devices())
     }
 
     /// Returns the Node that a new machine would become, or `None` if the provider does not offer its type.
@@ -123,8 +127,12 @@ fn estimate(pool: &NodePoolSpec, machine_type: &MachineType) -> ResourceAmounts 
         ephemeral_storage: (i64::from(pool.config.machine.disk_gib.unwrap_or(DEFAULT_DISK_GIB)) << 30) / 10
             * 9,
         pods: node.max_pods.unwrap_or(DEFAULT_MAX_PODS).into(),
-        others: BTreeMap::new(),
+        others: devices_of(machine_type),
     }
+}
+
+fn devices_of(machine_type: &MachineType) -> BTreeMap<String, i64> {
+    machine_type.extended_resources.iter().map(|(name, count)| (name.clone(), i64::from(*count))).collect()
 }
 
 /// Providers do not report architectures. In a name such as `m7g.large`, a `g` after the generation means ARM. For other
