@@ -45,6 +45,14 @@ async fn fleet_creates_and_deletes_aws_machines_and_load_balancers() -> Result<(
     outcome.map_err(|error| error.context(fleet.logs()))
 }
 
+fn expect_failure<T: std::fmt::Debug>(result: Result<T>, expected: &str) -> Result<()> {
+    ensure!(
+        result.as_ref().is_err_and(|error| error.to_string().contains(expected)),
+        "expected {expected:?}: {result:?}"
+    );
+    Ok(())
+}
+
 /// The files needed to start `roadstead-cloud-aws` in the same way as an operator.
 struct ProviderLauncher {
     config: PathBuf,
@@ -103,7 +111,11 @@ impl FleetScenario<'_> {
         self.reports_machine_that_does_not_join().await.context("not joined")?;
         self.scales_replaces_and_repairs_simulated_nodes().await.context("simulated nodes")?;
         self.deletes_service_and_pool_resources().await.context("delete")?;
-        self.a_deleted_cluster_leaves_a_receipt_and_nothing_else().await.context("delete cluster")
+        let deleted =
+            self.a_deleted_cluster_leaves_a_receipt_and_nothing_else().await.context("delete cluster")?;
+        self.the_sweep_deletes_a_confirmed_orphan(&deleted).await.context("sweep")?;
+        self.the_operator_restricts_the_provider().context("provider access")?;
+        self.an_organization_brings_its_own_subnet().context("cloud account")
     }
 
     fn rejects_invalid_cloud_flags(&self) -> Result<()> {
@@ -376,7 +388,8 @@ impl FleetScenario<'_> {
             .await
     }
 
-    async fn a_deleted_cluster_leaves_a_receipt_and_nothing_else(&self) -> Result<()> {
+    /// Returns the ID of the cluster's last instance.
+    async fn a_deleted_cluster_leaves_a_receipt_and_nothing_else(&self) -> Result<String> {
         // A pool can also name its provider explicitly.
         let create = ["nodepool", "create", "workers", "--cluster", "blue", "--size", "1", "--wait=false"];
         self.roadstead(&[&create[..], &["--provider", "aws"]].concat())?;
@@ -401,7 +414,57 @@ impl FleetScenario<'_> {
             "{receipt}"
         );
         ensure!(resources.iter().any(|item| item["name"] == "default/web"), "{receipt}");
+        Ok(last)
+    }
+
+    async fn the_sweep_deletes_a_confirmed_orphan(&self, deleted_instance: &str) -> Result<()> {
+        self.moto.copy_instance(deleted_instance).await;
+        let (orphan, _) = self.moto.live_instances().await.pop().context("no instance")?;
+        let run = |args: &[&str]| self.fleet.roadstead(&[&["fleet", "cloud-orphans"][..], args].concat());
+        let listed = run(&["list"])?;
+        ensure!(listed.contains(&orphan), "{listed}");
+        expect_failure(run(&["delete", &orphan]), "--confirm")?;
+        expect_failure(run(&["delete", &orphan, "i-unknown", "--confirm"]), "nothing was deleted")?;
+        ensure!(self.moto.live_instances().await.len() == 1, "the orphan was deleted too early");
+        let output = run(&["delete", &orphan, "--confirm"])?;
+        ensure!(self.moto.live_instances().await.is_empty(), "{output}");
         Ok(())
+    }
+
+    fn the_operator_restricts_the_provider(&self) -> Result<()> {
+        let run = |args: &[&str]| self.fleet.roadstead(&[&["fleet", "cloud-provider"][..], args].concat());
+        run(&["allow", "aws", "--none"])?;
+        expect_failure(
+            self.roadstead(&["cluster", "create", "red", "--provider", "aws"]),
+            "has not enabled",
+        )?;
+        expect_failure(run(&["allow", "aws", "unknown"]), "no organization named")?;
+        for (allowed, expected) in [("acme", json!(["acme"])), ("--all", Value::Null)] {
+            run(&["allow", "aws", allowed])?;
+            let rules: Value = serde_json::from_str(&run(&["list", "-o", "json"])?)?;
+            ensure!(
+                rules["items"][0]["name"] == "aws" && rules["items"][0]["organizations"] == expected,
+                "{rules}"
+            );
+        }
+        Ok(())
+    }
+
+    fn an_organization_brings_its_own_subnet(&self) -> Result<()> {
+        let run = |args: &[&str]| self.json(&[&["org", "cloud-account"][..], args].concat());
+        let setup = run(&["setup"])?;
+        ensure!(setup["principals"].to_string().contains("123456789012"), "{setup}");
+        let operators_role = "arn:aws:iam::123456789012:role/admin";
+        expect_failure(run(&["set", "aws", "--role-arn", operators_role]), "in the operator's account")?;
+        for subnet in &self.moto.config().subnet_ids {
+            run(&["set", "aws", "--subnet", subnet])?;
+            let account = run(&["get", "aws"])?;
+            ensure!(account["subnet_ids"] == json!([subnet]), "{account}");
+            ensure!(run(&["list"])?["items"] == json!([account]));
+        }
+        ensure!(run(&["check", "aws"])?["problems"] == json!([]));
+        self.roadstead(&["org", "cloud-account", "delete", "aws"])?;
+        expect_failure(run(&["get", "aws"]), "no such cloud account")
     }
 
     fn resize(&self, size: u32) -> Result<()> {
