@@ -7,7 +7,7 @@
 use api_machinery::Document;
 use serde_json::{Map, Value};
 
-use crate::{Cardinality, FieldInfo, FieldKind, MessageId, kinds};
+use crate::{MessageId, kinds};
 
 /// Recursion limit that bounds stack use. Decoding already rejects deeper bodies.
 const MAX_DEPTH: usize = 64;
@@ -22,7 +22,7 @@ pub fn apply(message: MessageId, document: &mut Document) {
 pub fn apply_to(message: MessageId, document: &mut Document, name: &str) {
     let field = kinds().message(message).field(name);
     if let (Some(field), Some(value)) = (field, document.0.get_mut(name)) {
-        fill_nested_defaults(field, value, 0);
+        field.for_each_message(value, |id, inner| fill_defaults(id, inner, 1));
     }
 }
 
@@ -30,38 +30,14 @@ fn fill_defaults(message: MessageId, object: &mut Map<String, Value>, depth: usi
     if depth > MAX_DEPTH {
         return;
     }
-    for field in kinds().message(message).json_fields() {
-        match object.get_mut(field.json) {
-            None | Some(Value::Null) => {
-                let zero = field.openapi_hints.zero_default.as_ref().filter(|_| field.always_serialized);
-                if let Some(default) = field.default.as_ref().or(zero) {
-                    let mut default = default.clone();
-                    fill_nested_defaults(field, &mut default, depth);
-                    object.insert(field.json.to_owned(), default);
-                }
-            }
-            Some(value) => fill_nested_defaults(field, value, depth),
+    let message = kinds().message(message);
+    for field in message.defaulted.fields() {
+        if object.get(field.json).is_none_or(Value::is_null) {
+            object.extend(field.default_value().map(|default| (field.json.to_owned(), default.clone())));
         }
     }
-}
-
-fn fill_nested_defaults(field: &FieldInfo, value: &mut Value, depth: usize) {
-    let FieldKind::Message(id) = field.kind else { return };
-    match (field.cardinality, value) {
-        (Cardinality::One, Value::Object(inner)) => fill_defaults(id, inner, depth + 1),
-        (Cardinality::List, Value::Array(items)) => {
-            items
-                .iter_mut()
-                .filter_map(Value::as_object_mut)
-                .for_each(|item| fill_defaults(id, item, depth + 1));
-        }
-        (Cardinality::Map, Value::Object(items)) => {
-            items
-                .values_mut()
-                .filter_map(Value::as_object_mut)
-                .for_each(|item| fill_defaults(id, item, depth + 1));
-        }
-        _ => {}
+    if message.defaulted.has_nested {
+        message.for_each_nested(object, |id, inner| fill_defaults(id, inner, depth + 1));
     }
 }
 

@@ -4,12 +4,11 @@
 //! test parses all of them.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
 use std::sync::OnceLock;
 
 use api_machinery::{Gvk, Gvr};
 
-use crate::table::{FieldPosition, OpenApiHints};
+use crate::table::{FieldPosition, FieldSelection, OpenApiHints, TableMap};
 use crate::{
     Cardinality, FieldInfo, FieldKind, ListType, MessageId, MessageInfo, PatchStrategy, ResourceInfo,
     Subresource,
@@ -42,11 +41,11 @@ const OMITTED_WHEN_ZERO: &[(&str, &str)] = &[
 pub struct KindTable {
     resources: Vec<ResourceInfo>,
     messages: Vec<MessageInfo>,
-    by_gvr: HashMap<(&'static str, &'static str, &'static str), usize>,
-    by_gvk: HashMap<(&'static str, &'static str, &'static str), usize>,
-    by_name: HashMap<&'static str, MessageId>,
+    by_gvr: TableMap<(&'static str, &'static str, &'static str), usize>,
+    by_gvk: TableMap<(&'static str, &'static str, &'static str), usize>,
+    by_name: TableMap<&'static str, MessageId>,
     /// Includes kinds that are not resources, such as lists, options, scale and reviews.
-    kind_messages: HashMap<(&'static str, &'static str, &'static str), MessageId>,
+    kind_messages: TableMap<(&'static str, &'static str, &'static str), MessageId>,
     custom: MessageId,
 }
 
@@ -125,7 +124,12 @@ impl KindTable {
         messages.annotate_fields(NULLS, |field, _| field.null_when_unset = true);
         let by_name = messages.by_name;
         let kind_messages = messages.kinds;
-        let messages = messages.list;
+        let mut messages = messages.list;
+        let defaulted = select_fields(&messages, |field| field.default_value().is_some());
+        let nullable = select_fields(&messages, |field| field.null_when_unset);
+        for ((message, defaulted), nullable) in messages.iter_mut().zip(defaulted).zip(nullable) {
+            (message.defaulted, message.nullable) = (defaulted, nullable);
+        }
         let mut list: Vec<ResourceInfo> = Vec::new();
         for line in lines(resources) {
             match line.strip_prefix(' ') {
@@ -136,8 +140,8 @@ impl KindTable {
                 }
             }
         }
-        let mut by_gvr = HashMap::new();
-        let mut by_gvk = HashMap::new();
+        let mut by_gvr = TableMap::default();
+        let mut by_gvk = TableMap::default();
         for (index, resource) in list.iter().enumerate() {
             let (gvr, gvk) = (&resource.gvr, &resource.gvk);
             by_gvr.insert(
@@ -173,7 +177,7 @@ fn borrowed(text: Cow<'static, str>) -> &'static str {
 }
 
 /// `PLURAL KIND GROUP/VERSION MESSAGE n|c key=value...`
-fn parse_resource(line: &'static str, by_name: &HashMap<&'static str, MessageId>) -> ResourceInfo {
+fn parse_resource(line: &'static str, by_name: &TableMap<&'static str, MessageId>) -> ResourceInfo {
     let mut tokens = line.split(' ');
     let mut word = || tokens.next().unwrap_or_else(|| malformed_line(line));
     let (plural, kind) = (word(), word());
@@ -230,21 +234,21 @@ fn split_names(names: &'static str) -> Vec<Cow<'static, str>> {
 
 struct MessageTable {
     list: Vec<MessageInfo>,
-    by_name: HashMap<&'static str, MessageId>,
-    kinds: HashMap<(&'static str, &'static str, &'static str), MessageId>,
+    by_name: TableMap<&'static str, MessageId>,
+    kinds: TableMap<(&'static str, &'static str, &'static str), MessageId>,
 }
 
 impl MessageTable {
     fn parse(text: &'static str) -> MessageTable {
         // Fields can refer to messages that are defined later, so assign all IDs first.
-        let mut by_name: HashMap<&'static str, MessageId> = HashMap::new();
+        let mut by_name: TableMap<&'static str, MessageId> = TableMap::default();
         for line in lines(text).filter(|line| !line.starts_with(' ')) {
             let name = line.split(' ').next().unwrap_or(line);
             let id = u16::try_from(by_name.len()).unwrap_or_else(|_| malformed_line(line));
             by_name.insert(name, MessageId(id));
         }
         let mut list: Vec<MessageInfo> = Vec::with_capacity(by_name.len());
-        let mut kinds = HashMap::new();
+        let mut kinds = TableMap::default();
         for line in lines(text) {
             if let Some(line) = line.strip_prefix(' ') {
                 let message = list.last_mut().unwrap_or_else(|| malformed_line(line));
@@ -262,8 +266,11 @@ impl MessageTable {
                 preserves_unknown_fields: false,
                 kinds: Vec::new(),
                 unions: Vec::new(),
-                by_json: HashMap::new(),
+                by_json: TableMap::default(),
                 json_order: Vec::new(),
+                short_name: name.rsplit('.').next().unwrap_or(name),
+                defaulted: FieldSelection::default(),
+                nullable: FieldSelection::default(),
             };
             for word in tokens {
                 match word {
@@ -327,6 +334,28 @@ impl MessageTable {
     }
 }
 
+/// Returns the selected fields of each message.
+fn select_fields(messages: &[MessageInfo], is_selected: fn(&FieldInfo) -> bool) -> Vec<FieldSelection> {
+    let field =
+        |position: &FieldPosition| &messages[position.message.index()].fields[usize::from(position.field)];
+    let select = |message: &MessageInfo| FieldSelection {
+        own: message.json_order.iter().copied().filter(|position| is_selected(field(position))).collect(),
+        has_nested: false,
+    };
+    let mut selections: Vec<FieldSelection> = messages.iter().map(select).collect();
+    // Messages can be recursive, so repeat until nothing changes.
+    let mut has_changed = true;
+    while std::mem::take(&mut has_changed) {
+        for (index, message) in messages.iter().enumerate() {
+            let leads_to_selected = |position: &FieldPosition| matches!(field(position).kind, FieldKind::Message(id) if !selections[id.index()].is_empty());
+            if !selections[index].has_nested && message.json_order.iter().any(leads_to_selected) {
+                (selections[index].has_nested, has_changed) = (true, true);
+            }
+        }
+    }
+    selections
+}
+
 /// Collects the position of each field that has a JSON name, flattening inline messages.
 fn collect_positions(
     message: &MessageInfo,
@@ -344,7 +373,7 @@ fn collect_positions(
 }
 
 /// `JSON NUMBER TYPE flags...`, where JSON is `-` for an inline field and TYPE may begin with `[]` or `{}`.
-fn parse_field(line: &'static str, by_name: &HashMap<&'static str, MessageId>) -> FieldInfo {
+fn parse_field(line: &'static str, by_name: &TableMap<&'static str, MessageId>) -> FieldInfo {
     let mut tokens = line.split(' ');
     let mut word = || tokens.next().unwrap_or_else(|| malformed_line(line));
     let json = word();

@@ -18,6 +18,25 @@ pub fn fill(message: MessageId, object: &mut Map<String, Value>) {
     });
 }
 
+/// Returns true if [`fill`] would change nothing.
+pub fn is_filled(message: MessageId, object: &Map<String, Value>) -> bool {
+    let message = kinds().message(message);
+    let is_member_filled = |(name, value): (&String, &Value)| {
+        let Some(&FieldInfo { kind: FieldKind::Message(id), cardinality, .. }) = message.field(name) else {
+            return true;
+        };
+        let is_value_filled = |value: &Value| value.as_object().is_none_or(|inner| is_filled(id, inner));
+        match (cardinality, value) {
+            (Cardinality::One, value) => is_value_filled(value),
+            (Cardinality::List, Value::Array(items)) => items.iter().all(is_value_filled),
+            (Cardinality::Map, Value::Object(members)) => members.values().all(is_value_filled),
+            _ => true,
+        }
+    };
+    message.nullable.fields().all(|field| object.contains_key(field.json))
+        && (!message.nullable.has_nested || object.iter().all(is_member_filled))
+}
+
 /// Reverses [`fill`]. It also removes empty lists and maps from those fields, because upstream's storage
 /// does not distinguish them from null.
 pub fn strip(message: MessageId, object: &mut Map<String, Value>) {
@@ -44,22 +63,12 @@ fn visit(
     object: &mut Map<String, Value>,
     change: fn(&FieldInfo, &mut Map<String, Value>),
 ) {
-    for field in kinds().message(message).json_fields() {
-        if field.null_when_unset {
-            change(field, object);
-        }
-        let FieldKind::Message(id) = field.kind else { continue };
-        let visit_value = |value: &mut Value| {
-            if let Value::Object(inner) = value {
-                visit(id, inner, change);
-            }
-        };
-        match (field.cardinality, object.get_mut(field.json)) {
-            (Cardinality::One, Some(value)) => visit_value(value),
-            (Cardinality::List, Some(Value::Array(items))) => items.iter_mut().for_each(visit_value),
-            (Cardinality::Map, Some(Value::Object(members))) => members.values_mut().for_each(visit_value),
-            _ => {}
-        }
+    let message = kinds().message(message);
+    for field in message.nullable.fields() {
+        change(field, object);
+    }
+    if message.nullable.has_nested {
+        message.for_each_nested(object, |id, inner| visit(id, inner, change));
     }
 }
 
@@ -98,6 +107,8 @@ mod tests {
             let mut value = absent.clone();
             fill(message, value.as_object_mut().unwrap());
             assert_eq!(value, null, "{name}");
+            assert!(is_filled(message, null.as_object().unwrap()), "{name}");
+            assert_eq!(is_filled(message, absent.as_object().unwrap()), absent == null, "{name}");
             strip(message, value.as_object_mut().unwrap());
             assert_eq!(value, absent, "{name}");
         }

@@ -3,11 +3,22 @@
 use std::collections::HashMap;
 
 use api_machinery::Gvk;
-use serde_json::Value;
+use serde_json::{Map, Value};
+
+/// A hash map for the table. Clients cannot add keys to it, so it needs no keyed hash, which is several times
+/// slower.
+pub(crate) type TableMap<K, V> = HashMap<K, V, foldhash::fast::FixedState>;
 
 /// Identifies a [`MessageInfo`]. Look it up with [`crate::KindTable::message`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MessageId(pub(crate) u16);
+
+impl MessageId {
+    /// Returns the message's position in [`crate::KindTable::messages`].
+    pub fn index(self) -> usize {
+        usize::from(self.0)
+    }
+}
 
 /// The schema of one API struct, such as `PodSpec`. It describes both the JSON and the protobuf encoding.
 #[derive(Debug)]
@@ -26,8 +37,34 @@ pub struct MessageInfo {
     pub kinds: Vec<Gvk>,
     /// `x-kubernetes-unions`, as OpenAPI shows them.
     pub unions: Vec<Value>,
-    pub(crate) by_json: HashMap<&'static str, FieldPosition>,
+    pub(crate) by_json: TableMap<&'static str, FieldPosition>,
     pub(crate) json_order: Vec<FieldPosition>,
+    pub(crate) short_name: &'static str,
+    /// The fields that [`crate::defaults`] sets.
+    pub(crate) defaulted: FieldSelection,
+    /// The fields that [`crate::nulls`] changes.
+    pub(crate) nullable: FieldSelection,
+}
+
+/// The fields of a message that have some property. With it, a walk over an object costs time for the members that
+/// are present, and not for each of the many fields that the message declares.
+#[derive(Debug, Default)]
+pub(crate) struct FieldSelection {
+    pub own: Vec<FieldPosition>,
+    /// True if a message below this one has such a field.
+    pub has_nested: bool,
+}
+
+impl FieldSelection {
+    pub fn fields(&self) -> impl Iterator<Item = &'static FieldInfo> {
+        let kinds = crate::kinds();
+        self.own
+            .iter()
+            .map(move |position| &kinds.message(position.message).fields[usize::from(position.field)])
+    }
+    pub fn is_empty(&self) -> bool {
+        self.own.is_empty() && !self.has_nested
+    }
 }
 
 /// The position of a field, either in the message itself or in a message that it inlines.
@@ -65,7 +102,20 @@ impl MessageInfo {
     }
     /// Returns the name without its package, such as `PodSpec`.
     pub fn short_name(&self) -> &'static str {
-        self.name.rsplit('.').next().unwrap_or(self.name)
+        self.short_name
+    }
+
+    /// Calls `visit` for each message that is directly inside `object`, which is of this type.
+    pub(crate) fn for_each_nested(
+        &self,
+        object: &mut Map<String, Value>,
+        mut visit: impl FnMut(MessageId, &mut Map<String, Value>),
+    ) {
+        for (name, value) in object.iter_mut().filter(|(_, value)| value.is_object() || value.is_array()) {
+            if let Some(field) = self.field(name) {
+                field.for_each_message(value, &mut visit);
+            }
+        }
     }
 }
 
@@ -107,6 +157,31 @@ pub struct FieldInfo {
 }
 
 impl FieldInfo {
+    /// Returns the value that an absent or null field gets.
+    pub(crate) fn default_value(&self) -> Option<&Value> {
+        self.default.as_ref().or(self.openapi_hints.zero_default.as_ref().filter(|_| self.always_serialized))
+    }
+
+    /// Calls `visit` for each message in this field's value.
+    pub(crate) fn for_each_message(
+        &self,
+        value: &mut Value,
+        mut visit: impl FnMut(MessageId, &mut Map<String, Value>),
+    ) {
+        let FieldKind::Message(id) = self.kind else { return };
+        let mut visit_value = |value: &mut Value| {
+            if let Value::Object(inner) = value {
+                visit(id, inner);
+            }
+        };
+        match (self.cardinality, value) {
+            (Cardinality::One, value) => visit_value(value),
+            (Cardinality::List, Value::Array(items)) => items.iter_mut().for_each(visit_value),
+            (Cardinality::Map, Value::Object(members)) => members.values_mut().for_each(visit_value),
+            _ => {}
+        }
+    }
+
     /// Returns true if `value` is equivalent to omitting the field.
     pub fn is_unset_value(&self, value: &Value) -> bool {
         !self.optional
