@@ -61,7 +61,7 @@ impl Document {
     /// Returns the value at a dot-separated path such as `spec.template.metadata`. Use [`Document::pointer`]
     /// for keys that contain dots.
     pub fn get(&self, path: &str) -> Option<&Value> {
-        let mut parts = path.split('.');
+        let mut parts = split_path(path);
         let mut current = self.0.get(parts.next()?)?;
         for part in parts {
             current = current.as_object()?.get(part)?;
@@ -88,17 +88,16 @@ impl Document {
     /// replaced.
     pub fn object_mut(&mut self, path: &str) -> &mut Map<String, Value> {
         let mut current = &mut self.0;
-        for part in path.split('.') {
-            let slot = current.entry(part).or_insert(Value::Null);
-            if !slot.is_object() {
-                *slot = Value::Object(Map::new());
+        for part in split_path(path) {
+            if !current.get(part).is_some_and(Value::is_object) {
+                current.insert(part.to_owned(), Value::Object(Map::new()));
             }
-            current = slot.as_object_mut().expect("the slot was set to an object above");
+            current = current.get_mut(part).and_then(Value::as_object_mut).expect("the member is an object");
         }
         current
     }
     pub fn get_mut(&mut self, path: &str) -> Option<&mut Value> {
-        let mut parts = path.split('.');
+        let mut parts = split_path(path);
         let mut current = self.0.get_mut(parts.next()?)?;
         for part in parts {
             current = current.as_object_mut()?.get_mut(part)?;
@@ -138,20 +137,23 @@ impl Document {
     pub fn metadata_mut(&mut self) -> &mut Map<String, Value> {
         self.object_mut("metadata")
     }
+    fn metadata_text(&self, name: &str) -> &str {
+        self.metadata().and_then(|metadata| metadata.get(name)?.as_str()).unwrap_or_default()
+    }
     pub fn name(&self) -> &str {
-        self.get_str("metadata.name").unwrap_or_default()
+        self.metadata_text("name")
     }
     pub fn namespace(&self) -> &str {
-        self.get_str("metadata.namespace").unwrap_or_default()
+        self.metadata_text("namespace")
     }
     pub fn generate_name(&self) -> &str {
-        self.get_str("metadata.generateName").unwrap_or_default()
+        self.metadata_text("generateName")
     }
     pub fn uid(&self) -> &str {
-        self.get_str("metadata.uid").unwrap_or_default()
+        self.metadata_text("uid")
     }
     pub fn resource_version(&self) -> &str {
-        self.get_str("metadata.resourceVersion").unwrap_or_default()
+        self.metadata_text("resourceVersion")
     }
     pub fn generation(&self) -> i64 {
         self.get_i64("metadata.generation").unwrap_or_default()
@@ -188,6 +190,7 @@ impl Document {
     /// only the status subresource may change the status.
     pub fn keep_status_of(&mut self, old: &Document) {
         match old.0.get("status") {
+            status if status == self.0.get("status") => return,
             Some(status) => self.0.insert("status".to_owned(), status.clone()),
             None => self.0.remove("status"),
         };
@@ -209,7 +212,9 @@ impl Document {
                 .unwrap_or(Timestamp::UNIX_EPOCH),
             api_version: self.api_version().to_owned(),
         };
-        let mut out = BODY_START.to_vec();
+        // Most objects fit, so the buffer does not grow.
+        let mut out = Vec::with_capacity(4000);
+        out.extend_from_slice(BODY_START);
         let mut first = true;
         let spliced = ["uid", "creationTimestamp", "resourceVersion"];
         for (key, value) in self.metadata().into_iter().flatten() {
@@ -228,6 +233,17 @@ impl Document {
         // The body is long-lived, so release the spare capacity of `out`.
         (out.into_boxed_slice().into(), stamp)
     }
+}
+
+/// Splits a path at its dots. For texts this short, a plain loop is faster than `str::split`.
+fn split_path(path: &str) -> impl Iterator<Item = &str> {
+    let mut rest = Some(path);
+    std::iter::from_fn(move || {
+        let text = rest?;
+        let end = text.bytes().position(|byte| byte == b'.');
+        rest = end.map(|end| &text[end + 1..]);
+        Some(&text[..end.unwrap_or(text.len())])
+    })
 }
 
 fn write_member(out: &mut Vec<u8>, first: &mut bool, key: &str, value: &Value) {

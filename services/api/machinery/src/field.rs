@@ -53,38 +53,98 @@ pub fn truncate_value(value: &Value) -> Value {
 /// method to create a [`FieldError`] for that field.
 ///
 /// Upstream: `field.Path` in `apimachinery/pkg/util/validation/field/path.go`.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
-pub struct FieldPath(String);
+#[derive(Clone)]
+pub struct FieldPath(PathText);
+
+/// Maximum length of a path that needs no allocation. Validating a pod builds hundreds of paths, nearly all of
+/// which are shorter and never appear in an error.
+const INLINE_PATH_BYTES: usize = 94;
+
+#[derive(Clone)]
+enum PathText {
+    Inline { length: u8, bytes: [u8; INLINE_PATH_BYTES] },
+    Heap(String),
+}
+
+impl Default for FieldPath {
+    fn default() -> FieldPath {
+        FieldPath(PathText::Inline { length: 0, bytes: [0; INLINE_PATH_BYTES] })
+    }
+}
+
+impl PartialEq for FieldPath {
+    fn eq(&self, other: &FieldPath) -> bool {
+        self.as_str() == other.as_str()
+    }
+}
+impl Eq for FieldPath {}
+
+impl fmt::Debug for FieldPath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("FieldPath").field(&self.as_str()).finish()
+    }
+}
 
 impl FieldPath {
     pub fn new(root: &str) -> FieldPath {
-        FieldPath(root.to_owned())
+        match root.len() {
+            0..=INLINE_PATH_BYTES => FieldPath::default().child(root),
+            _ => FieldPath(PathText::Heap(root.to_owned())),
+        }
     }
     pub fn child(&self, name: &str) -> FieldPath {
-        if self.0.is_empty() { self.append(["", name, ""]) } else { self.append([".", name, ""]) }
+        match self.0 {
+            PathText::Inline { length: 0, .. } => self.append(["", name, ""]),
+            _ => self.append([".", name, ""]),
+        }
     }
     pub fn index(&self, index: usize) -> FieldPath {
-        self.append(["[", &index.to_string(), "]"])
+        match index {
+            0..10 => self.key(&"0123456789"[index..=index]),
+            _ => self.key(&index.to_string()),
+        }
     }
     pub fn key(&self, key: &str) -> FieldPath {
         self.append(["[", key, "]"])
     }
+    #[inline(always)]
+    fn append(&self, parts: [&str; 3]) -> FieldPath {
+        let added = parts[0].len() + parts[1].len() + parts[2].len();
+        match self.0 {
+            PathText::Inline { length, mut bytes } if usize::from(length) + added <= INLINE_PATH_BYTES => {
+                let mut end = usize::from(length);
+                for part in parts {
+                    bytes[end..end + part.len()].copy_from_slice(part.as_bytes());
+                    end += part.len();
+                }
+                FieldPath(PathText::Inline { length: end as u8, bytes })
+            }
+            _ => self.append_long(parts),
+        }
+    }
     /// Appends `parts` to the path. The length is limited because a key can be as long as the request, and
     /// every error repeats it.
-    fn append(&self, parts: [&str; 3]) -> FieldPath {
-        let length = self.0.len() + parts.iter().map(|part| part.len()).sum::<usize>();
-        if self.0.len() >= MAX_PATH_BYTES {
+    fn append_long(&self, parts: [&str; 3]) -> FieldPath {
+        let text = self.as_str();
+        let length = text.len() + parts.iter().map(|part| part.len()).sum::<usize>();
+        if text.len() >= MAX_PATH_BYTES {
             return self.clone();
         }
         let mut path = String::with_capacity(length.min(MAX_PATH_BYTES + 8));
-        path.push_str(&self.0);
+        path.push_str(text);
         for part in parts {
             path.push_str(truncate_text(part, MAX_PATH_BYTES - path.len().min(MAX_PATH_BYTES)).as_ref());
         }
-        FieldPath(path)
+        FieldPath(PathText::Heap(path))
     }
     pub fn as_str(&self) -> &str {
-        &self.0
+        match &self.0 {
+            // The bytes consist of whole strings, so they are valid.
+            PathText::Inline { length, bytes } => {
+                str::from_utf8(&bytes[..usize::from(*length)]).unwrap_or_default()
+            }
+            PathText::Heap(text) => text,
+        }
     }
 
     pub fn required(&self, detail: impl Into<String>) -> FieldError {
@@ -138,13 +198,13 @@ impl FieldPath {
     }
 
     fn error(&self, kind: FieldErrorKind, value: Value, detail: impl Into<String>) -> FieldError {
-        FieldError { kind, field: self.0.clone(), value, detail: detail.into() }
+        FieldError { kind, field: self.as_str().to_owned(), value, detail: detail.into() }
     }
 }
 
 impl fmt::Display for FieldPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(self.as_str())
     }
 }
 
@@ -273,6 +333,15 @@ mod tests {
         let long = path.key(&"é".repeat(1 << 20));
         assert!(long.as_str().len() <= MAX_PATH_BYTES + 8 && long.as_str().starts_with("spec.a[3][x/y][éé"));
         assert_eq!(long.child("b").index(1), long);
+    }
+
+    #[test]
+    fn short_and_long_paths_have_the_same_text() {
+        for length in 1..2 * INLINE_PATH_BYTES {
+            let root = "a".repeat(length);
+            let path = FieldPath::new(&root).child("é").index(9).index(10).key("k");
+            assert_eq!(path.as_str(), format!("{root}.é[9][10][k]"));
+        }
     }
 
     #[test]
