@@ -1,6 +1,7 @@
 //! The admission chain and the order of its plug-ins.
 
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use api_machinery::{Document, Status};
 use async_trait::async_trait;
@@ -61,19 +62,21 @@ pub trait AdmissionPlugin: Send + Sync + 'static {
 /// webhook or a policy changed the object.
 #[derive(Clone, Default)]
 pub struct AdmissionChain {
-    plugins: Vec<Arc<dyn AdmissionPlugin>>,
+    /// Each plug-in with its name.
+    plugins: Vec<(&'static str, Arc<dyn AdmissionPlugin>)>,
     metrics: Option<AdmissionMetrics>,
 }
 
 impl AdmissionChain {
     pub fn new(plugins: Vec<Arc<dyn AdmissionPlugin>>) -> AdmissionChain {
+        let plugins = plugins.into_iter().map(|plugin| (plugin.plugin_name(), plugin)).collect();
         AdmissionChain { plugins, metrics: None }
     }
     /// Adds a plug-in just before ResourceQuota, which is always last because it charges for the final
     /// object.
     pub fn with_plugin(mut self, plugin: Arc<dyn AdmissionPlugin>) -> AdmissionChain {
         let before_quota = self.plugins.len().saturating_sub(1);
-        self.plugins.insert(before_quota, plugin);
+        self.plugins.insert(before_quota, (plugin.plugin_name(), plugin));
         self
     }
     /// Records latencies in `metrics`. Writes of in-process controllers are left out, so that a cluster without
@@ -83,13 +86,14 @@ impl AdmissionChain {
     }
 }
 
-/// Measures one phase of one request, and each plug-in in it.
+/// Measures one phase of one request, and each plug-in in it. All durations are recorded when it is dropped.
 struct PhaseTimer<'a> {
     metrics: Option<&'a AdmissionMetrics>,
     attributes: &'a AdmissionAttributes<'a>,
     phase: AdmissionPhase,
     started: Instant,
     plugin_started: Instant,
+    observations: Vec<(AdmissionLabels, Duration)>,
 }
 
 impl<'a> PhaseTimer<'a> {
@@ -100,15 +104,18 @@ impl<'a> PhaseTimer<'a> {
     ) -> PhaseTimer<'a> {
         let metrics = chain.metrics.as_ref().filter(|_| !attributes.internal);
         let started = Instant::now();
-        PhaseTimer { metrics, attributes, phase, started, plugin_started: started }
+        let observations = Vec::with_capacity(metrics.map_or(0, |_| chain.plugins.len() + 1));
+        PhaseTimer { metrics, attributes, phase, started, plugin_started: started, observations }
     }
 
     /// Records the plug-in that has just returned. A rejection also ends the phase.
-    fn end_plugin(&mut self, plugin: &dyn AdmissionPlugin, rejected: bool) {
-        let Some(metrics) = self.metrics else { return };
-        let (name, now) = (plugin.plugin_name(), Instant::now());
+    fn end_plugin(&mut self, name: &'static str, rejected: bool) {
+        if self.metrics.is_none() {
+            return;
+        }
+        let now = Instant::now();
         let duration = now - std::mem::replace(&mut self.plugin_started, now);
-        metrics.record(self.labels(Some(name), rejected), duration);
+        self.observations.push((self.labels(Some(name), rejected), duration));
         if matches!(name, "MutatingAdmissionWebhook" | "ValidatingAdmissionWebhook") {
             self.attributes.annotations.add_webhook_time(duration);
         }
@@ -117,14 +124,22 @@ impl<'a> PhaseTimer<'a> {
         }
     }
 
-    fn end_phase(&self, rejected: bool) {
-        if let Some(metrics) = self.metrics {
-            metrics.record(self.labels(None, rejected), self.plugin_started - self.started);
+    fn end_phase(&mut self, rejected: bool) {
+        if self.metrics.is_some() {
+            self.observations.push((self.labels(None, rejected), self.plugin_started - self.started));
         }
     }
 
     fn labels(&self, plugin: Option<&'static str>, rejected: bool) -> AdmissionLabels {
         AdmissionLabels { operation: self.attributes.operation, phase: self.phase, rejected, plugin }
+    }
+}
+
+impl Drop for PhaseTimer<'_> {
+    fn drop(&mut self) {
+        if let Some(metrics) = self.metrics {
+            metrics.record(self.observations.drain(..));
+        }
     }
 }
 
@@ -138,9 +153,9 @@ impl AdmissionPlugin for AdmissionChain {
     ) -> Result<(), Status> {
         let mut timer = PhaseTimer::start(self, attributes, AdmissionPhase::Admit);
         loop {
-            for plugin in &self.plugins {
+            for (name, plugin) in &self.plugins {
                 let result = plugin.admit(attributes, object.as_deref_mut(), old).await;
-                timer.end_plugin(&**plugin, result.is_err());
+                timer.end_plugin(name, result.is_err());
                 result?;
             }
             // If a webhook or policy changed the object, run all plug-ins once more on the result.
@@ -159,9 +174,9 @@ impl AdmissionPlugin for AdmissionChain {
     ) -> Result<Vec<SideWrite>, Status> {
         let mut timer = PhaseTimer::start(self, attributes, AdmissionPhase::Validate);
         let mut writes = Vec::new();
-        for plugin in &self.plugins {
+        for (name, plugin) in &self.plugins {
             let result = plugin.validate(attributes, object, old).await;
-            timer.end_plugin(&**plugin, result.is_err());
+            timer.end_plugin(name, result.is_err());
             writes.append(&mut result?);
         }
         timer.end_phase(false);

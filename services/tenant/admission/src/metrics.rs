@@ -43,28 +43,33 @@ pub struct AdmissionSeries {
     pub sum_seconds: f64,
 }
 
-/// The admission latencies of one cluster, sorted by their labels. Clones share the same values.
+/// The admission latencies of one cluster, in the order of their first observation. Clones share the same values.
 #[derive(Debug, Clone, Default)]
 pub struct AdmissionMetrics(Arc<Mutex<Vec<AdmissionSeries>>>);
 
 impl AdmissionMetrics {
-    pub(crate) fn record(&self, labels: AdmissionLabels, duration: Duration) {
-        let seconds = duration.as_secs_f64();
+    /// Records the observations of one phase. Plug-ins always run in the same order, so each series is usually
+    /// found directly after the previous one.
+    pub(crate) fn record(&self, observations: impl Iterator<Item = (AdmissionLabels, Duration)>) {
         let mut series = self.0.lock();
-        let index = match series.binary_search_by_key(&labels, |existing| existing.labels) {
-            Ok(index) => index,
-            Err(index) => {
-                series
-                    .insert(index, AdmissionSeries { labels, counts: Default::default(), sum_seconds: 0.0 });
-                index
+        let mut next = 0;
+        for (labels, duration) in observations {
+            let found = (next..series.len()).chain(0..next).find(|index| series[*index].labels == labels);
+            let index = found.unwrap_or(series.len());
+            if found.is_none() {
+                series.push(AdmissionSeries { labels, counts: Default::default(), sum_seconds: 0.0 });
             }
-        };
-        series[index].counts[ADMISSION_DURATION_BUCKETS.partition_point(|bound| *bound < seconds)] += 1;
-        series[index].sum_seconds += seconds;
+            let seconds = duration.as_secs_f64();
+            series[index].counts[ADMISSION_DURATION_BUCKETS.partition_point(|bound| *bound < seconds)] += 1;
+            series[index].sum_seconds += seconds;
+            next = index + 1;
+        }
     }
 
-    /// Returns a copy of all series that have an observation.
+    /// Returns a copy of all series that have an observation, sorted by their labels.
     pub fn series(&self) -> Vec<AdmissionSeries> {
-        self.0.lock().clone()
+        let mut series = self.0.lock().clone();
+        series.sort_unstable_by_key(|series| series.labels);
+        series
     }
 }
