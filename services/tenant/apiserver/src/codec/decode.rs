@@ -118,8 +118,14 @@ fn decode(
     warnings: &WarningRecorder,
 ) -> Result<Document, Status> {
     let expected = expected_type.kind;
-    let type_meta =
-        parse_type_meta(&json).map_err(|reason| unrecognized_body_error(expected, &reason, raw))?;
+    let decoded = decode_strict(expected_type.message, if *json == *b"null" { b"{}" } else { &json[..] });
+    // Errors about the type come first, so a body that does not decode is parsed again for its type.
+    let type_meta = match &decoded {
+        Ok(DecodedBody { document, .. }) => {
+            TypeMeta { api_version: document.api_version().to_owned(), kind: document.kind().to_owned() }
+        }
+        Err(_) => parse_type_meta(&json).map_err(|reason| unrecognized_body_error(expected, &reason, raw))?,
+    };
     if expected_type.is_custom() && type_meta.kind.is_empty() {
         let cause = format!("Object 'Kind' is missing in '{}'", String::from_utf8_lossy(&json));
         return Err(unrecognized_body_error(expected, &cause, raw));
@@ -139,12 +145,10 @@ fn decode(
     } else {
         check_type(&gvk, expected_type, &cannot_handle)?;
     }
-    let json = if *json == *b"null" { Bytes::from_static(b"{}") } else { json };
-    let DecodedBody { mut document, strict_errors: mut problems } =
-        decode_strict(expected_type.message, &json).map_err(|cause| match cause {
-            PatchError::Malformed(reason) => cannot_handle(&reason),
-            other => other.to_status(),
-        })?;
+    let DecodedBody { mut document, strict_errors: mut problems } = decoded.map_err(|cause| match cause {
+        PatchError::Malformed(reason) => cannot_handle(&reason),
+        other => other.to_status(),
+    })?;
     if let Some(schema) = expected_type.schema {
         problems.extend(schema.prune(&mut document).map_err(|cause| cannot_handle(&cause))?);
     }
