@@ -5,6 +5,7 @@
 //! `fieldValidation`. Values with several representations (quantities, times and nulls) are converted to the
 //! form that upstream's types would serialize.
 
+use std::borrow::Cow;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageId, MessageInfo, kinds};
@@ -172,7 +173,7 @@ impl ParserState {
 
 #[derive(Debug, Clone, Hash)]
 enum PathStep {
-    Field(String),
+    Field(Cow<'static, str>),
     Index(usize),
 }
 
@@ -283,7 +284,7 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
         let mut map = Map::new();
         while let Some(key) = members.next_key::<String>()? {
             let is_duplicate = map.contains_key(&key);
-            self.0.path.push(PathStep::Field(key));
+            self.0.path.push(PathStep::Field(key.into()));
             self.0.visit_key(is_duplicate);
             let value = members.next_value_seed(ValueSeed(self.0));
             if is_duplicate && self.0.duplicates.len() < MAX_STRICT_ERRORS {
@@ -294,7 +295,7 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
                 }
             }
             let Some(PathStep::Field(key)) = self.0.path.pop() else { continue };
-            map.insert(key, value?);
+            map.insert(key.into_owned(), value?);
         }
         Ok(Value::Object(map))
     }
@@ -318,8 +319,10 @@ impl Canonicalizer {
     ) -> Result<(), PatchError> {
         let mut removed = Vec::new();
         for (key, value) in object.iter_mut() {
-            self.path.push(PathStep::Field(key.clone()));
-            match message.field(key) {
+            let field = message.field(key);
+            self.path
+                .push(PathStep::Field(field.map_or_else(|| key.clone().into(), |field| field.json.into())));
+            match field {
                 // Go treats null as absent.
                 Some(_) if value.is_null() => removed.push(key.clone()),
                 Some(field) => self.canonicalize_field(message, field, value)?,
@@ -365,7 +368,10 @@ impl Canonicalizer {
                     return Err(self.type_error(parent, value, &collection_type(field, "map[string]")));
                 };
                 for (key, member) in members.iter_mut() {
-                    self.path.push(PathStep::Field(key.clone()));
+                    if field.kind == FieldKind::String && member.is_string() {
+                        continue;
+                    }
+                    self.path.push(PathStep::Field(key.clone().into()));
                     zero_if_null(field.kind, member);
                     let result = self.canonicalize_value(parent, field, member);
                     self.path.pop();
@@ -514,7 +520,7 @@ impl Canonicalizer {
                 continue;
             }
             fields.extend(enclosing.and_then(|message| message.embedded(name)));
-            fields.push(name.clone());
+            fields.push(name.to_string());
             let field = enclosing.and_then(|message| message.field(name));
             is_key = field.is_some_and(|field| field.cardinality == Cardinality::Map);
             enclosing = field.and_then(|field| match field.kind {

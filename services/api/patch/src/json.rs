@@ -86,10 +86,11 @@ impl JsonPatchWork {
 /// Applies a JSON Merge Patch (RFC 7396) to a copy of `current`. Objects are merged, null removes a member,
 /// and any other value replaces it.
 pub fn merge_patch(current: &Value, patch: &Value) -> Value {
-    merge_into(current.clone(), patch)
+    merge_patch_owned(current.clone(), patch)
 }
 
-fn merge_into(current: Value, patch: &Value) -> Value {
+/// Like [`merge_patch`], but changes `current` instead of a copy.
+pub fn merge_patch_owned(current: Value, patch: &Value) -> Value {
     let Value::Object(patch) = patch else { return patch.clone() };
     let mut merged = match current {
         Value::Object(members) => members,
@@ -98,7 +99,7 @@ fn merge_into(current: Value, patch: &Value) -> Value {
     for (key, value) in patch {
         let before = merged.remove(key).unwrap_or(Value::Null);
         if !value.is_null() {
-            merged.insert(key.clone(), merge_into(before, value));
+            merged.insert(key.clone(), merge_patch_owned(before, value));
         }
     }
     Value::Object(merged)

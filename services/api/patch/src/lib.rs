@@ -18,13 +18,13 @@ mod syntax;
 mod time;
 
 pub use apply::{
-    ConvertedObject, FieldManager, FieldManagerContext, VersionConverter, apply,
+    ConvertedObject, FieldManager, FieldManagerContext, VersionConverter, apply, equal_except_managed_fields,
     managed_fields_equal_ignoring_time, managed_fields_error, merge, scale, track_update,
 };
 pub use decode::{
     DecodedBody, canonicalize, canonicalize_unstructured, decode_strict, illegal_base64, parse, strict_error,
 };
 pub use error::PatchError;
-pub use json::{json_patch, merge_patch};
-pub use strategic::strategic_merge;
+pub use json::{json_patch, merge_patch, merge_patch_owned};
+pub use strategic::{strategic_merge, strategic_merge_owned};
 pub use syntax::{replace_lone_surrogates, syntax_error};

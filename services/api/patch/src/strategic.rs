@@ -9,7 +9,7 @@
 use std::collections::{HashMap, HashSet};
 
 use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageId, MessageInfo, kinds};
-use api_machinery::go;
+use api_machinery::{Document, go};
 use serde_json::{Map, Value};
 
 use crate::PatchError;
@@ -27,12 +27,17 @@ const DELETE_FROM_PRIMITIVE_LIST: &str = "$deleteFromPrimitiveList";
 /// if the patch needs too much work. Other errors, such as a missing merge key, are `Internal`, as in
 /// upstream.
 pub fn strategic_merge(message: MessageId, current: &Value, patch: &Value) -> Result<Value, PatchError> {
+    strategic_merge_owned(message, current.clone(), patch)
+}
+
+/// Like [`strategic_merge`], but changes `current` instead of a copy.
+pub fn strategic_merge_owned(message: MessageId, current: Value, patch: &Value) -> Result<Value, PatchError> {
     let message = kinds().message(message);
     if message.preserves_unknown_fields {
         return Err(malformed("strategic merge patch format is not supported"));
     }
     let Value::Object(patch) = patch else { return Err(malformed("invalid JSON document")) };
-    let current = current.as_object().cloned().unwrap_or_default();
+    let current = Document::from_value(current).unwrap_or_default().0;
     let mut budget = MergeBudget { remaining_bytes: MAX_IDENTITY_BYTES };
     merge_object(Some(ObjectShape::Struct(message)), current, patch.clone(), &mut budget).map(Value::Object)
 }

@@ -16,6 +16,10 @@ pub fn syntax_error(json: &[u8]) -> Option<String> {
 /// Replaces escapes of lone surrogates, such as `\ud800`, with U+FFFD, as Go does. Returns `None` if there
 /// are none.
 pub fn replace_lone_surrogates(json: &[u8]) -> Option<Vec<u8>> {
+    // Most bodies have no escapes, and `contains` searches many bytes at a time.
+    if !json.contains(&b'\\') {
+        return None;
+    }
     let mut repaired: Option<Vec<u8>> = None;
     let mut pos = 0;
     while let Some(offset) = json.get(pos..).and_then(|rest| rest.iter().position(|byte| *byte == b'\\')) {

@@ -224,7 +224,7 @@ pub(crate) fn omitted_fields(new: &Document) -> Vec<&'static str> {
 
 /// Restores the `omitted` fields from `old`, unless admission has set them.
 pub(crate) fn restore_omitted_fields(new: &mut Document, old: &Document, omitted: &[&str]) {
-    let old_metadata = old.metadata().cloned().unwrap_or_default();
+    let Some(old_metadata) = old.metadata() else { return };
     let metadata = new.metadata_mut();
     for name in omitted {
         if !metadata.contains_key(*name)
@@ -280,11 +280,12 @@ pub(crate) fn check_uid(
     resource: &ResourceInfo,
     requested_uid: &str,
     old: &Document,
-    key: &str,
+    key: impl FnOnce() -> String,
 ) -> Result<(), Status> {
     if requested_uid.is_empty() || requested_uid == old.uid() {
         return Ok(());
     }
+    let key = key();
     Err(Status::conflict(
         &resource.gvr,
         old.name(),
@@ -293,20 +294,6 @@ pub(crate) fn check_uid(
             old.uid()
         ),
     ))
-}
-
-/// Returns true if the documents are equal except for `managedFields`.
-pub(crate) fn same_content(new: &Document, old: &Document) -> bool {
-    let skip = |name: &str| name == "managedFields";
-    let (Some(new_meta), Some(old_meta)) = (new.metadata(), old.metadata()) else { return false };
-    let field_count = |document: &Document| document.0.iter().filter(|(name, _)| *name != "metadata").count();
-    field_count(new) == field_count(old)
-        && new
-            .0
-            .iter()
-            .filter(|(name, _)| *name != "metadata")
-            .all(|(name, value)| old.0.get(name) == Some(value))
-        && new_meta.iter().filter(|(name, _)| !skip(name)).eq(old_meta.iter().filter(|(name, _)| !skip(name)))
 }
 
 /// Returns the field manager of a request.

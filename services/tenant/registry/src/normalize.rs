@@ -167,7 +167,9 @@ pub(crate) fn in_notation_of(
     old: &Map<String, Value>,
     new: &Map<String, Value>,
 ) -> Option<Map<String, Value>> {
-    let edits = message_edits(message, old, new);
+    // Usually only one of the metadata, the spec and the status has changed.
+    let changed = new.iter().filter(|(name, value)| old.get(*name) != Some(*value));
+    let edits = message_edits(message, old, changed);
     (!edits.is_empty()).then(|| {
         let mut result = old.clone();
         edit_members(&mut result, edits);
@@ -205,7 +207,7 @@ fn edit_members(members: &mut Map<String, Value>, edits: Vec<(&str, NotationEdit
 fn message_edits<'a>(
     message: MessageId,
     old: &Map<String, Value>,
-    new: &'a Map<String, Value>,
+    new: impl Iterator<Item = (&'a String, &'a Value)>,
 ) -> Vec<(&'a str, NotationEdit<'a>)> {
     let message = kinds().message(message);
     let mut edits = Vec::new();
@@ -247,7 +249,7 @@ fn field_edit<'a>(field: &FieldInfo, old: &Value, new: &'a Value) -> Option<Nota
 fn value_edit<'a>(field: &FieldInfo, old: &Value, new: &'a Value) -> Option<NotationEdit<'a>> {
     match field.kind {
         FieldKind::Message(id) => {
-            let edits = message_edits(id, old.as_object()?, new.as_object()?);
+            let edits = message_edits(id, old.as_object()?, new.as_object()?.iter());
             (!edits.is_empty()).then_some(NotationEdit::Members(edits))
         }
         FieldKind::Quantity if old != new => (Quantity::from_json(old).ok()?

@@ -2,6 +2,8 @@
 //!
 //! Upstream: `apiserver/pkg/endpoints/handlers/patch.go`.
 
+use std::borrow::Cow;
+
 use api_kinds::{MessageId, nulls};
 use api_machinery::{Document, FieldPath, Gvk, Gvr, Status, go};
 use api_patch::PatchError;
@@ -79,7 +81,6 @@ impl Registry {
             // A patch describes only its own changes, so it needs no `resourceVersion`.
             unconditional: true,
         };
-        let not_found_message = Status::not_found(&resource.gvr, name).message;
         for () in attempts(ctx) {
             if let PatchRequest::Apply { document, .. } = patch
                 && self.entry(resource, target.namespace, name).is_none()
@@ -92,7 +93,8 @@ impl Registry {
             let mut apply_patch = |old: &Document| self.patch_object(ctx, resource, old, patch, "");
             match self.guaranteed_update(ctx, &target, &mut apply_patch).await {
                 // The object was deleted after the lookup. Retry, so that the apply creates it.
-                Err(status) if is_apply && status.message == not_found_message => {}
+                Err(status)
+                    if is_apply && status.message == Status::not_found(&resource.gvr, name).message => {}
                 patched => return Ok(WrittenObject { object: patched?, created: false }),
             }
         }
@@ -151,24 +153,30 @@ impl Registry {
         patch: &PatchRequest,
         subresource: &str,
     ) -> Result<Document, Status> {
-        let mut current = old.clone();
-        convert::to_served(resource, &mut current);
-        // The other patch types do not distinguish null from absent.
-        if matches!(patch, PatchRequest::Json(_) | PatchRequest::Apply { .. }) {
-            nulls::fill(resource.message, &mut current.0);
-        }
+        let current = || {
+            let mut current = old.clone();
+            convert::to_served(resource, &mut current);
+            // The other patch types do not distinguish null from absent.
+            if matches!(patch, PatchRequest::Json(_) | PatchRequest::Apply { .. }) {
+                nulls::fill(resource.message, &mut current.0);
+            }
+            current
+        };
         let mut new = match patch {
             PatchRequest::Apply { document, force, .. } => {
                 let config = parse_apply_config(&resource.gvk, document)?;
-                let mut new =
-                    self.apply_config(ctx, resource, Some(&current), &config, subresource, *force)?;
+                let is_served_form = !convert::changes_body(resource)
+                    && old.api_version() == resource.gvk.api_version()
+                    && nulls::is_filled(resource.message, &old.0);
+                let live = if is_served_form { Cow::Borrowed(old) } else { Cow::Owned(current()) };
+                let mut new = self.apply_config(ctx, resource, Some(&*live), &config, subresource, *force)?;
                 // An apply configuration may set a `resourceVersion` precondition like any other write.
                 if !config.resource_version().is_empty() {
                     new.set("metadata.resourceVersion", config.resource_version());
                 }
                 new
             }
-            _ => self.patch_document(ctx, &PatchSchema::for_resource(resource), current, patch)?,
+            _ => self.patch_document(ctx, &PatchSchema::for_resource(resource), &current, patch)?,
         };
         if matches!(patch, PatchRequest::Strategic(_)) {
             // A strategic merge patch cannot change the object's type.
@@ -194,23 +202,25 @@ impl Registry {
         Ok(new)
     }
 
-    /// Applies a patch other than an apply to `current` and checks the result against the kind's schema.
+    /// Applies a patch other than an apply to the copy that `current` returns, and checks the result against the
+    /// kind's schema.
     pub(crate) fn patch_document(
         &self,
         ctx: &RequestContext,
         patch_schema: &PatchSchema<'_>,
-        current: Document,
+        current: &dyn Fn() -> Document,
         patch: &PatchRequest,
     ) -> Result<Document, Status> {
         let PatchSchema { message, schema } = *patch_schema;
-        let original = current.into_value();
+        let original = || current().into_value();
         let merged = || match patch {
             PatchRequest::Json(operations) => {
-                api_patch::json_patch(&original, operations).map_err(|cause| patch_status(&cause))
+                api_patch::json_patch(&original(), operations).map_err(|cause| patch_status(&cause))
             }
-            PatchRequest::Merge(changes) => Ok(api_patch::merge_patch(&original, changes)),
+            PatchRequest::Merge(changes) => Ok(api_patch::merge_patch_owned(original(), changes)),
             PatchRequest::Strategic(changes) => {
-                api_patch::strategic_merge(message, &original, changes).map_err(|cause| patch_status(&cause))
+                api_patch::strategic_merge_owned(message, original(), changes)
+                    .map_err(|cause| patch_status(&cause))
             }
             PatchRequest::Apply { .. } => Err(Status::internal(
                 "server-side apply requires field tracking and cannot be handled as a plain patch",

@@ -122,7 +122,7 @@ impl Registry {
                 return self.update_scale(ctx, resource, namespace, name, &mut mutate).await;
             }
             let mut mutate = |old_scale: &Document| {
-                let new = self.patch_document(ctx, &patch_schema, old_scale.clone(), patch)?;
+                let new = self.patch_document(ctx, &patch_schema, &|| old_scale.clone(), patch)?;
                 Ok(self.track_scale_update(ctx, old_scale, new))
             };
             return self.update_scale(ctx, resource, namespace, name, &mut mutate).await;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use api_kinds::{defaults, nulls};
 use api_machinery::{Document, Gvr, Status};
-use api_patch::{managed_fields_equal_ignoring_time, scale};
+use api_patch::{equal_except_managed_fields, managed_fields_equal_ignoring_time, scale};
 use store_mvcc::{ApplyError, KeyPrecondition, StoredEntry, WriteCommand, WriteOp};
 use store_raft::WriteError;
 use tenant_admission::{AdmissionAttributes, AdmissionOperation, ReinvocationContext};
@@ -250,8 +250,7 @@ impl Registry {
         let UpdateTarget { resource, namespace, name, part, .. } = *target;
         let strategy = resource.strategy();
         let now = self.now();
-        let path = key(resource, namespace, name).to_string();
-        metadata::check_uid(resource, new.uid(), old, &path)?;
+        metadata::check_uid(resource, new.uid(), old, || key(resource, namespace, name).to_string())?;
         let mut revision = new.resource_version().to_owned();
         let omitted = metadata::omitted_fields(&new);
         if part == UpdatePart::Status {
@@ -415,7 +414,7 @@ impl Registry {
         // A change of field ownership alone counts as a change: `kubectl apply --server-side` uses it to take
         // over fields from client-side apply. A change of only the ownership timestamps does not.
         let is_unchanged =
-            metadata::same_content(&new, stored) && managed_fields_equal_ignoring_time(&new, stored);
+            equal_except_managed_fields(&new, stored) && managed_fields_equal_ignoring_time(&new, stored);
         if is_unchanged && ops.is_empty() && strategy.ttl_ms().is_none() {
             return Ok(None);
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use api_machinery::Document;
 use jiff::Timestamp;
-use serde_json::{Value, json};
+use serde_json::{Map, Value};
 
 use super::set::FieldSet;
 
@@ -39,11 +39,24 @@ pub(super) type ManagedFields = BTreeMap<FieldManager, ManagedEntry>;
 const MAX_UPDATERS: usize = 10;
 const MERGED_MANAGER_NAME: &str = "ancient-changes";
 
-/// Decodes the entries of `document`. Fails with a description of the first invalid entry.
+/// The path of the entries in an object.
+pub(super) const MANAGED_FIELDS: &str = "metadata.managedFields";
+
+/// Decodes a copy of the entries of `document`.
 pub(super) fn read(document: &Document) -> Result<ManagedFields, String> {
+    decode(document.get(MANAGED_FIELDS).cloned())
+}
+
+/// Decodes the value of `managedFields`. Fails with a description of the first invalid entry.
+pub(super) fn decode(entries: Option<Value>) -> Result<ManagedFields, String> {
     let mut managers = ManagedFields::new();
-    for (index, entry) in document.get_array("metadata.managedFields").iter().enumerate() {
-        let text = |name: &str| entry.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let Some(Value::Array(entries)) = entries else { return Ok(managers) };
+    for (index, mut entry) in entries.into_iter().enumerate() {
+        let fields = entry.get_mut("fieldsV1").map(Value::take);
+        let mut text = |name: &str| match entry.get_mut(name) {
+            Some(Value::String(text)) => std::mem::take(text),
+            _ => String::new(),
+        };
         let operation = match text("operation").as_str() {
             "Apply" => ManagerOperation::Apply,
             "Update" => ManagerOperation::Update,
@@ -58,7 +71,7 @@ pub(super) fn read(document: &Document) -> Result<ManagedFields, String> {
             "" => return Err(format!("missing fieldsType in managed fields entry {index}")),
             other => return Err(format!("invalid fieldsType {other:?} in managed fields entry {index}")),
         }
-        let set = match entry.get("fieldsV1") {
+        let set = match fields {
             Some(fields) => FieldSet::from_fields_v1(fields)
                 .ok_or_else(|| format!("error decoding versioned set in managed fields entry {index}"))?,
             None => FieldSet::default(),
@@ -79,69 +92,69 @@ pub(super) fn read(document: &Document) -> Result<ManagedFields, String> {
 }
 
 /// Returns true if the client requests a reset of the entries, by sending an empty list or one empty entry.
-pub(super) fn is_reset(document: &Document) -> bool {
-    match document.get("metadata.managedFields").and_then(Value::as_array).map(Vec::as_slice) {
+pub(super) fn is_reset(entries: Option<&Value>) -> bool {
+    match entries.and_then(Value::as_array).map(Vec::as_slice) {
         Some([]) => true,
-        Some([only]) => only.as_object().is_some_and(serde_json::Map::is_empty),
+        Some([only]) => only.as_object().is_some_and(Map::is_empty),
         _ => false,
     }
 }
 
 /// Returns true if both objects have the same `managedFields`, ignoring timestamps.
 pub fn managed_fields_equal_ignoring_time(left: &Document, right: &Document) -> bool {
-    let entries = |document: &'_ Document| -> Vec<Value> {
-        let mut entries = document.get_array("metadata.managedFields").to_vec();
-        for entry in entries.iter_mut().filter_map(Value::as_object_mut) {
-            entry.remove("time");
-        }
-        entries
-    };
-    left.get("metadata.managedFields") == right.get("metadata.managedFields")
-        || entries(left) == entries(right)
+    let is_compared = |(name, _): &(&String, &Value)| *name != "time";
+    let (left, right) = (left.get_array(MANAGED_FIELDS), right.get_array(MANAGED_FIELDS));
+    left.len() == right.len()
+        && left.iter().zip(right).all(|entries| match entries {
+            (Value::Object(left), Value::Object(right)) => {
+                left.iter().filter(is_compared).eq(right.iter().filter(is_compared))
+            }
+            (left, right) => left == right,
+        })
 }
 
 pub(super) fn write(document: &mut Document, managers: ManagedFields) {
+    fn sort_key<'a>(manager: &'a FieldManager, entry: &'a ManagedEntry) -> impl Ord + use<'a> {
+        let seconds = entry.time.map_or(0, Timestamp::as_second);
+        (manager.operation, seconds, &manager.name, &entry.api_version, &manager.subresource)
+    }
     if managers.is_empty() {
-        document.remove("metadata.managedFields");
+        document.remove(MANAGED_FIELDS);
         return;
     }
-    let mut entries: Vec<(&FieldManager, &ManagedEntry)> = managers.iter().collect();
-    entries.sort_by_key(|(manager, entry)| {
-        let seconds = entry.time.map_or(0, Timestamp::as_second);
-        (
-            manager.operation,
-            seconds,
-            manager.name.as_str(),
-            entry.api_version.as_str(),
-            manager.subresource.as_str(),
-        )
-    });
-    let entries: Vec<Value> = entries
-        .into_iter()
-        .map(|(manager, entry)| {
-            let operation = match manager.operation {
-                ManagerOperation::Apply => "Apply",
-                ManagerOperation::Update => "Update",
-            };
-            let mut encoded = json!({
-                "manager": manager.name, "operation": operation, "apiVersion": entry.api_version,
-                "fieldsType": "FieldsV1", "fieldsV1": entry.set.to_fields_v1(),
-            });
-            if let Some(time) = entry.time {
-                encoded["time"] = time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string().into();
-            }
-            if !manager.subresource.is_empty() {
-                encoded["subresource"] = manager.subresource.clone().into();
-            }
-            encoded
-        })
-        .collect();
-    document.set("metadata.managedFields", entries);
+    let mut entries: Vec<(FieldManager, ManagedEntry)> = managers.into_iter().collect();
+    entries.sort_by(|left, right| sort_key(&left.0, &left.1).cmp(&sort_key(&right.0, &right.1)));
+    let entries: Vec<Value> = entries.into_iter().map(|(manager, entry)| encode(manager, entry)).collect();
+    document.set(MANAGED_FIELDS, entries);
+}
+
+fn encode(manager: FieldManager, entry: ManagedEntry) -> Value {
+    let operation = match manager.operation {
+        ManagerOperation::Apply => "Apply",
+        ManagerOperation::Update => "Update",
+    };
+    let mut encoded = Map::new();
+    let mut set = |name: &str, value: Value| drop(encoded.insert(name.to_owned(), value));
+    set("apiVersion", entry.api_version.into());
+    set("fieldsType", "FieldsV1".into());
+    set("fieldsV1", entry.set.into_fields_v1());
+    set("manager", manager.name.into());
+    set("operation", operation.into());
+    if !manager.subresource.is_empty() {
+        set("subresource", manager.subresource.into());
+    }
+    if let Some(time) = entry.time {
+        set("time", time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string().into());
+    }
+    Value::Object(encoded)
 }
 
 /// Merges the oldest update entries of each version into one entry while there are too many. The oldest entry
 /// of a version is merged only when a second entry of that version is found.
 pub(super) fn cap_update_managers(managers: &mut ManagedFields) {
+    if managers.len() <= MAX_UPDATERS {
+        return;
+    }
     let seconds = |entry: &ManagedEntry| entry.time.map_or(0, Timestamp::as_second);
     let updates = managers.iter().filter(|(manager, _)| manager.operation == ManagerOperation::Update);
     let mut updaters: Vec<(i64, FieldManager)> =

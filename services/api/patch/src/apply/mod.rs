@@ -17,20 +17,21 @@ mod shape;
 mod type_check;
 mod typed;
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use api_kinds::{MessageId, nulls};
 use api_machinery::{Document, StatusCause, go};
 use api_structural::{SchemaNode, StructuralSchema};
 use jiff::Timestamp;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 pub use managed::{FieldManager, ManagerOperation, managed_fields_equal_ignoring_time};
 pub use set::FieldSet;
 
 use crate::PatchError;
-use managed::{ManagedEntry, ManagedFields};
+use managed::{MANAGED_FIELDS, ManagedEntry, ManagedFields};
 use set::{append_path, field_element};
 use shape::MergeShape;
 use typed::FieldDiff;
@@ -96,17 +97,24 @@ impl FieldManagerContext<'_> {
         }
     }
 
+    fn shape(&self) -> MergeShape<'_> {
+        match self.schema {
+            Some(schema) => MergeShape::Root(schema),
+            None => MergeShape::for_message(self.message),
+        }
+    }
+
     /// Returns the object without `managedFields`, for comparing and merging.
-    fn typed_object(&self, document: Option<&Document>) -> TypedObject {
-        let mut object = document.cloned().unwrap_or_default();
-        object.remove("metadata.managedFields");
-        let schema = self.schema.cloned();
-        TypedObject { object: object.into_value(), message: self.message, schema }
+    fn typed_object(&self, mut object: Document) -> TypedObject {
+        object.remove(MANAGED_FIELDS);
+        TypedObject { object: object.into_value(), message: self.message, schema: self.schema.cloned() }
     }
 
     fn without_ignored_fields(&self, mut set: FieldSet) -> FieldSet {
         for path in self.ignored {
-            set = set.without(&path.split('.').map(field_element).collect::<Vec<String>>());
+            if !set.is_empty() {
+                set.remove_path(&path.split('.').map(field_element).collect::<Vec<String>>());
+            }
         }
         set
     }
@@ -146,49 +154,59 @@ impl TypedObject {
         typed::fields(self.shape(), &self.object).map_err(PatchError::Internal)
     }
 
-    fn with_parent_fields(&self, set: &FieldSet) -> FieldSet {
+    fn with_parent_fields(&self, set: FieldSet) -> FieldSet {
         set.mark_parents(self.shape(), &MergeShape::step)
     }
 
     fn without(&self, removed: &FieldSet) -> TypedObject {
-        self.with_object(typed::remove(self.shape(), &self.object, removed))
+        self.with_object(typed::remove(self.shape(), &self.object, removed.root()))
     }
 }
 
 /// The changes made by a write, computed for each version that a manager used.
 struct VersionedChanges<'a> {
     context: &'a FieldManagerContext<'a>,
-    old: TypedObject,
-    new: TypedObject,
+    /// Both objects are in the request's version. Their `managedFields` are ignored.
+    old: &'a Map<String, Value>,
+    new: &'a Map<String, Value>,
+    operation: ManagerOperation,
     by_version: BTreeMap<String, Option<FieldDiff>>,
 }
 
-impl<'a> VersionedChanges<'a> {
-    fn new(context: &'a FieldManagerContext<'a>, old: TypedObject, new: TypedObject) -> VersionedChanges<'a> {
-        VersionedChanges { context, old, new, by_version: BTreeMap::new() }
-    }
-
+impl VersionedChanges<'_> {
     /// Returns the changes in `api_version`, or `None` if the kind has no such version.
-    fn diff_in_version(&mut self, api_version: &str) -> Result<Option<&FieldDiff>, PatchError> {
+    fn diff_in_version(&mut self, api_version: &str) -> Result<Option<&mut FieldDiff>, PatchError> {
         if !self.by_version.contains_key(api_version) {
             let diff = if api_version == self.context.api_version {
-                Some(self.diff(&self.old, &self.new)?)
+                // Most writes change a small part of the object, and only that part is copied.
+                let (old, new) = typed::changed_parts(self.old, self.new, &["metadata", "managedFields"]);
+                Some(self.diff(self.typed_object(old), self.typed_object(new))?)
             } else {
-                let converted = |object: &TypedObject| object.converted(self.context, api_version);
-                match (converted(&self.old), converted(&self.new)) {
-                    (Some(old), Some(new)) => Some(self.diff(&old, &new)?),
+                let converted = |object: &Map<String, Value>| {
+                    self.typed_object(object.clone()).converted(self.context, api_version)
+                };
+                match (converted(self.old), converted(self.new)) {
+                    (Some(old), Some(new)) => Some(self.diff(old, new)?),
                     _ => None,
                 }
             };
             self.by_version.insert(api_version.to_owned(), diff);
         }
-        Ok(self.by_version.get(api_version).and_then(Option::as_ref))
+        Ok(self.by_version.get_mut(api_version).and_then(Option::as_mut))
     }
 
-    fn diff(&self, old: &TypedObject, new: &TypedObject) -> Result<FieldDiff, PatchError> {
+    fn typed_object(&self, mut object: Map<String, Value>) -> TypedObject {
+        // For an update, upstream compares Go structs, so a manager also owns the nulls in what it adds.
+        if self.operation == ManagerOperation::Update {
+            nulls::fill(self.context.message, &mut object);
+        }
+        self.context.typed_object(Document(object))
+    }
+
+    fn diff(&self, old: TypedObject, mut new: TypedObject) -> Result<FieldDiff, PatchError> {
+        let new_object = new.object.take();
         let shape = new.shape();
-        let (old, new) =
-            (with_empty_structs(shape, old.object.clone()), with_empty_structs(shape, new.object.clone()));
+        let (old, new) = (with_empty_structs(shape, old.object), with_empty_structs(shape, new_object));
         let raw_diff = typed::compare(shape, &old, &new)
             .map_err(|reason| PatchError::Internal(format!("failed to compare objects: {reason}")))?;
         Ok(FieldDiff {
@@ -213,9 +231,11 @@ impl<'a> VersionedChanges<'a> {
             };
             let contested =
                 entry.set.intersection(&diff.modified).union(&entry.set.intersection(&diff.added));
-            entry.set = entry.set.difference(&contested).difference(&diff.removed);
+            entry.set.subtract(&contested);
+            entry.set.subtract(&diff.removed);
             if !contested.is_empty() {
-                conflicts.push((manager.clone(), ManagedEntry { set: contested, ..entry.clone() }));
+                let (api_version, time) = (entry.api_version.clone(), entry.time);
+                conflicts.push((manager.clone(), ManagedEntry { api_version, set: contested, time }));
             }
         }
         managers.retain(|_, entry| !entry.set.is_empty());
@@ -238,30 +258,29 @@ pub fn managed_fields_error(document: &Document) -> Option<String> {
 /// instead of rejected, as in upstream.
 pub fn track_update(context: &FieldManagerContext<'_>, live: Option<&Document>, new: &mut Document) {
     let from_live = || live.and_then(|live| managed::read(live).ok()).unwrap_or_default();
+    let sent = new.remove(MANAGED_FIELDS);
     let managers = if !context.subresource.is_empty() {
-        from_live()
-    } else if managed::is_reset(new) {
+        // The entries are usually unchanged, and comparing them is much cheaper than copying them.
+        match sent.as_ref() == live.and_then(|live| live.get(MANAGED_FIELDS)) {
+            true => managed::decode(sent).unwrap_or_default(),
+            false => from_live(),
+        }
+    } else if managed::is_reset(sent.as_ref()) {
         ManagedFields::new()
     } else {
-        match managed::read(new) {
+        match managed::decode(sent) {
             Ok(sent) if !sent.is_empty() => sent,
             _ => from_live(),
         }
     };
     // An existing object without `managedFields` stays untracked until its first apply.
-    let untracked = managers.is_empty() && live.is_some();
-    if untracked {
-        new.remove("metadata.managedFields");
+    if managers.is_empty() && live.is_some() {
         return;
     }
-    match record_update(context, live, new, managers) {
-        Ok(mut managers) => {
-            managed::cap_update_managers(&mut managers);
-            managed::write(new, managers);
-        }
-        // This happens if list items cannot be identified. Upstream also stores such an object without
-        // `managedFields`.
-        Err(_) => drop(new.remove("metadata.managedFields")),
+    // This fails if list items cannot be identified. Upstream also stores such an object without `managedFields`.
+    if let Ok(mut managers) = record_update(context, live, new, managers) {
+        managed::cap_update_managers(&mut managers);
+        managed::write(new, managers);
     }
 }
 
@@ -269,26 +288,30 @@ fn record_update(
     context: &FieldManagerContext<'_>,
     live: Option<&Document>,
     new: &Document,
-    managers: ManagedFields,
+    mut managers: ManagedFields,
 ) -> Result<ManagedFields, PatchError> {
-    let (mut old, mut new) = (context.typed_object(live), context.typed_object(Some(new)));
-    // Upstream compares Go structs, so a manager also owns the nulls in what it adds.
-    for object in [&mut old.object, &mut new.object].into_iter().filter_map(Value::as_object_mut) {
-        nulls::fill(context.message, object);
-    }
-    let mut managers = reconcile_with_schema(context, &old, managers);
-    let mut changes = VersionedChanges::new(context, old, new);
+    reconcile_with_schema(context, &mut managers);
+    let (absent, operation) = (Document::default(), ManagerOperation::Update);
+    let (old, new) = (&live.unwrap_or(&absent).0, &new.0);
+    let mut changes = VersionedChanges { context, old, new, operation, by_version: BTreeMap::new() };
     changes.update_other_managers(&mut managers, None)?;
-    let changed_fields = match changes.diff_in_version(context.api_version)? {
-        Some(diff) => without_unownable_fields(&diff.modified.clone().union(&diff.added)),
-        None => FieldSet::default(),
-    };
+    let diff = changes.diff_in_version(context.api_version)?.map(std::mem::take).unwrap_or_default();
+    let changed_fields = diff.added.union(&diff.modified).difference(&UNOWNABLE_FIELDS);
     if !changed_fields.is_empty() {
-        let entry = managers.entry(context.manager(ManagerOperation::Update)).or_insert_with(|| {
-            ManagedEntry { api_version: context.api_version.to_owned(), set: FieldSet::default(), time: None }
-        });
-        entry.set.add(&changed_fields);
-        entry.time = Some(context.now);
+        let time = Some(context.now);
+        match managers.entry(context.manager(operation)) {
+            Entry::Occupied(mut entry) => {
+                entry.get_mut().set.add(&changed_fields);
+                entry.get_mut().time = time;
+            }
+            Entry::Vacant(entry) => {
+                entry.insert(ManagedEntry {
+                    api_version: context.api_version.to_owned(),
+                    set: changed_fields,
+                    time,
+                });
+            }
+        }
     }
     Ok(managers)
 }
@@ -298,22 +321,20 @@ fn record_update(
 ///
 /// Also drops entries beyond the first `MAX_VERSIONS` versions. Clients can invent versions, and each one
 /// requires a conversion.
-fn reconcile_with_schema(
-    context: &FieldManagerContext<'_>,
-    live: &TypedObject,
-    mut managers: ManagedFields,
-) -> ManagedFields {
-    let mut versions = BTreeSet::from([context.api_version.to_owned()]);
-    managers.retain(|_, entry| {
-        let has_capacity = versions.len() < MAX_VERSIONS;
-        versions.contains(&entry.api_version) || (has_capacity && versions.insert(entry.api_version.clone()))
-    });
-    if live.schema.is_some() {
+fn reconcile_with_schema(context: &FieldManagerContext<'_>, managers: &mut ManagedFields) {
+    if managers.len() >= MAX_VERSIONS {
+        let mut versions = BTreeSet::from([context.api_version.to_owned()]);
+        managers.retain(|_, entry| {
+            let has_capacity = versions.len() < MAX_VERSIONS;
+            versions.contains(&entry.api_version)
+                || (has_capacity && versions.insert(entry.api_version.clone()))
+        });
+    }
+    if context.schema.is_some() {
         for entry in managers.values_mut().filter(|entry| entry.api_version == context.api_version) {
-            entry.set = entry.set.collapse_atomic(live.shape(), &MergeShape::atomic_step);
+            entry.set.collapse_atomic(context.shape(), &MergeShape::atomic_step);
         }
     }
-    managers
 }
 
 /// Performs server-side apply (KEP-555): merges `config` into `live` and returns the result with updated
@@ -332,15 +353,13 @@ pub fn apply(
     config: &Document,
     force: bool,
 ) -> Result<Document, PatchError> {
-    let managers = match live {
-        Some(live) => managed::read(live)
-            .map_err(|reason| PatchError::Internal(format!("failed to decode managed fields: {reason}")))?,
-        None => ManagedFields::new(),
-    };
-    if config.get("metadata.managedFields").is_some_and(Value::is_array) {
+    let mut merged = live.cloned().unwrap_or_default();
+    let managers = managed::decode(merged.remove(MANAGED_FIELDS))
+        .map_err(|reason| PatchError::Internal(format!("failed to decode managed fields: {reason}")))?;
+    if config.get(MANAGED_FIELDS).is_some_and(Value::is_array) {
         return Err(PatchError::Malformed("metadata.managedFields must be nil".to_owned()));
     }
-    let managers = match live {
+    let mut managers = match live {
         Some(live) if managers.is_empty() => {
             // Attribute all existing fields to one placeholder manager.
             let placeholder_context = FieldManagerContext { manager: "before-first-apply", ..*context };
@@ -356,38 +375,59 @@ pub fn apply(
             describe_object(config)
         ))
     })?;
-    let outcome = match try_apply(context, live, config, managers.clone(), force)? {
-        ApplyOutcome::Conflicts(conflicts) => {
-            // kubectl may take over the fields that its client-side apply wrote.
-            let client_side_fields = match live {
-                Some(live) if context.manager == "kubectl" => {
-                    last_applied_fields(context, live).unwrap_or_default()
-                }
-                _ => FieldSet::default(),
-            };
-            let remaining_conflicts = conflicts.into_iter().map(|(manager, mut entry)| {
-                entry.set = entry.set.difference(&client_side_fields);
-                (manager, entry)
-            });
-            let remaining_conflicts: Vec<(FieldManager, ManagedEntry)> =
-                remaining_conflicts.filter(|(_, entry)| !entry.set.is_empty()).collect();
-            if !remaining_conflicts.is_empty() {
-                return Err(conflict_error(&remaining_conflicts));
-            }
-            try_apply(context, live, config, managers, true)?
-        }
-        decided => decided,
-    };
-    match outcome {
-        ApplyOutcome::Merged(mut document, managers) => {
-            if context.manager == "kubectl" {
-                update_last_applied(config, &mut document);
-            }
-            managed::write(&mut document, managers);
-            Ok(document)
-        }
-        ApplyOutcome::Conflicts(conflicts) => Err(conflict_error(&conflicts)),
+    let typed_config = context.typed_object(Document::from_value(config_value).unwrap_or_default());
+    let mut merged = merge_config(context, context.typed_object(merged), &typed_config, &mut managers)?;
+
+    let (absent, operation) = (Document::default(), ManagerOperation::Apply);
+    let (old, new) = (&live.unwrap_or(&absent).0, &merged.0);
+    let current = context.manager(operation);
+    let mut changes = VersionedChanges { context, old, new, operation, by_version: BTreeMap::new() };
+    let conflicts = changes.update_other_managers(&mut managers, Some(&current))?;
+    if !force {
+        reject_conflicts(context, live, conflicts)?;
     }
+    if let Some(entry) = managers.get_mut(&current) {
+        entry.set.subtract(&UNOWNABLE_FIELDS);
+        // The timestamp is not updated if the manager only gains shared ownership of existing values.
+        if live.is_none_or(|live| !equal_except_managed_fields(live, &merged)) {
+            entry.time = Some(context.now);
+        }
+    }
+    managers.retain(|_, entry| !entry.set.is_empty());
+    if context.manager == "kubectl" {
+        update_last_applied(config, &mut merged);
+    }
+    managed::write(&mut merged, managers);
+    Ok(merged)
+}
+
+/// Returns true if both objects are equal except for `metadata.managedFields`.
+pub fn equal_except_managed_fields(left: &Document, right: &Document) -> bool {
+    let equal_except = |left: &Map<String, Value>, right: &Map<String, Value>, skipped: &str| {
+        let is_compared = |(name, _): &(&String, &Value)| *name != skipped;
+        left.iter().filter(is_compared).eq(right.iter().filter(is_compared))
+    };
+    let has_equal_metadata = match (left.metadata(), right.metadata()) {
+        (Some(left), Some(right)) => equal_except(left, right, "managedFields"),
+        _ => left.0.get("metadata") == right.0.get("metadata"),
+    };
+    has_equal_metadata && equal_except(&left.0, &right.0, "metadata")
+}
+
+/// Fails if there are conflicts. kubectl may take over the fields that its client-side apply wrote.
+fn reject_conflicts(
+    context: &FieldManagerContext<'_>,
+    live: Option<&Document>,
+    mut conflicts: Vec<(FieldManager, ManagedEntry)>,
+) -> Result<(), PatchError> {
+    if let Some(live) = live.filter(|_| context.manager == "kubectl" && !conflicts.is_empty()) {
+        let client_side_fields = last_applied_fields(context, live).unwrap_or_default();
+        conflicts.retain_mut(|(_, entry)| {
+            entry.set.subtract(&client_side_fields);
+            !entry.set.is_empty()
+        });
+    }
+    if conflicts.is_empty() { Ok(()) } else { Err(conflict_error(&conflicts)) }
 }
 
 /// Identifies the object in error messages, for example `blue/web; apps/v1, Kind=Deployment`.
@@ -427,8 +467,8 @@ pub fn merge(
     type_check::check(message, schema, &config).map_err(|reason| {
         PatchError::Malformed(format!("failed to convert patch object to typed object: {reason}"))
     })?;
-    let live = Value::Object(live.0.clone());
-    let merged = typed::merge(shape, Some(&live), Some(&config))
+    let mut merged = Value::Object(live.0.clone());
+    typed::merge(shape, &mut merged, &config)
         .map_err(|reason| PatchError::Malformed(format!("failed to merge patch: {reason}")))?;
     Document::from_value(merged)
         .ok_or_else(|| PatchError::Malformed("applied configuration must be an object".to_owned()))
@@ -467,51 +507,46 @@ fn find_atomic(shape: MergeShape<'_>, value: &Value, path: &str, atomic_paths: &
     }
 }
 
-enum ApplyOutcome {
-    Merged(Document, ManagedFields),
-    /// The conflicting fields, by the manager that owns them.
-    Conflicts(Vec<(FieldManager, ManagedEntry)>),
-}
-
-fn try_apply(
+/// Merges `config` into `merged`, makes its fields the set of the request's manager, and removes the fields that
+/// this manager has released.
+fn merge_config(
     context: &FieldManagerContext<'_>,
-    live: Option<&Document>,
-    config: &Document,
-    managers: ManagedFields,
-    force: bool,
-) -> Result<ApplyOutcome, PatchError> {
-    let (old, config) = (context.typed_object(live), context.typed_object(Some(config)));
-    let mut managers = reconcile_with_schema(context, &old, managers);
-    let merged = typed::merge(old.shape(), Some(&old.object), Some(&config.object))
+    mut merged: TypedObject,
+    config: &TypedObject,
+    managers: &mut ManagedFields,
+) -> Result<Document, PatchError> {
+    reconcile_with_schema(context, managers);
+    typed::merge(context.shape(), &mut merged.object, &config.object)
         .map_err(|reason| PatchError::Internal(format!("failed to merge config: {reason}")))?;
-    let mut merged = old.with_object(merged);
-
     let current = context.manager(ManagerOperation::Apply);
-    let previous = managers.get(&current).cloned();
+    let previous = managers.remove(&current);
     let set = context.without_ignored_fields(config.fields()?);
     let time = previous.as_ref().and_then(|entry| entry.time);
-    managers.insert(current.clone(), ManagedEntry { api_version: context.api_version.to_owned(), set, time });
-    if let Some(previous) = previous.filter(|previous| !previous.set.is_empty()) {
-        merged = prune_unowned_fields(context, merged, &managers, &previous)?;
+    let previous = previous.filter(|previous| !previous.set.is_empty());
+    let previous = previous.filter(|previous| !releases_nothing(context, &merged, managers, previous, &set));
+    managers.insert(current, ManagedEntry { api_version: context.api_version.to_owned(), set, time });
+    if let Some(previous) = previous {
+        merged = prune_unowned_fields(context, merged, managers, &previous)?;
     }
+    Document::from_value(merged.object)
+        .ok_or_else(|| PatchError::Malformed("applied configuration must be an object".to_owned()))
+}
 
-    let unchanged = live.is_some() && merged.object == old.object;
-    let mut changes = VersionedChanges::new(context, old, merged);
-    let conflicts = changes.update_other_managers(&mut managers, Some(&current))?;
-    if !force && !conflicts.is_empty() {
-        return Ok(ApplyOutcome::Conflicts(conflicts));
-    }
-    if let Some(entry) = managers.get_mut(&current) {
-        entry.set = without_unownable_fields(&entry.set);
-        // The timestamp is not updated if the manager only gains shared ownership of existing values.
-        if !unchanged {
-            entry.time = Some(context.now);
-        }
-    }
-    managers.retain(|_, entry| !entry.set.is_empty());
-    let merged = Document::from_value(changes.new.object)
-        .ok_or_else(|| PatchError::Malformed("applied configuration must be an object".to_owned()))?;
-    Ok(ApplyOutcome::Merged(merged, managers))
+/// Returns true if `prune_unowned_fields` would change nothing, because the manager applies all its previous fields
+/// again. That is the usual apply, and pruning copies the object many times.
+///
+/// A field that was applied as null or empty can still be pruned if it has gained parts, so those are checked too.
+fn releases_nothing(
+    context: &FieldManagerContext<'_>,
+    merged: &TypedObject,
+    other_managers: &ManagedFields,
+    previous: &ManagedEntry,
+    applied: &FieldSet,
+) -> bool {
+    merged.object["apiVersion"] == context.api_version
+        && other_managers.values().chain([previous]).all(|entry| entry.api_version == context.api_version)
+        && previous.set.is_subset(applied)
+        && merged.fields().is_ok_and(|fields| previous.set.has_leaves_in(&fields))
 }
 
 /// Removes from `merged` the fields that this manager applied before, now omits, and no other manager owns.
@@ -529,7 +564,8 @@ fn prune_unowned_fields(
     for entry in managers.values() {
         owned.entry(&entry.api_version).or_default().add(&entry.set);
     }
-    let mut pruned = in_previous_version.without(&in_previous_version.with_parent_fields(&previous.set));
+    let mut pruned =
+        in_previous_version.without(&in_previous_version.with_parent_fields(previous.set.clone()));
     let previous_version_fields = owned.remove_entry(previous.api_version.as_str());
     for (version, owned) in previous_version_fields.into_iter().chain(owned) {
         let unpruned_in_version = in_previous_version.converted(context, version);
@@ -540,25 +576,25 @@ fn prune_unowned_fields(
         };
         // Restore the fields that any manager owns, including this manager's new set.
         let keep = pruned_in_version
-            .with_parent_fields(&pruned_in_version.fields()?)
-            .union(&pruned_in_version.with_parent_fields(&owned));
+            .with_parent_fields(pruned_in_version.fields()?)
+            .union(&pruned_in_version.with_parent_fields(owned));
         pruned = unpruned_in_version.without(
-            &unpruned_in_version.with_parent_fields(&unpruned_in_version.fields()?).difference(&keep),
+            &unpruned_in_version.with_parent_fields(unpruned_in_version.fields()?).difference(&keep),
         );
     }
     // Also restore fields that this manager never owned and that were removed only with their parent.
     let Some(pruned) = pruned.converted(context, &previous.api_version) else { return Ok(merged) };
     let removed = in_previous_version
-        .with_parent_fields(&in_previous_version.fields()?)
-        .difference(&pruned.with_parent_fields(&pruned.fields()?));
+        .with_parent_fields(in_previous_version.fields()?)
+        .difference(&pruned.with_parent_fields(pruned.fields()?));
     let pruned = in_previous_version
-        .without(&removed.intersection(&in_previous_version.with_parent_fields(&previous.set)));
+        .without(&removed.intersection(&in_previous_version.with_parent_fields(previous.set.clone())));
     Ok(pruned.converted(context, context.api_version).unwrap_or(merged))
 }
 
 /// Adds the empty structs that Go types always contain, so that no manager owns their addition or removal.
 fn with_empty_structs(shape: MergeShape<'_>, mut value: Value) -> Value {
-    fill_empty_structs(&shape.zero_value(), &mut value);
+    fill_empty_structs(shape.zero_value(), &mut value);
     value
 }
 
@@ -569,17 +605,22 @@ fn fill_empty_structs(parents: &Value, value: &mut Value) {
     }
     if let (Value::Object(parents), Value::Object(members)) = (parents, value) {
         for (key, child) in parents {
-            fill_empty_structs(child, members.entry(key.clone()).or_insert(Value::Null));
+            match members.get_mut(key) {
+                Some(member) => fill_empty_structs(child, member),
+                None => drop(members.insert(key.clone(), child.clone())),
+            }
         }
     }
 }
 
-/// Removes the fields that no manager can own: those that identify the object or that only the server sets.
-fn without_unownable_fields(set: &FieldSet) -> FieldSet {
+/// The fields that no manager can own: those that identify the object or that only the server sets.
+static UNOWNABLE_FIELDS: LazyLock<FieldSet> = LazyLock::new(|| {
     let mut unownable = FieldSet::default();
-    let path = |parts: &[&str]| parts.iter().map(|part| field_element(part)).collect::<Vec<_>>();
+    let path = |parts: &[&str]| {
+        FieldSet::from_path(&parts.iter().map(|part| field_element(part)).collect::<Vec<_>>())
+    };
     for name in ["apiVersion", "kind", "metadata"] {
-        unownable.insert(&path(&[name]));
+        unownable.add(&path(&[name]));
     }
     for name in [
         "name",
@@ -592,10 +633,10 @@ fn without_unownable_fields(set: &FieldSet) -> FieldSet {
         "managedFields",
         "resourceVersion",
     ] {
-        unownable.insert(&path(&["metadata", name]));
+        unownable.add(&path(&["metadata", name]));
     }
-    set.difference(&unownable)
-}
+    unownable
+});
 
 fn conflict_error(conflicts: &[(FieldManager, ManagedEntry)]) -> PatchError {
     let describe = |manager: &FieldManager, entry: &ManagedEntry| {
@@ -651,7 +692,7 @@ fn last_applied_fields(context: &FieldManagerContext<'_>, live: &Document) -> Op
         return None;
     }
     let schema = context.schema.map(|schema| &***schema);
-    let (config, live) = (context.typed_object(Some(&config)), context.typed_object(Some(live)));
+    let (config, live) = (context.typed_object(config), context.typed_object(live.clone()));
     type_check::check(context.message, schema, &config.object).ok()?;
     let diff = typed::compare(live.shape(), &config.object, &live.object).ok()?;
     let set = config.fields().ok()?;

@@ -110,6 +110,44 @@ fn unmanaged(document: &Document) -> Value {
     document.into_value()
 }
 
+/// Checks that comparing only the changed parts of two objects finds the same changes as comparing all of them.
+fn check_changed_parts(message: MessageId, old: &Document, new: &Document, description: &str) {
+    let shape = MergeShape::for_message(message);
+    let compare = |objects: [Value; 2]| {
+        let [old, new] = objects.map(|mut object| {
+            nulls::fill(message, object.as_object_mut().unwrap());
+            with_empty_structs(shape, object)
+        });
+        let diff = typed::compare(shape, &old, &new).unwrap();
+        [diff.added, diff.modified, diff.removed]
+    };
+    let (old_parts, new_parts) = typed::changed_parts(&old.0, &new.0, &["metadata", "managedFields"]);
+    let expected = compare([unmanaged(old), unmanaged(new)]);
+    assert_eq!(compare([old_parts.into(), new_parts.into()]), expected, "{description}");
+}
+
+/// Checks that pruning changes nothing if an apply of `config` skips it. Returns the number of skipped prunings.
+fn check_pruning(
+    context: &FieldManagerContext<'_>,
+    live: &Document,
+    config: &Document,
+    description: &str,
+) -> usize {
+    let mut managers = managed::read(live).unwrap();
+    let current = context.manager(ManagerOperation::Apply);
+    let Some(previous) = managers.remove(&current) else { return 0 };
+    let (mut merged, config) = (context.typed_object(live.clone()), context.typed_object(config.clone()));
+    typed::merge(context.shape(), &mut merged.object, &config.object).unwrap();
+    let set = config.fields().unwrap();
+    if !releases_nothing(context, &merged, &managers, &previous, &set) {
+        return 0;
+    }
+    managers.insert(current, ManagedEntry { set, ..previous.clone() });
+    let pruned = prune_unowned_fields(context, merged.clone(), &managers, &previous).unwrap();
+    assert_eq!(pruned.object, merged.object, "{description}");
+    1
+}
+
 #[test]
 fn apply_invariants_hold_for_random_objects() {
     let gvks = [
@@ -121,6 +159,7 @@ fn apply_invariants_hold_for_random_objects() {
         Gvk::new("rbac.authorization.k8s.io", "v1", "ClusterRole"),
         Gvk::new("networking.k8s.io", "v1", "Ingress"),
     ];
+    let mut shortcuts = 0;
     for seed in 1..400u64 {
         let mut rng = TestRng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
         let gvk = &gvks[(seed % gvks.len() as u64) as usize];
@@ -153,14 +192,18 @@ fn apply_invariants_hold_for_random_objects() {
         let co_owned = apply(&context_for("bob"), Some(&created), &second_config, true).unwrap();
         let shape = MergeShape::for_message(message);
         let merged = unmanaged(&co_owned);
-        assert_eq!(
-            typed::merge(shape, Some(&merged), Some(&unmanaged(&second_config))).unwrap(),
-            merged,
-            "{}",
-            describe("applied fields are present")
-        );
+        let mut merged_again = merged.clone();
+        typed::merge(shape, &mut merged_again, &unmanaged(&second_config)).unwrap();
+        assert_eq!(merged_again, merged, "{}", describe("applied fields are present"));
         let twice = apply(&context_for("bob"), Some(&co_owned), &second_config, false).unwrap();
         assert_eq!(twice, co_owned, "{}", describe("a manager has no conflict with its own fields"));
+
+        check_changed_parts(message, &first_config, &co_owned, &describe("changed parts give the same diff"));
+        check_changed_parts(message, &co_owned, &third_config, &describe("changed parts give the same diff"));
+        for config in [&first_config, &second_config] {
+            let context = context_for("ann");
+            shortcuts += check_pruning(&context, &co_owned, config, &describe("nothing is left to prune"));
+        }
 
         // An empty configuration releases all of the manager's fields.
         let mut empty_config = Document::default();
@@ -188,7 +231,7 @@ fn apply_invariants_hold_for_random_objects() {
             let mut serialized = with_empty_structs(shape, unmanaged(&changed));
             nulls::fill(message, serialized.as_object_mut().unwrap());
             let existing_fields = typed::fields(shape, &serialized).unwrap();
-            let marked = existing_fields.mark_parents(shape, &MergeShape::step);
+            let marked = existing_fields.clone().mark_parents(shape, &MergeShape::step);
             let lost = entry.set.difference(&marked);
             // The parents of existing fields also count as fields, even if Go's types do not name them.
             assert!(
@@ -208,4 +251,5 @@ fn apply_invariants_hold_for_random_objects() {
         assert_eq!(merge_patch(&merged, &patch), merged, "{}", describe("merge patch is idempotent"));
         assert!(json_patch(&before, &patch).is_err());
     }
+    assert!(shortcuts > 100, "pruning was skipped only {shortcuts} times");
 }

@@ -15,12 +15,6 @@ fn path_elements(path: &str) -> Vec<String> {
     path.split('.').map(field_element).collect()
 }
 
-fn singleton_set(path: &[String]) -> FieldSet {
-    let mut set = FieldSet::default();
-    set.insert(path);
-    set
-}
-
 /// Sets the managers of `scale` to the owners of the field at path `replicas` in `parent`.
 pub fn copy_to_scale(parent: &Document, replicas: &str, scale: &mut Document) {
     let path = path_elements(replicas);
@@ -30,7 +24,7 @@ pub fn copy_to_scale(parent: &Document, replicas: &str, scale: &mut Document) {
             ManagerOperation::Apply => String::new(),
             ManagerOperation::Update => SCALE_API_VERSION.to_owned(),
         };
-        let set = singleton_set(&path_elements(SCALE_REPLICAS_PATH));
+        let set = FieldSet::from_path(&path_elements(SCALE_REPLICAS_PATH));
         (
             FieldManager { api_version, ..manager },
             ManagedEntry { api_version: SCALE_API_VERSION.to_owned(), set, ..entry },
@@ -53,7 +47,7 @@ pub fn copy_to_parent(scale: &Document, replicas: &str, api_version: &str, paren
         };
         match owners.keys().find(|owner| is_same_manager(owner)).cloned() {
             Some(owner) => drop(owners.remove(&owner)),
-            None => entry.set = entry.set.difference(&singleton_set(&path)),
+            None => entry.set.subtract(&FieldSet::from_path(&path)),
         }
     }
     for owner in owners.into_keys() {
@@ -68,7 +62,7 @@ pub fn copy_to_parent(scale: &Document, replicas: &str, api_version: &str, paren
             // Upstream also drops the timestamp here.
             time: None,
         });
-        owner_entry.set.insert(&path);
+        owner_entry.set.add(&FieldSet::from_path(&path));
     }
     managers.retain(|_, entry| !entry.set.is_empty());
     managed::write(parent, managers);

@@ -1,8 +1,7 @@
 //! The merge semantics of a value in server-side apply: either atomic, or made of parts that have separate
 //! owners.
 
-use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{LazyLock, OnceLock};
 
 use api_kinds::{Cardinality, FieldInfo, FieldKind, ListType, MessageId, MessageInfo, kinds};
 use api_structural::{ListType as SchemaListType, SchemaNode};
@@ -151,30 +150,32 @@ impl<'a> MergeShape<'a> {
             },
             _ => return set_element(item),
         };
-        let default = |key: &str| match self {
-            MergeShape::List(field) => {
-                let FieldKind::Message(id) = field.kind else { return None };
-                // A zero value counts as a default if OpenAPI declares it, so all containers without a name
-                // have the same key.
-                let key = kinds().message(id).field(key)?;
-                key.default.clone().or_else(|| key.openapi_hints.zero_default.clone())
+        let default = |key: &str| -> Option<&'a Value> {
+            match self {
+                MergeShape::List(field) => {
+                    let FieldKind::Message(id) = field.kind else { return None };
+                    // A zero value counts as a default if OpenAPI declares it, so all containers without a name
+                    // have the same key.
+                    let key = kinds().message(id).field(key)?;
+                    key.default.as_ref().or(key.openapi_hints.zero_default.as_ref())
+                }
+                MergeShape::Items(schema) => schema.items()?.property(key)?.default_value(),
+                _ => None,
             }
-            MergeShape::Items(schema) => schema.items()?.property(key)?.default_value().cloned(),
-            _ => None,
         };
         let item = match item {
             Value::Object(members) => members,
             Value::Null => return Err("associative list with keys may not have a null element".to_owned()),
             _ => return Err("associative list with keys may not have non-map elements".to_owned()),
         };
-        let (mut values, mut default_bytes) = (BTreeMap::new(), 0);
+        let (mut values, mut default_bytes) = (Vec::with_capacity(keys.len()), 0);
         for &key in &keys {
             // A key without a value or default is skipped. The other keys then identify the item.
             if let Some(value) = item.get(key).filter(|value| !value.is_null()) {
-                values.insert(key, value.clone());
+                values.push((key, value));
             } else if let Some(value) = default(key) {
                 default_bytes += key.len() + value.to_string().len();
-                values.insert(key, value);
+                values.push((key, value));
             }
         }
         if default_bytes > MAX_KEY_DEFAULT_BYTES {
@@ -189,6 +190,8 @@ impl<'a> MergeShape<'a> {
                 keys.join(" ")
             ));
         }
+        values.sort_unstable_by_key(|(key, _)| *key);
+        values.dedup_by_key(|(key, _)| *key);
         Ok(key_element(&values))
     }
 
@@ -211,11 +214,14 @@ impl<'a> MergeShape<'a> {
 
     /// Returns the zero value of this kind. It includes the structs that Go embeds by value, which is why no
     /// manager owns `spec` itself. The result is cached per kind.
-    pub(super) fn zero_value(self) -> Arc<Value> {
-        static CACHE: LazyLock<Mutex<HashMap<MessageId, Arc<Value>>>> = LazyLock::new(Mutex::default);
-        let MergeShape::Struct(message) = self else { return Arc::new(self.build_zero_value(0)) };
-        let mut cache = CACHE.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        cache.entry(message.id).or_insert_with(|| Arc::new(self.build_zero_value(0))).clone()
+    pub(super) fn zero_value(self) -> &'static Value {
+        static CACHE: LazyLock<Vec<OnceLock<Value>>> =
+            LazyLock::new(|| kinds().messages().iter().map(|_| OnceLock::new()).collect());
+        static EMPTY: LazyLock<Value> = LazyLock::new(|| serde_json::Map::new().into());
+        match self {
+            MergeShape::Struct(message) => CACHE[message.id.index()].get_or_init(|| self.build_zero_value(0)),
+            _ => &EMPTY,
+        }
     }
     fn build_zero_value(self, depth: usize) -> Value {
         let mut object = serde_json::Map::new();

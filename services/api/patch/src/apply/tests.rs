@@ -44,7 +44,7 @@ fn owners(document: &Document) -> Vec<String> {
         .iter()
         .map(|entry| {
             let text = |name: &str| entry.get(name).and_then(Value::as_str).unwrap_or_default();
-            let fields = FieldSet::from_fields_v1(&entry["fieldsV1"]).unwrap().paths().join(" ");
+            let fields = FieldSet::from_fields_v1(entry["fieldsV1"].clone()).unwrap().paths().join(" ");
             format!("{} {} {}", text("manager"), text("operation"), fields)
         })
         .collect()
@@ -307,7 +307,7 @@ fn fields_v1_is_canonicalized_or_rejected() {
         (r#"{"f:a":1}"#, None),
         (r#"[]"#, None),
     ] {
-        let set = FieldSet::from_fields_v1(&serde_json::from_str(text).unwrap());
+        let set = FieldSet::from_fields_v1(serde_json::from_str(text).unwrap());
         assert_eq!(set.map(|set| set.paths().join(" ")).as_deref(), expected, "{text}");
     }
 }
@@ -432,7 +432,7 @@ fn sharing_existing_values_sets_no_timestamp() {
 #[test]
 fn paths_are_listed_in_upstream_order() {
     let set = json!({"f:b": {}, "f:a": {".": {}, "f:z": {}}, "f:c": {"k:{\"port\":443}": {}, "k:{\"port\":80}": {".": {}, "f:x": {}}}});
-    let set = FieldSet::from_fields_v1(&set).unwrap();
+    let set = FieldSet::from_fields_v1(set).unwrap();
     assert_eq!(set.paths(), [".a", ".b", ".a.z", ".c[port=80]", ".c[port=443]", ".c[port=80].x"]);
 }
 

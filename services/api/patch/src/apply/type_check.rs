@@ -48,11 +48,31 @@ pub(super) fn check(message: MessageId, schema: Option<&SchemaNode>, config: &Va
         None => ExpectedType::Message(kinds().message(message)),
     };
     let mut errors = Vec::new();
-    TypeChecker { errors: &mut errors }.check_value(kind, config, "", schema.is_some());
+    TypeChecker { errors: &mut errors }.check_value(kind, config, &ValuePath::Root, schema.is_some());
     match errors.as_slice() {
         [] => Ok(()),
         [single] => Err(single.clone()),
         several => Err(format!("errors:\n  {}", several.join("\n  "))),
+    }
+}
+
+/// The path to a value. It is formatted only for an error.
+enum ValuePath<'a> {
+    Root,
+    Member(&'a ValuePath<'a>, &'a str),
+    Index(&'a ValuePath<'a>, usize),
+    /// An item of an associative list, with its path element.
+    Item(&'a ValuePath<'a>, &'a str),
+}
+
+impl ValuePath<'_> {
+    fn format(&self) -> String {
+        match self {
+            ValuePath::Root => String::new(),
+            ValuePath::Member(parent, key) => append_path(&parent.format(), &format!(".{key}")),
+            ValuePath::Index(parent, index) => append_path(&parent.format(), &format!("[{index}]")),
+            ValuePath::Item(parent, element) => append_path(&parent.format(), &format_element(element)),
+        }
     }
 }
 
@@ -61,15 +81,16 @@ struct TypeChecker<'e> {
 }
 
 impl TypeChecker<'_> {
-    fn report(&mut self, path: &str, reason: impl std::fmt::Display) {
+    fn report(&mut self, path: &ValuePath<'_>, reason: impl std::fmt::Display) {
         if self.errors.len() < MAX_ERRORS {
+            let path = path.format();
             self.errors.push(if path.is_empty() { reason.to_string() } else { format!("{path}: {reason}") });
         }
     }
 
     /// If `root` is true, `apiVersion`, `kind` and `metadata` have their standard types regardless of the
     /// schema.
-    fn check_value(&mut self, ty: ExpectedType<'_>, value: &Value, path: &str, root: bool) {
+    fn check_value(&mut self, ty: ExpectedType<'_>, value: &Value, path: &ValuePath<'_>, root: bool) {
         if value.is_null() {
             return;
         }
@@ -108,9 +129,15 @@ impl TypeChecker<'_> {
         }
     }
 
-    fn check_members(&mut self, ty: ExpectedType<'_>, members: &Map<String, Value>, path: &str, root: bool) {
+    fn check_members(
+        &mut self,
+        ty: ExpectedType<'_>,
+        members: &Map<String, Value>,
+        path: &ValuePath<'_>,
+        root: bool,
+    ) {
         for (key, member) in members {
-            let path = append_path(path, &format!(".{key}"));
+            let path = ValuePath::Member(path, key);
             let is_standard_field = root && ["apiVersion", "kind", "metadata"].contains(&key.as_str());
             let ty =
                 if is_standard_field { ExpectedType::Message(kinds().message(kinds().custom())) } else { ty };
@@ -125,28 +152,31 @@ impl TypeChecker<'_> {
         }
     }
 
-    fn check_items(&mut self, ty: ExpectedType<'_>, items: &[Value], path: &str) {
+    fn check_items(&mut self, ty: ExpectedType<'_>, items: &[Value], path: &ValuePath<'_>) {
         let shape = match ty {
             ExpectedType::Collection(field) => MergeShape::for_field(field),
             ExpectedType::Schema { schema, .. } => MergeShape::for_schema(schema),
             _ => MergeShape::Atomic,
         };
-        let mut elements = BTreeSet::new();
+        let mut elements: BTreeSet<String> = BTreeSet::new();
         for (index, item) in items.iter().enumerate() {
-            let mut step = format!("[{index}]");
-            if shape.is_list() {
-                let element = match shape.item_path_element(item) {
-                    Ok(element) => element,
-                    Err(reason) => return self.report(path, format!("element {index}: {reason}")),
-                };
-                step = format_element(&element);
-                if !elements.insert(element) {
-                    self.report(path, format!("duplicate entries for key {step}"));
+            let element = match shape.is_list().then(|| shape.item_path_element(item)).transpose() {
+                Ok(element) => element,
+                Err(reason) => return self.report(path, format!("element {index}: {reason}")),
+            };
+            let item_path = match &element {
+                Some(element) => {
+                    if elements.contains(element) {
+                        self.report(path, format!("duplicate entries for key {}", format_element(element)));
+                    }
+                    ValuePath::Item(path, element)
                 }
-            }
+                None => ValuePath::Index(path, index),
+            };
             let embedded =
                 matches!(ty.element(), ExpectedType::Schema { schema, .. } if schema.is_embedded_resource());
-            self.check_value(ty.element(), item, &append_path(path, &step), embedded);
+            self.check_value(ty.element(), item, &item_path, embedded);
+            elements.extend(element);
         }
     }
 }

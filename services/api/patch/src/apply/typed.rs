@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use serde_json::{Map, Value};
 
-use super::set::{FieldSet, field_element};
+use super::set::{FieldSet, FieldSubset, field_element};
 use super::shape::MergeShape;
 
 /// The fields that were added, modified and removed between two values.
@@ -25,7 +25,7 @@ struct FieldChange {
 }
 
 impl FieldDiff {
-    fn put(&mut self, element: &str, change: FieldChange, children: FieldDiff) {
+    fn put(&mut self, element: impl Fn() -> String + Copy, change: FieldChange, children: FieldDiff) {
         self.added.put(element, change.added, children.added);
         self.modified.put(element, change.modified, children.modified);
         self.removed.put(element, change.removed, children.removed);
@@ -51,7 +51,7 @@ fn collect_fields(shape: MergeShape<'_>, value: &Value, children: &mut FieldSet)
                 let mut nested = FieldSet::default();
                 let is_atomic = collect_fields(inner, member, &mut nested)?;
                 let empty = member.is_null() || member.as_object().is_some_and(Map::is_empty);
-                children.put(&field_element(key), is_atomic || empty || !named, nested);
+                children.put(|| field_element(key), is_atomic || empty || !named, nested);
             }
             Ok(false)
         }
@@ -61,7 +61,7 @@ fn collect_fields(shape: MergeShape<'_>, value: &Value, children: &mut FieldSet)
                 if let [item] = matching_items[..] {
                     collect_fields(shape.item(), item, &mut nested)?;
                 }
-                children.put(&element, true, nested);
+                children.put(|| element, true, nested);
             }
             Ok(false)
         }
@@ -80,6 +80,43 @@ fn group_by_element<'v>(
         groups.entry(shape.item_path_element(item)?).or_default().push(item);
     }
     Ok(groups)
+}
+
+/// Returns copies of two objects without the members that are equal in both, also in nested objects, and without
+/// the member at the path `skipped`. Comparing the copies gives the same result as comparing the objects.
+pub(super) fn changed_parts(
+    old: &Map<String, Value>,
+    new: &Map<String, Value>,
+    skipped: &[&str],
+) -> (Map<String, Value>, Map<String, Value>) {
+    let (mut old_parts, mut new_parts) = (Map::new(), Map::new());
+    let kept = new.iter().map(|(key, new)| (key, old.get(key), Some(new)));
+    let removed =
+        old.iter().filter(|(key, _)| !new.contains_key(*key)).map(|(key, old)| (key, Some(old), None));
+    for (key, old, new) in kept.chain(removed) {
+        let skipped = match skipped {
+            [last] if key == last => continue,
+            [first, rest @ ..] if key == first => rest,
+            _ if old == new => continue,
+            _ => &[],
+        };
+        let copy = |value: &Value| match value {
+            Value::Object(members) if !skipped.is_empty() => {
+                changed_parts(&EMPTY_MAP, members, skipped).1.into()
+            }
+            _ => value.clone(),
+        };
+        let (old, new): (Option<Value>, Option<Value>) = match (old, new) {
+            (Some(Value::Object(old)), Some(Value::Object(new))) => {
+                let (old, new) = changed_parts(old, new, skipped);
+                (Some(old.into()), Some(new.into()))
+            }
+            _ => (old.map(copy), new.map(copy)),
+        };
+        old_parts.extend(old.map(|old| (key.clone(), old)));
+        new_parts.extend(new.map(|new| (key.clone(), new)));
+    }
+    (old_parts, new_parts)
 }
 
 pub(super) fn compare(shape: MergeShape<'_>, old: &Value, new: &Value) -> Result<FieldDiff, String> {
@@ -113,7 +150,7 @@ fn diff(
             }
             let mut nested = FieldDiff::default();
             let change = diff(shape.member(key).0, old, new, &mut nested)?;
-            children.put(&field_element(key), change, nested);
+            children.put(|| field_element(key), change, nested);
         }
         if !is_atomic {
             return Ok(presence_change(old, new));
@@ -180,59 +217,50 @@ fn diff_items(
             (false, true) => FieldChange { added: true, ..diff(shape.item(), first_old, None, &mut nested)? },
             (false, false) => diff(shape.item(), first_old, first_new, &mut nested)?,
         };
-        children.put(element, change, nested);
+        children.put(|| element.clone(), change, nested);
     }
     Ok(())
 }
 
 /// Merges `applied` into `live`. Associative lists keep the live order, and new items are inserted at their
 /// position in the applied list.
-pub(super) fn merge(
-    shape: MergeShape<'_>,
-    live: Option<&Value>,
-    applied: Option<&Value>,
-) -> Result<Value, String> {
-    match (live, applied) {
-        (Some(Value::Object(live_object)), Some(applied_value @ Value::Object(applied_object)))
-            if shape.is_object(Some(applied_value)) =>
-        {
-            let only_live = live_object.iter().filter(|(key, _)| !applied_object.contains_key(*key));
-            let mut merged: Map<String, Value> =
-                only_live.map(|(key, value)| (key.clone(), value.clone())).collect();
-            for (key, value) in applied_object {
-                let inner = merge(shape.member(key).0, live_object.get(key), Some(value))?;
-                merged.insert(key.clone(), inner);
+pub(super) fn merge(shape: MergeShape<'_>, live: &mut Value, applied: &Value) -> Result<(), String> {
+    let is_object = shape.is_object(Some(&*live));
+    match (&mut *live, applied) {
+        (Value::Object(members), Value::Object(applied_members)) if is_object => {
+            for (key, value) in applied_members {
+                match members.get_mut(key) {
+                    Some(member) => merge(shape.member(key).0, member, value)?,
+                    None => drop(members.insert(key.clone(), value.clone())),
+                }
             }
-            Ok(Value::Object(merged))
         }
-        (Some(Value::Array(live)), Some(Value::Array(applied))) if shape.is_list() => {
-            merge_items(shape, live, applied).map(Value::Array)
+        (Value::Array(items), Value::Array(applied_items)) if shape.is_list() => {
+            *items = merge_items(shape, std::mem::take(items), applied_items)?;
         }
         // Applying null to a non-empty granular value does not remove its parts.
-        (Some(live @ Value::Object(members)), Some(Value::Null))
-            if shape.is_object(Some(live)) && !members.is_empty() =>
-        {
-            Ok(live.clone())
-        }
-        (Some(live @ Value::Array(items)), Some(Value::Null)) if shape.is_list() && !items.is_empty() => {
-            Ok(live.clone())
-        }
-        (_, Some(applied)) => Ok(applied.clone()),
-        (Some(live), None) => Ok(live.clone()),
-        (None, None) => Ok(Value::Null),
+        (Value::Object(members), Value::Null) if is_object && !members.is_empty() => {}
+        (Value::Array(items), Value::Null) if shape.is_list() && !items.is_empty() => {}
+        (Value::String(text), Value::String(applied_text)) => text.clone_from(applied_text),
+        (other, _) => *other = applied.clone(),
     }
+    Ok(())
 }
 
 /// Merges two associative lists. An item that is only in `live` stays in front of the shared item that it
 /// preceded. Shared and new items follow the applied order.
-fn merge_items(shape: MergeShape<'_>, live: &[Value], applied: &[Value]) -> Result<Vec<Value>, String> {
+fn merge_items(shape: MergeShape<'_>, mut live: Vec<Value>, applied: &[Value]) -> Result<Vec<Value>, String> {
     let names_of = |items: &[Value]| -> Result<Vec<String>, String> {
         items.iter().map(|item| shape.item_path_element(item)).collect()
     };
-    let (live_names, applied_names) = (names_of(live)?, names_of(applied)?);
-    let by_name = group_by_element(shape, live)?;
+    let (live_names, applied_names) = (names_of(&live)?, names_of(applied)?);
+    // The index of each live item, or `None` if it is duplicated.
+    let mut by_name: BTreeMap<&String, Option<usize>> = BTreeMap::new();
+    for (index, name) in live_names.iter().enumerate() {
+        by_name.entry(name).and_modify(|index| *index = None).or_insert(Some(index));
+    }
     let is_applied: BTreeSet<&String> = applied_names.iter().collect();
-    let mut shared = applied_names.iter().filter(|name| by_name.contains_key(*name));
+    let mut shared = applied_names.iter().filter(|name| by_name.contains_key(name));
     let mut next_shared = shared.next();
 
     let mut merged = Vec::with_capacity(live.len().max(applied.len()));
@@ -252,7 +280,7 @@ fn merge_items(shape: MergeShape<'_>, live: &[Value], applied: &[Value]) -> Resu
         let same = live_entry.is_some() && live_entry == applied_name;
         if let Some(live_entry) = live_entry.filter(|_| !same) {
             if !is_applied.contains(live_entry) {
-                merged.push(live[live_index].clone());
+                merged.push(live[live_index].take());
                 live_index += 1;
                 continue;
             }
@@ -260,8 +288,10 @@ fn merge_items(shape: MergeShape<'_>, live: &[Value], applied: &[Value]) -> Resu
         }
         if let Some(applied_name) = applied_name {
             // An item that is duplicated in `live` is replaced instead of merged.
-            let live_entry = by_name.get(applied_name).filter(|same| same.len() == 1).map(|same| same[0]);
-            merged.push(merge(shape.item(), live_entry, Some(&applied[applied_index]))?);
+            let index = by_name.get(&applied_name).copied().flatten();
+            let mut item = index.map_or(Value::Null, |index| live[index].take());
+            merge(shape.item(), &mut item, &applied[applied_index])?;
+            merged.push(item);
             emitted.insert(applied_name);
             applied_index += 1;
             live_index += usize::from(same);
@@ -274,7 +304,7 @@ fn merge_items(shape: MergeShape<'_>, live: &[Value], applied: &[Value]) -> Resu
 }
 
 /// Returns `value` without the fields in `removed`. Containers that become empty are kept.
-pub(super) fn remove(shape: MergeShape<'_>, value: &Value, removed: &FieldSet) -> Value {
+pub(super) fn remove(shape: MergeShape<'_>, value: &Value, removed: FieldSubset<'_>) -> Value {
     match value {
         Value::Object(object) if shape.is_object(Some(value)) => {
             let mut remaining = Map::new();

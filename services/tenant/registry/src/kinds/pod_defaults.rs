@@ -143,7 +143,7 @@ fn default_probe(probe: &mut JsonObject) {
     for (name, value) in
         [("timeoutSeconds", 1), ("periodSeconds", 10), ("successThreshold", 1), ("failureThreshold", 3)]
     {
-        default_if_unset(probe, name, value.into(), is_zero);
+        default_if_unset(probe, name, value, is_zero);
     }
 }
 
@@ -367,7 +367,7 @@ fn tag_is_latest(image: &str) -> bool {
 pub(crate) fn drop_disabled(new: &mut Document, old: Option<&Document>, path: &str) {
     const SIGNAL: &str = "stopSignal";
     const PROJECTIONS: [&str; 2] = ["clusterTrustBundle", "podCertificate"];
-    let old_spec = old.and_then(|old| old.get(path)).cloned().unwrap_or_default();
+    let old_spec = old.and_then(|old| old.get(path)).unwrap_or(&Value::Null);
     let Some(Value::Object(spec)) = new.get_mut(path) else { return };
     if old_spec.get("schedulingGroup").is_none() {
         spec.remove("schedulingGroup");
@@ -388,9 +388,10 @@ pub(crate) fn drop_disabled(new: &mut Document, old: Option<&Document>, path: &s
             }
         }
     }
-    let sources = |volume: &Value| volume["projected"]["sources"].as_array().cloned().unwrap_or_default();
+    let old_sources =
+        || list("volumes").iter().filter_map(|volume| volume["projected"]["sources"].as_array());
     for kind in PROJECTIONS {
-        if list("volumes").iter().flat_map(sources).any(|source| !source[kind].is_null()) {
+        if old_sources().flatten().any(|source| !source[kind].is_null()) {
             continue;
         }
         for volume in objects_mut(spec.get_mut("volumes")) {
@@ -411,24 +412,24 @@ pub(crate) fn objects_mut(value: Option<&mut Value>) -> impl Iterator<Item = &mu
 
 /// Sets a string field if it is missing, null or empty.
 pub(crate) fn default_string(object: &mut JsonObject, name: &str, value: &str) {
-    default_if_unset(object, name, value.into(), |present| present.as_str().is_some_and(str::is_empty));
+    default_if_unset(object, name, value, |present| present.as_str().is_some_and(str::is_empty));
 }
 
 /// Sets a string field that is a pointer in Go if it is missing or null. An empty string counts as set.
 pub(crate) fn default_pointer(object: &mut JsonObject, name: &str, value: &str) {
-    default_if_unset(object, name, value.into(), |_| false);
+    default_if_unset(object, name, value, |_| false);
 }
 
 fn default_if_unset(
     object: &mut JsonObject,
     name: &str,
-    value: Value,
+    value: impl Into<Value>,
     counts_as_absent: impl Fn(&Value) -> bool,
 ) {
     match object.get(name) {
         Some(present) if !present.is_null() && !counts_as_absent(present) => {}
         _ => {
-            object.insert(name.to_owned(), value);
+            object.insert(name.to_owned(), value.into());
         }
     }
 }

@@ -22,6 +22,9 @@ type JsonObject = Map<String, Value>;
 /// Forbids changes to the mirror pod and AppArmor annotations. A node gains no access to the objects that a
 /// mirror pod refers to, and editing an annotation must not change that.
 pub(crate) fn validate_annotation_update(new: &Document, old: &Document, errors: &mut ErrorList) {
+    if new.get("metadata.annotations") == old.get("metadata.annotations") {
+        return;
+    }
     let annotation_map = |document: &Document| -> BTreeMap<String, String> {
         let members = document.get("metadata.annotations").and_then(Value::as_object).into_iter().flatten();
         members.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
@@ -87,6 +90,9 @@ pub(crate) fn validate(new: &Document, old: &Document) -> ErrorList {
             errors.push(gate.forbidden(detail));
         }
     }
+    if new.spec() == old.spec() {
+        return errors;
+    }
     let old_spec = old.spec().and_then(Value::as_object).cloned().unwrap_or_default();
     let mut munged_spec = new.spec().and_then(Value::as_object).cloned().unwrap_or_default();
     for list in ["containers", "initContainers"] {
@@ -145,9 +151,12 @@ fn validate_only_added_tolerations(
         members.remove("tolerationSeconds");
         members
     };
-    let new_tolerations: HashSet<JsonObject> =
-        new_list.items().map(|toleration| without_seconds(&toleration)).collect();
-    if old_list.items().all(|old| new_tolerations.contains(&without_seconds(&old))) {
+    let keeps_old_tolerations = || {
+        let new_tolerations: HashSet<JsonObject> =
+            new_list.items().map(|toleration| without_seconds(&toleration)).collect();
+        old_list.items().all(|old| new_tolerations.contains(&without_seconds(&old)))
+    };
+    if new_list.value == old_list.value || keeps_old_tolerations() {
         scheduling::validate_tolerations(new_list, errors);
     } else {
         errors
