@@ -111,7 +111,7 @@ impl Registry {
         check_list_options(options)?;
         let selection = SelectionPredicate::new(resource, namespace, &options.labels, &options.fields)?;
 
-        let mut after = None;
+        let (mut after, mut remaining_before) = (None, None);
         let mut begun_ms = self.now().as_millisecond();
         let mut requested = None;
         let snapshot = if options.continue_token.is_empty() {
@@ -129,7 +129,7 @@ impl Registry {
             let snapshot = self.snapshot_for_token(resource, &token, begun_ms).await?;
             after = Some(start);
             if token.rv >= 0 {
-                begun_ms = token.begun_ms;
+                (begun_ms, remaining_before) = (token.begun_ms, token.remaining);
             }
             snapshot
         };
@@ -150,9 +150,11 @@ impl Registry {
         let ScanCursor { selection, snapshot, .. } = cursor;
         if let Some(last_key) = more_after {
             let start = last_key.strip_prefix(&*selection.prefix).unwrap_or_default();
-            list.continue_token = Some(ContinueToken::new(revision, start, begun_ms).encode());
-            let remaining = || snapshot.range(&selection.prefix, Some(&last_key)).count() as u64;
-            list.remaining = selection.is_everything().then(remaining);
+            let known = remaining_before.and_then(|count| count.checked_sub(list.items.len() as u64));
+            let count = || snapshot.range(&selection.prefix, Some(&last_key)).count() as u64;
+            list.remaining = selection.is_everything().then(|| known.unwrap_or_else(count));
+            list.continue_token =
+                Some(ContinueToken::new(revision, start, begun_ms, list.remaining).encode());
         }
         if let Some(custom) = needing_conversion {
             // Field selectors can only be evaluated on the converted objects.

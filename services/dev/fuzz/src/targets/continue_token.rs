@@ -3,7 +3,10 @@
 use crate::continue_token::ContinueToken;
 
 pub(super) fn seeds() -> [String; 2] {
-    [ContinueToken::new(7, "a/b", 1).encode(), ContinueToken::new(7, "/a/b", 1).at_latest_revision().encode()]
+    [
+        ContinueToken::new(7, "a/b", 1, Some(3)).encode(),
+        ContinueToken::new(7, "/a/b", 1, None).at_latest_revision().encode(),
+    ]
 }
 
 pub(super) fn run(text: &str) {

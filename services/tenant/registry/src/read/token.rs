@@ -26,22 +26,26 @@ pub struct ContinueToken {
     pub start: String,
     /// The time at which the first page was returned, in Unix milliseconds.
     pub begun_ms: i64,
+    /// The `remainingItemCount` of the previous page. Counting again for each page would take quadratic time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub remaining: Option<u64>,
 }
 
 impl ContinueToken {
     const VERSION: &'static str = "meta.k8s.io/v1";
 
-    pub fn new(revision: u64, start: &str, begun_ms: i64) -> ContinueToken {
+    pub fn new(revision: u64, start: &str, begun_ms: i64, remaining: Option<u64>) -> ContinueToken {
         ContinueToken {
             v: ContinueToken::VERSION.to_owned(),
             rv: i64::try_from(revision).unwrap_or(i64::MAX),
             start: start.to_owned(),
             begun_ms,
+            remaining,
         }
     }
     /// Returns the token that is sent with a 410. It continues the list from the latest revision.
     pub fn at_latest_revision(&self) -> ContinueToken {
-        ContinueToken { rv: -1, ..self.clone() }
+        ContinueToken { rv: -1, remaining: None, ..self.clone() }
     }
     pub fn encode(&self) -> String {
         LENIENT_BASE64.encode(serde_json::to_vec(self).unwrap_or_default())
