@@ -5,6 +5,9 @@
 //! a single object or a watch event. As in upstream, the wide columns are always computed, and the client
 //! hides them by priority.
 //!
+//! A long list is streamed with [`write_head`] and [`write_row_start`], and its rows can be cached as templates
+//! ([`row_template`]).
+//!
 //! Custom resources define their own columns. See [`CustomColumns`] and [`write_rows`].
 //!
 //! Upstream: `pkg/printers/internalversion/printers.go`.
@@ -18,6 +21,7 @@ mod core;
 mod custom;
 mod duration;
 mod network;
+mod pod;
 mod policy;
 mod row;
 mod storage;
@@ -32,7 +36,7 @@ use serde_json::{Value, json};
 
 pub use custom::CustomColumns;
 pub use duration::human_duration;
-use row::RowSource;
+use row::{RowSource, is_age_placeholder};
 
 /// The definition of one table column.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -122,7 +126,8 @@ pub const SCALE_COLUMNS: &[TableColumn] = &[
 /// Returns the cells of a `Scale`, in the order of [`SCALE_COLUMNS`].
 pub fn scale_cells(scale: &Object, now: Timestamp) -> Vec<Value> {
     let row = RowSource::new(scale, now);
-    vec![row.name(), row.int("spec.replicas").into(), row.int("status.replicas").into(), row.age()]
+    let age = duration::since(scale.header.created, now);
+    vec![row.name(), row.int("spec.replicas").into(), row.int("status.replicas").into(), age.into()]
 }
 
 /// Selects the printer by storage version. Both autoscaler versions therefore share a printer, and so do both
@@ -154,24 +159,61 @@ pub fn columns(resource: &ResourceInfo) -> &'static [TableColumn] {
     printer(resource).columns
 }
 
-/// Returns the cells of one row, in the order of [`columns`]. Ages are relative to `now`. A body that is not
-/// valid JSON produces empty cells.
+/// Returns the cells of one row, in the order of [`columns`]. Ages are relative to `now`.
 pub fn cells(resource: &ResourceInfo, object: &Object, now: Timestamp) -> Vec<Value> {
-    (printer(resource).cells)(&RowSource::new(object, now))
+    cells_and_conditions(resource, object, now).0
 }
 
-/// Returns the `conditions` of a row. Completed pods are marked, so that clients can hide them.
-pub fn conditions(resource: &ResourceInfo, object: &Object) -> Option<Value> {
-    if resource.storage.resource != "pods" || !resource.storage.group.is_empty() {
-        return None;
+/// Like [`cells`], but also returns the row's `conditions`, with which completed pods are marked.
+pub fn cells_and_conditions(
+    resource: &ResourceInfo,
+    object: &Object,
+    now: Timestamp,
+) -> (Vec<Value>, Option<Value>) {
+    let row = RowSource::new(object, now);
+    let mut cells = (printer(resource).cells)(&row);
+    for cell in cells.iter_mut().filter(|cell| is_age_placeholder(cell)) {
+        *cell = duration::since(object.header.created, now).into();
     }
-    let message = match object.field("status.phase")?.as_str()? {
-        "Succeeded" => "The pod has completed successfully.",
-        "Failed" => "The pod failed.",
-        _ => return None,
-    };
-    let phase = object.field("status.phase")?;
-    Some(json!([{"type": "Completed", "status": "True", "reason": phase, "message": message}]))
+    (cells, row.row_conditions.take())
+}
+
+/// Stands for the object's age in a [`RowTemplate`]. JSON text never contains this byte.
+const AGE_MARKER: u8 = 0;
+
+/// The JSON of a row up to the value of its `object`, without the object's age.
+#[derive(Debug)]
+pub struct RowTemplate {
+    /// The input for [`write_row_start`].
+    pub bytes: Vec<u8>,
+    /// False if a cell other than the age depends on the current time.
+    pub is_reusable: bool,
+}
+
+/// Builds the row of a built-in object.
+pub fn row_template(resource: &ResourceInfo, object: &Object, now: Timestamp) -> RowTemplate {
+    let row = RowSource::new(object, now);
+    let (cells, mut bytes) = ((printer(resource).cells)(&row), Vec::with_capacity(256));
+    write_cells(
+        &cells,
+        row.row_conditions.take().as_ref(),
+        &mut bytes,
+        |cell, out| match is_age_placeholder(cell) {
+            true => out.push(AGE_MARKER),
+            false => append_json(cell, out),
+        },
+    );
+    RowTemplate { bytes, is_reusable: !row.has_read_clock() }
+}
+
+/// Appends the row that `template` holds for `object`. The caller appends the value of the row's `object` and `}`.
+pub fn write_row_start(template: &[u8], object: &Object, now: Timestamp, out: &mut Vec<u8>) {
+    for (index, part) in template.split(|byte| *byte == AGE_MARKER).enumerate() {
+        if index > 0 {
+            append_json(&duration::since(object.header.created, now), out);
+        }
+        out.extend_from_slice(part);
+    }
 }
 
 /// The fields of a table other than its rows.
@@ -199,7 +241,8 @@ pub fn write<'a>(
     let rows = objects.into_iter().map(|object| {
         let mut member = Vec::new();
         put_object(object, &mut member);
-        (cells(resource, object, now), conditions(resource, object), member)
+        let (cells, conditions) = cells_and_conditions(resource, object, now);
+        (cells, conditions, member)
     });
     write_rows(head, rows)
 }
@@ -210,6 +253,19 @@ pub fn write_rows(
     head: &TableHeader<'_>,
     rows: impl IntoIterator<Item = (Vec<Value>, Option<Value>, Vec<u8>)>,
 ) -> Vec<u8> {
+    let mut out = write_head(head);
+    for (index, (cells, conditions, object)) in rows.into_iter().enumerate() {
+        if index > 0 {
+            out.push(b',');
+        }
+        write_row(&cells, conditions.as_ref(), &object, &mut out);
+    }
+    out.extend_from_slice(b"]}");
+    out
+}
+
+/// Returns the JSON that precedes the first row. The rows are separated by commas and followed by `]}`.
+pub fn write_head(head: &TableHeader<'_>) -> Vec<u8> {
     let mut metadata = json!({});
     if let Some(revision) = head.resource_version {
         metadata["resourceVersion"] = revision.to_string().into();
@@ -228,22 +284,36 @@ pub fn write_rows(
     out.extend_from_slice(b",\"columnDefinitions\":");
     append_json(&head.columns, &mut out);
     out.extend_from_slice(b",\"rows\":[");
-    for (index, (cells, conditions, object)) in rows.into_iter().enumerate() {
+    out
+}
+
+/// Appends one row. `object` is the JSON of the embedded object, or empty.
+pub fn write_row(cells: &[Value], conditions: Option<&Value>, object: &[u8], out: &mut Vec<u8>) {
+    write_cells(cells, conditions, out, append_json);
+    out.extend_from_slice(if object.is_empty() { b"null" } else { object });
+    out.push(b'}');
+}
+
+/// Appends a row up to the value of its `object`.
+fn write_cells(
+    cells: &[Value],
+    conditions: Option<&Value>,
+    out: &mut Vec<u8>,
+    write_cell: impl Fn(&Value, &mut Vec<u8>),
+) {
+    out.extend_from_slice(b"{\"cells\":[");
+    for (index, cell) in cells.iter().enumerate() {
         if index > 0 {
             out.push(b',');
         }
-        out.extend_from_slice(b"{\"cells\":");
-        append_json(&cells, &mut out);
-        if let Some(conditions) = conditions {
-            out.extend_from_slice(b",\"conditions\":");
-            append_json(&conditions, &mut out);
-        }
-        out.extend_from_slice(b",\"object\":");
-        out.extend_from_slice(if object.is_empty() { b"null" } else { &object });
-        out.push(b'}');
+        write_cell(cell, out);
     }
-    out.extend_from_slice(b"]}");
-    out
+    out.push(b']');
+    if let Some(conditions) = conditions {
+        out.extend_from_slice(b",\"conditions\":");
+        append_json(conditions, out);
+    }
+    out.extend_from_slice(b",\"object\":");
 }
 
 fn append_json(value: &impl Serialize, out: &mut Vec<u8>) {

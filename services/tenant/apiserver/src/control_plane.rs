@@ -21,6 +21,7 @@ use tokio::sync::watch;
 
 use crate::aggregation::AggregationState;
 use crate::client_load::{ClientLoad, ClientTable};
+use crate::codec::cache::EncodingCache;
 use crate::flowcontrol::FlowControl;
 use crate::handlers::resource_metrics::ScrapeCache;
 use crate::local_client::LocalClient;
@@ -89,6 +90,7 @@ pub struct ControlPlane {
     /// Requests are not audited until the host sets it.
     pub(crate) audit: std::sync::OnceLock<Arc<dyn crate::AuditBackend>>,
     pub(crate) budget: ClusterBudget,
+    pub(crate) encodings: Arc<EncodingCache>,
     pub(crate) metrics: ApiServerMetrics,
     pub(crate) clients: ClientTable,
     pub(crate) request_series: RequestSeries,
@@ -178,6 +180,7 @@ impl ControlPlane {
             audit: std::sync::OnceLock::new(),
             flow_control: FlowControl::new(group.space().clone()),
             budget: ClusterBudget::new(cpu_share.memory().clone()),
+            encodings: EncodingCache::new(tasks.clone(), cpu_share.clone()),
             metrics,
             tasks,
             cpu_share,
@@ -290,6 +293,7 @@ impl ControlPlane {
 
     /// Drops cached encodings and the caches of [`Registry::evict_caches`]. It may take long.
     pub fn evict_caches(&self) {
+        self.encodings.clear();
         self.registry.evict_caches();
         self.registry.group().space().visit_memos(crate::handlers::watch::evict_frames);
     }

@@ -97,6 +97,47 @@ async fn all_formats_return_the_same_list() {
     assert_eq!(partial_protobuf["items"][4]["metadata"], single["metadata"]);
 }
 
+/// Long lists are streamed and use cached encodings. Short pages are buffered and use none.
+#[tokio::test]
+async fn long_lists_match_their_pages_before_and_after_a_change() {
+    const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
+    let cluster = cluster().await;
+    let value = "QUJD".repeat(500);
+    for number in 0..80 {
+        let body = json!({"metadata": {"name": format!("s{number:03}")}, "data": {"x": value}});
+        assert_eq!(cluster.admin_send("POST", SECRETS, body).await.code, 201);
+    }
+    // Returns the items or rows of all pages. The ages change, so only their presence is checked.
+    let items = async |accept: &str, limit: usize| {
+        let (mut items, mut token) = (Vec::new(), String::new());
+        loop {
+            let path = format!("{SECRETS}?limit={limit}&continue={token}");
+            let response =
+                cluster.send(Some(&cluster.admin()), "GET", &path, &[("accept", accept)], "").await;
+            assert_eq!(response.header("content-length").is_empty(), limit == 0, "{accept}");
+            let mut page = match accept {
+                TABLE => response.json(),
+                _ => api_wire::protobuf::decode(&response.body, None).unwrap().1,
+            };
+            for item in page[if accept == TABLE { "rows" } else { "items" }].as_array_mut().unwrap() {
+                assert!(accept != TABLE || item["cells"][3].take().is_string());
+                items.push(item.take());
+            }
+            let Some(next) = page["metadata"]["continue"].as_str() else { return items };
+            assert_eq!(page["metadata"]["remainingItemCount"], 80 - items.len());
+            token = next.to_owned();
+        }
+    };
+    for _round in 0..2 {
+        for accept in [PROTOBUF, &format!("{PROTOBUF};{PARTIAL}"), TABLE] {
+            let expected = items(accept, 30).await;
+            assert!(expected.len() == 80 && items(accept, 0).await == expected, "{accept}");
+        }
+        let body = json!({"metadata": {"name": "s007"}, "data": {"x": value, "y": value}});
+        assert_eq!(cluster.admin_send("PUT", &format!("{SECRETS}/s007"), body).await.code, 200);
+    }
+}
+
 /// Objects are fetched while the response is being read, but they must all be from the list's revision.
 #[tokio::test]
 async fn slowly_read_list_is_a_consistent_snapshot() {

@@ -18,7 +18,8 @@ use api_kinds::{FieldInfo, MessageInfo, kinds};
 use api_machinery::{Gvk, is_deeper_than};
 use serde_json::{Map, Value};
 
-use write::WireWriter;
+pub use transcode::Transcoder;
+use write::{WireWriter, bytes_field_length};
 
 /// The prefix of every enveloped object.
 pub const MAGIC: &[u8; 4] = b"k8s\0";
@@ -64,14 +65,9 @@ pub fn encode_bare(gvk: &Gvk, object: &Value) -> Result<Vec<u8>, ProtobufError> 
     Ok(out.into_bytes())
 }
 
-/// Like [`encode_bare`], but reads JSON text directly without building a tree. The text must not contain
-/// duplicate keys.
+/// Like [`encode_bare`], but reads JSON text directly without building a tree. See [`Transcoder`].
 pub fn transcode(gvk: &Gvk, json: &[u8]) -> Result<Vec<u8>, ProtobufError> {
-    let json = std::str::from_utf8(json).map_err(|cause| ProtobufError::Unencodable(cause.to_string()))?;
-    let mut out = WireWriter::with_capacity(json.len());
-    transcode::write_object(&mut out, message_of(gvk)?, json)
-        .map_err(|cause| ProtobufError::Unencodable(cause.to_string()))?;
-    Ok(out.into_bytes())
+    Transcoder::new(gvk)?.transcode(json)
 }
 
 fn message_of(gvk: &Gvk) -> Result<&'static MessageInfo, ProtobufError> {
@@ -84,8 +80,7 @@ fn message_of(gvk: &Gvk) -> Result<&'static MessageInfo, ProtobufError> {
 pub fn encode_list(gvk: &Gvk, metadata: &Value, items: &[Vec<u8>]) -> Result<Vec<u8>, ProtobufError> {
     let mut out = list_head(gvk, metadata, items.iter().map(Vec::len))?;
     for item in items {
-        out.extend(item_head(item.len()));
-        out.extend_from_slice(item);
+        append_item(item, &mut out);
     }
     out.extend_from_slice(ENVELOPE_END);
     Ok(out)
@@ -95,7 +90,7 @@ pub fn encode_list(gvk: &Gvk, metadata: &Value, items: &[Vec<u8>]) -> Result<Vec
 /// once.
 ///
 /// `lengths` are the lengths of the items from [`encode_bare`]. They are needed because the envelope starts
-/// with the total length. Write [`item_head`] before each item, and [`ENVELOPE_END`] after the last one.
+/// with the total length. Write each item with [`append_item`], and [`ENVELOPE_END`] after the last one.
 pub fn list_head(
     gvk: &Gvk,
     metadata: &Value,
@@ -105,7 +100,7 @@ pub fn list_head(
     head.insert("metadata".to_owned(), metadata.clone());
     // In every list type of the API, the metadata is field 1 and the items are field 2.
     let metadata = encode_bare(gvk, &Value::Object(head))?;
-    let items: usize = lengths.map(|length| item_head(length).len() + length).sum();
+    let items: usize = lengths.map(bytes_field_length).sum();
     let mut out = WireWriter::default();
     out.raw(MAGIC);
     out.bytes(1, &type_meta(gvk));
@@ -114,18 +109,18 @@ pub fn list_head(
     Ok(out.into_bytes())
 }
 
-/// Returns the tag and length that precede a list item.
-pub fn item_head(length: usize) -> Vec<u8> {
-    let mut out = WireWriter::default();
-    out.bytes_head(2, length);
-    out.into_bytes()
+/// Appends a list item with the tag and length that precede it.
+pub fn append_item(item: &[u8], out: &mut Vec<u8>) {
+    let mut writer = WireWriter::from_bytes(std::mem::take(out));
+    writer.bytes(2, item);
+    *out = writer.into_bytes();
 }
 
 /// The end of an envelope: empty `contentEncoding` and `contentType` fields.
 pub const ENVELOPE_END: &[u8] = &[3 << 3 | 2, 0, 4 << 3 | 2, 0];
 
 fn type_meta(gvk: &Gvk) -> Vec<u8> {
-    let mut names = WireWriter::default();
+    let mut names = WireWriter::with_capacity(64);
     names.bytes(1, gvk.api_version().as_bytes());
     names.bytes(2, gvk.kind.as_bytes());
     names.into_bytes()
@@ -133,9 +128,11 @@ fn type_meta(gvk: &Gvk) -> Vec<u8> {
 
 /// Wraps an encoded object in an envelope.
 pub fn envelope(gvk: &Gvk, object: &[u8]) -> Vec<u8> {
-    let mut unknown = WireWriter::default();
+    let names = type_meta(gvk);
+    let fields_length = bytes_field_length(names.len()) + bytes_field_length(object.len());
+    let mut unknown = WireWriter::with_capacity(MAGIC.len() + fields_length + ENVELOPE_END.len());
     unknown.raw(MAGIC);
-    unknown.bytes(1, &type_meta(gvk));
+    unknown.bytes(1, &names);
     unknown.bytes(2, object);
     unknown.raw(ENVELOPE_END);
     unknown.into_bytes()
@@ -152,16 +149,13 @@ fn is_wrapped(message: &MessageInfo, field: &FieldInfo) -> bool {
 ///
 /// `kind` is `ADDED`, `MODIFIED`, `DELETED`, `BOOKMARK` or `ERROR`. `object` comes from [`encode`].
 pub fn watch_frame(kind: &str, object: &[u8]) -> Vec<u8> {
-    let mut extension = WireWriter::default();
-    extension.bytes(1, object);
-    let mut event = WireWriter::default();
-    event.bytes(1, kind.as_bytes());
-    event.bytes(2, &extension.into_bytes());
-    let event = event.into_bytes();
+    let length = bytes_field_length(kind.len()) + bytes_field_length(bytes_field_length(object.len()));
+    let mut frame = WireWriter::with_capacity(4 + length);
     // An object is far smaller than 4 GiB: the store's limit is a few MiB.
-    let mut frame = u32::try_from(event.len()).unwrap_or(u32::MAX).to_be_bytes().to_vec();
-    frame.extend(event);
-    frame
+    frame.raw(&u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
+    frame.bytes(1, kind.as_bytes());
+    frame.wrapped_bytes(2, object);
+    frame.into_bytes()
 }
 
 /// Decodes an enveloped object. Returns its kind and its JSON, including `apiVersion` and `kind`.

@@ -35,6 +35,40 @@ fn transcoder_and_tree_encoder_agree() {
 }
 
 #[test]
+fn lengths_are_right_at_every_varint_boundary() {
+    for length in
+        [0, 128, 16_384, 2_097_152].into_iter().flat_map(|limit: usize| [limit.saturating_sub(1), limit])
+    {
+        let (content, mut expected) = (vec![7; length], WireWriter::default());
+        expected.bytes(1, &content);
+        let mut nested = WireWriter::default();
+        let start = nested.begin_nested(1);
+        nested.raw(&content);
+        nested.end_nested(start);
+        let expected = expected.into_bytes();
+        assert!(nested.into_bytes() == expected && bytes_field_length(length) == expected.len(), "{length}");
+    }
+}
+
+#[test]
+fn transcoder_writes_every_form_of_schema_unions() {
+    let gvk = Gvk::new("apiextensions.k8s.io", "v1", "CustomResourceDefinition");
+    let string = json!({"type": "string", "enum": ["a", null], "maximum": 1.5});
+    for (schema, is_encodable) in [
+        (json!({"items": string, "additionalProperties": string, "dependencies": {"a": string}}), true),
+        (
+            json!({"items": [string, string], "additionalProperties": true, "dependencies": {"a": ["b"]}}),
+            true,
+        ),
+        (json!({"items": [1]}), false),
+        (json!({"additionalProperties": [string]}), false),
+    ] {
+        let object = json!({"spec": {"versions": [{"schema": {"openAPIV3Schema": schema}}]}});
+        assert_eq!(encode(&gvk, &object).is_ok(), is_encodable, "{schema}");
+    }
+}
+
+#[test]
 fn objects_survive_the_round_trip() {
     for (gvk, object) in [
         (

@@ -20,6 +20,9 @@ impl WireWriter {
     pub(super) fn with_capacity(bytes: usize) -> WireWriter {
         WireWriter(Vec::with_capacity(bytes))
     }
+    pub(super) fn from_bytes(bytes: Vec<u8>) -> WireWriter {
+        WireWriter(bytes)
+    }
     pub(super) fn into_bytes(self) -> Vec<u8> {
         self.0
     }
@@ -44,22 +47,53 @@ impl WireWriter {
         self.tag(number, BYTES);
         self.varint(length as u64);
     }
-    /// Writes the output of `write` as a nested message. The length prefix is inserted afterward.
-    pub(super) fn nested<E>(
-        &mut self,
-        number: u32,
-        write: impl FnOnce(&mut WireWriter) -> Result<(), E>,
-    ) -> Result<(), E> {
+    /// Starts a nested message whose length is not known yet. Pass the result to `end_nested`.
+    pub(super) fn begin_nested(&mut self, number: u32) -> usize {
         self.tag(number, BYTES);
-        let start = self.0.len();
-        write(self)?;
-        let length = self.0.len() - start;
-        self.varint(length as u64);
+        self.0.push(0);
+        self.0.len()
+    }
+    /// Fills in the length of a nested message. Most lengths fit into the byte that was left for them.
+    pub(super) fn end_nested(&mut self, start: usize) {
+        let end = self.0.len();
+        let length = end - start;
+        if length < 0x80 {
+            self.0[start - 1] = length as u8;
+            return;
+        }
+        self.0[start - 1] = length as u8 | 0x80;
+        self.varint(length as u64 >> 7);
         self.0[start..].rotate_left(length);
-        Ok(())
+    }
+    /// Writes a message that has `bytes` as its field 1.
+    pub(super) fn wrapped_bytes(&mut self, number: u32, bytes: &[u8]) {
+        self.bytes_head(number, bytes_field_length(bytes.len()));
+        self.bytes(1, bytes);
+    }
+    /// Writes the bytes that `text` encodes. Returns `None` if it is not base64.
+    pub(super) fn base64(&mut self, number: u32, text: &[u8]) -> Option<()> {
+        self.bytes(number, &STANDARD.decode(text).ok()?);
+        Some(())
+    }
+    /// Writes a `Time` or a `MicroTime`. Returns `None` if `text` is not a timestamp.
+    pub(super) fn time(&mut self, number: u32, kind: FieldKind, text: &[u8]) -> Option<()> {
+        let timestamp: Timestamp = std::str::from_utf8(text).ok()?.parse().ok()?;
+        let nanos =
+            if kind == FieldKind::MicroTime { timestamp.subsec_nanosecond() / 1000 * 1000 } else { 0 };
+        // Before 1970, `jiff` returns a negative fraction. Protobuf requires a non-negative one.
+        let (seconds, nanos) = if nanos < 0 {
+            (timestamp.as_second() - 1, nanos + 1_000_000_000)
+        } else {
+            (timestamp.as_second(), nanos)
+        };
+        let start = self.begin_nested(number);
+        self.integer(1, seconds);
+        self.integer(2, i64::from(nanos));
+        self.end_nested(start);
+        Some(())
     }
     /// Negative numbers take ten bytes, as int32 and int64 do in protobuf.
-    fn integer(&mut self, number: u32, value: i64) {
+    pub(super) fn integer(&mut self, number: u32, value: i64) {
         self.tag(number, VARINT);
         self.varint(value as u64);
     }
@@ -69,7 +103,12 @@ impl WireWriter {
     }
 }
 
-fn field_error(field: &str) -> ProtobufError {
+/// Returns the encoded size of a field with a number below 16 and `length` bytes of content.
+pub(super) fn bytes_field_length(length: usize) -> usize {
+    2 + (length | 1).ilog2() as usize / 7 + length
+}
+
+pub(super) fn field_error(field: &str) -> ProtobufError {
     ProtobufError::Field { field: field.to_owned() }
 }
 
@@ -141,8 +180,7 @@ pub(super) fn write_value(
         FieldKind::Int32 | FieldKind::Int64 => out.integer(number, value.as_i64().ok_or_else(invalid)?),
         FieldKind::Double => out.double(number, value.as_f64().ok_or_else(invalid)?),
         FieldKind::Bytes => {
-            let text = value.as_str().ok_or_else(invalid)?;
-            out.bytes(number, &STANDARD.decode(text).map_err(|_| invalid())?);
+            value.as_str().and_then(|text| out.base64(number, text.as_bytes())).ok_or_else(invalid)?;
         }
         FieldKind::Quantity => {
             let text = match value {
@@ -150,9 +188,7 @@ pub(super) fn write_value(
                 Value::Number(amount) => amount.to_string(),
                 _ => return Err(invalid()),
             };
-            let mut inner = WireWriter::default();
-            inner.bytes(1, text.as_bytes());
-            out.bytes(number, &inner.into_bytes());
+            out.wrapped_bytes(number, text.as_bytes());
         }
         FieldKind::IntOrString => {
             let mut inner = WireWriter::default();
@@ -173,30 +209,15 @@ pub(super) fn write_value(
         // Go's zero time, which appears as null in a JSON map.
         FieldKind::Time | FieldKind::MicroTime if value.is_null() => out.bytes(number, b""),
         FieldKind::Time | FieldKind::MicroTime => {
-            let timestamp: Timestamp =
-                value.as_str().and_then(|text| text.parse().ok()).ok_or_else(invalid)?;
-            let nanos = if field.kind == FieldKind::MicroTime {
-                timestamp.subsec_nanosecond() / 1000 * 1000
-            } else {
-                0
-            };
-            // Before 1970, `jiff` returns a negative fraction. Protobuf requires a non-negative one.
-            let (seconds, nanos) = if nanos < 0 {
-                (timestamp.as_second() - 1, nanos + 1_000_000_000)
-            } else {
-                (timestamp.as_second(), nanos)
-            };
-            let mut inner = WireWriter::default();
-            inner.integer(1, seconds);
-            inner.integer(2, i64::from(nanos));
-            out.bytes(number, &inner.into_bytes());
+            value
+                .as_str()
+                .and_then(|text| out.time(number, field.kind, text.as_bytes()))
+                .ok_or_else(invalid)?;
         }
         // No API field has this kind. Fail explicitly if one is ever added to the table.
         FieldKind::Duration => return Err(invalid()),
         FieldKind::RawExtension | FieldKind::FieldsV1 | FieldKind::Json => {
-            let mut inner = WireWriter::default();
-            inner.bytes(1, value.to_string().as_bytes());
-            out.bytes(number, &inner.into_bytes());
+            out.wrapped_bytes(number, value.to_string().as_bytes());
         }
         FieldKind::Strings => {
             let mut inner = WireWriter::default();

@@ -46,7 +46,7 @@ fn job_cells(row: &RowSource<'_>) -> Vec<Value> {
         (None, _) => format!("{succeeded}/1"),
     };
     let started = parse_time(row.str("status.startTime"));
-    let ended = parse_time(row.str("status.completionTime")).unwrap_or(row.now);
+    let ended = parse_time(row.str("status.completionTime")).unwrap_or_else(|| row.now());
     let duration = started.map(|started| human_duration(ended.duration_since(started))).unwrap_or_default();
     let has_condition = |typ: &str| row.condition(typ).is_some_and(|condition| condition["status"] == "True");
     let status = match () {

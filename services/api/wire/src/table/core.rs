@@ -1,13 +1,12 @@
 //! Table printers for the core group.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use jiff::Timestamp;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::row::{
     NONE, RowSource, UNKNOWN, UNSET, format_labels, format_scalar, format_truncated_list, join_with_commas,
-    list_at, non_empty_or, parse_time, str_at,
+    list_at, non_empty_or, str_at,
 };
 use super::{
     AGE, CONTAINERS, IMAGES, NAME, NAME_AND_AGE, SELECTOR, TablePrinter, name_column, number, text, wide,
@@ -15,7 +14,7 @@ use super::{
 
 pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {
     Some(match plural {
-        "pods" => &PODS,
+        "pods" => &super::pod::PODS,
         "nodes" => &NODES,
         "services" => &SERVICES,
         "endpoints" => &ENDPOINTS,
@@ -32,182 +31,6 @@ pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {
         "componentstatuses" => &COMPONENTS,
         _ => return None,
     })
-}
-
-const PODS: TablePrinter = TablePrinter {
-    columns: &[
-        NAME,
-        text("Ready", "Number of ready containers out of all containers in the pod."),
-        text("Status", "The aggregate status of the pod's containers."),
-        text("Restarts", "Number of container restarts, and the time since the last one."),
-        AGE,
-        wide("IP", "The primary IP address of the pod."),
-        wide("Node", "The node that the pod is assigned to."),
-        wide(
-            "Nominated Node",
-            "The node that the pod is expected to run on after lower-priority pods are preempted.",
-        ),
-        wide("Readiness Gates", "Number of readiness gates that are true, out of all gates."),
-    ],
-    cells: pod_cells,
-};
-
-/// The aggregate status of a pod's containers.
-#[derive(Default)]
-struct ContainerSummary {
-    reason: String,
-    ready: usize,
-    restarts: i64,
-    last_restart: Option<Timestamp>,
-}
-
-impl ContainerSummary {
-    fn add_restarts(&mut self, container: &Value) {
-        self.restarts += container["restartCount"].as_i64().unwrap_or_default();
-        let finished_at = parse_time(str_at(container, "lastState.terminated.finishedAt"));
-        self.last_restart = self.last_restart.max(finished_at);
-    }
-}
-
-fn pod_cells(row: &RowSource<'_>) -> Vec<Value> {
-    let phase = row.str("status.phase");
-    let mut reason = row.str_or("status.reason", phase).to_owned();
-    if row.condition("PodScheduled").is_some_and(|condition| condition["reason"] == "SchedulingGated") {
-        reason = "SchedulingGated".to_owned();
-    }
-    let sidecars: BTreeSet<&str> = row
-        .list("spec.initContainers")
-        .iter()
-        .filter(|container| container["restartPolicy"] == "Always")
-        .map(|container| str_at(container, "name"))
-        .collect();
-    let total = row.list("spec.containers").len() + sidecars.len();
-
-    let (mut init, sidecars, initializing) = summarize_init_containers(row, &sidecars, reason);
-    let initialized = row.condition("Initialized").is_some_and(|condition| condition["status"] == "True");
-    if !initializing || initialized {
-        init.restarts = sidecars.restarts;
-        init.last_restart = sidecars.last_restart;
-        summarize_app_containers(row, &mut init);
-    }
-    let mut summary = init;
-    let finished = phase == "Succeeded" || phase == "Failed";
-    if row.is_deleting() && row.str("status.reason") == "NodeLost" {
-        summary.reason = "Unknown".to_owned();
-    } else if row.is_deleting() && !finished {
-        summary.reason = "Terminating".to_owned();
-    }
-    let restarts = match summary.last_restart {
-        Some(restarted_at) if summary.restarts != 0 => {
-            format!("{} ({} ago)", summary.restarts, super::duration::since(restarted_at, row.now))
-        }
-        _ => summary.restarts.to_string(),
-    };
-    let gates = row.list("spec.readinessGates");
-    // Index the conditions by type to avoid quadratic work, because both lists may be long. The first
-    // condition of each type wins.
-    let conditions = row.list("status.conditions").iter().rev();
-    let conditions: BTreeMap<&str, &Value> =
-        conditions.map(|condition| (str_at(condition, "type"), &condition["status"])).collect();
-    let passed_gates = gates
-        .iter()
-        .filter(|gate| conditions.get(str_at(gate, "conditionType")).is_some_and(|status| *status == "True"));
-    let gates =
-        if gates.is_empty() { NONE.to_owned() } else { format!("{}/{}", passed_gates.count(), gates.len()) };
-    let ip = row.list("status.podIPs").first().map_or("", |ip| str_at(ip, "ip"));
-    vec![
-        row.name(),
-        format!("{}/{total}", summary.ready).into(),
-        summary.reason.into(),
-        restarts.into(),
-        row.age(),
-        non_empty_or(ip, NONE).into(),
-        row.str_or("spec.nodeName", NONE).into(),
-        row.str_or("status.nominatedNodeName", NONE).into(),
-        gates.into(),
-    ]
-}
-
-/// Returns the summary of the init containers, the restarts of only the sidecars, and whether initialization
-/// is still in progress.
-fn summarize_init_containers(
-    row: &RowSource<'_>,
-    sidecars: &BTreeSet<&str>,
-    reason: String,
-) -> (ContainerSummary, ContainerSummary, bool) {
-    let mut summary = ContainerSummary { reason, ..ContainerSummary::default() };
-    let mut sidecar_summary = ContainerSummary::default();
-    for (index, container) in row.list("status.initContainerStatuses").iter().enumerate() {
-        let is_sidecar = sidecars.contains(str_at(container, "name"));
-        summary.add_restarts(container);
-        if is_sidecar {
-            sidecar_summary.add_restarts(container);
-        }
-        let terminated = &container["state"]["terminated"];
-        let waiting = str_at(container, "state.waiting.reason");
-        if terminated.is_object() && exit_code(terminated) == 0 {
-            continue;
-        }
-        if is_sidecar && container["started"] == true {
-            summary.ready += usize::from(container["ready"] == true);
-            continue;
-        }
-        summary.reason = if terminated.is_object() {
-            format!("Init:{}", termination_reason(terminated))
-        } else if !waiting.is_empty() && waiting != "PodInitializing" {
-            format!("Init:{waiting}")
-        } else {
-            format!("Init:{index}/{}", row.list("spec.initContainers").len())
-        };
-        return (summary, sidecar_summary, true);
-    }
-    (summary, sidecar_summary, false)
-}
-
-fn summarize_app_containers(row: &RowSource<'_>, summary: &mut ContainerSummary) {
-    let mut running = false;
-    let mut failure = String::new();
-    // Iterate in reverse, so that the first container with a reason determines the result.
-    for container in row.list("status.containerStatuses").iter().rev() {
-        summary.add_restarts(container);
-        let terminated = &container["state"]["terminated"];
-        let waiting = str_at(container, "state.waiting.reason");
-        if !waiting.is_empty() {
-            summary.reason = waiting.to_owned();
-        } else if terminated.is_object() {
-            summary.reason = termination_reason(terminated);
-            if exit_code(terminated) != 0 {
-                failure.clone_from(&summary.reason);
-            }
-        } else if container["ready"] == true && container["state"]["running"].is_object() {
-            running = true;
-            summary.ready += 1;
-        }
-    }
-    if summary.reason == "Completed" {
-        let ready = row.condition("Ready").is_some_and(|condition| condition["status"] == "True");
-        if running && ready {
-            summary.reason = "Running".to_owned();
-        } else if !failure.is_empty() {
-            summary.reason = failure;
-        } else if running {
-            summary.reason = "NotReady".to_owned();
-        }
-    }
-}
-
-fn exit_code(terminated: &Value) -> i64 {
-    terminated["exitCode"].as_i64().unwrap_or_default()
-}
-
-fn termination_reason(terminated: &Value) -> String {
-    let reason = str_at(terminated, "reason");
-    let signal = terminated["signal"].as_i64().unwrap_or_default();
-    match (reason, signal) {
-        ("", 0) => format!("ExitCode:{}", exit_code(terminated)),
-        ("", signal) => format!("Signal:{signal}"),
-        (reason, _) => reason.to_owned(),
-    }
 }
 
 const NODES: TablePrinter = TablePrinter {

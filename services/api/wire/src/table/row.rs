@@ -1,8 +1,10 @@
 //! Access to one object while its row is built, and formatting helpers that several kinds share.
 
+use std::borrow::Cow;
+use std::cell::{Cell, OnceCell};
 use std::collections::BTreeSet;
 
-use api_machinery::Object;
+use api_machinery::{JsonCursor, Object};
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
@@ -12,31 +14,67 @@ pub(super) const NONE: &str = "<none>";
 pub(super) const UNSET: &str = "<unset>";
 pub(super) const UNKNOWN: &str = "<unknown>";
 
-/// The parsed object for one row. Paths are dot-separated. Missing values read as empty, zero or `None`.
+/// The object for one row. Paths are dot-separated. Missing values read as empty, zero or `None`.
 pub(super) struct RowSource<'a> {
     pub object: &'a Object,
-    pub body: Value,
-    pub now: Timestamp,
+    /// The row's `conditions`, which a printer may set.
+    pub row_conditions: Cell<Option<Value>>,
+    /// The top-level members of the body. Each is parsed on first use, and most printers never use the metadata.
+    members: OnceCell<Vec<BodyMember<'a>>>,
+    now: Timestamp,
+    has_read_clock: Cell<bool>,
+}
+
+struct BodyMember<'a> {
+    key: Cow<'a, [u8]>,
+    json: JsonCursor<'a>,
+    parsed: OnceCell<Value>,
+}
+
+/// Returns true for the result of [`RowSource::age`].
+pub(super) fn is_age_placeholder(cell: &Value) -> bool {
+    cell.as_array().is_some_and(Vec::is_empty)
 }
 
 impl<'a> RowSource<'a> {
     pub fn new(object: &'a Object, now: Timestamp) -> RowSource<'a> {
-        RowSource { object, body: serde_json::from_slice(object.body()).unwrap_or_default(), now }
+        RowSource {
+            object,
+            row_conditions: Cell::new(None),
+            members: OnceCell::new(),
+            now,
+            has_read_clock: Cell::new(false),
+        }
     }
     pub fn name(&self) -> Value {
         json!(self.object.header.name)
     }
+    /// Returns a placeholder for the object's age, which is filled in last so that a row can be reused later.
     pub fn age(&self) -> Value {
-        since(self.object.header.created, self.now).into()
+        Value::Array(Vec::new())
+    }
+    /// Returns the current time. The row can then not be reused.
+    pub fn now(&self) -> Timestamp {
+        self.has_read_clock.set(true);
+        self.now
+    }
+    pub fn has_read_clock(&self) -> bool {
+        self.has_read_clock.get()
     }
     pub fn is_deleting(&self) -> bool {
         self.object.header.deleting_since.is_some()
     }
     pub fn at(&self, path: &str) -> &Value {
-        value_at(&self.body, path)
+        static NULL: Value = Value::Null;
+        let mut parts = path.split('.');
+        let key = parts.next().unwrap_or_default().as_bytes();
+        let members = self.members.get_or_init(|| body_members(self.object));
+        let Some(member) = members.iter().find(|member| *member.key == *key) else { return &NULL };
+        let value = member.parsed.get_or_init(|| member.json.to_value().unwrap_or_default());
+        parts.fold(value, |value, part| &value[part])
     }
     pub fn str(&self, path: &str) -> &str {
-        str_at(&self.body, path)
+        self.at(path).as_str().unwrap_or_default()
     }
     pub fn int(&self, path: &str) -> i64 {
         self.at(path).as_i64().unwrap_or_default()
@@ -45,7 +83,7 @@ impl<'a> RowSource<'a> {
         self.at(path).as_bool().unwrap_or_default()
     }
     pub fn list(&self, path: &str) -> &[Value] {
-        list_at(&self.body, path)
+        self.at(path).as_array().map_or(&[], Vec::as_slice)
     }
     pub fn annotation(&self, key: &str) -> Option<&str> {
         self.at("metadata.annotations").get(key)?.as_str()
@@ -56,7 +94,7 @@ impl<'a> RowSource<'a> {
     }
     /// Formats the time since a timestamp in the object.
     pub fn since(&self, time: &Value) -> String {
-        time.as_str().and_then(parse_time).map_or_else(|| UNKNOWN.to_owned(), |then| since(then, self.now))
+        time.as_str().and_then(parse_time).map_or_else(|| UNKNOWN.to_owned(), |then| since(then, self.now()))
     }
     /// Returns the entry of `status.conditions` with this type.
     pub fn condition(&self, typ: &str) -> Option<&Value> {
@@ -70,6 +108,16 @@ impl<'a> RowSource<'a> {
         };
         (joined("name").into(), joined("image").into())
     }
+}
+
+fn body_members(object: &Object) -> Vec<BodyMember<'_>> {
+    let (mut body, mut members) = (JsonCursor::new(object.body()), Vec::new());
+    if body.enter_object().is_ok() {
+        while let (Ok(Some(key)), Ok(json)) = (body.next_key(), body.skip()) {
+            members.push(BodyMember { key, json: JsonCursor::new(json), parsed: OnceCell::new() });
+        }
+    }
+    members
 }
 
 pub(super) fn value_at<'v>(value: &'v Value, path: &str) -> &'v Value {

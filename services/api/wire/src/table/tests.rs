@@ -15,10 +15,26 @@ fn object(mut body: Value) -> Object {
 /// Returns all cells except the first, joined by `|`.
 fn row(group: &'static str, version: &'static str, resource: &'static str, body: Value) -> String {
     let info = kinds().resource(&Gvr::new(group, version, resource)).expect("a built-in resource");
-    let cells = cells(info, &object(body), NOW.parse().expect("a time"));
+    let (object, now) = (object(body), NOW.parse().expect("a time"));
+    assert_template_matches_cells(info, &object, now);
+    let cells = cells(info, &object, now);
     assert_eq!(cells.len(), columns(info).len(), "{resource}");
     let texts = cells.iter().map(|cell| cell.as_str().map_or_else(|| cell.to_string(), str::to_owned));
     texts.skip(1).collect::<Vec<_>>().join("|")
+}
+
+/// Checks that a template gives the same row as the cells, now and, if it is reusable, a day later.
+fn assert_template_matches_cells(info: &ResourceInfo, object: &Object, now: Timestamp) {
+    let template = row_template(info, object, now);
+    let later = template.is_reusable.then(|| now + jiff::SignedDuration::from_hours(24));
+    for time in [now].into_iter().chain(later) {
+        let (mut expected, mut actual) = (Vec::new(), Vec::new());
+        let (cells, conditions) = cells_and_conditions(info, object, time);
+        write_row(&cells, conditions.as_ref(), b"", &mut expected);
+        write_row_start(&template.bytes, object, time, &mut actual);
+        actual.extend_from_slice(b"null}");
+        assert_eq!(String::from_utf8(actual), String::from_utf8(expected), "{} at {time}", info.gvr);
+    }
 }
 
 fn pod(spec: Value, status: Value, deleted: bool) -> String {

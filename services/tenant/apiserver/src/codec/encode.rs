@@ -14,7 +14,6 @@ use http::header::{CONTENT_ENCODING, CONTENT_TYPE, RETRY_AFTER, VARY};
 use http::{HeaderValue, StatusCode};
 use jiff::Timestamp;
 use serde_json::json;
-use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 use tenant_registry::{ObjectList, ResourceHandle};
 use tenant_request_budget::{offload_request, reserve, reserve_to_decode};
@@ -26,6 +25,11 @@ use crate::transport::body::{Response, full};
 
 /// Minimum body size worth compressing. This is upstream's threshold.
 pub(crate) const GZIP_MIN_BYTES: usize = 128 * 1024;
+
+/// The worst case for a protobuf response: a copy of the JSON, and twice the largest message for it.
+const PROTOBUF_BYTES_PER_JSON_BYTE: usize = 9;
+/// Up to this size, that worst case fits into the first reservation of a request.
+const MAX_UNESTIMATED_BYTES: usize = 14 * 1024;
 
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
@@ -45,6 +49,10 @@ pub struct ResponseFormat {
 
 /// Prepares the running request to encode `json` in `format`. A write has already reserved enough.
 pub async fn reserve_for(format: &ResponseFormat, json: &[u8]) {
+    // Estimating takes about as long as transcoding, and the worst case of a small object is cheap to reserve.
+    if format.negotiated.media == MediaType::Protobuf && json.len() <= MAX_UNESTIMATED_BYTES {
+        return reserve(PROTOBUF_BYTES_PER_JSON_BYTE * json.len()).await;
+    }
     if !format.negotiated.is_verbatim() {
         return reserve_to_decode(json).await;
     }
@@ -129,24 +137,9 @@ pub fn status_with_code(status: &Status, code: u16, negotiated: NegotiatedFormat
 
 /// `{"kind":"PartialObjectMetadata",…,"metadata":{…}}`
 pub fn partial_metadata(object: &Object, out: &mut Vec<u8>) {
-    out.extend_from_slice(
-        b"{\"kind\":\"PartialObjectMetadata\",\"apiVersion\":\"meta.k8s.io/v1\",\"metadata\":",
-    );
-    out.extend_from_slice(metadata_of(object).as_bytes());
+    out.extend_from_slice(b"{\"kind\":\"PartialObjectMetadata\",\"apiVersion\":\"meta.k8s.io/v1\",");
+    object.write_metadata_member(out);
     out.push(b'}');
-}
-
-fn metadata_of(object: &Object) -> String {
-    #[derive(serde::Deserialize)]
-    struct MetadataOnly<'a> {
-        #[serde(borrow)]
-        metadata: &'a RawValue,
-    }
-    let mut json = Vec::new();
-    object.write_json(None, &mut json);
-    // Cannot fail in practice: a stored object was already parsed to build its header.
-    serde_json::from_slice::<MetadataOnly<'_>>(&json)
-        .map_or_else(|_| "{}".to_owned(), |outer| outer.metadata.get().to_owned())
 }
 
 pub(crate) fn table(format: &ResponseFormat, code: u16, json: Vec<u8>) -> Response {

@@ -2,8 +2,8 @@
 //!
 //! A list can exceed a cluster's spare memory: a hundred slow clients that each read 100 MB must not use 10 GB. It is
 //! therefore encoded one item at a time while it is sent, and JSON mostly without copying. Protobuf starts with a
-//! length, so its items are encoded twice unless the cluster has memory to spare. Tables are buffered, because
-//! clients request them in pages.
+//! length, so its items are encoded twice unless the cluster has memory to spare. Streamed lists keep their
+//! protobuf messages and table rows in the cluster's `EncodingCache`.
 //!
 //! Not here: selecting the objects (`tenant-registry`).
 
@@ -11,6 +11,7 @@ use std::io::Write;
 use std::sync::Arc;
 
 use api_machinery::{Gvk, Object, Status};
+use api_wire::protobuf::Transcoder;
 use api_wire::{protobuf, yaml};
 use bytes::Bytes;
 use flate2::Compression;
@@ -22,6 +23,7 @@ use tenant_registry::{ListScan, ObjectList, ResourceHandle};
 use tenant_request_budget::{Pacer, RequestBudget, estimate, offload_request, reserve, reserve_and_offload};
 use tokio::task::yield_now;
 
+use crate::codec::cache::{Encoding, EncodingCache};
 use crate::codec::encode::{
     self, GZIP_MIN_BYTES, PARTIAL_METADATA, PARTIAL_METADATA_LIST, ResponseFormat, partial_metadata,
 };
@@ -32,6 +34,9 @@ use crate::transport::body::{BodyError, Response, stream};
 /// Lists up to this size are sent in one buffer, with a `Content-Length`.
 const MAX_UNSTREAMED_BYTES: usize = 128 * 1024;
 const _: () = assert!(MAX_UNSTREAMED_BYTES >= GZIP_MIN_BYTES, "streamed lists are always compressed");
+
+/// Tables with fewer rows are buffered. A row may be a tiny part of its object, so the stored size says little.
+const MIN_STREAMED_ROWS: usize = 64;
 
 /// Target chunk size. The task also yields after this many bytes.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -48,7 +53,7 @@ pub async fn respond(
     resource: &ResourceHandle,
     list: ObjectList,
 ) -> Result<Response, Status> {
-    respond_with_scan(format, resource, list, ListScan::default()).await
+    respond_with_scan(format, resource, list, ListScan::default(), None).await
 }
 
 /// Like `respond`, for a list whose items continue in `scan`. Streaming may start before those are read.
@@ -57,9 +62,11 @@ pub async fn respond_with_scan(
     resource: &ResourceHandle,
     mut list: ObjectList,
     mut scan: ListScan,
+    cache: Option<&Arc<EncodingCache>>,
 ) -> Result<Response, Status> {
     let negotiated = format.negotiated;
-    if negotiated.representation == Representation::Table {
+    let is_table = negotiated.representation == Representation::Table;
+    if is_table && (negotiated.media != MediaType::Json || negotiated.pretty) {
         scan.append_to(&mut list).await?;
         return table_response(format, resource, &list).await;
     }
@@ -68,18 +75,31 @@ pub async fn respond_with_scan(
     if resource.is_custom() && negotiated.representation == Representation::Object {
         metadata["continue"] = json!(list.continue_token.as_deref().unwrap_or_default());
     }
-    let encoder = ListEncoder { metadata, resource: resource.clone(), negotiated };
+    let budget = RequestBudget::current();
+    let mut encoder = ListEncoder {
+        metadata,
+        resource: resource.clone(),
+        format: *format,
+        messages: MessageEncoder::new(resource, negotiated)?,
+        budget: budget.clone(),
+        cache: None,
+    };
     let mut bytes = stored_bytes(&list.items);
-    while bytes <= MAX_UNSTREAMED_BYTES {
+    while bytes <= MAX_UNSTREAMED_BYTES || (is_table && list.items.len() < MIN_STREAMED_ROWS) {
         let Some(batch) = scan.next_batch().await.transpose()? else {
+            if is_table {
+                return table_response(format, resource, &list).await;
+            }
             return buffered_response(format, &encoder, &list.items).await;
         };
         bytes += stored_bytes(&batch);
         list.items.extend(batch);
     }
     reserve(STREAM_BYTES).await;
-    let (budget, mut encoded) = (RequestBudget::current(), Vec::new());
+    encoder.cache = cache.cloned();
+    let mut encoded = Vec::new();
     let (head, tail) = match negotiated.media {
+        MediaType::Json if is_table => (tables::render_head(resource, &list), b"]}\n".to_vec()),
         MediaType::Json => encoder.json_frame(),
         MediaType::Yaml => encoder.yaml_frame(),
         MediaType::Protobuf => {
@@ -99,7 +119,6 @@ pub async fn respond_with_scan(
     };
     let chunks = ListChunks {
         encoder,
-        budget,
         head,
         items: list.items.into_iter(),
         scan,
@@ -137,7 +156,8 @@ async fn buffered_response(
     if format.negotiated.media != MediaType::Protobuf {
         return encode::response_from_json(format, 200, json, &encoder.gvk());
     }
-    let messages = items.iter().map(|item| encoder.protobuf_item(item)).collect::<Result<Vec<_>, _>>()?;
+    let messages =
+        items.iter().map(|item| encoder.messages()?.encode(item)).collect::<Result<Vec<_>, _>>()?;
     let body = transcode::protobuf_list(&encoder.gvk(), &encoder.metadata, &messages)?;
     Ok(encode::bytes(format.gzip, 200, MediaType::Protobuf.content_type(), body))
 }
@@ -188,12 +208,15 @@ fn stored_bytes(items: &[Arc<Object>]) -> usize {
 struct ListEncoder {
     metadata: Value,
     resource: ResourceHandle,
-    negotiated: NegotiatedFormat,
+    format: ResponseFormat,
+    messages: Option<MessageEncoder>,
+    budget: RequestBudget,
+    cache: Option<Arc<EncodingCache>>,
 }
 
 impl ListEncoder {
     fn gvk(&self) -> Gvk {
-        if self.negotiated.representation == Representation::PartialMetadata {
+        if self.format.negotiated.representation == Representation::PartialMetadata {
             return PARTIAL_METADATA_LIST;
         }
         Gvk {
@@ -222,7 +245,7 @@ impl ListEncoder {
 
     /// Returns the JSON before and after the items of a list that is not empty.
     fn json_frame(&self) -> (Vec<u8>, Vec<u8>) {
-        if self.negotiated.pretty {
+        if self.format.negotiated.pretty {
             return (transcode::indent(&self.json_head()).trim_ascii_end().to_vec(), b"\n  ]\n}\n".to_vec());
         }
         (self.json_head(), b"]}\n".to_vec())
@@ -236,31 +259,37 @@ impl ListEncoder {
     }
 
     fn write_json_item(&self, item: &Object, out: &mut Vec<u8>) {
-        match self.negotiated.representation {
+        match self.format.negotiated.representation {
             Representation::PartialMetadata => partial_metadata(item, out),
             _ => item.write_json(self.item_gvk(), out),
         }
     }
 
-    fn protobuf_item(&self, item: &Object) -> Result<Vec<u8>, Status> {
-        let mut json = Vec::new();
-        self.write_json_item(item, &mut json);
-        match self.negotiated.representation {
-            Representation::PartialMetadata => transcode::protobuf_item(&PARTIAL_METADATA, &json),
-            _ => transcode::protobuf_item(&self.resource.gvk, &json),
-        }
+    fn messages(&self) -> Result<&MessageEncoder, Status> {
+        self.messages.as_ref().ok_or_else(|| Status::internal("the list is not encoded as protobuf"))
+    }
+
+    fn cache(&self) -> Option<(&Arc<EncodingCache>, &RequestBudget)> {
+        self.cache.as_ref().map(|cache| (cache, &self.budget))
+    }
+
+    fn protobuf_item(&self, item: &Arc<Object>) -> Result<Arc<[u8]>, Status> {
+        self.messages()?.encode_shared(item, self.cache())
     }
 
     /// Appends one item of a streamed list, without the comma that precedes it in JSON.
-    fn write_item(&self, item: &Object, out: &mut Vec<u8>) -> Result<(), Status> {
-        let mut json = Vec::new();
-        match self.negotiated.media {
-            MediaType::Protobuf => write_message(&self.protobuf_item(item)?, out),
+    fn write_item(&self, item: &Arc<Object>, out: &mut Vec<u8>) -> Result<(), Status> {
+        let (format, mut json) = (&self.format, Vec::new());
+        match format.negotiated.media {
+            MediaType::Protobuf => protobuf::append_item(&self.protobuf_item(item)?, out),
+            MediaType::Json if format.negotiated.representation == Representation::Table => {
+                tables::write_row(&self.resource, item, format.include, format.now, self.cache(), out);
+            }
             MediaType::Yaml => {
                 self.write_json_item(item, &mut json);
                 out.extend_from_slice(transcode::yaml_item(&json)?.as_bytes());
             }
-            MediaType::Json if self.negotiated.pretty => {
+            MediaType::Json if self.format.negotiated.pretty => {
                 self.write_json_item(item, &mut json);
                 for line in transcode::indent(&json).split(|byte| *byte == b'\n') {
                     out.extend_from_slice(b"\n    ");
@@ -273,20 +302,63 @@ impl ListEncoder {
     }
 }
 
-fn write_message(message: &[u8], out: &mut Vec<u8>) {
-    out.extend(protobuf::item_head(message.len()));
-    out.extend_from_slice(message);
+/// Encodes the objects of one resource, or their metadata, as protobuf messages without an envelope.
+pub struct MessageEncoder {
+    transcoder: Transcoder,
+    encoding: Encoding,
+}
+
+impl MessageEncoder {
+    /// Returns `None` unless protobuf was negotiated.
+    pub fn new(
+        resource: &ResourceHandle,
+        negotiated: NegotiatedFormat,
+    ) -> Result<Option<MessageEncoder>, Status> {
+        let (transcoder, encoding) = match negotiated.representation {
+            _ if negotiated.media != MediaType::Protobuf => return Ok(None),
+            Representation::PartialMetadata => {
+                (Transcoder::new(&PARTIAL_METADATA), Encoding::ProtobufMetadata)
+            }
+            _ => (Transcoder::new(&resource.gvk), Encoding::Protobuf(resource.message)),
+        };
+        let transcoder = transcoder.map_err(|cause| transcode::unencodable(&cause))?;
+        Ok(Some(MessageEncoder { transcoder, encoding }))
+    }
+
+    fn encode(&self, object: &Object) -> Result<Vec<u8>, Status> {
+        let mut json = Vec::new();
+        match self.encoding {
+            Encoding::ProtobufMetadata => partial_metadata(object, &mut json),
+            _ => object.write_json(None, &mut json),
+        }
+        self.transcoder.transcode(&json).map_err(|cause| transcode::unencodable(&cause))
+    }
+
+    /// Returns the message of `object` from `cache`, or else encodes it and offers it to the cache.
+    pub fn encode_shared(
+        &self,
+        object: &Arc<Object>,
+        cache: Option<(&Arc<EncodingCache>, &RequestBudget)>,
+    ) -> Result<Arc<[u8]>, Status> {
+        if let Some(message) = cache.and_then(|(cache, _)| cache.get(object, self.encoding)) {
+            return Ok(message);
+        }
+        let message: Arc<[u8]> = self.encode(object)?.into();
+        if let Some((cache, budget)) = cache {
+            cache.insert(object, self.encoding, &message, budget);
+        }
+        Ok(message)
+    }
 }
 
 /// The part of a streamed list that has not been sent yet.
 struct ListChunks {
     encoder: ListEncoder,
-    budget: RequestBudget,
     head: Vec<u8>,
     items: std::vec::IntoIter<Arc<Object>>,
     scan: ListScan,
     /// The protobuf messages of the first `items`.
-    encoded: std::vec::IntoIter<Vec<u8>>,
+    encoded: std::vec::IntoIter<Arc<[u8]>>,
     is_first: bool,
     /// The tail of a zero-copy object, sent after the chunk that precedes it.
     zero_copy_tail: Option<Bytes>,
@@ -334,14 +406,14 @@ impl ListChunks {
                 self.items = batch.into_iter();
                 continue;
             };
-            if !std::mem::take(&mut self.is_first) && encoder.negotiated.media == MediaType::Json {
+            if !std::mem::take(&mut self.is_first) && encoder.format.negotiated.media == MediaType::Json {
                 out.push(b',');
             }
             if let Some(message) = self.encoded.next() {
-                write_message(&message, &mut out);
-            } else if !encoder.negotiated.is_verbatim() {
+                protobuf::append_item(&message, &mut out);
+            } else if !encoder.format.negotiated.is_verbatim() {
                 pacer.pace().await;
-                self.budget.convert(item.body(), || encoder.write_item(&item, &mut out)).await??;
+                encoder.budget.convert(item.body(), || encoder.write_item(&item, &mut out)).await??;
             } else if item.body().len() >= ZERO_COPY_MIN_BYTES {
                 self.zero_copy_tail = Some(item.split_json(encoder.item_gvk(), &mut out));
                 break;

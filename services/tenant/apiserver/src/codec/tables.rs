@@ -8,7 +8,9 @@ use api_wire::table::{self, CustomColumns, TableColumn, TableHeader};
 use jiff::Timestamp;
 use serde_json::Value;
 use tenant_registry::{CustomResource, ObjectList, ResourceHandle, stored_object};
+use tenant_request_budget::RequestBudget;
 
+use crate::codec::cache::{Encoding, EncodingCache};
 use crate::codec::encode::partial_metadata;
 use crate::codec::negotiate::Representation;
 use crate::request::query::QueryParams;
@@ -48,18 +50,49 @@ pub fn row(
     now: Timestamp,
 ) -> TableRow {
     let mut embedded = Vec::new();
-    match include {
-        IncludeObject::None => {}
-        IncludeObject::Metadata => partial_metadata(item, &mut embedded),
-        IncludeObject::Object => item.write_json(Some(&resource.gvk), &mut embedded),
-    }
+    write_embedded(resource, item, include, &mut embedded);
     match resource.custom().map(printer_columns) {
         Some(custom) => (custom.cells(item, now), None, embedded),
         None => {
             // A core Event and its `events.k8s.io` form have the same row.
             let stored = stored_object(resource, item);
-            (table::cells(resource, &stored, now), table::conditions(resource, &stored), embedded)
+            let (cells, conditions) = table::cells_and_conditions(resource, &stored, now);
+            (cells, conditions, embedded)
         }
+    }
+}
+
+/// Appends the JSON of the [`row`] of one object, with the help of `cache`.
+pub fn write_row(
+    resource: &ResourceHandle,
+    item: &Arc<Object>,
+    include: IncludeObject,
+    now: Timestamp,
+    cache: Option<(&Arc<EncodingCache>, &RequestBudget)>,
+    out: &mut Vec<u8>,
+) {
+    let Some((cache, budget)) = cache.filter(|_| !resource.is_custom()) else {
+        let (cells, conditions, embedded) = row(resource, item, include, now);
+        return table::write_row(&cells, conditions.as_ref(), &embedded, out);
+    };
+    let template = cache.get(item, Encoding::TableRow).unwrap_or_else(|| {
+        let template = table::row_template(resource, &stored_object(resource, item), now);
+        let bytes: Arc<[u8]> = template.bytes.into();
+        if template.is_reusable {
+            cache.insert(item, Encoding::TableRow, &bytes, budget);
+        }
+        bytes
+    });
+    table::write_row_start(&template, item, now, out);
+    write_embedded(resource, item, include, out);
+    out.push(b'}');
+}
+
+fn write_embedded(resource: &ResourceHandle, item: &Object, include: IncludeObject, out: &mut Vec<u8>) {
+    match include {
+        IncludeObject::None => out.extend_from_slice(b"null"),
+        IncludeObject::Metadata => partial_metadata(item, out),
+        IncludeObject::Object => item.write_json(Some(&resource.gvk), out),
     }
 }
 
@@ -86,17 +119,26 @@ pub fn render_scale(scale: &Document, include: IncludeObject, now: Timestamp) ->
 
 /// Renders a `Table` as JSON. `columns` is false for all but the first event of a watch.
 pub fn render(resource: &ResourceHandle, rows: Vec<TableRow>, list: &ObjectList, columns: bool) -> Vec<u8> {
-    let custom = resource.custom().map(printer_columns);
-    let column_definitions: &[TableColumn] =
-        custom.map_or_else(|| table::columns(resource), CustomColumns::columns);
-    let head = TableHeader {
+    table::write_rows(&header(resource, list, columns), rows)
+}
+
+/// Returns the JSON that precedes the rows of a streamed `Table`.
+pub fn render_head(resource: &ResourceHandle, list: &ObjectList) -> Vec<u8> {
+    table::write_head(&header(resource, list, true))
+}
+
+fn header<'a>(resource: &'a ResourceHandle, list: &'a ObjectList, columns: bool) -> TableHeader<'a> {
+    let column_definitions: &[TableColumn] = match resource.custom() {
+        Some(custom) => printer_columns(custom).columns(),
+        None => table::columns(resource),
+    };
+    TableHeader {
         api_version: "meta.k8s.io/v1",
         resource_version: Some(list.revision),
         continue_token: list.continue_token.as_deref(),
         remaining: list.remaining,
         columns: columns.then_some(column_definitions),
-    };
-    table::write_rows(&head, rows)
+    }
 }
 
 /// Returns the printer columns, parsed once per CRD.

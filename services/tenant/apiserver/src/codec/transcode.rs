@@ -78,7 +78,7 @@ fn parse_json(json: &[u8]) -> Result<Value, Status> {
 }
 
 /// Returns the 406 for a stored object that protobuf cannot represent. The client can still request JSON.
-fn unencodable(cause: &protobuf::ProtobufError) -> Status {
+pub fn unencodable(cause: &protobuf::ProtobufError) -> Status {
     Status::not_acceptable(format!(
         "only the following media types are accepted: application/json, application/yaml ({cause})"
     ))

@@ -90,7 +90,7 @@ pub async fn handle(
             let ctx = request.context(&WriteOptions::default());
             let options = options::list(&request.query)?;
             let (list, rest) = registry.scan(&ctx, gvr, namespace, &options).await?;
-            lists::respond_with_scan(&format, resource, list, rest).await
+            lists::respond_with_scan(&format, resource, list, rest, Some(&request.plane.encodings)).await
         }
         "watch" => {
             let ctx = request.context(&WriteOptions::default());
