@@ -1,7 +1,7 @@
 //! Decodes request bodies in any supported encoding and checks them against the kind that the URL implies.
 
 use api_kinds::{MessageId, ResourceInfo};
-use api_machinery::{Document, FieldPath, Gvk, Status, StatusReason, go};
+use api_machinery::{Document, FieldPath, Gvk, MAX_DEPTH, Status, StatusReason, go};
 use api_patch::{DecodedBody, PatchError, decode_strict, strict_error, syntax_error};
 use api_wire::yaml::{self, ParsedYaml};
 use bytes::Bytes;
@@ -373,7 +373,8 @@ pub async fn patch(
         let bad_request = |cause: String| Status::bad_request(format!("error decoding YAML: {cause}"));
         let conversion_error =
             |cause: &dyn std::fmt::Display| format!("error converting YAML to JSON: {cause}");
-        let parsed = yaml::read(&raw).map_err(|cause| bad_request(conversion_error(&cause)))?;
+        let parsed = parse_plain_json(&raw).map_or_else(|| yaml::read(&raw), Ok);
+        let parsed = parsed.map_err(|cause| bad_request(conversion_error(&cause)))?;
         reserve_to_write(estimate::value_bytes(&parsed.value)).await;
         match (options.field_validation, parsed.strict_error()) {
             (FieldValidation::Warn, _) => {
@@ -431,6 +432,43 @@ pub async fn patch(
     Ok(if strategic { PatchRequest::Strategic(changes) } else { PatchRequest::Merge(changes) })
 }
 
+/// Parses an apply configuration as JSON, if a YAML parser would return the same value. Client libraries send
+/// compact JSON, which the JSON parser reads several times faster.
+fn parse_plain_json(raw: &[u8]) -> Option<ParsedYaml> {
+    let text = raw.strip_suffix(b"\n").unwrap_or(raw);
+    // Without an early exit, the compiler checks many bytes at a time.
+    let is_printable =
+        text.iter().fold(true, |is_printable, byte| is_printable & matches!(byte, b' '..=b'~'));
+    let is_plain_escape = |rest: &[u8]| {
+        // An empty part lies between two backslashes.
+        matches!(rest, [] | [b'"' | b'n' | b'r' | b't', ..] | [b'u', b'0', b'0', ..])
+    };
+    let has_plain_escapes = || text.split(|byte| *byte == b'\\').skip(1).all(is_plain_escape);
+    if !text.starts_with(b"{") || !is_printable || (text.contains(&b'\\') && !has_plain_escapes()) {
+        return None;
+    }
+    let (value, duplicates) = api_patch::parse(text).ok()?;
+    (duplicates.is_empty() && is_plain_value(&value, MAX_DEPTH))
+        .then(|| ParsedYaml { value, duplicate_keys: Vec::new() })
+}
+
+/// Returns false for floats, which YAML may read as integers, and for depths and keys near the limits of YAML.
+fn is_plain_value(value: &Value, levels: usize) -> bool {
+    /// YAML allows 1,024 characters, and an escape takes six.
+    const MAX_KEY_BYTES: usize = 160;
+    match value {
+        Value::Number(number) => number.is_i64(),
+        Value::Array(items) => levels > 0 && items.iter().all(|item| is_plain_value(item, levels - 1)),
+        Value::Object(members) => {
+            levels > 0
+                && members
+                    .iter()
+                    .all(|(key, member)| key.len() <= MAX_KEY_BYTES && is_plain_value(member, levels - 1))
+        }
+        _ => true,
+    }
+}
+
 /// Upstream's bound on operations in one JSON patch.
 const MAX_PATCH_OPERATIONS: usize = 10_000;
 
@@ -454,4 +492,58 @@ fn not_an_object(value: &Value) -> String {
 
 pub fn is_apply(request: &ApiRequest) -> bool {
     ContentType::parse(request.header("content-type")).essence == APPLY_PATCH
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plain_json_is_read_as_yaml_reads_it() {
+        let printable = Value::from((' '..='~').collect::<String>().replace('\\', "")).to_string();
+        let deep = format!("{}{}", "[".repeat(MAX_DEPTH - 1), "]".repeat(MAX_DEPTH - 1));
+        let long_key = format!(r#"{{"{}":1}}"#, r"\u003c".repeat(160));
+        let plain = [
+            "null",
+            "true",
+            "0",
+            "-7",
+            "9223372036854775807",
+            "[]",
+            "{}",
+            r#"[1, {"b" : [null]}]"#,
+            r#""""#,
+            r#""yes""#,
+            r#"" a  b ""#,
+            r#""\"\n\r\t\u003c\u0000\u0085\u00e9\\n""#,
+            r#"{"<<":{"b":1},"1":2,"":3}"#,
+            &printable,
+            &deep,
+            &long_key,
+        ];
+        for value in plain {
+            for body in [format!(r#"{{"a":{value}}}"#), format!("{{\"a\": {value}}}\n")] {
+                let parsed = parse_plain_json(body.as_bytes()).expect(&body);
+                let expected = yaml::read(body.as_bytes()).expect(&body);
+                assert_eq!((parsed.value, parsed.duplicate_keys), (expected.value, expected.duplicate_keys));
+            }
+        }
+        let other = [
+            "1.0",
+            "1e3",
+            "-0",
+            "18446744073709551615",
+            "yes",
+            "010",
+            "\t1",
+            r#"1,"a":2"#,
+            r#""é""#,
+            r#""\/""#,
+            r#""\ud83d\ude00""#,
+            &format!("[{deep}]"),
+        ];
+        for value in other {
+            assert!(parse_plain_json(format!(r#"{{"a":{value}}}"#).as_bytes()).is_none(), "{value}");
+        }
+    }
 }
