@@ -3,6 +3,7 @@
 //! Upstream: `apiserver/schema/listtype` in `k8s.io/apiextensions-apiserver`.
 
 use std::collections::HashMap;
+use std::hash::Hash;
 
 use api_machinery::{FieldError, FieldPath};
 use serde_json::{Map, Value};
@@ -22,12 +23,13 @@ pub(crate) fn report_duplicates(
     }
     match value {
         Value::Object(members) => {
+            let containers = members.iter().filter(|(_, value)| value.is_object() || value.is_array());
             if let Some(additional) = schema.additional() {
-                members.iter().for_each(|(key, value)| {
+                containers.clone().for_each(|(key, value)| {
                     report_duplicates(&field_path.key(key), value, additional, errors)
                 });
             }
-            for (key, value) in members {
+            for (key, value) in containers {
                 if let Some(property) = schema.property(key) {
                     report_duplicates(&field_path.child(key), value, property, errors);
                 }
@@ -70,17 +72,25 @@ fn report_duplicate_keys(
     let key_of = |item: &Value| -> Map<String, Value> {
         keys.iter().filter_map(|key| Some((key.clone(), item.get(key)?.clone()))).collect()
     };
-    let item_keys: Vec<Value> = items.iter().map(|item| Value::Object(key_of(item))).collect();
-    errors.extend(
-        second_occurrences(item_keys.iter().map(Value::to_string))
-            .take(MAX_ERRORS)
-            .map(|index| field_path.index(index).duplicate(bounds::truncate_value(&item_keys[index]))),
-    );
+    // The text of a missing key is empty, and no JSON text has a line break.
+    let key_text = |item: &Value| {
+        let mut text = Vec::new();
+        for key in keys {
+            if let Some(value) = item.get(key) {
+                serde_json::to_writer(&mut text, value).expect("serializing a JSON value cannot fail");
+            }
+            text.push(b'\n');
+        }
+        text
+    };
+    errors.extend(second_occurrences(items.iter().map(key_text)).take(MAX_ERRORS).map(|index| {
+        field_path.index(index).duplicate(bounds::truncate_value(&Value::Object(key_of(&items[index]))))
+    }));
 }
 
 /// Returns the indexes at which a key occurs for the second time.
-fn second_occurrences(keys: impl Iterator<Item = String>) -> impl Iterator<Item = usize> {
-    let mut counts: HashMap<String, usize> = HashMap::new();
+fn second_occurrences<K: Eq + Hash>(keys: impl Iterator<Item = K>) -> impl Iterator<Item = usize> {
+    let mut counts: HashMap<K, usize> = HashMap::new();
     keys.enumerate().filter_map(move |(index, key)| {
         let count = counts.entry(key).or_default();
         *count += 1;

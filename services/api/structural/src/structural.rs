@@ -24,6 +24,8 @@ pub struct StructuralSchema {
     root: SchemaNode,
     /// Compiled on first validation, because a schema may be parsed only to be published.
     rules: OnceLock<Option<RuleValidator>>,
+    /// Most schemas have none, which saves their objects the searches for embedded metadata.
+    has_embedded_resources: bool,
 }
 
 /// Options for [`StructuralSchema::prune`].
@@ -78,7 +80,10 @@ impl StructuralSchema {
         let root = SchemaNode::from_props(props).map_err(|error| vec![error])?;
         match nonstructural::find_unsupported_keyword(&root) {
             Some(reason) => Err(vec![FieldPath::new("openAPIV3Schema").invalid("", reason)]),
-            None => Ok(StructuralSchema { root, rules: OnceLock::new() }),
+            None => {
+                let has_embedded_resources = root.any(&mut |node| node.embedded_resource);
+                Ok(StructuralSchema { root, rules: OnceLock::new(), has_embedded_resources })
+            }
         }
     }
 
@@ -110,7 +115,9 @@ impl StructuralSchema {
         paths.sort();
         let options =
             CoerceOptions { drop_malformed: options.from_store, report_unknown: options.report_unknown };
-        paths.extend(metadata::coerce(&FieldPath::default(), object, &self.root, false, options)?);
+        if self.has_embedded_resources {
+            paths.extend(metadata::coerce(&FieldPath::default(), object, &self.root, false, options)?);
+        }
         Ok(paths)
     }
 
@@ -173,7 +180,7 @@ impl StructuralSchema {
             }
             UpdateScope::Status => self.validate_status(new, old, correlated, step_budget),
         };
-        if scope == UpdateScope::Whole {
+        if scope == UpdateScope::Whole && self.has_embedded_resources {
             metadata::validate(&FieldPath::default(), new, &self.root, false, &mut errors);
         }
         let duplicates = |object: &Value| {
