@@ -162,7 +162,7 @@ impl Registry {
                     let entry =
                         entry.ok_or_else(|| Status::internal("the store returned no entry for a put"))?;
                     return Ok(WrittenObject {
-                        object: self.served_object(resource, &entry).await?,
+                        object: self.written_object(resource, &entry, object).await?,
                         created: true,
                     });
                 }

@@ -220,7 +220,7 @@ impl Registry {
                 Ok(applied) => {
                     let first = applied.into_iter().next();
                     return match first.and_then(|first| first.entry) {
-                        Some(entry) => self.served_object(resource, &entry).await,
+                        Some(entry) => self.written_object(resource, &entry, new).await,
                         None => unstored_object(resource, &new),
                     };
                 }

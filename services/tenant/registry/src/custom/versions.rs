@@ -59,12 +59,30 @@ impl CustomResource {
             *cached = None;
             return Ok(served);
         }
-        *cached = Some(Box::new(ServedObject {
+        *cached = Some(self.cache_entry(served.clone()));
+        Ok(served)
+    }
+
+    fn cache_entry(&self, object: Arc<Object>) -> Box<ServedObject> {
+        Box::new(ServedObject {
             spec_version: self.spec_version(),
             version: self.version().name.clone(),
-            object: served.clone(),
-        }));
-        Ok(served)
+            object,
+        })
+    }
+
+    /// Records that `entry` is served as it is stored, if a read would not change `written`, the document that was
+    /// stored in it. The first read then does not parse the object again.
+    fn cache_if_unchanged(&self, entry: &StoredEntry, mut written: Document) -> Result<(), Status> {
+        let stored = object_from_entry(entry)?;
+        if self.version_of(&stored).is_none_or(|stored_version| stored_version.name != self.version().name) {
+            return Ok(());
+        }
+        self.prune_and_default(&mut written, &stored);
+        if written.to_stored().0 == stored.body() {
+            *registry::served_memo(entry).0.lock() = Some(self.cache_entry(stored));
+        }
+        Ok(())
     }
 
     /// Returns true if `stored` must be converted to this version by a webhook.
@@ -93,24 +111,32 @@ impl CustomResource {
         let mut document = stored.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
         document.set("apiVersion", stored.header.api_version.to_string());
         document.set("kind", self.info().gvk.kind.to_string());
+        self.prune_and_default(&mut document, stored);
+        Ok(document)
+    }
+
+    fn prune_and_default(&self, document: &mut Document, stored: &Object) {
         if let Some(schema) =
             self.version_of(stored).and_then(|stored_version| self.spec.schema(stored_version))
         {
-            schema.prune_stored(&mut document);
-            schema.apply_read_defaults(&mut document, stored.body().len());
+            schema.prune_stored(document);
+            schema.apply_read_defaults(document, stored.body().len());
         }
         if document.generation() == 0 {
             document.set_generation(1);
         }
-        Ok(document)
     }
 
     fn to_served_object(&self, stored: &Arc<Object>) -> Result<Arc<Object>, Status> {
         let mut document = self.decode_stored(stored)?;
         self.convert_without_webhook(&mut document, self.version());
-        let served = Object::from_document(&document).map_err(|cause| Status::internal(cause.to_string()))?;
+        let (body, stamp) = document.to_stored();
         // Usually the schema changes nothing, so the stored object can be shared.
-        Ok(if served.body() == stored.body() { stored.clone() } else { Arc::new(served) })
+        if body == stored.body() {
+            return Ok(stored.clone());
+        }
+        let served = Object::from_stored(body, &stamp.encode(), stored.header.revision);
+        served.map(Arc::new).map_err(|cause| Status::internal(cause.to_string()))
     }
 
     /// Converts without a webhook: sets `apiVersion` and prunes with the target version's schema.
@@ -146,6 +172,19 @@ impl Registry {
             return objects.pop().ok_or_else(|| Status::internal("conversion returned no object"));
         }
         custom.serve(entry)
+    }
+
+    /// Like [`Registry::served_object`], for an entry in which `written` has just been stored.
+    pub(crate) async fn written_object(
+        &self,
+        resource: &ResourceHandle,
+        entry: &StoredEntry,
+        written: Document,
+    ) -> Result<Arc<Object>, Status> {
+        if let Some(custom) = resource.custom().filter(|custom| !custom.may_need_webhook()) {
+            custom.cache_if_unchanged(entry, written)?;
+        }
+        self.served_object(resource, entry).await
     }
 
     /// Returns the result of a dry run: `document` as it would be read back after it was stored.
