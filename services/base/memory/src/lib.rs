@@ -38,7 +38,7 @@ use tokio::sync::Notify;
 
 pub use allocator::AccountingAllocator;
 use allocator::{MAX_TAGS, NO_ACCOUNT, Tag};
-pub use peak::{PeakAllocator, measure_peak};
+pub use peak::{PeakAllocator, count_allocations, measure_peak};
 
 /// Interval at which a waiting reservation checks the account. The allocator cannot wake it when memory is freed.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(20);

@@ -1,4 +1,4 @@
-//! An allocator that measures the peak memory use of a piece of work. It is meant for tests.
+//! An allocator that measures the peak memory use and the allocations of a piece of work. It is meant for tests.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
@@ -8,9 +8,11 @@ thread_local! {
     /// The bytes that this thread has allocated, minus those that it has freed.
     static LIVE_BYTES: Cell<isize> = const { Cell::new(0) };
     static PEAK_BYTES: Cell<isize> = const { Cell::new(0) };
+    /// The number of times that this thread has allocated or enlarged a block.
+    static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Wraps an allocator so that [`measure_peak`] works.
+/// Wraps an allocator so that [`measure_peak`] and [`count_allocations`] work.
 #[derive(Debug)]
 pub struct PeakAllocator<A>(pub A);
 
@@ -36,6 +38,7 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for PeakAllocator<A> {
 }
 
 fn count(bytes: isize) {
+    ALLOCATIONS.set(ALLOCATIONS.get() + u64::from(bytes > 0));
     let live = LIVE_BYTES.get().wrapping_add(bytes);
     LIVE_BYTES.set(live);
     if live > PEAK_BYTES.get() {
@@ -50,4 +53,12 @@ pub fn measure_peak(work: impl FnOnce()) -> usize {
     PEAK_BYTES.set(start);
     work();
     PEAK_BYTES.get().abs_diff(start)
+}
+
+/// Runs `work`, and returns how often this thread allocated or enlarged a block meanwhile. The result is 0 unless
+/// [`PeakAllocator`] is the global allocator.
+pub fn count_allocations(work: impl FnOnce()) -> u64 {
+    let start = ALLOCATIONS.get();
+    work();
+    ALLOCATIONS.get() - start
 }

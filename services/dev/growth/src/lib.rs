@@ -5,8 +5,11 @@
 //! every encoding and with every kind of write. [`measure`] compares the CPU time and peak memory at several sizes.
 //! Start with [`search`], which combines them. `CONTRIBUTING.md` has the commands.
 //!
+//! [`allocations`] uses the same control plane to count the allocations of ordinary requests.
+//!
 //! Not here: the cloud controllers, the node's components, and costs that grow with the number of objects.
 
+pub mod allocations;
 pub mod cases;
 pub mod cluster;
 pub mod measure;

@@ -1,4 +1,4 @@
-//! The search for super-linear cost, and the checks that it can find something.
+//! The search for super-linear cost, the checks that it can find something, and the limits on allocations.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::hint::black_box;
@@ -8,12 +8,44 @@ use dev_growth::cases::{self, GrowthCase};
 use dev_growth::cluster::TestCluster;
 use dev_growth::measure::{Cost, MAX_INPUT_BYTES, Metric, find_growth};
 use dev_growth::operations::{self, Operation};
-use dev_growth::{products, search};
+use dev_growth::{allocations, products, search};
 
 /// Input sizes of the default run, in bytes. A suspect is measured again at four times the larger size.
 const DEFAULT_SIZES: [usize; 2] = [4 << 10, 32 << 10];
 /// Number of collections, and of strings, in the default run. It keeps a debug build within about a minute.
 const SAMPLE_SIZE: usize = 40;
+
+/// The most allocations that each request may make, sorted by name. A limit is about 1.5 times the count when it was
+/// set. The lists and the watch have `allocations::PODS` objects.
+const ALLOCATION_LIMITS: [(&str, u64); 14] = [
+    ("apply ConfigMap", 1500),
+    ("apply custom resource", 2500),
+    ("bind Pod", 2000),
+    ("create ConfigMap", 1000),
+    ("create Pod", 2000),
+    ("create custom resource", 1500),
+    ("get ConfigMap", 500),
+    ("list pods as JSON", 1000),
+    ("list pods as Table", 5000),
+    ("list pods as protobuf", 5000),
+    ("patch ConfigMap", 1200),
+    ("patch Pod", 2500),
+    ("patch Pod status", 2500),
+    ("watch pods", 3000),
+];
+
+/// Run it with `--nocapture` to see the counts.
+#[test]
+fn common_requests_stay_within_their_allocation_limits() {
+    let counts = allocations::measure();
+    assert!(counts.keys().eq(ALLOCATION_LIMITS.iter().map(|(name, _)| name)), "{counts:#?}");
+    for (name, limit) in ALLOCATION_LIMITS {
+        eprintln!("{name:<24} {:>6} allocations, limit {limit}", counts[name]);
+    }
+    for (name, limit) in ALLOCATION_LIMITS {
+        assert!((1..=limit).contains(&counts[name]), "{name}: {} allocations, limit {limit}", counts[name]);
+    }
+}
 
 #[test]
 fn quadratic_cost_is_found_and_linear_cost_is_not() {
