@@ -255,7 +255,8 @@ pub(crate) fn impersonated_action(
     plane: &ControlPlane,
     info: &RequestInfo,
 ) -> Option<tenant_client::RequestAttributes> {
-    mount_for(plane, info).is_none().then(|| info.authorization_attributes())
+    let is_supported = plane.registry().emulation_version().has_constrained_impersonation();
+    (is_supported && mount_for(plane, info).is_none()).then(|| info.authorization_attributes())
 }
 
 /// Puts the origin of the client's credentials into the user's `extra`, from where the registry copies it

@@ -264,6 +264,7 @@ impl Registry {
             resource,
             lookup: self,
             space: self.group.space(),
+            emulation_version: self.emulation_version(),
         };
         if has_status {
             object.set("status", serde_json::Map::new());
@@ -278,7 +279,8 @@ impl Registry {
         let mut ops = strategy.allocate(&write_ctx, Some(&mut object), None)?;
 
         let mut errors = meta::validate(&object, resource);
-        let (validation_errors, warnings) = run_validation(strategy, &object, None, WriteScope::Object).await;
+        let (validation_errors, warnings) =
+            run_validation(strategy, version, resource, &object, None, WriteScope::Object).await;
         errors.extend(validation_errors);
         errors.extend(strategy.validate_in_context(&write_ctx, &object, None, WriteScope::Object));
         // Controllers are exempt, so that the workloads of a newer version keep getting pods after a rollback.

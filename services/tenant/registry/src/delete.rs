@@ -167,6 +167,7 @@ impl Registry {
                         resource,
                         lookup: self,
                         space: self.group.space(),
+                        emulation_version: self.emulation_version(),
                     };
                     ops.extend(strategy.allocate(&write_ctx, None, Some(&old))?);
                     WriteOp::Delete { key, expect }

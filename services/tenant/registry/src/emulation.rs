@@ -1,8 +1,9 @@
 //! Emulates the API of an older minor version, like upstream's `--emulated-version` (KEP-4330).
 //!
 //! The rest of the code implements the latest version. The tables here say what an older one lacks: resources
-//! ([`RESOURCE_LIFECYCLES`]), fields that are dropped ([`GATED_FIELDS`]) and values that are rejected
-//! ([`EmulationVersion::validate`]). Objects are stored alike in all versions, so a change of version rewrites nothing.
+//! ([`RESOURCE_LIFECYCLES`]), fields that are dropped ([`GATED_FIELDS`]), and values that are rejected
+//! ([`EmulationVersion::validate`]) or still accepted ([`EmulationVersion::excuse`]).
+//! Objects are stored alike in all versions, so a change of version rewrites nothing.
 //!
 //! Not here: status fields, which only the cluster's own components write, and which no version drops.
 //!
@@ -11,12 +12,12 @@
 use std::ops::Range;
 
 use api_kinds::{ResourceInfo, kinds};
-use api_machinery::{Document, ErrorList, FieldPath, Gvr, validation};
+use api_machinery::{Document, ErrorList, FieldError, FieldPath, Gvr, validation};
 use serde_json::Value;
 
 use crate::resource::ResourceHandle;
 use crate::validation::cursor::FieldCursor;
-use crate::validation::meta;
+use crate::validation::{addresses, meta, service};
 
 /// The built-in resources that not all versions serve: group, version, plural, and the minor versions that do.
 const RESOURCE_LIFECYCLES: &[(&str, &str, &str, Range<u8>)] = &[
@@ -136,6 +137,37 @@ impl EmulationVersion {
     /// Returns true if `/statusz` and `/flagz` exist (the gates ComponentStatusz and ComponentFlagz).
     pub fn has_zpages(self) -> bool {
         self.0 >= 36
+    }
+
+    /// Returns true if the verbs `impersonate:MODE` and `impersonate-on:MODE:VERB` allow anything (the gate
+    /// ConstrainedImpersonation).
+    pub fn has_constrained_impersonation(self) -> bool {
+        self.0 >= 36
+    }
+
+    /// Returns true if a ResourceClaim's status needs permissions for `resourceclaims/binding` and `resourceclaims/driver`
+    /// (the gate DRAResourceClaimGranularStatusAuthorization).
+    pub(crate) fn has_granular_claim_authorization(self) -> bool {
+        self.0 >= 36
+    }
+
+    /// Removes the errors about CIDRs such as `10.1.2.3/24`, which 1.36 no longer accepts (the gate StrictIPCIDRValidation).
+    /// A Service keeps those that it had before its cluster was upgraded.
+    pub(crate) fn excuse(self, resource: &ResourceHandle, old: Option<&Document>, errors: &mut ErrorList) {
+        // A full list may have dropped other errors.
+        if errors.is_empty()
+            || errors.is_full()
+            || resource.is_custom()
+            || !matches!(&*resource.gvr.resource, "networkpolicies" | "services")
+        {
+            return;
+        }
+        let is_stored = |range: &str| old.is_some_and(|old| service::has_source_range(old, range));
+        let is_excused = |error: &FieldError| {
+            error.detail == addresses::HAS_HOST_BITS
+                && (self.0 < 36 || error.value.as_str().is_some_and(is_stored))
+        };
+        *errors = std::mem::take(errors).into_iter().filter(|error| !is_excused(error)).collect();
     }
 
     /// Drops the fields of the features that this version lacks, unless `old` already uses the feature.

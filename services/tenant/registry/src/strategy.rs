@@ -22,6 +22,7 @@ pub struct WriteContext<'a> {
     pub lookup: &'a dyn ClusterLookup,
     /// Gives access to internal collections, such as the allocated node ports.
     pub space: &'a KeySpace,
+    pub emulation_version: crate::EmulationVersion,
 }
 
 /// The format that `metadata.name` must have.
@@ -244,6 +245,8 @@ pub trait Strategy: Send + Sync {
 /// delay other clusters.
 pub(crate) async fn run_validation(
     strategy: &dyn Strategy,
+    version: crate::EmulationVersion,
+    resource: &crate::resource::ResourceHandle,
     new: &Document,
     old: Option<&Document>,
     write: WriteScope,
@@ -251,7 +254,8 @@ pub(crate) async fn run_validation(
     // Patches, defaults and webhooks may have enlarged the object.
     tenant_request_budget::reserve_to_write(tenant_request_budget::estimate::map_bytes(&new.0)).await;
     tenant_request_budget::yield_if_offloaded().await;
-    let with_warnings = |errors: ErrorList, mut warnings: Vec<String>| {
+    let with_warnings = |mut errors: ErrorList, mut warnings: Vec<String>| {
+        version.excuse(resource, old, &mut errors);
         if errors.is_empty() {
             warnings.extend(match write {
                 WriteScope::Object => strategy.warnings(new, old),

@@ -267,6 +267,7 @@ impl Registry {
             resource,
             lookup: self,
             space: self.group.space(),
+            emulation_version: self.emulation_version(),
         };
         // Field tracking and admission need the defaulted object, and defaulting runs again below. Bindings
         // need neither and are very frequent.
@@ -373,13 +374,13 @@ impl Registry {
             UpdatePart::Object | UpdatePart::Status => {
                 let write = if part == UpdatePart::Object { WriteScope::Object } else { WriteScope::Status };
                 let (mut validation_errors, warnings) =
-                    run_validation(strategy, &new, Some(old), write).await;
+                    run_validation(strategy, version, resource, &new, Some(old), write).await;
                 validation_errors.extend(strategy.validate_in_context(&write_ctx, &new, Some(old), write));
                 (validation_errors, warnings)
             }
             // The CRD's validation rules also apply to updates through the scale subresource.
             UpdatePart::Subresource("scale") if resource.is_custom() => {
-                run_validation(strategy, &new, Some(old), WriteScope::Object).await
+                run_validation(strategy, version, resource, &new, Some(old), WriteScope::Object).await
             }
             UpdatePart::Subresource(name) => {
                 (subresource::validate_subresource_update(name, &new, old), Vec::new())

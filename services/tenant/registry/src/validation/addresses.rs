@@ -14,6 +14,8 @@ use api_machinery::FieldPath;
 use super::cursor::FieldCursor;
 use super::names::Violations;
 
+pub(crate) const HAS_HOST_BITS: &str = "must not have bits set beyond the prefix length";
+
 pub(crate) fn ip(text: &str) -> Violations {
     let detail = match text.parse::<IpAddr>() {
         Ok(address) if is_mapped(&address) => "must not be an IPv4-mapped IPv6 address",
@@ -41,9 +43,7 @@ pub(crate) fn cidr(text: &str) -> Violations {
         Err(_) => "must not have leading 0s in IP or prefix length",
         Ok(_) if bits.len() > 1 && bits.starts_with('0') => "must not have leading 0s in IP or prefix length",
         Ok(address) if is_mapped(&address) => "must not have an IPv4-mapped IPv6 address",
-        Ok(_) if range.network_address() != range.address => {
-            "must not have bits set beyond the prefix length"
-        }
+        Ok(_) if range.network_address() != range.address => HAS_HOST_BITS,
         Ok(_) => return Vec::new(),
     };
     vec![detail.to_owned()]

@@ -215,6 +215,13 @@ pub(crate) fn validate_non_special_ip(address: &FieldCursor<'_>, errors: &mut Er
         .extend(checks.into_iter().filter(|(failed, _)| *failed).map(|(_, detail)| address.invalid(detail)));
 }
 
+/// Returns true if the Service's field or annotation lists `range`.
+pub(crate) fn has_source_range(service: &Document, range: &str) -> bool {
+    let listed = service.get_array("spec.loadBalancerSourceRanges").iter().filter_map(|item| item.as_str());
+    let annotated = service.annotation(SOURCE_RANGES).unwrap_or_default().split(',');
+    listed.chain(annotated).any(|item| item.trim() == range)
+}
+
 fn validate_source_ranges(new: &Document, spec: &FieldCursor<'_>, kind: &str, errors: &mut ErrorList) {
     let ranges = spec.get("loadBalancerSourceRanges");
     // Upstream capitalizes this field name in errors.

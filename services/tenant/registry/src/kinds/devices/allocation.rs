@@ -220,6 +220,9 @@ pub(super) fn authorize(write_ctx: &WriteContext<'_>, new: &Document, old: &Docu
     if let Some(field) = admin_access_field(&status).filter(|_| admin_access_field(&old_status).is_none()) {
         errors.extend(validate_admin_namespace(write_ctx, new, &field));
     }
+    if !write_ctx.emulation_version.has_granular_claim_authorization() {
+        return errors;
+    }
     let is_allowed = |verb: &str, subresource: &str, namespace: &str, name: &str| {
         let target = AuthorizationTarget::Resource {
             group: write_ctx.requested.group.to_string(),
