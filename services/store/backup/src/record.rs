@@ -52,6 +52,7 @@ pub(crate) fn decode(reader: &mut WireReader<'_>) -> Result<BackupRecord, Decode
             shared: tag == PUT_SHARED,
             memo: MemoSlot::default(),
             mark: EntryMark::default(),
+            field_hash: Default::default(),
         })),
         _ => return Err(reader.invalid("record")),
     };

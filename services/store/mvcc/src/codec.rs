@@ -481,5 +481,6 @@ pub(crate) fn read_entry(
         shared,
         memo: MemoSlot::default(),
         mark: EntryMark::default(),
+        field_hash: Default::default(),
     })
 }

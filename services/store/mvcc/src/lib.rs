@@ -22,12 +22,13 @@ mod ring;
 mod space;
 mod types;
 mod watch;
+mod watchers;
 mod wire;
 
 pub use codec::{ImageOutline, KeySpaceImage};
 pub use compressed::CollectionSize;
 pub use export::{ChangeSet, EntryMap};
-pub use memo::{EntryMark, MemoSlot};
+pub use memo::{EntryHash, EntryMark, MemoSlot};
 pub use quota::{QuotaAlarms, StorageQuota};
 pub use space::{CollectionSnapshot, KeySpace, KeySpaceLimits, StorageUsage};
 pub use types::{
@@ -35,4 +36,5 @@ pub use types::{
     StoreKey, StoredEntry, StoredValue, Term, WriteCommand, WriteOp,
 };
 pub use watch::{CollectionWatch, WatchBatch};
+pub use watchers::{EntryIndex, WatchFilter};
 pub use wire::{DecodeError, WireReader, WireWriter};

@@ -4,7 +4,7 @@
 use std::any::Any;
 use std::fmt;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 /// Caches one derived value, of a type that its single user chooses.
 ///
@@ -53,5 +53,23 @@ impl EntryMark {
     }
     pub fn set(&self, value: u64) {
         self.0.store(value, Ordering::Relaxed);
+    }
+}
+
+/// Like [`EntryMark`], for a hash that is never 0. It fits into the padding of an entry.
+#[derive(Debug, Default)]
+pub struct EntryHash(AtomicU32);
+
+impl EntryHash {
+    #[inline]
+    pub fn get(&self) -> Option<u32> {
+        Some(self.0.load(Ordering::Relaxed)).filter(|hash| *hash != 0)
+    }
+    pub fn get_or_init(&self, compute: impl FnOnce() -> u32) -> u32 {
+        self.get().unwrap_or_else(|| {
+            let hash = compute();
+            self.0.store(hash, Ordering::Relaxed);
+            hash
+        })
     }
 }

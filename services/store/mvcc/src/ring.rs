@@ -53,8 +53,8 @@ impl EventRange {
     }
 
     /// Like `events`, but shares the decompressed copy. For clients, which may be many and slow.
-    pub(crate) fn shared_events(&self) -> Vec<Arc<StoreEvent>> {
-        self.read(EventBlock::shared_events)
+    pub(crate) fn into_shared_events(self) -> Vec<Arc<StoreEvent>> {
+        if self.has_blocks() { self.read(EventBlock::shared_events) } else { self.events }
     }
 
     fn read(&self, events_of: fn(&EventBlock) -> Vec<Arc<StoreEvent>>) -> Vec<Arc<StoreEvent>> {

@@ -8,7 +8,6 @@ use base_memory::MemoryAccount;
 use bytes::Bytes;
 use imbl::OrdMap;
 use parking_lot::RwLock;
-use tokio::sync::Notify;
 
 use crate::compressed::CompressibleEntries;
 use crate::intern;
@@ -18,6 +17,7 @@ use crate::types::{
     AppliedOp, ApplyError, ApplyResult, EventKind, KeyPrecondition, ReadError, Revision, StoreEvent,
     StoreKey, StoredEntry, StoredValue, Term, WriteCommand, WriteOp,
 };
+use crate::watchers::{WatchFilter, Watchers};
 use crate::{CollectionWatch, EntryMark, MemoSlot};
 
 /// Limits of one tenant's key space.
@@ -99,7 +99,7 @@ pub(crate) struct KeySpaceState {
 pub(crate) struct CollectionState {
     pub(crate) entries: CompressibleEntries,
     pub(crate) ring: EventRing,
-    pub(crate) changed: Arc<Notify>,
+    pub(crate) watchers: Arc<Watchers>,
 }
 
 /// The entries of one collection at one revision. Cheap to create and to hold, because it shares a persistent
@@ -246,7 +246,7 @@ impl KeySpace {
         })?;
         // Undo outside the lock, so that writes do not wait for a historical read.
         drop(state);
-        for event in undo.shared_events().iter().rev() {
+        for event in undo.into_shared_events().iter().rev() {
             let name = &event.entry.key.name;
             let before = match event.kind {
                 EventKind::Put => event.previous.clone(),
@@ -270,6 +270,17 @@ impl KeySpace {
         collection: &str,
         after: Revision,
     ) -> Result<CollectionWatch, ReadError> {
+        self.watch_filtered(collection, after, None)
+    }
+
+    /// Like [`KeySpace::watch`], but the watch is not woken by events that do not match `filter`, and may skip them.
+    /// It can still yield such events, so the caller must check each one.
+    pub fn watch_filtered(
+        self: &Arc<KeySpace>,
+        collection: &str,
+        after: Revision,
+        filter: Option<WatchFilter>,
+    ) -> Result<CollectionWatch, ReadError> {
         let mut state = self.state.write();
         if state.closed {
             return Err(ReadError::Closed);
@@ -284,8 +295,8 @@ impl KeySpace {
                 oldest: collection_state.ring.complete_after,
             });
         }
-        let changed = collection_state.changed.clone();
-        Ok(CollectionWatch::new(self.clone(), collection.into(), after, changed))
+        let watchers = collection_state.watchers.clone();
+        Ok(CollectionWatch::new(self.clone(), collection.into(), after, watchers, filter))
     }
 
     /// Returns the sorted names of all non-empty collections.
@@ -341,7 +352,7 @@ impl KeySpace {
         let mut state = self.state.write();
         state.closed = true;
         for collection in state.collections.values() {
-            collection.changed.notify_waiters();
+            collection.watchers.notify_all(state.revision);
         }
     }
 
@@ -359,15 +370,14 @@ impl KeySpace {
         let mut state = self.state.write();
         new_state.closed = state.closed;
         // Collections that are watched but were never written may be missing from the image.
-        for name in state.collections.keys() {
-            new_state.collection_or_create(name);
+        for (name, collection) in &state.collections {
+            new_state.collection_or_create(name).watchers = collection.watchers.clone();
+            collection.watchers.notify_all(state.revision);
         }
         self.stored_bytes.store(new_state.usage.bytes, Ordering::Relaxed);
         let old = std::mem::replace(&mut *state, new_state);
         drop(state);
-        for collection in old.collections.values() {
-            collection.changed.notify_waiters();
-        }
+        drop(old);
     }
 }
 
@@ -466,6 +476,7 @@ impl KeySpaceState {
                     shared: *shared,
                     memo: MemoSlot::default(),
                     mark: EntryMark::default(),
+                    field_hash: Default::default(),
                 });
                 self.update_usage_and_expiry(previous.as_ref(), Some(&entry));
                 let collection = self.collection_or_create(&key.collection);
@@ -478,8 +489,8 @@ impl KeySpaceState {
                     previous: previous.clone(),
                     memo: MemoSlot::default(),
                 };
+                collection.watchers.notify(&event);
                 collection.ring.push(Arc::new(event), limits, oldest_ms);
-                collection.changed.notify_waiters();
                 AppliedOp { revision, entry: Some(entry), previous }
             }
             WriteOp::Delete { key, .. } => {
@@ -499,8 +510,8 @@ impl KeySpaceState {
                     previous: None,
                     memo: MemoSlot::default(),
                 };
+                collection.watchers.notify(&event);
                 collection.ring.push(Arc::new(event), limits, oldest_ms);
-                collection.changed.notify_waiters();
                 AppliedOp { revision, entry: None, previous: Some(previous) }
             }
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::{EntryMark, MemoSlot};
+use crate::{EntryHash, EntryMark, MemoSlot};
 
 /// A version of one tenant's key space. The first mutation has revision 1, and each later one adds 1. The API
 /// server exposes it as `resourceVersion`.
@@ -98,6 +98,8 @@ pub struct StoredEntry {
     pub memo: MemoSlot,
     /// Used by the API layer to cache a 64-bit summary of the labels.
     pub mark: EntryMark,
+    /// Used by the API layer to cache the hash of one field, such as the node of a pod.
+    pub field_hash: EntryHash,
 }
 
 /// The state that a key must have for a mutation to apply.

@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use tokio::sync::Notify;
-
 use crate::KeySpace;
+use crate::ring::EventRange;
 use crate::types::{ReadError, Revision, StoreEvent};
+use crate::watchers::{Subscription, WatchFilter, Watchers};
 
 /// Approximate maximum of events per batch. It bounds the time for which one poll holds the lock.
 const MAX_BATCH_EVENTS: usize = 512;
@@ -19,7 +19,9 @@ pub struct CollectionWatch {
     space: Arc<KeySpace>,
     collection: Arc<str>,
     cursor: Revision,
-    changed: Arc<Notify>,
+    watchers: Arc<Watchers>,
+    /// Set if the watch has a filter.
+    subscription: Option<Arc<Subscription>>,
 }
 
 /// Events in revision order, and the revision up to which all of the collection's events have been delivered.
@@ -34,26 +36,23 @@ impl CollectionWatch {
         space: Arc<KeySpace>,
         collection: Arc<str>,
         cursor: Revision,
-        changed: Arc<Notify>,
+        watchers: Arc<Watchers>,
+        filter: Option<WatchFilter>,
     ) -> CollectionWatch {
-        CollectionWatch { space, collection, cursor, changed }
+        let subscription = watchers.add(filter, cursor);
+        CollectionWatch { space, collection, cursor, watchers, subscription }
     }
 
     /// Waits until there is at least one event and returns the next batch. Cancel-safe.
     pub async fn next(&mut self) -> Result<WatchBatch, ReadError> {
         loop {
-            let changed = self.changed.clone();
+            let changed = self.subscription.as_ref().map_or(&self.watchers.changed, |own| &own.changed);
+            // Created before reading, or a change between the read and the wait would be missed.
             let notified = changed.notified();
-            tokio::pin!(notified);
-            // Register before polling, or a change between the poll and the wait would be missed.
-            notified.as_mut().enable();
-            let batch = self.poll()?;
+            let batch = self.read()?;
+            self.cursor = batch.revision.max(self.cursor);
             if !batch.events.is_empty() {
                 return Ok(batch);
-            }
-            // The collection was replaced in between and has a new notifier.
-            if !Arc::ptr_eq(&changed, &self.changed) {
-                continue;
             }
             notified.await;
         }
@@ -62,29 +61,49 @@ impl CollectionWatch {
     /// Returns the available events without waiting; the batch may be empty. Its revision can be used for a
     /// bookmark.
     pub fn poll(&mut self) -> Result<WatchBatch, ReadError> {
-        let (range, revision, changed) = self.space.read(|state| {
+        let batch = self.read()?;
+        self.cursor = batch.revision.max(self.cursor);
+        Ok(batch)
+    }
+
+    /// Returns the next batch. The caller must move the cursor to its revision.
+    fn read(&self) -> Result<WatchBatch, ReadError> {
+        let (range, revision) = self.space.read(|state| {
             if state.closed {
                 return Err(ReadError::Closed);
             }
             let Some(collection) = state.collections.get(&self.collection) else {
                 return Err(ReadError::Compacted { requested: self.cursor, oldest: state.history_starts });
             };
-            let range =
-                collection.ring.events_after(self.cursor, MAX_BATCH_EVENTS).ok_or(ReadError::Compacted {
-                    requested: self.cursor,
-                    oldest: collection.ring.complete_after,
-                })?;
+            let after = match self.subscription.as_deref().map(Subscription::unread_after) {
+                None => self.cursor,
+                Some(Some(unread_after)) => unread_after.max(self.cursor),
+                Some(None) => return Ok((EventRange::default(), state.revision)),
+            };
+            let compacted = ReadError::Compacted { requested: after, oldest: collection.ring.complete_after };
+            let range = collection.ring.events_after(after, MAX_BATCH_EVENTS).ok_or(compacted)?;
             let truncated_at = range.last().filter(|last| Some(*last) != collection.ring.newest());
-            // A snapshot from a peer may have replaced the collection, and with it the notifier.
-            Ok((range, truncated_at.unwrap_or(state.revision), collection.changed.clone()))
+            if let Some(subscription) = &self.subscription {
+                subscription.set_unread_after(truncated_at);
+            }
+            Ok((range, truncated_at.unwrap_or(state.revision)))
         })?;
-        self.cursor = revision.max(self.cursor);
-        self.changed = changed;
-        Ok(WatchBatch { events: range.shared_events(), revision })
+        Ok(WatchBatch { events: range.into_shared_events(), revision })
+    }
+
+    /// Returns the number of watches that the collection's newest event concerned.
+    pub fn fan_out(&self) -> usize {
+        self.watchers.fan_out()
     }
 
     /// Returns the revision up to which events were delivered.
     pub fn cursor(&self) -> Revision {
         self.cursor
+    }
+}
+
+impl Drop for CollectionWatch {
+    fn drop(&mut self) {
+        self.watchers.remove(self.subscription.as_deref());
     }
 }

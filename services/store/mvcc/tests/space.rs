@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use store_mvcc::{
-    ApplyError, KeyPrecondition, KeySpace, KeySpaceLimits, ReadError, Revision, StorageQuota, StoreKey,
-    StoredValue, Term, WriteCommand, WriteOp,
+    ApplyError, CollectionWatch, EntryIndex, KeyPrecondition, KeySpace, KeySpaceLimits, ReadError, Revision,
+    StorageQuota, StoreKey, StoredValue, Term, WatchFilter, WriteCommand, WriteOp,
 };
 
 fn put(space: &KeySpace, collection: &str, name: &str, body: &str, at_ms: i64) -> Revision {
@@ -185,6 +185,81 @@ async fn watch_wakes_on_its_collection_and_on_close() {
     space.close();
     assert_eq!(waiting.await.expect("it ends"), (Revision(2), Err(ReadError::Closed)));
     assert!(matches!(space.watch("pods", Revision(0)), Err(ReadError::Closed)));
+}
+
+static FIRST_BYTE: EntryIndex = EntryIndex { hash: |entry| entry.value.body[0].into() };
+
+fn watch_by_first_byte(space: &Arc<KeySpace>, byte: u8) -> (WatchFilter, CollectionWatch) {
+    let filter = WatchFilter { index: &FIRST_BYTE, hash: byte.into() };
+    (filter, space.watch_filtered("pods", space.revision(), Some(filter)).expect("a watch"))
+}
+
+#[test]
+fn filtered_watch_yields_every_matching_event() {
+    let space = space(KeySpaceLimits::default());
+    let (filter, mut filtered) = watch_by_first_byte(&space, b'a');
+    let mut unfiltered = space.watch("pods", Revision(0)).expect("a watch");
+    let matching = |watch: &mut CollectionWatch| {
+        let mut revisions = Vec::new();
+        while watch.cursor() < space.revision() {
+            let events = watch.poll().expect("history is kept").events;
+            revisions.extend(events.iter().filter(|event| filter.matches(event)).map(|event| event.revision));
+        }
+        revisions
+    };
+    let mut number = 0usize;
+    // The longest rounds do not fit into one batch.
+    for writes in (0..40).chain([700, 1300]) {
+        for _ in 0..writes {
+            number += 1;
+            put(
+                &space,
+                "pods",
+                &(number % 5).to_string(),
+                if number.is_multiple_of(13) { "a" } else { "b" },
+                0,
+            );
+        }
+        assert_eq!(matching(&mut filtered), matching(&mut unfiltered), "{writes}");
+    }
+}
+
+#[test]
+fn filtered_watch_is_woken_only_by_matching_events() {
+    let space = space(KeySpaceLimits { ring_events: 4, ..KeySpaceLimits::default() });
+    let (_, mut watch) = watch_by_first_byte(&space, b'a');
+    // Returns the revisions of the next batch if `change` completes the wait for it.
+    let mut after = |change: &dyn Fn()| {
+        let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+        let mut next = std::pin::pin!(watch.next());
+        assert!(next.as_mut().poll(&mut context).is_pending());
+        change();
+        let std::task::Poll::Ready(batch) = next.poll(&mut context) else { return None };
+        Some(batch.map(|batch| Vec::from_iter(batch.events.iter().map(|event| event.revision.0))))
+    };
+    let write = |name: &str, bodies: &[&str]| {
+        for body in bodies {
+            put(&space, "pods", name, body, 0);
+        }
+    };
+    assert_eq!(after(&|| write("x", &["b"; 10])), None);
+    assert_eq!(after(&|| write("x", &["b", "b", "b", "b", "b", "a"])), Some(Ok(vec![16])));
+    assert_eq!(after(&|| write("x", &["b"])), Some(Ok(vec![17])), "the previous entry matches");
+    let install_image = || {
+        let ahead = KeySpace::restore(*space.limits(), &space.image().encode()).expect("it decodes");
+        put(&ahead, "pods", "y", "a", 0);
+        space.install(&ahead.image().encode()).expect("it decodes");
+    };
+    assert_eq!(after(&install_image), Some(Ok(vec![18])));
+    assert_eq!(after(&|| write("y", &["a"])), Some(Ok(vec![19])));
+    assert!(matches!(after(&|| write("y", &["a"; 5])), Some(Err(ReadError::Compacted { .. }))));
+
+    let (_, other) = watch_by_first_byte(&space, b'a');
+    write("y", &["a"]);
+    assert_eq!(other.fan_out(), 2);
+    drop(watch);
+    write("y", &["a"]);
+    assert_eq!(other.fan_out(), 1);
 }
 
 #[tokio::test]

@@ -24,6 +24,7 @@ mod custom;
 mod delete;
 mod emulation;
 mod error;
+mod index;
 mod kinds;
 mod limit;
 mod manage;

@@ -11,14 +11,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{FieldError, FieldPath, FieldSelector, Gvr, LabelSelector, Object, Status, label_bloom};
-use store_mvcc::{CollectionSnapshot, ReadError, Revision};
+use store_mvcc::{CollectionSnapshot, ReadError, Revision, StoreEvent, WatchFilter};
 use tenant_request_budget::{LARGE_OBJECT_BYTES, Pacer, reserve, reserve_to_decode};
 
 use crate::context::{GetOptions, ListOptions, ObjectList, RequestContext};
-use crate::convert;
 use crate::error::read_status;
 use crate::registry::{Registry, key_name, object_from_entry};
 use crate::resource::ResourceHandle;
+use crate::{convert, index};
 use token::ContinueToken;
 
 /// How long a read waits for a revision that this replica has not applied yet; upstream's watch cache
@@ -367,8 +367,9 @@ impl ScanCursor {
                     stop = ScanStop::LargeObject;
                     break;
                 }
-                let object = object_for_selection(resource, entry)?;
-                if selection.may_match(&object) {
+                let parsed =
+                    (!selection.is_on_other_node(entry)).then(|| object_for_selection(resource, entry));
+                if let Some(object) = parsed.transpose()?.filter(|object| selection.may_match(object)) {
                     if items.len() >= max_items {
                         stop = ScanStop::Limit;
                         break;
@@ -410,6 +411,8 @@ pub(crate) struct SelectionPredicate {
     fields: FieldSelector,
     /// The Bloom filter bits that the label selector requires in an entry's `mark`. See `rules_out`.
     required_label_bits: u64,
+    /// Set if the selector requires pods to be on one node.
+    node_filter: Option<WatchFilter>,
     resource: ResourceHandle,
 }
 
@@ -446,6 +449,7 @@ impl SelectionPredicate {
             labels: labels.clone(),
             fields: fields.clone(),
             required_label_bits,
+            node_filter: index::node_filter(resource, fields),
             resource: resource.clone(),
         })
     }
@@ -471,10 +475,21 @@ impl SelectionPredicate {
         Some(key_name(resource, namespace, name))
     }
 
-    /// Returns true if the entry's label mark excludes it, without parsing the object. An entry that was
-    /// never parsed has no mark and is not excluded.
+    /// Returns true if the entry's label mark or the cached hash of its node excludes it, without reading the
+    /// object. An entry that was never read has neither and is not excluded.
     pub(crate) fn rules_out(&self, entry: &store_mvcc::StoredEntry) -> bool {
         label_bloom::rules_out(entry.mark.get(), self.required_label_bits)
+            || self.node_filter.zip(entry.field_hash.get()).is_some_and(|(filter, hash)| filter.hash != hash)
+    }
+
+    /// Returns true if the selector requires another node. It caches the hash that `rules_out` uses.
+    fn is_on_other_node(&self, entry: &store_mvcc::StoredEntry) -> bool {
+        self.node_filter.is_some_and(|filter| (filter.index.hash)(entry) != filter.hash)
+    }
+
+    /// Returns the narrowest filter that all selected objects pass.
+    pub(crate) fn watch_filter(&self) -> Option<WatchFilter> {
+        self.node_filter.or_else(|| index::key_filter(&self.fields, self.prefix.strip_suffix('/')))
     }
 
     /// Like `matches`, but checks only the labels of an object that still needs webhook conversion.
@@ -483,8 +498,14 @@ impl SelectionPredicate {
         if needs_conversion { self.labels.matches(&object.header.labels) } else { self.matches(object) }
     }
 
-    pub(crate) fn in_scope(&self, key: &str) -> bool {
-        key.starts_with(&self.prefix)
+    /// Returns false if the event concerns another namespace or another node.
+    pub(crate) fn in_scope(&self, event: &StoreEvent) -> bool {
+        let may_be_on_node = |filter: WatchFilter| {
+            let mut entries = event.previous.iter().chain([&event.entry]);
+            // Reading a large object is left to the caller, which offloads it.
+            entries.any(|entry| entry.value.body.len() >= LARGE_OBJECT_BYTES) || filter.matches(event)
+        };
+        event.entry.key.name.starts_with(&self.prefix) && self.node_filter.is_none_or(may_be_on_node)
     }
 
     pub(crate) fn matches(&self, object: &Object) -> bool {

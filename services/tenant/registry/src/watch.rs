@@ -166,12 +166,14 @@ impl Registry {
         // If this replica has not reached the revision, start from its current one and skip events up to
         // `start`.
         let cursor = Revision(start.min(space.revision().0));
-        let inner = space.watch(&resource.collection, cursor).map_err(|cause| match cause {
-            ReadError::Compacted { requested, oldest } => {
-                Status::expired(format!("too old resource version: {requested} ({oldest})"))
-            }
-            other => read_status(&other),
-        })?;
+        let inner = space.watch_filtered(&resource.collection, cursor, selection.watch_filter()).map_err(
+            |cause| match cause {
+                ReadError::Compacted { requested, oldest } => {
+                    Status::expired(format!("too old resource version: {requested} ({oldest})"))
+                }
+                other => read_status(&other),
+            },
+        )?;
         let crd_watch = match resource.custom() {
             None => None,
             Some(_) => Some(Box::new(self.watch_crds().map_err(|cause| read_status(&cause))?)),
@@ -247,11 +249,21 @@ impl ResourceWatch {
         self.ready.pop_front()
     }
 
+    /// Returns the number of items that are already buffered. In a new watch, those are the initial events.
+    pub fn ready_count(&self) -> usize {
+        self.ready.len()
+    }
+
+    /// Returns the number of watches that the newest event of this collection concerned.
+    pub fn fan_out(&self) -> usize {
+        self.inner.fan_out()
+    }
+
     /// Filters and converts the events in `pending` and moves them to `ready`.
     async fn process_pending(&mut self) -> Result<(), Status> {
         let (mut pacer, mut decoded) = (Pacer::start(), Vec::with_capacity(self.pending.len()));
         for event in &self.pending {
-            if event.revision.0 <= self.start_revision || !self.selection.in_scope(&event.entry.key.name) {
+            if event.revision.0 <= self.start_revision || !self.selection.in_scope(event) {
                 continue;
             }
             let decode = || -> Result<DecodedEvent, Status> {

@@ -149,5 +149,6 @@ fn new_entry(key: StoreKey, value: StoredValue) -> Arc<StoredEntry> {
         shared: false,
         memo: MemoSlot::default(),
         mark: EntryMark::default(),
+        field_hash: Default::default(),
     })
 }

@@ -66,6 +66,7 @@ async fn initial_state(cell: &CellState, id: ClusterId) -> Result<KeySpace, Rest
         shared: false,
         memo: Default::default(),
         mark: Default::default(),
+        field_hash: Default::default(),
     };
     state.entries.insert(marker.key.clone(), Arc::new(marker));
     let build = move || KeySpace::from_entries(KeySpaceLimits::DEFAULT, revision, state.entries);

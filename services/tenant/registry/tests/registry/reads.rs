@@ -157,6 +157,53 @@ async fn watchers_see_objects_enter_and_leave_their_selection() {
 }
 
 #[tokio::test]
+async fn lists_and_watches_select_pods_by_node_and_by_name() {
+    let cluster = cluster().await;
+    let selected = |text| FieldSelector::parse(text).unwrap();
+    let mut watches = Vec::new();
+    for (selector, expected) in [
+        ("spec.nodeName=n1", &["ADDED a", "ADDED c", "DELETED a"][..]),
+        ("spec.nodeName=", &["ADDED c", "DELETED c"]),
+        ("spec.nodeName!=n1", &["ADDED b", "ADDED c", "DELETED c"]),
+        ("metadata.name=c", &["ADDED c", "MODIFIED c"]),
+    ] {
+        let options = WatchOptions { fields: selected(selector), ..WatchOptions::default() };
+        let mut watch = cluster.registry.watch(&cluster.ctx, &gvr("pods"), None, &options).await.unwrap();
+        // From here on, the watch depends on the index.
+        assert!(watch.bookmark().is_some());
+        watches.push((watch, expected));
+    }
+    for (name, node) in [("a", "n1"), ("b", "n2"), ("c", "")] {
+        let spec = json!({"nodeName": node, "terminationGracePeriodSeconds": 0, "containers": [{"name": "c", "image": "i"}]});
+        cluster.create("pods", json!({"metadata": {"name": name}, "spec": spec})).await.unwrap();
+    }
+    let binding = json!({"metadata": {"name": "c"}, "target": {"kind": "Node", "name": "n1"}});
+    let (pods, binding) = (gvr("pods"), api_machinery::Document::from_value(binding).unwrap());
+    cluster
+        .registry
+        .create_subresource(&cluster.ctx, &pods, Some("default"), "c", "binding", binding)
+        .await
+        .unwrap();
+    // The second list of each node finds the hashes that the first has cached.
+    for (selector, expected) in
+        [("spec.nodeName=n1", 2), ("spec.nodeName=n2", 1), ("spec.nodeName=", 0)].repeat(2)
+    {
+        let options = ListOptions { fields: selected(selector), ..ListOptions::default() };
+        assert_eq!(cluster.list("pods", None, &options).await.unwrap().items.len(), expected, "{selector}");
+    }
+    cluster.delete("pods", "default/a", DeleteOptions::default()).await.unwrap();
+    for (mut watch, expected) in watches {
+        let mut actual = Vec::new();
+        while actual.len() < expected.len() {
+            actual.push(describe(watch.next().await));
+            // A deletion may first set the deletion timestamp.
+            actual.retain(|event| event != "MODIFIED a");
+        }
+        assert_eq!(actual, expected);
+    }
+}
+
+#[tokio::test]
 async fn watch_resumes_from_list_revision() {
     let cluster = cluster().await;
     fill(&cluster).await;
