@@ -3,12 +3,16 @@
 //! A frame that depends only on the event is encoded once and cached in the event's memo, so all watchers of
 //! a resource share one encoding. There is no task per watch: the connection polls the body.
 //!
+//! Most of the cost of an event is the write to the socket. While many watches receive a burst of events, each
+//! therefore pauses for a few milliseconds after a chunk, and then sends what has accumulated (`BurstBatching`).
+//!
 //! Not here: selecting the events of a watch (`tenant-registry`).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{Gvk, Status};
+use api_machinery::{Gvk, Object, Status};
+use api_wire::protobuf;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::Stream;
 use futures::future::BoxFuture;
@@ -18,7 +22,10 @@ use hyper::upgrade::OnUpgrade;
 use parking_lot::Mutex;
 use tenant_registry::{RequestContext, ResourceHandle, ResourceWatch, WatchEventType, WatchItem};
 use tenant_request_budget::{LARGE_OBJECT_BYTES, RequestBudget};
+use tokio::time::Instant;
 
+use crate::codec::cache::EncodingCache;
+use crate::codec::lists::MessageEncoder;
 use crate::codec::negotiate::{MediaType, NegotiatedFormat, Representation, SupportedFormats};
 use crate::codec::tables::IncludeObject;
 use crate::codec::{encode, transcode};
@@ -41,6 +48,17 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// Maximum number of cached encodings per event. The common ones are two API groups (core and
 /// `events.k8s.io`), in JSON or protobuf, as a full object or as metadata.
 const MAX_CACHED_FRAMES: usize = 8;
+
+/// A watch with this many initial events uses the cache of long lists. Informers start with such a watch.
+const MIN_CACHED_INITIAL_EVENTS: usize = 64;
+
+/// The pause between the chunks of a burst, for each watch that receives it. It is about the CPU time of sending
+/// one chunk, so a pause is no longer than the wait for all other watches would be.
+const PAUSE_PER_WATCH: Duration = Duration::from_micros(25);
+/// The resolution of timers. With fewer watches, there is no pause.
+const MIN_PAUSE: Duration = Duration::from_millis(1);
+/// Keeps the delay of an event well below 10 ms.
+const MAX_PAUSE: Duration = Duration::from_millis(4);
 
 pub async fn handle(
     request: &ApiRequest,
@@ -72,8 +90,12 @@ pub async fn handle(
     };
     let gvr = &resource.gvr;
     let (stopping, timeout) = (plane.tasks.stopping(), tokio::time::sleep(lifetime));
+    let initial_events = watch.as_ref().map_or(0, ResourceWatch::ready_count);
     let encoder = WatchEncoder {
         watch,
+        messages: MessageEncoder::new(resource, negotiated)?,
+        encodings: plane.encodings.clone(),
+        cached_events: if initial_events >= MIN_CACHED_INITIAL_EVENTS { initial_events } else { 0 },
         resource: resource.clone(),
         negotiated,
         include,
@@ -109,8 +131,37 @@ fn jittered_timeout(request_id: &str) -> Duration {
     MIN_WATCH_TIMEOUT + Duration::from_secs(sum % MIN_WATCH_TIMEOUT.as_secs())
 }
 
+/// Decides when a watch pauses. An event that follows a quiet period is never delayed.
+#[derive(Default)]
+struct BurstBatching {
+    last_chunk: Option<Instant>,
+}
+
+impl BurstBatching {
+    /// Records a chunk of events that `fan_out` watches receive. Returns the time before which no other is sent.
+    fn record_chunk(&mut self, fan_out: usize, now: Instant) -> Option<Instant> {
+        let pause = PAUSE_PER_WATCH.saturating_mul(u32::try_from(fan_out).unwrap_or(u32::MAX)).min(MAX_PAUSE);
+        // After a pause, the interval includes the pause and the rounding of its timer.
+        let is_burst = self.last_chunk.replace(now).is_some_and(|last| now - last <= 2 * pause + MIN_PAUSE);
+        (is_burst && pause >= MIN_PAUSE).then(|| now + pause)
+    }
+}
+
+/// When a watch continues after a chunk.
+enum Resume {
+    AtOnce,
+    /// A long replay must yield, however fast the client reads.
+    AfterYield,
+    At(Instant),
+}
+
 struct WatchEncoder {
     watch: Result<ResourceWatch, Status>,
+    /// Set for protobuf.
+    messages: Option<MessageEncoder>,
+    encodings: Arc<EncodingCache>,
+    /// The number of further events that use `encodings`.
+    cached_events: usize,
     resource: ResourceHandle,
     negotiated: NegotiatedFormat,
     include: IncludeObject,
@@ -132,33 +183,49 @@ struct WatchEncoder {
 impl WatchEncoder {
     /// Converts the watch into a stream of chunks. If `batch` is true, frames that are ready share one chunk.
     fn into_stream(self, batch: bool) -> impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static {
-        futures::stream::unfold((self, false), move |(mut encoder, is_behind)| async move {
-            // A long replay must yield, however fast the client reads.
-            if is_behind {
-                tokio::task::yield_now().await;
+        let state = (self, BurstBatching::default(), Resume::AtOnce);
+        futures::stream::unfold(state, move |(mut encoder, mut batching, resume)| async move {
+            match resume {
+                Resume::AtOnce => {}
+                Resume::AfterYield => tokio::task::yield_now().await,
+                Resume::At(time) => tokio::time::sleep_until(time).await,
             }
             let first = encoder.next().await?;
             if !batch {
                 tokio::task::consume_budget().await;
-                return Some((Ok(first), (encoder, false)));
+                return Some((Ok(first), (encoder, batching, Resume::AtOnce)));
             }
-            let mut chunk: Option<BytesMut> = None;
-            while chunk.as_ref().map_or(first.len(), BytesMut::len) < CHUNK_BYTES && !encoder.ended {
-                // Batch only events that are ready, so that this event is not delayed until the next one.
-                let Some(item) = encoder.watch.as_mut().ok().and_then(ResourceWatch::next_ready) else {
-                    break;
-                };
-                if encoder.large_conversion(&item).is_some() {
-                    encoder.deferred = Some(item);
-                    break;
+            let chunk = encoder.with_ready_frames(first);
+            let resume = match &encoder.watch {
+                _ if chunk.len() >= CHUNK_BYTES => Resume::AfterYield,
+                Ok(watch) if encoder.deferred.is_none() => {
+                    batching.record_chunk(watch.fan_out(), Instant::now()).map_or(Resume::AtOnce, Resume::At)
                 }
-                let next_frame = encoder.frame(&item);
-                chunk.get_or_insert_with(|| BytesMut::from(&first[..])).extend_from_slice(&next_frame);
-            }
-            let chunk = chunk.map_or(first, BytesMut::freeze);
-            let is_behind = chunk.len() >= CHUNK_BYTES;
-            Some((Ok(chunk), (encoder, is_behind)))
+                _ => Resume::AtOnce,
+            };
+            Some((Ok(chunk), (encoder, batching, resume)))
         })
+    }
+
+    /// Returns a chunk of `first` and the frames that are ready after it. It does not wait for more.
+    fn with_ready_frames(&mut self, first: Bytes) -> Bytes {
+        let (mut frames, mut bytes) = (Vec::new(), first.len());
+        while bytes < CHUNK_BYTES && !self.ended {
+            let Some(item) = self.watch.as_mut().ok().and_then(ResourceWatch::next_ready) else { break };
+            if self.large_conversion(&item).is_some() {
+                self.deferred = Some(item);
+                break;
+            }
+            let frame = self.frame(&item);
+            bytes += frame.len();
+            frames.push(frame);
+        }
+        if frames.is_empty() {
+            return first;
+        }
+        let mut chunk = Vec::with_capacity(bytes);
+        [first].into_iter().chain(frames).for_each(|frame| chunk.extend_from_slice(&frame));
+        chunk.into()
     }
 
     /// Returns the object's JSON if it is large and must be converted for this watcher alone.
@@ -221,6 +288,7 @@ impl WatchEncoder {
 
     fn frame(&mut self, item: &WatchItem) -> Bytes {
         let frame = self.make_frame(item);
+        self.cached_events = self.cached_events.saturating_sub(1);
         self.events.record_sent(frame.len());
         frame
     }
@@ -247,6 +315,9 @@ impl WatchEncoder {
             }
             WatchItem::Change { change, object, event } => {
                 let make = |columns: bool| {
+                    if let Some(messages) = &self.messages {
+                        return self.protobuf_frame(messages, *change, object);
+                    }
                     let now = self.clock.now();
                     let json = encode::event_object(
                         self.negotiated,
@@ -261,8 +332,9 @@ impl WatchEncoder {
                 if self.negotiated.representation == Representation::Table {
                     // Table frames are not cached, because ages change every second and the columns depend on
                     // the watcher.
-                    let columns = !std::mem::replace(&mut self.columns_sent, true);
-                    return make(columns);
+                    let frame = make(!self.columns_sent);
+                    self.columns_sent = true;
+                    return frame;
                 }
                 match event {
                     None => make(false),
@@ -278,6 +350,25 @@ impl WatchEncoder {
                     }
                 }
             }
+        }
+    }
+
+    fn protobuf_frame(
+        &self,
+        messages: &MessageEncoder,
+        change: WatchEventType,
+        object: &Arc<Object>,
+    ) -> Bytes {
+        let gvk = match self.negotiated.representation {
+            Representation::PartialMetadata => encode::PARTIAL_METADATA,
+            _ => self.resource.gvk.clone(),
+        };
+        match messages
+            .encode_shared(object, (self.cached_events > 0).then_some((&self.encodings, &self.budget)))
+        {
+            Ok(message) => protobuf::watch_frame(change.as_str(), &protobuf::envelope(&gvk, &message)).into(),
+            // The client must learn that it missed an event. It then relists and gets the same error.
+            Err(status) => error_frame(self.negotiated, &status),
         }
     }
 }
@@ -356,4 +447,27 @@ fn encode_frame(negotiated: NegotiatedFormat, kind: &str, object: Vec<u8>, gvk: 
     out.put_slice(&object);
     out.put_slice(b"}\n");
     out.freeze()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_bursts_to_many_watches_are_batched() {
+        for (fan_out, interval_ms, expected_us) in [
+            (1, 0, None),
+            (39, 0, None),
+            (40, 1, Some(1000)),
+            (200, 5, Some(4000)),
+            (9000, 0, Some(4000)),
+            (200, 10, None),
+        ] {
+            let (mut batching, start) = (BurstBatching::default(), Instant::now());
+            assert_eq!(batching.record_chunk(fan_out, start), None);
+            let now = start + Duration::from_millis(interval_ms);
+            let pause_us = batching.record_chunk(fan_out, now).map(|resume| (resume - now).as_micros());
+            assert_eq!(pause_us, expected_us, "{fan_out} watches, {interval_ms} ms");
+        }
+    }
 }
