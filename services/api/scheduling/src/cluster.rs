@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::counts::PodCounts;
 use crate::devices::DeviceCache;
-use crate::model::{Labels, NodeInfo, NodeProperties, PodInfo, PodRequirements};
+use crate::model::{InterPodConstraints, Labels, NodeInfo, NodeProperties, PodInfo, PodRequirements};
 use crate::owners::OwnerSelectors;
 use crate::plugins::default_preemption::DisruptionBudget;
 use crate::results::ResultCache;
@@ -30,8 +30,9 @@ pub struct SchedulerCache {
     pods_on_unknown_nodes: HashMap<String, Vec<Arc<PodInfo>>>,
     /// The number of assigned pods per priority. Shows quickly when preemption has no possible victims.
     pub(crate) priorities: BTreeMap<i32, usize>,
-    /// The requirements of recent pods, so that pods with equal requirements share one copy.
+    /// The requirements and constraints of recent pods, so that pods with equal ones share one copy.
     recent_requirements: VecDeque<Arc<PodRequirements>>,
+    recent_constraints: VecDeque<Arc<InterPodConstraints>>,
 }
 
 /// Maximum distinct requirements kept for sharing. More pod templates than this are rarely scaled up at once.
@@ -81,6 +82,7 @@ impl SchedulerCache {
     pub fn add_pod(&mut self, pod: Arc<PodInfo>) {
         *self.priorities.entry(pod.priority()).or_default() += 1;
         self.storage.adjust_claim_usage(&pod, 1);
+        self.nodes.pods_by_namespace.insert(&pod);
         match self.nodes.slot(&pod.node) {
             Some(slot) => {
                 self.counts.adjust(&pod, slot, 1, &self.nodes);
@@ -100,9 +102,12 @@ impl SchedulerCache {
         if let Some(slot) = self.nodes.slot(&pod.node) {
             if let Some(Some(removed)) = self.nodes.edit(slot, |node| node.remove(&pod.uid)) {
                 self.counts.adjust(&removed, slot, -1, &self.nodes);
+                self.nodes.pods_by_namespace.remove(&removed);
             }
         } else if let Some(pods) = self.pods_on_unknown_nodes.get_mut(&pod.node) {
-            pods.retain(|other| other.uid != pod.uid);
+            for removed in pods.extract_if(.., |other| other.uid == pod.uid) {
+                self.nodes.pods_by_namespace.remove(&removed);
+            }
             if pods.is_empty() {
                 self.pods_on_unknown_nodes.remove(&pod.node);
             }
@@ -145,19 +150,23 @@ impl SchedulerCache {
         self.results.clear();
     }
 
-    /// Makes the pod share its requirements with a recent equal pod, to save memory.
+    /// Makes the pod share its requirements and constraints with a recent equal pod, to save memory.
     pub fn intern_requirements(&mut self, pod: &mut PodInfo) {
-        if let Some(existing) =
-            self.recent_requirements.iter().find(|existing| ***existing == *pod.requirements)
-        {
-            pod.requirements = existing.clone();
-            return;
-        }
-        if self.recent_requirements.len() == MAX_RECENT_REQUIREMENTS {
-            self.recent_requirements.pop_front();
-        }
-        self.recent_requirements.push_back(pod.requirements.clone());
+        intern(&mut self.recent_requirements, &mut pod.requirements);
+        intern(&mut self.recent_constraints, &mut pod.inter_pod);
     }
+}
+
+/// Replaces `value` with an equal one from `recent`, or else adds it there.
+fn intern<T: PartialEq>(recent: &mut VecDeque<Arc<T>>, value: &mut Arc<T>) {
+    if let Some(existing) = recent.iter().rev().find(|existing| ***existing == **value) {
+        *value = existing.clone();
+        return;
+    }
+    if recent.len() == MAX_RECENT_REQUIREMENTS {
+        recent.pop_front();
+    }
+    recent.push_back(value.clone());
 }
 
 /// The effect of a node update on the cache.
@@ -185,6 +194,30 @@ pub(crate) struct NodeTable {
     pub images: HashMap<String, usize>,
     /// Incremented when the distribution of images changes, because an image's score depends on all nodes.
     pub images_generation: u64,
+    /// The assigned pods, including those whose node is unknown.
+    pub pods_by_namespace: NamespaceIndex,
+}
+
+/// Pods by namespace. Most selectors name their namespaces, so counting their pods need not visit the whole cluster.
+#[derive(Debug, Default)]
+pub(crate) struct NamespaceIndex(HashMap<String, BTreeMap<usize, Arc<PodInfo>>>);
+
+impl NamespaceIndex {
+    /// A pod's key is its address, which needs no copy of its name.
+    fn insert(&mut self, pod: &Arc<PodInfo>) {
+        self.0.entry(pod.namespace.clone()).or_default().insert(Arc::as_ptr(pod).addr(), pod.clone());
+    }
+    fn remove(&mut self, pod: &Arc<PodInfo>) {
+        let Some(pods) = self.0.get_mut(&pod.namespace) else { return };
+        pods.remove(&Arc::as_ptr(pod).addr());
+        if pods.is_empty() {
+            self.0.remove(&pod.namespace);
+        }
+    }
+    /// Returns the pods of the namespaces that `is_selected` accepts.
+    pub fn select(&self, is_selected: impl Fn(&str) -> bool) -> impl Iterator<Item = &Arc<PodInfo>> {
+        self.0.iter().filter(move |(namespace, _)| is_selected(namespace)).flat_map(|(_, pods)| pods.values())
+    }
 }
 
 impl NodeTable {

@@ -176,13 +176,19 @@ impl PodCounts {
         }
         let key = self.topology.acquire(&query.key, nodes.labels());
         let mut cached = CachedQuery::new(query, key, self.use_counter);
-        for (slot, node) in nodes.iter() {
-            cached.add_node(slot, node, &self.topology);
-            if cached.included[slot] {
-                let matching_pods =
-                    node.pods.iter().filter(|pod| cached.query.matches(pod, &self.namespaces));
-                let matching_pods = i64::try_from(matching_pods.count()).unwrap_or(i64::MAX);
-                cached.pods.add(self.topology.domain(key, slot), matching_pods);
+        nodes.iter().for_each(|(slot, node)| cached.add_node(slot, node, &self.topology));
+        let is_selected = |namespace: &str| {
+            cached
+                .query
+                .selectors
+                .iter()
+                .all(|selector| selector.matches_namespace(namespace, &self.namespaces))
+        };
+        for pod in nodes.pods_by_namespace.select(is_selected) {
+            if cached.query.matches(pod, &self.namespaces)
+                && let Some(slot) = nodes.slot(&pod.node).filter(|slot| cached.included[*slot])
+            {
+                cached.pods.add(self.topology.domain(key, slot), 1);
             }
         }
         self.queries.push(cached);

@@ -34,7 +34,8 @@ pub struct PodInfo {
     pub namespace: String,
     pub name: String,
     pub uid: String,
-    pub labels: Labels,
+    /// In the compact form, because even the smallest `BTreeMap` of strings takes over 500 bytes.
+    pub labels: api_machinery::Labels,
     /// The assigned node. Empty until the pod is assigned.
     pub node: String,
     /// `status.nominatedNodeName`: the node on which other pods were preempted for this pod.
@@ -164,7 +165,7 @@ impl PodInfo {
             requirements: Arc::new(PodRequirements::from_pod(pod, spec)),
             inter_pod: Arc::new(InterPodConstraints::from_spec(spec, &namespace, &labels)),
             namespace,
-            labels,
+            labels: labels.into(),
         }
     }
     pub fn priority(&self) -> i32 {

@@ -83,7 +83,7 @@ impl PodSelector {
         (self.namespace_selector.is_some() || self.namespaces.contains(&pod.namespace))
             && self.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels))
     }
-    fn matches_namespace(&self, namespace: &str, namespaces: &NamespaceLabels) -> bool {
+    pub fn matches_namespace(&self, namespace: &str, namespaces: &NamespaceLabels) -> bool {
         if self.namespaces.iter().any(|name| name == namespace) {
             return true;
         }

@@ -16,6 +16,7 @@
 
 mod claims;
 mod configuration;
+mod decode;
 mod informers;
 mod queue;
 mod scheduler;

@@ -1,21 +1,14 @@
 //! The scheduler's state: the observed cluster, plus the pods that are assumed or nominated.
 
-use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use api_machinery::{Gvk, Object};
-use api_scheduling::{
-    DeviceKind, NodeProperties, NodeUpdate, PodInfo, ScheduleResult, SchedulerCache, StorageKind,
-};
-use k8s_openapi::api::core::v1::{Node, Pod};
-use serde::Deserialize;
+use api_machinery::{Gvk, JsonCursor, Object};
+use api_scheduling::{DeviceKind, NodeUpdate, PodInfo, ScheduleResult, SchedulerCache, StorageKind};
 use serde::de::DeserializeOwned;
 
+use crate::decode;
 use crate::queue::ObjectKey;
-
-const POD: Gvk = Gvk::new("", "v1", "Pod");
-const NODE: Gvk = Gvk::new("", "v1", "Node");
 
 #[derive(Default)]
 pub(crate) struct SchedulerState {
@@ -32,6 +25,8 @@ struct AssignedPod {
     assumed: bool,
     /// The generation that was last parsed. While it is unchanged, only the labels can affect scheduling.
     generation: i64,
+    /// The revision that was last observed, so that a relist parses only the pods that have changed.
+    revision: Option<u64>,
 }
 
 /// The effect of a pod update on the scheduler.
@@ -50,37 +45,18 @@ pub(crate) enum PodUpdate {
     Unchanged,
 }
 
-/// The few fields needed for most events, parsed without the rest of the pod.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct PartialPod<'a> {
-    #[serde(borrow)]
-    spec: PartialPodSpec<'a>,
-    #[serde(borrow)]
-    status: PartialPodStatus<'a>,
-}
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct PartialPodSpec<'a> {
-    #[serde(borrow)]
-    node_name: Option<Cow<'a, str>>,
-}
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct PartialPodStatus<'a> {
-    #[serde(borrow)]
-    phase: Option<Cow<'a, str>>,
-}
-
 impl SchedulerState {
     pub fn update_pod(&mut self, key: &ObjectKey, object: &Object) -> PodUpdate {
-        let Ok(partial) = serde_json::from_slice::<PartialPod<'_>>(object.body()) else {
+        let revision = Some(object.header.revision);
+        if self.assigned.get(key).is_some_and(|cached| cached.revision == revision) {
             return PodUpdate::Unchanged;
-        };
-        if matches!(partial.status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+        }
+        // Most events need only these two fields.
+        let [spec, status] = JsonCursor::new(object.body()).pick(["spec", "status"]);
+        if matches!(&*status.at("phase").text(), "Succeeded" | "Failed") {
             return self.remove_pod(key).map_or(PodUpdate::NotSchedulable, PodUpdate::Removed);
         }
-        let node = partial.spec.node_name.as_deref().unwrap_or_default();
+        let node = spec.at("nodeName").text();
         let generation = object.header.generation;
         if let Some(cached) = self.assigned.get_mut(key) {
             // An assumed pod stays assumed until the binding request completes.
@@ -93,6 +69,7 @@ impl SchedulerState {
                 && cached.generation == generation
                 && object.header.labels == cached.pod.labels;
             if unchanged {
+                cached.revision = revision;
                 let was_assumed = std::mem::replace(&mut cached.assumed, false);
                 return if was_assumed {
                     PodUpdate::Assigned(cached.pod.clone())
@@ -101,8 +78,7 @@ impl SchedulerState {
                 };
             }
         }
-        let Ok(pod) = object.view::<Pod>(&POD) else { return PodUpdate::Unchanged };
-        let mut pod = PodInfo::from_pod(&pod);
+        let Some(mut pod) = decode::pod(object) else { return PodUpdate::Unchanged };
         self.cluster.intern_requirements(&mut pod);
         let pod = Arc::new(pod);
         if pod.node.is_empty() {
@@ -115,7 +91,8 @@ impl SchedulerState {
         let is_settled =
             before.as_ref().is_none_or(|cached| cached.assumed || cached.generation == generation);
         let generation = if is_settled && !pod.is_resizing { generation } else { -1 };
-        self.assigned.insert(key.clone(), AssignedPod { pod: pod.clone(), assumed: false, generation });
+        self.assigned
+            .insert(key.clone(), AssignedPod { pod: pod.clone(), assumed: false, generation, revision });
         self.cluster.add_pod(pod.clone());
         match before {
             Some(before) if !before.assumed => PodUpdate::Modified(before.pod, pod),
@@ -136,7 +113,8 @@ impl SchedulerState {
         let generation = pod.generation;
         self.cluster.storage.assume(&placement.volumes);
         self.cluster.devices.assume(&pod.uid, &placement.claims);
-        self.assigned.insert(key.clone(), AssignedPod { pod: pod.clone(), assumed: true, generation });
+        self.assigned
+            .insert(key.clone(), AssignedPod { pod: pod.clone(), assumed: true, generation, revision: None });
         self.cluster.add_pod(pod);
     }
     /// Reverts `assume` after a failed binding.
@@ -183,10 +161,7 @@ impl SchedulerState {
     }
 
     pub fn update_node(&mut self, object: &Object) -> NodeUpdate {
-        match object.view::<Node>(&NODE) {
-            Ok(node) => self.cluster.update_node(NodeProperties::from_node(&node)),
-            Err(_) => NodeUpdate::Unchanged,
-        }
+        decode::node(object).map_or(NodeUpdate::Unchanged, |node| self.cluster.update_node(node))
     }
 
     /// Updates a storage object. Returns false if it cannot be decoded.

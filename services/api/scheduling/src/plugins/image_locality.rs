@@ -2,6 +2,8 @@
 //!
 //! Upstream: `pkg/scheduler/framework/plugins/imagelocality/image_locality.go`.
 
+use std::borrow::Cow;
+
 use crate::model::NodeInfo;
 use crate::plugins::PluginContext;
 
@@ -21,8 +23,8 @@ pub(crate) fn score(context: &PluginContext<'_>, node: &NodeInfo) -> i64 {
     let total = nodes.len().max(1) as f64;
     let scaled_size = |image: &String| {
         let name = with_tag(image);
-        let size = *node.images.get(&name)?;
-        let nodes_with_image = nodes.images.get(&name).copied().unwrap_or(0);
+        let size = *node.images.get(&*name)?;
+        let nodes_with_image = nodes.images.get(&*name).copied().unwrap_or(0);
         Some((size as f64 * (nodes_with_image as f64 / total)) as i64)
     };
     let sum = pod.requirements.images.iter().filter_map(scaled_size).fold(0, i64::saturating_add);
@@ -32,9 +34,9 @@ pub(crate) fn score(context: &PluginContext<'_>, node: &NodeInfo) -> i64 {
 }
 
 /// Appends `:latest` if the image has no tag, as the container runtime does.
-fn with_tag(image: &str) -> String {
+fn with_tag(image: &str) -> Cow<'_, str> {
     let last = image.rsplit('/').next().unwrap_or(image);
-    if last.contains(':') { image.to_owned() } else { format!("{image}:latest") }
+    if last.contains(':') { image.into() } else { format!("{image}:latest").into() }
 }
 
 #[cfg(test)]

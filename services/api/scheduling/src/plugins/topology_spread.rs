@@ -232,7 +232,7 @@ fn count_query(constraint: &SpreadConstraint, keys: &[String], pod: &PodInfo) ->
     }
 }
 
-fn selects(selector: Option<&Selector>, labels: &Labels) -> bool {
+fn selects(selector: Option<&Selector>, labels: &api_machinery::Labels) -> bool {
     selector.is_some_and(|selector| selector.matches(labels))
 }
 

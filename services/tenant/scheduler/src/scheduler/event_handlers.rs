@@ -15,14 +15,12 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use tenant_client::WatchEvent;
 
-use super::Scheduler;
+use super::{Scheduler, WATCH_TIME_SLICE};
 use crate::informers::{CONFIGURATION, InformerEvent, WatchedResource};
 use crate::queue::ObjectKey;
 use crate::{configuration, state};
 
 const BUDGET: Gvk = Gvk::new("policy", "v1", "PodDisruptionBudget");
-/// The number of listed objects to process before yielding. This takes about as long as one round.
-const LIST_BATCH_SIZE: usize = 64;
 
 impl Scheduler {
     pub(super) async fn handle_informer_event(&mut self, source: WatchedResource, event: InformerEvent) {
@@ -31,9 +29,15 @@ impl Scheduler {
                 if self.informers.mark_synced(source) {
                     self.forget_unlisted(source, &items);
                 }
-                for batch in items.chunks(LIST_BATCH_SIZE) {
-                    batch.iter().for_each(|object| self.on_update(source, object));
-                    tokio::task::yield_now().await;
+                // Yield by time and not by count. Each yield waits behind all requests of a busy cluster, and most
+                // objects of a relist take less than a microsecond.
+                let mut yield_at = self.clock.monotonic() + WATCH_TIME_SLICE;
+                for object in items {
+                    self.on_update(source, &object);
+                    if self.clock.monotonic() >= yield_at {
+                        tokio::task::yield_now().await;
+                        yield_at = self.clock.monotonic() + WATCH_TIME_SLICE;
+                    }
                 }
             }
             InformerEvent::Event(WatchEvent::Added(object) | WatchEvent::Modified(object)) => {
@@ -212,7 +216,10 @@ impl Scheduler {
 
     /// Removes cached objects that are missing from a new list. They were deleted while the watch was down.
     fn forget_unlisted(&mut self, source: WatchedResource, items: &[Arc<Object>]) {
-        let present: HashSet<ObjectKey> = items.iter().map(|object| key(object)).collect();
+        let present: HashSet<(&str, &str)> = items
+            .iter()
+            .map(|object| (object.header.namespace.as_deref().unwrap_or_default(), &*object.header.name))
+            .collect();
         let cluster_scoped = |name: String| -> ObjectKey { (Arc::from(""), name.into()) };
         let cluster = &self.state.cluster;
         let cached: Vec<ObjectKey> = match source {
@@ -246,7 +253,10 @@ impl Scheduler {
                 .map(|(namespace, name)| (namespace.into(), name.into()))
                 .collect(),
         };
-        cached.iter().filter(|key| !present.contains(*key)).for_each(|key| self.on_delete(source, key));
+        cached
+            .iter()
+            .filter(|key| !present.contains(&(&*key.0, &*key.1)))
+            .for_each(|key| self.on_delete(source, key));
     }
 
     pub(super) fn requeue_for(&mut self, change: &ClusterEvent<'_>) {
