@@ -1,7 +1,7 @@
 //! The informer cache that all controllers of one tenant share.
 //!
-//! It holds a map of shared objects per resource, and two indexes: objects by owner and pods by node. Only
-//! headers, selectors and pod state are parsed.
+//! It holds a map of shared objects per resource, and three indexes: objects by owner, pods by node, and pods
+//! without a controller. All of them share one copy of each name. Only headers, selectors and pod state are parsed.
 //!
 //! The controllers' own writes are applied immediately ([`InformerCache::record_write`],
 //! [`InformerCache::record_delete`]), before the watch delivers them. The controllers therefore do not need
@@ -30,6 +30,8 @@ pub struct InformerCache {
     stores: Vec<ResourceStore>,
     by_owner: HashMap<Uuid, BTreeMap<ObjectKey, Arc<Object>>>,
     pods_by_node: BTreeMap<Arc<str>, BTreeSet<PodName>>,
+    orphan_pods: BTreeSet<PodName>,
+    terminated_pods: usize,
     /// The state and node name of each pod.
     pods: HashMap<Uuid, (PodState, Option<Arc<str>>)>,
     selectors: HashMap<Uuid, LabelSelector>,
@@ -44,7 +46,9 @@ type PodName = (Arc<str>, Arc<str>);
 
 #[derive(Debug, Default)]
 struct ResourceStore {
-    objects: BTreeMap<(Box<str>, Box<str>), Arc<Object>>,
+    /// The objects by namespace and name.
+    namespaces: BTreeMap<Arc<str>, BTreeMap<Arc<str>, Arc<Object>>>,
+    count: usize,
     /// The latest revision that the watch has delivered.
     observed_revision: u64,
     synced: bool,
@@ -58,6 +62,8 @@ impl InformerCache {
             stores,
             by_owner: HashMap::new(),
             pods_by_node: BTreeMap::new(),
+            orphan_pods: BTreeSet::new(),
+            terminated_pods: 0,
             pods: HashMap::new(),
             selectors: HashMap::new(),
             schemas: HashMap::new(),
@@ -80,16 +86,20 @@ impl InformerCache {
         self.store(resource).observed_revision
     }
     pub fn get(&self, resource: ResourceId, namespace: &str, name: &str) -> Option<&Arc<Object>> {
-        self.store(resource).objects.get(&(namespace.into(), name.into()))
+        self.store(resource).namespaces.get(namespace)?.get(name)
     }
     pub fn get_by_key(&self, key: &ObjectKey) -> Option<&Arc<Object>> {
         self.get(key.resource, &key.namespace, &key.name)
     }
     pub fn all(&self, resource: ResourceId) -> impl Iterator<Item = &Arc<Object>> {
-        self.store(resource).objects.values()
+        self.store(resource).namespaces.values().flat_map(BTreeMap::values)
     }
     pub fn count(&self, resource: ResourceId) -> usize {
-        self.store(resource).objects.len()
+        self.store(resource).count
+    }
+    /// Returns the number of pods that have succeeded or failed.
+    pub fn terminated_pod_count(&self) -> usize {
+        self.terminated_pods
     }
     /// Returns the objects of one resource in a namespace, ordered by name.
     pub fn in_namespace<'a>(
@@ -97,13 +107,7 @@ impl InformerCache {
         resource: ResourceId,
         namespace: &str,
     ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
-        let start_key: (Box<str>, Box<str>) = (namespace.into(), "".into());
-        let namespace = start_key.0.clone();
-        self.store(resource)
-            .objects
-            .range(start_key..)
-            .take_while(move |((object_namespace, _), _)| *object_namespace == namespace)
-            .map(|(_, object)| object)
+        self.store(resource).namespaces.get(namespace).into_iter().flat_map(BTreeMap::values)
     }
     pub fn select<'a>(
         &'a self,
@@ -112,6 +116,18 @@ impl InformerCache {
         selector: &'a LabelSelector,
     ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
         self.in_namespace(resource, namespace).filter(move |object| selector.matches(&object.header.labels))
+    }
+    /// Returns the objects of one resource in a namespace that have no controller, ordered by name.
+    pub fn orphans(&self, resource: ResourceId, namespace: &str) -> Vec<&Arc<Object>> {
+        if resource != res::PODS {
+            return self
+                .in_namespace(resource, namespace)
+                .filter(|object| object.controller().is_none())
+                .collect();
+        }
+        let start: PodName = (namespace.into(), "".into());
+        let names = self.orphan_pods.range(start..).take_while(|(other, _)| **other == *namespace);
+        names.filter_map(|(_, name)| self.get(res::PODS, namespace, name)).collect()
     }
     /// Returns all objects that have `owner` in their owner references.
     pub fn owned_by(&self, owner: &Uuid) -> impl Iterator<Item = (&ObjectKey, &Arc<Object>)> {
@@ -193,7 +209,7 @@ impl InformerCache {
 
     /// Removes a resource that is no longer served. Returns its cached objects.
     pub(crate) fn remove_resource(&mut self, resource: ResourceId) -> Vec<Arc<Object>> {
-        let removed: Vec<Arc<Object>> = self.store(resource).objects.values().cloned().collect();
+        let removed: Vec<Arc<Object>> = self.all(resource).cloned().collect();
         for object in &removed {
             self.remove(resource, object);
             self.pending_deletes.remove(&object.header.uid);
@@ -211,10 +227,8 @@ impl InformerCache {
         items: &[Arc<Object>],
     ) -> Vec<Arc<Object>> {
         let present: HashSet<Uuid> = items.iter().map(|object| object.header.uid).collect();
-        let store = &self.stores[usize::from(resource.0)];
-        let removed: Vec<Arc<Object>> = store
-            .objects
-            .values()
+        let removed: Vec<Arc<Object>> = self
+            .all(resource)
             // Keep objects that a controller wrote after the list's revision.
             .filter(|object| !present.contains(&object.header.uid) && object.header.revision <= revision)
             .cloned()
@@ -264,7 +278,7 @@ impl InformerCache {
         let store = &mut self.stores[usize::from(resource.0)];
         store.observed_revision = store.observed_revision.max(object.header.revision);
         self.pending_deletes.remove(&object.header.uid);
-        let existing = store.objects.get(&namespaced_name(object))?;
+        let existing = self.cached_version(resource, object)?;
         // Keep a newer object with the same name.
         if existing.header.uid != object.header.uid {
             return None;
@@ -293,14 +307,14 @@ impl InformerCache {
 
     #[allow(clippy::option_option)]
     fn insert(&mut self, resource: ResourceId, object: &Arc<Object>) -> Option<Option<Arc<Object>>> {
-        let name = namespaced_name(object);
-        let existing = self.store(resource).objects.get(&name).cloned();
+        let existing = self.cached_version(resource, object).cloned();
         if existing.as_ref().is_some_and(|existing| existing.header.revision >= object.header.revision) {
             return None;
         }
         if object.header.deleting_since.is_some() {
             self.pending_deletes.remove(&object.header.uid);
         }
+        let key = self.shared_key(resource, object);
         if let Some(existing) = &existing {
             self.remove(resource, existing);
         }
@@ -309,7 +323,6 @@ impl InformerCache {
         }
         let outline = if resource == res::DEFINITIONS { self.take_schemas(object) } else { None };
         let object = outline.as_ref().unwrap_or(object);
-        let key = ObjectKey::for_object(resource, object);
         for owner in &object.header.owners {
             if let Ok(uid) = Uuid::parse_str(&owner.uid) {
                 self.by_owner.entry(uid).or_default().insert(key.clone(), object.clone());
@@ -320,14 +333,21 @@ impl InformerCache {
             let node = Some(view.node()).filter(|node| !node.is_empty()).map(|node| {
                 let entry = self.pods_by_node.entry(node.into());
                 let node_name = entry.key().clone();
-                entry.or_default().insert((key.namespace, key.name));
+                entry.or_default().insert((key.namespace.clone(), key.name.clone()));
                 node_name
             });
-            self.pods.insert(object.header.uid, (PodState::from_view(&view), node));
+            if object.controller().is_none() {
+                self.orphan_pods.insert((key.namespace.clone(), key.name.clone()));
+            }
+            let state = PodState::from_view(&view);
+            self.terminated_pods += usize::from(state.is_terminated());
+            self.pods.insert(object.header.uid, (state, node));
         } else if let Some(selector) = selector_of(resource, object) {
             self.selectors.insert(object.header.uid, selector);
         }
-        self.stores[usize::from(resource.0)].objects.insert(name, object.clone());
+        let store = &mut self.stores[usize::from(resource.0)];
+        store.namespaces.entry(key.namespace).or_default().insert(key.name, object.clone());
+        store.count += 1;
         Some(existing)
     }
 
@@ -342,8 +362,14 @@ impl InformerCache {
     }
 
     fn remove(&mut self, resource: ResourceId, object: &Arc<Object>) {
-        self.stores[usize::from(resource.0)].objects.remove(&namespaced_name(object));
-        let key = ObjectKey::for_object(resource, object);
+        let key = self.shared_key(resource, object);
+        let store = &mut self.stores[usize::from(resource.0)];
+        if let Some(objects) = store.namespaces.get_mut(&key.namespace) {
+            store.count -= usize::from(objects.remove(&key.name).is_some());
+            if objects.is_empty() {
+                store.namespaces.remove(&key.namespace);
+            }
+        }
         for owner in &object.header.owners {
             let Ok(uid) = Uuid::parse_str(&owner.uid) else { continue };
             if let Some(keys) = self.by_owner.get_mut(&uid) {
@@ -355,24 +381,42 @@ impl InformerCache {
         }
         self.selectors.remove(&object.header.uid);
         self.schemas.remove(&object.header.uid);
-        if resource == res::PODS
-            && let Some((_, Some(node))) = self.pods.remove(&object.header.uid)
+        if resource != res::PODS {
+            return;
+        }
+        let name = (key.namespace, key.name);
+        self.orphan_pods.remove(&name);
+        let Some((state, node)) = self.pods.remove(&object.header.uid) else { return };
+        self.terminated_pods -= usize::from(state.is_terminated());
+        if let Some(node) = node
             && let Some(pods) = self.pods_by_node.get_mut(&node)
         {
-            pods.remove(&(key.namespace, key.name));
+            pods.remove(&name);
             if pods.is_empty() {
                 self.pods_by_node.remove(&node);
             }
         }
     }
 
+    /// Returns the cached object with the same namespace and name.
+    fn cached_version(&self, resource: ResourceId, object: &Object) -> Option<&Arc<Object>> {
+        self.get(resource, object.header.namespace.as_deref().unwrap_or_default(), &object.header.name)
+    }
+
+    /// Returns the object's key, with the cache's own copies of the namespace and the name if it has them.
+    fn shared_key(&self, resource: ResourceId, object: &Object) -> ObjectKey {
+        let (namespace, name) =
+            (object.header.namespace.as_deref().unwrap_or_default(), &*object.header.name);
+        let Some((namespace, objects)) = self.store(resource).namespaces.get_key_value(namespace) else {
+            return ObjectKey::new(resource, namespace, name);
+        };
+        let name = objects.get_key_value(name).map_or_else(|| Arc::from(name), |(name, _)| name.clone());
+        ObjectKey { resource, namespace: namespace.clone(), name }
+    }
+
     fn store(&self, resource: ResourceId) -> &ResourceStore {
         &self.stores[usize::from(resource.0)]
     }
-}
-
-fn namespaced_name(object: &Object) -> (Box<str>, Box<str>) {
-    (object.header.namespace.clone().unwrap_or_default(), object.header.name.clone())
 }
 
 fn selector_of(resource: ResourceId, object: &Object) -> Option<LabelSelector> {
@@ -466,7 +510,33 @@ mod tests {
         assert!(cache.is_deleting(&pod("a", 1, 4, "n2", 8)));
         let removed = cache.observe_list(PODS, 9, &[]);
         assert_eq!(removed.len(), 2);
-        assert_eq!(cache.by_owner.len(), 0);
+        assert_eq!((cache.by_owner.len(), cache.count(PODS)), (0, 0));
+    }
+
+    #[test]
+    fn orphans_and_terminated_pods_follow_updates() {
+        let mut cache = InformerCache::new(Arc::new(ResourceCatalog::well_known()));
+        let failed_orphan = |revision: u64| {
+            let mut document = pod("a", 1, revision, "n1", 9).to_document().unwrap();
+            document.remove("metadata.ownerReferences");
+            document.set("status.phase", "Failed");
+            Arc::new(Object::from_document(&document).unwrap())
+        };
+        let counts = |cache: &InformerCache| {
+            (cache.orphans(PODS, "c").len(), cache.orphans(PODS, "d").len(), cache.terminated_pod_count())
+        };
+        for (object, expected) in [
+            (failed_orphan(1), (0, 1, 1)),
+            (failed_orphan(2), (0, 1, 1)),
+            (pod("a", 1, 3, "n1", 9), (0, 0, 0)),
+            (failed_orphan(4), (0, 1, 1)),
+        ] {
+            cache.observe(PODS, &object);
+            assert_eq!(counts(&cache), expected, "revision {}", object.header.revision);
+        }
+        cache.observe_deletion(PODS, &failed_orphan(5));
+        assert_eq!(counts(&cache), (0, 0, 0));
+        assert!(cache.orphan_pods.is_empty());
     }
 
     #[test]

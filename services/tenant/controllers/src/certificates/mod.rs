@@ -9,11 +9,11 @@
 
 mod policy;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use api_machinery::{Document, Gvr, Object};
+use api_machinery::{Document, Gvr};
 use api_reconcile::{ReconcileAction, ReconcilePlan, ReviewSubject};
 use base_clock::{Timestamp, rfc3339};
 use ipnet::IpNet;
@@ -35,6 +35,10 @@ use policy::{
 pub struct CsrController {
     network: ClusterNetwork,
     unsignable: HashMap<ObjectKey, String>,
+    /// The requests that were not approved at their last reconcile. Only these depend on nodes.
+    unapproved: HashSet<ObjectKey>,
+    /// The IP addresses that each node reports. Every serving request is compared with all of them.
+    node_addresses: HashMap<Box<str>, Vec<IpAddr>>,
     /// SubjectAccessReview results since the request was last reconciled, as (subresource, allowed). They are
     /// used only once, because a later role binding can change the result.
     reviewed: HashMap<ObjectKey, Vec<(&'static str, bool)>>,
@@ -66,7 +70,7 @@ impl Controller for CsrController {
 
     fn keys_for_event(
         &mut self,
-        cache: &InformerCache,
+        _cache: &InformerCache,
         change: &ObjectChange<'_>,
         _now: ClockReading,
         enqueue: &mut dyn FnMut(ObjectKey),
@@ -81,16 +85,19 @@ impl Controller for CsrController {
         }
         // A serving certificate can be approved only after its node has reported its addresses, and no other node
         // has them.
-        let addresses = |node: &Object| node.field("status.addresses");
-        let addresses_changed = change.old.is_none_or(|old| addresses(old) != addresses(change.object));
-        if addresses_changed || change.kind == ChangeKind::Deleted {
-            for request in cache.all(res::SIGNING_REQUESTS) {
-                enqueue(ObjectKey::for_object(res::SIGNING_REQUESTS, request));
-            }
+        let name = &change.object.header.name;
+        let before = self.node_addresses.remove(name);
+        if change.kind != ChangeKind::Deleted {
+            self.node_addresses
+                .insert(name.clone(), parse_list(change.object.field("status.addresses"), "/address"));
+        }
+        if before.as_ref() != self.node_addresses.get(name) {
+            self.unapproved.iter().cloned().for_each(enqueue);
         }
     }
 
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
+        self.unapproved.remove(key);
         let Some(object) = cache.get_by_key(key) else {
             self.unsignable.remove(key);
             self.reviewed.remove(key);
@@ -128,8 +135,9 @@ impl Controller for CsrController {
             object: document,
         };
         if !has_condition("Approved") {
+            self.unapproved.insert(key.clone());
             let approval_message =
-                match policy::evaluate(&document, |node| serving_context(cache, &self.network, node)) {
+                match policy::evaluate(&document, |node| serving_context(cache, self, node)) {
                     ApprovalDecision::Undecided => None,
                     ApprovalDecision::Approve(message) => Some(message),
                     ApprovalDecision::CheckAccess(permissions) => match self.reviewed.remove(key) {
@@ -194,10 +202,10 @@ impl Controller for CsrController {
 }
 
 /// Collects the state that limits a node's serving certificate. Returns `None` if the node does not exist.
-fn serving_context(cache: &InformerCache, network: &ClusterNetwork, name: &str) -> Option<ServingContext> {
-    let node_addresses = |node: &Object| parse_list::<IpAddr>(node.field("status.addresses"), "/address");
+fn serving_context(cache: &InformerCache, controller: &CsrController, name: &str) -> Option<ServingContext> {
+    let CsrController { network, node_addresses, .. } = controller;
     let mut context = ServingContext {
-        reported: node_addresses(cache.get(res::NODES, "", name)?).into_iter().collect(),
+        reported: node_addresses.get(name)?.iter().copied().collect(),
         taken: vec![network.pod_range.into(), network.ipv6_pod_range().into()],
         namespaces: cache.all(res::NAMESPACES).map(|namespace| namespace.header.name.to_string()).collect(),
         services: Vec::new(),
@@ -205,8 +213,8 @@ fn serving_context(cache: &InformerCache, network: &ClusterNetwork, name: &str) 
     for service_cidr in cache.all(res::SERVICE_CIDRS) {
         context.taken.extend(parse_list::<IpNet>(service_cidr.field("spec.cidrs"), ""));
     }
-    for other in cache.all(res::NODES).filter(|node| &*node.header.name != name) {
-        context.taken.extend(node_addresses(other).into_iter().map(IpNet::from));
+    for (_, addresses) in node_addresses.iter().filter(|(other, _)| ***other != *name) {
+        context.taken.extend(addresses.iter().copied().map(IpNet::from));
     }
     for service in cache.all(res::SERVICES) {
         let namespace = service.header.namespace.as_deref().unwrap_or_default();

@@ -30,6 +30,19 @@ fn invalid_approved_request_is_marked_failed() {
 }
 
 #[test]
+fn new_node_addresses_enqueue_only_unapproved_requests() {
+    for (condition, expected) in [(None, 1), (Some("Denied"), 0)] {
+        let mut fixture = setup(KUBELET_SERVING, condition);
+        fixture.reconcile_until_idle();
+        fixture.put(res::NODES, "n1", json!({"status": {"addresses": [{"address": "10.0.0.1"}]}}));
+        assert_eq!(fixture.enqueued.len(), expected, "{condition:?}");
+        fixture.reconcile_until_idle();
+        fixture.edit(res::NODES, "n1", json!({"spec": {"unschedulable": true}}));
+        assert_eq!(fixture.enqueued.len(), 0, "the addresses are unchanged");
+    }
+}
+
+#[test]
 fn addresses_of_other_nodes_services_and_pods_are_taken() {
     let mut fixture = ControllerFixture::new(CsrController::default());
     let node = |address: &str| json!({"status": {"addresses": [{"type": "InternalIP", "address": address}]}});
@@ -38,7 +51,7 @@ fn addresses_of_other_nodes_services_and_pods_are_taken() {
     fixture.put(res::SERVICE_CIDRS, "kubernetes", json!({"spec": {"cidrs": ["10.96.0.0/16"]}}));
     let status = json!({"loadBalancer": {"ingress": [{"ip": "10.0.0.4"}]}});
     fixture.put(res::SERVICES, "web", json!({"spec": {"externalIPs": ["10.0.0.3"]}, "status": status}));
-    let context = serving_context(&fixture.cache, &ClusterNetwork::default(), "n1").unwrap();
+    let context = serving_context(&fixture.cache, &fixture.controller, "n1").unwrap();
     for (address, expected) in [
         ("10.0.0.1", false),
         ("10.0.0.2", true),

@@ -42,7 +42,8 @@ const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 /// The parsed selectors of all Services, to find the Services that a pod change affects without parsing them.
 #[derive(Default)]
 pub(crate) struct ServiceSelectors {
-    by_service: HashMap<ObjectKey, LabelSelector>,
+    /// Sorted, so that a pod is compared only with the Services of its namespace.
+    by_service: BTreeMap<ObjectKey, LabelSelector>,
     /// The earliest creation of a Service or readiness change of its pods since its last reconcile.
     trigger_times: HashMap<ObjectKey, Timestamp>,
 }
@@ -64,34 +65,43 @@ impl ServiceSelectors {
                 }
                 enqueue(key);
             }
-            res::PODS => {
-                let namespace = change.object.header.namespace.as_deref().unwrap_or_default();
-                let labels =
-                    [Some(change.object), change.old].into_iter().flatten().map(|pod| &pod.header.labels);
-                let labels: Vec<_> = labels.collect();
-                let mut affected = self
-                    .by_service
-                    .iter()
-                    .filter(|(key, selector)| {
-                        &*key.namespace == namespace && labels.iter().any(|labels| selector.matches(labels))
-                    })
-                    .peekable();
-                let old = change.old.filter(|_| change.kind == ChangeKind::Modified);
-                if affected.peek().is_some() && !old.is_some_and(|old| is_same_endpoint(old, change.object)) {
-                    let changed_at = readiness_changed_at(change.object).filter(|time| {
-                        change.kind != ChangeKind::Deleted
-                            && old.and_then(|old| readiness_changed_at(old)) != Some(*time)
-                    });
-                    for (key, _) in affected {
-                        if let Some(time) = changed_at {
-                            let earliest = self.trigger_times.entry(key.clone()).or_insert(time);
-                            *earliest = time.min(*earliest);
-                        }
-                        enqueue(key.clone());
-                    }
-                }
-            }
+            res::PODS => self.keys_for_pod(change, enqueue),
             _ => {}
+        }
+    }
+
+    fn keys_for_pod(&mut self, change: &ObjectChange<'_>, enqueue: &mut dyn FnMut(ObjectKey)) {
+        let namespace = change.object.header.namespace.as_deref().unwrap_or_default();
+        let relabeled = change.old.filter(|old| old.header.labels != change.object.header.labels);
+        let mut affected = self
+            .by_service
+            .range(ObjectKey::new(res::SERVICES, namespace, "")..)
+            .take_while(|(key, _)| &*key.namespace == namespace)
+            .filter(|(_, selector)| {
+                relabeled.into_iter().chain([change.object]).any(|pod| selector.matches(&pod.header.labels))
+            })
+            .peekable();
+        if affected.peek().is_none() {
+            return;
+        }
+        let old = change.old.filter(|_| change.kind == ChangeKind::Modified);
+        let has_same_metadata = relabeled.is_none()
+            && old.is_some_and(|old| {
+                old.header.deleting_since.is_some() == change.object.header.deleting_since.is_some()
+            });
+        let (old, new) = (old.map(|old| PodView::from_object(old)), PodView::from_object(change.object));
+        if has_same_metadata && old.as_ref().is_some_and(|old| is_same_endpoint(old, &new)) {
+            return;
+        }
+        let changed_at = readiness_changed_at(&new).filter(|time| {
+            change.kind != ChangeKind::Deleted && old.as_ref().and_then(readiness_changed_at) != Some(*time)
+        });
+        for (key, _) in affected {
+            if let Some(time) = changed_at {
+                let earliest = self.trigger_times.entry(key.clone()).or_insert(time);
+                *earliest = time.min(*earliest);
+            }
+            enqueue(key.clone());
         }
     }
 
@@ -101,9 +111,8 @@ impl ServiceSelectors {
     }
 }
 
-fn readiness_changed_at(pod: &Object) -> Option<Timestamp> {
-    let conditions = pod.field("status.conditions")?;
-    convert::parse_time(convert::condition(conditions.as_array()?, "Ready")?.get("lastTransitionTime"))
+fn readiness_changed_at(pod: &PodView) -> Option<Timestamp> {
+    pod.condition("Ready")?.last_transition_time
 }
 
 /// Sets the annotation [`TRIGGER_TIME`]. Removes it for a change without a time, such as a pod's deletion,
@@ -119,14 +128,8 @@ fn set_trigger_time(document: &mut Document, time: Option<Timestamp>) {
     }
 }
 
-/// Returns true if two versions of a pod produce the same endpoint.
-fn is_same_endpoint(old: &Object, new: &Object) -> bool {
-    if old.header.labels != new.header.labels
-        || old.header.deleting_since.is_some() != new.header.deleting_since.is_some()
-    {
-        return false;
-    }
-    let (old, new) = (PodView::from_object(old), PodView::from_object(new));
+/// Returns true if two versions of a pod with the same metadata produce the same endpoint.
+fn is_same_endpoint(old: &PodView, new: &PodView) -> bool {
     old.is_ready() == new.is_ready()
         && old.is_terminated() == new.is_terminated()
         && old.status.pod_ip == new.status.pod_ip

@@ -99,8 +99,7 @@ pub(super) fn claim<'a>(
     let mut plan = ReconcilePlan::empty();
     plan.push_concurrent(mismatched.into_iter().map(|child| release(child)));
 
-    let is_orphan =
-        |child: &&Arc<Object>| child.controller().is_none() && matches(child) && !cache.is_deleting(child);
+    let is_adoptable = |child: &&Arc<Object>| matches(child) && !cache.is_deleting(child);
     let adopt = |child: &Arc<Object>| {
         let mut owners = other_owners(child);
         owners.push(convert::controller_reference(&resource.gvk, owner));
@@ -113,7 +112,7 @@ pub(super) fn claim<'a>(
         convert::patch_metadata(cache, children, child, metadata)
     };
     let adoptions: Vec<ReconcileAction> =
-        cache.in_namespace(children, namespace).filter(is_orphan).map(adopt).collect();
+        cache.orphans(children, namespace).into_iter().filter(is_adoptable).map(adopt).collect();
     if !adoptions.is_empty() {
         // Check that the owner still exists, because the garbage collector would delete objects adopted by a
         // deleted owner.

@@ -18,7 +18,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use api_helpers::is_sidecar;
-use api_machinery::{Document, Object};
+use api_machinery::{Document, JsonCursor, Object};
 use api_reconcile::{ReconcileAction, ReconcilePlan};
 use aws_lc_rs::digest::{SHA256, digest};
 use serde_json::{Value, json};
@@ -216,21 +216,21 @@ fn is_peer_slice(slice: &Object) -> bool {
 
 /// Returns the identity and addresses of a pod, unless it uses the host network or has terminated.
 fn peer_identity(pod: &Object) -> Option<(String, Vec<IpAddr>)> {
-    let body: Value = serde_json::from_slice(pod.body()).ok()?;
-    let (spec, status) = (&body["spec"], &body["status"]);
-    if spec["hostNetwork"] == true || status["phase"] == "Succeeded" || status["phase"] == "Failed" {
+    // The first policy of a cluster makes the controller read all pods at once, so only these fields are decoded.
+    let [mut spec, status] = JsonCursor::new(pod.body()).pick(["spec", "status"]);
+    let [host_network, containers, init_containers] =
+        spec.pick(["hostNetwork", "containers", "initContainers"]);
+    if host_network.is_true() || matches!(&*status.at("phase").text(), "Succeeded" | "Failed") {
         return None;
     }
-    let sidecars = items(&spec["initContainers"]).filter(|entry| is_sidecar(*entry));
-    let ports = items(&spec["containers"]).chain(sidecars).flat_map(|entry| items(&entry["ports"]));
-    let ports: Vec<&Value> = ports.filter(|port| port["name"].is_string()).collect();
+    let sidecars =
+        init_containers.items().filter(|entry| entry.to_value().is_some_and(|entry| is_sidecar(&entry)));
+    let ports = containers.items().chain(sidecars).flat_map(|entry| entry.at("ports").items());
+    let ports: Vec<Value> =
+        ports.filter_map(JsonCursor::to_value).filter(|port| port["name"].is_string()).collect();
     let identity =
         json!({"namespace": pod.header.namespace, "labels": pod.header.labels.to_map(), "ports": ports})
             .to_string();
-    let addresses = items(&status["podIPs"]).filter_map(|entry| entry["ip"].as_str()?.parse().ok());
+    let addresses = status.at("podIPs").items().filter_map(|entry| entry.at("ip").text().parse().ok());
     (identity.len() <= MAX_IDENTITY_BYTES).then(|| (identity, addresses.collect()))
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }

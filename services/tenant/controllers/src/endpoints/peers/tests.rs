@@ -14,8 +14,9 @@ fn published(fixture: &mut ControllerFixture<PolicyPeerController>) -> Vec<Strin
         assert!(!slice.to_string().contains("secret"));
         let identity: Value =
             serde_json::from_str(slice["metadata"]["annotations"][IDENTITY].as_str().unwrap()).unwrap();
-        let addresses =
-            Vec::from_iter(items(&slice["endpoints"]).map(|item| item["addresses"][0].to_string()));
+        let addresses = Vec::from_iter(
+            slice["endpoints"].as_array().into_iter().flatten().map(|item| item["addresses"][0].to_string()),
+        );
         format!("{}/{} {}", identity["namespace"], identity["labels"]["app"], addresses.join(" "))
             .replace('"', "")
     });

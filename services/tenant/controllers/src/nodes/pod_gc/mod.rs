@@ -58,7 +58,9 @@ impl Controller for PodGcController {
             self.out_of_service.remove(&header.name);
             if change.kind != ChangeKind::Deleted && is_out_of_service(change.object) {
                 self.out_of_service.insert(header.name.clone());
-            } else if change.kind == ChangeKind::Modified {
+            } else if change.kind == ChangeKind::Modified
+                || (change.kind == ChangeKind::Added && self.orphaned_since.is_empty())
+            {
                 return;
             }
             cache.pods_on(&header.name).for_each(|pod| enqueue(ObjectKey::for_object(res::PODS, pod)));
@@ -68,7 +70,7 @@ impl Controller for PodGcController {
             if is_orphan(cache, change.object) || self.is_stuck(cache, change.object) {
                 enqueue(ObjectKey::for_object(res::PODS, change.object));
             }
-            if cache.count(res::PODS) > self.max_terminated {
+            if cache.terminated_pod_count() > self.max_terminated {
                 // The key with an empty name represents all terminated pods.
                 enqueue(ObjectKey::new(res::PODS, "", ""));
             }
