@@ -291,7 +291,7 @@ impl ControllerSupervisor {
         }
         let mut last_yield_at = self.clock.monotonic();
         loop {
-            self.drain(&mut watchers);
+            self.drain(&mut watchers).await;
             watchers.extend(self.new_watchers.drain(..));
             let is_cpu_intensive =
                 self.slots.iter().any(|slot| slot.controller.is_cpu_intensive() && slot.queue.has_ready());
@@ -319,7 +319,7 @@ impl ControllerSupervisor {
                     self.apply_discovery(discovered);
                 }
                 () = wait_for(&mut self.lease_write), if self.lease_write.is_some() => self.lease_write = None,
-                Some((id, event)) = watchers.next() => self.handle_watcher_event(id, event),
+                Some((id, event)) = watchers.next() => self.handle_watcher_event(id, event).await,
                 () = sleep => {}
                 // This branch is last so that all earlier events are processed before the query is handled.
                 () = self.pending_work.requested.notified() => {
@@ -372,27 +372,34 @@ impl ControllerSupervisor {
     }
 
     /// Processes the watch events that are already available, so that a burst is planned only once.
-    fn drain(&mut self, watchers: &mut WatcherSet) {
+    async fn drain(&mut self, watchers: &mut WatcherSet) {
         let until = self.clock.monotonic() + TIME_SLICE;
         for _ in 0..MAX_EVENT_BATCH {
             if self.clock.monotonic() > until {
                 break;
             }
             match watchers.next().now_or_never() {
-                Some(Some((id, event))) => self.handle_watcher_event(id, event),
+                Some(Some((id, event))) => self.handle_watcher_event(id, event).await,
                 _ => break,
             }
         }
     }
 
-    fn handle_watcher_event(&mut self, id: ResourceId, event: WatcherEvent) {
+    async fn handle_watcher_event(&mut self, id: ResourceId, event: WatcherEvent) {
         match event {
             WatcherEvent::Listed { revision, items } => {
                 for removed in self.cache.observe_list(id, revision, &items) {
                     self.notify_controllers(id, ChangeKind::Deleted, &removed, Some(&removed));
                 }
+                // A list of 150,000 pods takes seconds, which the cell would treat as a stall. Nothing is planned
+                // until the whole list is in the cache.
+                let mut yield_at = self.clock.monotonic() + TIME_SLICE;
                 for object in items {
                     self.observe(id, &object);
+                    if self.clock.monotonic() >= yield_at {
+                        tokio::task::yield_now().await;
+                        yield_at = self.clock.monotonic() + TIME_SLICE;
+                    }
                 }
             }
             WatcherEvent::Event(WatchEvent::Added(object) | WatchEvent::Modified(object)) => {
