@@ -3,17 +3,19 @@
 //! A node (`system:node:<name>` in the group `system:nodes`) may read the objects that its pods refer to, and
 //! write its own objects. The NodeRestriction admission plug-in limits those writes further. Upstream
 //! maintains a graph of all objects. Here the only index is pods by node. It is updated from the store's
-//! events when a node makes a request, so a cluster without nodes has no cost. Everything else is looked up
-//! directly.
+//! events when a node makes a request, so a cluster without nodes has no cost. A pod's references are parsed when
+//! its node first needs them. Everything else is looked up directly.
 //!
 //! Upstream: `plugin/pkg/auth/authorizer/node/node_authorizer.go`.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::cell::OnceCell;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use api_machinery::JsonCursor;
 use parking_lot::Mutex;
 use serde_json::Value;
-use store_mvcc::{CollectionWatch, EventKind, KeySpace, StoreKey, StoredEntry};
+use store_mvcc::{CollectionWatch, EventKind, KeySpace, Revision, StoreKey, StoredEntry};
 use tenant_client::{AuthorizationDecision, AuthorizationTarget, Authorizer, RequestAttributes, UserInfo};
 
 use crate::policy;
@@ -36,15 +38,22 @@ impl std::fmt::Debug for NodeAuthorizer {
 /// The bound pods by node, and the watch that keeps them current. The watch reads the collection's shared
 /// event buffer during a node's request; there is no background task.
 struct PodIndex {
+    key_space: Arc<KeySpace>,
     watch: CollectionWatch,
-    nodes: HashMap<Box<str>, BTreeMap<Arc<str>, PodReferences>>,
+    /// The bound pods by their key's name, which is `<namespace>/<name>`.
+    pods: HashMap<Arc<str>, IndexedPod>,
+    /// The keys of `pods` by node.
+    nodes: HashMap<Arc<str>, BTreeSet<Arc<str>>>,
+}
+
+struct IndexedPod {
+    modified: Revision,
+    node: Arc<str>,
+    references: OnceCell<PodReferences>,
 }
 
 /// The objects that a pod refers to in its own namespace.
-#[derive(Debug, Default)]
-struct PodReferences {
-    references: Vec<(ReferenceKind, Box<str>)>,
-}
+type PodReferences = Box<[(ReferenceKind, Box<str>)]>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ReferenceKind {
@@ -259,9 +268,9 @@ impl NodeAuthorizer {
     /// Returns true if a volume that a pod on the node uses refers to this Secret.
     fn node_uses_volume_secret(&self, index: &PodIndex, request: &NodeRequest<'_>) -> bool {
         let pods = index.nodes.get(request.node).into_iter().flatten();
-        let claims = pods.flat_map(|(key, pod)| {
+        let claims = pods.flat_map(|key| {
             let namespace = key.split_once('/').map_or("", |(namespace, _)| namespace);
-            let claims = pod.references.iter().filter(|(kind, _)| *kind == ReferenceKind::Claim);
+            let claims = index.references(key).iter().filter(|(kind, _)| *kind == ReferenceKind::Claim);
             claims.map(move |(_, name)| (namespace, name))
         });
         for (namespace, claim) in claims {
@@ -290,71 +299,101 @@ impl NodeAuthorizer {
     /// is closing.
     fn with_pods(&self, predicate: impl FnOnce(&PodIndex) -> bool) -> bool {
         let mut pods = self.pods.lock();
-        let current = pods.take().and_then(PodIndex::catch_up).or_else(|| PodIndex::build(&self.key_space));
-        *pods = current;
+        let index = pods.take().or_else(|| PodIndex::build(&self.key_space));
+        *pods = index.and_then(PodIndex::catch_up);
         pods.as_ref().is_some_and(predicate)
     }
 }
 
 impl PodIndex {
     fn build(key_space: &Arc<KeySpace>) -> Option<PodIndex> {
-        let snapshot = key_space.snapshot("pods");
-        let watch = key_space.watch("pods", snapshot.revision).ok()?;
-        let mut index = PodIndex { watch, nodes: HashMap::new() };
-        snapshot.entries.values().for_each(|entry| index.add(entry));
-        index.catch_up()
+        let watch = key_space.watch("pods", key_space.revision()).ok()?;
+        PodIndex { key_space: key_space.clone(), watch, pods: HashMap::new(), nodes: HashMap::new() }.relist()
     }
 
-    /// Applies new events. Returns `None` if the event buffer no longer reaches back to the index's revision.
+    /// Applies new events, or lists again if the event buffer no longer reaches back to the index's revision.
     fn catch_up(mut self) -> Option<PodIndex> {
         loop {
-            let events = self.watch.poll().ok()?.events;
-            if events.is_empty() {
+            let Ok(batch) = self.watch.poll() else { return self.relist() };
+            if batch.events.is_empty() {
                 return Some(self);
             }
-            for event in events {
+            for event in batch.events {
                 match event.kind {
-                    EventKind::Delete => self.remove(&event.entry),
-                    EventKind::Put => {
-                        if let Some(previous) = &event.previous {
-                            self.remove(previous);
-                        }
-                        self.add(&event.entry);
-                    }
+                    EventKind::Delete => self.remove(&event.entry.key.name),
+                    EventKind::Put => self.update(&event.entry),
                 }
             }
         }
     }
 
-    fn add(&mut self, entry: &StoredEntry) {
-        if let Some((node, pod)) = bound_pod(entry) {
-            self.nodes.entry(node).or_default().insert(entry.key.name.clone(), pod);
+    /// Makes the index match the current pods. Only those that have changed are read, because a busy cluster can
+    /// overrun the event buffer between any two requests of its nodes.
+    fn relist(mut self) -> Option<PodIndex> {
+        if self.key_space.is_closed() {
+            return None;
+        }
+        let snapshot = self.key_space.snapshot("pods");
+        self.watch = self.key_space.watch("pods", snapshot.revision).ok()?;
+        let deleted: Vec<Arc<str>> =
+            self.pods.keys().filter(|key| !snapshot.entries.contains_key(*key)).cloned().collect();
+        deleted.iter().for_each(|key| self.remove(key));
+        snapshot.entries.values().for_each(|entry| self.update(entry));
+        Some(self)
+    }
+
+    fn update(&mut self, entry: &StoredEntry) {
+        let key = &entry.key.name;
+        if self.pods.get(key).is_some_and(|pod| pod.modified == entry.modified) {
+            return;
+        }
+        self.remove(key);
+        let node = JsonCursor::new(&entry.value.body).at("spec.nodeName").text();
+        if node.is_empty() {
+            return;
+        }
+        let on_node = self.nodes.entry(Arc::from(&*node));
+        let pod =
+            IndexedPod { modified: entry.modified, node: on_node.key().clone(), references: OnceCell::new() };
+        on_node.or_default().insert(key.clone());
+        self.pods.insert(key.clone(), pod);
+    }
+
+    fn remove(&mut self, key: &str) {
+        if let Some(pod) = self.pods.remove(key)
+            && let Some(keys) = self.nodes.get_mut(&pod.node)
+        {
+            keys.remove(key);
+            if keys.is_empty() {
+                self.nodes.remove(&pod.node);
+            }
         }
     }
 
-    fn remove(&mut self, entry: &StoredEntry) {
-        if let Some((node, _)) = bound_pod(entry)
-            && let Some(pods) = self.nodes.get_mut(&node)
-        {
-            pods.remove(&entry.key.name);
-            if pods.is_empty() {
-                self.nodes.remove(&node);
-            }
-        }
+    /// Returns the references of an indexed pod.
+    fn references(&self, key: &Arc<str>) -> &[(ReferenceKind, Box<str>)] {
+        let Some(pod) = self.pods.get(key) else { return &[] };
+        let references = pod.references.get_or_init(|| {
+            // The entry may be newer than the index, and even belong to another pod. Its event then resets this.
+            let entry = self.key_space.get(&StoreKey::new("pods", key.clone()));
+            let bound = entry.and_then(|entry| bound_pod(&entry)).filter(|(node, _)| **node == *pod.node);
+            bound.map(|(_, references)| references).unwrap_or_default()
+        });
+        &references[..]
     }
 
     /// Returns true if the requested pod is bound to the node.
     fn contains_pod(&self, request: &NodeRequest<'_>) -> bool {
         let key = format!("{}/{}", request.namespace, request.name);
-        self.nodes.get(request.node).is_some_and(|pods| pods.contains_key(key.as_str()))
+        self.nodes.get(request.node).is_some_and(|keys| keys.contains(key.as_str()))
     }
 
     /// Returns true if a pod bound to the node refers to the requested object.
     fn is_referenced(&self, request: &NodeRequest<'_>, expected: ReferenceKind) -> bool {
-        let Some(pods) = self.nodes.get(request.node) else { return false };
+        let Some(keys) = self.nodes.get(request.node) else { return false };
         let prefix: Arc<str> = format!("{}/", request.namespace).into();
-        pods.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&*prefix)).any(|(_, pod)| {
-            pod.references.iter().any(|(kind, name)| *kind == expected && **name == *request.name)
+        keys.range(prefix.clone()..).take_while(|key| key.starts_with(&*prefix)).any(|key| {
+            self.references(key).iter().any(|(kind, name)| *kind == expected && **name == *request.name)
         })
     }
 }
@@ -477,7 +516,7 @@ fn bound_pod(entry: &StoredEntry) -> Option<(Box<str>, PodReferences)> {
             string_at(&body, "/status/extendedResourceClaimStatus/resourceClaimName"),
         );
     }
-    Some((node.into(), PodReferences { references: references.into_iter().collect() }))
+    Some((node.into(), references.into_iter().collect()))
 }
 
 /// Returns true if the volume's source refers to the requested Secret. A reference without a namespace uses
@@ -661,6 +700,31 @@ mod tests {
             !authorizer.authorize(&person, &access("get nodes n1")).is_allowed(),
             "a node must be in the system:nodes group"
         );
+    }
+
+    #[test]
+    fn access_follows_pods_whose_events_were_missed() {
+        let key_space =
+            Arc::new(KeySpace::new(KeySpaceLimits { ring_events: 1, ..KeySpaceLimits::default() }));
+        let mounting = |name: &str, node: &str, secret: &str| {
+            pod(name, node, json!({"volumes": [{"name": "a", "secret": {"secretName": secret}}]}))
+        };
+        let names = ["kept", "deleted", "replaced", "moved"];
+        for name in names {
+            put(&key_space, "pods", mounting(name, "n1", name));
+        }
+        let authorizer = NodeAuthorizer::new(key_space.clone());
+        let may_read = |name: &str, secret: &str| {
+            authorizer.authorize(&node(name), &access(&format!("get secrets blue/{secret}"))).is_allowed()
+        };
+        assert_eq!(names.map(|secret| may_read("n1", secret)), [true; 4]);
+        let delete =
+            WriteOp::Delete { key: StoreKey::new("pods", "blue/deleted"), expect: KeyPrecondition::Any };
+        key_space.apply(Term(1), &WriteCommand { ops: vec![delete], ..WriteCommand::default() }).unwrap();
+        put(&key_space, "pods", mounting("replaced", "n1", "new"));
+        put(&key_space, "pods", mounting("moved", "n2", "moved"));
+        assert_eq!(names.map(|secret| may_read("n1", secret)), [true, false, false, false]);
+        assert!(may_read("n1", "new") && may_read("n2", "moved"));
     }
 
     #[test]
