@@ -50,6 +50,10 @@ const UNAUTHENTICATED_DIVISOR: usize = 4;
 const FREE_SLOTS_DIVISOR: usize = 4;
 /// Authenticated connections that a cluster is always allowed, as long as the cell has free slots.
 const MIN_CONNECTIONS_PER_CLUSTER: usize = 64;
+/// A cluster whose memory budget the operator has raised above the usual 1 GiB may hold one connection for each
+/// 256 KiB of the difference, if that is more than its share. This ends when a quarter of the slots is left.
+const USUAL_BUDGET_BYTES: u64 = 1 << 30;
+const BUDGET_BYTES_PER_CONNECTION: u64 = 256 << 10;
 
 /// Handshakes of one cluster that may wait for the CPU at once. A cluster's polls run in arrival order, so a flood
 /// of handshakes delays a request on an established connection by only this many signatures.
@@ -120,8 +124,14 @@ impl ClientConnections {
     }
 
     /// Protects an authenticated connection from eviction, unless its cluster already holds its share.
-    pub(crate) fn promote(&self, id: ClusterId, ticket: &EvictionTicket) {
-        let max = MIN_CONNECTIONS_PER_CLUSTER.max(self.slots.available_permits() / FREE_SLOTS_DIVISOR);
+    /// `budget_bytes` is the cluster's memory budget, if the caller knows it.
+    pub(crate) fn promote(&self, id: ClusterId, ticket: &EvictionTicket, budget_bytes: Option<u64>) {
+        let free = self.slots.available_permits();
+        let budget_bytes = budget_bytes.filter(|_| free > self.max_connections / 4).unwrap_or(0);
+        let by_budget = budget_bytes.saturating_sub(USUAL_BUDGET_BYTES) / BUDGET_BYTES_PER_CONNECTION;
+        let max = MIN_CONNECTIONS_PER_CLUSTER
+            .max(free / FREE_SLOTS_DIVISOR)
+            .max(usize::try_from(by_budget).unwrap_or(usize::MAX));
         ticket.promote(|| self.authenticated.try_acquire_up_to(id, max));
     }
 
@@ -353,7 +363,7 @@ where
         .map(|certificate| certificate.clone().into_owned())
         .collect();
     if !peer_certificates.is_empty() {
-        shared.clients.promote(id, &ticket);
+        shared.clients.promote(id, &ticket, None);
     }
     let close = frontend.stop.child_token();
     let _guard = proxied.map(|client| {
@@ -382,12 +392,28 @@ mod tests {
         let clients = ClientConnections::new(Some(1000), &TaskGroup::new());
         let promote = |id| {
             let ticket = EvictionTicket::default();
-            clients.promote(id, &ticket);
+            clients.promote(id, &ticket, None);
             ticket.is_promoted().then_some(ticket)
         };
         let greedy = ClusterId::generate();
         let held: Vec<_> = std::iter::from_fn(|| promote(greedy)).collect();
         assert_eq!(held.len(), 1000 / FREE_SLOTS_DIVISOR);
         assert!(promote(ClusterId::generate()).is_some());
+    }
+
+    #[test]
+    fn a_raised_budget_protects_more_connections_but_not_the_last_quarter() {
+        for (budget_mib, expected) in [(1024_u64, 200), (1124, 400), (1 << 20, 749)] {
+            let (clients, id) =
+                (ClientConnections::new(Some(1000), &TaskGroup::new()), ClusterId::generate());
+            let connect = || {
+                let (slot, ticket) =
+                    (clients.slots.clone().try_acquire_owned().ok()?, EvictionTicket::default());
+                clients.promote(id, &ticket, Some(budget_mib << 20));
+                ticket.is_promoted().then_some((slot, ticket))
+            };
+            let held: Vec<_> = std::iter::from_fn(connect).collect();
+            assert_eq!(held.len(), expected, "{budget_mib} MiB");
+        }
     }
 }

@@ -159,7 +159,7 @@ async fn handle_request(
     usage_guard.set_resets_idle_time(false);
     // This is checked before the request runs, so that a slow first request cannot be evicted.
     if !ticket.is_promoted() && hosted.plane().authenticates(&peer, &request) {
-        shared.clients.promote(id, &ticket);
+        shared.clients.promote(id, &ticket, Some(shared.memory_budget_bytes(&hosted)));
     }
     if let Some(reason) = hosted.manual_hibernation_reason() {
         let reason = hosted.plane().authenticates(&peer, &request).then_some(reason);
@@ -206,7 +206,7 @@ async fn wake_for_request(
                 hibernated_cluster.frontend.policy.accepts_token(&token, shared.clock.now()).await;
         }
         if is_authenticated {
-            shared.clients.promote(id, ticket);
+            shared.clients.promote(id, ticket, None);
         }
         if let Some(reason) = assignment.hibernated {
             return Err(Box::new(error_response(
