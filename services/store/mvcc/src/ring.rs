@@ -16,6 +16,12 @@ pub(crate) const EVENT_OVERHEAD: usize = 128;
 /// next write must not pay for all of them.
 const MAX_EXPIRED_PER_STEP: usize = 256;
 
+/// A ring may use its limit on bytes once more for each of this many entries of its collection, and at most
+/// `MAX_SIZE_FACTOR` times. A watcher that falls behind must list again, and in a large collection that takes so
+/// long that it would fall behind again.
+const ENTRIES_PER_SIZE_STEP: usize = 20_000;
+const MAX_SIZE_FACTOR: usize = 8;
+
 #[derive(Debug, Default)]
 pub(crate) struct EventRing {
     /// Compressed events, all older than `events`.
@@ -25,6 +31,8 @@ pub(crate) struct EventRing {
     /// `count` and `bytes` include compressed events, at their uncompressed size.
     count: usize,
     bytes: usize,
+    /// The number of entries in the collection at the last push.
+    live_entries: usize,
     /// The ring contains every event after this revision.
     pub(crate) complete_after: Revision,
 }
@@ -68,7 +76,14 @@ impl EventRing {
         EventRing { complete_after, ..EventRing::default() }
     }
 
-    pub(crate) fn push(&mut self, event: Arc<StoreEvent>, limits: &KeySpaceLimits, oldest_ms: i64) {
+    pub(crate) fn push(
+        &mut self,
+        event: Arc<StoreEvent>,
+        live_entries: usize,
+        limits: &KeySpaceLimits,
+        oldest_ms: i64,
+    ) {
+        self.live_entries = live_entries;
         self.load(event);
         self.trim(limits, oldest_ms, drop);
     }
@@ -102,9 +117,11 @@ impl EventRing {
         mut on_evict: impl FnMut(Arc<StoreEvent>),
     ) -> usize {
         let initial_count = self.count;
+        let factor = (1 + self.live_entries / ENTRIES_PER_SIZE_STEP).min(MAX_SIZE_FACTOR);
+        let max_bytes = limits.ring_bytes.saturating_mul(factor);
         // The newest event always stays: a ring that cannot hold one event would end every watch.
         while self.count > 1 {
-            let is_over_limit = self.bytes > limits.ring_bytes || self.count > limits.ring_events;
+            let is_over_limit = self.bytes > max_bytes || self.count > limits.ring_events;
             if !(is_over_limit
                 || (initial_count - self.count < MAX_EXPIRED_PER_STEP && self.has_expired_events(oldest_ms)))
             {

@@ -31,7 +31,7 @@ pub struct KeySpaceLimits {
     /// Maximum number of events retained per collection, regardless of their size.
     pub ring_events: usize,
     /// Maximum size of the events retained per collection. The limit is per collection so that Leases and
-    /// Events cannot cause 410 Gone for other watches.
+    /// Events cannot cause 410 Gone for other watches. A very large collection gets a multiple of it.
     pub ring_bytes: usize,
     /// Time for which events are retained. Compressed events stay up to 30 seconds longer.
     pub history_ms: i64,
@@ -490,7 +490,7 @@ impl KeySpaceState {
                     memo: MemoSlot::default(),
                 };
                 collection.watchers.notify(&event);
-                collection.ring.push(Arc::new(event), limits, oldest_ms);
+                collection.ring.push(Arc::new(event), collection.entries.len(), limits, oldest_ms);
                 AppliedOp { revision, entry: Some(entry), previous }
             }
             WriteOp::Delete { key, .. } => {
@@ -511,7 +511,7 @@ impl KeySpaceState {
                     memo: MemoSlot::default(),
                 };
                 collection.watchers.notify(&event);
-                collection.ring.push(Arc::new(event), limits, oldest_ms);
+                collection.ring.push(Arc::new(event), collection.entries.len(), limits, oldest_ms);
                 AppliedOp { revision, entry: None, previous: Some(previous) }
             }
         }

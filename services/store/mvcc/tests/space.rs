@@ -148,6 +148,24 @@ fn busy_collection_does_not_evict_history_of_others() {
 }
 
 #[test]
+fn large_collection_keeps_more_history() {
+    // An event counts 128 bytes and its values.
+    let space = space(KeySpaceLimits { ring_bytes: 10 * 129, ..KeySpaceLimits::default() });
+    let kept = || {
+        (0..100_u64)
+            .take_while(|back| space.watch("pods", Revision(space.revision().0 - back)).is_ok())
+            .count()
+            - 1
+    };
+    for (numbers, expected) in [(0..19_900_u32, 10), (19_900..20_100, 20)] {
+        for number in numbers {
+            put(&space, "pods", &number.to_string(), "x", 0);
+        }
+        assert_eq!(kept(), expected);
+    }
+}
+
+#[test]
 fn writes_evict_history_by_age() {
     let space = space(KeySpaceLimits { history_ms: 1000, ..KeySpaceLimits::default() });
     for (at_ms, oldest_watch) in [(0, 0), (500, 0), (1000, 0), (1400, 1), (1600, 2), (9000, 5)] {
