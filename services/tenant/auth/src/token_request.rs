@@ -2,7 +2,7 @@
 //!
 //! Upstream: `pkg/registry/core/serviceaccount/storage/token.go`.
 
-use api_machinery::{Document, FieldPath, Gvr, Status, StatusReason};
+use api_machinery::{Document, FieldPath, Gvr, JsonCursor, Status, StatusReason};
 use base_clock::rfc3339;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
@@ -145,18 +145,16 @@ fn bound_object(
         "Secret" => TokenBinding::Secret(reference),
         "Node" => TokenBinding::Node(reference),
         _ => {
-            let pod: Value = stored::body(&object.entry).unwrap_or_default();
-            let field = |name: &str| {
-                pod.pointer(&format!("/spec/{name}")).and_then(Value::as_str).unwrap_or_default()
-            };
+            let spec = JsonCursor::new(&object.entry.value.body).at("spec");
+            let field = |name: &str| spec.at(name).text();
             if field("serviceAccountName") != account {
                 return Err(Status::bad_request(format!(
                     "cannot bind token for serviceaccount {account:?} to pod running with different serviceaccount name."
                 )));
             }
             let node = Some(field("nodeName")).filter(|name| !name.is_empty()).map(|name| ObjectRef {
-                name: name.to_owned(),
-                uid: stored::find(key_space, &stored::key("nodes", "", name))
+                name: name.to_string(),
+                uid: stored::find(key_space, &stored::key("nodes", "", &name))
                     .map(|node| node.uid)
                     .unwrap_or_default(),
             });
