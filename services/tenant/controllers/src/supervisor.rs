@@ -127,6 +127,9 @@ const COOLDOWN_FACTOR: u32 = 10;
 /// being descheduled.
 const COOLDOWN_POD_THRESHOLD: usize = 200;
 const MAX_COOLDOWN: Duration = Duration::from_millis(500);
+/// A cluster with nodes and more pods than this never becomes idle. Its next change would have to wait until the
+/// controllers and the scheduler have read all pods again.
+const MAX_IDLE_PODS: usize = 10_000;
 /// Maximum requeue delay. Tenants can set arbitrarily large deadlines, which would overflow a timer.
 const MAX_REQUEUE_DELAY: Duration = Duration::from_secs(366 * 24 * 3600);
 
@@ -331,6 +334,9 @@ impl ControllerSupervisor {
 
     fn compute_pending_work(&self) -> PendingWork {
         let (cache, now) = (&self.cache, self.now());
+        if cache.count(res::NODES) > 0 && cache.count(res::PODS) > MAX_IDLE_PODS {
+            return PendingWork::Busy;
+        }
         let has_pending_writes =
             !self.jobs.is_empty() || !self.recorder.is_idle() || self.lease_write.is_some();
         // Objects in aggregated servers can change without a write to this cluster's store.
