@@ -270,7 +270,7 @@ impl LargeCluster<'_> {
 
     async fn restart(&mut self, nodes: usize) -> Result<()> {
         let cell = *self.fleet.children("cell")?.first().context("no cell is running")?;
-        let (killed, lists) = (Instant::now(), self.counters.pod_lists.load(Relaxed));
+        let (killed, opened) = (Instant::now(), self.counters.opened_watches.load(Relaxed));
         kill(Pid::from_raw(cell), Signal::SIGKILL)?;
         let config_map = json!({"metadata": {"generateName": "after-"}});
         while let Err(error) = self.admin.write(Method::POST, CONFIG_MAPS, &config_map).await {
@@ -278,12 +278,14 @@ impl LargeCluster<'_> {
             sleep(Duration::from_millis(10)).await;
         }
         self.report("kill -9 of the cell to the first write", seconds(killed.elapsed()), "under 5 s");
-        let NodeCounters { pod_lists, watching, .. } = &*self.counters;
-        let is_recovered = || pod_lists.load(Relaxed) >= lists + nodes && watching.load(Relaxed) == nodes;
+        let NodeCounters { opened_watches, watching, .. } = &*self.counters;
+        let is_recovered =
+            || opened_watches.load(Relaxed) >= opened + nodes && watching.load(Relaxed) == nodes;
         self.wait_until("all nodes watch their pods", is_recovered).await?;
         self.report("the same, until all nodes watch their pods", seconds(killed.elapsed()), "");
         self.start_small_deployment("after-restart").await?;
         self.report("the same, until the pods of a new Deployment run", seconds(killed.elapsed()), "");
+        self.report("lists of a node's pods so far", self.counters.pod_lists.load(Relaxed).to_string(), "");
         self.report_memory("the restarted cell's memory", "under 2048 MiB")?;
         let path = "/api/v1/namespaces/default/events?fieldSelector=reason%3DNodeNotReady";
         let events: Value = serde_json::from_slice(&self.admin.get(path).await?)?;

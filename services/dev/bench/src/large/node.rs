@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use base_net::pki::{CertificateProfile, generate_csr};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -35,7 +35,8 @@ pub struct NodeCounters {
     pub started_pods: AtomicUsize,
     /// The nodes whose watch of pods is open.
     pub watching: AtomicUsize,
-    /// The lists of pods. A node lists again whenever its watch has failed or expired.
+    pub opened_watches: AtomicUsize,
+    /// The lists of pods. A node lists again when its watch has expired, or when a write for a pod has failed.
     pub pod_lists: AtomicUsize,
     pub writes: CallLog,
 }
@@ -78,6 +79,8 @@ struct NodePods {
     running: HashSet<String>,
     stopping: HashSet<String>,
     started: usize,
+    /// The version after which a watch resumes. `None` if the pods must be listed.
+    resource_version: Option<String>,
 }
 
 impl SimulatedNode {
@@ -155,7 +158,7 @@ impl SimulatedNode {
     async fn run_pods(&self) {
         let mut pods = NodePods::default();
         loop {
-            // After any failure, the next list shows the pods that still need a write.
+            // Failed writes are recorded, and other failures show in the counters.
             let _ = self.list_and_watch_pods(&mut pods).await;
             sleep(WATCH_RETRY_DELAY + self.offset_within(WATCH_RETRY_DELAY)).await;
         }
@@ -163,27 +166,31 @@ impl SimulatedNode {
 
     async fn list_and_watch_pods(&self, pods: &mut NodePods) -> Result<()> {
         let path = format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{}", self.name);
-        let list: PartialObject =
-            serde_json::from_slice(&self.client.get(&format!("{path}&resourceVersion=0")).await?)?;
-        self.counters.pod_lists.fetch_add(1, Relaxed);
-        let after = &list.metadata.resource_version;
+        let after = match pods.resource_version.clone() {
+            Some(after) => after,
+            None => {
+                let list = self.client.get(&format!("{path}&resourceVersion=0")).await?;
+                let list: PartialObject = serde_json::from_slice(&list)?;
+                self.counters.pod_lists.fetch_add(1, Relaxed);
+                for pod in list.items {
+                    self.sync_pod(pod.metadata, pods).await?;
+                }
+                list.metadata.resource_version
+            }
+        };
         let path = format!("{path}&watch=true&allowWatchBookmarks=true&resourceVersion={after}");
-        let events = self.client.open(&path, "application/json").await?;
+        let events = self.client.open(&path, "application/json").await;
+        let is_expired = events.as_ref().is_err_and(|error| error.to_string().contains("410 Gone"));
+        pods.resource_version = (!is_expired).then_some(after);
+        let events = events?;
+        self.counters.opened_watches.fetch_add(1, Relaxed);
         self.counters.watching.fetch_add(1, Relaxed);
-        let result = self.follow_pods(list.items, events, pods).await;
+        let result = self.follow_pods(events, pods).await;
         self.counters.watching.fetch_sub(1, Relaxed);
         result
     }
 
-    async fn follow_pods(
-        &self,
-        listed: Vec<PartialObject>,
-        mut events: reqwest::Response,
-        pods: &mut NodePods,
-    ) -> Result<()> {
-        for pod in listed {
-            self.sync_pod(pod.metadata, pods).await?;
-        }
+    async fn follow_pods(&self, mut events: reqwest::Response, pods: &mut NodePods) -> Result<()> {
         let mut buffer = Vec::new();
         while let Some(chunk) = events.chunk().await? {
             buffer.extend_from_slice(&chunk);
@@ -193,14 +200,18 @@ impl SimulatedNode {
             let batch: Vec<PodEvent> =
                 serde_json::Deserializer::from_slice(&lines).into_iter().collect::<Result<_, _>>()?;
             for PodEvent { kind, object } in batch {
+                let resource_version = object.metadata.resource_version.clone();
+                pods.resource_version = None;
                 match kind.as_str() {
                     "ADDED" | "MODIFIED" => self.sync_pod(object.metadata, pods).await?,
                     "DELETED" => {
                         pods.running.remove(&object.metadata.uid);
                         pods.stopping.remove(&object.metadata.uid);
                     }
-                    _ => {}
+                    "BOOKMARK" => {}
+                    _ => bail!("the watch has expired"),
                 }
+                pods.resource_version = Some(resource_version);
             }
         }
         Ok(())
