@@ -54,7 +54,6 @@ fn the_examples_apply_and_drift_shows_exactly() -> Result<()> {
     let mut terraform = workspace(&fleet)?;
     terraform.set_env("TF_VAR_machines", "0");
     let (examples, work) = (terraform_dir().join("examples"), terraform.work_dir());
-    // This parses the examples whose providers cannot be installed here.
     terraform.ok(&["fmt", "-check", "-diff", "-recursive", &terraform_dir().display().to_string()])?;
     fs::copy(examples.join("provider/provider.tf"), work.join("provider.tf"))?;
     let modules = r#"
@@ -390,6 +389,50 @@ fn no_secret_is_stored() -> Result<()> {
         ensure!(format!("{refusal:?}").contains("needs the secret again"), "{name}: {refusal:?}");
     }
     Ok(())
+}
+
+/// Applies the example, with a local chart and without machines.
+#[test]
+fn the_kubernetes_and_helm_providers_work_in_the_apply_that_creates_their_cluster() -> Result<()> {
+    const OVERRIDES: &str = r#"
+module "shop" {
+  source     = "./terraform/modules/cluster"
+  node_pools = {}
+}
+resource "helm_release" "podinfo" {
+  repository       = null
+  chart            = "./chart"
+  disable_webhooks = true # The chart's hooks need a node.
+  wait             = false
+}
+"#;
+    let plugins = match dev_testkit::tool_path("terraform-providers/plugins") {
+        Ok(plugins) => plugins,
+        Err(error) if std::env::var_os("CI").is_some() => return Err(error),
+        Err(error) => {
+            println!("the kubernetes and helm providers are not tested: {error}");
+            return Ok(());
+        }
+    };
+    let fleet = TestFleet::start(FleetOptions::default())?;
+    let terraform = workspace(&fleet)?;
+    let work = terraform.work_dir();
+    std::os::unix::fs::symlink(terraform_dir(), work.join("terraform"))?;
+    let chart = Path::new(env!("CARGO_MANIFEST_DIR")).join("transcripts/chart");
+    std::os::unix::fs::symlink(chart, work.join("chart"))?;
+    fs::copy(terraform_dir().join("examples/kubernetes-and-helm/main.tf"), work.join("main.tf"))?;
+    fs::write(work.join("override.tf"), OVERRIDES)?;
+    let plugin_dir = format!("-plugin-dir={}", plugins.display());
+    terraform.ok(&["init", "-no-color", "-plugin-dir=../mirror", &plugin_dir])?;
+    terraform.apply()?;
+    assert_eq!(terraform.plan()?, Vec::<String>::new());
+
+    let kubeconfig = work.join("kubeconfig");
+    fs::write(&kubeconfig, fleet.roadstead(&["cluster", "kubeconfig", "shop", "--certificate"])?)?;
+    Kubectl::new(&kubeconfig).ok("get --namespace web deployment/podinfo gadget/podinfo")?;
+    let state = fs::read_to_string(work.join("terraform.tfstate"))?;
+    ensure!(!state.contains("roadstead_cluster_credentials"), "the state has the credentials");
+    terraform.ok(&["destroy", "-auto-approve", "-no-color"]).map(drop)
 }
 
 fn find_opentofu() -> Result<PathBuf> {

@@ -35,6 +35,6 @@ pub use smtp::SmtpServer;
 pub use tenant_outbound::testing::FakeIssuer;
 pub use terraform::{PROVIDER_SOURCE, TerraformWorkspace};
 pub use time_limits::{check_time, has_exact_limits, time_limit};
-pub use tools::tool;
+pub use tools::{tool, tool_path};
 pub use transcript::{Transcript, TranscriptRunner};
 pub use webhook::WebhookServer;

@@ -246,7 +246,7 @@ fn install_test_tools() -> Result<()> {
     python::kubernetes(&target)?;
     python::operators(&target)?;
     fabric8::install(&target)?;
-    terraform::install_opentofu(&target)?;
+    terraform::install_from_conda(&target)?;
     kubectl::install(&target).map(drop)
 }
 

@@ -3,7 +3,8 @@
 //! Debian has no Terraform package. If none is on `PATH`, the tests use a PyPI package, pinned by digest,
 //! that contains Terraform as a library. A short Python script wraps it as a program.
 //!
-//! OpenTofu is in neither place, so it comes from conda-forge if micromamba is installed.
+//! OpenTofu and the `kubernetes` and `helm` providers are in neither place, so they come from conda-forge if
+//! micromamba is installed.
 //!
 //! Not here: the provider (`terraform/provider`).
 
@@ -21,6 +22,7 @@ const SOURCE: &str = "roadstead.local/roadstead/roadstead";
 
 /// The first release series with ephemeral resources and write-only arguments.
 const OPENTOFU_PACKAGE: &str = "opentofu=1.11.5";
+const PROVIDER_PACKAGES: [&str; 2] = ["terraform-provider-kubernetes=3.1.0", "terraform-provider-helm=3.1.2"];
 
 /// A Python script that calls Terraform's CLI library with the script's arguments and output streams.
 const PROGRAM: &str = "\
@@ -41,24 +43,36 @@ pub fn on_path() -> Option<PathBuf> {
     find_program("terraform").or_else(|| find_program("tofu"))
 }
 
-/// Installs OpenTofu for the tests, unless it is on `PATH` or micromamba is not.
-pub fn install_opentofu(target: &Path) -> Result<()> {
-    let prefix = target.join("tools/opentofu");
-    if find_program("tofu").is_some() || prefix.join("bin/tofu").exists() {
-        return Ok(());
+/// Installs OpenTofu, unless it is on `PATH`, and the providers that the tests configure from a cluster.
+pub fn install_from_conda(target: &Path) -> Result<()> {
+    let (opentofu, providers) = (target.join("tools/opentofu"), target.join("tools/terraform-providers"));
+    if find_program("tofu").is_none() && !opentofu.join("bin/tofu").exists() {
+        install_packages(&opentofu, &[OPENTOFU_PACKAGE])?;
     }
+    let is_installed =
+        |name: &str| providers.join("plugins/registry.terraform.io/hashicorp").join(name).exists();
+    if !is_installed("kubernetes") || !is_installed("helm") {
+        install_packages(&providers, &PROVIDER_PACKAGES)?;
+    }
+    Ok(())
+}
+
+/// Does nothing if micromamba is missing.
+fn install_packages(prefix: &Path, packages: &[&str]) -> Result<()> {
+    let names = packages.join(" and ");
     let Some(micromamba) = find_program("micromamba") else {
-        eprintln!("xtask: OpenTofu is not tested; put tofu or micromamba on PATH");
+        eprintln!("xtask: not testing with {names}; put micromamba on PATH");
         return Ok(());
     };
     // Remove any partial installation from an interrupted run.
     if prefix.exists() {
-        std::fs::remove_dir_all(&prefix).with_context(|| format!("failed to remove {}", prefix.display()))?;
+        std::fs::remove_dir_all(prefix).with_context(|| format!("failed to remove {}", prefix.display()))?;
     }
     run(Command::new(micromamba)
-        .args(["create", "--yes", "--quiet", "--channel", "conda-forge", OPENTOFU_PACKAGE, "--prefix"])
-        .arg(&prefix))
-    .context("failed to install OpenTofu; is conda-forge reachable?")
+        .args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"])
+        .arg(prefix)
+        .args(packages))
+    .with_context(|| format!("failed to install {names}; is conda-forge reachable?"))
 }
 
 /// Returns the Terraform binary on `PATH`, or downloads one on first use.
