@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::row::{
     NONE, RowSource, UNKNOWN, UNSET, format_labels, format_scalar, format_truncated_list, join_with_commas,
