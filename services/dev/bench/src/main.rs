@@ -71,6 +71,8 @@ const SECTIONS: &[&str] = &[
 
 #[derive(Debug, Parser)]
 #[command(name = "bench", about = "Start a fleet from a release build and benchmark it")]
+// `cargo xtask bench` passes `--binary`, and the user may pass another one.
+#[command(args_override_self = true)]
 struct BenchArgs {
     /// Path of the roadstead binary to benchmark
     #[arg(long)]

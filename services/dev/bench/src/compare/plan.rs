@@ -131,7 +131,18 @@ pub fn steps(namespace: &str, scale: f64, event_interval: Duration, selected: &[
             PatchPod => requests("strategic merge patch of a Pod", 10, pods.image_patches(n(3_000))),
             ListJson => lists(&pods, "pods as JSON", Some(24), &[("accept", JSON)]),
             ListProtobuf => lists(&pods, "pods as protobuf", Some(20), &[("accept", PROTOBUF)]),
-            ListTable => lists(&pods, "pods as Table", Some(10), &[("accept", TABLE)]),
+            ListTable => {
+                let headers = [("accept", TABLE)];
+                let page = Collection { path: format!("{}?limit=500", pods.path), ..pods.clone() };
+                let mut rows = lists(&pods, "pods as Table", Some(10), &headers);
+                rows.push(step(
+                    "-page",
+                    "the first page of 500, as kubectl asks",
+                    None,
+                    page.lists(&headers, 20),
+                ));
+                rows
+            }
             ListGzip => {
                 let headers = [("accept", PROTOBUF), ("accept-encoding", "gzip")];
                 let label = format!("list {} pods as protobuf with gzip", pods.count);
@@ -310,6 +321,9 @@ mod tests {
     fn objects_are_created_once_before_the_rows_that_need_them() {
         assert_eq!(names(&[Operation::Get, Operation::Apply]), ["setup", "apply", "get"]);
         assert_eq!(names(&[Operation::Get, Operation::CreateConfigmap]), ["create-configmap", "get"]);
-        assert_eq!(names(&[Operation::ListTable]), ["setup", "list-table-first", "list-table"]);
+        assert_eq!(
+            names(&[Operation::ListTable]),
+            ["setup", "list-table-first", "list-table", "list-table-page"]
+        );
     }
 }
