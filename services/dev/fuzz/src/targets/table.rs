@@ -31,7 +31,7 @@ pub(super) fn run(data: &[u8]) {
     let now = Timestamp::UNIX_EPOCH;
     if let Some(resource) = api_kinds::kinds().by_kind(&gvk) {
         assert_eq!(table::cells(resource, &object, now).len(), table::columns(resource).len());
-        let _ = table::conditions(resource, &object);
+        assert!(table::row_template(resource, &object, now).bytes.starts_with(b"{\"cells\":["));
     }
     for typ in ["string", "integer", "number", "boolean", "date"] {
         let columns = CustomColumns::parse(&[json!({"name": "C", "type": typ, "jsonPath": path})]);
