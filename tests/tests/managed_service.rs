@@ -1,5 +1,5 @@
 //! Follows a company from its sign-up to its statement, on PostgreSQL, with requests that alternate between two
-//! managers.
+//! managers. A second test runs the service's commands in the CLI.
 
 use std::collections::BTreeSet;
 use std::process::Child;
@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use dev_testkit::{
-    FakeIssuer, FleetOptions, SmtpServer, TestFleet, TestPostgres, command_with_death_signal, free_port,
-    spawn_child,
+    FakeIssuer, FleetOptions, Kubectl, SmtpServer, TestFleet, TestPostgres, command_with_death_signal,
+    free_port, output_of, spawn_child,
 };
 use fleet_client::ManagerClient;
 use fleet_model::{Cluster, Operation, OperationState};
@@ -110,7 +110,7 @@ async fn run_story(managers: &TwoManagers, smtp: &SmtpServer) -> Result<()> {
     for name in ["shop", "second", "third"] {
         ann[0].delete(&format!("{clusters}/{name}")).await?;
     }
-    eventually(async || check_statement(&ann[1]).await).await
+    eventually(async || check_statement(&ann[1], 3).await).await
 }
 
 async fn rotate_upgrade_and_roll_back(ann: &[ManagerClient; 2]) -> Result<()> {
@@ -144,8 +144,95 @@ async fn write_until(client: &ManagerClient, is_done: &AtomicBool) -> Result<()>
     Ok(())
 }
 
+/// The operator's commands, each with a part of its output.
+const COMMANDS: &[(&str, &str)] = &[
+    ("org create acme", "acme"),
+    ("cluster create shop", "shop"),
+    ("billing prices --set machine_hour=0.5 --set control_plane_active_hour=0.1", "0.5"),
+    ("billing estimate", "Total: 73.00"),
+    ("billing plan set team --set clusters=2", "clusters=2"),
+    ("billing plan set team --set volume_gib=100", "clusters=2 volume_gib=100"),
+    ("billing plan list", "team"),
+    ("billing subscription --plan team", "team"),
+    ("billing quotas", "volume_gib 50 100"),
+    ("billing subscription --no-plan", "- false"),
+    ("billing plan delete team", "deleted"),
+    ("billing availability shop", "%"),
+    ("cluster access create shop bob --principal bob@example.com --policy edit", "edit"),
+    ("cluster access update shop bob --policy view", "view"),
+    ("cluster access list shop", "bob@example.com view"),
+    ("cluster audit-policy shop", "audit.k8s.io/v1"),
+    ("cluster audit-sink shop --url https://127.0.0.1:1/events", "webhook https://127.0.0.1:1/events"),
+    ("cluster audit-sink shop --remove", "ERROR - -"),
+    ("cluster logs shop --component webhook -o json", "items"),
+    ("cluster addon catalog", "traefik"),
+    ("org webhook create alerts --url https://127.0.0.1:1/ -o json", "secret"),
+    ("org webhook update alerts --event operation.failed", "operation.failed"),
+    ("org webhook list", "alerts"),
+    ("org webhook delete alerts", "deleted"),
+    ("service-account create ci --role viewer", "ci viewer"),
+    ("service-account update ci --role admin", "ci admin"),
+    ("service-account token ci --expires-in 1h", "rs_"),
+    ("service-account list", "ci admin"),
+    ("fleet operator create olga@example.com -o json", "olga@example.com"),
+    ("fleet operator list", "olga@example.com"),
+    ("fleet operator delete olga@example.com", "olga@example.com"),
+    ("billing suspend acme --reason unpaid", "suspended"),
+    ("billing subscription", "true unpaid"),
+    ("billing resume acme", "resumed"),
+    ("billing statement --csv", "shop"),
+];
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_commands_work_and_a_crash_changes_no_statement() -> Result<()> {
+    let extra_args = vec!["--egress-allow=127.0.0.1/32".to_owned()];
+    let mut fleet = TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })?;
+    let outcome = run_commands(&fleet, &FakeIssuer::start().await);
+    fleet.with_diagnostics(outcome)?;
+    fleet.kill()?;
+    fleet.restart()?;
+    let client = fleet.client()?;
+    eventually(async || Ok(client.delete(SHOP).await?)).await?;
+    eventually(async || check_statement(&client, 1).await).await
+}
+
+fn run_commands(fleet: &TestFleet, issuer: &FakeIssuer) -> Result<()> {
+    let home = tempfile::tempdir()?;
+    let kubeconfig = home.path().join("kubeconfig");
+    let run = |line: &str| -> Result<String> {
+        let mut command = command_with_death_signal(fleet.binary(), Signal::SIGKILL);
+        command.args(line.split(' ')).current_dir(home.path()).env("ROADSTEAD_ORG", "acme");
+        command.env("ROADSTEAD_CONFIG", home.path().join("config")).env("KUBECONFIG", &kubeconfig);
+        let output = output_of(command)?;
+        ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(String::from_utf8(output.stdout)?.split_whitespace().collect::<Vec<_>>().join(" "))
+    };
+    let data = fleet.data().display();
+    let login = format!("login https://{} --ca-file {data}/fleet-ca.pem", fleet.manager);
+    run(&format!("{login} --token-file {data}/admin.token"))?;
+    for (line, expected) in COMMANDS {
+        let output = run(line)?;
+        ensure!(output.contains(expected), "{line}: {expected:?} is not in {output:?}");
+    }
+
+    // CI signs in without a stored secret, and gets a kubeconfig.
+    std::fs::write(home.path().join("issuer.pem"), &issuer.server.ca_pem)?;
+    std::fs::write(home.path().join("id.jwt"), issuer.sign(&claims(issuer, "main")))?;
+    let rule =
+        format!("--issuer {} --issuer-ca-file issuer.pem --audience roadstead --claim sub=main", issuer.url);
+    run(&format!("service-account update ci {rule}"))?;
+    run(&format!("{login} --service-account ci --oidc-token-file id.jwt"))?;
+    run("cluster wake shop")?;
+    run("cluster kubeconfig shop --merge")?;
+    let mut whoami = Kubectl::new(&kubeconfig).command(&["auth", "whoami"]);
+    whoami.env("ROADSTEAD_CONFIG", home.path().join("config"));
+    let output = output_of(whoami)?;
+    ensure!(String::from_utf8_lossy(&output.stdout).contains("service-account:ci"), "{output:?}");
+    Ok(())
+}
+
 /// Compares the billed seconds of control planes with the lifetimes of the clusters.
-async fn check_statement(client: &ManagerClient) -> Result<()> {
+async fn check_statement(client: &ManagerClient, count: usize) -> Result<()> {
     let deleted: Vec<Cluster> = client.all_pages(&format!("{ORG}/deleted-clusters")).await?;
     let (mut expected, mut actual, mut months) = (0, 0, BTreeSet::new());
     for cluster in &deleted {
@@ -161,7 +248,10 @@ async fn check_statement(client: &ManagerClient) -> Result<()> {
             }
         }
     }
-    ensure!(deleted.len() == 3 && actual == expected, "{actual} s are billed for lifetimes of {expected} s");
+    ensure!(
+        deleted.len() == count && actual == expected,
+        "{actual} s are billed for lifetimes of {expected} s"
+    );
     Ok(())
 }
 
