@@ -56,3 +56,31 @@ fn an_addon_is_installed_upgraded_and_removed() -> Result<()> {
     run("cluster addon install demo traefik --version 3.7.1-ingress")?;
     kubectl.ok("get ingressclass traefik").map(drop)
 }
+
+/// Writes the `traefik` on PATH to the file `$1`, as the image that the add-on names.
+const BUILD_IMAGE: &str = r#"
+tar --dereference -C "$(dirname "$(command -v traefik)")" -cf layer traefik
+printf '{"architecture": "%s", "os": "linux", "config": {"Entrypoint": ["/traefik"]},
+  "rootfs": {"type": "layers", "diff_ids": ["sha256:%s"]}}' "$(dpkg --print-architecture)" "$(sha256sum layer | cut -c-64)" >config
+echo '[{"Config": "config", "RepoTags": ["docker.io/library/traefik:v3.7.1"], "Layers": ["layer"]}]' >manifest.json
+tar -cf image manifest.json config layer
+mv image "$1"
+"#;
+
+#[test]
+#[ignore = "needs root, and traefik 3.7.1 on PATH, for example from conda-forge"]
+fn traefik_routes_a_request() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions { nodes: 1, ..FleetOptions::default() })?;
+    let (kubectl, directory) = (fleet.kubectl(), tempfile::tempdir_in(fleet.data())?);
+    let mut build = std::process::Command::new("sh");
+    build.args(["-ec", BUILD_IMAGE, "sh"]).arg(fleet.data().join("nodes/node-1/images/traefik.tar"));
+    ensure!(build.current_dir(directory.path()).status()?.success(), "failed to build the image");
+
+    fleet.roadstead(&["cluster", "addon", "install", "demo", "traefik", "--version", "3.7.1-ingress"])?;
+    kubectl.ok("create deployment web --image=roadstead.local/demo:1")?;
+    kubectl.ok("expose deployment web --port=80 --target-port=8080")?;
+    kubectl.ok("create ingress web --rule=/*=web:80")?;
+    let request = "get --raw /api/v1/namespaces/traefik/services/traefik:web/proxy/";
+    let outcome = kubectl.wait_for_output(request, "web-", Duration::from_secs(300));
+    fleet.with_diagnostics(outcome.map(drop))
+}
