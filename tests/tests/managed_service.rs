@@ -221,7 +221,7 @@ fn run_commands(fleet: &TestFleet, issuer: &FakeIssuer) -> Result<()> {
     let rule =
         format!("--issuer {} --issuer-ca-file issuer.pem --audience roadstead --claim sub=main", issuer.url);
     run(&format!("service-account update ci {rule}"))?;
-    run(&format!("{login} --service-account ci --oidc-token-file id.jwt"))?;
+    run(&format!("{login} --org acme --service-account ci --oidc-token-file id.jwt"))?;
     run("cluster wake shop")?;
     run("cluster kubeconfig shop --merge")?;
     let mut whoami = Kubectl::new(&kubeconfig).command(&["auth", "whoami"]);
