@@ -156,7 +156,8 @@ pub async fn definitions(server: &ServerUnderTest, namespace: &str, count: usize
 
 pub const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
-/// Repeats a request every millisecond while it returns 404, and returns the time of the first success.
+/// Repeats a request every millisecond while it returns 404, and returns the time of the first success. It also
+/// repeats after 429, which upstream returns while it fills the watch cache of a new type.
 pub async fn poll_until_found(
     api: &ApiClient,
     method: Method,
@@ -167,7 +168,7 @@ pub async fn poll_until_found(
     loop {
         match api.call(method.clone(), &path, Some(body).filter(|body| !body.is_null())).await? {
             (200 | 201, _) => return Ok(Instant::now()),
-            (404, _) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(1)).await,
+            (404 | 429, _) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(1)).await,
             (code, body) => bail!("{method} {path}: {code} {body}"),
         }
     }
