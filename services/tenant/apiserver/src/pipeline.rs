@@ -111,10 +111,13 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     let mut classification = Classification::default();
     let mut delivery = DeliveryPolicy::default();
     let mut audit: Option<Box<RequestAudit>> = None;
-    let outputs = (&mut delivery, &mut audit);
-    let work = process(plane.clone(), peer, parsed, span.clone(), &mut classification, &mut meter, outputs);
-    let work = AssertUnwindSafe(work);
-    let mut response = match work.catch_unwind().await {
+    let outcome = {
+        let (span, outputs) = (span.clone(), (&mut delivery, &mut audit));
+        // Pinned in place, because each wrapper would copy it.
+        let work = pin!(process(plane.clone(), peer, parsed, span, &mut classification, &mut meter, outputs));
+        AssertUnwindSafe(work).catch_unwind().await
+    };
+    let mut response = match outcome {
         Ok(Ok(response)) => response,
         Ok(Err(mut status)) => {
             let max_bytes =

@@ -10,6 +10,7 @@ use base_fair_cpu::{TaskMultiplexer, TenantShare};
 use base_ids::ClusterId;
 use base_net::drain::DrainOnDrop;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -112,12 +113,15 @@ impl ControlPlane {
     }
 
     /// Handles one request, for callers that manage the connection themselves.
+    ///
+    /// The future has several KiB. It is boxed so that the callers' futures do not copy it, and so that it is compiled
+    /// with this crate's optimization level.
     pub fn handle_request(
         self: &Arc<ControlPlane>,
         peer: PeerCertificates,
         request: Request,
-    ) -> impl Future<Output = Response> + Send + use<> {
-        pipeline::handle(self.clone(), peer, request)
+    ) -> BoxFuture<'static, Response> {
+        Box::pin(pipeline::handle(self.clone(), peer, request))
     }
 }
 
@@ -127,6 +131,37 @@ pub async fn serve_connection<S, F>(
     tenant: ClusterId,
     stream: S,
     cpu_share: &TenantShare,
+    stopping: CancellationToken,
+    handler: impl Fn(Request) -> F + Send + 'static,
+) where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    F: Future<Output = Response> + Send + 'static,
+{
+    let handler = Box::new(move |request: Request| handler(request).boxed());
+    serve_boxed(tenant, Box::new(stream), cpu_share.clone(), stopping, handler).await;
+}
+
+trait ClientStream: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> ClientStream for S {}
+
+type RequestHandler = Box<dyn Fn(Request) -> BoxFuture<'static, Response> + Send>;
+
+/// This function is neither generic nor `async`, so that hyper is compiled once and in this crate. Otherwise the cell,
+/// which is optimized for size, would have a copy for each type of stream.
+fn serve_boxed(
+    tenant: ClusterId,
+    stream: Box<dyn ClientStream>,
+    cpu_share: TenantShare,
+    stopping: CancellationToken,
+    handler: RequestHandler,
+) -> BoxFuture<'static, ()> {
+    Box::pin(serve_http(tenant, stream, cpu_share, stopping, handler))
+}
+
+async fn serve_http<S, F>(
+    tenant: ClusterId,
+    stream: S,
+    cpu_share: TenantShare,
     stopping: CancellationToken,
     handler: impl Fn(Request) -> F + Send + 'static,
 ) where
