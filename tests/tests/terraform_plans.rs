@@ -406,6 +406,14 @@ resource "helm_release" "podinfo" {
   wait             = false
 }
 "#;
+    const SAVE_TOKEN: &str = r#"
+resource "terraform_data" "token" {
+  provisioner "local-exec" {
+    command     = "printenv TOKEN > token"
+    environment = { TOKEN = ephemeral.roadstead_cluster_credentials.shop.token }
+  }
+}
+"#;
     let plugins = match dev_testkit::tool_path("terraform-providers/plugins") {
         Ok(plugins) => plugins,
         Err(error) if std::env::var_os("CI").is_some() => return Err(error),
@@ -422,6 +430,7 @@ resource "helm_release" "podinfo" {
     std::os::unix::fs::symlink(chart, work.join("chart"))?;
     fs::copy(terraform_dir().join("examples/kubernetes-and-helm/main.tf"), work.join("main.tf"))?;
     fs::write(work.join("override.tf"), OVERRIDES)?;
+    fs::write(work.join("token.tf"), SAVE_TOKEN)?;
     let plugin_dir = format!("-plugin-dir={}", plugins.display());
     terraform.ok(&["init", "-no-color", "-plugin-dir=../mirror", &plugin_dir])?;
     terraform.apply()?;
@@ -431,7 +440,8 @@ resource "helm_release" "podinfo" {
     fs::write(&kubeconfig, fleet.roadstead(&["cluster", "kubeconfig", "shop", "--certificate"])?)?;
     Kubectl::new(&kubeconfig).ok("get --namespace web deployment/podinfo gadget/podinfo")?;
     let state = fs::read_to_string(work.join("terraform.tfstate"))?;
-    ensure!(!state.contains("roadstead_cluster_credentials"), "the state has the credentials");
+    let token = fs::read_to_string(work.join("token"))?;
+    ensure!(token.len() > 16 && !state.contains(token.trim()), "the state has the token {token:?}");
     terraform.ok(&["destroy", "-auto-approve", "-no-color"]).map(drop)
 }
 
