@@ -57,18 +57,19 @@ fn an_addon_is_installed_upgraded_and_removed() -> Result<()> {
     kubectl.ok("get ingressclass traefik").map(drop)
 }
 
-/// Writes the `traefik` on PATH to the file `$1`, as the image that the add-on names.
+/// Writes the `traefik` on PATH to the file `$1`, as the image that the add-on names. conda-forge's build
+/// needs the dynamic loader, but no library.
 const BUILD_IMAGE: &str = r#"
-tar --dereference -C "$(dirname "$(command -v traefik)")" -cf layer traefik
-printf '{"architecture": "%s", "os": "linux", "config": {"Entrypoint": ["/traefik"]},
-  "rootfs": {"type": "layers", "diff_ids": ["sha256:%s"]}}' "$(dpkg --print-architecture)" "$(sha256sum layer | cut -c-64)" >config
+tar --dereference -C "$(dirname "$(command -v traefik)")" -cf layer traefik -C / lib64/ld-linux-x86-64.so.2
+printf '{"architecture": "amd64", "os": "linux", "config": {"Entrypoint": ["/traefik"]},
+  "rootfs": {"type": "layers", "diff_ids": ["sha256:%s"]}}' "$(sha256sum layer | cut -c-64)" >config
 echo '[{"Config": "config", "RepoTags": ["docker.io/library/traefik:v3.7.1"], "Layers": ["layer"]}]' >manifest.json
 tar -cf image manifest.json config layer
 mv image "$1"
 "#;
 
 #[test]
-#[ignore = "needs root, and traefik 3.7.1 on PATH, for example from conda-forge"]
+#[ignore = "needs root on x86-64, and traefik 3.7.1 on PATH, for example from conda-forge"]
 fn traefik_routes_a_request() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { nodes: 1, ..FleetOptions::default() })?;
     let (kubectl, directory) = (fleet.kubectl(), tempfile::tempdir_in(fleet.data())?);
