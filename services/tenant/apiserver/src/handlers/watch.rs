@@ -183,7 +183,8 @@ struct WatchEncoder {
 impl WatchEncoder {
     /// Converts the watch into a stream of chunks. If `batch` is true, frames that are ready share one chunk.
     fn into_stream(self, batch: bool) -> impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static {
-        let state = (self, BurstBatching::default(), Resume::AtOnce);
+        // Boxed because the state is moved several times for each chunk.
+        let state = (Box::new(self), BurstBatching::default(), Resume::AtOnce);
         futures::stream::unfold(state, move |(mut encoder, mut batching, resume)| async move {
             match resume {
                 Resume::AtOnce => {}
