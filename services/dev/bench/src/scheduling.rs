@@ -238,7 +238,7 @@ struct PodSpec {
 }
 
 /// Reads the watch until `count` pods are bound, and sends their names to `bound`.
-pub async fn watch_bindings(
+async fn watch_bindings(
     mut events: reqwest::Response,
     count: usize,
     bound: UnboundedSender<String>,

@@ -2,7 +2,7 @@
 //!
 //! It speaks TLS and HTTP/2, and responds to every request with the bytes that Roadstead sent for the same row.
 //! For a write, it parses the request's body once and appends the response to a log, with one `fdatasync` for
-//! each batch. Watchers get the request's body, padded to the size of the response. It runs in a child process,
+//! each batch. Watchers get the request's body and a version, padded to the size of the response. It runs in a child process,
 //! so that its CPU time is separate from the load generator's.
 
 use std::convert::Infallible;
@@ -34,6 +34,8 @@ use crate::load::IN_FLIGHT;
 use crate::subject::ServerUnderTest;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// The load generator requires a version in every event, but does not parse events.
+const EVENT_PREFIX: &[u8] = br#""resourceVersion":"1" "#;
 /// The number of events that a watcher may lag behind before its watch ends.
 const MAX_PENDING_EVENTS: usize = 4096;
 
@@ -141,8 +143,8 @@ async fn handle(
         state.log.send((response.clone(), sender)).await.ok().context("the log is closed")?;
         written.await?;
         if state.events.receiver_count() > 0 {
-            let mut event = body.to_vec();
-            event.resize(response.len().max(body.len()), b' ');
+            let mut event = [EVENT_PREFIX, &body[..]].concat();
+            event.resize(response.len().max(event.len()), b' ');
             event.push(b'\n');
             // This fails only if the last watcher has just left.
             let _ = state.events.send(event.into());

@@ -1,19 +1,23 @@
 //! Sends a load to a server and measures the server's CPU time. It treats all servers alike.
 
+use std::collections::HashSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use dev_testkit::ApiClient;
-use futures::channel::mpsc::unbounded;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use reqwest::{Method, Response};
+use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::load::{self, IN_FLIGHT, micros};
+use super::watch::{ResumingWatch, string_field};
+use crate::load::{IN_FLIGHT, micros};
 use crate::scheduling;
 use crate::subject::ServerUnderTest;
+
+/// Scheduling has failed if no pod changes for this long.
+const BINDING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Numbered requests, of which `in_flight` are sent concurrently.
 pub struct Requests {
@@ -75,7 +79,7 @@ impl Load {
     }
 
     /// Opens the load's connections and watches, and creates its nodes.
-    async fn connect(&self, server: &ServerUnderTest) -> Result<(ApiClient, Vec<Response>)> {
+    async fn connect(&self, server: &ServerUnderTest) -> Result<(ApiClient, Vec<ResumingWatch>)> {
         let api = connect(server).await?;
         let (collection, watchers) = match self {
             Load::Requests(_) => return Ok((api, Vec::new())),
@@ -89,20 +93,19 @@ impl Load {
         let resource_version = list["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?;
         let mut watches = Vec::new();
         for _ in 0..watchers {
-            watches.push(load::watch(&server.client()?, collection, resource_version).await?);
+            watches.push(ResumingWatch::open(server.client()?, collection, resource_version).await?);
         }
         Ok((api, watches))
     }
 
-    /// Leaves the watches of a fan-out in `watches`, so that closing their connections is not measured.
-    async fn send(&self, api: &ApiClient, watches: &mut Vec<Response>) -> Result<Outcome> {
+    /// Leaves the watches in `watches`, so that closing their connections is not measured.
+    async fn send(&self, api: &ApiClient, watches: &mut Vec<ResumingWatch>) -> Result<Outcome> {
         match self {
             Load::Requests(requests) => requests.send(api).await,
             Load::FanOut(fan_out) => fan_out.send(api, watches).await,
             Load::Scheduling { creates, .. } => {
-                let (bound, _names) = unbounded();
-                let events = watches.pop().context("no watch is open")?;
-                let bindings = scheduling::watch_bindings(events, creates.numbers.len(), bound);
+                let watch = watches.first_mut().context("no watch is open")?;
+                let bindings = wait_for_bindings(watch, creates.numbers.len());
                 let (outcome, ()) = tokio::try_join!(creates.send(api), bindings)?;
                 Ok(Outcome { latencies: Vec::new(), ..outcome })
             }
@@ -190,7 +193,7 @@ async fn call(
 }
 
 impl FanOut {
-    async fn send(&self, api: &ApiClient, watches: &mut Vec<Response>) -> Result<Outcome> {
+    async fn send(&self, api: &ApiClient, watches: &mut Vec<ResumingWatch>) -> Result<Outcome> {
         let (origin, events) = (Instant::now(), self.numbers.len());
         let readers: Vec<_> =
             watches.drain(..).map(|watch| tokio::spawn(delays(watch, events, origin))).collect();
@@ -200,7 +203,7 @@ impl FanOut {
         for number in self.numbers.clone() {
             let mut object = (self.object)(number);
             pace.tick().await;
-            object["metadata"]["annotations"] = json!({"at": format!("{};", micros(origin.elapsed()))});
+            object["metadata"]["annotations"] = json!({"at": micros(origin.elapsed()).to_string()});
             let headers = [("content-type", "application/json")];
             outcome.response = call(api, &Method::POST, &self.collection, &headers, &object).await?;
         }
@@ -213,25 +216,32 @@ impl FanOut {
     }
 }
 
-/// Reads `events` events. Returns the watch, and the delay between the write and the receipt of each event.
-async fn delays(mut watch: Response, events: usize, origin: Instant) -> Result<(Response, Vec<Duration>)> {
-    let (mut delays, mut buffer) = (Vec::with_capacity(events), Vec::new());
-    while delays.len() < events {
-        let chunk = watch.chunk().await?.context("the watch ended early")?;
+/// Reads `count` events. Returns the watch, and the delay between the write and the receipt of each event.
+async fn delays(
+    mut watch: ResumingWatch,
+    count: usize,
+    origin: Instant,
+) -> Result<(ResumingWatch, Vec<Duration>)> {
+    let mut delays = Vec::with_capacity(count);
+    while delays.len() < count {
+        let events = watch.next_events().await?;
         let now = origin.elapsed();
-        buffer.extend_from_slice(&chunk);
-        let Some(end) = memchr::memrchr(b'\n', &buffer) else { continue };
         // Events from other writers have no time and are skipped.
-        let lines = std::str::from_utf8(&buffer[..end])?.lines();
-        delays.extend(lines.filter_map(written_at).map(|written| now.saturating_sub(written)));
-        buffer.drain(..=end);
+        for written in events.lines().filter_map(|event| string_field(event, "\"at\":\"")) {
+            delays.push(now.saturating_sub(Duration::from_micros(written.parse()?)));
+        }
     }
     Ok((watch, delays))
 }
 
-/// Extracts the time between `"at":"` and the semicolon. Parsing the whole event would measure the parser.
-fn written_at(event: &str) -> Option<Duration> {
-    const KEY: &str = "\"at\":\"";
-    let start = memchr::memmem::find(event.as_bytes(), KEY.as_bytes())? + KEY.len();
-    Some(Duration::from_micros(event[start..].split_once(';')?.0.parse().ok()?))
+async fn wait_for_bindings(watch: &mut ResumingWatch, pods: usize) -> Result<()> {
+    let mut bound = HashSet::new();
+    while bound.len() < pods {
+        let events = tokio::time::timeout(BINDING_TIMEOUT, watch.next_events()).await;
+        let events = events.with_context(|| format!("only {} of {pods} pods were bound", bound.len()))??;
+        for event in events.lines().filter(|event| event.contains("\"nodeName\":\"")) {
+            bound.insert(string_field(event, "\"uid\":\"").context("a pod has no UID")?.to_owned());
+        }
+    }
+    Ok(())
 }

@@ -8,6 +8,7 @@ pub mod floor;
 pub mod generator;
 pub mod plan;
 mod upstream;
+mod watch;
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
