@@ -17,6 +17,8 @@ use crate::table::ResultRow;
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const SERIES: [&str; 2] = ["merge patch", "get"];
+/// With fewer objects, concurrent patches of the same object would conflict.
+const MIN_OBJECTS: usize = 200;
 /// Stays below the server's limit on the streams of one connection.
 const WATCHES_PER_CONNECTION: usize = 90;
 
@@ -40,11 +42,13 @@ impl CurvesBench {
     pub async fn run(&self, binary: &Path, scale: f64) -> Result<Vec<ResultRow>> {
         let (mut rows, mut panels) = (Vec::new(), Vec::new());
         for (dimension, title, sizes) in [
-            (Dimension::Objects, "objects in the cluster", [100, 1_000, 10_000, 100_000]),
+            (Dimension::Objects, "objects in the cluster", [MIN_OBJECTS, 1_000, 10_000, 100_000]),
             (Dimension::Watchers, "watchers of other objects", [3, 30, 300, 3_000]),
             (Dimension::Tenants, "other clusters in the cell", [1, 10, 100, 300]),
         ] {
-            let sizes = sizes.map(|size| scaled(size, scale));
+            let min = if matches!(dimension, Dimension::Objects) { MIN_OBJECTS } else { 1 };
+            let mut sizes = sizes.map(|size| scaled(size, scale).max(min)).to_vec();
+            sizes.dedup();
             let points = measure(binary, dimension, &sizes, scale).await.context(title)?;
             for (size, [patch, get]) in &points {
                 let label = format!("CPU time of a merge patch and of a get, {size} {title}");
@@ -69,7 +73,7 @@ async fn measure(
 ) -> Result<Vec<(usize, [f64; 2])>> {
     let fleet = TestFleet::start_binary(binary, FleetOptions::default())?;
     let server = ServerUnderTest::cluster(&fleet, fleet.kubeconfig()?)?;
-    let mut maps = Collection { path: CONFIG_MAPS.to_owned(), object: config_map, count: scaled(100, scale) };
+    let mut maps = Collection { path: CONFIG_MAPS.to_owned(), object: config_map, count: MIN_OBJECTS };
     Load::Requests(maps.creates(0..maps.count)).run(&server).await?;
     let (patches, gets) = (scaled(3_000, scale), scaled(10_000, scale));
     // The first round of patches is the warm-up.
