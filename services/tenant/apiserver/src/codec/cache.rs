@@ -17,7 +17,7 @@ use base_net::tasks::TaskGroup;
 use parking_lot::Mutex;
 use tenant_request_budget::{LARGE_OBJECT_BYTES, RequestBudget};
 
-/// Enough for the protobuf messages of about 25,000 small pods. A full cache keeps what it has, so that a longer
+/// Enough for the protobuf messages of over 30,000 small pods. A full cache keeps what it has, so that a longer
 /// list does not evict its own start.
 const MAX_BYTES: usize = 64 << 20;
 /// Memory of an entry apart from its encoding: its slot, and the struct of an object that no longer exists.

@@ -49,7 +49,7 @@ pub struct ResponseFormat {
 
 /// Prepares the running request to encode `json` in `format`. A write has already reserved enough.
 pub async fn reserve_for(format: &ResponseFormat, json: &[u8]) {
-    // Estimating takes about as long as transcoding, and the worst case of a small object is cheap to reserve.
+    // Estimating would be another pass over the object, and the worst case of a small object is cheap to reserve.
     if format.negotiated.media == MediaType::Protobuf && json.len() <= MAX_UNESTIMATED_BYTES {
         return reserve(PROTOBUF_BYTES_PER_JSON_BYTE * json.len()).await;
     }
