@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
-use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
+use dev_testkit::{ApiClient, FleetOptions, TestFleet};
 use fleet_model::CreateCluster;
+use fleet_model::access::ClusterAccessToken;
 use fleet_model::replication::CellState;
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -40,7 +41,7 @@ pub struct FailoverBench {
 
 impl FailoverBench {
     /// Measures the time from the create request to the response to the cluster's first write, including
-    /// kubeconfig and TLS.
+    /// a token and TLS.
     pub async fn first_writes(&self, binary: &Path) -> Result<Vec<ResultRow>> {
         let (fleet, concurrency) = (start(binary).await?, self.concurrent_creates);
         let durations = |created: Vec<(ApiClient, Duration)>| {
@@ -49,7 +50,7 @@ impl FailoverBench {
         let mut sequential =
             durations(create(&fleet, "alone", SEQUENTIAL_CREATES.min(concurrency), 1).await?);
         let mut concurrent = durations(create(&fleet, "together", concurrency, concurrency).await?);
-        let label = "create to first write, 3 replicas";
+        let label = "create to first write with a token, 3 replicas";
         Ok(vec![
             ResultRow::new(
                 format!("{label}, {} one by one, p50", sequential.len()),
@@ -138,8 +139,13 @@ async fn create(
         if let Some(operation) = cluster.operation {
             manager.wait_for_operation(&org, operation, TIMEOUT, |_| {}).await?;
         }
-        let api =
-            ApiClient::new(&Kubeconfig::parse(&manager.kubeconfig(&org, cluster.id).await?.kubeconfig)?)?;
+        // The exec plug-in's credential. A kubeconfig with a certificate needs an RSA key, of which a manager
+        // generates only about ten per second.
+        let path = format!("{}/token", fleet_client::cluster_path(&org, cluster.id));
+        let access: ClusterAccessToken = manager.post(&path, None::<&()>).await?;
+        let address = access.server.trim_start_matches("https://").parse()?;
+        let server_name = access.tls_server_name.context("the cluster has no server name")?;
+        let api = ApiClient::with_cluster_token(address, &server_name, &access.ca_pem, &access.token)?;
         write(&api, started).await.map(|took| (api, took))
     };
     stream::iter(0..count).map(create_cluster).buffer_unordered(concurrency).try_collect().await

@@ -76,6 +76,23 @@ impl ApiClient {
         Ok(ApiClient { http: builder.build()?, base: url.to_owned() })
     }
 
+    /// Creates a client for a cluster behind the gateway at `address`, with a bearer token.
+    pub fn with_cluster_token(
+        address: SocketAddr,
+        server_name: &str,
+        ca_pem: &str,
+        token: &str,
+    ) -> Result<ApiClient> {
+        base_net::tls::install_crypto_provider();
+        let bearer = HeaderValue::from_str(&format!("Bearer {token}"))?;
+        let builder = reqwest::Client::builder()
+            .tls_certs_only([reqwest::Certificate::from_pem(ca_pem.as_bytes())?])
+            .resolve(server_name, address)
+            .default_headers(HeaderMap::from_iter([(AUTHORIZATION, bearer)]))
+            .timeout(Duration::from_secs(60));
+        Ok(ApiClient { http: builder.build()?, base: format!("https://{server_name}:{}", address.port()) })
+    }
+
     fn build(config: &Kubeconfig, with_certificate: bool) -> Result<ApiClient> {
         base_net::tls::install_crypto_provider();
         let mut builder = reqwest::Client::builder()
