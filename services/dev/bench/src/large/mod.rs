@@ -22,7 +22,7 @@ use base_ids::Slug;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
 use fleet_model::CreateCluster;
 use fleet_model::store::UpdateStorage;
-use futures::stream::{self, StreamExt};
+use futures::stream::{self, StreamExt, TryStreamExt};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use reqwest::Method;
@@ -181,6 +181,9 @@ impl LargeCluster<'_> {
     async fn fill(&mut self, pods: usize) -> Result<usize> {
         let per_quarter = pods.div_ceil(4 * PODS_PER_DEPLOYMENT);
         for quarter in 0..4 {
+            if quarter == 2 {
+                self.delete_events(2 * per_quarter).await?;
+            }
             let (started, ticks) = (Instant::now(), cell::cpu_ticks(self.fleet)?);
             for number in quarter * per_quarter..(quarter + 1) * per_quarter {
                 let requested = number * PODS_PER_DEPLOYMENT;
@@ -197,6 +200,16 @@ impl LargeCluster<'_> {
         }
         self.report_calls("while the cluster fills at full speed", "");
         Ok(self.started_pods())
+    }
+
+    /// Deletes the Events in the namespaces of the first `deployments`, as if they had expired. The fill takes minutes
+    /// and Events are kept for an hour, so those of 150,000 pods would otherwise exceed the largest storage quota.
+    async fn delete_events(&self, deployments: usize) -> Result<()> {
+        let deletes = (0..deployments.div_ceil(DEPLOYMENTS_PER_NAMESPACE)).map(|number| async move {
+            let path = format!("/api/v1/namespaces/load-{number}/events");
+            self.admin.write(Method::DELETE, &path, &json!({})).await.map(drop)
+        });
+        stream::iter(deletes).buffer_unordered(4).try_collect().await
     }
 
     async fn deploy(&self, number: usize) -> Result<()> {
