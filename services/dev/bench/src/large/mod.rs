@@ -205,11 +205,18 @@ impl LargeCluster<'_> {
     /// Deletes the Events in the namespaces of the first `deployments`, as if they had expired. The fill takes minutes
     /// and Events are kept for an hour, so those of 150,000 pods would otherwise exceed the largest storage quota.
     async fn delete_events(&self, deployments: usize) -> Result<()> {
-        let deletes = (0..deployments.div_ceil(DEPLOYMENTS_PER_NAMESPACE)).map(|number| async move {
+        for number in 0..deployments.div_ceil(DEPLOYMENTS_PER_NAMESPACE) {
             let path = format!("/api/v1/namespaces/load-{number}/events");
-            self.admin.write(Method::DELETE, &path, &json!({})).await.map(drop)
-        });
-        stream::iter(deletes).buffer_unordered(4).try_collect().await
+            let list: Value = serde_json::from_slice(&self.admin.get(&path).await?)?;
+            let names = list["items"].as_array().into_iter().flatten();
+            let paths =
+                names.filter_map(|event| Some(format!("{path}/{}", event["metadata"]["name"].as_str()?)));
+            let delete = |path: String| async move {
+                self.admin.write(Method::DELETE, &path, &json!({})).await.map(drop)
+            };
+            stream::iter(paths).map(delete).buffer_unordered(IN_FLIGHT).try_collect::<()>().await?;
+        }
+        Ok(())
     }
 
     async fn deploy(&self, number: usize) -> Result<()> {
