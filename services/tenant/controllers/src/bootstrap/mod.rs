@@ -5,6 +5,7 @@
 //!
 //! Upstream: `pkg/controller/bootstrap`.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use api_machinery::{Document, Object};
@@ -71,7 +72,8 @@ pub struct ClusterInfoSigner {
 
 impl ClusterInfoSigner {
     /// `kubeconfig` is used to create the ConfigMap if it does not exist. It also replaces a kubeconfig that
-    /// differs only in the server's domain or port.
+    /// differs only in the server's domain or port. Its CA replaces that of any kubeconfig, because the hash
+    /// in a join command is always that of the cluster's current CA.
     pub fn new(kubeconfig: Option<String>) -> ClusterInfoSigner {
         ClusterInfoSigner { kubeconfig }
     }
@@ -127,9 +129,7 @@ impl Controller for ClusterInfoSigner {
             }
         };
         let Some(stored) = document.get_str("data.kubeconfig") else { return ReconcilePlan::empty() };
-        let is_same_cluster =
-            |desired: &&str| without_domain_and_port(desired) == without_domain_and_port(stored);
-        let kubeconfig = self.kubeconfig.as_deref().filter(is_same_cluster).unwrap_or(stored).to_owned();
+        let kubeconfig = merge_kubeconfig(stored, self.kubeconfig.as_deref().unwrap_or(stored));
         let mut plan = ReconcilePlan::empty();
         let old_data = document.get("data").and_then(Value::as_object).cloned().unwrap_or_default();
         let mut data: Map<String, Value> = old_data
@@ -165,6 +165,25 @@ impl Controller for ClusterInfoSigner {
         }
         plan
     }
+}
+
+/// Returns the kubeconfig to publish. It has the CA of `desired`, and keeps the owner's other edits of `stored`.
+fn merge_kubeconfig(stored: &str, desired: &str) -> String {
+    let mut merged = stored.to_owned();
+    if let (Some(old), Some(new)) = (ca_data_range(stored), ca_data_range(desired)) {
+        merged.replace_range(old, &desired[new]);
+    }
+    let is_generated = without_domain_and_port(&merged) == without_domain_and_port(desired);
+    if is_generated { desired.to_owned() } else { merged }
+}
+
+/// Returns the position of the first `certificate-authority-data` value, if it is plain base64 on the key's line.
+fn ca_data_range(kubeconfig: &str) -> Option<Range<usize>> {
+    const KEY: &str = "certificate-authority-data: ";
+    let after_key = &kubeconfig[kubeconfig.find(KEY)? + KEY.len()..];
+    let value = after_key.trim_start_matches([' ', '"', '\'']);
+    let rest = value.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || "+/=".contains(c));
+    (rest.len() < value.len()).then_some(kubeconfig.len() - value.len()..kubeconfig.len() - rest.len())
 }
 
 /// Returns the text up to the first label of the server's name, and the text after the server's line. If

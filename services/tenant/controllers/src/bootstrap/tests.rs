@@ -50,6 +50,28 @@ fn cluster_info_follows_the_domain_unless_its_owner_edited_it() {
 }
 
 #[test]
+fn cluster_info_follows_a_ca_rotation_and_keeps_the_owners_server() {
+    let generated =
+        |server: &str, ca: &str| format!("server: https://{server}\ncertificate-authority-data: {ca}\n");
+    let edited =
+        |ca: &str| format!("certificate-authority-data: \"{ca}\"\nserver: https://api.tenant.example\n");
+    let desired = generated("c1.k8s.example.com:443", "bmV3+/8=");
+    for (stored, expected) in [
+        (generated("c1.k8s.example.com:443", "b2xk"), desired.clone()),
+        (generated("c1.roadstead.local:6443", "b2xk"), desired.clone()),
+        (edited("b2xk+/8="), edited("bmV3+/8=")),
+    ] {
+        let mut fixture = ControllerFixture::new(ClusterInfoSigner::new(Some(desired.clone())));
+        fixture.put(CONFIG_MAPS, INFO, json!({"data": {"kubeconfig": stored}}));
+        fixture.put(SECRETS, TOKEN, token("usage-bootstrap-signing", 1));
+        fixture.reconcile(CONFIG_MAPS, INFO);
+        let actual = fixture.read(CONFIG_MAPS, INFO);
+        assert_eq!(actual["data"]["kubeconfig"], expected);
+        assert_eq!(actual["data"]["jws-kubeconfig-abcdef"], sign(&expected, "abcdef", "s"));
+    }
+}
+
+#[test]
 fn deletes_expired_token_unless_extended() {
     let mut fixture = ControllerFixture::new(TokenCleaner);
     fixture.put(SECRETS, TOKEN, token("usage-bootstrap-authentication", 0));
