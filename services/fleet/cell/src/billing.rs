@@ -6,23 +6,16 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{Gvr, Quantity};
 use base_clock::SharedClock;
 use cloud_controllers::{DeletedResource, LedgerEntry, LedgerResource};
 use fleet_model::billing::{BalancerDemand, MeteredResource, MeteringQuery, MeteringReport};
 use store_mvcc::{KeyPrecondition, KeySpace, StorageQuota, StoreKey, Term, WriteCommand, WriteOp};
 use store_raft::WriteError;
-use tenant_client::ListOptions;
 use tonic::Status;
 
 use crate::cloud;
 use crate::hosted::HostedCluster;
 use crate::rpc::{CellService, parse_cluster_id};
-
-const VOLUMES: &str = "persistentvolumes";
-
-/// The volumes of this driver are metered from the ledger, which tenants cannot edit.
-const CLOUD_VOLUME_DRIVER: &str = "disk.roadstead.dev";
 
 /// Delay before another attempt to store the quota.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -36,12 +29,10 @@ pub(crate) fn mib_to_bytes(mib: Option<u32>) -> u64 {
 pub(crate) fn usage_digest(hosted: &HostedCluster) -> u64 {
     let (demand, mut hasher) = (hosted.cloud_state().balancer_demand(), DefaultHasher::new());
     let mut is_empty = demand == BalancerDemand::default();
-    for collection in [cloud::COLLECTION, VOLUMES] {
-        let snapshot = hosted.group().space().snapshot(collection);
-        for entry in snapshot.range("", None) {
-            entry.modified.0.hash(&mut hasher);
-            is_empty = false;
-        }
+    let snapshot = hosted.group().space().snapshot(cloud::COLLECTION);
+    for entry in snapshot.range("", None) {
+        entry.modified.0.hash(&mut hasher);
+        is_empty = false;
     }
     (demand.desired, demand.granted, hosted.limits().load_balancers).hash(&mut hasher);
     if is_empty { 0 } else { hasher.finish().max(1) }
@@ -62,13 +53,10 @@ pub(crate) async fn report(
             report.resources = Some(resources);
             report.load_balancers = Some(BalancerDemand { existing, ..demand });
             let cloud = hosted.assignment().directives.cloud;
-            let (cloud_volume_bytes, snapshot_bytes) = storage_bytes(hosted.group().space(), &cloud);
+            let (volume_bytes, snapshot_bytes) = storage_bytes(hosted.group().space(), &cloud);
             report.snapshot_bytes = Some(snapshot_bytes);
             report.lacks_cloud_scope = cloud.organization.is_none();
-            if !cell.is_quarantined(id) {
-                let other_bytes = hosted.frontend.run("metering volumes", volume_bytes(&hosted)).await;
-                report.volume_bytes = other_bytes.map(|bytes| bytes.saturating_add(cloud_volume_bytes));
-            }
+            report.volume_bytes = Some(volume_bytes);
         }
         None if cell.is_hibernated(id) => {}
         _ => return Err(Status::failed_precondition("this replica is not the cluster's leader")),
@@ -98,7 +86,8 @@ fn read_ledger(space: &KeySpace) -> (Vec<MeteredResource>, u32) {
     (resources, balancers)
 }
 
-/// Returns the sizes of the volumes and of the snapshots in the operator's accounts.
+/// Returns the sizes of the volumes and of the snapshots in the operator's accounts. They come from the ledger,
+/// because tenants can edit PersistentVolumes, and these also describe storage that the operator does not provide.
 fn storage_bytes(space: &KeySpace, directives: &fleet_model::CloudDirectives) -> (u64, u64) {
     let (snapshot, mut volumes, mut snapshots) = (space.snapshot(cloud::COLLECTION), 0u64, 0u64);
     for stored in snapshot.range(cloud::ENTRY_PREFIX, None) {
@@ -125,22 +114,6 @@ fn to_metered(line: DeletedResource) -> MeteredResource {
         created_at: line.created_at,
         deleted_at: Some(line.deleted_at),
     }
-}
-
-/// Returns the capacity of the PersistentVolumes of other drivers, or `None` if they cannot be listed.
-async fn volume_bytes(hosted: &HostedCluster) -> Option<u64> {
-    if hosted.group().space().snapshot(VOLUMES).range("", None).next().is_none() {
-        return Some(0);
-    }
-    let api = crate::join_tokens::manager_client(hosted);
-    let volumes = api.list(&Gvr::core(VOLUMES), ListOptions::default()).await.ok()?.items;
-    let capacities = volumes.iter().filter_map(|volume| {
-        if volume.field("spec.csi").is_some_and(|csi| csi["driver"] == CLOUD_VOLUME_DRIVER) {
-            return None;
-        }
-        u64::try_from(Quantity::from_json(&volume.field("spec.capacity.storage")?).ok()?.value()).ok()
-    });
-    Some(capacities.fold(0, u64::saturating_add))
 }
 
 /// Holds the cluster's own storage quota in bytes while its plan has lowered it. The API does not expose it.

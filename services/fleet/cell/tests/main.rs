@@ -3,6 +3,7 @@
 mod api_port;
 mod authorization;
 mod backup;
+mod billing;
 mod quarantine;
 
 use std::time::Duration;

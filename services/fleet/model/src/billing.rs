@@ -47,7 +47,7 @@ pub struct PriceList {
     pub machine_hour: Option<f64>,
     #[schema(minimum = 0, maximum = 1_000_000)]
     pub load_balancer_hour: Option<f64>,
-    /// The price of one GiB of PersistentVolume capacity.
+    /// The price of one GiB of cloud volumes.
     #[schema(minimum = 0, maximum = 1_000_000)]
     pub volume_gib_hour: Option<f64>,
     /// The price of one GiB of volume snapshots, counted with the size of their volumes.

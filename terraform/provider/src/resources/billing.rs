@@ -83,7 +83,7 @@ fn price_attributes() -> Vec<Attribute> {
             "Price for an hour of a machine whose type has no price of its own.",
         ),
         Attribute::number("load_balancer_hour", "Price of a load balancer for an hour."),
-        Attribute::number("volume_gib_hour", "Price of one GiB of PersistentVolumes for an hour."),
+        Attribute::number("volume_gib_hour", "Price of one GiB of cloud volumes for an hour."),
         Attribute::number("snapshot_gib_hour", "Price of one GiB of volume snapshots for an hour."),
         Attribute::number("backup_gib_hour", "Price of one GiB of backups for an hour."),
         Attribute::set("machine_types", "Prices of single machine types.", machine_type),

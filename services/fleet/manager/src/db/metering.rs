@@ -52,7 +52,7 @@ impl UsageLevel {
     }
 }
 
-/// Rounds up. A tenant can declare volumes of any size, so the result is capped at 4 PiB.
+/// Rounds up. The result is capped at 4 PiB.
 fn to_mib(bytes: u64) -> u32 {
     u32::try_from(bytes.div_ceil(1 << 20)).unwrap_or(u32::MAX)
 }

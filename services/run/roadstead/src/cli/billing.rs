@@ -115,7 +115,7 @@ pub struct EstimateArgs {
     /// Number of load balancers
     #[arg(long, default_value_t = 0, value_name = "NUMBER")]
     pub load_balancers: u32,
-    /// Capacity of all PersistentVolumes
+    /// Size of all cloud volumes
     #[arg(long, default_value_t = 0, value_name = "GIB")]
     pub volume_gib: u32,
     /// Size of all volume snapshots
