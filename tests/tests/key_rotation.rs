@@ -1,8 +1,10 @@
 //! Tests the public issuer and the rotation of a cluster's keys, with the CLI and kubectl.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use dev_testkit::{FleetOptions, Kubectl, TestFleet};
 use serde_json::{Value, json};
 
@@ -14,6 +16,24 @@ fn kubectl_with_certificate(fleet: &TestFleet, file: &str) -> Result<Kubectl> {
     let path = fleet.data().join(file);
     std::fs::write(&path, run(fleet, "cluster kubeconfig demo --certificate")?)?;
     Ok(Kubectl::new(&path))
+}
+
+/// Waits until the ConfigMaps that joining machines and pods read have exactly the CAs that the cluster trusts.
+fn wait_for_published_ca(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
+    const TIMEOUT: Duration = Duration::from_secs(60);
+    let current = kubectl_with_certificate(fleet, "current.kubeconfig")?;
+    let ca = current.ok("config view --raw -o jsonpath={.clusters[0].cluster.certificate-authority-data}")?;
+    let pem = String::from_utf8(STANDARD.decode(ca.trim())?)?;
+    ensure!(pem.contains("BEGIN CERTIFICATE"), "{pem}");
+    let cluster_info = "get configmap cluster-info -n kube-public -o jsonpath={.data.kubeconfig}";
+    kubectl.wait_for_output(
+        cluster_info,
+        &format!("certificate-authority-data: {}\n", ca.trim()),
+        TIMEOUT,
+    )?;
+    let root_ca = "get configmap kube-root-ca.crt -n default -o jsonpath={.data}";
+    kubectl.wait_for_output(root_ca, &json!({"ca.crt": pem}).to_string(), TIMEOUT)?;
+    Ok(())
 }
 
 fn fetch(fleet: &TestFleet, url: &str) -> Result<Value> {
@@ -39,8 +59,10 @@ fn old_credentials_work_until_a_rotation_is_finished() -> Result<()> {
     ensure!(status.contains("overlap") && status.contains("switched-off"), "{status}");
     let new = kubectl_with_certificate(&fleet, "new.kubeconfig")?;
     old.ok("get --raw /api")?;
+    wait_for_published_ca(&fleet, &new)?;
     run(&fleet, "cluster rotation finish demo")?;
     ensure!(!old.run("get --raw /api")?.success, "the old certificate is still accepted");
+    wait_for_published_ca(&fleet, &new)?;
 
     run(&fleet, "cluster settings demo --set service_account_issuer=public")?;
     new.ok("create serviceaccount app")?;
