@@ -130,9 +130,7 @@ async fn findings(
     target: KubernetesVersion,
 ) -> Result<Vec<UpgradeFinding>, ApiError> {
     if cluster.state != ClusterState::Ready || cluster.hibernation.is_some() {
-        return Err(ApiError::Conflict(
-            "the cluster is hibernated, or is being created or deleted".to_owned(),
-        ));
+        return Err(workflows::not_serving_error(cluster));
     }
     let (mut findings, mut failure): (Option<BTreeSet<UpgradeFinding>>, _) = (None, None);
     for response in cell_calls::query_all(state, cluster, &PreflightQuery { target }).await? {

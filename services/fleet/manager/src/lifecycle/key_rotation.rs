@@ -93,9 +93,7 @@ async fn publish(state: &ManagerState, cluster: &Cluster, reported: &PublishedKe
 /// `Conflict` if the cluster does not serve.
 pub(crate) async fn status(state: &ManagerState, cluster: &Cluster) -> Result<ClusterKeys, ApiError> {
     if cluster.state != ClusterState::Ready || cluster.hibernation.is_some() {
-        return Err(ApiError::Conflict(
-            "the cluster is hibernated, or is being created or deleted".to_owned(),
-        ));
+        return Err(workflows::not_serving_error(cluster));
     }
     Ok(query(state, cluster, None).await?.keys)
 }

@@ -86,7 +86,8 @@ impl ProviderCatalog {
         match &report.machines_only_for {
             Some(allowed) if !allowed.names.iter().any(|name| name == organization) => {
                 let message = format!(
-                    "the operator has not enabled machines of provider {} for organization {organization}",
+                    "the operator has not enabled machines of provider {} for organization {organization}; \
+                     the option for that is `roadstead up --local-machines-for {organization}`",
                     report.name
                 );
                 Err(FieldProblem::new("/provider", message))

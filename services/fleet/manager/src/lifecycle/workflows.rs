@@ -63,6 +63,17 @@ impl WorkflowRun {
     }
 }
 
+/// Returns the `Conflict` for a request that needs a serving cluster.
+pub(super) fn not_serving_error(cluster: &Cluster) -> ApiError {
+    ApiError::Conflict(if cluster.state != fleet_model::ClusterState::Ready {
+        format!("the cluster is not ready; its state is {}", cluster.state.as_str())
+    } else if cluster.hibernation.is_some() {
+        format!("the cluster is hibernated; wake it with `roadstead cluster wake {}`", cluster.name)
+    } else {
+        "the cluster has just been hibernated or deleted".to_owned()
+    })
+}
+
 /// Starts a workflow with the parameters `data`. If the operation `id` exists, returns it unchanged.
 ///
 /// # Errors
@@ -86,9 +97,7 @@ pub(crate) async fn start(
             state.changes.notify();
             Ok(row.operation)
         }
-        WorkflowStart::NotServing => {
-            Err(ApiError::Conflict("the cluster is hibernated, or is being created or deleted".to_owned()))
-        }
+        WorkflowStart::NotServing => Err(not_serving_error(cluster)),
         WorkflowStart::Busy(other) => Err(ApiError::Conflict(format!(
             "the operation {} ({}) is running on the cluster; wait until it has finished",
             other.id, other.kind
