@@ -207,7 +207,8 @@ impl MotoServer {
     /// Writes a provider configuration file for instances that reach the fleet at `gateway`. Does not write
     /// the identity file.
     pub fn write_config(&self, file: &Path, gateway: &str) -> anyhow::Result<()> {
-        let config = AwsConfig { gateway: Some(gateway.to_owned()), ..self.config() };
+        let allowed_resources = [("*".to_owned(), self.subnets.clone())].into();
+        let config = AwsConfig { gateway: Some(gateway.to_owned()), allowed_resources, ..self.config() };
         Ok(std::fs::write(file, serde_json::to_vec_pretty(&config)?)?)
     }
 
