@@ -18,20 +18,20 @@ const SAMPLE_SIZE: usize = 40;
 /// The most allocations that each request may make, sorted by name. A limit is about 1.5 times the count when it was
 /// set. The lists and the watch have `allocations::PODS` objects.
 const ALLOCATION_LIMITS: [(&str, u64); 14] = [
-    ("apply ConfigMap", 1500),
-    ("apply custom resource", 2500),
-    ("bind Pod", 2000),
-    ("create ConfigMap", 1000),
-    ("create Pod", 2000),
-    ("create custom resource", 1500),
-    ("get ConfigMap", 500),
-    ("list pods as JSON", 1000),
-    ("list pods as Table", 5000),
-    ("list pods as protobuf", 5000),
-    ("patch ConfigMap", 1200),
-    ("patch Pod", 2500),
-    ("patch Pod status", 2500),
-    ("watch pods", 3000),
+    ("apply ConfigMap", 870),
+    ("apply custom resource", 1440),
+    ("bind Pod", 1490),
+    ("create ConfigMap", 560),
+    ("create Pod", 1270),
+    ("create custom resource", 770),
+    ("get ConfigMap", 230),
+    ("list pods as JSON", 270),
+    ("list pods as Table", 1430),
+    ("list pods as protobuf", 460),
+    ("patch ConfigMap", 740),
+    ("patch Pod", 2000),
+    ("patch Pod status", 1420),
+    ("watch pods", 690),
 ];
 
 /// Run it with `--nocapture` to see the counts.
