@@ -97,8 +97,12 @@ impl<'a> PodFields<'a> {
         Ok(pod)
     }
 
+    fn condition(&self, condition_type: &str) -> Option<&PodCondition<'a>> {
+        self.conditions.get(condition_type)
+    }
+
     fn is_true(&self, condition_type: &str) -> bool {
-        self.conditions.get(condition_type).is_some_and(|condition| condition.is_true)
+        self.condition(condition_type).is_some_and(|condition| condition.is_true)
     }
 }
 
@@ -152,11 +156,7 @@ fn pod_cells(row: &RowSource<'_>) -> Vec<Value> {
     let pod = PodFields::read(JsonCursor::new(row.object.body())).unwrap_or_default();
     let (phase, pod_reason) = (pod.phase.text(), pod.reason.text());
     let mut reason = non_empty_or(&pod_reason, &phase);
-    if pod
-        .conditions
-        .get("PodScheduled")
-        .is_some_and(|condition| condition.reason.text() == "SchedulingGated")
-    {
+    if pod.condition("PodScheduled").is_some_and(|condition| condition.reason.text() == "SchedulingGated") {
         reason = "SchedulingGated";
     }
     let sidecars: BTreeSet<Cow<'_, str>> = pod
