@@ -4,6 +4,7 @@
 //! regardless of the request's `fieldValidation`, because no manager could own it. The messages and their
 //! order match `structured-merge-diff` (`typed/validate.go`).
 
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
 use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageId, MessageInfo, kinds};
@@ -61,8 +62,9 @@ enum ValuePath<'a> {
     Root,
     Member(&'a ValuePath<'a>, &'a str),
     Index(&'a ValuePath<'a>, usize),
-    /// An item of an associative list, with its path element.
-    Item(&'a ValuePath<'a>, &'a str),
+    /// An item of an associative list, with its path element and, once it was formatted, its path. The element can
+    /// be as large as the request, so it must not be parsed again for each error.
+    Item(&'a ValuePath<'a>, &'a str, OnceCell<String>),
 }
 
 impl ValuePath<'_> {
@@ -71,7 +73,9 @@ impl ValuePath<'_> {
             ValuePath::Root => String::new(),
             ValuePath::Member(parent, key) => append_path(&parent.format(), &format!(".{key}")),
             ValuePath::Index(parent, index) => append_path(&parent.format(), &format!("[{index}]")),
-            ValuePath::Item(parent, element) => append_path(&parent.format(), &format_element(element)),
+            ValuePath::Item(parent, element, formatted) => {
+                formatted.get_or_init(|| append_path(&parent.format(), &format_element(element))).clone()
+            }
         }
     }
 }
@@ -169,7 +173,7 @@ impl TypeChecker<'_> {
                     if elements.contains(element) {
                         self.report(path, format!("duplicate entries for key {}", format_element(element)));
                     }
-                    ValuePath::Item(path, element)
+                    ValuePath::Item(path, element, OnceCell::new())
                 }
                 None => ValuePath::Index(path, index),
             };
@@ -274,4 +278,21 @@ impl ScalarType {
 
 fn type_mismatch_message(type_name: &str, value: &Value) -> String {
     format!("expected {type_name}, got &{{{}}}", go::format_value(value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn path_of_an_item_is_formatted_once() {
+        let root = ValuePath::Root;
+        let list = ValuePath::Member(&root, "ports");
+        let mut item = ValuePath::Item(&list, r#"k:{"port":80}"#, OnceCell::new());
+        assert_eq!(ValuePath::Member(&item, "a").format(), ".ports[port=80].a");
+        if let ValuePath::Item(_, element, _) = &mut item {
+            *element = r#"k:{"port":81}"#;
+        }
+        assert_eq!(ValuePath::Member(&item, "b").format(), ".ports[port=80].b");
+    }
 }
