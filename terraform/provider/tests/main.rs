@@ -142,7 +142,9 @@ output "name" {
     ensure!(terraform.plan()?.is_empty(), "{:?}", terraform.plan()?);
     assert_eq!(fake.state().pools[0]["config"], json!({"autoscaling": {"max_size": 4}}));
     terraform.write(&autoscaled.replace("autoscaling =", "cloud_provider = \"aws\"\n  autoscaling ="))?;
-    assert_eq!(terraform.plan()?, ["roadstead_node_pool.workers: delete+create"]);
+    let refusal = format!("{:#}", terraform.plan().unwrap_err());
+    ensure!(refusal.contains("cloud_provider cannot change from local to aws"), "{refusal}");
+    terraform.write(&autoscaled)?;
 
     terraform.ok(&["destroy", "-auto-approve", "-no-color"])?;
     let state = fake.state();
