@@ -87,7 +87,7 @@ impl ProviderCatalog {
             Some(allowed) if !allowed.names.iter().any(|name| name == organization) => {
                 let message = format!(
                     "the operator has not enabled machines of provider {} for organization {organization}; \
-                     the option for that is `roadstead up --local-machines-for {organization}`",
+                     that takes `roadstead up --local-machines-for`, or `machines_only_for` in the configuration",
                     report.name
                 );
                 Err(FieldProblem::new("/provider", message))
