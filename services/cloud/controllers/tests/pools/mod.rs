@@ -9,7 +9,7 @@ use base_clock::{Clock, Timestamp};
 use base_ids::NodePoolId;
 use cloud_controllers::{LedgerPhase, LedgerResource, MachinePhase};
 use cloud_interface::fake::{FakeProvider, ProviderCall};
-use cloud_interface::{ClientToken, MachineState, Taint};
+use cloud_interface::{ClientToken, CloudError, CloudProvider, MachineSpec, MachineState, Taint};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
@@ -198,6 +198,51 @@ async fn stale_reads_cause_no_duplicate_and_an_interrupted_machine_is_replaced()
     let machines = cluster.cloud.machines();
     assert!(matches!(&machines[..], [new] if new.spot && new.id != old.id), "{machines:?}");
     assert!(has_event(&cluster, "SpotInterruption"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_hour_without_the_cloud_api_is_reported_and_duplicates_no_machine() {
+    let cluster = start().await;
+    let (cloud, id) = (&cluster.cloud, cluster.pool(1));
+    run_for(&cluster, 20).await;
+    let outage = CloudError::Unavailable("no route to host".to_owned());
+    let keep_failing = |call| (0..2000).for_each(|_| cloud.fail(call, outage.clone()));
+
+    // The outage begins after the cloud has created a machine, and before its response arrives.
+    cloud.lose_response(ProviderCall::CreateMachine);
+    keep_failing(ProviderCall::CreateMachine);
+    cluster.resize(id, 2);
+    run_for(&cluster, 10).await;
+    let before = names(&cluster);
+    assert_eq!(before.len(), 2);
+    keep_failing(ProviderCall::Describe);
+    keep_failing(ProviderCall::ListMachines);
+    run_for(&cluster, 3600).await;
+    let reported = conditions(&cluster);
+    assert!(reported.iter().any(|item| item == "ProviderUnavailable CloudUnreachable"), "{reported:?}");
+    let message = cluster.status().pools.remove(0).message;
+    assert!(message.contains("retried automatically"), "{message}");
+    assert!(has_event(&cluster, "CloudUnreachable"));
+    assert!(cloud.count(ProviderCall::ListMachines) < 360, "the listings back off");
+
+    // End the outage by using up the remaining faults. The unknown machine type creates nothing.
+    let invalid = MachineSpec {
+        cluster: cluster.id,
+        client_token: "unused".parse().unwrap(),
+        name: "unused".to_owned(),
+        machine_type: "enormous".to_owned(),
+        join: Default::default(),
+        tags: Default::default(),
+        options: Default::default(),
+    };
+    while cloud.create_machine(&invalid).await.is_err_and(|error| error == outage) {}
+    while cloud.describe().await.is_err() {}
+    while cloud.list_machines(cluster.id).await.is_err() {}
+    run_for(&cluster, 300).await;
+    assert_eq!(names(&cluster), before);
+    assert_eq!(conditions(&cluster), [""; 0]);
+    let machines = cluster.status().pools.remove(0).machines;
+    assert_eq!(machines.iter().map(|machine| machine.phase).collect::<Vec<_>>(), [MachinePhase::Joined; 2]);
 }
 
 #[tokio::test(start_paused = true)]
