@@ -185,6 +185,49 @@ async fn load_balancer_matches_its_spec_and_is_updated_in_place() {
         moto.resource_counts().await,
         "instances 0, balancers 0, target groups 0, listeners 0, security groups 0"
     );
+    static_addresses_and_certificates_are_applied(&moto).await;
+}
+
+async fn static_addresses_and_certificates_are_applied(moto: &MotoServer) {
+    let allocations = [moto.allocate_address().await, moto.allocate_address().await];
+    let addresses = ["10.0.0.200", "10.0.1.200"].map(str::to_owned);
+    let certificates =
+        ["default", "old", "new"].map(|name| format!("arn:aws:iam::123456789012:server-certificate/{name}"));
+    let mut config = moto.config();
+    let subnets = config.subnet_ids.clone();
+    let allowed = allocations.iter().chain(&addresses).chain(&certificates).cloned().collect();
+    config.allowed_resources = [("*".to_owned(), allowed)].into();
+    let aws = AwsProvider::connect(config, SystemClock::shared()).await.unwrap();
+    // Moto does not store the addresses, so this checks the request.
+    let assert_mapped = |field: &str, values: &[String; 2]| {
+        let request = moto.last_request("CreateLoadBalancer");
+        for (index, (subnet, value)) in subnets.iter().zip(values).enumerate() {
+            let member = format!("SubnetMappings.member.{}", index + 1);
+            for expected in [format!("{member}.SubnetId={subnet}"), format!("{member}.{field}={value}")] {
+                assert!(request.contains(&expected), "{expected} is not in {request:?}");
+            }
+        }
+    };
+
+    // Each private address goes to the subnet that contains it.
+    let mut spec = balancer(ClusterId::generate(), "private");
+    spec.options.private_addresses = addresses.iter().rev().map(|text| text.parse().unwrap()).collect();
+    aws.ensure_balancer(&spec).await.unwrap();
+    assert_mapped("PrivateIPv4Address", &addresses);
+
+    let mut spec = balancer(spec.cluster, "public");
+    spec.options.internal = Some(false);
+    spec.options.address_allocations = allocations.to_vec();
+    spec.options.tls_ports = vec![80];
+    for by_name in &certificates[1..] {
+        spec.options.certificates = vec![certificates[0].clone(), by_name.clone()];
+        let id = aws.ensure_balancer(&spec).await.unwrap().id;
+        assert_eq!(moto.certificates(&id).await, spec.options.certificates);
+    }
+    assert_mapped("AllocationId", &allocations);
+    spec.options.address_allocations.clear();
+    let error = aws.ensure_balancer(&spec).await.unwrap_err();
+    assert!(error.to_string().contains("recreate the Service"), "{error}");
 }
 
 /// Injects AWS failures and checks the resulting error. After any failure, retrying the call must result in

@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use aws_sdk_ec2::config::timeout::TimeoutConfig;
-use aws_sdk_ec2::types::{Filter, Instance, ResourceType, Tag, TagSpecification};
+use aws_sdk_ec2::types::{DomainType, Filter, Instance, ResourceType, Tag, TagSpecification};
 use aws_sdk_elasticloadbalancingv2::types::{LoadBalancerAttribute, TargetGroupAttribute};
 use axum::Router;
 use axum::body::{Body, Bytes};
@@ -196,6 +196,13 @@ impl MotoServer {
         self.proxy.requests.lock().unwrap().iter().filter(|body| is_action(body, action)).count() as u64
     }
 
+    /// Returns the parameters of the latest call of `action`, each as `name=value`.
+    pub fn last_request(&self, action: &str) -> Vec<String> {
+        let requests = self.proxy.requests.lock().unwrap();
+        let body = requests.iter().rfind(|body| is_action(body, action)).expect("a request");
+        String::from_utf8_lossy(body).split('&').map(str::to_owned).collect()
+    }
+
     /// Waits until a response is being held.
     pub async fn wait_for_held_response(&self) {
         self.proxy.held.notified().await;
@@ -375,6 +382,20 @@ impl MotoServer {
         let listener = &listeners.listeners()[0];
         let group = listener.default_actions()[0].target_group_arn().unwrap();
         [arn, group].map(str::to_owned)
+    }
+
+    /// Allocates an Elastic IP address, and returns the allocation's ID.
+    pub async fn allocate_address(&self) -> String {
+        self.ec2.allocate_address().domain(DomainType::Vpc).send().await.unwrap().allocation_id.unwrap()
+    }
+
+    /// Returns the certificates of a load balancer with one listener, starting with the default.
+    pub async fn certificates(&self, name: &str) -> Vec<String> {
+        let [arn, _] = self.balancer_arns(name).await;
+        let listeners = self.elb.describe_listeners().load_balancer_arn(arn).send().await.unwrap();
+        let listener = listeners.listeners()[0].listener_arn().unwrap();
+        let listed = self.elb.describe_listener_certificates().listener_arn(listener).send().await.unwrap();
+        listed.certificates().iter().filter_map(|item| item.certificate_arn.clone()).collect()
     }
 
     /// Returns whether cross-zone load balancing and the PROXY protocol are enabled.
