@@ -95,6 +95,7 @@ async fn view_fork_and_restore_do_not_revive_revoked_access() -> Result<()> {
     let restore_result = json(&fleet, &format!("restore demo --to {time}"))?;
     fleet.kill()?;
     fleet.restart()?;
+    restore_is_a_finished_operation(&fleet, &restore_result).await?;
     let demo = TestCluster::open(&fleet, "demo")?;
     assert_eq!(demo.names().await?, ["old"]);
     ensure!(
@@ -115,6 +116,21 @@ async fn view_fork_and_restore_do_not_revive_revoked_access() -> Result<()> {
     cli(&fleet, &format!("restore demo --to {}", restore_result["previous_revision"]))?;
     assert_eq!(demo.names().await?, ["new"]);
     undelete_restores_a_namespace(&fleet, &demo).await
+}
+
+/// Checks that the only restore of `demo` is listed as an operation, whose ID leads to the `expected` result.
+async fn restore_is_a_finished_operation(fleet: &TestFleet, expected: &Value) -> Result<()> {
+    const ORGANIZATION: &str = "/api/v1/organizations/demo";
+    let client = fleet.client()?;
+    let listed: Value = client.get(&format!("{ORGANIZATION}/operations")).await?;
+    let is_restore = |item: &&Value| item["kind"] == "cluster.restore" && item["target"] == "demo";
+    let operation = listed["items"].as_array().into_iter().flatten().find(is_restore);
+    let operation = operation.with_context(|| format!("no restore in {listed}"))?;
+    ensure!(operation["state"] == "succeeded" && operation["progress"] == 100, "{operation}");
+    let id = operation["id"].as_str().context("no ID")?;
+    let actual: Value = client.get(&format!("{ORGANIZATION}/clusters/demo/restores/{id}")).await?;
+    ensure!(actual == *expected, "{actual} differs from {expected}");
+    Ok(())
 }
 
 async fn undelete_restores_a_namespace(fleet: &TestFleet, demo: &TestCluster) -> Result<()> {
