@@ -46,6 +46,22 @@ fn fetch(fleet: &TestFleet, url: &str) -> Result<Value> {
     Ok(serde_json::from_str(&body)?)
 }
 
+fn status_shows_one_unready_node(fleet: &TestFleet) -> Result<()> {
+    let output = run(fleet, "cluster get demo")?;
+    let words = output.split_whitespace().collect::<Vec<_>>().join(" ");
+    for expected in [
+        "ENDPOINT ZONES NODES",
+        &format!("https://{} local 0/1", fleet.gateway),
+        "Available True",
+        "ReplicasHealthy True 1 of 1 replicas are healthy",
+        "NodesReady False 0 of 1 nodes are Ready",
+        "Quarantined False",
+    ] {
+        ensure!(words.contains(expected), "{expected:?} is not in\n{output}");
+    }
+    Ok(())
+}
+
 #[test]
 fn old_credentials_work_until_a_rotation_is_finished() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions { demo: true, ..FleetOptions::default() })?;
@@ -54,6 +70,7 @@ fn old_credentials_work_until_a_rotation_is_finished() -> Result<()> {
         &["create", "--validate=false", "-f", "-"],
         &json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "switched-off"}}).to_string(),
     )?;
+    status_shows_one_unready_node(&fleet)?;
     run(&fleet, "cluster rotation start demo --target ca --hold")?;
     let status = run(&fleet, "cluster rotation status demo")?;
     ensure!(status.contains("overlap") && status.contains("switched-off"), "{status}");
