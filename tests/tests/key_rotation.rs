@@ -19,7 +19,7 @@ fn kubectl_with_certificate(fleet: &TestFleet, file: &str) -> Result<Kubectl> {
 }
 
 /// Waits until the ConfigMaps that joining machines and pods read have exactly the CAs that the cluster trusts.
-fn wait_for_published_ca(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
+pub(crate) fn wait_for_published_ca(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
     const TIMEOUT: Duration = Duration::from_secs(60);
     let current = kubectl_with_certificate(fleet, "current.kubeconfig")?;
     let ca = current.ok("config view --raw -o jsonpath={.clusters[0].cluster.certificate-authority-data}")?;

@@ -49,7 +49,20 @@ fn second_machine_joins_or_gets_a_clear_error() -> Result<()> {
     chaos::one_client_cannot_exhaust_the_tunnel(&kubectl, &machine).context("a greedy client")?;
     let restarted = chaos::agent_survives_kills(&fleet, &machine, &command, restarted).context("kill -9")?;
     leave::drains_and_cleans(&fleet, &machine, restarted).context("leave")?;
+    let command = rotate_ca(&fleet, &command).context("CA rotation")?;
     leave::leaves_without_an_agent(&fleet, &machine, &command).context("second join and leave")
+}
+
+/// Replaces the cluster's CA, and returns a join command for the new one.
+fn rotate_ca(fleet: &TestFleet, old: &JoinCommand) -> Result<JoinCommand> {
+    const HASH: &str = "--discovery-token-ca-cert-hash";
+    fleet.roadstead(&["cluster", "rotation", "start", "demo", "--target", "ca"])?;
+    let renewed = fleet.roadstead(&["cluster", "kubeconfig", "demo", "--certificate"])?;
+    std::fs::write(fleet.demo_kubeconfig(), renewed)?;
+    crate::key_rotation::wait_for_published_ca(fleet, &fleet.kubectl())?;
+    let new = JoinCommand::print(fleet)?;
+    ensure!(new.value(HASH)? != old.value(HASH)?, "the join command still has the old CA's hash");
+    Ok(new)
 }
 
 /// The output of `roadstead cluster join-command`, split into arguments.
