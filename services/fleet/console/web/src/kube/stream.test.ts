@@ -45,3 +45,8 @@ test("the stream is canceled when the consumer stops", async () => {
   for await (const _ of lines(endless)) break;
   expect(cancelled).toBe(true);
 });
+
+test("a broken connection is reported in plain words", async () => {
+  const broken = new ReadableStream<Uint8Array>({ pull: (controller) => controller.error(new TypeError("network error")) });
+  await expect(lines(broken).next()).rejects.toMatchObject({ status: 0, title: "Connection lost" });
+});

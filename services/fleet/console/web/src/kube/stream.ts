@@ -1,5 +1,7 @@
 /** Splits a streaming response into lines as they arrive. Used for watches and followed logs. */
 
+import { ApiError } from "../api/http";
+
 /** Longer lines are truncated, which bounds the memory used for buffering. */
 const MAX_LINE = 2 * 1024 * 1024;
 
@@ -10,7 +12,7 @@ export async function* lines(body: ReadableStream<Uint8Array>): AsyncGenerator<s
   let rest = "";
   try {
     for (;;) {
-      const { done, value } = await reader.read();
+      const { done, value } = await reader.read().catch(connectionLost);
       rest += done ? decoder.decode() : decoder.decode(value, { stream: true });
       const parts = rest.split("\n");
       rest = parts.pop() ?? "";
@@ -26,4 +28,9 @@ export async function* lines(body: ReadableStream<Uint8Array>): AsyncGenerator<s
     // Cancel the response when the consumer stops iterating.
     await reader.cancel().catch(() => {});
   }
+}
+
+/** Browsers report a broken connection as a `TypeError` with a text such as "network error". */
+function connectionLost(thrown: unknown): never {
+  throw thrown instanceof TypeError ? new ApiError(0, "Connection lost", "Retrying automatically.") : thrown;
 }
