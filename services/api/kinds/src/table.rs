@@ -5,8 +5,7 @@ use std::collections::HashMap;
 use api_machinery::Gvk;
 use serde_json::{Map, Value};
 
-/// A hash map for the table. Clients cannot add keys to it, so it needs no keyed hash, which is several times
-/// slower.
+/// A hash map for the table. Clients cannot add keys to it, so it needs no keyed hash, which is slower.
 pub(crate) type TableMap<K, V> = HashMap<K, V, foldhash::fast::FixedState>;
 
 /// Identifies a [`MessageInfo`]. Look it up with [`crate::KindTable::message`].

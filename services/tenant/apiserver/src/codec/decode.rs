@@ -433,7 +433,7 @@ pub async fn patch(
 }
 
 /// Parses an apply configuration as JSON, if a YAML parser would return the same value. Client libraries send
-/// compact JSON, which the JSON parser reads several times faster.
+/// compact JSON, which the JSON parser reads faster.
 fn parse_plain_json(raw: &[u8]) -> Option<ParsedYaml> {
     let text = raw.strip_suffix(b"\n").unwrap_or(raw);
     // Without an early exit, the compiler checks many bytes at a time.
