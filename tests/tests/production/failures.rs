@@ -9,6 +9,7 @@ use dev_testkit::{check_time, time_limit};
 use super::ProductionFleet;
 use super::guide::wait_until_healthy;
 use super::lab::{ZONES, eventually};
+use super::probe::RECONNECT_DELAY;
 
 /// The requirements for a lost zone.
 const MAX_WRITE_PAUSE: Duration = Duration::from_secs(3);
@@ -95,6 +96,8 @@ pub fn processes_are_killed(fleet: &mut ProductionFleet) -> Result<()> {
             })?;
             fleet.lab.service("kill", [stopped])?;
             fleet.runtime.block_on(created.write(stopped))?;
+            // A write retries only once, so its retry must not meet the next kill.
+            sleep(3 * RECONNECT_DELAY);
         }
         // A gateway starts, and tenants work, while the database is down.
         fleet.lab.postgres.kill()?;

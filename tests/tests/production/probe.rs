@@ -20,6 +20,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// The time is split between the addresses of the gateways.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
 
+/// The wait before the retry after a closed connection. The kernel closes the sockets of a killed gateway one at a
+/// time, so an immediate retry can reach its listener and be reset too.
+pub const RECONNECT_DELAY: Duration = Duration::from_millis(500);
+
 /// The number of times that client-go follows Retry-After.
 const MAX_RETRIES: usize = 10;
 
@@ -76,6 +80,7 @@ impl ClusterClient {
                 Ok(response) => response,
                 Err(error) if !was_closed && !error.is_timeout() => {
                     was_closed = true;
+                    tokio::time::sleep(RECONNECT_DELAY).await;
                     continue;
                 }
                 Err(error) => return Err(error.into()),
