@@ -283,7 +283,8 @@ impl TestFleet {
         bail!("`up` did not stop within {STOP_TIMEOUT:?}\n{}", self.logs())
     }
 
-    /// Kills `up`, the cells, the gateway and the local cloud provider with SIGKILL.
+    /// Kills `up`, the cells, the gateway and the local cloud provider with SIGKILL, and waits until they have
+    /// released their locks and ports.
     pub fn kill(&mut self) -> Result<()> {
         let mut child_pids = self.children("cell")?;
         child_pids.extend(self.children("gateway")?);
@@ -291,9 +292,14 @@ impl TestFleet {
         let Some(mut child) = self.child.take() else { return Ok(()) };
         child.kill()?;
         child.wait()?;
-        for pid in child_pids {
+        for pid in &child_pids {
             // The process may have exited with its parent.
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+            let _ = kill(Pid::from_raw(*pid), Signal::SIGKILL);
+        }
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        while let Some(pid) = child_pids.iter().find(|pid| !process::has_exited(**pid)) {
+            anyhow::ensure!(Instant::now() < deadline, "process {pid} did not exit within {STOP_TIMEOUT:?}");
+            std::thread::sleep(Duration::from_millis(5));
         }
         Ok(())
     }

@@ -25,6 +25,14 @@ pub fn children_of(parent: i32) -> Result<Vec<i32>> {
     Ok(children)
 }
 
+/// Returns true if all threads of a process have exited, so that its files are closed.
+pub(crate) fn has_exited(pid: i32) -> bool {
+    // A zombie has exited, but its new parent may not have reaped it yet. The state is only the main thread's.
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
+    threads <= 1 && stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with('Z'))
+}
+
 /// Returns the command-line arguments of a process. The result is empty text if the process has exited.
 pub fn command_line_of(pid: i32) -> Vec<String> {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -80,12 +88,6 @@ mod tests {
     use super::*;
 
     const INSIDE: &str = "ROADSTEAD_TEST_BOUND";
-
-    fn has_exited(pid: i32) -> bool {
-        // A zombie has exited, but its new parent may not have reaped it yet.
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with('Z'))
-    }
 
     fn wait_for_exit(pid: i32) {
         let deadline = Instant::now() + Duration::from_secs(10);
