@@ -175,7 +175,9 @@ async fn idles_with_a_node_and_detects_its_failure(fleet: &TestFleet) -> Result<
     let mut lease = api.create(LEASES, &json!({"metadata": {"name": "n"}})).await?;
     let mut accounts = cluster.watch("/api/v1/namespaces/later/serviceaccounts?watch=1").await?;
     let mut nodes = cluster.watch("/api/v1/nodes?watch=1").await?;
+    let mut renewed_at = Instant::now();
     let mut is_idle_after_renewal = async || {
+        renewed_at = Instant::now();
         let before = revision(&lease)?;
         lease["spec"] = json!({"renewTime": format!("2026-01-01T00:00:00.{before:06}Z")});
         lease = api.call(Method::PUT, &format!("{LEASES}/n"), Some(&lease)).await?.1;
@@ -190,11 +192,11 @@ async fn idles_with_a_node_and_detects_its_failure(fleet: &TestFleet) -> Result<
         async || Ok(is_idle_after_renewal().await? && cluster.logged(fleet, "cluster is idle")? > idle_count);
     wait_until("it is idle again", is_idle_again).await?;
 
-    let died = Instant::now();
     wait_until("the missing heartbeats are detected", async || Ok(cluster.activity().await? == Active))
         .await?;
     wait_for_text(&mut nodes, "NodeStatusUnknown").await?;
-    ensure!(died.elapsed() > Duration::from_secs(35), "it had no grace period: {:?}", died.elapsed());
+    let silence = renewed_at.elapsed();
+    ensure!(silence > Duration::from_secs(35), "it had no grace period: {silence:?}");
     Ok(())
 }
 
