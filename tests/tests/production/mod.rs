@@ -193,8 +193,15 @@ impl ProductionFleet {
     }
 
     fn status_of(&self, client: &ClusterClient) -> Result<u16> {
-        let request = client.request(Method::GET, &format!("{CONFIG_MAPS}?limit=1"));
-        Ok(self.runtime.block_on(async { request.send().await })?.status().as_u16())
+        retry_connect_timeouts(|| {
+            let request = client.request(Method::GET, &format!("{CONFIG_MAPS}?limit=1"));
+            Ok(self.runtime.block_on(async { request.send().await })?.status().as_u16())
+        })
+    }
+
+    /// Creates one ConfigMap.
+    fn write(&self, client: &ClusterClient, name: &str) -> Result<()> {
+        retry_connect_timeouts(|| self.runtime.block_on(client.write(name)))
     }
 
     fn wait_for_status(&self, client: &ClusterClient, expected: u16) -> Result<()> {
@@ -218,6 +225,22 @@ struct Credential {
     id: String,
     token_file: String,
     client: ClusterClient,
+}
+
+/// Calls `send` again if it timed out before it could send its request. Any other error is final.
+///
+/// The clients' connect timeout is short and includes the TLS handshake. An unreachable gateway uses up half of it,
+/// and a busy machine can use up the rest.
+fn retry_connect_timeouts<T>(send: impl Fn() -> Result<T>) -> Result<T> {
+    const MAX_RETRIES: usize = 4;
+    let is_connect_timeout = |error: &reqwest::Error| error.is_connect() && error.is_timeout();
+    for _ in 0..MAX_RETRIES {
+        match send() {
+            Err(error) if error.downcast_ref::<reqwest::Error>().is_some_and(is_connect_timeout) => {}
+            outcome => return outcome,
+        }
+    }
+    send()
 }
 
 /// Returns the value in a line of Prometheus's text format.
