@@ -5,6 +5,7 @@ use crate::support;
 use std::io::Read;
 
 use crate::support::{TestCluster, cluster};
+use futures::future::join_all;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 
@@ -147,8 +148,10 @@ async fn slowly_read_list_is_a_consistent_snapshot() {
         assert_eq!(cluster.admin_send("POST", SECRETS, body).await.code, 201);
     };
     let expected: Vec<(String, usize)> = (0..1024).map(|number| (format!("s{number:04}"), 4)).collect();
-    for (name, _) in &expected {
-        create(name.clone()).await;
+    // Each request opens its own connection, and spends most of its time waiting.
+    for batch in expected.chunks(16) {
+        let creates: Vec<_> = batch.iter().map(|(name, _)| create(name.clone())).collect();
+        join_all(creates).await;
     }
     let protobuf = list(&cluster, &[("accept", PROTOBUF)]).await;
     assert_eq!(names_and_values(&decoded(&protobuf.body, "SecretList", "")), expected);
