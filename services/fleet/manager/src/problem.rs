@@ -160,7 +160,7 @@ impl From<DriveError> for ApiError {
         match error {
             DriveError::Cell(status) if status.metadata().contains_key(fleet_rpc::KEY_UNAVAILABLE) => {
                 tracing::error!(
-                    why = status.message(),
+                    reason = status.message(),
                     "failed to handle request: the cluster's key is not available"
                 );
                 let reason = "the cluster's encryption key is not available; the cluster will be served again \
@@ -179,13 +179,13 @@ impl From<DriveError> for ApiError {
             // The cell's message names files and is meant only for the operator.
             DriveError::Cell(status) if status.code() == tonic::Code::DataLoss => {
                 tracing::error!(
-                    why = status.message(),
+                    reason = status.message(),
                     "failed to handle request: the cluster's data is damaged"
                 );
                 ApiError::Unavailable(DATA_LOST.to_owned())
             }
             DriveError::Cell(status) if status.code() == tonic::Code::ResourceExhausted => {
-                tracing::error!(why = status.message(), "failed to handle request: a cell's disk is full");
+                tracing::error!(reason = status.message(), "failed to handle request: a cell's disk is full");
                 ApiError::Unavailable("the disk of the cluster's cell is full; try again later".to_owned())
             }
             DriveError::Cell(_) => {

@@ -125,7 +125,10 @@ pub(crate) async fn restore_decisions(state: &ManagerState, decisions: &[String]
             Decision::Format(format) if format > known.format => state.db.raise_format(format).await?,
             _ => continue,
         }
-        tracing::warn!(?decision, "restored a decision that the database had lost");
+        tracing::warn!(
+            ?decision,
+            "restored a fleet decision from a member, because the database had lost it"
+        );
         changed = true;
     }
     if changed {

@@ -87,7 +87,7 @@ fn watch(cell: &Arc<CellState>, runtime: &Handle, stall_timeout: Duration, stop:
                 warned_at.retain(|_, time| time.elapsed() < WARNING_INTERVAL);
                 warned_at.entry(work.cluster).or_insert_with(|| {
                     let activity = work.activity.as_deref();
-                    tracing::warn!(tenant = %work.cluster, activity, ?cpu_time, "work is running without yielding");
+                    tracing::warn!(tenant = %work.cluster, activity, ?cpu_time, "a task of the cluster is using the CPU without yielding");
                     Instant::now()
                 });
             }

@@ -201,7 +201,7 @@ pub(crate) async fn run(state: Arc<ManagerState>) {
     tokio::time::sleep(FIRST_SWEEP_DELAY).await;
     loop {
         if let Err(error) = list_within(&state, DAILY_SWEEP_TIMEOUT).await {
-            tracing::warn!(why = error.response_parts().2.as_str(), "failed to sweep the cloud accounts");
+            tracing::warn!(reason = error.response_parts().2.as_str(), "failed to sweep the cloud accounts");
         }
         tokio::time::sleep(SWEEP_INTERVAL).await;
     }

@@ -375,7 +375,12 @@ async fn insert_if_missing(tx: &mut DbTransaction, table: &Table, record: &Recor
     let mut record = record.clone();
     if !rows_of(tx, table, "WHERE name = $1", text(&record, "name")).await?.is_empty() {
         let name = unique_name(&record);
-        tracing::warn!(table = table.name, taken = text(&record, "name"), name, "adopted under another name");
+        tracing::warn!(
+            table = table.name,
+            taken = text(&record, "name"),
+            name,
+            "renamed a recovered organization or cell, because its name is taken"
+        );
         record.insert("name".to_owned(), name.into());
     }
     tx.run(table.upsert(&record)).await.map(drop)

@@ -181,7 +181,7 @@ pub(crate) async fn step(state: Arc<ManagerState>, run: WorkflowRun) -> Result<O
     }
     // The agents also ask for the version by themselves, so this only makes them follow sooner.
     if let Err(error) = cell_calls::query(&state, cluster, &SetNodeVersion { version: change.to }).await {
-        tracing::warn!(tenant = %cluster.id, why = error.response_parts().2.as_str(), "failed to set the version of the nodes");
+        tracing::warn!(tenant = %cluster.id, reason = error.response_parts().2.as_str(), "failed to set the version of the nodes");
     }
     Ok(OperationProgress::done(match run.operation.kind {
         OperationKind::ClusterRehearse => {
@@ -243,7 +243,7 @@ pub(crate) async fn run(state: Arc<ManagerState>) {
     loop {
         tokio::time::sleep(SEARCH_INTERVAL).await;
         if let Err(error) = start_due(&state, &mut attempts).await {
-            tracing::warn!(why = error.response_parts().2.as_str(), "failed to start automatic upgrades");
+            tracing::warn!(reason = error.response_parts().2.as_str(), "failed to start automatic upgrades");
         }
     }
 }

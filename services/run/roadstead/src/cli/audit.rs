@@ -66,7 +66,7 @@ pub struct AuditRangeArgs {
     /// Earliest time: an age such as 2h, or a time in RFC 3339
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub since: Option<Timestamp>,
-    /// Latest time, in the same form
+    /// Latest time: an age such as 1h, or a time in RFC 3339
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub until: Option<Timestamp>,
     /// Maximum number of events

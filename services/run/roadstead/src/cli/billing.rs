@@ -115,16 +115,16 @@ pub struct EstimateArgs {
     /// Number of load balancers
     #[arg(long, default_value_t = 0, value_name = "NUMBER")]
     pub load_balancers: u32,
-    /// Size of all cloud volumes
+    /// Expected total size of the cloud volumes, in GiB
     #[arg(long, default_value_t = 0, value_name = "GIB")]
     pub volume_gib: u32,
-    /// Size of all volume snapshots
+    /// Expected total size of the volume snapshots, in GiB
     #[arg(long, default_value_t = 0, value_name = "GIB")]
     pub snapshot_gib: u32,
     /// Use the prices of spot machines
     #[arg(long)]
     pub spot: bool,
-    /// Size of the backup
+    /// Expected size of the cluster's backup, in GiB
     #[arg(long, default_value_t = 0, value_name = "GIB")]
     pub backup_gib: u32,
     #[command(flatten)]

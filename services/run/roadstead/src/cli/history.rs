@@ -53,10 +53,10 @@ pub struct DiffArgs {
     /// Namespace of the object
     #[arg(long, short = 'n', default_value = "default")]
     pub namespace: String,
-    /// The earlier moment: a revision, an age such as 2h, or a time in RFC 3339
+    /// Earlier point to compare: a revision, an age such as 2h, or a time in RFC 3339
     #[arg(long, value_name = "POINT", value_parser = parse_point)]
     pub from: RestoreTarget,
-    /// The later moment, in the same form
+    /// Later point to compare: a revision, an age such as 1h, or a time in RFC 3339
     #[arg(long, value_name = "POINT", value_parser = parse_point, default_value = "latest")]
     pub to: RestoreTarget,
     /// Print the values of a Secret

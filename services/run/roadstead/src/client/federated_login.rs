@@ -57,7 +57,9 @@ pub(super) async fn sign_in(
     }
     let verifier = URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
     let challenge = URL_SAFE_NO_PAD.encode(Sha256::digest(verifier.as_bytes()));
-    let listener = TcpListener::bind("127.0.0.1:0").await.context("failed to listen for the browser")?;
+    let listener = TcpListener::bind("127.0.0.1:0")
+        .await
+        .context("failed to open a local port for the browser's sign-in redirect")?;
     let url =
         format!("{}/{page}?port={}&challenge={challenge}", client.server(), listener.local_addr()?.port());
     print_stderr(&format!("Sign in on this page, in a browser on this machine:\n{url}"));

@@ -101,8 +101,9 @@ async fn diff(fleet: &FleetSession, args: DiffArgs) -> Result<()> {
     }
     let [mut before, mut after] = versions;
     if before.is_null() && after.is_null() {
-        let message =
-            format!("{resource}/{name} exists at neither moment; check its type, name and namespace");
+        let message = format!(
+            "{resource}/{name} exists at neither --from nor --to; check its type, name and namespace"
+        );
         return Err(CliError::NotFound(message).into());
     }
     if !args.show_secrets {

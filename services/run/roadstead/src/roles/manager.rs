@@ -58,7 +58,7 @@ pub fn maintain_client_files(file: &ManagerFile, manager: &Manager, tasks: &Task
             match write_client_files(&file, &stored_url, &bundle) {
                 Ok(()) => (written, is_failing) = (bundle, false),
                 Err(error) if !std::mem::replace(&mut is_failing, true) => {
-                    tracing::warn!(error = %base_error::chain(&*error), "failed to store the fleet CA; will retry");
+                    tracing::warn!(error = %base_error::chain(&*error), "failed to write the fleet CA file for client commands; will retry");
                 }
                 Err(_) => {}
             }
