@@ -215,7 +215,7 @@ impl<'a> PoolPlanner<'a> {
         let Some(listing) = observed.listings.get(&provider) else { return Vec::new() };
         let untracked: Vec<_> =
             observed.untracked(listing).filter(|machine| pool_of(machine) == Some(pool.id)).collect();
-        // These are about to be adopted, and may be the missing ones.
+        // Untracked machines are about to be adopted, and may be the ones that the pool lacks.
         if untracked.iter().any(|machine| !observed.predates_recovery(machine.created_at)) {
             return Vec::new();
         }

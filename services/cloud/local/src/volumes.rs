@@ -282,7 +282,8 @@ impl VolumeStore {
         let (id, link) = (id.clone(), self.dir.join(id).join(machine_id));
         let device_path = Some(link.display().to_string());
         record.resource.attachment = Some(VolumeAttachment { machine_id: machine_id.clone(), device_path });
-        // Record this first, so that no link is ever unknown to the next start.
+        // Save the attachment before creating the device's symbolic link, so that the provider knows of every
+        // link after a crash.
         self.write(record)?;
         if !devices.contains_key(&id) {
             self.attach(devices, &id, machine_id)?;

@@ -33,7 +33,7 @@ pub fn set_running_cell(cell: Option<usize>) {
     *RUNNING.lock() = cell;
 }
 
-/// Adds to the digest.
+/// Hashes `event` and the simulated time into the run's digest, which shows whether two runs were identical.
 pub fn record(event: impl Hash) {
     let mut hasher = DefaultHasher::new();
     (DIGEST.load(Ordering::Relaxed), now_ms(), event).hash(&mut hasher);

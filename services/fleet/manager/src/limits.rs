@@ -3,7 +3,8 @@
 //! Connections and requests can be evicted until their caller is known (`base_net::eviction`). After that they
 //! count against the caller's organization.
 //!
-//! Not here: password hashing (`auth::password`), downloads (`node_binary`) and background work (`lifecycle`).
+//! Not here: rate limits (`billing` for requests, `auth::throttle` for password attempts), password hashing
+//! (`auth::password`), downloads (`node_binary`) and background work (`lifecycle`).
 
 use std::sync::{Arc, OnceLock};
 

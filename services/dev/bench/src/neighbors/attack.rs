@@ -17,7 +17,8 @@ use super::client::{Call, Client, Endpoint, Reply};
 
 /// Pause between the requests of one worker. Without it, cheap rejections would make the attacker use a whole core.
 const WORKER_PAUSE: Duration = Duration::from_millis(10);
-/// Streams on one connection. It is below the limits of cells and managers, so the client queues none.
+/// Concurrent HTTP/2 streams that the attacker opens on one connection. Cells and managers allow more, so no
+/// request waits in the client.
 const STREAMS_PER_CONNECTION: usize = 100;
 /// Connections that are opened at the same time. It stays below the listen backlogs.
 const MAX_CONCURRENT_CONNECTS: usize = 32;

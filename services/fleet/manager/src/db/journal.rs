@@ -320,7 +320,7 @@ impl ManagerDb {
 /// Ends all sessions, and assumes that anyone may hold a kubeconfig of which there is no record.
 pub(super) async fn distrust_credentials(tx: &mut DbTransaction, now: Timestamp) -> Result<(), DbError> {
     tx.run(sql("DELETE FROM sessions")).await?;
-    // They may have been used since the dump.
+    // Email links work once, and may have been used since the dump.
     tx.run(sql("DELETE FROM email_links")).await?;
     mark_kubeconfigs_unknown(tx, None, now).await
 }

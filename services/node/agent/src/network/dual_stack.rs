@@ -80,7 +80,7 @@ async fn is_dual_stack<F: Future<Output = Option<bool>>>(file: &Path, mut query:
 }
 
 async fn has_two_families(api: &Api<WithoutConditions<ServiceCIDR>>) -> Option<bool> {
-    // kube-proxy may list them, but not get one.
+    // The kube-proxy role may list ServiceCIDRs, but not get a single one.
     let default = ListParams::default().fields("metadata.name=kubernetes");
     let listed = api.list(&default).await.ok()?;
     listed.into_iter().find_map(|service_cidr| service_cidr.0.spec?.cidrs).map(|cidrs| cidrs.len() > 1)

@@ -106,8 +106,11 @@ impl AgentUpdater {
         self.config.auto_update != Some(false)
     }
 
-    /// Confirms a release that is on trial, and keeps the Node's report current. Returns when a new release is ready
-    /// to be started with [`AgentUpdater::restart`].
+    /// Watches the Node for an offered agent release, and returns when one is installed and can be started with
+    /// [`AgentUpdater::restart`]. Meanwhile, it reports the update's state in an annotation of the Node.
+    ///
+    /// If this process is a new release that can still be rolled back, it first waits until the node has stayed
+    /// Ready, and then marks the release as good.
     pub(crate) async fn wait_for_update(&self, client: kube::Client, ready: watch::Receiver<bool>) {
         if UpdateState::load(&self.dir).on_trial && is_supervised() {
             self.confirm(ready).await;

@@ -188,7 +188,7 @@ async fn use_link(
     body["code"] = json!(read_code(&link.code_file)?);
     body["password"] = json!(read_password(link.password_stdin, "Password (at least 12 characters): ")?);
     let session = start_session(&client, path, body, link.totp_code).await?;
-    // Nobody keeps the session's secret, so it does no harm if this fails.
+    // The session's secret is not stored, so a failed sign-out does no harm.
     let _ = client_with_token(connection, &session.secret)?.sign_out().await;
     let (server, email) = (client.server(), session.user.email);
     Ok(print_line(&format!("{done}; sign in with `roadstead login {server} --email {email}`"))?)

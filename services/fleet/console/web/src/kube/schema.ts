@@ -34,7 +34,7 @@ export type Suggestion = { label: string; apply: string; detail: string; info: s
 
 /** Real schemas need two steps. The limit ends a cycle. */
 const MAX_REFERENCES = 8;
-/** Nobody reads more, and each one is a decoration in the editor. */
+/** Maximum number of problems that the editor marks. Each mark has a cost, and more would not be read. */
 const MAX_PROBLEMS = 100;
 
 const own = <T>(record: Record<string, T> | undefined, key: string) => (record && Object.hasOwn(record, key) ? record[key] : undefined);
