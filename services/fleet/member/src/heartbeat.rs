@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
 
+use base_backoff::ExponentialBackoff;
 use base_clock::Timestamp;
 use base_net::tasks::TaskGroup;
 use fleet_model::HostPort;
@@ -21,6 +22,9 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Interval at which the wall clock is checked, and at which a heartbeat with unfinished work is repeated.
 const TICK: Duration = Duration::from_secs(1);
+
+/// Delays after failed heartbeats.
+const RETRY_BACKOFF: ExponentialBackoff = ExponentialBackoff { initial: TICK, max: HEARTBEAT_INTERVAL };
 
 /// Time limit of one call. A manager responds to a starting cell within 30 s, after resending its assignments.
 const CALL_TIMEOUT: Duration = Duration::from_secs(40);
@@ -104,7 +108,7 @@ impl Member {
     }
 
     async fn run_heartbeats(self, report: MemberReport) {
-        let (mut last_problem, mut retry_delay) = (None, TICK);
+        let (mut last_problem, mut retry_delays) = (None, RETRY_BACKOFF.delays());
         loop {
             let outcome = self.heartbeat(&report).await;
             let (problem, delay) = match outcome {
@@ -112,15 +116,11 @@ impl Member {
                     for message in &outcome.unserved {
                         tracing::error!("{message}");
                     }
-                    retry_delay = TICK;
+                    retry_delays.reset();
                     (outcome.problem, if outcome.has_news { TICK } else { HEARTBEAT_INTERVAL })
                 }
                 Err(MemberError::Removed) => return,
-                Err(error) => {
-                    let delay = retry_delay;
-                    retry_delay = (delay * 2).min(HEARTBEAT_INTERVAL);
-                    (Some(base_error::chain(&error).to_string()), delay)
-                }
+                Err(error) => (Some(base_error::chain(&error).to_string()), retry_delays.next_delay()),
             };
             // Log each problem once, so that a manager that is down for an hour produces one line.
             match &problem {
