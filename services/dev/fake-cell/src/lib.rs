@@ -67,6 +67,8 @@ struct FakeState {
     responses: Mutex<BTreeMap<&'static str, FakeResponse>>,
     /// The JSON of the response to each query, by its name.
     query_responses: Mutex<BTreeMap<&'static str, String>>,
+    /// The JSON of the last query of each name.
+    last_queries: Mutex<BTreeMap<String, String>>,
     replicas: Mutex<BTreeMap<String, FakeReplica>>,
     /// Organizations whose assignments never get a response.
     stuck_organizations: Mutex<HashSet<String>>,
@@ -98,6 +100,7 @@ impl FakeCell {
             responses: Mutex::default(),
             replicas: Mutex::default(),
             query_responses: Mutex::default(),
+            last_queries: Mutex::default(),
             stuck_organizations: Mutex::default(),
             frozen: watch::Sender::new(false),
             accepts_moves: AtomicBool::new(false),
@@ -190,6 +193,11 @@ impl FakeCell {
     /// Fixes the JSON of the response to the query `name`, for any cluster.
     pub fn set_query_response(&self, name: &'static str, json: String) {
         self.state.query_responses.lock().insert(name, json);
+    }
+
+    /// Returns the JSON of the last query `name`, and forgets it.
+    pub fn take_query(&self, name: &str) -> Option<String> {
+        self.state.last_queries.lock().remove(name)
     }
 
     /// Makes the cell never respond to assignments of an organization's clusters.
@@ -311,6 +319,7 @@ async fn handle(
         "QueryCluster" if !cell.query_responses.lock().is_empty() => {
             unary(request, |call: fleet_rpc::QueryClusterRequest| {
                 let json = cell.query_responses.lock().get(call.name.as_str()).cloned().unwrap_or_default();
+                cell.last_queries.lock().insert(call.name, call.json);
                 std::future::ready(fleet_rpc::QueryClusterResponse { json })
             })
             .await

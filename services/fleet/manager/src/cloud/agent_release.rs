@@ -165,7 +165,7 @@ struct Rollout {
 }
 
 /// Advances a cluster's rollout if its time has come. Returns the state of its least advanced node.
-async fn advance(
+pub(crate) async fn advance(
     state: &ManagerState,
     cluster: Cluster,
     offer: AgentOffer,

@@ -6,7 +6,7 @@ use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use base_ids::{CellId, ClusterId, FleetMemberId};
 use base_net::pki::Ca;
 use dev_fake_cell::FakeCell;
-use fleet_model::agent_release::signed_text;
+use fleet_model::agent_release::{AgentOffer, AgentUpdateQuery, AgentUpdateState, signed_text};
 use fleet_model::cloud::{CheckAccountQuery, DeleteInventoryEntry, InventoryQuery};
 use fleet_model::fleet::FleetRole;
 use fleet_model::{CloudDirectives, ClusterDirectives, ClusterQuery, Role};
@@ -16,8 +16,10 @@ use tokio::net::TcpListener;
 use super::Harness;
 use crate::DatabaseUrl;
 use crate::cloud::accounts::{self, OrganizationAccounts};
+use crate::cloud::agent_release;
 use crate::db::sql;
 use crate::lifecycle::driver::prepare_assignment;
+use crate::lifecycle::settings;
 
 const RED: &str = "/api/v1/organizations/red";
 
@@ -123,6 +125,34 @@ async fn only_confirmed_orphans_are_deleted_and_not_during_a_recovery() {
     let recover = sql("UPDATE clusters SET recovery_generation = 1000");
     harness.manager.state.db.run(recover).await.unwrap();
     harness.send(&operator, "POST", path, request(true)).await.expect_status(409);
+    harness.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn agents_are_updated_only_in_the_maintenance_window() {
+    let dir = tempfile::tempdir().unwrap();
+    let (harness, cell) = start_fleet(&dir).await;
+    let (state, red) = (harness.manager.state.clone(), harness.organization("red").await.id);
+    let id = harness.cluster(red, "demo").await;
+    let patch = json!({"maintenance_window": {"start": "02:00", "duration_hours": 1}});
+    settings::patch(&state, id, &fleet_model::Actor::system(), &patch).await.unwrap();
+    let cluster = state.db.cluster_row(id).await.unwrap().unwrap().cluster;
+    let offer: AgentOffer = serde_json::from_value(json!({
+        "version": "0.2.0", "architecture": "x86_64", "sha256": "", "url": "", "signature": "", "publicKey": "",
+    }))
+    .unwrap();
+    let nodes = json!([{"name": "a", "version": "0.1.0", "state": "pending", "message": ""}]);
+    cell.set_query_response(AgentUpdateQuery::NAME, nodes.to_string());
+
+    for (time, is_open) in [("01:59:59", false), ("02:00:00", true), ("02:59:59", true), ("03:00:00", false)]
+    {
+        harness.clock.jump_to(format!("2026-12-01T{time}Z").parse().unwrap());
+        let (_, progress) = agent_release::advance(&state, cluster.clone(), offer.clone()).await;
+        let query: AgentUpdateQuery =
+            serde_json::from_str(&cell.take_query(AgentUpdateQuery::NAME).unwrap()).unwrap();
+        assert_eq!(query.advance, is_open, "{time}");
+        assert_eq!(progress, is_open.then_some(AgentUpdateState::Pending), "{time}");
+    }
     harness.stop().await;
 }
 
