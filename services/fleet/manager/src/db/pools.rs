@@ -371,7 +371,13 @@ impl ManagerDb {
             drop(tx);
             return self.explain_no_match(cluster, id).await;
         }
-        self.check_quotas(&mut tx, guard).await?;
+        let (old_min, old_max) = before.config.size_limits(before.size);
+        let (new_min, new_max) = after.config.size_limits(after.size);
+        if new_min > old_min || new_max > old_max {
+            self.check_pool_growth(&mut tx, guard).await?;
+        } else {
+            self.check_quotas(&mut tx, guard).await?;
+        }
         if let Some(operation) = operation {
             let reason = match operation.operation.kind {
                 OperationKind::NodePoolResize => format!("superseded by a resize to {}", after.size),

@@ -302,6 +302,32 @@ impl ManagerDb {
         limits.check(before, after).map_err(DbError::QuotaExceeded)
     }
 
+    /// Like [`ManagerDb::check_quotas`], for a change that enlarges a node pool.
+    ///
+    /// Such a change may leave the usage as it is, because the pool already counts its machines whose drains are blocked.
+    /// It creates machines nevertheless, so it is also refused while the organization has too many.
+    pub(super) async fn check_pool_growth(
+        &self,
+        tx: &mut DbTransaction,
+        guard: QuotaGuard,
+    ) -> Result<(), DbError> {
+        let Some((organization, limits, before)) = guard.0 else { return Ok(()) };
+        let after = self.read_usage(tx, organization).await?;
+        limits.check(before, after).map_err(DbError::QuotaExceeded)?;
+        for (name, limit, used) in [
+            ("machines", limits.machines, after.machines),
+            ("vcpus", limits.vcpus, after.cpu_millis.div_ceil(1000)),
+        ] {
+            if let Some(limit) = limit.filter(|limit| used > u64::from(*limit)) {
+                return Err(DbError::QuotaExceeded(format!(
+                    "exceeded quota for {name}: limit {limit}, used {used}; free some, let blocked drains finish, or \
+                     ask the operator for a larger plan"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     pub(crate) async fn granted_load_balancers(&self, cluster: ClusterId) -> Result<u32, DbError> {
         Ok(self.one::<BalancerGrant>(select_grant(cluster)).await?.map_or(0, |grant| grant.granted))
     }

@@ -105,6 +105,36 @@ pub(super) async fn quotas_hold_under_concurrency(harness: &Harness) {
     assert!(refusal.contains("storage_mib: limit 400, used 400"), "{refusal}");
 }
 
+pub(super) async fn blocked_drains_do_not_raise_the_quota(harness: &Harness) {
+    let (db, red) = (&harness.manager.state.db, harness.organization("red").await);
+    harness.cluster(red.id, "demo").await;
+    subscribe(harness, json!({"machines": 2})).await;
+    let admin = harness.token(Some(red.id), Role::Admin, None, None).await;
+    let pools = format!("{RED}/clusters/demo/nodepools");
+    harness.send(&admin, "POST", &pools, Some(json!({"name": "a", "size": 2}))).await.expect_status(201);
+
+    let machine = json!({"id": "m", "name": "m", "state": "deleting"});
+    for (existing, size, expected) in [
+        // The extra machine of a rolling replacement does not become part of the pool's size.
+        (3, 3, 409),
+        (3, 0, 200),
+        // A mistake can be undone while the machines drain, but that cannot be repeated to collect more of them.
+        (2, 2, 200),
+        (4, 0, 200),
+        (4, 1, 409),
+        (0, 2, 200),
+    ] {
+        let machines = Value::Array(vec![machine.clone(); existing]);
+        db.run(crate::db::sql("UPDATE node_pools SET machines = $1").bind(machines.to_string()))
+            .await
+            .unwrap();
+        let response =
+            harness.send(&admin, "PATCH", &format!("{pools}/a"), Some(json!({"size": size}))).await;
+        assert_eq!(response.status.as_u16(), expected, "{existing} machines, size {size}: {response:?}");
+        assert!(expected == 200 || response.text("detail").contains("blocked drains"), "{response:?}");
+    }
+}
+
 pub(super) async fn requests_are_limited_by_rate_and_suspension(harness: &Harness) {
     let red = harness.organization("red").await;
     let id = harness.cluster(red.id, "demo").await;

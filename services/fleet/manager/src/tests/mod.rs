@@ -110,6 +110,7 @@ suite!(
     accounts::deleting_an_organization_erases_its_people,
     backup_verification::samples_rotate_and_repeat_failures,
     billing::quotas_hold_under_concurrency,
+    billing::blocked_drains_do_not_raise_the_quota,
     billing::requests_are_limited_by_rate_and_suspension,
     billing::statements_count_every_second_once,
     billing::an_outage_lowers_the_availability,
