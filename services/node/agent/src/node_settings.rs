@@ -144,7 +144,9 @@ mod tests {
             "registry_mirrors": [{"registry": "docker.io", "url": "https://mirror.example"}],
         });
         let settings: NodeSettings = serde_json::from_value(settings).unwrap();
-        settings.install(NodeConfig::new("n", dir.path(), "https://127.0.0.1:1")).unwrap();
+        let installed = settings.install(NodeConfig::new("n", dir.path(), "https://127.0.0.1:1")).unwrap();
+        // containerd reads the directory `certs.d` next to this file.
+        assert_eq!(crate::run::containerd_config(&installed).config_file.parent(), Some(dir.path()));
 
         let config = json!(NodeConfig::read(&dir.path().join(CONFIG_FILE)).unwrap());
         assert_eq!(config["maxPods"], 20);

@@ -317,7 +317,7 @@ pub(crate) fn containerd_state(config: &NodeConfig) -> PathBuf {
     PathBuf::from(format!("/run/roadstead-{}", RunId::from_data_dir(&config.data_dir)))
 }
 
-fn containerd_config(config: &NodeConfig) -> ContainerdConfig {
+pub(crate) fn containerd_config(config: &NodeConfig) -> ContainerdConfig {
     let state = containerd_state(config);
     ContainerdConfig {
         root: config.data_dir.join("containerd"),

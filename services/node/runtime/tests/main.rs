@@ -1,4 +1,6 @@
-//! Tests the full lifecycle against a real containerd: sandbox, container, exec, log, stop and cleanup.
+//! Tests the full lifecycle against a real containerd: pull, sandbox, container, exec, log, stop and cleanup.
+
+mod mirror;
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -99,12 +101,14 @@ async fn on_containerd() {
     let tasks = TaskGroup::new();
     let containerd = Containerd::start(config(dir), &tasks).await.unwrap();
     let cri = CriClient::connect(containerd.socket()).unwrap();
+    let pulled = mirror::pull_with_pool_settings(&cri, dir).await;
     let outcome = run_container_lifecycle(&cri, dir).await;
     containerd.stop().await;
     // Clean up as after a killed agent: the second sandbox's shim outlives its containerd.
     let killed =
         clean_up_runtime(&dir.join("containerd.sock"), &[&dir.join("state"), &dir.join("root")]).await;
     remove_cgroups();
+    pulled.unwrap();
     outcome.unwrap();
     assert!(killed.unwrap() >= 2, "the shim and the sandbox's pause process");
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
