@@ -76,7 +76,9 @@ pub(crate) async fn reconcile_pools(context: &CloudContext) -> JobOutcome {
         (state.history.observe(&state.entries, &state.nodes, now), has_failures, state.draining)
     };
     // The provider may know why a node has become NotReady.
-    context.enqueue(providers.into_iter().map(WorkKey::Provider));
+    if !providers.is_empty() {
+        context.enqueue(providers.into_iter().map(WorkKey::Provider));
+    }
     if has_failures {
         // The autoscaler has no timer for the end of a backoff.
         context.changes.send_replace(());

@@ -222,8 +222,32 @@ pub(crate) struct CloudContext {
     pub state: Mutex<CloudState>,
     /// Signals a change of the ledger, the drain mark, a machine listing or a Node to the side loops.
     pub changes: watch::Sender<()>,
+    /// The receiver has last seen the state from which the pools were derived.
+    desired_pools: Mutex<(watch::Receiver<DesiredCloudState>, Arc<DesiredPools>)>,
     inbox: Mutex<Inbox>,
     inbox_filled: Notify,
+}
+
+/// The part of the desired state that every plan reads. It is derived once per change, and not once per plan.
+struct DesiredPools {
+    /// See [`DesiredCloudState::provider`].
+    provider: String,
+    pools: Vec<NodePoolSpec>,
+    template_hashes: BTreeMap<NodePoolId, String>,
+}
+
+impl DesiredPools {
+    fn new(desired: &DesiredCloudState) -> Arc<DesiredPools> {
+        Arc::new(DesiredPools {
+            provider: desired.provider.clone(),
+            pools: desired.pools.clone(),
+            template_hashes: desired
+                .pools
+                .iter()
+                .map(|pool| (pool.id, pool.config.template_hash()))
+                .collect(),
+        })
+    }
 }
 
 /// The work that jobs and side loops hand to the event loop.
@@ -239,6 +263,15 @@ impl CloudContext {
     }
     pub(crate) fn desired(&self) -> DesiredCloudState {
         self.desired.borrow().clone()
+    }
+    fn desired_pools(&self) -> Arc<DesiredPools> {
+        let mut guard = self.desired_pools.lock();
+        let (receiver, pools) = &mut *guard;
+        // A closed channel does not tell whether its last value has been seen.
+        if receiver.has_changed().unwrap_or(true) {
+            *pools = DesiredPools::new(&receiver.borrow_and_update());
+        }
+        pools.clone()
     }
     pub(crate) fn cloud(&self, name: &str) -> Result<SharedCloud, String> {
         let provider = self.providers.0.iter().find(|(provider_name, _)| provider_name == name);
@@ -304,7 +337,7 @@ impl CloudContext {
     }
     /// Calls `decide`, typically a pure function from `pools`, with the current planning inputs.
     pub(crate) fn with_inputs<T>(&self, decide: impl FnOnce(&PlanInputs<'_>, &CloudState) -> T) -> T {
-        let desired = self.desired();
+        let desired = self.desired_pools();
         let (now, mono) = (self.now(), self.clock.monotonic());
         let state = self.state.lock();
         let is_in_backoff =
@@ -312,8 +345,6 @@ impl CloudContext {
         let provider_of = |pool: &NodePoolSpec| {
             self.providers.choose(&pool.provider, &desired.provider).ok().map(|(name, _)| name.clone())
         };
-        let template_hashes =
-            desired.pools.iter().map(|pool| (pool.id, pool.config.template_hash())).collect();
         let observed = PlanInputs {
             pools: &desired.pools,
             entries: &state.entries,
@@ -325,7 +356,7 @@ impl CloudContext {
             recovered_at: self.recovered_at,
             monotonic: mono,
             history: &state.history,
-            template_hashes: &template_hashes,
+            template_hashes: &desired.template_hashes,
             errors: &state.pool_errors,
             drain_blockers: &state.drain_blockers,
             now,
@@ -375,6 +406,8 @@ pub async fn run(config: CloudControllerConfig, stop: CancellationToken) {
     let mut drain = control.drain.subscribe();
     let random =
         Mutex::new(random_seed.map_or_else(|| StdRng::from_rng(&mut rand::rng()), StdRng::seed_from_u64));
+    let mut pools_receiver = desired.clone();
+    let pools = DesiredPools::new(&pools_receiver.borrow_and_update());
     let context = Arc::new(CloudContext {
         cluster,
         api,
@@ -389,6 +422,7 @@ pub async fn run(config: CloudControllerConfig, stop: CancellationToken) {
         random,
         state: Mutex::default(),
         changes: watch::Sender::new(()),
+        desired_pools: Mutex::new((pools_receiver, pools)),
         inbox: Mutex::default(),
         inbox_filled: Notify::new(),
     });
