@@ -3,6 +3,7 @@
 //! Not here: the rights that each route requires (`http/routes.rs`), and single Kubernetes requests, which the
 //! cluster's cells authorize.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use base_clock::Timestamp;
@@ -119,6 +120,52 @@ pub(crate) async fn require_cluster_admin(
     Err(ApiError::Forbidden(
         "this action requires admin rights on the whole cluster; ask an admin of the organization for an access entry",
     ))
+}
+
+/// The part of a cluster to which a caller's role and access entries give access. Role bindings inside the cluster
+/// can add to it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum AccessScope {
+    NoAccess,
+    Namespaces(BTreeSet<String>),
+    WholeCluster,
+}
+
+/// Returns the part of `cluster` that the caller may at least view.
+pub(crate) async fn access_scope(
+    state: &ManagerState,
+    caller: &Caller,
+    role: Role,
+    cluster: ClusterId,
+) -> Result<AccessScope, ApiError> {
+    let groups = kubernetes_groups(state, caller, role, cluster).await?;
+    if groups.contains(&CLUSTER_ADMINS_GROUP) {
+        return Ok(AccessScope::WholeCluster);
+    }
+    let all = entries(state, cluster).await?;
+    let own = all.applying_to(&caller.name(), &groups);
+    Ok(if own.is_empty() {
+        AccessScope::NoAccess
+    } else if own.iter().any(|entry| entry.namespaces.is_empty()) {
+        AccessScope::WholeCluster
+    } else {
+        AccessScope::Namespaces(own.iter().flat_map(|entry| &entry.namespaces).cloned().collect())
+    })
+}
+
+/// Like [`access_scope`], but fails with `Forbidden` if the caller has no access.
+pub(crate) async fn require_access(
+    state: &ManagerState,
+    caller: &Caller,
+    role: Role,
+    cluster: ClusterId,
+) -> Result<AccessScope, ApiError> {
+    match access_scope(state, caller, role, cluster).await? {
+        AccessScope::NoAccess => Err(ApiError::Forbidden(
+            "this action requires access to the cluster; ask an admin of the organization for an access entry",
+        )),
+        scope => Ok(scope),
+    }
 }
 
 /// Like [`find_grant`] for one cluster, but returns the time at which the grant expires.

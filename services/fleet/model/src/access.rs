@@ -186,12 +186,18 @@ impl AccessEntries {
 
     /// Returns true if the developer `user`, who is in `groups`, has admin rights on the whole cluster.
     pub fn makes_admin(&self, user: &str, groups: &[&str]) -> bool {
-        let is_named = |entry: &AccessEntry| entry.principal.eq_ignore_ascii_case(user);
-        let has_own_entry = self.0.iter().any(is_named);
-        self.0.iter().any(|entry| {
-            let by_role = !has_own_entry && entry.group().is_some_and(|group| groups.contains(&group));
-            (is_named(entry) || by_role) && entry.policy == AccessPolicy::Admin && entry.namespaces.is_empty()
-        })
+        let entries = self.applying_to(user, groups);
+        entries.iter().any(|entry| entry.policy == AccessPolicy::Admin && entry.namespaces.is_empty())
+    }
+
+    /// Returns the entries that name `user`, or else those of the user's `groups`.
+    pub fn applying_to(&self, user: &str, groups: &[&str]) -> Vec<&AccessEntry> {
+        let named: Vec<&AccessEntry> =
+            self.0.iter().filter(|entry| entry.principal.eq_ignore_ascii_case(user)).collect();
+        if !named.is_empty() {
+            return named;
+        }
+        self.0.iter().filter(|entry| entry.group().is_some_and(|group| groups.contains(&group))).collect()
     }
 }
 

@@ -14,6 +14,7 @@ use tonic::{Code, Status};
 use super::access::ClusterContext;
 use super::body::{JsonBody, JsonBodyOrDefault};
 use super::{ApiResult, AppState};
+use crate::cluster_access::require_access;
 use crate::db::CellRow;
 use crate::lifecycle::driver::DriveError;
 use crate::problem::{ApiError, FieldErrors};
@@ -23,6 +24,7 @@ use crate::{ManagerState, cell_calls};
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, description = "The cluster's storage usage, quota and alarms.", body = StorageStatus), (status = 503, body = Problem)))]
 pub(super) async fn get(state: AppState, ctx: ClusterContext) -> ApiResult<Json<StorageStatus>> {
+    require_access(&state, &ctx.caller, ctx.role, ctx.cluster.id).await?;
     call_store(&state, &ctx.cluster, UpdateStorage::default()).await
 }
 

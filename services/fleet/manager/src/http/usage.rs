@@ -7,6 +7,7 @@ use fleet_model::usage::ClusterUsage;
 use super::access::ClusterContext;
 use super::{ApiResult, AppState};
 use crate::cell_calls;
+use crate::cluster_access::{AccessScope, require_access};
 use crate::problem::ApiError;
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/usage", operation_id = "get_usage",
@@ -14,8 +15,16 @@ use crate::problem::ApiError;
     responses((status = 200, description = "The cluster's limits, usage and heaviest clients. A hibernated cluster is not woken.", body = ClusterUsage),
         (status = 503, description = "No replica responded.", body = Problem)))]
 pub(super) async fn get(state: AppState, ctx: ClusterContext) -> ApiResult<Json<ClusterUsage>> {
+    let scope = require_access(&state, &ctx.caller, ctx.role, ctx.cluster.id).await?;
     cell_calls::require_cells(&ctx.cluster)?;
-    let replicas = cell_calls::usage(&state, &ctx.cluster).await?;
+    let mut replicas = cell_calls::usage(&state, &ctx.cluster).await?;
+    if scope != AccessScope::WholeCluster {
+        // The other clients' names would reveal the users and service accounts of other namespaces.
+        let user = ctx.caller.name();
+        for replica in replicas.iter_mut().flatten() {
+            replica.clients.retain(|client| client.user == user);
+        }
+    }
     let usage = ClusterUsage::merge(&replicas).map(Json);
     usage.ok_or_else(|| ApiError::Unavailable("no replica of the cluster reported its usage".to_owned()))
 }

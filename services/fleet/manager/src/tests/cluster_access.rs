@@ -49,6 +49,10 @@ pub(super) async fn an_entry_limits_a_developer(harness: &Harness) {
         assert_eq!(harness.send(&bob, method, &path, body).await.status, 403, "{method} {path}");
     }
     harness.send(&bob, "POST", &format!("{SHOP}/token"), None).await.expect_status(503);
+    let usage_paths = [format!("{SHOP}/usage"), format!("{SHOP}/storage")];
+    for path in &usage_paths {
+        harness.send(&bob, "GET", path, None).await.expect_status(503);
+    }
     let state = &harness.manager.state;
     let row = state.db.cluster_row(id).await.unwrap().unwrap();
     let (_, assignment) = prepare_assignment(state, &row).await.unwrap();
@@ -63,6 +67,10 @@ pub(super) async fn an_entry_limits_a_developer(harness: &Harness) {
         harness.send(&admin, "DELETE", &format!("{entries}/{name}"), None).await.expect_status(202);
     }
     harness.send(&bob, "GET", &entries, None).await.expect_status(403);
+    for path in &usage_paths {
+        harness.send(&bob, "GET", path, None).await.expect_status(403);
+        harness.send(&admin, "GET", path, None).await.expect_status(503);
+    }
     assert_eq!(harness.send(&admin, "GET", &entries, None).await.body["items"], json!([]));
 
     // A fork does not give viewers the access that its source denies them.

@@ -377,4 +377,29 @@ async fn usage_is_merged_from_the_cells_that_report_it() {
     fleet.cells[0].1.set_response("GetUsage", FakeResponse::Error(tonic::Code::Unimplemented));
     let merged = get().await.expect_status(200).body;
     assert_eq!((&merged["clients"][0]["requests"], &merged["missing_replicas"]), (&json!(10), &json!(1)));
+
+    // A developer who is limited to a namespace sees no other user among the clients.
+    let manager = &fleet.managers[0];
+    let admin = manager.token(Some(fleet.red), fleet_model::Role::Admin, None, None).await;
+    let bob = manager.member("red", "bob@red.example", "developer").await;
+    let clients = ["ann@red.example", "bob@red.example"]
+        .map(|user| ClientUsage { user: user.to_owned(), ..ClientUsage::default() })
+        .to_vec();
+    let usage = serde_json::to_string(&ClusterUsage { clients, ..ClusterUsage::default() }).unwrap();
+    for (_, cell) in &fleet.cells {
+        cell.set_usage(cluster, usage.clone());
+    }
+    let entries = format!("{CLUSTERS}/demo/access-entries");
+    for (name, namespaces, expected) in [
+        ("web", json!(["web"]), vec!["bob@red.example"]),
+        ("all", json!([]), vec!["ann@red.example", "bob@red.example"]),
+    ] {
+        let entry =
+            json!({"name": name, "principal": "bob@red.example", "policy": "view", "namespaces": namespaces});
+        assert!(manager.send(&admin, "POST", &entries, Some(entry)).await.status.is_success());
+        let body = manager.send(&bob, "GET", &path, None).await.expect_status(200).body;
+        let shown: ClusterUsage = serde_json::from_value(body).unwrap();
+        let users: Vec<&str> = shown.clients.iter().map(|client| client.user.as_str()).collect();
+        assert_eq!(users, expected, "{name}");
+    }
 }
