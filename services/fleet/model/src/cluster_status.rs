@@ -15,6 +15,9 @@ pub struct ClusterStatus {
     /// Null while the cluster is hibernated or does not respond.
     pub nodes: Option<ClusterNodeCounts>,
     pub conditions: Vec<ClusterCondition>,
+    /// The namespaces of the caller's access entries. Empty if the caller has the whole cluster, or no entry.
+    #[serde(default)]
+    pub caller_namespaces: Vec<String>,
 }
 
 /// The number of a cluster's nodes.

@@ -9,6 +9,7 @@ use fleet_model::{Cluster, ClusterState};
 
 use super::access::ClusterContext;
 use super::{ApiResult, AppState};
+use crate::cluster_access::{AccessScope, access_scope};
 use crate::{ManagerState, cell_calls, observe};
 
 /// The status is most useful when the cluster does not respond, so it does not wait long.
@@ -19,6 +20,10 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(4);
     params(("organization" = String, Path), ("cluster" = String, Path)),
     responses((status = 200, body = ClusterStatus)))]
 pub(super) async fn get(state: AppState, ctx: ClusterContext) -> ApiResult<Json<ClusterStatus>> {
+    let caller_namespaces = match access_scope(&state, &ctx.caller, ctx.role, ctx.cluster.id).await? {
+        AccessScope::Namespaces(names) => names.into_iter().collect(),
+        AccessScope::NoAccess | AccessScope::WholeCluster => Vec::new(),
+    };
     let cluster = observe::with_status(&state, ctx.cluster);
     let cells = state.db.cells().await?.into_iter().filter(|cell| cluster.cells.contains(&cell.id));
     let zones: BTreeSet<String> = cells.map(|cell| cell.zone).filter(|zone| !zone.is_empty()).collect();
@@ -69,6 +74,7 @@ pub(super) async fn get(state: AppState, ctx: ClusterContext) -> ApiResult<Json<
         zones: zones.into_iter().collect(),
         nodes,
         conditions,
+        caller_namespaces,
     }))
 }
 

@@ -49,6 +49,10 @@ pub(super) async fn an_entry_limits_a_developer(harness: &Harness) {
         assert_eq!(harness.send(&bob, method, &path, body).await.status, 403, "{method} {path}");
     }
     harness.send(&bob, "POST", &format!("{SHOP}/token"), None).await.expect_status(503);
+    for (caller, expected) in [(&bob, json!(["web"])), (&admin, json!([]))] {
+        let status = harness.send(caller, "GET", &format!("{SHOP}/status"), None).await.expect_status(200);
+        assert_eq!(status.body["caller_namespaces"], expected);
+    }
     let usage_paths = [format!("{SHOP}/usage"), format!("{SHOP}/storage")];
     for path in &usage_paths {
         harness.send(&bob, "GET", path, None).await.expect_status(503);

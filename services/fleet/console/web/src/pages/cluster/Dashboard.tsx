@@ -9,6 +9,7 @@ import type { ClusterStatus, ClusterUsage } from "../../api/types";
 import { bytes, nodeStatus, podStatus } from "../../kube/format";
 import { useCan, useCollection, useKube } from "../../kube/hooks";
 import type { Snapshot } from "../../kube/listwatch";
+import { resourcePath } from "../../kube/resources";
 import type { AnyObject, KubeObject, Node, Pod, Workload } from "../../kube/types";
 import { usePermissions } from "../../session";
 import { Card, ProblemNote } from "../../ui/basics";
@@ -19,6 +20,7 @@ import { FirstRun } from "../FirstRun";
 import { useCluster } from "./context";
 import { controlPlaneFindings, type Finding, nodeFindings, podFindings, quotaFindings, workloadFindings } from "./findings";
 import { useLinks } from "./links";
+import { NamespaceSelect, useNamespace } from "./Namespaces";
 import { ResourceCharts } from "./ResourceCharts";
 import { everyMinute, type Minute, percentile } from "./series";
 import { Clients } from "./Usage";
@@ -30,9 +32,16 @@ const MAX_CLIENTS = 5;
 const count = (value: number) => value.toLocaleString(undefined, { notation: "compact", maximumSignificantDigits: 3 });
 const latency = (ms: number) => (ms < 1000 ? `${count(ms)} ms` : `${count(ms / 1000)} s`);
 
+/** Returns the namespace to which the overview is limited, or `undefined` if it covers the whole cluster. */
+function useOverviewNamespace(): string | undefined {
+  const [namespace, { ownNamespaces }] = [useNamespace(), useCluster()];
+  return ownNamespaces.length > 0 ? namespace : undefined;
+}
+
 /** Unless `awake` is set, it sends no request to the Kubernetes API. */
 export function Dashboard({ usage, awake }: { usage: ClusterUsage; awake: boolean }) {
   const { revision } = useKube();
+  const [namespace, { ownNamespaces }] = [useOverviewNamespace(), useCluster()];
   if (!awake || revision) {
     return (
       <div className="stats">
@@ -42,11 +51,16 @@ export function Dashboard({ usage, awake }: { usage: ClusterUsage; awake: boolea
   }
   return (
     <>
+      {ownNamespaces.length > 0 && (
+        <div className="toolbar">
+          <NamespaceSelect />
+        </div>
+      )}
       <Health usage={usage} />
       <ApiCharts usage={usage} />
-      <ResourceCharts of="nodes" />
-      <ResourceCharts of="pods" />
-      <Clients usage={usage} title="Heaviest API clients" max={MAX_CLIENTS} />
+      {!namespace && <ResourceCharts of="nodes" />}
+      <ResourceCharts of="pods" namespace={namespace} />
+      <Clients usage={usage} title={ownNamespaces.length > 0 ? "Your API clients" : "Heaviest API clients"} max={MAX_CLIENTS} />
     </>
   );
 }
@@ -70,10 +84,11 @@ function UsageStats({ usage: { storage, memory } }: { usage: ClusterUsage }) {
   );
 }
 
-/** Watches a type in all namespaces. The result is undefined until it is listed, and if the user may not list it. */
+/** Watches a type in the overview's namespaces. The result is undefined until it is listed, and if the user may not list it. */
 function useAll<T extends KubeObject>(group: string, plural: string): Snapshot<T> | undefined {
-  const allowed = useCan(undefined)("list", group, plural);
-  const all = useCollection<T>(allowed ? `${group ? `/apis/${group}` : "/api"}/v1/${plural}` : undefined);
+  const namespace = useOverviewNamespace();
+  const allowed = useCan(namespace)("list", group, plural);
+  const all = useCollection<T>(allowed ? resourcePath({ group, version: "v1", plural, namespaced: plural !== "nodes" }, namespace) : undefined);
   return allowed && (all.phase !== "loading" || all.error) ? all : undefined;
 }
 

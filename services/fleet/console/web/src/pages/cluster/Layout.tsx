@@ -1,13 +1,15 @@
 /** Layout of a cluster's pages: name, state, sidebar, and the context for its Kubernetes API. */
 
+import { useQuery } from "@tanstack/react-query";
 import { Link, Outlet, useNavigate, useParams } from "@tanstack/react-router";
 import { useEffect, useMemo, useRef } from "react";
 import * as calls from "../../api/calls";
-import type { Operation } from "../../api/types";
+import { request } from "../../api/http";
+import type { ClusterStatus, Operation } from "../../api/types";
 import { KubeCluster, KubeContext } from "../../kube/hooks";
 import { findCluster, operationsOf, useLive } from "../../live";
 import { usePermissions } from "../../session";
-import { Button, Empty, Note, Progress } from "../../ui/basics";
+import { Button, Empty, Loading, Note, Progress } from "../../ui/basics";
 import { showErrorToast } from "../../ui/overlays";
 import { useSearchParam } from "../../ui/search";
 import { Labels, ClusterState } from "../Clusters";
@@ -38,7 +40,13 @@ export function ClusterLayout() {
     if (deleting) kube?.pause();
   }, [deleting, kube]);
   useEffect(() => () => kube?.pause(), [kube]);
-  const context = useMemo(() => (cluster ? { org, cluster } : undefined), [org, cluster]);
+  const { admin } = usePermissions(org);
+  const access = useQuery({
+    queryKey: ["own-namespaces", id],
+    queryFn: async ({ signal }) => (await request<ClusterStatus>(`${calls.cluster(org, id ?? "")}/status`, { signal })).caller_namespaces ?? [],
+    enabled: !admin && cluster?.state === "ready",
+  });
+  const context = useMemo(() => (cluster ? { org, cluster, ownNamespaces: access.data ?? [] } : undefined), [org, cluster, access.data]);
   if (!cluster || !kube || !context) {
     return (
       <main id="content" className="narrow">
@@ -79,6 +87,9 @@ export function ClusterLayout() {
               <Empty title="The cluster is being created">
                 <p>This takes a second or two. The page updates automatically.</p>
               </Empty>
+            ) : access.isLoading && !access.isFetched ? (
+              // A page that started earlier would list all namespaces, which the user may not be allowed to do.
+              <Loading label="your access" />
             ) : (
               // Reset page state when switching to another cluster or revision.
               <Outlet key={kube.base} />

@@ -12,7 +12,7 @@ import { useCluster } from "./context";
 const count = (value: number) => value.toLocaleString();
 
 export function Usage() {
-  const { org, cluster } = useCluster();
+  const { org, cluster, ownNamespaces } = useCluster();
   return (
     <Polled label="the usage" id={cluster.id} load={() => calls.usage(org, cluster.id)}>
       {(usage) => (
@@ -21,7 +21,7 @@ export function Usage() {
             <Note tone="bad">Replicas that did not respond: {usage.missing_replicas}. Their load is missing below.</Note>
           )}
           <Resources usage={usage} />
-          <Clients usage={usage} title="Clients" />
+          <Clients usage={usage} title={ownNamespaces.length > 0 ? "Your clients" : "Clients"} />
           <Limits usage={usage} />
         </>
       )}

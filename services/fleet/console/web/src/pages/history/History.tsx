@@ -9,7 +9,7 @@ import { Heading } from "../../ui/layout";
 import { FormDialog } from "../../ui/overlays";
 import { useSearchParam } from "../../ui/search";
 import { useLinks } from "../cluster/links";
-import { NamespaceSelect } from "../cluster/Namespaces";
+import { NamespaceSelect, useNamespace } from "../cluster/Namespaces";
 import { localInput, revisionAt, useChanges } from "./past";
 import { RefreshButton, Timeline } from "./Timeline";
 
@@ -20,7 +20,7 @@ const types = [{ value: "", text: "All" }, ...["created", "updated", "deleted"].
 export default function History({ path }: { path: string }) {
   const [links, navigate] = [useLinks(), useNavigate()];
   const [[resource, setResource], [type, setType], [system, setSystem]] = [useSearchParam("resource"), useSearchParam("type"), useSearchParam("system")];
-  const [[namespace], [name], [since], [until]] = [useSearchParam("namespace"), useSearchParam("name"), useSearchParam("since"), useSearchParam("until")];
+  const [namespace, [name], [since], [until]] = [useNamespace() ?? "", useSearchParam("name"), useSearchParam("since"), useSearchParam("until")];
   const query = useChanges({ resource, namespace, name, type, since, until, system });
   // Events and leases have no history.
   const known = (useDiscovery().data ?? []).filter((one) => one.verbs.includes("watch") && !["events", "events.events.k8s.io", "leases.coordination.k8s.io"].includes(one.id));
