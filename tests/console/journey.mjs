@@ -239,6 +239,11 @@ function journey({ browser, watched, directory, kubectl }) {
       await checkPage("members");
       const guest = await watchedPage(browser, { viewport: { width: 420, height: 800 }, colorScheme: "dark" });
       watched.push(guest);
+      await guest.page.goto(`${url}/sign-in`);
+      await link(guest.page, "Enter an invitation code").click();
+      await field(guest.page, "Invitation").waitFor();
+      // A change of the fragment alone would not load the page again.
+      await guest.page.goto("about:blank");
       await guest.page.goto(invitation);
       await field(guest.page, "Your name").fill("Vera Viewer");
       await field(guest.page, "Password").fill("a harbor of quiet words");

@@ -53,13 +53,16 @@ export function SignIn() {
       <p>
         <Link to="/reset-password">Forgot your password?</Link>
       </p>
+      <p>
+        <Link to="/accept">Enter an invitation code</Link>
+      </p>
       {signUp.data?.enabled && (
         <p>
           <Link to="/sign-up">Sign up for a new organization</Link>
         </p>
       )}
       <p className="hint">
-        Invited but have no password yet? Open the invitation link from your admin. On a fleet started with{" "}
+        On a fleet started with{" "}
         <code>roadstead up</code>, the first account is <code>admin@roadstead.local</code> and its password is in
         the file <code>admin.password</code>.
       </p>
