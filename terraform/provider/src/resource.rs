@@ -40,6 +40,10 @@ pub trait Resource: Send + Sync {
     fn validate(&self, _config: &AttributeMap) -> Vec<Diagnostic> {
         Vec::new()
     }
+    /// Validates rules that apply only to a resource that does not exist yet. Values may be unknown.
+    fn validate_new(&self, _config: &AttributeMap) -> Vec<Diagnostic> {
+        Vec::new()
+    }
     /// Returns false if this configuration belongs to the fleet, so that the provider's default organization
     /// does not apply to it.
     fn has_organization(&self, _config: &AttributeMap) -> bool {

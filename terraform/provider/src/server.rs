@@ -184,6 +184,9 @@ impl ProviderService {
         }
         let mut change = plan(&schema, prior.as_ref(), &config);
         change.requires_replace.retain(|name| *name != "cluster" || reference == ReferenceChange::Other);
+        if prior.is_none() {
+            change.errors.extend(resource.validate_new(&config));
+        }
         if !change.errors.is_empty() {
             return Err(change.errors);
         }

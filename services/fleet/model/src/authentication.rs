@@ -167,7 +167,7 @@ pub(crate) fn validate_issuers(issuers: &[ClusterOidcIssuer]) -> Vec<FieldProble
 }
 
 /// Returns the problems of the setting `allowed_sources`.
-pub(crate) fn validate_sources(sources: &[String]) -> Vec<FieldProblem> {
+pub fn validate_sources(sources: &[String]) -> Vec<FieldProblem> {
     if sources.len() > MAX_SOURCES {
         return vec![FieldProblem::new("/allowed_sources", format!("must have at most {MAX_SOURCES} items"))];
     }

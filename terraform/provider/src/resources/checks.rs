@@ -3,6 +3,7 @@
 
 use base_ids::Slug;
 use fleet_model::FieldProblem;
+use fleet_model::authentication::validate_sources;
 use fleet_model::labels::{Labels, check_labels};
 use fleet_model::store::UpdateStorage;
 
@@ -40,6 +41,19 @@ pub fn labels(value: &TerraformValue) -> Result<(), String> {
         }
     }
     first_problem(check_labels(&labels))
+}
+
+/// Checks the syntax of a source allow-list.
+pub fn sources(value: &TerraformValue) -> Result<(), String> {
+    let TerraformValue::List(items) = value else { return Ok(()) };
+    for item in items {
+        if let TerraformValue::Text(text) = item
+            && let Some(problem) = validate_sources(std::slice::from_ref(text)).first()
+        {
+            return Err(format!("{text:?} {}.", problem.detail));
+        }
+    }
+    Ok(())
 }
 
 pub fn replicas(value: &TerraformValue) -> Result<(), String> {
@@ -150,6 +164,8 @@ mod tests {
             (labels, label("".into()), "fine"),
             (labels, label("a/b".into()), "Label \"team\": value \"a/b\""),
             (labels, label(TerraformValue::Null), "Label \"team\" has no value"),
+            (sources, TerraformValue::List(vec!["10.0.0.0/8".into(), "::1".into()]), "fine"),
+            (sources, TerraformValue::List(vec!["::1".into(), "office".into()]), "\"office\" must be a CIDR"),
             (replicas, 1u32.into(), "fine"),
             (replicas, 3u32.into(), "fine"),
             (replicas, 2u32.into(), "The number of replicas must be 1, 3 or 5, not 2."),

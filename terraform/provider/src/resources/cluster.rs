@@ -214,6 +214,34 @@ impl Resource for ClusterResource {
         Vec::new()
     }
 
+    /// Checks the network. Only in a new cluster does an absent range mean the default, which the other range must
+    /// not overlap.
+    fn validate_new(&self, config: &AttributeMap) -> Vec<Diagnostic> {
+        // An unknown value becomes an empty one, which overlaps nothing. Its own problem is not reported.
+        let value = |name: &str, default: String| {
+            if config.get(name).is_null() {
+                default
+            } else {
+                config.text(name).unwrap_or_default().to_owned()
+            }
+        };
+        let spec = ClusterSpec {
+            pod_cidr: value("pod_cidr", fleet_model::network::default_pod_cidr()),
+            service_cidr: value("service_cidr", fleet_model::network::default_service_cidr()),
+            dns_domain: value("dns_domain", fleet_model::network::default_dns_domain()),
+            ..ClusterSpec::default()
+        };
+        let mut diagnostics = Vec::new();
+        for problem in spec.validate() {
+            let name = problem.field.trim_start_matches('/');
+            if config.get(name).is_known() {
+                let detail = format!("`{name}`: {}.", problem.detail);
+                diagnostics.push(Diagnostic::error(format!("Invalid {name}"), detail).for_attribute(name));
+            }
+        }
+        diagnostics
+    }
+
     async fn create(&self, ctx: &RequestContext, planned: &AttributeMap) -> Result<AttributeMap, ApplyError> {
         let org = ctx.organization(planned)?;
         let request = create_request(planned)?;
@@ -674,6 +702,29 @@ mod tests {
             assert_eq!(serde_json::to_string(&create_request(&planned).unwrap()).unwrap(), expected);
         }
         assert!(create_request(&AttributeMap::default().with("name", "No")).is_err());
+    }
+
+    #[test]
+    fn network_of_a_new_cluster_is_checked_in_the_plan() {
+        let pods = |range: &str| config("web").with("pod_cidr", range);
+        for (config, expected) in [
+            (config("web"), ""),
+            (pods("10.128.0.0/14"), ""),
+            (pods("banana"), "pod_cidr"),
+            (pods("8.8.0.0/16"), "pod_cidr"),
+            (pods("10.0.0.0/8"), "pod_cidr"),
+            (pods("10.0.0.0/8").with("service_cidr", "172.20.0.0/16"), ""),
+            (pods("10.0.0.0/8").with("service_cidr", TerraformValue::Unknown), ""),
+            (pods("banana").with("service_cidr", TerraformValue::Unknown), "pod_cidr"),
+            (
+                config("web").with("service_cidr", "10.96.0.0/25").with("dns_domain", "A"),
+                "service_cidr dns_domain",
+            ),
+        ] {
+            let diagnostics = ClusterResource.validate_new(&config);
+            let actual: Vec<String> = diagnostics.into_iter().filter_map(|one| one.attribute).collect();
+            assert_eq!(actual.join(" "), expected, "{config:?}");
+        }
     }
 
     #[test]

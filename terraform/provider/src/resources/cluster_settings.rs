@@ -22,7 +22,8 @@ fn attributes() -> Vec<Attribute> {
             "allowed_sources",
             "CIDRs or IP addresses from which the Kubernetes API may be used. They must include the address that \
              Terraform runs at. Nodes, their pods and the console are exempt. By default, all are allowed.",
-        ),
+        )
+        .with_validator(super::checks::sources),
         Attribute::set(
             "oidc_issuers",
             "OpenID Connect issuers whose tokens the cluster accepts.",
