@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use fleet_client::{ManagerClient, cluster_path, encode_segment};
+use fleet_model::ApiToken;
 use fleet_model::backup::RestoreTarget;
 use fleet_model::history::{ChangePage, MAX_CHANGES_PER_PAGE, ObjectChange};
 use serde_json::Value;
@@ -10,6 +11,7 @@ use super::FleetSession;
 use super::audit::with_query;
 use super::exit::CliError;
 use super::output::{TableColumns, print_line, print_list, print_stderr, sanitize};
+use crate::cli::OutputFormat;
 use crate::cli::history::{DiffArgs, HistoryArgs, HistoryCommand};
 
 /// Unchanged lines around each change, as in `diff -u`.
@@ -18,6 +20,8 @@ const CONTEXT_LINES: usize = 3;
 const MAX_COMPARISONS: usize = 16 << 20;
 /// kubectl stores a copy of the applied object here, including a Secret's data.
 const LAST_APPLIED: &str = "/metadata/annotations/kubectl.kubernetes.io~1last-applied-configuration";
+/// The start of an API token's user name, which ends with its ID.
+const TOKEN_PREFIX: &str = "token:";
 
 const CHANGE_COLUMNS: TableColumns<ObjectChange> = TableColumns {
     names: &["TIME", "REVISION", "TYPE", "RESOURCE", "NAMESPACE", "NAME", "USER", "MANAGER"],
@@ -56,7 +60,7 @@ async fn history(fleet: &FleetSession, args: HistoryArgs) -> Result<()> {
         ("until", args.range.until.map(|time| time.to_string())),
         ("system", Some(args.system.to_string())),
     ];
-    let (mut changes, mut next) = (Vec::new(), None);
+    let (mut changes, mut next) = (Vec::<ObjectChange>::new(), None);
     while changes.len() < args.range.limit {
         let limit = (args.range.limit - changes.len()).min(MAX_CHANGES_PER_PAGE);
         let paging = [("limit", Some(limit.to_string())), ("continue", next)];
@@ -74,7 +78,24 @@ async fn history(fleet: &FleetSession, args: HistoryArgs) -> Result<()> {
     if next.is_some() {
         print_stderr("there may be older changes; use --limit or --until to see them");
     }
-    print_list(args.range.output_args.output, &changes, &CHANGE_COLUMNS)
+    let output = args.range.output_args.output;
+    let is_by_token =
+        |change: &ObjectChange| change.user.as_ref().is_some_and(|user| user.starts_with(TOKEN_PREFIX));
+    if matches!(output, OutputFormat::Table) && changes.iter().any(is_by_token) {
+        // Only admins may list API tokens, so other users see a token's ID alone.
+        let tokens = fleet.client.tokens(None).await.unwrap_or_default();
+        for change in &mut changes {
+            change.user = change.user.as_deref().map(|user| describe_user(user, &tokens));
+        }
+    }
+    print_list(output, &changes, &CHANGE_COLUMNS)
+}
+
+/// Puts an API token's description before its user name. The ID stays, because descriptions are not unique.
+fn describe_user(user: &str, tokens: &[ApiToken]) -> String {
+    let id = user.strip_prefix(TOKEN_PREFIX);
+    let token = tokens.iter().find(|token| id == Some(token.id.as_str()) && !token.description.is_empty());
+    token.map_or_else(|| user.to_owned(), |token| format!("{} ({user})", token.description))
 }
 
 async fn diff(fleet: &FleetSession, args: DiffArgs) -> Result<()> {
@@ -266,6 +287,25 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_token_is_shown_with_its_description() {
+        let token = |id: &str, description: &str| -> ApiToken {
+            let created_at = "2026-12-01T00:00:00Z";
+            let fields =
+                json!({"id": id, "description": description, "role": "admin", "created_at": created_at});
+            serde_json::from_value(fields).unwrap()
+        };
+        let tokens = [token("a1", "deploy from CI"), token("b2", "")];
+        for (user, expected) in [
+            ("token:a1", "deploy from CI (token:a1)"),
+            ("token:b2", "token:b2"),
+            ("token:deleted", "token:deleted"),
+            ("a1", "a1"),
+        ] {
+            assert_eq!(describe_user(user, &tokens), expected);
+        }
+    }
 
     #[test]
     fn diffs_have_the_unified_format() {

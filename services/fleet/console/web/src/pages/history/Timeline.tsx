@@ -3,13 +3,16 @@
 import { useQuery } from "@tanstack/react-query";
 import { Link } from "@tanstack/react-router";
 import { type ReactNode, useEffect, useState } from "react";
+import * as calls from "../../api/calls";
 import { useDiscovery, useKube } from "../../kube/hooks";
+import { usePermissions } from "../../session";
 import { Badge, Button, Empty } from "../../ui/basics";
 import { Icon } from "../../ui/icons";
 import { Loaded } from "../../ui/layout";
 import { ObjectDiff } from "../../ui/lazy";
+import { useCluster } from "../cluster/context";
 import { useLinks } from "../cluster/links";
-import { byDay, type Change } from "./changes";
+import { byDay, type Change, describeUser, TOKEN_PREFIX } from "./changes";
 import { MAX_PAGES, readObject, type useChanges, useFollowing } from "./past";
 import { Undo } from "./Undo";
 import "./timeline.css";
@@ -88,12 +91,19 @@ function Entry({ change, setOpenEntries }: { change: Change; setOpenEntries: (up
           <span className="quiet-text">{kind}</span> <strong>{change.name}</strong> {change.namespace && <span className="label">{change.namespace}</span>}
         </span>{" "}
         <span className="change-author">
-          {change.user ?? <span className="quiet-text">no user recorded</span>} {change.manager && <span className="quiet-text">via {change.manager}</span>}
+          {change.user ? <UserName user={change.user} /> : <span className="quiet-text">no user recorded</span>} {change.manager && <span className="quiet-text">via {change.manager}</span>}
         </span>
       </button>
       {open && <Details change={change} kind={kind} />}
     </li>
   );
+}
+
+/** Only admins may list API tokens, so other users see a token's ID alone. */
+function UserName({ user }: { user: string }) {
+  const { admin } = usePermissions(useCluster().org);
+  const tokens = useQuery({ queryKey: ["token-descriptions"], queryFn: calls.tokens, enabled: admin && user.startsWith(TOKEN_PREFIX) });
+  return describeUser(user, tokens.data ?? []);
 }
 
 function Details({ change, kind }: { change: Change; kind: string }) {

@@ -1,6 +1,6 @@
 import { expect, test } from "vitest";
 import type { AnyObject } from "../../kube/types";
-import { reversePatch } from "./changes";
+import { describeUser, reversePatch } from "./changes";
 
 const object = (fields: object): AnyObject => ({ metadata: { name: "a", uid: "1", resourceVersion: "9" }, ...fields });
 
@@ -15,4 +15,13 @@ test.each([
 ])("reverses a change of %s", (_, before, after, present, expected) => {
   const actual = reversePatch(object(before), object(after), object(present));
   expect(actual).toEqual(expected && { ...expected, metadata: { resourceVersion: "9" } });
+});
+
+test.each([
+  ["token:a1", "deploy from CI (token:a1)"],
+  ["token:b2", "token:b2"],
+  ["token:deleted", "token:deleted"],
+  ["a1", "a1"],
+])("describes the user %s", (user, expected) => {
+  expect(describeUser(user, [{ id: "a1", description: "deploy from CI" }, { id: "b2", description: "" }])).toBe(expected);
 });

@@ -57,6 +57,15 @@ export function reversePatch(before: AnyObject, after: AnyObject, present: AnyOb
   return { ...patch, metadata: { ...(patch["metadata"] as object | undefined), resourceVersion: present.metadata.resourceVersion } };
 }
 
+/** The start of an API token's user name, which ends with its ID. */
+export const TOKEN_PREFIX = "token:";
+
+/** Puts an API token's description before its user name. The ID stays, because descriptions are not unique. */
+export function describeUser(user: string, tokens: readonly { id: string; description: string }[]): string {
+  const description = tokens.find(({ id }) => user === `${TOKEN_PREFIX}${id}`)?.description;
+  return description ? `${description} (${user})` : user;
+}
+
 /** Splits changes into runs of the same day, in the browser's time zone. */
 export function byDay(changes: readonly Change[]): { day: string; changes: Change[] }[] {
   const days: { day: string; changes: Change[] }[] = [];
