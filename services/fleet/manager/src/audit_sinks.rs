@@ -109,6 +109,10 @@ pub(crate) async fn patch(
         if let Err(error @ OutboundError::Refused(_)) = probed {
             return Err(unusable(error.to_string()));
         }
+        if state.egress.is_refused(url) {
+            let detail = "the URL leads to an address that is not public, and not allowed by the operator";
+            return Err(unusable(detail.to_owned()));
+        }
     }
     let secret = sink
         .secret

@@ -5,13 +5,14 @@
 //! redirects.
 
 use std::collections::HashMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use base_ids::OrgId;
 use base_net::tasks::TaskGroup;
 use parking_lot::Mutex;
 use tenant_outbound::{ClusterOutbound, EgressDialer, NetworkError, Outbound};
+use url::{Host, Url};
 
 use crate::ManagerConfig;
 
@@ -50,5 +51,54 @@ impl EgressClients {
     /// Blocks connections to a machine of the fleet, even if its address is public.
     pub(crate) fn refuse(&self, address: IpAddr) {
         self.dialer.refuse(address);
+    }
+
+    /// Returns true if `url` is certain to be refused, without a DNS lookup. Other URLs are checked when they are
+    /// dialed.
+    pub(crate) fn is_refused(&self, url: &str) -> bool {
+        is_refused_by(&self.dialer, url)
+    }
+}
+
+fn is_refused_by(dialer: &EgressDialer, url: &str) -> bool {
+    // The parser also reads the decimal, octal and hexadecimal notations of an address.
+    let Ok(url) = Url::parse(url) else { return false };
+    let port = url.port().unwrap_or(443);
+    let may_reach = |ip: IpAddr| dialer.may_reach(SocketAddr::new(ip.to_canonical(), port));
+    match url.host() {
+        Some(Host::Ipv4(ip)) => !may_reach(ip.into()),
+        Some(Host::Ipv6(ip)) => !may_reach(ip.into()),
+        Some(Host::Domain(name)) => {
+            // RFC 6761 reserves this domain and its subdomains for loopback.
+            let is_loopback = name.trim_end_matches('.').rsplit('.').next() == Some("localhost");
+            is_loopback && !may_reach(Ipv4Addr::LOCALHOST.into()) && !may_reach(Ipv6Addr::LOCALHOST.into())
+        }
+        None => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tenant_outbound::EgressConfig;
+
+    use super::*;
+
+    #[test]
+    fn loopback_is_refused_in_every_notation_unless_it_is_allowed() {
+        let config = EgressConfig { allow: vec!["127.0.0.1:8443".to_owned()], ..EgressConfig::default() };
+        let dialer = EgressDialer::new(&config).unwrap();
+        for (url, expected) in [
+            ("https://127.0.0.1/", true),
+            ("https://2130706433/", true),
+            ("https://0x7f.1/", true),
+            ("https://[::ffff:127.0.0.1]/", true),
+            ("https://localhost:38443/x", true),
+            ("https://App.LocalHost./", true),
+            ("https://127.0.0.1:8443/", false),
+            ("https://localhost:8443/", false),
+            ("https://localhost.example.com/", false),
+        ] {
+            assert_eq!(is_refused_by(&dialer, url), expected, "{url}");
+        }
     }
 }

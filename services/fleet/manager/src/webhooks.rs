@@ -77,7 +77,7 @@ pub(crate) async fn check_egress(
     let probe = Request::head(url).body(Bytes::new()).map_err(|_| refusal("the URL is not valid"))?;
     let outbound = state.egress.for_organization(organization);
     let probed = tenant_outbound::fetch(&*outbound, probe, None, PROBE_LIMITS).await;
-    if matches!(probed, Err(OutboundError::Refused(_))) {
+    if state.egress.is_refused(url) || matches!(probed, Err(OutboundError::Refused(_))) {
         return Err(refusal(
             "the URL leads to an address that is not public, and not allowed by the operator",
         ));

@@ -17,6 +17,8 @@ pub(super) async fn changes_and_credentials_are_recorded_without_secrets(harness
         (json!({"url": "http://example.com/"}), 400),
         (json!({"url": "https://169.254.169.254/"}), 422),
         (json!({"url": "https://127.0.0.1:65536/"}), 422),
+        // This is 127.0.0.2, which the harness does not allow.
+        (json!({"url": "https://2130706434/"}), 422),
         (json!({"color": null}), 400),
         (json!({"url": "https://127.0.0.1:1/", "kind": "s3"}), 422),
         (json!({"region": "north"}), 200),

@@ -107,6 +107,8 @@ pub(super) async fn a_webhook_gets_signed_events_until_it_confirms_them(harness:
     harness.send(&operator, "GET", &format!("{hooks}/%00"), None).await.expect_status(404);
     harness.send(&operator, "POST", &hooks, request("http://example.com/")).await.expect_status(400);
     harness.send(&operator, "POST", &hooks, request("https://169.254.169.254/")).await.expect_status(422);
+    // This is 127.0.0.2, which the harness does not allow.
+    harness.send(&operator, "POST", &hooks, request("https://2130706434/")).await.expect_status(422);
     let created =
         harness.send(&operator, "POST", &hooks, request(&format!("https://{}/bad", server.address))).await;
     let (secret, hook) = (created.expect_status(201).text("secret"), format!("{hooks}/w"));
