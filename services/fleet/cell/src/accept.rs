@@ -51,7 +51,8 @@ const FREE_SLOTS_DIVISOR: usize = 4;
 /// Authenticated connections that a cluster is always allowed, as long as the cell has free slots.
 const MIN_CONNECTIONS_PER_CLUSTER: usize = 64;
 /// A cluster whose memory budget the operator has raised above the usual 1 GiB may hold one connection for each
-/// 256 KiB of the difference, if that is more than its share. This ends when a quarter of the slots is left.
+/// 256 KiB of the difference, if that is more than its share. This ends when the cell is half full, so that the
+/// other clusters have a quarter of the slots even while unauthenticated connections hold theirs.
 const USUAL_BUDGET_BYTES: u64 = 1 << 30;
 const BUDGET_BYTES_PER_CONNECTION: u64 = 256 << 10;
 
@@ -127,7 +128,7 @@ impl ClientConnections {
     /// `budget_bytes` is the cluster's memory budget, if the caller knows it.
     pub(crate) fn promote(&self, id: ClusterId, ticket: &EvictionTicket, budget_bytes: Option<u64>) {
         let free = self.slots.available_permits();
-        let budget_bytes = budget_bytes.filter(|_| free > self.max_connections / 4).unwrap_or(0);
+        let budget_bytes = budget_bytes.filter(|_| free >= self.max_connections / 2).unwrap_or(0);
         let by_budget = budget_bytes.saturating_sub(USUAL_BUDGET_BYTES) / BUDGET_BYTES_PER_CONNECTION;
         let max = MIN_CONNECTIONS_PER_CLUSTER
             .max(free / FREE_SLOTS_DIVISOR)
@@ -401,19 +402,34 @@ mod tests {
         assert!(promote(ClusterId::generate()).is_some());
     }
 
+    /// Opens connections to a new cluster until one is not protected, and returns the protected ones.
+    fn fill_share(
+        clients: &ClientConnections,
+        budget_mib: u64,
+    ) -> Vec<(OwnedSemaphorePermit, EvictionTicket)> {
+        let id = ClusterId::generate();
+        let connect = || {
+            let (slot, ticket) = (clients.slots.clone().try_acquire_owned().ok()?, EvictionTicket::default());
+            clients.promote(id, &ticket, Some(budget_mib << 20));
+            ticket.is_promoted().then_some((slot, ticket))
+        };
+        std::iter::from_fn(connect).collect()
+    }
+
     #[test]
-    fn a_raised_budget_protects_more_connections_but_not_the_last_quarter() {
-        for (budget_mib, expected) in [(1024_u64, 200), (1124, 400), (1 << 20, 749)] {
-            let (clients, id) =
-                (ClientConnections::new(Some(1000), &TaskGroup::new()), ClusterId::generate());
-            let connect = || {
-                let (slot, ticket) =
-                    (clients.slots.clone().try_acquire_owned().ok()?, EvictionTicket::default());
-                clients.promote(id, &ticket, Some(budget_mib << 20));
-                ticket.is_promoted().then_some((slot, ticket))
-            };
-            let held: Vec<_> = std::iter::from_fn(connect).collect();
-            assert_eq!(held.len(), expected, "{budget_mib} MiB");
+    fn a_raised_budget_protects_more_connections_but_at_most_half() {
+        for (budget_mib, expected) in [(1024_u64, 200), (1124, 400), (1 << 20, 500)] {
+            let clients = ClientConnections::new(Some(1000), &TaskGroup::new());
+            assert_eq!(fill_share(&clients, budget_mib).len(), expected, "{budget_mib} MiB");
         }
+    }
+
+    #[test]
+    fn neighbors_keep_a_share_beside_a_raised_budget_and_an_anonymous_flood() {
+        let clients = ClientConnections::new(Some(1000), &TaskGroup::new());
+        let _large = fill_share(&clients, 1 << 20);
+        let _flood = clients.slots.try_acquire_many((1000 / UNAUTHENTICATED_DIVISOR) as u32).unwrap();
+        let neighbors = [1 << 20, 1024, 1024].map(|budget_mib| fill_share(&clients, budget_mib));
+        assert_eq!(neighbors.map(|held| held.len()), [MIN_CONNECTIONS_PER_CLUSTER; 3]);
     }
 }
