@@ -60,22 +60,28 @@ pub(crate) const DECOMPRESS_INVARIANT: &str =
     "the data was compressed by this process and never left its memory";
 
 #[derive(Debug)]
-pub(crate) struct DeflatedBytes(Box<[u8]>);
+pub(crate) struct DeflatedBytes {
+    deflated: Box<[u8]>,
+    uncompressed_bytes: usize,
+}
 
 impl DeflatedBytes {
     pub(crate) fn compress(uncompressed: &[u8]) -> Option<DeflatedBytes> {
         let mut compressed = DeflateEncoder::new(Vec::new(), Compression::fast());
         compressed.write_all(uncompressed).ok()?;
-        Some(DeflatedBytes(compressed.finish().ok()?.into()))
+        Some(DeflatedBytes {
+            deflated: compressed.finish().ok()?.into(),
+            uncompressed_bytes: uncompressed.len(),
+        })
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.0.len()
+        self.deflated.len()
     }
 
     pub(crate) fn decompress(&self) -> Vec<u8> {
-        let mut uncompressed = Vec::new();
-        DeflateDecoder::new(&*self.0).read_to_end(&mut uncompressed).expect(DECOMPRESS_INVARIANT);
+        let mut uncompressed = Vec::with_capacity(self.uncompressed_bytes);
+        DeflateDecoder::new(&*self.deflated).read_to_end(&mut uncompressed).expect(DECOMPRESS_INVARIANT);
         uncompressed
     }
 }
@@ -95,6 +101,18 @@ impl KeySpace {
                 entries.and_then(|entries| entries.map.get().map(CollectionSize::of)).unwrap_or_default()
             }
         }
+    }
+
+    /// Returns the size of a collection if its next use will decompress it. This does not count as a use.
+    pub fn size_if_compressed(&self, collection: &str) -> Option<CollectionSize> {
+        self.read(|state| {
+            let entries = &state.collections.get(collection)?.entries;
+            entries
+                .compressed
+                .as_ref()
+                .filter(|_| entries.map.get().is_none())
+                .map(|compressed| compressed.size)
+        })
     }
 
     /// Like [`KeySpace::compress_unused`], for the collections whose name `include` accepts.
@@ -254,7 +272,9 @@ mod tests {
         assert_eq!((space.last_change("things"), space.last_change("other")), (Some(Revision(101)), None));
         assert_eq!([0; 2].map(|_| space.compress_unused_where(|name| name == "other")), [0, 0]);
         assert_eq!([space.compress_unused(), space.compress_unused()], [0, 1]);
+        assert_eq!(space.size_if_compressed("things"), Some(twin.collection_size("things")));
         assert_eq!(space.get(&StoreKey::new("things", "7")).unwrap().modified, Revision(101));
+        assert_eq!(space.size_if_compressed("things"), None);
         assert_eq!((space.image().encode(), space.usage()), (twin.image().encode(), twin.usage()));
     }
 }

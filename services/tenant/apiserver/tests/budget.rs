@@ -17,6 +17,7 @@ use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::{Value, json};
 use tenant_apiserver::{Body, PeerCertificates, Response, erase, serve_connection};
+use tenant_registry::CRD_COLLECTION;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -31,6 +32,7 @@ const BUDGET_BYTES: u64 = 32 * MIB;
 const CONFIGMAPS: &str = "/api/v1/namespaces/default/configmaps";
 const REVISIONS: &str = "/apis/apps/v1/namespaces/default/controllerrevisions";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const JSON: &str = "application/json";
 const YAML: &str = "application/yaml";
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
@@ -276,6 +278,46 @@ async fn full_cluster_keeps_its_nodes_and_can_delete() {
     assert_eq!((refused.status().as_u16(), refused.headers()["retry-after"].as_bytes()), (429, &b"1"[..]));
     drop((half, rest));
     assert_eq!(admin.call("PUT", &format!("{CONFIGMAPS}/large"), &large).await, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_cluster_decompresses_its_crds_only_to_delete_one() {
+    let cluster = BudgetedCluster::start().await;
+    let admin = cluster.admin(READS).await;
+    let names = |kind: &str| {
+        let singular = kind.to_lowercase();
+        json!({"plural": format!("{singular}s"), "singular": singular, "kind": kind, "listKind": format!("{kind}List")})
+    };
+    for (name, kind, bytes) in
+        [("gadgets.example.com", "Gadget", 1_000_000), ("widgets.example.com", "Widget", 1)]
+    {
+        let schema = json!({"openAPIV3Schema": {"type": "object", "description": "x".repeat(bytes)}});
+        let definition = json!({"metadata": {"name": name},
+            "spec": {"group": "example.com", "scope": "Namespaced", "names": names(kind),
+                "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}]}});
+        assert_eq!(admin.call("POST", CRDS, &definition).await, 201);
+    }
+    let widgets = format!("{CRDS}/widgets.example.com");
+    let conditions = ["NamesAccepted", "Established"].map(|kind| json!({"type": kind, "status": "True"}));
+    let status = json!({"status": {"acceptedNames": names("Widget"), "conditions": conditions}});
+    assert_eq!(admin.call("PATCH", &format!("{widgets}/status"), &status).await, 200);
+    let registry = cluster.cluster.plane.registry();
+    assert!(!registry.crd_catalog().is_empty());
+    let space = registry.group().space();
+    assert_eq!([0; 2].map(|_| space.compress_unused_where(|name| name == CRD_COLLECTION)), [0, 1]);
+
+    let _rest = cluster.memory.try_reserve(BUDGET_BYTES - 2 * MIB - cluster.memory.used_bytes()).unwrap();
+    cluster.memory.set_limit_bytes(BUDGET_BYTES - 6 * MIB);
+    for (method, path, body) in [
+        ("GET", CRDS, Value::Null),
+        ("GET", widgets.as_str(), Value::Null),
+        ("PATCH", widgets.as_str(), json!({})),
+        ("GET", "/openapi/v3/apis/example.com/v1", Value::Null),
+    ] {
+        assert_eq!(admin.call(method, path, &body).await, 429, "{method} {path}");
+        assert!(space.size_if_compressed(CRD_COLLECTION).is_some(), "{method} {path}");
+    }
+    assert_eq!(admin.call("DELETE", &widgets, &Value::Null).await, 200);
 }
 
 #[tokio::test(start_paused = true)]

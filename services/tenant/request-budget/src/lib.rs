@@ -38,8 +38,8 @@ mod request;
 pub use accounts::{ClusterBudget, RequestBudget, RequestPriority};
 pub use cel::offload_cel;
 pub use request::{
-    AdmittedRequest, Pacer, offload_request, reserve, reserve_and_offload, reserve_to_decode,
-    reserve_to_delete, reserve_to_write, yield_if_offloaded,
+    AdmittedRequest, Pacer, offload_request, reserve, reserve_and_offload, reserve_or_use_allowance,
+    reserve_to_decode, reserve_to_delete, reserve_to_write, yield_if_offloaded,
 };
 
 /// Converting an object of this size can take several milliseconds, so it is offloaded.

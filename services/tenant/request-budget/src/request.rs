@@ -181,7 +181,12 @@ pub async fn reserve_to_write(decoded_bytes: usize) {
 
 /// Prepares the running request to delete the stored object `json`. This also works in a full cluster.
 pub async fn reserve_to_delete(json: &[u8]) {
-    let bytes = estimate::json_bytes(json) * DECODE_COPIES;
+    reserve_or_use_allowance(estimate::json_bytes(json) * DECODE_COPIES).await;
+}
+
+/// Like [`reserve_and_offload`], for a step that a delete needs too. In a full cluster, an essential request reserves
+/// only a part of its allowance, so that it is not refused.
+pub async fn reserve_or_use_allowance(bytes: usize) {
     let Ok(granted) = REQUEST.try_with(|request| request.budget.delete_bytes(bytes as u64)) else { return };
     reserve(granted as usize).await;
     if bytes >= MIN_OFFLOADED_BYTES {

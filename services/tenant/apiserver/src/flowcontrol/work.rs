@@ -35,8 +35,12 @@ pub fn estimate_width(registry: &Registry, info: &RequestInfo, query: &QueryPara
     }
     let Some(resource) = registry.find(&target.group, &target.version, &target.resource) else { return 1 };
     let limit = query.int("limit").ok().flatten().and_then(|limit| usize::try_from(limit).ok());
-    let snapshot = registry.group().space().snapshot(&resource.collection);
-    let bytes = estimate_bytes(&snapshot, limit.filter(|limit| *limit > 0));
+    let (space, limit) = (registry.group().space(), limit.filter(|limit| *limit > 0));
+    // The request is not authorized yet and has reserved no memory, so it must not decompress the collection.
+    let bytes = match space.size_if_compressed(&resource.collection) {
+        Some(size) => size.value_bytes / size.entries.max(1) * size.entries.min(limit.unwrap_or(usize::MAX)),
+        None => estimate_bytes(&space.snapshot(&resource.collection), limit),
+    };
     // At most `MAX_ESTIMATED_BYTES / BYTES_PER_SEAT`.
     bytes.min(MAX_ESTIMATED_BYTES).div_ceil(BYTES_PER_SEAT).max(1) as u32
 }

@@ -89,6 +89,7 @@ impl OpenApiBuilder {
 
     /// Reserves memory for the schemas of one API group, or of all groups, and for the document.
     async fn reserve_to_build(&self, group: Option<&str>) {
+        self.plane.registry().reserve_to_decompress_crds().await;
         let snapshot = self.plane.registry().group().space().snapshot(CRD_COLLECTION);
         let definitions: Vec<_> = snapshot.entries.values().cloned().collect();
         let (mut pacer, mut bytes) = (Pacer::start(), 0);

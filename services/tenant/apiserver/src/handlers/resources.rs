@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use api_kinds::{ResourceInfo, Subresource, kinds};
 use api_machinery::Status;
 use http::Method;
-use tenant_registry::{DeleteOutcome, RegistryResponse, RequestContext, ResourceHandle};
+use tenant_registry::{CRD_COLLECTION, DeleteOutcome, RegistryResponse, RequestContext, ResourceHandle};
 
 use crate::codec::decode::ExpectedType;
 use crate::codec::encode::{self, ResponseFormat};
@@ -33,6 +33,9 @@ pub async fn handle(
         &request.plane.registry().find_served(&target.group, &target.version, &target.resource).await?;
     check_scope(resource, target, &request.info.verb)?;
     check_name(target)?;
+    if resource.collection == CRD_COLLECTION {
+        request.plane.registry().reserve_to_decompress_crds().await;
+    }
     if !target.subresource.is_empty() {
         let subresource = resource.subresource(&target.subresource).ok_or_else(Status::no_route)?;
         return handle_subresource(request, target, resource, subresource, payload).await;

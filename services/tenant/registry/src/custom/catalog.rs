@@ -5,6 +5,7 @@ use std::sync::{Arc, LazyLock};
 
 use api_machinery::Gvk;
 use store_mvcc::{CollectionSnapshot, MemoSlot, Revision};
+use tenant_request_budget::reserve_or_use_allowance;
 
 use super::CRD_COLLECTION;
 use super::definition::{CustomResource, ParsedCrd};
@@ -24,6 +25,9 @@ pub struct CrdCatalog {
 
 /// The catalog shared by all clusters without CRDs, which is most of them.
 static EMPTY_CATALOG: LazyLock<Arc<CrdCatalog>> = LazyLock::new(|| Arc::new(CrdCatalog::new_empty()));
+
+/// Estimated memory of a stored CRD apart from its value: its name, its revisions and its share of the map.
+const ENTRY_OVERHEAD_BYTES: usize = 512;
 
 impl CrdCatalog {
     fn new_empty() -> CrdCatalog {
@@ -103,6 +107,13 @@ impl CrdCatalog {
 }
 
 impl Registry {
+    /// Prepares the running request to read or write stored CRDs. If the store has compressed them, any access
+    /// decompresses all of them, first into one buffer and then into their entries.
+    pub async fn reserve_to_decompress_crds(&self) {
+        let Some(size) = self.group.space().size_if_compressed(CRD_COLLECTION) else { return };
+        reserve_or_use_allowance(2 * (size.value_bytes + size.entries * ENTRY_OVERHEAD_BYTES)).await;
+    }
+
     /// Returns the cluster's custom resources as of this replica's applied state, rebuilding the catalog if a
     /// CRD has changed.
     pub fn crd_catalog(&self) -> Arc<CrdCatalog> {
