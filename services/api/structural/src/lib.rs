@@ -40,5 +40,5 @@ pub use outline::{CrdSchemas, parse_without_schemas, split_schemas};
 pub use publish::{OpenApiVersion, PublishOptions, publish};
 pub use scale::{ScalePaths, validate_scale};
 pub use schema::{ListType, MAX_DEPTH, SchemaNode};
-pub use sharing::{SchemaSource, SharedByDigest, set_schema_sharing};
+pub use sharing::{SchemaSource, SharedByDigest, SharedValue, set_schema_sharing};
 pub use structural::{PruneOptions, SchemaValidation, StructuralSchema, UpdateScope};

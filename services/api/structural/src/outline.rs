@@ -3,16 +3,14 @@
 //! Schemas make up almost all of a CRD, and clusters have hundreds of CRDs. Skipping the schemas takes a
 //! tenth of the time needed to parse them.
 
-use std::sync::Arc;
-
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-use crate::SchemaSource;
+use crate::{SchemaSource, SharedValue};
 
 /// The schema of each version of a CRD, in the order of `spec.versions`.
-pub type CrdSchemas = Vec<Option<Arc<SchemaSource>>>;
+pub type CrdSchemas = Vec<Option<SharedValue<SchemaSource>>>;
 
 #[derive(Deserialize)]
 struct CrdOutline<'a> {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use api_cel::go_regex::{compile, match_steps};
+use base_memory::SharedMemory;
 use regex::Regex;
 
 use crate::bounds::pattern_states;
@@ -14,7 +15,14 @@ use crate::bounds::pattern_states;
 pub(crate) struct LazyPattern {
     text: String,
     states: u64,
-    compiled: Arc<OnceLock<Result<Regex, String>>>,
+    compiled: Arc<CompiledPattern>,
+}
+
+#[derive(Default)]
+struct CompiledPattern {
+    regex: OnceLock<Result<Regex, String>>,
+    /// Set if clusters share the pattern's schema.
+    memory: OnceLock<Arc<SharedMemory>>,
 }
 
 impl LazyPattern {
@@ -25,7 +33,7 @@ impl LazyPattern {
         &self.text
     }
     pub fn is_compiled(&self) -> bool {
-        self.compiled.get().is_some()
+        self.compiled.regex.get().is_some()
     }
     /// Returns the estimated number of automaton states.
     pub fn states(&self) -> u64 {
@@ -39,8 +47,16 @@ impl LazyPattern {
     pub fn steps_to_compile(&self) -> usize {
         usize::try_from(self.states.saturating_mul(4)).unwrap_or(usize::MAX)
     }
+    /// Makes the compiled expression a part of `memory`.
+    pub fn set_shared_memory(&self, memory: &Arc<SharedMemory>) {
+        self.compiled.memory.get_or_init(|| memory.clone());
+    }
     pub fn compiled(&self) -> Result<&Regex, &str> {
-        self.compiled.get_or_init(|| compile(&self.text)).as_ref().map_err(String::as_str)
+        let build = || match self.compiled.memory.get() {
+            Some(memory) => memory.grow(|| compile(&self.text)),
+            None => compile(&self.text),
+        };
+        self.compiled.regex.get_or_init(build).as_ref().map_err(String::as_str)
     }
 }
 

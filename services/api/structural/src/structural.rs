@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use api_cel::CostBudget;
 use api_machinery::{FieldError, FieldErrorKind, FieldPath};
+use base_memory::SharedMemory;
 use serde_json::Value;
 
 use crate::bounds::{self, MAX_ERRORS, StepBudget};
@@ -26,6 +27,8 @@ pub struct StructuralSchema {
     rules: OnceLock<Option<RuleValidator>>,
     /// Most schemas have none, which saves their objects the searches for embedded metadata.
     has_embedded_resources: bool,
+    /// Set if clusters share this schema.
+    memory: Option<Arc<SharedMemory>>,
 }
 
 /// Options for [`StructuralSchema::prune`].
@@ -82,9 +85,20 @@ impl StructuralSchema {
             Some(reason) => Err(vec![FieldPath::new("openAPIV3Schema").invalid("", reason)]),
             None => {
                 let has_embedded_resources = root.any(&mut |node| node.embedded_resource);
-                Ok(StructuralSchema { root, rules: OnceLock::new(), has_embedded_resources })
+                Ok(StructuralSchema { root, rules: OnceLock::new(), has_embedded_resources, memory: None })
             }
         }
+    }
+
+    /// Makes the rules and patterns, which are compiled on first use, a part of `memory`.
+    pub(crate) fn with_shared_memory(self, memory: &Arc<SharedMemory>) -> StructuralSchema {
+        self.root.any(&mut |node| {
+            if let Some(pattern) = &node.pattern {
+                pattern.set_shared_memory(memory);
+            }
+            false
+        });
+        StructuralSchema { memory: Some(memory.clone()), ..self }
     }
 
     /// Returns the reasons why the schema is not structural, for the `NonStructuralSchema` condition. The
@@ -211,7 +225,11 @@ impl StructuralSchema {
     }
 
     fn rules(&self) -> Option<&RuleValidator> {
-        self.rules.get_or_init(|| RuleValidator::from_schema(&self.root, true)).as_ref()
+        let build = || match &self.memory {
+            Some(memory) => memory.grow(|| RuleValidator::from_schema(&self.root, true)),
+            None => RuleValidator::from_schema(&self.root, true),
+        };
+        self.rules.get_or_init(build).as_ref()
     }
 
     fn validate_status(

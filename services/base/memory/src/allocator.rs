@@ -27,13 +27,34 @@ thread_local! {
     static CURRENT_TAG: Cell<Tag> = const { Cell::new(NO_ACCOUNT) };
     /// Bytes of the current account that this thread has not published yet.
     static PENDING_BYTES: Cell<i64> = const { Cell::new(0) };
+    /// The sum of all earlier values of `PENDING_BYTES`. See `thread_bytes`.
+    static FLUSHED_BYTES: Cell<i64> = const { Cell::new(0) };
 }
 
 /// Makes `tag` this thread's current tag, and returns the previous one.
 pub(crate) fn replace_tag(tag: Tag) -> Tag {
     let previous = CURRENT_TAG.replace(tag);
-    publish(previous, PENDING_BYTES.replace(0));
+    flush(previous, PENDING_BYTES.replace(0));
     previous
+}
+
+pub(crate) fn current_tag() -> Tag {
+    CURRENT_TAG.get()
+}
+
+/// Returns the bytes that this thread has allocated minus those that it has freed, each under the tag that was
+/// current. Other threads have no influence, so the difference of two results measures the work between them.
+pub(crate) fn thread_bytes() -> i64 {
+    FLUSHED_BYTES.get().wrapping_add(PENDING_BYTES.get())
+}
+
+pub(crate) fn add_to_thread_bytes(bytes: i64) {
+    FLUSHED_BYTES.set(FLUSHED_BYTES.get().wrapping_add(bytes));
+}
+
+fn flush(tag: Tag, pending: i64) {
+    add_to_thread_bytes(pending);
+    publish(tag, pending);
 }
 
 /// Returns the bytes that are allocated under `tag`. Other threads may lag by `MAX_PENDING_BYTES` each.
@@ -65,7 +86,7 @@ fn count(tag: Tag, size: usize, sign: i64) {
         PENDING_BYTES.set(pending);
     } else {
         PENDING_BYTES.set(0);
-        publish(tag, pending);
+        flush(tag, pending);
     }
 }
 

@@ -3,7 +3,8 @@
 //! Each cluster has one [`MemoryAccount`]. While a thread has entered an account, [`AccountingAllocator`] charges
 //! everything that the thread allocates to it, until that memory is freed. Caches, controllers and buffers therefore
 //! need no bookkeeping of their own. Work that may allocate much also [reserves](MemoryAccount::reserve) an estimate
-//! before it starts, so that many such tasks cannot start at once.
+//! before it starts, so that many such tasks cannot start at once. A value that several clusters use is charged to
+//! each of them ([`SharedMemory`]).
 //!
 //! Not here: the budget's size, cache eviction and load shedding, which the cell decides.
 //!
@@ -25,6 +26,7 @@
 
 mod allocator;
 mod peak;
+mod shared;
 
 use std::collections::VecDeque;
 use std::marker::PhantomData;
@@ -39,6 +41,7 @@ use tokio::sync::Notify;
 pub use allocator::AccountingAllocator;
 use allocator::{MAX_TAGS, NO_ACCOUNT, Tag};
 pub use peak::{PeakAllocator, count_allocations, measure_peak};
+pub use shared::{SharedMemory, SharedMemoryHold};
 
 /// Interval at which a waiting reservation checks the account. The allocator cannot wake it when memory is freed.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -58,7 +61,7 @@ impl TagPool {
     fn take(&mut self) -> Tag {
         for _ in 0..MAX_REUSE_ATTEMPTS {
             match self.retired.pop_front() {
-                Some(tag) if allocator::live_bytes(tag) == 0 => return tag,
+                Some(tag) if allocator::live_bytes(tag) == 0 && shared::balance(tag) == 0 => return tag,
                 Some(tag) => self.retired.push_back(tag),
                 None => break,
             }
@@ -145,8 +148,15 @@ impl MemoryAccount {
         std::future::poll_fn(move |context| account.run(|| work.as_mut().poll(context)))
     }
 
-    /// Returns the size of the account's live allocations, including the allocator's rounding.
+    /// Returns the size of the account's live allocations, including the allocator's rounding. Of the shared values,
+    /// it includes those that the account holds, whichever account has built them.
     pub fn allocated_bytes(&self) -> u64 {
+        u64::try_from(allocator::live_bytes(self.0.tag) + shared::balance(self.0.tag)).unwrap_or(0)
+    }
+
+    /// Like [`MemoryAccount::allocated_bytes`], but a shared value counts only for the account that has built it. Use
+    /// it to add up accounts.
+    pub fn physical_bytes(&self) -> u64 {
         u64::try_from(allocator::live_bytes(self.0.tag)).unwrap_or(0)
     }
 

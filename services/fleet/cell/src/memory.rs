@@ -88,7 +88,7 @@ struct MemorySample {
     clusters: Vec<Arc<ClusterMemory>>,
     total_bytes: u64,
     resident_bytes: u64,
-    /// The sum over `clusters`.
+    /// The sum over `clusters`, in which a shared schema counts once.
     accounted_bytes: u64,
     plan: MemoryPlan,
     last_scan: Option<(Instant, Suspects)>,
@@ -243,7 +243,7 @@ impl MemoryMonitor {
         let mut store_only = Vec::new();
         for cluster in &sample.clusters {
             let allocated_bytes = cluster.account.allocated_bytes();
-            accounted_bytes += allocated_bytes;
+            accounted_bytes += cluster.account.physical_bytes();
             if cluster.is_store_only.load(Relaxed) {
                 store_only.push(cluster.id);
             } else if cluster.is_runaway(allocated_bytes) {
@@ -273,15 +273,16 @@ impl MemoryMonitor {
     ) -> Option<ClusterId> {
         // Unlike the sample, the shares include the clusters that are being opened.
         let shares = self.shares.lock();
-        let sizes = || shares.iter().map(|(id, share)| (share.memory().allocated_bytes(), *id));
-        let unaccounted_bytes = resident_bytes.saturating_sub(sizes().map(|(bytes, _)| bytes).sum());
-        let (bytes, id) = sizes().filter(|(_, id)| !excluded.contains(id)).max()?;
+        let accounted_bytes: u64 = shares.values().map(|share| share.memory().physical_bytes()).sum();
+        let unaccounted_bytes = resident_bytes.saturating_sub(accounted_bytes);
+        let sizes = shares.iter().map(|(id, share)| (share.memory().allocated_bytes(), *id));
+        let (bytes, id) = sizes.filter(|(_, id)| !excluded.contains(id)).max()?;
         (bytes > SMALL_CLUSTER_BYTES.max(total_bytes / 20).max(unaccounted_bytes)).then_some(id)
     }
 
     /// Stores a new sample and plans the limits from it.
     fn record(&self, clusters: Vec<Arc<ClusterMemory>>, total_bytes: u64, resident_bytes: u64) {
-        let sizes: Vec<u64> = clusters.iter().map(|cluster| cluster.account.allocated_bytes()).collect();
+        let sizes: Vec<u64> = clusters.iter().map(|cluster| cluster.account.physical_bytes()).collect();
         let accounted_bytes = sizes.iter().sum();
         let plan = plan(total_bytes, resident_bytes, sizes);
         let sample =
@@ -291,7 +292,7 @@ impl MemoryMonitor {
         drop(previous);
     }
 
-    /// Returns the memory that is still allocated in the name of removed clusters.
+    /// Returns the memory that is still charged to removed clusters.
     fn leftover_bytes(&self) -> u64 {
         let mut removed = self.removed.lock();
         removed.retain(|account| account.allocated_bytes() >= MIN_LEFTOVER_BYTES);

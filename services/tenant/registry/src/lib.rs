@@ -40,7 +40,7 @@ mod update;
 mod validation;
 mod watch;
 
-pub use api_structural::{OpenApiVersion, SharedByDigest, set_schema_sharing};
+pub use api_structural::{OpenApiVersion, SharedByDigest, SharedValue, set_schema_sharing};
 pub use budget::has_room_to_cache;
 pub use context::{
     DeleteOutcome, FieldValidation, GetOptions, ListOptions, ObjectList, RegistryResponse, RequestContext,

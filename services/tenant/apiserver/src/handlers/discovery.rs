@@ -10,13 +10,13 @@ use std::sync::{Arc, OnceLock};
 use api_kinds::discovery::{self, DiscoveryRoot};
 use api_kinds::{ResourceInfo, kinds};
 use api_machinery::{Gvk, Status};
-use api_schema::OpenApiDocument;
+use api_schema::{OpenApiDocument, SchemaFragment};
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, ETAG, IF_NONE_MATCH, VARY};
 use http::{HeaderValue, StatusCode};
 use parking_lot::Mutex;
 use serde_json::Value;
-use tenant_registry::{CrdCatalog, EmulationVersion};
+use tenant_registry::{CrdCatalog, EmulationVersion, SharedValue};
 
 use crate::aggregation::MergedDiscovery;
 use crate::codec::encode;
@@ -49,6 +49,8 @@ pub struct DocumentCache {
     custom: Vec<ResourceInfo>,
     discovery: Mutex<HashMap<String, Arc<CachedDocument>>>,
     pub openapi: Mutex<HashMap<String, OpenApiDocument>>,
+    /// The fragments of the OpenAPI documents, by digest. These handles charge them to the cluster.
+    pub fragments: Mutex<HashMap<[u8; 32], SharedValue<SchemaFragment>>>,
 }
 
 /// The kind of aggregated discovery, which covers everything below `/api` or `/apis`.

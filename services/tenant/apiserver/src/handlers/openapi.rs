@@ -57,13 +57,14 @@ impl OpenApiBuilder {
         dialect: OpenApiVersion,
         encoding: FragmentEncoding,
     ) -> Vec<CustomResourceSchema<'_>> {
+        let cache = DocumentCache::for_catalog(&self.catalog, self.emulated);
         let served = self.catalog.served().iter();
         let selected = served
             .filter(|resource| version.is_none_or(|version| resource.info().gvr.api_version() == version));
         selected
             .map(|resource| CustomResourceSchema {
                 info: resource.info(),
-                schema: shared_fragment(resource, dialect, encoding),
+                schema: shared_fragment(cache, resource, dialect, encoding),
             })
             .collect()
     }
@@ -189,17 +190,20 @@ impl OpenApiBuilder {
     }
 }
 
-/// Returns the published schema of `resource`. It is built only if no document of any cluster contains it.
+/// Returns the published schema of `resource`. It is built only if no document of any cluster contains it. The
+/// cluster is charged for it as long as `cache` exists.
 fn shared_fragment(
+    cache: &DocumentCache,
     resource: &CustomResource,
     dialect: OpenApiVersion,
     encoding: FragmentEncoding,
 ) -> Arc<SchemaFragment> {
     static FRAGMENTS: SharedByDigest<SchemaFragment> = SharedByDigest::new();
-    let digest = Sha256::digest(format!("{dialect:?} {encoding:?} {}", resource.openapi_inputs())).into();
+    let digest: [u8; 32] =
+        Sha256::digest(format!("{dialect:?} {encoding:?} {}", resource.openapi_inputs())).into();
     let build = || SchemaFragment::new(&resource.info().gvk, &resource.openapi_schema(dialect), encoding);
-    let Ok(fragment) = FRAGMENTS.get_or_build(digest, || Ok::<_, Infallible>(build()));
-    fragment
+    let Ok(fragment) = FRAGMENTS.get_or_build(digest, |_| Ok::<_, Infallible>(build()));
+    cache.fragments.lock().entry(digest).or_insert(fragment).as_arc().clone()
 }
 
 /// Serves `path`, the part after `/openapi/`. Returns `None` if it is not an OpenAPI path. Aggregated servers

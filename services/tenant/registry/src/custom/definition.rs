@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use api_kinds::discovery::version_priority;
 use api_kinds::{ResourceInfo, StaticStr, Subresource, kinds};
 use api_machinery::{Document, Gvk, Gvr, ObjectHeader, Status};
-use api_structural::{CrdSchemas, OpenApiVersion, PublishOptions, SchemaSource};
+use api_structural::{CrdSchemas, OpenApiVersion, PublishOptions, SchemaSource, SharedValue};
 use serde_json::Value;
 use store_mvcc::{MemoSlot, StoredEntry};
 use uuid::Uuid;
@@ -55,7 +55,7 @@ pub(super) struct CrdVersion {
     columns: Vec<Value>,
     /// Selectable field paths as written in selectors, such as `spec.host`.
     selectable: Vec<String>,
-    source: Option<Arc<SchemaSource>>,
+    source: Option<SharedValue<SchemaSource>>,
     /// Compiled on first use, so an idle cluster with hundreds of CRDs holds no compiled schemas.
     schema: OnceLock<Option<CrdSchema>>,
 }
@@ -149,7 +149,7 @@ impl CrdVersion {
     /// Parses one version. `all_versions` holds all versions that the CRD lists.
     fn read(
         version: &Value,
-        source: Option<Arc<SchemaSource>>,
+        source: Option<SharedValue<SchemaSource>>,
         group: &str,
         kind: &str,
         all_versions: &[Value],

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use api_machinery::{Document, FieldError};
-use api_structural::{PruneOptions, SchemaSource, StructuralSchema, UpdateScope};
+use api_structural::{PruneOptions, SchemaSource, SharedValue, StructuralSchema, UpdateScope};
 use serde_json::{Map, Value};
 
 /// The compiled schema of one CRD version. The underlying structural schema is shared.
 #[derive(Debug)]
-pub struct CrdSchema(Arc<StructuralSchema>);
+pub struct CrdSchema(SharedValue<StructuralSchema>);
 
 impl CrdSchema {
     /// Returns `None` if `source` has no schema.
@@ -74,7 +74,7 @@ impl CrdSchema {
 
     /// Returns the structural schema, which server-side apply needs for list and map merge rules.
     pub(crate) fn structural(&self) -> &Arc<StructuralSchema> {
-        &self.0
+        self.0.as_arc()
     }
 }
 
