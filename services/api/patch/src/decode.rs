@@ -454,7 +454,10 @@ impl Canonicalizer {
             },
             FieldKind::RawExtension | FieldKind::FieldsV1 | FieldKind::Json => Ok(()),
             FieldKind::Strings => match value {
-                Value::Array(items) if items.iter().all(Value::is_string) => Ok(()),
+                Value::Array(items) if items.iter().all(|item| item.is_string() || item.is_null()) => {
+                    items.iter_mut().for_each(|item| zero_if_null(FieldKind::String, item));
+                    Ok(())
+                }
                 other => Err(self.type_error(parent, other, "[]string")),
             },
             FieldKind::SchemaOrBool if !value.is_object() && !value.is_boolean() => {
@@ -784,6 +787,11 @@ mod tests {
                 json!({"spec": {"renewTime": "2026-11-30T21:05:48.100000Z"}}),
             ),
             (secret, "{\"data\":{\"a\":\"aGVs\\nbG8=\"}}", json!({"data": {"a": "aGVsbG8="}})),
+            (
+                ("authorization.k8s.io", "v1", "SubjectAccessReview"),
+                r#"{"spec":{"extra":{"a":["b",null]}}}"#,
+                json!({"spec": {"extra": {"a": ["b", ""]}}}),
+            ),
         ] {
             assert_eq!(decode(kind, input).unwrap().document.into_value(), expected, "{input}");
         }
