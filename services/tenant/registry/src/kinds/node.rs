@@ -55,6 +55,11 @@ impl Strategy for NodeStrategy {
         validate_node(new, &mut errors);
         validate_pod_cidrs(new, &mut errors);
         validate_legacy_taints(new, None, &mut errors);
+        // Upstream does not check this in a status update.
+        if let Some(bytes) = new.get_i64("status.nodeInfo.swap.capacity").filter(|bytes| *bytes <= 0) {
+            let field = FieldPath::new("metadata.nodeSwapStatus.capacity");
+            errors.push(field.invalid(bytes, "must be greater than zero"));
+        }
         errors
     }
     fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
@@ -113,11 +118,6 @@ fn validate_node(new: &Document, errors: &mut ErrorList) {
             let field = FieldPath::new("status").child(list).child(name);
             resources::validate_quantity(name, &FieldCursor::new(Some(quantity.value), field), errors);
         }
-    }
-    let swap = status.get("nodeInfo").get("swap").get("capacity");
-    if swap.int().is_some_and(|bytes| bytes <= 0) {
-        let field = FieldPath::new("metadata.nodeSwapStatus.capacity");
-        errors.push(field.invalid(swap.number(), "must be greater than zero"));
     }
     validate_declared_features(&status.get("declaredFeatures"), errors);
 }

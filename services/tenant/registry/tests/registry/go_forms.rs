@@ -124,6 +124,7 @@ async fn creates_get_upstreams_verdict() {
             json!({TAINTS: r#"[{"key":"a"}]"#}),
             "metadata.annotations.scheduler.alpha.kubernetes.io/taints[0].effect",
         ),
+        (NODES, "status.nodeInfo.swap.capacity", json!(0), "metadata.nodeSwapStatus.capacity"),
         (WEBHOOKS, "webhooks", webhooks("*"), ""),
         (WEBHOOKS, "webhooks", webhooks(""), "webhooks[0].rules[0].scope"),
         (RUNTIMES, "overhead.podFixed.cpu", json!("-1"), "overhead.limits[cpu]"),
