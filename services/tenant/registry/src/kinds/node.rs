@@ -14,6 +14,8 @@ use crate::validation::{addresses, meta, names, pod, pod_warnings, resources, sc
 
 /// The annotation that held taints before the field existed. It has no effect any more.
 const LEGACY_TAINTS: &str = "scheduler.alpha.kubernetes.io/taints";
+/// The annotation that kept the pods of some controllers away from a node. It has no effect any more.
+const AVOIDED_PODS: &str = "scheduler.alpha.kubernetes.io/preferAvoidPods";
 
 pub(crate) struct NodeStrategy;
 
@@ -55,6 +57,7 @@ impl Strategy for NodeStrategy {
         validate_node(new, &mut errors);
         validate_pod_cidrs(new, &mut errors);
         validate_legacy_taints(new, None, &mut errors);
+        validate_avoided_pods(new, None, &mut errors);
         // Upstream does not check this in a status update.
         if let Some(bytes) = new.get_i64("status.nodeInfo.swap.capacity").filter(|bytes| *bytes <= 0) {
             let field = FieldPath::new("metadata.nodeSwapStatus.capacity");
@@ -68,6 +71,7 @@ impl Strategy for NodeStrategy {
         validate_pod_cidrs(new, &mut errors);
         validate_node_update(new, old, &mut errors);
         validate_legacy_taints(new, Some(old), &mut errors);
+        validate_avoided_pods(new, Some(old), &mut errors);
         errors
     }
     fn validate_status_update(&self, new: &Document, old: &Document) -> ErrorList {
@@ -75,6 +79,7 @@ impl Strategy for NodeStrategy {
         validate_node(new, &mut errors);
         validate_node_update(new, old, &mut errors);
         validate_legacy_taints(new, Some(old), &mut errors);
+        validate_avoided_pods(new, Some(old), &mut errors);
         errors
     }
     fn warnings(&self, new: &Document, _old: Option<&Document>) -> Vec<String> {
@@ -122,16 +127,46 @@ fn validate_node(new: &Document, errors: &mut ErrorList) {
     validate_declared_features(&status.get("declaredFeatures"), errors);
 }
 
-/// Validates [`LEGACY_TAINTS`] unless `old` has the same value, which an earlier release may have stored.
-fn validate_legacy_taints(new: &Document, old: Option<&Document>, errors: &mut ErrorList) {
-    fn annotation(node: &Document) -> Option<&str> {
-        node.get("metadata.annotations")?.get(LEGACY_TAINTS)?.as_str()
-    }
-    let text = annotation(new).unwrap_or_default();
+/// Returns the JSON text of an annotation that needs validation. It needs none if `old` has the same value, which
+/// an earlier release may have stored.
+fn changed_annotation<'a>(new: &'a Document, old: Option<&Document>, key: &str) -> Option<&'a str> {
+    let text = new.annotation(key)?;
+    let is_unchanged = old.and_then(|old| old.annotation(key)) == Some(text);
     // A longer annotation is rejected anyway, and parsing it could take a hundred times its size.
-    if text.is_empty() || text.len() > meta::MAX_ANNOTATION_BYTES || old.and_then(annotation) == Some(text) {
-        return;
+    (!text.is_empty() && text.len() <= meta::MAX_ANNOTATION_BYTES && !is_unchanged).then_some(text)
+}
+
+/// Checks that each entry of [`AVOIDED_PODS`] names a controller.
+fn validate_avoided_pods(new: &Document, old: Option<&Document>, errors: &mut ErrorList) {
+    /// Ignores the case of the key, as Go's decoder does.
+    fn member<'a>(value: &'a Value, name: &str) -> Option<&'a Value> {
+        let (_, found) = value.as_object()?.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;
+        (!found.is_null()).then_some(found)
     }
+    let Some(text) = changed_annotation(new, old, AVOIDED_PODS) else { return };
+    let field = FieldPath::new("metadata.annotations");
+    let avoided = match serde_json::from_str::<Option<Map<String, Value>>>(text) {
+        Ok(members) => Value::Object(members.unwrap_or_default()),
+        Err(cause) => {
+            errors.push(field.child("AvoidPods").invalid(AVOIDED_PODS, cause.to_string()));
+            return;
+        }
+    };
+    for entry in FieldCursor::new(member(&avoided, "preferAvoidPods"), field.child(AVOIDED_PODS)).items() {
+        let field = entry.field.child("PodSignature");
+        match member(entry.value, "podSignature").and_then(|signature| member(signature, "podController")) {
+            None => errors.push(field.required("")),
+            Some(owner) if member(owner, "controller") != Some(&Value::Bool(true)) => {
+                let field = field.child("PodController").child("Controller");
+                errors.push(field.invalid(false, "must point to a controller"));
+            }
+            Some(_) => {}
+        }
+    }
+}
+
+fn validate_legacy_taints(new: &Document, old: Option<&Document>, errors: &mut ErrorList) {
+    let Some(text) = changed_annotation(new, old, LEGACY_TAINTS) else { return };
     let field = FieldPath::new("metadata.annotations");
     match serde_json::from_str::<Option<Vec<Map<String, Value>>>>(text) {
         Ok(items) => {

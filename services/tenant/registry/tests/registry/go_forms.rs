@@ -74,6 +74,11 @@ fn rejected_fields(response: &Result<Document, Status>) -> String {
 async fn creates_get_upstreams_verdict() {
     const TOLERATIONS: &str = "scheduler.alpha.kubernetes.io/tolerations";
     const TAINTS: &str = "scheduler.alpha.kubernetes.io/taints";
+    const AVOIDED: &str = "scheduler.alpha.kubernetes.io/preferAvoidPods";
+    let avoided = |owner: Value| {
+        let entry = json!({"podSignature": {"podController": owner}});
+        json!({AVOIDED: json!({"preferAvoidPods": [entry]}).to_string()})
+    };
     let too_long = format!("[{{}}{}]", " ".repeat(256 << 10));
     let webhooks = |scope: &str| {
         json!([{"name": "a.example.com", "admissionReviewVersions": ["v1"], "sideEffects": "None",
@@ -125,6 +130,20 @@ async fn creates_get_upstreams_verdict() {
             "metadata.annotations.scheduler.alpha.kubernetes.io/taints[0].effect",
         ),
         (NODES, "status.nodeInfo.swap.capacity", json!(0), "metadata.nodeSwapStatus.capacity"),
+        (NODES, "metadata.annotations", json!({AVOIDED: "a"}), "metadata.annotations.AvoidPods"),
+        (NODES, "metadata.annotations", avoided(json!({"Controller": true})), ""),
+        (
+            NODES,
+            "metadata.annotations",
+            avoided(Value::Null),
+            "metadata.annotations.scheduler.alpha.kubernetes.io/preferAvoidPods[0].PodSignature",
+        ),
+        (
+            NODES,
+            "metadata.annotations",
+            avoided(json!({"controller": false})),
+            "metadata.annotations.scheduler.alpha.kubernetes.io/preferAvoidPods[0].PodSignature.PodController.Controller",
+        ),
         (WEBHOOKS, "webhooks", webhooks("*"), ""),
         (WEBHOOKS, "webhooks", webhooks(""), "webhooks[0].rules[0].scope"),
         (RUNTIMES, "overhead.podFixed.cpu", json!("-1"), "overhead.limits[cpu]"),
