@@ -183,16 +183,19 @@ fn validate_job(job: &Document, errors: &mut ErrorList) {
     let spec = FieldCursor::top(job, "spec");
     validate_job_spec(&spec, errors);
     let selector_field = spec.get("selector");
-    if selector_field.is_set() {
-        errors.extend(selector::validate(Some(selector_field.value), &selector_field.field));
-    } else {
+    let selector_errors = selector::validate(Some(selector_field.value), &selector_field.field);
+    let is_selector_valid = selector_errors.is_empty();
+    errors.extend(selector_errors);
+    if !selector_field.is_set() {
         errors.push(selector_field.required(""));
     }
     let labels = spec.get("template").get("metadata").get("labels");
     let template_labels = labels.value.as_object().into_iter().flatten();
     let template_labels =
         template_labels.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect();
-    if !selector_field.is_set() || !selector::matches(selector_field.value, &template_labels) {
+    if !selector_field.is_set()
+        || (is_selector_valid && !selector::matches(selector_field.value, &template_labels))
+    {
         let detail = "`selector` does not match template `labels`";
         errors.push(labels.field.invalid(labels.value.clone(), detail));
     }

@@ -188,10 +188,9 @@ fn validate_label_keys(term: &FieldCursor<'_>, errors: &mut ErrorList) {
             keys.iter().for_each(|key| key.report_invalid(errors, names::qualified_name(key.text())));
         }
     }
-    let mut key_indexes = HashMap::new();
-    for (index, key) in match_keys.items().enumerate() {
-        key_indexes.entry(key.text()).or_insert(index);
-    }
+    // A key that is listed twice is reported at its last position.
+    let key_indexes: HashMap<&str, usize> =
+        match_keys.items().enumerate().map(|(index, key)| (key.text(), index)).collect();
     // After merging, each key is in the selector once. A second occurrence means that the user also added it.
     let mut selector_keys: HashSet<&str> =
         selector.get("matchLabels").members().map(|(key, _)| key).collect();

@@ -144,6 +144,15 @@ async fn creates_get_upstreams_verdict() {
             avoided(json!({"controller": false})),
             "metadata.annotations.scheduler.alpha.kubernetes.io/preferAvoidPods[0].PodSignature.PodController.Controller",
         ),
+        // An invalid selector is not compared with the template's labels.
+        (JOBS, "spec.selector.matchLabels.a", json!("*"), "spec.selector.matchLabels"),
+        (
+            PODS,
+            "spec.affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution",
+            json!([{"topologyKey": "zone", "matchLabelKeys": ["a", "a"],
+                "labelSelector": {"matchLabels": {"a": "b"}, "matchExpressions": [{"key": "a", "operator": "Exists"}]}}]),
+            "spec.affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution[0][1]",
+        ),
         (WEBHOOKS, "webhooks", webhooks("*"), ""),
         (WEBHOOKS, "webhooks", webhooks(""), "webhooks[0].rules[0].scope"),
         (RUNTIMES, "overhead.podFixed.cpu", json!("-1"), "overhead.limits[cpu]"),
