@@ -409,3 +409,14 @@ async fn ephemeral_containers_may_not_have_empty_forbidden_fields() {
         assert_eq!(rejected_fields(&response), rejected, "{name}");
     }
 }
+
+/// This is an intended difference. Upstream refuses the update, although it changes no data.
+#[tokio::test]
+async fn immutable_config_map_accepts_its_own_manifest() {
+    let manifest =
+        json!({"metadata": {"name": "a"}, "immutable": true, "data": {"a": "b"}, "binaryData": {}});
+    let cluster = cluster().await;
+    let created = cluster.create("configmaps", manifest.clone()).await.unwrap();
+    let updated = cluster.update("configmaps", doc(manifest)).await.unwrap();
+    assert_eq!(updated.resource_version(), created.resource_version());
+}
