@@ -114,8 +114,10 @@ impl MachineManager {
             clock,
         });
         // Clean up after a killed provider, including machines whose record is lost.
-        for number in FIRST_NODE_NUMBER..MAX_NODES {
-            machines.host.remove_node(number).await?;
+        for number in machines.host.node_numbers().await? {
+            if number >= FIRST_NODE_NUMBER {
+                machines.host.remove_node(number).await?;
+            }
         }
         let recorded: Vec<(String, bool)> = {
             let slots = machines.slots.lock();

@@ -164,6 +164,11 @@ impl HostNetwork {
         Ok(NodeNetwork { netns, address, gateway: self.gateway, subnet: self.subnet })
     }
 
+    /// Returns the numbers of the nodes that have a network namespace, in ascending order.
+    pub async fn node_numbers(&self) -> Result<Vec<u8>, HostError> {
+        node_numbers(&self.run).await
+    }
+
     /// Kills all processes in the node's network namespace and removes the namespace.
     pub async fn remove_node(&self, index: u8) -> Result<(), HostError> {
         remove_netns(&netns_name(&self.run, index)).await
@@ -191,13 +196,10 @@ impl HostNetwork {
 /// Removes all resources of the run: the processes in its namespaces and cgroups, the namespaces, the bridge
 /// and the nftables rules. Succeeds if there is nothing to remove.
 pub async fn cleanup(run_id: &RunId) -> Result<(), HostError> {
-    let name_prefix = format!("{}n", interface_prefix(run_id));
-    for line in run("ip", &["netns", "list"], None).await?.lines() {
-        let name = line.split_whitespace().next().unwrap_or_default();
-        if name.strip_prefix(&name_prefix).is_some_and(|rest| rest.parse::<u8>().is_ok()) {
-            debug!(netns = name, "removing network namespace");
-            remove_netns(name).await?;
-        }
+    for number in node_numbers(run_id).await? {
+        let netns = netns_name(run_id, number);
+        debug!(%netns, "removing network namespace");
+        remove_netns(&netns).await?;
     }
     cgroups::cleanup(&cgroups::run_cgroup(run_id)).await;
     let bridge = bridge_name(run_id);
@@ -212,6 +214,17 @@ pub async fn cleanup(run_id: &RunId) -> Result<(), HostError> {
         crate::nft::apply(&["ip", "inet"].map(deletion).concat()).await?;
     }
     Ok(())
+}
+
+async fn node_numbers(run_id: &RunId) -> Result<Vec<u8>, HostError> {
+    let name_prefix = format!("{}n", interface_prefix(run_id));
+    let listing = run("ip", &["netns", "list"], None).await?;
+    let mut numbers: Vec<u8> = listing
+        .lines()
+        .filter_map(|line| line.split_whitespace().next()?.strip_prefix(name_prefix.as_str())?.parse().ok())
+        .collect();
+    numbers.sort_unstable();
+    Ok(numbers)
 }
 
 async fn remove_netns(netns: &str) -> Result<(), HostError> {
