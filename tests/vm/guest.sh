@@ -114,7 +114,8 @@ wireguard() {
   /root/roadstead cluster settings demo --org demo --data /root/up --set node_encryption=wireguard
   expect '^WireGuard WireGuard$' kubectl get nodes -o "$conditions"
   expect peer kubectl exec web -- timeout 5 wget -qO- "$url"
-  for netns in $(ip netns list | grep -o '^rs[0-9a-f]*n[12]\b'); do
+  for number in 1 2; do
+    netns=$(ip netns list | grep -o "^rs[0-9a-f]*n$number\b")
     expect 'dev roadstead-wg' ip -n "$netns" route
     expect '^[1-9]' ip netns exec "$netns" cat /sys/class/net/roadstead-wg/statistics/rx_packets
   done
@@ -125,7 +126,9 @@ wireguard() {
 
 first_boot() {
   step 'the machine is a bare Debian with cgroup v2'
-  [ "$(stat -fc %T /sys/fs/cgroup)" = cgroup2fs ] && [ ! -e /usr/bin/containerd ] && [ ! -e /usr/bin/curl ]
+  [ "$(stat -fc %T /sys/fs/cgroup)" = cgroup2fs ]
+  [ ! -e /usr/bin/containerd ]
+  [ ! -e /usr/bin/curl ]
 
   step 'install the package, and start a manager, a cell and a gateway as services'
   apt-get update -qq
