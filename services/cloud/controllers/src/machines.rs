@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use api_helpers::{TaintView, tolerates};
 use api_machinery::{Document, FieldSelector, Gvr, Object, Status, truncate_text};
 use api_reconcile::{EventText, InvolvedObject};
 use base_backoff::ExponentialBackoff;
@@ -937,11 +938,8 @@ async fn drain(
 
 fn tolerates_cordon(pod: &Object) -> bool {
     let spec = pod.field("spec").unwrap_or_default();
-    spec["tolerations"].as_array().into_iter().flatten().any(|toleration| {
-        let text = |field: &str| toleration[field].as_str().unwrap_or_default();
-        ["", "node.kubernetes.io/unschedulable"].contains(&text("key"))
-            && ["", "NoSchedule"].contains(&text("effect"))
-    })
+    let cordon = TaintView { key: "node.kubernetes.io/unschedulable", value: "", effect: "NoSchedule" };
+    spec["tolerations"].as_array().into_iter().flatten().any(|toleration| tolerates(toleration, cordon))
 }
 
 /// Returns false for DaemonSet pods, static pods and finished pods, like `kubectl drain --ignore-daemonsets`.
