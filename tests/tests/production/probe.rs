@@ -78,6 +78,8 @@ impl ClusterClient {
                 .json(&json!({ "metadata": { "name": name } }));
             let response = match request.send().await {
                 Ok(response) => response,
+                // The request was not sent. On a busy machine, the handshake can exceed the short connect timeout.
+                Err(error) if error.is_connect() && error.is_timeout() => continue,
                 Err(error) if !was_closed && !error.is_timeout() => {
                     was_closed = true;
                     tokio::time::sleep(RECONNECT_DELAY).await;
@@ -97,7 +99,7 @@ impl ClusterClient {
                 _ => bail!("{status}: {body}"),
             }
         }
-        bail!("the server asked for more than {MAX_RETRIES} retries")
+        bail!("the write did not succeed after {MAX_RETRIES} retries")
     }
 
     async fn list(&self) -> Result<Value> {
