@@ -64,7 +64,7 @@ pub fn zone_is_cut_off_and_returns(fleet: &mut ProductionFleet) -> Result<()> {
         check_time("the revocation", revoked.elapsed(), MAX_REVOCATION_DELAY)?;
 
         let created = fleet.create_cluster("during-outage")?;
-        fleet.write(&created, "first")?;
+        fleet.runtime.block_on(created.write("first"))?;
         fleet.lab.set_zone_connected("a", true)?;
         fleet.lab.point_api_at(&["manager-1", "manager-2"])?;
         wait_until_healthy(&fleet.lab)?;

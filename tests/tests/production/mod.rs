@@ -199,11 +199,6 @@ impl ProductionFleet {
         })
     }
 
-    /// Creates one ConfigMap.
-    fn write(&self, client: &ClusterClient, name: &str) -> Result<()> {
-        retry_connect_timeouts(|| self.runtime.block_on(client.write(name)))
-    }
-
     fn wait_for_status(&self, client: &ClusterClient, expected: u16) -> Result<()> {
         eventually(|| {
             let actual = self.status_of(client)?;

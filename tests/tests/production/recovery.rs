@@ -33,7 +33,7 @@ impl LaterChanges {
         fleet.revoke(&revoked)?;
         fleet.lab.run(&format!("roadstead cluster delete {prefix}-purged --org acme --purge --yes"))?;
         let created = fleet.create_cluster(&format!("{prefix}-new"))?;
-        fleet.write(&created, "before")?;
+        fleet.runtime.block_on(created.write("before"))?;
         fleet.wait_for_status(&revoked.client, 401)?;
         wait_for_backups(fleet)?;
         Ok(LaterChanges { prefix, revoked, created })
