@@ -1,7 +1,7 @@
 //! Measures CPU time and peak memory, and decides whether they grow faster than the input.
 //!
-//! Only ratios of the thread's CPU time are used, so the result does not depend on the machine's speed or load. A cost
-//! that grows like `size^exponent` has an exponent of 1 if it is linear, and 2 if it is quadratic.
+//! Only ratios of the thread's CPU time are used, so the result does not depend on the machine's speed. A cost that
+//! grows like `size^exponent` has an exponent of 1 if it is linear, and 2 if it is quadratic.
 
 use std::alloc::System;
 use std::fmt;
@@ -19,10 +19,11 @@ pub const MAX_INPUT_BYTES: usize = (3 << 20) - (64 << 10);
 
 /// A cost with a higher exponent is measured again. At small sizes the linear part still hides much of a quadratic one.
 const SUSPECT_EXPONENT: f64 = 1.2;
-/// A cost with a higher exponent in every confirmation is reported. Sorting, cache misses and buffers that double
+/// A cost with a higher exponent after all confirmations is reported. Sorting, cache misses and buffers that double
 /// stay below it.
 const MAX_EXPONENT: f64 = 1.5;
-const CONFIRMATIONS: usize = 2;
+/// Number of times that a suspect is measured again. The lowest cost at each size counts, because noise only adds time.
+const CONFIRMATIONS: usize = 3;
 /// Factor by which the input grows for a confirmation.
 const CONFIRMATION_FACTOR: usize = 4;
 
@@ -53,6 +54,14 @@ impl Cost {
         let start = thread_cpu_time();
         let peak_bytes = base_memory::measure_peak(work);
         Cost { cpu_time: thread_cpu_time() - start, peak_bytes }
+    }
+
+    /// Returns the lower time and the lower peak of two measurements of the same work.
+    pub fn lowest(self, other: Cost) -> Cost {
+        Cost {
+            cpu_time: self.cpu_time.min(other.cpu_time),
+            peak_bytes: self.peak_bytes.min(other.peak_bytes),
+        }
     }
 }
 
@@ -139,21 +148,34 @@ pub fn find_growth(sizes: &[usize], mut run: impl FnMut(usize, Purpose) -> StepC
         let mut suspects = compare([small, large], [&previous, &current], SUSPECT_EXPONENT);
         let larger = large * CONFIRMATION_FACTOR;
         let input_bytes = if larger <= MAX_INPUT_BYTES { [large, larger] } else { [small, large] };
+        let mut lowest = [StepCosts::new(), StepCosts::new()];
         for _ in 0..CONFIRMATIONS {
             if suspects.is_empty() {
                 break;
             }
-            let costs = input_bytes.map(|bytes| run(bytes, Purpose::Confirm));
-            let mut confirmed = compare(input_bytes, costs.each_ref(), MAX_EXPONENT);
+            for (bytes, lowest) in input_bytes.into_iter().zip(&mut lowest) {
+                keep_lowest(lowest, run(bytes, Purpose::Confirm));
+            }
+            let mut confirmed = compare(input_bytes, lowest.each_ref(), SUSPECT_EXPONENT);
             confirmed.retain(|growth| suspects.iter().any(|suspect| suspect.metric == growth.metric));
             suspects = confirmed;
         }
+        suspects.retain(|growth| growth.exceeds(MAX_EXPONENT));
         if !suspects.is_empty() {
             return suspects;
         }
         previous = current;
     }
     Vec::new()
+}
+
+fn keep_lowest(lowest: &mut StepCosts, measured: StepCosts) {
+    for (step, cost) in measured {
+        match lowest.iter_mut().find(|(other, _)| *other == step) {
+            Some((_, known)) => *known = known.lowest(cost),
+            None => lowest.push((step, cost)),
+        }
+    }
 }
 
 /// Returns the costs that grow with more than `exponent`. Steps that ran for only one of the sizes are skipped.

@@ -2,6 +2,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::hint::black_box;
+use std::time::Duration;
 
 use api_kinds::kinds;
 use dev_growth::cases::{self, GrowthCase};
@@ -60,13 +61,33 @@ fn quadratic_cost_is_found_and_linear_cost_is_not() {
         black_box(vec![vec![1_u8; count]; count]);
     }
     let found = |work: fn(usize)| -> Vec<Metric> {
-        let growth =
-            find_growth(&DEFAULT_SIZES, |bytes, _| vec![("work".to_owned(), Cost::of(|| work(bytes / 16)))]);
+        let growth = find_growth(&DEFAULT_SIZES, |bytes, _| {
+            // One interruption of a virtual machine takes longer than the work for a small input.
+            let runs = if DEFAULT_SIZES.contains(&bytes) { 5 } else { 1 };
+            let cost = (0..runs).map(|_| Cost::of(|| work(bytes / 16))).reduce(Cost::lowest).unwrap();
+            vec![("work".to_owned(), cost)]
+        });
         growth.iter().map(|growth| growth.metric).collect()
     };
     assert_eq!(found(linear), []);
     assert_eq!(found(scans), [Metric::CpuTime]);
     assert!(found(copies).contains(&Metric::PeakMemory));
+}
+
+#[test]
+fn one_slow_confirmation_does_not_change_the_result() {
+    // The first two measurements screen the input, and the next six confirm it.
+    for slow_measurement in 2..8 {
+        for (exponent, is_reported) in [(1.3, false), (2.0, true)] {
+            let mut measurements = 0..;
+            let growth = find_growth(&DEFAULT_SIZES, |bytes, _| {
+                let noise = if measurements.next() == Some(slow_measurement) { 2.5 } else { 1.0 };
+                let cpu_time = Duration::from_secs_f64((bytes as f64).powf(exponent) * noise);
+                vec![("work".to_owned(), Cost { cpu_time, peak_bytes: 0 })]
+            });
+            assert_eq!(!growth.is_empty(), is_reported, "size^{exponent}, measurement {slow_measurement}");
+        }
+    }
 }
 
 #[test]
