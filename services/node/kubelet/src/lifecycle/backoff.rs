@@ -1,37 +1,31 @@
 //! Exponential backoff for container restarts, image pulls and volume mounts.
+//!
+//! [`ExponentialBackoff`] computes the delays. This module adds the time of the last failure, because the kubelet
+//! forgets old failures, as upstream's `flowcontrol.Backoff` does.
 
+use std::time::Duration;
+
+use base_backoff::ExponentialBackoff;
 use jiff::{SignedDuration, Timestamp};
 
-/// Parameters of an exponential backoff.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BackoffPolicy {
-    /// The first delay. It doubles after each failure, up to `max`.
-    initial: SignedDuration,
-    max: SignedDuration,
-    /// The backoff is reset if this much time passes between two failures.
-    reset_after: SignedDuration,
-}
-
 /// Backoff for container restarts and image pulls.
-pub const RESTART_BACKOFF: BackoffPolicy = BackoffPolicy {
-    initial: SignedDuration::from_secs(10),
-    max: SignedDuration::from_secs(300),
-    reset_after: SignedDuration::from_secs(600),
-};
+pub const RESTART_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_secs(10), max: Duration::from_secs(300) };
 
 /// Backoff for volume mounts. Matches upstream's retries of volume operations.
-pub const MOUNT_BACKOFF: BackoffPolicy = BackoffPolicy {
-    initial: SignedDuration::from_millis(500),
-    max: SignedDuration::from_secs(122),
-    reset_after: SignedDuration::from_secs(600),
-};
+pub const MOUNT_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_millis(500), max: Duration::from_secs(122) };
 
-/// The current delay and the time of the last failure. `RetryBackoff::new` gives the state before any
+/// The backoff is reset if this much time passes between two failures.
+const RESET_AFTER: SignedDuration = SignedDuration::from_secs(600);
+
+/// The number of recent failures and the time of the last one. `RetryBackoff::new` gives the state before any
 /// failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetryBackoff {
-    policy: BackoffPolicy,
-    last: Option<(SignedDuration, Timestamp)>,
+    policy: ExponentialBackoff,
+    failures: u32,
+    last_failed_at: Option<Timestamp>,
 }
 
 impl Default for RetryBackoff {
@@ -41,46 +35,43 @@ impl Default for RetryBackoff {
 }
 
 impl RetryBackoff {
-    pub fn new(policy: BackoffPolicy) -> RetryBackoff {
-        RetryBackoff { policy, last: None }
+    pub fn new(policy: ExponentialBackoff) -> RetryBackoff {
+        RetryBackoff { policy, failures: 0, last_failed_at: None }
     }
 
     /// Returns this backoff with no delay longer than `max`.
     pub fn limited_to(mut self, max: SignedDuration) -> RetryBackoff {
-        (self.policy.initial, self.policy.max) = (self.policy.initial.min(max), max);
+        self.policy.max = max.unsigned_abs();
         self
     }
 
     /// Returns the time to wait until after a failure at `failed_at`, or `None` to retry immediately.
     pub fn wait_until(&self, failed_at: Timestamp, now: Timestamp) -> Option<Timestamp> {
-        let (delay, last_failed_at) = self.last?;
-        let until = failed_at + delay;
-        (!self.should_reset(failed_at, last_failed_at) && now < until).then_some(until)
+        let until = failed_at + self.delay();
+        (self.follows_recent_failure(failed_at) && now < until).then_some(until)
     }
 
     /// Returns the state after a failure at `failed_at`, with the next delay.
     pub fn after_failure(&self, failed_at: Timestamp) -> RetryBackoff {
-        let delay = match self.last {
-            Some((delay, last_failed_at)) if !self.should_reset(failed_at, last_failed_at) => {
-                (delay * 2).min(self.policy.max)
-            }
-            _ => self.policy.initial,
-        };
-        RetryBackoff { policy: self.policy, last: Some((delay, failed_at)) }
+        let earlier_failures = if self.follows_recent_failure(failed_at) { self.failures } else { 0 };
+        // The count stops at the longest delay, so that equal delays are equal states.
+        let is_capped = earlier_failures > 0 && self.is_at_max();
+        let failures = earlier_failures + u32::from(!is_capped);
+        RetryBackoff { policy: self.policy, failures, last_failed_at: Some(failed_at) }
     }
 
     /// Returns true if the delay has reached its maximum.
     pub fn is_at_max(&self) -> bool {
-        self.delay() >= self.policy.max
+        self.policy.after(self.failures) >= self.policy.max
     }
 
     /// Returns the current delay.
     pub fn delay(&self) -> SignedDuration {
-        self.last.map_or(SignedDuration::ZERO, |(delay, _)| delay)
+        SignedDuration::try_from(self.policy.after(self.failures)).unwrap_or(SignedDuration::MAX)
     }
 
-    fn should_reset(&self, failed_at: Timestamp, last_failed_at: Timestamp) -> bool {
-        failed_at.duration_since(last_failed_at) > self.policy.reset_after
+    fn follows_recent_failure(&self, failed_at: Timestamp) -> bool {
+        self.last_failed_at.is_some_and(|last| failed_at.duration_since(last) <= RESET_AFTER)
     }
 }
 
@@ -112,7 +103,7 @@ mod tests {
             backoff = backoff.after_failure(at(failed));
         }
         assert_eq!(backoff.wait_until(at(617 + 601), at(617 + 601)), None);
-        assert_eq!(backoff.after_failure(at(617 + 601)).delay(), RESTART_BACKOFF.initial);
+        assert_eq!(backoff.after_failure(at(617 + 601)).delay().unsigned_abs(), RESTART_BACKOFF.initial);
     }
 
     #[test]

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use base_backoff::ExponentialBackoff;
 use node_runtime::CriError;
 use node_runtime::cri::{ContainerState, PodSandboxState};
 use tokio::time::Instant;
@@ -22,8 +23,11 @@ const RELIST_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between attempts to subscribe. Each attempt also triggers a list.
 const RESUBSCRIBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum number of checks that the CRI has registered an exit. The delays are 2, 4, 8, … milliseconds.
+/// Maximum number of checks that the CRI has registered an exit.
 const MAX_EXIT_CHECKS: u32 = 10;
+/// Delays before those checks. Together they last about two seconds.
+const EXIT_CHECK_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_millis(2), max: Duration::from_secs(1) };
 
 /// Ids and states of sandboxes and containers, by the uid of their pod.
 type RuntimeStates = BTreeMap<String, BTreeMap<String, i32>>;
@@ -44,7 +48,7 @@ impl PodManager {
     async fn confirm_exit(self, id: String) {
         let cri = &self.kubelet.cri;
         for attempt in 1..=MAX_EXIT_CHECKS {
-            tokio::time::sleep(Duration::from_millis(1 << attempt)).await;
+            tokio::time::sleep(EXIT_CHECK_BACKOFF.after(attempt)).await;
             let (has_exited, labels) = if let Ok(container) = cri.container_status(&id).await {
                 (container.state() == ContainerState::ContainerExited, container.labels)
             } else if let Ok(sandbox) = cri.pod_sandbox_status(&id).await {
