@@ -114,7 +114,7 @@ impl MachineManager {
             clock,
         });
         // Clean up after a killed provider, including machines whose record is lost.
-        for number in machines.host.node_numbers().await? {
+        for number in machines.host.node_numbers() {
             if number >= FIRST_NODE_NUMBER {
                 machines.host.remove_node(number).await?;
             }

@@ -165,8 +165,8 @@ impl HostNetwork {
     }
 
     /// Returns the numbers of the nodes that have a network namespace, in ascending order.
-    pub async fn node_numbers(&self) -> Result<Vec<u8>, HostError> {
-        node_numbers(&self.run).await
+    pub fn node_numbers(&self) -> Vec<u8> {
+        node_numbers(&self.run)
     }
 
     /// Kills all processes in the node's network namespace and removes the namespace.
@@ -196,7 +196,7 @@ impl HostNetwork {
 /// Removes all resources of the run: the processes in its namespaces and cgroups, the namespaces, the bridge
 /// and the nftables rules. Succeeds if there is nothing to remove.
 pub async fn cleanup(run_id: &RunId) -> Result<(), HostError> {
-    for number in node_numbers(run_id).await? {
+    for number in node_numbers(run_id) {
         let netns = netns_name(run_id, number);
         debug!(%netns, "removing network namespace");
         remove_netns(&netns).await?;
@@ -216,15 +216,15 @@ pub async fn cleanup(run_id: &RunId) -> Result<(), HostError> {
     Ok(())
 }
 
-async fn node_numbers(run_id: &RunId) -> Result<Vec<u8>, HostError> {
+fn node_numbers(run_id: &RunId) -> Vec<u8> {
     let name_prefix = format!("{}n", interface_prefix(run_id));
-    let listing = run("ip", &["netns", "list"], None).await?;
-    let mut numbers: Vec<u8> = listing
-        .lines()
-        .filter_map(|line| line.split_whitespace().next()?.strip_prefix(name_prefix.as_str())?.parse().ok())
+    // The directory does not exist before the machine's first named namespace.
+    let namespaces = std::fs::read_dir("/run/netns").into_iter().flatten().flatten();
+    let mut numbers: Vec<u8> = namespaces
+        .filter_map(|entry| entry.file_name().to_str()?.strip_prefix(name_prefix.as_str())?.parse().ok())
         .collect();
     numbers.sort_unstable();
-    Ok(numbers)
+    numbers
 }
 
 async fn remove_netns(netns: &str) -> Result<(), HostError> {

@@ -32,7 +32,7 @@ async fn node_namespaces_reach_each_other_and_are_cleaned_up() {
     let config = |_: &_| Ok(data.path().join("config.yaml"));
     let mut first = launch::spawn_node(&host, 0, &script, &log, config).await.unwrap();
     let second = host.add_node(1).await.unwrap();
-    assert_eq!(host.node_numbers().await.unwrap(), [0_u8, 1]);
+    assert_eq!(host.node_numbers(), [0_u8, 1]);
 
     let (from, to) = (second.netns.clone(), first.network.address.to_string());
     run("nsenter", &[&format!("--net=/run/netns/{from}"), "ping", "-c1", "-W2", &to], None)
