@@ -16,7 +16,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use base_memory::AccountingAllocator;
-use clap::Parser;
+use clap::FromArgMatches;
 use tikv_jemallocator::Jemalloc;
 
 use crate::cli::{Cli, CliCommand, ManagerCommand};
@@ -32,7 +32,7 @@ static ALLOCATOR: AccountingAllocator<Jemalloc> = AccountingAllocator(Jemalloc);
 const SPARE_THREADS: usize = 4;
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = Cli::from_arg_matches(&cli::command().get_matches()).unwrap_or_else(|error| error.exit());
     base_net::tls::install_crypto_provider();
     // No panic handler is needed: tokio catches panics per task, so no runtime thread is lost, and the
     // default hook logs the location.

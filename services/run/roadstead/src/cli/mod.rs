@@ -401,6 +401,27 @@ fn examples(lines: &[&str]) -> String {
     format!("Examples:\n  {}", lines.join("\n  "))
 }
 
+/// Returns the example command lines in the help of `command`.
+fn examples_of(command: &clap::Command) -> Vec<String> {
+    let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    text.lines().skip(1).map(|line| line.trim().to_owned()).collect()
+}
+
+/// Returns the definition of the command line. A group of commands shows one example for each of its first commands.
+pub fn command() -> clap::Command {
+    fn add_examples(command: clap::Command) -> clap::Command {
+        if !command.has_subcommands() {
+            return command;
+        }
+        let group = command.mut_subcommands(add_examples);
+        let visible = group.get_subcommands().filter(|command| !command.is_hide_set());
+        let lines: Vec<String> =
+            visible.filter_map(|command| examples_of(command).into_iter().next()).take(3).collect();
+        group.after_help(examples(&lines.iter().map(String::as_str).collect::<Vec<_>>()))
+    }
+    Cli::command().mut_subcommands(add_examples)
+}
+
 /// Returns the shell completion script. It is generated in memory, because clap panics if a write fails.
 pub fn completion(shell: clap_complete::Shell) -> String {
     let mut script = Vec::new();

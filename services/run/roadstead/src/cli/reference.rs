@@ -8,7 +8,7 @@ use std::path::Path;
 
 use clap::{Arg, Command, CommandFactory};
 
-use super::Cli;
+use super::{Cli, examples_of};
 
 const FILE: &str = "docs/reference/cli.md";
 
@@ -27,7 +27,7 @@ By default, commands that call the manager use the session from `roadstead login
 
 #[test]
 fn every_command_has_examples_that_parse() {
-    for (name, command) in commands().iter().filter(|(_, command)| !command.has_subcommands()) {
+    for (name, command) in &commands() {
         let examples = examples_of(command);
         assert!(!examples.is_empty(), "`{name}` has no example");
         for example in examples {
@@ -71,7 +71,7 @@ fn commands() -> Vec<(String, Command)> {
             }
         }
     }
-    let mut root = Cli::command();
+    let mut root = super::command();
     root.build();
     let mut collected = Vec::new();
     collect("roadstead", &root, &mut collected);
@@ -84,11 +84,6 @@ fn arguments(command: &Command) -> impl Iterator<Item = &Arg> {
 
 fn is_connection_option(argument: &Arg) -> bool {
     argument.get_help_heading() == Some("Connection")
-}
-
-fn examples_of(command: &Command) -> Vec<String> {
-    let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-    text.lines().skip(1).map(|line| line.trim().to_owned()).collect()
 }
 
 /// Splits a command line into arguments. Supports double quotes and a final `> FILE`.
