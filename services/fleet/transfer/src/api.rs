@@ -12,7 +12,7 @@ use reqwest::Method;
 use reqwest::header::{ACCEPT, CONTENT_TYPE, WARNING};
 use serde_json::{Value, json};
 
-use super::portable::{items, text};
+use crate::portable::{items, text};
 
 /// Longer than the API server's own limit of 60 s, whose error says more.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);
@@ -21,22 +21,23 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A request that gets 429 is repeated once per second, this many times.
 const MAX_THROTTLED_RETRIES: u32 = 30;
 
-pub(super) struct KubernetesClient {
+/// A connection to one API server, with the credentials of one kubeconfig context.
+pub struct KubernetesClient {
     http: reqwest::Client,
     server: String,
     token: String,
 }
 
-pub(super) struct ApiResponse {
-    pub(super) code: u16,
-    pub(super) body: Value,
+pub(crate) struct ApiResponse {
+    pub(crate) code: u16,
+    pub(crate) body: Value,
     /// The `Warning` headers, which name the fields that the server has dropped.
-    pub(super) warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
 }
 
 impl ApiResponse {
     /// Returns the body, or the server's message if the request has failed.
-    pub(super) fn into_body(self) -> Result<Value> {
+    pub(crate) fn into_body(self) -> Result<Value> {
         ensure!(self.code < 300, "{} (HTTP {})", text(&self.body["message"]), self.code);
         Ok(self.body)
     }
@@ -44,7 +45,7 @@ impl ApiResponse {
 
 impl KubernetesClient {
     /// Uses a context of `kubeconfig`, by default the current one. Relative paths in it start at `directory`.
-    pub(super) async fn connect(
+    pub async fn connect(
         kubeconfig: &Value,
         context: Option<&str>,
         directory: &Path,
@@ -86,12 +87,12 @@ impl KubernetesClient {
         Ok(KubernetesClient { http: builder.build()?, server, token })
     }
 
-    pub(super) async fn get(&self, path: &str) -> Result<Value> {
+    pub(crate) async fn get(&self, path: &str) -> Result<Value> {
         self.send(Method::GET, path, None).await?.into_body()
     }
 
     /// Sends a request, and fails only if there is no response. The body of a PATCH is a merge patch.
-    pub(super) async fn send(&self, method: Method, path: &str, body: Option<&Value>) -> Result<ApiResponse> {
+    pub(crate) async fn send(&self, method: Method, path: &str, body: Option<&Value>) -> Result<ApiResponse> {
         let media_type =
             if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
         let mut retries = 0;
@@ -180,4 +181,17 @@ async fn run_exec_plugin(exec: &Value, cluster: &Value, directory: &Path) -> Res
     let credential: Value = serde_json::from_slice(&output.stdout)
         .with_context(|| format!("the plug-in {name} printed no credential"))?;
     Ok(credential["status"].clone())
+}
+
+/// Percent-encodes a path segment or a query value. Dots stay, because a proxy may route by the name of an API group.
+pub(crate) fn encode_segment(segment: &str) -> String {
+    fleet_client::encode_segment(segment).replace("%2E", ".")
+}
+
+/// Returns the path of an API version, such as `/apis/apps/v1`.
+pub(crate) fn group_path(api_version: &str) -> String {
+    match api_version.split_once('/') {
+        Some((group, version)) => format!("/apis/{}/{}", encode_segment(group), encode_segment(version)),
+        None => format!("/api/{}", encode_segment(api_version)),
+    }
 }

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 /// Holds an object's owner references without their UIDs, with which the garbage collector would delete the copy.
-pub(super) const OWNERS_ANNOTATION: &str = "roadstead.dev/exported-owners";
+pub(crate) const OWNERS_ANNOTATION: &str = "roadstead.dev/exported-owners";
 
 /// The kinds that describe a cluster's own machines, addresses and history.
 const CLUSTER_STATE_KINDS: [&str; 12] = [
@@ -28,9 +28,10 @@ const CLUSTER_STATE_KINDS: [&str; 12] = [
 const GENERATED_KINDS: [&str; 6] =
     ["ControllerRevision", "EndpointSlice", "Job", "Pod", "ReplicaSet", "ResourceClaim"];
 
+/// The result of copying one object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum TransferOutcome {
+pub enum TransferOutcome {
     Copied,
     /// The target has an object with this name, which was not changed.
     Exists,
@@ -41,7 +42,7 @@ pub(super) enum TransferOutcome {
 }
 
 impl TransferOutcome {
-    pub(super) fn as_str(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             TransferOutcome::Copied => "copied",
             TransferOutcome::Exists => "exists",
@@ -54,16 +55,16 @@ impl TransferOutcome {
 
 /// One line of the report.
 #[derive(Debug, Serialize)]
-pub(super) struct TransferResult {
-    pub(super) kind: String,
-    pub(super) namespace: String,
-    pub(super) name: String,
-    pub(super) outcome: TransferOutcome,
-    pub(super) detail: String,
+pub struct TransferResult {
+    pub kind: String,
+    pub namespace: String,
+    pub name: String,
+    pub outcome: TransferOutcome,
+    pub detail: String,
 }
 
 impl TransferResult {
-    pub(super) fn new(object: &Value, outcome: TransferOutcome, detail: impl Into<String>) -> TransferResult {
+    pub fn new(object: &Value, outcome: TransferOutcome, detail: impl Into<String>) -> TransferResult {
         let (kind, namespace, name) = identity(object);
         let (kind, namespace, name) = (kind.to_owned(), namespace.to_owned(), name.to_owned());
         TransferResult { kind, namespace, name, outcome, detail: detail.into() }
@@ -71,28 +72,28 @@ impl TransferResult {
 }
 
 /// Returns a string, or the empty one for any other value.
-pub(super) fn text(value: &Value) -> &str {
+pub(crate) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
 /// Returns the items of an array, or none for any other value.
-pub(super) fn items(value: &Value) -> &[Value] {
+pub(crate) fn items(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
 /// Returns the kind, the namespace and the name.
-pub(super) fn identity(object: &Value) -> (&str, &str, &str) {
+pub(crate) fn identity(object: &Value) -> (&str, &str, &str) {
     (text(&object["kind"]), text(&object["metadata"]["namespace"]), text(&object["metadata"]["name"]))
 }
 
 /// Returns the kind, or an empty string if it is not one of Kubernetes. A custom kind can also be named `Service`.
-pub(super) fn built_in_kind(object: &Value) -> &str {
+pub(crate) fn built_in_kind(object: &Value) -> &str {
     let group = text(&object["apiVersion"]).split_once('/').map_or("", |(group, _)| group);
     if !group.contains('.') || group.ends_with(".k8s.io") { text(&object["kind"]) } else { "" }
 }
 
 /// Returns what the copy of `object` lacks, or an empty string.
-pub(super) fn caveat(object: &Value) -> &'static str {
+pub fn caveat(object: &Value) -> &'static str {
     match built_in_kind(object) {
         "PersistentVolumeClaim" if object["spec"]["volumeName"].is_null() => {
             "the volume's data is not copied"
@@ -104,7 +105,7 @@ pub(super) fn caveat(object: &Value) -> &'static str {
 }
 
 /// Returns the objects to copy, in their portable form, and a result for each of the others.
-pub(super) fn select(objects: Vec<Value>, include_kube_system: bool) -> (Vec<Value>, Vec<TransferResult>) {
+pub fn select(objects: Vec<Value>, include_kube_system: bool) -> (Vec<Value>, Vec<TransferResult>) {
     let (mut services, mut volumes) = (HashSet::new(), HashSet::new());
     for object in &objects {
         let (_, namespace, name) = identity(object);
@@ -258,7 +259,7 @@ fn make_portable(object: &mut Value, volumes: &HashSet<String>) {
 }
 
 /// Returns the position of an object in the order of creation.
-pub(super) fn stage(object: &Value) -> u8 {
+pub(crate) fn stage(object: &Value) -> u8 {
     match built_in_kind(object) {
         "Namespace" | "CustomResourceDefinition" | "PriorityClass" | "RuntimeClass" | "StorageClass" => 0,
         // A Service without a node port of its own must not be given one that a later Service has.
@@ -283,7 +284,7 @@ pub(super) fn stage(object: &Value) -> u8 {
     }
 }
 
-pub(super) const LAST_STAGE: u8 = 5;
+pub(crate) const LAST_STAGE: u8 = 5;
 
 #[cfg(test)]
 mod tests {

@@ -8,12 +8,11 @@ use futures::stream::{self, StreamExt};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::api::KubernetesClient;
-use super::portable::{
+use crate::api::{KubernetesClient, encode_segment, group_path};
+use crate::portable::{
     LAST_STAGE, OWNERS_ANNOTATION, TransferOutcome, TransferResult, built_in_kind, caveat, identity, items,
     stage, text,
 };
-use super::{encode_segment, group_path};
 
 /// Concurrent writes share Raft entries, but must leave room for the cluster's own requests.
 const MAX_CONCURRENT_WRITES: usize = 16;
@@ -32,7 +31,7 @@ struct StoredObject {
 }
 
 /// Creates `objects`, and returns one result for each. Existing objects stay as they are, so it can be repeated.
-pub(super) async fn create_all(target: &KubernetesClient, objects: &[Value]) -> Result<Vec<TransferResult>> {
+pub async fn create_all(target: &KubernetesClient, objects: &[Value]) -> Result<Vec<TransferResult>> {
     let (mut stored, mut results) = (Vec::new(), Vec::new());
     for current in 0..=LAST_STAGE {
         if current == LAST_STAGE {

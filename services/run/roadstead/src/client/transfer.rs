@@ -1,23 +1,18 @@
 //! `roadstead cluster import` and `roadstead cluster export`.
 //!
-//! Both run only on the user's machine, and talk to the API servers directly. The source is only read. Start with
-//! [`portable`], which decides what is copied.
+//! Both run only on the user's machine, and talk to the API servers directly.
 //!
-//! Not here: the data in volumes.
+//! Not here: which objects are copied, and in which order. That is in `fleet_transfer`.
 
-mod api;
-mod portable;
-mod write;
-
-use std::collections::HashSet;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use fleet_model::{ClusterRef, CreateKubeconfig};
+use fleet_transfer::{
+    KubernetesClient, TransferOutcome, TransferResult, caveat, create_all, read_all, select,
+};
 use serde_json::{Value, json};
 
-use self::api::KubernetesClient;
-use self::portable::{TransferOutcome, TransferResult, items, text};
 use super::FleetSession;
 use super::output::{TableColumns, print, print_raw, print_stderr, sanitize};
 use crate::cli::OrgArgs;
@@ -25,9 +20,6 @@ use crate::cli::transfer::{ExportArgs, ImportArgs};
 
 /// Long enough for a cluster with a million objects.
 const CREDENTIAL_LIFETIME_SECONDS: u32 = 4 * 3600;
-
-/// The page size of kubectl.
-const PAGE_SIZE: usize = 500;
 
 const RESULT_COLUMNS: TableColumns<TransferResult> = TableColumns {
     names: &["KIND", "NAMESPACE", "NAME", "OUTCOME", "DETAIL"],
@@ -45,7 +37,7 @@ pub(super) async fn import(fleet: &FleetSession, args: ImportArgs) -> Result<()>
     let file = api_wire::yaml::read(&content).with_context(|| format!("{from} is not YAML"))?.value;
     let (objects, mut results) = if file["kind"] == "List" {
         // The export has already decided about kube-system.
-        portable::select(items(&file["items"]).to_vec(), true)
+        select(file["items"].as_array().cloned().unwrap_or_default(), true)
     } else {
         let directory = args.from.parent().unwrap_or(Path::new("."));
         let source = KubernetesClient::connect(&file, args.from_context.as_deref(), directory).await;
@@ -53,11 +45,10 @@ pub(super) async fn import(fleet: &FleetSession, args: ImportArgs) -> Result<()>
     };
     let target = connect(fleet, &args.org_args, &args.cluster).await?;
     if args.dry_run {
-        let planned =
-            |object: &Value| TransferResult::new(object, TransferOutcome::Copied, portable::caveat(object));
+        let planned = |object: &Value| TransferResult::new(object, TransferOutcome::Copied, caveat(object));
         results.extend(objects.iter().map(planned));
     } else {
-        results.extend(write::create_all(&target, &objects).await?);
+        results.extend(create_all(&target, &objects).await?);
     }
     let (report, outcome) = (json!({"items": results}), summarize(&results));
     results.retain(|result| !result.detail.is_empty());
@@ -110,88 +101,4 @@ async fn connect(fleet: &FleetSession, org_args: &OrgArgs, cluster: &ClusterRef)
     let created = fleet.client.create_kubeconfig(&fleet.org(org_args).await?, cluster, &request).await?;
     let kubeconfig = api_wire::yaml::read(created.kubeconfig.as_bytes())?.value;
     KubernetesClient::connect(&kubeconfig, None, Path::new(".")).await
-}
-
-/// Percent-encodes a path segment or a query value. Dots stay, because a proxy may route by the name of an API group.
-fn encode_segment(segment: &str) -> String {
-    fleet_client::encode_segment(segment).replace("%2E", ".")
-}
-
-/// Returns the path of an API version, such as `/apis/apps/v1`.
-fn group_path(api_version: &str) -> String {
-    match api_version.split_once('/') {
-        Some((group, version)) => format!("/apis/{}/{}", encode_segment(group), encode_segment(version)),
-        None => format!("/api/{}", encode_segment(api_version)),
-    }
-}
-
-/// Returns the portable objects of a cluster, and a result for each other object and for each unreadable resource.
-async fn read_all(
-    source: &KubernetesClient,
-    include_kube_system: bool,
-) -> Result<(Vec<Value>, Vec<TransferResult>)> {
-    let groups = source.get("/apis").await.context("failed to read the source cluster")?;
-    let mut api_versions = vec![("", "v1")];
-    for group in items(&groups["groups"]) {
-        let others =
-            items(&group["versions"]).iter().filter(|version| **version != group["preferredVersion"]);
-        let versions = std::iter::once(&group["preferredVersion"]).chain(others);
-        api_versions.extend(versions.map(|version| (text(&group["name"]), text(&version["groupVersion"]))));
-    }
-    let failure = |kind: &str, error: anyhow::Error| {
-        let all = json!({"kind": kind, "metadata": {"name": "*"}});
-        TransferResult::new(&all, TransferOutcome::Failed, format!("cannot be read: {error:#}"))
-    };
-    let (mut objects, mut failures, mut seen) = (Vec::new(), Vec::new(), HashSet::new());
-    for (group, api_version) in api_versions {
-        let list = match source.get(&group_path(api_version)).await {
-            Ok(list) => list,
-            // The metrics APIs store nothing, and are often unavailable.
-            Err(_) if group.ends_with("metrics.k8s.io") => continue,
-            Err(error) => {
-                failures.push(failure(api_version, error));
-                continue;
-            }
-        };
-        for resource in items(&list["resources"]) {
-            let (name, kind) = (text(&resource["name"]), text(&resource["kind"]));
-            let allows = |verb: &str| items(&resource["verbs"]).iter().any(|allowed| allowed == verb);
-            let is_event = name == "events" && matches!(group, "" | "events.k8s.io");
-            if name.contains('/') || is_event || !allows("list") || !allows("create") {
-                continue;
-            }
-            if seen.insert((group, name.to_owned()))
-                && let Err(error) = list_into(source, api_version, resource, &mut objects).await
-            {
-                failures.push(failure(kind, error));
-            }
-        }
-    }
-    let (objects, results) = portable::select(objects, include_kube_system);
-    failures.extend(results);
-    Ok((objects, failures))
-}
-
-async fn list_into(
-    source: &KubernetesClient,
-    api_version: &str,
-    resource: &Value,
-    objects: &mut Vec<Value>,
-) -> Result<()> {
-    let first =
-        format!("{}/{}?limit={PAGE_SIZE}", group_path(api_version), encode_segment(text(&resource["name"])));
-    let mut path = first.clone();
-    loop {
-        let page = source.get(&path).await?;
-        for mut object in items(&page["items"]).iter().filter(|item| item.is_object()).cloned() {
-            // The items of a built-in list do not have these.
-            object["apiVersion"] = api_version.into();
-            object["kind"] = resource["kind"].clone();
-            objects.push(object);
-        }
-        match text(&page["metadata"]["continue"]) {
-            "" => return Ok(()),
-            token => path = format!("{first}&continue={}", encode_segment(token)),
-        }
-    }
 }
