@@ -114,7 +114,7 @@ fn execute(task: XtaskCommand) -> Result<()> {
             let binary = target_dir()?.join("release/roadstead");
             if !binary.exists() {
                 eprintln!(
-                    "xtask: the first build takes about 25 minutes on two cores; later starts take seconds"
+                    "xtask: the first build takes about an hour on two cores; later starts take seconds"
                 );
             }
             let has_terraform = terraform::on_path().is_some();
