@@ -98,6 +98,60 @@ async fn all_formats_return_the_same_list() {
     assert_eq!(partial_protobuf["items"][4]["metadata"], single["metadata"]);
 }
 
+#[tokio::test]
+async fn metadata_and_tables_have_the_requested_version() {
+    const WATCH: &str = "?watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&timeoutSeconds=1";
+    // The whole list is streamed, and a page of one item is buffered.
+    let cluster = with_secrets(5).await;
+    let revision = list(&cluster, &[]).await.json()["metadata"]["resourceVersion"].take();
+    let replay = format!("?watch=1&timeoutSeconds=1&resourceVersion={}", revision.as_str().unwrap());
+    assert_eq!(cluster.admin_send("DELETE", &format!("{SECRETS}/s001"), Value::Null).await.code, 200);
+    let admin = cluster.admin();
+    // The second version must not get a watch frame that was cached for the first.
+    for version in ["v1", "v1beta1"] {
+        let expected = format!("meta.k8s.io/{version}");
+        let get = async |suffix: &str, media: &str, kind: &str| {
+            let (path, accept) =
+                (format!("{SECRETS}{suffix}"), format!("{media};as={kind};v={version};g=meta.k8s.io"));
+            let response = cluster.send(Some(&admin), "GET", &path, &[("accept", accept.as_str())], "").await;
+            assert_eq!(response.code, 200, "{path} {accept}: {}", response.text());
+            response
+        };
+        // Each case has the JSON pointers of the objects whose version is checked.
+        for (suffix, kind, pointers) in [
+            ("/s000", "PartialObjectMetadata", &[""][..]),
+            ("", "PartialObjectMetadataList", &["", "/items/0"]),
+            ("?limit=1", "PartialObjectMetadataList", &["", "/items/0"]),
+            (WATCH, "PartialObjectMetadata", &["/object"]),
+            (replay.as_str(), "PartialObjectMetadata", &["/object"]),
+            ("/s000", "Table", &["", "/rows/0/object"]),
+            ("", "Table", &["", "/rows/0/object"]),
+            (WATCH, "Table", &["/object"]),
+            (replay.as_str(), "Table", &["/object", "/object/rows/0/object"]),
+        ] {
+            let body = get(suffix, "application/json", kind).await.text();
+            assert!(!body.is_empty(), "{suffix} as {kind}");
+            for line in body.lines() {
+                let value: Value = serde_json::from_str(line).unwrap();
+                for pointer in pointers {
+                    let actual = value.pointer(&format!("{pointer}/apiVersion")).and_then(Value::as_str);
+                    assert_eq!(actual, Some(expected.as_str()), "{suffix} as {kind} at {pointer:?}");
+                }
+            }
+        }
+        for (suffix, kind) in [
+            ("/s000", "PartialObjectMetadata"),
+            ("", "PartialObjectMetadataList"),
+            ("?limit=1", "PartialObjectMetadataList"),
+            (replay.as_str(), "PartialObjectMetadata"),
+        ] {
+            // In an envelope, the tag of the kind follows the version.
+            let body = get(suffix, PROTOBUF, kind).await.text();
+            assert!(body.contains(&format!("{expected}\x12")), "{suffix} as {kind} in {version}");
+        }
+    }
+}
+
 /// Long lists are streamed and use cached encodings. Short pages are buffered and use none.
 #[tokio::test]
 async fn long_lists_match_their_pages_before_and_after_a_change() {

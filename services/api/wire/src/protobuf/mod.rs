@@ -71,8 +71,22 @@ pub fn transcode(gvk: &Gvk, json: &[u8]) -> Result<Vec<u8>, ProtobufError> {
 }
 
 fn message_of(gvk: &Gvk) -> Result<&'static MessageInfo, ProtobufError> {
-    let message = kinds().kind_message(gvk).filter(|message| !message.preserves_unknown_fields);
+    let message = match is_meta_v1beta1(gvk) && gvk.kind == "PartialObjectMetadata" {
+        // Both versions of this kind have the same message.
+        true => kinds().kind_message(&Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadata")),
+        false => kinds().kind_message(gvk).filter(|message| !message.preserves_unknown_fields),
+    };
     message.ok_or_else(|| ProtobufError::NoMessage { kind: gvk.to_string() })
+}
+
+fn is_meta_v1beta1(gvk: &Gvk) -> bool {
+    gvk.group == "meta.k8s.io" && gvk.version == "v1beta1"
+}
+
+/// Returns true for the only list kind that has its items in field 1 and its metadata in field 2. All others have
+/// them the other way around.
+fn has_items_in_field_1(list: &Gvk) -> bool {
+    is_meta_v1beta1(list) && list.kind == "PartialObjectMetadataList"
 }
 
 /// Encodes a list with its envelope. `items` come from [`encode_bare`], and `metadata` is the list's
@@ -80,7 +94,7 @@ fn message_of(gvk: &Gvk) -> Result<&'static MessageInfo, ProtobufError> {
 pub fn encode_list(gvk: &Gvk, metadata: &Value, items: &[Vec<u8>]) -> Result<Vec<u8>, ProtobufError> {
     let mut out = list_head(gvk, metadata, items.iter().map(Vec::len))?;
     for item in items {
-        append_item(item, &mut out);
+        append_item(gvk, item, &mut out);
     }
     out.extend_from_slice(ENVELOPE_END);
     Ok(out)
@@ -96,10 +110,7 @@ pub fn list_head(
     metadata: &Value,
     lengths: impl Iterator<Item = usize>,
 ) -> Result<Vec<u8>, ProtobufError> {
-    let mut head = Map::new();
-    head.insert("metadata".to_owned(), metadata.clone());
-    // In every list type of the API, the metadata is field 1 and the items are field 2.
-    let metadata = encode_bare(gvk, &Value::Object(head))?;
+    let metadata = list_metadata_field(gvk, metadata)?;
     let items: usize = lengths.map(bytes_field_length).sum();
     let mut out = WireWriter::default();
     out.raw(MAGIC);
@@ -109,10 +120,24 @@ pub fn list_head(
     Ok(out.into_bytes())
 }
 
-/// Appends a list item with the tag and length that precede it.
-pub fn append_item(item: &[u8], out: &mut Vec<u8>) {
+/// Encodes the `metadata` field of a list, with its tag and length.
+fn list_metadata_field(list: &Gvk, metadata: &Value) -> Result<Vec<u8>, ProtobufError> {
+    let head = Value::Object(Map::from_iter([("metadata".to_owned(), metadata.clone())]));
+    if !has_items_in_field_1(list) {
+        return encode_bare(list, &head);
+    }
+    // The field table has only `v1` of this kind, which differs in the field number.
+    let mut field = encode_bare(&Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadataList"), &head)?;
+    if let Some(tag) = field.first_mut() {
+        *tag = 2 << 3 | 2;
+    }
+    Ok(field)
+}
+
+/// Appends an item of a list of the kind `list`, with the tag and length that precede it.
+pub fn append_item(list: &Gvk, item: &[u8], out: &mut Vec<u8>) {
     let mut writer = WireWriter::from_bytes(std::mem::take(out));
-    writer.bytes(2, item);
+    writer.bytes(if has_items_in_field_1(list) { 1 } else { 2 }, item);
     *out = writer.into_bytes();
 }
 

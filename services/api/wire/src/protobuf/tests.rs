@@ -187,6 +187,21 @@ fn every_list_has_metadata_in_field_1_and_items_in_field_2() {
 }
 
 #[test]
+fn metadata_lists_have_the_field_numbers_of_their_version() {
+    for (version, metadata_number, items_number) in [("v1", 1, 2), ("v1beta1", 2, 1)] {
+        let item_gvk = Gvk::new("meta.k8s.io", version, "PartialObjectMetadata");
+        let item = encode_bare(&item_gvk, &json!({"metadata": {"name": "a"}})).unwrap();
+        let mut expected = WireWriter::default();
+        // `resourceVersion` is field 2 of `ListMeta`.
+        expected.bytes(metadata_number, b"\x12\x019");
+        expected.bytes(items_number, &item);
+        let gvk = Gvk::new("meta.k8s.io", version, "PartialObjectMetadataList");
+        let actual = encode_list(&gvk, &json!({"resourceVersion": "9"}), &[item]).unwrap();
+        assert_eq!(actual, envelope(&gvk, &expected.into_bytes()), "{version}");
+    }
+}
+
+#[test]
 fn malformed_input_is_rejected_without_panic() {
     let encoded =
         encode(&pod(), &json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c"}]}})).unwrap();

@@ -18,7 +18,7 @@ use sha2::{Digest, Sha256};
 use tenant_registry::{ObjectList, ResourceHandle};
 use tenant_request_budget::{offload_request, reserve, reserve_to_decode};
 
-use crate::codec::negotiate::{MediaType, NegotiatedFormat, Representation};
+use crate::codec::negotiate::{MediaType, MetaVersion, NegotiatedFormat, Representation};
 use crate::codec::tables::{self, IncludeObject};
 use crate::codec::transcode;
 use crate::transport::body::{Response, full};
@@ -34,8 +34,6 @@ const MAX_UNESTIMATED_BYTES: usize = 14 * 1024;
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
 const STATUS: Gvk = Gvk::new("", "v1", "Status");
-pub(crate) const PARTIAL_METADATA: Gvk = Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadata");
-pub(crate) const PARTIAL_METADATA_LIST: Gvk = Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadataList");
 
 /// Encoding options for one response.
 #[derive(Debug, Clone, Copy)]
@@ -67,6 +65,15 @@ impl NegotiatedFormat {
     pub fn is_verbatim(self) -> bool {
         self.media == MediaType::Json && !self.pretty && self.representation == Representation::Object
     }
+
+    /// Returns the kind as which one object of `resource` is sent.
+    pub fn object_gvk(self, resource: &ResourceHandle) -> Gvk {
+        match self.representation {
+            Representation::Object => resource.gvk.clone(),
+            Representation::PartialMetadata => self.meta_version.gvk("PartialObjectMetadata"),
+            Representation::Table => self.meta_version.gvk("Table"),
+        }
+    }
 }
 
 /// Shortens the message and the details of `status` to about `max_bytes` each. They may repeat a client's text.
@@ -91,25 +98,17 @@ pub fn object(
     resource: &ResourceHandle,
     object: &Arc<Object>,
 ) -> Result<Response, Status> {
-    let (json, gvk) = match format.negotiated.representation {
-        Representation::Object => (object.to_json(&resource.gvk), resource.gvk.clone()),
-        Representation::PartialMetadata => {
-            let mut out = Vec::new();
-            partial_metadata(object, &mut out);
-            (out, PARTIAL_METADATA)
-        }
-        Representation::Table => {
-            let json = event_object(format.negotiated, resource, object, format.include, true, format.now);
-            return Ok(table(format, code, json));
-        }
-    };
-    response_from_json(format, code, json, &gvk)
+    let json = event_object(format.negotiated, resource, object, format.include, true, format.now);
+    if format.negotiated.representation == Representation::Table {
+        return Ok(table(format, code, json));
+    }
+    response_from_json(format, code, json, &format.negotiated.object_gvk(resource))
 }
 
 /// Encodes a document that is not stored and has its own `apiVersion` and `kind`.
 pub fn document(format: &ResponseFormat, code: u16, document: &Document) -> Result<Response, Status> {
     if format.negotiated.representation == Representation::Table && document.kind() == "Scale" {
-        return Ok(table(format, code, tables::render_scale(document, format.include, format.now)?));
+        return Ok(table(format, code, tables::render_scale(document, format)?));
     }
     let gvk = Gvk::parse(document.api_version(), document.kind()).unwrap_or(STATUS);
     let json = serde_json::to_vec(document).map_err(|cause| Status::internal(cause.to_string()))?;
@@ -136,8 +135,10 @@ pub fn status_with_code(status: &Status, code: u16, negotiated: NegotiatedFormat
 }
 
 /// `{"kind":"PartialObjectMetadata",…,"metadata":{…}}`
-pub fn partial_metadata(object: &Object, out: &mut Vec<u8>) {
-    out.extend_from_slice(b"{\"kind\":\"PartialObjectMetadata\",\"apiVersion\":\"meta.k8s.io/v1\",");
+pub fn partial_metadata(object: &Object, version: MetaVersion, out: &mut Vec<u8>) {
+    out.extend_from_slice(b"{\"kind\":\"PartialObjectMetadata\",\"apiVersion\":\"");
+    out.extend_from_slice(version.api_version().as_bytes());
+    out.extend_from_slice(b"\",");
     object.write_metadata_member(out);
     out.push(b'}');
 }
@@ -218,16 +219,18 @@ pub fn event_object(
     columns: bool,
     now: Timestamp,
 ) -> Vec<u8> {
+    let version = negotiated.meta_version;
     match negotiated.representation {
         Representation::Object => object.to_json(&resource.gvk),
         Representation::PartialMetadata => {
             let mut out = Vec::new();
-            partial_metadata(object, &mut out);
+            partial_metadata(object, version, &mut out);
             out
         }
         Representation::Table => {
             let head = ObjectList { revision: object.header.revision, ..ObjectList::default() };
-            tables::render(resource, vec![tables::row(resource, object, include, now)], &head, columns)
+            let row = tables::row(resource, object, include, version, now);
+            tables::render(resource, vec![row], &head, version, columns)
         }
     }
 }
@@ -238,6 +241,7 @@ pub fn table_end_bookmark(
     resource: &ResourceHandle,
     revision: u64,
     include: IncludeObject,
+    version: MetaVersion,
     columns: bool,
     now: Timestamp,
 ) -> Vec<u8> {
@@ -245,14 +249,18 @@ pub fn table_end_bookmark(
     empty.set("apiVersion", resource.gvk.api_version());
     empty.set("metadata.name", "");
     let cells = Object::from_document(&empty)
-        .map(|object| tables::row(resource, &Arc::new(object), IncludeObject::None, now).0)
+        .map(|object| tables::row(resource, &Arc::new(object), IncludeObject::None, version, now).0)
         .unwrap_or_default();
-    let gvk = if include == IncludeObject::Object { resource.gvk.clone() } else { PARTIAL_METADATA };
+    let gvk = if include == IncludeObject::Object {
+        resource.gvk.clone()
+    } else {
+        version.gvk("PartialObjectMetadata")
+    };
     let embedded = json!({"kind": gvk.kind, "apiVersion": gvk.api_version(), "metadata": {
         "resourceVersion": revision.to_string(), "annotations": {INITIAL_EVENTS_END: "true"},
     }});
     let head = ObjectList { revision, ..ObjectList::default() };
-    tables::render(resource, vec![(cells, None, embedded.to_string().into_bytes())], &head, columns)
+    tables::render(resource, vec![(cells, None, embedded.to_string().into_bytes())], &head, version, columns)
 }
 
 /// Encodes the object of any other bookmark event, which carries only a resource version.
@@ -266,15 +274,16 @@ pub fn bookmark_object(
     if initial_events_end {
         metadata["annotations"] = json!({INITIAL_EVENTS_END: "true"});
     }
+    let meta_version = negotiated.meta_version.api_version();
     let value = match negotiated.representation {
         Representation::Object => json!({
             "kind": resource.gvk.kind, "apiVersion": resource.gvk.api_version(), "metadata": metadata,
         }),
         Representation::PartialMetadata => json!({
-            "kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata,
+            "kind": "PartialObjectMetadata", "apiVersion": meta_version, "metadata": metadata,
         }),
         Representation::Table => json!({
-            "kind": "Table", "apiVersion": "meta.k8s.io/v1", "metadata": metadata,
+            "kind": "Table", "apiVersion": meta_version, "metadata": metadata,
             "columnDefinitions": null, "rows": [],
         }),
     };

@@ -24,10 +24,8 @@ use tenant_request_budget::{Pacer, RequestBudget, estimate, offload_request, res
 use tokio::task::yield_now;
 
 use crate::codec::cache::{Encoding, EncodingCache};
-use crate::codec::encode::{
-    self, GZIP_MIN_BYTES, PARTIAL_METADATA, PARTIAL_METADATA_LIST, ResponseFormat, partial_metadata,
-};
-use crate::codec::negotiate::{MediaType, NegotiatedFormat, Representation};
+use crate::codec::encode::{self, GZIP_MIN_BYTES, ResponseFormat, partial_metadata};
+use crate::codec::negotiate::{MediaType, MetaVersion, NegotiatedFormat, Representation};
 use crate::codec::{tables, transcode};
 use crate::transport::body::{BodyError, Response, stream};
 
@@ -77,6 +75,7 @@ pub async fn respond_with_scan(
     }
     let budget = RequestBudget::current();
     let mut encoder = ListEncoder {
+        gvk: list_gvk(resource, negotiated),
         metadata,
         resource: resource.clone(),
         format: *format,
@@ -99,7 +98,9 @@ pub async fn respond_with_scan(
     encoder.cache = cache.cloned();
     let mut encoded = Vec::new();
     let (head, tail) = match negotiated.media {
-        MediaType::Json if is_table => (tables::render_head(resource, &list), b"]}\n".to_vec()),
+        MediaType::Json if is_table => {
+            (tables::render_head(resource, &list, negotiated.meta_version), b"]}\n".to_vec())
+        }
         MediaType::Json => encoder.json_frame(),
         MediaType::Yaml => encoder.yaml_frame(),
         MediaType::Protobuf => {
@@ -113,7 +114,7 @@ pub async fn respond_with_scan(
                     encoded.push(message);
                 }
             }
-            let head = transcode::protobuf_list_head(&encoder.gvk(), &encoder.metadata, lengths.into_iter())?;
+            let head = transcode::protobuf_list_head(&encoder.gvk, &encoder.metadata, lengths.into_iter())?;
             (head, protobuf::ENVELOPE_END.to_vec())
         }
     };
@@ -154,11 +155,11 @@ async fn buffered_response(
     json.extend_from_slice(b"]}");
     encode::reserve_for(format, &json).await;
     if format.negotiated.media != MediaType::Protobuf {
-        return encode::response_from_json(format, 200, json, &encoder.gvk());
+        return encode::response_from_json(format, 200, json, &encoder.gvk);
     }
     let messages =
         items.iter().map(|item| encoder.messages()?.encode(item)).collect::<Result<Vec<_>, _>>()?;
-    let body = transcode::protobuf_list(&encoder.gvk(), &encoder.metadata, &messages)?;
+    let body = transcode::protobuf_list(&encoder.gvk, &encoder.metadata, &messages)?;
     Ok(encode::bytes(format.gzip, 200, MediaType::Protobuf.content_type(), body))
 }
 
@@ -168,11 +169,12 @@ async fn table_response(
     list: &ObjectList,
 ) -> Result<Response, Status> {
     let (budget, mut pacer) = (RequestBudget::current(), Pacer::start());
-    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let (mut rows, mut bytes, version) = (Vec::new(), 0, format.negotiated.meta_version);
     for item in &list.items {
         pacer.pace().await;
-        let row =
-            budget.convert(item.body(), || tables::row(resource, item, format.include, format.now)).await?;
+        let row = budget
+            .convert(item.body(), || tables::row(resource, item, format.include, version, format.now))
+            .await?;
         bytes += row.0.iter().map(|cell| size_of::<Value>() + estimate::value_bytes(cell)).sum::<usize>();
         bytes += row.2.len();
         rows.push(row);
@@ -182,11 +184,22 @@ async fn table_response(
     if bytes > MAX_UNSTREAMED_BYTES {
         offload_request().await;
     }
-    let json = tables::render(resource, rows, list, true);
+    let json = tables::render(resource, rows, list, version, true);
     if format.negotiated.pretty || format.negotiated.media == MediaType::Yaml {
         reserve_and_offload(estimate::json_bytes(&json)).await;
     }
     Ok(encode::table(format, 200, json))
+}
+
+fn list_gvk(resource: &ResourceHandle, negotiated: NegotiatedFormat) -> Gvk {
+    if negotiated.representation == Representation::PartialMetadata {
+        return negotiated.meta_version.gvk("PartialObjectMetadataList");
+    }
+    Gvk {
+        group: resource.gvk.group.clone(),
+        version: resource.gvk.version.clone(),
+        kind: resource.list_kind().into(),
+    }
 }
 
 fn list_metadata(list: &ObjectList) -> Value {
@@ -206,6 +219,8 @@ fn stored_bytes(items: &[Arc<Object>]) -> usize {
 
 /// Encodes the parts of one list.
 struct ListEncoder {
+    /// The kind of the list.
+    gvk: Gvk,
     metadata: Value,
     resource: ResourceHandle,
     format: ResponseFormat,
@@ -215,17 +230,6 @@ struct ListEncoder {
 }
 
 impl ListEncoder {
-    fn gvk(&self) -> Gvk {
-        if self.format.negotiated.representation == Representation::PartialMetadata {
-            return PARTIAL_METADATA_LIST;
-        }
-        Gvk {
-            group: self.resource.gvk.group.clone(),
-            version: self.resource.gvk.version.clone(),
-            kind: self.resource.list_kind().into(),
-        }
-    }
-
     /// Custom resource items include `apiVersion` and `kind`, unlike the items of typed lists.
     fn item_gvk(&self) -> Option<&Gvk> {
         self.resource.is_custom().then_some(&self.resource.gvk)
@@ -233,7 +237,7 @@ impl ListEncoder {
 
     /// Returns the compact JSON that precedes the first item.
     fn json_head(&self) -> Vec<u8> {
-        let gvk = self.gvk();
+        let gvk = &self.gvk;
         format!(
             "{{\"kind\":\"{}\",\"apiVersion\":\"{}\",\"metadata\":{},\"items\":[",
             gvk.kind,
@@ -253,14 +257,16 @@ impl ListEncoder {
 
     /// Like `json_frame`. Keys are sorted, so `items` comes after `apiVersion` and before the other members.
     fn yaml_frame(&self) -> (Vec<u8>, Vec<u8>) {
-        let gvk = self.gvk();
+        let gvk = &self.gvk;
         let head = yaml::from_json(&json!({"apiVersion": gvk.api_version()})) + "items:\n";
         (head.into(), yaml::from_json(&json!({"kind": gvk.kind, "metadata": self.metadata})).into())
     }
 
     fn write_json_item(&self, item: &Object, out: &mut Vec<u8>) {
         match self.format.negotiated.representation {
-            Representation::PartialMetadata => partial_metadata(item, out),
+            Representation::PartialMetadata => {
+                partial_metadata(item, self.format.negotiated.meta_version, out)
+            }
             _ => item.write_json(self.item_gvk(), out),
         }
     }
@@ -281,9 +287,9 @@ impl ListEncoder {
     fn write_item(&self, item: &Arc<Object>, out: &mut Vec<u8>) -> Result<(), Status> {
         let (format, mut json) = (&self.format, Vec::new());
         match format.negotiated.media {
-            MediaType::Protobuf => protobuf::append_item(&self.protobuf_item(item)?, out),
+            MediaType::Protobuf => protobuf::append_item(&self.gvk, &self.protobuf_item(item)?, out),
             MediaType::Json if format.negotiated.representation == Representation::Table => {
-                tables::write_row(&self.resource, item, format.include, format.now, self.cache(), out);
+                tables::write_row(&self.resource, item, format, self.cache(), out);
             }
             MediaType::Yaml => {
                 self.write_json_item(item, &mut json);
@@ -314,21 +320,21 @@ impl MessageEncoder {
         resource: &ResourceHandle,
         negotiated: NegotiatedFormat,
     ) -> Result<Option<MessageEncoder>, Status> {
-        let (transcoder, encoding) = match negotiated.representation {
+        let encoding = match negotiated.representation {
             _ if negotiated.media != MediaType::Protobuf => return Ok(None),
-            Representation::PartialMetadata => {
-                (Transcoder::new(&PARTIAL_METADATA), Encoding::ProtobufMetadata)
-            }
-            _ => (Transcoder::new(&resource.gvk), Encoding::Protobuf(resource.message)),
+            Representation::PartialMetadata => Encoding::ProtobufMetadata,
+            _ => Encoding::Protobuf(resource.message),
         };
-        let transcoder = transcoder.map_err(|cause| transcode::unencodable(&cause))?;
+        let transcoder = Transcoder::new(&negotiated.object_gvk(resource))
+            .map_err(|cause| transcode::unencodable(&cause))?;
         Ok(Some(MessageEncoder { transcoder, encoding }))
     }
 
     fn encode(&self, object: &Object) -> Result<Vec<u8>, Status> {
         let mut json = Vec::new();
         match self.encoding {
-            Encoding::ProtobufMetadata => partial_metadata(object, &mut json),
+            // A message does not contain its `apiVersion`, so both versions share it.
+            Encoding::ProtobufMetadata => partial_metadata(object, MetaVersion::V1, &mut json),
             _ => object.write_json(None, &mut json),
         }
         self.transcoder.transcode(&json).map_err(|cause| transcode::unencodable(&cause))
@@ -410,7 +416,7 @@ impl ListChunks {
                 out.push(b',');
             }
             if let Some(message) = self.encoded.next() {
-                protobuf::append_item(&message, &mut out);
+                protobuf::append_item(&encoder.gvk, &message, &mut out);
             } else if !encoder.format.negotiated.is_verbatim() {
                 pacer.pace().await;
                 encoder.budget.convert(item.body(), || encoder.write_item(&item, &mut out)).await??;

@@ -6,7 +6,7 @@
 //! Not here: encoding (`encode`).
 
 use api_kinds::ResourceInfo;
-use api_machinery::Status;
+use api_machinery::{Gvk, Status};
 
 use crate::request::query::QueryParams;
 
@@ -47,6 +47,29 @@ pub enum Representation {
     PartialMetadata,
 }
 
+/// The version of `meta.k8s.io` in which a Table or PartialObjectMetadata is sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MetaVersion {
+    V1,
+    V1Beta1,
+}
+
+impl MetaVersion {
+    pub fn api_version(self) -> &'static str {
+        match self {
+            MetaVersion::V1 => "meta.k8s.io/v1",
+            MetaVersion::V1Beta1 => "meta.k8s.io/v1beta1",
+        }
+    }
+
+    pub fn gvk(self, kind: &'static str) -> Gvk {
+        match self {
+            MetaVersion::V1 => Gvk::new("meta.k8s.io", "v1", kind),
+            MetaVersion::V1Beta1 => Gvk::new("meta.k8s.io", "v1beta1", kind),
+        }
+    }
+}
+
 /// The discovery format. `g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList` selects aggregated discovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiscoveryFormat {
@@ -60,6 +83,7 @@ pub enum DiscoveryFormat {
 pub struct NegotiatedFormat {
     pub media: MediaType,
     pub representation: Representation,
+    pub meta_version: MetaVersion,
     /// True if the requested kind is a list kind.
     pub is_list_kind: bool,
     /// Two-space indentation; JSON only.
@@ -70,6 +94,7 @@ impl NegotiatedFormat {
     pub const JSON: NegotiatedFormat = NegotiatedFormat {
         media: MediaType::Json,
         representation: Representation::Object,
+        meta_version: MetaVersion::V1,
         is_list_kind: false,
         pretty: false,
     };
@@ -249,6 +274,8 @@ impl Accept {
             }
             _ => return None,
         };
+        let meta_version =
+            if parameter("v") == Some("v1beta1") { MetaVersion::V1Beta1 } else { MetaVersion::V1 };
         let stream_supported =
             parameter("stream").is_none_or(|value| value == "watch" && media != MediaType::Yaml);
         let known_version =
@@ -259,6 +286,7 @@ impl Accept {
         (stream_supported && known_version && has_schema).then_some(NegotiatedFormat {
             media,
             representation,
+            meta_version,
             is_list_kind,
             pretty,
         })

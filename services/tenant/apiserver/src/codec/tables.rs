@@ -11,8 +11,8 @@ use tenant_registry::{CustomResource, ObjectList, ResourceHandle, stored_object}
 use tenant_request_budget::RequestBudget;
 
 use crate::codec::cache::{Encoding, EncodingCache};
-use crate::codec::encode::partial_metadata;
-use crate::codec::negotiate::Representation;
+use crate::codec::encode::{ResponseFormat, partial_metadata};
+use crate::codec::negotiate::{MetaVersion, Representation};
 use crate::request::query::QueryParams;
 
 /// The `includeObject` parameter: the part of the object that each row embeds in addition to its cells.
@@ -47,10 +47,11 @@ pub fn row(
     resource: &ResourceHandle,
     item: &Arc<Object>,
     include: IncludeObject,
+    version: MetaVersion,
     now: Timestamp,
 ) -> TableRow {
     let mut embedded = Vec::new();
-    write_embedded(resource, item, include, &mut embedded);
+    write_embedded(resource, item, include, version, &mut embedded);
     match resource.custom().map(printer_columns) {
         Some(custom) => (custom.cells(item, now), None, embedded),
         None => {
@@ -66,13 +67,13 @@ pub fn row(
 pub fn write_row(
     resource: &ResourceHandle,
     item: &Arc<Object>,
-    include: IncludeObject,
-    now: Timestamp,
+    format: &ResponseFormat,
     cache: Option<(&Arc<EncodingCache>, &RequestBudget)>,
     out: &mut Vec<u8>,
 ) {
+    let (include, version, now) = (format.include, format.negotiated.meta_version, format.now);
     let Some((cache, budget)) = cache.filter(|_| !resource.is_custom()) else {
-        let (cells, conditions, embedded) = row(resource, item, include, now);
+        let (cells, conditions, embedded) = row(resource, item, include, version, now);
         return table::write_row(&cells, conditions.as_ref(), &embedded, out);
     };
     let template = cache.get(item, Encoding::TableRow).unwrap_or_else(|| {
@@ -84,31 +85,38 @@ pub fn write_row(
         bytes
     });
     table::write_row_start(&template, item, now, out);
-    write_embedded(resource, item, include, out);
+    write_embedded(resource, item, include, version, out);
     out.push(b'}');
 }
 
-fn write_embedded(resource: &ResourceHandle, item: &Object, include: IncludeObject, out: &mut Vec<u8>) {
+fn write_embedded(
+    resource: &ResourceHandle,
+    item: &Object,
+    include: IncludeObject,
+    version: MetaVersion,
+    out: &mut Vec<u8>,
+) {
     match include {
         IncludeObject::None => out.extend_from_slice(b"null"),
-        IncludeObject::Metadata => partial_metadata(item, out),
+        IncludeObject::Metadata => partial_metadata(item, version, out),
         IncludeObject::Object => item.write_json(Some(&resource.gvk), out),
     }
 }
 
 /// Renders the `Table` of a `Scale` as JSON.
-pub fn render_scale(scale: &Document, include: IncludeObject, now: Timestamp) -> Result<Vec<u8>, Status> {
+pub fn render_scale(scale: &Document, format: &ResponseFormat) -> Result<Vec<u8>, Status> {
+    let (include, version, now) = (format.include, format.negotiated.meta_version, format.now);
     let object = Object::from_document(scale).map_err(|cause| Status::internal(cause.to_string()))?;
     let mut embedded = Vec::new();
     match include {
         IncludeObject::None => {}
-        IncludeObject::Metadata => partial_metadata(&object, &mut embedded),
+        IncludeObject::Metadata => partial_metadata(&object, version, &mut embedded),
         IncludeObject::Object => {
             object.write_json(Some(&Gvk::new("autoscaling", "v1", "Scale")), &mut embedded)
         }
     }
     let head = TableHeader {
-        api_version: "meta.k8s.io/v1",
+        api_version: version.api_version(),
         resource_version: Some(object.header.revision),
         continue_token: None,
         remaining: None,
@@ -118,22 +126,33 @@ pub fn render_scale(scale: &Document, include: IncludeObject, now: Timestamp) ->
 }
 
 /// Renders a `Table` as JSON. `columns` is false for all but the first event of a watch.
-pub fn render(resource: &ResourceHandle, rows: Vec<TableRow>, list: &ObjectList, columns: bool) -> Vec<u8> {
-    table::write_rows(&header(resource, list, columns), rows)
+pub fn render(
+    resource: &ResourceHandle,
+    rows: Vec<TableRow>,
+    list: &ObjectList,
+    version: MetaVersion,
+    columns: bool,
+) -> Vec<u8> {
+    table::write_rows(&header(resource, list, version, columns), rows)
 }
 
 /// Returns the JSON that precedes the rows of a streamed `Table`.
-pub fn render_head(resource: &ResourceHandle, list: &ObjectList) -> Vec<u8> {
-    table::write_head(&header(resource, list, true))
+pub fn render_head(resource: &ResourceHandle, list: &ObjectList, version: MetaVersion) -> Vec<u8> {
+    table::write_head(&header(resource, list, version, true))
 }
 
-fn header<'a>(resource: &'a ResourceHandle, list: &'a ObjectList, columns: bool) -> TableHeader<'a> {
+fn header<'a>(
+    resource: &'a ResourceHandle,
+    list: &'a ObjectList,
+    version: MetaVersion,
+    columns: bool,
+) -> TableHeader<'a> {
     let column_definitions: &[TableColumn] = match resource.custom() {
         Some(custom) => printer_columns(custom).columns(),
         None => table::columns(resource),
     };
     TableHeader {
-        api_version: "meta.k8s.io/v1",
+        api_version: version.api_version(),
         resource_version: Some(list.revision),
         continue_token: list.continue_token.as_deref(),
         remaining: list.remaining,

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 use crate::codec::cache::EncodingCache;
 use crate::codec::lists::MessageEncoder;
-use crate::codec::negotiate::{MediaType, NegotiatedFormat, Representation, SupportedFormats};
+use crate::codec::negotiate::{MediaType, MetaVersion, NegotiatedFormat, Representation, SupportedFormats};
 use crate::codec::tables::IncludeObject;
 use crate::codec::{encode, transcode};
 use crate::metrics::WatchEventMetrics;
@@ -304,6 +304,7 @@ impl WatchEncoder {
                     &self.resource,
                     *revision,
                     self.include,
+                    self.negotiated.meta_version,
                     columns,
                     self.clock.now(),
                 );
@@ -345,6 +346,7 @@ impl WatchEncoder {
                             api_version: self.api_version.clone(),
                             media: self.negotiated.media,
                             representation: self.negotiated.representation,
+                            meta_version: self.negotiated.meta_version,
                         };
                         let cached: &FrameCache = event.memo.get_or_init(FrameCache::default);
                         cached.get_or_make(key, || make(false))
@@ -360,10 +362,7 @@ impl WatchEncoder {
         change: WatchEventType,
         object: &Arc<Object>,
     ) -> Bytes {
-        let gvk = match self.negotiated.representation {
-            Representation::PartialMetadata => encode::PARTIAL_METADATA,
-            _ => self.resource.gvk.clone(),
-        };
+        let gvk = self.negotiated.object_gvk(&self.resource);
         match messages
             .encode_shared(object, (self.cached_events > 0).then_some((&self.encodings, &self.budget)))
         {
@@ -380,6 +379,7 @@ struct FrameKey {
     api_version: Arc<str>,
     media: MediaType,
     representation: Representation,
+    meta_version: MetaVersion,
 }
 
 /// The encoded frames of one event, stored in the event's memo.
@@ -418,15 +418,7 @@ fn object_frame(
     object: Vec<u8>,
     resource: &ResourceHandle,
 ) -> Bytes {
-    match negotiated.representation {
-        Representation::Object => encode_frame(negotiated, kind, object, &resource.gvk),
-        Representation::PartialMetadata => {
-            encode_frame(negotiated, kind, object, &Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadata"))
-        }
-        Representation::Table => {
-            encode_frame(negotiated, kind, object, &Gvk::new("meta.k8s.io", "v1", "Table"))
-        }
-    }
+    encode_frame(negotiated, kind, object, &negotiated.object_gvk(resource))
 }
 
 fn encode_frame(negotiated: NegotiatedFormat, kind: &str, object: Vec<u8>, gvk: &Gvk) -> Bytes {

@@ -26,7 +26,7 @@ pub use scrape::ScrapeCache;
 use scrape::{NodeSample, ResourceUsage};
 
 use crate::codec::encode;
-use crate::codec::negotiate::{MediaType, Representation, SupportedFormats};
+use crate::codec::negotiate::{MediaType, NegotiatedFormat, Representation, SupportedFormats};
 use crate::proxy::kubelet::{NODES, PODS};
 use crate::request::context::ApiRequest;
 use crate::request::info::ResourcePath;
@@ -85,27 +85,25 @@ pub async fn handle(
         media: &[MediaType::Json],
         ..SupportedFormats::for_resource(resource)
     })?;
-    let representation = format.negotiated.representation;
+    let negotiated = format.negotiated;
     let subjects = select_objects(request, at, resource).await?;
     let nodes: BTreeSet<String> = subjects.iter().map(|(_, node)| node.clone()).collect();
     let samples = scrape::collect_samples(&request.plane, nodes).await;
 
     let mut items = subjects
         .into_iter()
-        .filter_map(move |(object, node)| {
-            metrics_item(resource, &object, samples.get(&node)?, representation)
-        })
+        .filter_map(move |(object, node)| metrics_item(resource, &object, samples.get(&node)?, negotiated))
         .peekable();
     if at.named_in_path {
         let item = items.peek().ok_or_else(|| Status::not_found(&resource.gvr, &at.name))?;
-        if representation != Representation::Table {
+        if negotiated.representation != Representation::Table {
             return encode::response_from_json(&format, 200, item.to_string().into_bytes(), &resource.gvk);
         }
     }
     // Encode items while streaming. They include their objects' labels, which could make up most of the
     // cluster's data.
     let items = items.enumerate().map(|(at, item)| format!("{}{item}", if at == 0 { "" } else { "," }));
-    let parts = once(list_head(resource, representation)).chain(items).chain(once("]}\n".to_owned()));
+    let parts = once(list_head(resource, negotiated)).chain(items).chain(once("]}\n".to_owned()));
     let parts = futures::stream::iter(parts).then(|part| async move {
         tokio::task::consume_budget().await;
         Ok(part.into())
@@ -156,7 +154,7 @@ fn metrics_item(
     resource: &ResourceInfo,
     object: &Object,
     sample: &NodeSample,
-    representation: Representation,
+    negotiated: NegotiatedFormat,
 ) -> Option<Value> {
     let header = &object.header;
     let mut item = json!({"kind": resource.gvk.kind, "apiVersion": API_VERSION, "window": WINDOW});
@@ -178,11 +176,11 @@ fn metrics_item(
     };
     item["timestamp"] = rfc3339(total.time).into();
     metadata["creationTimestamp"] = item["timestamp"].clone();
-    if representation != Representation::Object {
-        item = json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1"});
+    if negotiated.representation != Representation::Object {
+        item = json!({"kind": "PartialObjectMetadata", "apiVersion": negotiated.meta_version.api_version()});
     }
     item["metadata"] = metadata;
-    if representation == Representation::Table {
+    if negotiated.representation == Representation::Table {
         let total = quantities(total);
         item = json!({"cells": [header.name, total["cpu"], total["memory"], WINDOW], "object": item});
     }
@@ -194,21 +192,21 @@ fn quantities(usage: ResourceUsage) -> Value {
 }
 
 /// Returns the JSON that precedes the first item of a list.
-fn list_head(resource: &ResourceInfo, representation: Representation) -> String {
-    const META: &str = r#""apiVersion":"meta.k8s.io/v1","metadata":{}"#;
+fn list_head(resource: &ResourceInfo, negotiated: NegotiatedFormat) -> String {
+    let meta = format!(r#""apiVersion":"{}","metadata":{{}}"#, negotiated.meta_version.api_version());
     let kind = &resource.gvk.kind;
-    match representation {
+    match negotiated.representation {
         Representation::Object => {
             format!(r#"{{"kind":"{kind}List","apiVersion":"{API_VERSION}","metadata":{{}},"items":["#)
         }
         Representation::PartialMetadata => {
-            format!(r#"{{"kind":"PartialObjectMetadataList",{META},"items":["#)
+            format!(r#"{{"kind":"PartialObjectMetadataList",{meta},"items":["#)
         }
         Representation::Table => {
             let columns =
                 [("Name", "name"), ("cpu", "quantity"), ("memory", "quantity"), ("Window", "duration")];
             let column = |(name, format)| json!({"name": name, "type": "string", "format": format});
-            format!(r#"{{"kind":"Table",{META},"columnDefinitions":{},"rows":["#, json!(columns.map(column)))
+            format!(r#"{{"kind":"Table",{meta},"columnDefinitions":{},"rows":["#, json!(columns.map(column)))
         }
     }
 }
