@@ -392,10 +392,11 @@ impl Canonicalizer {
             |walk: &Canonicalizer, value: &Value| Err(walk.type_error(parent, value, &item_type(field)));
         if self.from_unstructured
             && matches!(field.kind, FieldKind::Int32 | FieldKind::Int64)
-            && let Some(integral) = value.as_f64().filter(|number| value.is_f64() && number.fract() == 0.0)
+            && let Some(integral) = value.as_f64().filter(|number| !value.is_i64() && number.fract() == 0.0)
         {
-            // The cast saturates for values outside the 64-bit range.
-            *value = Value::from(integral as i64);
+            // Go reads an integer outside the 64-bit range as a float. On x86-64, its conversion then gives the
+            // lowest integer. The cast does the same for negative values.
+            *value = Value::from(if integral < -(i64::MIN as f64) { integral as i64 } else { i64::MIN });
         }
         if self.from_unstructured
             && field.kind == FieldKind::Int32

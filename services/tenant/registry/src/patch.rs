@@ -265,14 +265,7 @@ impl Registry {
             api_patch::apply(tracking, live, config, force)
         });
         let mut new = merged.map_err(|cause| patch_status(&cause))?;
-        // The apply has already rejected unknown fields, so nothing is dropped silently here.
-        api_patch::canonicalize_unstructured(resource.message, &mut new).map_err(|cause| {
-            let (namespace, name) = (config.namespace(), config.name());
-            let kind = go_kind(&resource.gvk);
-            patch_status(&PatchError::Internal(format!(
-                "failed to convert new object ({namespace}/{name}; {kind}) to proper version: unable to convert unstructured object to {kind}: {cause}"
-            )))
-        })?;
+        canonicalize_applied(resource.message, &resource.gvk, config, &mut new)?;
         if let Some(schema) = resource.custom().and_then(|custom| custom.schema()) {
             schema.prune_keeping_nulls(&mut new).map_err(Status::bad_request)?;
         }
@@ -306,6 +299,22 @@ pub(crate) fn parse_apply_config(gvk: &Gvk, config: &Value) -> Result<Document, 
     }
     let (group, version) = config.api_version().rsplit_once('/').unwrap_or(("", config.api_version()));
     Err(Status::bad_request(format!("invalid object type: {group}/{version}, Kind={}", config.kind())))
+}
+
+/// Converts `new`, the result of applying `config`, to the canonical form of its kind.
+pub(crate) fn canonicalize_applied(
+    message: MessageId,
+    gvk: &Gvk,
+    config: &Document,
+    new: &mut Document,
+) -> Result<(), Status> {
+    // The apply has already rejected unknown fields, so nothing is dropped silently here.
+    api_patch::canonicalize_unstructured(message, new).map(drop).map_err(|cause| {
+        let (namespace, name, kind) = (config.namespace(), config.name(), go_kind(gvk));
+        patch_status(&PatchError::Internal(format!(
+            "failed to convert new object ({namespace}/{name}; {kind}) to proper version: unable to convert unstructured object to {kind}: {cause}"
+        )))
+    })
 }
 
 /// Formats a kind as Go does: `apps/v1, Kind=Deployment` or `/v1, Kind=Pod`.

@@ -23,7 +23,7 @@ use crate::kinds;
 use crate::manage;
 use crate::metadata::{self, DedupStage};
 use crate::normalize::normalize;
-use crate::patch::{PatchSchema, parse_apply_config, patch_status};
+use crate::patch::{PatchSchema, canonicalize_applied, parse_apply_config, patch_status};
 use crate::registry::Registry;
 use crate::resource::ResourceHandle;
 use crate::update::{FieldTracking, UpdatePart, UpdateTarget};
@@ -118,7 +118,11 @@ impl Registry {
             let patch_schema = PatchSchema { message, schema: None };
             if let PatchRequest::Apply { document, force, .. } = patch {
                 let config = parse_apply_config(&subresource_info.gvk, document)?;
-                let mut mutate = |scale: &Document| self.apply_scale(ctx, message, scale, &config, *force);
+                let mut mutate = |scale: &Document| {
+                    let mut new = self.apply_scale(ctx, message, scale, &config, *force)?;
+                    canonicalize_applied(message, &subresource_info.gvk, &config, &mut new)?;
+                    Ok(new)
+                };
                 return self.update_scale(ctx, resource, namespace, name, &mut mutate).await;
             }
             let mut mutate = |old_scale: &Document| {

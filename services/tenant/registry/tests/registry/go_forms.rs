@@ -360,6 +360,55 @@ async fn patches_get_upstreams_verdict() {
 }
 
 #[tokio::test]
+async fn integers_overflow_in_applies_and_strategic_merge_patches() {
+    for (number, expected) in [
+        (json!(i64::MAX), Ok(i64::MAX)),
+        (json!(2.0), Ok(2)),
+        (json!(1u64 << 63), Err(422)),
+        (json!(u64::MAX), Err(422)),
+        (json!(1e30), Err(422)),
+        (json!(-1e30), Err(422)),
+    ] {
+        let document = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "a"},
+            "spec": {"activeDeadlineSeconds": number}});
+        let apply =
+            PatchRequest::Apply { document: document.clone(), manager: "ann".to_owned(), force: true };
+        for patch in [apply, PatchRequest::Strategic(document)] {
+            let cluster = cluster().await;
+            cluster.create(JOBS, sample(JOBS).into_value()).await.unwrap();
+            let response = cluster.patch(JOBS, "default/a", patch).await;
+            let is_rejected = rejected_fields(&response).contains("spec.activeDeadlineSeconds");
+            assert_eq!(is_rejected, expected.is_err(), "{number}");
+            let actual = response.map(|job| job.get_i64("spec.activeDeadlineSeconds").unwrap());
+            assert_eq!(actual.map_err(|status| status.code), expected, "{number}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn applied_scale_has_32_bit_replicas() {
+    for (replicas, expected) in [
+        (json!(3), Ok(3)),
+        (json!(3.0), Ok(3)),
+        (json!((1u64 << 32) + 2), Ok(2)),
+        (json!(1u64 << 31), Err(422)),
+        (json!(1.5), Err(500)),
+    ] {
+        let (cluster, resource) = (cluster().await, gvr(DEPLOYMENTS));
+        cluster.create(DEPLOYMENTS, sample(DEPLOYMENTS).into_value()).await.unwrap();
+        let document = json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": {"name": "a"},
+            "spec": {"replicas": replicas}});
+        let apply = PatchRequest::Apply { document, manager: "ann".to_owned(), force: true };
+        let response = cluster
+            .registry
+            .patch_subresource(&cluster.ctx, &resource, Some("default"), "a", "scale", &apply)
+            .await;
+        let stored = cluster.get(DEPLOYMENTS, "default/a").await.unwrap().get_i64("spec.replicas").unwrap();
+        assert_eq!(response.map(|_| stored).map_err(|status| status.code), expected, "{replicas}");
+    }
+}
+
+#[tokio::test]
 async fn binding_with_invalid_metadata_binds_without_it() {
     let cluster = cluster().await;
     cluster.create(PODS, sample(PODS).into_value()).await.unwrap();
