@@ -109,7 +109,31 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
+    use std::collections::BTreeSet;
+
     use rustix::process::{DumpableBehavior, dumpable_behavior};
+
+    /// Allocates and frees about 32 MiB of small blocks, and adds their pages to `pages`. It then does the same on
+    /// `more_threads` other threads in turn. No thread ends before the last, so none inherits another's arena.
+    fn run_bursts(more_threads: usize, pages: &mut BTreeSet<usize>) {
+        let blocks: Vec<Vec<u8>> = (0..50_000).map(|_| Vec::with_capacity(632)).collect();
+        pages.extend(blocks.iter().map(|block| block.as_ptr().addr() / 4096));
+        drop(blocks);
+        if more_threads > 0 {
+            std::thread::scope(|scope| scope.spawn(|| run_bursts(more_threads - 1, pages)).join().unwrap());
+        }
+    }
+
+    /// Freed pages stay resident for a second. If each thread used its own, a cluster could hold several times its
+    /// budget.
+    #[test]
+    fn threads_reuse_the_pages_that_others_have_freed() {
+        let mut pages = BTreeSet::new();
+        run_bursts(0, &mut pages);
+        let one_thread = pages.len();
+        run_bursts(7, &mut pages);
+        assert!(pages.len() < 4 * one_thread, "{} pages, but {one_thread} for one thread", pages.len());
+    }
 
     #[test]
     fn process_cannot_be_dumped() {
