@@ -53,6 +53,7 @@ mod sso;
 mod status;
 #[cfg(test)]
 mod tests;
+mod unread_responses;
 mod upgrade;
 mod validation;
 mod webhooks;

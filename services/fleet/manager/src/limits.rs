@@ -12,6 +12,8 @@ use base_ids::OrgId;
 use base_net::eviction::{EvictingPool, EvictionTicket};
 use base_net::limiter::{KeyedLimiter, KeyedPermit};
 
+use crate::unread_responses::{ResponseAccount, UnreadResponses};
+
 /// Connections without an authenticated request. A thousand clients may connect at once.
 const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 2048;
 /// Other connections. The clients are users and their tools, not thousands of machines.
@@ -36,6 +38,9 @@ const MAX_CONCURRENT_EVENT_READS: usize = 2;
 const MAX_EVENT_STREAMS: usize = 2048;
 const MAX_PROXIED_REQUESTS: usize = 4096;
 
+/// Responses and events that their clients have not read yet. The largest pages have about ten megabytes.
+const MAX_UNREAD_BYTES: usize = 256 << 20;
+
 /// The pools of one manager. A `String` key identifies an organization, a user without one, or an address.
 pub(crate) struct ClientLimits {
     pub(crate) unauthenticated_connections: EvictingPool,
@@ -47,6 +52,7 @@ pub(crate) struct ClientLimits {
     pub(crate) event_reads: KeyedLimiter<OrgId>,
     pub(crate) event_streams: StreamLimiter,
     pub(crate) proxied_requests: StreamLimiter,
+    pub(crate) unread_responses: UnreadResponses,
     pub(crate) request_rates: crate::billing::rate::RequestRates,
 }
 
@@ -62,6 +68,7 @@ impl Default for ClientLimits {
             event_reads: KeyedLimiter::new(MAX_CONCURRENT_EVENT_READS),
             event_streams: StreamLimiter::new(MAX_EVENT_STREAMS),
             proxied_requests: StreamLimiter::new(MAX_PROXIED_REQUESTS),
+            unread_responses: UnreadResponses::new(MAX_UNREAD_BYTES),
             request_rates: Default::default(),
         }
     }
@@ -104,6 +111,14 @@ pub(crate) struct RestConnection {
     pub(crate) ticket: EvictionTicket,
     /// The key of the first caller that authenticated on this connection.
     pub(crate) owner: Arc<OnceLock<String>>,
+    pub(crate) responses: ResponseAccount,
+}
+
+impl RestConnection {
+    pub(crate) fn new(ticket: EvictionTicket, unread: &UnreadResponses) -> RestConnection {
+        let owner: Arc<OnceLock<String>> = Arc::default();
+        RestConnection { ticket, responses: unread.open_account(owner.clone()), owner }
+    }
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::http::Extensions;
 use axum::response::sse::{Event as Message, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use fleet_model::{DeletedResource, OrganizationEvent, Problem, Role};
@@ -22,7 +23,9 @@ use super::{ApiResult, AppState};
 use crate::ManagerState;
 use crate::auth;
 use crate::db::DbError;
+use crate::limits::RestConnection;
 use crate::problem::ApiError;
+use crate::unread_responses::{ResponseAccount, ResponseCharge};
 
 /// Bounds of the delay that batches a burst of changes into one read. In between, the delay is ten times the
 /// duration of a read, so that a large organization's stream does not occupy a connection.
@@ -44,6 +47,9 @@ const MAX_OBJECTS: i64 = 5000;
 /// Number of recent operations in a stream: as many as a console page shows.
 const MAX_OPERATIONS: i64 = 100;
 
+/// A message that counts against its connection until the server takes it from the queue.
+type QueuedMessage = (Message, Option<ResponseCharge>);
+
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/events", operation_id = "watch_events",
     params(("organization" = String, Path)),
     responses((status = 200, description = "A stream of server-sent events. `event` is `cluster`, `nodepool`, `operation`, `deleted` or \
@@ -51,27 +57,32 @@ const MAX_OPERATIONS: i64 = 100;
      then `synced`, then each change.",
             content_type = "text/event-stream", body = String),
         (status = 401, body = Problem), (status = 404, body = Problem), (status = 429, body = Problem)))]
-pub(super) async fn watch(state: AppState, ctx: OrganizationContext) -> ApiResult<Response> {
+pub(super) async fn watch(
+    state: AppState,
+    ctx: OrganizationContext,
+    extensions: Extensions,
+) -> ApiResult<Response> {
     let permit = state.limits.event_streams.try_acquire(ctx.organization.id, ctx.caller.name());
     let permit = permit.ok_or(ApiError::RateLimited(KEEP_ALIVE))?;
-    let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
+    let account = extensions.get::<RestConnection>().map(|connection| connection.responses.clone());
+    let (sender, receiver) = mpsc::channel::<QueuedMessage>(QUEUE_CAPACITY);
     let state = state.0.clone();
     let stop = state.tasks.stopping();
     tokio::spawn(async move {
-        let _permit = permit;
         tokio::select! {
             () = stop.cancelled() => {}
             () = sender.closed() => {}
             // Every role sees the same events, so any role is sufficient.
             () = auth::access_ended(&state, &ctx.caller, &ctx.organization.name, Role::Viewer) => {}
-            ended = stream_events(&state, &ctx, &sender) => if let Err(error) = ended {
+            ended = stream_events(&state, &ctx, account.as_ref(), &sender) => if let Err(error) = ended {
                 tracing::warn!(error = %base_error::chain(&error), "failed to stream events");
             },
         }
     });
-    let stream = futures::stream::unfold(receiver, |mut receiver| async move {
-        let message: Message = receiver.recv().await?;
-        Some((Ok::<_, Infallible>(message), receiver))
+    // The body has the permit, because a stream that is not read outlives its task.
+    let stream = futures::stream::unfold((receiver, permit), |(mut receiver, permit)| async move {
+        let (message, _charge): QueuedMessage = receiver.recv().await?;
+        Some((Ok::<_, Infallible>(message), (receiver, permit)))
     });
     Ok(Sse::new(stream).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)).into_response())
 }
@@ -80,7 +91,8 @@ pub(super) async fn watch(state: AppState, ctx: OrganizationContext) -> ApiResul
 async fn stream_events(
     state: &Arc<ManagerState>,
     ctx: &OrganizationContext,
-    sender: &mpsc::Sender<Message>,
+    account: Option<&ResponseAccount>,
+    sender: &mpsc::Sender<QueuedMessage>,
 ) -> Result<(), DbError> {
     let mut changes = state.changes.subscribe(ctx.organization.id);
     let mut sent = SentObjects::default();
@@ -90,13 +102,16 @@ async fn stream_events(
         let read_started = Instant::now();
         let objects = state.limits.event_reads.run(ctx.organization.id, read_current(state, ctx)).await?;
         let pause = DEBOUNCE.max(read_started.elapsed() * 10).min(MAX_DEBOUNCE);
-        let mut messages = sent.diff(objects);
+        let mut events = sent.diff(objects);
         if !synced {
-            messages.push(OrganizationEvent::Synced);
+            events.push(OrganizationEvent::Synced);
             synced = true;
         }
-        for event in &messages {
-            let send_result = tokio::time::timeout(SEND_TIMEOUT, sender.send(to_sse_message(event))).await;
+        // All messages are charged now, because a slow reader keeps them in memory too.
+        let messages: Vec<QueuedMessage> =
+            events.into_iter().map(|event| to_sse_message(&event, account)).collect();
+        for message in messages {
+            let send_result = tokio::time::timeout(SEND_TIMEOUT, sender.send(message)).await;
             if !matches!(send_result, Ok(Ok(()))) {
                 return Ok(());
             }
@@ -173,8 +188,10 @@ fn fingerprint(event: &OrganizationEvent) -> u64 {
     hasher.finish()
 }
 
-fn to_sse_message(event: &OrganizationEvent) -> Message {
-    Message::default().event(event.name()).data(event_json(event))
+fn to_sse_message(event: &OrganizationEvent, account: Option<&ResponseAccount>) -> QueuedMessage {
+    let json = event_json(event);
+    let charge = account.map(|account| account.charge(json.len()));
+    (Message::default().event(event.name()).data(json), charge)
 }
 
 /// Serializes an event as a single line of JSON.

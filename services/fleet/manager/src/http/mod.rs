@@ -1,6 +1,6 @@
 //! The REST API's listener and middleware.
 //!
-//! A request passes through `observe`, `evict_unauthenticated`, `buffer_body`, `access::authorize`,
+//! A request passes through `charge_response`, `observe`, `evict_unauthenticated`, `buffer_body`, `access::authorize`,
 //! `audit::record`, `idempotency::once`, `conditional::check` and then its handler.
 //! Start reading at `routes`, the table of all routes and their required permissions. `extract` and
 //! `body` contain the extractors, and [`crate::problem`] the error responses.
@@ -63,6 +63,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::Router;
+use axum::body::HttpBody as _;
 use axum::extract::{Request, State as Extract};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
@@ -144,7 +145,8 @@ pub(crate) async fn serve(state: Arc<ManagerState>, tasks: &TaskGroup) -> Result
                 let _ = stream.set_nodelay(true);
                 let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, https::accept(&state, stream));
                 let Some(Ok(Some(stream))) = ticket.unless_evicted(handshake).await else { return };
-                let connection = RestConnection { ticket: ticket.clone(), owner: Arc::default() };
+                let connection = RestConnection::new(ticket.clone(), &state.limits.unread_responses);
+                let responses = connection.responses.clone();
                 let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
                 // `Router::layer` would copy every route for each connection.
                 let service = ServiceExt::<Request<Incoming>>::map_request(
@@ -156,7 +158,11 @@ pub(crate) async fn serve(state: Arc<ManagerState>, tasks: &TaskGroup) -> Result
                     },
                 );
                 let serving = serve_connection(is_http2, stream, TowerToHyperService::new(service));
-                if let Some(Err(error)) = ticket.unless_evicted(serving).await {
+                let outcome = tokio::select! {
+                    outcome = ticket.unless_evicted(serving) => outcome,
+                    () = responses.evicted() => None,
+                };
+                if let Some(Err(error)) = outcome {
                     tracing::debug!(error = %base_error::chain(&*error), "connection ended");
                 }
             });
@@ -232,6 +238,7 @@ pub(crate) fn router(state: Arc<ManagerState>) -> Router {
         .layer(middleware::from_fn(buffer_body))
         .layer(middleware::from_fn_with_state(state.clone(), evict_unauthenticated))
         .layer(middleware::from_fn_with_state(state.clone(), observe))
+        .layer(middleware::from_fn(charge_response))
         .layer(middleware::map_request(async |request: Request| {
             request.map(|body| axum::body::Body::new(DrainOnDrop::new(body)))
         }))
@@ -271,6 +278,19 @@ async fn buffer_body(request: Request, next: Next) -> Response {
     match buffered {
         Ok(bytes) => next.run(Request::from_parts(parts, bytes.into())).await,
         Err(_) => ApiError::TooLarge.into_response(),
+    }
+}
+
+/// Counts a response against its connection until the client has read it. A streamed body is left as it is.
+async fn charge_response(request: Request, next: Next) -> Response {
+    let account = request.extensions().get::<RestConnection>().map(|connection| connection.responses.clone());
+    let response = next.run(request).await;
+    let is_buffered = response.body().size_hint().exact().is_some_and(|bytes| bytes > 0);
+    let Some(account) = account.filter(|_| is_buffered) else { return response };
+    let (parts, body) = response.into_parts();
+    match axum::body::to_bytes(body, usize::MAX).await {
+        Ok(bytes) => Response::from_parts(parts, axum::body::Body::from(account.hold(bytes))),
+        Err(error) => ApiError::Internal(Box::new(error)).into_response(),
     }
 }
 

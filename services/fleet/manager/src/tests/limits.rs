@@ -1,14 +1,18 @@
 //! Tests that one caller cannot use up a pool of the REST API.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::http::Request;
+use base_net::eviction::EvictionTicket;
 use futures::FutureExt;
 use tower::ServiceExt;
 
-use super::Harness;
+use super::{Harness, TestCredentials};
 use crate::http::PeerAddress;
+use crate::limits::RestConnection;
+use crate::unread_responses::UnreadResponses;
 
 pub(super) async fn one_caller_cannot_use_up_a_pool(harness: &Harness) {
     let red = harness.organization("red").await.id;
@@ -41,4 +45,39 @@ pub(super) async fn one_caller_cannot_use_up_a_pool(harness: &Harness) {
     }
     assert_eq!(slow.remove(0).await.unwrap().status(), 503);
     assert_eq!(status(&ann, "/api/v1/organizations/red/clusters").await, 200);
+}
+
+pub(super) async fn unread_responses_close_their_connection(harness: &Harness) {
+    let red = harness.organization("red").await.id;
+    harness.cluster(red, "demo").await;
+    let TestCredentials::Bearer(secret) = harness.member("red", "ann@red.example", "viewer").await else {
+        panic!("a member has a bearer credential");
+    };
+    let get = async |path: &str, connection: &RestConnection| {
+        let request = Request::get(path)
+            .header("authorization", format!("Bearer {secret}"))
+            .extension(PeerAddress(([192, 0, 2, 1], 1).into()))
+            .extension(connection.clone());
+        let response = harness.router.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+        assert_eq!(response.status(), 200, "{path}");
+        response
+    };
+    // Each response describes the cluster in more than 100 bytes, so 100 of them exceed this limit.
+    let connect = || RestConnection::new(EvictionTicket::default(), &UnreadResponses::new(10_000));
+
+    let reader = connect();
+    for _ in 0..100 {
+        let response = get("/api/v1/organizations/red/clusters", &reader).await;
+        axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
+    }
+    assert!(reader.responses.evicted().now_or_never().is_none(), "a client that reads is not affected");
+
+    for path in ["/api/v1/organizations/red/clusters", "/api/v1/organizations/red/events"] {
+        let (connection, mut unread) = (connect(), Vec::new());
+        for _ in 0..100 {
+            unread.push(get(path, &connection).await);
+        }
+        let evicted = tokio::time::timeout(Duration::from_secs(30), connection.responses.evicted());
+        assert!(evicted.await.is_ok(), "{path}");
+    }
 }

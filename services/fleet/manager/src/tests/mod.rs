@@ -132,6 +132,7 @@ suite!(
     conventions::lists_are_filtered_and_unknown_parameters_refused,
     conventions::a_webhook_gets_signed_events_until_it_confirms_them,
     limits::one_caller_cannot_use_up_a_pool,
+    limits::unread_responses_close_their_connection,
     names::domain_reaches_existing_clusters_and_cannot_be_replaced,
     idempotency::replays_first_response,
     idempotency::rejects_key_reuse_with_different_request,
