@@ -6,12 +6,16 @@
 //! Not here: rate limits (`billing` for requests, `auth::throttle` for password attempts), password hashing
 //! (`auth::password`), downloads (`node_binary`) and background work (`lifecycle`).
 
+use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use base_ids::OrgId;
 use base_net::eviction::{EvictingPool, EvictionTicket};
 use base_net::limiter::{KeyedLimiter, KeyedPermit};
+use parking_lot::Mutex;
 
+use crate::auth::throttle::{BucketKey, RateLimit, bucket_key, spend};
 use crate::unread_responses::{ResponseAccount, UnreadResponses};
 
 /// Connections without an authenticated request. A thousand clients may connect at once.
@@ -41,6 +45,11 @@ const MAX_PROXIED_REQUESTS: usize = 4096;
 /// Responses and events that their clients have not read yet. The largest pages have about ten megabytes.
 const MAX_UNREAD_BYTES: usize = 256 << 20;
 
+/// KiB that one organization may store for idempotency keys: 128 MiB at once, and about 340 MiB a day. Each key counts
+/// as one KiB. The limit per caller is not enough, because an organization can create any number of callers.
+const IDEMPOTENCY_KIB_LIMIT: RateLimit =
+    RateLimit { burst: 128 << 10, refill_interval: Duration::from_millis(250) };
+
 /// The pools of one manager. A `String` key identifies an organization, a user without one, or an address.
 pub(crate) struct ClientLimits {
     pub(crate) unauthenticated_connections: EvictingPool,
@@ -54,6 +63,7 @@ pub(crate) struct ClientLimits {
     pub(crate) proxied_requests: StreamLimiter,
     pub(crate) unread_responses: UnreadResponses,
     pub(crate) request_rates: crate::billing::rate::RequestRates,
+    idempotency_buckets: Mutex<HashMap<BucketKey, Duration>>,
 }
 
 impl Default for ClientLimits {
@@ -70,8 +80,30 @@ impl Default for ClientLimits {
             proxied_requests: StreamLimiter::new(MAX_PROXIED_REQUESTS),
             unread_responses: UnreadResponses::new(MAX_UNREAD_BYTES),
             request_rates: Default::default(),
+            idempotency_buckets: Mutex::default(),
         }
     }
+}
+
+impl ClientLimits {
+    /// Waits until `owner` may run another handler.
+    pub(crate) async fn acquire_handler(&self, owner: String) -> HandlerSlot {
+        HandlerSlot { _permit: Arc::new(self.handlers.acquire(owner.clone()).await), owner }
+    }
+
+    /// Returns true if `owner` may store another `kib` KiB for idempotency keys, and counts them.
+    pub(crate) fn admit_idempotency_data(&self, owner: &str, kib: usize, now: Duration) -> bool {
+        let (key, mut buckets) = (bucket_key(owner.as_bytes()), self.idempotency_buckets.lock());
+        (0..kib).all(|_| spend(&mut buckets, key, IDEMPOTENCY_KIB_LIMIT, now).is_ok())
+    }
+}
+
+/// One of an organization's concurrent handlers, as a request extension. Work that continues after its client has left
+/// must keep a clone.
+#[derive(Debug, Clone)]
+pub(crate) struct HandlerSlot {
+    pub(crate) owner: String,
+    _permit: Arc<KeyedPermit<String>>,
 }
 
 /// Returns a pool of which one organization may hold a quarter. The last quarter is split into 32 small shares.

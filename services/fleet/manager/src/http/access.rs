@@ -86,7 +86,7 @@ pub(super) async fn authorize(
 }
 
 /// Runs an authorized request within the share of its organization. The operator's requests are not limited.
-async fn run_within_share(state: &ManagerState, request: Request, next: Next) -> Response {
+async fn run_within_share(state: &ManagerState, mut request: Request, next: Next) -> Response {
     let (limits, extensions) = (&state.limits, request.extensions());
     let Some(caller) = extensions.get::<Caller>() else { return next.run(request).await };
     let organization = extensions
@@ -114,15 +114,14 @@ async fn run_within_share(state: &ManagerState, request: Request, next: Next) ->
         return next.run(request).await;
     }
     let subject = super::billing::request_subject(&request);
-    let run_within_plan = async move {
-        if let Some((organization, is_change)) = subject
-            && let Err(refusal) = crate::billing::admit_request(state, organization, is_change).await
-        {
-            return refusal.into_response();
-        }
-        next.run(request).await
-    };
-    limits.handlers.run(key, run_within_plan).await
+    let slot = limits.acquire_handler(key).await;
+    if let Some((organization, is_change)) = subject
+        && let Err(refusal) = crate::billing::admit_request(state, organization, is_change).await
+    {
+        return refusal.into_response();
+    }
+    request.extensions_mut().insert(slot.clone());
+    next.run(request).await
 }
 
 /// Returns the key under which a request waits for the database before its caller is known. Anonymous clients

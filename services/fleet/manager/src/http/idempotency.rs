@@ -7,7 +7,7 @@
 //! success into "already exists" or "too many".
 //!
 //! Successful responses are stored for a day. A rejected request changes nothing, so its retry is evaluated
-//! again.
+//! again. An organization that stores too much gets 429 for new keys (`limits`).
 //!
 //! Responses can contain secrets (tokens, kubeconfigs), so they are encrypted with a key derived from the
 //! caller's secret, of which the database has only a hash. For the same reason, unauthenticated POSTs are not
@@ -36,6 +36,7 @@ use super::extract::NewId;
 use crate::ManagerState;
 use crate::auth::{Caller, saturating_add};
 use crate::db::IdempotencyRowKey;
+use crate::limits::HandlerSlot;
 use crate::problem::ApiError;
 
 pub(super) const HEADER: &str = "idempotency-key";
@@ -53,7 +54,7 @@ const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum number of stored keys per caller: enough for one every ten seconds, all day.
 const MAX_KEYS: i64 = 10_000;
 
-/// Larger responses are sent but not stored. No current response comes close.
+/// Larger responses are sent but not stored.
 const MAX_RESPONSE_BYTES: usize = 256 * 1024;
 
 /// A response in its stored form.
@@ -109,16 +110,23 @@ async fn handle_with_key(
     };
     let row_key = IdempotencyRowKey { caller: caller.key(), key };
     let cipher = ResponseCipher::new(&caller, &row_key.key)?;
-    let key_lease = match claim_key(&state, &row_key, &request_hash).await? {
+    let slot = parts.extensions.get::<HandlerSlot>().cloned();
+    let key_lease = match claim_key(&state, slot.as_ref(), &row_key, &request_hash).await? {
         KeyClaim::Acquired(key_lease) => key_lease,
         KeyClaim::Completed(status, encrypted) => return cipher.decrypt(status, &encrypted),
     };
     parts.extensions.insert(NewId { id: key_lease.id, is_retry: key_lease.is_retry });
     let request = Request::from_parts(parts, Body::from(body));
-    // Run in a separate task, so that the outcome is recorded even if the client disconnects.
-    let handler = async move { run_handler(&state, &row_key, &cipher, key_lease, request, next).await };
+    // Run in a separate task, so that the outcome is recorded even if the client disconnects. The task keeps the slot.
+    let handler =
+        async move { run_handler(&state, slot.as_ref(), &row_key, &cipher, key_lease, request, next).await };
     let work = tokio::spawn(crate::lifecycle::operations::with_actor(caller.actor(), handler));
     work.await.map_err(|error| ApiError::Internal(Box::new(error)))
+}
+
+/// Returns true if the request's organization may store another `kib` KiB. The operator has no slot and no limit.
+fn may_store(state: &ManagerState, slot: Option<&HandlerSlot>, kib: usize) -> bool {
+    slot.is_none_or(|slot| state.limits.admit_idempotency_data(&slot.owner, kib, state.clock.monotonic()))
 }
 
 enum KeyClaim {
@@ -138,6 +146,7 @@ struct KeyLease {
 /// a different request.
 async fn claim_key(
     state: &ManagerState,
+    slot: Option<&HandlerSlot>,
     row_key: &IdempotencyRowKey,
     request_hash: &str,
 ) -> ApiResult<KeyClaim> {
@@ -167,7 +176,7 @@ async fn claim_key(
                 lease,
             }));
         }
-        if state.db.count_idempotency_keys(&row_key.caller).await? >= MAX_KEYS {
+        if state.db.count_idempotency_keys(&row_key.caller).await? >= MAX_KEYS || !may_store(state, slot, 1) {
             return Err(ApiError::RateLimited(Duration::from_secs(60)));
         }
         if state.db.insert_idempotency_key(row_key, request_hash, &id.to_string(), now, lease).await? {
@@ -179,6 +188,7 @@ async fn claim_key(
 
 async fn run_handler(
     state: &ManagerState,
+    slot: Option<&HandlerSlot>,
     row_key: &IdempotencyRowKey,
     cipher: &ResponseCipher,
     key_lease: KeyLease,
@@ -202,7 +212,7 @@ async fn run_handler(
             }
         }
     };
-    match record_response(state, row_key, cipher, &key_lease, lease, response).await {
+    match record_response(state, slot, row_key, cipher, &key_lease, lease, response).await {
         Ok(response) => response,
         Err(failure) => failure.into_response(),
     }
@@ -210,6 +220,7 @@ async fn run_handler(
 
 async fn record_response(
     state: &ManagerState,
+    slot: Option<&HandlerSlot>,
     row_key: &IdempotencyRowKey,
     cipher: &ResponseCipher,
     key_lease: &KeyLease,
@@ -230,7 +241,7 @@ async fn record_response(
     let (parts, body) = response.into_parts();
     let body =
         axum::body::to_bytes(body, usize::MAX).await.map_err(|error| ApiError::Internal(Box::new(error)))?;
-    if body.len() <= MAX_RESPONSE_BYTES {
+    if body.len() <= MAX_RESPONSE_BYTES && may_store(state, slot, body.len() >> 10) {
         let text = |value: &HeaderValue| value.to_str().unwrap_or_default().to_owned();
         let stored = StoredResponse {
             headers: parts.headers.iter().map(|(name, value)| (name.to_string(), text(value))).collect(),

@@ -81,3 +81,24 @@ pub(super) async fn unread_responses_close_their_connection(harness: &Harness) {
         assert!(evicted.await.is_ok(), "{path}");
     }
 }
+
+pub(super) async fn idempotency_keys_have_a_share_per_organization(harness: &Harness) {
+    let red = harness.organization("red").await.id;
+    harness.organization("blue").await;
+    let ann = harness.member("red", "ann@red.example", "viewer").await;
+    let bob = harness.member("blue", "bob@blue.example", "viewer").await;
+    let estimate = async |credentials: &TestCredentials, organization: &str, key: &str| {
+        let (path, body) = (format!("/api/v1/organizations/{organization}/estimates"), Some("{}".to_owned()));
+        let response = harness.send_with(credentials, "POST", &path, body, &[("idempotency-key", key)]).await;
+        response.status.as_u16()
+    };
+    assert_eq!(estimate(&ann, "red", "first").await, 200);
+
+    let state = &harness.manager.state;
+    assert!(!state.limits.admit_idempotency_data(&red.to_string(), 1 << 20, state.clock.monotonic()));
+    assert_eq!(estimate(&ann, "red", "second").await, 429);
+    assert_eq!(estimate(&ann, "red", "first").await, 200, "a stored response is still replayed");
+    assert_eq!(estimate(&bob, "blue", "second").await, 200);
+    harness.advance(1);
+    assert_eq!(estimate(&ann, "red", "second").await, 200);
+}

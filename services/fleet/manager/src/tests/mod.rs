@@ -133,6 +133,7 @@ suite!(
     conventions::a_webhook_gets_signed_events_until_it_confirms_them,
     limits::one_caller_cannot_use_up_a_pool,
     limits::unread_responses_close_their_connection,
+    limits::idempotency_keys_have_a_share_per_organization,
     names::domain_reaches_existing_clusters_and_cannot_be_replaced,
     idempotency::replays_first_response,
     idempotency::rejects_key_reuse_with_different_request,
