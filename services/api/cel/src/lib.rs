@@ -84,6 +84,7 @@ struct CompiledProgram {
     output: Type,
     cost: CostRange,
     names: BTreeSet<String>,
+    regex_states: u64,
 }
 
 impl Drop for CompiledProgram {
@@ -111,7 +112,7 @@ fn compile_inner(env: &Env, source: &str) -> Result<Program, Vec<CompileIssue>> 
         return Err(issues);
     }
     let cost = cost::estimate(&checked, env);
-    let (node, slots) = plan::plan(&checked, env.folds_constants()).map_err(|err| {
+    let (node, slots, regex_states) = plan::plan(&checked, env.folds_constants()).map_err(|err| {
         let issue = CompileIssue::without_position(&source, err.to_string());
         vec![CompileIssue { stage: CompileStage::Instantiate, ..issue }]
     })?;
@@ -124,7 +125,7 @@ fn compile_inner(env: &Env, source: &str) -> Result<Program, Vec<CompileIssue>> 
         }
     });
     let output = checked.type_of(checked.expr.id).clone();
-    Ok(Program(Arc::new(CompiledProgram { node, slots, output, cost, names })))
+    Ok(Program(Arc::new(CompiledProgram { node, slots, output, cost, names, regex_states })))
 }
 
 impl Program {
@@ -135,6 +136,11 @@ impl Program {
     /// Returns the estimated minimum and maximum cost of one evaluation, in CEL cost units.
     pub fn cost(&self) -> CostRange {
         self.0.cost
+    }
+    /// Returns the total [`go_regex::estimate_states`] of the regular expressions that the program holds. A caller
+    /// that keeps many programs must limit the sum, because one program can take tens of megabytes.
+    pub fn regex_states(&self) -> u64 {
+        self.0.regex_states
     }
     /// Returns true if the expression refers to `variable`.
     pub fn references(&self, variable: &str) -> bool {

@@ -182,11 +182,15 @@ pub(crate) fn is_implemented(function: &str) -> bool {
         || library::find_function(function).is_some()
 }
 
-/// Returns the plan and the number of variable slots that it needs. Fails if a constant cannot be evaluated.
-pub(crate) fn plan(checked: &CheckedExpr, folds_constants: bool) -> Result<(PlanNode, usize), EvalError> {
+/// Returns the plan, the number of variable slots that it needs, and the estimated states of its compiled regular
+/// expressions. Fails if a constant cannot be evaluated.
+pub(crate) fn plan(
+    checked: &CheckedExpr,
+    folds_constants: bool,
+) -> Result<(PlanNode, usize, u64), EvalError> {
     let mut planner = Planner { checked, folds_constants, scopes: Vec::new(), slots: 0, regex_states: 0 };
     let node = planner.plan_node(&checked.expr)?;
-    Ok((node, planner.slots))
+    Ok((node, planner.slots, planner.regex_states))
 }
 
 struct Planner<'c> {

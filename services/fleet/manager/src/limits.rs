@@ -38,6 +38,10 @@ const MAX_CONCURRENT_ACCESS_CHECKS: usize = 4;
 /// Reads at once for the event streams of one organization. One change wakes all of them.
 const MAX_CONCURRENT_EVENT_READS: usize = 2;
 
+/// Issuers whose CEL expressions are compiled at once, of which one per organization. Each takes a thread, and up to
+/// about 100 MB.
+const MAX_CONCURRENT_COMPILATIONS: usize = 2;
+
 /// Limits on concurrent streams. Each open console page holds one event stream and a few watches.
 const MAX_EVENT_STREAMS: usize = 2048;
 const MAX_PROXIED_REQUESTS: usize = 4096;
@@ -59,6 +63,7 @@ pub(crate) struct ClientLimits {
     pub(crate) handlers: KeyedLimiter<String>,
     pub(crate) access_checks: KeyedLimiter<String>,
     pub(crate) event_reads: KeyedLimiter<OrgId>,
+    pub(crate) compilations: KeyedLimiter<OrgId>,
     pub(crate) event_streams: StreamLimiter,
     pub(crate) proxied_requests: StreamLimiter,
     pub(crate) unread_responses: UnreadResponses,
@@ -76,6 +81,7 @@ impl Default for ClientLimits {
             handlers: KeyedLimiter::new(MAX_CONCURRENT_HANDLERS),
             access_checks: KeyedLimiter::new(MAX_CONCURRENT_ACCESS_CHECKS),
             event_reads: KeyedLimiter::new(MAX_CONCURRENT_EVENT_READS),
+            compilations: KeyedLimiter::new(1).with_total(MAX_CONCURRENT_COMPILATIONS),
             event_streams: StreamLimiter::new(MAX_EVENT_STREAMS),
             proxied_requests: StreamLimiter::new(MAX_PROXIED_REQUESTS),
             unread_responses: UnreadResponses::new(MAX_UNREAD_BYTES),

@@ -7,6 +7,7 @@
 //!
 //! Not here: signatures and lifetimes (`oidc`), and distributed claims.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use api_cel::{CostBudget, Env, Program, Type, compile, join_issues};
@@ -21,6 +22,9 @@ use crate::oidc::TokenClaims;
 const COST_BUDGET: u64 = 100_000;
 /// The size of one expression's result as JSON. A user is copied into audit events and webhook requests.
 const MAX_RESULT_BYTES: usize = 64 << 10;
+/// The estimated states of all regular expressions of one issuer, which take about six megabytes. No memory is reserved
+/// for them. A pattern for email addresses with length limits has under 10,000.
+const MAX_REGEX_STATES: u64 = 50_000;
 
 const CLAIMS: &str = "claims";
 const USER: &str = "user";
@@ -65,17 +69,25 @@ struct Expression {
 }
 
 impl Expression {
+    /// Compiles `source`, and adds its regular expressions to the issuer's total in `regex_states`.
     fn compile(
         field: String,
         variable: &'static str,
         source: &str,
         expected: ResultType,
+        regex_states: &Cell<u64>,
     ) -> Result<Expression, MappingError> {
         let env = Env::kubernetes().variable(variable, Type::Map(Type::String.into(), Type::Dyn.into()));
         let program = match compile(&env, source) {
             Ok(program) => program,
             Err(issues) => return Err(MappingError { field, detail: join_issues(&issues) }),
         };
+        regex_states.set(regex_states.get() + program.regex_states());
+        if regex_states.get() > MAX_REGEX_STATES {
+            let detail =
+                "the issuer's regular expressions are too large; use smaller repeat counts".to_owned();
+            return Err(MappingError { field, detail });
+        }
         let requirement = match (expected, program.output()) {
             (_, Type::Dyn)
             | (ResultType::Bool, Type::Bool)
@@ -142,19 +154,26 @@ pub struct ClaimMapper {
 }
 
 impl ClaimMapper {
-    /// Compiles the JSON of an issuer's settings. This may take some milliseconds.
+    /// Compiles the JSON of an issuer's settings. This takes some milliseconds, or seconds for hostile expressions.
     ///
     /// # Errors
-    /// Returns the first expression that is invalid or has the wrong type.
+    /// Returns the first expression that is invalid, has the wrong type, or makes the regular expressions too large.
     pub fn compile(issuer: &Value) -> Result<ClaimMapper, MappingError> {
         let settings = MappingSettings::deserialize(issuer)
             .map_err(|error| MappingError { field: String::new(), detail: error.to_string() })?;
+        let regex_states = Cell::new(0);
         let of_claims = |field: &str, source: &str, expected: ResultType| {
-            Expression::compile(field.to_owned(), CLAIMS, source, expected)
+            Expression::compile(field.to_owned(), CLAIMS, source, expected, &regex_states)
         };
         let rules = |field: &str, variable: &'static str, sources: &[String]| {
             let compiled = sources.iter().enumerate().map(|(index, source)| {
-                Expression::compile(format!("{field}/{index}"), variable, source, ResultType::Bool)
+                Expression::compile(
+                    format!("{field}/{index}"),
+                    variable,
+                    source,
+                    ResultType::Bool,
+                    &regex_states,
+                )
             });
             compiled.collect::<Result<Vec<Expression>, MappingError>>()
         };
@@ -273,6 +292,14 @@ mod tests {
             ),
             (json!({"claim_rules": ["lists.range(200000).all(n, n >= 0)"]}), "/claim_rules/0: "),
             (json!({"claim_rules": ["user.username == 'a'"]}), "invalid /claim_rules/0: "),
+            (
+                json!({"claim_rules": ["!claims.sub.matches('^[a-z]{1000}[0-9]{1000}$')"]}),
+                "corp:system:admin",
+            ),
+            (
+                json!({"claim_rules": vec!["!claims.sub.matches('^[a-z]{1000}[0-9]{1000}$')"; 16]}),
+                "the issuer's regular expressions are too large",
+            ),
             (json!({"groups_expression": "1"}), "invalid /groups_expression: must evaluate to"),
         ] {
             let actual = describe(&changes).unwrap_or_else(|reason| reason);

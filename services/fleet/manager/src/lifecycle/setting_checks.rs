@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use base_ids::OrgId;
 use fleet_model::FieldProblem;
 use fleet_model::authentication::{ClusterOidcIssuer, SourceAllowList};
 use futures::future::join_all;
-use tenant_outbound::Outbound;
 use tenant_outbound::claims::ClaimMapper;
 use tenant_outbound::oidc::OidcIssuer;
 
@@ -39,10 +39,9 @@ pub(super) async fn check(state: &ManagerState, change: &SettingsChange<'_>) -> 
         }
     }
     let current_issuers = current.map_or(&[][..], |current| current.oidc_issuers.as_slice());
-    let outbound = state.egress.for_organization(change.organization);
     let mut checks = Vec::new();
     for issuer in &desired.oidc_issuers {
-        checks.push(check_issuer(&*outbound, issuer, current_issuers));
+        checks.push(check_issuer(state, change.organization, issuer, current_issuers));
     }
     for (index, problem) in join_all(checks).await.into_iter().enumerate() {
         errors.add_nested(&format!("/oidc_issuers/{index}"), problem.into_iter().collect());
@@ -51,7 +50,8 @@ pub(super) async fn check(state: &ManagerState, change: &SettingsChange<'_>) -> 
 }
 
 async fn check_issuer(
-    outbound: &dyn Outbound,
+    state: &ManagerState,
+    organization: OrgId,
     issuer: &ClusterOidcIssuer,
     current: &[ClusterOidcIssuer],
 ) -> Option<FieldProblem> {
@@ -59,7 +59,13 @@ async fn check_issuer(
         return None;
     }
     let json = serde_json::json!(issuer);
-    match tokio::task::spawn_blocking(move || ClaimMapper::compile(&json).err()).await {
+    let permit = state.limits.compilations.acquire(organization).await;
+    // The thread holds the permit, because it continues if the client disconnects.
+    let compiled = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        ClaimMapper::compile(&json).err()
+    });
+    match compiled.await {
         Ok(None) => {}
         Ok(Some(error)) => return Some(FieldProblem::new(error.field, error.detail)),
         Err(_) => return Some(FieldProblem::new("", "failed to compile the expressions")),
@@ -68,6 +74,7 @@ async fn check_issuer(
     if current.iter().any(|known| known.url == issuer.url && known.ca_pem == issuer.ca_pem) {
         return None;
     }
-    let error = OidcIssuer::discover(outbound, &issuer.url, issuer.ca_pem.as_deref()).await.err()?;
+    let outbound = state.egress.for_organization(organization);
+    let error = OidcIssuer::discover(&*outbound, &issuer.url, issuer.ca_pem.as_deref()).await.err()?;
     Some(FieldProblem::new("/url", error.to_string()))
 }

@@ -32,6 +32,11 @@ pub(super) async fn bad_settings_change_nothing(harness: &Harness) {
         (json!({"hibernate_after_seconds": 5}), 400, "/hibernate_after_seconds"),
         (json!({"time_to_live_seconds": 60}), 422, "/time_to_live_seconds"),
         (issuers(&fake.url, "claims."), 422, "/oidc_issuers/0/claim_rules/0"),
+        (
+            issuers(&fake.url, &format!("claims.sub.matches('{}')", "[a-z]{1000}".repeat(5))),
+            422,
+            "/oidc_issuers/0/claim_rules/0",
+        ),
         (issuers(&format!("{}/", fake.url), "true"), 422, "/oidc_issuers/0/url"),
         (issuers("https://169.254.169.254", "true"), 422, "/oidc_issuers/0/url"),
     ] {
