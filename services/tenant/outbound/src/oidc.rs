@@ -18,8 +18,12 @@ use crate::{CallLimits, Outbound, OutboundError, download};
 /// The documents of large issuers have some tens of kilobytes.
 const LIMITS: CallLimits = CallLimits { timeout: Duration::from_secs(5), response_bytes: 256 << 10 };
 
-/// Bounds the signature checks for one token. Issuers publish a few keys.
+/// Issuers publish a few keys.
 const MAX_KEYS: usize = 32;
+
+/// Bounds the signature checks for one token, which anybody can send. An issuer with several keys must name one in each
+/// token (OpenID Connect Core, 10.1).
+const MAX_CANDIDATE_KEYS: usize = 4;
 
 /// Allows a thousand group names.
 const MAX_TOKEN_BYTES: usize = 64 << 10;
@@ -132,7 +136,8 @@ impl OidcIssuer {
             return Err(IdTokenError::Issuer);
         }
         let (algorithm, key_id) = (text(&header, "alg"), text(&header, "kid"));
-        let mut candidates = self.keys.iter().filter(|key| key_id.is_empty() || key.kid == key_id);
+        let mut candidates =
+            self.keys.iter().filter(|key| key_id.is_empty() || key.kid == key_id).take(MAX_CANDIDATE_KEYS);
         if !candidates.any(|key| key.verify(algorithm, message.as_bytes(), &signature).is_some()) {
             return Err(IdTokenError::Signature);
         }
@@ -273,5 +278,14 @@ mod tests {
             assert_eq!(issuer.verify(&token, &["app".to_owned()], 1000).map(drop), expected, "{token}");
         }
         assert_eq!(claimed_issuer(&fake.sign(&valid)), Some(fake.url.clone()));
+
+        let wrong_key = JsonWebKey { kid: issuer.keys[0].kid.clone(), ..JsonWebKey::default() };
+        for (wrong_keys, expected) in
+            [(MAX_CANDIDATE_KEYS - 1, Ok(())), (MAX_CANDIDATE_KEYS, Err(IdTokenError::Signature))]
+        {
+            let keys = [vec![wrong_key.clone(); wrong_keys], issuer.keys.clone()].concat();
+            let crowded = OidcIssuer { keys, ..issuer.clone() };
+            assert_eq!(crowded.verify(&fake.sign(&valid), &["app".to_owned()], 1000).map(drop), expected);
+        }
     }
 }
