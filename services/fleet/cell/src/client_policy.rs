@@ -19,7 +19,7 @@ use tenant_auth::{ExternalIssuers, KeyFetch, RequestCredentials, TokenError};
 use tenant_client::UserInfo;
 use tenant_outbound::claims::{ClaimMapper, MappingError};
 use tenant_outbound::oidc::{IdTokenError, OidcIssuer, claimed_issuer};
-use tenant_outbound::{ClusterOutbound, EgressDialer};
+use tenant_outbound::{ClusterOutbound, EgressClientId, EgressDialer};
 use tokio::sync::{Mutex, Notify, OwnedMutexGuard, Semaphore};
 use tokio::time::Instant;
 
@@ -40,6 +40,8 @@ const CLUSTER_INFO: &str = "/api/v1/namespaces/kube-public/configmaps/cluster-in
 pub(crate) struct ClientPolicy {
     rules: RwLock<Option<ClientRules>>,
     changed: Notify,
+    /// All fetches of all issuers, including replaced ones, have one share of lookups and connections.
+    egress_client: EgressClientId,
 }
 
 struct ClientRules {
@@ -52,11 +54,12 @@ impl ClientRules {
     fn new(
         settings: &ControlPlaneSettings,
         egress: &Arc<EgressDialer>,
+        egress_client: EgressClientId,
         previous: &[Arc<TrustedIssuer>],
     ) -> ClientRules {
         let issuer = |desired: &ClusterOidcIssuer| {
             let unchanged = previous.iter().find(|issuer| issuer.settings == *desired).cloned();
-            unchanged.unwrap_or_else(|| TrustedIssuer::new(desired.clone(), egress.clone()))
+            unchanged.unwrap_or_else(|| TrustedIssuer::new(desired.clone(), egress.clone(), egress_client))
         };
         ClientRules {
             sources: SourceAllowList::new(&settings.allowed_sources),
@@ -70,7 +73,7 @@ impl ClientPolicy {
     pub(crate) fn configure(&self, settings: &ControlPlaneSettings, egress: &Arc<EgressDialer>) {
         let mut rules = self.rules.write();
         let previous = rules.take().map(|previous| previous.issuers).unwrap_or_default();
-        *rules = Some(ClientRules::new(settings, egress, &previous));
+        *rules = Some(ClientRules::new(settings, egress, self.egress_client, &previous));
         drop(rules);
         self.changed.notify_waiters();
     }
@@ -83,7 +86,9 @@ impl ClientPolicy {
     ) {
         let is_configured = self.rules.read().is_some();
         if !is_configured && let Some(settings) = settings() {
-            self.rules.write().get_or_insert_with(|| ClientRules::new(&settings, egress, &[]));
+            self.rules
+                .write()
+                .get_or_insert_with(|| ClientRules::new(&settings, egress, self.egress_client, &[]));
         }
     }
 
@@ -170,6 +175,7 @@ fn age_of(time: Option<Instant>) -> Duration {
 struct TrustedIssuer {
     settings: ClusterOidcIssuer,
     egress: Arc<EgressDialer>,
+    egress_client: EgressClientId,
     mapper: OnceLock<Result<ClaimMapper, MappingError>>,
     /// The keys of the last successful fetch, or the reason why there are none.
     keys: RwLock<Result<Arc<OidcIssuer>, String>>,
@@ -179,10 +185,15 @@ struct TrustedIssuer {
 }
 
 impl TrustedIssuer {
-    fn new(settings: ClusterOidcIssuer, egress: Arc<EgressDialer>) -> Arc<TrustedIssuer> {
+    fn new(
+        settings: ClusterOidcIssuer,
+        egress: Arc<EgressDialer>,
+        egress_client: EgressClientId,
+    ) -> Arc<TrustedIssuer> {
         Arc::new(TrustedIssuer {
             settings,
             egress,
+            egress_client,
             mapper: OnceLock::new(),
             keys: RwLock::new(Err("the issuer's keys have not been fetched yet".to_owned())),
             last_fetch: Arc::default(),
@@ -211,7 +222,8 @@ impl TrustedIssuer {
             base_fair_cpu::offload(|| self.mapper().is_ok()).await;
             let connections = TaskGroup::new();
             let _close_connections = connections.stopping().drop_guard();
-            let outbound = ClusterOutbound::external_only(self.egress.clone(), connections);
+            let outbound =
+                ClusterOutbound::external_with_id(self.egress_client, self.egress.clone(), connections);
             let fetched =
                 OidcIssuer::discover(&*outbound, &self.settings.url, self.settings.ca_pem.as_deref()).await;
             let mut keys = self.keys.write();
@@ -230,10 +242,12 @@ impl TrustedIssuer {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use futures::FutureExt;
     use serde_json::json;
-    use tenant_outbound::EgressConfig;
     use tenant_outbound::testing::FakeIssuer;
+    use tenant_outbound::{EgressConfig, HostResolver};
 
     use super::*;
 
@@ -268,6 +282,36 @@ mod tests {
         policy.configure(&ControlPlaneSettings::default(), &egress);
         policy.initialize(|| Some(settings.clone()), &egress);
         assert_eq!(policy.authenticate(&token, now), Err(TokenError::Foreign));
+    }
+
+    /// Counts the lookups, none of which ends.
+    #[derive(Default)]
+    struct HangingResolver(AtomicUsize);
+
+    #[async_trait::async_trait]
+    impl HostResolver for HangingResolver {
+        async fn resolve(&self, _: &str) -> std::io::Result<Vec<IpAddr>> {
+            self.0.fetch_add(1, Ordering::Relaxed);
+            std::future::pending().await
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn replaced_issuers_have_one_share_of_lookups() {
+        let resolver = Arc::new(HangingResolver::default());
+        let egress = EgressDialer::with_resolver(&EgressConfig::default(), resolver.clone()).unwrap();
+        let policy = ClientPolicy::default();
+        // The header is empty, and the payload is {"iss":"https://a.example"}.
+        let token = "e30.eyJpc3MiOiJodHRwczovL2EuZXhhbXBsZSJ9.AA";
+        for index in 0..20 {
+            let issuer =
+                json!({"url": "https://a.example", "audiences": [format!("app-{index}")], "prefix": "corp:"});
+            let settings: ControlPlaneSettings =
+                serde_json::from_value(json!({"oidc_issuers": [issuer]})).unwrap();
+            policy.configure(&settings, &egress);
+            assert!(!policy.accepts_token(token, Timestamp::UNIX_EPOCH).await);
+        }
+        assert_eq!(resolver.0.load(Ordering::Relaxed), 4);
     }
 
     #[tokio::test]

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use base_ids::OrgId;
 use base_net::tasks::TaskGroup;
 use parking_lot::Mutex;
-use tenant_outbound::{ClusterOutbound, EgressDialer, NetworkError, Outbound};
+use tenant_outbound::{ClusterOutbound, EgressClientId, EgressDialer, NetworkError, Outbound};
 use url::{Host, Url};
 
 use crate::ManagerConfig;
@@ -43,7 +43,8 @@ impl EgressClients {
             clients.retain(|_, client| Arc::strong_count(client) > 1);
         }
         let new_client = || -> Arc<dyn Outbound> {
-            ClusterOutbound::external_only(self.dialer.clone(), self.tasks.clone())
+            let id = EgressClientId(organization.as_uuid().as_u64_pair().1);
+            ClusterOutbound::external_with_id(id, self.dialer.clone(), self.tasks.clone())
         };
         clients.entry(organization).or_insert_with(new_client).clone()
     }

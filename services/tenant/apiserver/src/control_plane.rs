@@ -141,7 +141,9 @@ impl ControlPlane {
         let cluster_authorizer = Arc::new(ClusterAuthorizer::new(group.space().clone()));
         let authorizer: SharedAuthorizer = cluster_authorizer.clone();
         let services = Arc::new(ServiceDirectory(group.space().clone()));
-        let loopback = LoopbackOutbound::new(ClusterOutbound::new(
+        // The views of past revisions use the same share as the cluster.
+        let loopback = LoopbackOutbound::new(ClusterOutbound::with_id(
+            tenant_outbound::EgressClientId(tenant.as_uuid().as_u64_pair().1),
             services,
             dialer.clone(),
             egress.clone(),

@@ -100,11 +100,22 @@ impl ClusterOutbound {
         egress: Arc<EgressDialer>,
         tasks: TaskGroup,
     ) -> Arc<ClusterOutbound> {
+        ClusterOutbound::with_id(EgressClientId::default(), service_resolver, dialer, egress, tasks)
+    }
+
+    /// Like [`ClusterOutbound::new`], but all clients with this `egress_client` have one share of `egress` together.
+    pub fn with_id(
+        egress_client: EgressClientId,
+        service_resolver: Arc<dyn ServiceResolver>,
+        dialer: Option<Arc<dyn NodeDialer>>,
+        egress: Arc<EgressDialer>,
+        tasks: TaskGroup,
+    ) -> Arc<ClusterOutbound> {
         Arc::new(ClusterOutbound {
             service_resolver,
             dialer,
             egress,
-            egress_client: EgressClientId(rand::random()),
+            egress_client,
             call_permits: Semaphore::new(MAX_CONCURRENT_CALLS),
             tls_configs: TlsConfigCache::default(),
             pool: Arc::default(),
@@ -114,7 +125,16 @@ impl ClusterOutbound {
 
     /// Creates a client that belongs to no cluster, and so reaches only URLs.
     pub fn external_only(egress: Arc<EgressDialer>, tasks: TaskGroup) -> Arc<ClusterOutbound> {
-        ClusterOutbound::new(Arc::new(NoServices), None, egress, tasks)
+        ClusterOutbound::external_with_id(EgressClientId::default(), egress, tasks)
+    }
+
+    /// Like [`ClusterOutbound::external_only`], but within the share of `egress_client`.
+    pub fn external_with_id(
+        egress_client: EgressClientId,
+        egress: Arc<EgressDialer>,
+        tasks: TaskGroup,
+    ) -> Arc<ClusterOutbound> {
+        ClusterOutbound::with_id(egress_client, Arc::new(NoServices), None, egress, tasks)
     }
 
     fn route(&self, destination: &Destination) -> Result<OutboundRoute, OutboundError> {

@@ -60,9 +60,17 @@ const MAX_CONNECTIONS: usize = 4096;
 const MAX_CONNECTIONS_PER_CLUSTER: usize = 512;
 const MAX_CONNECTIONS_PER_CLUSTER_IN_RESERVE: usize = 16;
 
-/// Identifies one cluster to an [`EgressDialer`], which gives each a share of its pools.
+/// Identifies one cluster or organization to an [`EgressDialer`], which gives each a share of its pools. The default
+/// is random. A lookup can outlive its client, so clients that a tenant can have recreated must keep their ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct EgressClientId(pub(crate) u64);
+pub struct EgressClientId(pub u64);
+
+impl Default for EgressClientId {
+    fn default() -> EgressClientId {
+        EgressClientId(rand::random())
+    }
+}
+
 /// Maximum number of a name's addresses that are tried.
 const MAX_DIAL_ATTEMPTS: usize = 4;
 

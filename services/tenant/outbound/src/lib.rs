@@ -36,7 +36,7 @@ pub use cluster::{ClusterOutbound, Outbound, OutboundConnection};
 pub use destination::{
     CallLimits, Destination, DestinationError, DestinationLocation, OutboundError, ServerTrust,
 };
-pub use egress::{EgressConfig, EgressDialer, HostResolver, SystemResolver};
+pub use egress::{EgressClientId, EgressConfig, EgressDialer, HostResolver, SystemResolver};
 pub use endpoints::{ReadyEndpoint, ServiceResolver, port_name, ready_endpoints};
 pub use fetch::{download, fetch};
 pub use http1::{LenientEofStream, http1_handshake};
