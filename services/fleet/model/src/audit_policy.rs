@@ -155,6 +155,10 @@ impl AuditPolicy {
         if text.match_indices('&').any(is_anchor) {
             return Err("must not contain YAML anchors (a word that starts with &)".to_owned());
         }
+        // The parser copies such a directive's prefix into every node that uses it.
+        if text.contains("%TAG") {
+            return Err("must not contain YAML tag directives (%TAG)".to_owned());
+        }
         let mut policy: AuditPolicy = serde_yaml::from_str(text).map_err(|error| error.to_string())?;
         if policy.api_version != "audit.k8s.io/v1" || policy.kind != "Policy" {
             return Err("must have the apiVersion audit.k8s.io/v1 and the kind Policy".to_owned());
@@ -294,6 +298,7 @@ mod tests {
             ("[{level: None}, {level: None, nonResourceURLs: [healthz]}]", "rules[1]: nonResourceURLs"),
             ("[{level: None, resources: [{group: apps/v1}]}]", "without a version"),
             ("[&a {level: None}, *a]", "anchors"),
+            ("[{level: None}]\n...\n%TAG ! prefix\n---", "tag directives"),
         ] {
             let error =
                 AuditPolicy::parse(&format!("apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: {rules}"));
