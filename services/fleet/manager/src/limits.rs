@@ -63,6 +63,8 @@ pub(crate) struct ClientLimits {
     pub(crate) handlers: KeyedLimiter<String>,
     pub(crate) access_checks: KeyedLimiter<String>,
     pub(crate) event_reads: KeyedLimiter<OrgId>,
+    /// One page of the management audit log per organization, because a page can take tens of megabytes.
+    pub(crate) audit_reads: KeyedLimiter<Option<OrgId>>,
     pub(crate) compilations: KeyedLimiter<OrgId>,
     pub(crate) event_streams: StreamLimiter,
     pub(crate) proxied_requests: StreamLimiter,
@@ -81,6 +83,7 @@ impl Default for ClientLimits {
             handlers: KeyedLimiter::new(MAX_CONCURRENT_HANDLERS),
             access_checks: KeyedLimiter::new(MAX_CONCURRENT_ACCESS_CHECKS),
             event_reads: KeyedLimiter::new(MAX_CONCURRENT_EVENT_READS),
+            audit_reads: KeyedLimiter::new(1),
             compilations: KeyedLimiter::new(1).with_total(MAX_CONCURRENT_COMPILATIONS),
             event_streams: StreamLimiter::new(MAX_EVENT_STREAMS),
             proxied_requests: StreamLimiter::new(MAX_PROXIED_REQUESTS),

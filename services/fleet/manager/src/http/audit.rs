@@ -31,6 +31,9 @@ const SECRET_WORDS: [&str; 8] =
 /// A diff above the first size loses its fields above the second. Most diffs have a few dozen bytes.
 const MAX_DIFF_BYTES: usize = 8 << 10;
 const MAX_FIELD_BYTES: usize = 1 << 10;
+/// Each object and array adds this to the size of a diff. A page of events is decoded at once, and an object with one
+/// member then takes over 600 bytes.
+const CONTAINER_BYTES: usize = 64;
 /// No request type is nested deeper, and the stored event must stay within the parser's limit.
 const MAX_DIFF_DEPTH: usize = 16;
 
@@ -247,7 +250,7 @@ fn action(method: &Method, route: &str) -> String {
 
 /// Returns an object without its secrets, and within the size limit.
 fn to_diff(object: &Value) -> Option<Value> {
-    let size = |value: &Value| value.to_string().len();
+    let size = |value: &Value| value.to_string().len() + CONTAINER_BYTES * count_containers(value);
     let mut diff = redact(object, 0);
     if size(&diff) > MAX_DIFF_BYTES {
         for value in diff.as_object_mut()?.values_mut().filter(|value| size(value) > MAX_FIELD_BYTES) {
@@ -255,6 +258,14 @@ fn to_diff(object: &Value) -> Option<Value> {
         }
     }
     Some(diff).filter(|diff| diff.is_object() && size(diff) <= MAX_DIFF_BYTES)
+}
+
+fn count_containers(value: &Value) -> usize {
+    match value {
+        Value::Object(members) => 1 + members.values().map(count_containers).sum::<usize>(),
+        Value::Array(items) => 1 + items.iter().map(count_containers).sum::<usize>(),
+        _ => 0,
+    }
 }
 
 fn redact(value: &Value, depth: usize) -> Value {
@@ -274,6 +285,15 @@ fn redact(value: &Value, depth: usize) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_diff_is_limited_by_its_decoded_size() {
+        use serde_json::json;
+
+        let with_objects = |count: usize| json!({"name": "demo", "items": vec![json!({"": 0}); count]});
+        assert_eq!(to_diff(&with_objects(50)), Some(with_objects(50)));
+        assert_eq!(to_diff(&with_objects(1000)), Some(json!({"name": "demo", "items": "(too large)"})));
+    }
 
     #[test]
     fn a_conflict_that_may_leave_a_fork_is_recorded() {

@@ -55,6 +55,7 @@ async fn list(
     uri: &Uri,
 ) -> ApiResult<Json<Page<ManagementAuditEvent>>> {
     let (filter, limit) = (parse_filter::<ManagementAuditFilter>(uri)?, query.limit()?);
+    let _permit = state.limits.audit_reads.acquire(organization).await;
     let events = state.db.audit_events(organization, &filter, query.after(), limit + 1).await?;
     Ok(page(events, limit, |event| event.id.clone()))
 }
