@@ -2,6 +2,7 @@
 //!
 //! Not here: access to the URL (`tenant-apiserver`), and the search for the users (`audit::attribution`).
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::str::FromStr;
@@ -24,6 +25,9 @@ use crate::hosted::HostedCluster;
 const DEFAULT_LIMIT: usize = 100;
 /// A request starts no further generation after this time, and returns its position instead.
 const SEARCH_TIME: Duration = Duration::from_secs(3);
+/// The time that one request may spend in the authorizer, whose cost the tenant's roles decide. The search cannot be
+/// interrupted, and holds one of the cell's few permits to read a backup. Usual roles take microseconds per check.
+const MAX_AUTHORIZATION_TIME: Duration = Duration::from_secs(2);
 /// A field manager counts only if its entry is this close to the write. Entries have whole seconds, and are made
 /// before admission.
 const MAX_MANAGER_AGE_MS: u64 = 3000;
@@ -35,7 +39,8 @@ const ROLLOUT_ANNOTATION: &str = "deployment.kubernetes.io/revision";
 /// Returns the page of changes that `request` selects, with their users.
 ///
 /// # Errors
-/// 400 for an invalid parameter, 503 if the backup is unavailable, and 410 if it is damaged.
+/// 400 for an invalid parameter, 503 if the backup is unavailable, 410 if it is damaged, and 504 if the caller's
+/// permissions take too long to check.
 pub(super) async fn list(
     backups: &Arc<BackupService>,
     hosted: &HostedCluster,
@@ -48,18 +53,60 @@ pub(super) async fn list(
     // A full backup store is still readable, and the regular flush logs the failure.
     let _ = backups.catch_up(hosted).await;
     let _reading = hosted.memory.begin_backup_read();
-    let read = move |store: &BackupStore| match store.log(id)? {
-        Some(log) => search(&log, &query, &|group: &str, resource: &str, namespace: &str| {
-            request.may_list(group, resource, namespace)
-        }),
-        None => Ok(Default::default()),
+    let read = move |store: &BackupStore| -> Result<_, BackupError> {
+        let Some(log) = store.log(id)? else { return Ok(Some(Default::default())) };
+        let permissions = RefCell::new(ListPermissions::new(MAX_AUTHORIZATION_TIME));
+        let may_list = |group: &str, resource: &str, namespace: &str| {
+            let authorize = || request.may_list(group, resource, namespace);
+            permissions.borrow_mut().check([group, resource, namespace], authorize)
+        };
+        let found = search(&log, &query, &may_list)?;
+        let is_complete = permissions.borrow().is_complete;
+        Ok(is_complete.then_some(found))
     };
-    let (mut page, writes) =
+    let found =
         backups.run_blocking(&backups.reads, Some(id), read).await.map_err(RestoreError::into_status)?;
+    let Some((mut page, writes)) = found else {
+        return Err(Status::timeout(
+            "checking your permissions took too long; select a resource or a namespace",
+        ));
+    };
     for (change, user) in page.items.iter_mut().zip(backups.find_users(id, writes).await) {
         change.user = user;
     }
     Ok(page)
+}
+
+/// The authorizer's decisions for one request.
+struct ListPermissions {
+    /// By group, resource and namespace.
+    decisions: HashMap<[String; 3], bool>,
+    remaining_time: Duration,
+    /// False once a check was refused for lack of time.
+    is_complete: bool,
+}
+
+impl ListPermissions {
+    fn new(max_time: Duration) -> ListPermissions {
+        ListPermissions { decisions: HashMap::new(), remaining_time: max_time, is_complete: true }
+    }
+
+    /// Returns the decision for `target`, and calls `authorize` only if there is none yet and time remains.
+    fn check(&mut self, target: [&str; 3], authorize: impl FnOnce() -> bool) -> bool {
+        let target = target.map(str::to_owned);
+        if let Some(is_allowed) = self.decisions.get(&target) {
+            return *is_allowed;
+        }
+        if self.remaining_time.is_zero() {
+            self.is_complete = false;
+            return false;
+        }
+        let started = Instant::now();
+        let is_allowed = authorize();
+        self.remaining_time = self.remaining_time.saturating_sub(started.elapsed());
+        self.decisions.insert(target, is_allowed);
+        is_allowed
+    }
 }
 
 /// The parameters of a request.
@@ -351,6 +398,20 @@ mod tests {
     use store_raft::FixedKey;
 
     use super::*;
+
+    #[test]
+    fn permissions_are_checked_once_and_within_a_time_limit() {
+        let mut permissions = ListPermissions::new(Duration::from_millis(1));
+        let slow_authorizer = || {
+            std::thread::sleep(Duration::from_millis(2));
+            true
+        };
+        assert!(permissions.check(["", "pods", "shop"], slow_authorizer));
+        assert!(permissions.check(["", "pods", "shop"], || false), "the decision is remembered");
+        assert!(permissions.is_complete);
+        assert!(!permissions.check(["", "pods", "bank"], || true));
+        assert!(!permissions.is_complete);
+    }
 
     /// Backs up one write per second. Write number N happens at N seconds. A generation spans four writes.
     fn backup(directory: &std::path::Path, id: ClusterId) -> BackupStore {
