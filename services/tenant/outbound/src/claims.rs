@@ -23,7 +23,7 @@ const COST_BUDGET: u64 = 100_000;
 /// The size of one expression's result as JSON. A user is copied into audit events and webhook requests.
 const MAX_RESULT_BYTES: usize = 64 << 10;
 /// The estimated states of all regular expressions of one issuer, which take about six megabytes. No memory is reserved
-/// for them. A pattern for email addresses with length limits has under 10,000.
+/// for them. A pattern for email addresses with length limits has about 10,000.
 const MAX_REGEX_STATES: u64 = 50_000;
 
 const CLAIMS: &str = "claims";
