@@ -133,6 +133,10 @@ pub(super) fn plan(inputs: &AutoscalerInputs<'_>) -> AutoscalerPlan {
     let mut simulation = Simulation::new(cache, objects.daemon_pods(), pending);
     let mut needed: BTreeSet<String> = simulation.place_on_known_nodes(false).into_iter().collect();
     for machine in inputs.machines.iter().filter(|_| has_pending) {
+        // An exhausted plan neither adds nor removes a machine.
+        if simulation.is_exhausted() {
+            break;
+        }
         let MachineStage::Starting(expected) = &machine.stage else { continue };
         let Some(expected) = expected else {
             needed.insert(machine.name.clone());

@@ -16,6 +16,8 @@ const MAX_STEPS: usize = 100_000_000;
 /// The approximate cost of running the filters on one node, and of adding a pod to the cache.
 const FILTER_STEPS: usize = 10;
 const PLACEMENT_STEPS: usize = 200;
+/// Each kept node has a copy of every DaemonSet's labels. This limits those copies to about 25 MB per plan.
+const STEPS_PER_COPIED_BYTE: usize = 4;
 
 /// Pending pods that the filters treat alike: if one fits nowhere, the others need not be tried.
 pub(super) struct PodGroup<'a> {
@@ -166,6 +168,9 @@ impl<'a> Simulation<'a> {
         for (index, _) in &filled.pods {
             self.groups[*index].pods.pop();
         }
+        let labels = filled.daemons.iter().flat_map(|daemon| daemon.labels.iter());
+        let label_bytes: usize = labels.map(|(key, value)| key.len() + value.len()).sum();
+        self.steps += STEPS_PER_COPIED_BYTE * label_bytes;
         self.place_on_known_nodes(true)
     }
 

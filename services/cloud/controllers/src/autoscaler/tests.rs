@@ -184,6 +184,18 @@ fn adds_the_cheapest_machines_that_fit_and_never_adds_them_twice() {
 }
 
 #[test]
+fn the_copies_of_large_daemon_sets_limit_a_plan() {
+    for (label_bytes, expected) in [(100_usize, 60..61), (1 << 20, 1..30)] {
+        let metadata = json!({"labels": {"a": "x".repeat(label_bytes)}});
+        let template = json!({"metadata": metadata, "spec": {"containers": containers("100m")}});
+        let daemon_set = json!({"metadata": {"name": "d", "namespace": "n"}, "spec": {"selector": {}, "template": template}});
+        let scenario = scenario().pending(60, "3", json!({})).object(WatchedKind::DaemonSets, daemon_set);
+        let added = scenario.with(|it| it.pool.room = 60).plan(&BTreeMap::new(), Duration::ZERO).add.len();
+        assert!(expected.contains(&added), "{label_bytes}: {added}");
+    }
+}
+
+#[test]
 fn removes_unneeded_nodes_after_their_delay_unless_something_must_stay() {
     let any = || json!({});
     let pair = |extra: Value| {
