@@ -219,6 +219,8 @@ impl Member {
         };
         let credentials = renewed.credentials(&self.0.key);
         self.0.link.identity.replace(&credentials.ca_bundle_pem, &credentials.certificate)?;
+        // A manager closes connections that were opened with the old certificate when it expires or loses its CA.
+        self.0.link.reconnect();
         *record = renewed;
         tracing::info!("renewed the member's certificate");
         Ok(())

@@ -96,6 +96,11 @@ impl FleetLink {
         channels
     }
 
+    /// Makes later calls to the managers use new connections. Calls in progress continue on the old ones.
+    pub(crate) fn reconnect(&self) {
+        self.shared.channels.lock().clear();
+    }
+
     fn connect(&self, address: &HostPort) -> Option<Channel> {
         let channel = self.identity.channel(&address.to_string(), fleet_pki::MANAGER_ROLE, |endpoint| {
             endpoint

@@ -80,12 +80,7 @@ impl Machine {
     }
 
     async fn heartbeat(&self, member: &Member) {
-        let mut outcome = member.heartbeat(&self.options.report).await;
-        // The first call after a rotation may still use a connection that the manager is closing.
-        if matches!(outcome, Err(MemberError::Unreachable(_))) {
-            outcome = member.heartbeat(&self.options.report).await;
-        }
-        assert_eq!(outcome.unwrap().problem, None);
+        assert_eq!(member.heartbeat(&self.options.report).await.unwrap().problem, None);
     }
 
     fn restart(&self, harness: &Harness) -> Member {
