@@ -50,8 +50,9 @@ fn common_requests_stay_within_their_allocation_limits() {
 
 #[test]
 fn quadratic_cost_is_found_and_linear_cost_is_not() {
+    // It keeps no data. The time to fill a collection is not linear once the collection outgrows the CPU's cache.
     fn linear(count: usize) {
-        black_box((0..count * 16).map(|index| index.to_string()).collect::<std::collections::HashSet<_>>());
+        (0..count * 64).for_each(|index| drop(black_box(index.to_string())));
     }
     fn scans(count: usize) {
         let items: Vec<String> = (0..count).map(|index| format!("{index:06}")).collect();
