@@ -8,6 +8,9 @@ mod scalar;
 
 use serde_json::Value;
 
+/// YAML parsers look only this far ahead for a key's colon. A longer key must be introduced by `?`.
+const MAX_IMPLICIT_KEY_BYTES: usize = 1024;
+
 #[derive(Debug, thiserror::Error)]
 pub enum YamlError {
     #[error("yaml: {0}")]
@@ -77,7 +80,13 @@ fn emit_members(out: &mut String, members: &serde_json::Map<String, Value>, leve
         if index > 0 || !out.ends_with("- ") {
             indent(out, level);
         }
+        let key_start = out.len();
         emit_text(out, key);
+        if out.len() - key_start > MAX_IMPLICIT_KEY_BYTES {
+            out.insert_str(key_start, "? ");
+            out.push('\n');
+            indent(out, level);
+        }
         out.push(':');
         match value {
             Value::Object(inner) if !inner.is_empty() => {
@@ -135,10 +144,10 @@ fn emit_text(out: &mut String, text: &str) {
         out.push_str(text);
     } else {
         for c in Value::from(text).to_string().chars() {
-            // Escape control characters, YAML line breaks and the byte order mark, which JSON leaves
-            // unescaped.
+            // Escape control characters, YAML line breaks, the byte order mark and the two noncharacters that YAML
+            // forbids. JSON leaves them unescaped.
             match c {
-                '\u{7f}'..='\u{9f}' | '\u{2028}' | '\u{2029}' | '\u{feff}' => {
+                '\u{7f}'..='\u{9f}' | '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}' => {
                     out.push_str(&format!("\\u{:04x}", u32::from(c)));
                 }
                 other => out.push(other),
@@ -286,6 +295,24 @@ mod tests {
             ),
             "kind: Pod\nspec:\n  containers:\n  - image: \"a:1\"\n    name: c\n  x: []\n"
         );
+    }
+
+    #[test]
+    fn long_keys_round_trip() {
+        let lengths = MAX_IMPLICIT_KEY_BYTES - 4..MAX_IMPLICIT_KEY_BYTES + 4;
+        let near_limit = lengths.flat_map(|length| ["a", " "].map(|text| text.repeat(length)));
+        for key in near_limit.chain(["\u{1}".repeat(200), "ü".repeat(2000)]) {
+            let key = key.as_str();
+            let value = serde_json::json!({key: [{key: {key: 1, "z": 2}, "z": {key: [3]}}], "z": 4});
+            let yaml = from_json(&value);
+            assert_eq!(read(yaml.as_bytes()).unwrap().value, value, "{yaml}");
+        }
+    }
+
+    #[test]
+    fn every_character_round_trips() {
+        let value = Value::from(('\0'..='\u{10100}').collect::<String>());
+        assert!(read(from_json(&value).as_bytes()).unwrap().value == value);
     }
 
     #[test]
