@@ -352,6 +352,39 @@ async fn discovery_and_openapi_list_served_custom_resources() {
 }
 
 #[tokio::test]
+async fn discovery_and_openapi_list_a_limited_number_of_versions() {
+    let cluster = cluster().await;
+    let aliases: Vec<String> = (0..100).map(|index| format!("n{index}")).collect();
+    let names = json!({"plural": "widgets", "singular": "widget", "kind": "Widget", "listKind": "WidgetList",
+        "shortNames": aliases, "categories": aliases});
+    let version = |number: usize| {
+        json!({"name": format!("v{number}"), "served": true, "storage": number == 1,
+            "schema": {"openAPIV3Schema": {"type": "object"}}})
+    };
+    let versions: Vec<Value> = (1..=100).map(version).collect();
+    for group in ["a.example.com", "b.example.com", "c.example.com"] {
+        let definition = json!({"metadata": {"name": format!("widgets.{group}")},
+            "spec": {"group": group, "scope": "Cluster", "names": names, "versions": versions}});
+        let created = cluster.admin_send("POST", DEFINITIONS, definition).await;
+        assert_eq!(created.code, 201, "{}", created.text());
+        let status = json!({"status": {"acceptedNames": names, "conditions": [
+            {"type": "NamesAccepted", "status": "True"}, {"type": "Established", "status": "True"}]}});
+        let set = cluster.admin_send("PATCH", &format!("{DEFINITIONS}/widgets.{group}/status"), status).await;
+        assert_eq!(set.code, 200, "{}", set.text());
+    }
+    // With 200 names each, 250 versions reach the limit. The others are still served.
+    for (path, expected) in [
+        ("/apis/c.example.com/v50", 200),
+        ("/apis/c.example.com/v51", 404),
+        ("/apis/c.example.com/v51/widgets", 200),
+        ("/openapi/v3/apis/c.example.com/v50", 200),
+        ("/openapi/v3/apis/c.example.com/v51", 404),
+    ] {
+        assert_eq!(cluster.admin_send("GET", path, Value::Null).await.code, expected, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn watch_ends_when_its_crd_is_deleted() {
     let cluster = cluster().await;
     create_established_crd(&cluster).await;

@@ -320,10 +320,11 @@ async fn register_custom(
         .filter(|item| item.is_served() && !item.is_terminating())
         .map(|item| (item.info().gvr.group.to_string(), item.info().gvr.version.to_string()))
         .collect();
+    let existing_names: BTreeSet<&str> = existing.iter().map(|item| &*item.header.name).collect();
     for (group, version) in &desired {
         let name = format!("{version}.{group}");
         // An existing APIService takes precedence.
-        if existing.iter().any(|item| *item.header.name == *name) {
+        if existing_names.contains(name.as_str()) {
             continue;
         }
         let service = json!({

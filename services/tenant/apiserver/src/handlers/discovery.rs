@@ -69,7 +69,7 @@ impl DocumentCache {
     pub fn new(catalog: &CrdCatalog, version: EmulationVersion) -> DocumentCache {
         DocumentCache {
             version,
-            custom: catalog.served().iter().map(|resource| resource.discovery_info()).collect(),
+            custom: catalog.published().iter().map(|resource| resource.discovery_info()).collect(),
             ..DocumentCache::default()
         }
     }

@@ -27,6 +27,13 @@ use crate::handlers::discovery::{DocumentCache, with_etag};
 use crate::request::context::ApiRequest;
 use crate::transport::body::{Response, empty, full};
 
+/// Memory for the paths of one version of a custom resource while a document is built. The size of its CRD does not
+/// cover them.
+const PATH_BYTES_PER_VERSION: usize = 64 * 1024;
+/// A document is built in one step, in which each version of a custom resource takes almost a millisecond. Current
+/// clients use OpenAPI 3, which has a document for each group version.
+const MAX_VERSIONS_PER_DOCUMENT: usize = 1500;
+
 /// Builds and caches the OpenAPI documents of one cluster.
 struct OpenApiBuilder {
     plane: Arc<ControlPlane>,
@@ -58,10 +65,11 @@ impl OpenApiBuilder {
         encoding: FragmentEncoding,
     ) -> Vec<CustomResourceSchema<'_>> {
         let cache = DocumentCache::for_catalog(&self.catalog, self.emulated);
-        let served = self.catalog.served().iter();
-        let selected = served
+        let published = self.catalog.published().iter();
+        let selected = published
             .filter(|resource| version.is_none_or(|version| resource.info().gvr.api_version() == version));
         selected
+            .take(MAX_VERSIONS_PER_DOCUMENT)
             .map(|resource| CustomResourceSchema {
                 info: resource.info(),
                 schema: shared_fragment(cache, resource, dialect, encoding),
@@ -100,7 +108,10 @@ impl OpenApiBuilder {
                 pacer.pace().await;
             }
         }
-        reserve(2 * bytes).await;
+        let published = self.catalog.published().iter();
+        let versions =
+            published.filter(|resource| group.is_none_or(|group| resource.info().gvr.group == group)).count();
+        reserve(2 * bytes + versions.min(MAX_VERSIONS_PER_DOCUMENT) * PATH_BYTES_PER_VERSION).await;
     }
 
     async fn v2(&self, protobuf: bool) -> OpenApiDocument {
@@ -178,7 +189,7 @@ impl OpenApiBuilder {
             let inputs = versions.entry(format!("{root}/{}", info.gvr.api_version())).or_default();
             *inputs += &format!("without {}\n", info.gvr.resource);
         }
-        for resource in self.catalog.served() {
+        for resource in self.catalog.published() {
             let info = resource.info();
             let inputs = versions.entry(format!("apis/{}", info.gvr.api_version())).or_default();
             *inputs += &format!("{:?} {:?}\n", resource.spec_version(), info);

@@ -20,6 +20,8 @@ pub struct CrdCatalog {
     /// By name, which is `<plural>.<group>`.
     definitions: BTreeMap<Arc<str>, (Revision, Arc<ParsedCrd>)>,
     served: Vec<Arc<CustomResource>>,
+    /// The number of resources at the start of `served` that are published.
+    published_count: usize,
     memo: MemoSlot,
 }
 
@@ -29,12 +31,19 @@ static EMPTY_CATALOG: LazyLock<Arc<CrdCatalog>> = LazyLock::new(|| Arc::new(CrdC
 /// Estimated memory of a stored CRD apart from its value: its name, its revisions and its share of the map.
 const ENTRY_OVERHEAD_BYTES: usize = 512;
 
+/// Limits on the resource versions in discovery and OpenAPI, and on the sum of their short names and categories. A
+/// document is built in one step, and a version takes a few hundred times as much there as in its CRD. The largest real
+/// clusters have about 2,000 CRDs with one or two versions and three names each.
+const MAX_PUBLISHED_VERSIONS: usize = 5000;
+const MAX_PUBLISHED_NAMES: usize = 50_000;
+
 impl CrdCatalog {
     fn new_empty() -> CrdCatalog {
         CrdCatalog {
             last_change: None,
             definitions: BTreeMap::new(),
             served: Vec::new(),
+            published_count: 0,
             memo: MemoSlot::default(),
         }
     }
@@ -66,6 +75,11 @@ impl CrdCatalog {
     pub fn served(&self) -> &[Arc<CustomResource>] {
         &self.served
     }
+    /// Returns the part of [`CrdCatalog::served`] that discovery and OpenAPI list. Its size is limited.
+    pub fn published(&self) -> &[Arc<CustomResource>] {
+        &self.served[..self.published_count]
+    }
+
     pub fn is_empty(&self) -> bool {
         self.served.is_empty()
     }
@@ -102,8 +116,21 @@ impl CrdCatalog {
             };
             key(a).cmp(&key(b))
         });
-        CrdCatalog { last_change, definitions, served, memo: MemoSlot::default() }
+        let published_count = count_published(&served);
+        CrdCatalog { last_change, definitions, served, published_count, memo: MemoSlot::default() }
     }
+}
+
+/// Returns the number of resources at the start of `served` that fit into the limits for publishing.
+fn count_published(served: &[Arc<CustomResource>]) -> usize {
+    let mut names = 0;
+    for (index, resource) in served.iter().enumerate() {
+        names += resource.info().short_names.len() + resource.info().categories.len();
+        if index == MAX_PUBLISHED_VERSIONS || names > MAX_PUBLISHED_NAMES {
+            return index;
+        }
+    }
+    served.len()
 }
 
 impl Registry {
