@@ -11,9 +11,11 @@ use http::header::HOST;
 use http::{HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use rustls_pki_types::ServerName;
 use tenant_client::{NodeDialer, NodeStream};
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use crate::destination::{CallLimits, Destination, DestinationLocation, OutboundError};
 use crate::egress::{EgressClientId, EgressDialer};
@@ -73,6 +75,9 @@ pub struct OutboundConnection {
 /// that hanging webhooks use few of the process's resources.
 const MAX_CONCURRENT_CALLS: usize = 128;
 
+/// Finding a route usually takes microseconds. If it takes this long, the cluster's next one waits for as long.
+const SLOW_ROUTE_TIME: Duration = Duration::from_millis(2);
+
 /// The [`Outbound`] implementation of one cluster, with its own call budget and connection pool.
 pub struct ClusterOutbound {
     service_resolver: Arc<dyn ServiceResolver>,
@@ -80,6 +85,8 @@ pub struct ClusterOutbound {
     egress: Arc<EgressDialer>,
     egress_client: EgressClientId,
     call_permits: Semaphore,
+    /// The time before which no route is looked up.
+    next_route_at: Mutex<Instant>,
     tls_configs: TlsConfigCache,
     pool: Arc<ConnectionPool>,
     /// Runs the connections, which close when this group is stopped.
@@ -117,6 +124,7 @@ impl ClusterOutbound {
             egress,
             egress_client,
             call_permits: Semaphore::new(MAX_CONCURRENT_CALLS),
+            next_route_at: Mutex::new(Instant::now()),
             tls_configs: TlsConfigCache::default(),
             pool: Arc::default(),
             tasks,
@@ -137,7 +145,23 @@ impl ClusterOutbound {
         ClusterOutbound::with_id(egress_client, Arc::new(NoServices), None, egress, tasks)
     }
 
-    fn route(&self, destination: &Destination) -> Result<OutboundRoute, OutboundError> {
+    /// Finds the route, and pauses after a slow lookup. One task may call a thousand webhooks at once. Yielding would
+    /// not help, because all of them would then decode their Services in its next poll.
+    async fn route(&self, destination: &Destination) -> Result<OutboundRoute, OutboundError> {
+        loop {
+            let (next_route_at, now) = (*self.next_route_at.lock(), Instant::now());
+            if now >= next_route_at {
+                let route = self.find_route(destination);
+                if now.elapsed() >= SLOW_ROUTE_TIME {
+                    *self.next_route_at.lock() = Instant::now() + SLOW_ROUTE_TIME;
+                }
+                return route;
+            }
+            tokio::time::sleep_until(next_route_at).await;
+        }
+    }
+
+    fn find_route(&self, destination: &Destination) -> Result<OutboundRoute, OutboundError> {
         let config = self.tls_configs.get_or_build(destination)?;
         let (name, dial_target) = match &destination.location {
             DestinationLocation::Url(url) => {
@@ -209,7 +233,7 @@ impl ClusterOutbound {
         response_bytes: usize,
     ) -> Result<Response<Bytes>, OutboundError> {
         let _permit = self.call_permits.acquire().await.map_err(|_| OutboundError::Busy)?;
-        let route = self.route(destination)?;
+        let route = self.route(destination).await?;
         let mut request = request.map(Full::new);
         let host = HeaderValue::from_str(&route.key.authority)
             .map_err(|_| OutboundError::Http(format!("{:?} is not a valid host", route.key.authority)))?;
@@ -219,7 +243,7 @@ impl ClusterOutbound {
             let reused = pooled.is_some();
             let (mut sender, opened_at) = match pooled.take() {
                 Some(connection) => connection,
-                None => (self.new_http_connection(&route).await?, tokio::time::Instant::now()),
+                None => (self.new_http_connection(&route).await?, Instant::now()),
             };
             if sender.ready().await.is_err() && reused {
                 continue;
@@ -272,10 +296,56 @@ impl Outbound for ClusterOutbound {
         timeout: Duration,
     ) -> Result<OutboundConnection, OutboundError> {
         let open = async {
-            let route = self.route(destination)?;
+            let route = self.route(destination).await?;
             let stream = self.open(&route).await?;
             Ok(OutboundConnection { stream, authority: route.key.authority })
         };
         tokio::time::timeout(timeout, open).await.map_err(|_| OutboundError::Timeout)?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use api_machinery::Document;
+
+    use super::*;
+    use crate::destination::ServerTrust;
+    use crate::egress::EgressConfig;
+
+    /// Records the start and the end of each lookup.
+    #[derive(Default)]
+    struct SlowResolver(Mutex<Vec<(Instant, Instant)>>);
+
+    impl ServiceResolver for SlowResolver {
+        fn service(&self, _namespace: &str, _name: &str) -> Option<Document> {
+            let started = Instant::now();
+            while started.elapsed() < SLOW_ROUTE_TIME {
+                std::hint::spin_loop();
+            }
+            self.0.lock().push((started, Instant::now()));
+            None
+        }
+
+        fn endpoint_slices(&self, _namespace: &str, _service: &str) -> Vec<Document> {
+            Vec::new()
+        }
+    }
+
+    #[tokio::test]
+    async fn concurrent_calls_pause_after_a_slow_lookup() {
+        let resolver = Arc::new(SlowResolver::default());
+        let egress = EgressDialer::new(&EgressConfig::default()).unwrap();
+        let outbound = ClusterOutbound::new(resolver.clone(), None, egress, TaskGroup::new());
+        let location = DestinationLocation::Service {
+            namespace: "default".to_owned(),
+            name: "web".to_owned(),
+            port: 443,
+            path: "/".to_owned(),
+        };
+        let destination = Destination { location, trust: ServerTrust::Insecure, identity: None };
+        let (first, second) = tokio::join!(outbound.route(&destination), outbound.route(&destination));
+        assert!(first.is_err() && second.is_err());
+        let lookups = resolver.0.lock().clone();
+        assert!(lookups[1].0 >= lookups[0].1 + SLOW_ROUTE_TIME);
     }
 }

@@ -27,6 +27,9 @@ const CRD_COLLECTION: &str = "customresourcedefinitions";
 /// Labels the APIServices that this controller created and may delete: `true`, or `onstart` for built-in
 /// groups.
 const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";
+/// Each check decodes a Service and its EndpointSlices, and concurrent checks do that in one poll. Real clusters have
+/// fewer aggregated APIs.
+const MAX_CONCURRENT_CHECKS: usize = 16;
 
 /// Check intervals: while all servers are available, and after a failure.
 const HEALTHY_INTERVAL: Duration = Duration::from_secs(30);
@@ -144,20 +147,24 @@ async fn reconcile(plane: &Arc<ControlPlane>, api: &SharedApi, space: &Arc<KeySp
         return None;
     }
     let services = ServiceDirectory(space.clone());
-    let checks = remote_apis.iter().map(|(object, service)| async {
-        let availability = check_availability(plane, &services, service).await;
-        let is_available = availability.0;
-        if let Err(status) = update_status(plane, api, object, availability).await {
-            tracing::debug!(
-                service = %service.name,
-                error = %base_error::chain(&status),
-                "failed to update APIService availability"
-            );
-            return false;
-        }
-        is_available
-    });
-    let all_available = join_all(checks).await.into_iter().all(|is_available| is_available);
+    let mut all_available = true;
+    for batch in remote_apis.chunks(MAX_CONCURRENT_CHECKS) {
+        tokio::task::yield_now().await;
+        let checks = batch.iter().map(|(object, service)| async {
+            let availability = check_availability(plane, &services, service).await;
+            let is_available = availability.0;
+            if let Err(status) = update_status(plane, api, object, availability).await {
+                tracing::debug!(
+                    service = %service.name,
+                    error = %base_error::chain(&status),
+                    "failed to update APIService availability"
+                );
+                return false;
+            }
+            is_available
+        });
+        all_available &= join_all(checks).await.into_iter().all(|is_available| is_available);
+    }
     Some(if all_available { HEALTHY_INTERVAL } else { RETRY_INTERVAL })
 }
 

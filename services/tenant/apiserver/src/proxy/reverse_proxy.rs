@@ -319,8 +319,8 @@ async fn connect_to_service(
         .list(&ctx, &ENDPOINT_SLICES, Some(&resource_path.namespace), &options)
         .await?;
     let mut candidates = Vec::new();
-    for slice in &slices.items {
-        let slice = kubelet::parse_stored(slice)?;
+    for slice in crate::service_directory::first_slices(slices.items.iter().cloned()) {
+        let slice = kubelet::parse_stored(&slice)?;
         candidates.extend(ready_endpoints(&slice, &port_name));
     }
     if candidates.is_empty() {
