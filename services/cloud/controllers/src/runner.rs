@@ -23,18 +23,20 @@ use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use tenant_client::{EventRecorder, ListOptions, SharedApi, WatchEvent, WatchOptions};
+use tenant_client::{EventRecorder, SharedApi, WatchEvent};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::history::{PoolError, PoolHistory};
 use crate::ledger::{CloudLedger, LedgerEntry, LedgerError, LedgerResource};
+use crate::list_watch::{RELIST_BACKOFF, WatchUpdate, list_and_watch};
 use crate::metrics::CloudMetrics;
 use crate::model::{
     BalancerStatus, CloudStatus, DesiredCloudState, JoinTokens, NodePoolSpec, NodeView, PoolCondition,
     PoolStatus, ProviderRegistry,
 };
 use crate::pools::{self, DrainProgress, MachineListing, PlanInputs};
+use crate::provider_poll::{PROVIDER_UNAVAILABLE, poll_provider};
 use crate::services::{BalancerNeed, ServiceView};
 
 pub(crate) const SERVICES: Gvr = Gvr::core("services");
@@ -43,9 +45,6 @@ pub(crate) const NODES: Gvr = Gvr::core("nodes");
 /// Upstream's component name for the controller of LoadBalancer Services.
 const SERVICE_CONTROLLER: &str = "service-controller";
 
-/// The condition of a pool whose machines cannot be listed.
-const PROVIDER_UNAVAILABLE: &str = "ProviderUnavailable";
-
 /// Backoff for failed jobs. The maximum is short, so that a fix by the user takes effect soon.
 const BACKOFF: ExponentialBackoff =
     ExponentialBackoff { initial: Duration::from_millis(500), max: Duration::from_secs(60) };
@@ -53,17 +52,6 @@ const BACKOFF: ExponentialBackoff =
 /// Maximum concurrent jobs per cluster, so that a cluster with a thousand machines does not overload a
 /// provider.
 const MAX_CONCURRENT_JOBS: usize = 8;
-
-/// Interval for listing a provider's resources. While a change is in progress, it is a quarter of the time for which
-/// nothing has happened, within these limits. Otherwise it is the maximum.
-const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
-const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The maximum with spot machines, which are taken away two minutes after the notice.
-const MAX_SPOT_POLL_INTERVAL: Duration = Duration::from_secs(15);
-
-const RELIST_BACKOFF: ExponentialBackoff =
-    ExponentialBackoff { initial: Duration::from_millis(200), max: Duration::from_secs(30) };
 
 /// Maximum Events that wait for the event loop, which takes them on its next turn.
 const MAX_INBOX_EVENTS: usize = 256;
@@ -377,11 +365,6 @@ impl CloudState {
     fn needs_node_watch(&self, desired: &DesiredCloudState) -> bool {
         !desired.pools.is_empty() || !self.entries.is_empty() || !self.services.is_empty()
     }
-}
-
-pub(crate) enum WatchUpdate {
-    Listed(Vec<Arc<Object>>),
-    Event(WatchEvent),
 }
 
 /// Runs the cloud controllers of one cluster until `stop` is canceled.
@@ -781,231 +764,4 @@ async fn reconcile(context: &CloudContext, key: &WorkKey) -> JobOutcome {
         WorkKey::Provider(name) => poll_provider(context, name).await,
         WorkKey::Network(provider) => crate::networks::reconcile(context, provider).await,
     }
-}
-
-/// Lists the cluster's resources at a provider, and enqueues the keys that may be affected.
-async fn poll_provider(context: &CloudContext, name: &str) -> JobOutcome {
-    let entries_if_in_use = context.with_inputs(|observed, state| {
-        let entries: Vec<LedgerEntry> =
-            state.entries.values().filter(|entry| entry.provider == name).cloned().collect();
-        let is_used_by_pool =
-            observed.pools.iter().any(|pool| (observed.provider_of)(pool).as_deref() == Some(name));
-        (is_used_by_pool || !entries.is_empty()).then_some(entries)
-    });
-    let Some(entries) = entries_if_in_use else {
-        let mut state = context.state.lock();
-        state.listings.remove(name);
-        state.history.failing_providers.remove(name);
-        state.provider_errors.remove(name);
-        return JobOutcome::done();
-    };
-    let cloud = match context.cloud(name) {
-        Ok(cloud) => cloud,
-        Err(reason) => return record_provider_error(context, name, &CloudError::Unavailable(reason)),
-    };
-    let cached_scheme = context.state.lock().schemes.get(name).cloned();
-    let scheme = match cached_scheme {
-        Some(scheme) => scheme,
-        None => match context.description(name).await {
-            Ok(description) => description.name.clone(),
-            Err(error) => return record_provider_error(context, name, &error),
-        },
-    };
-    // Take the time before listing, because resources created during the call may be missing from the
-    // response.
-    let listed_at = context.now();
-    let mut machines = match cloud.list_machines(context.cluster).await {
-        Ok(machines) => machines,
-        Err(error) => return record_provider_error(context, name, &error),
-    };
-    let has_balancers = entries.iter().any(|entry| matches!(entry.resource, LedgerResource::Balancer { .. }));
-    let balancers = match has_balancers {
-        true => match cloud.list_balancers(context.cluster).await {
-            Ok(balancers) => balancers,
-            Err(error) => return record_provider_error(context, name, &error),
-        },
-        // These are only reported, so a provider without load balancers may fail the call.
-        false if context.recovered_at.is_some() => {
-            cloud.list_balancers(context.cluster).await.unwrap_or_default()
-        }
-        false => Vec::new(),
-    };
-    machines.sort_by(|item, other| item.client_token.cmp(&other.client_token));
-    let max_interval =
-        if machines.iter().any(|item| item.spot) { MAX_SPOT_POLL_INTERVAL } else { MAX_POLL_INTERVAL };
-    let mut enqueue = vec![WorkKey::Pools, WorkKey::Network(name.to_owned())];
-    let mut state = context.state.lock();
-    for machine in &machines {
-        state.history.machine_mut(&machine.client_token).was_listed = true;
-    }
-    state.history.failing_providers.remove(name);
-    state.provider_errors.remove(name);
-    state.schemes.insert(name.to_owned(), scheme.clone());
-    if state.listings.get(name).is_none_or(|previous| previous.machines != machines) {
-        state.history.changed_at = context.clock.monotonic();
-        // The machines are the targets of load balancers.
-        enqueue.extend(state.services.keys().cloned().map(WorkKey::Service));
-        context.changes.send_replace(());
-    }
-    state.listings.insert(name.to_owned(), MachineListing { listed_at, scheme, machines });
-    for entry in &entries {
-        match &entry.resource {
-            LedgerResource::Machine { .. } => enqueue.push(key_of(entry)),
-            LedgerResource::Network { .. }
-            | LedgerResource::Volume { .. }
-            | LedgerResource::Snapshot { .. } => {}
-            LedgerResource::Balancer { service, .. } => {
-                let listed = balancers.iter().find(|item| item.client_token == entry.token);
-                match listed {
-                    Some(balancer) => drop(state.balancers.insert(entry.token.clone(), balancer.clone())),
-                    // The load balancer was deleted externally, so create it again.
-                    None if !entry.is_deleting() && entry.created_at < listed_at => {
-                        state.balancers.remove(&entry.token);
-                        state.applied_specs.remove(service);
-                        enqueue.push(WorkKey::Service(service.clone()));
-                    }
-                    None => drop(state.balancers.remove(&entry.token)),
-                }
-                if entry.is_deleting() {
-                    enqueue.push(key_of(entry));
-                }
-            }
-        }
-    }
-    drop(state);
-    report_unrecognized(context, name, &balancers);
-    let interval = context.with_inputs(|observed, state| {
-        let mut entries = state.entries.values().filter(|entry| entry.provider == name);
-        let quiet_time = observed.monotonic.saturating_sub(state.history.changed_at);
-        match entries.any(|entry| is_in_progress(observed, entry)) {
-            true => (quiet_time / 4).clamp(MIN_POLL_INTERVAL, max_interval),
-            false => max_interval,
-        }
-    });
-    JobOutcome { requeue_after: Some(interval), enqueue, ..JobOutcome::done() }
-}
-
-/// Logs, once per term, each resource that a recovery has left in place without an owner.
-fn report_unrecognized(context: &CloudContext, provider: &str, balancers: &[CloudLoadBalancer]) {
-    let Some(recovered_at) = context.recovered_at else { return };
-    let resources: Vec<_> = context.with_inputs(|observed, state| {
-        let machines = pools::unrecognized_machines(observed, provider).into_iter();
-        let machines = machines.map(|machine| ("machine", machine.client_token.clone(), machine.id.clone()));
-        let balancers = balancers.iter().filter(|item| {
-            item.created_at <= recovered_at && !state.entries.contains_key(&item.client_token)
-        });
-        machines
-            .chain(balancers.map(|item| ("load-balancer", item.client_token.clone(), item.id.clone())))
-            .collect()
-    });
-    for (kind, token, id) in resources {
-        if context.state.lock().reported.insert(token) {
-            tracing::warn!(
-                tenant = %context.cluster, provider, kind, id, %recovered_at,
-                "found an unrecognized cloud resource after a recovery; delete it at the provider if it is unused"
-            );
-        }
-    }
-}
-
-/// Returns true if the resource has not reached its desired state.
-fn is_in_progress(observed: &PlanInputs<'_>, entry: &LedgerEntry) -> bool {
-    match &entry.resource {
-        LedgerResource::Machine { .. } => observed.awaits_provider(entry),
-        LedgerResource::Balancer { .. } => entry.is_deleting(),
-        LedgerResource::Network { .. } | LedgerResource::Volume { .. } | LedgerResource::Snapshot { .. } => {
-            false
-        }
-    }
-}
-
-/// Reports a failed listing as a condition of the provider's pools, and with an Event when the reason changes.
-fn record_provider_error(context: &CloudContext, name: &str, error: &CloudError) -> JobOutcome {
-    let (reason, message) = (error.reason(), format!("provider {name}: {}", error.with_remedy()));
-    let previous = {
-        let mut state = context.state.lock();
-        state.provider_errors.insert(name.to_owned(), message.clone());
-        let condition = PoolCondition { kind: PROVIDER_UNAVAILABLE, reason, message: message.clone() };
-        state.history.failing_providers.insert(name.to_owned(), condition)
-    };
-    if previous.is_none_or(|previous| previous.reason != reason) {
-        let affected: Vec<NodePoolId> = context.with_inputs(|observed, _| {
-            let is_affected = |pool: &&NodePoolSpec| (observed.provider_of)(pool).as_deref() == Some(name);
-            observed.pools.iter().filter(is_affected).map(|pool| pool.id).collect()
-        });
-        for pool in affected {
-            crate::machines::record_pool_event(context, pool, EventText::warning(reason, message.clone()));
-        }
-    }
-    JobOutcome::failed(message)
-}
-
-enum WatchState {
-    List { failures: u32 },
-    Watch { after: u64, failures: u32 },
-    Stream { stream: tenant_client::WatchStream, after: u64 },
-}
-
-/// Lists and watches one resource indefinitely.
-pub(crate) fn list_and_watch(api: SharedApi, resource: Gvr) -> BoxStream<'static, WatchUpdate> {
-    let start = WatchState::List { failures: 0 };
-    let step = move |mut state: WatchState| {
-        let (api, resource) = (api.clone(), resource.clone());
-        async move {
-            loop {
-                state = match state {
-                    WatchState::List { failures } => {
-                        match api.list(&resource, ListOptions::default()).await {
-                            Ok(list) => {
-                                let next = WatchState::Watch { after: list.revision, failures: 0 };
-                                return Some((WatchUpdate::Listed(list.items), next));
-                            }
-                            Err(status) => {
-                                tracing::debug!(
-                                    resource = %resource,
-                                    error = %base_error::chain(&status),
-                                    "failed to list; will retry"
-                                );
-                                tokio::time::sleep(RELIST_BACKOFF.after(failures + 1)).await;
-                                WatchState::List { failures: failures + 1 }
-                            }
-                        }
-                    }
-                    WatchState::Watch { after, failures } => {
-                        match api.watch(&resource, WatchOptions { after, ..WatchOptions::default() }).await {
-                            Ok(stream) => WatchState::Stream { stream, after },
-                            Err(status) if status.code == 410 => WatchState::List { failures },
-                            Err(status) => {
-                                tracing::debug!(
-                                    resource = %resource,
-                                    error = %base_error::chain(&status),
-                                    "failed to watch; will retry"
-                                );
-                                tokio::time::sleep(RELIST_BACKOFF.after(failures + 1)).await;
-                                WatchState::Watch { after, failures: failures + 1 }
-                            }
-                        }
-                    }
-                    WatchState::Stream { mut stream, after } => match stream.next().await {
-                        Some(Ok(event)) => {
-                            let after = match &event {
-                                WatchEvent::Added(object)
-                                | WatchEvent::Modified(object)
-                                | WatchEvent::Deleted(object) => object.header.revision.max(after),
-                                WatchEvent::Bookmark(revision) => after.max(*revision),
-                            };
-                            return Some((WatchUpdate::Event(event), WatchState::Stream { stream, after }));
-                        }
-                        Some(Err(status)) if status.code == 410 => WatchState::List { failures: 0 },
-                        // Wait, to avoid a busy loop if the server closes watches immediately.
-                        Some(Err(_)) | None => {
-                            tokio::time::sleep(RELIST_BACKOFF.initial).await;
-                            WatchState::Watch { after, failures: 0 }
-                        }
-                    },
-                };
-            }
-        }
-    };
-    futures::stream::unfold(start, step).boxed()
 }

@@ -35,9 +35,10 @@ use self::plan::{
 };
 use self::templates::SampleNodes;
 use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource};
+use crate::list_watch::{WatchUpdate, list_and_watch};
 use crate::machines::{self, MachineChoice};
 use crate::model::{DesiredCloudState, NodePoolSpec};
-use crate::runner::{CloudContext, WatchUpdate, list_and_watch};
+use crate::runner::CloudContext;
 
 /// Upstream's component name, by which tools find these Events.
 const COMPONENT: &str = "cluster-autoscaler";

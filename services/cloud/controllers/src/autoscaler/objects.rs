@@ -13,8 +13,8 @@ use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
 use serde::de::DeserializeOwned;
 use tenant_client::WatchEvent;
 
+use crate::list_watch::WatchUpdate;
 use crate::machines::needs_eviction;
-use crate::runner::WatchUpdate;
 
 pub(super) const PODS: Gvr = Gvr::core("pods");
 

@@ -30,7 +30,8 @@ use tokio::sync::watch;
 
 use self::objects::{ATTACHMENTS, CLAIMS, CONTENTS, SNAPSHOTS, VOLUMES};
 use crate::ledger::{LedgerError, LedgerPhase, LedgerResource};
-use crate::runner::{CloudContext, WatchUpdate, list_and_watch};
+use crate::list_watch::{WatchUpdate, list_and_watch};
+use crate::runner::CloudContext;
 
 /// The name of the driver and of the provisioner.
 const DRIVER: &str = "disk.roadstead.dev";
