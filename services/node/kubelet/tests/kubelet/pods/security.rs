@@ -109,7 +109,7 @@ pub async fn user_namespace_is_used_or_pod_does_not_start(node: &TestNode) {
     let container_fields = json!({ "volumeMounts": mounts, "securityContext": { "procMount": "Unmasked" } });
     node.run("own-users", idle(container_fields, json!({ "hostUsers": false, "volumes": volumes }))).await;
     for (script, expected) in [
-        ("cat /proc/self/uid_map", "0 65536 65536"),
+        ("read a b c < /proc/self/uid_map; echo $a $((b >= 524288)) $c", "0 1 65536"),
         ("touch /empty/a && stat -c %u /empty /empty/a; cat /facts/name", "0 0 own-users"),
         ("grep -q ' /proc/sys ' /proc/mounts || echo unmasked", "unmasked"),
     ] {
