@@ -52,6 +52,9 @@ use crate::translate::sandbox::log_dir;
 /// Maximum number of log lines buffered for a slow client.
 const LOG_QUEUE_CAPACITY: usize = 64;
 
+/// Size at which no more log lines are added to a chunk of the response.
+const LOG_CHUNK_BYTES: usize = 16 << 10;
+
 /// An error from starting the kubelet's HTTPS server.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
@@ -389,10 +392,23 @@ async fn container_logs(
             .protocols(["binary.k8s.io"])
             .on_upgrade(move |socket| streams::send_log_lines(socket, from));
     }
-    let lines = futures::stream::unfold(from, |mut from| async move {
-        from.recv().await.map(|line| (Ok::<_, std::convert::Infallible>(line), from))
+    let chunks = futures::stream::unfold(from, |mut from| async move {
+        next_log_chunk(&mut from).await.map(|chunk| (Ok::<_, std::convert::Infallible>(chunk), from))
     });
-    ([("content-type", "text/plain")], Body::from_stream(lines)).into_response()
+    ([("content-type", "text/plain")], Body::from_stream(chunks)).into_response()
+}
+
+/// Waits for a line, and returns it with the other lines that are already queued. Returns `None` at the end.
+///
+/// The API server relays one chunk at a time between two tasks, so a chunk per line is slow on a busy machine.
+async fn next_log_chunk(lines: &mut mpsc::Receiver<Bytes>) -> Option<Vec<u8>> {
+    let mut chunk = Vec::from(lines.recv().await?);
+    while chunk.len() < LOG_CHUNK_BYTES
+        && let Ok(line) = lines.try_recv()
+    {
+        chunk.extend_from_slice(&line);
+    }
+    Some(chunk)
 }
 
 fn log_options(query: &QueryParams, now: Timestamp) -> Result<logs::LogOptions, String> {
@@ -681,6 +697,18 @@ fn internal_error(error: &dyn std::error::Error) -> Response {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn queued_log_lines_share_a_chunk() {
+        let (sender, mut lines) = mpsc::channel(LOG_QUEUE_CAPACITY);
+        for line in ["a".repeat(LOG_CHUNK_BYTES), "b\n".to_owned(), "c\n".to_owned()] {
+            sender.try_send(Bytes::from(line)).unwrap();
+        }
+        assert_eq!(next_log_chunk(&mut lines).await.unwrap().len(), LOG_CHUNK_BYTES);
+        assert_eq!(next_log_chunk(&mut lines).await.unwrap(), b"b\nc\n");
+        drop(sender);
+        assert_eq!(next_log_chunk(&mut lines).await, None);
+    }
 
     #[test]
     fn parses_log_and_stream_options_from_query() {
