@@ -76,6 +76,8 @@ impl Controller for EndpointSliceController {
             Err(fallback_plan) => return fallback_plan,
         };
         let mut existing: Vec<ExistingSlice> = Vec::new();
+        let mut unowned: Vec<&Arc<Object>> = Vec::new();
+        let service_uid = service.header.uid.to_string();
         for object in cache.in_namespace(res::SLICES, &key.namespace) {
             let labels = &object.header.labels;
             let is_managed = labels.get(SERVICE_NAME).is_some_and(|name| *name == *key.name)
@@ -83,8 +85,15 @@ impl Controller for EndpointSliceController {
             // The garbage collector deletes the slices of an earlier Service with the same name.
             let is_stale =
                 object.controller().is_some_and(|owner| cache.owner(&key.namespace, owner).is_none());
-            if is_managed && !is_stale && !cache.is_deleting(object) {
+            if !is_managed || is_stale || cache.is_deleting(object) {
+                continue;
+            }
+            // Backup tools restore slices without their owner references. Such a slice would outlive the
+            // Service, so it is replaced.
+            if object.header.owners.iter().any(|owner| owner.uid == service_uid) {
                 existing.extend(ExistingSlice::read(cache, object));
+            } else {
+                unowned.push(object);
             }
         }
         let mut plan = ReconcilePlan::empty();
@@ -114,9 +123,9 @@ impl Controller for EndpointSliceController {
                 set_trigger_time(object, trigger_time);
             }
         }
-        // Slices of a family the Service no longer has.
-        for slice in existing {
-            plan.push(ReconcileAction::Delete(convert::delete_request(cache, res::SLICES, &slice.object)));
+        // The slices that remain in `existing` have a family that the Service no longer has.
+        for slice in existing.iter().map(|slice| &slice.object).chain(unowned) {
+            plan.push(ReconcileAction::Delete(convert::delete_request(cache, res::SLICES, slice)));
         }
         let regarding = convert::involved_object(&cache.catalog().get(res::SERVICES).gvk, service);
         let text = format!("Error updating Endpoint Slices for Service {}/{}: ", key.namespace, key.name);

@@ -37,6 +37,16 @@ fn recreated_service_gets_new_slices() {
 }
 
 #[test]
+fn slice_without_an_owner_is_replaced() {
+    let mut fixture = service(EndpointSliceController::default(), 1);
+    let labels = json!({SERVICE_NAME: "web", MANAGED_BY: MANAGER});
+    fixture.put(SLICES, "restored", json!({"metadata": {"labels": labels}, "addressType": "IPv4"}));
+    assert_eq!(fixture.reconcile(SERVICES, "web"), "create endpointslices, delete endpointslices restored");
+    let slice = fixture.read(SLICES, &fixture.names(SLICES)[0]);
+    assert_eq!(slice["metadata"]["ownerReferences"], fixture.owner_references(SERVICES, "web"));
+}
+
+#[test]
 fn rejects_service_whose_slices_would_be_too_large() {
     let mut fixture = service(EndpointSliceController::default(), 50);
     let labels: Map<_, _> = (0..2_000).map(|index| (format!("l{index}"), json!("x".repeat(60)))).collect();
