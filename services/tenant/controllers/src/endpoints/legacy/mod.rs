@@ -3,8 +3,9 @@
 //! Upstream: `pkg/controller/endpoint`.
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
-use api_machinery::Document;
+use api_machinery::{Document, Object};
 use api_reconcile::{EventText, ReconcileAction, ReconcilePlan};
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
@@ -13,6 +14,7 @@ use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
 use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
+use crate::pending_work::TimerKind;
 
 use super::{ServiceBackend, ServiceSelectors, ServiceSpec, backends, is_family, set_trigger_time};
 
@@ -20,6 +22,9 @@ const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const HEADLESS: &str = "service.kubernetes.io/headless";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const MAX_ADDRESSES: usize = 1000;
+/// How long new Endpoints with this controller's label are kept without a Service. Backup tools restore all
+/// Endpoints before the first Service, at a few objects per second.
+const SERVICE_WAIT_SECONDS: i64 = 600;
 
 #[derive(Default)]
 pub struct EndpointsController {
@@ -28,12 +33,41 @@ pub struct EndpointsController {
     orphaned_endpoints: HashMap<ObjectKey, Uuid>,
 }
 
+impl EndpointsController {
+    /// Plans for Endpoints that have no Service. `key` is the key of the missing Service.
+    fn plan_without_service(
+        &self,
+        cache: &InformerCache,
+        key: &ObjectKey,
+        endpoints: &Object,
+        now: ClockReading,
+    ) -> ReconcilePlan {
+        if self.orphaned_endpoints.get(key) != Some(&endpoints.header.uid) {
+            // Keep user-managed Endpoints: their Service may not have been created yet.
+            if !endpoints.header.labels.contains_key(MANAGED_BY) {
+                return ReconcilePlan::empty();
+            }
+            // Either the Service was deleted while the controller did not run, or it is about to be restored.
+            let remaining_seconds =
+                SERVICE_WAIT_SECONDS - convert::seconds_between(endpoints.header.created, now.wall);
+            if remaining_seconds > 0 {
+                return ReconcilePlan::after(Duration::from_secs(remaining_seconds.unsigned_abs()));
+            }
+        }
+        let deletion = convert::delete_request(cache, res::ENDPOINTS, endpoints);
+        ReconcilePlan::from_actions(vec![ReconcileAction::Delete(deletion)])
+    }
+}
+
 impl Controller for EndpointsController {
     fn name(&self) -> &'static str {
         "endpoint-controller"
     }
     fn resources(&self) -> &'static [ResourceId] {
         &[res::SERVICES, res::PODS, res::ENDPOINTS]
+    }
+    fn timer_kind(&self, _cache: &InformerCache, _now: ClockReading) -> TimerKind {
+        TimerKind::Stored
     }
 
     fn keys_for_event(
@@ -51,31 +85,28 @@ impl Controller for EndpointsController {
         if change.resource == res::SERVICES && change.kind == ChangeKind::Deleted {
             let key = ObjectKey::for_object(res::SERVICES, change.object);
             let existing = cache.get(res::ENDPOINTS, &key.namespace, &key.name);
-            if let Some(existing) =
-                existing.filter(|existing| existing.header.revision < change.object.header.revision)
-            {
+            // This controller's own update can be stored after the Service's deletion.
+            if let Some(existing) = existing.filter(|existing| {
+                existing.header.revision < change.object.header.revision
+                    || existing.header.labels.contains_key(MANAGED_BY)
+            }) {
                 self.orphaned_endpoints.insert(key, existing.header.uid);
             }
         }
         self.selectors.keys_for_event(change, enqueue);
     }
 
-    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
         let trigger_time = self.selectors.take_trigger_time(key);
         let existing = cache.get(res::ENDPOINTS, &key.namespace, &key.name);
         if existing.is_none() || cache.get_by_key(key).is_some() {
             self.orphaned_endpoints.remove(key);
         }
         let Some(service) = cache.get_by_key(key) else {
-            // Keep user-managed Endpoints: their Service may not have been created yet.
-            let deletable = existing.filter(|existing| !cache.is_deleting(existing)).filter(|existing| {
-                existing.header.labels.contains_key(MANAGED_BY)
-                    || self.orphaned_endpoints.get(key) == Some(&existing.header.uid)
-            });
-            let delete = deletable.map(|existing| {
-                ReconcileAction::Delete(convert::delete_request(cache, res::ENDPOINTS, existing))
-            });
-            return ReconcilePlan::from_actions(delete.into_iter().collect());
+            return match existing.filter(|existing| !cache.is_deleting(existing)) {
+                Some(endpoints) => self.plan_without_service(cache, key, endpoints, now),
+                None => ReconcilePlan::empty(),
+            };
         };
         let spec = ServiceSpec::from_service(service);
         if cache.is_deleting(service) {

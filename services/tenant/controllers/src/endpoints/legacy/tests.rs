@@ -29,6 +29,19 @@ fn endpoints_track_pods_and_are_deleted_with_service() {
 }
 
 #[test]
+fn restored_endpoints_wait_for_their_service() {
+    let mut fixture = service(EndpointsController::default(), 0);
+    for name in ["restored", "left-over"] {
+        fixture.put(ENDPOINTS, name, json!({"metadata": {"labels": {MANAGED_BY: "endpoint-controller"}}}));
+        assert_eq!(fixture.reconcile(SERVICES, name), "again in 600s");
+    }
+    fixture.put(SERVICES, "restored", json!({}));
+    fixture.advance(600);
+    assert_eq!(fixture.reconcile(SERVICES, "restored"), "");
+    assert_eq!(fixture.reconcile(SERVICES, "left-over"), "delete endpoints left-over");
+}
+
+#[test]
 fn ports_are_limited_by_their_number_of_copies() {
     for (distinct_numbers, expected) in [(1, "create endpoints web"), (21, "")] {
         let mut fixture = service(EndpointsController::default(), 21);
