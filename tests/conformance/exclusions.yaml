@@ -8,6 +8,9 @@
 - reason: Alpha features, and others that upstream disables by default.
   specs: ['\[Alpha\]', '\[Feature:OffByDefault\]', '\[Feature:CBOR\]', '\[Feature:StorageVersionAPI\]']
 
+- reason: Upstream does not serve the beta versions of resource.k8s.io by default.
+  specs: ['\[DRA\] .* with v1beta[12] API ']
+
 - reason: Disruptive specs restart or disconnect components and machines.
   specs: ['\[Disruptive\]']
 
@@ -33,7 +36,12 @@
   specs: ['\[Feature:\w*(Upgrade|Downgrade)\]', '\[Feature:BoundServiceAccountTokenVolume\]']
 
 - reason: These need SSH access to nodes or to control plane machines.
-  specs: ['\[sig-node\] (SSH|crictl) ', '\[Feature:APIServerIdentity\]', '\[Feature:Flexvolumes\]', 'kubelet host cleanup with volume mounts']
+  specs:
+  - '\[sig-node\] (SSH|crictl) '
+  - '\[Feature:APIServerIdentity\]'
+  - '\[Feature:Flexvolumes\]'
+  - 'kubelet host cleanup with volume mounts'
+  - '\[Feature:NodeLogQuery\] should return the kubelet logs since the current date'
 
 - reason: These read metrics from control plane pods, which a managed cluster does not have.
   specs: ['MetricsGrabber should grab all metrics from a (Scheduler|ControllerManager)', 'Volume metrics PVController']
@@ -43,6 +51,9 @@
   - '\[Feature:(KubeDNSAutoscaler|NodeProblemDetector)\]'
   - '\[Feature:(VolumeSnapshotDataSource|volumegroupsnapshot|snapshotmetadata)\]'
   - '\[Driver: csi-hostpath-groupsnapshot\]'
+
+- reason: These reconfigure and restart the pods of CoreDNS or kube-dns. Our DNS server is part of the node agent.
+  specs: ['\[sig-network\] DNS configMap nameserver ']
 
 - reason: These need GPUs.
   specs: ['\[Feature:GPUDevicePlugin\]']
