@@ -70,6 +70,7 @@ impl PodExt for Pod {
                 termination_message_path: source.termination_message_path.clone(),
                 termination_message_policy: source.termination_message_policy.clone(),
                 tty: source.tty,
+                volume_devices: source.volume_devices.clone(),
                 volume_mounts: source.volume_mounts.clone(),
                 working_dir: source.working_dir.clone(),
                 ..Container::default()
@@ -138,4 +139,21 @@ pub fn spec_hash(container: &Container) -> String {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
     });
     format!("{hash:x}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ephemeral_container_keeps_its_volumes() {
+        let container = serde_json::json!({
+            "name": "debug",
+            "volumeDevices": [{ "name": "disk", "devicePath": "/dev/disk" }],
+            "volumeMounts": [{ "name": "files", "mountPath": "/files" }],
+        });
+        let spec = serde_json::json!({ "containers": [], "ephemeralContainers": [container] });
+        let pod: Pod = serde_json::from_value(serde_json::json!({ "metadata": {}, "spec": spec })).unwrap();
+        assert_eq!(serde_json::to_value(&pod.all_containers()[0].1).unwrap(), container);
+    }
 }
