@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_backoff::{BackoffDelays, ExponentialBackoff};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -39,8 +40,10 @@ use crate::source_watches::SourceSubscription;
 /// Maximum time between syncs, so that a missed event is eventually handled.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Delay after a failed sync, so that an unavailable runtime is not flooded with calls.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Backoff after failed syncs, so that an unavailable runtime or driver is not flooded with calls. The maximum
+/// is upstream's `backOffPeriod`.
+const SYNC_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_millis(500), max: Duration::from_secs(10) };
 
 /// The desired state of a pod.
 #[derive(Debug, Clone)]
@@ -97,7 +100,23 @@ enum SyncOutcome {
     /// An action was executed, so sync again immediately.
     Progress,
     Wait(Duration),
+    /// A step failed or is not complete, so sync again after a delay that grows.
+    Retry,
     Finished,
+}
+
+impl SyncOutcome {
+    /// Returns the longest time until the next sync, or `None` if there is none.
+    fn delay(self, retries: &mut BackoffDelays) -> Option<Duration> {
+        let delay = match self {
+            SyncOutcome::Progress => Duration::ZERO,
+            SyncOutcome::Wait(delay) => delay,
+            SyncOutcome::Retry => return Some(retries.next_delay()),
+            SyncOutcome::Finished => return None,
+        };
+        retries.reset();
+        Some(delay)
+    }
 }
 
 impl PodWorker {
@@ -144,6 +163,7 @@ impl PodWorker {
 
     /// Runs until the pod has been completely removed.
     pub async fn run(mut self, pods: &PodManager) {
+        let mut retries = SYNC_BACKOFF.delays();
         loop {
             let mut ledger_changes = self.kubelet.ledger.changes();
             let (started, operation) =
@@ -155,11 +175,10 @@ impl PodWorker {
                 &[("operation_type", operation)],
                 started.elapsed(),
             );
-            let delay = match outcome {
-                SyncOutcome::Progress => continue,
-                SyncOutcome::Finished => break,
-                SyncOutcome::Wait(delay) => delay,
-            };
+            let Some(delay) = outcome.delay(&mut retries) else { break };
+            if delay.is_zero() {
+                continue;
+            }
             let resize_pending = self.state.lock().resize_pending.is_some();
             tokio::select! {
                 Ok(()) = self.desired.changed() => {}
@@ -187,7 +206,7 @@ impl PodWorker {
                 error = %base_error::chain(error),
                 "{message}"
             );
-            SyncOutcome::Wait(RETRY_DELAY)
+            SyncOutcome::Retry
         };
         let mut observed = match observe(
             &kubelet.cri,
@@ -222,14 +241,14 @@ impl PodWorker {
             return if self.clean_up(pod, &observed).await {
                 SyncOutcome::Finished
             } else {
-                SyncOutcome::Wait(RETRY_DELAY)
+                SyncOutcome::Retry
             };
         }
         for action in &plan.actions {
             tracing::debug!(pod = pod.name(), namespace = pod.namespace(), ?action, "executing action");
             // The remaining actions assume that this one succeeded.
             if !execute(self, pod, &observed, action).await {
-                return SyncOutcome::Wait(RETRY_DELAY);
+                return SyncOutcome::Retry;
             }
         }
         if !plan.actions.is_empty() {
@@ -466,5 +485,19 @@ impl PodWorker {
                 false
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_syncs_back_off_until_one_succeeds() {
+        let mut retries = SYNC_BACKOFF.delays();
+        let mut delay_ms = |outcome: SyncOutcome| outcome.delay(&mut retries).unwrap().as_millis();
+        let delays = [(); 7].map(|()| delay_ms(SyncOutcome::Retry));
+        assert_eq!(delays, [500, 1000, 2000, 4000, 8000, 10_000, 10_000]);
+        assert_eq!([SyncOutcome::Progress, SyncOutcome::Retry].map(&mut delay_ms), [0, 500]);
     }
 }
