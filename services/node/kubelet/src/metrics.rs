@@ -212,6 +212,11 @@ pub(crate) fn record_sandbox_start(has_user_namespace: bool, succeeded: bool) {
     );
 }
 
+/// Counts a pod with a user namespace whose sandbox started, but whose first container did not.
+pub(crate) fn record_user_namespace_start_error() {
+    KUBELET.add("kubelet_started_user_namespaced_pods_errors_total", &[], 1);
+}
+
 /// Counts the container exits that `current` shows and `previous` does not.
 pub(crate) fn record_terminations(previous: &PodStatus, current: &PodStatus) {
     for (kind, statuses) in [

@@ -58,6 +58,9 @@ pub struct WorkerState {
     /// State of the pod's volumes.
     pub volumes: VolumesState,
     pub sandbox_failure: Option<RetryableFailure>,
+    /// True if the current sandbox has a user namespace, until the first attempt to start a container in it. A fault
+    /// of the namespace usually shows only then, so a failure counts in the metric.
+    pub counts_user_namespace_error: bool,
     /// Set if the node rejected or terminated the pod.
     pub termination: Option<PodTermination>,
     /// The time at which the pod began terminating.

@@ -37,7 +37,9 @@ pub async fn create(worker: &mut PodWorker, pod: &Pod, observed: &ObservedPod, a
         kubelet.events.pod(pod, None, EventType::Warning, reason, &message);
         retry_after(reason, message, kubelet.config.clock.now(), RETRY_DELAY_S)
     });
-    worker.state.lock().sandbox_failure = failure;
+    let mut state = worker.state.lock();
+    state.counts_user_namespace_error = uses_user_namespace(pod);
+    state.sandbox_failure = failure;
     true
 }
 

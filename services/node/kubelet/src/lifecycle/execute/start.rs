@@ -25,7 +25,7 @@ use crate::pod::PodExt;
 use crate::translate::container;
 use crate::translate::env::{self, EnvSources};
 use crate::translate::{env_file, mounts, sandbox};
-use crate::{hardware, log_links};
+use crate::{hardware, log_links, metrics};
 
 /// Timeout for reading a ConfigMap or Secret from the API server.
 const API_READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -75,7 +75,11 @@ pub async fn start(
         hardware::on_container_started(&kubelet, pool).await;
         Ok::<_, (&str, String)>(id)
     };
-    match started.await {
+    let started = started.await;
+    if std::mem::take(&mut worker.state.lock().counts_user_namespace_error) && started.is_err() {
+        metrics::record_user_namespace_start_error();
+    }
+    match started {
         Ok(id) => hooks::post_start(worker, pod, observed, &container, id),
         Err((reason, message)) => {
             record_event(EventType::Warning, "Failed", &format!("Error: {message}"));
