@@ -8,7 +8,7 @@ use api_reconcile::{EventText, ReconcileAction};
 use serde_json::Value;
 
 use crate::cache::InformerCache;
-use crate::catalog::{ResourceId, WatchedResource};
+use crate::catalog::{ResourceId, WatchedResource, res};
 use crate::controller::ObjectKey;
 use crate::convert;
 
@@ -68,6 +68,16 @@ impl<'a> ObjectDraft<'a> {
             subresource: None,
             object: self.document.clone(),
         }
+    }
+    /// Returns the next step toward a ConfigMap with `data`. An immutable one is deleted, after its finalizers are
+    /// removed, so the caller must create the ConfigMap when it is missing.
+    pub fn replace_data(mut self, cache: &InformerCache, data: impl Into<Value>) -> ReconcileAction {
+        if self.get("immutable") != Some(&Value::Bool(true)) {
+            self.set("data", data);
+        } else if self.remove("metadata.finalizers").is_none() {
+            return ReconcileAction::Delete(convert::delete_request(cache, res::CONFIG_MAPS, self.object));
+        }
+        self.update()
     }
     pub fn update_status(&self) -> ReconcileAction {
         ReconcileAction::Update {

@@ -184,9 +184,12 @@ const PUBLIC_BINDINGS: &[BindingRow] = &[bind(
     "User:system:anonymous",
 )];
 
-// kubeadm creates the `cluster-info` ConfigMap itself; here the bootstrap signer creates it.
-const ROADSTEAD_PUBLIC_ROLES: &[RoleRow] =
-    &[role("roadstead:cluster-info", &[allow("create", "core", "configmaps")])];
+// kubeadm creates the `cluster-info` ConfigMap itself; here the bootstrap signer creates it, and replaces it
+// if it was made immutable.
+const ROADSTEAD_PUBLIC_ROLES: &[RoleRow] = &[role(
+    "roadstead:cluster-info",
+    &[allow("create", "core", "configmaps"), allow_named("delete", "core", "configmaps", "cluster-info")],
+)];
 
 const ROADSTEAD_PUBLIC_BINDINGS: &[BindingRow] = &[bind(
     "roadstead:cluster-info",

@@ -8,7 +8,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use api_machinery::{Document, Object};
+use api_machinery::Object;
 use api_reconcile::{ReconcileAction, ReconcilePlan};
 use aws_lc_rs::hmac;
 use base_clock::Timestamp;
@@ -20,6 +20,7 @@ use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
 use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
+use crate::draft::{ObjectDraft, create};
 use crate::pending_work::TimerKind;
 
 const CLUSTER_INFO: &str = "cluster-info";
@@ -71,7 +72,7 @@ pub struct ClusterInfoSigner {
 }
 
 impl ClusterInfoSigner {
-    /// `kubeconfig` is used to create the ConfigMap if it does not exist. It also replaces a kubeconfig that
+    /// `kubeconfig` is used to create the ConfigMap if it does not exist or is empty. It also replaces a kubeconfig that
     /// differs only in the server's domain or port. Its CA replaces that of any kubeconfig, because the hash
     /// in a join command is always that of the cluster's current CA.
     pub fn new(kubeconfig: Option<String>) -> ClusterInfoSigner {
@@ -110,28 +111,15 @@ impl Controller for ClusterInfoSigner {
     }
 
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
-        let resource = cache.catalog().get(res::CONFIG_MAPS);
-        let existing = cache.get_by_key(key);
-        let mut document = match existing.map(|existing| convert::document(resource, existing)) {
-            Some(Some(document)) => document,
-            Some(None) => return ReconcilePlan::empty(),
-            None => {
-                let Some(kubeconfig) = &self.kubeconfig else { return ReconcilePlan::empty() };
-                if cache.get(res::NAMESPACES, "", PUBLIC_NAMESPACE).is_none() {
-                    return ReconcilePlan::empty();
-                }
-                let value = json!({
-                    "apiVersion": "v1", "kind": "ConfigMap",
-                    "metadata": {"name": CLUSTER_INFO, "namespace": PUBLIC_NAMESPACE},
-                    "data": {"kubeconfig": kubeconfig},
-                });
-                Document::from_value(value).unwrap_or_default()
-            }
+        let existing = ObjectDraft::load(cache, key);
+        let stored = existing.as_ref().and_then(|map| map.get_str("data.kubeconfig"));
+        let Some(stored) = stored.filter(|text| !text.is_empty()).or(self.kubeconfig.as_deref()) else {
+            return ReconcilePlan::empty();
         };
-        let Some(stored) = document.get_str("data.kubeconfig") else { return ReconcilePlan::empty() };
         let kubeconfig = merge_kubeconfig(stored, self.kubeconfig.as_deref().unwrap_or(stored));
         let mut plan = ReconcilePlan::empty();
-        let old_data = document.get("data").and_then(Value::as_object).cloned().unwrap_or_default();
+        let old_data =
+            existing.as_ref().and_then(|map| map.get("data")?.as_object().cloned()).unwrap_or_default();
         let mut data: Map<String, Value> = old_data
             .iter()
             .filter(|(name, _)| !name.starts_with(SIGNATURE_KEY_PREFIX))
@@ -151,17 +139,13 @@ impl Controller for ClusterInfoSigner {
                 json!(sign(&kubeconfig, &token.id, &token.secret)),
             );
         }
-        let gvr = resource.gvr.clone();
-        if existing.is_none() {
-            document.set("data", data);
-            plan.push(ReconcileAction::Create {
-                gvr,
-                namespace: Some(PUBLIC_NAMESPACE.to_owned()),
-                object: document,
-            });
-        } else if data != old_data {
-            document.set("data", data);
-            plan.push(ReconcileAction::Update { gvr, subresource: None, object: document });
+        match existing {
+            Some(map) if data != old_data => plan.push(map.replace_data(cache, data)),
+            None if cache.get(res::NAMESPACES, "", PUBLIC_NAMESPACE).is_some() => {
+                let metadata = json!({"name": CLUSTER_INFO, "namespace": PUBLIC_NAMESPACE});
+                plan.push(create(cache, res::CONFIG_MAPS, json!({"metadata": metadata, "data": data})));
+            }
+            _ => {}
         }
         plan
     }

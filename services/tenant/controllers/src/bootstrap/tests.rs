@@ -33,6 +33,26 @@ fn token_signs_until_it_expires() {
 }
 
 #[test]
+fn token_is_signed_whatever_the_owner_did_to_cluster_info() {
+    let data = json!({"kubeconfig": "k"});
+    for edited in [
+        json!({}),
+        json!({"data": {"kubeconfig": ""}}),
+        json!({"immutable": true, "data": data}),
+        json!({"immutable": true, "data": data, "metadata": {"finalizers": ["example.com/keep"]}}),
+    ] {
+        let mut fixture = ControllerFixture::new(ClusterInfoSigner::new(Some("k".to_owned())));
+        fixture.put(res::NAMESPACES, PUBLIC_NAMESPACE, json!({}));
+        fixture.put(CONFIG_MAPS, INFO, edited.clone());
+        fixture.put(SECRETS, TOKEN, token("usage-bootstrap-signing", 1));
+        fixture.reconcile_until_idle();
+        let actual = fixture.read(CONFIG_MAPS, INFO);
+        assert_eq!(actual["data"]["jws-kubeconfig-abcdef"], sign("k", "abcdef", "s"), "{edited}");
+        assert_ne!(actual["immutable"], true, "{edited}");
+    }
+}
+
+#[test]
 fn cluster_info_follows_the_domain_unless_its_owner_edited_it() {
     const DESIRED: &str = "server: https://c1.k8s.example.com:443\nca: a\n";
     for (stored, is_replaced) in [

@@ -179,18 +179,14 @@ fn plan_settings(
             data[key] = value.into();
         }
     }
-    let Some(mut map) = ObjectDraft::load(cache, &settings_key()) else {
+    let Some(map) = ObjectDraft::load(cache, &settings_key()) else {
         let metadata = json!({"name": NETWORK_CONFIG_MAP, "namespace": NAMESPACE});
         return vec![create(cache, res::CONFIG_MAPS, json!({"metadata": metadata, "data": data}))];
     };
     if map.get("data") == Some(&data) {
         return Vec::new();
     }
-    if map.get("immutable") == Some(&Value::Bool(true)) {
-        return vec![ReconcileAction::Delete(convert::delete_request(cache, res::CONFIG_MAPS, map.object))];
-    }
-    map.set("data", data);
-    vec![map.update()]
+    vec![map.replace_data(cache, data)]
 }
 
 fn plan_storage_class(cache: &InformerCache) -> Vec<ReconcileAction> {

@@ -19,7 +19,6 @@ use super::defaults::CLUSTER_DEFAULTS;
 use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
 use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
-use crate::convert;
 use crate::draft::{ObjectDraft, create};
 
 const NAMESPACE: &str = "kube-system";
@@ -123,18 +122,14 @@ fn plan_config_map(
         let created = cache.get(res::NAMESPACES, "", NAMESPACE)?.header.created;
         data.insert("since".to_owned(), created.strftime("%F").to_string().into());
     }
-    let Some(mut map) = existing else {
+    let Some(map) = existing else {
         let metadata = json!({"name": &*key.name, "namespace": NAMESPACE});
         return Some(create(cache, res::CONFIG_MAPS, json!({"metadata": metadata, "data": data})));
     };
     if data == observed || cache.is_deleting(map.object) {
         return None;
     }
-    if map.get("immutable") == Some(&Value::Bool(true)) {
-        return Some(ReconcileAction::Delete(convert::delete_request(cache, res::CONFIG_MAPS, map.object)));
-    }
-    map.set("data", data);
-    Some(map.update())
+    Some(map.replace_data(cache, data))
 }
 
 /// Adds the cluster's CAs and header names. As upstream, it keeps those that the cluster's owner has added.
