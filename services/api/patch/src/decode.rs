@@ -11,7 +11,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageId, MessageInfo, kinds};
 use api_machinery::{Document, MAX_DEPTH, Quantity, go, is_deeper_than, truncate_text};
 use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD};
 use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
 
@@ -424,16 +424,7 @@ impl Canonicalizer {
                 Ok(())
             }
             FieldKind::Bytes => match value {
-                Value::String(text) => {
-                    // Go ignores line breaks in base64, and never writes them.
-                    if text.contains(['\n', '\r']) {
-                        text.retain(|c| !matches!(c, '\n' | '\r'));
-                    }
-                    match STANDARD.decode(text.as_bytes()) {
-                        Ok(_) => Ok(()),
-                        Err(cause) => Err(PatchError::Malformed(illegal_base64(text, &cause))),
-                    }
-                }
+                Value::String(text) => canonicalize_base64(text).map_err(PatchError::Malformed),
                 other => mismatch(self, other),
             },
             FieldKind::Quantity => {
@@ -576,6 +567,28 @@ fn zero_if_null(kind: FieldKind, value: &mut Value) {
         FieldKind::Message(_) => *value = Value::Object(Map::new()),
         _ => {}
     }
+}
+
+/// Decodes base64 as Go does, which ignores line breaks and the unused bits of the last character.
+///
+/// # Errors
+/// Returns the message of Go's `encoding/base64`.
+pub fn decode_base64(text: &str) -> Result<Vec<u8>, String> {
+    const LENIENT: GeneralPurpose =
+        GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
+    let text = text.replace(['\r', '\n'], "");
+    LENIENT.decode(&text).map_err(|cause| illegal_base64(&text, &cause))
+}
+
+/// Rewrites base64 in the form that Go writes, so that the readers of stored objects can be strict.
+///
+/// # Errors
+/// See [`decode_base64`].
+pub fn canonicalize_base64(text: &mut String) -> Result<(), String> {
+    if STANDARD.decode(&*text).is_err() {
+        *text = STANDARD.encode(decode_base64(text)?);
+    }
+    Ok(())
 }
 
 /// Returns the error message of Go's `encoding/base64` for `text`.
@@ -795,6 +808,11 @@ mod tests {
             ),
         ] {
             assert_eq!(decode(kind, input).unwrap().document.into_value(), expected, "{input}");
+        }
+        for (text, expected) in [("YR==", "YQ=="), ("YW\r\nJ=", "YWI="), ("YWJj", "YWJj")] {
+            let mut text = text.to_owned();
+            canonicalize_base64(&mut text).unwrap();
+            assert_eq!(text, expected);
         }
         // The offsets match Go 1.26.
         for (text, offset) in [

@@ -22,7 +22,8 @@ pub use apply::{
     managed_fields_equal_ignoring_time, managed_fields_error, merge, scale, track_update,
 };
 pub use decode::{
-    DecodedBody, canonicalize, canonicalize_unstructured, decode_strict, illegal_base64, parse, strict_error,
+    DecodedBody, canonicalize, canonicalize_base64, canonicalize_unstructured, decode_base64, decode_strict,
+    illegal_base64, parse, strict_error,
 };
 pub use error::PatchError;
 pub use json::{json_patch, merge_patch, merge_patch_owned};

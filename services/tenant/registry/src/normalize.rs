@@ -7,8 +7,6 @@
 
 use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageId, MessageInfo, kinds, nulls};
 use api_machinery::{Document, Gvk, Quantity, Status};
-use base64::engine::general_purpose::STANDARD;
-use base64::{DecodeError, Engine};
 use jiff::Timestamp;
 use serde_json::{Map, Number, Value};
 
@@ -140,14 +138,7 @@ fn normalize_value(
                 *number = rounded;
             }
         }
-        (FieldKind::Bytes, Value::String(text)) => {
-            if let Err(cause) = STANDARD.decode(text.as_str()) {
-                return Err(format!(
-                    "illegal base64 data at input byte {}",
-                    error_offset(&cause, text.len())
-                ));
-            }
-        }
+        (FieldKind::Bytes, Value::String(text)) => api_patch::canonicalize_base64(text)?,
         (FieldKind::Time, Value::String(text)) => *value = base_clock::rfc3339(parse_time(text)?).into(),
         (FieldKind::MicroTime, Value::String(text)) => {
             *value = base_clock::rfc3339_micro(parse_time(text)?).into()
@@ -256,15 +247,6 @@ fn value_edit<'a>(field: &FieldInfo, old: &Value, new: &'a Value) -> Option<Nota
             == Quantity::from_json(new).ok()?)
         .then_some(NotationEdit::Replace(new)),
         _ => None,
-    }
-}
-
-/// Returns the offset at which Go's decoder would report the error.
-fn error_offset(cause: &DecodeError, length: usize) -> usize {
-    match cause {
-        DecodeError::InvalidByte(offset, _) | DecodeError::InvalidLastSymbol(offset, _) => *offset,
-        // The last group of four characters is incomplete.
-        DecodeError::InvalidLength(_) | DecodeError::InvalidPadding => length - length % 4,
     }
 }
 

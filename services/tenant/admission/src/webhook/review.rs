@@ -6,8 +6,6 @@
 use std::collections::BTreeMap;
 
 use api_machinery::{Document, Gvk, Gvr, Status, StatusReason, go};
-use base64::Engine;
-use base64::engine::general_purpose::{GeneralPurpose, PAD};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -15,10 +13,6 @@ use crate::attributes::AdmissionAttributes;
 use crate::matching::MatchedResource;
 
 const GROUP: &str = "admission.k8s.io";
-
-/// Like Go's decoder, this one ignores the unused bits of the last character.
-const BASE64: GeneralPurpose =
-    GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -276,8 +270,7 @@ fn decode_bytes(value: &Value) -> Result<Vec<u8>, String> {
             format!("json: cannot unmarshal {actual} into Go struct field AdmissionResponse.response.patch of type []uint8")
         });
     };
-    let text = text.replace(['\r', '\n'], "");
-    BASE64.decode(&text).map_err(|cause| api_patch::illegal_base64(&text, &cause))
+    api_patch::decode_base64(text)
 }
 
 fn decode_patch(bytes: &[u8]) -> Result<Value, String> {
