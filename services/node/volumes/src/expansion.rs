@@ -38,6 +38,8 @@ impl BoundClaim {
         let state = status.allocated_resource_statuses.as_ref().and_then(|statuses| statuses.get("storage"));
         let awaits_node_resize = match state {
             Some(state) => state == "NodeResizePending" || state == "NodeResizeInProgress",
+            // A `local` volume has no resizer. Its administrator expands the device and the PersistentVolume.
+            None if self.volume.spec.as_ref()?.local.is_some() => true,
             None => status.conditions.iter().flatten().any(|entry| entry.type_ == "FileSystemResizePending"),
         };
         let size = self.volume.spec.as_ref()?.capacity.as_ref()?.get("storage")?;
@@ -116,6 +118,19 @@ mod tests {
         ] {
             let claim = bound("3Gi", current_size, state);
             assert_eq!(claim.pending_size().is_some(), grows, "{current_size} {state}");
+        }
+    }
+
+    #[test]
+    fn only_a_local_volume_is_expanded_without_a_resizer() {
+        for (source, size, grows) in
+            [("local", "3Gi", true), ("local", "1Gi", false), ("hostPath", "3Gi", false)]
+        {
+            let volume = json!({ "spec": { "capacity": { "storage": size }, source: { "path": "/dev/a" } } });
+            let claim = json!({ "status": { "capacity": { "storage": "1Gi" } } });
+            let (claim, volume) = (from_value(claim).unwrap(), from_value(volume).unwrap());
+            let bound = BoundClaim { claim, volume, read_only: false };
+            assert_eq!(bound.pending_size().is_some(), grows, "{source} {size}");
         }
     }
 
