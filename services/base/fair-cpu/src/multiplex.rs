@@ -4,7 +4,8 @@
 //! Here, all requests that have arrived run one after another under one CPU permit. Their responses then share a
 //! system call, and their writes share an fsync ([`after_batch`]).
 //!
-//! A future that would delay the others moves to a task of its own: before it offloads a job, and after a long poll.
+//! A future that would delay the others moves to a task of its own: before it offloads a job, and after two long polls
+//! in a row.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -21,17 +22,25 @@ use parking_lot::Mutex;
 
 use crate::TenantShare;
 
-/// Time after which a batch ends, so that its output is sent and other clusters can run. A future with a poll of
-/// this length moves to its own task.
+/// Time after which a batch ends, so that its output is sent and other clusters can run. A poll of this length is long.
 const BATCH_TIME: Duration = Duration::from_millis(1);
+
+/// A future moves to its own task after this many long polls in a row. A single one often means only that the kernel
+/// preempted the thread, and a watch that had moved would pay for a second task with every event.
+const MAX_LONG_POLLS: u8 = 2;
+
+/// Time for which the actions of [`after_batch`] wait for further batches while futures are still ready.
+const MAX_ACTION_DELAY: Duration = Duration::from_millis(5);
 
 /// The ID of the future that is passed to [`TaskMultiplexer::run`].
 const MAIN: u64 = 0;
 
 thread_local! {
     static POLLING: Cell<Polling> = const { Cell::new(Polling::OwnTask) };
-    static AFTER_BATCH: RefCell<Vec<Box<dyn FnOnce()>>> = const { RefCell::new(Vec::new()) };
+    static AFTER_BATCH: RefCell<Vec<Action>> = const { RefCell::new(Vec::new()) };
 }
+
+type Action = Box<dyn FnOnce() + Send>;
 
 /// The kind of future that a thread is polling.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -113,6 +122,7 @@ impl Wake for QueueWaker {
 struct MultiplexedTask {
     future: BoxFuture<'static, ()>,
     waker: Arc<QueueWaker>,
+    long_polls: u8,
 }
 
 /// The futures of a running multiplexer. Dropping it drops them, including those that have not started.
@@ -139,6 +149,7 @@ impl TaskMultiplexer {
         let mut running = RunningTasks { multiplexer: self, tasks: BTreeMap::new(), last_id: MAIN };
         let (mut main, main_waker) = (pin!(main), QueueWaker::new(MAIN, &self.queue));
         main_waker.wake_by_ref();
+        let mut actions = PendingActions::default();
         poll_fn(|context| {
             let (_batch, started) = (BatchGuard, Instant::now());
             let mut now = started;
@@ -158,10 +169,13 @@ impl TaskMultiplexer {
                 now = Instant::now();
                 let is_over = now - started >= BATCH_TIME || !tokio::task::coop::has_budget_remaining();
                 if is_over && !self.queue.lock().ready.is_empty() {
-                    context.waker().wake_by_ref();
-                    break;
+                    actions.postpone(started, now);
+                    // Unlike a direct wake-up, this does not also wake an idle thread.
+                    let _ = pin!(tokio::task::yield_now()).poll(context);
+                    return Poll::Pending;
                 }
             }
+            actions.run();
             Poll::Pending
         })
         .await
@@ -179,7 +193,7 @@ impl RunningTasks<'_> {
     fn insert(&mut self, future: BoxFuture<'static, ()>) -> u64 {
         self.last_id += 1;
         let waker = QueueWaker::new(self.last_id, &self.multiplexer.queue);
-        self.tasks.insert(self.last_id, MultiplexedTask { future, waker });
+        self.tasks.insert(self.last_id, MultiplexedTask { future, waker, long_polls: 0 });
         self.last_id
     }
 
@@ -188,9 +202,10 @@ impl RunningTasks<'_> {
         let outer = POLLING.replace(Polling::Multiplexed);
         let polled = catch_unwind(AssertUnwindSafe(|| task.waker.poll(task.future.as_mut())));
         let is_leaving = POLLING.replace(outer) == Polling::Leaving;
+        task.long_polls = if started.elapsed() >= BATCH_TIME { task.long_polls + 1 } else { 0 };
         if !matches!(polled, Ok(Poll::Pending)) {
             self.tasks.remove(&id);
-        } else if (is_leaving || started.elapsed() >= BATCH_TIME)
+        } else if (is_leaving || task.long_polls >= MAX_LONG_POLLS)
             && let Some(task) = self.tasks.remove(&id)
         {
             tokio::spawn(self.multiplexer.share.schedule(task.future));
@@ -206,7 +221,36 @@ impl Drop for RunningTasks<'_> {
     }
 }
 
-/// Runs the actions of [`after_batch`] on drop, also after a panic.
+/// The actions that earlier batches have postponed. Dropping it runs them.
+#[derive(Default)]
+struct PendingActions {
+    actions: Vec<Action>,
+    /// The start of the oldest batch that has an action here.
+    since: Option<Instant>,
+}
+
+impl PendingActions {
+    /// Takes over the actions of the current batch, and runs all actions if the oldest has waited long enough.
+    fn postpone(&mut self, batch_started: Instant, now: Instant) {
+        self.actions.append(&mut AFTER_BATCH.take());
+        if !self.actions.is_empty() && now - *self.since.get_or_insert(batch_started) >= MAX_ACTION_DELAY {
+            self.run();
+        }
+    }
+
+    fn run(&mut self) {
+        self.since = None;
+        std::mem::take(&mut self.actions).into_iter().for_each(|action| action());
+    }
+}
+
+impl Drop for PendingActions {
+    fn drop(&mut self) {
+        self.run();
+    }
+}
+
+/// Runs the actions of the current batch on drop, also after a panic.
 struct BatchGuard;
 
 impl Drop for BatchGuard {
@@ -217,9 +261,9 @@ impl Drop for BatchGuard {
     }
 }
 
-/// Runs `action` once the other ready futures of the caller's [`TaskMultiplexer`] have run, which takes about a
-/// millisecond at most. Outside of a multiplexer, it runs `action` at once.
-pub fn after_batch(action: impl FnOnce() + 'static) {
+/// Runs `action` once the other ready futures of the caller's [`TaskMultiplexer`] have run, or after about 5 ms if
+/// there are many. Outside of a multiplexer, it runs `action` at once.
+pub fn after_batch(action: impl FnOnce() + Send + 'static) {
     if POLLING.get() == Polling::OwnTask {
         action();
     } else {
@@ -311,6 +355,44 @@ mod tests {
         let (sender, mut has_run) = oneshot::channel();
         after_batch(move || sender.send(()).unwrap());
         assert_eq!(has_run.try_recv(), Ok(()), "there is no batch to wait for");
+    }
+
+    #[tokio::test]
+    async fn action_runs_although_another_future_is_always_ready() {
+        let multiplexer = TaskMultiplexer::new(TenantShare::new());
+        let (sender, has_run) = oneshot::channel();
+        multiplexer.spawn(async move { after_batch(move || sender.send(()).unwrap()) });
+        multiplexer.spawn(poll_fn(|context| {
+            context.waker().wake_by_ref();
+            Poll::Pending
+        }));
+        multiplexer.run(has_run).await.unwrap();
+    }
+
+    #[test]
+    fn postponed_actions_run_after_their_delay_or_on_drop() {
+        let (sender, has_run) = std::sync::mpsc::channel();
+        let (mut actions, started) = (PendingActions::default(), Instant::now());
+        for (batch, expected) in (0..).zip([0, 0, 0, 0, 5, 0]) {
+            let sender = sender.clone();
+            AFTER_BATCH.with_borrow_mut(|new| new.push(Box::new(move || sender.send(()).unwrap())));
+            actions.postpone(started + BATCH_TIME * batch, started + BATCH_TIME * (batch + 1));
+            assert_eq!(has_run.try_iter().count(), expected, "batch {batch}");
+        }
+        drop(actions);
+        assert_eq!(has_run.try_iter().count(), 1);
+    }
+
+    #[tokio::test]
+    async fn future_moves_to_its_own_task_after_two_long_polls_in_a_row() {
+        let multiplexer = TaskMultiplexer::new(TenantShare::new());
+        let mut running = RunningTasks { multiplexer: &multiplexer, tasks: BTreeMap::new(), last_id: MAIN };
+        let id = running.insert(Box::pin(std::future::pending()));
+        let (long, short) = (Instant::now() - BATCH_TIME, Instant::now() + Duration::from_secs(3600));
+        for (started, stays) in [(long, true), (short, true), (long, true), (long, false)] {
+            running.poll(id, started);
+            assert_eq!(running.tasks.contains_key(&id), stays);
+        }
     }
 
     #[tokio::test]
