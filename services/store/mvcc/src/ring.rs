@@ -178,7 +178,12 @@ impl EventRing {
             limit = limit.saturating_sub(block.count);
             blocks.push(block.clone());
         }
-        let start = self.events.partition_point(|event| event.revision <= after);
+        // Most readers lack one event or none, and each step of a binary search is a cache miss.
+        let is_known = |event: &Arc<StoreEvent>| event.revision <= after;
+        let start = match self.events.iter().rev().take(2).position(is_known) {
+            Some(unknown_count) => self.events.len() - unknown_count,
+            None => self.events.partition_point(is_known),
+        };
         Some(EventRange { after, blocks, events: self.events.range(start..).take(limit).cloned().collect() })
     }
 
