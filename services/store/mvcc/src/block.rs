@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use flate2::Compression;
 use parking_lot::Mutex;
 
 use crate::codec::{decode_events, encode_events};
@@ -116,7 +117,7 @@ impl EventBlock {
             bytes += cost(event);
         }
         let events = &events[..count];
-        let compressed = DeflatedBytes::compress(&encode_events(events))
+        let compressed = DeflatedBytes::compress(&encode_events(events), Compression::fast())
             .filter(|compressed| compressed.len() < events.iter().map(freed_bytes).sum());
         let retained = if compressed.is_some() { Vec::new() } else { events.to_vec() };
         Some(EventBlock {

@@ -21,6 +21,9 @@ use crate::{KeySpace, Revision, StoredEntry, WireReader, WireWriter};
 /// block the reader, and the tenant's writes, for too long.
 const COMPRESSIBLE_BYTES: RangeInclusive<u64> = 64 << 10..=32 << 20;
 
+/// A collection stays compressed for hours, so it gets a better level than the event history.
+const COLLECTION_LEVEL: Compression = Compression::new(4);
+
 type EntriesByName = OrdMap<Arc<str>, Arc<StoredEntry>>;
 
 /// A collection's entries, as a map, in compressed form, or both.
@@ -66,8 +69,8 @@ pub(crate) struct DeflatedBytes {
 }
 
 impl DeflatedBytes {
-    pub(crate) fn compress(uncompressed: &[u8]) -> Option<DeflatedBytes> {
-        let mut compressed = DeflateEncoder::new(Vec::new(), Compression::fast());
+    pub(crate) fn compress(uncompressed: &[u8], level: Compression) -> Option<DeflatedBytes> {
+        let mut compressed = DeflateEncoder::new(Vec::new(), level);
         compressed.write_all(uncompressed).ok()?;
         Some(DeflatedBytes {
             deflated: compressed.finish().ok()?.into(),
@@ -209,7 +212,7 @@ impl CompressedEntries {
         map.values().for_each(|entry| entry.encode(&mut uncompressed));
         Some(CompressedEntries {
             collection: collection.clone(),
-            bytes: DeflatedBytes::compress(&uncompressed.finish())?,
+            bytes: DeflatedBytes::compress(&uncompressed.finish(), COLLECTION_LEVEL)?,
             size: CollectionSize::of(map),
             memory: memory.cloned(),
         })
