@@ -11,7 +11,6 @@ use jiff::Timestamp;
 use rand::Rng;
 use serde_json::Value;
 use tenant_admission::WarningRecorder;
-use uuid::Uuid;
 
 use crate::context::RequestContext;
 use crate::strategy::GenerationPolicy;
@@ -180,7 +179,9 @@ pub(crate) fn fill_system_fields(document: &mut Document, now: Timestamp, genera
     wipe_system_fields(document);
     let metadata = document.metadata_mut();
     metadata.remove("resourceVersion");
-    metadata.insert("uid".to_owned(), Uuid::new_v4().to_string().into());
+    // `Uuid::new_v4` would make a system call.
+    let uid = uuid::Builder::from_random_bytes(rand::random()).into_uuid();
+    metadata.insert("uid".to_owned(), uid.to_string().into());
     metadata.insert("creationTimestamp".to_owned(), rfc3339(now).into());
     if generation != GenerationPolicy::Never {
         metadata.insert("generation".to_owned(), 1.into());
