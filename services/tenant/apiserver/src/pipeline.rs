@@ -50,6 +50,7 @@ use crate::request::query::{self, QueryParams};
 use crate::transport::body::{self, Request, Response, plain_response};
 use crate::transport::connection::{ClientAddress, PeerCertificates};
 use crate::transport::delivery::DeliveryPolicy;
+use crate::transport::wake_filter::poll_when_woken;
 
 /// The API server's request timeout: the default and the maximum for requests that are not long-running.
 /// Matches upstream's `--request-timeout`.
@@ -432,7 +433,7 @@ async fn until_credential_ends(
     };
     // A watch may end at any time. Other responses must not look complete.
     let error = (request.info.verb != "watch").then_some("the credential has expired or is revoked");
-    Ok(response.map(|body| body::take_until(body, ended, error)))
+    Ok(response.map(|body| body::take_until(body, poll_when_woken(ended).boxed(), error)))
 }
 
 /// Returns the request timeout: the client's `timeout` parameter, capped at `REQUEST_TIMEOUT`.

@@ -35,6 +35,7 @@ use crate::request::context::ApiRequest;
 use crate::request::info::ResourcePath;
 use crate::request::options;
 use crate::transport::body::{BodyError, Response, stream};
+use crate::transport::wake_filter::poll_when_woken;
 
 /// A watch without `timeoutSeconds` ends after one to two times this duration, so that clients do not all
 /// reconnect at once. Matches upstream's `--min-request-timeout`.
@@ -90,6 +91,7 @@ pub async fn handle(
     };
     let gvr = &resource.gvr;
     let (stopping, timeout) = (plane.tasks.stopping(), tokio::time::sleep(lifetime));
+    let done = async move { stopping.run_until_cancelled(timeout).await.unwrap_or_default() };
     let initial_events = watch.as_ref().map_or(0, ResourceWatch::ready_count);
     let encoder = WatchEncoder {
         watch,
@@ -102,7 +104,7 @@ pub async fn handle(
         clock: plane.clock.clone(),
         columns_sent: false,
         bookmarks,
-        done: Box::pin(async move { stopping.run_until_cancelled(timeout).await.unwrap_or_default() }),
+        done: Box::pin(poll_when_woken(Box::pin(done))),
         api_version: gvr.api_version().into(),
         events: plane.metrics.watch_events(&gvr.group, &gvr.version, &gvr.resource),
         budget: RequestBudget::current(),

@@ -19,11 +19,13 @@ use rustls_pki_types::CertificateDer;
 use tenant_auth::CertificateCache;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::control_plane::{ControlPlane, StartError};
 use crate::pipeline;
 use crate::transport::body::{Request, Response, erase};
 use crate::transport::delivery::{ConnectionMonitor, StreamExecutor};
+use crate::transport::wake_filter::poll_when_woken;
 use crate::transport::write_coalescing::CorkedStream;
 
 /// The client's verified TLS certificate chain, leaf first.
@@ -155,7 +157,10 @@ fn serve_boxed(
     stopping: CancellationToken,
     handler: RequestHandler,
 ) -> BoxFuture<'static, ()> {
-    Box::pin(serve_http(tenant, stream, cpu_share, stopping, handler))
+    // The callers wait for other rare events beside this future. In their task, each frame would poll those too.
+    let task = AbortOnDropHandle::new(tokio::spawn(serve_http(tenant, stream, cpu_share, stopping, handler)));
+    // The runtime has already logged a panic.
+    task.map(drop).boxed()
 }
 
 async fn serve_http<S, F>(
@@ -194,8 +199,8 @@ async fn serve_http<S, F>(
                 stream.limit_reads(None);
                 poll
             }) => result,
-            reason = monitor.must_close() => Err(reason.into()),
-            () = stopping.cancelled() => {
+            reason = poll_when_woken(monitor.must_close().boxed()) => Err(reason.into()),
+            () = poll_when_woken(stopping.cancelled().boxed()) => {
                 connection.as_mut().graceful_shutdown();
                 tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, connection.as_mut()).await.unwrap_or(Ok(()))
             }
