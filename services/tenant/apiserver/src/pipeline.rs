@@ -18,9 +18,11 @@ use api_machinery::{Status, truncate_text};
 use base_telemetry::CallerTrust;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_TYPE, USER_AGENT};
+use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_TYPE, DATE, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body::Body as _;
+use jiff::Timestamp;
+use jiff::fmt::rfc2822::DateTimePrinter;
 use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 use tenant_admission::{AuditAnnotations, WarningRecorder};
@@ -151,7 +153,7 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
 
     response.extensions_mut().insert(delivery);
     let code = response.status().as_u16();
-    finish_headers(response.headers_mut(), &request_id, &warnings);
+    finish_headers(response.headers_mut(), &request_id, plane.clock.now(), &warnings);
     let waited = classification.waited;
     classification.add_to(response.headers_mut());
     if let Some(audit) = audit {
@@ -562,9 +564,15 @@ fn with_size_metric(plane: &ControlPlane, series: &LabeledSeries, response: Resp
     response.map(|body| body::with_chunk_observer(body, move |bytes| recorder.add(bytes as f64)))
 }
 
-fn finish_headers(headers: &mut HeaderMap, request_id: &str, warnings: &WarningRecorder) {
-    if let Ok(value) = HeaderValue::from_str(request_id) {
-        headers.insert(HeaderName::from_static("audit-id"), value);
+fn finish_headers(headers: &mut HeaderMap, request_id: &str, now: Timestamp, warnings: &WarningRecorder) {
+    let date = DateTimePrinter::new().timestamp_to_rfc9110_string(&now).unwrap_or_default();
+    for (name, text) in [(HeaderName::from_static("audit-id"), request_id), (DATE, &date)] {
+        if let Ok(mut value) = HeaderValue::from_str(text) {
+            // This keeps a value out of the HPACK table. These two always change, and would take 12 KiB there for
+            // each connection.
+            value.set_sensitive(true);
+            headers.insert(name, value);
+        }
     }
     headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-cache, private"));
     for text in truncate_warnings(warnings.take()) {
