@@ -55,6 +55,9 @@
 - reason: These reconfigure and restart the pods of CoreDNS or kube-dns. Our DNS server is part of the node agent.
   specs: ['\[sig-network\] DNS configMap nameserver ']
 
+- reason: This needs a controller manager that keeps only 100 terminated pods, which is not the default.
+  specs: ['\[Feature:PodGarbageCollector\]']
+
 - reason: These need GPUs.
   specs: ['\[Feature:GPUDevicePlugin\]']
 
