@@ -420,6 +420,10 @@ impl Harness {
                 // Port 1 is closed on test machines.
                 let nowhere = SocketAddr::from(([127, 0, 0, 1], 1));
                 db.upsert_cell(id, &name, nowhere, nowhere, 1000).await.unwrap();
+                // A new cell counts as reachable until the first attempt to reach it has failed. Without this wait,
+                // the status of its clusters would change in the middle of the test.
+                crate::changefeed::catch_up(&self.manager.state).await.unwrap();
+                self.manager.state.observed.lost(id).await;
                 id
             }
         };
