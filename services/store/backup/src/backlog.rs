@@ -5,7 +5,7 @@
 //! and holds them until the next flush.
 
 use parking_lot::Mutex;
-use store_mvcc::{ChangeSet, CollectionSnapshot, KeySpace, Revision, StoreEvent};
+use store_mvcc::{ChangeSet, ExportedEntries, KeySpace, Revision, StoreEvent};
 
 use crate::encryption::KeyCache;
 
@@ -35,7 +35,7 @@ struct BacklogState {
 pub(crate) struct FlushInput {
     pub(crate) changes: ChangeSet,
     /// The state at `changes.through`.
-    pub(crate) snapshots: Vec<CollectionSnapshot>,
+    pub(crate) entries: ExportedEntries,
     pub(crate) flushed: Option<(Revision, u64)>,
     pub(crate) rewound_from: Option<Revision>,
 }
@@ -86,10 +86,10 @@ impl BackupBacklog {
 
     pub(crate) fn capture(&self, space: &KeySpace) -> FlushInput {
         let mut state = self.state.lock();
-        let (new_changes, snapshots) = space.export(state.changes.through, self.is_backed_up);
+        let (new_changes, entries) = space.export(state.changes.through, self.is_backed_up);
         state.extend(new_changes);
         let rewound_from = state.rewound_from.take();
-        FlushInput { changes: state.changes.clone(), snapshots, flushed: state.flushed, rewound_from }
+        FlushInput { changes: state.changes.clone(), entries, flushed: state.flushed, rewound_from }
     }
 
     pub(crate) fn mark_flushed(&self, revision: Revision, digest: u64) {

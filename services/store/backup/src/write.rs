@@ -266,8 +266,8 @@ impl FlushInput {
         for event in self.events_after(revision) {
             replaced.entry(&event.entry.key).or_insert(record::before_and_after(event).0);
         }
-        let current = self.snapshots.iter().flat_map(|snapshot| snapshot.entries.values());
-        current.filter(|entry| entry.modified <= revision).chain(replaced.into_values().flatten()).collect()
+        let unchanged = self.entries.iter().filter(|entry| entry.modified <= revision);
+        unchanged.chain(replaced.into_values().flatten()).collect()
     }
 }
 

@@ -256,6 +256,7 @@ mod tests {
 
         assert!(watch.poll().unwrap().events.is_empty());
         assert_eq!(space.image().encode(), twin.image().encode());
+        assert_eq!(space.export(space.revision(), |_| true).1.iter().count(), 100);
         assert_eq!(space.collections(), twin.collections());
         assert_eq!(space.last_change("things"), Some(Revision(100)));
         for space in [&*space, &twin] {

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::compressed::CompressibleEntries;
 use crate::ring::{EventRange, EventRing};
 use crate::space::{CollectionState, KeySpaceState, entry_cost};
-use crate::{CollectionSnapshot, KeySpace, KeySpaceLimits, Revision, StoreEvent, StoreKey, StoredEntry};
+use crate::{KeySpace, KeySpaceLimits, Revision, StoreEvent, StoreKey, StoredEntry};
 
 /// Entries of several collections at one revision.
 pub type EntryMap = BTreeMap<StoreKey, Arc<StoredEntry>>;
@@ -19,6 +20,18 @@ pub struct ChangeSet {
     pub events: Vec<Arc<StoreEvent>>,
 }
 
+/// The entries of several collections at one revision. Most flushes of a backup never read them, so a compressed
+/// collection is decompressed only by [`ExportedEntries::iter`], and stays compressed in the key space.
+#[derive(Debug)]
+pub struct ExportedEntries(Vec<CompressibleEntries>);
+
+impl ExportedEntries {
+    /// Returns the entries of one collection after another, each in name order.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<StoredEntry>> {
+        self.0.iter().flat_map(|collection| collection.values())
+    }
+}
+
 impl KeySpace {
     /// Returns the events after revision `after` in the collections that `include` accepts, as far back as
     /// the history reaches. It copies only pointers, and returns `None` if some events would have to be
@@ -28,25 +41,21 @@ impl KeySpace {
         (!captured.ranges.iter().any(EventRange::has_blocks)).then(|| captured.decompress())
     }
 
-    /// Like [`KeySpace::changes`], but decompresses events if necessary, and also returns snapshots of the
+    /// Like [`KeySpace::changes`], but decompresses events if necessary, and also returns the entries of the
     /// same collections after those changes.
-    pub fn export(&self, after: Revision, include: fn(&str) -> bool) -> (ChangeSet, Vec<CollectionSnapshot>) {
-        let (changes, snapshots) = self.read(|state| {
+    pub fn export(&self, after: Revision, include: fn(&str) -> bool) -> (ChangeSet, ExportedEntries) {
+        let (changes, collections) = self.read(|state| {
             let collections = state.collections.iter().filter(|(name, _)| include(name));
-            let snapshots = collections.map(|(_, collection)| CollectionSnapshot {
-                revision: state.revision,
-                entries: collection.entries.clone(),
-            });
-            (capture_changes(state, after, include), snapshots.collect())
+            let collections = collections.map(|(_, collection)| collection.entries.share());
+            (capture_changes(state, after, include), collections.collect())
         });
-        (changes.decompress(), snapshots)
+        (changes.decompress(), ExportedEntries(collections))
     }
 
     /// Returns all current entries.
     pub fn entries(&self) -> EntryMap {
-        let (_, snapshots) = self.export(Revision(u64::MAX), |_| true);
-        let entries = snapshots.iter().flat_map(|snapshot| snapshot.entries.values());
-        entries.map(|entry| (entry.key.clone(), entry.clone())).collect()
+        let (_, entries) = self.export(Revision(u64::MAX), |_| true);
+        entries.iter().map(|entry| (entry.key.clone(), entry.clone())).collect()
     }
 
     /// Creates a key space at `revision` that contains `entries` and has no history.

@@ -27,7 +27,7 @@ mod wire;
 
 pub use codec::{ImageOutline, KeySpaceImage};
 pub use compressed::CollectionSize;
-pub use export::{ChangeSet, EntryMap};
+pub use export::{ChangeSet, EntryMap, ExportedEntries};
 pub use memo::{EntryHash, EntryMark, MemoSlot};
 pub use quota::{QuotaAlarms, StorageQuota};
 pub use space::{CollectionSnapshot, KeySpace, KeySpaceLimits, StorageUsage};
