@@ -33,6 +33,9 @@ pub(crate) struct EventRing {
     bytes: usize,
     /// The number of entries in the collection at the last push.
     live_entries: usize,
+    /// No event is newer than this. It lets a reader pass over a quiet collection without following a pointer.
+    /// The backup polls all collections, and those pointers cost 3 % of the CPU time of a cell with 300 tenants.
+    last_appended: Revision,
     /// The ring contains every event after this revision.
     pub(crate) complete_after: Revision,
 }
@@ -91,6 +94,7 @@ impl EventRing {
     /// Appends an event without trimming, as when loading a checkpoint. The next push trims.
     pub(crate) fn load(&mut self, event: Arc<StoreEvent>) {
         debug_assert!(self.newest() < Some(event.revision));
+        self.last_appended = event.revision;
         self.count += 1;
         self.bytes += cost(&event);
         self.events.push_back(event);
@@ -170,6 +174,9 @@ impl EventRing {
         if after < self.complete_after {
             return None;
         }
+        if after >= self.last_appended {
+            return Some(EventRange { after, ..EventRange::default() });
+        }
         let mut blocks = Vec::new();
         for block in self.blocks.range(self.blocks.partition_point(|block| block.last <= after)..) {
             if limit == 0 {
@@ -178,7 +185,7 @@ impl EventRing {
             limit = limit.saturating_sub(block.count);
             blocks.push(block.clone());
         }
-        // Most readers lack one event or none, and each step of a binary search is a cache miss.
+        // Most readers lack only one event, and each step of a binary search is a cache miss.
         let is_known = |event: &Arc<StoreEvent>| event.revision <= after;
         let start = match self.events.iter().rev().take(2).position(is_known) {
             Some(unknown_count) => self.events.len() - unknown_count,
