@@ -9,6 +9,7 @@
 use std::borrow::Cow;
 
 use serde_json::Value;
+use wide::u8x16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the JSON text is malformed or has a value of an unexpected type")]
@@ -213,19 +214,83 @@ fn string_end(json: &[u8], mut position: usize) -> Option<(usize, bool)> {
 }
 
 /// Returns the position after the object or array with which `json` starts.
+///
+/// It handles 64 bytes at a time, with one bit for each byte, as described in "Parsing Gigabytes of JSON per Second"
+/// (Langdale and Lemire, 2019). Reading byte by byte took 34 % of the time for a Table of pods, and this takes 19 %.
 fn container_end(json: &[u8]) -> Option<usize> {
-    let (mut position, mut depth) = (1, 1usize);
-    while depth > 0 {
-        let byte = *json.get(position)?;
-        position += 1;
-        if byte == b'"' {
-            position = string_end(json, position)?.0;
-        } else {
-            // Square brackets differ from braces only in this bit.
-            depth = depth + usize::from(byte | 0x20 == b'{') - usize::from(byte | 0x20 == b'}');
+    let (mut depth, mut starts_escaped, mut starts_in_string) = (0usize, false, false);
+    for (index, bytes) in json.chunks(BLOCK_BYTES).enumerate() {
+        let block = BlockMasks::new(bytes);
+
+        let mut escaped = u64::from(starts_escaped);
+        starts_escaped = false;
+        for bit in bits(block.backslashes) {
+            if escaped & bit == 0 {
+                escaped |= bit << 1;
+                starts_escaped = bit << 1 == 0;
+            }
+        }
+
+        // A byte is in a string if an odd number of quotes precedes it.
+        let quotes = (block.quotes & !escaped) ^ u64::from(starts_in_string);
+        let in_string = [1, 2, 4, 8, 16, 32].iter().fold(quotes, |parity, shift| parity ^ (parity << shift));
+        starts_in_string = in_string >> 63 == 1;
+
+        for bit in bits((block.opening | block.closing) & !in_string) {
+            depth = (depth + 2 * usize::from(block.opening & bit != 0)).checked_sub(1)?;
+            if depth == 0 {
+                return Some(index * BLOCK_BYTES + bit.trailing_zeros() as usize + 1);
+            }
         }
     }
-    Some(position)
+    None
+}
+
+const BLOCK_BYTES: usize = 64;
+
+/// The positions of some characters in a block of text. The lowest bit stands for the first byte.
+#[derive(Default)]
+struct BlockMasks {
+    quotes: u64,
+    backslashes: u64,
+    /// Braces and square brackets.
+    opening: u64,
+    closing: u64,
+}
+
+impl BlockMasks {
+    #[inline]
+    fn new(bytes: &[u8]) -> BlockMasks {
+        let block: [u8; BLOCK_BYTES] = bytes.try_into().unwrap_or_else(|_| {
+            let mut padded = [0; BLOCK_BYTES];
+            padded[..bytes.len()].copy_from_slice(bytes);
+            padded
+        });
+        let mut masks = BlockMasks::default();
+        for (index, part) in block.as_chunks::<16>().0.iter().enumerate() {
+            let find = |part: u8x16, byte: u8| {
+                u64::from(part.cmp_eq(u8x16::splat(byte)).move_mask().cast_unsigned()) << (16 * index)
+            };
+            let part = u8x16::new(*part);
+            masks.quotes |= find(part, b'"');
+            masks.backslashes |= find(part, b'\\');
+            // Square brackets differ from braces only in this bit.
+            let as_braces = part | u8x16::splat(0x20);
+            masks.opening |= find(as_braces, b'{');
+            masks.closing |= find(as_braces, b'}');
+        }
+        masks
+    }
+}
+
+/// Returns each bit that is set in `mask` as a mask of its own, starting with the lowest.
+#[inline]
+fn bits(mut mask: u64) -> impl Iterator<Item = u64> {
+    std::iter::from_fn(move || {
+        let lowest = mask & mask.wrapping_neg();
+        mask ^= lowest;
+        (lowest != 0).then_some(lowest)
+    })
 }
 
 #[cfg(test)]
@@ -266,6 +331,18 @@ mod tests {
             assert_reads(cursor, &value);
             assert_eq!(cursor.at("c.d.e").as_i64(), Some(0));
             assert_eq!(cursor.at("c.d.e.f").to_value(), None);
+        }
+    }
+
+    #[test]
+    fn skip_handles_escapes_and_brackets_at_every_position_of_a_block() {
+        let specials = ["\"", "\\", "\\\\", "\\\"", "\\\\\"}", "]", "{", "\"]\"", "ÝÛýû"];
+        for (length, special) in (0..200).flat_map(|length| specials.map(|special| (length, special))) {
+            let text = "x".repeat(length) + special;
+            let value = json!([{"a": text, "b": [[], {}]}, special.repeat(40), [text]]).to_string();
+            let json = format!("{value},[\"]\"]]");
+            assert_eq!(JsonCursor::new(json.as_bytes()).skip(), Ok(value.as_bytes()), "{value}");
+            assert_eq!(JsonCursor::new(&value.as_bytes()[..value.len() - 1]).skip(), Err(JsonError));
         }
     }
 

@@ -3,8 +3,7 @@
 //! Schemas make up almost all of a CRD, and clusters have hundreds of CRDs. Skipping the schemas takes a
 //! tenth of the time needed to parse them.
 
-use serde::Deserialize;
-use serde_json::value::RawValue;
+use api_machinery::JsonCursor;
 use serde_json::{Map, Value};
 
 use crate::{SchemaSource, SharedValue};
@@ -12,32 +11,8 @@ use crate::{SchemaSource, SharedValue};
 /// The schema of each version of a CRD, in the order of `spec.versions`.
 pub type CrdSchemas = Vec<Option<SharedValue<SchemaSource>>>;
 
-#[derive(Deserialize)]
-struct CrdOutline<'a> {
-    #[serde(default, borrow)]
-    spec: Option<SpecOutline<'a>>,
-    #[serde(flatten)]
-    rest: Map<String, Value>,
-}
-
-#[derive(Deserialize)]
-struct SpecOutline<'a> {
-    #[serde(default, borrow)]
-    versions: Option<Vec<VersionOutline<'a>>>,
-    #[serde(flatten)]
-    rest: Map<String, Value>,
-}
-
-#[derive(Deserialize)]
-struct VersionOutline<'a> {
-    #[serde(default, borrow)]
-    schema: Option<&'a RawValue>,
-    #[serde(flatten)]
-    rest: Map<String, Value>,
-}
-
-/// Parses the JSON of a CRD and omits `spec.versions[*].schema`. Returns `None` if the input is not valid
-/// JSON or does not have the structure of a CRD.
+/// Parses the JSON of a stored CRD and omits `spec.versions[*].schema`, which is not validated. Returns `None` if the
+/// input does not have the structure of a CRD.
 pub fn parse_without_schemas(definition: &[u8]) -> Option<Map<String, Value>> {
     parse_outline(definition, |_| {})
 }
@@ -45,25 +20,50 @@ pub fn parse_without_schemas(definition: &[u8]) -> Option<Map<String, Value>> {
 /// Like [`parse_without_schemas`], but also returns the schemas.
 pub fn split_schemas(definition: &[u8]) -> Option<(Map<String, Value>, CrdSchemas)> {
     let mut schemas = Vec::new();
-    let outline =
-        parse_outline(definition, |schema| schemas.push(schema.map(|json| SchemaSource::share(json.get()))))?;
+    let outline = parse_outline(definition, |schema| schemas.push(schema.map(SchemaSource::share)))?;
     Some((outline, schemas))
 }
 
-fn parse_outline(
-    definition: &[u8],
-    mut on_schema: impl FnMut(Option<&RawValue>),
-) -> Option<Map<String, Value>> {
-    let CrdOutline { spec, mut rest } = serde_json::from_slice(definition).ok()?;
-    if let Some(SpecOutline { versions, rest: mut spec }) = spec {
-        if let Some(versions) = versions {
-            versions.iter().for_each(|version| on_schema(version.schema));
-            let versions: Vec<Value> = versions.into_iter().map(|version| version.rest.into()).collect();
-            spec.insert("versions".to_owned(), versions.into());
+fn parse_outline(definition: &[u8], mut on_schema: impl FnMut(Option<&str>)) -> Option<Map<String, Value>> {
+    let mut parse_versions = |json: &mut JsonCursor<'_>| {
+        let mut versions = Vec::new();
+        json.enter_array().ok()?;
+        while json.next_item() {
+            let (version, schema) =
+                parse_except(json, "schema", |json| std::str::from_utf8(json.skip().ok()?).ok())?;
+            on_schema(schema);
+            versions.push(Value::Object(version));
         }
-        rest.insert("spec".to_owned(), spec.into());
+        Some(versions)
+    };
+    let (mut crd, spec) = parse_except(&mut JsonCursor::new(definition), "spec", |json| {
+        let (mut spec, versions) = parse_except(json, "versions", &mut parse_versions)?;
+        spec.extend(versions.map(|versions| ("versions".to_owned(), versions.into())));
+        Some(spec)
+    })?;
+    crd.extend(spec.map(|spec| ("spec".to_owned(), spec.into())));
+    Some(crd)
+}
+
+/// Parses an object without its member `key`. Unless that is missing or null, `read` reads it.
+fn parse_except<'a, T>(
+    json: &mut JsonCursor<'a>,
+    key: &str,
+    mut read: impl FnMut(&mut JsonCursor<'a>) -> Option<T>,
+) -> Option<(Map<String, Value>, Option<T>)> {
+    let (mut members, mut excepted) = (Map::new(), None);
+    json.enter_object().ok()?;
+    while let Some(name) = json.next_key().ok()? {
+        if *name != *key.as_bytes() {
+            let value = serde_json::from_slice(json.skip().ok()?).ok()?;
+            members.insert(String::from_utf8(name.into_owned()).ok()?, value);
+        } else if json.peek() == Some(b'n') {
+            json.skip().ok()?;
+        } else {
+            excepted = Some(read(json)?);
+        }
     }
-    Some(rest)
+    Some((members, excepted))
 }
 
 #[cfg(test)]
