@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use crate::counts::PodCounts;
 use crate::devices::DeviceCache;
-use crate::model::{InterPodConstraints, Labels, NodeInfo, NodeProperties, PodInfo, PodRequirements};
+use crate::model::{
+    ImageKey, InterPodConstraints, Labels, NodeInfo, NodeProperties, PodInfo, PodRequirements,
+};
 use crate::owners::OwnerSelectors;
 use crate::plugins::default_preemption::DisruptionBudget;
 use crate::results::ResultCache;
@@ -190,8 +192,8 @@ pub(crate) struct NodeTable {
     /// The number of nominated pods on all nodes. It is usually zero, which lets the scheduler skip the
     /// search for them.
     pub nominees: usize,
-    /// The number of nodes that have each image, by image name.
-    pub images: HashMap<String, usize>,
+    /// The number of nodes that have each image.
+    pub images: HashMap<ImageKey, usize>,
     /// Incremented when the distribution of images changes, because an image's score depends on all nodes.
     pub images_generation: u64,
     /// The assigned pods, including those whose node is unknown.
@@ -296,7 +298,7 @@ impl NodeTable {
     }
     fn count_images(&mut self, properties: &NodeProperties, delta: isize) {
         for image in properties.images.keys() {
-            let count = self.images.entry(image.clone()).or_default();
+            let count = self.images.entry(*image).or_default();
             *count = count.saturating_add_signed(delta);
             if *count == 0 {
                 self.images.remove(image);

@@ -1,6 +1,7 @@
 //! The scheduler's view of pods and nodes.
 
 use std::collections::{BTreeMap, HashMap};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -325,6 +326,16 @@ impl SpreadConstraint {
     }
 }
 
+/// The hash of an image's name. The names would take 33 MiB on 5,000 nodes, and a collision only changes a score.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct ImageKey(u64);
+
+impl ImageKey {
+    pub fn new(name: &str) -> ImageKey {
+        ImageKey(BuildHasherDefault::<DefaultHasher>::new().hash_one(name))
+    }
+}
+
 /// The parts of a Node that scheduling needs, without its pods.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeProperties {
@@ -334,7 +345,7 @@ pub struct NodeProperties {
     pub unschedulable: bool,
     pub allocatable: ResourceAmounts,
     /// Image sizes in bytes, under every name of each image.
-    pub images: HashMap<String, i64>,
+    pub images: HashMap<ImageKey, i64>,
     /// `status.declaredFeatures`
     pub features: Vec<String>,
 }
@@ -346,7 +357,7 @@ impl NodeProperties {
         let images = status.into_iter().flat_map(|status| status.images.iter().flatten());
         let images = images.flat_map(|image| {
             let size = image.size_bytes.unwrap_or(0);
-            image.names.iter().flatten().map(move |name| (name.clone(), size))
+            image.names.iter().flatten().map(move |name| (ImageKey::new(name), size))
         });
         NodeProperties {
             name: node.metadata.name.clone().unwrap_or_default(),

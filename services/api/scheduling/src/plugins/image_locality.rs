@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 
-use crate::model::NodeInfo;
+use crate::model::{ImageKey, NodeInfo};
 use crate::plugins::PluginContext;
 
 const MEGABYTE: i64 = 1024 * 1024;
@@ -22,9 +22,9 @@ pub(crate) fn score(context: &PluginContext<'_>, node: &NodeInfo) -> i64 {
     }
     let total = nodes.len().max(1) as f64;
     let scaled_size = |image: &String| {
-        let name = with_tag(image);
-        let size = *node.images.get(&*name)?;
-        let nodes_with_image = nodes.images.get(&*name).copied().unwrap_or(0);
+        let key = ImageKey::new(&with_tag(image));
+        let size = *node.images.get(&key)?;
+        let nodes_with_image = nodes.images.get(&key).copied().unwrap_or(0);
         Some((size as f64 * (nodes_with_image as f64 / total)) as i64)
     };
     let sum = pod.requirements.images.iter().filter_map(scaled_size).fold(0, i64::saturating_add);
