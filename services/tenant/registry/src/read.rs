@@ -138,6 +138,7 @@ impl Registry {
         let needing_conversion =
             resource.custom().filter(|custom| custom.may_need_webhook() && !ctx.is_internal());
         let revision = snapshot.revision.0;
+        let snapshot = self.narrow_to_node(snapshot, selection.node_filter).await;
         let mut cursor = ScanCursor::new(selection, snapshot, after.map(Arc::from));
         if limit == 0 && needing_conversion.is_none() {
             let mut rest = ListScan(Some(cursor));
@@ -412,7 +413,7 @@ pub(crate) struct SelectionPredicate {
     /// The Bloom filter bits that the label selector requires in an entry's `mark`. See `rules_out`.
     required_label_bits: u64,
     /// Set if the selector requires pods to be on one node.
-    node_filter: Option<WatchFilter>,
+    pub(crate) node_filter: Option<WatchFilter>,
     resource: ResourceHandle,
 }
 

@@ -43,6 +43,8 @@ pub struct Registry {
     /// The cached catalog. See [`Registry::crd_catalog`].
     pub(crate) catalog: ArcSwap<CrdCatalog>,
     pub(crate) catalog_rebuild_lock: Mutex<()>,
+    /// Built by the first list of one node's pods in a large cluster.
+    pub(crate) pods_by_node: arc_swap::ArcSwapOption<crate::index::PodsByNode>,
     /// The client for conversion webhooks.
     pub(crate) outbound: OnceLock<Arc<dyn Outbound>>,
     /// The minor version of [`Registry::emulation_version`].
@@ -71,6 +73,7 @@ impl Registry {
             kinds,
             catalog,
             catalog_rebuild_lock,
+            pods_by_node: arc_swap::ArcSwapOption::empty(),
             emulated_minor: AtomicU8::new(EmulationVersion::LATEST.minor()),
             outbound,
         })

@@ -149,6 +149,7 @@ impl Registry {
                     self.wait_for_revision(min_revision).await?;
                 }
                 let snapshot = space.snapshot(&resource.collection);
+                let snapshot = self.narrow_to_node(snapshot, selection.node_filter).await;
                 let (revision, mut objects) = (snapshot.revision.0, Vec::new());
                 ScanCursor::new(selection.clone(), snapshot, None)
                     .read_page(&mut objects, usize::MAX)

@@ -204,6 +204,49 @@ async fn lists_and_watches_select_pods_by_node_and_by_name() {
 }
 
 #[tokio::test]
+async fn the_index_by_node_gives_the_same_pods_as_a_scan() {
+    let cluster = cluster().await;
+    let create = async |name: String, node: &str| {
+        let spec = json!({"nodeName": node, "terminationGracePeriodSeconds": 0, "containers": [{"name": "c", "image": "i"}]});
+        cluster.create("pods", json!({"metadata": {"name": name}, "spec": spec})).await.unwrap();
+    };
+    let list = async |node: &str, options: ListOptions| {
+        let fields = FieldSelector::parse(&format!("spec.nodeName={node}")).unwrap();
+        let list = cluster.list("pods", None, &ListOptions { fields, ..options }).await.unwrap();
+        (Vec::from_iter(list.items.iter().map(|pod| pod.header.name.to_string())), list)
+    };
+    for (name, node) in [("a", "n1"), ("b", "n1"), ("c", "")] {
+        create(name.to_owned(), node).await;
+    }
+    for number in 0..520 {
+        create(format!("early-{number}"), "full").await;
+    }
+    let (names, first_page) = list("n1", ListOptions { limit: 1, ..ListOptions::default() }).await;
+    assert_eq!(names, ["a"]);
+    assert_eq!(list("full", ListOptions::default()).await.0.len(), 520);
+
+    cluster.delete("pods", "default/b", DeleteOptions::default()).await.unwrap();
+    let binding = json!({"metadata": {"name": "c"}, "target": {"kind": "Node", "name": "n1"}});
+    let (pods, binding) = (gvr("pods"), api_machinery::Document::from_value(binding).unwrap());
+    cluster
+        .registry
+        .create_subresource(&cluster.ctx, &pods, Some("default"), "c", "binding", binding)
+        .await
+        .unwrap();
+    assert_eq!(list("n1", ListOptions::default()).await.0, ["a", "c"], "changes after the index");
+    assert!(list("", ListOptions::default()).await.0.is_empty());
+
+    for number in 0..520 {
+        create(format!("late-{number}"), "n2").await;
+    }
+    create("d".to_owned(), "n1").await;
+    assert_eq!(list("n1", ListOptions::default()).await.0, ["a", "c", "d"], "more than a batch of changes");
+    let next_page =
+        ListOptions { continue_token: first_page.continue_token.unwrap(), ..ListOptions::default() };
+    assert_eq!(list("n1", next_page).await.0, ["b"], "a snapshot that is older than the index");
+}
+
+#[tokio::test]
 async fn watch_resumes_from_list_revision() {
     let cluster = cluster().await;
     fill(&cluster).await;
