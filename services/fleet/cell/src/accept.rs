@@ -18,6 +18,7 @@ use base_net::eviction::{EvictingPool, EvictionTicket};
 use base_net::limiter::{KeyedLimiter, PermitStream};
 use base_net::tasks::TaskGroup;
 use base_net::tls::UNRECOGNIZED_NAME;
+use futures::future::{BoxFuture, OptionFuture};
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use rustls::server::Acceptor;
@@ -184,17 +185,22 @@ async fn accept_all(listener: TcpListener, handover: Option<HandoverListener>, s
                 let permits = ConnectionPermits { _slot: slot, ticket: ticket.clone() };
                 let task_state = shared.clone();
                 shared.tasks.spawn(async move {
-                    // Boxed, because each layer that wraps a future reserves space for it again.
-                    let serving = Box::pin(async {
+                    // The handshake's state has about 10 KB. It is boxed, so that it is freed when the handshake ends.
+                    let opening = Box::pin(async {
                         match accepted {
                             AcceptedConnection::Dialed(stream, _) => {
-                                serve_dialed(stream, peer, permits, &task_state).await
+                                open_dialed(stream, peer, permits, &task_state).await
                             }
                             AcceptedConnection::HandedOver(offer) => {
-                                serve_handed_over(offer, permits, &task_state).await
+                                open_handed_over(offer, permits, &task_state).await.map(Some)
                             }
                         }
                     });
+                    let serving = async {
+                        let established = opening.await?;
+                        OptionFuture::from(established).await;
+                        io::Result::Ok(())
+                    };
                     match ticket.unless_evicted(serving).await {
                         Some(Ok(())) => {}
                         Some(Err(error)) => {
@@ -220,6 +226,9 @@ enum AcceptedConnection {
     HandedOver(HandoverReceiver),
 }
 
+/// Serves a connection whose TLS handshake is complete, until it closes.
+type EstablishedConnection = BoxFuture<'static, ()>;
+
 /// The limits that one connection counts against.
 struct ConnectionPermits {
     _slot: OwnedSemaphorePermit,
@@ -230,42 +239,36 @@ async fn with_timeout<T>(step: impl Future<Output = io::Result<T>>) -> io::Resul
     tokio::time::timeout(HANDSHAKE_TIMEOUT, step).await.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
-async fn serve_dialed(
+/// Returns `None` for a gateway's health check or close request, which has then been handled.
+async fn open_dialed(
     mut stream: TcpStream,
     peer: IpAddr,
     permits: ConnectionPermits,
     shared: &Arc<CellState>,
-) -> io::Result<()> {
+) -> io::Result<Option<EstablishedConnection>> {
     // Watch events and small responses must not wait for the peer's delayed ACK.
     stream.set_nodelay(true)?;
     let peer = peer.to_canonical();
     match with_timeout(preamble::read(&mut stream)).await? {
         Preamble::Tls { client } => {
             let proxied = client.map(|client| (peer, client));
-            serve(
-                stream,
-                client.map_or(peer, |client| client.ip()),
-                client.is_none(),
-                proxied,
-                None,
-                permits,
-                shared,
-            )
-            .await
+            let address = client.map_or(peer, |client| client.ip());
+            handshake(stream, address, client.is_none(), proxied, None, permits, shared).await.map(Some)
         }
         Preamble::TlsForCluster { client, cluster } => {
-            serve(stream, client.ip(), false, Some((peer, client)), Some(cluster), permits, shared).await
+            let proxied = Some((peer, client));
+            handshake(stream, client.ip(), false, proxied, Some(cluster), permits, shared).await.map(Some)
         }
         Preamble::Close { client } => {
             if let Some(close) = shared.clients.proxied.lock().get(&(peer, client)) {
                 close.cancel();
             }
-            Ok(())
+            Ok(None)
         }
         Preamble::HealthCheck => {
             // A gateway would take an eviction for a failure of the cell.
             permits.ticket.leave();
-            respond_to_probes(stream, &shared.clients).await
+            respond_to_probes(stream, &shared.clients).await.map(|()| None)
         }
     }
 }
@@ -283,18 +286,18 @@ async fn respond_to_probes(mut stream: TcpStream, clients: &ClientConnections) -
     }
 }
 
-async fn serve_handed_over(
+async fn open_handed_over(
     offer: HandoverReceiver,
     permits: ConnectionPermits,
     shared: &Arc<CellState>,
-) -> io::Result<()> {
+) -> io::Result<EstablishedConnection> {
     let stream = with_timeout(offer.receive_connection()).await?;
     let client_address = stream.client_address();
-    serve(stream, client_address, false, None, None, permits, shared).await
+    handshake(stream, client_address, false, None, None, permits, shared).await
 }
 
 /// `addressed` is the cluster whose own address the client dialed, if the gateway routed it by that.
-async fn serve<S>(
+async fn handshake<S>(
     stream: S,
     client_address: IpAddr,
     is_direct: bool,
@@ -302,7 +305,7 @@ async fn serve<S>(
     addressed: Option<ClusterId>,
     permits: ConnectionPermits,
     shared: &Arc<CellState>,
-) -> io::Result<()>
+) -> io::Result<EstablishedConnection>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
@@ -366,15 +369,18 @@ where
     if !peer_certificates.is_empty() {
         shared.clients.promote(id, &ticket, None);
     }
-    let close = frontend.stop.child_token();
-    let _guard = proxied.map(|client| {
-        shared.clients.proxied.lock().insert(client, close.clone());
-        ProxiedGuard(&shared.clients, client)
-    });
     let client =
         ConnectedClient { certificates: peer_certificates, address: client_address, is_direct, ticket };
-    frontend.serve(shared.clone(), id, stream, client, close).await;
-    Ok(())
+    // Each future that is given the stream would reserve space for it again.
+    let (stream, shared) = (Box::new(stream), shared.clone());
+    Ok(Box::pin(async move {
+        let close = frontend.stop.child_token();
+        let _guard = proxied.map(|client| {
+            shared.clients.proxied.lock().insert(client, close.clone());
+            ProxiedGuard(&shared.clients, client)
+        });
+        frontend.serve(shared.clone(), id, stream, client, close).await;
+    }))
 }
 
 #[cfg(test)]
