@@ -326,7 +326,12 @@ async fn a_lost_cluster_returns_with_its_identity() {
     let api = cell.api(&kubeconfig);
     assert_eq!(api.get(&format!("{CONFIG_MAPS}/on-1")).await.unwrap(), objects[2]);
     let last_revision = revision(&create(&api, "last").await);
-    assert!(fleet.verify(&cell).await.unwrap() >= last_revision);
+    // The cell serves clients before it has loaded the saved secrets.
+    let verified = eventually("the saved secrets", async || match fleet.verify(&cell).await {
+        Err(status) if status.code() == Code::Aborted => None,
+        result => Some(result),
+    });
+    assert!(verified.await.unwrap() >= last_revision);
     assert_eq!(fleet.windows(&cell).await.unwrap().len(), 3, "each recovery keeps the earlier points");
     let history = format!("/history/{}{CONFIG_MAPS}/original", revision(&objects[0]));
     assert_eq!(api.get(&history).await.unwrap(), objects[0]);
