@@ -157,6 +157,7 @@ pub struct CellFile {
 pub struct CapacitySection {
     pub replicas: Option<u32>,
     pub memory: Option<ByteSize>,
+    pub connections: Option<usize>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -199,6 +200,10 @@ impl CellFile {
         let rules = [
             (file.capacity.replicas != Some(0), "capacity.replicas must be at least 1"),
             (file.capacity.memory.is_none_or(|size| size.bytes > 0), "capacity.memory must not be 0"),
+            (
+                file.capacity.connections.is_none_or(|count| count >= 64),
+                "capacity.connections must be at least 64",
+            ),
             (
                 file.cluster_memory
                     .is_none_or(|size| size.bytes >> 20 >= u64::from(UpdateStorage::MIN_MEMORY_MIB)),
@@ -255,8 +260,7 @@ impl CellFile {
             rpc_listen: self.rpc_port().listen,
             api_listen: self.api_port().listen,
             any_port_if_taken: false,
-            // Derived from the limit on open files.
-            max_connections: None,
+            max_connections: file.capacity.connections,
             memory_limit_bytes: file.capacity.memory.map(|size| size.bytes),
             cluster_memory_bytes: file.cluster_memory.map(|size| size.bytes),
             providers: file.providers.into_iter().map(provider).collect(),
