@@ -31,6 +31,13 @@ impl CellFiles {
         Ok(config[section]["listen"].as_str().with_context(|| format!("no {section}.listen"))?.parse()?)
     }
 
+    /// Sets `capacity.connections` of a stopped cell.
+    pub fn set_max_connections(&self, connections: usize) -> Result<()> {
+        let mut config: serde_yaml::Value = serde_yaml::from_slice(&fs::read(self.config_path())?)?;
+        config["capacity"]["connections"] = connections.into();
+        Ok(fs::write(self.config_path(), serde_yaml::to_string(&config)?)?)
+    }
+
     /// Returns a text field of the member's record, such as `id`, `certificate_pem` or `ca_bundle_pem`.
     pub fn member_field(&self, field: &str) -> Result<String> {
         Ok(self.record()?[field].as_str().with_context(|| format!("no {field}"))?.to_owned())

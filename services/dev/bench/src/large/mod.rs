@@ -48,6 +48,7 @@ const MAX_STARTING_PODS: usize = 600;
 const CHURN_PODS: usize = 5;
 const CHURN_INTERVAL: Duration = Duration::from_millis(500);
 const LIST_INTERVAL: Duration = Duration::from_secs(10);
+const NODE_LISTS: u32 = 200;
 const NEIGHBOR_INTERVAL: Duration = Duration::from_millis(20);
 /// The budget is above the target for memory, so that a miss shows as a figure and not as refused writes.
 const MEMORY_BUDGET_MIB: u32 = 4096;
@@ -82,7 +83,16 @@ impl LargeClusterBench {
     pub async fn run(&self, binary: &Path) -> Result<Vec<ResultRow>> {
         let max_files = getrlimit(Resource::Nofile).maximum;
         setrlimit(Resource::Nofile, Rlimit { current: max_files, maximum: max_files })?;
-        let fleet = TestFleet::start_binary(binary, FleetOptions { demo: false, ..FleetOptions::default() })?;
+        let mut fleet =
+            TestFleet::start_binary(binary, FleetOptions { demo: false, ..FleetOptions::default() })?;
+        // A gateway has one connection for two files, and gives a cluster an eighth of its free connections.
+        let fits_gateway = max_files.is_none_or(|files| files / 20 > self.large_nodes as u64);
+        if !fits_gateway {
+            // A cluster may hold half of the cell's connections, and a direct one needs only one file.
+            fleet.stop()?;
+            fleet.cell_files(1).set_max_connections(3 * self.large_nodes.max(1000))?;
+            fleet.restart()?;
+        }
         let neighbor_api = crate::server::create_cluster(&fleet, "neighbor").await?;
         let (manager, name): (_, Slug) = (fleet.client()?, "large".parse()?);
         manager.create_organization(&name).await?;
@@ -108,8 +118,6 @@ impl LargeClusterBench {
             "",
         );
 
-        // A gateway has one connection for two files, and gives a cluster an eighth of its free connections.
-        let fits_gateway = max_files.is_none_or(|files| files / 20 > self.large_nodes as u64);
         let (address, route) = match fits_gateway {
             true => (config.address, "through the gateway"),
             false => (cell_address(&fleet, &config).await?, "directly, because of the limit on open files"),
@@ -129,6 +137,7 @@ impl LargeClusterBench {
 
         let pods = cluster.fill(self.large_pods).await.context("failed to fill the cluster")?;
         cluster.steady_load(Duration::from_secs(self.large_seconds as u64), pods).await?;
+        cluster.list_pods_by_node(self.large_nodes).await?;
         let stored = manager.store(&name, &name).await?;
         cluster.report("stored objects", mebibytes(stored.bytes.used), "");
         cluster.restart(self.large_nodes).await.context("failed to recover from a restart")?;
@@ -285,6 +294,18 @@ impl LargeCluster<'_> {
     async fn list_pods(&self) -> Result<()> {
         let mut response = self.admin.open("/api/v1/pods", "application/vnd.kubernetes.protobuf").await?;
         while response.chunk().await?.is_some() {}
+        Ok(())
+    }
+
+    /// Sends the list with which a kubelet starts, for one node after another.
+    async fn list_pods_by_node(&mut self, nodes: usize) -> Result<()> {
+        let started = Instant::now();
+        for number in 0..NODE_LISTS {
+            let node = objects::node_name(number as usize % nodes);
+            self.admin.get(&format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{node}")).await?;
+        }
+        let mean = crate::rows::millis(crate::load::micros(started.elapsed() / NODE_LISTS));
+        self.report("mean time to list one node's pods", mean, "");
         Ok(())
     }
 

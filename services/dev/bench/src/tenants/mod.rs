@@ -55,9 +55,6 @@ impl TenantsBench {
         let configs = bench.kubeconfigs(0..self.tenants).await?;
         let mut rows = self.install(&bench, &configs).await?;
         rows.extend(self.keep_active(&bench, &configs, baseline_bytes).await?);
-        for config in &configs {
-            workload::remove_nodes(&ApiClient::new(config)?).await?;
-        }
         bench.fleet.stop()?;
         bench.fleet.clear_extra_args();
         bench.fleet.add_args(&["--idle-after", "2s", "--hibernate-after", "2s"]);
@@ -118,6 +115,11 @@ impl TenantsBench {
             tokio::time::sleep(Duration::from_secs(self.tenants_settle_seconds)).await;
             let cpu = bench.cpu_ms_per_second(CPU_WINDOW).await? / self.tenants as f64;
             let bytes = bench.memory("cell")?.saturating_sub(baseline_bytes) / self.tenants as u64;
+            eprintln!("each active tenant takes {} and {cpu:.2} ms/s", mebibytes(bytes));
+            // The nodes are still renewing their Leases. Otherwise those of all tenants would fail at once meanwhile.
+            for config in configs {
+                workload::remove_nodes(&ApiClient::new(config)?).await?;
+            }
             let label = format!(
                 "the same, active for {} s with 3 nodes, 100 pods, {} watches and 5 leaders, memory each",
                 self.tenants_settle_seconds,
