@@ -85,7 +85,7 @@ impl Scheduler {
             lease_renewed: None,
             decisions: 0,
         };
-        scheduler.serve(&stop).await;
+        base_fair_cpu::batch_each_poll(scheduler.serve(&stop)).await;
     }
 
     async fn serve(&mut self, stop: &CancellationToken) {
