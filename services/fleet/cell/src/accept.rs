@@ -96,16 +96,25 @@ impl Drop for ProxiedGuard<'_> {
     }
 }
 
-/// Returns the number of connections that fit into `file_limit`. One that was handed over needs two files.
-fn max_connections_for(file_limit: u64) -> usize {
-    let available = file_limit - RESERVED_FILES.min(file_limit / 2);
-    usize::try_from(available / 2).unwrap_or(usize::MAX).min(MAX_DEFAULT_CONNECTIONS)
+/// Returns the number of connections that fit into `file_limit`. One that was handed over needs two files, which
+/// the default allows for. A `configured` number needs only one file each.
+fn max_connections_for(file_limit: u64, configured: Option<usize>) -> usize {
+    let available = usize::try_from(file_limit - RESERVED_FILES.min(file_limit / 2)).unwrap_or(usize::MAX);
+    configured.unwrap_or((available / 2).min(MAX_DEFAULT_CONNECTIONS)).min(available)
 }
 
 impl ClientConnections {
-    pub(crate) fn new(max_connections: Option<usize>, tasks: &TaskGroup) -> ClientConnections {
-        let default = || max_connections_for(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX));
-        let max_connections = max_connections.unwrap_or_else(default).clamp(1, Semaphore::MAX_PERMITS);
+    pub(crate) fn new(configured: Option<usize>, tasks: &TaskGroup) -> ClientConnections {
+        let file_limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let max_connections = max_connections_for(file_limit, configured).clamp(1, Semaphore::MAX_PERMITS);
+        if configured.is_some_and(|configured| configured > max_connections) {
+            tracing::warn!(
+                configured,
+                file_limit,
+                max_connections,
+                "lowered capacity.connections to fit the limit on open files"
+            );
+        }
         ClientConnections {
             max_connections,
             slots: Arc::new(Semaphore::new(max_connections)),
@@ -389,8 +398,15 @@ mod tests {
 
     #[test]
     fn connections_fit_into_the_file_limit() {
-        for (file_limit, expected) in [(1024, 256), (20_000, 8_976), (u64::MAX, MAX_DEFAULT_CONNECTIONS)] {
-            assert_eq!(max_connections_for(file_limit), expected, "{file_limit}");
+        for (file_limit, configured, expected) in [
+            (1024, None, 256),
+            (20_000, None, 8_976),
+            (u64::MAX, None, MAX_DEFAULT_CONNECTIONS),
+            (20_000, Some(15_000), 15_000),
+            (20_000, Some(100_000), 17_952),
+            (u64::MAX, Some(100_000), 100_000),
+        ] {
+            assert_eq!(max_connections_for(file_limit, configured), expected, "{file_limit}, {configured:?}");
         }
     }
 
