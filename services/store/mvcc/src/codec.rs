@@ -184,7 +184,31 @@ impl KeySpace {
 
     /// Creates a key space from an encoded image. Safe to call with untrusted bytes.
     pub fn restore(limits: KeySpaceLimits, image: &[u8]) -> Result<KeySpace, DecodeError> {
-        Ok(KeySpace::from_state(limits, read_state(image)?))
+        Ok(KeySpace::from_state(limits, read_state(image, &mut read_inline_entry)?))
+    }
+
+    /// Like [`KeySpace::restore`], for the bytes of an [`ImageOutline`] and its entries with their offsets. The
+    /// complete image is never in memory.
+    pub fn restore_outline(
+        limits: KeySpaceLimits,
+        outline: &[u8],
+        entries: impl IntoIterator<Item = (usize, DecodedEntry)>,
+    ) -> Result<KeySpace, DecodeError> {
+        let mut entries = entries.into_iter();
+        let state = read_state(outline, &mut |reader, collection, newest| {
+            let position = outline.len() - reader.remaining();
+            let next =
+                entries.next().filter(|(offset, entry)| *offset == position && entry.0.modified <= newest);
+            let (_, DecodedEntry(mut entry)) =
+                next.ok_or_else(|| reader.invalid("a missing or future entry"))?;
+            Arc::get_mut(&mut entry).expect("a decoded entry has one owner").key.collection =
+                collection.clone();
+            Ok(entry)
+        })?;
+        if entries.next().is_some() {
+            return Err(DecodeError::Invalid { at: outline.len(), detail: "an entry after the end" });
+        }
+        Ok(KeySpace::from_state(limits, state))
     }
 
     /// Replaces the whole state with an encoded image, as when a peer sends a Raft snapshot.
@@ -194,7 +218,7 @@ impl KeySpace {
     pub fn install(&self, image: &[u8]) -> Result<(), DecodeError> {
         let _account = self.enter_account();
         self.stored_bytes.fetch_max(image.len() as u64, std::sync::atomic::Ordering::Relaxed);
-        self.replace(read_state(image)?);
+        self.replace(read_state(image, &mut read_inline_entry)?);
         Ok(())
     }
 }
@@ -212,6 +236,20 @@ pub struct ImageOutline {
     pub bytes: Vec<u8>,
     /// Ascending offsets into `bytes`, each with the entry that belongs there.
     pub entries: Vec<(usize, Arc<StoredEntry>)>,
+}
+
+/// An entry for [`KeySpace::restore_outline`], which supplies its collection.
+#[derive(Debug)]
+pub struct DecodedEntry(Arc<StoredEntry>);
+
+impl DecodedEntry {
+    /// The inverse of [`StoredEntry::encode`]. Safe to call with untrusted bytes.
+    pub fn decode(bytes: &[u8]) -> Result<DecodedEntry, DecodeError> {
+        let mut reader = WireReader::new(bytes);
+        let entry = read_inline_entry(&mut reader, &Arc::default(), Revision(u64::MAX))?;
+        reader.expect_end()?;
+        Ok(DecodedEntry(entry))
+    }
 }
 
 impl StoredEntry {
@@ -306,7 +344,8 @@ pub(crate) fn decode_events(
     bytes: &[u8],
     collection: &Arc<str>,
 ) -> Result<Vec<Arc<StoreEvent>>, DecodeError> {
-    Ok(read_content(&mut WireReader::new(bytes), collection, Revision(0), Revision(u64::MAX))?.events)
+    let mut reader = WireReader::new(bytes);
+    Ok(read_content(&mut reader, &mut read_inline_entry, collection, Revision(0), Revision(u64::MAX))?.events)
 }
 
 fn write_content<E>(
@@ -345,7 +384,19 @@ fn write_content<E>(
     Ok(())
 }
 
-fn read_state(image: &[u8]) -> Result<KeySpaceState, DecodeError> {
+/// Returns the entry at the reader's position, given its collection and the highest revision that it may have.
+type EntrySource<'a> =
+    dyn FnMut(&mut WireReader<'_>, &Arc<str>, Revision) -> Result<Arc<StoredEntry>, DecodeError> + 'a;
+
+fn read_inline_entry(
+    reader: &mut WireReader<'_>,
+    collection: &Arc<str>,
+    newest: Revision,
+) -> Result<Arc<StoredEntry>, DecodeError> {
+    read_entry(reader, collection, newest).map(Arc::new)
+}
+
+fn read_state(image: &[u8], next_entry: &mut EntrySource<'_>) -> Result<KeySpaceState, DecodeError> {
     let mut reader = WireReader::new(image);
     reader.expect_format(IMAGE_FORMAT)?;
     let mut state = KeySpaceState {
@@ -356,7 +407,7 @@ fn read_state(image: &[u8]) -> Result<KeySpaceState, DecodeError> {
     };
     let count = reader.count(4)?;
     for _ in 0..count {
-        let (name, collection) = read_collection(&mut reader, &mut state)?;
+        let (name, collection) = read_collection(&mut reader, next_entry, &mut state)?;
         if state.collections.insert(name, collection).is_some() {
             return Err(reader.invalid("duplicate collection"));
         }
@@ -367,11 +418,13 @@ fn read_state(image: &[u8]) -> Result<KeySpaceState, DecodeError> {
 
 fn read_collection(
     reader: &mut WireReader<'_>,
+    next_entry: &mut EntrySource<'_>,
     state: &mut KeySpaceState,
 ) -> Result<(Arc<str>, CollectionState), DecodeError> {
     let name = intern::name(reader.text()?);
     let complete_after = Revision(reader.varint()?);
-    let CollectionContent { live, events } = read_content(reader, &name, complete_after, state.revision)?;
+    let CollectionContent { live, events } =
+        read_content(reader, next_entry, &name, complete_after, state.revision)?;
     let mut entries = OrdMap::new();
     for entry in &live {
         state.usage.bytes += entry_cost(&entry.key, &entry.value);
@@ -393,14 +446,15 @@ struct CollectionContent {
 
 fn read_content(
     reader: &mut WireReader<'_>,
+    next_entry: &mut EntrySource<'_>,
     name: &Arc<str>,
     complete_after: Revision,
     newest: Revision,
 ) -> Result<CollectionContent, DecodeError> {
-    let count = reader.count(7)?;
-    let mut table = Vec::with_capacity(count);
-    for _ in 0..count {
-        table.push(Arc::new(read_entry(reader, name, newest)?));
+    // The count is not trusted, and the size of an outline does not limit it. Nothing is allocated in advance.
+    let mut table = Vec::new();
+    for _ in 0..reader.varint()? {
+        table.push(next_entry(reader, name, newest)?);
     }
     let live_count = reader.varint()?;
     if live_count > table.len() as u64 {

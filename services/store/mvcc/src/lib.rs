@@ -25,7 +25,7 @@ mod watch;
 mod watchers;
 mod wire;
 
-pub use codec::{ImageOutline, KeySpaceImage};
+pub use codec::{DecodedEntry, ImageOutline, KeySpaceImage};
 pub use compressed::CollectionSize;
 pub use export::{ChangeSet, EntryMap, ExportedEntries};
 pub use memo::{EntryHash, EntryMark, MemoSlot};

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use store_mvcc::{
-    ApplyError, CollectionWatch, EntryIndex, KeyPrecondition, KeySpace, KeySpaceLimits, ReadError, Revision,
-    StorageQuota, StoreKey, StoredValue, Term, WatchFilter, WriteCommand, WriteOp,
+    ApplyError, CollectionWatch, DecodedEntry, EntryIndex, KeyPrecondition, KeySpace, KeySpaceLimits,
+    ReadError, Revision, StorageQuota, StoreKey, StoredValue, Term, WatchFilter, WireWriter, WriteCommand,
+    WriteOp,
 };
 
 fn put(space: &KeySpace, collection: &str, name: &str, body: &str, at_ms: i64) -> Revision {
@@ -116,6 +117,47 @@ fn a_tenants_own_quota_raises_alarms_and_lets_deletes_through() {
         };
         space = KeySpace::restore(KeySpaceLimits::default(), &space.image().encode()).expect("an image");
         assert_eq!((outcome, (space.alarms().bytes, space.alarms().keys)), (expected, alarms), "row {row}");
+    }
+}
+
+#[test]
+fn outline_is_restored_only_with_exactly_its_entries() {
+    let space = space(KeySpaceLimits::default());
+    for (collection, name) in [("pods", "a"), ("pods", "b"), ("pods", "a"), ("leases", "a")] {
+        put(&space, collection, name, "x", 0);
+    }
+    let outline = space.image().outline();
+    type EncodedEntries = Vec<(usize, Vec<u8>)>;
+    let rows: [(&str, fn(&mut EncodedEntries)); 7] = [
+        ("intact", |_| {}),
+        ("one is missing", |entries| drop(entries.pop())),
+        ("one is extra", |entries| entries.push(entries[3].clone())),
+        ("wrong offset", |entries| entries[1].0 += 1),
+        ("truncated", |entries| entries[1].1.truncate(5)),
+        ("trailing byte", |entries| entries[1].1.push(0)),
+        ("future revision", |entries| entries[1].1[2] = 5),
+    ];
+    for (damage, change) in rows {
+        let mut encoded = EncodedEntries::new();
+        for (offset, entry) in &outline.entries {
+            let mut writer = WireWriter::default();
+            entry.encode(&mut writer);
+            encoded.push((*offset, writer.finish()));
+        }
+        change(&mut encoded);
+        let decoded: Result<Vec<_>, _> =
+            encoded.iter().map(|(offset, bytes)| Ok((*offset, DecodedEntry::decode(bytes)?))).collect();
+        let restored =
+            decoded.and_then(|entries| KeySpace::restore_outline(*space.limits(), &outline.bytes, entries));
+        assert_eq!(restored.is_ok(), damage == "intact", "{damage}");
+        if let Ok(restored) = restored {
+            let key = StoreKey::new("leases", "a");
+            assert_eq!(restored.get(&key).expect("it was put").key, key);
+            assert_eq!(
+                (restored.image().encode(), restored.usage()),
+                (space.image().encode(), space.usage())
+            );
+        }
     }
 }
 

@@ -20,9 +20,10 @@ use std::io;
 use std::sync::Arc;
 
 use base_ids::ClusterId;
+use base_memory::MemoryAccount;
 use bytes::Bytes;
 use store_log::{FileSystem, LogPosition, StorageFile, WriteAheadLog};
-use store_mvcc::{DecodeError, KeySpaceImage, WireReader, WireWriter};
+use store_mvcc::{DecodeError, KeySpace, KeySpaceImage, KeySpaceLimits, WireReader, WireWriter};
 
 use self::manifest::CheckpointManifest;
 use self::parts::PartStore;
@@ -99,6 +100,14 @@ pub(crate) struct Checkpoint {
     pub(crate) membership: StoredMembership,
     /// The encoded [`store_mvcc::KeySpaceImage`].
     pub(crate) image: Bytes,
+}
+
+/// Information about the checkpoint on disk.
+#[derive(Clone)]
+pub(crate) struct SavedCheckpoint {
+    pub(crate) applied: LogPosition,
+    pub(crate) membership: StoredMembership,
+    pub(crate) bytes: u64,
 }
 
 /// Encodes the fields before the image, with a placeholder for the checksum.
@@ -381,26 +390,62 @@ impl CheckpointStore {
             .sum()
     }
 
-    /// Loads the tenant's checkpoint, or returns `None` if it never had one. Blocks.
+    /// Loads the tenant's checkpoint for a peer, or returns `None` if it never had one. Blocks.
     pub(crate) fn load(
         &self,
         tenant: ClusterId,
         cipher: Option<&ReplicaCipher>,
     ) -> Result<Option<Checkpoint>, HostError> {
-        let path = self.files.path(&checkpoint_file_name(tenant));
-        let bytes = match read_file(&*self.files, &checkpoint_file_name(tenant)) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(source) => return Err(HostError::Io { operation: "read", path, source }),
-        };
-        let unreadable = |source| HostError::Checkpoint { path: path.clone(), source };
-        let (mut checkpoint, format) = Checkpoint::read(tenant, &bytes.into(), cipher).map_err(unreadable)?;
+        let Some((mut checkpoint, format)) = self.read(tenant, cipher)? else { return Ok(None) };
         if format.manifest {
-            let manifest = CheckpointManifest::decode(&checkpoint.image).map_err(unreadable)?;
+            let manifest = CheckpointManifest::decode(&checkpoint.image).map_err(self.unreadable(tenant))?;
             checkpoint.image =
-                self.parts.read(cipher.filter(|_| format.encrypted), tenant, &manifest)?.into();
+                self.parts.read_image(cipher.filter(|_| format.encrypted), tenant, &manifest)?.into();
         }
         Ok(Some(checkpoint))
+    }
+
+    /// Builds the key space of the tenant's checkpoint and charges it to `account`, or returns `None` if the tenant
+    /// never had a checkpoint. Blocks.
+    pub(crate) fn restore(
+        &self,
+        tenant: ClusterId,
+        cipher: Option<&ReplicaCipher>,
+        limits: KeySpaceLimits,
+        account: Option<&MemoryAccount>,
+    ) -> Result<Option<(SavedCheckpoint, KeySpace)>, HostError> {
+        let Some((checkpoint, format)) = self.read(tenant, cipher)? else { return Ok(None) };
+        let Checkpoint { applied, membership, image } = checkpoint;
+        let saved = SavedCheckpoint { applied, membership, bytes: self.size_on_disk(tenant) };
+        let _account = account.map(MemoryAccount::enter);
+        let space = if format.manifest {
+            let manifest = CheckpointManifest::decode(&image).map_err(self.unreadable(tenant))?;
+            let entries = self.parts.read_entries(cipher.filter(|_| format.encrypted), tenant, &manifest)?;
+            KeySpace::restore_outline(limits, &manifest.outline, entries)
+        } else {
+            KeySpace::restore(limits, &image)
+        };
+        Ok(Some((saved, space.map_err(self.unreadable(tenant))?)))
+    }
+
+    /// Reads the tenant's checkpoint file, but not its parts.
+    fn read(
+        &self,
+        tenant: ClusterId,
+        cipher: Option<&ReplicaCipher>,
+    ) -> Result<Option<(Checkpoint, CheckpointFormat)>, HostError> {
+        let name = checkpoint_file_name(tenant);
+        match read_file(&*self.files, &name) {
+            Ok(bytes) => {
+                Checkpoint::read(tenant, &bytes.into(), cipher).map(Some).map_err(self.unreadable(tenant))
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(source) => Err(HostError::Io { operation: "read", path: self.files.path(&name), source }),
+        }
+    }
+
+    fn unreadable(&self, tenant: ClusterId) -> impl FnOnce(DecodeError) -> HostError {
+        move |source| HostError::Checkpoint { path: self.files.path(&checkpoint_file_name(tenant)), source }
     }
 
     /// Removes all of the tenant's files, starting with its data key.

@@ -17,7 +17,7 @@ use store_mvcc::{ApplyError, ApplyResult, KeySpace, KeySpaceLimits, Term};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::checkpoint::{self, Checkpoint, CheckpointMode, CheckpointStore};
+use crate::checkpoint::{self, Checkpoint, CheckpointMode, CheckpointStore, SavedCheckpoint};
 use crate::codec;
 use crate::encryption::{self, ReplicaCipher};
 use crate::types::{ApplyResponse, Entry, Payload, ReplicaId, StoredMembership, Vote, log_id, position};
@@ -122,14 +122,6 @@ impl ResultWaiter<'_> {
     }
 }
 
-/// Information about the checkpoint on disk.
-#[derive(Clone)]
-pub(crate) struct SavedCheckpoint {
-    pub(crate) applied: LogPosition,
-    pub(crate) membership: StoredMembership,
-    pub(crate) bytes: u64,
-}
-
 impl LocalReplica {
     /// Creates a replica with no applied entries.
     pub(crate) fn empty(
@@ -157,8 +149,8 @@ impl LocalReplica {
         }
     }
 
-    /// Loads the checkpoint and log of a group that exists on this host. Its key space is charged to `account`,
-    /// but the encoded checkpoint is not. Blocks.
+    /// Loads the checkpoint and log of a group that exists on this host. Its key space is charged to `account`.
+    /// Blocks.
     pub(crate) fn load(
         tenant: ClusterId,
         limits: KeySpaceLimits,
@@ -179,17 +171,10 @@ impl LocalReplica {
         };
         let cipher = checkpoints.open_cipher(tenant, &log)?;
         let mut replica = LocalReplica::empty(tenant, id, limits, log, checkpoints, cipher);
-        if let Some(checkpoint) = replica.checkpoints.load(tenant, replica.cipher.as_ref())? {
-            let path = std::path::PathBuf::from(format!("{tenant}.checkpoint"));
-            let _account = account.as_ref().map(MemoryAccount::enter);
-            let space = KeySpace::restore(limits, &checkpoint.image)
-                .map_err(|source| HostError::Checkpoint { path, source })?;
+        let restored =
+            replica.checkpoints.restore(tenant, replica.cipher.as_ref(), limits, account.as_ref())?;
+        if let Some((saved, space)) = restored {
             replica.space = Arc::new(space);
-            let saved = SavedCheckpoint {
-                applied: checkpoint.applied,
-                membership: checkpoint.membership.clone(),
-                bytes: replica.checkpoints.size_on_disk(tenant),
-            };
             let progress = replica.progress.get_mut();
             if saved.bytes > checkpoint::MAX_SINGLE_FILE_BYTES && !replica.checkpoints.is_incremental(tenant)
             {
@@ -197,10 +182,10 @@ impl LocalReplica {
                 // space.
                 progress.bytes_since_checkpoint = saved.bytes;
             }
-            progress.applied = Some(checkpoint.applied);
-            progress.membership = checkpoint.membership;
+            progress.applied = Some(saved.applied);
+            progress.membership = saved.membership.clone();
+            replica.next_to_apply.send_replace(saved.applied.index + 1);
             progress.checkpoint = Some(saved);
-            replica.next_to_apply.send_replace(checkpoint.applied.index + 1);
         }
         if let Some(account) = account {
             replica.space.set_memory(account);

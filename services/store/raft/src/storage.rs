@@ -14,9 +14,9 @@ use openraft::{LogState, OptionalSend, RaftSnapshotBuilder};
 use store_log::{LogChange, LogError, LogRecord, SyncUrgency};
 use store_mvcc::{DecodeError, WireWriter};
 
-use crate::checkpoint::Checkpoint;
+use crate::checkpoint::{Checkpoint, SavedCheckpoint};
 use crate::encryption::ReplicaCipher;
-use crate::replica::{LocalReplica, SavedCheckpoint};
+use crate::replica::LocalReplica;
 use crate::types::{Entry, LogId, Payload, RaftTypes, StoredMembership, Vote, log_id, position};
 use crate::{codec, metadata};
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use base_ids::ClusterId;
 use parking_lot::Mutex;
 use store_log::FileSystem;
-use store_mvcc::{DecodeError, ImageOutline, WireWriter};
+use store_mvcc::{DecodeError, DecodedEntry, ImageOutline, WireWriter};
 
 use super::manifest::{CheckpointManifest, ManifestEntry, PartInfo, PartSpan};
 use super::{CheckpointMode, read_file, remove_file};
@@ -106,7 +106,7 @@ impl PartStore {
     }
 
     /// Assembles the encoded image that `manifest` describes.
-    pub(super) fn read(
+    pub(super) fn read_image(
         &self,
         cipher: Option<&ReplicaCipher>,
         tenant: ClusterId,
@@ -114,14 +114,48 @@ impl PartStore {
     ) -> Result<Vec<u8>, HostError> {
         let entries_bytes: usize = manifest.entries.iter().map(|entry| entry.span.length).sum();
         let mut image = vec![0; manifest.outline.len() + entries_bytes];
-        let mut holes: BTreeMap<u64, Vec<(usize, PartSpan)>> = BTreeMap::new();
+        let mut starts = Vec::with_capacity(manifest.entries.len());
         let (mut copied, mut shift) = (0, 0);
         for ManifestEntry { outline_offset: start, span, .. } in &manifest.entries {
             image[copied + shift..start + shift].copy_from_slice(&manifest.outline[copied..*start]);
-            holes.entry(span.part).or_default().push((start + shift, *span));
+            starts.push(start + shift);
             (copied, shift) = (*start, shift + span.length);
         }
         image[copied + shift..].copy_from_slice(&manifest.outline[copied..]);
+        self.visit_entries(cipher, tenant, manifest, |index, bytes| {
+            image[starts[index]..][..bytes.len()].copy_from_slice(bytes);
+            Ok(())
+        })?;
+        Ok(image)
+    }
+
+    /// Decodes the entries of `manifest`, and returns them in its order with their offsets in the outline.
+    pub(super) fn read_entries(
+        &self,
+        cipher: Option<&ReplicaCipher>,
+        tenant: ClusterId,
+        manifest: &CheckpointManifest,
+    ) -> Result<impl Iterator<Item = (usize, DecodedEntry)> + use<>, HostError> {
+        let mut entries: Vec<_> = manifest.entries.iter().map(|_| None).collect();
+        self.visit_entries(cipher, tenant, manifest, |index, bytes| {
+            entries[index] = Some((manifest.entries[index].outline_offset, DecodedEntry::decode(bytes)?));
+            Ok(())
+        })?;
+        Ok(entries.into_iter().flatten())
+    }
+
+    /// Calls `visit` with the index and the bytes of each entry of `manifest`. One part is in memory at a time.
+    fn visit_entries(
+        &self,
+        cipher: Option<&ReplicaCipher>,
+        tenant: ClusterId,
+        manifest: &CheckpointManifest,
+        mut visit: impl FnMut(usize, &[u8]) -> Result<(), DecodeError>,
+    ) -> Result<(), HostError> {
+        let mut indexes_by_part: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
+        for (index, entry) in manifest.entries.iter().enumerate() {
+            indexes_by_part.entry(entry.span.part).or_default().push(index);
+        }
         for (number, part) in &manifest.parts {
             let name = file_name(tenant, *number);
             let path = || self.files.path(&name);
@@ -140,11 +174,13 @@ impl PartStore {
             {
                 return Err(damaged("a part is encrypted with another key"));
             }
-            for (start, PartSpan { offset, length, .. }) in holes.remove(number).unwrap_or_default() {
-                image[start..start + length].copy_from_slice(&bytes[offset..offset + length]);
+            for index in indexes_by_part.remove(number).unwrap_or_default() {
+                let PartSpan { offset, length, .. } = manifest.entries[index].span;
+                visit(index, &bytes[offset..offset + length])
+                    .map_err(|source| HostError::Checkpoint { path: path(), source })?;
             }
         }
-        Ok(image)
+        Ok(())
     }
 
     /// Removes the tenant's parts except those for which `keep` returns true.
