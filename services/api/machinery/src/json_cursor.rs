@@ -1,7 +1,7 @@
 //! Reads parts of JSON text without building a tree and, unless a string has escapes, without allocating.
 //!
-//! Selectors, table cells and the protobuf encoder read stored bodies this way. Those were validated when their
-//! header was parsed, so the cursor checks only what it needs to find the next value. It never panics, and it
+//! Selectors, table cells and the protobuf encoder read stored bodies this way. Those were serialized from a
+//! valid tree, so the cursor checks only what it needs to find the next value. It never panics, and it
 //! does not recurse.
 //!
 //! Not here: validation. Use `serde_json` for text that comes from a client.

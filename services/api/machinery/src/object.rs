@@ -10,6 +10,7 @@ use std::io::Write;
 
 use bytes::Bytes;
 use jiff::Timestamp;
+use jiff::tz::Offset;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
@@ -24,7 +25,7 @@ pub(crate) const BODY_START: &[u8] = b"{\"metadata\":{";
 pub enum ObjectError {
     #[error("stored body does not begin with its metadata")]
     NoMetadata,
-    #[error("stored body is not a valid JSON object")]
+    #[error("failed to parse a stored body")]
     Json(#[source] serde_json::Error),
     #[error("invalid object stamp: {0:?}")]
     Stamp(Bytes),
@@ -100,18 +101,18 @@ pub struct OwnerReference {
 pub struct Object {
     pub header: ObjectHeader,
     body: Bytes,
+    /// The offset in `body` after the closing brace of the metadata.
+    metadata_end: usize,
 }
 
 impl Object {
     /// Builds an object from its stored form. `revision` is the store revision of its last modification.
     ///
+    /// Only the metadata is parsed. The rest comes from [`Document::to_stored`], and can be megabytes long.
+    ///
     /// # Errors
-    /// Fails if the body is not valid JSON that begins with its metadata, or if the stamp is malformed.
+    /// Fails if the body does not begin with valid metadata, or if the stamp is malformed.
     pub fn from_stored(body: Bytes, stamp: &Bytes, revision: u64) -> Result<Object, ObjectError> {
-        #[derive(Deserialize)]
-        struct StoredBody {
-            metadata: StoredMetadata,
-        }
         #[derive(Deserialize)]
         #[serde(rename_all = "camelCase", default)]
         #[derive(Default)]
@@ -127,7 +128,10 @@ impl Object {
         if !body.starts_with(BODY_START) {
             return Err(ObjectError::NoMetadata);
         }
-        let StoredBody { metadata } = serde_json::from_slice(&body).map_err(ObjectError::Json)?;
+        let mut values = serde_json::Deserializer::from_slice(&body[BODY_START.len() - 1..]).into_iter();
+        let metadata: StoredMetadata =
+            values.next().ok_or(ObjectError::NoMetadata)?.map_err(ObjectError::Json)?;
+        let metadata_end = BODY_START.len() - 1 + values.byte_offset();
         let stamp = ObjectStamp::decode(stamp)?;
         let header = ObjectHeader {
             namespace: metadata.namespace,
@@ -142,7 +146,7 @@ impl Object {
             deleting_since: metadata.deletion_timestamp,
             api_version: stamp.api_version.into(),
         };
-        Ok(Object { header, body })
+        Ok(Object { header, body, metadata_end })
     }
 
     /// Builds an object from a document with complete metadata, such as one from a remote API server or a
@@ -176,11 +180,8 @@ impl Object {
 
     /// Appends the member `"metadata":{…}` to `out`, as [`Object::write_json`] would write it.
     pub fn write_metadata_member(&self, out: &mut Vec<u8>) {
-        let metadata_start = BODY_START.len() - 1;
-        // Cannot fail: the body was parsed to build the header.
-        let metadata = JsonCursor::new(&self.body[metadata_start..]).skip().unwrap_or(b"{}");
         self.write_metadata_head(out);
-        out.extend_from_slice(&metadata[1..]);
+        out.extend_from_slice(&self.body[BODY_START.len()..self.metadata_end]);
     }
 
     /// Writes the generated prefix. Returns the number of trailing body bytes that must follow it.
@@ -205,11 +206,13 @@ impl Object {
         out.extend_from_slice(&BODY_START[1..]);
         // This runs for every object in every list, so it must not allocate.
         out.extend_from_slice(b"\"creationTimestamp\":\"");
-        write!(out, "{}\",", self.header.created).expect("writing to a Vec cannot fail");
+        write_timestamp(self.header.created, out);
+        out.extend_from_slice(b"\",");
         // An object that is not stored, such as a dry-run result, has no resource version.
         if self.header.revision != 0 {
-            write!(out, "\"resourceVersion\":\"{}\",", self.header.revision)
-                .expect("writing to a Vec cannot fail");
+            out.extend_from_slice(b"\"resourceVersion\":\"");
+            serde_json::to_writer(&mut *out, &self.header.revision).expect("writing to a Vec cannot fail");
+            out.extend_from_slice(b"\",");
         }
         out.extend_from_slice(b"\"uid\":\"");
         out.extend_from_slice(
@@ -254,6 +257,22 @@ impl Object {
     pub fn controller(&self) -> Option<&OwnerReference> {
         self.header.owners.iter().find(|owner| owner.controller == Some(true))
     }
+}
+
+/// Appends the text that `Display` gives, but without `std::fmt`, which took about 6 % of the time for a JSON list.
+fn write_timestamp(timestamp: Timestamp, out: &mut Vec<u8>) {
+    let time = Offset::UTC.to_datetime(timestamp);
+    if time.year() < 0 || time.subsec_nanosecond() != 0 {
+        return write!(out, "{timestamp}").expect("writing to a Vec cannot fail");
+    }
+    let mut text = *b"0000-00-00T00:00:00Z";
+    let (century, year) = ((time.year() / 100) as i8, (time.year() % 100) as i8);
+    let values = [century, year, time.month(), time.day(), time.hour(), time.minute(), time.second()];
+    for (offset, value) in [0, 2, 5, 8, 11, 14, 17].into_iter().zip(values) {
+        text[offset] += value.cast_unsigned() / 10;
+        text[offset + 1] += value.cast_unsigned() % 10;
+    }
+    out.extend_from_slice(&text);
 }
 
 #[cfg(test)]
@@ -330,6 +349,27 @@ mod tests {
         let mut out = Vec::new();
         Object::from_document(&document()).unwrap().write_json(None, &mut out);
         assert!(out.starts_with(b"{\"metadata\":{\"creationTimestamp\""));
+    }
+
+    #[test]
+    fn timestamps_are_written_as_they_are_displayed() {
+        let seconds = (Timestamp::MIN.as_second()..=Timestamp::MAX.as_second()).step_by(123_456_791);
+        let whole = seconds.map(|second| Timestamp::from_second(second).unwrap());
+        for timestamp in whole.chain([Timestamp::UNIX_EPOCH, Timestamp::MAX]) {
+            let mut text = Vec::new();
+            write_timestamp(timestamp, &mut text);
+            assert_eq!(String::from_utf8(text).unwrap(), timestamp.to_string());
+        }
+    }
+
+    #[test]
+    fn rejects_malformed_metadata() {
+        let stamp = document().to_stored().1.encode();
+        for body in
+            ["", "{}", r#"{"metadata":{"#, r#"{"metadata":{"name":7}}"#, r#"{"spec":{},"metadata":{}}"#]
+        {
+            assert!(Object::from_stored(body.into(), &stamp, 1).is_err(), "{body}");
+        }
     }
 
     #[test]
