@@ -174,6 +174,8 @@ fn execute(task: XtaskCommand) -> Result<()> {
             let release = target_dir()?.join("release");
             let mut bench = std::process::Command::new(release.join("dev-bench"));
             bench.arg("--binary").arg(release.join("roadstead")).args(arguments);
+            // Some benchmarks expect thousands of failed requests, whose backtraces would take CPU from the servers.
+            bench.env("RUST_LIB_BACKTRACE", "0");
             match node {
                 Ok(node) => bench.arg("--sources").arg(root()?).env("PATH", node.path()),
                 Err(error) => {
