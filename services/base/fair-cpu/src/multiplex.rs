@@ -172,8 +172,8 @@ impl TaskMultiplexer {
                 let is_over = now - started >= BATCH_TIME || !tokio::task::coop::has_budget_remaining();
                 if is_over && !self.queue.lock().ready.is_empty() {
                     actions.postpone(started, now);
-                    // Unlike a direct wake-up, this does not also wake an idle thread.
-                    let _ = pin!(tokio::task::yield_now()).poll(context);
+                    // Not `yield_now`: only this thread could then resume the task, after polling other clusters.
+                    context.waker().wake_by_ref();
                     return Poll::Pending;
                 }
             }
