@@ -32,7 +32,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinHandle;
 
-pub use multiplex::{TaskMultiplexer, after_batch, batch_each_poll};
+pub use multiplex::{TaskMultiplexer, after_batch, batch_each_poll, end_stage};
 pub use watchdog::{
     LongRunningWork, RunningWork, WATCHDOG_INTERVAL, describe, inspect_threads, work_on_thread,
 };

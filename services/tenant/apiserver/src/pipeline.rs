@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Status, truncate_text};
+use base_fair_cpu::end_stage;
 use base_telemetry::CallerTrust;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -81,7 +82,7 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
         value.split(',').any(|encoding| encoding.split(';').next().is_some_and(|name| name.trim() == "gzip"))
     });
     let long_running = info.is_long_running();
-    let is_watch = info.verb == "watch";
+    let (is_watch, is_write) = (info.verb == "watch", !request.method().is_safe());
     let series = labeled_series(&plane, &info, &request);
     let labels = &series.labels;
     let dry_run = if query.non_empty("dryRun").is_some() { "All" } else { "" };
@@ -120,6 +121,9 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
         let work = pin!(process(plane.clone(), peer, parsed, span, &mut classification, &mut meter, outputs));
         AssertUnwindSafe(work).catch_unwind().await
     };
+    if is_write && matches!(outcome, Ok(Ok(_))) {
+        end_stage().await;
+    }
     let mut response = match outcome {
         Ok(Ok(response)) => response,
         Ok(Err(mut status)) => {
@@ -336,6 +340,10 @@ async fn serve(
         access.fields = options::fields(&query).unwrap_or_default();
     }
     plane.authorizer.require(&user, &access).inspect_err(|_| annotations.add(audit::DECISION, "forbid"))?;
+    // Reads run in one poll, so that a burst of them needs only one seat.
+    if !request.method().is_safe() {
+        end_stage().await;
+    }
 
     let upgrade =
         request.headers().contains_key(http::header::UPGRADE).then(|| hyper::upgrade::on(&mut request));

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use api_kinds::{defaults, nulls};
 use api_machinery::{Document, Gvr, Status};
+use base_fair_cpu::end_stage;
 use store_mvcc::{ApplyError, KeyPrecondition, StoreKey, WriteOp};
 use store_raft::WriteError;
 use tenant_admission::{AdmissionAttributes, AdmissionOperation, ReinvocationContext, SideWrite};
@@ -234,6 +235,7 @@ impl Registry {
             lookup: self,
             reinvocation: ReinvocationContext::default(),
         };
+        end_stage().await;
         self.admission.admit(&attributes, Some(&mut object), None).await?;
         metadata::dedup_owner_references(&mut object, DedupStage::AfterAdmission, &ctx.warnings);
         let resource_version_check = reject_resource_version(&object);
@@ -278,6 +280,7 @@ impl Registry {
         defaults::apply_to(message, &mut object, "status");
         let mut ops = strategy.allocate(&write_ctx, Some(&mut object), None)?;
 
+        end_stage().await;
         let mut errors = meta::validate(&object, resource);
         let (validation_errors, warnings) =
             run_validation(strategy, version, resource, &object, None, WriteScope::Object).await;
@@ -291,6 +294,7 @@ impl Registry {
             return Err(self.invalid_status(resource, &name, &errors));
         }
         warnings.into_iter().for_each(|text| ctx.warnings.add(text));
+        end_stage().await;
         let writes = self.admission.validate(&attributes, Some(&object), None).await?;
         // Upstream's storage makes this check, so errors of validation and admission come first.
         resource_version_check?;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use api_kinds::{defaults, nulls};
 use api_machinery::{Document, Gvr, Status};
 use api_patch::{equal_except_managed_fields, managed_fields_equal_ignoring_time, scale};
+use base_fair_cpu::end_stage;
 use store_mvcc::{ApplyError, KeyPrecondition, StoredEntry, WriteCommand, WriteOp};
 use store_raft::WriteError;
 use tenant_admission::{AdmissionAttributes, AdmissionOperation, ReinvocationContext};
@@ -175,6 +176,7 @@ impl Registry {
             yield_if_offloaded().await;
             let plan = match mutate(&old) {
                 Ok(new) => {
+                    end_stage().await;
                     yield_if_offloaded().await;
                     self.plan_update(ctx, target, new, &old).await
                 }
@@ -200,6 +202,7 @@ impl Registry {
             if ctx.dry_run {
                 return self.dry_run_object(resource, &new).await;
             }
+            end_stage().await;
             let key = key(resource, namespace, name);
             let expect = KeyPrecondition::At(entry.modified);
             let should_remove = should_delete_during_update(resource, &new);
@@ -321,6 +324,7 @@ impl Registry {
                 metadata::restore_omitted_fields(&mut new, old, &omitted);
             }
         }
+        end_stage().await;
         // This also checks a `resourceVersion` that admission changed.
         self.check_revision(target, &revision, old)?;
         metadata::ensure_namespace_unchanged(namespace, &mut new)?;
