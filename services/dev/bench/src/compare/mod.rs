@@ -35,13 +35,13 @@ const WARM_UP_SCALE: f64 = 0.03;
 pub struct CompareBench {
     /// Directory with etcd, kube-apiserver, kube-controller-manager and kube-scheduler, to compare with.
     /// Without --only, no other section runs
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = upstream::parse_directory)]
     pub upstream: Option<PathBuf>,
     /// Rows of the section `compare` to measure. Default: all
     #[arg(long, value_delimiter = ',')]
     rows: Vec<Operation>,
     /// Factor for the numbers of objects and requests in the sections `compare` and `curves`
-    #[arg(long, default_value_t = 1.0)]
+    #[arg(long, default_value_t = 1.0, value_parser = parse_scale)]
     pub scale: f64,
     /// Compare three replicas with three etcd members, instead of one with one
     #[arg(long)]
@@ -55,6 +55,11 @@ pub struct CompareBench {
     /// Directory in which `perf record` writes a profile of Roadstead for each row
     #[arg(long, value_name = "DIR")]
     profiles: Option<PathBuf>,
+}
+
+fn parse_scale(text: &str) -> Result<f64, String> {
+    let scale = text.parse().ok().filter(|scale: &f64| scale.is_finite() && *scale > 0.0);
+    scale.ok_or_else(|| "expected a number above 0".to_owned())
 }
 
 impl CompareBench {
@@ -210,5 +215,19 @@ impl Drop for Profiler {
         // If `perf` has exited already, it has printed the reason.
         let _ = kill(Pid::from_raw(self.0.id().cast_signed()), Signal::SIGINT);
         let _ = self.0.wait();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_arguments_are_refused() {
+        assert_eq!(parse_scale("0.3"), Ok(0.3));
+        for text in ["0", "-1", "NaN", "inf", "large"] {
+            assert!(parse_scale(text).is_err(), "{text}");
+        }
+        assert_eq!(upstream::parse_directory("/no/such"), Err("/no/such/etcd is missing".to_owned()));
     }
 }

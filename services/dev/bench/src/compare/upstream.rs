@@ -23,6 +23,16 @@ const START_TIMEOUT: Duration = Duration::from_secs(180);
 /// A client rate limit that is never reached.
 const UNLIMITED_QPS: u32 = 100_000;
 
+/// Parses `--upstream`. A missing program is reported now, and not after Roadstead has been measured.
+pub fn parse_directory(text: &str) -> Result<PathBuf, String> {
+    let directory = PathBuf::from(text);
+    let programs = ["etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"];
+    match programs.map(|program| directory.join(program)).iter().find(|path| !path.is_file()) {
+        Some(path) => Err(format!("{} is missing", path.display())),
+        None => Ok(directory),
+    }
+}
+
 /// A running control plane. Dropping it kills the processes and removes their data.
 pub struct UpstreamControlPlane {
     binaries: PathBuf,
@@ -117,7 +127,6 @@ impl UpstreamControlPlane {
 
     fn spawn(&mut self, program: &str, flags: &str) -> Result<()> {
         let path = self.binaries.join(program);
-        ensure!(path.exists(), "{} is missing", path.display());
         let log_name = format!("{}-{program}.log", self.children.len());
         let log = File::create(self.directory.path().join(&log_name))?;
         let mut command = dev_testkit::command_with_death_signal(path, Signal::SIGKILL);
