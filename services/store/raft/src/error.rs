@@ -47,7 +47,7 @@ pub enum HostError {
     )]
     AlreadyFounded(ClusterId),
     /// Only this cluster is affected. Repair its files or rebuild its replica.
-    #[error("{path} is not a checkpoint that this version can read")]
+    #[error("failed to decode the checkpoint file {path}")]
     Checkpoint { path: PathBuf, source: DecodeError },
     /// Nothing is damaged. The data is readable again once the key-encryption key is available.
     #[error("the key-encryption key for cluster {tenant} is not available")]
