@@ -3,7 +3,7 @@
 //! A list can exceed a cluster's spare memory: a hundred slow clients that each read 100 MB must not use 10 GB. It is
 //! therefore encoded one item at a time while it is sent, and JSON mostly without copying. Protobuf starts with a
 //! length, so its items are encoded twice unless they fit into spare memory. Streamed lists keep their
-//! table rows in the cluster's `EncodingCache`, and their protobuf messages too unless the list is very long.
+//! protobuf messages and table rows in the cluster's `EncodingCache`.
 //!
 //! Not here: selecting the objects (`tenant-registry`).
 
@@ -45,12 +45,8 @@ const ZERO_COPY_MIN_BYTES: usize = 16 * 1024;
 /// Memory of a streamed list: two chunks and the state of gzip.
 const STREAM_BYTES: usize = 512 * 1024;
 
-/// A protobuf list keeps at most this much of its first pass.
+/// A protobuf list keeps at most this much of its first pass. The messages of 150,000 pods would take 400 MB.
 const MAX_KEPT_BYTES: usize = 64 << 20;
-
-/// A protobuf list with more stored bytes keeps and caches nothing. Only a small part of its messages would fit into
-/// `MAX_KEPT_BYTES` and into the cache, so that memory would save little time.
-const MAX_CACHED_LIST_BYTES: usize = 4 * MAX_KEPT_BYTES;
 
 /// Encodes a list, or one page of it, in the negotiated format.
 pub async fn respond(
@@ -113,15 +109,13 @@ pub async fn respond_with_scan(
         MediaType::Protobuf => {
             std::mem::take(&mut scan).append_to(&mut list).await?;
             let (mut pacer, mut lengths) = (Pacer::start(), Vec::with_capacity(list.items.len()));
-            let (mut total_bytes, may_keep) = (0, stored_bytes(&list.items) <= MAX_CACHED_LIST_BYTES);
-            encoder.cache = encoder.cache.filter(|_| may_keep);
+            let mut total_bytes = 0;
             for item in &list.items {
                 pacer.pace().await;
                 let message = budget.convert(item.body(), || encoder.protobuf_item(item)).await??;
                 lengths.push(message.len());
                 total_bytes += message.len();
-                if may_keep
-                    && encoded.len() + 1 == lengths.len()
+                if encoded.len() + 1 == lengths.len()
                     && total_bytes <= MAX_KEPT_BYTES
                     && budget.has_spare_memory()
                 {
