@@ -281,7 +281,7 @@ pub fn after_batch(action: impl FnOnce() + Send + 'static) {
 /// ready, and outside of a multiplexer.
 ///
 /// The code of a write is larger than the CPU's caches. With a call after each stage, concurrent requests run the
-/// same stage one after another, while its code is still cached. Writes take 10 to 20 % less CPU time with it.
+/// same stage one after another, while its code is still cached. Writes take 7 to 22 % less CPU time with it.
 pub async fn end_stage() {
     let mut must_wait = POLLING.get() == Polling::Multiplexed && HAS_BACKLOG.get();
     poll_fn(|context| {

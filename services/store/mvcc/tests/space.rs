@@ -128,7 +128,8 @@ fn outline_is_restored_only_with_exactly_its_entries() {
     }
     let outline = space.image().outline();
     type EncodedEntries = Vec<(usize, Vec<u8>)>;
-    let rows: [(&str, fn(&mut EncodedEntries)); 7] = [
+    type Damage = fn(&mut EncodedEntries);
+    let rows: [(&str, Damage); 7] = [
         ("intact", |_| {}),
         ("one is missing", |entries| drop(entries.pop())),
         ("one is extra", |entries| entries.push(entries[3].clone())),
