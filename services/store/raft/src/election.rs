@@ -2,9 +2,9 @@
 //!
 //! A failed cell leaves thousands of groups without a leader at the same instant. If all campaigned at once,
 //! votes would arrive after their timeouts and every round would fail. So a host limits the number of
-//! concurrent elections, whose requests share frames and whose votes share syncs. Groups with a waiting request go
-//! first. The voters of a group campaign in an order that all of them compute identically, which avoids split votes
-//! and spreads the new leaders over the cells.
+//! concurrent elections, whose requests share frames and whose votes share syncs. The voters of a group
+//! campaign in an order that all of them compute identically, which avoids split votes and spreads the new
+//! leaders over the cells.
 //!
 //! Not here: detecting that a leader has failed (`failure_detector`).
 
@@ -14,8 +14,6 @@ use base_ids::{CellId, ClusterId};
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use store_log::LogPosition;
-use tokio::sync::{Notify, Semaphore};
-use tokio::time::{Instant, sleep};
 
 use crate::member::{Raft, RaftMember};
 use crate::membership::MembershipError;
@@ -25,12 +23,7 @@ use crate::types::{Metrics, ReplicaId, Vote, log_id};
 
 /// Maximum concurrent elections per host. It is low enough for a busy cell to respond within the vote
 /// timeout. At a few milliseconds per batch, it still allows thousands per second.
-const MAX_CONCURRENT_ELECTIONS: usize = 32;
-/// Maximum concurrent elections for which no request waits. It is low, so that the CPU serves the clients that have
-/// reconnected, but still allows hundreds per second. `docs/performance.md` has the measured gain.
-const MAX_BACKGROUND_ELECTIONS: usize = 4;
-/// Time for which a request counts as waiting for a leader. It renews its demand more often than this.
-const DEMAND_DURATION: Duration = Duration::from_secs(1);
+pub(crate) const MAX_CONCURRENT_ELECTIONS: usize = 32;
 /// Delay between the campaigns of consecutive voters in the election order.
 const CAMPAIGN_DELAY_PER_RANK: Duration = Duration::from_millis(100);
 /// Maximum duration of a round of votes or pre-votes: the request timeout plus one sync before it.
@@ -38,42 +31,6 @@ const VOTE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for a successor to catch up, and again for it to take over. Writes are blocked during the second
 /// phase.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The limits on the concurrent elections of one host.
-pub(crate) struct ElectionLimits {
-    all: Semaphore,
-    background: Semaphore,
-}
-
-impl Default for ElectionLimits {
-    fn default() -> ElectionLimits {
-        ElectionLimits {
-            all: Semaphore::new(MAX_CONCURRENT_ELECTIONS),
-            background: Semaphore::new(MAX_BACKGROUND_ELECTIONS),
-        }
-    }
-}
-
-/// Tells a replica's campaign that a request waits for a leader.
-#[derive(Default)]
-pub(crate) struct LeaderDemand {
-    recorded_at: parking_lot::Mutex<Option<Instant>>,
-    recorded: Notify,
-}
-
-impl LeaderDemand {
-    pub(crate) fn record(&self) {
-        *self.recorded_at.lock() = Some(Instant::now());
-        self.recorded.notify_one();
-    }
-
-    /// Resolves once there is a recent demand. Only one task may wait at a time.
-    async fn wait(&self) {
-        while self.recorded_at.lock().is_none_or(|recorded_at| recorded_at.elapsed() > DEMAND_DURATION) {
-            self.recorded.notified().await;
-        }
-    }
-}
 
 impl RaftMember {
     /// Starts an election after this replica's delay in the election order, unless a leader appears first.
@@ -85,23 +42,8 @@ impl RaftMember {
         let initial_vote = raft.metrics().borrow_watched().vote;
         // A candidate that has this replica's vote may be about to win.
         let has_voted = !initial_vote.committed && initial_vote.leader_id.voted_for != self.replica.id;
-        let delay = CAMPAIGN_DELAY_PER_RANK * rank + VOTE_TIMEOUT * u32::from(has_voted);
-        let in_background = async {
-            sleep(delay).await;
-            self.elections.background.acquire().await.ok()
-        };
-        // The delay starts again, because the earlier voters may have received their first request just now too.
-        let on_demand = async {
-            self.leader_demand.wait().await;
-            sleep(delay).await;
-            None
-        };
-        let _background_permit = tokio::select! {
-            biased;
-            permit = on_demand => permit,
-            permit = in_background => permit,
-        };
-        let Ok(_permit) = self.elections.all.acquire().await else { return };
+        tokio::time::sleep(CAMPAIGN_DELAY_PER_RANK * rank + VOTE_TIMEOUT * u32::from(has_voted)).await;
+        let Ok(_permit) = self.elections.acquire().await else { return };
         if raft.metrics().borrow_watched().vote != initial_vote || !self.expire_leader_lease(raft).await {
             return;
         }

@@ -24,6 +24,7 @@ use store_mvcc::{KeySpace, KeySpaceLimits, WriteCommand};
 use tokio::sync::{OnceCell, Semaphore, watch};
 
 use crate::checkpoint::{Checkpoint, CheckpointStore};
+use crate::election::MAX_CONCURRENT_ELECTIONS;
 use crate::encryption::KeyProvider;
 use crate::member::{FIRST_COMMAND_INDEX, HostResources, MAX_HOST_PERMITS, RaftConfigs, RaftMember};
 use crate::message::{PeerRequest, PeerResponse};
@@ -164,7 +165,7 @@ impl RaftHost {
                 in_flight: Arc::new(Semaphore::new(MAX_HOST_PERMITS)),
                 active_groups: Arc::default(),
                 registry: Arc::default(),
-                elections: Arc::default(),
+                elections: Arc::new(Semaphore::new(MAX_CONCURRENT_ELECTIONS)),
             },
             slots: Mutex::default(),
             closed: AtomicBool::new(false),

@@ -21,7 +21,6 @@ use store_mvcc::{KeySpace, Term};
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::Instant;
 
-use crate::election::{ElectionLimits, LeaderDemand};
 use crate::failure_detector::{FailureDetector, GroupView, LeaderTerm};
 use crate::membership::MembershipRegistry;
 use crate::message::{MessageAddress, PeerRequest, PeerResponse};
@@ -63,7 +62,8 @@ pub(crate) struct HostResources {
     pub(crate) in_flight: Arc<Semaphore>,
     pub(crate) active_groups: Arc<ActiveGroups>,
     pub(crate) registry: Arc<MembershipRegistry>,
-    pub(crate) elections: Arc<ElectionLimits>,
+    /// Limits the number of concurrent elections.
+    pub(crate) elections: Arc<Semaphore>,
 }
 
 pub(crate) struct RaftMember {
@@ -73,8 +73,7 @@ pub(crate) struct RaftMember {
     pub(crate) transport: Option<Arc<dyn PeerTransport>>,
     pub(crate) in_flight: Arc<Semaphore>,
     pub(crate) registry: Arc<MembershipRegistry>,
-    pub(crate) elections: Arc<ElectionLimits>,
-    pub(crate) leader_demand: LeaderDemand,
+    pub(crate) elections: Arc<Semaphore>,
     /// Held while this replica campaigns or waits to campaign.
     pub(crate) campaign_lock: Mutex<()>,
     /// Held during a membership change or a leadership transfer.
@@ -161,7 +160,6 @@ impl RaftMember {
             in_flight,
             registry,
             elections,
-            leader_demand: LeaderDemand::default(),
             campaign_lock: Mutex::new(()),
             membership_change_lock: Mutex::new(()),
             group_in_flight: Semaphore::new(MAX_GROUP_PERMITS),

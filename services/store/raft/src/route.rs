@@ -322,7 +322,6 @@ impl RaftMember {
             std::future::pending().await
         };
         let pause = if matches!(self.leader_location(raft), LeaderLocation::Unknown) {
-            self.leader_demand.record();
             ELECTION_POLL_INTERVAL
         } else {
             LEADER_POLL_INTERVAL
@@ -372,12 +371,7 @@ impl RaftMember {
                     return Err("the leader is alive".to_owned());
                 }
                 self.expire_leader_lease(raft).await;
-                let response = raft.pre_vote(vote).await.map_err(|error| error.to_string())?;
-                // A request may be waiting at a candidate whose log is too short, so that only this replica can win.
-                if !response.vote_granted {
-                    self.leader_demand.record();
-                }
-                PeerResponse::Vote(response)
+                PeerResponse::Vote(raft.pre_vote(vote).await.map_err(|error| error.to_string())?)
             }
             PeerRequest::Snapshot { vote, number, offset, total, part } => {
                 match self.add_snapshot_part(vote, number, offset, total, &part).await? {

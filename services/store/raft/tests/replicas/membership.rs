@@ -259,41 +259,29 @@ async fn leaders_of_many_groups_spread_over_the_remaining_cells_after_a_failure(
 
 /// No vote gets a response here, so each election holds its permit until it times out.
 #[tokio::test]
-async fn concurrent_elections_are_limited_and_those_with_a_waiting_request_go_first() {
-    // A group with a request may be among the four that campaign in the background.
-    for (count, with_request, batch) in [(16, 0, 4..=4), (16, 8, 8..=12), (40, 40, 32..=32)] {
-        let cells = TestCells::start(default_config).await;
-        let groups = led_by_the_first(&cells, count).await;
-        tokio::time::pause();
-        // The reads of the setup may have waited for a leader, which counts for a second.
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        let lost = tokio::time::Instant::now();
-        cells.net.first_pre_vote.lock().clear();
-        cells.net.pause(cells.ids[1]);
-        cells.net.cut_off(cells.ids[0], &cells.ids);
-        let requests = groups[..with_request].iter().map(|group| async {
-            // The background elections have their permits by then.
-            tokio::time::sleep(Duration::from_millis(200)).await;
-            group.read_index().await
-        });
-        // Sequential elections would take longer than this.
-        tokio::join!(futures::future::join_all(requests), tokio::time::sleep(Duration::from_secs(7)));
-        let campaigns = cells
-            .net
-            .first_pre_vote
-            .lock()
-            .clone()
-            .into_iter()
-            .filter(|((cell, _), _)| *cell == cells.ids[1]);
-        let mut delays: Vec<Duration> = campaigns.map(|(_, started_at)| started_at - lost).collect();
-        delays.sort();
-        assert!(delays.len() >= count, "not all groups have campaigned: {delays:?}");
-        let first_batch = delays.iter().filter(|delay| **delay < Duration::from_millis(400)).count();
-        assert!(batch.contains(&first_batch), "{with_request}: {delays:?}");
-        tokio::time::resume();
-        cells.net.heal();
-        cells.close().await;
-    }
+async fn concurrent_elections_are_limited() {
+    const BATCH: usize = 32;
+    let cells = TestCells::start(default_config).await;
+    let groups = led_by_the_first(&cells, BATCH + 8).await;
+    tokio::time::pause();
+    let lost = tokio::time::Instant::now();
+    cells.net.first_pre_vote.lock().clear();
+    cells.net.pause(cells.ids[1]);
+    cells.net.cut_off(cells.ids[0], &cells.ids);
+    // Sequential elections would take twice this long.
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let campaigns =
+        cells.net.first_pre_vote.lock().clone().into_iter().filter(|((cell, _), _)| *cell == cells.ids[1]);
+    let mut delays: Vec<Duration> = campaigns.map(|(_, started_at)| started_at - lost).collect();
+    delays.sort();
+    assert!(delays.len() >= groups.len(), "not all groups have campaigned: {delays:?}");
+    assert!(
+        delays[BATCH] > Duration::from_millis(400),
+        "more than one batch campaigned concurrently: {delays:?}"
+    );
+    tokio::time::resume();
+    cells.net.heal();
+    cells.close().await;
 }
 
 /// Creates groups led by the first cell, and returns their handles on the second cell.
