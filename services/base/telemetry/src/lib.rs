@@ -7,9 +7,11 @@
 //! Not here: metric definitions. Each plane registers its own in a [`Registry`] that is passed to it.
 
 mod export;
+mod lazy_span;
 mod rate_limit;
 mod trace;
 
+pub use lazy_span::{LazySpan, current_span};
 use opentelemetry::trace::TracerProvider as _;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 pub use prometheus_client::registry::Registry;
@@ -88,6 +90,10 @@ impl Drop for TelemetryGuard {
 pub fn init(options: &TelemetryOptions) -> Result<TelemetryGuard, TelemetryError> {
     let (subscriber, guard) = subscriber(options, std::io::stderr)?;
     subscriber.try_init().map_err(TelemetryError::AlreadyInitialized)?;
+    // A directive such as `[request{verb=get}]=debug` needs the span before it can enable a line.
+    if options.otlp_endpoint.is_none() && !options.filter.contains('[') {
+        lazy_span::allow_deferral();
+    }
     Ok(guard)
 }
 
@@ -123,7 +129,8 @@ where
             .with(filter)
             .with(rate_limit::LogRateLimit::default())
             .with(trace_layer)
-            .with(log_layer),
+            .with(log_layer)
+            .with(lazy_span::EnterLazySpan),
         TelemetryGuard { provider },
     ))
 }

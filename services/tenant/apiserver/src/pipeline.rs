@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use api_machinery::{Status, truncate_text};
 use base_fair_cpu::end_stage;
-use base_telemetry::CallerTrust;
+use base_telemetry::{CallerTrust, LazySpan};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_TYPE, DATE, USER_AGENT};
@@ -31,7 +31,6 @@ use tenant_auth::{AuthenticationError, CertificateCache, CredentialChain, Reques
 use tenant_client::UserInfo;
 use tenant_request_budget::{AdmittedRequest, RequestPriority};
 use tokio::time::Instant;
-use tracing::{Instrument, Span};
 
 use crate::aggregation;
 use crate::audit::{self, AuditedUsers, RequestAudit};
@@ -88,15 +87,7 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     let dry_run = if query.non_empty("dryRun").is_some() { "All" } else { "" };
     let system_client = system_client(header_str(&request, &USER_AGENT));
     let error_format = accept.choose_for_error();
-    let span = tracing::info_span!(
-        "request",
-        tenant = %plane.tenant_text,
-        id = %request_id,
-        verb = %truncate_text(&info.verb, MAX_LOGGED_BYTES),
-        path = %truncate_text(&info.path, MAX_LOGGED_BYTES),
-        client.address = client_address(request.extensions()).map(tracing::field::display),
-        otel.kind = "server",
-    );
+    let span = request_span(&plane, &request, &info, &request_id);
     let warnings = WarningRecorder::default();
 
     let annotations = AuditAnnotations::default();
@@ -116,7 +107,7 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     let mut delivery = DeliveryPolicy::default();
     let mut audit: Option<Box<RequestAudit>> = None;
     let outcome = {
-        let (span, outputs) = (span.clone(), (&mut delivery, &mut audit));
+        let (span, outputs) = (&span, (&mut delivery, &mut audit));
         // Pinned in place, because each wrapper would copy it.
         let work = pin!(process(plane.clone(), peer, parsed, span, &mut classification, &mut meter, outputs));
         AssertUnwindSafe(work).catch_unwind().await
@@ -138,7 +129,8 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
             }
             if status.code >= 500 {
                 let message = truncate_text(&status.message, MAX_LOGGED_BYTES);
-                span.in_scope(|| tracing::info!(code = status.code, message = %message, "request failed"));
+                span.force()
+                    .in_scope(|| tracing::info!(code = status.code, message = %message, "request failed"));
             }
             encode::status(&status, error_format)
         }
@@ -148,7 +140,7 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
                 audit.record_panic();
             }
             let panic_message = panic_text(&*panic);
-            span.in_scope(|| tracing::error!(panic_message, "request panicked"));
+            span.force().in_scope(|| tracing::error!(panic_message, "request panicked"));
             // The client receives only the request ID. The panic message is logged for the operator.
             let status = Status::internal(format!("the request failed in the server (id {request_id})"));
             encode::status(&status, error_format)
@@ -163,7 +155,9 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     if let Some(audit) = audit {
         response = audit.finish(response);
     }
-    base_telemetry::record_response(&span, code, || labels.span_name());
+    if let Some(span) = span.get() {
+        base_telemetry::record_response(span, code, || labels.span_name());
+    }
     if matches!(labels.verb, "GET" | "LIST") {
         response = with_size_metric(&plane, &series, response);
     }
@@ -178,6 +172,15 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     let latency = (!long_running).then_some(duration);
     plane.request_series.record(plane.clock.now(), code, latency, || plane.registry.group().space().usage());
     meter.finish(response, is_watch, waited)
+}
+
+fn request_span(plane: &ControlPlane, request: &Request, info: &RequestInfo, id: &Arc<str>) -> LazySpan {
+    let (tenant, id, address) = (plane.tenant_text.clone(), id.clone(), client_address(request.extensions()));
+    let [verb, path] = [&info.verb, &info.path].map(|text| truncate_text(text, MAX_LOGGED_BYTES).to_string());
+    LazySpan::new(move || {
+        let address = address.map(tracing::field::display);
+        tracing::info_span!("request", %tenant, %id, %verb, %path, client.address = address, otel.kind = "server")
+    })
 }
 
 struct ParsedRequest {
@@ -197,7 +200,7 @@ async fn process(
     plane: Arc<ControlPlane>,
     peer: PeerCertificates,
     mut parsed: ParsedRequest,
-    span: Span,
+    span: &LazySpan,
     classification: &mut Classification,
     meter: &mut RequestMeter<'_>,
     (delivery, audit): (&mut DeliveryPolicy, &mut Option<Box<RequestAudit>>),
@@ -218,7 +221,7 @@ async fn process(
     let (mut user, chain) = {
         let identity = match parsed.request.extensions().get() {
             Some(PreauthorizedUser(user)) => Ok((user.clone(), CredentialChain::default(), None)),
-            None => authenticate(&plane, peer, &parsed.request, &parsed.info, &parsed.warnings, &span),
+            None => authenticate(&plane, peer, &parsed.request, &parsed.info, &parsed.warnings, span),
         };
         let unknown = UserInfo::default();
         let users = match &identity {
@@ -235,7 +238,9 @@ async fn process(
     }
     let headers = parsed.request.headers();
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    base_telemetry::continue_trace(&span, header, trace_trust(&user));
+    if let Some(span) = span.get() {
+        base_telemetry::continue_trace(span, header, trace_trust(&user));
+    }
 
     let is_mounted_stream =
         mount_for(&plane, &parsed.info).is_some_and(|mount| mount.is_long_running(&parsed.info.path));
@@ -247,7 +252,7 @@ async fn process(
     let admitted = budget::admit(request_budget, &parsed.request, long_running)?;
     let response = {
         let served = pin!(serve(plane, parsed, timeout, user, chain, &admitted, classification));
-        base_fair_cpu::describe(delivery.activity.clone(), served).instrument(span).await?
+        span.instrument(pin!(base_fair_cpu::describe(delivery.activity.clone(), served))).await?
     };
     if budget::keeps_allowance(priority, &response) {
         delivery.allowance = admitted.into_allowance().map(Arc::new);
@@ -476,7 +481,7 @@ fn authenticate(
     request: &Request,
     info: &RequestInfo,
     warnings: &WarningRecorder,
-    span: &Span,
+    span: &LazySpan,
 ) -> Result<(UserInfo, CredentialChain, Option<UserInfo>), Status> {
     let credentials = RequestCredentials { peer_certificates: &peer, headers: request.headers() };
     let empty_cache = CertificateCache::default();
@@ -498,7 +503,7 @@ fn authenticate(
         }
         Err(error) => {
             if let AuthenticationError::Unauthorized(reason) = &error {
-                tracing::debug!(parent: span, reason, "unauthorized");
+                tracing::debug!(parent: span.force(), reason, "unauthorized");
             }
             Err(error.to_status())
         }

@@ -107,7 +107,7 @@ fn spawn_relay(
     let client = upgrade.ok_or_else(|| Status::bad_request("Upgrade request required"))?;
     let backend = hyper::upgrade::on(&mut response);
     let split_frames = is_websocket(response.headers());
-    let span = tracing::Span::current();
+    let span = base_telemetry::current_span();
     let long_running_guard = request.long_running_guard.lock().take();
     let relay = request.plane.with_cpu_share(async move {
         let _running = long_running_guard;
