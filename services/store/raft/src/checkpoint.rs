@@ -420,7 +420,8 @@ impl CheckpointStore {
         let _account = account.map(MemoryAccount::enter);
         let space = if format.manifest {
             let manifest = CheckpointManifest::decode(&image).map_err(self.unreadable(tenant))?;
-            let entries = self.parts.read_entries(cipher.filter(|_| format.encrypted), tenant, &manifest)?;
+            let entries =
+                self.parts.read_entries(cipher.filter(|_| format.encrypted), tenant, &manifest, account)?;
             KeySpace::restore_outline(limits, &manifest.outline, entries)
         } else {
             KeySpace::restore(limits, &image)

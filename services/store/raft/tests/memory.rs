@@ -38,6 +38,22 @@ async fn wait_for_charge(case: &str, space: &KeySpace, expected: Range<u64>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_decoding_thread_charges_the_tenant() {
+    const LARGE_OBJECTS: u64 = 600;
+    let mut cells = TestCells::start(|config| config.accounts = Some(Arc::new(NewAccounts))).await;
+    let (leader, body) = (cells.group(0).await, "x".repeat(OBJECT_BYTES as usize));
+    for number in 0..LARGE_OBJECTS {
+        leader.write(put(&number.to_string(), &body, KeyPrecondition::Absent)).await.expect("a write");
+    }
+    cells.host(0).checkpoint(cells.tenant).await.expect("a checkpoint");
+    cells.stop(0).await;
+    cells.boot(0).await;
+    let bytes = LARGE_OBJECTS * OBJECT_BYTES;
+    wait_for_charge("restored", cells.group(0).await.space(), bytes..bytes * 5 / 4).await;
+    cells.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_replica_charges_its_objects_to_the_tenant() {
     let mut cells = TestCells::start(|config| config.accounts = Some(Arc::new(NewAccounts))).await;
     let (leader, body) = (cells.group(0).await, "x".repeat(OBJECT_BYTES as usize));

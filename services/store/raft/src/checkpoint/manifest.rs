@@ -5,6 +5,7 @@
 //! each entry. Entries are immutable, so the next checkpoint writes only those that are not in any part yet.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Range;
 
 use store_mvcc::{DecodeError, ImageOutline, Revision, WireReader, WireWriter};
 
@@ -44,7 +45,28 @@ pub(super) struct PartSpan {
     pub(super) length: usize,
 }
 
+/// A part and the entries in it.
+pub(super) struct PartContent {
+    pub(super) number: u64,
+    pub(super) info: PartInfo,
+    /// The index of each entry in the manifest, and its bytes in the decrypted part.
+    pub(super) entries: Vec<(usize, Range<usize>)>,
+}
+
 impl CheckpointManifest {
+    /// Returns the content of each part, in the order of their numbers.
+    pub(super) fn contents(&self) -> impl Iterator<Item = PartContent> {
+        let mut by_part: BTreeMap<u64, Vec<_>> = BTreeMap::new();
+        for (index, ManifestEntry { span, .. }) in self.entries.iter().enumerate() {
+            by_part.entry(span.part).or_default().push((index, span.offset..span.offset + span.length));
+        }
+        self.parts.iter().map(move |(&number, &info)| PartContent {
+            number,
+            info,
+            entries: by_part.remove(&number).unwrap_or_default(),
+        })
+    }
+
     /// Returns, for each entry of `next`, its reusable location, or `None` if it must be written.
     pub(super) fn reusable_spans(&self, next: &ImageOutline, mode: CheckpointMode) -> Vec<Option<PartSpan>> {
         let span_by_revision: HashMap<Revision, PartSpan> = self

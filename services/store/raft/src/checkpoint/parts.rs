@@ -4,16 +4,19 @@
 //! and old parts are deleted only after a manifest without them is durable. A crash at any point therefore
 //! leaves one complete checkpoint, and possibly extra parts that the next checkpoint removes.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::io;
-use std::sync::Arc;
+use std::panic::resume_unwind;
+use std::sync::{Arc, OnceLock};
 
 use base_ids::ClusterId;
+use base_memory::MemoryAccount;
 use parking_lot::Mutex;
 use store_log::FileSystem;
 use store_mvcc::{DecodeError, DecodedEntry, ImageOutline, WireWriter};
+use tokio::sync::Semaphore;
 
-use super::manifest::{CheckpointManifest, ManifestEntry, PartInfo, PartSpan};
+use super::manifest::{CheckpointManifest, ManifestEntry, PartContent, PartInfo, PartSpan};
 use super::{CheckpointMode, read_file, remove_file};
 use crate::HostError;
 use crate::encryption::{EncryptionContext, ReplicaCipher};
@@ -22,11 +25,18 @@ use crate::encryption::{EncryptionContext, ReplicaCipher};
 /// needed to compact a full disk.
 const PART_BYTES: usize = 2 << 20;
 
+/// A checkpoint gets one extra decoding thread for each multiple of this size. Less takes only milliseconds.
+const BYTES_PER_EXTRA_THREAD: u64 = 16 << 20;
+/// With more threads, the serial steps of a restore would take most of its time.
+const MAX_EXTRA_THREADS: usize = 7;
+
 pub(super) struct PartStore {
     files: Arc<dyn FileSystem>,
     /// The existing parts of each tenant. The directory is listed only once, because it holds the files of
     /// all tenants.
     numbers: Mutex<HashMap<ClusterId, BTreeSet<u64>>>,
+    /// Limits the extra decoding threads of all restores to one per CPU. They run outside the fair CPU scheduler.
+    extra_threads: Semaphore,
 }
 
 impl PartStore {
@@ -35,7 +45,9 @@ impl PartStore {
         for (tenant, number) in files.list()?.iter().filter_map(|name| parse_file_name(name)) {
             numbers.entry(tenant).or_default().insert(number);
         }
-        Ok(PartStore { files, numbers: Mutex::new(numbers) })
+        let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        let extra_threads = Semaphore::new(cpus.min(MAX_EXTRA_THREADS));
+        Ok(PartStore { files, numbers: Mutex::new(numbers), extra_threads })
     }
 
     pub(super) fn tenants(&self) -> Vec<ClusterId> {
@@ -122,63 +134,84 @@ impl PartStore {
             (copied, shift) = (*start, shift + span.length);
         }
         image[copied + shift..].copy_from_slice(&manifest.outline[copied..]);
-        self.visit_entries(cipher, tenant, manifest, |index, bytes| {
-            image[starts[index]..][..bytes.len()].copy_from_slice(bytes);
-            Ok(())
-        })?;
+        for content in manifest.contents() {
+            self.visit_entries(cipher, tenant, content, |index, bytes| {
+                image[starts[index]..][..bytes.len()].copy_from_slice(bytes);
+                Ok(())
+            })?;
+        }
         Ok(image)
     }
 
-    /// Decodes the entries of `manifest`, and returns them in its order with their offsets in the outline.
+    /// Decodes the entries of `manifest` and charges them to `account`. Returns them in the manifest's order, with their
+    /// offsets in the outline. A large checkpoint is decoded on several threads.
     pub(super) fn read_entries(
         &self,
         cipher: Option<&ReplicaCipher>,
         tenant: ClusterId,
         manifest: &CheckpointManifest,
+        account: Option<&MemoryAccount>,
     ) -> Result<impl Iterator<Item = (usize, DecodedEntry)> + use<>, HostError> {
-        let mut entries: Vec<_> = manifest.entries.iter().map(|_| None).collect();
-        self.visit_entries(cipher, tenant, manifest, |index, bytes| {
-            entries[index] = Some((manifest.entries[index].outline_offset, DecodedEntry::decode(bytes)?));
-            Ok(())
+        let remaining: Mutex<VecDeque<_>> = Mutex::new(manifest.contents().collect());
+        let entries: Vec<_> = manifest.entries.iter().map(|_| OnceLock::new()).collect();
+        // Returns false if no part is left.
+        let decode_next = || -> Result<bool, HostError> {
+            let _account = account.map(MemoryAccount::enter);
+            let Some(content) = remaining.lock().pop_front() else { return Ok(false) };
+            let decoded = self.visit_entries(cipher, tenant, content, |index, bytes| {
+                let entry = DecodedEntry::decode(bytes)?;
+                entries[index].get_or_init(|| (manifest.entries[index].outline_offset, entry));
+                Ok(())
+            });
+            decoded.inspect_err(|_| remaining.lock().clear()).map(|()| true)
+        };
+        let desired_threads = manifest.parts_bytes() / BYTES_PER_EXTRA_THREAD;
+        std::thread::scope(|scope| {
+            let mut threads = Vec::new();
+            while decode_next()? {
+                if (threads.len() as u64) < desired_threads
+                    && let Ok(permit) = self.extra_threads.try_acquire()
+                {
+                    let decode_all = move || -> Result<(), HostError> {
+                        let _permit = permit;
+                        while decode_next()? {}
+                        Ok(())
+                    };
+                    // If a thread cannot be started, the others decode its parts.
+                    let builder = std::thread::Builder::new().name("store-restore".to_owned());
+                    threads.extend(builder.spawn_scoped(scope, decode_all));
+                }
+            }
+            threads
+                .into_iter()
+                .try_for_each(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
         })?;
-        Ok(entries.into_iter().flatten())
+        Ok(entries.into_iter().filter_map(OnceLock::into_inner))
     }
 
-    /// Calls `visit` with the index and the bytes of each entry of `manifest`. One part is in memory at a time.
+    /// Reads one part, and calls `visit` with the index and the bytes of each of its entries.
     fn visit_entries(
         &self,
         cipher: Option<&ReplicaCipher>,
         tenant: ClusterId,
-        manifest: &CheckpointManifest,
+        PartContent { number, info, entries }: PartContent,
         mut visit: impl FnMut(usize, &[u8]) -> Result<(), DecodeError>,
     ) -> Result<(), HostError> {
-        let mut indexes_by_part: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
-        for (index, entry) in manifest.entries.iter().enumerate() {
-            indexes_by_part.entry(entry.span.part).or_default().push(index);
+        let name = file_name(tenant, number);
+        let path = || self.files.path(&name);
+        let damaged =
+            |detail| HostError::Checkpoint { path: path(), source: DecodeError::Invalid { at: 0, detail } };
+        let read = read_file(&*self.files, &name);
+        let mut bytes = read.map_err(|source| HostError::Io { operation: "read", path: path(), source })?;
+        if bytes.len() as u64 != info.bytes || crc32fast::hash(&bytes) != info.checksum {
+            return Err(damaged("checksum mismatch"));
         }
-        for (number, part) in &manifest.parts {
-            let name = file_name(tenant, *number);
-            let path = || self.files.path(&name);
-            let damaged = |detail| HostError::Checkpoint {
-                path: path(),
-                source: DecodeError::Invalid { at: 0, detail },
-            };
-            let read = read_file(&*self.files, &name);
-            let mut bytes =
-                read.map_err(|source| HostError::Io { operation: "read", path: path(), source })?;
-            if bytes.len() as u64 != part.bytes || crc32fast::hash(&bytes) != part.checksum {
-                return Err(damaged("checksum mismatch"));
-            }
-            if cipher
-                .is_some_and(|cipher| cipher.decrypt(EncryptionContext::Part(*number), &mut bytes).is_none())
-            {
-                return Err(damaged("a part is encrypted with another key"));
-            }
-            for index in indexes_by_part.remove(number).unwrap_or_default() {
-                let PartSpan { offset, length, .. } = manifest.entries[index].span;
-                visit(index, &bytes[offset..offset + length])
-                    .map_err(|source| HostError::Checkpoint { path: path(), source })?;
-            }
+        if cipher.is_some_and(|cipher| cipher.decrypt(EncryptionContext::Part(number), &mut bytes).is_none())
+        {
+            return Err(damaged("a part is encrypted with another key"));
+        }
+        for (index, range) in entries {
+            visit(index, &bytes[range]).map_err(|source| HostError::Checkpoint { path: path(), source })?;
         }
         Ok(())
     }

@@ -244,6 +244,21 @@ async fn lost_or_altered_part_is_reported_and_rewritten_by_a_running_replica() {
     assert_eq!(content_checksum(&after_power_loss(&disk).await.expect("mended")), content_checksum(&group));
 }
 
+/// 36 MB are enough for three decoding threads. Any of them may be the one that reads a damaged part.
+#[tokio::test(flavor = "multi_thread")]
+async fn checkpoint_that_several_threads_decode_is_complete_or_names_its_damaged_part() {
+    let (disk, _host, group) = with_values(4500).await;
+    assert_eq!(content_checksum(&after_power_loss(&disk).await.expect("whole")), content_checksum(&group));
+    let parts = files_ending(&disk, ".part");
+    assert!(parts.len() >= 16, "{parts:?}");
+    for part in parts.iter().step_by(3) {
+        let altered = disk.crash();
+        altered.checkpoints.corrupt(part, |bytes| bytes[999] ^= 1);
+        let error = after_power_loss(&altered).await.expect_err("damage");
+        assert!(error.to_string().contains(part), "{error}");
+    }
+}
+
 /// Tries every frame of the cluster. Without its identity frame, the group could be mistaken for an
 /// incomplete one.
 #[tokio::test(flavor = "multi_thread")]
