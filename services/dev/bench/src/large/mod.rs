@@ -166,7 +166,7 @@ impl LargeCluster<'_> {
             eprintln!("last failed call: {failure}");
         }
         self.report(format!("p99 of mutating calls {phase}"), writes.summary(), target);
-        self.report("p99 of the small neighbor meanwhile", neighbor.summary(), "under 50 ms");
+        self.report(format!("p99 of the small neighbor {phase}"), neighbor.summary(), "under 50 ms");
     }
 
     fn started_pods(&self) -> usize {
@@ -262,7 +262,11 @@ impl LargeCluster<'_> {
         self.report(format!("p99 of listing all {pods} pods"), lists.take().summary(), "under 30 s");
         self.report("p99 from a new Deployment to its running pods", startups.take().summary(), "under 5 s");
         self.report("the cell's CPU under the steady load", format!("{percent:.0} % of a core"), "");
-        self.report("lists of a node's pods so far", self.counters.pod_lists.load(Relaxed).to_string(), "");
+        self.report(
+            "lists of a node's pods before the restart",
+            self.counters.pod_lists.load(Relaxed).to_string(),
+            "",
+        );
         self.report_memory("the cell's memory", "under 2048 MiB")
     }
 
@@ -326,7 +330,11 @@ impl LargeCluster<'_> {
         self.report("the same, until all nodes watch their pods", seconds(killed.elapsed()), "");
         self.start_small_deployment("after-restart").await?;
         self.report("the same, until the pods of a new Deployment run", seconds(killed.elapsed()), "");
-        self.report("lists of a node's pods so far", self.counters.pod_lists.load(Relaxed).to_string(), "");
+        self.report(
+            "lists of a node's pods in the whole run",
+            self.counters.pod_lists.load(Relaxed).to_string(),
+            "",
+        );
         self.report_memory("the restarted cell's memory", "under 2048 MiB")?;
         let path = "/api/v1/namespaces/default/events?fieldSelector=reason%3DNodeNotReady";
         let events: Value = serde_json::from_slice(&self.admin.get(path).await?)?;
