@@ -105,6 +105,7 @@ impl CompareBench {
             "times the floor",
             "p99 latency",
             "upstream's p99",
+            "the floor's p99",
         ];
         print_cells(header, &lines);
         Ok(())
@@ -162,7 +163,7 @@ fn cells(
     roadstead: &Measurement,
     upstream: Option<&Measurement>,
     floor: Option<&Measurement>,
-) -> [String; 9] {
+) -> [String; 10] {
     let ours = roadstead.cpu_per_operation;
     let ratio = upstream.map(|upstream| upstream.cpu_per_operation.div_duration_f64(ours));
     let target = match (target, ratio) {
@@ -182,6 +183,7 @@ fn cells(
         factor(floor.map(|floor| ours.div_duration_f64(floor.cpu_per_operation))),
         time(roadstead.p99),
         time(upstream.and_then(|upstream| upstream.p99)),
+        time(floor.and_then(|floor| floor.p99)),
     ]
 }
 
