@@ -308,17 +308,17 @@ impl Cell {
         let watchdog =
             config.stall_timeout.map(|timeout| containment::Watchdog::start(shared.clone(), timeout));
         let watchdog = watchdog.transpose().map_err(CellError::Watchdog)?.map(Arc::new);
-        let bind = async |address: SocketAddr| {
-            let bound = match TcpListener::bind(address).await {
+        let bind = |address: SocketAddr| {
+            let bound = match base_net::listener::bind(address) {
                 Err(error) if error.kind() == std::io::ErrorKind::AddrInUse && config.any_port_if_taken => {
-                    TcpListener::bind(SocketAddr::new(address.ip(), 0)).await
+                    base_net::listener::bind(SocketAddr::new(address.ip(), 0))
                 }
                 bound => bound,
             };
             bound.map_err(|cause| CellError::Listen { address, cause })
         };
-        let rpc = bind(config.rpc_listen).await?;
-        let api = bind(config.api_listen).await?;
+        let rpc = bind(config.rpc_listen)?;
+        let api = bind(config.api_listen)?;
         let address_of = |listener: &TcpListener, address: SocketAddr| {
             listener.local_addr().map_err(|cause| CellError::Listen { address, cause })
         };

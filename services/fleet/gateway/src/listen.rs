@@ -3,16 +3,13 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
+use base_net::listener::BACKLOG;
 use nix::errno::Errno;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{IpFreebind, Ipv6V6Only, ReusePort};
 use tokio::net::{TcpListener, TcpSocket};
 
 use crate::GatewayError;
-
-/// The listen backlog. It holds the clients of another gateway that has failed. The kernel lowers it to
-/// `net.core.somaxconn`.
-const BACKLOG: u32 = 4096;
 
 /// Binds every address that no other one covers. Only the first must exist already: the network of machines
 /// can be created after the gateway starts, and a floating address can be on another machine.

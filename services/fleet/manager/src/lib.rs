@@ -334,8 +334,7 @@ impl Manager {
         cell_resync::adopt_from_all_cells(&state).await?;
         changefeed::load(&state).await?;
         let listen_error = |cause| ManagerError::Listen { address: state.config.rpc_listen, cause };
-        let rpc_listener =
-            tokio::net::TcpListener::bind(state.config.rpc_listen).await.map_err(listen_error)?;
+        let rpc_listener = base_net::listener::bind(state.config.rpc_listen).map_err(listen_error)?;
         let rpc_address = rpc_listener.local_addr().map_err(listen_error)?;
         members::this_manager::start(&state, rpc_address).await?;
         rpc::serve(&state, rpc_listener);

@@ -75,7 +75,6 @@ use hyper::server::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
-use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tower::ServiceExt;
 
@@ -116,7 +115,7 @@ pub(crate) async fn serve(state: Arc<ManagerState>, tasks: &TaskGroup) -> Result
     let address = state.config.listen;
     https::refresh(&state, SystemTime::now()).await?;
     let listener =
-        TcpListener::bind(address).await.map_err(|cause| ManagerError::Listen { address, cause })?;
+        base_net::listener::bind(address).map_err(|cause| ManagerError::Listen { address, cause })?;
     let bound = listener.local_addr().map_err(|cause| ManagerError::Listen { address, cause })?;
     tasks.spawn(https::run(state.clone()));
     if matches!(state.config.https, https::HttpsConfig::Acme { .. }) {
