@@ -40,7 +40,8 @@ SPECS_PER_ARGUMENT = 200
 
 
 def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
+    # The gateway binds all loopback addresses, so the port must be free on every address.
+    with socket.create_server(("0.0.0.0", 0)) as listener:
         return listener.getsockname()[1]
 
 
