@@ -130,7 +130,7 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
             if status.code >= 500 {
                 let message = truncate_text(&status.message, MAX_LOGGED_BYTES);
                 span.force()
-                    .in_scope(|| tracing::info!(code = status.code, message = %message, "request failed"));
+                    .in_scope(|| tracing::info!(code = status.code, error = %message, "request failed"));
             }
             encode::status(&status, error_format)
         }
@@ -503,7 +503,7 @@ fn authenticate(
         }
         Err(error) => {
             if let AuthenticationError::Unauthorized(reason) = &error {
-                tracing::debug!(parent: span.force(), reason, "unauthorized");
+                span.force().in_scope(|| tracing::debug!(reason, "unauthorized"));
             }
             Err(error.to_status())
         }
