@@ -119,7 +119,8 @@ impl Accounts {
     pub(crate) fn get(&self, config: &AwsConfig, role: Option<&AssumedRole>) -> Arc<Account> {
         let Some(role) = role else { return self.operator.clone() };
         let key = (role.role_arn.clone(), role.external_id.clone());
-        let (mut assumed, now) = (self.assumed.lock(), Instant::now());
+        let mut assumed = self.assumed.lock();
+        let now = Instant::now();
         if assumed.len() >= MAX_ACCOUNTS && !assumed.contains_key(&key) {
             let oldest = assumed.values().map(|(used, _)| *used).min();
             assumed.retain(|_, (used, _)| Some(*used) != oldest);

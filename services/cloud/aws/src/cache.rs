@@ -186,7 +186,8 @@ impl<K: Eq + Hash, V: Clone> ExpiringMap<K, V> {
         entries.get(key).filter(|(expires, _)| Instant::now() < *expires).map(|(_, value)| value.clone())
     }
     pub(crate) fn insert(&self, key: K, value: V) {
-        let (mut entries, now) = (self.entries.lock(), Instant::now());
+        let mut entries = self.entries.lock();
+        let now = Instant::now();
         entries.retain(|_, (expires, _)| now < *expires);
         entries.insert(key, (now + self.lifetime, value));
     }

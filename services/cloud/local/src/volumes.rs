@@ -58,7 +58,8 @@ pub(crate) struct VolumeStore {
 
 impl LocalProvider {
     pub(crate) async fn ensure_storage(&self, spec: &ResourceSpec) -> Result<CloudResource, CloudError> {
-        let (spec, machines) = (spec.clone(), self.machines()?.list(spec.cluster));
+        let spec = spec.clone();
+        let machines = self.machines()?.list(spec.cluster);
         self.with_volumes(move |store| store.ensure(&spec, &machines)).await
     }
 
@@ -287,7 +288,8 @@ impl VolumeStore {
         let CloudResource { id, zone, .. } = &record.resource;
         let is_valid = machines.iter().any(|machine| machine.id == *machine_id && machine.zone == *zone);
         ensure!(is_valid, invalid(format!("the cluster has no machine {machine_id} in zone {zone}")));
-        let (id, link) = (id.clone(), self.dir.join(id).join(machine_id));
+        let link = self.dir.join(id).join(machine_id);
+        let id = id.clone();
         let device_path = Some(link.display().to_string());
         record.resource.attachment = Some(VolumeAttachment { machine_id: machine_id.clone(), device_path });
         // Save the attachment before creating the device's symbolic link, so that the provider knows of every

@@ -243,7 +243,9 @@ impl StorageFile for OpenFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         tracing::trace!(offset, length = bytes.len(), "write");
         journal::record((offset, bytes.len()));
-        let (mut device, mut inode, start) = (self.disk.0.lock(), self.inode.lock(), offset as usize);
+        let mut device = self.disk.0.lock();
+        let mut inode = self.inode.lock();
+        let start = offset as usize;
         if device.full && start + bytes.len() > inode.cached.len() {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -262,7 +264,8 @@ impl StorageFile for OpenFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let (mut device, mut inode) = (self.disk.0.lock(), self.inode.lock());
+        let mut device = self.disk.0.lock();
+        let mut inode = self.inode.lock();
         let outcome = device.check_fault();
         let ignores_sync = device.ignores_syncs && !inode.durable.is_empty();
         if device.crashed.is_none() && !ignores_sync {

@@ -155,7 +155,9 @@ impl PeerTransport for SimulatedTransport {
         tenant: ClusterId,
         bytes: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let (mut network, from, to) = (self.network.lock(), self.cell, cell_number(cell));
+        let mut network = self.network.lock();
+        let from = self.cell;
+        let to = cell_number(cell);
         let Some(boot) = network.links[from][to].boot.filter(|_| self.disk.crash_cause().is_none()) else {
             let reason = "not connected".to_owned();
             return std::future::ready(Err(TransportError::Unreachable { cell, reason })).boxed();

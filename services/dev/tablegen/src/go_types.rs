@@ -191,7 +191,8 @@ fn parse(text: &str, package: Option<&str>, source: &mut GoTypes) {
 /// Go type.
 fn parse_field(line: &str) -> Option<(String, String)> {
     let mut tokens = line.split_whitespace();
-    let (_, typ) = (tokens.next().filter(|word| !word.starts_with("//"))?, tokens.next()?);
+    let _name = tokens.next().filter(|word| !word.starts_with("//"))?;
+    let typ = tokens.next()?;
     let tags = line.split_once('`')?.1;
     let json = tags.split_once("json:\"")?.1.split(['"', ',']).next()?;
     (tags.contains("protobuf:\"") && !json.is_empty()).then(|| (json.to_owned(), typ.to_owned()))

@@ -131,12 +131,11 @@ impl ManagerDb {
         api_address: SocketAddr,
         capacity: u32,
     ) -> Result<(), DbError> {
-        let (name, zone, host) = (name.clone(), String::new(), name.to_string());
         self.put_cell(&CellRegistration {
             id,
-            name,
-            zone,
-            host,
+            name: name.clone(),
+            zone: String::new(),
+            host: name.to_string(),
             rpc_address,
             api_address,
             capacity,

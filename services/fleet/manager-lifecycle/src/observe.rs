@@ -224,7 +224,8 @@ impl ObservedFleet {
 
     /// Returns the faults that reachable cells report.
     pub fn faults(&self) -> Vec<(CellId, ClusterId, ClusterFault)> {
-        let (snapshot, mut faults) = (self.snapshot.read(), Vec::new());
+        let snapshot = self.snapshot.read();
+        let mut faults = Vec::new();
         for (cell, status) in &snapshot.cells {
             let reported = status.iter().flat_map(|status| &status.faults);
             faults.extend(reported.map(|(cluster, fault)| (*cell, *cluster, fault.clone())));

@@ -151,12 +151,11 @@ impl Manager {
         capacity: u32,
     ) -> BoxFuture<'a, Result<Vec<UnservedCluster>, ManagerError>> {
         Box::pin(async move {
-            let (name, zone, host) = (name.clone(), String::new(), name.to_string());
             let cell = db::CellRegistration {
                 id,
-                name,
-                zone,
-                host,
+                name: name.clone(),
+                zone: String::new(),
+                host: name.to_string(),
                 rpc_address,
                 api_address,
                 capacity,

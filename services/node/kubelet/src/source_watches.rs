@@ -73,7 +73,8 @@ impl SourceWatches {
 
     /// Subscribes to changes of the objects that the pod mounts, and starts the missing watches.
     pub fn subscribe(&self, pod: &Pod) -> SourceSubscription {
-        let (mut signals, mut receivers) = (self.signals.lock(), Vec::new());
+        let mut signals = self.signals.lock();
+        let mut receivers = Vec::new();
         for (kind, name) in mounted_sources(pod) {
             let key = (kind, pod.namespace().to_owned(), name.to_owned());
             if let Some(signal) = signals.get(&key) {

@@ -129,7 +129,8 @@ impl Watchers {
     /// Wakes the watches that `event` may concern.
     pub(crate) fn notify(&self, event: &StoreEvent) {
         self.changed.notify_waiters();
-        let (filtered, mut matched_count) = (self.filtered.lock(), 0);
+        let filtered = self.filtered.lock();
+        let mut matched_count = 0;
         for index in &filtered.indexes {
             let current = (index.hash)(&event.entry);
             let previous = event.previous.as_deref().map(index.hash).filter(|hash| *hash != current);

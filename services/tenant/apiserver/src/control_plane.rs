@@ -232,7 +232,8 @@ impl ControlPlane {
     /// Replaces the `dns_names` and `ip_addresses` of the configuration. If they differ, the next handshake
     /// gets a new serving certificate.
     pub fn set_serving_names(&self, dns_names: Vec<String>, ip_addresses: Vec<IpAddr>) {
-        let (mut current, new) = (self.serving_names.lock(), (dns_names, ip_addresses));
+        let mut current = self.serving_names.lock();
+        let new = (dns_names, ip_addresses);
         if *current != new {
             *current = new;
             self.tls.clear();

@@ -149,7 +149,8 @@ impl ClusterOutbound {
     /// not help, because all of them would then decode their Services in its next poll.
     async fn route(&self, destination: &Destination) -> Result<OutboundRoute, OutboundError> {
         loop {
-            let (next_route_at, now) = (*self.next_route_at.lock(), Instant::now());
+            let next_route_at = *self.next_route_at.lock();
+            let now = Instant::now();
             if now >= next_route_at {
                 let route = self.find_route(destination);
                 if now.elapsed() >= SLOW_ROUTE_TIME {

@@ -241,7 +241,8 @@ impl<'a> ResourceClaimState<'a> {
         let mut reservations =
             Vec::from_iter(self.allocated.into_iter().map(|(reservation, ..)| reservation));
         for (claim, allocation) in self.unallocated.into_iter().zip(&mut allocations) {
-            let (claim, uid) = (name_of(claim), claim.metadata.uid.clone().unwrap_or_default());
+            let uid = claim.metadata.uid.clone().unwrap_or_default();
+            let claim = name_of(claim);
             reservations.push(ClaimReservation { claim, uid, allocation, is_new: true, extended: None });
         }
 

@@ -101,7 +101,9 @@ pub fn service(name: &str) -> Value {
 /// Returns the patch with which a kubelet reports that a pod is running and ready.
 pub fn running_status(node: usize, address: Ipv4Addr) -> Value {
     let now = rfc3339(Timestamp::now());
-    let (host, address, id) = (node_address(node).to_string(), address.to_string(), address.to_bits());
+    let host = node_address(node).to_string();
+    let id = address.to_bits();
+    let address = address.to_string();
     let conditions = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady"]
         .map(|kind| json!({"type": kind, "status": "True", "lastTransitionTime": now}));
     json!({"status": {

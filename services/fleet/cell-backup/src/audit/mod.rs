@@ -227,7 +227,8 @@ impl BackupService {
     /// Stores the events that are queued now.
     async fn flush_audit(&self, id: ClusterId, queue: &AuditQueue) -> Result<(), RestoreError> {
         let _guard = queue.flush_lock.lock().await;
-        let (mut remaining_bytes, mut conflicts) = (queue.state.lock().lines.len(), 0);
+        let mut remaining_bytes = queue.state.lock().lines.len();
+        let mut conflicts = 0;
         loop {
             let (lines, dropped) = {
                 let state = queue.state.lock();

@@ -22,7 +22,8 @@ const MAX_LEFTOVER_BYTES: u64 = 128 << 20;
 
 /// Samples the cell's memory and reacts to it. Never returns.
 pub(crate) async fn run(cell: Arc<CellState>) {
-    let (mut total_bytes, mut total_read_at) = (cell.memory.total_bytes(), Instant::now());
+    let mut total_bytes = cell.memory.total_bytes();
+    let mut total_read_at = Instant::now();
     let mut eviction: Option<JoinHandle<()>> = None;
     loop {
         tokio::time::sleep(SAMPLE_INTERVAL).await;

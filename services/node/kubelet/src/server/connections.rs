@@ -73,7 +73,9 @@ pub async fn accept(listener: TcpListener, acceptor: watch::Receiver<TlsAcceptor
         };
 
         let ticket = EvictionTicket::new(&unauthenticated, peer.ip());
-        let (acceptor, router, protected) = (acceptor.borrow().clone(), router.clone(), protected.clone());
+        let acceptor = acceptor.borrow().clone();
+        let router = router.clone();
+        let protected = protected.clone();
         tokio::spawn(async move {
             let _permit = permit;
             // Disable Nagle's algorithm, so that keystrokes and a command's last output are not delayed.

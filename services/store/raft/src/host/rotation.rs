@@ -81,7 +81,8 @@ impl RaftHost {
 }
 
 async fn change_keys(replica: &Arc<LocalReplica>, change: fn(&mut Vec<u8>)) -> Result<(), HostError> {
-    let (replica, tenant) = (replica.clone(), replica.tenant);
+    let tenant = replica.tenant;
+    let replica = replica.clone();
     let changed = crate::blocking::spawn(move || match &replica.cipher {
         Some(cipher) => {
             replica.with_files_locked(|| replica.checkpoints.keys.change_keys(tenant, cipher, change))

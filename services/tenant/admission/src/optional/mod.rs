@@ -172,7 +172,8 @@ fn check_owner_references(
 ) -> Result<(), Status> {
     let is_pod_status =
         attributes.is_resource_or_subresource("", "pods") && attributes.subresource == "status";
-    let (owners, old_owners) = (new.owners(), old.map(Document::owners).unwrap_or_default());
+    let owners = new.owners();
+    let old_owners = old.map(Document::owners).unwrap_or_default();
     if is_pod_status || attributes.subresource == "scale" || owners == old_owners {
         return Ok(());
     }

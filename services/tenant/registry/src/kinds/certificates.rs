@@ -115,7 +115,8 @@ impl Strategy for CsrStrategy {
                 errors.push(field.forbidden(format!("updates may not add a condition of type {kind:?}")));
             }
         }
-        let (certificate, previous) = (certificate(new), certificate(old));
+        let previous = certificate(old);
+        let certificate = certificate(new);
         if !previous.is_empty() && certificate.value != previous.value {
             errors.push(certificate.field.forbidden("updates may not modify existing certificate content"));
         }
