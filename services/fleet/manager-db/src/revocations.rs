@@ -27,7 +27,8 @@ const UNKNOWN_KUBECONFIG_LIFETIME_MS: i64 = 366 * 24 * 3600 * 1000;
 pub struct RevocationRow {
     pub user: String,
     pub before_ms: i64,
-    expires_ms: i64,
+    /// All of those credentials have expired by this time.
+    pub expires_ms: i64,
 }
 
 from_row!(RevocationRow { user: "user_name", before_ms, expires_ms });
@@ -348,18 +349,20 @@ async fn merge_older_half(tx: &mut DbTransaction, organization: OrgId) -> Result
             .bind(MAX_REVOCATIONS / 2),
         )
         .await?;
-    let (Some(before_ms), Some(expires_ms)) =
-        (older.iter().map(|row| row.before_ms).max(), older.iter().map(|row| row.expires_ms).max())
-    else {
-        return Ok(());
-    };
+    let Some(limit_ms) = older.iter().map(|row| row.before_ms).max() else { return Ok(()) };
 
-    tx.run(
-        sql("DELETE FROM revocations WHERE organization_id = $1 AND (before_ms <= $2 OR user_name = '')")
+    // This also deletes the rows that tie with the limit, and an earlier merged row. The new row must cover them all.
+    let merged: Vec<RevocationRow> = tx
+        .all(
+            sql("DELETE FROM revocations WHERE organization_id = $1 AND (before_ms <= $2 OR user_name = '')
+                 RETURNING user_name, before_ms, expires_ms")
             .bind(organization)
-            .bind(before_ms),
-    )
-    .await?;
+            .bind(limit_ms),
+        )
+        .await?;
+    let before_ms = merged.iter().map(|row| row.before_ms).fold(limit_ms, i64::max);
+    let expires_ms = merged.iter().map(|row| row.expires_ms).fold(before_ms, i64::max);
+
     tx.run(
         sql("INSERT INTO revocations (organization_id, user_name, before_ms, expires_ms)
              VALUES ($1, '', $2, $3)")

@@ -140,13 +140,16 @@ async fn revocations_are_bounded(harness: &Harness) {
     harness.cluster(red.id, "demo").await;
     let db = &harness.manager.state.db;
     let now = harness.now().as_millisecond();
-    for number in 0..500_i64 {
+    let rows = (0..500_i64).map(|number| (format!("token:{number:03}"), number, number));
+    // This row ties with the last one of the older half, and expires after all others.
+    let tied = ("token:tied".to_owned(), 249, 9_000);
+    for (user, before_offset_ms, expiry_offset_ms) in rows.chain([tied]) {
         db.run(
             sql("INSERT INTO revocations (organization_id, user_name, before_ms, expires_ms) VALUES ($1, $2, $3, $4)")
                 .bind(red.id)
-                .bind(format!("token:{number:03}"))
-                .bind(now - 1000 + number)
-                .bind(now + 1_000_000 + number),
+                .bind(user)
+                .bind(now - 1000 + before_offset_ms)
+                .bind(now + 1_000_000 + expiry_offset_ms),
         )
         .await
         .unwrap();
@@ -162,6 +165,7 @@ async fn revocations_are_bounded(harness: &Harness) {
     let rows = db.revocations(red.id).await.unwrap();
     assert_eq!(rows.len(), 252);
     assert_eq!((rows[0].user.as_str(), rows[0].before_ms), ("", now - 1000 + 249));
+    assert_eq!(rows[0].expires_ms, now + 1_000_000 + 9_000);
     assert!(rows.iter().any(|row| row.user == format!("token:{id}")));
     assert!(rows.iter().all(|row| row.user != "token:249") && rows.iter().any(|row| row.user == "token:250"));
 }
