@@ -2,8 +2,8 @@
 //!
 //! Stored and served objects have these nulls, because JSON patches and field ownership depend on them. The
 //! registry removes them while it works on an object, so that an unset field has one form there: absent.
-//! Admission therefore sees objects without them. The objects that a cluster is created with, and those that
-//! an earlier release stored, get the nulls with their next change.
+//! Admission therefore sees objects without them. The objects that a cluster is created with get the nulls
+//! with their next change.
 
 use serde_json::{Map, Value};
 

@@ -133,7 +133,7 @@ pub struct Operation {
     pub cluster: Option<String>,
     /// Name of the cluster or node pool that is changed.
     pub target: String,
-    /// The principal that started the operation, without its address. Absent if an older release started it.
+    /// The principal that started the operation, without its address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub actor: Option<crate::Actor>,
     pub state: OperationState,

@@ -85,7 +85,7 @@ export function NetworkFields({ current }: { current: NetworkSettings }) {
   );
 }
 
-/** Returns only the settings that differ from `current`, because a manager of an earlier release refuses them. */
+/** Returns only the settings that differ from `current`. */
 export function networkChanges(form: FormData, current: NetworkSettings): NetworkSettings {
   const changes: NetworkSettings = {};
   for (const { field } of NETWORK_COMPONENTS) {
@@ -109,7 +109,7 @@ const nodeChoices = [
   { value: "yes", text: "Create a node pool" },
 ];
 
-/** Leaves out every default, so that the equivalents are short and a manager of an earlier release accepts the request. */
+/** Leaves out every default, so that the equivalents are short. */
 function draftOf(form: FormData): ClusterDraft {
   const text = (name: string) => String(form.get(name) ?? "").trim();
   const texts = ["kubernetes_version", "token_algorithm", "pod_cidr", "service_cidr", "dns_domain"].filter(text).map((name) => [name, text(name)]);
