@@ -48,6 +48,7 @@ enum XtaskCommand {
         /// Optimize everything. The build takes more than twice as long
         #[arg(long)]
         release: bool,
+        /// Arguments of `roadstead up`, which checks them after the build. `cargo xtask up -- --help` lists them
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
@@ -105,7 +106,11 @@ fn main() -> ExitCode {
 
 fn execute(task: XtaskCommand) -> Result<()> {
     match task {
-        XtaskCommand::Up { release, arguments } => up::start(release, &arguments),
+        XtaskCommand::Up { release, mut arguments } => {
+            // clap treats everything after the first argument of `roadstead up` as such an argument.
+            let late_flags = arguments.extract_if(.., |argument| argument == "--release").count();
+            up::start(release || late_flags > 0, &arguments)
+        }
         XtaskCommand::Test(options) => test_run::run_tests(&options),
         XtaskCommand::Lint => lint::check(),
         XtaskCommand::Conformance { arguments } => {
