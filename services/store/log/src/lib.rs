@@ -14,6 +14,7 @@
 //! - A failed fsync is permanent ([`LogError::Failed`]).
 //! - A full disk rejects writes before any fsync ([`WriteAheadLog::is_accepting`]), and the log recovers
 //!   automatically.
+//! - A disk that does not respond shows in [`WriteAheadLog::busy_for`] while the operation is still running.
 //!
 //! Not here: the meaning of entries, compression and encryption (bodies arrive already encoded), and the
 //! rules of Raft.

@@ -4,10 +4,12 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
+use tokio::time::Instant;
 
 use crate::damage;
 use crate::files::FileSystem;
@@ -81,7 +83,7 @@ pub struct SpaceShortageGuard {
 pub struct LogStats {
     pub syncs: u64,
     /// Total time spent in syncs.
-    pub sync_time: std::time::Duration,
+    pub sync_time: Duration,
     /// Syncs that took longer than 100 ms.
     pub slow_syncs: u64,
     pub frames: u64,
@@ -117,6 +119,10 @@ pub(crate) struct LogState {
     /// True if a queued write is [`SyncUrgency::Now`].
     pub(crate) urgent: bool,
     pub(crate) closing: bool,
+    /// True if the writer should test the disk, unless it writes a batch first.
+    pub(crate) probe_requested: bool,
+    /// The time at which the writer's current disk operation began. `None` while it waits for work or for space.
+    pub(crate) busy_since: Option<Instant>,
     /// True if the disk has no space for the reserve. Writes that add data should then be rejected.
     pub(crate) short_of_space: bool,
     /// Bytes left in the active segment and the spare.
@@ -316,6 +322,26 @@ impl WriteAheadLog {
         if has_queued { self.commit(group, Vec::new()).await } else { Ok(()) }
     }
 
+    /// Returns those of a group's entries that can still be read from the disk, even if the group is damaged. They
+    /// are in order, but may have gaps.
+    pub fn salvage(&self, group: GroupId) -> Vec<LogRecord> {
+        let state = self.shared.state.lock();
+        let Some(group_index) = state.index.groups.get(&group) else { return Vec::new() };
+        let locate = |(index, record): (u64, &crate::index::IndexedRecord)| {
+            let RecordLocation::Disk { segment, offset } = record.location else { return None };
+            let position = LogPosition { term: record.term, index };
+            Some((position, state.index.segments.get(&segment)?.clone(), offset))
+        };
+        let located: Vec<_> =
+            (group_index.first_index..).zip(&group_index.entries).filter_map(locate).collect();
+        drop(state);
+
+        let read = |(position, segment, offset): (LogPosition, Arc<LogSegment>, u32)| {
+            Some(LogRecord { position, body: read_entry(&segment, offset, group, position).ok()? })
+        };
+        located.into_iter().filter_map(read).collect()
+    }
+
     /// Returns the stored entries with indexes in `range`, in order and without gaps.
     pub fn read(&self, group: GroupId, range: Range<u64>) -> Result<Vec<LogRecord>, LogError> {
         let mut records = Vec::new();
@@ -388,6 +414,20 @@ impl WriteAheadLog {
     /// Returns the number of bytes reserved for [`WriteAheadLog::with_reserve`].
     pub fn reserve_bytes(&self) -> u64 {
         self.shared.reserve.bytes()
+    }
+
+    /// Returns the time for which the writer has been waiting for the disk, or zero if it is idle. It does no I/O.
+    ///
+    /// An idle writer does not notice a stuck disk. See [`WriteAheadLog::probe_disk`].
+    pub fn busy_for(&self) -> Duration {
+        self.shared.state.lock().busy_since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    /// Makes an idle writer sync a few bytes, so that a stuck disk shows in [`WriteAheadLog::busy_for`]. It does not
+    /// wait, and the sync does not count in the statistics.
+    pub fn probe_disk(&self) {
+        self.shared.state.lock().probe_requested = true;
+        self.shared.waiter.wake();
     }
 
     /// Returns a channel whose value becomes `Some` when the log has failed permanently.

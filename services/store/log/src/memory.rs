@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -30,6 +31,8 @@ struct MemoryDisk {
 pub struct DiskFaults {
     /// Syncs fail with an I/O error.
     pub sync_fails: bool,
+    /// Syncs block their thread for as long as this is set.
+    pub frozen: bool,
     /// Creating a file fails because the disk is full.
     pub full: bool,
     /// Writes write at most this many bytes, then fail.
@@ -190,6 +193,9 @@ impl StorageFile for MemoryFile {
     }
 
     fn sync(&self) -> io::Result<()> {
+        while self.disk.lock().faults.frozen {
+            std::thread::sleep(Duration::from_millis(10));
+        }
         if self.disk.lock().faults.sync_fails {
             return Err(io::Error::other("injected sync failure"));
         }

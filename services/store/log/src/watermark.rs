@@ -2,8 +2,8 @@
 //!
 //! A later frame proves that an earlier one was synced, but nothing in a segment proves this for its last
 //! batch or for an end that was erased. So the position is written to a small file after each sync. That file
-//! is synced only when the log is closed. This is safe: any version of it that survives a crash was true when
-//! it was written, and a torn or missing file is ignored.
+//! is synced only when the log is idle or closed. This is safe: any version of it that survives a crash was true
+//! when it was written, and a torn or missing file is ignored.
 
 use std::io;
 use std::sync::Arc;
@@ -77,6 +77,13 @@ impl WatermarkFile {
             let mark = SyncWatermark { segment: segment.number, seed: segment.seed, offset };
             let _ = file.write_at(0, &mark.encode());
         }
+    }
+
+    /// Writes the watermark again and syncs it. This tests the disk and needs no space.
+    pub(crate) fn rewrite(&self) {
+        let Some(file) = &self.0 else { return };
+        let mut bytes = [0; ENCODED_BYTES];
+        let _ = file.read_at(0, &mut bytes).and_then(|_| file.write_at(0, &bytes)).and_then(|()| file.sync());
     }
 
     pub(crate) fn sync(&self) {

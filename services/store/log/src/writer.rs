@@ -150,12 +150,37 @@ impl LogWriter {
                 ControlFlow::Break(batch) => return batch,
                 ControlFlow::Continue(timeout) => timeout,
             };
-            if !self.shared.waiter.wait(timeout).await && self.shared.state.lock().short_of_space {
+
+            if self.take_probe_request() {
+                self.watermark.rewrite();
+                continue;
+            }
+
+            let is_woken = self.shared.waiter.wait(timeout).await;
+            let mut state = self.shared.state.lock();
+            if !is_woken && state.short_of_space {
                 // Return an empty batch to trigger the steps that follow every batch: freeing segments and
                 // checking for space.
+                state.busy_since = Some(Instant::now());
                 return Some(Vec::new());
             }
         }
+    }
+
+    /// Returns true if the writer must test the disk now. Otherwise it counts as idle from now on.
+    fn take_probe_request(&self) -> bool {
+        let mut state = self.shared.state.lock();
+        // A queued batch is written within a second, and tests the disk as well.
+        let is_requested = std::mem::take(&mut state.probe_requested) && state.queue.is_empty();
+        state.busy_since = is_requested.then(Instant::now);
+        is_requested
+    }
+
+    /// Pauses before another attempt on a full disk. Such a disk responds, so the pause does not count as busy.
+    async fn wait_for_space(shared: &LogInner) {
+        shared.state.lock().busy_since = None;
+        shared.waiter.sleep(FULL_DISK_RETRY_INTERVAL).await;
+        shared.state.lock().busy_since = Some(Instant::now());
     }
 
     /// Returns the result for [`LogWriter::next_batch`], or the time to wait before checking again.
@@ -181,6 +206,7 @@ impl LogWriter {
             return ControlFlow::Continue(due - now);
         }
         (self.last_batch_at, self.lazy_since) = (now, None);
+        state.busy_since = Some(now);
         ControlFlow::Break(Some(take_batch(&mut state)))
     }
 
@@ -263,7 +289,7 @@ impl LogWriter {
                 // write can be retried while the callers keep waiting.
                 Err(error) if is_disk_full(&error) && !self.shared.state.lock().closing => {
                     self.shared.state.lock().short_of_space = true;
-                    self.shared.waiter.sleep(FULL_DISK_RETRY_INTERVAL).await;
+                    LogWriter::wait_for_space(&shared).await;
                 }
                 Err(error) => return Err(failure(error)),
             }
@@ -276,6 +302,7 @@ impl LogWriter {
         self.watermark.raise(&active.segment, active.offset + self.buffer.len() as u32);
 
         let mut state = self.shared.state.lock();
+        state.busy_since = Some(Instant::now());
         state.stats.syncs += 1;
         state.stats.sync_time += sync_time;
         state.stats.slow_syncs += u64::from(sync_time > SLOW_SYNC);
@@ -316,7 +343,7 @@ impl LogWriter {
                 let path = self.files.path(&segment::file_name(self.next_segment_number));
                 return Err(fail(&self.shared, path, 0, io::ErrorKind::StorageFull.into()));
             }
-            self.shared.waiter.sleep(FULL_DISK_RETRY_INTERVAL).await;
+            LogWriter::wait_for_space(&self.shared).await;
         }
     }
 

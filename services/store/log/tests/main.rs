@@ -263,6 +263,8 @@ fn a_group_stays_damaged_until_it_is_removed() {
         let files = two_groups();
         files.corrupt(FIRST_SEGMENT, |bytes| bytes[250] ^= 1);
         let log = open(&files);
+        let salvaged: Vec<u64> = log.salvage(group(1)).iter().map(|record| record.position.index).collect();
+        assert_eq!(salvaged, [0], "the entry before the damage can still be read");
         for index in 3..if outlives_the_segment { 100 } else { 4 } {
             let purge = LogChange::PurgeTo(LogPosition { term: 1, index });
             commit(&log, group(2), vec![entry(1, index, &[0; 1000]), purge]).expect("durable");

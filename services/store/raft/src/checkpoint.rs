@@ -454,6 +454,12 @@ impl CheckpointStore {
         move |source| HostError::Checkpoint { path: self.files.path(&checkpoint_file_name(tenant)), source }
     }
 
+    /// Returns the paths that the tenant's checkpoint and its parts have, if they exist.
+    pub(crate) fn paths(&self, tenant: ClusterId) -> Vec<std::path::PathBuf> {
+        let names = self.parts.numbers(tenant).into_iter().map(|number| parts::file_name(tenant, number));
+        names.chain([checkpoint_file_name(tenant)]).map(|name| self.files.path(&name)).collect()
+    }
+
     /// Removes all of the tenant's files, starting with its data key.
     pub(crate) fn remove(&self, tenant: ClusterId) -> io::Result<()> {
         self.keys.destroy(tenant)?;

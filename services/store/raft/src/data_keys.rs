@@ -116,6 +116,12 @@ impl DataKeys {
         Ok(())
     }
 
+    /// Returns the content of the tenant's key file, which may be damaged.
+    pub(crate) fn read_wrapped(&self, tenant: ClusterId) -> io::Result<Vec<u8>> {
+        let _guard = self.lock_tenant(tenant);
+        read_file(&*self.files, &key_file_name(tenant))
+    }
+
     /// Returns true if replicas are encrypted.
     pub(crate) fn has_provider(&self) -> bool {
         self.key_provider.is_some()
@@ -179,7 +185,7 @@ pub(crate) fn tenant_of_key_file(file: &str) -> Option<ClusterId> {
 }
 
 /// Overwrites a file with zeros, because removing it leaves its bytes on disk.
-fn erase(file: &dyn StorageFile) -> io::Result<()> {
+pub(crate) fn erase(file: &dyn StorageFile) -> io::Result<()> {
     file.write_at(0, &vec![0; usize::try_from(file.length()?).unwrap_or(0)])?;
     file.sync()
 }
@@ -204,7 +210,7 @@ fn decode(bytes: &[u8]) -> Result<&[u8], DecodeError> {
     Ok(wrapped)
 }
 
-fn key_file_name(tenant: ClusterId) -> String {
+pub(crate) fn key_file_name(tenant: ClusterId) -> String {
     format!("{tenant}.key")
 }
 

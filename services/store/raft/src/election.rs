@@ -26,7 +26,8 @@ use crate::types::{Metrics, ReplicaId, Vote, log_id};
 pub(crate) const MAX_CONCURRENT_ELECTIONS: usize = 32;
 /// Delay between the campaigns of consecutive voters in the election order.
 const CAMPAIGN_DELAY_PER_RANK: Duration = Duration::from_millis(100);
-/// Maximum duration of a round of votes or pre-votes: the request timeout plus one sync before it.
+/// Time for which a campaign waits for a round of votes or pre-votes. Later responses still count until the next
+/// campaign begins.
 const VOTE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for a successor to catch up, and again for it to take over. Writes are blocked during the second
 /// phase.
@@ -39,7 +40,8 @@ impl RaftMember {
         let Some(guard) = self.use_if_open() else { return };
         let raft = &guard.0.raft;
         let tenant = self.tenant();
-        let Some(rank) = self.election_rank(raft) else { return };
+        // This replica could not store its vote. If all disks have paused, the leader is no worse than it.
+        let Some(rank) = self.election_rank(raft).filter(|_| !self.is_disk_slow()) else { return };
 
         let initial_vote = raft.metrics().borrow_watched().vote;
         // A candidate that has this replica's vote may be about to win.
@@ -68,7 +70,7 @@ impl RaftMember {
     }
 
     /// Ends the lease of a failed leader. Returns false if the leader is alive. Raft would reject all votes
-    /// for half a second after the leader's last entry, which is unnecessary once the connection is broken.
+    /// for a second after the leader's last entry, which is unnecessary once the connection is broken.
     /// No read depends on that lease.
     pub(crate) async fn expire_leader_lease(&self, raft: &Raft) -> bool {
         let view = self.view(raft);

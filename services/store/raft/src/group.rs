@@ -13,9 +13,9 @@ use store_mvcc::{
 };
 use tokio::sync::watch;
 
-use crate::WriteError;
 use crate::member::RaftMember;
 use crate::membership::{GroupMembers, MembershipError};
+use crate::{ReplicaProgress, WriteError};
 
 /// Maximum entries deleted by one command of [`RaftGroup::delete_expired`], so that a burst of expiring
 /// Events does not become one huge log entry.
@@ -83,7 +83,7 @@ impl RaftGroup {
     /// Raft's ReadIndex protocol.
     ///
     /// # Errors
-    /// Fails within about two seconds if there is no leader or no quorum.
+    /// Fails within about two seconds if there is no leader or no quorum, and after four if this replica is behind.
     pub fn read_index(&self) -> BoxFuture<'_, Result<Revision, WriteError>> {
         Box::pin(async move {
             match &*self.backend {
@@ -91,6 +91,11 @@ impl RaftGroup {
                 GroupBackend::Member(member) => member.read_index().await,
             }
         })
+    }
+
+    /// Returns true while the disk below this replica is stalled. See [`crate::RaftHost::disk_stalled`].
+    pub fn is_disk_stalled(&self) -> bool {
+        self.raft_member().is_ok_and(|member| member.is_disk_stalled())
     }
 
     /// Returns the applied state, for reads and watches. Modify it only through [`RaftGroup::write`].
@@ -137,6 +142,11 @@ impl RaftGroup {
             GroupBackend::Memory(_) => None,
             GroupBackend::Member(member) => member.leader_cell(),
         }
+    }
+
+    /// Returns this replica's leader and how far it has applied the log, or `None` if it has no peers.
+    pub fn progress(&self) -> Option<ReplicaProgress> {
+        self.raft_member().ok()?.progress()
     }
 
     /// Returns the cells that have a replica, including this one, and the assigned cells that have none yet.

@@ -125,7 +125,7 @@ impl RaftHost {
         (self.log_end(tenant) == Some(stored.end)).then(|| read(stored))
     }
 
-    fn log_end(&self, tenant: ClusterId) -> Option<LogPosition> {
+    pub(crate) fn log_end(&self, tenant: ClusterId) -> Option<LogPosition> {
         let state = self.log.state(group_of(tenant)).ok()??;
         state.last.or(state.purged)
     }

@@ -3,7 +3,10 @@
 
 mod joining;
 mod maintenance;
+mod recovery;
 mod rotation;
+
+pub use recovery::destroy_set_aside;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -28,12 +31,14 @@ use tokio::sync::{OnceCell, Semaphore, watch};
 use crate::checkpoint::{Checkpoint, CheckpointStore};
 use crate::election::MAX_CONCURRENT_ELECTIONS;
 use crate::encryption::KeyProvider;
-use crate::member::{FIRST_COMMAND_INDEX, HostResources, MAX_HOST_PERMITS, RaftConfigs, RaftMember};
+use crate::member::{
+    DISK_STALLED, FIRST_COMMAND_INDEX, HostResources, MAX_HOST_PERMITS, RaftConfigs, RaftMember,
+};
 use crate::message::{PeerRequest, PeerResponse};
 use crate::replica::{LocalReplica, group_of, tenant_of};
 use crate::transport::PeerTransport;
 use crate::types::{CommandProposal, Membership, Payload, ReplicaLocation, StoredMembership, Vote, log_id};
-use crate::{HostError, RaftGroup, WriteError, codec, metadata, tick};
+use crate::{HostError, RaftGroup, WriteError, codec, metadata, stall, tick};
 
 /// Provides the account to which a tenant's key space and log entries are charged.
 pub trait AccountProvider: std::fmt::Debug + Send + Sync {
@@ -180,6 +185,7 @@ impl RaftHost {
                 }
             }
 
+            let (stall_sender, disk_stalled) = watch::channel(false);
             let host = Arc::new(RaftHost(Opaque::new(RaftHostFields {
                 resources: HostResources {
                     raft_configs: Arc::new(raft_configs(config.retained_entries)?),
@@ -188,6 +194,8 @@ impl RaftHost {
                     active_groups: Arc::default(),
                     registry: Arc::default(),
                     elections: Arc::new(Semaphore::new(MAX_CONCURRENT_ELECTIONS)),
+                    disk_stalled,
+                    disk_slow: Arc::default(),
                 },
                 slots: Mutex::default(),
                 closed: AtomicBool::new(false),
@@ -214,6 +222,7 @@ impl RaftHost {
             }
 
             tokio::spawn(maintenance::run(Arc::downgrade(&host)));
+            tokio::spawn(stall::run(Arc::downgrade(&host), stall_sender, host.resources.disk_slow.clone()));
             tokio::spawn(suspend_unused_loop(Arc::downgrade(&host)));
             if let Some(transport) = host.config.transport.clone() {
                 tokio::spawn(tick::run(
@@ -509,6 +518,19 @@ impl RaftHost {
                 Err(error) => return failed(format!("failed to decode the message: {error}")),
             };
 
+            if matches!(request, PeerRequest::CheckEpoch) {
+                return self.respond_to_epoch_check(tenant, address.from).encode();
+            }
+
+            // Entries would pile up in memory, and a vote would never be answered.
+            if self.stalled_for().is_some() {
+                return match request {
+                    // A failure would make the caller hold an election, although its own disk may have paused too.
+                    PeerRequest::ReadIndex => PeerResponse::More.encode(),
+                    _ => failed(DISK_STALLED.to_owned()),
+                };
+            }
+
             // Open a group that was not opened yet, but never reopen a closed one. Its owner closed it
             // deliberately, and a replica reopened during its deletion would keep running in memory without any
             // data on disk.
@@ -601,6 +623,20 @@ impl RaftHost {
     /// acknowledged after that, and the process should report the failure and exit.
     pub fn failure(&self) -> watch::Receiver<Option<Arc<DiskFailure>>> {
         self.log.failure()
+    }
+
+    /// Returns a channel whose value is true while a disk operation has been running for more than three seconds.
+    ///
+    /// Meanwhile, replicas with peers do not lead and accept no entries, and new writes wait without being queued.
+    /// All of that ends by itself when the disk responds.
+    pub fn disk_stalled(&self) -> watch::Receiver<bool> {
+        self.resources.disk_stalled.clone()
+    }
+
+    /// Returns the time for which the disk has not responded, if it counts as stalled.
+    pub fn stalled_for(&self) -> Option<Duration> {
+        let is_stalled = *self.resources.disk_stalled.borrow();
+        is_stalled.then(|| self.log.busy_for())
     }
 
     /// Returns the number of groups whose Raft instance is open. The others are suspended.
@@ -704,13 +740,14 @@ fn raft_configs(retained_entries: u64) -> Result<RaftConfigs, HostError> {
             enable_tick: false,
             enable_heartbeat: false,
             enable_elect: false,
-            // Heartbeats are sent only to confirm leadership. This value is the timeout for their responses.
-            heartbeat_interval: 250,
+            // Heartbeats are sent only to confirm leadership. This value is the timeout for their responses. It
+            // exceeds the time after which a silent cell counts as down, so that a slow link still works.
+            heartbeat_interval: 900,
             heartbeat_min_interval: Some(0),
             // The timeout for a vote.
-            election_timeout_min: 450,
+            election_timeout_min: 950,
             // Also the time for which a follower refuses to vote after a message from its leader.
-            election_timeout_max: 500,
+            election_timeout_max: 1000,
             snapshot_policy: SnapshotPolicy::Never,
             // We also trigger purges ourselves (`shorten_log`). An automatic purge would cancel a longer
             // pending one.

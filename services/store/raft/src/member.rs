@@ -17,6 +17,7 @@ use std::time::Duration;
 use base_ids::{CellId, ClusterId};
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::RwLock;
+use store_log::LogPosition;
 use store_mvcc::{KeySpace, Term};
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::Instant;
@@ -40,6 +41,8 @@ const RETRY_AFTER_MS: u64 = 1000;
 pub(crate) const FIRST_COMMAND_INDEX: u64 = 2;
 /// Delay before repeating a request to Raft, or reopening Raft after a failure.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The reason in errors while the disk does not respond.
+pub(crate) const DISK_STALLED: &str = "the disk of this replica does not respond";
 
 pub(crate) type Raft = openraft::Raft<RaftTypes, StateMachine>;
 
@@ -64,6 +67,8 @@ pub(crate) struct HostResources {
     pub(crate) registry: Arc<MembershipRegistry>,
     /// Limits the number of concurrent elections.
     pub(crate) elections: Arc<Semaphore>,
+    pub(crate) disk_stalled: watch::Receiver<bool>,
+    pub(crate) disk_slow: Arc<AtomicBool>,
 }
 
 pub(crate) struct RaftMember {
@@ -74,6 +79,8 @@ pub(crate) struct RaftMember {
     pub(crate) in_flight: Arc<Semaphore>,
     pub(crate) registry: Arc<MembershipRegistry>,
     pub(crate) elections: Arc<Semaphore>,
+    pub(crate) disk_stalled: watch::Receiver<bool>,
+    disk_slow: Arc<AtomicBool>,
     /// Held while this replica campaigns or waits to campaign.
     pub(crate) campaign_lock: Mutex<()>,
     /// Held during a membership change or a leadership transfer.
@@ -93,6 +100,8 @@ pub(crate) struct RaftMember {
     pub(crate) read_index_batcher: ReadIndexBatcher,
     /// The snapshot that is being received, if any.
     pub(crate) incoming_snapshot: Mutex<Option<IncomingSnapshot>>,
+    /// The newest term in which a leader has contacted this replica, and the highest index that it has mentioned.
+    pub(crate) leader_log_end: parking_lot::Mutex<Option<LogPosition>>,
 }
 
 /// Bytes per permit of the limits on in-flight commands.
@@ -142,8 +151,16 @@ impl RaftMember {
         resources: HostResources,
         founder: bool,
     ) -> Result<RaftMember, HostError> {
-        let HostResources { raft_configs, transport, in_flight, registry, elections, active_groups } =
-            resources;
+        let HostResources {
+            raft_configs,
+            transport,
+            in_flight,
+            registry,
+            elections,
+            active_groups,
+            disk_stalled,
+            disk_slow,
+        } = resources;
         let tenant = replica.tenant;
         let unreadable = |error: std::io::Error| HostError::Consensus { tenant, reason: error.to_string() };
 
@@ -162,6 +179,8 @@ impl RaftMember {
             in_flight,
             registry,
             elections,
+            disk_stalled,
+            disk_slow,
             campaign_lock: Mutex::new(()),
             membership_change_lock: Mutex::new(()),
             group_in_flight: Semaphore::new(MAX_GROUP_PERMITS),
@@ -174,6 +193,7 @@ impl RaftMember {
             failure_detector: Arc::new(FailureDetector::new(salt)),
             read_index_batcher: ReadIndexBatcher::default(),
             incoming_snapshot: Mutex::default(),
+            leader_log_end: parking_lot::Mutex::default(),
         })
     }
 
@@ -344,6 +364,7 @@ impl RaftMember {
                 self.replica.clone(),
                 self.leadership.clone(),
                 self.active_groups.clone(),
+                self.disk_stalled.clone(),
             ));
         }
         Ok(guard)
@@ -419,10 +440,26 @@ impl RaftMember {
 
     /// Returns true if enough replicas are reachable to commit entries.
     pub(crate) fn has_quorum(&self) -> bool {
+        self.is_majority(|id| id == self.replica.id || self.peer_status(id) != PeerStatus::Down)
+    }
+
+    /// Returns true if the reachable replicas can commit entries without this one.
+    pub(crate) fn peers_have_quorum(&self) -> bool {
+        self.is_majority(|id| id != self.replica.id && self.peer_status(id) != PeerStatus::Down)
+    }
+
+    fn is_majority(&self, counts: impl Fn(ReplicaId) -> bool) -> bool {
         let configs = self.replica.with_membership(|stored| stored.membership().get_joint_config().clone());
-        let is_reachable =
-            |id: &&ReplicaId| **id == self.replica.id || self.peer_status(**id) != PeerStatus::Down;
-        configs.iter().all(|voters| voters.iter().filter(is_reachable).count() * 2 > voters.len())
+        configs.iter().all(|voters| voters.iter().filter(|id| counts(**id)).count() * 2 > voters.len())
+    }
+
+    pub(crate) fn is_disk_stalled(&self) -> bool {
+        *self.disk_stalled.borrow()
+    }
+
+    /// Returns true if the disk is stalled, may be about to stall, or has only just recovered.
+    pub(crate) fn is_disk_slow(&self) -> bool {
+        self.disk_slow.load(Ordering::Relaxed)
     }
 
     /// Sends a request to another replica, and updates the failure detector from the response.
@@ -451,6 +488,12 @@ impl RaftMember {
         if let PeerResponse::Removed { reason } = &response {
             self.registry.mark_removed(self.tenant(), self.replica.id, reason);
             return Ok(PeerResponse::NotLeader);
+        }
+
+        if let PeerResponse::ReadAt { position: Some(position) } | PeerResponse::Written { position } =
+            &response
+        {
+            self.observe_leader_log(*position);
         }
 
         if let Some(leader_term) = leader_term {
@@ -555,20 +598,24 @@ pub(crate) enum PeerCallError {
 
 /// Publishes this replica's leadership from Raft's metrics for the lifetime of one Raft instance. A leader
 /// counts only after it has applied all entries of earlier terms, which is the case once an entry of its own
-/// term is applied.
+/// term is applied. It does not count while the disk is stalled, because Raft then cannot even record that it was
+/// replaced.
 async fn follow_leadership(
     raft: Raft,
     generation: u64,
     replica: Arc<LocalReplica>,
     leadership: watch::Sender<Option<Term>>,
     active_groups: Arc<ActiveGroups>,
+    mut disk_stalled: watch::Receiver<bool>,
 ) {
     let mut metrics = raft.metrics();
     loop {
+        let is_stalled = *disk_stalled.borrow_and_update();
         let (leads, running) = {
             let current = metrics.borrow_and_update();
             let applied_term = current.last_applied.as_ref().map(|id| id.committed_leader_id().term);
-            let leads = current.state.is_leader() && applied_term == Some(current.current_term);
+            let leads =
+                current.state.is_leader() && applied_term == Some(current.current_term) && !is_stalled;
             (leads.then_some(Term(current.current_term)), current.running_state.is_ok())
         };
         // A replica without peers can gain leadership, as the last member of a shrinking group, but never
@@ -578,8 +625,14 @@ async fn follow_leadership(
             leadership.send_if_modified(|term| std::mem::replace(term, reported) != reported);
         }
         active_groups.mark_dirty(replica.tenant);
-        if !running || metrics.changed().await.is_err() {
+        if !running {
             break;
+        }
+
+        tokio::select! {
+            biased;
+            changed = metrics.changed() => if changed.is_err() { break },
+            Ok(()) = disk_stalled.changed() => {}
         }
     }
     if !replica.is_sole_voter() && replica.generation() == generation {

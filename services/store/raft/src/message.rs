@@ -71,6 +71,8 @@ pub(crate) enum PeerRequest {
     Reverted {
         index: u64,
     },
+    /// Asks whether the group was recovered without the sender. The host responds without opening the group.
+    CheckEpoch,
 }
 
 pub(crate) enum PeerResponse {
@@ -153,6 +155,7 @@ impl PeerRequest {
             }
             PeerRequest::ReadIndex => writer.byte(7),
             PeerRequest::Describe => writer.byte(8),
+            PeerRequest::CheckEpoch => writer.byte(11),
             PeerRequest::Join { version } => {
                 writer.byte(9);
                 writer.varint(*version);
@@ -202,6 +205,7 @@ impl PeerRequest {
             6 => PeerRequest::Write { entry: reader.bytes()? },
             7 => PeerRequest::ReadIndex,
             8 => PeerRequest::Describe,
+            11 => PeerRequest::CheckEpoch,
             9 => PeerRequest::Join { version: reader.varint()? },
             10 => PeerRequest::Reverted { index: reader.varint()? },
             5 => {

@@ -10,6 +10,7 @@
 //!
 //! Not here: tracking the leader and starting elections (`member`, `failure_detector`).
 
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -28,7 +29,8 @@ use tokio::time::Instant;
 
 use crate::checkpoint::Checkpoint;
 use crate::member::{
-    MAX_GROUP_PERMITS, MAX_HOST_PERMITS, PERMIT_BYTES, PeerCallError, Raft, RaftMember, unavailable,
+    DISK_STALLED, MAX_GROUP_PERMITS, MAX_HOST_PERMITS, PERMIT_BYTES, PeerCallError, Raft, RaftMember,
+    unavailable,
 };
 use crate::message::{PeerRequest, PeerResponse};
 use crate::types::{CommandProposal, Payload, ReplicaId, Vote, position};
@@ -40,6 +42,10 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that a request waits for a leader or a quorum. Clients must get an error within 2 s
 /// (`docs/architecture.md`), and an election takes well under a second.
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(1_700);
+/// Timeout of a read while there is a quorum. A follower on a slow link needs up to five round trips.
+const READ_TIMEOUT: Duration = Duration::from_secs(4);
+/// Interval between checks whether a request that has waited for [`QUORUM_TIMEOUT`] can still succeed here.
+const SLOW_REQUEST_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum interval between attempts to reach the leader. A leader change ends the wait immediately.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The same interval while there is no leader. It is longer because clients of a thousand groups may be
@@ -98,26 +104,48 @@ impl RaftMember {
         }
 
         let work = async {
+            if self.is_disk_stalled() {
+                // A queued entry would stay in memory after its request has timed out.
+                let _ = self.disk_stalled.clone().wait_for(|is_stalled| !is_stalled).await;
+            }
             let _permits = self.acquire_permits(&encoded).await?;
             self.route(Arc::new(command), encoded).await
         };
-        tokio::pin!(work);
-        let timeout_error = || unavailable("the write timed out".to_owned());
+        let timeout = if self.has_peers() { QUORUM_TIMEOUT + WRITE_TIMEOUT } else { WRITE_TIMEOUT };
+        Ok(self.wait_for(pin!(work), timeout, "the write timed out").await???)
+    }
 
-        if self.has_peers() {
-            match tokio::time::timeout(QUORUM_TIMEOUT + LEADER_POLL_INTERVAL, &mut work).await {
-                Ok(result) => return Ok(result??),
-                Err(_) if !self.has_quorum() => {
-                    return Err(unavailable(
-                        "a majority of the cluster's replicas is unreachable".to_owned(),
-                    ));
-                }
-                // There is a quorum, so the disk is slow or its queue is long. Keep waiting.
-                Err(_) => {}
+    /// Waits for a request for up to `timeout`, but for no more than two seconds if it cannot succeed here.
+    async fn wait_for<F: Future>(
+        &self,
+        mut request: Pin<&mut F>,
+        timeout: Duration,
+        timeout_reason: &str,
+    ) -> Result<F::Output, WriteError> {
+        let deadline = Instant::now() + timeout;
+        let mut wait = QUORUM_TIMEOUT + LEADER_POLL_INTERVAL;
+        loop {
+            if let Ok(output) = tokio::time::timeout(wait, request.as_mut()).await {
+                return Ok(output);
             }
+            if let Some(reason) = self.reason_to_stop_waiting() {
+                return Err(unavailable(reason.to_owned()));
+            }
+            if Instant::now() >= deadline {
+                let reason = if self.is_disk_stalled() { DISK_STALLED } else { timeout_reason };
+                return Err(unavailable(reason.to_owned()));
+            }
+            wait = SLOW_REQUEST_CHECK_INTERVAL;
         }
+    }
 
-        Ok(tokio::time::timeout(WRITE_TIMEOUT, work).await.map_err(|_| timeout_error())???)
+    /// Returns why a slow request should fail before its timeout. `None` means that a disk or a link is slow.
+    fn reason_to_stop_waiting(&self) -> Option<&'static str> {
+        if self.is_disk_slow() {
+            // If the other disks have paused too, no replica would do better.
+            return (self.is_disk_stalled() && self.peers_have_quorum()).then_some(DISK_STALLED);
+        }
+        (!self.has_quorum()).then_some("a majority of the cluster's replicas is unreachable")
     }
 
     /// Returns true if the disk can accept the command. A full disk accepts deletes, and writes that lead to
@@ -243,8 +271,7 @@ impl RaftMember {
             }
             Ok(self.space().revision())
         };
-        let timeout_error = |_| unavailable("the cluster's replicas did not respond in time".to_owned());
-        tokio::time::timeout(QUORUM_TIMEOUT + LEADER_POLL_INTERVAL, work).await.map_err(timeout_error)?
+        self.wait_for(pin!(work), READ_TIMEOUT, "the cluster's replicas did not respond in time").await?
     }
 
     /// Returns the position that a read starting now must observe.
@@ -355,6 +382,11 @@ impl RaftMember {
 
         Ok(match request {
             PeerRequest::Append(append) => {
+                let newest = append.entries.last().map(|entry| entry.log_id.index());
+                if let Some(index) = newest.max(append.leader_commit.map(|committed| committed.index())) {
+                    self.observe_leader_log(LogPosition { term: append.vote.leader_id.term, index });
+                }
+
                 // A leader that has disk space must not use up the space that this full disk reserves for
                 // deletes.
                 let entry_adds_data = |entry: &crate::types::Entry| matches!(&entry.payload, Payload::Normal(proposal) if adds_data(proposal.command()));
@@ -402,6 +434,7 @@ impl RaftMember {
                 PeerResponse::Transfer { accepted: response.is_ok() }
             }
             PeerRequest::Describe => PeerResponse::Described(self.describe(raft, from)),
+            PeerRequest::CheckEpoch => return Err("only the host handles this request".to_owned()),
             PeerRequest::Join { version } => self.join(from, version).await?,
             PeerRequest::Reverted { index } => {
                 let reason = format!("the replica has lost entry {index}, which it had acknowledged");

@@ -27,7 +27,7 @@ pub enum TransportError {
 pub enum PeerStatus {
     /// The cell responds. `boot` identifies the run of its process and changes with every restart.
     Up { boot: u64 },
-    /// The cell has missed its heartbeats or was never reached.
+    /// The cell has missed its heartbeats, was never reached, or reports that its disk is stalled.
     Down,
 }
 

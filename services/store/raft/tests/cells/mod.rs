@@ -13,7 +13,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use store_log::WriteAheadLog;
-use store_log::memory::{CrashMode, MemoryFiles};
+use store_log::memory::{CrashMode, DiskFaults, MemoryFiles};
 use store_mvcc::{KeyPrecondition, StoreKey, StoredValue, WriteCommand, WriteOp};
 use store_raft::{
     HostConfig, KeyFile, KeyProvider, PeerStatus, PeerTransport, RaftGroup, RaftHost, TransportError,
@@ -169,8 +169,8 @@ impl PeerTransport for TestTransport {
             return PeerStatus::Down;
         }
         match self.net.hosts.lock().get(&cell) {
-            Some((_, boot)) => PeerStatus::Up { boot: *boot },
-            None => PeerStatus::Down,
+            Some((host, boot)) if host.stalled_for().is_none() => PeerStatus::Up { boot: *boot },
+            _ => PeerStatus::Down,
         }
     }
 }
@@ -193,6 +193,13 @@ pub struct TestCells {
     /// True if disk work runs on the test's thread instead of threads of its own.
     is_simulated: bool,
     pub tenant: ClusterId,
+}
+
+/// A log cannot close while its disk is frozen, so a failed test would hang.
+impl Drop for TestCells {
+    fn drop(&mut self) {
+        (0..self.disks.len()).for_each(|index| self.set_frozen(index, false));
+    }
 }
 
 impl TestCells {
@@ -238,6 +245,11 @@ impl TestCells {
         self.ids.push(CellId::generate());
         self.disks.push((MemoryFiles::new(), MemoryFiles::new()));
         self.boot(self.ids.len() - 1).await;
+    }
+
+    /// Makes the syncs of a cell's log block, or lets them continue. It needs real threads.
+    pub fn set_frozen(&self, index: usize, frozen: bool) {
+        self.disks[index].0.set_faults(DiskFaults { frozen, ..DiskFaults::default() });
     }
 
     /// Returns a copy of a cell's disks.

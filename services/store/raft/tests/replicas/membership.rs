@@ -238,6 +238,11 @@ async fn forced_new_group_excludes_the_old_members() {
     write(&cells, 2, "b").await;
     // Together they are a majority of the old group.
     cells.boot(0).await;
+    let now = tokio::time::Instant::now();
+    for index in [0, 2] {
+        cells.host(index).check_epoch(cells.tenant, &cells.ids, now + Duration::from_secs(1)).await;
+        assert_eq!(cells.host(index).removed_replicas().len(), usize::from(index == 0), "cell {index}");
+    }
     cells.boot(1).await;
     for index in [0, 1] {
         assert_removed(&cells, index, "epoch 1").await;

@@ -4,6 +4,7 @@
 //! Tests that measure time use a paused clock. The others use real threads.
 
 mod membership;
+mod stalls;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -111,7 +112,7 @@ async fn fenced_write_is_never_forwarded() {
     assert!(began.elapsed() < Duration::from_millis(500), "it is not tried again either");
     cells.group(leader).await.write(fenced("here")).await.expect("the leader's own write succeeds");
     // A quiet group has no leader lease. Fenced writes must succeed anyway.
-    tokio::time::sleep(Duration::from_millis(700)).await;
+    tokio::time::sleep(Duration::from_millis(1200)).await;
     cells.group(leader).await.write(fenced("later")).await.expect("the leader's own write succeeds");
     cells.close().await;
 }
