@@ -31,7 +31,8 @@ pub enum BackupError {
     /// A concurrent write won the compare-and-swap. The caller can retry.
     #[error("another replica wrote to the backup at the same time")]
     Conflict,
-    /// The replica lags, or its Raft group lost revisions. See [`crate::BackupBacklog::confirm_rewind`].
+    /// The replica lags, its Raft group lost revisions (see [`crate::BackupBacklog::confirm_rewind`]), or a recovery
+    /// has replaced the group.
     #[error("the backup is at revision {0}, ahead of this replica")]
     Ahead(Revision),
 }

@@ -25,6 +25,7 @@ mod manifest;
 mod object_store;
 mod read;
 mod record;
+mod recovery;
 mod write;
 
 use std::sync::Arc;
@@ -39,6 +40,7 @@ pub use directory::DirectoryStore;
 pub use error::BackupError;
 pub use manifest::{RestorePoint, RestoreWindow, RetentionPolicy, TimedRevision};
 pub use read::{BackupLog, RestoredState};
+pub use recovery::is_from_later_recovery;
 
 /// The backups of all tenants in one object store.
 ///

@@ -9,7 +9,7 @@ use store_mvcc::{DecodeError, Revision, WireReader, WireWriter};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TimedRevision {
     pub revision: Revision,
-    /// Milliseconds since the Unix epoch. Never decreases within a backup.
+    /// Milliseconds since the Unix epoch. Never decreases within a generation.
     pub at_ms: i64,
 }
 

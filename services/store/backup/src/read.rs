@@ -38,7 +38,7 @@ impl BackupLog<'_> {
 
     /// Calls `visit` with each entry of a generation's snapshot, and then with each change, where `None` is a
     /// deletion. Only changes have a time, and a revision after the generation's first one. An unknown generation has
-    /// no records.
+    /// no records. Changes that an old group made after a recovered group's first write are left out.
     ///
     /// # Errors
     /// `Damaged`, `Format` or `Unreachable` if an object cannot be read.
@@ -50,6 +50,9 @@ impl BackupLog<'_> {
         let found = self.manifest.generations.iter().find(|candidate| candidate.id == generation);
         let Some(generation) = found else { return Ok(()) };
         replay(&self.store, &self.manifest, generation, |record| {
+            if record.at.at_ms > generation.last.at_ms {
+                return ControlFlow::Break(());
+            }
             visit(record.at, record.key, record.entry.as_deref());
             ControlFlow::Continue(())
         })

@@ -13,6 +13,7 @@ use store_mvcc::{KeySpace, Revision, StoreEvent, StoredEntry};
 use crate::backlog::FlushInput;
 use crate::encryption::{EncryptedStore, KEY_OBJECT};
 use crate::manifest::{BackupGeneration, BackupManifest};
+use crate::recovery::{MIN_REVISIONS_SKIPPED, is_from_later_recovery};
 use crate::{BackupBacklog, BackupError, BackupStore, RetentionPolicy, TimedRevision, record};
 
 /// Approximate size of the records in one object. It is limited because an object is encrypted and decrypted
@@ -110,9 +111,13 @@ impl PendingFlush<'_> {
             Some(newest) => match self.new_generation_start(input, newest.last)? {
                 None => newest,
                 Some(first) => {
-                    let at_ms = first.at_ms.max(newest.last.at_ms);
+                    let last = newest.last;
                     self.close_generation(newest)?;
-                    self.start_generation(input, TimedRevision { at_ms, ..first })?
+                    let first = match input.recovered_start(last.revision, self.now_ms) {
+                        Some(start) => self.end_old_group(start),
+                        None => TimedRevision { at_ms: first.at_ms.max(last.at_ms), ..first },
+                    };
+                    self.start_generation(input, first)?
                 }
             },
         };
@@ -144,7 +149,10 @@ impl PendingFlush<'_> {
         if last.revision < changes.after {
             return Ok(Some(input.earliest_restorable(self.now_ms)));
         }
-        if last.revision > changes.through && input.rewound_from != Some(last.revision) {
+        // A group that a recovery has replaced can still have a quorum, so its confirmation does not count.
+        let may_rewind = input.rewound_from == Some(last.revision)
+            && !is_from_later_recovery(last.revision, changes.through);
+        if last.revision > changes.through && !may_rewind {
             return Err(BackupError::Ahead(last.revision));
         }
         let same_history = input.flushed == Some((last.revision, self.manifest.digest))
@@ -153,6 +161,20 @@ impl PendingFlush<'_> {
         // Start at the current time, so that the history that the group lost can still be restored by its
         // timestamps.
         Ok((!same_history).then_some(TimedRevision { revision: changes.through, at_ms: self.now_ms }))
+    }
+
+    /// Ends the times of all generations at `start`, the first state of a recovered group, and returns the start of
+    /// that group's generation. The old group's later writes can then be restored only by their revisions.
+    fn end_old_group(&mut self, start: TimedRevision) -> TimedRevision {
+        let generations = &mut self.manifest.generations;
+        // A clock that is far behind must not hide the generations before the survivor's last revision.
+        let survivor = Revision(start.revision.0.saturating_sub(MIN_REVISIONS_SKIPPED));
+        let shared = generations.iter().rfind(|generation| generation.first.revision <= survivor);
+        let at_ms = shared.map_or(start.at_ms, |generation| start.at_ms.max(generation.first.at_ms));
+        for generation in generations {
+            generation.last.at_ms = generation.last.at_ms.min(at_ms).max(generation.first.at_ms);
+        }
+        TimedRevision { at_ms, ..start }
     }
 
     /// Closes `generation`, and starts the next one at its end, without a gap.
@@ -250,6 +272,16 @@ impl FlushInput {
             Some(event) => TimedRevision { revision: event.revision, at_ms: event.at_ms.min(now_ms) },
             None => TimedRevision { revision: self.changes.through, at_ms: now_ms },
         }
+    }
+
+    /// Returns the state just before the first write of a group that was recovered after the revision `backed_up`.
+    /// Returns `None` if there was no recovery or no write, or if the first events have left the buffers.
+    fn recovered_start(&self, backed_up: Revision, now_ms: i64) -> Option<TimedRevision> {
+        let revision = self.changes.after;
+        let at_ms = self.changes.events.first()?.at_ms.min(now_ms).saturating_sub(1);
+        let is_start = is_from_later_recovery(revision, backed_up)
+            && self.entries_at(revision).iter().all(|entry| is_from_later_recovery(revision, entry.modified));
+        is_start.then_some(TimedRevision { revision, at_ms })
     }
 
     /// Returns the state at `revision`, computed by undoing all later events.

@@ -340,6 +340,62 @@ fn lost_revisions_start_a_new_generation_and_stay_readable(backend: &Backend) {
     }
 }
 
+/// Replaces the fixture's key space as a forced recovery does, and returns the old group's key space and backlog.
+fn force_new_group(fixture: &mut TestFixture) -> (KeySpace, BackupBacklog) {
+    let revision = Revision(fixture.space.revision().0 + 1_000_000_000);
+    let recovered = KeySpace::from_entries(KeySpaceLimits::default(), revision, fixture.space.entries());
+    (
+        std::mem::replace(&mut fixture.space, recovered),
+        std::mem::replace(&mut fixture.backlog, BackupBacklog::new(is_backed_up)),
+    )
+}
+
+#[test]
+fn a_flush_without_writes_fences_the_group_from_before_a_recovery() {
+    let mut fixture = TestFixture::filled(&Backend::Directory);
+    let old_group = force_new_group(&mut fixture);
+    let recovered = fixture.flush().unwrap();
+    let expected = (fixture.windows(), fixture.current_state());
+
+    (fixture.space, fixture.backlog) = old_group;
+    fixture.put("stale", "old group");
+    fixture.backlog.confirm_rewind(recovered);
+    assert!(matches!(fixture.flush(), Err(BackupError::Ahead(revision)) if revision == recovered));
+    assert_eq!((fixture.windows(), fixture.read(RestorePoint::Latest)), expected);
+}
+
+#[test]
+fn a_recovered_group_takes_precedence_over_an_old_group_that_flushed_first() {
+    let mut fixture = TestFixture::filled(&Backend::Directory);
+    let (before_ms, before) = (fixture.now_ms, fixture.current_state());
+    let (mut other_space, mut other_backlog) = force_new_group(&mut fixture);
+    let mut switch_groups = |fixture: &mut TestFixture| {
+        std::mem::swap(&mut fixture.space, &mut other_space);
+        std::mem::swap(&mut fixture.backlog, &mut other_backlog);
+    };
+    fixture.put("acknowledged", "new group");
+    let written_ms = fixture.now_ms;
+
+    switch_groups(&mut fixture);
+    fixture.put("stale", "old group");
+    let (stale_revision, stale) = (fixture.flush().unwrap(), fixture.current_state());
+    switch_groups(&mut fixture);
+    fixture.flush().unwrap();
+
+    for at_ms in [written_ms, written_ms + 500, fixture.now_ms] {
+        assert_eq!(fixture.read(RestorePoint::Time(at_ms)), fixture.current_state(), "{at_ms} ms");
+    }
+    assert_eq!(fixture.read(RestorePoint::Time(before_ms)), before);
+    assert_eq!(fixture.read(RestorePoint::Revision(stale_revision)), stale);
+
+    let log = fixture.backups.log(fixture.tenant).unwrap().unwrap();
+    let mut changed = Vec::new();
+    for (generation, _) in log.generations() {
+        log.replay(generation, |at, key, _| changed.extend((at.at_ms > before_ms).then_some(key))).unwrap();
+    }
+    assert_eq!(changed, [StoreKey::new("things", "acknowledged")]);
+}
+
 #[test]
 fn objects_are_encrypted_and_damage_is_reported() {
     let fixture = TestFixture::filled(&Backend::Directory);
