@@ -50,7 +50,7 @@ use crate::request::info::RequestInfo;
 use crate::request::options;
 use crate::request::query::{self, QueryParams};
 use crate::transport::body::{self, Request, Response, plain_response};
-use crate::transport::connection::{ClientAddress, PeerCertificates};
+use crate::transport::connection::{ClientAddress, ConnectionClosing, PeerCertificates};
 use crate::transport::delivery::DeliveryPolicy;
 use crate::transport::wake_filter::poll_when_woken;
 
@@ -68,6 +68,11 @@ pub const STREAMED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Maximum length of a log field whose text a client controls.
 const MAX_LOGGED_BYTES: usize = 512;
+
+/// An extension of a response whose request has failed by the server's own fault: a panic, or a failure of the store.
+/// A tenant can cause the other 5xx errors, for example with a webhook or a full Service range.
+#[derive(Debug, Clone, Copy)]
+pub struct ServerFault;
 
 /// Handles one request. Errors and panics are converted to error responses.
 pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: Request) -> Response {
@@ -117,6 +122,10 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     if is_write && matches!(outcome, Ok(Ok(_))) {
         end_stage().await;
     }
+    let is_server_fault = match &outcome {
+        Ok(result) => result.as_ref().is_err_and(tenant_registry::is_store_failure),
+        Err(_) => true,
+    };
     let mut response = match outcome {
         Ok(Ok(response)) => response,
         Ok(Err(mut status)) => {
@@ -150,6 +159,9 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
     };
 
     response.extensions_mut().insert(delivery);
+    if is_server_fault {
+        response.extensions_mut().insert(ServerFault);
+    }
     let code = response.status().as_u16();
     finish_headers(response.headers_mut(), &request_id, plane.clock.now(), &warnings);
     let waited = classification.waited;
@@ -356,10 +368,11 @@ async fn serve(
 
     let upgrade =
         request.headers().contains_key(http::header::UPGRADE).then(|| hyper::upgrade::on(&mut request));
-    let (parts, body) = request.into_parts();
+    let (mut parts, body) = request.into_parts();
     let api_request = ApiRequest {
         plane,
         client_address: client_address(&parts.extensions),
+        connection_closing: parts.extensions.remove().map(|ConnectionClosing(closing)| closing),
         method: parts.method,
         uri: parts.uri,
         headers: parts.headers,

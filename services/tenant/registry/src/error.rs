@@ -4,6 +4,19 @@ use api_machinery::{Status, StatusReason};
 use store_mvcc::{ApplyError, ReadError};
 use store_raft::WriteError;
 
+const NO_LEADER: &str = "the cluster's store has no leader at the moment";
+const NO_RESPONSE: &str =
+    "the cluster's store did not respond in time; the write may or may not have happened";
+
+/// Returns true if `status` says that the store has failed. A tenant cannot cause that, unlike most other 5xx errors.
+pub fn is_store_failure(status: &Status) -> bool {
+    match status.code {
+        503 => status.message == NO_LEADER,
+        504 => status.message == NO_RESPONSE,
+        _ => false,
+    }
+}
+
 /// Converts a write error. Callers handle conflicts themselves where they know which operation failed.
 pub(crate) fn write_status(cause: &WriteError) -> Status {
     match cause {
@@ -31,15 +44,10 @@ pub(crate) fn write_status(cause: &WriteError) -> Status {
                 "the cluster's store is full: it holds {used} objects and its quota is {quota}; deleting still works"
             ),
         ),
-        WriteError::NoLeader => {
-            Status::unavailable("the cluster's store has no leader at the moment").retry_after(1)
-        }
+        WriteError::NoLeader => Status::unavailable(NO_LEADER).retry_after(1),
         WriteError::Unavailable { retry_after_ms, .. } => {
             let seconds = u32::try_from(retry_after_ms.div_ceil(1000)).unwrap_or(u32::MAX).max(1);
-            Status::timeout(
-                "the cluster's store did not respond in time; the write may or may not have happened",
-            )
-            .retry_after(seconds)
+            Status::timeout(NO_RESPONSE).retry_after(seconds)
         }
         WriteError::NoSpace => {
             Status::unavailable("the disk below the cluster's store is full; reads and deletes go on")
@@ -62,5 +70,25 @@ pub(crate) fn read_status(cause: &ReadError) -> Status {
             Status::too_large_resource_version(requested.0, current.0)
         }
         ReadError::Closed => Status::unavailable("the cluster is being moved or shut down").retry_after(1),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_that_a_tenant_can_cause_are_not_failures_of_the_store() {
+        assert!(is_store_failure(&write_status(&WriteError::NoLeader)));
+        assert!(is_store_failure(&Status::timeout(NO_RESPONSE)));
+        for status in [
+            Status::internal(format!("failed calling webhook \"check\": {NO_LEADER}")),
+            Status::unavailable(format!("error trying to reach service: {NO_LEADER}")),
+            Status::timeout("request did not complete within requested timeout"),
+            Status::insufficient_storage("the memory budget is used up"),
+            write_status(&WriteError::Closed),
+        ] {
+            assert!(!is_store_failure(&status), "{}", status.message);
+        }
     }
 }

@@ -36,7 +36,7 @@ const ROOTS: [&str; 3] = ["healthz", "livez", "readyz"];
 enum HealthCondition {
     /// The server runs the request. Log lines are written by the task that logs them.
     Responding,
-    /// A linearizable read succeeds within `STORE_TIMEOUT`.
+    /// The disk is not stalled, and a linearizable read succeeds within `STORE_TIMEOUT`.
     Quorum,
     /// This cell's replica is open. Admission, flow control, CRDs and APIServices read it instead of informers.
     ReplicaOpen,
@@ -115,6 +115,8 @@ impl HealthProbe<'_> {
         let group = plane.registry().group();
         let (passed, reason) = match condition {
             Responding => return Ok(()),
+            // A read needs no disk, so it would succeed.
+            Quorum if group.is_disk_stalled() => (false, "the disk is stalled"),
             Quorum => {
                 if let Some(result) = &self.quorum {
                     return result.clone();

@@ -95,7 +95,14 @@ pub async fn handle(
     let gvr = &resource.gvr;
     let stopping = plane.tasks.stopping();
     let timeout = tokio::time::sleep(lifetime);
-    let done = async move { stopping.run_until_cancelled(timeout).await.unwrap_or_default() };
+    let closing = request.connection_closing.clone().unwrap_or_else(|| stopping.clone());
+    let done = async move {
+        tokio::select! {
+            () = timeout => {}
+            () = stopping.cancelled() => {}
+            () = closing.cancelled() => {}
+        }
+    };
     let initial_events = watch.as_ref().map_or(0, ResourceWatch::ready_count);
     let encoder = WatchEncoder {
         watch,

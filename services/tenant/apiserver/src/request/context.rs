@@ -24,6 +24,8 @@ pub struct ApiRequest {
     pub plane: Arc<ControlPlane>,
     /// `None` for requests from this process and from pods, which arrive through their node's tunnel.
     pub client_address: Option<IpAddr>,
+    /// Canceled when the client is asked to leave its connection. `None` for requests from this process.
+    pub connection_closing: Option<tokio_util::sync::CancellationToken>,
     pub method: Method,
     pub uri: Uri,
     pub headers: HeaderMap,

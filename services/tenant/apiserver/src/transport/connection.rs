@@ -36,6 +36,10 @@ pub type PeerCertificates = Arc<[CertificateDer<'static>]>;
 #[derive(Debug, Clone, Copy)]
 pub struct ClientAddress(pub IpAddr);
 
+/// A request extension that is canceled when the request's connection begins to close gracefully.
+#[derive(Debug, Clone)]
+pub(crate) struct ConnectionClosing(pub(crate) CancellationToken);
+
 /// Timeout for the TLS handshake. A slower client is assumed to be dead.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time in which an HTTP/1.1 client must send the headers of its next request. It equals upstream's idle timeout,
@@ -128,7 +132,8 @@ impl ControlPlane {
 }
 
 /// Serves HTTP on an established TLS connection, within the tenant's CPU share, until the client disconnects
-/// or `stopping` is canceled.
+/// or `stopping` is canceled. In that case the client gets a GOAWAY, its watches end, and its other requests get five
+/// seconds to finish.
 pub async fn serve_connection<S, F>(
     tenant: ClusterId,
     stream: S,
@@ -178,9 +183,11 @@ async fn serve_http<S, F>(
     let monitor = ConnectionMonitor::new(cpu_share.memory().clone());
     let service_monitor = monitor.clone();
     let certificate_cache = Arc::<CertificateCache>::default();
+    let closing = ConnectionClosing(stopping.clone());
 
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(certificate_cache.clone());
+        request.extensions_mut().insert(closing.clone());
         if request.version() == http::Version::HTTP_2 {
             cork.enable();
         }
