@@ -320,8 +320,10 @@ impl ApiConnector {
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(Duration::from_secs(90))
             // Without keepalives, watches on a silently dropped connection would hang for about 15 minutes.
+            // The node is no longer Ready 40 s after it last renewed its Lease, which may have been 10 s before
+            // the connection died. Interval and timeout together must therefore stay well below 30 s.
             .http2_keep_alive_interval(Some(Duration::from_secs(15)))
-            .http2_keep_alive_timeout(Duration::from_secs(15))
+            .http2_keep_alive_timeout(Duration::from_secs(8))
             .http2_keep_alive_while_idle(true)
             .build(self.clone())
     }
