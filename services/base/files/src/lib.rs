@@ -1,6 +1,8 @@
-//! Atomic writes of small private files, and exclusive directory locks.
+//! Atomic writes of small private files, exclusive directory locks, and a probe for stalled disks.
 //!
 //! Not here: large or frequently written files (`store/log`).
+
+mod disk_probe;
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::Write;
@@ -9,6 +11,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use rustix::fs::{FlockOperation, OFlags, flock};
+
+pub use disk_probe::DiskProbe;
 
 /// Atomically replaces the file at `path` with `content`, with mode 0600, and syncs it to disk.
 ///

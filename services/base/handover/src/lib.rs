@@ -14,6 +14,7 @@
 //! Not here: routing of connections.
 
 pub mod preamble;
+pub mod probe;
 pub mod proxy_protocol;
 
 use std::io::{self, IoSlice, IoSliceMut};

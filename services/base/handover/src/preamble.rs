@@ -5,7 +5,7 @@
 //! | a PROXY header, then TLS | a client's connection |
 //! | a PROXY header, a [`cluster_line`], then TLS | a client's connection that was routed by its address |
 //! | a PROXY header, then [`CLOSE`] | a request to close that client's connection gracefully |
-//! | [`PROBE`], repeatedly | a health check; each gets [`PROBE_READY`] or [`PROBE_FULL`] |
+//! | [`PROBE`] | a health check, which continues with further [probes](crate::probe) |
 //! | TLS | a direct connection, such as the manager's |
 //!
 //! The preamble is not authenticated, so only fleet members may reach the port. A client cannot send one
@@ -19,16 +19,11 @@ use base_ids::ClusterId;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
+use crate::probe::PROBE;
 use crate::proxy_protocol;
 
 /// Follows the header of a close request.
 pub const CLOSE: &[u8] = b"close\n";
-/// One health probe. It is not a valid TLS record.
-pub const PROBE: &[u8] = b"are you there?\n";
-/// The response of a cell that accepts new connections.
-pub const PROBE_READY: u8 = 0;
-/// The response of a cell that works, but is at its connection limit.
-pub const PROBE_FULL: u8 = 1;
 
 /// The start of a [`cluster_line`]. It is not a valid TLS record.
 const CLUSTER_PREFIX: &str = "for ";

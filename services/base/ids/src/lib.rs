@@ -105,7 +105,23 @@ uuid_id!(
     "node pool"
 );
 
+/// Replaces the time in a canary's ID. No generated ID has it, and canaries sort after all other clusters, so a canary
+/// never takes a cluster's IP address.
+const CANARY_PREFIX: [u8; 6] = [0xff; 6];
+
 impl ClusterId {
+    /// Returns the ID of a cell's canary: the cluster to which the managers' probes write.
+    pub fn canary_of(cell: CellId) -> ClusterId {
+        let mut bytes = cell.0.into_bytes();
+        bytes[..CANARY_PREFIX.len()].copy_from_slice(&CANARY_PREFIX);
+        ClusterId(Uuid::from_bytes(bytes))
+    }
+
+    /// Returns true for the ID of any cell's canary.
+    pub fn is_canary(&self) -> bool {
+        self.0.as_bytes().starts_with(&CANARY_PREFIX)
+    }
+
     /// Returns the first DNS label of the cluster's address and TLS server name.
     ///
     /// The label is the letter `c` followed by the UUID without dashes, because some resolvers reject labels

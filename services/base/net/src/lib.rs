@@ -2,8 +2,8 @@
 //!
 //! [`pki`] creates and parses certificates, and [`tls`] turns them into rustls configurations. [`tasks`]
 //! stops groups of tasks, [`limiter`] limits concurrent use per key, [`eviction`] limits connections that
-//! have not authenticated, [`listener`] binds ports, [`http_client`] sends requests, and [`relay()`] joins two
-//! connections.
+//! have not authenticated, [`listener`] binds ports, [`http_client`] sends requests, [`link_stability`] recognizes
+//! lossy links, and [`relay()`] joins two connections.
 //! Keys are ECDSA P-256, except those in kubeconfigs. Generating one takes well under a millisecond, so a cluster
 //! and its CA can be created in tens of milliseconds.
 //!
@@ -14,6 +14,7 @@ pub mod drain;
 pub mod eviction;
 pub mod http_client;
 pub mod limiter;
+pub mod link_stability;
 pub mod listener;
 pub mod pki;
 mod relay;

@@ -55,8 +55,8 @@ pub enum OpenError {
     Url,
     #[error("{key:?} is not an option of {scheme}:// object stores")]
     UnknownOption { scheme: String, key: String },
-    #[error("{key} is an http:// URL; use https://, or set the option allow_http to \"true\"")]
-    PlainHttp { key: String },
+    #[error("{key} is an http:// URL; use https://, or set the option {option} to \"true\"")]
+    PlainHttp { key: String, option: &'static str },
     #[error("invalid object store options")]
     Options(#[from] object_store::Error),
 }
@@ -84,7 +84,7 @@ pub fn open(url: &str, options: &BTreeMap<String, String>) -> Result<Arc<dyn Obj
         };
     }
 
-    check_endpoint(options)?;
+    check_endpoint(parsed.scheme(), options)?;
     let prefix = Path::from_url_path(parsed.path()).map_err(|_| OpenError::Url)?;
 
     // The builders have the same methods but no common trait.
@@ -124,14 +124,16 @@ fn parse_url(text: &str) -> Result<Url, OpenError> {
 
 /// Refuses an unencrypted endpoint that is not allowed explicitly. The client would fail each request with an
 /// error that does not name the cause.
-fn check_endpoint(options: &BTreeMap<String, String>) -> Result<(), OpenError> {
+fn check_endpoint(scheme: &str, options: &BTreeMap<String, String>) -> Result<(), OpenError> {
     let is_plain_http =
         |(key, value): &(&String, &String)| key.contains("endpoint") && value.starts_with("http://");
     let is_storage_endpoint =
         |(key, _): &(&String, &String)| !key.contains("metadata") && !key.contains("msi");
+    // The client accepts the option with and without a prefix. For S3, the documentation uses the prefix.
+    let option = if scheme == "s3" { "aws_allow_http" } else { "allow_http" };
     match options.iter().filter(is_storage_endpoint).find(is_plain_http) {
         Some((key, _)) if !options.keys().any(|key| key.ends_with("allow_http")) => {
-            Err(OpenError::PlainHttp { key: key.clone() })
+            Err(OpenError::PlainHttp { key: key.clone(), option })
         }
         _ => Ok(()),
     }
@@ -155,7 +157,12 @@ mod tests {
             ("gs://bucket/fleet", &[("google_skip_signature", "true")], "ok"),
             ("az://container/fleet", &[("azure_storage_account_name", "account")], "ok"),
             ("file:///var/backups", &[], "ok"),
-            ("s3://bucket", &[plain_http], "aws_endpoint is an http:// URL"),
+            ("s3://bucket", &[plain_http, ("aws_allow_http", "true")], "ok"),
+            (
+                "s3://bucket",
+                &[plain_http],
+                "aws_endpoint is an http:// URL; use https://, or set the option aws_allow_http to",
+            ),
             ("s3://bucket", &[("aws_secret", "hunter2")], "\"aws_secret\" is not an option of s3://"),
             ("file:///var/backups", &[("aws_region", "a")], "\"aws_region\" is not an option of file://"),
             ("az://container", &[], "invalid object store options"),

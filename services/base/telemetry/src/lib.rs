@@ -21,6 +21,10 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
+/// The log filter without `ROADSTEAD_LOG`. openraft logs the start and stop of every group, and every message to an
+/// unreachable cell. object_store logs every retry of every request. Our own code logs each such outage once.
+pub const DEFAULT_FILTER: &str = "info,openraft=error,object_store=warn";
+
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
     #[error("ROADSTEAD_LOG is not a filter such as `info,store_raft=debug`")]
@@ -56,9 +60,7 @@ impl TelemetryOptions {
         let endpoint = |name: &str| std::env::var(name).ok().filter(|url| !url.is_empty());
         TelemetryOptions {
             service: service.to_owned(),
-            // openraft logs the start and stop of every group, which is noise with thousands of groups, and
-            // every message to an unreachable cell. The cell already logs an unreachable peer once.
-            filter: std::env::var("ROADSTEAD_LOG").unwrap_or_else(|_| "info,openraft=error".to_owned()),
+            filter: std::env::var("ROADSTEAD_LOG").unwrap_or_else(|_| DEFAULT_FILTER.to_owned()),
             json: std::env::var("ROADSTEAD_LOG_FORMAT").is_ok_and(|format| format == "json"),
             otlp_endpoint: endpoint("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
                 .or_else(|| endpoint("OTEL_EXPORTER_OTLP_ENDPOINT")),
