@@ -7,6 +7,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "fleet/v1/backup.proto",
         "fleet/v1/cells.proto",
         "fleet/v1/membership.proto",
+        "fleet/v1/recovery.proto",
         "fleet/v1/enrollment.proto",
     ];
     for file in files {

@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use base_handover::preamble::{PROBE, PROBE_READY};
-use base_ids::ClusterId;
+use base_handover::probe::{PROBE, ProbeRequest, ProbeResponse};
+use base_ids::{ClusterId, FleetMemberId};
 use base_mtls::{ClientAuth, TlsIdentity};
 use base_net::tasks::TaskGroup;
 use fleet_rpc::{
@@ -58,6 +58,8 @@ pub enum FakeResponse {
     /// Succeeds with a message whose fields all have their defaults.
     Empty,
     Error(Code),
+    /// Fails like a cell that cannot reach the backup store.
+    BackupStoreUnreachable,
     /// Never responds.
     Hang,
 }
@@ -74,6 +76,11 @@ struct FakeState {
     stuck_organizations: Mutex<HashSet<String>>,
     frozen: watch::Sender<bool>,
     accepts_moves: AtomicBool,
+    /// The response to `InspectReplica`, for any cluster.
+    inspection: Mutex<fleet_rpc::InspectReplicaResponse>,
+    disk_stalled: AtomicBool,
+    cut_off_manager: Mutex<Option<FleetMemberId>>,
+    links: Mutex<Vec<fleet_rpc::PeerLinkReport>>,
     health_changes: broadcast::Sender<ReplicaHealth>,
 }
 
@@ -104,6 +111,10 @@ impl FakeCell {
             stuck_organizations: Mutex::default(),
             frozen: watch::Sender::new(false),
             accepts_moves: AtomicBool::new(false),
+            inspection: Mutex::default(),
+            disk_stalled: AtomicBool::new(false),
+            cut_off_manager: Mutex::default(),
+            links: Mutex::default(),
             health_changes: broadcast::Sender::new(64),
         });
         let cell =
@@ -189,6 +200,31 @@ impl FakeCell {
         self.state.frozen.send_replace(frozen);
     }
 
+    /// While the disk is stalled, the cell reports that. It applies assignments, but responds with `UNAVAILABLE`.
+    pub fn set_disk_stalled(&self, stalled: bool) {
+        self.state.disk_stalled.store(stalled, Ordering::Relaxed);
+    }
+
+    /// Makes all calls of one manager fail, as if its link to this cell were broken.
+    pub fn cut_off_manager(&self, manager: Option<FleetMemberId>) {
+        *self.state.cut_off_manager.lock() = manager;
+    }
+
+    /// Sets the unhealthy links that the cell reports.
+    pub fn set_links(&self, links: Vec<fleet_rpc::PeerLinkReport>) {
+        *self.state.links.lock() = links;
+    }
+
+    /// Tells the connected managers why a replica does not serve.
+    pub fn set_obstacle(&self, cluster: ClusterId, obstacle: fleet_rpc::replica_health::Obstacle) {
+        let mut replicas = self.state.replicas.lock();
+        let replica = replicas.entry(cluster.to_string()).or_default();
+        replica.health.cluster_id = empty_health(cluster).cluster_id;
+        replica.health.set_obstacle(obstacle);
+        // Fails only if no manager is connected.
+        let _ = self.state.health_changes.send(replica.health.clone());
+    }
+
     /// Fixes the response to a method of any service, such as `DrainCluster`. The calls then have no effect.
     pub fn set_response(&self, method: &'static str, response: FakeResponse) {
         self.state.responses.lock().insert(method, response);
@@ -208,6 +244,22 @@ impl FakeCell {
     pub fn hang_on_organization(&self, name: &str) {
         self.state.stuck_organizations.lock().insert(name.to_owned());
     }
+
+    /// Reports this last log entry for every replica. The applied revision is the same as the index.
+    pub fn set_log_position(&self, last_term: u64, last_index: u64) {
+        *self.state.inspection.lock() = fleet_rpc::InspectReplicaResponse {
+            has_data: true,
+            last_term,
+            last_index,
+            revision: last_index,
+            recovered_epoch: 0,
+        };
+    }
+
+    /// Returns the epoch that the last `ForceNewGroup` has started, or 0.
+    pub fn recovered_epoch(&self) -> u32 {
+        self.state.inspection.lock().recovered_epoch
+    }
 }
 
 fn empty_health(cluster: ClusterId) -> ReplicaHealth {
@@ -215,6 +267,10 @@ fn empty_health(cluster: ClusterId) -> ReplicaHealth {
 }
 
 impl FakeState {
+    fn is_cut_off(&self, caller: Option<FleetMemberId>) -> bool {
+        caller.is_some() && *self.cut_off_manager.lock() == caller
+    }
+
     async fn thawed(&self) {
         // The sender lives as long as `self`.
         let _ = self.frozen.subscribe().wait_for(|frozen| !frozen).await;
@@ -269,11 +325,14 @@ impl FakeState {
         ListDescriptorsResponse { descriptors }
     }
 
-    fn watch_health(self: Arc<Self>) -> impl Stream<Item = Result<HealthUpdate, Status>> {
+    fn watch_health(
+        self: Arc<Self>,
+        caller: Option<FleetMemberId>,
+    ) -> impl Stream<Item = Result<HealthUpdate, Status>> {
         let changes = self.health_changes.subscribe();
         let mut snapshot = self.describe(&[], |_, replica| replica.health.clone());
         snapshot.retain(|health| health.leader_term > 0 || health.fault.is_some());
-        stream::unfold((self, changes, Some(snapshot)), |(state, mut changes, snapshot)| async move {
+        stream::unfold((self, changes, Some(snapshot)), move |(state, mut changes, snapshot)| async move {
             let replicas = match snapshot {
                 Some(snapshot) => snapshot,
                 None => match tokio::time::timeout(HEARTBEAT_INTERVAL, changes.recv()).await {
@@ -282,13 +341,23 @@ impl FakeState {
                 },
             };
             state.thawed().await;
+            if state.is_cut_off(caller) {
+                return None;
+            }
+
             let resources = ResourceReport {
                 memory_total_bytes: CAPACITY_BYTES,
                 memory_free_bytes: CAPACITY_BYTES / 2,
                 disk_total_bytes: CAPACITY_BYTES,
                 disk_free_bytes: CAPACITY_BYTES / 2,
             };
-            let update = HealthUpdate { replicas, resources: Some(resources), ..HealthUpdate::default() };
+            let update = HealthUpdate {
+                replicas,
+                resources: Some(resources),
+                disk_stalled_ms: if state.disk_stalled.load(Ordering::Relaxed) { 3000 } else { 0 },
+                links: state.links.lock().clone(),
+                ..HealthUpdate::default()
+            };
             Some((Ok(update), (state, changes, None)))
         })
     }
@@ -300,11 +369,23 @@ async fn handle(
     request: http::Request<Body>,
 ) -> Result<http::Response<Body>, Infallible> {
     state.thawed().await;
+    let extensions = request.extensions().clone();
+    let caller = base_mtls::peer(&tonic::Request::from_parts(Default::default(), extensions, ()));
+    let caller = caller.ok().and_then(|peer| peer.id);
+    if state.is_cut_off(caller) {
+        return Ok(Status::unavailable("the link is broken").into_http());
+    }
+
     let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
     let fixed_response = state.responses.lock().get(method.as_str()).copied();
     match fixed_response {
         Some(FakeResponse::Empty) => return Ok(unary(request, |(): ()| std::future::ready(())).await),
         Some(FakeResponse::Error(code)) => return Ok(Status::new(code, "a fixed response").into_http()),
+        Some(FakeResponse::BackupStoreUnreachable) => {
+            let mut status = Status::aborted("the backup store is unreachable");
+            status.metadata_mut().insert(fleet_rpc::BACKUP_STORE_UNAVAILABLE, 1.into());
+            return Ok(status.into_http());
+        }
         Some(FakeResponse::Hang) => return std::future::pending().await,
         None => {}
     }
@@ -312,8 +393,12 @@ async fn handle(
     let cell = &*state;
     Ok(match method.as_str() {
         "AssignCluster" => {
-            unary(request, |call: AssignClusterRequest| cell.assign(call.assignment.unwrap_or_default()))
-                .await
+            let assign = |call: AssignClusterRequest| cell.assign(call.assignment.unwrap_or_default());
+            let response = unary(request, assign).await;
+            match cell.disk_stalled.load(Ordering::Relaxed) {
+                true => Status::unavailable("the disk is stalled").into_http(),
+                false => response,
+            }
         }
         "Report" => unary(request, |call: ReportRequest| std::future::ready(cell.report(&call))).await,
         "GetUsage" => unary(request, |call: GetUsageRequest| std::future::ready(cell.usage(call))).await,
@@ -329,6 +414,17 @@ async fn handle(
             })
             .await
         }
+        "InspectReplica" => {
+            unary(request, |_: fleet_rpc::InspectReplicaRequest| std::future::ready(*cell.inspection.lock()))
+                .await
+        }
+        "ForceNewGroup" => {
+            let force = |call: fleet_rpc::ForceNewGroupRequest| {
+                cell.inspection.lock().recovered_epoch = call.epoch + 1;
+                std::future::ready(fleet_rpc::ForceNewGroupResponse { epoch: call.epoch + 1 })
+            };
+            unary(request, force).await
+        }
         "IssueCredential" => {
             unary(request, |_: IssueCredentialRequest| std::future::ready(IssueCredentialResponse::default()))
                 .await
@@ -337,9 +433,15 @@ async fn handle(
             let response = || GetMembershipResponse { leads: true, ..GetMembershipResponse::default() };
             unary(request, |_: GetMembershipRequest| std::future::ready(response())).await
         }
+        "CheckReplicas" => {
+            let check = |call: fleet_rpc::CheckReplicasRequest| {
+                std::future::ready(fleet_rpc::CheckReplicasResponse { ready: call.cluster_ids })
+            };
+            unary(request, check).await
+        }
         "WatchHealth" => {
             let watch = |_: tonic::Request<WatchHealthRequest>| {
-                std::future::ready(Ok::<_, Status>(Response::new(state.clone().watch_health())))
+                std::future::ready(Ok::<_, Status>(Response::new(state.clone().watch_health(caller))))
             };
             Grpc::new(ProstCodec::default()).server_streaming(tower::service_fn(watch), request).await
         }
@@ -365,10 +467,15 @@ where
 
 /// Responds to each health check, or to a client's first bytes, and keeps the connection open until the peer closes it.
 async fn greet(mut client: TcpStream, port: u16) -> std::io::Result<()> {
-    while client.read_u8().await? == PROBE[0] {
-        client.read_exact(&mut [0; PROBE.len() - 1]).await?;
-        client.write_u8(PROBE_READY).await?;
+    let mut first_byte = [0];
+    client.peek(&mut first_byte).await?;
+    if first_byte[0] == PROBE[0] {
+        loop {
+            ProbeRequest::read(&mut client).await?;
+            client.write_all(&ProbeResponse::default().encode()).await?;
+        }
     }
+
     let [high, low] = port.to_be_bytes();
     client.write_all(&[GREETING, high, low]).await?;
     while client.read(&mut [0; 256]).await? > 0 {}

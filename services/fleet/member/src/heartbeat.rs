@@ -33,6 +33,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(40);
 /// Maximum number of decisions sent back in one heartbeat. They fit into the manager's message limit.
 const MAX_RETURNED_DECISIONS: usize = 256;
 
+/// Time that a heartbeat waits for the member's disk. Heartbeats must go on while that disk is stalled.
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The result of a heartbeat that a manager has accepted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HeartbeatOutcome {
@@ -46,8 +49,10 @@ pub struct HeartbeatOutcome {
 
 pub(crate) struct HeartbeatState {
     record: MemberRecord,
-    /// The record on disk. It lags behind while the disk is full.
+    /// The record on disk. It lags behind while the disk is full or stalled.
     stored: MemberRecord,
+    /// The write that is running. It returns the record that it has stored.
+    write: Option<BoxFuture<'static, Result<MemberRecord, MemberError>>>,
     starting: bool,
     settings_digest: String,
     /// Decisions that the manager's last update lacked.
@@ -60,6 +65,7 @@ impl HeartbeatState {
     pub(crate) fn new(record: MemberRecord) -> HeartbeatState {
         HeartbeatState {
             stored: record.clone(),
+            write: None,
             record,
             starting: true,
             settings_digest: String::new(),
@@ -71,7 +77,7 @@ impl HeartbeatState {
 
 impl Member {
     /// Sends one heartbeat to the first manager that responds, applies the settings in the response, and renews
-    /// the certificate if that is due. A full disk does not fail it.
+    /// the certificate if that is due. A full or stalled disk does not fail it.
     ///
     /// # Errors
     /// Fails if no manager responds, if the manager refuses this member or its version, or if the certificate
@@ -256,14 +262,24 @@ impl Member {
             }
             changed
         });
-        if state.record != state.stored {
-            match self.0.directory.write_record(&state.record).await {
-                Ok(()) => state.stored = state.record.clone(),
-                Err(error) => tracing::warn!(
-                    error = %base_error::chain(&error),
-                    "failed to store the member's certificate and settings; will retry"
-                ),
-            }
+
+        // One write at a time, so that an older record never replaces a newer one.
+        if state.write.is_none() && state.record != state.stored {
+            let directory = self.0.directory.clone();
+            let record = state.record.clone();
+            state.write =
+                Some(Box::pin(async move { directory.write_record(&record).await.map(|()| record) }));
+        }
+        let Some(write) = &mut state.write else { return };
+        let Ok(written) = tokio::time::timeout(STORE_TIMEOUT, write).await else { return };
+
+        state.write = None;
+        match written {
+            Ok(record) => state.stored = record,
+            Err(error) => tracing::warn!(
+                error = %base_error::chain(&error),
+                "failed to store the member's certificate and settings; will retry"
+            ),
         }
     }
 }

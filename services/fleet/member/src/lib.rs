@@ -40,7 +40,7 @@ pub struct MemberReport {
     pub host: String,
     /// The advertised gRPC address of a cell or cloud provider.
     pub rpc_address: Option<HostPort>,
-    /// The advertised address to which gateways send a cell's clients.
+    /// The advertised address to which gateways send a cell's clients, or through which managers probe a gateway.
     pub api_address: Option<HostPort>,
     pub admin_address: Option<HostPort>,
     /// The number of replicas that a cell accepts.
@@ -167,7 +167,10 @@ impl Member {
             key,
             directory,
             started_at: Timestamp::now(),
-            link: FleetLink::new(identity, record.settings.clone(), managers, dedicated),
+            link: FleetLink {
+                name: Some(record.name.clone()),
+                ..FleetLink::new(identity, record.settings.clone(), managers, dedicated)
+            },
             credentials: watch::Sender::new(credentials),
             removed: watch::Sender::new(false),
             unsupported: watch::Sender::new(None),

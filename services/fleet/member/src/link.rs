@@ -29,6 +29,8 @@ pub struct FleetLink {
     pub secrets: watch::Receiver<Option<FleetSecrets>>,
     /// This member's advertised gRPC address as a manager resolved it. `None` until the first heartbeat.
     pub rpc_address: watch::Receiver<Option<SocketAddr>>,
+    /// The member's name. `None` for a [fixed](FleetLink::fixed) link.
+    pub name: Option<base_ids::Slug>,
     pub(crate) shared: Arc<LinkState>,
 }
 
@@ -76,6 +78,7 @@ impl FleetLink {
             settings: shared.settings.subscribe(),
             secrets: shared.secrets.subscribe(),
             rpc_address: shared.rpc_address.subscribe(),
+            name: None,
             shared,
         }
     }

@@ -30,7 +30,7 @@ pub struct ClusterNodeCounts {
 /// One aspect of a cluster's status, in the form of a Kubernetes condition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterCondition {
-    /// `Available`, `ReplicasHealthy`, `NodesReady`, `Progressing` or `Quarantined`.
+    /// `Available`, `ReplicasHealthy`, `NodesReady`, `Progressing`, `Quarantined` or `ChangesConfirmed`.
     #[serde(rename = "type")]
     pub kind: String,
     /// `True`, `False` or `Unknown`.

@@ -66,7 +66,8 @@ pub struct FleetMember {
     /// True for a dedicated cell, which hosts one cluster at a time.
     #[serde(default)]
     pub dedicated: bool,
-    /// The `HOST:PORT` of the member's gRPC service. Empty for a gateway.
+    /// The `HOST:PORT` of the member's gRPC service. For a gateway, the address through which managers probe clusters,
+    /// or empty if it advertises none.
     pub address: String,
     /// The `HOST:PORT` of the member's admin port. Empty if it has none.
     pub admin_address: String,

@@ -22,10 +22,12 @@ pub mod cloud;
 mod cluster;
 pub mod cluster_status;
 pub mod cluster_upgrade;
+pub mod confirmation;
 mod create_request;
 pub mod directives;
 pub mod enrollment;
 pub mod fleet;
+pub mod health;
 pub mod history;
 mod host_port;
 pub mod identity;
@@ -39,10 +41,12 @@ mod operation;
 pub mod placement;
 pub mod plan;
 mod pool;
+pub mod probes;
 mod problem;
 mod query;
 pub mod recovery;
 mod reference;
+pub mod release_check;
 pub mod replication;
 pub mod settings;
 mod spec;
@@ -53,6 +57,7 @@ pub mod upgrade;
 pub mod usage;
 pub mod version;
 pub mod webhook;
+pub mod zone;
 
 pub use activity::{ActivityState, Hibernation};
 pub use actor::{Actor, ActorKind};
@@ -330,6 +335,9 @@ pub struct CellInfo {
     /// True if the cell's disk is full. It then receives no new replicas.
     #[serde(default)]
     pub full: bool,
+    /// True if the cell's disk has stopped completing writes. None of its replicas serves meanwhile.
+    #[serde(default)]
+    pub disk_stalled: bool,
     /// For a draining or lost cell: up to 20 clusters that cannot leave it now, each with the reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stuck: Vec<String>,

@@ -47,3 +47,80 @@ pub struct RecoveringCluster {
     /// The reason why its backup could not be read. The manager keeps trying.
     pub error: Option<String>,
 }
+
+/// The clusters that have half or more of their replicas on cells that the operator has marked as lost.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct QuorumRecoveryPlan {
+    /// The cells that are marked as lost and are unreachable.
+    #[schema(value_type = Vec<String>)]
+    pub lost_cells: Vec<Slug>,
+    /// Up to 1,000 of the clusters.
+    pub clusters: Vec<ClusterWithoutQuorum>,
+    /// The number of further clusters.
+    pub unlisted: u64,
+}
+
+/// A cluster of a [`QuorumRecoveryPlan`]. It has either a `survivor` or an `obstacle`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterWithoutQuorum {
+    #[schema(value_type = String, format = "uuid")]
+    pub id: ClusterId,
+    #[schema(value_type = String)]
+    pub organization: Slug,
+    #[schema(value_type = String)]
+    pub name: Slug,
+    pub replicas: u32,
+    pub lost_replicas: u32,
+    /// The most advanced of the remaining replicas. Writes after its revision may be lost.
+    pub survivor: Option<SurvivingReplica>,
+    /// The reason why the cluster cannot be recovered from a replica now.
+    pub obstacle: Option<String>,
+    /// The last revision in the cluster's backup, if that can be read. If it is after the survivor's, the backup has
+    /// writes that the survivor has not applied.
+    pub backup_revision: Option<u64>,
+    /// The time of that revision.
+    #[schema(value_type = Option<String>, format = "date-time")]
+    pub backup_at: Option<Timestamp>,
+}
+
+/// The replica from which a cluster continues.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SurvivingReplica {
+    #[schema(value_type = String, format = "uuid")]
+    pub cluster: ClusterId,
+    /// The number of times that the cluster has been recovered from one replica before.
+    pub epoch: u32,
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
+    pub cell: Slug,
+    /// The revision that the replica has applied, or 0 if it is not known.
+    pub revision: u64,
+}
+
+/// Request to continue clusters from the survivors that a [`QuorumRecoveryPlan`] has named.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RecoverQuorum {
+    /// A cluster is refused if a new plan would name another survivor, or none.
+    #[schema(max_items = 64)]
+    pub survivors: Vec<SurvivingReplica>,
+}
+
+impl RecoverQuorum {
+    /// The clusters of a request are recovered at the same time, so that it ends within a few seconds.
+    pub const MAX_CLUSTERS: usize = 64;
+}
+
+/// The outcome of a [`RecoverQuorum`] request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct QuorumRecoveryResult {
+    /// The requested clusters that are not listed here have been recovered.
+    pub failures: Vec<QuorumRecoveryFailure>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct QuorumRecoveryFailure {
+    #[schema(value_type = String, format = "uuid")]
+    pub cluster: ClusterId,
+    pub reason: String,
+}

@@ -129,9 +129,15 @@ impl ClusterReplicas {
         staying.len() < usize::from(self.desired) || staying.iter().any(|cell| self.must_leave(*cell, fleet))
     }
 
-    /// Returns true if `cell` is evacuating, or is of the wrong kind for the cluster's isolation.
+    /// Returns true if `cell` is evacuating, or is of the wrong kind for the cluster's isolation. A replica that is
+    /// still joining also leaves a stalled disk, because the change would wait for it.
     fn must_leave(&self, cell: CellId, fleet: &ObservedCells) -> bool {
-        fleet.get(&cell).is_some_and(|cell| cell.is_evacuating() || cell.check_kind(self.isolation).is_err())
+        let is_joining = self.joining.contains(&cell);
+        fleet.get(&cell).is_some_and(|cell| {
+            cell.is_evacuating()
+                || cell.check_kind(self.isolation).is_err()
+                || (is_joining && cell.disk_stalled)
+        })
     }
 
     pub(crate) fn no_room(&self, needed: usize, found: usize) -> PlanError {
@@ -418,6 +424,8 @@ mod tests {
             ("D . . . .", "u....", 1, "NoQuorum"),
             ("D . . . .", "uMm..", 3, "-..+."),
             (". . . X .", "lMmj.", 3, "...-+"),
+            ("D . . Z .", "lMmj.", 3, "...-+"),
+            ("Z . . . .", "mMm..", 3, "....."),
             ("a a b b c", "Mmmmm", 3, ".-.-."),
             ("a a a bU cU", "Mmmmm", 3, "...--"),
             ("a b cD a cL", "Mmm..", 3, "..-.+"),

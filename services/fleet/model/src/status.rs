@@ -12,7 +12,9 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::fleet::{CellResources, FleetMember};
+use crate::health::HealthReport;
 use crate::isolation::IsolationStatus;
+use crate::probes::ProbeStatus;
 
 // These thresholds match `services/run/packaging/monitoring/alerts.yaml`.
 const MIN_CERTIFICATE_VALIDITY: SignedDuration = SignedDuration::from_hours(14 * 24);
@@ -31,8 +33,16 @@ pub struct FleetStatus {
     pub members: Vec<FleetMember>,
     pub cells: Vec<CellStatus>,
     pub clusters: ClusterCounts,
+    /// The members that report a broken link, a stalled disk or replicas that do not serve.
+    #[serde(default)]
+    pub reports: Vec<HealthReport>,
     #[serde(default)]
     pub isolation: IsolationStatus,
+    #[serde(default)]
+    pub probes: ProbeStatus,
+    /// Absent if the fleet has no backup store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_store: Option<BackupStoreStatus>,
     /// Time since the managers' database was last backed up. Absent if the fleet has no backup store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manager_backup_age_seconds: Option<u64>,
@@ -41,6 +51,15 @@ pub struct FleetStatus {
     /// The ten clusters with the most requests and the ten with the most memory, in descending order of requests.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub heaviest_clusters: Vec<HeavyCluster>,
+}
+
+/// The fleet's backup store, as one manager sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BackupStoreStatus {
+    pub url: String,
+    /// The reason why the manager cannot read the store. Absent while it can.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
 }
 
 /// One of the clusters that cause the most load in a fleet.
@@ -102,13 +121,12 @@ pub struct FleetProblem {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterCounts {
     pub by_state: BTreeMap<String, u64>,
-    /// Clusters that have a quorum, although a replica is unreachable or damaged.
+    /// Clusters that serve, although one of their replicas does not.
     pub degraded: u64,
-    /// Clusters without a quorum.
+    /// Clusters that do not serve.
     pub unavailable: u64,
-    /// The IDs of at most 20 of the clusters without a quorum.
-    #[schema(value_type = Vec<String>)]
-    pub unavailable_examples: Vec<ClusterId>,
+    /// At most 20 of the clusters that do not serve, as `ORGANIZATION/NAME`.
+    pub unavailable_examples: Vec<String>,
 }
 
 /// The health of one cell.
@@ -117,6 +135,7 @@ pub struct CellStatus {
     #[schema(value_type = String)]
     pub name: Slug,
     pub zone: String,
+    /// True if a manager or another cell reaches the cell.
     pub reachable: bool,
     /// Absent if the cell did not respond.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -143,6 +162,12 @@ pub struct CellStats {
     pub requests_per_second: f64,
     /// Responses with a 5xx status.
     pub errors_per_second: f64,
+    /// Requests since the cell started, without probes.
+    #[serde(default)]
+    pub requests_total: u64,
+    /// Those of them that failed because of a panic or a failure of the store, and not because of the tenant.
+    #[serde(default)]
+    pub server_faults_total: u64,
     /// Average time until a response's headers.
     pub average_latency_seconds: f64,
     pub average_fsync_seconds: f64,
@@ -159,10 +184,15 @@ impl FleetStatus {
             problems.extend(is_problem.then(|| FleetProblem { alert: format!("Roadstead{alert}"), message }));
         };
 
-        let ClusterCounts { unavailable, unavailable_examples, .. } = &self.clusters;
-        let examples: Vec<String> = unavailable_examples.iter().map(ToString::to_string).collect();
-        let message = format!("clusters without a quorum: {unavailable} ({})", examples.join(", "));
+        let ClusterCounts { degraded, unavailable, unavailable_examples, .. } = &self.clusters;
+        let message = format!("unavailable clusters: {unavailable} ({})", unavailable_examples.join(", "));
         check(*unavailable > 0, "ClustersUnavailable", message);
+        let message = format!("clusters with a replica that is missing or does not serve: {degraded}");
+        check(*degraded > 0, "ClustersDegraded", message);
+
+        for failure in &self.probes.failures {
+            check(true, "ProbesFailing", failure.to_string());
+        }
 
         let IsolationStatus { quarantined_clusters, waiting_clusters, .. } = self.isolation;
         let message = format!("quarantined clusters: {quarantined_clusters}");
@@ -176,11 +206,20 @@ impl FleetStatus {
             check(expiry.duration_since(now) < MIN_CERTIFICATE_VALIDITY, "CertificateExpiring", message);
         }
 
+        for (alert, message) in self.reported_problems() {
+            check(true, alert, message);
+        }
+
         for CellStatus { name, reachable, stats, .. } in &self.cells {
             check(!reachable, "CellUnreachable", format!("cell {name} is unreachable"));
             for (alert, condition) in stats.iter().flat_map(CellStats::problems) {
                 check(true, alert, format!("cell {name} {condition}"));
             }
+        }
+
+        if let Some(BackupStoreStatus { url, problem: Some(problem) }) = &self.backup_store {
+            let message = format!("the backup store {url} is unavailable: {problem}");
+            check(true, "BackupStoreUnavailable", message);
         }
 
         let age = self.manager_backup_age_seconds.unwrap_or(0);
@@ -313,14 +352,56 @@ mod tests {
     }
 
     #[test]
+    fn each_reported_fault_names_its_member_and_a_shipped_alert() {
+        let rules = include_str!("../../../run/packaging/monitoring/alerts.yaml");
+        let down: fn(&mut HealthReport) = |report| report.links_down.push("a".parse().unwrap());
+
+        type Change = fn(&mut HealthReport);
+        let cases: [(FleetRole, usize, Change, &[&str]); 7] = [
+            (FleetRole::Cell, 1, |report| report.disk_stalled_seconds = 9, &["DiskStalled"]),
+            (FleetRole::Cell, 1, |report| report.replicas_not_serving = 1, &["ReplicasNotServing"]),
+            (FleetRole::Cell, 1, |report| report.links_slow.push("a".parse().unwrap()), &["LinkDegraded"]),
+            (FleetRole::Gateway, 1, |report| report.isolated = true, &["GatewayIsolated"]),
+            (FleetRole::Gateway, 2, down, &["LinkDown"]),
+            (FleetRole::Manager, 1, down, &["LinkDown"]),
+            (FleetRole::Manager, 2, down, &["LinkDown", "ManagersDisagree"]),
+        ];
+
+        for (role, managers, change, expected) in cases {
+            let mut status = healthy();
+            status.members[..managers].iter_mut().for_each(|member| member.role = FleetRole::Manager);
+            status.reports.push(crate::health::tests::report(role, "source"));
+            change(&mut status.reports[0]);
+
+            let problems = status.find_problems(NOW);
+            let actual: Vec<&str> = problems.iter().map(|found| &found.alert["Roadstead".len()..]).collect();
+            assert_eq!(actual, expected);
+            for FleetProblem { alert, message } in &problems {
+                assert!(message.contains("source"), "{message}");
+                assert!(rules.contains(&format!("alert: {alert}\n")), "{alert}");
+            }
+        }
+    }
+
+    #[test]
     fn each_problem_names_a_shipped_alert() {
         fn stats(status: &mut FleetStatus) -> &mut CellStats {
             status.cells[0].stats.as_mut().unwrap()
         }
 
         type Change = fn(&mut FleetStatus);
-        let cases: [(&str, Change); 16] = [
+        let cases: [(&str, Change); 18] = [
+            ("ProbesFailing", |status| {
+                let failure = crate::probes::ProbeFailure {
+                    gateway: None,
+                    cell: None,
+                    reason: String::new(),
+                    gateway_never_worked: false,
+                };
+                status.probes.failures.push(failure);
+            }),
             ("ClustersUnavailable", |status| status.clusters.unavailable = 1),
+            ("ClustersDegraded", |status| status.clusters.degraded = 1),
             ("ClustersQuarantined", |status| status.isolation.quarantined_clusters = 1),
             ("DedicatedCellNeeded", |status| status.isolation.waiting_clusters = 1),
             ("MemberOffline", |status| status.members[0].online = false),

@@ -5,7 +5,9 @@
 //!
 //! Not here: executing the steps (`fleet-client`), and the meaning of a format (`version`).
 
-use base_ids::CellId;
+use std::collections::BTreeSet;
+
+use base_ids::{CellId, Slug};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -28,7 +30,7 @@ pub struct FleetFormat {
 /// The effect that stopping a cell now would have, according to the replicas themselves.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CellStopCheck {
-    /// Number of replicated clusters that would have no majority of replicas that have caught up.
+    /// Number of replicated clusters that would have no majority of replicas that have caught up and reach each other.
     pub without_quorum: u32,
     /// IDs of up to 20 of those clusters.
     pub examples: Vec<String>,
@@ -82,7 +84,8 @@ impl UpgradeSnapshot {
 
     /// Returns the members without the cells that the operator has given up.
     fn expected_members(&self) -> impl Iterator<Item = &FleetMember> {
-        let is_lost = |cell: &CellInfo| cell.state == CellState::Lost && !cell.reachable;
+        let is_lost =
+            |cell: &CellInfo| cell.state == CellState::Lost && (!cell.reachable || cell.disk_stalled);
         self.members.iter().filter(move |member| !self.cell(member).is_some_and(is_lost))
     }
 
@@ -92,14 +95,17 @@ impl UpgradeSnapshot {
             Some(format!("{} {} is offline", member.role, member.name))
         } else if self.cell(member).is_some_and(|cell| !cell.reachable) {
             Some(format!("cell {} is unreachable", member.name))
+        } else if self.cell(member).is_some_and(|cell| cell.disk_stalled) {
+            Some(format!("the disk of cell {} is stalled", member.name))
         } else {
             None
         }
     }
 }
 
-/// Returns the members that must be restarted to reach `version`, in order: the managers, then the other
-/// members zone by zone. A rollback reverses the order.
+/// Returns the members that must be restarted to reach `version`, in order: the managers, one shared cell on
+/// which the version is tried, and then the other members zone by zone. A rollback goes through the zones in reverse,
+/// and ends with the managers.
 ///
 /// A rollback starts with the members that are down, whichever version they last reported, because a binary
 /// that fails to start never reports its version.
@@ -129,8 +135,24 @@ pub fn plan(
     if rollback {
         steps.reverse();
         steps.sort_by_key(|member| !is_down(member));
+    } else if upgraded_cells(fleet, version).is_empty()
+        && let Some(first_cell) = steps.iter().position(is_shared_cell)
+    {
+        let managers = steps.partition_point(|member| member.role == FleetRole::Manager);
+        steps[managers..=first_cell].rotate_right(1);
     }
     Ok(steps)
+}
+
+fn is_shared_cell(member: &FleetMember) -> bool {
+    member.role == FleetRole::Cell && !member.dedicated
+}
+
+/// Returns the shared cells that run `version`.
+pub fn upgraded_cells(fleet: &UpgradeSnapshot, version: &str) -> BTreeSet<Slug> {
+    let upgraded =
+        fleet.expected_members().filter(|member| is_shared_cell(member) && member.build.version == version);
+    upgraded.map(|member| member.name.clone()).collect()
 }
 
 /// Returns the reasons why the fleet is not healthy.
@@ -212,6 +234,8 @@ mod tests {
             ("gb=1 cb=1 ca2=1 mb=1 pa=1 ga=1 ca1=1 ma=1", 1, "2", false, "ma mb ca1 ca2 ga pa cb gb"),
             ("gb=2 cb=2 ca=2 mb=2 ma=2", 1, "1", true, "gb cb ca mb ma"),
             ("ma=2 ca=2 cb=1 cc=1X", 1, "2", false, "cb"),
+            ("ma=1 ga=1 cb=1 cc=1", 1, "2", false, "ma cb ga cc"),
+            ("ma=2 ga=1 cb=2 cc=1", 1, "2", false, "ga cc"),
             ("ma=2 ca=2", 2, "2", false, ""),
             ("ma=2 ca=2 cb=1O cc=1", 1, "1", true, "cb ca ma"),
             ("ma=2 ca=2U cb=2", 1, "1", true, "ca cb ma"),

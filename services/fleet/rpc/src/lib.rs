@@ -18,6 +18,10 @@ pub const KEY_UNAVAILABLE: &str = "roadstead-key-unavailable";
 /// the cluster's users may see it. The value is the HTTP status code.
 pub const CLUSTER_API_ERROR: &str = "roadstead-cluster-api-error";
 
+/// Metadata key on a cell's `ABORTED` status. It means that the backup store is unreachable or full, which says nothing
+/// about the cluster's backup.
+pub const BACKUP_STORE_UNAVAILABLE: &str = "roadstead-backup-store-unavailable";
+
 /// Metadata key on a cell's refusal of an assignment. See [`unknown_assignment`].
 const UNKNOWN_ASSIGNMENT: &str = "roadstead-unknown-assignment";
 

@@ -49,7 +49,9 @@ pub fn explain(replicas: &ClusterReplicas, fleet: &ObservedCells) -> ClusterPlac
         let role = role(replicas, *id);
         let (rank, reason) = if role.is_some() {
             let problem = match cell.check_available() {
-                Err(problem @ (Rejection::NotActive(_) | Rejection::Unreachable)) => Some(problem),
+                Err(
+                    problem @ (Rejection::NotActive(_) | Rejection::Unreachable | Rejection::DiskStalled),
+                ) => Some(problem),
                 _ if !staying.contains(id) => None,
                 _ => cell.check_kind(replicas.isolation).err().or_else(|| rule.violation(*id, &staying)),
             };

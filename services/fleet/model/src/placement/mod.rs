@@ -43,8 +43,10 @@ pub struct ObservedCell {
     /// True if the cell takes only one replica, of a cluster that must be isolated.
     pub dedicated: bool,
     pub state: CellState,
+    /// True if the manager reaches the cell, and its disk is not stalled.
     pub reachable: bool,
-    /// True if the cell has been unreachable for so long that its replicas are replaced.
+    pub disk_stalled: bool,
+    /// True if the cell has been down or stalled for so long that its replicas are replaced.
     pub dead: bool,
     /// True if the cell reports that its disk is full.
     pub full: bool,
@@ -95,6 +97,8 @@ impl ObservedCell {
         let reserve = |total: u64, max: u64| (total / 100 * RESERVE_PERCENT).min(max);
         if self.state != CellState::Active {
             Err(Rejection::NotActive(self.state))
+        } else if self.disk_stalled {
+            Err(Rejection::DiskStalled)
         } else if !self.reachable {
             Err(Rejection::Unreachable)
         } else if self.dedicated && self.replicas > 0 {
@@ -134,6 +138,8 @@ pub enum Rejection {
     NotActive(CellState),
     #[error("the cell is unreachable")]
     Unreachable,
+    #[error("the cell's disk is stalled")]
+    DiskStalled,
     #[error("the cell has its maximum number of replicas")]
     AtCapacity,
     #[error("the cell has too little free disk space")]
@@ -300,7 +306,7 @@ pub enum PlacementError {
     /// A later retry may succeed.
     #[error(
         "too few cells can take a replica ({found} of at least {needed}): {unreachable} are unreachable \
-         and {full} are full or draining"
+         or stalled, and {full} are full or draining"
     )]
     NoRoom { needed: usize, found: usize, unreachable: usize, full: usize },
 }

@@ -24,7 +24,7 @@ fn resources(memory_free_percent: u64, disk_free_percent: u64) -> Option<CellRes
 
 /// One word per cell. A lowercase letter is its zone and a digit its host. Flags: `U` unreachable, `D`
 /// draining, `X` lost, `F` at capacity, `M` no memory, `S` no disk space, `P` under pressure, `H` half free,
-/// `L` loaded with ten replicas, `I` dedicated.
+/// `L` loaded with ten replicas, `I` dedicated, `Z` stalled disk.
 pub(crate) fn fleet(cells: &str) -> ObservedCells {
     let cell = |(index, word): (usize, &str)| {
         let has = |flag: char| word.contains(flag);
@@ -38,7 +38,8 @@ pub(crate) fn fleet(cells: &str) -> ObservedCells {
                 (_, true) => CellState::Lost,
                 _ => CellState::Active,
             },
-            reachable: !has('U') && !has('X'),
+            reachable: !has('U') && !has('X') && !has('Z'),
+            disk_stalled: has('Z'),
             dead: false,
             full: false,
             replicas: 1000 * u32::from(has('F')) + 10 * u32::from(has('L')),
