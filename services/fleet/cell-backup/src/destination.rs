@@ -63,7 +63,7 @@ impl Destination {
     /// Opens the fleet's store. It sends no request, but blocks to load the system's root certificates.
     /// `delegated_keys` take the place of the backup key in `secrets`. With `relay`, its managers take the
     /// place of the credentials.
-    fn of_fleet(
+    pub(crate) fn of_fleet(
         settings: &BackupSettings,
         secrets: &FleetSecrets,
         delegated_keys: Option<Arc<dyn KeyProvider>>,

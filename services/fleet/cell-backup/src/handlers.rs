@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base_ids::ClusterId;
 use fleet_rpc::restore_cluster_request::Action;
@@ -12,12 +13,17 @@ use fleet_rpc::{
 };
 use futures::future::{BoxFuture, FutureExt, Shared};
 use parking_lot::Mutex;
-use store_backup::{RestorePoint, RestoreWindow, TimedRevision};
+use store_backup::{BackupError, RestorePoint, RestoreWindow, TimedRevision};
 use store_mvcc::{KeySpaceLimits, Revision, StoreKey};
 use tonic::{Code, Status};
 
 use crate::restore::{self, RestoreKind};
 use crate::{BackupService, CellReplicas, OpenCluster, RestoreError, recover};
+
+/// Time after which a slow request checks the store, and the time limit of that check. Together they are shorter than
+/// the 10 s after which the manager would blame the cell.
+const STORE_CHECK_DELAY: Duration = Duration::from_secs(2);
+const STORE_CHECK_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The running calls of [`verify_recovery`], by cluster.
 pub(crate) type RunningVerifications =
@@ -31,8 +37,7 @@ pub fn list<'a>(
     id: ClusterId,
 ) -> BoxFuture<'a, Result<ListRestorePointsResponse, Status>> {
     Box::pin(async move {
-        let windows =
-            backups.run_blocking(&backups.flushes, Some(id), move |store| store.windows(id)).await?;
+        let windows = unless_store_is_down(read_windows(backups, id), read_windows(backups, id)).await?;
         let to_backup_window = |range: RestoreWindow| BackupWindow {
             first: Some(to_backup_point(0, range.first)),
             last: Some(to_backup_point(0, range.last)),
@@ -60,7 +65,8 @@ pub fn verify<'a>(
         // If the cluster cannot be opened, only its backup is available.
         let hosted = cell.get_or_wake(id).await;
         let _awake = hosted.as_ref().map(|hosted| hosted.keep_awake());
-        let past_state = backups.read(id, hosted.as_deref(), to_restore_point(requested)).await?;
+        let read = backups.read(id, hosted.as_deref(), to_restore_point(requested));
+        let past_state = unless_store_is_down(read, read_windows(backups, id)).await?;
         let resolved_point = to_backup_point(past_state.generation, past_state.at);
         let now = backups.clock.now();
         let check = move || {
@@ -102,7 +108,8 @@ pub fn verify_recovery(
                 .shared()
         };
         let verification = backups.verifications.lock().entry(id).or_insert_with(start).clone();
-        verification.await
+        let outcome = verification.map(Ok::<_, RestoreError>);
+        unless_store_is_down(outcome, read_windows(&backups, id)).await?
     })
 }
 
@@ -127,15 +134,24 @@ pub fn restore(
             }
         };
 
+        let is_fork = matches!(kind, RestoreKind::Fork { .. });
         let point = to_restore_point(request.point);
         // Run in a separate task: a large restore outlasts the manager's request timeout.
         let share = hosted.share().clone();
+        let id = hosted.id();
+        let job_backups = backups.clone();
         let job = tokio::spawn(share.schedule(async move {
             let _awake = hosted.keep_awake();
             let _reading = hosted.begin_backup_read();
-            restore::start(&backups, &*hosted, request.request_id, kind, point).await.map_err(Status::from)
+            let started = restore::start(&job_backups, &*hosted, request.request_id, kind, point).await;
+            started.map_err(Status::from)
         }));
-        let job = job.await.map_err(|_| RestoreError::Interrupted)??;
+        let joined = async { job.await.map_err(|_| RestoreError::Interrupted) };
+        let job = match is_fork {
+            true => unless_store_is_down(joined, read_windows(&backups, id)).await??,
+            // The manager would take an early error as the end of a restore that still changes the cluster.
+            false => joined.await??,
+        };
 
         Ok(RestoreClusterResponse {
             state: Some(BackupPoint {
@@ -160,12 +176,39 @@ pub fn restore_progress(hosted: &dyn OpenCluster, request: &str) -> fleet_model:
 pub fn destroy(backups: &BackupService, id: ClusterId) -> BoxFuture<'_, Result<bool, Status>> {
     Box::pin(async move {
         backups.closed_behind.lock().remove(&id);
-        match backups.run_blocking(&backups.flushes, Some(id), move |store| store.destroy(id)).await {
+        let destroyed = backups.run_blocking(&backups.flushes, Some(id), move |store| store.destroy(id));
+        match unless_store_is_down(destroyed, read_windows(backups, id)).await {
             Ok(()) => Ok(true),
             Err(RestoreError::Disabled) => Ok(false),
             Err(error) => Err(error.into()),
         }
     })
+}
+
+/// Reads only the manifest of a backup.
+async fn read_windows(backups: &BackupService, id: ClusterId) -> Result<Vec<RestoreWindow>, RestoreError> {
+    backups.run_blocking(&backups.flushes, Some(id), move |store| store.windows(id)).await
+}
+
+/// Runs `work`. If that is slow, it also runs `check`, a small request to the store, and fails as soon as that shows
+/// the store to be unreachable. The store's own timeouts are longer than the manager waits.
+async fn unless_store_is_down<T, C>(
+    work: impl Future<Output = Result<T, RestoreError>>,
+    check: impl Future<Output = Result<C, RestoreError>>,
+) -> Result<T, RestoreError> {
+    let outage = async {
+        tokio::time::sleep(STORE_CHECK_DELAY).await;
+        match tokio::time::timeout(STORE_CHECK_TIMEOUT, check).await {
+            Err(_) => Some(RestoreError::from(BackupError::Unreachable(std::io::ErrorKind::TimedOut.into()))),
+            Ok(Err(error @ RestoreError::Backup(BackupError::Unreachable(_)))) => Some(error),
+            Ok(_) => None,
+        }
+    };
+
+    tokio::select! {
+        outcome = work => outcome,
+        Some(error) = outage => Err(error),
+    }
 }
 
 fn to_restore_point(requested: Option<RestorePointSelector>) -> RestorePoint {
@@ -192,6 +235,55 @@ impl From<RestoreError> for Status {
             _ => Code::OutOfRange,
         };
         tracing::warn!(error = %base_error::chain(&error), "failed to handle backup request");
-        Status::new(code, error.to_string())
+
+        let mut status = Status::new(code, error.to_string());
+        if matches!(
+            error,
+            RestoreError::Backup(BackupError::Unreachable(_)) | RestoreError::BackupStoreFull(_)
+        ) {
+            status.metadata_mut().insert(fleet_rpc::BACKUP_STORE_UNAVAILABLE, 1.into());
+        }
+        status
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::ErrorKind;
+
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_request_fails_early_only_if_the_store_is_down() {
+        let refused =
+            || Err(RestoreError::from(BackupError::Unreachable(ErrorKind::ConnectionRefused.into())));
+        let damaged =
+            || Err(RestoreError::from(BackupError::Damaged { object: "a".to_owned(), problem: "b" }));
+        for (work_seconds, check_seconds, checked, expected) in [
+            (1, 0, refused(), (1, true)),
+            (60, 1, Ok(()), (60, true)),
+            (60, 1, damaged(), (60, true)),
+            (60, 1, refused(), (3, false)),
+            (60, 60, Ok(()), (8, false)),
+        ] {
+            let after = async |seconds: u64, outcome: Result<(), RestoreError>| {
+                sleep(Duration::from_secs(seconds)).await;
+                outcome
+            };
+            let started = Instant::now();
+            let outcome =
+                unless_store_is_down(after(work_seconds, Ok(())), after(check_seconds, checked)).await;
+            assert_eq!((started.elapsed().as_secs(), outcome.is_ok()), expected);
+
+            if let Err(status) = outcome.map_err(Status::from) {
+                assert_eq!(
+                    (status.code(), status.message()),
+                    (Code::Aborted, "the backup store is unreachable")
+                );
+                assert!(status.metadata().contains_key(fleet_rpc::BACKUP_STORE_UNAVAILABLE));
+            }
+        }
     }
 }

@@ -17,6 +17,7 @@ mod destination;
 pub mod handlers;
 mod maintenance;
 mod recover;
+mod rehearsal;
 mod relay;
 mod restore;
 mod secrets;
@@ -37,7 +38,10 @@ use fleet_member::FleetLink;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
-use store_backup::{BackupBacklog, BackupError, BackupStore, RestorePoint, RestoredState};
+use store_backup::{
+    BackupBacklog, BackupError, BackupStore, RestorePoint, RestoredState, is_from_later_recovery,
+};
+use store_mvcc::Revision;
 use store_raft::{KeyFile, KeyProvider, WriteError};
 use tenant_restore::UndeleteError;
 use tokio::task::JoinHandle;
@@ -50,7 +54,8 @@ use self::secrets::SecretsFile;
 pub use cluster::{CellReplicas, ClusterGuard, OpenCluster};
 pub use delegated::{BackupKeyService, DelegatedKeys, SAVED_KEY_FILE};
 pub use destination::DestinationId;
-pub use recover::recovered_state;
+pub use recover::{backed_up_keys, recovered_state};
+pub use rehearsal::{BackupReader, RecoveryPoint};
 pub use relay::BackupObjectService;
 pub use restore::{RestoreGate, give_up as give_up_restore};
 pub use secrets::FILE_NAME as SECRETS_FILE;
@@ -373,6 +378,7 @@ impl BackupService {
     /// Returns true if this replica has changes to back up.
     fn is_behind(&self, hosted: &dyn OpenCluster) -> bool {
         self.is_enabled()
+            && !hosted.id().is_canary()
             && is_leader(hosted)
             && (hosted.backup().backlog.collect(hosted.group().space()).is_some()
                 || self
@@ -452,7 +458,7 @@ impl BackupService {
             match self.flush_once(hosted).await {
                 Err(RestoreError::Backup(BackupError::Conflict)) => tokio::time::sleep(POLL_INTERVAL).await,
                 Err(RestoreError::Backup(BackupError::Ahead(revision)))
-                    if !recover::is_from_later_recovery(revision, hosted.group().space().revision()) =>
+                    if !is_from_later_recovery(revision, hosted.group().space().revision()) =>
                 {
                     hosted.group().read_index().await?;
                     hosted.backup().backlog.confirm_rewind(revision);
@@ -634,8 +640,10 @@ fn claim_if_due(hosted: &dyn OpenCluster, destination: Option<DestinationId>, no
         return false;
     }
 
-    let is_urgent =
-        !schedule.failing && (has_interrupted_restore || pending_bytes >= Some(FLUSH_THRESHOLD_BYTES));
+    // The first flush of a recovered group fences the old group out of the backup.
+    let must_fence = is_moved && is_from_later_recovery(space.revision(), Revision(0));
+    let is_urgent = !schedule.failing
+        && (must_fence || has_interrupted_restore || pending_bytes >= Some(FLUSH_THRESHOLD_BYTES));
     let is_due = now - *schedule.pending_since.get_or_insert(now) >= FLUSH_DELAY || is_urgent;
     if schedule.busy || !is_due {
         return false;

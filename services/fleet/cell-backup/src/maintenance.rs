@@ -10,7 +10,7 @@ use std::time::Duration;
 use base_ids::ClusterId;
 use tokio::time::Instant;
 
-use crate::{BackupService, CellReplicas};
+use crate::{BackupService, CellReplicas, RestoreError};
 
 /// Interval between searches for backups with expired data.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
@@ -56,6 +56,10 @@ pub(crate) async fn prune(backups: Arc<BackupService>, cell: Arc<dyn CellReplica
                 }
                 Err(error) => {
                     tracing::warn!(tenant = %id, error = %base_error::chain(&error), "failed to prune backup");
+                    // The other backups would fail in the same way. The next round continues.
+                    if matches!(error, RestoreError::Backup(store_backup::BackupError::Unreachable(_))) {
+                        break;
+                    }
                 }
             }
         }

@@ -23,11 +23,19 @@ use crate::{BackupService, RestoreError};
 /// forced new group skips, because the backup may have missed one of those.
 const MIN_REVISIONS_SKIPPED: u64 = 10_000_000_000;
 
-/// Checks that `state` has the keys without which a cluster cannot return with its identity.
-pub(crate) fn check_keys(state: &RestoredState) -> Result<(), RestoreError> {
+/// Returns the keys in `state`, without which a cluster cannot return with its identity.
+pub(crate) fn check_keys(state: &RestoredState) -> Result<ClusterPki, RestoreError> {
     let entry = |name: &str| state.entries.get(&StoreKey::new(KEYS_COLLECTION, name));
     let pki = ClusterPki::from_entries(|name| entry(name).map(|entry| entry.value.body.clone()));
-    pki.map(drop).map_err(|_| RestoreError::NoKeys)
+    pki.map_err(|_| RestoreError::NoKeys)
+}
+
+/// Returns the newest keys in the backup of cluster `id`. It reads the whole backup.
+pub fn backed_up_keys(
+    backups: &BackupService,
+    id: ClusterId,
+) -> BoxFuture<'_, Result<ClusterPki, RestoreError>> {
+    Box::pin(async move { check_keys(&backups.read(id, None, RestorePoint::Latest).await?) })
 }
 
 /// Returns the state with which cluster `id` starts again: the newest one in its backup, at a later revision. The
@@ -63,12 +71,6 @@ pub fn recovered_state(
         let build = move || KeySpace::from_entries(KeySpaceLimits::DEFAULT, revision, state.entries);
         tokio::task::spawn_blocking(build).await.map_err(|_| RestoreError::Interrupted)
     })
-}
-
-/// Returns true if a backup at revision `backed_up` was written by a group that has replaced the one at revision
-/// `own`. The old group must not write to it. Half of the gap allows for its revisions that were never backed up.
-pub(crate) fn is_from_later_recovery(backed_up: Revision, own: Revision) -> bool {
-    backed_up.0.saturating_sub(own.0) > MIN_REVISIONS_SKIPPED / 2
 }
 
 /// Returns the revision at which a recovered cluster starts. It is at least the time in microseconds, so that

@@ -78,10 +78,19 @@ pub struct CredentialRevocation {
     pub before_ms: i64,
 }
 
+impl From<fleet_rpc::Revocation> for CredentialRevocation {
+    fn from(revocation: fleet_rpc::Revocation) -> CredentialRevocation {
+        CredentialRevocation { user: revocation.user, before_ms: revocation.before_unix_ms }
+    }
+}
+
 /// A replica of a cluster, with the address at which other cells reach its cell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignedReplica {
     pub cell: CellId,
+    /// The cell's name, for log messages.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub name: String,
     pub address: std::net::SocketAddr,
     pub role: ReplicaRole,
 }
@@ -203,12 +212,14 @@ impl StoredDescriptor {
     }
 }
 
-pub(crate) fn revocations(assignment: &ClusterAssignment) -> impl Iterator<Item = UserRevocation> + '_ {
+pub(crate) fn to_user_revocations(
+    revocations: &[CredentialRevocation],
+) -> impl Iterator<Item = UserRevocation> + '_ {
     let revocation = |revoked: &CredentialRevocation| UserRevocation {
         user: revoked.user.clone(),
         before_ms: revoked.before_ms,
     };
-    assignment.revocations.iter().map(revocation)
+    revocations.iter().map(revocation)
 }
 
 /// Returns the network that the cluster was created with.

@@ -29,8 +29,7 @@ use crate::format;
 use crate::lifecycle::backups::BackupReplicas;
 use crate::lifecycle::{hibernate, keys, repair, wake};
 use crate::limits::STOP_TIMEOUT;
-use crate::maintenance::metrics;
-use crate::maintenance::store;
+use crate::maintenance::{leadership, metrics, serving, share_access, store};
 use crate::peers::PeerNetwork;
 use crate::process::connections::ClientConnections;
 use crate::process::counters::CellMetrics;
@@ -125,12 +124,17 @@ impl Cell {
             clock,
             assignment_store,
             replicas,
+            serving: parking_lot::Mutex::default(),
+            changed_access: parking_lot::Mutex::default(),
+            access_changed: tokio::sync::Notify::new(),
             faults,
             clouds: clouds.clone(),
             egress: EgressDialer::new(&config.egress)?,
             stagger: Arc::default(),
             activity: config.activity,
             wake_limits: WakeLimits::new(),
+            damaged: Default::default(),
+            started_at: tokio::time::Instant::now(),
             metrics: Arc::new(CellMetrics::new()),
             clients: ClientConnections::new(config.max_connections, tasks),
             domain: ClusterDomain::new(link.settings.clone()),
@@ -142,6 +146,7 @@ impl Cell {
         shared.recover_faults().await;
         let watchdog = config.stall_timeout.map(|timeout| Watchdog::start(shared.clone(), timeout));
         let watchdog = watchdog.transpose().map_err(CellError::Watchdog)?.map(Arc::new);
+        shared.remove_canary().await;
         let bind = |address: SocketAddr| {
             let bound = match base_net::listener::bind(address) {
                 Err(error) if error.kind() == std::io::ErrorKind::AddrInUse && config.any_port_if_taken => {
@@ -161,10 +166,15 @@ impl Cell {
         if config.any_port_if_taken {
             shared.peers.set_local_address(rpc_address);
         }
-        shared.replicas.assignments().iter().for_each(|assignment| shared.resume_hibernation(assignment));
+        for assignment in &shared.replicas.assignments() {
+            assignment.replicas.iter().for_each(|replica| shared.register_peer(replica));
+            shared.resume_hibernation(assignment);
+        }
         // Start the gRPC server first: the replicas of a cluster need each other in order to open.
         server::serve(rpc, &link.identity, shared.clone(), tasks);
         tasks.spawn(notice::repeat(shared.clone()));
+        tasks.spawn(serving::run(shared.clone()));
+        tasks.spawn(share_access::run(shared.clone()));
         tasks.spawn(crate::maintenance::memory::run(shared.clone()));
         shared.clone().open_all().await;
         // Without the handover socket, gateways connect over TCP, as they do from other machines.
@@ -187,6 +197,7 @@ impl Cell {
             tasks.clone(),
         ));
         tasks.spawn(repair::repair(shared.clone()));
+        tasks.spawn(leadership::run(shared.clone()));
         tasks.spawn(store::compress_unused(shared.clone()));
         tasks.spawn(store::compress_unused_crds(shared.clone()));
         tasks.spawn(hibernate::run(shared.clone()));

@@ -77,8 +77,8 @@ pub enum ReplicaError {
 
 impl ReplicaError {
     /// Recovery advice appended to errors about damaged data.
-    pub(crate) const RECOVERY_ADVICE: &'static str = "if the cluster was in use and has no other replica, fork it from its backup, or stop the fleet and \
-     restore the cell's data directory from a backup";
+    pub(crate) const RECOVERY_ADVICE: &'static str = "if the cluster has no other replica, rebuild it from a backup with `roadstead fleet \
+     rebuild-cluster`, or stop the cell and restore its data directory";
 
     /// Returns true if the error persists until the replica's files are restored.
     pub(crate) fn is_damage(&self) -> bool {

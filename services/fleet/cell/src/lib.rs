@@ -42,7 +42,7 @@ pub use cell::Cell;
 pub use cloud::providers::ProviderConfig;
 pub use config::{ActivityConfig, CellConfig, DEFAULT_STALL_TIMEOUT};
 pub use error::{CellError, ReplicaError};
-pub use fleet_cell_backup::BackupConfig;
+pub use fleet_cell_backup::{BackupConfig, BackupReader};
 pub use format::{FormatError, check as check_format};
 pub use recover::{RecoveredCluster, force_new_groups};
 pub use tenant_outbound::EgressConfig;

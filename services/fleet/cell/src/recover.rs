@@ -3,6 +3,8 @@
 //!
 //! It works on the files of a stopped cell and does not need the manager. The manager detects the recovery
 //! when the cell runs again and adds new replicas.
+//!
+//! Not here: the same on a running cell, which `roadstead fleet recover-quorum` uses (`lifecycle::recovery`).
 
 use base_ids::ClusterId;
 use futures::future::BoxFuture;

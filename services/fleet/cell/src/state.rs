@@ -2,7 +2,7 @@
 //!
 //! Not here: the operations that open, close and remove replicas (`lifecycle`).
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,8 @@ use fleet_cell_backup::BackupService;
 use fleet_rpc::ClusterFault;
 use store_raft::{KeyProvider, RaftHost};
 use tenant_outbound::EgressDialer;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
+use tonic::Status;
 
 use crate::assignments::{self, AssignedReplica, AssignmentStore};
 use crate::cloud::providers::CloudProviders;
@@ -34,8 +35,10 @@ use crate::process::faults::FaultRecords;
 use crate::process::memory::MemoryMonitor;
 use crate::process::names::ClusterDomain;
 use crate::process::stagger::StartStagger;
+use crate::replicas::damaged::DamagedFrontends;
 use crate::replicas::hibernated::{HibernatedCluster, WakeLimits};
 use crate::replicas::map::ReplicaMap;
+use crate::replicas::serving::ServingReport;
 
 /// The message for clients of a store-only replica.
 pub(crate) const QUARANTINE_MESSAGE: &str =
@@ -70,6 +73,11 @@ pub(crate) struct CellFields {
     pub(crate) clock: SharedClock,
     pub(crate) assignment_store: AssignmentStore,
     pub(crate) replicas: ReplicaMap,
+    /// The latest report of `maintenance::serving`. The pointer changes only if the value does.
+    pub(crate) serving: parking_lot::Mutex<Arc<ServingReport>>,
+    /// The clusters whose new access rules have not been queued for their other replicas yet.
+    pub(crate) changed_access: parking_lot::Mutex<BTreeSet<ClusterId>>,
+    pub(crate) access_changed: Notify,
     pub(crate) faults: FaultRecords,
     pub(crate) clouds: Arc<CloudProviders>,
     pub(crate) egress: Arc<EgressDialer>,
@@ -77,6 +85,9 @@ pub(crate) struct CellFields {
     pub(crate) key_provider: Arc<dyn KeyProvider>,
     pub(crate) activity: ActivityConfig,
     pub(crate) wake_limits: WakeLimits,
+    pub(crate) damaged: DamagedFrontends,
+    /// The time at which the cell began to connect to its peers.
+    pub(crate) started_at: tokio::time::Instant,
     pub(crate) metrics: Arc<CellMetrics>,
     pub(crate) clients: ClientConnections,
     pub(crate) domain: ClusterDomain,
@@ -110,8 +121,27 @@ impl CellState {
 
     /// Registers another cell's address for Raft traffic and blocks tenant egress to it.
     pub(crate) fn register_peer(&self, replica: &AssignedReplica) {
-        self.peers.register(replica.cell, replica.address);
+        self.peers.register(replica.cell, &replica.name, replica.address);
         self.egress.refuse(replica.address.ip());
+    }
+
+    pub(crate) fn serving_report(&self) -> Arc<ServingReport> {
+        self.serving.lock().clone()
+    }
+
+    /// Runs a manager's request that needs the disk. It fails with `Unavailable` as soon as the disk is stalled, and
+    /// does not start if it already is.
+    pub(crate) async fn unless_stalled<T>(
+        &self,
+        request: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let mut disk_stalled = self.host.disk_stalled();
+        let stalled = async { disk_stalled.wait_for(|is_stalled| *is_stalled).await.is_ok() };
+        tokio::select! {
+            biased;
+            true = stalled => Err(Status::unavailable("the cell's disk does not respond")),
+            outcome = request => outcome,
+        }
     }
 
     /// Returns the cluster if it is open. [`CellState::get_or_wake`] also handles hibernated clusters.
@@ -136,6 +166,16 @@ impl CellState {
 
     pub(crate) fn is_hibernated(&self, id: ClusterId) -> bool {
         self.hibernated_cluster(id).is_some()
+    }
+
+    /// Returns true if this cell has no readable copy of the cluster and cannot get one from a peer.
+    pub(crate) fn has_lost_data(&self, id: ClusterId) -> bool {
+        self.replicas.state(id).damage().is_some_and(|status| status.code() == tonic::Code::DataLoss)
+    }
+
+    /// Returns the directory that keeps the files of the cluster's damaged replicas after a rebuild.
+    pub(crate) fn set_aside_directory(&self, id: ClusterId) -> PathBuf {
+        self.store.join("damaged").join(id.to_string())
     }
 
     /// Returns the frontend for a cluster that is being opened: the one that it has, or a new one.

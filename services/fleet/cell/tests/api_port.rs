@@ -4,10 +4,13 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use base_handover::preamble::{CLOSE, PROBE, PROBE_FULL, PROBE_READY, cluster_line};
+use base_handover::preamble::{CLOSE, cluster_line};
+use base_handover::probe::{ProbeRequest, ProbeResponse};
 use base_handover::proxy_protocol;
 use base_ids::ClusterId;
 use fleet_model::AddressRange;
+use fleet_model::probes::PROBE_HEADER;
+use fleet_model::status::CellStats;
 use fleet_model::usage::ClusterUsage;
 use fleet_rpc::{AssignClusterRequest, Assignment, GetUsageRequest, IssueTokenRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -93,6 +96,21 @@ impl TestCluster {
         let _ = stream.write_all(request.as_bytes()).await;
         let _ = stream.flush().await;
         read_until_closed(&mut stream).await
+    }
+
+    /// Sends a manager's probe as a gateway passes it on, and returns the status code.
+    async fn probe_from(&self, source: &str) -> String {
+        let header = proxy_protocol::header(source.parse().unwrap()).unwrap();
+        let mut stream = self.connect(&header, "roadstead.local").await.unwrap();
+        let request =
+            format!("GET /readyz HTTP/1.1\r\nHost: x\r\n{PROBE_HEADER}: 1\r\nConnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        read_until_closed(&mut stream).await.split(' ').nth(1).unwrap_or_default().to_owned()
+    }
+
+    async fn stats(&self) -> CellStats {
+        let response = self.fixture.manager().get_stats(fleet_rpc::GetStatsRequest {}).await.unwrap();
+        serde_json::from_str(&response.into_inner().json).unwrap()
     }
 
     fn set_endpoint(&self, endpoint: &str) {
@@ -199,13 +217,13 @@ async fn gateway_passes_the_client_address_and_closes_its_connection() {
 async fn stopping_cell_refuses_connections_but_responds_to_probes() {
     let fixture = start_cell().await;
     let mut health_check = TcpStream::connect(fixture.cell.api_address).await.unwrap();
-    let mut probe = async || {
-        health_check.write_all(PROBE).await.unwrap();
-        health_check.read_u8().await.unwrap()
+    let mut is_full = async || {
+        health_check.write_all(&ProbeRequest::default().encode()).await.unwrap();
+        ProbeResponse::read(&mut health_check).await.unwrap().is_full
     };
-    assert_eq!([probe().await, probe().await], [PROBE_READY; 2]);
+    assert_eq!([is_full().await, is_full().await], [false; 2]);
     fixture.cell.stop().await;
-    assert_eq!(probe().await, PROBE_FULL);
+    assert!(is_full().await);
     assert!(TcpStream::connect(fixture.cell.api_address).await.is_err());
 }
 
@@ -304,4 +322,63 @@ async fn settings_apply_to_open_and_hibernated_clusters() {
         }
     }
     cluster.fixture.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn probes_are_not_requests_and_keep_no_cluster_awake() {
+    const ALLOWED: &str = "192.0.2.7:1";
+    let cluster = TestCluster::start().await;
+    let spec = serde_json::json!({"settings": {
+        "allowed_sources": ["192.0.2.0/24"], "idle_after_seconds": 1, "hibernate_after_seconds": 1,
+    }});
+    cluster.assign_spec(2, None, spec.to_string()).await;
+    assert_eq!(cluster.probe_from("198.51.100.7:1").await, "403");
+
+    let hibernated = async {
+        while !cluster.is_hibernated().await {
+            cluster.probe_from(ALLOWED).await;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, hibernated).await.expect("the probes keep the cluster awake");
+    assert_eq!(cluster.probe_from(ALLOWED).await, "200");
+    assert!(cluster.is_hibernated().await, "a probe has woken the cluster");
+
+    // A cluster that its tenant has turned off responds to all other requests with 503.
+    cluster.assign_spec(3, Some("lunch".to_owned()), spec.to_string()).await;
+    assert_eq!(cluster.probe_from(ALLOWED).await, "200");
+    assert_eq!(cluster.stats().await.requests_total, 0);
+    cluster.fixture.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_canary_is_in_no_report_and_is_new_after_a_restart() {
+    let fixture = start_cell().await;
+    // The cell cannot derive the ID from its own.
+    let id = ClusterId::canary_of(base_ids::CellId::generate());
+    let mut canary = TestCluster { id, fixture, ca_pem: String::new() };
+    canary.ca_pem = canary.assign(1, None).await;
+    let review = r#"{"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"}"#;
+    let response = canary.post_review(&canary.issue_token().await, review).await;
+    assert!(response.starts_with("HTTP/1.1 201"), "{response}");
+
+    let mut manager = canary.fixture.manager();
+    let descriptors = manager.list_descriptors(fleet_rpc::ListDescriptorsRequest::default()).await.unwrap();
+    assert_eq!(descriptors.into_inner().descriptors, []);
+    assert_eq!(manager.report(fleet_rpc::ReportRequest::default()).await.unwrap().into_inner().clusters, []);
+    let stats = canary.stats().await;
+    assert_eq!((stats.replicas.values().sum::<u64>(), stats.leaders, stats.requests_total), (0, 0, 0));
+    drop(manager);
+
+    let fixture = &mut canary.fixture;
+    fixture.cell.stop().await;
+    fixture.tasks.stop(TEST_TIMEOUT).await;
+    fixture.tasks = base_net::tasks::TaskGroup::new();
+    let config = crate::cell_config(fixture.id, fixture._dir.path());
+    let link = fleet_member::FleetLink::fixed(fixture.identity.clone(), Default::default());
+    let restarted =
+        fleet_cell::Cell::start(config, link, base_clock::SystemClock::shared(), &fixture.tasks).await;
+    fixture.cell = restarted.unwrap();
+    assert_ne!(canary.assign(1, None).await, canary.ca_pem);
+    canary.fixture.stop().await;
 }

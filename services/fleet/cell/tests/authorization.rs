@@ -42,7 +42,7 @@ async fn every_cell_method_and_every_caller() {
         matrix.assert_admits_only(caller, |_| false);
     }
     matrix.assert_admits_only("cell", |route| route.starts_with("Peer/"));
-    assert_eq!(matrix.admitted("dedicated"), ["Peer/Exchange", "Peer/Relay"]);
+    assert_eq!(matrix.admitted("dedicated"), ["Peer/Exchange", "Peer/Relay", "Peer/ShareAccess"]);
     matrix.assert_admits_only("manager", |route| !route.starts_with("Peer/"));
     assert!(matrix.admitted("manager").contains(&"Cell/IssueCredential"));
     fixture.stop().await;

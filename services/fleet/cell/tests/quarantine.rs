@@ -131,6 +131,7 @@ async fn only_a_shared_replica_can_report_a_fault_and_a_release_forgets_it() {
         cell_id: cell.to_string(),
         cell_address: "127.0.0.1:1".to_owned(),
         role: role.into(),
+        ..Replica::default()
     };
     let replicas = vec![replica(fixture.id, Role::Member), replica(peer, Role::Joining)];
     let assignment = Assignment { replicas, ..crate::empty_assignment() };

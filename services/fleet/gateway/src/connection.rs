@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::addresses::cluster_of;
-use crate::backends::BackendHealth;
+use crate::backends::{BackendHealth, BackendUse};
 use crate::drain::CLOSE_GRACE_PERIOD;
 use crate::explain::NOT_TLS_RESPONSE;
 use crate::hello::{self, HelloError};
@@ -203,7 +203,8 @@ async fn route(
 
     let client_ip = client_address.ip();
     let connecting = Box::pin(connect(&name, &addresses, &state.backends, hello_bytes.is_empty()));
-    let (address, down, transport) = connecting.await?;
+    let (address, backend_use, transport) = connecting.await?;
+    let down = &backend_use.down;
     match transport {
         BackendConnection::Handover(sender) => {
             let mut handed_over = sender.send_connection(client, client_ip).await?;
@@ -344,28 +345,33 @@ enum BackendConnection {
 }
 
 /// Connects to the first cell that accepts. The socket can be handed over only while the ClientHello is
-/// `unread` and nothing has to precede it. The returned token is canceled when the connection should be cut
-/// because its cell is down.
+/// `unread` and nothing has to precede it.
 async fn connect(
     name: &str,
     addresses: &[SocketAddr],
     backends: &BackendHealth,
     unread: bool,
-) -> Result<(SocketAddr, CancellationToken, BackendConnection), RoutingError> {
+) -> Result<(SocketAddr, BackendUse, BackendConnection), RoutingError> {
     let mut cause = io::Error::other("the route has no addresses");
     let mut candidates = addresses.to_vec();
     // Choose again for each attempt, because cells in one zone fail together.
-    while let Some(address) = backends.take_best(&mut candidates) {
+    while let Some(address) = backends.take_best(cluster_of(name), &mut candidates) {
+        let mut backend_use = backends.begin_use(address);
         // Never cut connections to a cluster's only cell: it may only be slow, and there is no alternative.
-        let down = if addresses.len() == 1 { CancellationToken::new() } else { backends.down_token(address) };
-        if unread && let Ok(sender) = base_handover::connect(address).await {
-            return Ok((address, down, BackendConnection::Handover(sender)));
+        if addresses.len() == 1 {
+            backend_use.down = CancellationToken::new();
         }
+        if unread && let Ok(sender) = base_handover::connect(address).await {
+            return Ok((address, backend_use, BackendConnection::Handover(sender)));
+        }
+
         let timeout = if candidates.is_empty() { LAST_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
         // A failure does not mark the cell down, which would cut all its connections. One SYN may have been
         // lost, or the cell may be finishing its requests before it stops.
-        match down.run_until_cancelled(tokio::time::timeout(timeout, TcpStream::connect(address))).await {
-            Some(Ok(Ok(stream))) => return Ok((address, down, BackendConnection::Proxied(stream))),
+        let connecting = tokio::time::timeout(timeout, TcpStream::connect(address));
+        let connected = backend_use.down.run_until_cancelled(connecting).await;
+        match connected {
+            Some(Ok(Ok(stream))) => return Ok((address, backend_use, BackendConnection::Proxied(stream))),
             Some(Ok(Err(error))) => cause = error,
             Some(Err(_)) | None => cause = io::ErrorKind::TimedOut.into(),
         }

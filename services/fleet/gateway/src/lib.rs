@@ -5,7 +5,8 @@
 //! receives the socket itself and talks to the client directly (`base-handover`). A connection without a server
 //! name is routed by the IP address that it dialed (`addresses`), or else gets an error (`explain`). The gateway
 //! holds no cluster keys and never sees a cluster's plaintext. The routing table comes from the manager and is saved to disk, so routing
-//! continues while the manager is down. The gateway health-checks the cells itself (`backends`).
+//! continues while the manager is down. The gateway health-checks the cells itself (`probes`), and moves clients
+//! away from a replica that cannot serve (`backends`).
 //!
 //! Not here: authentication, HTTP, and anything specific to Kubernetes.
 
@@ -19,7 +20,9 @@ mod limits;
 mod listen;
 mod managers;
 mod metrics;
+mod probes;
 mod relay;
+mod report;
 mod routes;
 #[cfg(test)]
 mod tests;
@@ -42,6 +45,7 @@ use tokio_util::task::TaskTracker;
 
 use addresses::AddressIndex;
 use backends::BackendHealth;
+pub use backends::UnhealthyLink;
 pub use connection::RefusalReason;
 use drain::DrainSchedule;
 use explain::RefusalExplainer;
@@ -138,12 +142,21 @@ impl Gateway {
             }
             let settings = link.settings.clone();
             let synced = CancellationToken::new();
-            tasks.spawn(routes::follow(link, config.state_file.clone(), routes.clone(), synced.clone()));
+            tasks.spawn(routes::follow(
+                link.clone(),
+                config.state_file.clone(),
+                routes.clone(),
+                synced.clone(),
+            ));
             // Prefer the manager's table to the saved one. The saved table may list replicas that a forced recovery
             // has since excluded; until they learn that, they acknowledge writes that are then lost. Clients wait in
             // the backlog in the meantime.
             let _ = tokio::time::timeout(INITIAL_SYNC_TIMEOUT, synced.cancelled()).await;
-            Ok(Gateway::serve(config, listeners, routes, settings, tasks))
+
+            let state_file = config.state_file.clone();
+            let gateway = Gateway::serve(config, listeners, routes, settings, tasks);
+            tasks.spawn(report::run(gateway.clone(), link, state_file));
+            Ok(gateway)
         })
     }
 
@@ -155,7 +168,7 @@ impl Gateway {
         tasks: &TaskGroup,
     ) -> Gateway {
         let backends = BackendHealth::default();
-        tasks.spawn(backends::watch(routes.clone(), backends.clone()));
+        tasks.spawn(probes::run(routes.clone(), backends.clone()));
         let state = Arc::new(GatewayState {
             cluster_addresses: AddressIndex::new(&routes, settings),
             explainer: RefusalExplainer::new(),
@@ -194,6 +207,11 @@ impl Gateway {
             backends_down,
             refused: RefusalReason::ALL.map(count).to_vec(),
         }
+    }
+
+    /// Returns the links to the routes' cells that are down or unstable.
+    pub fn unhealthy_links(&self) -> Vec<UnhealthyLink> {
+        self.state.backends.unhealthy_links(tokio::time::Instant::now())
     }
 
     /// Stops accepting and closes the open connections one after another, each after its running requests

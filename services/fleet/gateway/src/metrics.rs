@@ -1,10 +1,24 @@
-//! The gateway's metrics on the admin port.
+//! The gateway's metrics and readiness on the admin port.
 
 use base_admin::{AdminServer, MetricSet};
 
 use crate::Gateway;
 
 impl Gateway {
+    /// Makes `/readyz` fail while the gateway has routes but reaches none of their cells. It keeps accepting
+    /// connections meanwhile, because a load balancer whose gateways are all unready still uses them.
+    pub fn register_readiness_check(&self, admin: &AdminServer) {
+        let backends = self.state.backends.clone();
+        admin.add_readiness_check(move || {
+            std::future::ready(match backends.count_all_and_down() {
+                (cells, down) if cells > 0 && down == cells => {
+                    Err(format!("none of the {cells} cells responds"))
+                }
+                _ => Ok(()),
+            })
+        });
+    }
+
     /// Adds the gateway's metrics to `admin`.
     pub fn register_metrics(&self, admin: &AdminServer) {
         let gateway = self.clone();

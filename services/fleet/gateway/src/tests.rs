@@ -6,7 +6,8 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use base_handover::HandoverListener;
-use base_handover::preamble::{self, PROBE, PROBE_READY, Preamble};
+use base_handover::preamble::{self, Preamble};
+use base_handover::probe::{ProbeRequest, ProbeResponse};
 use base_net::tls::UNRECOGNIZED_NAME;
 use fleet_model::fleet::{FleetRole, FleetSettings};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -106,9 +107,9 @@ impl FakeCell {
                 tokio::spawn(async move {
                     match preamble::read(&mut stream).await {
                         Ok(Preamble::HealthCheck) => {
-                            while stream.read_exact(&mut [0; PROBE.len()]).await.is_ok() {
+                            while ProbeRequest::read(&mut stream).await.is_ok() {
                                 if !hang.is_cancelled() {
-                                    let _ = stream.write_u8(PROBE_READY).await;
+                                    let _ = stream.write_all(&ProbeResponse::default().encode()).await;
                                 }
                             }
                         }

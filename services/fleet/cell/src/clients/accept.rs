@@ -17,16 +17,17 @@ use base_net::tls::UNRECOGNIZED_NAME;
 use futures::future::{BoxFuture, OptionFuture};
 use rustls::server::Acceptor;
 use tenant_apiserver::PeerCertificates;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_rustls::LazyConfigAcceptor;
 
+use crate::clients::probes;
 use crate::clients::requests::{self, ConnectedClient, tls_config_for_cluster};
-use crate::process::connections::{ClientConnections, ProxiedClient, ProxiedGuard};
+use crate::process::connections::{ProxiedClient, ProxiedGuard};
 use crate::state::CellState;
 
-/// Time limit for each step before a client's first request, and for the pause between two health probes.
+/// Time limit for each step before a client's first request.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves connections accepted on `listener` and connections handed over by a gateway on the same machine,
@@ -147,21 +148,8 @@ async fn open_dialed(
         Preamble::HealthCheck => {
             // A gateway would take an eviction for a failure of the cell.
             permits.ticket.leave();
-            respond_to_probes(stream, &shared.clients).await.map(|()| None)
+            probes::respond(stream, peer, shared).await.map(|()| None)
         }
-    }
-}
-
-async fn respond_to_probes(mut stream: TcpStream, clients: &ClientConnections) -> io::Result<()> {
-    let mut probe = [0; preamble::PROBE.len()];
-    loop {
-        with_timeout(stream.read_exact(&mut probe)).await?;
-        if probe != preamble::PROBE {
-            return Err(io::ErrorKind::InvalidData.into());
-        }
-        let is_full = clients.slots.available_permits() == 0 || clients.stopping.is_cancelled();
-        with_timeout(stream.write_u8(if is_full { preamble::PROBE_FULL } else { preamble::PROBE_READY }))
-            .await?;
     }
 }
 
@@ -252,8 +240,14 @@ where
     if !peer_certificates.is_empty() {
         shared.clients.promote(id, &ticket, None);
     }
-    let client =
-        ConnectedClient { certificates: peer_certificates, address: client_address, is_direct, ticket };
+    let gateway = proxied.map(|(gateway, _)| gateway);
+    let client = ConnectedClient {
+        certificates: peer_certificates,
+        address: client_address,
+        is_direct,
+        gateway,
+        ticket,
+    };
 
     // Each future that is given the stream would reserve space for it again.
     let stream = Box::new(stream);

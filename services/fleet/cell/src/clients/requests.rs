@@ -3,6 +3,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use api_machinery::Status;
 use base_ids::ClusterId;
@@ -14,7 +15,9 @@ use tenant_auth::RequestCredentials;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
-use crate::assignments::revocations;
+use crate::assignments::to_user_revocations;
+use crate::clients::damaged;
+use crate::clients::readiness;
 use crate::cluster::frontend::ClusterFrontend;
 use crate::cluster::hosted::HostedCluster;
 use crate::cluster::usage::UsageGuard;
@@ -24,6 +27,13 @@ use crate::state::{CellState, QUARANTINE_MESSAGE};
 /// `Retry-After` for a quarantined cluster. Moving a small cluster takes about this long.
 const QUARANTINE_RETRY_SECONDS: u32 = 2;
 
+/// The clients of a replica that cannot serve leave at random times within this period, so that their handshakes and
+/// lists do not reach the other replicas all at once.
+const DEPARTURE_PERIOD: Duration = Duration::from_secs(1);
+/// Time for such a client to read the GOAWAY and the end of its watches. Other streams, such as a node's tunnel, do not
+/// end by themselves.
+const DEPARTURE_GRACE_PERIOD: Duration = Duration::from_secs(1);
+
 /// The client of one connection.
 pub(crate) struct ConnectedClient {
     pub(crate) certificates: PeerCertificates,
@@ -31,6 +41,8 @@ pub(crate) struct ConnectedClient {
     /// True if the client is a fleet member that did not come through a gateway, such as the manager's proxy. The
     /// allowed sources do not apply to it.
     pub(crate) is_direct: bool,
+    /// The gateway that copies the connection's bytes, if any.
+    pub(crate) gateway: Option<IpAddr>,
     pub(crate) ticket: EvictionTicket,
 }
 
@@ -43,7 +55,10 @@ pub(crate) async fn tls_config_for_cluster(
 ) -> Option<(Arc<rustls::ServerConfig>, ClusterFrontend)> {
     let state = shared.replicas.state(id);
     let hosted = match state.hibernated() {
-        None => state.open()?.clone(),
+        None => match state.open() {
+            Some(hosted) => hosted.clone(),
+            None => return damaged::tls_config(shared, id).await,
+        },
         Some(hibernated_cluster) => {
             let has_current_name = |loaded: &Arc<LoadedStub>| {
                 let dialed = shared.domain.ip_address(id).filter(|_| by_address);
@@ -54,7 +69,10 @@ pub(crate) async fn tls_config_for_cluster(
                 Some(loaded) => return Some((loaded.tls.clone(), hibernated_cluster.frontend.clone())),
                 // Without a usable stub, only the open cluster can authenticate the client. It writes a new stub when it
                 // hibernates again.
-                None => shared.get_or_wake(id).await.ok()??,
+                None => match shared.get_or_wake(id).await {
+                    Ok(Some(hosted)) => hosted,
+                    _ => return damaged::tls_config(shared, id).await,
+                },
             }
         }
     };
@@ -78,7 +96,9 @@ pub(crate) async fn serve<S>(
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let ConnectedClient { certificates, address, is_direct, ticket } = client;
+    let ConnectedClient { certificates, address, is_direct, gateway, ticket } = client;
+    let departure = shared.clients.departure_token(id, gateway);
+    let metrics = shared.metrics.clone();
     frontend.policy.initialize(|| Some(shared.replicas.assignment(id)?.spec.settings), &shared.egress);
     let policy = frontend.policy.clone();
     let peer = certificates.clone();
@@ -101,9 +121,18 @@ pub(crate) async fn serve<S>(
         std::future::pending::<()>().await;
     };
 
+    let leave_for_another_replica = async {
+        departure.cancelled().await;
+        tokio::time::sleep(DEPARTURE_PERIOD.mul_f64(rand::random())).await;
+        metrics.clients_sent_away.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        close.cancel();
+        tokio::time::sleep(DEPARTURE_GRACE_PERIOD).await;
+    };
+
     tokio::select! {
         () = tenant_apiserver::serve_connection(id, stream, &frontend.share, close.clone(), handler) => {}
         () = close_when_excluded => {}
+        () = leave_for_another_replica => {}
     }
 }
 
@@ -116,6 +145,10 @@ async fn handle_request(
     excluded: Option<IpAddr>,
     mut request: Request,
 ) -> Response {
+    if readiness::is_probe(&request) {
+        return readiness::respond(&shared, id, excluded.is_some(), &request);
+    }
+
     let started = std::time::Instant::now();
     if let Some(address) = excluded {
         shared.metrics.requests_from_excluded_sources.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -157,12 +190,20 @@ async fn handle_request(
     {
         let fault = crate::cluster::injection::requested(&hosted, &peer, &request);
         crate::cluster::injection::cause(fault).await;
+        if let Some(status) = crate::cluster::injection::bad_release_error(&request) {
+            return error_response(&request, &status);
+        }
     }
 
     let is_anonymous = RequestCredentials { peer_certificates: &peer, headers: request.headers() }.is_empty();
     let response = hosted.plane().handle_request(peer, request).await;
-    shared.metrics.record_request(response.status().as_u16(), started.elapsed());
-    hosted.recent_requests.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+    if !id.is_canary() {
+        shared.metrics.record_request(response.status().as_u16(), started.elapsed());
+        hosted.recent_requests.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        if response.extensions().get::<tenant_apiserver::ServerFault>().is_some() {
+            shared.metrics.server_faults.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        }
+    }
 
     // 400 and 401 are returned before authentication, so they do not count as use.
     if is_anonymous || matches!(response.status().as_u16(), 400 | 401) {
@@ -189,8 +230,12 @@ async fn wake_for_request(
         && let Some(loaded) = shared.load_stub(id, &hibernated_cluster).await
         && let Some(assignment) = shared.replicas.assignment(id)
     {
-        let mut is_authenticated =
-            loaded.stub.authenticates(peer, request, revocations(&assignment), shared.clock.now());
+        let mut is_authenticated = loaded.stub.authenticates(
+            peer,
+            request,
+            to_user_revocations(&assignment.revocations),
+            shared.clock.now(),
+        );
         let token = RequestCredentials { peer_certificates: peer, headers: request.headers() }.token();
         if let Some(token) = token.filter(|_| !is_authenticated) {
             is_authenticated =
@@ -220,8 +265,10 @@ async fn wake_for_request(
 
     // The cause of a failure appears in the cell's log and in its report.
     let entered = shared.wake_and_enter(id).await.ok().flatten().filter(|_| !shared.is_quarantined(id));
-    let unavailable =
-        || Status::unavailable("the cluster is temporarily not served by this cell").retry_after(1);
+    let unavailable = || match shared.has_lost_data(id) {
+        true => Status::unavailable(damaged::MESSAGE),
+        false => Status::unavailable("the cluster is temporarily not served by this cell").retry_after(1),
+    };
     entered.ok_or_else(|| Box::new(error_response(request, &unavailable())))
 }
 

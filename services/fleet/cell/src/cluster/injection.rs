@@ -5,12 +5,16 @@
 //!
 //! - An authenticated request with the header `roadstead-inject-fault: FAULT`.
 //! - The ConfigMap `default/roadstead-inject-fault` with the entry `fault: FAULT`, for as long as it exists.
+//!
+//! A debug build whose test version ends in `-bad` plays a bad release, which fails every write.
 
 use std::hint::black_box;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use api_machinery::Status;
 use base_net::tasks::TaskGroup;
+use fleet_model::version::BuildVersion;
 use store_mvcc::{KeySpace, StoreKey};
 use tenant_apiserver::{PeerCertificates, Request};
 
@@ -33,6 +37,12 @@ pub(crate) fn requested(
 ) -> Option<String> {
     let fault = request.headers().get(NAME).filter(|_| *IS_ENABLED)?.to_str().ok()?;
     hosted.plane().authenticates(peer, request).then(|| fault.to_owned())
+}
+
+/// Returns the error with which a bad release responds to `request`.
+pub(crate) fn bad_release_error(request: &Request) -> Option<Status> {
+    let fails = !request.method().is_safe() && BuildVersion::current().version.ends_with("-bad");
+    fails.then(|| Status::internal("this release cannot write"))
 }
 
 /// Adds a control loop that causes the fault in the ConfigMap.

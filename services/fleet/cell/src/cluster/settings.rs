@@ -1,6 +1,8 @@
 //! Applies a cluster's settings and directives to its replica on this cell.
 //!
 //! A change of either wakes a hibernated cluster (`lifecycle::wake`), so this module only deals with open ones.
+//!
+//! Not here: revocations and access entries (`lifecycle::access`).
 
 use fleet_model::access::{AccessEntries, AccessEntry};
 use fleet_model::cluster_upgrade::KubernetesVersion;
@@ -9,7 +11,7 @@ use tenant_controllers::CustomNetwork;
 use tenant_management::addons;
 use tenant_registry::EmulationVersion;
 
-use crate::assignments::{self, ClusterAssignment, revocations};
+use crate::assignments::{self, ClusterAssignment};
 use crate::cluster::hosted::HostedCluster;
 use crate::cluster::signing_keys;
 
@@ -28,8 +30,6 @@ pub(crate) fn to_cluster_entries(entries: &AccessEntries) -> Vec<ClusterAccessEn
 /// [`HostedCluster::assignment`] may still return the previous assignment.
 pub(crate) fn apply(hosted: &HostedCluster, assignment: &ClusterAssignment) {
     let plane = hosted.plane();
-    plane.set_access_entries(to_cluster_entries(&assignment.directives.access_entries));
-    plane.revoke(revocations(assignment));
     signing_keys::reload(hosted, |_| assignment.directives.issuer_url.clone());
     hosted.frontend.policy.configure(&assignment.spec.settings, &hosted.egress);
     plane.set_external_issuers(hosted.frontend.policy.clone());

@@ -86,6 +86,7 @@ impl CellState {
                     assignment.hibernated.is_some() && hosted.manual_hibernation_reason().is_none();
                 membership::register_replicas(self, &assignment);
                 settings::apply(&hosted, &assignment);
+                self.apply_access(&hosted);
                 hosted.reassign(assignment);
                 let hosted = self.apply_quarantine(hosted).await?;
                 if should_hibernate && !hosted.is_store_only() {
@@ -102,6 +103,18 @@ impl CellState {
         // Persist the assignment first: a Raft group without an assignment would never be found again.
         self.store_assignment(&assignment).await?;
         self.open(assignment).await
+    }
+
+    /// Deletes the previous process's canary. A manager then creates a new one, so a canary never needs a repair, a
+    /// release from quarantine or an upgrade.
+    pub(crate) async fn remove_canary(&self) {
+        // Only the managers can compute its ID.
+        let canaries = self.replicas.select(|id, _| id.is_canary().then_some(id));
+        for id in canaries {
+            if let Err(error) = self.remove(id).await {
+                tracing::warn!(error = %base_error::chain(&error), "failed to delete the canary");
+            }
+        }
     }
 
     /// Deletes the cluster and its data. Succeeds if the cluster does not exist.
@@ -122,8 +135,10 @@ impl CellState {
             Ok(()) | Err(store_raft::HostError::Unknown(_)) => {}
             Err(error) => return Err(error.into()),
         }
+        self.destroy_set_aside(id).await?;
         self.assignment_store.remove(id).await?;
         self.replicas.remove(id);
+        self.damaged.close(id);
         self.occupancy.vacate(id).await;
         self.memory.remove(id);
         self.faults.forget_before(id, i64::MAX).await;

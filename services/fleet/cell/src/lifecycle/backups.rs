@@ -16,7 +16,10 @@ impl CellReplicas for BackupReplicas {
     }
 
     fn open_clusters(&self) -> Vec<Arc<dyn OpenCluster>> {
-        self.0.replicas.select(|_, replica| Some(replica.state.open()?.clone() as Arc<dyn OpenCluster>))
+        // The canary has nothing that is worth a backup.
+        self.0.replicas.select(|id, replica| {
+            Some(replica.state.open().filter(|_| !id.is_canary())?.clone() as Arc<dyn OpenCluster>)
+        })
     }
 
     fn cluster(&self, id: ClusterId) -> Option<Arc<dyn OpenCluster>> {

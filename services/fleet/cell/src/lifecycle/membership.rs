@@ -25,6 +25,10 @@ use crate::state::CellState;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Time in which a cell that has just started connects to the peers that are running. A peer that is down delays the
+/// start by this much.
+const PEER_CONNECT_PERIOD: Duration = Duration::from_secs(2);
+
 /// Passes the list of a cluster's assigned cells to the store and the transport.
 pub(crate) fn register_replicas(cell: &CellState, assignment: &ClusterAssignment) {
     let mut assigned_cells = AssignedCells::default();
@@ -50,7 +54,7 @@ pub(crate) async fn open_replica(
     register_replicas(cell, assignment);
     let opened = match removal_reason(cell, id) {
         Some(reason) => Err(ReplicaError::RemovedFromGroup(reason)),
-        None if cell.host.has_replica(id) => cell.host.open_group(id).await.map_err(ReplicaError::from),
+        None if cell.host.has_replica(id) => open_existing(cell, assignment).await,
         None => create_replica(cell, assignment).await,
     };
     let group = match opened {
@@ -69,6 +73,17 @@ pub(crate) async fn open_replica(
         return Err(ReplicaError::Joining("the replica has not replaced the lost voter yet".to_owned()));
     }
     Ok(group)
+}
+
+/// Opens the replica that this cell has, unless a peer knows that the group was recovered without it.
+async fn open_existing(cell: &CellState, assignment: &ClusterAssignment) -> Result<RaftGroup, ReplicaError> {
+    let id = assignment.cluster;
+    let peers: Vec<CellId> = assignment.replicas.iter().map(|replica| replica.cell).collect();
+    let check = cell.host.check_epoch(id, &peers, cell.started_at + PEER_CONNECT_PERIOD);
+    let (opened, ()) = tokio::join!(cell.host.open_group(id), check);
+
+    let group = opened?;
+    removal_reason(cell, id).map_or(Ok(group), |reason| Err(ReplicaError::RemovedFromGroup(reason)))
 }
 
 async fn join(

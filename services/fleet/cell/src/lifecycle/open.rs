@@ -54,6 +54,9 @@ impl CellState {
         let opened = open_cluster(self, assignment).await;
         let hosted = opened.inspect_err(|error| self.record_open_failure(id, error))?;
         let previous = self.replicas.apply(id, ReplicaEvent::Opened(hosted.clone()));
+        self.damaged.close(id);
+        // Rules that arrived a moment ago did not find the cluster open yet.
+        self.apply_access(&hosted);
         // After a failed wake, only the stub is left.
         if previous.hibernated().is_some() || self.host.stub_summary(id).is_some() {
             tracing::debug!(tenant = %id, "woken");
@@ -212,6 +215,7 @@ async fn open_cluster(
         tasks,
     })));
     settings::apply(&hosted, &hosted.assignment());
+    cell.apply_access(&hosted);
     cell.update_memory_limit(&hosted);
     if hosted.manual_hibernation_reason().is_none() && !hosted.store_only {
         hosted.allow_loops();

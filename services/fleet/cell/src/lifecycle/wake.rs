@@ -72,7 +72,6 @@ impl CellState {
         let id = assignment.cluster;
         let summary = self.host.stub_summary(id).and_then(|bytes| serde_json::from_slice(&bytes).ok());
         let Some(summary) = summary else { return };
-        assignment.replicas.iter().for_each(|replica| self.register_peer(replica));
         self.replicas
             .apply(id, ReplicaEvent::Hibernated(HibernatedCluster::new(self.frontend_for(id), summary)));
     }
@@ -114,6 +113,7 @@ impl CellState {
         let is_peer =
             |assignment: ClusterAssignment| assignment.replicas.iter().any(|replica| replica.cell == from);
         let _in_use = match self.enter(id) {
+            None if store_raft::RaftHost::is_epoch_check(message) => None,
             None if self.replicas.assignment(id).is_some_and(is_peer) => {
                 let woken = tokio::time::timeout(PEER_WAKE_TIMEOUT, self.wake_and_enter(id)).await;
                 // If the wake fails, the store responds that the group is closed.

@@ -13,6 +13,7 @@ use std::time::Duration;
 use base_admin::MetricSet;
 use base_ids::{CellId, ClusterId};
 use fleet_model::status::{CellStats, ClusterLoad};
+use fleet_rpc::peer_link_report::State as LinkState;
 use store_raft::{PeerStatus, PeerTransport};
 
 use crate::lifecycle::backups::BackupReplicas;
@@ -74,11 +75,12 @@ pub(crate) fn stats(cell: &Arc<CellState>) -> CellStats {
     // Report empty states too, so that their series do not come and go.
     let states = ["closed", "open", "hibernated", "awaiting_key", "damaged"];
     let mut replicas: BTreeMap<String, u64> = states.map(|state| (state.to_owned(), 0)).into();
-    for state in cell.replicas.select(|_, replica| Some(state_label(&replica.state))) {
+    for state in cell.replicas.select(|id, replica| (!id.is_canary()).then(|| state_label(&replica.state))) {
         replicas.get_mut(state).into_iter().for_each(|count| *count += 1);
     }
 
-    let open = cell.replicas.open_clusters();
+    let mut open = cell.replicas.open_clusters();
+    open.retain(|hosted| !hosted.id().is_canary());
     let leaders = open.iter().filter(|hosted| hosted.group().leader_term().is_some());
     let without_quorum =
         open.iter().filter(|hosted| !reaches_quorum(cell, &hosted.group().membership().voters));
@@ -111,6 +113,8 @@ pub(crate) fn stats(cell: &Arc<CellState>) -> CellStats {
         backup_failing_clusters: backups.failing_clusters,
         requests_per_second: per_second(end.requests - start.requests),
         errors_per_second: per_second(end.errors - start.errors),
+        requests_total: cell.metrics.response_counts().iter().sum(),
+        server_faults_total: cell.metrics.server_faults.load(Relaxed),
         average_latency_seconds: average_seconds(end.latency - start.latency, end.requests - start.requests),
         average_fsync_seconds: average_seconds(end.fsync_time - start.fsync_time, end.fsyncs - start.fsyncs),
         heaviest_clusters: ClusterLoad::heaviest(loads),
@@ -161,6 +165,11 @@ pub(crate) fn collect(cell: &Arc<CellState>) -> MetricSet {
             "Requests refused because their address is not among their cluster's allowed sources",
             cell.metrics.requests_from_excluded_sources.load(Relaxed),
         ),
+        (
+            "server_faults",
+            "Kubernetes API requests that failed because of a panic or a failure of the store",
+            stats.server_faults_total,
+        ),
         ("fsyncs", "Syncs of the write-ahead log", log.syncs),
         ("slow_fsyncs", "Syncs of the write-ahead log that took longer than 100 ms", log.slow_syncs),
         ("log_written_bytes", "Bytes written to the write-ahead log", log.bytes),
@@ -196,12 +205,13 @@ pub(crate) fn collect(cell: &Arc<CellState>) -> MetricSet {
         metrics.labeled_counter(&name(suffix), help, label, counter.counts());
     }
 
+    add_health_metrics(cell, &mut metrics);
     cell.memory.collect(&mut metrics);
     let busiest = cell.metrics.last_sample.lock().busiest.clone();
     let busiest = busiest.into_iter().map(|(id, requests)| (id, per_second(requests)));
     let help = "Request rate of the ten busiest clusters";
     metrics.labeled_gauge(&name("top_cluster_requests_per_second"), help, "cluster", busiest);
-    let open = cell.replicas.open_clusters().into_iter();
+    let open = cell.replicas.open_clusters().into_iter().filter(|hosted| !hosted.id().is_canary());
     let largest = top(open.map(|hosted| (hosted.id(), hosted.group().space().usage().bytes)));
     metrics.labeled_gauge(
         &name("top_cluster_store_bytes"),
@@ -210,6 +220,26 @@ pub(crate) fn collect(cell: &Arc<CellState>) -> MetricSet {
         largest,
     );
     metrics
+}
+
+fn add_health_metrics(cell: &CellState, metrics: &mut MetricSet) {
+    let help = "Time for which the disk has not responded, once that exceeds three seconds";
+    metrics.gauge("roadstead_cell_disk_stalled_seconds", help, cell.host.stalled_for().unwrap_or_default());
+    let help = "Replicas that are cut off from their leader, are behind, or cannot commit";
+    metrics.gauge("roadstead_cell_replicas_not_serving", help, cell.serving_report().obstacles.len());
+    let help = "Connections that were closed because another replica could serve them and this one could not";
+    metrics.counter("roadstead_cell_clients_sent_away", help, cell.metrics.clients_sent_away.load(Relaxed));
+    let help = "Leaderships that this cell gave to a cell with better links";
+    metrics.counter("roadstead_cell_leadership_moves", help, cell.metrics.leadership_moves.load(Relaxed));
+
+    let health = cell.peers.own_health();
+    for (name, help, is_down) in [
+        ("roadstead_cell_peer_link_down", "Peer cells from which no heartbeat arrives", true),
+        ("roadstead_cell_peer_link_degraded", "Peer cells to which the link is unstable or slow", false),
+    ] {
+        let links = health.links.iter().filter(|(_, state)| (**state == LinkState::Down) == is_down);
+        metrics.labeled_gauge(name, help, "peer", links.map(|(peer, _)| (cell.peers.name_of(*peer), 1_u64)));
+    }
 }
 
 #[cfg(test)]

@@ -7,18 +7,21 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base_ids::{CellId, ClusterId, FleetMemberId};
+use base_net::link_stability::LinkStability;
 use bytes::Bytes;
 use fleet_model::fleet::FleetRole;
 use fleet_rpc::peer_client::PeerClient;
-use fleet_rpc::{PeerCall, PeerFrame};
+use fleet_rpc::peer_link_report::State as LinkState;
+use fleet_rpc::{PeerCall, PeerFrame, PeerHealth};
 use parking_lot::{Mutex, RwLock};
-use store_raft::TransportError;
+use store_raft::{RaftHost, TransportError};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
+use crate::peers::health::CellHealth;
 use crate::peers::{
     HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_BATCH_BYTES, MAX_BATCH_CALLS, MAX_FRAME_BYTES, PeerNetwork,
     root_cause,
@@ -45,20 +48,48 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// only be slow. If its machine is down, they are closed after twice this time.
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
+/// Number of reasons for a failed connection that are remembered. One fault can cause a few of them in turn.
+const MAX_LOGGED_REASONS: usize = 16;
+
+/// A link is reported as down after this much silence. A cell that restarts is usually back sooner.
+const DOWN_AFTER: Duration = Duration::from_millis(1500);
+
+/// A link is slow if no heartbeat has made the round trip in `FAST_ROUND_TRIP` for `SLOW_AFTER`. Zones of one region
+/// are a few milliseconds apart, and a busy machine delays only some heartbeats.
+const FAST_ROUND_TRIP: Duration = Duration::from_millis(100);
+const SLOW_AFTER: Duration = Duration::from_secs(3);
+
+/// A frame of this size may delay heartbeats. That is load, which another leader would cause as well.
+const BULK_FRAME_BYTES: usize = 64 << 10;
+
 pub(crate) struct PeerLink {
     pub(crate) cell: CellId,
+    /// The cell's name, or its ID until an assignment has named it.
+    name: Mutex<String>,
     address: watch::Sender<SocketAddr>,
     /// Set while connected.
     session: RwLock<Option<LinkSession>>,
     pending_calls: Mutex<HashMap<u64, PendingCall>>,
     next_call: AtomicU64,
+    /// A heartbeat's number is the time of its sending, in microseconds after this instant.
+    created_at: Instant,
+    history: Mutex<LinkHistory>,
 }
 
-#[derive(Clone)]
 struct LinkSession {
     boot_id: u64,
-    last_received: Arc<Mutex<Instant>>,
+    /// The other cell's latest report.
+    health: Arc<CellHealth>,
     calls: mpsc::Sender<PeerCall>,
+}
+
+/// The measurements of a link, across its connections.
+struct LinkHistory {
+    last_received: Instant,
+    /// The last time at which the link was fast, or at which its speed could not be judged.
+    last_fast: Instant,
+    last_boot_id: Option<u64>,
+    stability: LinkStability,
 }
 
 /// A call that is waiting for its response.
@@ -69,12 +100,87 @@ struct PendingCall {
 
 impl PeerLink {
     pub(crate) fn new(cell: CellId, address: SocketAddr) -> PeerLink {
+        let now = Instant::now();
         PeerLink {
             cell,
+            name: Mutex::new(cell.to_string()),
             address: watch::Sender::new(address),
             session: RwLock::default(),
             pending_calls: Mutex::default(),
             next_call: AtomicU64::new(1),
+            created_at: now,
+            history: Mutex::new(LinkHistory {
+                last_received: now,
+                last_fast: now,
+                last_boot_id: None,
+                stability: LinkStability::default(),
+            }),
+        }
+    }
+
+    pub(crate) fn name(&self) -> String {
+        self.name.lock().clone()
+    }
+
+    /// Ignores an empty name.
+    pub(crate) fn set_name(&self, name: &str) {
+        if !name.is_empty() {
+            name.clone_into(&mut self.name.lock());
+        }
+    }
+
+    /// Returns what is wrong with the link, or `None` if it is healthy.
+    pub(crate) fn fault(&self, now: Instant) -> Option<LinkState> {
+        let history = self.history.lock();
+        if now - history.last_received > DOWN_AFTER {
+            Some(LinkState::Down)
+        } else if history.stability.is_unstable(now) {
+            Some(LinkState::Unstable)
+        } else {
+            (history.last_received - history.last_fast > SLOW_AFTER).then_some(LinkState::Slow)
+        }
+    }
+
+    /// Returns the other cell's latest report, while connected.
+    pub(crate) fn peer_health(&self) -> Option<Arc<CellHealth>> {
+        Some(self.session.read().as_ref()?.health.clone())
+    }
+
+    pub(crate) fn is_peer_stalled(&self) -> bool {
+        self.session.read().as_ref().is_some_and(|session| session.health.disk_stalled)
+    }
+
+    fn begin_session(&self, boot_id: u64, health: &PeerHealth, calls: mpsc::Sender<PeerCall>) {
+        let now = Instant::now();
+        let mut history = self.history.lock();
+        if history.last_boot_id.replace(boot_id) != Some(boot_id) {
+            history.stability.record_restart();
+        }
+        history.stability.record_contact(now);
+        history.last_received = now;
+        history.last_fast = now;
+        drop(history);
+
+        let health = Arc::new(CellHealth::from_message(health));
+        *self.session.write() = Some(LinkSession { boot_id, health, calls });
+    }
+
+    fn record_frame(&self, frame: &PeerFrame) {
+        let now = Instant::now();
+        let round_trip = (now - self.created_at).saturating_sub(Duration::from_micros(frame.beat));
+        let mut history = self.history.lock();
+        history.last_received = now;
+        if frame.beat > 0 && round_trip <= FAST_ROUND_TRIP {
+            history.last_fast = now;
+        }
+        drop(history);
+
+        let Some(health) = &frame.health else { return };
+        if let Some(session) = &mut *self.session.write() {
+            session.health = Arc::new(CellHealth::from_message(health));
+        }
+        if health.disk_stalled {
+            self.fail_pending_calls("its disk does not respond");
         }
     }
 
@@ -88,9 +194,8 @@ impl PeerLink {
 
     /// Returns the boot ID of the cell's process, if its heartbeats are arriving.
     pub(crate) fn live_boot_id(&self) -> Option<u64> {
-        let session = self.session.read();
-        let session = session.as_ref()?;
-        (session.last_received.lock().elapsed() < HEARTBEAT_TIMEOUT).then_some(session.boot_id)
+        let boot_id = self.session.read().as_ref()?.boot_id;
+        (self.history.lock().last_received.elapsed() < HEARTBEAT_TIMEOUT).then_some(boot_id)
     }
 
     /// Returns the boot ID of the cell's process and its address, while connected.
@@ -103,8 +208,11 @@ impl PeerLink {
         let unreachable =
             || TransportError::Unreachable { cell: self.cell, reason: "not connected".to_owned() };
         let calls = match &*self.session.read() {
-            Some(session) => session.calls.clone(),
-            None => return Err(unreachable()),
+            // An epoch check is answered from memory.
+            Some(session) if !session.health.disk_stalled || RaftHost::is_epoch_check(&message) => {
+                session.calls.clone()
+            }
+            _ => return Err(unreachable()),
         };
         let permit = calls.reserve().await.map_err(|_| unreachable())?;
         let id = self.next_call.fetch_add(1, Ordering::Relaxed);
@@ -122,10 +230,8 @@ impl PeerLink {
         response_rx.await.unwrap_or_else(|_| Err(unreachable()))
     }
 
-    /// Fails all pending calls after the connection is lost. The error shows whether the message may have
-    /// been delivered.
+    /// Fails all pending calls. The error shows whether the message may have been delivered.
     fn fail_pending_calls(&self, reason: &str) {
-        *self.session.write() = None;
         let pending = std::mem::take(&mut *self.pending_calls.lock());
         for pending in pending.into_values() {
             let cell = self.cell;
@@ -155,7 +261,7 @@ impl Drop for PendingCallGuard<'_> {
 /// Maintains the connection for as long as this cell runs.
 pub(crate) async fn run(link: Arc<PeerLink>, peers: Arc<PeerNetwork>) {
     let mut address = link.address.subscribe();
-    let mut last_reason = String::new();
+    let mut logged_reasons: Vec<String> = Vec::new();
     loop {
         let at = *address.borrow_and_update();
         let started = Instant::now();
@@ -163,12 +269,19 @@ pub(crate) async fn run(link: Arc<PeerLink>, peers: Arc<PeerNetwork>) {
             Ok(never) => match never {},
             Err(reason) => reason,
         };
+        *link.session.write() = None;
         link.fail_pending_calls(&ended);
-        // Log each reason once, so that a cell that is down for an hour produces one line.
-        if last_reason != ended {
-            tracing::info!(cell = %link.cell, %at, reason = %ended, "failed to connect to peer cell");
-            last_reason = ended;
+
+        // Log each reason once per outage. `maintenance::serving` warns if the link stays down.
+        if link.history.lock().last_received > started {
+            logged_reasons.clear();
         }
+        if !logged_reasons.contains(&ended) {
+            tracing::info!(cell = %link.name(), %at, reason = %ended, "failed to connect to peer cell");
+            logged_reasons.truncate(MAX_LOGGED_REASONS - 1);
+            logged_reasons.push(ended);
+        }
+
         // A connection also ends when its certificate expires or its CA is retired. Reconnecting at once keeps
         // that gap to a few milliseconds.
         if started.elapsed() > CONNECT_TIMEOUT {
@@ -229,21 +342,20 @@ async fn run_session(
     let hello = tokio::time::timeout(HEARTBEAT_TIMEOUT * 2, inbound.message()).await;
     let hello =
         hello.map_err(|_| "timed out waiting for the peer's Hello")?.map_err(|status| root_cause(&status))?;
-    let hello = hello.and_then(|frame| frame.hello).ok_or("the peer's first frame is not a Hello")?;
+    let PeerFrame { hello, health, .. } = hello.unwrap_or_default();
+    let hello = hello.ok_or("the peer's first frame is not a Hello")?;
     if hello.cell_id != link.cell.to_string() {
         return Err(format!("the address belongs to another cell: {}", hello.cell_id));
     }
 
     let (calls, queue) = mpsc::channel(CALL_QUEUE_CAPACITY);
-    let last_received = Arc::new(Mutex::new(Instant::now()));
-    let session = LinkSession { boot_id: hello.boot, last_received: last_received.clone(), calls };
-    *link.session.write() = Some(session);
-    tracing::debug!(cell = %link.cell, %at, "connected to peer cell");
+    link.begin_session(hello.boot, &health.unwrap_or_default(), calls);
+    tracing::debug!(cell = %link.name(), %at, "connected to peer cell");
 
     tokio::select! {
         reason = send_frames(link, peers, queue, frames) => Err(reason),
-        reason = receive_frames(link, inbound, &last_received) => Err(reason),
-        () = heartbeat_timeout(&last_received) => Err("heartbeat timed out".to_owned()),
+        reason = receive_frames(link, inbound) => Err(reason),
+        () = heartbeat_timeout(link) => Err("heartbeat timed out".to_owned()),
     }
 }
 
@@ -256,7 +368,6 @@ async fn send_frames(
 ) -> String {
     let mut heartbeat_ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
     heartbeat_ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut beat = 0;
     let mut announced_address = None;
     let mut announced = HashMap::new();
     let mut tunnel_changes = peers.local_tunnel_changes.subscribe();
@@ -270,8 +381,7 @@ async fn send_frames(
                 None => return "closed".to_owned(),
             },
             _ = heartbeat_ticks.tick() => {
-                beat += 1;
-                frame.beat = beat;
+                frame.beat = (link.created_at.elapsed().as_micros() as u64).max(1);
                 // A starting cell learns its address from the manager, possibly after it has connected.
                 let address = peers.local_address();
                 if std::mem::replace(&mut announced_address, address) != address {
@@ -299,6 +409,9 @@ async fn send_frames(
             bytes += call.message.len();
             frame.calls.push(call);
         }
+        if bytes >= BULK_FRAME_BYTES {
+            link.history.lock().last_fast = Instant::now();
+        }
 
         {
             let mut pending = link.pending_calls.lock();
@@ -318,15 +431,11 @@ async fn send_frames(
     }
 }
 
-async fn receive_frames(
-    link: &PeerLink,
-    mut inbound: Streaming<PeerFrame>,
-    last_received: &Mutex<Instant>,
-) -> String {
+async fn receive_frames(link: &PeerLink, mut inbound: Streaming<PeerFrame>) -> String {
     loop {
         match inbound.message().await {
             Ok(Some(frame)) => {
-                *last_received.lock() = Instant::now();
+                link.record_frame(&frame);
                 for response in frame.answers {
                     if let Some(pending) = link.pending_calls.lock().remove(&response.id) {
                         // The caller may have been canceled.
@@ -340,10 +449,12 @@ async fn receive_frames(
     }
 }
 
-async fn heartbeat_timeout(last_received: &Mutex<Instant>) {
+async fn heartbeat_timeout(link: &PeerLink) {
     loop {
-        let silence = last_received.lock().elapsed();
-        let Some(remaining) = HEARTBEAT_TIMEOUT.checked_sub(silence) else { return };
+        let last_received = link.history.lock().last_received;
+        let Some(remaining) = HEARTBEAT_TIMEOUT.checked_sub(last_received.elapsed()) else {
+            return link.history.lock().stability.record_silence(last_received + HEARTBEAT_TIMEOUT);
+        };
         tokio::time::sleep(remaining.max(Duration::from_millis(10))).await;
     }
 }
@@ -358,11 +469,58 @@ mod tests {
         let link = Arc::new(PeerLink::new(CellId::generate(), ([127, 0, 0, 1], 1).into()));
         let ((calls, queue), (frames, outbound)) =
             (mpsc::channel(CALL_QUEUE_CAPACITY), mpsc::channel(FRAME_QUEUE_CAPACITY));
-        *link.session.write() =
-            Some(LinkSession { boot_id: 1, last_received: Arc::new(Mutex::new(Instant::now())), calls });
+        link.begin_session(1, &PeerHealth::default(), calls);
         let sending = link.clone();
         tokio::spawn(async move { send_frames(&sending, &peers, queue, frames).await });
         (link, outbound)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_link_is_judged_by_its_heartbeats() {
+        let (link, mut frames) = connected();
+        let mut echo_for = async |duration: Duration, delay: Duration| {
+            let end = Instant::now() + duration;
+            while Instant::now() < end {
+                let beat = frames.recv().await.unwrap().beat;
+                tokio::time::sleep(delay).await;
+                link.record_frame(&PeerFrame { beat, ..PeerFrame::default() });
+            }
+            link.fault(Instant::now())
+        };
+        let late = FAST_ROUND_TRIP + Duration::from_millis(20);
+        assert_eq!(echo_for(2 * SLOW_AFTER, Duration::ZERO).await, None);
+        assert_eq!(echo_for(SLOW_AFTER / 2, late).await, None);
+        assert_eq!(echo_for(SLOW_AFTER, late).await, Some(LinkState::Slow));
+        assert_eq!(echo_for(HEARTBEAT_INTERVAL, Duration::ZERO).await, None);
+
+        heartbeat_timeout(&link).await;
+        assert_eq!(link.fault(Instant::now() + DOWN_AFTER), Some(LinkState::Down));
+        link.begin_session(1, &PeerHealth::default(), mpsc::channel(1).0);
+        assert_eq!(link.fault(Instant::now()), Some(LinkState::Unstable));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_to_a_cell_with_a_stalled_disk_fail_at_once() {
+        let (link, mut frames) = connected();
+        let report = |disk_stalled| {
+            let health = Some(PeerHealth { disk_stalled, ..PeerHealth::default() });
+            link.record_frame(&PeerFrame { health, ..PeerFrame::default() });
+        };
+        let call = || link.call(ClusterId::generate(), Bytes::new());
+
+        let stall_after_sending = async {
+            while frames.recv().await.unwrap().calls.is_empty() {}
+            report(true);
+        };
+        let (sent, ()) = tokio::join!(call(), stall_after_sending);
+        assert!(matches!(sent, Err(TransportError::Broken { .. })), "{sent:?}");
+        assert!(matches!(call().await, Err(TransportError::Unreachable { .. })));
+
+        report(false);
+        assert!(
+            tokio::time::timeout(HEARTBEAT_INTERVAL, call()).await.is_err(),
+            "the call waits for a response"
+        );
     }
 
     #[tokio::test(start_paused = true)]

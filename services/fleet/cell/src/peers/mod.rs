@@ -5,15 +5,18 @@
 //! ([`link`]). It handles requests on the connections that other cells dial (`rpc::peer`). Streams to nodes
 //! whose tunnel ends at another cell use a connection per cluster ([`relay`]). Start reading at [`PeerNetwork`].
 //!
+//! The response to a heartbeat says whether the other cell can commit, and whom it reaches ([`health`]).
+//!
 //! A cell's address comes from assignments and from the cell itself, which announces it when dialing. A cell
 //! that restarts at another address is therefore found without new assignments.
 //!
 //! Not here: the Raft messages (`store-raft`).
 
+pub(crate) mod health;
 pub(crate) mod link;
 pub(crate) mod relay;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -23,13 +26,16 @@ use base_ids::{CellId, ClusterId};
 use base_net::tasks::TaskGroup;
 use bytes::Bytes;
 use fleet_member::FleetLink;
+use fleet_rpc::peer_link_report::State as LinkState;
 use fleet_rpc::{HeldTunnels, Hello};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use store_raft::{PeerStatus, PeerTransport, TransportError};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
+use crate::peers::health::{CellHealth, LinkMap};
 use crate::peers::link::PeerLink;
 
 /// Interval between heartbeats of a pair of cells (`docs/architecture.md`).
@@ -58,6 +64,8 @@ pub(crate) struct PeerNetwork {
     address: OnceLock<SocketAddr>,
     fleet: FleetLink,
     links: RwLock<HashMap<CellId, Arc<PeerLink>>>,
+    /// What this cell tells its peers about itself.
+    own_health: Mutex<Arc<CellHealth>>,
     /// The nodes whose tunnel ends at this cell, by cluster, together with that cluster's cells.
     local_tunnels: Mutex<HashMap<ClusterId, LocalTunnels>>,
     /// Incremented whenever `local_tunnels` changes.
@@ -95,6 +103,7 @@ impl PeerNetwork {
             address: OnceLock::new(),
             fleet,
             links: RwLock::default(),
+            own_health: Mutex::default(),
             local_tunnels: Mutex::default(),
             local_tunnel_changes: watch::Sender::new(0),
             remote_tunnels: RwLock::default(),
@@ -109,10 +118,10 @@ impl PeerNetwork {
         let _ = self.address.set(address);
     }
 
-    /// Registers another cell with the address from an assignment.
-    pub(crate) fn register(self: &Arc<Self>, cell: CellId, address: SocketAddr) {
+    /// Registers another cell with the name and the address from an assignment.
+    pub(crate) fn register(self: &Arc<Self>, cell: CellId, name: &str, address: SocketAddr) {
         if cell != self.local_cell {
-            self.upsert_link(cell, address, false);
+            self.upsert_link(cell, address, false).set_name(name);
         }
     }
 
@@ -121,16 +130,63 @@ impl PeerNetwork {
         self.upsert_link(cell, address, true);
     }
 
-    fn upsert_link(self: &Arc<Self>, cell: CellId, address: SocketAddr, authoritative: bool) {
+    fn upsert_link(
+        self: &Arc<Self>,
+        cell: CellId,
+        address: SocketAddr,
+        authoritative: bool,
+    ) -> Arc<PeerLink> {
         let mut links = self.links.write();
-        match links.get(&cell) {
-            Some(link) => link.set_address(address, authoritative),
-            None => {
-                let link = Arc::new(PeerLink::new(cell, address));
-                links.insert(cell, link.clone());
-                self.tasks.spawn(link::run(link, self.clone()));
-            }
+        let link = links.entry(cell).or_insert_with(|| {
+            let link = Arc::new(PeerLink::new(cell, address));
+            self.tasks.spawn(link::run(link.clone(), self.clone()));
+            link
+        });
+        link.set_address(address, authoritative);
+        link.clone()
+    }
+
+    /// Returns this cell's name, if it has one.
+    pub(crate) fn own_name(&self) -> Option<base_ids::Slug> {
+        self.fleet.name.clone()
+    }
+
+    /// Returns another cell's name or, if that is unknown, its ID.
+    pub(crate) fn name_of(&self, cell: CellId) -> String {
+        self.link_to(cell).map_or_else(|| cell.to_string(), |link| link.name())
+    }
+
+    /// Returns the boot ID and the address of every connected cell.
+    pub(crate) fn connected_processes(&self) -> Vec<(CellId, u64, SocketAddr)> {
+        let process =
+            |link: &Arc<PeerLink>| link.connected_process().map(|(boot, address)| (link.cell, boot, address));
+        self.links.read().values().filter_map(process).collect()
+    }
+
+    // ---- health ----
+
+    /// Returns the links that are not healthy, as measured now.
+    pub(crate) fn unhealthy_links(&self, now: Instant) -> BTreeMap<CellId, LinkState> {
+        self.links.read().values().filter_map(|link| Some((link.cell, link.fault(now)?))).collect()
+    }
+
+    /// Returns the health that this cell announces. The pointer changes only if the value does.
+    pub(crate) fn own_health(&self) -> Arc<CellHealth> {
+        self.own_health.lock().clone()
+    }
+
+    pub(crate) fn set_own_health(&self, health: CellHealth) {
+        let mut current = self.own_health.lock();
+        if **current != health {
+            *current = Arc::new(health);
         }
+    }
+
+    /// Returns the latest reports of this cell and of its connected peers.
+    pub(crate) fn link_map(&self) -> LinkMap {
+        let links = self.links.read();
+        let peers = links.values().filter_map(|link| Some((link.cell, link.peer_health()?)));
+        LinkMap(peers.chain([(self.local_cell, self.own_health())]).collect())
     }
 
     pub(crate) fn hello(&self) -> Hello {
@@ -284,7 +340,7 @@ impl PeerTransport for PeerNetwork {
     }
 
     fn peer_status(&self, cell: CellId) -> PeerStatus {
-        match self.link_to(cell).and_then(|link| link.live_boot_id()) {
+        match self.link_to(cell).filter(|link| !link.is_peer_stalled()).and_then(|link| link.live_boot_id()) {
             Some(boot) => PeerStatus::Up { boot },
             None => PeerStatus::Down,
         }

@@ -3,10 +3,10 @@
 //! Until its client has authenticated, a connection can be evicted by newer ones, both from the cell's pool and
 //! from its cluster's (`base_net::eviction`). After that it counts against its cluster's share.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use base_ids::ClusterId;
@@ -16,6 +16,7 @@ use base_net::tasks::TaskGroup;
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -52,6 +53,13 @@ const GOAWAY_DELAY: Duration = Duration::from_millis(100);
 /// Time that a stopping cell waits for running requests. It is longer than a request waits for a quorum.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A gateway counts as lost if it sends no probe for this long. It sends four per second.
+const GATEWAY_SILENCE: Duration = Duration::from_secs(2);
+/// Time after which a lost gateway is forgotten, because it may have left the fleet.
+const GATEWAY_MEMORY: Duration = Duration::from_secs(600);
+/// Probes are not authenticated, so the number of their sources needs a limit.
+const MAX_GATEWAYS: usize = 256;
+
 /// The client connections of a cell.
 pub(crate) struct ClientConnections {
     /// At this limit, further clients wait in the kernel's backlog, and gateways prefer other cells.
@@ -68,7 +76,14 @@ pub(crate) struct ClientConnections {
     pub(crate) requests: TaskTracker,
     /// The tokens that close proxied connections.
     pub(crate) proxied: Mutex<HashMap<ProxiedClient, CancellationToken>>,
+    /// The tokens that send clients away. The connections hold the strong references.
+    departures: Mutex<HashMap<ClientGroup, Weak<CancellationToken>>>,
+    /// The time of each gateway's latest probe.
+    gateway_probes: Mutex<HashMap<IpAddr, Instant>>,
 }
+
+/// A cluster, and the gateway through which its clients came, if any.
+type ClientGroup = (ClusterId, Option<IpAddr>);
 
 /// The address of a gateway, and that of its client.
 pub(crate) type ProxiedClient = (IpAddr, SocketAddr);
@@ -111,6 +126,8 @@ impl ClientConnections {
             stopping: tasks.stopping().child_token(),
             requests: TaskTracker::new(),
             proxied: Mutex::default(),
+            departures: Mutex::default(),
+            gateway_probes: Mutex::default(),
         }
     }
 
@@ -135,6 +152,47 @@ impl ClientConnections {
     /// Returns a new token for closing the connections of one cluster.
     pub(crate) fn cluster_stop_token(&self) -> CancellationToken {
         self.stopping.child_token()
+    }
+
+    /// Returns a token that is canceled when a connection should move to another replica. `gateway` is `None` for a
+    /// connection that is direct or was handed over.
+    pub(crate) fn departure_token(&self, id: ClusterId, gateway: Option<IpAddr>) -> Arc<CancellationToken> {
+        let mut departures = self.departures.lock();
+        let shared = departures.entry((id, gateway)).or_default();
+        let token = shared.upgrade().unwrap_or_default();
+        *shared = Arc::downgrade(&token);
+        token
+    }
+
+    /// Sends away the cluster's clients that came through `gateway`, and those without a gateway. The clients of other
+    /// gateways stay, because they may reach no other replica.
+    pub(crate) fn send_away(&self, id: ClusterId, gateway: IpAddr) {
+        for source in [Some(gateway), None] {
+            let token = self.departures.lock().remove(&(id, source));
+            token.and_then(|token| token.upgrade()).inspect(|token| token.cancel());
+        }
+    }
+
+    /// Frees the tokens that no connection uses any more.
+    pub(crate) fn prune_departures(&self) {
+        let mut departures = self.departures.lock();
+        departures.retain(|_, token| token.strong_count() > 0);
+        let capacity = 2 * departures.len();
+        departures.shrink_to(capacity);
+    }
+
+    pub(crate) fn record_probe(&self, gateway: IpAddr, now: Instant) {
+        let mut probes = self.gateway_probes.lock();
+        if probes.len() < MAX_GATEWAYS || probes.contains_key(&gateway) {
+            probes.insert(gateway, now);
+        }
+    }
+
+    /// Returns the gateways whose probes arrive, and those whose probes have stopped.
+    pub(crate) fn present_and_lost_gateways(&self, now: Instant) -> (BTreeSet<IpAddr>, BTreeSet<IpAddr>) {
+        let mut probes = self.gateway_probes.lock();
+        probes.retain(|_, probed_at| now - *probed_at < GATEWAY_MEMORY);
+        probes.keys().copied().partition(|gateway| now - probes[gateway] < GATEWAY_SILENCE)
     }
 
     /// Refuses new connections, so that gateways choose another cell. Then asks all clients to disconnect, and
@@ -168,6 +226,27 @@ mod tests {
         ] {
             assert_eq!(max_connections_for(file_limit, configured), expected, "{file_limit}, {configured:?}");
         }
+    }
+
+    #[test]
+    fn a_gateway_sends_away_its_own_and_the_direct_clients_of_one_cluster() {
+        let clients = ClientConnections::new(Some(10), &TaskGroup::new());
+        let [asking, other] = [1, 2].map(|host| IpAddr::from([192, 0, 2, host]));
+        let id = ClusterId::generate();
+        let connections = [
+            (id, Some(asking)),
+            (id, Some(asking)),
+            (id, None),
+            (id, Some(other)),
+            (ClusterId::generate(), None),
+        ];
+        let tokens = connections.map(|(id, gateway)| clients.departure_token(id, gateway));
+
+        clients.send_away(id, asking);
+        assert_eq!(tokens.map(|token| token.is_cancelled()), [true, true, true, false, false]);
+        assert!(!clients.departure_token(id, Some(asking)).is_cancelled(), "later connections stay");
+        clients.prune_departures();
+        assert!(clients.departures.lock().is_empty());
     }
 
     #[test]

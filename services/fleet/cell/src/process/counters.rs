@@ -20,7 +20,13 @@ pub(crate) struct CellMetrics {
     responses: [AtomicU64; STATUS_CLASSES.len()],
     pub(crate) latency: Histogram,
     pub(crate) latency_micros: AtomicU64,
+    /// Responses with a [`tenant_apiserver::ServerFault`].
+    pub(crate) server_faults: AtomicU64,
     pub(crate) leader_changes: AtomicU64,
+    /// Leaderships that this cell gave to one with better links.
+    pub(crate) leadership_moves: AtomicU64,
+    /// Connections that were closed because their replica could not serve.
+    pub(crate) clients_sent_away: AtomicU64,
     pub(crate) requests_from_excluded_sources: AtomicU64,
     /// The number of times that the watchdog saw a thread whose work has not yielded since its previous look.
     pub(crate) long_poll_samples: AtomicU64,
@@ -52,7 +58,10 @@ impl CellMetrics {
             responses: Default::default(),
             latency: base_admin::latency_histogram(),
             latency_micros: AtomicU64::new(0),
+            server_faults: AtomicU64::new(0),
             leader_changes: AtomicU64::new(0),
+            leadership_moves: AtomicU64::new(0),
+            clients_sent_away: AtomicU64::new(0),
             requests_from_excluded_sources: AtomicU64::new(0),
             long_poll_samples: AtomicU64::new(0),
             last_sample: Mutex::default(),

@@ -11,6 +11,7 @@ use parking_lot::RwLock;
 
 use crate::assignments::ClusterAssignment;
 use crate::cluster::hosted::HostedCluster;
+use crate::replicas::access::AccessRules;
 use crate::replicas::state::{ReplicaEvent, ReplicaState};
 
 /// This cell's replica of one cluster.
@@ -18,7 +19,31 @@ use crate::replicas::state::{ReplicaEvent, ReplicaState};
 pub(crate) struct LocalReplica {
     /// The assignment that is stored on disk.
     pub(crate) assignment: Arc<ClusterAssignment>,
+    /// Access rules of later generations, which are held only in memory. Most replicas have none.
+    newer_access: Option<Arc<NewerAccess>>,
     pub(crate) state: ReplicaState,
+}
+
+#[derive(Clone, Default)]
+struct NewerAccess {
+    from_manager: Option<AccessRules>,
+    from_peer: Option<AccessRules>,
+}
+
+impl NewerAccess {
+    /// Returns the rules that are still newer than `stored`, if there are any.
+    fn after(&self, stored: &ClusterAssignment) -> Option<Arc<NewerAccess>> {
+        let keep = |rules: &Option<AccessRules>| rules.clone().filter(|rules| rules.supersede(stored));
+        let kept = NewerAccess { from_manager: keep(&self.from_manager), from_peer: keep(&self.from_peer) };
+        (kept.from_manager.is_some() || kept.from_peer.is_some()).then(|| Arc::new(kept))
+    }
+}
+
+impl LocalReplica {
+    fn access_from_manager(&self) -> AccessRules {
+        let unstored = self.newer_access.as_ref().and_then(|newer| newer.from_manager.clone());
+        unstored.unwrap_or_else(|| AccessRules::of(&self.assignment))
+    }
 }
 
 /// The replicas of all clusters that are assigned to this cell, in cluster ID order.
@@ -35,9 +60,46 @@ impl ReplicaMap {
         let assignment = Arc::new(assignment);
         let mut replicas = self.0.write();
         let state = replicas.get(&id).map(|replica| replica.state.clone()).unwrap_or_default();
-        let replaced = replicas.insert(id, LocalReplica { assignment, state });
+        let newer_access =
+            replicas.get(&id).and_then(|replica| replica.newer_access.as_ref()?.after(&assignment));
+        let replaced = replicas.insert(id, LocalReplica { assignment, newer_access, state });
         drop(replicas);
         drop(replaced);
+    }
+
+    /// Keeps `rules` until an assignment of their generation is stored. Returns false, and ignores them, unless they
+    /// are the newest from a manager, or the newest from another replica.
+    pub(crate) fn offer_access(&self, id: ClusterId, rules: AccessRules) -> bool {
+        let mut replicas = self.0.write();
+        let Some(replica) = replicas.get_mut(&id).filter(|replica| rules.supersede(&replica.assignment))
+        else {
+            return false;
+        };
+        let newer = Arc::make_mut(replica.newer_access.get_or_insert_default());
+        let held = if rules.shared_by.is_some() { &mut newer.from_peer } else { &mut newer.from_manager };
+        let is_newest = held.as_ref().is_none_or(|held| rules.generation > held.generation);
+        if is_newest {
+            *held = Some(rules);
+        }
+        is_newest
+    }
+
+    /// Returns the rules to enforce: the managers' newest, less what newer rules from another replica take away.
+    pub(crate) fn effective_access(&self, id: ClusterId) -> Option<AccessRules> {
+        let replica = self.0.read().get(&id).cloned()?;
+        let mut rules = replica.access_from_manager();
+        if let Some(shared) = replica.newer_access.as_ref().and_then(|newer| newer.from_peer.as_ref())
+            && shared.generation > rules.generation
+        {
+            rules.restrict(shared);
+        }
+        Some(rules)
+    }
+
+    /// Returns the newest access rules that a manager has sent to this cell.
+    pub(crate) fn access_from_manager(&self, id: ClusterId) -> Option<AccessRules> {
+        let replica = self.0.read().get(&id).cloned()?;
+        Some(replica.access_from_manager())
     }
 
     /// Forgets a replica that has been closed and whose assignment has been deleted from disk.
@@ -109,11 +171,13 @@ impl ReplicaMap {
 #[cfg(test)]
 mod tests {
     use base_fair_cpu::TenantShare;
+    use base_ids::CellId;
     use tokio_util::sync::CancellationToken;
     use tonic::Status;
 
     use super::*;
     use crate::assignments::tests::assignment;
+    use crate::assignments::{AssignedReplica, CredentialRevocation, ReplicaRole};
     use crate::cluster::frontend::ClusterFrontend;
     use crate::replicas::hibernated::{HibernatedCluster, StubSummary};
 
@@ -133,6 +197,48 @@ mod tests {
         replicas.remove(id);
         replicas.apply(id, failure);
         assert!(replicas.ids_where(|_| true).is_empty(), "a late event does not bring the replica back");
+    }
+
+    #[test]
+    fn newer_access_rules_hold_until_they_are_stored_or_their_source_leaves() {
+        let peer = CellId::generate();
+        let address = ([192, 0, 2, 1], 1).into();
+        let replica = AssignedReplica { cell: peer, name: String::new(), address, role: ReplicaRole::Member };
+        let stored = ClusterAssignment { replicas: vec![replica], ..assignment() };
+        let id = stored.cluster;
+        let replicas = ReplicaMap::default();
+        replicas.set_assignment(stored.clone());
+
+        let offer = |shared_by, generation, user: &str| {
+            let revocations = vec![CredentialRevocation { user: user.to_owned(), before_ms: 1 }];
+            replicas.offer_access(
+                id,
+                AccessRules { shared_by, generation, revocations, ..AccessRules::of(&stored) },
+            )
+        };
+        let users = |rules: Option<AccessRules>| -> Vec<String> {
+            rules.unwrap().revocations.into_iter().map(|revocation| revocation.user).collect()
+        };
+
+        assert!(!offer(Some(CellId::generate()), 9, "stranger"), "that cell has no replica");
+        assert!(!offer(Some(peer), 1, "stale"));
+        assert!(offer(Some(peer), 2, "bob"));
+        assert_eq!(users(replicas.effective_access(id)), ["ann@example.com", "bob"]);
+        assert_eq!(users(replicas.access_from_manager(id)), ["ann@example.com"], "hearsay is not passed on");
+        assert!(offer(None, 2, "carol"));
+        assert_eq!(users(replicas.effective_access(id)), ["carol"]);
+
+        // A hostile peer can keep neither a revocation from taking effect nor a deleted entry in force.
+        assert!(offer(Some(peer), i64::MAX, "dave"));
+        assert!(offer(None, 3, "erin"));
+        assert_eq!(users(replicas.effective_access(id)), ["erin", "dave"]);
+        let mut without_entries = ClusterAssignment { generation: 3, ..stored.clone() };
+        assert_ne!(std::mem::take(&mut without_entries.directives.access_entries.0), []);
+        replicas.set_assignment(without_entries);
+        assert_eq!(replicas.effective_access(id).unwrap().entries.0, []);
+
+        replicas.set_assignment(ClusterAssignment { generation: 4, replicas: Vec::new(), ..stored.clone() });
+        assert_eq!(users(replicas.effective_access(id)), ["ann@example.com"]);
     }
 
     #[tokio::test]

@@ -5,6 +5,9 @@
 //!
 //! Not here: those operations (`lifecycle`), and the assignment files (`assignments`).
 
+pub(crate) mod access;
+pub(crate) mod damaged;
 pub(crate) mod hibernated;
 pub(crate) mod map;
+pub(crate) mod serving;
 pub(crate) mod state;

@@ -33,8 +33,8 @@ pub(crate) fn check_history(stored: Option<&ClusterAssignment>, incoming: &Assig
 pub(crate) fn list(replicas: &ReplicaMap, request: &ListDescriptorsRequest) -> ListDescriptorsResponse {
     let is_summary = request.cluster_ids.is_empty();
     let requested: HashSet<ClusterId> = request.cluster_ids.iter().filter_map(|id| id.parse().ok()).collect();
-    let assignments = replicas
-        .select(|id, replica| (is_summary || requested.contains(&id)).then(|| replica.assignment.clone()));
+    let is_listed = |id: ClusterId| !id.is_canary() && (is_summary || requested.contains(&id));
+    let assignments = replicas.select(|id, replica| is_listed(id).then(|| replica.assignment.clone()));
     let descriptors = assignments.iter().map(|assignment| {
         let stored = assignment.descriptor.as_deref();
         HeldDescriptor {

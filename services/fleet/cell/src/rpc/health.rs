@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use base_ids::ClusterId;
 use bytes::Bytes;
-use fleet_rpc::replica_health::Condition;
-use fleet_rpc::{ClusterFault, HealthUpdate, ProviderList, ProviderReport, ReplicaHealth};
+use fleet_rpc::replica_health::{Condition, Obstacle};
+use fleet_rpc::{ClusterFault, HealthUpdate, PeerLinkReport, ProviderList, ProviderReport, ReplicaHealth};
 use futures::{Stream, StreamExt, stream};
 use tonic::Code;
 
@@ -35,6 +35,8 @@ struct HealthSample {
     /// The replicas whose status is not the default.
     replicas: BTreeMap<ClusterId, ReplicaStatus>,
     full: bool,
+    disk_stalled_ms: u64,
+    links: Vec<PeerLinkReport>,
     /// `None` before the first sample.
     providers: Option<Vec<ProviderReport>>,
 }
@@ -43,6 +45,7 @@ struct HealthSample {
 #[derive(Debug, Clone, Default, PartialEq)]
 struct ReplicaStatus {
     condition: Condition,
+    obstacle: Obstacle,
     leader_term: u64,
     pools_digest: u64,
     usage_digest: u64,
@@ -61,8 +64,11 @@ pub(crate) fn watch(cell: Arc<CellState>) -> impl Stream<Item = HealthUpdate> + 
             let current = sample(&cell);
             let mut update = difference(&sent, &current);
             samples += 1;
-            let has_changes =
-                !update.replicas.is_empty() || update.providers.is_some() || current.full != sent.full;
+            let has_changes = !update.replicas.is_empty()
+                || update.providers.is_some()
+                || current.full != sent.full
+                || current.disk_stalled_ms != sent.disk_stalled_ms
+                || current.links != sent.links;
             if has_changes || samples == SAMPLES_PER_HEARTBEAT {
                 update.resources = resources::measure(&cell.store, cell.memory_limit_bytes);
                 return Some((update, (cell, current)));
@@ -77,12 +83,16 @@ fn sample(cell: &CellState) -> HealthSample {
         .replicas
         .select(|id, replica| Some((id, replica.state.clone(), !replica.assignment.node_pools.is_empty())));
     let faults = cell.reported_faults();
-    let statuses = states.iter().map(|(id, state, has_pools)| {
-        (*id, ReplicaStatus { fault: faults.get(id).cloned(), ..replica_status(state, *has_pools) })
+    let serving = cell.serving_report();
+    let statuses = states.iter().filter(|(id, ..)| !id.is_canary()).map(|(id, state, has_pools)| {
+        let obstacle = serving.obstacles.get(id).copied().unwrap_or_default();
+        (*id, ReplicaStatus { fault: faults.get(id).cloned(), obstacle, ..replica_status(state, *has_pools) })
     });
     HealthSample {
         replicas: statuses.filter(|(_, status)| *status != ReplicaStatus::default()).collect(),
         full: resources::is_free_space_below(&cell.store, MIN_FREE_BYTES),
+        disk_stalled_ms: cell.host.stalled_for().map_or(0, |time| time.as_millis() as u64),
+        links: cell.peers.own_health().link_reports(),
         providers: Some(cell.clouds.report()),
     }
 }
@@ -126,6 +136,7 @@ fn difference(sent: &HealthSample, current: &HealthSample) -> HealthUpdate {
     let to_message = |(id, status): (&ClusterId, ReplicaStatus)| ReplicaHealth {
         cluster_id: Bytes::copy_from_slice(id.as_uuid().as_bytes()),
         condition: status.condition.into(),
+        obstacle: status.obstacle.into(),
         leader_term: status.leader_term,
         pools_digest: status.pools_digest,
         usage_digest: status.usage_digest,
@@ -135,6 +146,8 @@ fn difference(sent: &HealthSample, current: &HealthSample) -> HealthUpdate {
     HealthUpdate {
         replicas: replicas.map(to_message).collect(),
         full: current.full,
+        disk_stalled_ms: current.disk_stalled_ms,
+        links: current.links.clone(),
         resources: None,
         providers: providers.map(|reports| ProviderList { reports: reports.clone() }),
     }
@@ -158,8 +171,11 @@ mod tests {
             let leads = ids.into_iter().zip(terms).filter(|(_, term)| *term > 0);
             let replicas =
                 leads.map(|(id, leader_term)| (id, ReplicaStatus { leader_term, ..Default::default() }));
-            let current =
-                HealthSample { replicas: replicas.collect(), full: false, providers: Some(Vec::new()) };
+            let current = HealthSample {
+                replicas: replicas.collect(),
+                providers: Some(Vec::new()),
+                ..Default::default()
+            };
             let update = difference(&sent, &current);
             let index = |id: &[u8]| ids.iter().position(|known| known.as_uuid().as_bytes() == id).unwrap();
             let actual: Vec<_> = update

@@ -35,7 +35,8 @@ impl MembershipService {
     async fn hosted(&self, cluster: &str) -> Result<Arc<HostedCluster>, Status> {
         let cell = self.0.clone();
         let cluster = parse_id(cluster)?;
-        run_to_completion(async move { cell.get_or_wake(cluster).await }).await?.ok_or_else(not_served)
+        let woken = run_to_completion(async move { cell.get_or_wake(cluster).await });
+        self.0.unless_stalled(woken).await?.ok_or_else(not_served)
     }
 }
 
@@ -88,7 +89,13 @@ impl Membership for MembershipService {
         let request = request.into_inner();
         // Do not wake a hibernated cluster for this.
         let hosted = self.0.cluster(parse_id(&request.cluster_id)?).ok_or_else(not_served)?;
-        hosted.group().transfer_leadership(parse_id(&request.cell_id)?).await.map_err(to_status)?;
+        let successor = parse_id(&request.cell_id)?;
+        // That cell would only give the leadership back.
+        if self.0.peers.link_map().is_better_leader(self.0.id, successor, &hosted.group().membership().voters)
+        {
+            return Err(Status::unavailable("that cell has worse links than the leader"));
+        }
+        hosted.group().transfer_leadership(successor).await.map_err(to_status)?;
         Ok(Response::new(TransferLeadershipResponse {}))
     }
 
@@ -99,8 +106,8 @@ impl Membership for MembershipService {
         let request = request.into_inner();
         let cell = self.0.clone();
         let cluster = parse_id(&request.cluster_id)?;
-        run_to_completion(async move { assign::remove_replica(&cell, cluster, request.generation).await })
-            .await?;
+        let removal = async move { assign::remove_replica(&cell, cluster, request.generation).await };
+        self.0.unless_stalled(run_to_completion(removal)).await?;
         Ok(Response::new(RemoveReplicaResponse {}))
     }
 
@@ -126,9 +133,12 @@ impl Membership for MembershipService {
     }
 }
 
-/// Returns true if this cell's replica has caught up. A hibernated one has, because a leader wakes a follower that
+/// Returns true if this cell's replica serves and has caught up. A hibernated one has, because a leader wakes a follower that
 /// lags, and does not hibernate before it has caught up.
 async fn is_ready(cell: &CellState, id: ClusterId) -> bool {
+    if cell.host.stalled_for().is_some() || cell.serving_report().obstacles.contains_key(&id) {
+        return false;
+    }
     let hosted = match cell.replicas.state(id) {
         ReplicaState::Open(hosted) => hosted,
         state => return matches!(state, ReplicaState::Hibernated(_)),

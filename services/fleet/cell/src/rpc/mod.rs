@@ -12,6 +12,7 @@ mod node_counts;
 mod peer;
 mod queries;
 mod quota;
+mod recovery;
 mod reports;
 mod requests;
 pub(crate) mod server;

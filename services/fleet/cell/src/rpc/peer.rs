@@ -9,6 +9,7 @@ use fleet_rpc::peer_server::{Peer, PeerServer};
 use fleet_rpc::relay_chunk::Message;
 use fleet_rpc::{
     PeerCall, PeerFrame, PeerResponse, RelayChunk, RelayOpened, ReportFaultRequest, ReportFaultResponse,
+    ShareAccessRequest, ShareAccessResponse,
 };
 use futures::Stream;
 use tokio::sync::{Semaphore, mpsc};
@@ -19,6 +20,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::containment::notice;
 use crate::peers::relay::{CHUNK_QUEUE_CAPACITY, chunk, relay_kind, splice};
 use crate::peers::{MAX_BATCH_BYTES, MAX_BATCH_CALLS, MAX_FRAME_BYTES, parse_cluster_id, root_cause};
+use crate::replicas::access::AccessRules;
 use crate::state::CellState;
 
 /// Maximum number of concurrent requests from one cell. Further frames wait in the connection.
@@ -64,7 +66,8 @@ impl Peer for PeerService {
         }
 
         let (frames, outbound) = mpsc::channel(FRAME_QUEUE_CAPACITY);
-        let hello = PeerFrame { hello: Some(self.0.peers.hello()), ..PeerFrame::default() };
+        let health = Some(self.0.peers.own_health().to_message());
+        let hello = PeerFrame { hello: Some(self.0.peers.hello()), health, ..PeerFrame::default() };
         // The channel is new and empty, so this send cannot fail.
         let _ = frames.try_send(Ok(hello));
 
@@ -104,6 +107,23 @@ impl Peer for PeerService {
         notice::receive(&self.0, caller, cluster, &fault).await?;
         Ok(Response::new(ReportFaultResponse {}))
     }
+
+    async fn share_access(
+        &self,
+        request: Request<ShareAccessRequest>,
+    ) -> Result<Response<ShareAccessResponse>, Status> {
+        // Any cell may call this. Only the entries of its own clusters have an effect.
+        let caller = calling_cell(&request)?;
+        for message in request.into_inner().clusters {
+            if let Some(id) = parse_cluster_id(&message.cluster_id)
+                && let Some(rules) = AccessRules::from_message(message, caller)
+            {
+                self.0.offer_access(id, rules);
+            }
+            tokio::task::consume_budget().await;
+        }
+        Ok(Response::new(ShareAccessResponse {}))
+    }
 }
 
 /// Returns the cell that the client's certificate names, and refuses all other roles.
@@ -130,8 +150,10 @@ async fn handle_frames(
 
     let slots = Arc::new(Semaphore::new(MAX_CONCURRENT_CALLS));
     let log_failure = |status: &Status| {
-        tracing::info!(cell = %from, reason = %root_cause(status), "connection from peer cell failed");
+        let cell = shared.peers.name_of(from);
+        tracing::info!(%cell, reason = %root_cause(status), "connection from peer cell failed");
     };
+    let mut reported_health = None;
 
     while let Ok(Some(frame)) = inbound.message().await.inspect_err(log_failure) {
         if let Some(address) = frame.hello.and_then(|hello| hello.address.parse().ok()) {
@@ -151,7 +173,11 @@ async fn handle_frames(
         }
 
         if frame.beat > 0 {
-            let beat = PeerFrame { beat: frame.beat, ..PeerFrame::default() };
+            let health = shared.peers.own_health();
+            let is_changed =
+                reported_health.replace(health.clone()).is_none_or(|sent| !Arc::ptr_eq(&sent, &health));
+            let health = is_changed.then(|| health.to_message());
+            let beat = PeerFrame { beat: frame.beat, health, ..PeerFrame::default() };
             if frames.send(Ok(beat)).await.is_err() {
                 break;
             }

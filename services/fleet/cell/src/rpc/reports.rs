@@ -12,7 +12,7 @@ use crate::replicas::state::ReplicaState;
 /// Returns a replica's reports: its revision and usage if it is open or hibernated, and then one report per
 /// problem.
 pub(crate) fn replica_reports(replica: &LocalReplica) -> impl Iterator<Item = ClusterReport> {
-    let LocalReplica { assignment, state } = replica;
+    let LocalReplica { assignment, state, .. } = replica;
     let usage_report = match state {
         ReplicaState::Open(hosted) => Some(open_report(hosted)),
         ReplicaState::Damaged { .. } => None,

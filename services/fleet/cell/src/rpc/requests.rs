@@ -30,6 +30,7 @@ use crate::assignments::{
 use crate::error::run_to_completion;
 use crate::lifecycle::keys;
 use crate::maintenance::metrics;
+use crate::replicas::access::AccessRules;
 use crate::rpc::reports::replica_reports;
 use crate::rpc::service::{CellService, parse_cluster_id};
 use crate::rpc::{descriptors, health, management, queries, quota, usage};
@@ -56,6 +57,8 @@ impl Cell for CellService {
         if self.0.dedicated {
             self.0.occupancy.claim(assignment.cluster)?;
         }
+        self.0.offer_access(assignment.cluster, AccessRules::of(&assignment));
+
         let cell = self.0.clone();
         let assigned = run_to_completion(async move {
             match cell.assign_hibernated(&assignment).await? {
@@ -63,7 +66,7 @@ impl Cell for CellService {
                 None => Ok(cell.assign(assignment).await?.plane().pki().ca_pem().to_owned()),
             }
         });
-        Ok(Response::new(AssignClusterResponse { ca_pem: assigned.await? }))
+        Ok(Response::new(AssignClusterResponse { ca_pem: self.0.unless_stalled(assigned).await? }))
     }
 
     async fn list_descriptors(
@@ -79,7 +82,7 @@ impl Cell for CellService {
     ) -> Result<Response<RemoveClusterResponse>, Status> {
         let id = parse_cluster_id(&request.into_inner().cluster_id)?;
         let cell = self.0.clone();
-        run_to_completion(async move { cell.remove(id).await }).await?;
+        self.0.unless_stalled(run_to_completion(async move { cell.remove(id).await })).await?;
         Ok(Response::new(RemoveClusterResponse {}))
     }
 
@@ -334,7 +337,8 @@ impl Cell for CellService {
         let selected_ids: HashSet<ClusterId> =
             requested_ids.iter().filter_map(|id| id.parse().ok()).collect();
         let selected = self.0.replicas.select(|id, replica| {
-            (requested_ids.is_empty() || selected_ids.contains(&id)).then(|| replica.clone())
+            (!id.is_canary() && (requested_ids.is_empty() || selected_ids.contains(&id)))
+                .then(|| replica.clone())
         });
         Ok(Response::new(ReportResponse {
             clusters: selected.iter().flat_map(replica_reports).collect(),
@@ -361,6 +365,7 @@ fn parse_assignment(proto: fleet_rpc::Assignment) -> Result<ClusterAssignment, S
     let parse_replica = |proto: &fleet_rpc::Replica| -> Result<AssignedReplica, Status> {
         Ok(AssignedReplica {
             cell: proto.cell_id.parse().map_err(|error: base_ids::ParseIdError| invalid(&error))?,
+            name: proto.cell_name.clone(),
             address: proto.cell_address.parse().map_err(|error| invalid(&error))?,
             role: match proto.role() {
                 fleet_rpc::replica::Role::Member => ReplicaRole::Member,
@@ -393,14 +398,7 @@ fn parse_assignment(proto: fleet_rpc::Assignment) -> Result<ClusterAssignment, S
         quarantined: proto.quarantined,
         released_generation: proto.released_generation,
         descriptor: StoredDescriptor::new(proto.descriptor_json, proto.descriptor_signature),
-        revocations: proto
-            .revocations
-            .into_iter()
-            .map(|revocation| CredentialRevocation {
-                user: revocation.user,
-                before_ms: revocation.before_unix_ms,
-            })
-            .collect(),
+        revocations: proto.revocations.into_iter().map(CredentialRevocation::from).collect(),
         provider: proto.provider,
         node_pools: proto.node_pools.into_iter().map(parse_node_pool).collect::<Result<_, _>>()?,
     })

@@ -9,6 +9,7 @@ use fleet_rpc::backup_keys_server::BackupKeysServer;
 use fleet_rpc::backup_objects_server::BackupObjectsServer;
 use fleet_rpc::cell_server::CellServer;
 use fleet_rpc::membership_server::MembershipServer;
+use fleet_rpc::recovery_server::RecoveryServer;
 use tokio::net::TcpListener;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
@@ -16,6 +17,7 @@ use tonic::transport::Server;
 use crate::peers::link::KEEP_ALIVE;
 use crate::rpc::membership::MembershipService;
 use crate::rpc::peer::PeerService;
+use crate::rpc::recovery::RecoveryService;
 use crate::rpc::service::CellService;
 use crate::state::CellState;
 
@@ -42,6 +44,7 @@ pub(crate) fn serve(
         ))
         .add_service(InterceptedService::new(backup_objects, managers_only))
         .add_service(MembershipServer::with_interceptor(MembershipService(shared.clone()), managers_only))
+        .add_service(RecoveryServer::with_interceptor(RecoveryService(shared.clone()), managers_only))
         .add_service(CellServer::with_interceptor(CellService(shared), managers_only));
 
     let incoming = identity.incoming(listener, ClientAuth::Required);

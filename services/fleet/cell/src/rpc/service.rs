@@ -21,7 +21,12 @@ impl CellService {
     /// Returns the cluster, after waking it if it is hibernated.
     pub(crate) async fn hosted(&self, id: &str) -> Result<Arc<HostedCluster>, Status> {
         let id = parse_cluster_id(id)?;
-        self.0.get_or_wake(id).await.map_err(to_status)?.ok_or_else(|| match self.0.replicas.state(id) {
+        if let Some((hosted, _)) = self.0.enter(id) {
+            return Ok(hosted);
+        }
+
+        let woken = self.0.unless_stalled(async { self.0.get_or_wake(id).await.map_err(to_status) });
+        woken.await?.ok_or_else(|| match self.0.replicas.state(id) {
             ReplicaState::Damaged { status, .. } => status,
             ReplicaState::AwaitingKey { message, .. } => crate::error::key_unavailable_status(message),
             _ => Status::not_found("this cell does not serve that cluster"),

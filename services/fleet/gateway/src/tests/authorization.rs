@@ -6,7 +6,8 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::path::Path;
 
-use base_handover::preamble::{CLOSE, PROBE, Preamble};
+use base_handover::preamble::{CLOSE, Preamble};
+use base_handover::probe::ProbeRequest;
 use base_handover::proxy_protocol;
 use base_net::tasks::TaskGroup;
 use dev_matrix::Matrix;
@@ -68,7 +69,7 @@ async fn every_kind_of_connection_from_every_source() {
         ("hello for the name of a manager", client_hello("manager")),
         ("hello without a name", client_hello("10.0.0.1")),
         ("plain HTTP", b"GET / HTTP/1.1\r\nHost: c1.roadstead.local\r\n\r\n".to_vec()),
-        ("health probe", PROBE.repeat(2)),
+        ("health probe", ProbeRequest::default().encode().repeat(2)),
         ("close request", [CLOSE, hello.as_slice()].concat()),
     ];
     let mut rows = Vec::new();

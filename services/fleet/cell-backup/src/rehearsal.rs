@@ -1,0 +1,97 @@
+//! Reads clusters' backups as a recovery would, but without a cell and without writing to the object store.
+//!
+//! Not here: the list of clusters, which comes from the manager's dump (`host-setup`).
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use base_clock::Timestamp;
+use base_ids::ClusterId;
+use fleet_model::fleet::{BackupSettings, FleetSecrets};
+use futures::future::BoxFuture;
+use store_backup::{BackupError, BackupStore, ObjectStore, PutCondition, RestorePoint, RetentionPolicy};
+use store_raft::{KeyFile, KeyProvider};
+use tokio_util::sync::CancellationToken;
+
+use crate::destination::Destination;
+use crate::{RestoreError, recover};
+
+/// The state to which a cluster would be recovered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RecoveryPoint {
+    /// The time of the last change in the backup.
+    pub last_change_at: Timestamp,
+    /// The number of entries in the cluster's key space.
+    pub keys: usize,
+}
+
+/// Read-only access to the backups of a fleet's clusters.
+pub struct BackupReader(Arc<BackupStore>);
+
+impl BackupReader {
+    /// Opens the fleet's store without sending a request. `key_file` replaces the backup key in `secrets`, for cells
+    /// that have a backup configuration of their own. Call it within a tokio runtime.
+    ///
+    /// # Errors
+    /// Fails if the settings are invalid or a key cannot be read.
+    pub fn open(
+        settings: &BackupSettings,
+        secrets: &FleetSecrets,
+        key_file: Option<&Path>,
+    ) -> io::Result<BackupReader> {
+        let keys =
+            key_file.map(KeyFile::read).transpose()?.map(|keys| Arc::new(keys) as Arc<dyn KeyProvider>);
+        let destination = Destination::of_fleet(settings, secrets, keys, None)?;
+        let objects = Arc::new(ReadOnlyStore(destination.objects(CancellationToken::new())));
+        let keep_all = RetentionPolicy { age_ms: i64::MAX, bytes: u64::MAX };
+        Ok(BackupReader(Arc::new(BackupStore::new(objects, destination.key_provider, keep_all))))
+    }
+
+    /// Builds a cluster's newest state in memory, and checks that it has the cluster's keys.
+    ///
+    /// # Errors
+    /// Fails in the cases in which a recovery of the cluster would.
+    pub fn read_latest(&self, id: ClusterId) -> BoxFuture<'static, Result<RecoveryPoint, RestoreError>> {
+        let store = self.0.clone();
+        let read = move || -> Result<RecoveryPoint, RestoreError> {
+            let state = match store.read(id, RestorePoint::Latest) {
+                // A running cell may have replaced an object after the manifest was read.
+                Err(BackupError::Damaged { .. }) => store.read(id, RestorePoint::Latest)?,
+                outcome => outcome?,
+            };
+            recover::check_keys(&state)?;
+            let last_change_at = Timestamp::from_millisecond(state.at.at_ms).unwrap_or_default();
+            Ok(RecoveryPoint { last_change_at, keys: state.entries.len() })
+        };
+        Box::pin(
+            async move { tokio::task::spawn_blocking(read).await.map_err(|_| RestoreError::Interrupted)? },
+        )
+    }
+}
+
+/// Refuses all writes. A reader that finds damage would otherwise record that in the manifest.
+#[derive(Debug)]
+struct ReadOnlyStore(Arc<dyn ObjectStore>);
+
+impl ObjectStore for ReadOnlyStore {
+    fn get(&self, tenant: ClusterId, name: &str) -> io::Result<Option<Vec<u8>>> {
+        self.0.get(tenant, name)
+    }
+
+    fn list(&self, tenant: ClusterId) -> io::Result<Vec<String>> {
+        self.0.list(tenant)
+    }
+
+    fn put(&self, _: ClusterId, _: &str, _: &[u8], _: PutCondition<'_>) -> io::Result<bool> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    fn delete(&self, _: ClusterId, _: &str) -> io::Result<()> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    fn destroy(&self, _: ClusterId, _: &str) -> io::Result<()> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+}

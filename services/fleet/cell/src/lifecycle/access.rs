@@ -1,0 +1,42 @@
+//! Applies revocations and access entries. They take effect in memory first, without the disk or the cluster lock.
+//!
+//! Not here: passing them to other cells (`maintenance::share_access`).
+
+use base_ids::ClusterId;
+
+use crate::assignments::to_user_revocations;
+use crate::cluster::hosted::HostedCluster;
+use crate::cluster::settings::to_cluster_entries;
+use crate::replicas::access::AccessRules;
+use crate::state::CellState;
+
+impl CellState {
+    /// Applies `rules` unless the cell has newer ones. Changed rules from a manager are also passed to the other
+    /// replicas.
+    pub(crate) fn offer_access(&self, id: ClusterId, rules: AccessRules) {
+        let is_changed =
+            |known: AccessRules| known.revocations != rules.revocations || known.entries != rules.entries;
+        let is_news =
+            rules.shared_by.is_none() && self.replicas.access_from_manager(id).is_some_and(is_changed);
+        if !self.replicas.offer_access(id, rules) {
+            return;
+        }
+
+        if let Some(hosted) = self.cluster(id) {
+            self.apply_access(&hosted);
+        }
+        if is_news {
+            self.changed_access.lock().insert(id);
+            self.access_changed.notify_one();
+        }
+    }
+
+    /// Gives the cluster's API server the newest access rules.
+    pub(crate) fn apply_access(&self, hosted: &HostedCluster) {
+        // Otherwise a slow caller could replace newer rules with those that it has read.
+        let _applying = self.changed_access.lock();
+        let Some(rules) = self.replicas.effective_access(hosted.id()) else { return };
+        hosted.plane().set_access_entries(to_cluster_entries(&rules.entries));
+        hosted.plane().revoke(to_user_revocations(&rules.revocations));
+    }
+}

@@ -1,0 +1,136 @@
+//! Health checks of cells. Each cell is probed four times a second, so that a failed cell is skipped before
+//! clients notice and its connections are closed.
+//!
+//! A cell that has exited refuses new connections and resets existing ones. A cell that hangs, or whose
+//! machine is down, does neither: the kernel keeps accepting for the first, and the second sends nothing. The
+//! probe therefore needs a response from the cell process, but involves no key.
+//!
+//! Probes share one connection per cell. That is cheaper than connecting, and TCP repeats a lost probe after
+//! 200 ms, whereas it repeats a lost SYN only after the probe's whole timeout.
+//!
+//! Not here: what follows from the responses (`backends`).
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use base_handover::probe::{ProbeRequest, ProbeResponse};
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+
+use crate::backends::{BackendHealth, ProbeFailure};
+use crate::routes::RouteTable;
+
+/// Interval between probes of one cell.
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// A cell that does not respond to a probe, or to a new connection, within this time is marked down.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause after looking for other replicas, for each cluster that a cell cannot serve. A long list then takes only a
+/// small share of the CPU, and 5,000 clusters are still reviewed twice a second.
+const REVIEW_PAUSE_PER_CLUSTER: Duration = Duration::from_micros(100);
+
+/// Runs a health check for every cell in the routing table, following changes to the table.
+pub(crate) async fn run(routes: RouteTable, backends: BackendHealth) {
+    let mut table = routes.subscribe();
+    let mut probe_tasks = tokio::task::JoinSet::new();
+    loop {
+        let routed = table.borrow_and_update().values().flatten().copied().collect();
+        for address in backends.set_routed(&routed) {
+            probe_tasks.spawn(probe_loop(address, routes.clone(), backends.clone()));
+        }
+        while probe_tasks.try_join_next().is_some() {}
+
+        routes.debounce().await;
+        if table.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn probe_loop(address: SocketAddr, routes: RouteTable, backends: BackendHealth) {
+    let table = routes.subscribe();
+    let mut connection = None;
+    let mut next_review = Instant::now();
+    while !backends.forget_if_unused(address) {
+        let now = Instant::now();
+        let mut served_elsewhere = Vec::new();
+        if now >= next_review {
+            let unserved = backends.unserved(address);
+            served_elsewhere = backends.served_elsewhere(address, &unserved, &table.borrow(), now);
+            next_review = now + REVIEW_PAUSE_PER_CLUSTER * unserved.len() as u32;
+        }
+
+        let outcome = probe(address, &mut connection, &ProbeRequest { served_elsewhere }.encode()).await;
+        backends.record(address, outcome, Instant::now());
+        tokio::time::sleep(PROBE_INTERVAL).await;
+    }
+}
+
+/// Sends one probe, on `connection` if that still works. After a failure, `connection` is `None`.
+async fn probe(
+    address: SocketAddr,
+    connection: &mut Option<TcpStream>,
+    request: &[u8],
+) -> Result<ProbeResponse, ProbeFailure> {
+    loop {
+        let is_reused = connection.is_some();
+        let mut stream = match connection.take() {
+            Some(stream) => stream,
+            None => with_timeout(TcpStream::connect(address)).await?,
+        };
+
+        let exchange = async {
+            stream.set_nodelay(true)?;
+            stream.write_all(request).await?;
+            ProbeResponse::read(&mut stream).await
+        };
+        match with_timeout(exchange).await {
+            // A closed connection proves nothing: the cell may have restarted since the last probe.
+            Err(ProbeFailure::Refused) if is_reused => {}
+            outcome => {
+                *connection = outcome.is_ok().then_some(stream);
+                return outcome;
+            }
+        }
+    }
+}
+
+async fn with_timeout<T>(step: impl Future<Output = io::Result<T>>) -> Result<T, ProbeFailure> {
+    let outcome = tokio::time::timeout(PROBE_TIMEOUT, step).await.map_err(|_| ProbeFailure::Silent)?;
+    outcome.map_err(|_| ProbeFailure::Refused)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn probes_share_a_connection_and_only_silence_marks_the_cell_down() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let routes = RouteTable::load(std::path::Path::new("/nowhere/routes.json")).unwrap();
+        routes.replace(HashMap::from([("c1".to_owned(), vec![address])]));
+        let backends = BackendHealth::default();
+        let down = backends.begin_use(address).down;
+        tokio::spawn(run(routes, backends.clone()));
+        let respond_twice = async || {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            for _ in 0..2 {
+                ProbeRequest::read(&mut stream).await.unwrap();
+                stream.write_all(&ProbeResponse::default().encode()).await.unwrap();
+            }
+            stream
+        };
+        drop(respond_twice().await);
+        let _silent = respond_twice().await;
+        assert!(!down.is_cancelled(), "a closed connection is replaced");
+        tokio::time::timeout(Duration::from_secs(30), down.cancelled()).await.expect("the cell is down");
+        let _recovered = respond_twice().await;
+        assert_eq!(backends.count_all_and_down(), (1, 0));
+    }
+}
