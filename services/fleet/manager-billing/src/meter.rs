@@ -4,7 +4,8 @@
 //! changed, and with those of all clusters after it starts. A cluster's leader is asked for its resources only when
 //! their digest changes, and for the size of its backup from time to time. Start reading at [`UsageMeter::inspect`].
 //!
-//! Not here: the intervals that begin and end with a cluster's row (`fleet-manager-db`).
+//! Not here: the intervals that begin and end with a cluster's row (`fleet-manager-db`), and finding outages
+//! (`fleet-manager-prober`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -15,11 +16,12 @@ use base_clock::SignedDuration;
 use base_ids::{ClusterId, OrgId};
 use fleet_manager_core::problem::ApiError;
 use fleet_manager_core::validation::check_identifier;
-use fleet_manager_db::{DbError, UsageLevel};
+use fleet_manager_db::{ClusterRow, DbError, UsageInterval, UsageLevel};
 use fleet_manager_lifecycle::cell_calls;
 use fleet_manager_lifecycle::cloud::accounts;
 use fleet_manager_lifecycle::meter_queue::notify;
 use fleet_manager_lifecycle::observe::CellEvent;
+use fleet_manager_lifecycle::outages::Availability;
 use fleet_model::billing::{MeteringQuery, meters};
 use fleet_model::{ActivityState, Cluster, ClusterState};
 use futures::stream::{self, StreamExt};
@@ -158,13 +160,11 @@ impl UsageMeter {
                 ids.remove(&cluster.id);
                 let activity = state.observed.reported_activity(cluster);
                 let activity = cluster.hibernation.as_ref().map(|_| ActivityState::Hibernated).or(activity);
-                let is_down = row.recover_from_backup || state.observed.unavailable_reason(cluster).is_some();
-                // A cell that has not reported yet counts as reachable, which must not end an outage.
-                if is_down || activity.is_some() {
-                    levels.push(UsageLevel::downtime(is_down && cluster.hibernation.is_none()));
-                }
                 levels.extend(activity.map(|activity| UsageLevel::control_plane(meter_of(activity))));
                 levels.retain(|level| !level.is_recorded(open));
+                levels.extend(downtime_levels(state, &row, open, activity.is_some()));
+
+                let is_down = row.recover_from_backup || state.observed.unavailable_reason(cluster).is_some();
                 if !is_down && activity.is_some() {
                     self.schedule_query(cluster, is_scan, activity == Some(ActivityState::Active));
                 }
@@ -270,6 +270,45 @@ impl UsageMeter {
         }
         Ok(())
     }
+}
+
+/// Returns the changes of a ready cluster's downtime that its `open` intervals lack, oldest first. Each replaces what is
+/// recorded from its time on, so an outage that two managers record counts once.
+fn downtime_levels(
+    state: &BillingState,
+    row: &ClusterRow,
+    open: &[UsageInterval],
+    is_reported: bool,
+) -> Vec<UsageLevel> {
+    let cluster = &row.cluster;
+    let (mut ended, availability) = state.outages.take(cluster.id);
+    let level_since = |is_down: bool, time: Instant| UsageLevel {
+        since: state.now().checked_sub(time.elapsed()).ok(),
+        ..UsageLevel::downtime(is_down)
+    };
+
+    let current = match availability {
+        // The tenant has turned the cluster off.
+        _ if cluster.hibernation.is_some() => {
+            ended.clear();
+            Some(UsageLevel::downtime(false))
+        }
+        _ if row.recover_from_backup || state.observed.awaits_dedicated_cell(cluster) => {
+            Some(UsageLevel::downtime(true))
+        }
+        Availability::Unavailable { since } => Some(level_since(true, since)),
+        // This may be an outage that the previous holder of the lease has recorded.
+        Availability::Interrupted => None,
+        // A cell that has not reported yet counts as reachable, which must not end an outage.
+        Availability::Available => is_reported.then(|| UsageLevel::downtime(false)),
+    };
+
+    let mut levels: Vec<UsageLevel> = ended
+        .iter()
+        .flat_map(|outage| [level_since(true, outage.start), level_since(false, outage.end)])
+        .collect();
+    levels.extend(current.filter(|level| !ended.is_empty() || !level.is_recorded(open)));
+    levels
 }
 
 fn meter_of(activity: ActivityState) -> &'static str {

@@ -30,6 +30,10 @@ const EXPIRY: Duration = Duration::from_secs(4);
 /// Interval at which the other managers read the row. It is the time that a released lease stays free.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// A manager that has reached more cells than the holder for this long takes over. Managers notice the same outage
+/// within a few seconds of each other.
+const BETTER_CONNECTED_FOR: Duration = Duration::from_secs(5);
+
 /// Whether this manager holds the lease.
 #[derive(Debug, Default)]
 pub struct BackgroundLease(watch::Sender<bool>);
@@ -81,18 +85,20 @@ async fn run_exclusively(state: Arc<CoreState>, name: &'static str, work: Exclus
 }
 
 /// Returns the time that this manager must wait before it works if it claims the lease now, or `None` if it may
-/// not claim it.
+/// not claim it. `better_for` is the time for which it has reached more cells than the holder.
 fn claim_delay(
     lease: &LeaseRow,
     unchanged_for: Duration,
     me: &str,
     reachable_cells: u32,
+    better_for: Duration,
 ) -> Option<Duration> {
     if lease.holder.is_empty() || lease.holder == me || unchanged_for >= EXPIRY {
         return Some(Duration::ZERO);
     }
-    // The holder has the database but has lost most cells. It is alive, so it needs time to stop.
-    (reachable_cells > lease.reachable_cells.saturating_mul(2)).then_some(EXPIRY)
+    // The holder has the database but has lost cells. It is alive, so it needs time to stop.
+    let has_lost_most = reachable_cells > lease.reachable_cells.saturating_mul(2);
+    (has_lost_most || better_for >= BETTER_CONNECTED_FOR).then_some(EXPIRY)
 }
 
 /// Returns the number of cells that this manager reaches.
@@ -104,6 +110,8 @@ struct Candidate {
     observed_since: Instant,
     /// The time before which the previous holder may still be working.
     not_before: Instant,
+    /// Set while this manager reaches more cells than the holder.
+    better_since: Option<Instant>,
 }
 
 impl Candidate {
@@ -117,7 +125,11 @@ impl Candidate {
         let me = state.config.id.to_string();
         let reachable_cells = count_cells();
         let unchanged_for = started.saturating_duration_since(self.observed_since);
-        let Some(delay) = claim_delay(&self.observed, unchanged_for, &me, reachable_cells) else {
+        let is_better = reachable_cells > self.observed.reachable_cells;
+        self.better_since = is_better.then(|| self.better_since.unwrap_or(started));
+        let better_for = started.saturating_duration_since(self.better_since.unwrap_or(started));
+
+        let Some(delay) = claim_delay(&self.observed, unchanged_for, &me, reachable_cells, better_for) else {
             return Ok(false);
         };
         let claimed = state.db.claim_lease(LEASE_NAME, &self.observed, &me, reachable_cells).await?;
@@ -138,7 +150,12 @@ pub fn run(state: Arc<CoreState>, count_cells: CellCounter) -> BoxFuture<'static
         }
 
         let now = Instant::now();
-        let mut candidate = Candidate { observed: LeaseRow::default(), observed_since: now, not_before: now };
+        let mut candidate = Candidate {
+            observed: LeaseRow::default(),
+            observed_since: now,
+            not_before: now,
+            better_since: None,
+        };
         let mut next_attempt = now;
         let mut held_until = now;
 
@@ -204,8 +221,15 @@ mod tests {
             ("other", 0, 0, 0, None),
         ] {
             let lease = LeaseRow { holder: holder.to_owned(), renewals: 7, reachable_cells: holder_cells };
-            let actual = claim_delay(&lease, Duration::from_millis(unchanged_ms), "me", own_cells);
+            let actual =
+                claim_delay(&lease, Duration::from_millis(unchanged_ms), "me", own_cells, Duration::ZERO);
             assert_eq!(actual, expected, "{lease:?} for {unchanged_ms} ms, {own_cells} cells");
+        }
+
+        let lease = LeaseRow { holder: "other".to_owned(), renewals: 7, reachable_cells: 5 };
+        for (better_ms, expected) in [(4999, None), (5000, Some(EXPIRY))] {
+            let actual = claim_delay(&lease, Duration::ZERO, "me", 6, Duration::from_millis(better_ms));
+            assert_eq!(actual, expected, "one more cell for {better_ms} ms");
         }
     }
 }

@@ -145,13 +145,17 @@ impl ManagerDb {
         .map(drop)
     }
 
+    /// Returns the fleet's cells. A removed cell is among them only while a cluster still has a replica on it. Its row
+    /// stays longer, so that receipts can list its stale replicas.
     pub async fn cells(&self) -> Result<Vec<CellRow>, DbError> {
         let counts = self.replica_counts().await?;
         let mut cells: Vec<CellRow> = self
             .all(sql("SELECT id, name, zone, host, dedicated, rpc_address, capacity, state,
                  CASE WHEN dedicated = 1 THEN (SELECT COUNT(*) FROM stale_replicas s WHERE s.cell_id = cells.id)
                      ELSE 0 END AS stale
-                 FROM cells ORDER BY name"))
+                 FROM cells WHERE id NOT IN (SELECT id FROM removed_members)
+                     OR EXISTS (SELECT 1 FROM cluster_replicas r WHERE r.cell_id = cells.id)
+                 ORDER BY name"))
             .await?;
         cells.iter_mut().for_each(|cell| cell.clusters = counts.get(&cell.id).copied().unwrap_or(0));
         Ok(cells)
@@ -163,7 +167,9 @@ impl ManagerDb {
 
     /// Returns the address at which gateways reach each cell.
     pub async fn cell_api_addresses(&self) -> Result<Vec<(CellId, SocketAddr)>, DbError> {
-        let rows: Vec<ApiAddressRow> = self.all(sql("SELECT id, api_address FROM cells")).await?;
+        let select = sql("SELECT id, api_address FROM cells WHERE id NOT IN (SELECT id FROM removed_members)
+             OR EXISTS (SELECT 1 FROM cluster_replicas r WHERE r.cell_id = cells.id)");
+        let rows: Vec<ApiAddressRow> = self.all(select).await?;
         Ok(rows.into_iter().map(|ApiAddressRow(cell, address)| (cell, address)).collect())
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Start reading at [`ManagerDb`]. `statement` runs SQL on either backend, and `row` decodes the results into the
 //! model's types. The other modules contain all statements, grouped by subject. The tables are in
-//! `migrations/0001_schema.sql`.
+//! the top-level directory `migrations`.
 //!
 //! Not here: business decisions. Each method is one statement or a short transaction, and returns its result.
 
@@ -14,6 +14,7 @@ mod changes;
 mod cloud;
 mod cluster_upgrade;
 mod clusters;
+mod confirmation;
 mod deletion;
 mod descriptors;
 mod documents;
@@ -24,6 +25,7 @@ mod idempotency;
 mod isolation;
 pub mod journal;
 mod leases;
+mod manager_reports;
 mod members;
 mod metering;
 mod operations;
@@ -32,6 +34,7 @@ mod organizations;
 mod placement;
 mod pools;
 mod principals;
+mod probes;
 mod quotas;
 mod receipts;
 pub mod recovery;
@@ -63,17 +66,20 @@ pub use backup_verification::VerificationSummary;
 pub use cells::{CellRegistration, CellRow, RouteRow};
 pub use changes::ChangeRow;
 pub use clusters::ClusterRow;
+pub use confirmation::{ConfirmationScope, PendingReplicaRow};
 pub use descriptors::{Adoption, ClusterDescriptor};
 pub use documents::{Document, DocumentOwner};
 pub use forks::ForkOrigin;
 pub use idempotency::IdempotencyRowKey;
 pub use leases::LeaseRow;
+pub use manager_reports::ManagerReportRow;
 pub use members::{EnrollmentTokenRow, MemberRow};
 pub use metering::{UsageInterval, UsageLevel};
 pub use operations::{OperationProgress, OperationRow, RunningOperation};
 pub use organization_members::{InviteOutcome, MAX_MEMBERS, MemberChangeOutcome, NewInvitation};
 pub use pools::{MAX_POOLS, PoolChange, PoolPlanState, PoolRow};
 pub use principals::{PrincipalToken, TokenChange};
+pub use probes::GatewayRow;
 pub use replication::{ReplicaPlacement, StaleReplica};
 pub use revocations::RevocationRow;
 pub use row::{CountRow, DbRow, FromColumn, FromDbRow, undecodable};

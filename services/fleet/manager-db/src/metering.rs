@@ -17,30 +17,32 @@ use super::clusters::IdRow;
 use super::organization_members::lock_organization;
 use super::{DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, SqlStatement, from_row, sql, to_json};
 
-/// A cluster's use of one resource from now on. It replaces the previous level of that resource.
+/// A cluster's use of one resource from some time on. It replaces the previous level of that resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UsageLevel {
     pub resource: &'static str,
     pub meter: &'static str,
     /// The meter's units per second. 0 ends the usage.
     pub amount: u32,
+    /// The time at which the level began, if that was before it is recorded.
+    pub since: Option<Timestamp>,
 }
 
 impl UsageLevel {
     pub fn control_plane(meter: &'static str) -> UsageLevel {
-        UsageLevel { resource: "control_plane", meter, amount: 1 }
+        UsageLevel { resource: "control_plane", meter, amount: 1, since: None }
     }
     pub fn downtime(is_down: bool) -> UsageLevel {
-        UsageLevel { resource: "downtime", meter: meters::UNAVAILABLE, amount: is_down.into() }
+        UsageLevel { resource: "downtime", meter: meters::UNAVAILABLE, amount: is_down.into(), since: None }
     }
     pub fn volumes(bytes: u64) -> UsageLevel {
-        UsageLevel { resource: "volumes", meter: meters::VOLUME, amount: to_mib(bytes) }
+        UsageLevel { resource: "volumes", meter: meters::VOLUME, amount: to_mib(bytes), since: None }
     }
     pub fn snapshots(bytes: u64) -> UsageLevel {
-        UsageLevel { resource: "snapshots", meter: meters::SNAPSHOT, amount: to_mib(bytes) }
+        UsageLevel { resource: "snapshots", meter: meters::SNAPSHOT, amount: to_mib(bytes), since: None }
     }
     pub fn backup(bytes: u64) -> UsageLevel {
-        UsageLevel { resource: "backup", meter: meters::BACKUP, amount: to_mib(bytes) }
+        UsageLevel { resource: "backup", meter: meters::BACKUP, amount: to_mib(bytes), since: None }
     }
 
     /// Returns true if one cluster's `open` intervals already have this level.
@@ -263,7 +265,8 @@ impl ManagerDb {
             let at = now.max(lifetime.created_at);
             tx.run(start_metering(*cluster, at)).await?;
             for level in levels {
-                set_level(&mut tx, *cluster, *level, at).await?;
+                let since = level.since.map_or(at, |since| since.max(lifetime.created_at));
+                set_level(&mut tx, *cluster, *level, since).await?;
             }
         }
         tx.commit().await

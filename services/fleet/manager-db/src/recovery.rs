@@ -1,4 +1,4 @@
-//! Queries for clusters that are restored from their backups because all of their replicas are lost.
+//! Queries for clusters that are restored from their backups because all of their replicas are lost or damaged.
 //!
 //! Such a cluster has a `recovery_generation`. It first has no replicas, is then placed on new cells, and is an
 //! ordinary cluster again once those have confirmed their assignment.
@@ -41,6 +41,11 @@ pub(crate) fn finish_recovery(id: ClusterId, generation: i64) -> SqlStatement {
          WHERE id = $1 AND recovery_generation <= $2")
     .bind(id)
     .bind(generation)
+}
+
+fn insert_replica(id: ClusterId, number: i64, cell: CellId) -> SqlStatement {
+    let insert = sql("INSERT INTO cluster_replicas (cluster_id, number, cell_id) VALUES ($1, $2, $3)");
+    insert.bind(id).bind(number).bind(cell)
 }
 
 /// A cell that was in service when the database was saved.
@@ -90,12 +95,14 @@ from_row!(UnplacedRow("id", "replicas"));
 from_row!(RecoveringCluster { id, organization, name, placed, error: "recovery_error" });
 
 impl ManagerDb {
-    /// Starts the recovery of one cluster. Its replicas become stale, so their cells delete them if they return.
+    /// Starts the recovery of one cluster. It is restored in place on `kept_cells`, which must no longer have its data,
+    /// or else waits for new cells. Its other replicas become stale, so their cells delete them if they return.
     /// Returns false if the cluster has changed since `generation`.
     pub async fn start_cluster_recovery(
         &self,
         id: ClusterId,
         generation: i64,
+        kept_cells: &[CellId],
         now: Timestamp,
     ) -> Result<bool, DbError> {
         let mut tx = self.begin().await?;
@@ -106,6 +113,11 @@ impl ManagerDb {
              SELECT cluster_id, cell_id, $2 FROM cluster_replicas WHERE cluster_id = $1 ON CONFLICT DO NOTHING");
         tx.run(retire.bind(id).bind(generation)).await?;
         tx.run(sql("DELETE FROM cluster_replicas WHERE cluster_id = $1").bind(id)).await?;
+        for (number, cell) in (1_i64..).zip(kept_cells) {
+            let keep = sql("DELETE FROM stale_replicas WHERE cluster_id = $1 AND cell_id = $2");
+            tx.run(keep.bind(id).bind(*cell)).await?;
+            tx.run(insert_replica(id, number, *cell)).await?;
+        }
         tx.run(fail_operations(Some(id), now)).await?;
         tx.commit().await.map(|()| true)
     }
@@ -140,9 +152,7 @@ impl ManagerDb {
             }
         }
         for (number, cell) in (1_i64..).zip(cells) {
-            let insert =
-                sql("INSERT INTO cluster_replicas (cluster_id, number, cell_id) VALUES ($1, $2, $3)");
-            tx.run(insert.bind(id).bind(number).bind(*cell)).await?;
+            tx.run(insert_replica(id, number, *cell)).await?;
         }
         tx.commit().await
     }

@@ -200,7 +200,8 @@ impl ManagerDb {
         tx.commit().await
     }
 
-    /// Returns the stale replicas of one cluster, or of all clusters without a change in progress.
+    /// Returns the stale replicas of one cluster, or all that can be deleted now: their cluster has no change in
+    /// progress, and their cell was not removed.
     pub async fn stale_replicas(
         &self,
         only_cluster: Option<ClusterId>,
@@ -208,7 +209,8 @@ impl ManagerDb {
         self.all(match only_cluster {
             Some(cluster) => sql("SELECT * FROM stale_replicas WHERE cluster_id = $1").bind(cluster),
             None => sql("SELECT * FROM stale_replicas s
-                 WHERE NOT EXISTS (SELECT 1 FROM clusters c WHERE c.id = s.cluster_id AND c.changing = 1)"),
+                 WHERE NOT EXISTS (SELECT 1 FROM clusters c WHERE c.id = s.cluster_id AND c.changing = 1)
+                     AND s.cell_id NOT IN (SELECT id FROM removed_members)"),
         })
         .await
     }
@@ -233,6 +235,12 @@ impl ManagerDb {
         self.run(sql("UPDATE cells SET state = $2 WHERE name = $1").bind(name).bind(state.as_str()))
             .await
             .map(drop)
+    }
+
+    /// Sets the state of all cells of a zone, except those that are marked as lost.
+    pub async fn set_zone_state(&self, zone: &str, state: CellState) -> Result<(), DbError> {
+        let update = sql("UPDATE cells SET state = $2 WHERE zone = $1 AND state <> 'lost'");
+        self.run(update.bind(zone).bind(state.as_str())).await.map(drop)
     }
 
     async fn update_replicas(

@@ -332,7 +332,7 @@ async fn propagate_revocations(tx: &mut DbTransaction, organization: OrgId) -> R
         merge_older_half(tx, organization).await?;
     }
     tx.run(
-        sql("UPDATE clusters SET generation = generation + 1
+        sql("UPDATE clusters SET generation = generation + 1, revocation_generation = generation + 1
              WHERE organization_id = $1 AND state <> 'deleting'")
         .bind(organization),
     )

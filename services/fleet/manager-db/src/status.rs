@@ -37,6 +37,16 @@ impl ManagerDb {
         Ok(rows.into_iter().map(|row| row.0).collect())
     }
 
+    /// Returns the ready clusters that have fewer replicas than they should. Joining replicas count, so a cluster that
+    /// is being resized or moved lacks none.
+    pub async fn cluster_ids_lacking_replicas(&self) -> Result<Vec<ClusterId>, DbError> {
+        let select = sql("SELECT c.id FROM clusters c
+             WHERE c.state = 'ready' AND c.deleted_ms IS NULL AND c.recovery_generation IS NULL
+                 AND c.replicas > (SELECT COUNT(*) FROM cluster_replicas r WHERE r.cluster_id = c.id)");
+        let rows: Vec<ClusterIdRow> = self.all(select).await?;
+        Ok(rows.into_iter().map(|row| row.0).collect())
+    }
+
     /// Returns the voting replicas of each ready cluster that has a replica on `cell` and is not recovering.
     pub async fn replica_sets_with(&self, cell: CellId) -> Result<BTreeMap<ClusterId, Vec<CellId>>, DbError> {
         let statement = sql("SELECT peer.cluster_id, peer.cell_id

@@ -8,6 +8,8 @@ use std::time::Duration;
 use base_admin::{AdminServer, Histogram, MetricSet};
 use fleet_manager_lifecycle::recovery;
 use fleet_manager_operations::status;
+use fleet_model::fleet::FleetRole;
+use fleet_model::health::HealthReport;
 use fleet_model::status::{CellStatus, FleetStatus};
 use futures::future::BoxFuture;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -101,6 +103,13 @@ pub fn collect(api: ApiState) -> BoxFuture<'static, MetricSet> {
         metrics.counter("roadstead_manager_mail_failures", help, state.mail.failures());
         let help = "Failed attempts to measure or record usage";
         metrics.counter("roadstead_manager_metering_failures", help, api.billing.metering_failures());
+        let store = recovery::store_check::status(state);
+        let store = store.map(|store| (vec![("url", store.url)], store.problem.is_none()));
+        let help = "1 if this manager can read the backup store";
+        metrics.gauge_family("roadstead_manager_backup_store_up", help, store);
+        let help = "Probes that this manager has sent through the gateways";
+        let probes = ["failure", "success"].into_iter().zip(state.outages.probe_counts());
+        metrics.labeled_counter("roadstead_manager_probes", help, "result", probes);
         api.operations.cloud_metrics.add_metrics(&mut metrics);
 
         let status = async {
@@ -125,6 +134,52 @@ pub fn collect(api: ApiState) -> BoxFuture<'static, MetricSet> {
     })
 }
 
+/// Adds what the members report about their disks, links and replicas.
+fn add_health_metrics(metrics: &mut MetricSet, status: &FleetStatus) {
+    let mut add = |name: &str, help: &str, roles: &[FleetRole], value: fn(&HealthReport) -> u64| {
+        let members = status.members.iter().filter(|member| roles.contains(&member.role));
+        let series = members.map(|member| {
+            let report =
+                status.reports.iter().find(|report| report.role == member.role && report.name == member.name);
+            (
+                vec![("role", member.role.to_string()), ("name", member.name.to_string())],
+                report.map_or(0, value),
+            )
+        });
+        metrics.gauge_family(name, help, series);
+    };
+    add(
+        "roadstead_fleet_disk_stalled_seconds",
+        "Time for which the member's disk has not completed a write, or 0 if it is not stalled",
+        &[FleetRole::Manager, FleetRole::Cell, FleetRole::Gateway],
+        |report| report.disk_stalled_seconds,
+    );
+    add(
+        "roadstead_fleet_replicas_not_serving",
+        "Replicas on the cell that are cut off from their leader, are behind it, or cannot commit",
+        &[FleetRole::Cell],
+        |report| report.replicas_not_serving.into(),
+    );
+    add(
+        "roadstead_fleet_gateway_isolated",
+        "1 if the gateway has routes, but reaches none of their cells",
+        &[FleetRole::Gateway],
+        |report| report.isolated.into(),
+    );
+
+    let links = status.link_problems().into_iter().map(|problem| {
+        let state = if problem.is_down { "down" } else { "degraded" };
+        (vec![("state", state.to_owned()), ("from", problem.from), ("to", problem.to)], problem.links)
+    });
+    // The series without ends are always 0. They keep the metric from disappearing in a healthy fleet.
+    let placeholders = ["down", "degraded"].map(|state| (vec![("state", state.to_owned())], 0));
+    let help = "Links between two members or two zones that are down, or that are unstable or slow";
+    metrics.gauge_family("roadstead_fleet_unhealthy_links", help, links.chain(placeholders));
+
+    let help = "Cells that some managers reach and others do not";
+    metrics.gauge("roadstead_fleet_disputed_cells", help, status.disputed_cells().len());
+}
+
 fn add_fleet_metrics(metrics: &mut MetricSet, status: &FleetStatus) {
     let name = |suffix: &str| format!("roadstead_fleet_{suffix}");
 
@@ -139,16 +194,28 @@ fn add_fleet_metrics(metrics: &mut MetricSet, status: &FleetStatus) {
     let cells = status.cells.iter().map(|CellStatus { name, zone, reachable, .. }| {
         (vec![("name", name.to_string()), ("zone", zone.clone())], *reachable)
     });
-    metrics.gauge_family(&name("cell_reachable"), "1 if this manager reaches the cell", cells);
+    metrics.gauge_family(&name("cell_reachable"), "1 if a manager or another cell reaches the cell", cells);
+    add_health_metrics(metrics, status);
+
+    // A failure of a whole cell replaces that cell's 0.
+    let text = |name: Option<&base_ids::Slug>| name.map(ToString::to_string).unwrap_or_default();
+    let cells = status.probes.cells.iter().map(|cell| (None, Some(&cell.name), false));
+    let failures =
+        status.probes.failures.iter().map(|failure| (failure.gateway.as_ref(), failure.cell.as_ref(), true));
+    let series = cells.chain(failures).map(|(gateway, cell, is_failing)| {
+        (vec![("gateway", text(gateway)), ("cell", text(cell))], is_failing)
+    });
+    let help = "1 if the probes of a cell, through a gateway, or both, fail for all managers";
+    metrics.gauge_family(&name("probes_failing"), help, series);
 
     let by_state = status.clusters.by_state.iter().map(|(state, count)| (state, *count));
     metrics.labeled_gauge(&name("clusters"), "Clusters by state", "state", by_state);
 
     for (suffix, help, value) in [
-        ("clusters_unavailable", "Clusters without a quorum", status.clusters.unavailable),
+        ("clusters_unavailable", "Clusters that do not serve", status.clusters.unavailable),
         (
             "clusters_degraded",
-            "Clusters that have a quorum, but a replica that is down",
+            "Clusters that serve, although one of their replicas does not",
             status.clusters.degraded,
         ),
         (

@@ -86,7 +86,7 @@ pub(crate) fn any_shared_cell<'a>(
 ) -> Option<&'a CellRow> {
     cells
         .iter()
-        .find(|cell| !cell.dedicated && !excluded.contains(&cell.id) && state.observed.is_reachable(cell.id))
+        .find(|cell| !cell.dedicated && !excluded.contains(&cell.id) && state.observed.can_write(cell.id))
 }
 
 /// Converts the status codes whose messages are meant for the tenant (`backup.proto`).

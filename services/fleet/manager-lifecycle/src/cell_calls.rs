@@ -1,7 +1,8 @@
 //! Sends requests about a cluster to all of its cells, or to the first one that can handle them.
 //!
 //! A call to an unreachable cell fails within a fraction of a second. A call that has other replicas to fall back on
-//! is also abandoned when its cell becomes unreachable.
+//! is also abandoned when its cell becomes unreachable. A cell whose disk is stalled is still called, because it applies
+//! revocations in memory. Its refusal then counts like that of an unreachable cell.
 //!
 //! Not here: which cells host the cluster (`db`), and when to call them (`driver`, `http`).
 
@@ -21,7 +22,7 @@ use crate::LifecycleState;
 use crate::driver::DriveError;
 use crate::queue::Lane;
 
-/// Metadata key on the status of a call that was skipped or abandoned because its cell is unreachable.
+/// Metadata key on the status of a call that failed because its cell is unreachable or its disk is stalled.
 const CELL_UNREACHABLE: &str = "roadstead-cell-unreachable";
 
 fn unreachable(cell: &CellRow) -> Status {
@@ -50,10 +51,18 @@ where
         return Err(unreachable(cell));
     }
     let client = state.cells.client(cell).map_err(|error| Status::unavailable(error.to_string()))?;
-    tokio::select! {
+    let response = tokio::select! {
         response = call(client) => response.map(Response::into_inner),
         () = state.observed.lost(cell.id), if may_abandon => Err(unreachable(cell)),
+    };
+    response.map_err(|status| mark_if_stalled(state, cell.id, status))
+}
+
+fn mark_if_stalled(state: &LifecycleState, cell: CellId, mut status: Status) -> Status {
+    if status.code() == Code::Unavailable && state.observed.is_disk_stalled(cell) {
+        status.metadata_mut().insert(CELL_UNREACHABLE, 1.into());
     }
+    status
 }
 
 /// Returns the cluster's cells, in the order in which they were added.
@@ -84,6 +93,7 @@ pub(crate) async fn add_replicas(
         .map(|cell| Replica {
             cell_id: cell.id.to_string(),
             cell_address: cell.rpc_address.to_string(),
+            cell_name: cell.name.to_string(),
             role: role(&cell.id).into(),
         })
         .collect();

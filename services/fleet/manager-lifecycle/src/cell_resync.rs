@@ -163,15 +163,12 @@ pub fn adopt_if_newer<'a>(
     Box::pin(async move {
         // The journal comes first, because it says more than a descriptor about why access was revoked.
         wait_until_current(state).await?;
-        let timeout = if state.observed.is_reachable(cell.id) {
-            WAITING_LIST_TIMEOUT
-        } else {
-            UNREACHABLE_LIST_TIMEOUT
-        };
+        let timeout =
+            if state.observed.can_write(cell.id) { WAITING_LIST_TIMEOUT } else { UNREACHABLE_LIST_TIMEOUT };
         let held = match list_descriptors(state, cell, vec![id.to_string()], timeout).await {
             Ok(held) => held,
             Err(DriveError::Cell(status))
-                if status.code() == Code::DeadlineExceeded && state.observed.is_reachable(cell.id) =>
+                if status.code() == Code::DeadlineExceeded && state.observed.can_write(cell.id) =>
             {
                 return Err(DriveError::Cell(status));
             }

@@ -254,7 +254,7 @@ async fn cells_confirm(state: &LifecycleState, row: &ClusterRow) -> Result<bool,
     let lost = maintenance::lost_cells(state, &cells);
     cells.retain(|cell| row.cluster.cells.contains(&cell.id) && !lost.contains(&cell.id));
     // A cluster without cells is about to be restored from its backup.
-    if row.cluster.cells.is_empty() || !cells.iter().all(|cell| state.observed.is_reachable(cell.id)) {
+    if row.cluster.cells.is_empty() || !cells.iter().all(|cell| state.observed.can_write(cell.id)) {
         return Ok(false);
     }
     let mut generations = Vec::new();

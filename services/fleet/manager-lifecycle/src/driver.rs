@@ -363,10 +363,9 @@ async fn request_drain(
 /// Returns true if every replica is damaged or on a `lost` cell. A missing key or an unreachable cell does
 /// not count, because it may return.
 async fn is_beyond_repair(state: &LifecycleState, row: &ClusterRow, lost: &[CellId]) -> bool {
-    let is_unrecoverable = |cell: &CellId| match state.observed.outage(row.cluster.id, *cell) {
-        Some(ReplicaOutage::Damaged) => true,
-        Some(ReplicaOutage::Unreachable) => lost.contains(cell),
-        Some(ReplicaOutage::NoKey) | None => false,
+    let is_unrecoverable = |cell: &CellId| {
+        state.observed.outage(row.cluster.id, *cell) == Some(ReplicaOutage::Damaged)
+            || (lost.contains(cell) && !state.observed.can_write(*cell))
     };
     if !row.cluster.cells.iter().all(is_unrecoverable) {
         return false;
@@ -489,8 +488,7 @@ pub(crate) async fn cluster_terms(
 }
 
 /// The message shown to a tenant for a cluster without a readable replica.
-pub(crate) const DATA_LOST: &str =
-    "the cluster's data is damaged or lost on its cells; fork it from its backup";
+pub(crate) const DATA_LOST: &str = "the cluster's data is damaged or lost on its cells; ask the operator to rebuild it, or fork it from its backup";
 
 impl From<DriveError> for ApiError {
     fn from(error: DriveError) -> ApiError {

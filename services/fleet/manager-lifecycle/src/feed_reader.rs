@@ -110,6 +110,10 @@ async fn apply_batch(
         let rows = state.db.cluster_rows(&clusters).await?;
         crate::meter_queue::notify(state, &clusters);
         state.queue.update(clusters, &rows);
+        // A removed cell leaves the fleet with its last replica, which does not change its own row.
+        if state.observed.has_lost_cell() {
+            observe::set_cells(state, state.db.cells().await?);
+        }
     }
 
     let organizations: HashSet<_> = changes.iter().filter_map(|change| change.organization).collect();

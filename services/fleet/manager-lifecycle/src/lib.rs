@@ -5,7 +5,8 @@
 //! - [`driver`] reconciles the cells with the rows, [`queue`] decides when it runs, and [`reports`] collects the status
 //!   of node pools. They decide with the pure functions in [`plan`]; start reading there.
 //! - [`observe`] follows the cells' health, [`cell_calls`] sends them requests, and [`routing`] publishes the routes to
-//!   the gateways. [`feed_reader`] applies the changes that any manager has made.
+//!   the gateways. [`feed_reader`] applies the changes that any manager has made, and [`health`] adds what the other
+//!   members observe.
 //! - [`recovery`] and [`cell_resync`] keep a restored database from undoing newer changes.
 //!
 //! Not here: HTTP (`fleet-manager-http`), SQL (`fleet-manager-db`), moving replicas (`fleet-manager-operations`), and
@@ -19,15 +20,18 @@ pub mod cells;
 pub mod cloud;
 pub mod cluster_upgrade;
 pub mod clusters;
+pub mod confirmation;
 pub mod deletion;
 pub mod driver;
 pub mod feed_reader;
+pub mod health;
 pub mod isolation;
 pub mod key_rotation;
 pub mod meter_queue;
 pub mod names;
 pub mod observe;
 pub mod operations;
+pub mod outages;
 pub mod placement;
 pub mod plan;
 pub mod queue;
@@ -68,6 +72,7 @@ pub struct LifecycleFields {
     pub core: Arc<CoreState>,
     pub cells: cells::CellClients,
     pub observed: observe::ObservedFleet,
+    pub health: health::HealthState,
     pub providers: reports::ProviderCatalog,
     pub routes: routing::RoutePublisher,
     pub queue: queue::WorkQueue,
@@ -75,6 +80,7 @@ pub struct LifecycleFields {
     pub replication: replication::ReplicationState,
     pub receipts: ReceiptSigner,
     pub meter: meter_queue::MeterQueue,
+    pub outages: outages::OutageLog,
     cloud: cloud::CloudState,
     /// Allows one driver run per cluster at a time in this manager. A concurrent run in another manager is
     /// redundant but harmless.
@@ -94,6 +100,7 @@ impl LifecycleState {
             Ok(Arc::new(LifecycleState(Opaque::new(LifecycleFields {
                 cells: cells::CellClients::new(core.identity.clone()),
                 observed: observe::ObservedFleet::default(),
+                health: health::HealthState::default(),
                 providers: reports::ProviderCatalog::default(),
                 routes: routing::RoutePublisher::default(),
                 queue: queue::WorkQueue::default(),
@@ -101,6 +108,7 @@ impl LifecycleState {
                 replication: replication::ReplicationState::default(),
                 receipts,
                 meter: meter_queue::MeterQueue::default(),
+                outages: outages::OutageLog::default(),
                 cloud: cloud::CloudState::default(),
                 cluster_locks: KeyedLimiter::new(1),
                 deletions: KeyedLimiter::new(driver::MAX_CONCURRENT_DELETIONS),
@@ -126,12 +134,14 @@ pub fn spawn_loops(state: &Arc<LifecycleState>) {
     // Subscribe before the cells are observed, so that no connection is missed.
     tasks.spawn(cell_resync::run(state.clone(), state.observed.subscribe()));
     tasks.spawn(recovery::journal::run(state.clone()));
+    tasks.spawn(recovery::store_check::run(state.clone()));
     tasks.spawn(feed_reader::run(state.clone()));
     tasks.spawn(queue::run(state.clone()));
     tasks.spawn(observe::run(state.clone()));
+    tasks.spawn(health::run(state.clone()));
 
     let observer = state.clone();
-    tasks.spawn(leases::run(core.clone(), Box::new(move || observer.observed.connected_cells())));
+    tasks.spawn(leases::run(core.clone(), Box::new(move || observer.observed.connected_shared_cells())));
     leases::spawn_exclusive(core, "reports", state, reports::run);
     leases::spawn_exclusive(core, "time-to-live", state, time_to_live::run);
     leases::spawn_exclusive(core, "purge", state, deletion::run);

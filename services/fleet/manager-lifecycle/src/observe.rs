@@ -5,9 +5,12 @@
 //! the affected clusters, so that gateways try the leader first, and guide the placement of new clusters. Any
 //! replica serves any request, and gateways detect failed cells themselves. Start reading at `follow_cell`.
 //!
-//! Not here: the contents of reports about node pools (`reports`).
+//! A cell that this manager cannot reach may be healthy for everyone else. [`ObservedFleet::can_write`] says whether
+//! to call a cell, and [`ObservedFleet::is_down`] whether its replicas are out of service.
+//!
+//! Not here: the contents of reports about node pools (`reports`), and what other members observe (`health`).
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +18,7 @@ use base_ids::{CellId, ClusterId};
 use fleet_manager_db::CellRow;
 use fleet_model::fleet::CellResources;
 use fleet_model::{ActivityState, Cluster, ClusterState};
-use fleet_rpc::replica_health::Condition;
+use fleet_rpc::replica_health::{Condition, Obstacle};
 use fleet_rpc::{ClusterFault, HealthUpdate, WatchHealthRequest};
 use futures::future::{BoxFuture, join_all};
 use parking_lot::{Mutex, RwLock};
@@ -25,6 +28,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::driver::DATA_LOST;
+use crate::health::{LinkState, MemberHealth, member_id};
 use crate::{LifecycleState, routing};
 
 /// A cell that sends nothing for this long is unreachable. Its next heartbeat is then 1.5 s late.
@@ -44,11 +48,16 @@ const RESTART_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Events that a subscriber may fall behind by: every cell of a large fleet, lost and found.
 const EVENT_CAPACITY: usize = 4096;
 
+/// Links that are kept of one cell's report. It exceeds the cells of a large fleet, and bounds a dedicated cell.
+const MAX_LINKS_PER_CELL: usize = 1024;
+
 /// A change in a cell's reachability.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CellEvent {
-    /// Also sent on first contact, and for every reachable cell after the database was restored.
+    /// Also sent on first contact, when a stalled disk resumes, and for every reachable cell after the database was
+    /// restored.
     Connected(CellId),
+    /// Also sent when the cell's disk stalls, and when other members lose or find a cell that is unreachable from here.
     Disconnected(CellId),
 }
 
@@ -77,11 +86,19 @@ struct FleetSnapshot {
     cells: HashMap<CellId, Option<CellStatus>>,
     /// The cells that claim to lead each cluster, with their terms. A deposed leader may not know it yet.
     leader_claims: HashMap<ClusterId, Vec<(u64, CellId)>>,
+    /// The cells that another manager or a peer reaches, each with true if its disk is known to be stalled.
+    reached_by_others: HashMap<CellId, bool>,
 }
 
 #[derive(Debug, Default)]
 struct CellStatus {
     full: bool,
+    /// 0 unless the disk is stalled.
+    disk_stalled_ms: u64,
+    /// The cell's links to other cells that are not healthy.
+    links: Vec<(CellId, LinkState)>,
+    /// The replicas that report an obstacle.
+    not_serving: HashSet<ClusterId>,
     resources: Option<CellResources>,
     /// The replicas whose status is not the default.
     replicas: HashMap<ClusterId, ReplicaStatus>,
@@ -101,9 +118,23 @@ struct ReplicaStatus {
 /// The reason why a replica is not serving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicaOutage {
+    /// No manager and no peer reaches the cell.
     Unreachable,
     NoKey,
     Damaged,
+    DiskStalled,
+    /// The replica is cut off from its leader, is behind it, or cannot commit.
+    NotServing,
+}
+
+/// Returns true if `outages` leave a cluster with this many `voters` unable to serve.
+pub fn is_unavailable(outages: &[ReplicaOutage], voters: usize) -> bool {
+    outages.len() == voters || is_majority_lost(outages, voters)
+}
+
+/// A replica that is merely not serving may still vote, so it does not count against the majority.
+fn is_majority_lost(outages: &[ReplicaOutage], voters: usize) -> bool {
+    outages.iter().filter(|outage| **outage != ReplicaOutage::NotServing).count() * 2 >= voters
 }
 
 impl FleetSnapshot {
@@ -113,6 +144,33 @@ impl FleetSnapshot {
 
     fn is_reachable(&self, cell: CellId) -> bool {
         self.cells.get(&cell).is_none_or(Option::is_some)
+    }
+
+    fn is_down(&self, cell: CellId) -> bool {
+        !self.is_reachable(cell) && !self.reached_by_others.contains_key(&cell)
+    }
+
+    fn is_disk_stalled(&self, cell: CellId) -> bool {
+        match self.cell(cell) {
+            Some(status) => status.disk_stalled_ms > 0,
+            None => self.reached_by_others.get(&cell) == Some(&true),
+        }
+    }
+
+    /// Returns `None` if the link is healthy, or if `from` is not reporting.
+    fn link_state(&self, from: CellId, to: CellId) -> Option<LinkState> {
+        self.cell(from)?.links.iter().find(|(peer, _)| *peer == to).map(|(_, state)| *state)
+    }
+
+    fn outage(&self, cluster: ClusterId, cell: CellId) -> Option<ReplicaOutage> {
+        let has_obstacle = self.cell(cell).is_some_and(|status| status.not_serving.contains(&cluster));
+        match self.condition(cluster, cell) {
+            _ if self.is_down(cell) => Some(ReplicaOutage::Unreachable),
+            Some(Condition::Damaged) => Some(ReplicaOutage::Damaged),
+            Some(Condition::AwaitingKey) => Some(ReplicaOutage::NoKey),
+            _ if self.is_disk_stalled(cell) => Some(ReplicaOutage::DiskStalled),
+            _ => has_obstacle.then_some(ReplicaOutage::NotServing),
+        }
     }
 
     /// Returns `None` if the cell has not reported or is unreachable.
@@ -139,6 +197,8 @@ impl FleetSnapshot {
     fn apply(&mut self, cell: CellId, update: &HealthUpdate) -> Vec<ClusterId> {
         let mut status = self.cells.remove(&cell).flatten().unwrap_or_default();
         status.full = update.full;
+        status.disk_stalled_ms = update.disk_stalled_ms;
+        status.links = update.links.iter().take(MAX_LINKS_PER_CELL).filter_map(parse_link).collect();
         status.resources = update.resources.as_ref().map(|resources| CellResources {
             memory_total_bytes: resources.memory_total_bytes,
             memory_free_bytes: resources.memory_free_bytes,
@@ -166,6 +226,11 @@ impl FleetSnapshot {
                 Some(fault) => status.faults.insert(cluster, fault.clone()),
                 None => status.faults.remove(&cluster),
             };
+            // Compare the number, so that an obstacle of a newer version counts too.
+            match health.obstacle == i32::from(Obstacle::None) {
+                true => status.not_serving.remove(&cluster),
+                false => status.not_serving.insert(cluster),
+            };
             self.set_claim(cluster, cell, replica.leader_term);
             changed.push(cluster);
         }
@@ -180,6 +245,17 @@ impl FleetSnapshot {
             self.set_claim(cluster, cell, 0);
         }
     }
+}
+
+fn parse_link(link: &fleet_rpc::PeerLinkReport) -> Option<(CellId, LinkState)> {
+    use fleet_rpc::peer_link_report::State;
+
+    let state = match link.state() {
+        State::Down => LinkState::Down,
+        State::Unstable => LinkState::Unstable,
+        State::Slow => LinkState::Slow,
+    };
+    Some((CellId::from_uuid(uuid::Uuid::from_slice(&link.cell_id).ok()?), state))
 }
 
 impl Default for ObservedFleet {
@@ -198,6 +274,60 @@ impl ObservedFleet {
         self.snapshot.read().is_reachable(cell)
     }
 
+    /// Returns true if this manager reaches the cell, and the cell can handle calls that need its disk.
+    pub fn can_write(&self, cell: CellId) -> bool {
+        let snapshot = self.snapshot.read();
+        snapshot.is_reachable(cell) && !snapshot.is_disk_stalled(cell)
+    }
+
+    /// Returns true if no manager and no peer reaches the cell.
+    pub fn is_down(&self, cell: CellId) -> bool {
+        self.snapshot.read().is_down(cell)
+    }
+
+    pub fn is_disk_stalled(&self, cell: CellId) -> bool {
+        self.snapshot.read().is_disk_stalled(cell)
+    }
+
+    /// Returns true if the disks of at least half of the connected shared cells are stalled. They then have a common
+    /// cause, such as their storage service.
+    pub(crate) fn are_most_disks_stalled(&self) -> bool {
+        let mut cells = self.connected();
+        cells.retain(|cell| !self.is_dedicated(*cell));
+        cells.iter().filter(|cell| self.is_disk_stalled(**cell)).count() * 2 >= cells.len()
+    }
+
+    /// Returns true if either cell reports that its link to the other is down or unstable.
+    pub fn is_link_broken(&self, first: CellId, second: CellId) -> bool {
+        let snapshot = self.snapshot.read();
+        let states = [snapshot.link_state(first, second), snapshot.link_state(second, first)];
+        states.into_iter().flatten().any(|state| state != LinkState::Slow)
+    }
+
+    /// Returns true if `from` is reporting, and does not report its link to `to` as down. That proves something only
+    /// for cells that share a cluster.
+    pub(crate) fn reports_link_up(&self, from: CellId, to: CellId) -> bool {
+        let snapshot = self.snapshot.read();
+        snapshot.cell(from).is_some() && snapshot.link_state(from, to) != Some(LinkState::Down)
+    }
+
+    /// Returns what a connected cell reports about its disk, its links and its replicas.
+    pub(crate) fn health(&self, cell: CellId) -> Option<MemberHealth> {
+        let snapshot = self.snapshot.read();
+        let status = snapshot.cell(cell)?;
+        Some(MemberHealth {
+            links: status.links.clone(),
+            disk_stalled_ms: status.disk_stalled_ms,
+            replicas_not_serving: u32::try_from(status.not_serving.len()).unwrap_or(u32::MAX),
+            ..MemberHealth::healthy(member_id(cell))
+        })
+    }
+
+    /// Returns the rows of the registered cells.
+    pub fn registered(&self) -> Vec<CellRow> {
+        self.links.borrow().values().map(|link| link.row.lock().clone()).collect()
+    }
+
     /// Returns the cells that are streaming their health to this manager.
     pub fn connected(&self) -> Vec<CellId> {
         self.snapshot.read().cells.iter().filter(|(_, status)| status.is_some()).map(|(id, _)| *id).collect()
@@ -208,6 +338,12 @@ impl ObservedFleet {
         u32::try_from(self.connected().len()).unwrap_or(u32::MAX)
     }
 
+    /// Like [`ObservedFleet::connected_cells`], without the dedicated cells, which a tenant may have taken over.
+    pub fn connected_shared_cells(&self) -> u32 {
+        let shared = self.connected().into_iter().filter(|cell| !self.is_dedicated(*cell));
+        u32::try_from(shared.count()).unwrap_or(u32::MAX)
+    }
+
     /// Returns future events. Cells that are already [`ObservedFleet::connected`] are not announced again.
     pub fn subscribe(&self) -> broadcast::Receiver<CellEvent> {
         self.events.subscribe()
@@ -216,6 +352,12 @@ impl ObservedFleet {
     /// Returns the memory and disk of a reachable cell.
     pub fn resources(&self, cell: CellId) -> Option<CellResources> {
         self.snapshot.read().cell(cell)?.resources
+    }
+
+    /// Returns true if a followed cell is marked as lost.
+    pub(crate) fn has_lost_cell(&self) -> bool {
+        let links = self.links.borrow();
+        links.values().any(|link| link.row.lock().state == fleet_model::replication::CellState::Lost)
     }
 
     pub fn is_dedicated(&self, cell: CellId) -> bool {
@@ -245,25 +387,23 @@ impl ObservedFleet {
         self.snapshot.read().cell(cell).is_some_and(|status| status.full)
     }
 
+    /// Returns the reason why a replica does not serve. A broken link from this manager to its cell is not one.
     pub fn outage(&self, cluster: ClusterId, cell: CellId) -> Option<ReplicaOutage> {
-        let snapshot = self.snapshot.read();
-        if !snapshot.is_reachable(cell) {
-            return Some(ReplicaOutage::Unreachable);
-        }
-        match snapshot.condition(cluster, cell)? {
-            Condition::Damaged => Some(ReplicaOutage::Damaged),
-            Condition::AwaitingKey => Some(ReplicaOutage::NoKey),
-            Condition::Active | Condition::Idle | Condition::Hibernated => None,
-        }
+        self.snapshot.read().outage(cluster, cell)
     }
 
     /// Returns true if [`ObservedFleet::outage`] reports a problem for any replica on the cell.
     pub fn has_outage(&self, cell: CellId) -> bool {
         let snapshot = self.snapshot.read();
-        let mut replicas = snapshot.cell(cell).into_iter().flat_map(|status| status.replicas.values());
-        !snapshot.is_reachable(cell)
-            || replicas
-                .any(|replica| matches!(replica.condition, Condition::Damaged | Condition::AwaitingKey))
+        let is_unreadable = |replica: &ReplicaStatus| {
+            matches!(replica.condition, Condition::Damaged | Condition::AwaitingKey)
+        };
+        let has_faulty_replica = |status: &CellStatus| {
+            !status.not_serving.is_empty() || status.replicas.values().any(is_unreadable)
+        };
+        snapshot.is_down(cell)
+            || snapshot.is_disk_stalled(cell)
+            || snapshot.cell(cell).is_some_and(has_faulty_replica)
     }
 
     /// Returns the reason why a ready cluster cannot serve. The message is safe to show to the tenant.
@@ -272,22 +412,32 @@ impl ObservedFleet {
             cluster.cells.iter().filter_map(|cell| self.outage(cluster.id, *cell)).collect();
         let all_down = outages.len() == cluster.cells.len();
         // During a change, only the Raft group knows the current voters.
-        let no_quorum = cluster.operation.is_none() && outages.len() * 2 >= cluster.cells.len();
+        let no_quorum = cluster.operation.is_none() && is_unavailable(&outages, cluster.cells.len());
+
         if cluster.state != ClusterState::Ready {
             None
-        } else if cluster.quarantine.is_some() && !cluster.cells.iter().any(|cell| self.is_dedicated(*cell)) {
+        } else if self.awaits_dedicated_cell(cluster) {
             Some("the cluster is quarantined, and waits for a dedicated cell")
         } else if !(all_down || no_quorum) {
             None
         } else if outages.contains(&ReplicaOutage::NoKey) {
             Some("the cluster's encryption key is not available")
-        } else if !all_down {
+        } else if outages.contains(&ReplicaOutage::DiskStalled) {
+            Some("the cluster cannot write: a disk that it needs is stalled")
+        } else if !is_majority_lost(&outages, cluster.cells.len()) {
+            Some("the cluster has no quorum: its replicas cannot reach each other")
+        } else if !all_down || outages.contains(&ReplicaOutage::NotServing) {
             Some("the cluster has no quorum: most of its replicas are unreachable or damaged")
         } else if outages.contains(&ReplicaOutage::Unreachable) {
             Some("no cell that has the cluster's data is reachable")
         } else {
             Some(DATA_LOST)
         }
+    }
+
+    /// Returns true if the cluster is quarantined and has no replica on a dedicated cell yet.
+    pub fn awaits_dedicated_cell(&self, cluster: &Cluster) -> bool {
+        cluster.quarantine.is_some() && !cluster.cells.iter().any(|cell| self.is_dedicated(*cell))
     }
 
     pub fn leader(&self, cluster: ClusterId) -> Option<CellId> {
@@ -303,12 +453,15 @@ impl ObservedFleet {
         u32::try_from(led.count()).unwrap_or(u32::MAX)
     }
 
-    /// Returns `cells` in the order to try them: the leader, then reachable cells, then the rest.
+    /// Returns `cells` in the order to try them: the leader, the other replicas that serve, those that do not, and
+    /// the unreachable ones.
     pub fn by_preference(&self, cluster: ClusterId, cells: &[CellId]) -> Vec<CellId> {
         let snapshot = self.snapshot.read();
         let leader = snapshot.leader(cluster);
         let mut cells = cells.to_vec();
-        cells.sort_by_key(|cell| (!snapshot.is_reachable(*cell), Some(*cell) != leader));
+        cells.sort_by_key(|cell| {
+            (!snapshot.is_reachable(*cell), snapshot.outage(cluster, *cell).is_some(), Some(*cell) != leader)
+        });
         cells
     }
 
@@ -322,6 +475,13 @@ impl ObservedFleet {
         });
         // Only a leader becomes idle, and replicas hibernate one at a time. Mixed states therefore count as idle.
         states.reduce(|a, b| if a == b { a } else { ActivityState::Idle }).unwrap_or_default()
+    }
+
+    /// Returns true unless one of the cluster's `cells` reports it as idle or hibernated.
+    pub fn is_active(&self, cluster: ClusterId, cells: &[CellId]) -> bool {
+        let snapshot = self.snapshot.read();
+        let mut conditions = cells.iter().filter_map(|cell| snapshot.condition(cluster, *cell));
+        !conditions.any(|condition| matches!(condition, Condition::Idle | Condition::Hibernated))
     }
 
     /// Returns the cluster's activity state, or `None` if none of its cells is reporting.
@@ -412,6 +572,26 @@ pub(crate) fn set_cells(state: &LifecycleState, rows: Vec<CellRow>) {
     });
 }
 
+/// Sets the cells that another manager or a peer reaches, each with true if its disk is stalled.
+pub(crate) fn set_reached_by_others(state: &LifecycleState, reached: HashMap<CellId, bool>) {
+    let mut snapshot = state.observed.snapshot.write();
+    let previous = std::mem::replace(&mut snapshot.reached_by_others, reached);
+    let mut changed: Vec<CellId> = snapshot.cells.keys().copied().collect();
+    changed.retain(|cell| {
+        !snapshot.is_reachable(*cell) && previous.get(cell) != snapshot.reached_by_others.get(cell)
+    });
+    drop(snapshot);
+
+    for cell in changed {
+        announce_disconnected(state, cell);
+    }
+}
+
+fn announce_disconnected(state: &LifecycleState, cell: CellId) {
+    routing::reorder_cell(state, cell);
+    let _ = state.observed.events.send(CellEvent::Disconnected(cell));
+}
+
 /// Sends [`CellEvent::Connected`] again for every connected cell, so that subscribers compare it with the rows.
 pub(crate) fn announce_connected_cells(state: &LifecycleState) {
     for cell in state.observed.connected() {
@@ -485,8 +665,7 @@ async fn follow_cell(state: Arc<LifecycleState>, link: Arc<CellLink>) {
             }
             in_outage = true;
             state.observed.snapshot.write().disconnect(cell.id);
-            routing::reorder_cell(&state, cell.id);
-            let _ = state.observed.events.send(CellEvent::Disconnected(cell.id));
+            announce_disconnected(&state, cell.id);
         }
 
         link.contact.send_replace(());
@@ -532,6 +711,7 @@ async fn receive_health(
     let mut updates = response.map_err(timed_out)??.into_inner();
 
     let mut own_clusters = Vec::new();
+    let mut is_stalled = false;
     loop {
         let update = tokio::time::timeout(HEALTH_TIMEOUT, updates.message()).await.map_err(timed_out)??;
         let mut update = update.ok_or_else(|| Status::unavailable("the cell is stopping"))?;
@@ -554,12 +734,17 @@ async fn receive_health(
             link.pools_changed.send_replace(());
         }
 
-        if std::mem::replace(connected, true) {
-            routing::reorder(state, changed);
-        } else {
+        let was_connected = std::mem::replace(connected, true);
+        let was_stalled = std::mem::replace(&mut is_stalled, update.disk_stalled_ms > 0);
+        if !was_connected || (was_stalled && !is_stalled) {
             routing::reorder_cell(state, cell.id);
             state.queue.retry_cell(cell.id);
             let _ = state.observed.events.send(CellEvent::Connected(cell.id));
+        } else if is_stalled && !was_stalled {
+            tracing::warn!(cell = %cell.name, "the cell's disk is stalled");
+            announce_disconnected(state, cell.id);
+        } else {
+            routing::reorder(state, changed);
         }
         link.contact.send_replace(());
     }
@@ -598,6 +783,47 @@ mod tests {
         observed.snapshot.write().disconnect(cells[1]);
         assert_eq!(observed.leader(led), None);
         assert!(observed.snapshot.read().leader_claims.is_empty());
+    }
+
+    /// Applies a letter to each cell: `s` serves, `n` not serving, `f` frozen disk, `d` down, and `u` unreachable only
+    /// from this manager.
+    fn observe(cluster: ClusterId, letters: &str) -> (ObservedFleet, Vec<CellId>) {
+        let observed = ObservedFleet::default();
+        let cells: Vec<CellId> = letters.chars().map(|_| CellId::generate()).collect();
+        for (cell, letter) in cells.iter().copied().zip(letters.chars()) {
+            let mut snapshot = observed.snapshot.write();
+            let mut update = leading(cluster, 0);
+            update.disk_stalled_ms = if letter == 'f' { 3000 } else { 0 };
+            update.replicas[0].set_obstacle(if letter == 'n' { Obstacle::CutOff } else { Obstacle::None });
+            snapshot.apply(cell, &update);
+            if "du".contains(letter) {
+                snapshot.disconnect(cell);
+            }
+            snapshot.reached_by_others.extend((letter != 'd').then_some((cell, false)));
+        }
+        (observed, cells)
+    }
+
+    #[test]
+    fn a_cluster_serves_while_one_replica_does_and_a_majority_votes() {
+        let cluster = ClusterId::generate();
+        for (letters, may_serve, first) in [
+            ("sss", true, 0),
+            ("nns", true, 2),
+            ("fss", true, 1),
+            ("uus", true, 2),
+            ("uun", true, 2),
+            ("u", true, 0),
+            ("nnn", false, 0),
+            ("dnn", false, 1),
+            ("dfs", false, 2),
+            ("f", false, 0),
+        ] {
+            let (observed, cells) = observe(cluster, letters);
+            let outages: Vec<_> = cells.iter().filter_map(|cell| observed.outage(cluster, *cell)).collect();
+            assert_eq!(!is_unavailable(&outages, cells.len()), may_serve, "{letters}");
+            assert_eq!(observed.by_preference(cluster, &cells)[0], cells[first], "{letters}");
+        }
     }
 
     #[test]

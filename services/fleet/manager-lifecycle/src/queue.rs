@@ -172,6 +172,30 @@ impl WorkQueue {
         failure.await.map_or(Ok(()), |status| Err(DriveError::Cell(status)))
     }
 
+    /// Starts an attempt to send at least `generation`, unless one is running. The result resolves when it has ended.
+    pub(crate) fn attempt_now(
+        &self,
+        id: ClusterId,
+        organization: OrgId,
+        generation: i64,
+    ) -> oneshot::Receiver<Status> {
+        let mut items = self.items.lock();
+        let item = self.item(&mut items, id);
+        if item.lane == Lane::Backlog || item.target.is_none_or(|(target, _)| target < generation) {
+            item.restart(Lane::New(organization));
+        }
+
+        let (sender, ended) = oneshot::channel();
+        item.waiters.push(sender);
+        ended
+    }
+
+    /// Returns true if the replica has confirmed at least `generation` to this manager. A finished cluster is unknown.
+    pub(crate) fn has_confirmed(&self, id: ClusterId, cell: CellId, generation: i64) -> bool {
+        let confirmed = self.with_item(id, |item| item.confirmed.get(&cell).copied()).flatten();
+        confirmed.is_some_and(|confirmed| confirmed >= generation)
+    }
+
     /// Returns the number of unfinished clusters.
     pub fn unfinished_count(&self) -> usize {
         self.items.lock().len()

@@ -13,8 +13,12 @@ use std::sync::{Arc, Weak};
 use base_ids::{CellId, ClusterId, FleetMemberId, OrgId};
 use fleet_manager_db::{DbError, RouteRow};
 use fleet_model::server_name;
+use fleet_pki::FleetKey;
 use fleet_rpc::routing_server::Routing;
-use fleet_rpc::{GetRoutingStatusRequest, Route, RouteTable, RoutingStatus, WatchRoutesRequest};
+use fleet_rpc::{
+    GetRoutingStatusRequest, ReportGatewayHealthRequest, ReportGatewayHealthResponse, Route, RouteTable,
+    RoutingStatus, WatchRoutesRequest,
+};
 use futures::Stream;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
@@ -23,7 +27,7 @@ use tokio::sync::Notify;
 use tonic::{Request, Response, Status};
 
 use crate::observe::ObservedFleet;
-use crate::{LifecycleState, feed_reader};
+use crate::{LifecycleState, feed_reader, health};
 
 /// Routes per message. With five IPv6 replicas each, a page has 650 KB; gRPC's limit is 4 MiB.
 const ROUTES_PER_PAGE: usize = 2000;
@@ -43,6 +47,8 @@ pub struct RoutePublisher {
 #[derive(Debug, Default)]
 struct FleetRoutes {
     clusters: HashMap<ClusterId, ClusterRoute>,
+    /// The address of each canary's cell. Canaries have no rows.
+    canaries: HashMap<ClusterId, SocketAddr>,
     cell_addresses: HashMap<CellId, SocketAddr>,
     clusters_by_cell: HashMap<CellId, HashSet<ClusterId>>,
     subscribers: Vec<Weak<Subscriber>>,
@@ -82,14 +88,56 @@ impl RoutePublisher {
         self.table.read().clusters.get(&cluster).map(|route| route.addresses.clone()).unwrap_or_default()
     }
 
+    /// Returns the clusters that have a route, without the canaries.
+    pub fn clusters(&self) -> Vec<ClusterId> {
+        self.table.read().clusters.keys().copied().collect()
+    }
+
+    /// Returns the clusters whose route includes one of `cells`.
+    pub fn clusters_on(&self, cells: &HashSet<CellId>) -> HashSet<ClusterId> {
+        let table = self.table.read();
+        cells.iter().filter_map(|cell| table.clusters_by_cell.get(cell)).flatten().copied().collect()
+    }
+
+    /// Returns the cells in a cluster's route. Empty if it has none.
+    pub fn cells(&self, cluster: ClusterId) -> Vec<CellId> {
+        self.table.read().clusters.get(&cluster).map(|route| route.cells.clone()).unwrap_or_default()
+    }
+
+    /// Publishes a route to each of `canaries` on its cell, and to no other canary.
+    pub fn set_canaries(&self, canaries: &[(ClusterId, CellId)]) {
+        let mut table = self.table.write();
+        let route = |(id, cell): &(ClusterId, CellId)| Some((*id, *table.cell_addresses.get(cell)?));
+        let desired: HashMap<ClusterId, SocketAddr> = canaries.iter().filter_map(route).collect();
+        let previous = std::mem::replace(&mut table.canaries, desired);
+        for id in previous.keys().chain(table.canaries.keys()) {
+            if previous.get(id) != table.canaries.get(id) {
+                table.mark_unsent(*id);
+            }
+        }
+    }
+
     /// Returns true if any cluster that has a route satisfies `condition`.
     pub(crate) fn any_cluster(&self, condition: impl Fn(ClusterId) -> bool) -> bool {
         self.table.read().clusters.keys().copied().any(condition)
     }
 
+    /// Returns true if another cell that shares a routed cluster with `cell` satisfies `condition`.
+    pub(crate) fn any_peer(&self, cell: CellId, condition: &dyn Fn(CellId) -> bool) -> bool {
+        let table = self.table.read();
+        let clusters = table.clusters_by_cell.get(&cell).into_iter().flatten();
+        let mut cells = clusters.filter_map(|id| table.clusters.get(id)).flat_map(|route| &route.cells);
+        cells.any(|peer| *peer != cell && condition(*peer))
+    }
+
+    /// Returns the address at which gateways reach the cell.
+    pub(crate) fn cell_address(&self, cell: CellId) -> Option<SocketAddr> {
+        self.table.read().cell_addresses.get(&cell).copied()
+    }
+
     fn subscribe(&self, member: Option<FleetMemberId>) -> Arc<Subscriber> {
         let mut table = self.table.write();
-        let unsent = Mutex::new(table.clusters.keys().copied().collect());
+        let unsent = Mutex::new(table.clusters.keys().chain(table.canaries.keys()).copied().collect());
         let subscriber =
             Arc::new(Subscriber { member, evicted: AtomicBool::new(false), unsent, changed: Notify::new() });
         let newest_first = table.subscribers.iter().rev().filter_map(Weak::upgrade);
@@ -110,6 +158,7 @@ impl RoutePublisher {
         let mut unsent = subscriber.unsent.lock();
         let route = |id: ClusterId| {
             let addresses = table.clusters.get(&id).into_iter().flat_map(|route| &route.addresses);
+            let addresses = addresses.chain(table.canaries.get(&id));
             Route { server_name: server_name(&id), addresses: addresses.map(ToString::to_string).collect() }
         };
         let page = std::iter::from_fn(|| unsent.pop_last()).take(ROUTES_PER_PAGE).map(route).collect();
@@ -302,6 +351,26 @@ impl Routing for RoutingService {
             reachable_cells: self.0.observed.connected_cells(),
         }))
     }
+
+    async fn report_gateway_health(
+        &self,
+        request: Request<ReportGatewayHealthRequest>,
+    ) -> Result<Response<ReportGatewayHealthResponse>, Status> {
+        if let Some(gateway) = base_mtls::peer(&request)?.id {
+            health::record_gateway(&self.0, gateway, request.into_inner());
+        }
+        Ok(Response::new(ReportGatewayHealthResponse {}))
+    }
+}
+
+/// Returns the ID of a cell's canary, which is the same on every manager.
+///
+/// Tenants know their cells' IDs. The fleet key keeps them from computing the canary's server name and flooding it, so
+/// the result must not appear in anything that they can read.
+pub fn canary_id(key: &FleetKey, cell: CellId) -> ClusterId {
+    let mut bytes = [0; 16];
+    bytes.copy_from_slice(&key.derive(&format!("canary:{cell}"))[..16]);
+    ClusterId::canary_of(CellId::from_uuid(uuid::Uuid::from_bytes(bytes)))
 }
 
 #[cfg(test)]
@@ -336,6 +405,35 @@ mod tests {
         assert!(streams[0].is_evicted());
         assert!(!streams[1].is_evicted() && !other.is_evicted());
         assert_eq!(routes.table.read().subscribers.len(), MAX_STREAMS_PER_MEMBER + 1);
+    }
+
+    #[test]
+    fn a_canary_id_depends_on_the_cell_and_the_fleet_key() {
+        let (key, cell) = (FleetKey::generate(), CellId::generate());
+        let id = canary_id(&key, cell);
+        assert!(id.is_canary());
+        assert_eq!(id, canary_id(&key, cell));
+        assert_ne!(id, canary_id(&key, CellId::generate()));
+        assert_ne!(id, canary_id(&FleetKey::generate(), cell));
+    }
+
+    #[test]
+    fn canaries_are_routed_but_are_not_clusters() {
+        let routes = RoutePublisher::default();
+        let cell = CellId::generate();
+        let canary = canary_id(&FleetKey::generate(), cell);
+        let server_name = server_name(&canary);
+        routes.table.write().cell_addresses.insert(cell, ([127, 0, 0, 1], 1).into());
+        routes.set_canaries(&[(canary, cell)]);
+        assert_eq!(routes.clusters(), []);
+
+        let subscriber = routes.subscribe(None);
+        let route = Route { server_name: server_name.clone(), addresses: vec!["127.0.0.1:1".to_owned()] };
+        assert_eq!(routes.next_page(&subscriber).0, [route]);
+        routes.set_canaries(&[(canary, cell)]);
+        assert_eq!(routes.next_page(&subscriber).0, []);
+        routes.set_canaries(&[]);
+        assert_eq!(routes.next_page(&subscriber).0, [Route { server_name, addresses: Vec::new() }]);
     }
 
     #[test]

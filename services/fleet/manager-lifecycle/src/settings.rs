@@ -65,7 +65,7 @@ pub fn admit<'a>(
     })
 }
 
-/// Applies a merge patch to the latest settings, and returns them. The caller then calls [`send_to_cells`].
+/// Applies a merge patch to the latest settings, and returns them. The work queue sends them soon.
 pub fn patch<'a>(
     state: &'a LifecycleState,
     id: ClusterId,

@@ -61,7 +61,7 @@ impl BackupRelay {
             )));
         }
         let mut cells = state.db.cells().await.map_err(database_error)?;
-        cells.retain(|cell| !cell.dedicated && state.observed.is_reachable(cell.id));
+        cells.retain(|cell| !cell.dedicated && state.observed.can_write(cell.id));
         // Spread the clusters over the shared cells.
         let first = cluster.as_uuid().as_u128().checked_rem(cells.len() as u128).unwrap_or(0);
         cells.rotate_left(first as usize);

@@ -2,7 +2,7 @@
 //!
 //! A cell rebuilds the latest state in memory and checks that a recovery could use it. No cluster is woken or
 //! changed. Samples rotate through all clusters, and each run also repeats earlier failures, so that an alert
-//! ends with the repair.
+//! ends with the repair. An outage of the store or of the cells is no failure: the cluster stays first in line.
 //!
 //! Not here: the backups of the manager's own database.
 
@@ -20,7 +20,7 @@ use fleet_rpc::VerifyRestorePointRequest;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
 use tokio::sync::mpsc;
-use tonic::Code;
+use tonic::{Code, Response};
 
 use fleet_manager_db::VerificationSummary;
 
@@ -117,7 +117,11 @@ async fn verify_and_record(
 ) -> Result<Option<VerifiedBackup>, DbError> {
     let Some(row) = state.db.cluster_row(id).await? else { return Ok(None) };
     let problem = match verify(state, &row.cluster).await {
-        Ok(()) => None,
+        Ok(Attempt::Restored) => {
+            state.db.record_verification(id, run_at, None).await?;
+            None
+        }
+        Ok(Attempt::Postponed(reason)) => Some(format!("not tested, because {reason}")),
         Err(DriveError::Db(error)) => return Err(error),
         Err(DriveError::Cell(status)) if status.code() == Code::Unimplemented => {
             state.db.record_verification(id, Timestamp::UNIX_EPOCH, None).await?;
@@ -125,29 +129,52 @@ async fn verify_and_record(
         }
         Err(error) => {
             tracing::error!(tenant = %id, error = %base_error::chain(&error), "failed to verify backup");
-            Some(base_error::chain(&error).to_string())
+            let problem = base_error::chain(&error).to_string();
+            state.db.record_verification(id, run_at, Some(&problem)).await?;
+            Some(problem)
         }
     };
-    state.db.record_verification(id, run_at, problem.as_deref()).await?;
+
     let Cluster { organization, name, .. } = row.cluster;
     Ok(Some(VerifiedBackup { id, organization, name, problem }))
 }
 
-async fn verify(state: &LifecycleState, cluster: &Cluster) -> Result<(), DriveError> {
+/// The result of a verification that has found no fault in the backup.
+enum Attempt {
+    Restored,
+    /// The backup could not be read for this reason, which has an alert of its own.
+    Postponed(String),
+}
+
+async fn verify(state: &LifecycleState, cluster: &Cluster) -> Result<Attempt, DriveError> {
     let response = backup::call_any_cell(state, cluster, |mut cell| async move {
         let request = VerifyRestorePointRequest {
             cluster_id: cluster.id.to_string(),
             for_recovery: true,
             ..Default::default()
         };
-        for _ in 1..MAX_CALLS {
-            match cell.verify_restore_point(request.clone()).await {
-                // The call timed out. The cell continues, and the next call waits for the same verification.
-                Err(status) if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) => {}
-                response => return response,
+        let mut calls = 0;
+        loop {
+            calls += 1;
+            let Err(status) = cell.verify_restore_point(request.clone()).await else {
+                return Ok(Response::new(Attempt::Restored));
+            };
+            if status.metadata().contains_key(fleet_rpc::BACKUP_STORE_UNAVAILABLE) {
+                return Ok(Response::new(Attempt::Postponed(status.message().to_owned())));
+            }
+
+            // After a timeout the cell continues, and the next call waits for the same verification.
+            if calls == MAX_CALLS || !matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) {
+                return Err(status);
             }
         }
-        cell.verify_restore_point(request).await
     });
-    response.await.map(drop)
+
+    let has_reachable_cell = || cluster.cells.iter().any(|cell| state.observed.is_reachable(*cell));
+    match response.await {
+        Err(DriveError::Cell(status)) if status.code() == Code::Unavailable && !has_reachable_cell() => {
+            Ok(Attempt::Postponed("none of the cluster's cells is reachable".to_owned()))
+        }
+        outcome => outcome,
+    }
 }

@@ -2,12 +2,13 @@
 //!
 //! Not here: the thresholds (`fleet_model::status`), and the metric names (`metrics`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base_ids::{CellId, ClusterId};
 use fleet_manager_db::{CellRow, DbError};
-use fleet_manager_lifecycle::recovery;
+use fleet_manager_lifecycle::observe::{self, ReplicaOutage};
+use fleet_manager_lifecycle::{health, recovery};
 use fleet_model::status::{CellStats, CellStatus, ClusterCounts, ClusterLoad, FleetStatus, HeavyCluster};
 use fleet_rpc::GetStatsRequest;
 use futures::future::{BoxFuture, join_all};
@@ -17,7 +18,7 @@ use crate::{OperationsState, backup_verification, members, replicas};
 /// A cell that responds more slowly is shown without its measurements.
 const STATS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Number of clusters without a quorum that are named. More would not help to find the cause.
+/// Number of unavailable clusters that are named. More would not help to find the cause.
 const MAX_EXAMPLES: usize = 20;
 
 /// Returns the fleet's status with the measurements of every cell and the list of problems.
@@ -38,7 +39,11 @@ pub fn without_cell_stats<'a>(
 ) -> BoxFuture<'a, Result<FleetStatus, DbError>> {
     Box::pin(async move {
         let settings = state.settings();
-        let members = members::list(state).await?;
+        let mut members = members::list(state).await?;
+        for member in &mut members {
+            member.online &= !health::is_silent(state, member);
+        }
+
         // Before the first backup, count from the start of the oldest running member.
         let last_backup = recovery::last_backup_at(state).await?;
         let since = last_backup.or(members.iter().map(|member| member.started_at).min());
@@ -47,16 +52,19 @@ pub fn without_cell_stats<'a>(
         let cell_status = |cell: &CellRow| CellStatus {
             name: cell.name.clone(),
             zone: cell.zone.clone(),
-            reachable: state.observed.is_reachable(cell.id),
+            reachable: !state.observed.is_down(cell.id),
             stats: None,
         };
         Ok(FleetStatus {
             problems: Vec::new(),
             format: settings.format,
+            reports: health::reports(state, &members, cells),
+            probes: state.outages.probe_status(),
             members,
             cells: cells.iter().map(cell_status).collect(),
             clusters: count_clusters(state, cells).await?,
             isolation: replicas::isolation::status(state, cells).await?,
+            backup_store: recovery::store_check::status(state),
             manager_backup_age_seconds: settings.backup.is_some().then_some(backup_age),
             backup_verification_failures: backup_verification::summary(state).await?.failed,
             heaviest_clusters: Vec::new(),
@@ -87,25 +95,41 @@ async fn fetch_stats(state: &OperationsState, cell: &CellRow) -> Option<CellStat
     serde_json::from_str(&response.into_inner().json).ok()
 }
 
-/// Counts the clusters. It reads only the replicas of clusters that share a cell with an outage.
+/// Counts the clusters. A cluster is degraded if it serves, but one of its replicas is missing or has an outage.
 async fn count_clusters(state: &OperationsState, cells: &[CellRow]) -> Result<ClusterCounts, DbError> {
     let mut counts = ClusterCounts { by_state: state.db.cluster_counts().await?, ..ClusterCounts::default() };
     // A cluster that waits to be restored from its backup serves nothing, and may have no cells to check.
-    counts.unavailable_examples = state.db.recovering_cluster_ids().await?;
-    counts.unavailable = counts.unavailable_examples.len() as u64;
+    let mut unavailable: BTreeSet<ClusterId> = state.db.recovering_cluster_ids().await?.into_iter().collect();
+    unavailable.extend(state.outages.current());
+    let mut degraded: BTreeSet<ClusterId> =
+        state.db.cluster_ids_lacking_replicas().await?.into_iter().collect();
+
     let mut affected: BTreeMap<ClusterId, Vec<CellId>> = BTreeMap::new();
     for cell in cells.iter().filter(|cell| state.observed.has_outage(cell.id)) {
         affected.extend(state.db.replica_sets_with(cell.id).await?);
     }
     for (cluster, replicas) in affected {
-        let down = replicas.iter().filter(|cell| state.observed.outage(cluster, **cell).is_some()).count();
-        if down * 2 >= replicas.len() {
-            counts.unavailable += 1;
-            counts.unavailable_examples.push(cluster);
-        } else if down > 0 {
-            counts.degraded += 1;
+        // An election on a busy machine makes replicas report an obstacle for a moment.
+        let outage = |cell: &CellId| {
+            let outage = state.observed.outage(cluster, *cell)?;
+            (outage != ReplicaOutage::NotServing || state.health.has_lasting_obstacles(*cell))
+                .then_some(outage)
+        };
+        let outages: Vec<ReplicaOutage> = replicas.iter().filter_map(outage).collect();
+        if observe::is_unavailable(&outages, replicas.len()) {
+            unavailable.insert(cluster);
+        } else if !outages.is_empty() {
+            degraded.insert(cluster);
         }
     }
-    counts.unavailable_examples.truncate(MAX_EXAMPLES);
+
+    counts.degraded = degraded.difference(&unavailable).count() as u64;
+    counts.unavailable = unavailable.len() as u64;
+    if !unavailable.is_empty() {
+        let rows = state.db.cluster_rows(&unavailable.into_iter().take(MAX_EXAMPLES).collect()).await?;
+        let names = rows.iter().map(|row| format!("{}/{}", row.cluster.organization, row.cluster.name));
+        counts.unavailable_examples = names.collect();
+        counts.unavailable_examples.sort();
+    }
     Ok(counts)
 }

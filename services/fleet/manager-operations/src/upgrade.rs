@@ -74,7 +74,19 @@ pub fn check_stop<'a>(
             check.unready_replicas +=
                 u32::from(replicas.members.contains(&cell) && !ready.contains(&(cluster, cell)));
             check.single_replica += u32::from(replicas.members == [cell] && replicas.is_settled());
-            if loses_quorum(replicas, cell, |peer| ready.contains(&(cluster, peer))) {
+
+            // One of the remaining replicas must reach a majority, or none of them can lead. One that clients
+            // cannot reach is no substitute.
+            let is_ready = |peer: CellId| {
+                peer != cell && ready.contains(&(cluster, peer)) && !state.outages.is_unresponsive(peer)
+            };
+            let can_lead = |leader: &CellId| {
+                let follows = |peer| {
+                    is_ready(*leader) && is_ready(peer) && !state.observed.is_link_broken(*leader, peer)
+                };
+                !loses_quorum(replicas, cell, follows)
+            };
+            if !replicas.staying().iter().chain(&replicas.leaving).any(can_lead) {
                 check.without_quorum += 1;
                 check.examples.extend((check.examples.len() < MAX_EXAMPLES).then(|| cluster.to_string()));
             }
@@ -83,14 +95,15 @@ pub fn check_stop<'a>(
     })
 }
 
-/// Returns the cell's replicas of `cluster_ids` that are ready. None is ready on a cell that does not respond.
+/// Returns the cell's replicas of `cluster_ids` that are ready. None is ready on a cell that does not respond, or
+/// whose disk is stalled.
 async fn ready_replicas(
     state: &OperationsState,
     cells: &[CellRow],
     cell: CellId,
     cluster_ids: Vec<String>,
 ) -> Vec<(ClusterId, CellId)> {
-    let client = membership_client(state, cells, cell).ok().filter(|_| state.observed.is_reachable(cell));
+    let client = membership_client(state, cells, cell).ok().filter(|_| state.observed.can_write(cell));
     let Some(mut client) = client else { return Vec::new() };
     let response = client.check_replicas(CheckReplicasRequest { cluster_ids }).await;
     let ready = response.map(|response| response.into_inner().ready).unwrap_or_default();

@@ -14,7 +14,8 @@
 //! | `lifecycle` | clusters, node pools, calls to cells, routes | `core` |
 //! | `billing` | plans, metering, statements | `lifecycle` |
 //! | `operations` | members, replica placement, disaster recovery | `lifecycle` |
-//! | `http` | the REST API | all of them |
+//! | `prober` | probes through the gateways, outages | `lifecycle` |
+//! | `http` | the REST API | all of them but `prober` |
 //!
 //! Not here: a cluster's keys and objects (the manager sees only certificates), and serving a cluster's
 //! clients.
@@ -52,6 +53,7 @@ pub use fleet_manager_core::authority::{FleetInit, is_initialized};
 pub use fleet_manager_core::config::{HttpsConfig, ManagerConfig};
 pub use fleet_manager_core::error::ManagerError;
 pub use fleet_manager_core::mail::{MailConfig, MailDestination};
+pub use fleet_manager_core::settings::secrets as cell_secrets;
 pub use fleet_manager_db::{DatabaseUrl, DbError, ParseDatabaseUrlError};
 pub use fleet_manager_http::https::HttpsError;
 pub use fleet_manager_identity::auth::password::PasswordError;
@@ -59,7 +61,7 @@ pub use fleet_manager_lifecycle::cell_resync::UnservedCluster;
 pub use fleet_manager_lifecycle::recovery::RecoveryError;
 pub use fleet_manager_lifecycle::recovery::bucket::has_readable_dump;
 pub use fleet_manager_operations::disaster_recovery::restore::{
-    RecoverOptions, RecoveredFleet, recover_fleet,
+    RecoverOptions, RecoveredFleet, recover_fleet, rehearse_recovery,
 };
 pub use fleet_model::enrollment::EnrollmentToken;
 pub use tenant_outbound::EgressConfig;
@@ -210,6 +212,11 @@ impl Manager {
         fleet_manager_http::metrics::register(&self.api, admin);
     }
 
+    /// Includes the disk that `probe` watches in this manager's health. Only the first call has an effect.
+    pub fn set_disk_probe(&self, probe: base_files::DiskProbe) {
+        self.state.health.disk_probe.get_or_init(|| probe);
+    }
+
     /// Returns true if a user with this email address exists.
     pub fn has_user<'a>(&'a self, email: &'a EmailAddress) -> BoxFuture<'a, Result<bool, ManagerError>> {
         Box::pin(async move { Ok(self.state.db.user_by_email(email).await?.is_some()) })
@@ -278,6 +285,7 @@ async fn start_manager(
     fleet_manager_lifecycle::spawn_loops(&lifecycle);
     fleet_manager_billing::spawn_loops(&api.billing);
     fleet_manager_operations::spawn_loops(&operations);
+    fleet_manager_prober::spawn_loops(&lifecycle);
     leases::spawn_exclusive(&core, "expiry", &core, delete_expired_rows);
 
     let stop = tasks.stopping();
@@ -372,6 +380,9 @@ async fn delete_expired_rows(state: Arc<CoreState>) {
         }
         if let Err(error) = state.db.delete_old_audit_events(now).await {
             tracing::warn!(error = %base_error::chain(&error), "failed to delete old audit events");
+        }
+        if let Err(error) = state.db.delete_orphaned_manager_reports().await {
+            tracing::warn!(error = %base_error::chain(&error), "failed to delete the reports of former managers");
         }
         let responses_before = now.saturating_sub(rest::idempotency::KEY_RETENTION).unwrap_or(now);
         if let Err(error) = state.db.delete_expired(now, responses_before).await {

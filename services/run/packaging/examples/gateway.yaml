@@ -18,6 +18,9 @@ dataDir: /var/lib/roadstead-gateway
 # The addresses to which the clients of all clusters connect. Use "[::]:443" for both IPv6 and IPv4.
 # Default: [0.0.0.0:443].
 listen: [0.0.0.0:443]
+# The address at which managers reach this gateway, and no other, to probe clusters through it.
+# Default: the first listen address, or if that is a wildcard, this machine's address toward the managers.
+#advertise: gateway-1.internal:443
 # If listen contains 127.0.0.1, accept connections to all of 127.0.0.0/8 on that port, for a loopback clusters.addressRange.
 wholeLoopback: false
 

@@ -112,6 +112,7 @@ backup:
   options:
     aws_region: eu-west-1
     #aws_endpoint: https://minio.internal:9000
+    # An endpoint with http:// also needs aws_allow_http: "true".
   # A YAML file with the secret options, one `NAME: VALUE` per line, such as aws_access_key_id and
   # aws_secret_access_key. Managers send them to the cells. Default: each machine's own cloud credentials.
   credentialsFile: /etc/roadstead/backup-credentials.yaml

@@ -17,7 +17,7 @@ groups:
           summary: A manager cannot query its database.
           runbook: docs/operations/runbook.md#roadsteaddatabaseunavailable
       - alert: RoadsteadMemberOffline
-        expr: 'max by (role, name, zone) (roadstead_fleet_member_online) == 0'
+        expr: 'min by (role, name, zone) (roadstead_fleet_member_online) == 0'
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -28,15 +28,71 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: A manager cannot reach a cell.
+          summary: No manager and no other cell reaches a cell.
           runbook: docs/operations/runbook.md#roadsteadcellunreachable
+      - alert: RoadsteadLinkDown
+        expr: 'max by (from, to) (roadstead_fleet_unhealthy_links{state="down"}) > 0'
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: A link between running members or zones is down.
+          runbook: docs/operations/runbook.md#roadsteadlinkdown
+      - alert: RoadsteadLinkDegraded
+        expr: 'max by (from, to) (roadstead_fleet_unhealthy_links{state="degraded"}) > 0'
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: A link between running members or zones is unstable or slow.
+          runbook: docs/operations/runbook.md#roadsteadlinkdegraded
+      - alert: RoadsteadManagersDisagree
+        expr: 'max(roadstead_fleet_disputed_cells) > 0'
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Some managers reach a cell and others do not.
+          runbook: docs/operations/runbook.md#roadsteadmanagersdisagree
+      - alert: RoadsteadGatewayIsolated
+        expr: 'max by (name) (roadstead_fleet_gateway_isolated) > 0'
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: A gateway reaches no cell.
+          runbook: docs/operations/runbook.md#roadsteadgatewayisolated
+      - alert: RoadsteadDiskStalled
+        expr: 'max by (role, name) (roadstead_fleet_disk_stalled_seconds) > 0 or (roadstead_cell_disk_stalled_seconds > 0 unless on () roadstead_fleet_disk_stalled_seconds)'
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The disk of a member has stopped completing writes.
+          runbook: docs/operations/runbook.md#roadsteaddiskstalled
+      - alert: RoadsteadReplicasNotServing
+        expr: 'max by (name) (roadstead_fleet_replicas_not_serving) > 0'
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: A cell has replicas that do not serve.
+          runbook: docs/operations/runbook.md#roadsteadreplicasnotserving
+      - alert: RoadsteadProbesFailing
+        expr: 'max by (gateway, cell) (roadstead_fleet_probes_failing) > 0'
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Requests fail through a gateway, to a cell, or between the two.
+          runbook: docs/operations/runbook.md#roadsteadprobesfailing
       - alert: RoadsteadClustersUnavailable
         expr: 'min(roadstead_fleet_clusters_unavailable) > 0'
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: Some clusters have no quorum.
+          summary: Some clusters do not serve.
           runbook: docs/operations/runbook.md#roadsteadclustersunavailable
+      - alert: RoadsteadClustersDegraded
+        expr: 'min(roadstead_fleet_clusters_degraded) > 0'
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: Some clusters have a replica that is missing or does not serve.
+          runbook: docs/operations/runbook.md#roadsteadclustersdegraded
       - alert: RoadsteadClustersQuarantined
         expr: 'min(roadstead_fleet_clusters_quarantined) > 0'
         for: 1m
@@ -100,6 +156,13 @@ groups:
         annotations:
           summary: A cell lacks memory, and keeps clusters below their budget or hibernated.
           runbook: docs/operations/runbook.md#roadsteadsheddingload
+      - alert: RoadsteadBackupStoreUnavailable
+        expr: 'min by (url) (roadstead_manager_backup_store_up) == 0'
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: A manager cannot read the backup store {{ $labels.url }}.
+          runbook: docs/operations/runbook.md#roadsteadbackupstoreunavailable
       - alert: RoadsteadBackupLagging
         expr: 'roadstead_cell_backup_lag_seconds > 300 or roadstead_cell_backup_failing_clusters > 0'
         for: 10m

@@ -66,6 +66,129 @@ tests:
       - expr: count(ALERTS{alertname="RoadsteadCellUnreachable",alertstate="firing"})
         eval_time: 1h
         exp_samples: []
+  - name: RoadsteadLinkDown fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_unhealthy_links{state="down",from="zone/a",to="zone/c"}', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadLinkDown",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadLinkDown stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_unhealthy_links{state="down",from="zone/a",to="zone/c"}', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadLinkDown",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadLinkDegraded fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_unhealthy_links{state="degraded",from="cell/a",to="cell/b"}', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadLinkDegraded",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadLinkDegraded stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_unhealthy_links{state="degraded",from="cell/a",to="cell/b"}', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadLinkDegraded",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadManagersDisagree fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_disputed_cells', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadManagersDisagree",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadManagersDisagree stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_disputed_cells', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadManagersDisagree",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadGatewayIsolated fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_gateway_isolated{role="gateway",name="a"}', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadGatewayIsolated",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadGatewayIsolated stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_gateway_isolated{role="gateway",name="a"}', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadGatewayIsolated",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadDiskStalled fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_disk_stalled_seconds{role="cell",name="a"}', values: '1x70' }
+      - { series: 'roadstead_cell_disk_stalled_seconds{instance="a"}', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadDiskStalled",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadDiskStalled fires without a manager
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_disk_stalled_seconds{instance="a"}', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadDiskStalled",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadDiskStalled stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_disk_stalled_seconds{role="cell",name="a"}', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadDiskStalled",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadReplicasNotServing fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_replicas_not_serving{role="cell",name="a"}', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadReplicasNotServing",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadReplicasNotServing stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_replicas_not_serving{role="cell",name="a"}', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadReplicasNotServing",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadProbesFailing fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_probes_failing{instance="m1",cell="a"}', values: '0x70' }
+      - { series: 'roadstead_fleet_probes_failing{instance="m1",gateway="g"}', values: '1x70' }
+      - { series: 'roadstead_fleet_probes_failing{instance="m2",gateway="g"}', values: '1x70' }
+    promql_expr_test:
+      - expr: count by (gateway) (ALERTS{alertname="RoadsteadProbesFailing",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ labels: '{gateway="g"}', value: 1 }]
+  - name: RoadsteadProbesFailing stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_probes_failing{cell="a"}', values: '0x59 1 0x10' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadProbesFailing",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
   - name: RoadsteadClustersUnavailable fires
     interval: 1m
     input_series:
@@ -80,6 +203,22 @@ tests:
       - { series: 'roadstead_fleet_clusters_unavailable', values: '0x70' }
     promql_expr_test:
       - expr: count(ALERTS{alertname="RoadsteadClustersUnavailable",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadClustersDegraded fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_clusters_degraded', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadClustersDegraded",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadClustersDegraded stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_clusters_degraded', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadClustersDegraded",alertstate="firing"})
         eval_time: 1h
         exp_samples: []
   - name: RoadsteadClustersQuarantined fires
@@ -235,6 +374,22 @@ tests:
       - { series: 'roadstead_cell_memory_refusing_wakes', values: '0x70' }
     promql_expr_test:
       - expr: count(ALERTS{alertname="RoadsteadSheddingLoad",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadBackupStoreUnavailable fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_manager_backup_store_up{url="s3://backups"}', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadBackupStoreUnavailable",alertstate="firing",url="s3://backups"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadBackupStoreUnavailable stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_manager_backup_store_up{url="s3://backups"}', values: '0x58 1x11' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadBackupStoreUnavailable",alertstate="firing"})
         eval_time: 1h
         exp_samples: []
   - name: RoadsteadBackupLagging fires

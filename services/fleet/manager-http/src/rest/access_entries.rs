@@ -37,8 +37,7 @@ pub(super) async fn list(
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/access-entries", operation_id = "create_access_entry",
     params(("organization" = String, Path), ("cluster" = String, Path)), request_body = AccessEntry,
-    responses((status = 201, description = "All replicas enforce the entry, also for existing kubeconfigs.", body = AccessEntry),
-        (status = 202, description = "The change is saved but has not reached all of the cluster's cells yet. It is retried automatically.", body = AccessEntry)))]
+    responses((status = 201, description = "All replicas enforce the entry, also for existing kubeconfigs.", body = AccessEntry)))]
 pub(super) async fn create(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -47,7 +46,7 @@ pub(super) async fn create(
 ) -> ApiResult<(StatusCode, Json<AccessEntry>)> {
     validate(&entry)?;
     admit_lasting_access(&state, &ctx.caller, &ctx.organization, Some(ctx.cluster.id)).await?;
-    let ((), is_applied) = change_entries(&state, ctx.cluster.id, |entries| {
+    change_entries(&state, ctx.cluster.id, |entries| {
         match entries.iter().position(|existing| existing.name == entry.name) {
             None => entries.push(entry.clone()),
             Some(index) if new_id.is_retry && entries[index] == entry => {}
@@ -58,7 +57,7 @@ pub(super) async fn create(
         Ok(())
     })
     .await?;
-    Ok((if is_applied { StatusCode::CREATED } else { StatusCode::ACCEPTED }, Json(entry)))
+    Ok((StatusCode::CREATED, Json(entry)))
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/access-entries/{name}", operation_id = "get_access_entry",
@@ -76,16 +75,15 @@ pub(super) async fn get(
 #[utoipa::path(patch, path = "/api/v1/organizations/{organization}/clusters/{cluster}/access-entries/{name}", operation_id = "update_access_entry",
     params(("organization" = String, Path), ("cluster" = String, Path), ("name" = String, Path)),
     request_body(content = UpdateAccessEntry, content_type = "application/merge-patch+json"),
-    responses((status = 200, description = "All replicas enforce the entry, also for existing kubeconfigs.", body = AccessEntry),
-        (status = 202, description = "The change is saved but has not reached all of the cluster's cells yet. It is retried automatically.", body = AccessEntry)))]
+    responses((status = 200, description = "All replicas enforce the entry, also for existing kubeconfigs.", body = AccessEntry)))]
 pub(super) async fn update(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
     Path((_organization, _cluster, name)): Path<(String, String, String)>,
     JsonBody(patch): JsonBody<UpdateAccessEntry>,
-) -> ApiResult<(StatusCode, Json<AccessEntry>)> {
+) -> ApiResult<Json<AccessEntry>> {
     admit_lasting_access(&state, &ctx.caller, &ctx.organization, Some(ctx.cluster.id)).await?;
-    let (entry, is_applied) = change_entries(&state, ctx.cluster.id, |entries| {
+    let entry = change_entries(&state, ctx.cluster.id, |entries| {
         let entry = entries.iter_mut().find(|entry| entry.name.as_str() == name).ok_or(NOT_FOUND)?;
         if let Some(principal) = &patch.principal {
             entry.principal.clone_from(principal);
@@ -98,13 +96,12 @@ pub(super) async fn update(
         Ok(entry.clone())
     })
     .await?;
-    Ok((if is_applied { StatusCode::OK } else { StatusCode::ACCEPTED }, Json(entry)))
+    Ok(Json(entry))
 }
 
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/clusters/{cluster}/access-entries/{name}", operation_id = "delete_access_entry",
     params(("organization" = String, Path), ("cluster" = String, Path), ("name" = String, Path)),
-    responses((status = 204, description = "No replica accepts the entry any more, and the streams that it allowed have ended."),
-        (status = 202, description = "The change is saved but has not reached all of the cluster's cells yet. It is retried automatically.")))]
+    responses((status = 204, description = "No replica accepts the entry any more, and the streams that it allowed have ended.")))]
 pub(super) async fn delete(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
@@ -115,12 +112,12 @@ pub(super) async fn delete(
     }
     // A principal without entries gets those of its role, which may allow more.
     admit_lasting_access(&state, &ctx.caller, &ctx.organization, Some(ctx.cluster.id)).await?;
-    let (_, is_applied) = change_entries(&state, ctx.cluster.id, |entries| {
+    change_entries(&state, ctx.cluster.id, |entries| {
         let index = entries.iter().position(|entry| entry.name.as_str() == name).ok_or(NOT_FOUND)?;
         Ok(entries.remove(index))
     })
     .await?;
-    Ok(if is_applied { StatusCode::NO_CONTENT } else { StatusCode::ACCEPTED })
+    Ok(StatusCode::NO_CONTENT)
 }
 
 fn validate(entry: &AccessEntry) -> ApiResult<()> {
@@ -132,7 +129,7 @@ fn validate(entry: &AccessEntry) -> ApiResult<()> {
 /// The entries are part of every assignment and descriptor. This allows about 600 ordinary ones.
 const MAX_ENTRIES_BYTES: usize = 64 * 1024;
 
-/// Applies `change` to the latest entries. Returns its result, and true if all replicas have confirmed it.
+/// Applies `change` to the latest entries, and returns its result.
 ///
 /// # Errors
 /// `Conflict` if the entries would be too large, or the error of `change`. Nothing is stored then.
@@ -140,8 +137,8 @@ pub(crate) async fn change_entries<T>(
     state: &Arc<LifecycleState>,
     cluster: ClusterId,
     mut change: impl FnMut(&mut Vec<AccessEntry>) -> Result<T, ApiError>,
-) -> Result<(T, bool), ApiError> {
-    let result = settings::update_directives(state, cluster, |directives| {
+) -> Result<T, ApiError> {
+    settings::update_directives(state, cluster, |directives| {
         let entries = &mut directives.access_entries.0;
         let result = change(entries)?;
         entries.sort_by(|left, right| left.name.cmp(&right.name));
@@ -151,8 +148,7 @@ pub(crate) async fn change_entries<T>(
         }
         Ok(result)
     })
-    .await?;
-    Ok((result, settings::send_to_cells(state, cluster).await?))
+    .await
 }
 
 /// Makes a developer the admin of the cluster that they have just created or forked. Admins need no entry.

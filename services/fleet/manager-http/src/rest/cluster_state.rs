@@ -25,7 +25,7 @@ pub(super) async fn explain_failure(
     next: Next,
 ) -> Response {
     let explain_state = |cluster: &Cluster| {
-        explain(cluster, cluster.cells.iter().all(|cell| state.observed.is_reachable(*cell)))
+        explain(cluster, cluster.cells.iter().all(|cell| state.observed.can_write(*cell)))
     };
     let before = request
         .extensions()

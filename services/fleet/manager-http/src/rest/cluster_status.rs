@@ -52,6 +52,9 @@ pub(super) async fn get(
     let healthy =
         cluster.cells.iter().filter(|cell| state.observed.outage(cluster.id, **cell).is_none()).count();
 
+    let row = state.db.cluster_row(cluster.id).await?;
+    let is_confirmed = row.is_some_and(|row| row.assigned_generation >= row.generation);
+
     let conditions = vec![
         condition("Available", Some(obstacle.is_none()), obstacle),
         condition(
@@ -75,6 +78,11 @@ pub(super) async fn get(
             "Quarantined",
             Some(cluster.quarantine.is_some()),
             cluster.quarantine.as_ref().map(fleet_model::Quarantine::reason),
+        ),
+        condition(
+            "ChangesConfirmed",
+            Some(is_confirmed),
+            (!is_confirmed).then(|| "a replica has not confirmed the latest change or revocation".to_owned()),
         ),
     ];
 

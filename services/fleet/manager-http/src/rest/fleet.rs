@@ -43,7 +43,7 @@ pub(super) async fn info(state: &OperationsState, cell: CellRow) -> ApiResult<Ce
     let reachable = state.observed.is_reachable(cell.id);
 
     // A drain ends when the cell has also deleted the replicas that have moved, because they prevent its removal.
-    let undeleted = if cell.state == CellState::Draining && reachable {
+    let undeleted = if cell.state == CellState::Draining && state.observed.can_write(cell.id) {
         state.db.count_stale_replicas_on(cell.id).await?
     } else {
         0
@@ -53,6 +53,7 @@ pub(super) async fn info(state: &OperationsState, cell: CellRow) -> ApiResult<Ce
         stuck: if is_draining { replicas::stuck_clusters(state, cell.id).await? } else { Vec::new() },
         full: state.observed.is_full(cell.id),
         reachable,
+        disk_stalled: state.observed.is_disk_stalled(cell.id),
         leaders: state.observed.leaders_on(cell.id),
         resources: state.observed.resources(cell.id),
         id: cell.id,

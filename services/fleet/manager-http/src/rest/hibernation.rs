@@ -26,7 +26,6 @@ const CELL_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
     params(("organization" = String, Path), ("cluster" = String, Path)), request_body = Option<Hibernation>,
     responses((status = 200, description = "The cluster is hibernated. Its API returns 503 with the reason until it is woken. Its pods keep \
      running.", body = Cluster),
-        (status = 202, description = "The change is saved but has not reached all of the cluster's cells yet. It is retried automatically.", body = Cluster),
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
         (status = 404, body = Problem), (status = 409, body = Problem), (status = 413, body = Problem),
         (status = 415, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
@@ -34,11 +33,14 @@ pub(super) async fn hibernate(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
     JsonBodyOrDefault(request): JsonBodyOrDefault<Hibernation>,
-) -> ApiResult<(StatusCode, Json<Cluster>)> {
+) -> ApiResult<Json<Cluster>> {
     let mut errors = FieldErrors::default();
     errors.check("/reason", check_description(&request.reason));
     errors.into_result()?;
-    set(&state, &ctx, Some(&request.reason)).await
+
+    set(&state, &ctx, Some(&request.reason)).await?;
+    let row = state.db.cluster_row(ctx.cluster.id).await?.ok_or(ApiError::NotFound("cluster"))?;
+    Ok(Json(names::with_endpoint(&state, row.cluster)))
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/wake", operation_id = "wake_cluster",
@@ -52,8 +54,12 @@ pub(super) async fn wake(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
 ) -> ApiResult<(StatusCode, Json<Cluster>)> {
-    let response = set(&state, &ctx, None).await?;
-    if response.0 == StatusCode::OK {
+    set(&state, &ctx, None).await?;
+    let _ = tokio::time::timeout(CELL_WAIT_TIMEOUT, drive_soon(&state, ctx.cluster.id)).await;
+    let row = state.db.cluster_row(ctx.cluster.id).await?.ok_or(ApiError::NotFound("cluster"))?;
+
+    let code = if row.assigned_generation < row.generation { StatusCode::ACCEPTED } else { StatusCode::OK };
+    if code == StatusCode::OK {
         // A cluster that hibernated automatically has an unchanged assignment, so wake it explicitly.
         let request = fleet_rpc::WakeClusterRequest { cluster_id: ctx.cluster.id.to_string() };
         cell_calls::call_one(&state, &ctx.cluster, |mut cell| {
@@ -62,7 +68,7 @@ pub(super) async fn wake(
         })
         .await?;
     }
-    Ok(response)
+    Ok((code, Json(names::with_endpoint(&state, row.cluster))))
 }
 
 /// Rejects every caller except the operator while the operator has hibernated the cluster.
@@ -77,19 +83,12 @@ pub(super) async fn check_not_hibernated_by_operator(
     Ok(())
 }
 
-async fn set(
-    state: &Arc<LifecycleState>,
-    ctx: &ClusterContext,
-    reason: Option<&str>,
-) -> ApiResult<(StatusCode, Json<Cluster>)> {
+async fn set(state: &CoreState, ctx: &ClusterContext, reason: Option<&str>) -> ApiResult<()> {
     let id = ctx.cluster.id;
     if !state.db.set_hibernation(id, reason, ctx.caller.is_operator()).await? {
         check_not_hibernated_by_operator(state, &ctx.caller, id).await?;
         return Err(ApiError::Conflict("the cluster is being created or deleted".to_owned()));
     }
     state.changes.notify();
-    let _ = tokio::time::timeout(CELL_WAIT_TIMEOUT, drive_soon(state, id)).await;
-    let row = state.db.cluster_row(id).await?.ok_or(ApiError::NotFound("cluster"))?;
-    let code = if row.assigned_generation < row.generation { StatusCode::ACCEPTED } else { StatusCode::OK };
-    Ok((code, Json(names::with_endpoint(state, row.cluster))))
+    Ok(())
 }

@@ -1,7 +1,7 @@
 //! The REST API's listener and middleware.
 //!
 //! A request passes through `charge_response`, `observe`, `evict_unauthenticated`, `buffer_body`, `access::authorize`,
-//! `audit::record`, `idempotency::once`, `conditional::check` and then its handler.
+//! `confirmation::wait_for_replicas`, `audit::record`, `idempotency::once`, `conditional::check` and then its handler.
 //! Start reading at `routes`, the table of all routes and their required permissions. `extract` and
 //! `body` contain the extractors, and [`fleet_manager_core::problem`] the error responses.
 //!
@@ -22,6 +22,7 @@ mod cluster_status;
 mod cluster_upgrade;
 mod clusters;
 mod conditional;
+mod confirmation;
 mod credentials;
 mod deleted_clusters;
 mod events;
@@ -227,6 +228,12 @@ pub fn router(state: ApiState) -> Router {
             if routes::is_streamed(&route.path) { handler } else { handler.route_layer(idempotency_layer) };
 
         let handler = handler.route_layer(middleware::from_fn_with_state(state.clone(), audit::record));
+        let handler = if route.revokes_access {
+            let confirmation = middleware::from_fn_with_state(state.clone(), confirmation::wait_for_replicas);
+            handler.route_layer(confirmation)
+        } else {
+            handler
+        };
         let handler = if routes::is_streamed(&route.path) {
             handler
         } else {

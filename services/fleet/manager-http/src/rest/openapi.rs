@@ -5,6 +5,7 @@
 //! new route is therefore fully described once it is in the table.
 
 use axum::http::Method;
+use fleet_model::confirmation::UnconfirmedResponse;
 use fleet_model::{ClusterSpec, CreateCluster};
 use utoipa::openapi::header::HeaderBuilder;
 use utoipa::openapi::path::{Operation, Parameter, ParameterBuilder, ParameterIn, PathItem};
@@ -21,10 +22,12 @@ use super::access::COOKIE;
 use super::routes::{self, RequiredAccess, RouteSpec};
 
 #[derive(Derive)]
-#[openapi(info(
-    title = "Roadstead",
-    version = "1",
-    description = "Manage organizations and their hosted Kubernetes clusters.\n\nAuthenticate with `Authorization: \
+#[openapi(
+    components(schemas(UnconfirmedResponse)),
+    info(
+        title = "Roadstead",
+        version = "1",
+        description = "Manage organizations and their hosted Kubernetes clusters.\n\nAuthenticate with `Authorization: \
          Bearer …`, using an API token or a session secret. Browsers use the session cookie. A resource \
          that the caller is not allowed to see returns 404, as if it did not exist. Errors are \
          `application/problem+json` (RFC 9457), and `errors` lists each invalid body field by its JSON \
@@ -32,7 +35,8 @@ use super::routes::{self, RequiredAccess, RouteSpec};
          a day with the same key and body takes effect once and returns the original response. \
          A resource that can be read and changed has an `ETag`. Send it as `If-Match` to make a change fail \
          with 412 if the resource has changed since. Unknown query parameters are rejected."
-))]
+    )
+)]
 struct DocumentInfo;
 
 /// Builds the document from the route table.
@@ -211,6 +215,10 @@ fn add_common_parts(operation: &mut Operation, route: &RouteSpec, method: &Metho
         operation.parameters.get_or_insert_default().push(idempotency_key());
     }
 
+    if route.revokes_access {
+        operation.responses.responses.insert("202".to_owned(), unconfirmed_response().into());
+    }
+
     let takes_query =
         operation.parameters.iter().flatten().any(|parameter| parameter.parameter_in == ParameterIn::Query);
     let takes_path =
@@ -273,6 +281,17 @@ fn add_common_parts(operation: &mut Operation, route: &RouteSpec, method: &Metho
             as_problem(status, response);
         }
     }
+}
+
+fn unconfirmed_response() -> Response {
+    let schema = Ref::from_schema_name(UnconfirmedResponse::name());
+    ResponseBuilder::new()
+        .description(
+            "The change is in force, but some replicas have not confirmed it and may still allow the earlier access. \
+             The manager keeps retrying. Do not repeat the request.",
+        )
+        .content("application/json", ContentBuilder::new().schema(Some(schema)).build())
+        .build()
 }
 
 /// Describes an error response as a problem document.

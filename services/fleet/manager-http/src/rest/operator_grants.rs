@@ -14,8 +14,6 @@ use fleet_manager_core::time::saturating_add;
 use fleet_manager_core::{CoreState, documents};
 use fleet_manager_db::{DocumentOwner, TokenScope};
 use fleet_manager_identity::cluster_access;
-use fleet_manager_lifecycle::LifecycleState;
-use fleet_manager_lifecycle::settings::send_to_cells;
 use fleet_model::Page;
 use fleet_model::access::{CreateOperatorGrant, OperatorGrant};
 
@@ -108,7 +106,7 @@ pub(super) async fn create(
     params(("organization" = String, Path), ("grant" = String, Path)),
     responses((status = 200, body = OperatorGrant)))]
 pub(super) async fn revoke(
-    state: State<Arc<LifecycleState>>,
+    state: State<Arc<CoreState>>,
     ctx: OrganizationContext,
     Path((_organization, id)): Path<(String, String)>,
 ) -> ApiResult<Json<OperatorGrant>> {
@@ -133,11 +131,6 @@ pub(super) async fn revoke(
         }
 
         state.wake_driver.notify_one();
-        if let Some(cluster) = grant.cluster_id
-            && state.db.cluster_row(cluster).await?.is_some()
-        {
-            send_to_cells(&state, cluster).await?;
-        }
     }
 
     Ok(Json(grant))

@@ -8,16 +8,19 @@ use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::Response;
-use fleet_manager_core::problem::ApiError;
+use fleet_manager_core::problem::{ApiError, FieldErrors};
 use fleet_manager_lifecycle::LifecycleState;
 use fleet_manager_lifecycle::recovery::journal::{self, Freshness};
 use fleet_manager_lifecycle::recovery::{self, RecoveryError};
-use fleet_manager_operations::disaster_recovery::{backups, lost_clusters};
+use fleet_manager_operations::disaster_recovery::{backups, lost_clusters, lost_quorum};
 use fleet_model::Problem;
-use fleet_model::recovery::{ManagerBackup, RecoveryStatus};
+use fleet_model::recovery::{
+    ManagerBackup, QuorumRecoveryPlan, QuorumRecoveryResult, RecoverQuorum, RecoveryStatus,
+};
 
 use super::ApiResult;
 use super::access::ClusterContext;
+use super::body::JsonBody;
 
 /// Holds a request back while a restored database is brought up to date, because it may accept revoked credentials
 /// until then. Afterwards, gives a change that may have revoked one a moment to reach the bucket.
@@ -65,12 +68,37 @@ pub(super) async fn status(state: State<Arc<LifecycleState>>) -> ApiResult<Json<
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/rebuild", operation_id = "rebuild_cluster",
     params(("organization" = String, Path), ("cluster" = String, Path)),
-    responses((status = 202, description = "The cluster is restored from its backup on other cells, with the same identity.", body = RecoveryStatus),
-        (status = 409, description = "The cluster has a replica on a cell that is not lost.", body = Problem), (status = 503, body = Problem)))]
+    responses((status = 202, description = "The cluster is restored from its backup, with the same identity. It stays on those of its cells that are not lost.", body = RecoveryStatus),
+        (status = 409, description = "The cluster has a replica that is neither damaged nor on a lost cell.", body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn rebuild(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
 ) -> ApiResult<(StatusCode, Json<RecoveryStatus>)> {
     lost_clusters::recover_cluster(&state, ctx.cluster.id).await?;
     Ok((StatusCode::ACCEPTED, Json(recovery::status(&state).await?)))
+}
+
+#[utoipa::path(get, path = "/api/v1/fleet/quorum-recovery", operation_id = "preview_quorum_recovery",
+    responses((status = 200, description = "The clusters whose majority was on lost cells, and the replica from which each would continue.", body = QuorumRecoveryPlan)))]
+pub(super) async fn preview_quorum_recovery(
+    state: State<Arc<LifecycleState>>,
+) -> ApiResult<Json<QuorumRecoveryPlan>> {
+    Ok(Json(lost_quorum::preview(&state).await?))
+}
+
+#[utoipa::path(post, path = "/api/v1/fleet/quorum-recovery", operation_id = "recover_quorum", request_body = RecoverQuorum,
+    responses((status = 200, description = "The clusters continue from their survivors, except those that are listed. Writes that a survivor lacks are lost.", body = QuorumRecoveryResult)))]
+pub(super) async fn recover_quorum(
+    state: State<Arc<LifecycleState>>,
+    JsonBody(request): JsonBody<RecoverQuorum>,
+) -> ApiResult<Json<QuorumRecoveryResult>> {
+    let mut errors = FieldErrors::default();
+    if request.survivors.len() > RecoverQuorum::MAX_CLUSTERS {
+        let too_many: Result<(), String> =
+            Err(format!("must have at most {} items", RecoverQuorum::MAX_CLUSTERS));
+        errors.check("/survivors", too_many);
+    }
+    errors.into_result()?;
+
+    Ok(Json(lost_quorum::recover(&state, &request.survivors).await?))
 }

@@ -18,9 +18,10 @@ use fleet_model::placement::ObservedCells;
 use fleet_model::placement::explain::{ClusterPlacement, explain};
 use fleet_model::placement::rebalance::{RebalanceStatus, UpdateRebalance};
 use fleet_model::replication::{
-    ClusterReplicas, MembershipChange, MoveReplica, PlanError, ResizeCluster, UpdateCell, check_replicas,
-    plan_move, plan_resize,
+    CellState, ClusterReplicas, MembershipChange, MoveReplica, PlanError, ResizeCluster, UpdateCell,
+    check_replicas, plan_move, plan_resize,
 };
+use fleet_model::zone::{UpdateZone, ZoneInfo, ZoneState};
 use fleet_model::{CellInfo, Operation, OperationKind, Problem, Role};
 
 use super::ApiResult;
@@ -101,6 +102,32 @@ pub(super) async fn update_cell(
     state.db.set_cell_state(&cell.name, request.state).await?;
     state.replication.wake.notify_one();
     Ok(Json(super::fleet::info(&state, CellRow { state: request.state, ..cell }).await?))
+}
+
+#[utoipa::path(get, path = "/api/v1/zones/{zone}", operation_id = "get_zone", params(("zone" = String, Path)),
+    responses((status = 200, description = "The zone's cells, and the effects of draining them.", body = ZoneInfo)))]
+pub(super) async fn zone(
+    state: State<Arc<LifecycleState>>,
+    Path(name): Path<String>,
+) -> ApiResult<Json<ZoneInfo>> {
+    Ok(Json(replicas::zones::describe(&state, &name).await?.ok_or(ApiError::NotFound("zone"))?))
+}
+
+#[utoipa::path(patch, path = "/api/v1/zones/{zone}", operation_id = "update_zone", params(("zone" = String, Path)),
+    request_body(content = UpdateZone, content_type = "application/merge-patch+json"),
+    responses((status = 200, description = "The state of the zone's cells is updated. Replicas and leaders are moved in the background.", body = ZoneInfo)))]
+pub(super) async fn update_zone(
+    state: State<Arc<LifecycleState>>,
+    Path(name): Path<String>,
+    JsonBody(request): JsonBody<UpdateZone>,
+) -> ApiResult<Json<ZoneInfo>> {
+    let cell_state = match request.state {
+        ZoneState::Active => CellState::Active,
+        ZoneState::Draining => CellState::Draining,
+    };
+    state.db.set_zone_state(&name, cell_state).await?;
+    state.replication.wake.notify_one();
+    zone(state, Path(name)).await
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/placement", operation_id = "get_placement",

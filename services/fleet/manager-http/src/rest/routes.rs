@@ -58,6 +58,8 @@ pub struct RouteSpec {
     pub method: Option<Method>,
     pub path: String,
     pub access: RequiredAccess,
+    /// True if the route can take access to clusters away, and so waits for their replicas (`confirmation`).
+    pub revokes_access: bool,
     pub handler: MethodRouter<ApiState>,
 }
 
@@ -69,16 +71,25 @@ pub(super) fn is_streamed(path: &str) -> bool {
 /// A handler that has `#[utoipa::path]`, with the access that it requires.
 pub(super) struct OperationSpec {
     access: RequiredAccess,
+    revokes_access: bool,
     /// The handler's path as `operations` spells it, such as `session::create`.
     pub(super) handler_path: &'static [&'static str],
     /// Builds the handler's schemas, OpenAPI path and router.
     pub(super) build: fn() -> UtoipaMethodRouter<ApiState>,
 }
 
+impl OperationSpec {
+    /// Sets [`RouteSpec::revokes_access`].
+    fn revoking(self) -> OperationSpec {
+        OperationSpec { revokes_access: true, ..self }
+    }
+}
+
 macro_rules! operation {
     ($access:expr, $($segment:ident)::+) => {
         OperationSpec {
             access: $access,
+            revokes_access: false,
             handler_path: &[$(stringify!($segment)),+],
             build: || utoipa_axum::routes!($($segment)::+),
         }
@@ -102,8 +113,8 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Organization(Role::Operator), organizations::release),
         operation!(Organization(Admin), organization_members::list),
         operation!(Organization(Admin), organization_members::create),
-        operation!(Organization(Admin), organization_members::update),
-        operation!(Organization(Admin), organization_members::delete),
+        operation!(Organization(Admin), organization_members::update).revoking(),
+        operation!(Organization(Admin), organization_members::delete).revoking(),
         operation!(Filtered(Viewer), clusters::list),
         operation!(Organization(Developer), clusters::create),
         operation!(Cluster(Viewer), clusters::get),
@@ -114,17 +125,19 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Organization(Developer), deleted_clusters::recover),
         operation!(Organization(Admin), deleted_clusters::purge),
         operation!(Cluster(Viewer), super::settings::get),
-        operation!(Cluster(Admin), super::settings::update),
+        operation!(Cluster(Admin), super::settings::update).revoking(),
         operation!(ClusterAdmin, super::cluster_upgrade::preflight),
         operation!(ClusterAdmin, super::cluster_upgrade::upgrade),
         operation!(ClusterAdmin, super::cluster_upgrade::finalize),
         operation!(ClusterAdmin, super::cluster_upgrade::roll_back),
-        operation!(ClusterAdmin, hibernation::hibernate),
+        operation!(ClusterAdmin, hibernation::hibernate).revoking(),
         operation!(ClusterAdmin, hibernation::wake),
         operation!(ClusterAdmin, replication::resize),
         operation!(Cluster(Role::Operator), replication::move_replica),
         operation!(Cluster(Role::Operator), replication::placement),
         operation!(Operator, replication::update_cell),
+        operation!(Operator, replication::zone),
+        operation!(Operator, replication::update_zone),
         operation!(Operator, replication::rebalance),
         operation!(Operator, replication::update_rebalance),
         operation!(Cluster(Viewer), credentials::kubeconfig),
@@ -153,6 +166,8 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Cluster(Role::Operator), super::recovery::rebuild),
         operation!(Operator, super::recovery::back_up),
         operation!(Operator, super::recovery::status),
+        operation!(Operator, super::recovery::preview_quorum_recovery),
+        operation!(Operator, super::recovery::recover_quorum),
         operation!(Cluster(Viewer), proxy::forward),
         operation!(Filtered(Viewer), operations::list),
         operation!(Filtered(Viewer), operations::get),
@@ -168,7 +183,7 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(AnyAdmin, tokens::list),
         operation!(AnyAdmin, tokens::create),
         operation!(AnyAdmin, tokens::get),
-        operation!(AnyAdmin, tokens::delete),
+        operation!(AnyAdmin, tokens::delete).revoking(),
         operation!(Operator, fleet::status),
         operation!(Operator, fleet::cells),
         operation!(Operator, fleet_members::list),
@@ -196,13 +211,13 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Organization(Role::Billing), super::billing::export_statement),
         operation!(Cluster(Viewer), super::billing::availability),
         operation!(ClusterAdmin, super::access_entries::list),
-        operation!(Cluster(Admin), super::access_entries::create),
+        operation!(Cluster(Admin), super::access_entries::create).revoking(),
         operation!(ClusterAdmin, super::access_entries::get),
-        operation!(Cluster(Admin), super::access_entries::update),
-        operation!(Cluster(Admin), super::access_entries::delete),
+        operation!(Cluster(Admin), super::access_entries::update).revoking(),
+        operation!(Cluster(Admin), super::access_entries::delete).revoking(),
         operation!(Organization(Viewer), super::operator_grants::list),
         operation!(Organization(Role::Operator), super::operator_grants::create),
-        operation!(Organization(Admin), super::operator_grants::revoke),
+        operation!(Organization(Admin), super::operator_grants::revoke).revoking(),
         operation!(Operator, super::audit_logs::of_fleet),
         operation!(Organization(Admin), super::audit_logs::of_organization),
         operation!(ClusterData, super::audit_logs::of_cluster),
@@ -226,7 +241,7 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Operator, super::operators::list),
         operation!(Operator, super::operators::create),
         operation!(Operator, super::operators::get),
-        operation!(Operator, super::operators::delete),
+        operation!(Operator, super::operators::delete).revoking(),
         operation!(Operator, super::operators::recover_account),
         operation!(Organization(Admin), super::webhooks::list),
         operation!(Organization(Admin), super::webhooks::create),
@@ -245,14 +260,14 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(ClusterData, super::addons::update),
         operation!(ClusterData, super::addons::delete),
         operation!(Organization(Admin), super::sso::get_provider),
-        operation!(Organization(Admin), super::sso::update_provider),
+        operation!(Organization(Admin), super::sso::update_provider).revoking(),
         operation!(SignedIn, super::sso::create_cli_code),
         operation!(Public, super::sso::redeem_cli_code),
         operation!(Organization(Admin), super::service_accounts::list),
         operation!(Organization(Admin), super::service_accounts::create),
         operation!(Organization(Admin), super::service_accounts::get),
-        operation!(Organization(Admin), super::service_accounts::update),
-        operation!(Organization(Admin), super::service_accounts::delete),
+        operation!(Organization(Admin), super::service_accounts::update).revoking(),
+        operation!(Organization(Admin), super::service_accounts::delete).revoking(),
         operation!(Organization(Admin), super::service_accounts::create_token),
         operation!(Public, super::service_accounts::exchange),
         operation!(Cluster(Viewer), super::cluster_status::get),
@@ -286,6 +301,7 @@ fn unlisted_routes() -> Vec<RouteSpec> {
         method: Some(Method::GET),
         path: path.to_owned(),
         access,
+        revokes_access: false,
         handler,
     };
     vec![
@@ -325,6 +341,7 @@ fn to_routes(operation: OperationSpec) -> Vec<RouteSpec> {
                 method: Some(method),
                 path: path.clone(),
                 access,
+                revokes_access: operation.revokes_access,
                 handler: handler.clone(),
             });
         }
@@ -343,5 +360,5 @@ fn proxy_route(cluster_path: &str, access: RequiredAccess) -> RouteSpec {
         .or(MethodFilter::DELETE)
         .or(MethodFilter::OPTIONS);
     let path = format!("{cluster_path}/proxy/{{*path}}");
-    RouteSpec { method: None, path, access, handler: on(all_methods, proxy::forward) }
+    RouteSpec { method: None, path, access, revokes_access: false, handler: on(all_methods, proxy::forward) }
 }

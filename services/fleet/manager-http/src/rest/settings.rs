@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
-use axum::http::StatusCode;
 use fleet_manager_identity::cluster_access::{admit_lasting_access, require_grant};
 use fleet_manager_lifecycle::{LifecycleState, settings};
 use fleet_model::ControlPlaneSettings;
@@ -25,13 +24,12 @@ pub(super) async fn get(ctx: ClusterContext) -> Json<ControlPlaneSettings> {
     description = "Applies a JSON merge patch (RFC 7396). A setting that is set to null returns to its default.",
     params(("organization" = String, Path), ("cluster" = String, Path)),
     request_body(content = ControlPlaneSettings, content_type = "application/merge-patch+json"),
-    responses((status = 200, description = "All replicas use the settings.", body = ControlPlaneSettings),
-        (status = 202, description = "The change is saved but has not reached all of the cluster's cells yet. It is retried automatically.", body = ControlPlaneSettings)))]
+    responses((status = 200, description = "All replicas use the settings.", body = ControlPlaneSettings)))]
 pub(super) async fn update(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
     JsonBody(patch): JsonBody<Value>,
-) -> ApiResult<(StatusCode, Json<ControlPlaneSettings>)> {
+) -> ApiResult<Json<ControlPlaneSettings>> {
     let audit_policy = ctx.cluster.spec.settings.audit.policy.as_deref();
     let changes_audit = patch.get("audit").is_some_and(|audit| audit["policy"].as_str() != audit_policy);
     // An issuer gives access to the cluster, and an audit policy can hide an operator's access.
@@ -40,7 +38,5 @@ pub(super) async fn update(
     } else if changes_audit {
         require_grant(&state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
     }
-    let patched = settings::patch(&state, ctx.cluster.id, &ctx.caller.actor(), &patch).await?;
-    let is_applied = settings::send_to_cells(&state, ctx.cluster.id).await?;
-    Ok((if is_applied { StatusCode::OK } else { StatusCode::ACCEPTED }, Json(patched)))
+    Ok(Json(settings::patch(&state, ctx.cluster.id, &ctx.caller.actor(), &patch).await?))
 }

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use base_ids::Slug;
 use fleet_manager_core::CoreState;
 use fleet_manager_core::changefeed::announce_access_change;
 use fleet_manager_core::problem::{ApiError, FieldErrors, concurrent_modification};
-use fleet_manager_db::{DbError, MAX_TOKENS, TokenScope};
+use fleet_manager_db::{ConfirmationScope, DbError, MAX_TOKENS, TokenScope};
 use fleet_manager_identity::auth::{self, Caller, NewTokenScope};
 use fleet_manager_identity::cluster_access::{admit_lasting_access, bind_token, find_grant};
 use fleet_model::{ApiToken, CreateToken, CreatedToken, Organization, Page, Problem, Role};
@@ -158,17 +158,22 @@ pub(super) async fn delete(
     state: State<Arc<CoreState>>,
     caller: Caller,
     Path(id): Path<String>,
-) -> ApiResult<StatusCode> {
-    // The tokens that are deleted with this one have the same creator.
-    let creator = state.db.token(&id).await?.and_then(|row| row.created_by);
-    if state.db.delete_token(token_scope(&caller), &id, state.now()).await? {
-        // Deleting a token revokes its kubeconfigs, which must reach the clusters.
-        state.wake_driver.notify_one();
-        announce_access_change(&state, creator).await;
-        Ok(StatusCode::NO_CONTENT)
-    } else {
-        Err(ApiError::NotFound("token"))
+) -> ApiResult<(StatusCode, Extension<ConfirmationScope>)> {
+    let missing = || ApiError::NotFound("token");
+    let row = state.db.token(&id).await?.ok_or_else(missing)?;
+    if !state.db.delete_token(token_scope(&caller), &id, state.now()).await? {
+        return Err(missing());
     }
+
+    // Deleting a token revokes its kubeconfigs, which must reach the clusters.
+    state.wake_driver.notify_one();
+    // The tokens that are deleted with this one have the same creator.
+    announce_access_change(&state, row.created_by).await;
+
+    // An operator's token, and the tokens that it has created, may have kubeconfigs in any organization.
+    let scope =
+        row.organization.map_or(ConfirmationScope::Fleet, |owner| ConfirmationScope::Organization(owner.id));
+    Ok((StatusCode::NO_CONTENT, Extension(scope)))
 }
 
 /// Returns the organization if the caller may manage its tokens.

@@ -9,6 +9,7 @@
 
 pub mod bucket;
 pub mod journal;
+pub mod store_check;
 
 use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::time::Duration;
@@ -89,6 +90,7 @@ pub struct RecoveryState {
     is_failing: AtomicBool,
     /// True once this manager has reacted to a restore by ending all sessions.
     has_noticed_restore: AtomicBool,
+    store_health: parking_lot::Mutex<store_check::StoreHealth>,
     wake: tokio::sync::Notify,
     /// Held while this manager writes or replays the journal.
     pub sync_lock: tokio::sync::Mutex<()>,
@@ -123,6 +125,7 @@ impl RecoveryState {
                 is_verified: replayed.is_some().into(),
                 is_failing: replayed.is_none().into(),
                 has_noticed_restore: (replayed == Some(true)).into(),
+                store_health: Default::default(),
                 wake: Default::default(),
                 sync_lock: Default::default(),
             })

@@ -23,6 +23,10 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(3);
 const CONCURRENCY: usize = 8;
 /// Time after which a round starts over without the cells that have become unreachable.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(20);
+/// Interval at which all cells are asked for their recoveries again while a cell is lost.
+const RECOVERY_RECHECK_INTERVAL: Duration = Duration::from_secs(15);
+/// Attempts to record a recovery while other changes of the cluster get ahead of it.
+const MAX_RECORD_ATTEMPTS: usize = 5;
 
 /// Never returns.
 pub async fn remove_stale_periodically(state: &LifecycleState) {
@@ -34,14 +38,23 @@ pub async fn remove_stale_periodically(state: &LifecycleState) {
     }
 }
 
-/// Asks each cell for its forced recoveries once per connection, because a recovery needs a restart of the cell.
-/// Never returns.
+/// Asks each cell for its forced recoveries once per connection, which finds those of a stopped cell. A manager records
+/// the recoveries that it orders, but may crash before that, so the question is repeated while a cell is lost. Never
+/// returns.
 pub fn watch_for_recoveries(state: &LifecycleState) -> BoxFuture<'_, ()> {
     Box::pin(async move {
         let mut events = state.observed.subscribe();
         let mut asked = HashSet::new();
+        let mut recheck_at = tokio::time::Instant::now();
         loop {
             let known = state.replication.cells.lock().clone();
+            let has_lost_replicas =
+                known.iter().any(|cell| cell.state == CellState::Lost && cell.clusters > 0);
+            if has_lost_replicas && recheck_at <= tokio::time::Instant::now() {
+                asked.clear();
+                recheck_at = tokio::time::Instant::now() + RECOVERY_RECHECK_INTERVAL;
+            }
+
             let mut due: Vec<CellId> = known.iter().map(|cell| cell.id).collect();
             due.retain(|cell| !asked.contains(cell) && state.observed.is_reachable(*cell));
             if !due.is_empty()
@@ -72,7 +85,7 @@ pub fn remove_stale(
 ) -> BoxFuture<'_, Result<(), DbError>> {
     Box::pin(async move {
         let mut stale = state.db.stale_replicas(only_cluster).await?;
-        stale.retain(|replica| state.observed.is_reachable(replica.cell));
+        stale.retain(|replica| state.observed.can_write(replica.cell));
         if stale.is_empty() {
             return Ok(());
         }
@@ -129,10 +142,18 @@ async fn remove_stale_replica(
     Ok(())
 }
 
-/// Returns the cells that the operator has marked as lost and that are unreachable.
+/// Returns the cells that the operator has marked as lost, and that are unreachable or have a stalled disk.
 pub fn lost_cells(state: &LifecycleState, cells: &[CellRow]) -> Vec<CellId> {
-    let is_lost = |cell: &&CellRow| cell.state == CellState::Lost && !state.observed.is_reachable(cell.id);
+    let is_lost = |cell: &&CellRow| cell.state == CellState::Lost && !state.observed.can_write(cell.id);
     cells.iter().filter(is_lost).map(|cell| cell.id).collect()
+}
+
+/// Returns the cells that the operator has marked as lost, and that no manager or peer reaches. Only their replicas
+/// may be left behind by a recovery: those of a running cell could go on as a group of their own.
+pub fn stopped_lost_cells(state: &LifecycleState, cells: &[CellRow]) -> Vec<CellId> {
+    let mut lost = lost_cells(state, cells);
+    lost.retain(|cell| state.observed.is_down(*cell));
+    lost
 }
 
 /// Prepares a deletion's receipt: deletes stale replicas, and marks replicas on lost cells as stale so that
@@ -141,7 +162,8 @@ pub async fn before_removal(state: &LifecycleState, cluster: &Cluster) -> Result
     let cells = state.db.cells().await?;
     let lost = lost_cells(state, &cells);
     for stale in state.db.stale_replicas(Some(cluster.id)).await? {
-        if !lost.contains(&stale.cell) {
+        let is_removed = cells.iter().all(|cell| cell.id != stale.cell);
+        if !is_removed && !lost.contains(&stale.cell) {
             remove_stale_replica(state, &cells, stale).await?;
         }
     }
@@ -168,18 +190,35 @@ pub fn record_recoveries<'a>(
         };
         for (cluster, epoch) in response.into_inner().epochs {
             let Ok(cluster) = cluster.parse::<ClusterId>() else { continue };
-            let Some(placement) = state.db.placement(cluster).await? else { continue };
+            record_recovery(state, cluster, cell, epoch).await?;
+        }
+        Ok(true)
+    })
+}
+
+/// Like [`record_recoveries`], for one cluster. Returns true if the cluster now continues from `cell` in `epoch`.
+pub fn record_recovery(
+    state: &LifecycleState,
+    cluster: ClusterId,
+    cell: CellId,
+    epoch: u32,
+) -> BoxFuture<'_, Result<bool, DbError>> {
+    Box::pin(async move {
+        for _ in 0..MAX_RECORD_ATTEMPTS {
+            let Some(placement) = state.db.placement(cluster).await? else { break };
             let is_replica =
                 placement.replicas.staying().contains(&cell) || placement.replicas.leaving.contains(&cell);
-            if epoch > placement.epoch
-                && is_replica
-                && state.db.record_recovery(&placement, cell, epoch, state.now()).await?
-            {
+            if !is_replica || epoch <= placement.epoch {
+                return Ok(is_replica && epoch == placement.epoch);
+            }
+
+            if state.db.record_recovery(&placement, cell, epoch, state.now()).await? {
                 tracing::warn!(tenant = %cluster, %cell, epoch, "cluster was recovered by force and continues from one replica");
                 routing::publish_one(state, cluster).await?;
                 state.replication.wake.notify_one();
+                return Ok(true);
             }
         }
-        Ok(true)
+        Ok(false)
     })
 }

@@ -21,8 +21,7 @@ use crate::LifecycleState;
 use crate::driver::DriveError;
 use crate::observe::ReplicaOutage;
 
-/// A cell that is unreachable from this manager for this long has its replicas replaced. It is longer than a
-/// reboot.
+/// A cell that is down or stalled for this long has its replicas replaced. It is longer than a reboot.
 const DEAD_AFTER: Duration = Duration::from_secs(600);
 /// Time after which a new replica shows in its cell's reports of free memory and disk.
 const RECENT_PERIOD: Duration = Duration::from_secs(10);
@@ -50,12 +49,16 @@ pub fn record_placed(state: &LifecycleState, cells: &[CellId]) {
     state.replication.recent.lock().extend(cells.iter().map(|cell| (now, *cell)));
 }
 
-/// Returns the time for which this manager has known `cell` to be unreachable, or `None` if it is reachable.
+/// Returns the time for which this manager has known `cell` to be down or to have a stalled disk.
+///
+/// Returns `None` for a cell that others reach, and while most disks are stalled: neither is the cell's own failure.
 pub fn unreachable_for(state: &LifecycleState, cell: CellId) -> Option<Duration> {
-    let is_reachable = state.observed.is_reachable(cell);
+    let observed = &state.observed;
+    let has_failed =
+        observed.is_down(cell) || (observed.is_disk_stalled(cell) && !observed.are_most_disks_stalled());
     let now = state.clock.monotonic();
     let mut unreachable_since = state.replication.unreachable_since.lock();
-    if is_reachable {
+    if !has_failed {
         unreachable_since.remove(&cell);
         return None;
     }
@@ -72,7 +75,8 @@ pub fn observed_cells(state: &LifecycleState, cells: &[CellRow]) -> ObservedCell
             host: row.host.clone(),
             dedicated: row.dedicated,
             state: row.state,
-            reachable: outage.is_none(),
+            reachable: state.observed.can_write(row.id),
+            disk_stalled: state.observed.is_disk_stalled(row.id),
             dead: outage.is_some_and(|outage| outage > DEAD_AFTER),
             full: state.observed.is_full(row.id),
             replicas: row.clusters + u32::from(row.has_stale_replica),

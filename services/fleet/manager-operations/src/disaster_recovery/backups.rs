@@ -16,10 +16,14 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Takes the hourly backups. Never returns if the manager has a bucket. Run it under a lease.
 pub(super) async fn run(state: &LifecycleState) {
+    let mut is_failing = false;
     while state.recovery.bucket.is_some() {
-        if let Err(error) = back_up_if_due(state).await {
-            tracing::error!(error = %base_error::chain(&error), "failed to back up the database; will retry");
+        let outcome = back_up_if_due(state).await;
+        if let (Err(error), false) = (&outcome, is_failing) {
+            tracing::error!(error = %base_error::chain(error), "failed to back up the database; will retry");
         }
+        is_failing = outcome.is_err();
+
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }

@@ -1,5 +1,5 @@
-//! Places clusters that have lost all of their replicas on new cells. The driver then assigns them with
-//! `recover_from_backup`.
+//! Restores clusters whose replicas are all lost or damaged: on new cells, or in place on the cells that remain. The
+//! driver assigns them with `recover_from_backup`.
 //!
 //! Not here: reading the backup (`fleet-cell-backup`), and placing clusters on dedicated cells (`replicas::isolation`).
 
@@ -7,14 +7,17 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::ClusterId;
+use base_ids::{CellId, ClusterId};
 use fleet_manager_core::changefeed::{self, Topic};
 use fleet_manager_core::problem::{ApiError, concurrent_modification};
-use fleet_manager_db::DbError;
+use fleet_manager_db::{CellRow, ClusterRow, DbError};
 use fleet_manager_lifecycle::replication::maintenance;
 use fleet_manager_lifecycle::{LifecycleState, backup, placement, routing};
-use fleet_rpc::VerifyRestorePointRequest;
+use fleet_rpc::{SetAsideReplicaRequest, VerifyRestorePointRequest};
 use futures::future::BoxFuture;
+use tonic::Code;
+
+use super::recovery_client;
 
 /// Interval between rounds. It is also the time for which no cell must have joined, so that the first of several
 /// new cells does not receive all clusters.
@@ -64,20 +67,20 @@ pub(crate) async fn place(state: &LifecycleState, unplaced: Vec<(ClusterId, u8)>
     Ok(())
 }
 
-/// Starts restoring one cluster from its backup, with the same identity.
+/// Starts restoring one cluster from its backup, with the same identity. It stays on those of its cells that are not
+/// lost, which keep their damaged files.
 ///
 /// # Errors
-/// `Conflict` unless the operator has marked all of its cells as lost. Fails if the backup cannot be read, and then
-/// changes nothing.
+/// `Conflict` unless each replica is damaged or on a cell that the operator has marked as lost. Fails if the backup
+/// cannot be read. Nothing is changed in these cases, and after any other error the call can be repeated.
 pub fn recover_cluster(state: &Arc<LifecycleState>, id: ClusterId) -> BoxFuture<'_, Result<(), ApiError>> {
     Box::pin(async move {
         let row = state.db.cluster_row(id).await?.ok_or(ApiError::NotFound("cluster"))?;
-        let lost = maintenance::lost_cells(state, &state.db.cells().await?);
-        if !row.cluster.cells.iter().all(|cell| lost.contains(cell)) {
-            return Err(ApiError::Conflict(
-                "the cluster has a replica on a cell that is not lost; stop that cell and run `roadstead cell replace` first"
-                    .to_owned(),
-            ));
+        let mut remaining = state.db.cells().await?;
+        let lost = maintenance::stopped_lost_cells(state, &remaining);
+        remaining.retain(|cell| row.cluster.cells.contains(&cell.id) && !lost.contains(&cell.id));
+        for cell in &remaining {
+            set_aside(state, &row, cell, true).await?;
         }
 
         // The old replicas are deleted if their cells return, so they must not be the only copies.
@@ -91,14 +94,45 @@ pub fn recover_cluster(state: &Arc<LifecycleState>, id: ClusterId) -> BoxFuture<
         })
         .await?;
 
-        if !state.db.start_cluster_recovery(id, row.generation, state.now()).await? {
+        // This precedes the change of the rows, so that no old replica can open again and meet the new group.
+        for cell in &remaining {
+            set_aside(state, &row, cell, false).await?;
+        }
+
+        let kept_cells: Vec<CellId> = remaining.iter().map(|cell| cell.id).collect();
+        if !state.db.start_cluster_recovery(id, row.generation, &kept_cells, state.now()).await? {
             return Err(concurrent_modification());
         }
         state.changes.notify();
 
-        if row.isolated {
+        if row.isolated || !kept_cells.is_empty() {
             return Ok(());
         }
         Ok(place(state, vec![(id, row.cluster.replicas)]).await?)
+    })
+}
+
+/// Asks a cell to set its damaged replica aside, or with `dry_run` only to confirm the damage.
+async fn set_aside(
+    state: &LifecycleState,
+    row: &ClusterRow,
+    cell: &CellRow,
+    dry_run: bool,
+) -> Result<(), ApiError> {
+    let request = SetAsideReplicaRequest {
+        cluster_id: row.cluster.id.to_string(),
+        generation: row.generation,
+        dry_run,
+    };
+    let response = async { recovery_client(state, cell)?.set_aside_replica(request).await }.await;
+
+    // Only the operator can call this, so the cell's message may be shown.
+    response.map(drop).map_err(|status| match status.code() {
+        Code::FailedPrecondition => ApiError::Conflict(format!(
+            "only a cluster whose replicas are all damaged or lost can be rebuilt; cell {}: {}",
+            cell.name,
+            status.message()
+        )),
+        _ => ApiError::Unavailable(format!("cell {}: {}; try again", cell.name, status.message())),
     })
 }

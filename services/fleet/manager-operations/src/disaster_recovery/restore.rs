@@ -1,6 +1,8 @@
-//! Implements `roadstead fleet recover`: fills an empty database from the bucket, in one transaction.
+//! Implements `roadstead fleet recover`: fills an empty database from the bucket, in one transaction. A rehearsal does the
+//! same with a database of its own.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use base_clock::Timestamp;
@@ -8,10 +10,11 @@ use base_ids::FleetId;
 use fleet_manager_core::config::ManagerConfig;
 use fleet_manager_core::secret;
 use fleet_manager_db::recovery::{self, FormerCell};
-use fleet_manager_db::{ManagerDb, NewToken, dump};
+use fleet_manager_db::{DatabaseUrl, ManagerDb, NewToken, dump};
 use fleet_manager_lifecycle::recovery::RecoveryError;
 use fleet_manager_lifecycle::recovery::bucket::{DumpName, ManagerBucket};
 use fleet_model::Role;
+use fleet_model::recovery::RecoveringCluster;
 use futures::future::{BoxFuture, join_all};
 use tokio::net::TcpStream;
 
@@ -35,6 +38,8 @@ pub struct RecoveredFleet {
     pub dump_created_at: Timestamp,
     /// The number of later changes that the journal had.
     pub journal_entries: usize,
+    /// The time of the last of these changes, or else of the dump.
+    pub last_change_at: Timestamp,
     pub clusters: u64,
     /// One message for each thing that could not be restored.
     pub warnings: Vec<String>,
@@ -60,6 +65,15 @@ pub fn recover_fleet(
         let newest = segments.iter().copied().fold(name.segment, i64::max);
         let entries = bucket.read_segments(name.fleet, segments).await?;
         let journal_entries = entries.len();
+        let change_times =
+            entries.iter().filter_map(|entry| Timestamp::from_millisecond(entry.changed_ms).ok());
+        let last_change_at = change_times.fold(name.created_at, Timestamp::max);
+
+        let newer_dumps = bucket.dumps(Some(name.fleet)).await?;
+        let mut warnings = Vec::new();
+        for dump in newer_dumps.iter().take_while(|dump| **dump != name) {
+            warnings.push(format!("the newer dump {} was skipped", dump.path()));
+        }
 
         let db = ManagerDb::open(&config.database).await?;
         let recover = async {
@@ -69,9 +83,9 @@ pub fn recover_fleet(
             }
 
             let unknown = dump::load(&mut tx, &bytes).await?.into_iter();
-            let mut warnings: Vec<String> = unknown
-                .map(|name| format!("{name} was left out, because it is from a newer release"))
-                .collect();
+            warnings.extend(
+                unknown.map(|name| format!("{name} was left out, because it is from a newer release")),
+            );
             let conflicts = db.replay(&mut tx, entries, newest, now).await?.into_iter();
             warnings
                 .extend(conflicts.map(|subject| format!("a change to {subject} conflicts with other rows")));
@@ -99,12 +113,49 @@ pub fn recover_fleet(
             let fleet = name.fleet;
             let dump_created_at = name.created_at;
             let operator_token = token.plaintext;
-            Ok(RecoveredFleet { fleet, dump_created_at, journal_entries, clusters, warnings, operator_token })
+            Ok(RecoveredFleet {
+                fleet,
+                dump_created_at,
+                journal_entries,
+                last_change_at,
+                clusters,
+                warnings,
+                operator_token,
+            })
         };
 
         let outcome = recover.await;
         db.close().await;
         outcome
+    })
+}
+
+/// Does what [`recover_fleet`] does after the loss of all cells, but in a new SQLite database at `scratch`. Also returns
+/// the clusters that would then be restored from their backups. It reads the bucket, and contacts nothing else.
+///
+/// # Errors
+/// Fails in the cases in which the recovery would.
+pub fn rehearse_recovery<'a>(
+    config: &'a ManagerConfig,
+    fleet: Option<FleetId>,
+    scratch: &'a Path,
+    now: Timestamp,
+) -> BoxFuture<'a, Result<(RecoveredFleet, Vec<RecoveringCluster>), RecoveryError>> {
+    Box::pin(async move {
+        let config = ManagerConfig { database: DatabaseUrl::Sqlite(scratch.to_owned()), ..config.clone() };
+        // With `cells_lost`, it would connect to the cells to check that they are stopped.
+        let recovered = recover_fleet(&config, RecoverOptions { cells_lost: false, fleet }, now).await?;
+
+        let db = ManagerDb::open(&config.database).await?;
+        let list_clusters = async {
+            let mut tx = db.begin().await?;
+            recovery::lose_all_cells(&mut tx, now).await?;
+            tx.commit().await?;
+            db.recovering_clusters(i64::MAX).await
+        };
+        let listed = list_clusters.await;
+        db.close().await;
+        Ok((recovered, listed?.1))
     })
 }
 

@@ -124,6 +124,11 @@ impl ValidDescription {
         });
 
         let text = |address: &Option<HostPort>| address.as_ref().map(ToString::to_string).unwrap_or_default();
+        // A gateway has no gRPC service. Managers connect to its clients' port instead, to probe clusters.
+        let (address, resolved_address) = match subject.role {
+            FleetRole::Gateway => (&self.api_address, api_address),
+            _ => (&self.rpc_address, rpc_address),
+        };
         let member = FleetMember {
             id: subject.id,
             role: subject.role,
@@ -131,7 +136,7 @@ impl ValidDescription {
             zone: subject.zone.clone(),
             host: self.host.clone(),
             dedicated: subject.dedicated,
-            address: text(&self.rpc_address),
+            address: text(address),
             admin_address: text(&self.admin_address),
             build: self.build.clone(),
             certificate_expires_at: certificate.expires_at,
@@ -141,7 +146,7 @@ impl ValidDescription {
         };
 
         let CertificateState { key_hash, ca_bundle_digest, .. } = certificate;
-        let row = MemberRow { member, resolved_address: rpc_address, key_hash, ca_bundle_digest };
+        let row = MemberRow { member, resolved_address, key_hash, ca_bundle_digest };
         Ok(MemberRegistration { row, cell })
     }
 }

@@ -92,6 +92,11 @@ async fn step(state: &OperationsState, placement: &ReplicaPlacement) -> Result<(
         return Ok(());
     }
 
+    if !placement.replicas.joining.iter().all(|cell| state.observed.can_write(*cell)) {
+        let message = "the cell of a new replica is unreachable, or its disk is stalled";
+        report_progress(state, cluster, 20, message).await?;
+        return Err(DriveError::Cell(tonic::Status::unavailable(message)));
+    }
     for cell in &placement.replicas.joining {
         let request = GetMembershipRequest { cluster_id: cluster.to_string() };
         if let Err(status) = membership_client(state, &cells, *cell)?.get_membership(request).await {
@@ -145,7 +150,7 @@ async fn prepare_leader_request(
     let all_cells = [&staying[..], &placement.replicas.leaving[..]].concat();
 
     for cell in state.observed.by_preference(placement.cluster, &all_cells) {
-        if !state.observed.is_reachable(cell) {
+        if !state.observed.can_write(cell) {
             continue;
         }
 

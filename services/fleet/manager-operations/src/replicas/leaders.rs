@@ -51,7 +51,9 @@ async fn run_round(
 ) -> Result<(), DbError> {
     let cells = state.replication.cells.lock().clone();
     let mut fleet = observed_cells(state, &cells);
-    fleet.retain(|_, cell| !cell.dedicated);
+    // Cells with degraded links take no leaders, and give away their own without the manager.
+    fleet
+        .retain(|id, cell| !cell.dedicated && (cell.is_evacuating() || !state.health.has_degraded_link(*id)));
     let leaders_on = |cell: CellId| state.observed.leaders_on(cell) as usize;
     let eligible = fleet.iter().filter(|(_, cell)| cell.reachable && !cell.is_evacuating());
     let mut counts: LeaderCounts = eligible.map(|(id, _)| (*id, leaders_on(*id))).collect();
@@ -91,7 +93,7 @@ async fn run_round(
 
     let cells = &state.db.cells().await?;
     let transfer = |LeaderTransfer { cluster, from, to }| async move {
-        if !state.observed.is_reachable(from) || !state.observed.is_reachable(to) {
+        if !state.observed.can_write(from) || !state.observed.can_write(to) {
             return;
         }
         let Ok(mut leader) = membership_client(state, cells, from) else { return };

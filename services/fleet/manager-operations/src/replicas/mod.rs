@@ -15,6 +15,7 @@ pub mod isolation;
 mod leaders;
 pub mod rebalance;
 pub mod reconcile;
+pub mod zones;
 
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ use fleet_manager_lifecycle::operations::new_operation;
 use fleet_manager_lifecycle::replication::{maintenance, observed_cells, observed_replicas, record_placed};
 use fleet_model::OperationKind;
 use fleet_model::placement::ObservedCells;
-use fleet_model::replication::{MembershipChange, PlanError, plan};
+use fleet_model::replication::{MembershipChange, plan};
 
 use crate::OperationsState;
 
@@ -73,9 +74,18 @@ pub async fn stuck_clusters(state: &OperationsState, cell: CellId) -> Result<Vec
     let mut placements = state.db.placements_on(cell).await?;
     placements.sort_by_key(|placement| placement.cluster);
     let mut stuck = Vec::new();
-    for placement in placements.iter().filter(|placement| !placement.changing) {
-        if let Err(error) = plan(&observed_replicas(state, placement, &fleet), &fleet) {
-            stuck.extend(describe_blocked(state, placement, &error).await?);
+    for placement in &placements {
+        let reason = if placement.changing {
+            let mut targets = placement.replicas.joining.iter().filter_map(|cell| fleet.get(cell));
+            targets.find(|target| !target.reachable).map(|target| {
+                let fault = if target.disk_stalled { "has a stalled disk" } else { "is unreachable" };
+                format!("its new cell {} {fault}", target.name)
+            })
+        } else {
+            plan(&observed_replicas(state, placement, &fleet), &fleet).err().map(|error| error.to_string())
+        };
+        if let Some(reason) = reason {
+            stuck.extend(describe_blocked(state, placement, &reason).await?);
         }
         if stuck.len() == MAX_BLOCKED_LISTED {
             break;
@@ -88,12 +98,12 @@ pub async fn stuck_clusters(state: &OperationsState, cell: CellId) -> Result<Vec
 async fn describe_blocked(
     state: &OperationsState,
     placement: &ReplicaPlacement,
-    error: &PlanError,
+    reason: &str,
 ) -> Result<Option<String>, DbError> {
     Ok(state.db.cluster_row(placement.cluster).await?.map(|row| {
         let cluster = row.cluster;
         let outage = state.observed.unavailable_reason(&cluster);
-        let reason = outage.map_or_else(|| error.to_string(), str::to_owned);
+        let reason = outage.unwrap_or(reason);
         format!("{} of {} ({}): {reason}", cluster.name, cluster.organization, cluster.id)
     }))
 }

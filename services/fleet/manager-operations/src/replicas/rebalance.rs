@@ -80,7 +80,8 @@ impl Rebalancer {
             return Ok("paused by the operator".to_owned());
         }
         if let Some(cell) = unreachable {
-            return Ok(format!("waiting for cell {}, which is unreachable", cell.name));
+            let reason = if cell.disk_stalled { "whose disk is stalled" } else { "which is unreachable" };
+            return Ok(format!("waiting for cell {}, {reason}", cell.name));
         }
         if source.is_none() && repair.is_none() {
             return Ok("balanced".to_owned());
@@ -163,7 +164,7 @@ async fn find_repair(
 pub(super) fn is_stalled(state: &OperationsState, placement: &ReplicaPlacement) -> bool {
     placement.rebalance_started.is_some_and(|started| {
         state.now().duration_since(started).unsigned_abs() > MOVE_TIMEOUT
-            || placement.replicas.joining.iter().any(|cell| !state.observed.is_reachable(*cell))
+            || placement.replicas.joining.iter().any(|cell| !state.observed.can_write(*cell))
     })
 }
 

@@ -141,7 +141,7 @@ impl Reconciler {
                 (task.id(), Instant::now())
             });
             // A change that waits for an unreachable cell must not hold up the others.
-            let can_copy = placement.replicas.joining.iter().all(|cell| state.observed.is_reachable(*cell));
+            let can_copy = placement.replicas.joining.iter().all(|cell| state.observed.can_write(*cell));
             active += usize::from(can_copy && since.elapsed() < SLOW_CHANGE_THRESHOLD);
             self.waiting.remove(&placement.cluster);
         }
@@ -249,7 +249,7 @@ impl Reconciler {
         for placement in self.waiting.values().take(MAX_BLOCKED_LISTED) {
             let replicas = observed_replicas(state, placement, fleet);
             if let Err(error) = plan(&replicas, fleet).and_then(|_| plan_repair(&replicas, fleet)) {
-                blocked.extend(describe_blocked(state, placement, &error).await?);
+                blocked.extend(describe_blocked(state, placement, &error.to_string()).await?);
             }
         }
         Ok(blocked)

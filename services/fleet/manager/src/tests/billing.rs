@@ -18,6 +18,7 @@ scenarios!(
     requests_are_limited_by_rate_and_suspension,
     statements_count_every_second_once,
     an_outage_lowers_the_availability,
+    a_past_outage_is_recorded_once_with_its_own_times,
 );
 
 const RED: &str = "/api/v1/organizations/red";
@@ -266,4 +267,38 @@ async fn an_outage_lowers_the_availability(harness: &Harness) {
     let path = format!("{RED}/clusters/demo/availability");
     let availability = harness.send(&operator, "GET", &path, None).await.expect_status(200).body;
     assert_eq!(availability, json!({"total_seconds": 90, "unavailable_seconds": 90, "percent": 0.0}));
+}
+
+async fn a_past_outage_is_recorded_once_with_its_own_times(harness: &Harness) {
+    use std::collections::HashMap;
+    use std::time::Duration;
+
+    let state = &harness.manager.state;
+    let red = harness.organization("red").await;
+    let id = harness.cluster(red.id, "demo").await;
+    let operator = harness.operator_token().await;
+    harness.advance(1000);
+
+    // A second manager that takes over records the same outage, with a start and an end of its own.
+    for (started_ago, ended_ago, expected) in [(50, 20, 30), (45, 10, 40)] {
+        let recorded = async {
+            loop {
+                let ago = |seconds| tokio::time::Instant::now() - Duration::from_secs(seconds);
+                let down = HashMap::from([(id, Duration::from_secs(started_ago - ended_ago))]);
+                state.outages.update(ago(ended_ago), &down, true);
+                let changed = state.outages.update(ago(ended_ago), &HashMap::new(), true);
+                fleet_manager_lifecycle::meter_queue::notify(state, &changed);
+                tokio::time::sleep(Duration::from_millis(300)).await;
+
+                let path = format!("{RED}/clusters/demo/availability");
+                let availability = harness.send(&operator, "GET", &path, None).await.expect_status(200).body;
+                let actual = availability["unavailable_seconds"].as_u64().unwrap();
+                assert!(actual < 60, "the outage is counted twice: {availability}");
+                if actual + 2 >= expected {
+                    return;
+                }
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), recorded).await.unwrap();
+    }
 }

@@ -134,7 +134,7 @@ async fn the_operator_needs_a_grant(harness: &Harness) {
 
     let grant = harness.send(&operator, "POST", &grants, Some(request)).await.expect_status(201);
     let revoke = format!("{grants}/{}/revoke", grant.text("id"));
-    let revoked = harness.send(&admin, "POST", &revoke, None).await.expect_status(200);
+    let revoked = harness.send(&admin, "POST", &revoke, None).await.expect_status(202);
     assert_eq!(revoked.text("revoked_by"), "ann@red.example");
     harness.send(&operator, "POST", &token, None).await.expect_status(403);
     assert_eq!(harness.manager.state.db.revocations(red.id).await.unwrap()[0].user, grant.text("operator"));

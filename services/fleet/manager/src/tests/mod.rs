@@ -1,7 +1,7 @@
 //! Tests the REST API without a network, by calling a complete manager's router.
 //!
 //! Each behavior is written once and runs on SQLite and on a real PostgreSQL ([`scenario`]). Cells exist only as
-//! rows and never respond, except for the fakes in `adoption`, `isolation` and `scaling`. Behaviors that need a
+//! rows and never respond, except for the fakes in `adoption`, `health`, `isolation` and `scaling`. Behaviors that need a
 //! cell are covered by the end-to-end tests (`tests/`).
 
 #[macro_use]
@@ -15,13 +15,16 @@ mod authorization;
 mod backup_verification;
 mod billing;
 mod bodies;
+mod bulk_operations;
 mod cloud;
 mod cluster_access;
 mod cluster_settings;
 mod cluster_upgrade;
+mod confirmation;
 mod conventions;
 mod deletion;
 mod full_storage;
+mod health;
 mod https;
 mod idempotency;
 mod identity;

@@ -30,6 +30,7 @@ scenarios!(
     recovery_refuses_what_it_cannot_restore,
     lost_cells_are_removed_and_their_clusters_wait,
     cells_restore_what_no_journal_has,
+    a_removed_cell_leaves_with_its_last_replica,
     removed_cells_stay_removed_after_a_restore,
     removed_cells_stay_removed_after_adoption_and_restart,
 );
@@ -291,7 +292,7 @@ impl History {
         harness
             .send(&self.operator, "DELETE", &format!("/api/v1/tokens/{id}"), None)
             .await
-            .expect_status(204);
+            .expect_status(202);
         assert!(revoked_users(harness, self.red).await.contains(&format!("token:{id}")), "{case}");
     }
 }
@@ -475,7 +476,7 @@ async fn cells_restore_what_no_journal_has(site: &mut Site) {
     add_pool(&before, kept, "new").await;
     request_kubeconfig(&before, &token).await;
     let revoked = token_id(&before, &token).await;
-    before.send(&session, "DELETE", &format!("/api/v1/tokens/{revoked}"), None).await.expect_status(204);
+    before.send(&session, "DELETE", &format!("/api/v1/tokens/{revoked}"), None).await.expect_status(202);
     let blue = before.organization("blue").await.id;
     let namesake = confirmed_cluster(&before, red, "shop").await;
     let in_blue = confirmed_cluster(&before, blue, "shop").await;
@@ -539,6 +540,37 @@ async fn listed_cells(harness: &Harness) -> Vec<(CellId, String, CellState)> {
 /// Returns the entry of [`listed_cells`] for a removed cell to which rows still refer.
 fn retired_cell(cell: CellId) -> (CellId, String, CellState) {
     (cell, format!("removed-{}", cell.as_uuid().simple()), CellState::Lost)
+}
+
+async fn a_removed_cell_leaves_with_its_last_replica(site: &mut Site) {
+    let harness = Harness::start(site.database()).await;
+    let state = &harness.manager.state;
+    let id = confirmed_cluster(&harness, harness.organization("red").await.id, "shop").await;
+    let cell = listed_cells(&harness).await[0].0;
+    state.db.remove_fleet_member(FleetMemberId::from_uuid(*cell.as_uuid()), true).await.unwrap();
+    assert_eq!(listed_cells(&harness).await, [retired_cell(cell)]);
+    fleet_manager_lifecycle::feed_reader::catch_up(state).await.unwrap();
+    let mut events = state.observed.subscribe();
+
+    // Nothing can ever delete this stale replica, because the cell's certificate is refused.
+    state.db.mark_replica_stale(id, cell).await.unwrap();
+    assert!(listed_cells(&harness).await.is_empty());
+    assert!(state.db.cell_api_addresses().await.unwrap().is_empty());
+    assert!(state.db.stale_replicas(None).await.unwrap().is_empty());
+
+    let operator = harness.operator_token().await;
+    let status = harness.send(&operator, "GET", "/api/v1/fleet/status", None).await.body;
+    assert!(!status.to_string().contains("removed-"), "{status}");
+    let event = tokio::time::timeout(std::time::Duration::from_secs(30), events.recv()).await;
+    let unfollowed = fleet_manager_lifecycle::observe::CellEvent::Disconnected(cell);
+    assert_eq!(event.expect("the manager still dials the cell").unwrap(), unfollowed);
+
+    // A purge does not wait for the cell, and its receipt still lists the replica.
+    let cluster = state.db.cluster_row(id).await.unwrap().unwrap().cluster;
+    let before_removal = fleet_manager_lifecycle::replication::maintenance::before_removal(state, &cluster);
+    assert!(!before_removal.await.unwrap());
+    assert_eq!(state.db.stale_replicas(Some(id)).await.unwrap().len(), 1);
+    harness.stop().await;
 }
 
 async fn removed_cells_stay_removed_after_a_restore(site: &mut Site) {

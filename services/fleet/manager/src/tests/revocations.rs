@@ -1,5 +1,5 @@
 //! Tests the rows of kubeconfig revocations. No cell responds, so no kubeconfig is issued, but each is
-//! recorded before that step.
+//! recorded before that step. For the same reason, a revocation stays unconfirmed (202).
 
 use std::time::Duration;
 
@@ -76,15 +76,15 @@ async fn demotion_and_removal_revoke_kubeconfigs(harness: &Harness) {
     assert_eq!(state().await, (vec![], first), "a request from another organization revokes nothing");
     harness.advance(10);
     let deleted_ms = harness.now().as_millisecond();
-    harness.send(&ann, "DELETE", &format!("/api/v1/tokens/{deleted_id}"), None).await.expect_status(204);
-    harness.send(&bob, "DELETE", &format!("/api/v1/tokens/{unused}"), None).await.expect_status(204);
+    harness.send(&ann, "DELETE", &format!("/api/v1/tokens/{deleted_id}"), None).await.expect_status(202);
+    harness.send(&bob, "DELETE", &format!("/api/v1/tokens/{unused}"), None).await.expect_status(202);
     assert_eq!(state().await, (vec![(format!("token:{deleted_id}"), deleted_ms)], first + 1));
 
     // A demotion revokes his kubeconfigs and those of his tokens. An unchanged role or a promotion does not.
     harness.advance(10);
     let demoted_ms = harness.now().as_millisecond();
     for role in ["developer", "developer", "admin"] {
-        harness.send(&ann, "PATCH", &bob_path, Some(json!({"role": role}))).await.expect_status(200);
+        harness.send(&ann, "PATCH", &bob_path, Some(json!({"role": role}))).await.expect_status(202);
     }
     let expected = |bob_ms| {
         let mut revocations = vec![
@@ -101,7 +101,7 @@ async fn demotion_and_removal_revoke_kubeconfigs(harness: &Harness) {
     assert_eq!(request_kubeconfig(harness, &bob, None).await, 503);
     harness.advance(10);
     let removed_ms = harness.now().as_millisecond();
-    harness.send(&ann, "DELETE", &bob_path, None).await.expect_status(204);
+    harness.send(&ann, "DELETE", &bob_path, None).await.expect_status(202);
     assert_eq!(state().await, (expected(removed_ms), first + 3));
     assert_eq!(request_kubeconfig(harness, &bob, None).await, 404);
 
@@ -125,7 +125,7 @@ async fn deleting_operator_token_revokes_in_all_organizations(harness: &Harness)
     }
     let id = harness.send(&created, "GET", "/api/v1/session", None).await.body["token"]["id"].clone();
     let id = id.as_str().unwrap();
-    harness.send(&created, "DELETE", &format!("/api/v1/tokens/{id}"), None).await.expect_status(204);
+    harness.send(&created, "DELETE", &format!("/api/v1/tokens/{id}"), None).await.expect_status(202);
     for organization in [red.id, blue.id] {
         let rows = harness.manager.state.db.revocations(organization).await.unwrap();
         assert_eq!(rows.len(), 1);
@@ -160,7 +160,7 @@ async fn revocations_are_bounded(harness: &Harness) {
 
     let id = harness.send(&created, "GET", "/api/v1/session", None).await.body["token"]["id"].clone();
     let id = id.as_str().unwrap();
-    harness.send(&created, "DELETE", &format!("/api/v1/tokens/{id}"), None).await.expect_status(204);
+    harness.send(&created, "DELETE", &format!("/api/v1/tokens/{id}"), None).await.expect_status(202);
 
     let rows = db.revocations(red.id).await.unwrap();
     assert_eq!(rows.len(), 252);
@@ -206,7 +206,7 @@ async fn deleting_a_token_ends_what_it_created(harness: &Harness) {
         harness.send(creator, "POST", "/api/v1/fleet/tokens", Some(body)).await.expect_status(201);
     }
 
-    harness.send(&root, "DELETE", &format!("/api/v1/tokens/{parent_id}"), None).await.expect_status(204);
+    harness.send(&root, "DELETE", &format!("/api/v1/tokens/{parent_id}"), None).await.expect_status(202);
     for (token, expected) in
         [(&root, 200), (&sibling, 200), (&parent, 401), (&child, 401), (&grandchild, 401)]
     {
@@ -241,9 +241,9 @@ async fn invitations_and_join_tokens_end_with_their_creator(harness: &Harness) {
     harness.cluster(red.id, "demo").await;
     let ann = harness.member("red", "ann@red.example", "admin").await;
     let kept = invite(harness, &ann, "kept@red.example").await;
-    for (email, method, body, status) in [
-        ("bob@red.example", "DELETE", None, 204),
-        ("eve@red.example", "PATCH", Some(json!({"role": "developer"})), 200),
+    for (email, method, body) in [
+        ("bob@red.example", "DELETE", None),
+        ("eve@red.example", "PATCH", Some(json!({"role": "developer"}))),
     ] {
         let member = harness.member("red", email, "admin").await;
         let (_, token) = create_token(harness, &member, "admin").await;
@@ -253,7 +253,7 @@ async fn invitations_and_join_tokens_end_with_their_creator(harness: &Harness) {
         harness.send(&member, "POST", join_tokens, Some(json!({}))).await.expect_status(503);
 
         let path = format!("{MEMBERS}/{}", harness.user_id(email).await);
-        harness.send(&ann, method, &path, body).await.expect_status(status);
+        harness.send(&ann, method, &path, body).await.expect_status(202);
         assert!(
             !can_accept(harness, &direct).await && !can_accept(harness, &through_token).await,
             "{method}"

@@ -83,13 +83,13 @@ impl CuttableLink {
 }
 
 /// Two managers, and one cell in each of three zones. The first manager holds the lease.
-struct TestFleet {
-    managers: [Harness; 2],
+pub(super) struct TestFleet {
+    pub(super) managers: [Harness; 2],
     /// The first manager's connection to the database.
     first_database_link: CuttableLink,
-    cells: Vec<(CellId, FakeCell)>,
-    operator: TestCredentials,
-    red: OrgId,
+    pub(super) cells: Vec<(CellId, FakeCell)>,
+    pub(super) operator: TestCredentials,
+    pub(super) red: OrgId,
     ca: Ca,
     tasks: TaskGroup,
     dir: tempfile::TempDir,
@@ -97,7 +97,7 @@ struct TestFleet {
 }
 
 impl TestFleet {
-    async fn start() -> TestFleet {
+    pub(super) async fn start() -> TestFleet {
         base_net::tls::install_crypto_provider();
         let mut postgres = TestPostgres::start().unwrap();
         let tasks = TaskGroup::new();
@@ -149,7 +149,7 @@ impl TestFleet {
         fleet
     }
 
-    fn state(&self, manager: usize) -> &Arc<OperationsState> {
+    pub(super) fn state(&self, manager: usize) -> &Arc<OperationsState> {
         &self.managers[manager].manager.state
     }
 
@@ -169,7 +169,7 @@ impl TestFleet {
     }
 
     /// Creates a ready cluster with three replicas through a manager.
-    async fn create(&self, manager: usize, name: &str) -> ClusterId {
+    pub(super) async fn create(&self, manager: usize, name: &str) -> ClusterId {
         let request = Some(json!({"name": name, "replicas": 3}));
         let created =
             self.managers[manager].send(&self.operator, "POST", CLUSTERS, request).await.expect_status(201);
