@@ -49,6 +49,8 @@ const EXEMPT: &[(&str, &str)] = &[
     ("a stream or a file", "watch_events proxy download_node_binary export_statement get_receipt_key"),
     ("saving an account checks it", "check_cloud_account"),
     ("an operator confirms each deletion", "delete_cloud_orphans"),
+    ("an operator confirms what may be lost", "preview_quorum_recovery recover_quorum"),
+    ("`roadstead_cell_state` declares the state of each of a zone's cells", "get_zone update_zone"),
     ("one item of a data source's list", "get_receipt"),
     (
         "a one-time action on a cluster",

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use fleet_model::confirmation::UnconfirmedChange;
+
 use crate::proto;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,6 +24,12 @@ impl Diagnostic {
 
     pub fn warning(summary: impl Into<String>, detail: impl Into<String>) -> Diagnostic {
         Diagnostic { warning: true, ..Diagnostic::error(summary, detail) }
+    }
+
+    /// Returns the warning about a change of access that some replicas have not confirmed.
+    pub fn unconfirmed(change: &UnconfirmedChange) -> Diagnostic {
+        let detail = format!("The manager reports that {}. You need not apply again.", change.message);
+        Diagnostic::warning("Not confirmed by all replicas", detail)
     }
 
     /// Attaches the diagnostic to an attribute.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use base_backoff::ExponentialBackoff;
 use base_ids::Slug;
-use fleet_client::{ClientError, ManagerClient};
+use fleet_client::{ClientError, ManagerClient, UnconfirmedChanges};
 use jiff::Timestamp;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -138,6 +138,13 @@ pub struct RequestContext {
 impl RequestContext {
     pub fn client(&self) -> &ManagerClient {
         &self.provider.client
+    }
+
+    /// Makes a change that replicas have not confirmed succeed, and adds it to `changes`. It is in force, so the state
+    /// must record it.
+    pub fn with_unconfirmed_changes(mut self, changes: &UnconfirmedChanges) -> RequestContext {
+        self.provider.client = self.provider.client.with_unconfirmed_changes(changes.clone());
+        self
     }
 
     /// Returns the object's `organization`, or else the provider's default.

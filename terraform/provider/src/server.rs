@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use fleet_client::ManagerClient;
+use fleet_client::{ManagerClient, UnconfirmedChanges};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
@@ -233,6 +233,7 @@ impl ProviderService {
     async fn apply_change(
         &self,
         request: &ApplyResourceChangeRequest,
+        unconfirmed: &UnconfirmedChanges,
     ) -> (Option<AttributeMap>, DiagnosticList) {
         let prepare = || -> Result<_, DiagnosticList> {
             let resource = self.resource(&request.type_name).map_err(single_diagnostic)?;
@@ -258,7 +259,7 @@ impl ProviderService {
             let ctx = self
                 .request_context(timeout.unwrap_or_else(|| resource.default_timeout()), &key)
                 .map_err(single_diagnostic)?;
-            Ok((resource, schema, ctx, prior, planned))
+            Ok((resource, schema, ctx.with_unconfirmed_changes(unconfirmed), prior, planned))
         };
 
         let (resource, schema, ctx, prior, planned) = match prepare() {
@@ -424,12 +425,16 @@ impl ProviderService {
         })
     }
 
-    async fn close(&self, request: &CloseEphemeralResourceRequest) -> Result<(), DiagnosticList> {
+    async fn close(
+        &self,
+        request: &CloseEphemeralResourceRequest,
+        unconfirmed: &UnconfirmedChanges,
+    ) -> Result<(), DiagnosticList> {
         let resource = self.ephemeral_resource(&request.type_name).map_err(single_diagnostic)?;
         let private = DynamicValue { msgpack: request.private.clone(), json: Vec::new() };
         let Some(result) = decode(&resource.schema(), Some(&private))? else { return Ok(()) };
         let ctx = self.request_context(READ_TIMEOUT, "").map_err(single_diagnostic)?;
-        resource.close(&ctx, &result).await.map_err(single_diagnostic)
+        resource.close(&ctx.with_unconfirmed_changes(unconfirmed), &result).await.map_err(single_diagnostic)
     }
 
     fn upgrade(&self, request: &UpgradeResourceStateRequest) -> Result<DynamicValue, DiagnosticList> {
@@ -665,7 +670,9 @@ impl Provider for ProviderService {
         &self,
         request: Request<CloseEphemeralResourceRequest>,
     ) -> RpcResult<CloseEphemeralResourceResponse> {
-        let diagnostics = self.close(request.get_ref()).await.err().unwrap_or_default();
+        let unconfirmed = UnconfirmedChanges::default();
+        let mut diagnostics = self.close(request.get_ref(), &unconfirmed).await.err().unwrap_or_default();
+        diagnostics.extend(unconfirmed.take().iter().map(Diagnostic::unconfirmed));
         Ok(Response::new(CloseEphemeralResourceResponse { diagnostics: diagnostics_to_proto(&diagnostics) }))
     }
 
@@ -741,7 +748,10 @@ impl Provider for ProviderService {
         &self,
         request: Request<ApplyResourceChangeRequest>,
     ) -> RpcResult<ApplyResourceChangeResponse> {
-        let (state, diagnostics) = self.apply_change(request.get_ref()).await;
+        let unconfirmed = UnconfirmedChanges::default();
+        let (state, mut diagnostics) = self.apply_change(request.get_ref(), &unconfirmed).await;
+        diagnostics.extend(unconfirmed.take().iter().map(Diagnostic::unconfirmed));
+
         let state = match (state, self.resource(&request.get_ref().type_name)) {
             (Some(state), Ok(resource)) => encode(&resource.schema(), &without_unknown(state)),
             _ => null(),

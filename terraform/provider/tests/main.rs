@@ -146,7 +146,14 @@ output "name" {
     ensure!(refusal.contains("cloud_provider cannot change from local to aws"), "{refusal}");
     terraform.write(&autoscaled)?;
 
-    terraform.ok(&["destroy", "-auto-approve", "-no-color"])?;
+    // A revocation that a replica has not confirmed causes a warning, and leaves nothing in the state.
+    fake.state().unconfirmed_message = Some("acme/shop is missing");
+    let output = terraform.ok(&["destroy", "-auto-approve", "-no-color"])?;
+    ensure!(
+        output.contains("Warning: Not confirmed by all replicas") && output.contains("acme/shop"),
+        "{output}"
+    );
+    assert_eq!(terraform.ok(&["state", "list"])?.trim(), "");
     let state = fake.state();
     ensure!(state.clusters.is_empty() && state.pools.is_empty());
     ensure!(state.tokens.is_empty() && state.join_tokens.is_empty());

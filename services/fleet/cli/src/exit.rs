@@ -1,7 +1,8 @@
 //! Exit codes of the client commands. They are also listed in `roadstead --help`.
 //!
 //! 0 success · 1 failure · 2 invalid usage · 3 not found · 4 forbidden or not signed in · 5 conflict · 6
-//! unavailable or timed out · 78 not or no longer a member of the fleet · 141 standard output was closed.
+//! unavailable or timed out · 7 in force, but not confirmed by all replicas · 78 not or no longer a member of the
+//! fleet · 141 standard output was closed.
 
 use fleet_client::ClientError;
 
@@ -13,6 +14,8 @@ pub const NOT_FOUND: u8 = 3;
 pub const NOT_ALLOWED: u8 = 4;
 pub const CONFLICT: u8 = 5;
 pub const UNAVAILABLE: u8 = 6;
+/// A change of access is in force, but some replicas have not confirmed it. Unlike after 6, a retry is not needed.
+pub const UNCONFIRMED: u8 = 7;
 /// A service cannot run until the operator acts, so neither systemd nor `up` restarts it.
 pub const NOT_A_MEMBER: u8 = 78;
 /// The code that a shell reports for a program ended by SIGPIPE.
@@ -20,7 +23,7 @@ pub const BROKEN_PIPE: u8 = 128 + 13;
 
 /// Shown below `--help`.
 pub const HELP: &str = "Exit codes: 0 success, 1 failure, 2 invalid usage, 3 not found, 4 forbidden or not signed in, 5 \
- conflict, 6 unavailable or timed out, 78 not or no longer a member of the fleet";
+ conflict, 6 unavailable or timed out, 7 in force but not confirmed by all replicas, 78 not or no longer a member of the fleet";
 
 /// An error that the CLI detects itself, without a response from the manager.
 #[derive(Debug, thiserror::Error)]
@@ -84,6 +87,7 @@ fn client_error_code(error: &ClientError) -> u8 {
         ClientError::Unreachable { .. }
         | ClientError::InProgress { .. }
         | ClientError::StillRunning { .. } => UNAVAILABLE,
+        ClientError::Unconfirmed(_) => UNCONFIRMED,
         ClientError::InvalidIdempotencyKey { .. } => USAGE,
         ClientError::InvalidResponse { .. }
         | ClientError::Ca(_)
@@ -124,6 +128,8 @@ mod tests {
             assert_eq!(code(&error), expected, "{status}");
         }
 
+        let unconfirmed = fleet_model::confirmation::UnconfirmedChange::new("revocation", Vec::new());
+        assert_eq!(code(&ClientError::Unconfirmed(unconfirmed).into()), 7);
         assert_eq!(code(&anyhow::anyhow!("no file")), FAILED);
         assert_eq!(code(&OutputError::Closed.into()), 141);
         assert_eq!(code(&OutputError::Io(std::io::Error::other("full")).into()), FAILED);

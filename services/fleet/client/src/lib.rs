@@ -7,6 +7,7 @@
 //! Not here: access to a cluster's Kubernetes API, which uses the cluster's kubeconfig.
 
 mod backup;
+mod confirmation;
 pub mod events;
 mod fleet_members;
 mod identity;
@@ -20,6 +21,7 @@ mod wait;
 use std::time::{Duration, Instant};
 
 use base_ids::{OperationId, Slug};
+use fleet_model::confirmation::UnconfirmedChange;
 use fleet_model::{
     ApiToken, CellInfo, CreateOrganization, CreateToken, CreatedToken, FieldProblem, Operation, Organization,
     Page, Problem,
@@ -29,6 +31,7 @@ use reqwest::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub use confirmation::UnconfirmedChanges;
 pub use lifecycle::cluster_path;
 
 /// Time limit for one request. The manager responds within 10 s.
@@ -49,7 +52,7 @@ pub enum ClientError {
     /// The manager rejected the request with a problem document (RFC 9457).
     #[error("{0}")]
     Problem(Problem),
-    #[error("the manager at {server} is not responding; is `roadstead up` running?")]
+    #[error("the manager at {server} is not responding; check that it runs and is reachable from here")]
     Unreachable {
         server: String,
         #[source]
@@ -63,7 +66,7 @@ pub enum ClientError {
     InvalidResponse {
         server: String,
         #[source]
-        cause: reqwest::Error,
+        cause: Box<dyn std::error::Error + Send + Sync>,
     },
     #[error("the CA certificate is not usable")]
     Ca(#[source] reqwest::Error),
@@ -79,6 +82,9 @@ pub enum ClientError {
     /// The change was accepted, but its operation failed or was canceled.
     #[error("{} of {} {}: {}", .0.kind.as_str(), .0.target, .0.state.as_str(), .0.message)]
     OperationFailed(Box<Operation>),
+    /// A change of access is in force, but some replicas have not confirmed it. The request must not be repeated.
+    #[error("{}", .0.message)]
+    Unconfirmed(UnconfirmedChange),
     /// The wait timed out. The operation continues.
     #[error("{} of {} is still running after {waited_ms} ms ({}%: {})", .operation.kind.as_str(), .operation.target, .operation.progress, .operation.message)]
     StillRunning { operation: Box<Operation>, waited_ms: u128 },
@@ -165,6 +171,7 @@ pub struct ManagerClient {
     ca_source: Option<String>,
     /// The idempotency key for POST requests. If `None`, each request generates a new key.
     idempotency_key: Option<String>,
+    unconfirmed_changes: Option<UnconfirmedChanges>,
 }
 
 impl ManagerClient {
@@ -192,6 +199,7 @@ impl ManagerClient {
             token,
             ca_source: (!ca_pem.is_empty()).then(|| "the given PEM data".to_owned()),
             idempotency_key: None,
+            unconfirmed_changes: None,
         })
     }
 
@@ -211,6 +219,11 @@ impl ManagerClient {
 
     pub fn server(&self) -> &str {
         &self.server
+    }
+
+    /// Returns the API token or the session secret.
+    pub fn credential(&self) -> &str {
+        &self.token
     }
 
     /// Returns a client that sends `key` as its `Idempotency-Key`. A program that was killed can repeat the
@@ -302,7 +315,11 @@ impl ManagerClient {
 
     /// Sends a DELETE request and ignores the body of its response.
     pub async fn delete(&self, path: &str) -> Result<(), ClientError> {
-        self.request(Method::DELETE, path, None::<&()>).await.map(drop)
+        let response = self.request(Method::DELETE, path, None::<&()>).await?;
+        if response.status() == StatusCode::ACCEPTED {
+            self.accepted_body(path, response).await?;
+        }
+        Ok(())
     }
 
     async fn send<T: DeserializeOwned>(
@@ -312,14 +329,32 @@ impl ManagerClient {
         body: Option<&impl Serialize>,
     ) -> Result<T, ClientError> {
         let response = self.request(method, path, body).await?;
-        self.json(response).await
+        if response.status() != StatusCode::ACCEPTED {
+            return self.json(response).await;
+        }
+
+        // Parse bytes, as `json` does, so that `T` needs no second deserializer.
+        let accepted = self.accepted_body(path, response).await?.to_string();
+        serde_json::from_slice(accepted.as_bytes()).map_err(|cause| self.invalid_response(cause.into()))
+    }
+
+    /// Returns the body of a 202, which may say that the change is unconfirmed.
+    async fn accepted_body(
+        &self,
+        path: &str,
+        response: reqwest::Response,
+    ) -> Result<serde_json::Value, ClientError> {
+        let mut body = self.json(response).await?;
+        self.check_confirmed(path, &mut body)?;
+        Ok(body)
     }
 
     async fn json<T: DeserializeOwned>(&self, response: reqwest::Response) -> Result<T, ClientError> {
-        response
-            .json()
-            .await
-            .map_err(|cause| ClientError::InvalidResponse { server: self.server.clone(), cause })
+        response.json().await.map_err(|cause| self.invalid_response(cause.into()))
+    }
+
+    fn invalid_response(&self, cause: Box<dyn std::error::Error + Send + Sync>) -> ClientError {
+        ClientError::InvalidResponse { server: self.server.clone(), cause }
     }
 
     /// Sends a request and retries it if the connection breaks. POST is safe to retry because of its
@@ -430,7 +465,7 @@ impl ManagerClient {
                 detail: message.replace(char::is_control, "?"),
                 errors: Vec::new(),
             }),
-            Err(cause) => ClientError::InvalidResponse { server: self.server.clone(), cause },
+            Err(cause) => self.invalid_response(cause.into()),
         }
     }
 }

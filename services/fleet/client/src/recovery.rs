@@ -2,7 +2,9 @@
 
 use base_ids::Slug;
 use fleet_model::ClusterRef;
-use fleet_model::recovery::{ManagerBackup, RecoveryStatus};
+use fleet_model::recovery::{
+    ManagerBackup, QuorumRecoveryPlan, QuorumRecoveryResult, RecoverQuorum, RecoveryStatus,
+};
 
 use crate::lifecycle::cluster_path;
 use crate::{ClientError, ManagerClient};
@@ -20,7 +22,17 @@ impl ManagerClient {
         self.get("/api/v1/fleet/recovery").await
     }
 
-    /// Starts restoring a cluster whose cells are all lost. It keeps its ID, name and CA.
+    /// Lists the clusters whose majority was on lost cells, and the replica from which each would continue.
+    pub async fn preview_quorum_recovery(&self) -> Result<QuorumRecoveryPlan> {
+        self.get("/api/v1/fleet/quorum-recovery").await
+    }
+
+    /// Continues clusters from the survivors of a preview. Writes that a survivor lacks are lost.
+    pub async fn recover_quorum(&self, request: &RecoverQuorum) -> Result<QuorumRecoveryResult> {
+        self.post("/api/v1/fleet/quorum-recovery", Some(request)).await
+    }
+
+    /// Starts restoring a cluster whose replicas are all damaged or lost. It keeps its ID, name and CA.
     pub async fn rebuild_cluster(
         &self,
         org: &Slug,

@@ -4,10 +4,11 @@ use base_ids::Slug;
 use fleet_model::placement::explain::ClusterPlacement;
 use fleet_model::placement::rebalance::{RebalanceStatus, UpdateRebalance};
 use fleet_model::replication::{CellState, MoveReplica, ResizeCluster, UpdateCell};
+use fleet_model::zone::{UpdateZone, ZoneInfo, ZoneState};
 use fleet_model::{CellInfo, Cluster, ClusterRef, Operation, Organization};
 
 use crate::lifecycle::cluster_path;
-use crate::{ClientError, ManagerClient};
+use crate::{ClientError, ManagerClient, encode_segment};
 
 impl ManagerClient {
     /// Starts changing a cluster to 1, 3 or 5 replicas. Use [`ManagerClient::wait_for_operation`] to wait for
@@ -62,6 +63,16 @@ impl ManagerClient {
     /// Pauses or resumes rebalancing. Operator only.
     pub async fn pause_rebalance(&self, paused: bool) -> Result<RebalanceStatus, ClientError> {
         self.patch("/api/v1/fleet/rebalance", &UpdateRebalance { paused }).await
+    }
+
+    /// Returns a zone's cells, and what a drain would do or has left to do. Operator only.
+    pub async fn zone(&self, zone: &str) -> Result<ZoneInfo, ClientError> {
+        self.get(&format!("/api/v1/zones/{}", encode_segment(zone))).await
+    }
+
+    /// Drains or resumes all cells of a zone that are not marked as lost. Operator only.
+    pub async fn set_zone_state(&self, zone: &str, state: ZoneState) -> Result<ZoneInfo, ClientError> {
+        self.patch(&format!("/api/v1/zones/{}", encode_segment(zone)), &UpdateZone { state }).await
     }
 
     /// Drains a cell, marks it as lost, or returns it to service. [`ManagerClient::cells`] shows the replicas

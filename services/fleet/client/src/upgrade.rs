@@ -1,16 +1,21 @@
-//! Executes a rolling upgrade: restarts one member at a time, and stops on bad health.
+//! Executes a rolling upgrade: restarts one member at a time, and stops on bad health or a bad release.
 //!
 //! Start reading at [`RollingUpgrade::run`]. It keeps no state of its own, so running it again continues an upgrade.
 //!
-//! Not here: the order of the members and the definition of health (`fleet_model::upgrade`).
+//! Not here: the order of the members and the definition of health (`fleet_model::upgrade`), and comparing cells
+//! (`fleet_model::release_check`).
 
+use std::collections::BTreeSet;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use base_ids::Slug;
 use fleet_model::fleet::{FleetMember, FleetRole};
+use fleet_model::release_check::ReleaseCheck;
+use fleet_model::status::FleetStatus;
 use fleet_model::upgrade::{
     CellStopCheck, FleetFormat, UpgradePlanError, UpgradeSnapshot, health_problems, plan, summarize,
+    upgraded_cells,
 };
 use tokio::time::Instant;
 
@@ -19,6 +24,11 @@ use crate::{ClientError, ManagerClient};
 
 /// Interval between health checks. A check of a cell asks all replicas of its clusters.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The probes of a cell fail while it restarts. Its observation begins after this many samples in a row without a
+/// failure, or after `MAX_WARM_UP`, in which a manager has long created its new canary.
+const WARM_UP_SAMPLES: u32 = 3;
+const MAX_WARM_UP: Duration = Duration::from_secs(15);
 
 impl ManagerClient {
     /// Returns the data format that the fleet writes. Operator only.
@@ -41,6 +51,7 @@ impl ManagerClient {
 /// The fleet as an upgrade sees it. [`ManagerClient`] implements it, and so do the tests.
 pub trait UpgradeTarget {
     fn snapshot(&self) -> impl Future<Output = Result<UpgradeSnapshot, ClientError>>;
+    fn status(&self) -> impl Future<Output = Result<FleetStatus, ClientError>>;
     fn check_stop(&self, cell: &Slug) -> impl Future<Output = Result<CellStopCheck, ClientError>>;
 }
 
@@ -49,6 +60,10 @@ impl UpgradeTarget for ManagerClient {
         let (format, members, cells) =
             tokio::try_join!(self.fleet_format(), self.fleet_members(), self.cells())?;
         Ok(UpgradeSnapshot { format, members, cells })
+    }
+
+    async fn status(&self) -> Result<FleetStatus, ClientError> {
+        self.fleet_status().await
     }
 
     async fn check_stop(&self, cell: &Slug) -> Result<CellStopCheck, ClientError> {
@@ -69,6 +84,8 @@ pub enum UpgradeError {
     Command { member: String, source: std::io::Error },
     #[error("stopped after {member}: {problem}; fix this and run the command again, or use --rollback")]
     NotBack { member: String, problem: String },
+    #[error("stopped because version {version} does worse than the previous one: {problem}")]
+    BadRelease { version: String, problem: String },
     #[error("{0} joined or changed during the upgrade; run the command again")]
     Incomplete(String),
 }
@@ -83,6 +100,9 @@ pub struct RollingUpgrade {
     pub timeout: Duration,
     /// Number of replicated clusters that may be without a quorum while a cell restarts.
     pub max_unavailable: u32,
+    /// Time for which the first upgraded cell is compared with the others. Zero skips that, and so does a rollback.
+    /// Both also skip the check that no probe is failing.
+    pub observation_time: Duration,
 }
 
 impl RollingUpgrade {
@@ -98,7 +118,8 @@ impl RollingUpgrade {
     /// progress messages to `report`. Returns the number of restarted members.
     ///
     /// # Errors
-    /// Stops at the first member that cannot be restarted safely, or does not return healthy in time.
+    /// Stops at the first member that cannot be restarted safely, or does not return healthy in time. Stops after the
+    /// first cell if that does worse than the others.
     pub async fn run(
         &self,
         fleet: &impl UpgradeTarget,
@@ -106,8 +127,21 @@ impl RollingUpgrade {
         mut report: impl FnMut(&str),
     ) -> Result<usize, UpgradeError> {
         let steps = self.plan(fleet).await?;
+        let mut must_observe = !self.rollback && !self.observation_time.is_zero();
         for (number, member) in (1..).zip(&steps) {
             let name = format!("{} {}", member.role, member.name);
+            // An earlier run may have stopped because of the upgraded cells, so every run observes them.
+            if must_observe && member.role != FleetRole::Manager {
+                let snapshot = self.wait(&mut report, || async { Ok(Ok(fleet.snapshot().await?)) }).await?;
+                let snapshot =
+                    snapshot.map_err(|problem| UpgradeError::Unhealthy { member: name.clone(), problem })?;
+                let cells = upgraded_cells(&snapshot, &self.version);
+                if !cells.is_empty() {
+                    self.observe(fleet, cells, &name, &mut report).await?;
+                    must_observe = false;
+                }
+            }
+
             report(&format!("[{number}/{}] {name} in zone {}", steps.len(), member.zone));
             let before = self.wait(&mut report, || self.check_before(fleet, member)).await?;
             let before =
@@ -131,6 +165,47 @@ impl RollingUpgrade {
         }
     }
 
+    /// Compares the upgraded `cells` with the others for the observation time. `next_member` waits for the result.
+    async fn observe(
+        &self,
+        fleet: &impl UpgradeTarget,
+        cells: BTreeSet<Slug>,
+        next_member: &str,
+        report: &mut impl FnMut(&str),
+    ) -> Result<(), UpgradeError> {
+        let names: Vec<String> = cells.iter().map(ToString::to_string).collect();
+        let seconds = self.observation_time.as_secs();
+        report(&format!("comparing {} with the other cells for {seconds} s", summarize(&names)));
+
+        let mut check = ReleaseCheck::new(cells);
+        let warm_up_ends = Instant::now() + MAX_WARM_UP;
+        let mut clean_samples = 0;
+        let mut observed_since = None;
+        loop {
+            let status = self.wait(report, || async { Ok(Ok(fleet.status().await?)) }).await?;
+            let status = status
+                .map_err(|problem| UpgradeError::Unhealthy { member: next_member.to_owned(), problem })?;
+            clean_samples = if check.is_clean(&status) { clean_samples + 1 } else { 0 };
+            if clean_samples >= WARM_UP_SAMPLES || Instant::now() >= warm_up_ends {
+                observed_since.get_or_insert_with(Instant::now);
+            }
+
+            if let Some(since) = observed_since {
+                check.add(&status);
+                // Only the whole time gives a fair rate, but lasting failures need no further proof.
+                let is_over = since.elapsed() >= self.observation_time;
+                match check.regression() {
+                    Some(problem) if is_over || check.has_lasting_failure(&status) => {
+                        return Err(UpgradeError::BadRelease { version: self.version.clone(), problem });
+                    }
+                    None if is_over => return Ok(()),
+                    _ => {}
+                }
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Checks that `member` may restart. The inner error is the reason why not.
     async fn check_before(
         &self,
@@ -141,6 +216,15 @@ impl RollingUpgrade {
         let is_down =
             snapshot.members.iter().any(|other| other.id == member.id && snapshot.problem(other).is_some());
         let problems = health_problems(&snapshot);
+        // A rollback or the new version may be the remedy for failing probes.
+        if !self.rollback && !self.observation_time.is_zero() && problems.is_empty() {
+            let failures = fleet.status().await?.probes.failures;
+            let relevant = failures.iter().filter(|failure| !failure.gateway_never_worked);
+            let messages: Vec<String> = relevant.map(ToString::to_string).collect();
+            if !messages.is_empty() {
+                return Ok(Err(format!("{} (--observe 0s skips this check)", summarize(&messages))));
+            }
+        }
         // A rollback exists to bring such a member back.
         let is_repair = self.rollback && is_down;
         if !problems.is_empty() && !is_repair {
@@ -264,9 +348,12 @@ mod tests {
 
     use base_ids::FleetMemberId;
     use fleet_model::Problem;
+    use fleet_model::probes::{CellProbes, ProbeFailure};
     use serde_json::json;
 
     use super::*;
+
+    const OBSERVATION_TIME: Duration = Duration::from_secs(300);
 
     /// A manager and two cells at version 1.
     struct FakeFleet {
@@ -274,6 +361,8 @@ mod tests {
         check: RefCell<CellStopCheck>,
         /// Number of requests that fail before the manager responds again.
         failures: Cell<u32>,
+        probe_failures: Vec<ProbeFailure>,
+        started: Instant,
     }
 
     fn member(role: &str, name: &str) -> FleetMember {
@@ -304,6 +393,31 @@ mod tests {
             Ok(UpgradeSnapshot { format, members: self.members.borrow().clone(), cells: Vec::new() })
         }
 
+        async fn status(&self) -> Result<FleetStatus, ClientError> {
+            let mut status = FleetStatus::default();
+            for cell in self.members.borrow().iter().filter(|member| member.role == FleetRole::Cell) {
+                let is_restarting =
+                    cell.build.version == "slow-start" && self.started.elapsed().as_secs() < 10;
+                let failed = if cell.build.version == "bad" || is_restarting { 2 } else { 0 };
+                status.probes.cells.push(CellProbes {
+                    name: cell.name.clone(),
+                    succeeded: 2 - failed,
+                    failed,
+                });
+                if cell.build.version == "bad" {
+                    let reason = "no response".to_owned();
+                    status.probes.failures.push(ProbeFailure {
+                        gateway: None,
+                        cell: Some(cell.name.clone()),
+                        reason,
+                        gateway_never_worked: false,
+                    });
+                }
+            }
+            status.probes.failures.extend_from_slice(&self.probe_failures);
+            Ok(status)
+        }
+
         async fn check_stop(&self, _: &Slug) -> Result<CellStopCheck, ClientError> {
             Ok(self.check.borrow().clone())
         }
@@ -312,15 +426,26 @@ mod tests {
     impl FakeFleet {
         fn new() -> FakeFleet {
             let members = vec![member("cell", "b"), member("cell", "a"), member("manager", "m")];
-            FakeFleet { members: RefCell::new(members), check: RefCell::default(), failures: Cell::new(0) }
+            FakeFleet {
+                members: RefCell::new(members),
+                check: RefCell::default(),
+                failures: Cell::new(0),
+                probe_failures: Vec::new(),
+                started: Instant::now(),
+            }
         }
 
         /// Returns the restarted members and the outcome. `fault` happens when cell `a` restarts.
         async fn upgrade(&self, version: &str, rollback: bool, fault: &str) -> String {
             let timeout = Duration::from_secs(60);
             let mut restarted = String::new();
-            let upgrade =
-                RollingUpgrade { version: version.to_owned(), rollback, timeout, max_unavailable: 0 };
+            let upgrade = RollingUpgrade {
+                version: version.to_owned(),
+                rollback,
+                timeout,
+                max_unavailable: 0,
+                observation_time: OBSERVATION_TIME,
+            };
 
             let install = async |member: &FleetMember| {
                 restarted += member.name.as_str();
@@ -373,6 +498,50 @@ mod tests {
             fleet.upgrade("2", false, "").await.starts_with(": stopped before cell a: cell a is offline")
         );
         assert_eq!(fleet.upgrade("1", true, "").await, "am: 2 done");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_bad_release_stops_at_the_first_cell_until_it_is_rolled_back() {
+        let fleet = FakeFleet::new();
+        let stopped =
+            "stopped because version bad does worse than the previous one: 100.0 % of the probes of cell a";
+        for restarted in ["ma", ""] {
+            let actual = fleet.upgrade("bad", false, "").await;
+            assert!(actual.starts_with(&format!("{restarted}: {stopped}")), "{actual}");
+        }
+        assert_eq!(fleet.upgrade("1", true, "").await, "am: 2 done");
+        assert!(fleet.started.elapsed() < OBSERVATION_TIME, "neither a clear failure nor a rollback waits");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_good_release_is_observed_once_and_its_restart_does_not_count() {
+        let fleet = FakeFleet::new();
+        assert_eq!(fleet.upgrade("slow-start", false, "").await, "mab: 3 done");
+        assert!((OBSERVATION_TIME..2 * OBSERVATION_TIME).contains(&fleet.started.elapsed()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failing_probes_stop_only_an_observed_upgrade_and_only_if_the_gateway_has_worked() {
+        let stopped = "probes through gateway g fail: no response (--observe 0s skips this check)";
+        for (observation_time, gateway_never_worked, expected) in [
+            (OBSERVATION_TIME, false, Some(stopped)),
+            (OBSERVATION_TIME, true, None),
+            (Duration::ZERO, false, None),
+        ] {
+            let (gateway, reason) = (Some("g".parse().unwrap()), "no response".to_owned());
+            let failure = ProbeFailure { gateway, cell: None, reason, gateway_never_worked };
+            let fleet = FakeFleet { probe_failures: vec![failure], ..FakeFleet::new() };
+            let upgrade = RollingUpgrade {
+                version: "2".to_owned(),
+                rollback: false,
+                timeout: Duration::ZERO,
+                max_unavailable: 0,
+                observation_time,
+            };
+
+            let actual = upgrade.check_before(&fleet, &member("manager", "m")).await.unwrap();
+            assert_eq!(actual.err().as_deref(), expected);
+        }
     }
 
     #[tokio::test]

@@ -330,6 +330,16 @@ impl ManagerFile {
     /// # Errors
     /// Fails if a file cannot be read, or if the address to advertise cannot be determined.
     pub fn to_manager_config(&self) -> Result<ManagerConfig> {
+        let config = self.to_read_only_config()?;
+        Ok(ManagerConfig { id: self.load_or_create_id()?, ..config })
+    }
+
+    /// Like [`ManagerFile::to_manager_config`], for a command that starts no manager. It writes nothing, and the ID is
+    /// random.
+    ///
+    /// # Errors
+    /// Fails in the same cases.
+    pub fn to_read_only_config(&self) -> Result<ManagerConfig> {
         let key_file = self.key_file();
         let fleet_key = FleetKey::load(&key_file).with_context(|| {
             format!(
@@ -395,7 +405,7 @@ impl ManagerFile {
                 .unwrap_or_default(),
             mail: self.mail.as_ref().map(MailSection::to_mail_config).transpose()?,
             sign_up: self.sign_up,
-            id: self.load_or_create_id()?,
+            id: FleetMemberId::generate(),
         })
     }
 

@@ -300,6 +300,7 @@ pub struct GatewayFile {
     pub host: Option<String>,
     pub data_dir: Option<PathBuf>,
     pub listen: Vec<SocketAddr>,
+    pub advertise: Option<HostPort>,
     pub whole_loopback: bool,
     pub admin: PortSection,
     pub proxy_protocol: ProxyProtocolSection,
@@ -315,6 +316,7 @@ impl Default for GatewayFile {
             host: None,
             data_dir: None,
             listen: vec![SocketAddr::from(([0; 4], 443))],
+            advertise: None,
             whole_loopback: false,
             admin: PortSection::default(),
             proxy_protocol: ProxyProtocolSection::default(),
@@ -359,6 +361,11 @@ impl GatewayFile {
         check_rules(path, &[(!file.listen.is_empty(), "listen needs at least one address")])?;
         resolve_paths(&directory, [file.data_dir.as_mut()]);
         Ok(file)
+    }
+
+    /// Returns the port through which managers probe clusters.
+    pub fn client_port(&self) -> Option<Port> {
+        self.listen.first().map(|listen| Port { listen: *listen, advertise: self.advertise.clone() })
     }
 
     pub fn member(&self) -> MemberSettings {

@@ -251,6 +251,38 @@ fn entry_names(directory: &Path) -> Result<Vec<String>> {
     Ok(entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect())
 }
 
+/// Creates the data directory of `service` if it is missing. Root gives the directory to the service's user, if there
+/// is one, because any process manager will run the service as that user.
+pub fn prepare_data_dir(service: impl Into<ServiceUnit>, directory: &Path) -> Result<()> {
+    prepare_data_dir_for(&service.into().user_name(), directory)
+}
+
+fn prepare_data_dir_for(user: &str, directory: &Path) -> Result<()> {
+    if !directory.is_dir() {
+        base_files::ensure_private_dir(directory)?;
+    }
+    let Some(user) = User::from_name(user)?.filter(|_| is_root()) else { return Ok(()) };
+
+    // A directory keeps an owner whom the operator has chosen, and a shared one such as `/srv` stays with root.
+    let metadata = fs::metadata(directory).with_context(|| format!("cannot read {}", directory.display()))?;
+    let is_dedicated = entry_names(directory)?.iter().all(|name| is_own_file(name) || name == "lost+found");
+    if metadata.uid() == 0 && is_dedicated {
+        std::os::unix::fs::chown(directory, Some(user.uid.as_raw()), Some(user.gid.as_raw()))
+            .with_context(|| format!("cannot give {} to the user {}", directory.display(), user.name))?;
+    }
+    Ok(())
+}
+
+/// Returns the command that runs `role` in the foreground. It names the owner of `data_dir` if that is another user,
+/// because files that root creates there would be unreadable for the service.
+pub fn run_command(role: FleetRole, config: &Path, data_dir: &Path) -> String {
+    let owner = fs::metadata(data_dir).ok().map(|metadata| metadata.uid());
+    let other_owner = owner.filter(|uid| *uid != rustix::process::geteuid().as_raw());
+    let user = other_owner.and_then(|uid| User::from_uid(uid.into()).ok().flatten());
+    let prefix = user.map(|user| format!("runuser -u {} -- ", user.name)).unwrap_or_default();
+    format!("{prefix}roadstead {role} run --config {}", config.display())
+}
+
 /// Gives the files that root has just created in `directory` to the directory's owner, who runs the service.
 pub fn give_to_directory_owner(directory: &Path) -> Result<()> {
     let owner = fs::metadata(directory).with_context(|| format!("cannot read {}", directory.display()))?;
@@ -364,6 +396,39 @@ mod tests {
         let hidden = FleetRole::ALL.map(|role| format!("-{}", default_data_dir(role).display()));
         for part in hidden.iter().map(String::as_str).chain(["\nMemoryMax=", "\nCPUQuota=", "\nTasksMax="]) {
             assert!(text.contains(part), "{part}");
+        }
+    }
+
+    #[test]
+    fn root_gives_only_a_directory_of_its_own_to_the_service() {
+        let me = rustix::process::geteuid().as_raw();
+        let nobody = if is_root() { User::from_name("nobody").unwrap().unwrap().uid.as_raw() } else { me };
+        for (user, existing_file, expected) in [
+            ("nobody", None, nobody),
+            ("nobody", Some("fleet.key"), nobody),
+            ("nobody", Some("postgresql"), me),
+            ("no-such-user", None, me),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let data = dir.path().join("data");
+            if let Some(name) = existing_file {
+                fs::create_dir(&data).unwrap();
+                fs::write(data.join(name), "").unwrap();
+            }
+
+            prepare_data_dir_for(user, &data).unwrap();
+            fs::write(data.join("admin.token"), "").unwrap();
+            give_to_directory_owner(&data).unwrap();
+
+            let command = run_command(FleetRole::Manager, Path::new("/m.yaml"), &data);
+            assert_eq!(
+                command.starts_with("runuser -u nobody -- roadstead manager"),
+                expected != me,
+                "{command}"
+            );
+
+            let owners = [data.join("admin.token"), data].map(|path| fs::metadata(path).unwrap().uid());
+            assert_eq!(owners, [expected; 2], "{user} {existing_file:?}");
         }
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use base_clock::SystemClock;
-use base_files::write_private;
+use base_files::{DiskProbe, write_private};
 use base_net::tasks::TaskGroup;
 use fleet_manager::Manager;
 use fleet_model::fleet::FleetRole;
@@ -31,6 +31,7 @@ pub(crate) async fn run(args: &RunOptions) -> Result<()> {
         () = process.signals.recv() => return Ok(()),
     };
     manager.register_metrics(&process.admin);
+    manager.set_disk_probe(DiskProbe::start(layout.root())?);
     maintain_client_files(&file, &manager, &process.tasks)?;
     process.report_ready(&())?;
     process.signals.recv().await;
@@ -58,7 +59,14 @@ pub fn maintain_client_files(file: &ManagerFile, manager: &Manager, tasks: &Task
             if bundle == written {
                 continue;
             }
-            match write_client_files(&file, &stored_url, &bundle) {
+
+            // On a thread of its own, because the disk may be stalled.
+            let arguments = (file.clone(), stored_url.clone(), bundle.clone());
+            let write = tokio::task::spawn_blocking(move || {
+                let (file, url, bundle) = arguments;
+                write_client_files(&file, &url, &bundle)
+            });
+            match write.await.unwrap_or_else(|error| Err(error.into())) {
                 Ok(()) => (written, is_failing) = (bundle, false),
                 Err(error) if !std::mem::replace(&mut is_failing, true) => {
                     tracing::warn!(error = %base_error::chain(&*error), "failed to write the fleet CA file for client commands; will retry");

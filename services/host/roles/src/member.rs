@@ -155,6 +155,8 @@ pub fn cell_id(member: &Member) -> CellId {
 pub(crate) async fn run_gateway(args: &RunOptions) -> Result<()> {
     let file = GatewayFile::load(&args.config_path(FleetRole::Gateway))?;
     let mut settings = file.member();
+    // The fleet of `up` has one machine, and should be quiet when unused. Without an address, nothing probes it.
+    settings.api = file.client_port().filter(|_| !args.supervised);
     let (mut process, member) = start_process(args, &mut settings).await?;
 
     let config = GatewayConfig {
@@ -171,6 +173,7 @@ pub(crate) async fn run_gateway(args: &RunOptions) -> Result<()> {
         () = process.signals.recv() => return Ok(()),
     };
     gateway.register_metrics(&process.admin);
+    gateway.register_readiness_check(&process.admin);
     process.report_ready(&())?;
 
     let outcome = serve_until_stopped(&mut process, &member).await;

@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::{Path, absolute};
 
 use anyhow::{Context, Result, ensure};
-use base_files::{ensure_private_dir, read_text, write_private};
+use base_files::{read_text, write_private};
 use fleet_cli::args::InitArgs;
 use fleet_cli::output::print_line;
 use fleet_manager::DatabaseUrl;
@@ -35,9 +35,7 @@ async fn execute(args: InitArgs) -> Result<()> {
     if let Some(backup) = &file.backup {
         check_backup_store(backup).await?;
     }
-    if !layout.root().is_dir() {
-        ensure_private_dir(layout.root())?;
-    }
+    host_installer::prepare_data_dir(FleetRole::Manager, layout.root())?;
     let service = args
         .install
         .then(|| SystemdService::install(FleetRole::Manager, &path, layout.root()))
@@ -86,7 +84,10 @@ async fn execute(args: InitArgs) -> Result<()> {
     ))?;
     match service {
         Some(service) => print_line(&format!("{}\nnext:", service.start()?))?,
-        None => print_line(&format!("next:\n  roadstead manager run --config {}", path.display()))?,
+        None => {
+            let command = host_installer::run_command(FleetRole::Manager, &path, layout.root());
+            print_line(&format!("next:\n  {command}"))?
+        }
     }
     Ok(print_line(&format!(
         "  roadstead fleet token create --role cell --zone a --data {}",

@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf, absolute};
 
 use anyhow::{Context, Result};
-use base_files::{ensure_private_dir, lock_dir, write_private};
+use base_files::{lock_dir, write_private};
 use fleet_cli::args::EnrollArgs;
 use fleet_cli::exit::CliError;
 use fleet_cli::output::print_line;
@@ -75,7 +75,7 @@ async fn execute(role: FleetRole, mut args: EnrollArgs) -> Result<()> {
     host_installer::give_to_directory_owner(&data_dir)?;
     Ok(print_line(&match service {
         Some(service) => service.start()?,
-        None => format!("start it with: roadstead {role} run --config {}", path.display()),
+        None => format!("start it with: {}", host_installer::run_command(role, &path, &data_dir)),
     })?)
 }
 
@@ -125,9 +125,7 @@ async fn enroll(
     check_options(args, &settings, path)?;
 
     let data_dir = settings.data_dir.clone();
-    if !data_dir.is_dir() {
-        ensure_private_dir(&data_dir)?;
-    }
+    host_installer::prepare_data_dir(unit, &data_dir)?;
     let _lock = lock_dir(&data_dir)?;
     // A member that joins again keeps its name.
     let previous_name = Member::load(&data_dir, &[])?.map(|member| member.name());

@@ -12,3 +12,4 @@ pub mod cell_store;
 pub mod init;
 pub mod join;
 pub mod recover;
+mod rehearsal;

@@ -1,6 +1,6 @@
 //! `roadstead fleet recover`: restores a lost database from the bucket, and prepares this machine as `init` does.
 
-use std::path::absolute;
+use std::path::{Path, absolute};
 
 use anyhow::{Result, ensure};
 use base_files::write_private;
@@ -18,7 +18,17 @@ pub fn run(args: RecoverArgs) -> LocalBoxFuture<'static, Result<()>> {
     Box::pin(execute(args))
 }
 
+/// Fails if the key file is missing. A new key would not decrypt the backups.
+pub(crate) fn require_fleet_key(key_file: &Path) -> Result<()> {
+    ensure!(key_file.exists(), "the fleet key {} is missing; restore your copy of it", key_file.display());
+    Ok(())
+}
+
 async fn execute(args: RecoverArgs) -> Result<()> {
+    if args.rehearse {
+        return crate::rehearsal::run(&args).await;
+    }
+
     if args.install {
         host_installer::check_requirements()?;
     }
@@ -27,7 +37,8 @@ async fn execute(args: RecoverArgs) -> Result<()> {
     let layout = file.layout();
     let key_file = file.key_file();
     let url = file.url()?;
-    ensure!(key_file.exists(), "the fleet key {} is missing; restore your copy of it", key_file.display());
+    require_fleet_key(&key_file)?;
+    host_installer::prepare_data_dir(FleetRole::Manager, layout.root())?;
     let config = file.to_manager_config()?;
     let service = args
         .install
@@ -61,8 +72,12 @@ async fn execute(args: RecoverArgs) -> Result<()> {
     ))?;
     match service {
         Some(service) => print_line(&format!("{}\nnext:", service.start()?))?,
-        None => print_line(&format!("next:\n  roadstead manager run --config {}", path.display()))?,
+        None => {
+            let command = host_installer::run_command(FleetRole::Manager, &path, layout.root());
+            print_line(&format!("next:\n  {command}"))?
+        }
     }
+    print_line("  # start the other managers; on a new machine, run `roadstead fleet init` first")?;
     let data = layout.root().display();
     if args.cells_lost {
         print_line(&format!(

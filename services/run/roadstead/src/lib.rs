@@ -55,7 +55,14 @@ pub fn main(commit: &str) -> ExitCode {
         }
     };
 
-    match runtime.block_on(run(cli, version)) {
+    let is_cluster_command = matches!(cli.command, CliCommand::Client(ClientCommand::Cluster(_)));
+    let outcome = runtime.block_on(run(cli, version));
+    if is_cluster_command {
+        // kubectl waits until its exec plug-in exits, so that must not wait for an abandoned DNS lookup.
+        runtime.shutdown_background();
+    }
+
+    match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if exit::is_broken_pipe(&error) => ExitCode::from(exit::BROKEN_PIPE),
         Err(error) => {

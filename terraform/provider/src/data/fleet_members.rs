@@ -24,7 +24,10 @@ impl DataSource for FleetMembersDataSource {
             Attribute::text("zone", "Failure domain of the member."),
             Attribute::text("host", "Machine on which the member runs."),
             Attribute::bool("dedicated", "Whether the member is a dedicated cell."),
-            Attribute::text("address", "`HOST:PORT` of the member's gRPC service. Null for a gateway."),
+            Attribute::text(
+                "address",
+                "`HOST:PORT` of the member's gRPC service, or at which managers probe a gateway.",
+            ),
             Attribute::text("admin_address", "`HOST:PORT` of the member's admin port. Null if it has none."),
             Attribute::text("version", "Roadstead version that the member runs."),
             Attribute::bool("online", "Whether the member has sent a heartbeat recently."),

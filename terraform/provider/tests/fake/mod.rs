@@ -44,6 +44,8 @@ pub struct ManagerState {
     pub still_running: u32,
     /// If set, every request is rejected with this status.
     pub reject_with: Option<u16>,
+    /// If set, no replica confirms the deletion of an API token, and the response has this message.
+    pub unconfirmed_message: Option<&'static str>,
     /// The state and message of created and updated pools. The default state is `ready`.
     pub pool_state: Option<(&'static str, &'static str)>,
 }
@@ -230,7 +232,11 @@ impl ManagerState {
             }
             ("DELETE", ["tokens", token]) => {
                 self.tokens.retain(|item| item["id"] != **token);
-                (StatusCode::NO_CONTENT, Value::Null)
+                let Some(message) = self.unconfirmed_message else {
+                    return (StatusCode::NO_CONTENT, Value::Null);
+                };
+                let unconfirmed = json!({"message": message, "replica_count": 1, "replicas": []});
+                (StatusCode::ACCEPTED, json!({"unconfirmed": unconfirmed}))
             }
             ("GET", ["fleet", "members"]) => page(&self.members),
             ("GET", ["fleet", "tokens"]) => page(&self.enrollment_tokens),

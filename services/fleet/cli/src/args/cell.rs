@@ -36,27 +36,39 @@ pub enum CellCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// Move leaders and replicas off a cell, and stop placing new ones on it
+    /// Move leaders and replicas off a cell or a whole zone, and stop placing new ones there
     ///
-    /// A replica that no other cell can take stays as a follower, and moves when a cell becomes available.
+    /// A replica that no other cell can take stays as a follower, and moves when a cell becomes available. For a
+    /// zone, the command first shows how many replicas will move and stay, and asks.
     #[command(after_help = examples(&[
         "roadstead cell drain cell-2",
         "roadstead cell drain cell-2 --leaders",
+        "roadstead cell drain --zone b",
     ]))]
     Drain {
         /// Cell name, from `roadstead cell list`
-        cell: Slug,
+        #[arg(required_unless_present = "zone", conflicts_with_all = ["zone", "yes", "dry_run"])]
+        cell: Option<Slug>,
+        /// Drain all cells of this zone
+        #[arg(long)]
+        zone: Option<String>,
+        #[command(flatten)]
+        confirm: super::ConfirmArgs,
         /// Wait only for the leaders of multi-replica clusters to move, not for all replicas
         #[arg(long)]
         leaders: bool,
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Return a drained or replaced cell to service
-    #[command(after_help = examples(&["roadstead cell resume cell-2"]))]
+    /// Return a drained or replaced cell to service, or the drained cells of a zone
+    #[command(after_help = examples(&["roadstead cell resume cell-2", "roadstead cell resume --zone b"]))]
     Resume {
         /// Cell name, from `roadstead cell list`
-        cell: Slug,
+        #[arg(required_unless_present = "zone", conflicts_with = "zone")]
+        cell: Option<Slug>,
+        /// Resume all cells of this zone, except those that are marked as lost
+        #[arg(long)]
+        zone: Option<String>,
     },
     /// Mark a dead cell as lost, and rebuild its replicas on other cells from their peers
     #[command(after_help = examples(&["roadstead cell replace cell-2"]))]
@@ -79,6 +91,9 @@ pub enum CellCommand {
     ]))]
     Inspect(super::InspectArgs),
     /// Recover clusters that have permanently lost their quorum, from the replica on a stopped cell
+    ///
+    /// Prefer `roadstead fleet recover-quorum`, which stops no cell. This command is for a fleet without a manager, and
+    /// for clusters whose other replicas are damaged instead of lost.
     #[command(after_help = examples(&[
         "roadstead cell recover --config .roadstead/cells/cell-1/cell.yaml --cluster 01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10 --force-new-group",
     ]))]

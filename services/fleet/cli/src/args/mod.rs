@@ -39,7 +39,7 @@ pub use fleet::FleetCommand;
 pub use fleet_members::{EnrollmentTokenCommand, FleetMemberCommand, RotateCaArgs};
 pub use monitoring::MonitoringCommand;
 pub use pools::PoolConfigArgs;
-pub use recovery::{FleetRecoveryCommand, RecoverArgs};
+pub use recovery::{ConfirmArgs, FleetRecoveryCommand, RecoverArgs};
 pub use roles::{
     DEFAULT_OPERATOR_EMAIL, EnrollArgs, GatewayCommand, InitArgs, ManagerCommand, ProviderCommand, RunArgs,
 };

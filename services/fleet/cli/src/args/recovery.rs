@@ -17,18 +17,27 @@ pub enum FleetRecoveryCommand {
     Backup(OutputArgs),
     /// Restore a lost database from the bucket
     ///
-    /// Run it on a manager's machine, with the fleet key and an empty database, while no manager is running.
+    /// Run it on a manager's machine, with the fleet key and an empty database, while no manager is running. A
+    /// rehearsal needs only the configuration file, the fleet key and read access to the bucket, and can run at any time.
     #[command(after_help = examples(&[
         "roadstead fleet recover --config /etc/roadstead/manager.yaml",
         "roadstead fleet recover --config /etc/roadstead/manager.yaml --cells-lost --install",
+        "roadstead fleet recover --config /etc/roadstead/manager.yaml --rehearse",
     ]))]
     Recover(RecoverArgs),
     /// Show the last backup of the database, and the clusters that are being restored from theirs
     #[command(after_help = examples(&["roadstead fleet recovery-status"]))]
     RecoveryStatus(OutputArgs),
-    /// Restore a cluster whose cells are all lost from its backup, with the same ID, name and CA
+    /// Continue the clusters whose majority was on lost cells, each from its most advanced replica
     ///
-    /// First mark each of its cells as lost, with `roadstead cell replace`.
+    /// First stop the cells for good, and mark them as lost with `roadstead cell replace`. The command shows what may be
+    /// lost, and asks. The other cells keep running.
+    #[command(after_help = examples(&["roadstead fleet recover-quorum --dry-run", "roadstead fleet recover-quorum"]))]
+    RecoverQuorum(ConfirmArgs),
+    /// Restore a damaged or lost cluster from its backup, with the same ID, name and CA
+    ///
+    /// Each replica must be damaged, or on a cell that `roadstead cell replace` has marked as lost. A damaged cluster is
+    /// rebuilt in place, and its cell keeps the damaged files.
     #[command(after_help = examples(&["roadstead fleet rebuild-cluster prod --org acme"]))]
     RebuildCluster {
         /// Cluster name or ID
@@ -53,4 +62,22 @@ pub struct RecoverArgs {
     /// Also install, enable and start the manager's systemd service. Requires root
     #[arg(long)]
     pub install: bool,
+    /// Change nothing: read the dump, the journal and every cluster's backup, and report what a recovery of the whole
+    /// fleet would restore
+    #[arg(long, conflicts_with_all = ["install", "cells_lost"])]
+    pub rehearse: bool,
+    /// For a rehearsal: the key file of the clusters' backups, if the cells have one of their own, as in `roadstead up`
+    #[arg(long, value_name = "FILE", requires = "rehearse")]
+    pub backup_key: Option<PathBuf>,
+}
+
+/// The options of a command that shows its effects and then asks.
+#[derive(Debug, Args)]
+pub struct ConfirmArgs {
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    pub yes: bool,
+    /// Only show what would happen
+    #[arg(long, conflicts_with = "yes")]
+    pub dry_run: bool,
 }

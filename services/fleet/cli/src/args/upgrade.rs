@@ -9,10 +9,12 @@ use super::verbs::{OutputArgs, parse_duration};
 
 #[derive(Debug, Subcommand)]
 pub enum FleetMaintenanceCommand {
-    /// Upgrade all members, one at a time: the managers first, then zone by zone
+    /// Upgrade all members, one at a time: the managers, one cell as a trial, then zone by zone
     ///
-    /// Each step starts only if the fleet is healthy, and ends when the member is healthy with the new version. Run
-    /// the command again to continue after a stop. A rollback is possible until `roadstead fleet finalize`.
+    /// Each step starts only if the fleet is healthy, and ends when the member is healthy with the new version. If
+    /// the first cell then fails more probes or requests than the others, the upgrade stops and prints the command that
+    /// rolls back. Run the command again to continue after a stop. A rollback is possible until
+    /// `roadstead fleet finalize`.
     #[command(after_help = examples(&[
         "roadstead fleet upgrade --to 0.2.0 --dry-run",
         "roadstead fleet upgrade --to 0.2.0 --command ./install.sh",
@@ -54,6 +56,10 @@ pub struct UpgradeArgs {
     /// Maximum time to wait for health before and after each member
     #[arg(long, default_value = "10m", value_parser = parse_duration, value_name = "TIME")]
     pub timeout: Duration,
+    /// Time for which the first upgraded cell is compared with the others. 0s skips the comparison and ignores
+    /// failing probes
+    #[arg(long, default_value = "5m", value_parser = parse_duration, value_name = "TIME")]
+    pub observe: Duration,
     /// Number of replicated clusters that may be without a quorum while a cell restarts
     #[arg(long, default_value_t = 0, value_name = "CLUSTERS")]
     pub max_unavailable: u32,

@@ -357,6 +357,8 @@ pub enum ClusterCommand {
     #[command(subcommand)]
     Access(super::AccessCommand),
     /// Print a token for the cluster's Kubernetes API that is valid for 15 minutes, as kubectl's exec plug-in
+    ///
+    /// If no manager answers within a second, it prints the last token again while that is valid.
     #[command(after_help = examples(&["roadstead cluster token prod"]))]
     Token {
         /// Cluster name or ID

@@ -51,20 +51,25 @@ const VERIFICATION_COLUMNS: TableColumns<VerifiedBackup> = TableColumns {
     },
 };
 
-/// Prints the results of a verification run, and fails if any backup is unusable.
+/// Prints the results of a verification run, and fails if any backup is unusable or has no result yet.
 pub(super) async fn verify_backups(client: &ManagerClient, output: OutputFormat) -> Result<()> {
     let run = client.verify_backups().await?;
     print_list(output, &run.backups, &VERIFICATION_COLUMNS)?;
-    if run.unfinished > 0 {
-        print_stderr(&format!(
-            "{} more are still being verified; `roadstead fleet status` shows failures",
-            run.unfinished
-        ));
-    } else if run.backups.is_empty() {
+    if run.unfinished == 0 && run.backups.is_empty() {
         print_stderr("nothing was verified: the fleet has no clusters, or backups are disabled");
     }
     let failed = run.backups.iter().filter(|backup| backup.problem.is_some()).count();
-    ensure!(failed == 0, "failed to verify {failed} of {} backups", run.backups.len());
+    let unfinished = match run.unfinished {
+        0 => String::new(),
+        count => format!("; {count} more have no result yet"),
+    };
+    ensure!(failed == 0, "failed to verify {failed} of {} backups{unfinished}", run.backups.len());
+    ensure!(
+        run.unfinished == 0,
+        "backups that have no result yet: {}; their verification continues, and `roadstead fleet status` shows \
+         failures and an unavailable backup store",
+        run.unfinished
+    );
     Ok(())
 }
 

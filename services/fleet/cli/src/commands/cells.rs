@@ -16,8 +16,7 @@ use crate::output::{TableColumns, print_line, print_list, print_stderr, sanitize
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 const STUCK_ADVICE: &str = "`cluster placement` shows why no cell can take a replica; if a cluster has no quorum and its cells \
- or key do not come back, either run `cell recover` on a remaining replica, or run `cell replace` \
- for each of its cells and then `fleet rebuild-cluster` to restore it from its backup";
+ do not come back, run `cell replace` for each of them and then `fleet recover-quorum`";
 
 const CELL_COLUMNS: TableColumns<CellInfo> = TableColumns {
     names: &[
@@ -45,7 +44,9 @@ const CELL_COLUMNS: TableColumns<CellInfo> = TableColumns {
             cell.state.as_str().to_owned(),
             if cell.reachable { "yes" } else { "no" }.to_owned(),
             gibibytes(cell.resources.map(|resources| resources.memory_free_bytes)),
-            if cell.full {
+            if cell.disk_stalled {
+                "stalled".to_owned()
+            } else if cell.full {
                 "full".to_owned()
             } else {
                 gibibytes(cell.resources.map(|resources| resources.disk_free_bytes))
@@ -64,13 +65,20 @@ pub async fn cell(args: CellArgs) -> Result<()> {
         CellCommand::List { output_args } => {
             print_list(output_args.output, &connect(connection)?.client.cells().await?, &CELL_COLUMNS)
         }
-        CellCommand::Drain { cell, leaders, wait } => {
+        CellCommand::Drain { cell: Some(cell), leaders, wait, .. } => {
             evacuate(connection, &cell, CellState::Draining, leaders, &wait).await
+        }
+        CellCommand::Drain { cell: None, zone, confirm, leaders, wait } => {
+            let client = connect(connection)?.client;
+            super::zones::drain(&client, &zone.unwrap_or_default(), &confirm, leaders, &wait).await
         }
         CellCommand::Replace { cell, wait } => {
             evacuate(connection, &cell, CellState::Lost, false, &wait).await
         }
-        CellCommand::Resume { cell } => {
+        CellCommand::Resume { cell: None, zone } => {
+            super::zones::resume(&connect(connection)?.client, &zone.unwrap_or_default()).await
+        }
+        CellCommand::Resume { cell: Some(cell), .. } => {
             connect(connection)?.client.set_cell_state(&cell, CellState::Active).await?;
             Ok(print_line(&format!("cell {cell} accepts replicas and leaders again"))?)
         }

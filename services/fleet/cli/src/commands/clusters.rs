@@ -274,7 +274,7 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
         ClusterCommand::Kubeconfig(args) => super::kubeconfig::run(&fleet, connection, args).await,
         ClusterCommand::Access(command) => super::access::entries(&fleet, command).await,
         ClusterCommand::Token { cluster, org_args } => {
-            super::kubeconfig::print_token(&fleet, &fleet.org(&org_args).await?, &cluster).await
+            super::kubeconfig::print_token(&fleet, &org_args, &cluster).await
         }
         ClusterCommand::JoinCommand { cluster, kubeadm, foreground, expires_in, org_args } => {
             let seconds = expires_in.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX));

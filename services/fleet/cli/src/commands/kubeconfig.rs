@@ -1,6 +1,7 @@
 //! `roadstead cluster kubeconfig`, and `roadstead cluster token`, the exec plug-in that such a kubeconfig runs.
 //!
-//! The plug-in caches nothing, so signing out or losing a role affects the next command.
+//! The plug-in asks a manager every time, so signing out or losing a role affects the next command. It falls back to
+//! its last token only if no manager answers ([`token_cache`]).
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,8 @@ use fleet_model::{Cluster, ClusterRef, CreateKubeconfig};
 use serde_json::{Value, json};
 
 use super::FleetSession;
-use crate::args::{ConnectionArgs, KubeconfigArgs};
+use super::token_cache::{self, BearerToken, CachedToken};
+use crate::args::{ConnectionArgs, KubeconfigArgs, OrgArgs};
 use crate::output::{print_line, print_raw, print_stderr};
 
 const EXEC_API_VERSION: &str = "client.authentication.k8s.io/v1";
@@ -55,9 +57,27 @@ pub(super) async fn run(
     Ok(print_line(&format!("{context} is the current context in {}", path.display()))?)
 }
 
-/// Prints a new token as an `ExecCredential`.
-pub(super) async fn print_token(fleet: &FleetSession, org: &Slug, cluster: &ClusterRef) -> Result<()> {
-    let token = request_token(fleet, org, cluster).await?;
+/// Prints a token as an `ExecCredential`.
+pub(super) async fn print_token(
+    fleet: &FleetSession,
+    org_args: &OrgArgs,
+    cluster: &ClusterRef,
+) -> Result<()> {
+    // Finding the default organization may need the manager too.
+    let request = async {
+        let issued = request_token(fleet, &fleet.org(org_args).await?, cluster).await?;
+        anyhow::Ok(BearerToken { token: issued.token, expires_at: issued.expires_at })
+    };
+    let token = match token_cache::directory() {
+        Some(directory) => {
+            let target = format!("{}/{cluster}", org_args.org.as_ref().map_or("", Slug::as_str));
+            let cached =
+                CachedToken::new(directory, fleet.client.server(), fleet.client.credential(), &target);
+            cached.request_or_reuse(request, jiff::Timestamp::now()).await?
+        }
+        None => request.await?,
+    };
+
     let status = json!({"token": token.token, "expirationTimestamp": format!("{:.0}", token.expires_at)});
     let credential = json!({"apiVersion": EXEC_API_VERSION, "kind": "ExecCredential", "status": status});
     Ok(print_line(&credential.to_string())?)

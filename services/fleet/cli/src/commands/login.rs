@@ -142,7 +142,7 @@ async fn store(args: &LoginArgs, ca_pem: String, token: String, expires_at: Opti
     Ok(print_line(&format!("signed in to {server} as {}", display_name(&identity)))?)
 }
 
-/// Asks the manager to end the session, then deletes the stored login.
+/// Asks the manager to end the session, then deletes the stored login and the exec plug-in's tokens for its fleet.
 ///
 /// If that request fails, for example because the manager is unreachable, the stored login is still deleted
 /// and a warning is printed. The session then stays valid until it expires. A stored API token is never
@@ -162,6 +162,9 @@ pub async fn logout(context: Option<&str>) -> Result<()> {
         }
     }
     super::contexts::remove(&super::contexts::name_of(&saved))?;
+    if let Some(directory) = super::token_cache::directory() {
+        super::token_cache::remove_fleet(&directory, &saved.server)?;
+    }
     Ok(print_line(&format!("signed out of {}", saved.server))?)
 }
 

@@ -98,7 +98,7 @@ pub(super) async fn run(
 }
 
 fn print_status(status: &FleetStatus) -> Result<()> {
-    // The manager notices an unreachable cell within seconds, but missing heartbeats only after 90 s.
+    // The manager notices an unreachable cell within seconds, but a cell's missing heartbeats only after 90 s.
     let is_online = |member: &FleetMember| {
         let is_unreachable = |cell: &CellStatus| cell.name == member.name && !cell.reachable;
         member.online && !(member.role == FleetRole::Cell && status.cells.iter().any(is_unreachable))

@@ -37,6 +37,9 @@ pub async fn run(connection: &ConnectionArgs, verb: FleetRecoveryCommand) -> Res
         FleetRecoveryCommand::RecoveryStatus(output_args) => {
             print_status(output_args.output, &connect(connection)?.client.recovery_status().await?)
         }
+        FleetRecoveryCommand::RecoverQuorum(confirm_args) => {
+            super::quorum_recovery::run(&connect(connection)?.client, &confirm_args).await
+        }
         FleetRecoveryCommand::RebuildCluster { cluster, org_args } => {
             let fleet = connect(connection)?;
             fleet.client.rebuild_cluster(&fleet.org(&org_args).await?, &cluster).await?;

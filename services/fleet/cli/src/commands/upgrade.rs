@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use fleet_client::ManagerClient;
-use fleet_client::upgrade::{RollingUpgrade, run_install_command};
+use fleet_client::upgrade::{RollingUpgrade, UpgradeError, run_install_command};
 use fleet_model::fleet::FleetMember;
 use fleet_model::placement::explain::{CellVerdict, ClusterPlacement};
 use fleet_model::placement::rebalance::RebalanceStatus;
@@ -50,10 +50,7 @@ pub(super) async fn run(connection: &ConnectionArgs, verb: FleetMaintenanceComma
     let client = &connect(connection)?.client;
     match verb {
         FleetMaintenanceCommand::Upgrade(args) => upgrade(client, args).await,
-        FleetMaintenanceCommand::Finalize => Ok(print_line(&format!(
-            "the fleet writes data format {}",
-            client.finalize_upgrade().await?.format
-        ))?),
+        FleetMaintenanceCommand::Finalize => finalize(client).await,
         FleetMaintenanceCommand::Rebalance { pause, resume, output_args } => {
             let status = if pause || resume {
                 client.pause_rebalance(pause).await?
@@ -70,19 +67,70 @@ pub(super) async fn run(connection: &ConnectionArgs, verb: FleetMaintenanceComma
     }
 }
 
+async fn finalize(client: &ManagerClient) -> Result<()> {
+    let previous = client.fleet_format().await?.format;
+    let format = client.finalize_upgrade().await?.format;
+    if format != previous {
+        return Ok(print_line(&format!("the fleet now writes data format {format}"))?);
+    }
+
+    print_line(&format!("nothing was changed: data format {format} is the newest that members support"))?;
+    let members = client.fleet_members().await?;
+    if members.windows(2).any(|pair| pair[0].build.version != pair[1].build.version) {
+        print_stderr("members run different versions; finish the upgrade with `roadstead fleet upgrade`");
+    }
+    Ok(())
+}
+
 async fn upgrade(client: &ManagerClient, args: UpgradeArgs) -> Result<()> {
-    let UpgradeArgs { to: version, command, rollback, dry_run, timeout, max_unavailable } = args;
-    let upgrade = RollingUpgrade { version: version.clone(), rollback, timeout, max_unavailable };
+    let UpgradeArgs { to: version, command, rollback, dry_run, timeout, observe, max_unavailable } = args;
+    let upgrade = RollingUpgrade {
+        version: version.clone(),
+        rollback,
+        timeout,
+        max_unavailable,
+        observation_time: observe,
+    };
     let Some(command) = command.filter(|_| !dry_run) else {
         return print_list(OutputFormat::Table, &upgrade.plan(client).await?, &STEP_COLUMNS);
     };
     let install = async |member: &FleetMember| run_install_command(&command, member, &version).await;
-    let count = upgrade.run(client, install, |message| print_stderr(&sanitize(message))).await?;
+    // The member that is upgraded last still runs the previous version after any stop.
+    let previous = upgrade.plan(client).await?.pop().map(|member| member.build.version).filter(|_| !rollback);
+    let outcome = upgrade.run(client, install, |message| print_stderr(&sanitize(message))).await;
+    if let Err(UpgradeError::BadRelease { .. } | UpgradeError::NotBack { .. } | UpgradeError::Command { .. }) =
+        &outcome
+        && let Some(previous) = previous
+    {
+        let args = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned());
+        print_stderr(&format!("to roll back, run:\n  {}", rollback_command(args, &sanitize(&previous))));
+    }
+
+    let count = outcome?;
     print_line(&format!("all members run version {version}; {count} were restarted"))?;
     if !rollback {
         print_stderr("when you no longer need a rollback, run `roadstead fleet finalize`");
     }
     Ok(())
+}
+
+/// Turns the arguments of an upgrade into the shell command that returns to `version`.
+fn rollback_command(mut args: impl Iterator<Item = String>, version: &str) -> String {
+    let mut words = Vec::new();
+    while let Some(arg) = args.next() {
+        if arg == "--to" {
+            args.next();
+        } else if !arg.starts_with("--to=") {
+            words.push(arg);
+        }
+    }
+    words.extend([format!("--to={version}"), "--rollback".to_owned()]);
+
+    let quote = |word: &String| {
+        let is_plain = word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:=+".contains(&byte));
+        if is_plain && !word.is_empty() { word.clone() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+    };
+    words.iter().map(quote).collect::<Vec<_>>().join(" ")
 }
 
 pub(super) fn print_placement(output: OutputFormat, placement: &ClusterPlacement) -> Result<()> {
@@ -91,4 +139,21 @@ pub(super) fn print_placement(output: OutputFormat, placement: &ClusterPlacement
         print_stderr(&format!("the replicas cannot be placed as desired: {}", sanitize(reason)));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rollback_command_keeps_the_other_arguments_and_quotes_them() {
+        for to in [&["--to", "0.2.0"][..], &["--to=0.2.0"]] {
+            let args = [&["roadstead", "fleet", "upgrade"], to, &["--command", "ssh $ROADSTEAD_HOST 'a b'"]]
+                .concat();
+            assert_eq!(
+                rollback_command(args.into_iter().map(str::to_owned), "0.1.0"),
+                r"roadstead fleet upgrade --command 'ssh $ROADSTEAD_HOST '\''a b'\''' --to=0.1.0 --rollback"
+            );
+        }
+    }
 }

@@ -3,10 +3,11 @@
 import { QueryClientProvider } from "@tanstack/react-query";
 import { RouterProvider } from "@tanstack/react-router";
 import { createRoot } from "react-dom/client";
-import { whenSignedOut } from "./api/http";
+import { whenSignedOut, whenUnconfirmed } from "./api/http";
 import { queryClient, router } from "./router";
 import { sessionQuery } from "./session";
 import "./style.css";
+import { showWarningToast } from "./ui/overlays";
 import { applyTheme, savedTheme } from "./ui/theme";
 
 applyTheme(savedTheme());
@@ -18,6 +19,8 @@ whenSignedOut(() => {
     void router.invalidate();
   }
 });
+
+whenUnconfirmed((message) => showWarningToast("Not confirmed by all replicas", `${message.charAt(0).toUpperCase()}${message.slice(1)}.`));
 
 const root = document.getElementById("root");
 if (!root) throw new Error("index.html has no root element");

@@ -1,5 +1,5 @@
-import { expect, test } from "vitest";
-import { describe as describeError } from "./http";
+import { expect, test, vi } from "vitest";
+import { describe as describeError, request, whenUnconfirmed } from "./http";
 
 test.each([
   [409, '{"type":"about:blank","title":"Conflict","status":409,"detail":"demo exists"}', "Conflict", "demo exists"],
@@ -26,4 +26,17 @@ test("a validation error lists the invalid fields", () => {
     { path: [], detail: "the body is a JSON object" },
   ]);
   expect(describeError(404, "{}").fields).toEqual([]);
+});
+
+test.each([
+  [202, '{"unconfirmed":{"message":"in force","replica_count":1,"replicas":[]}}', ["in force"]],
+  [202, '{"id":"an operation"}', []],
+  [204, null, []],
+])("%i %s reports the changes that replicas have not confirmed", async (status, body, expected) => {
+  const messages: string[] = [];
+  whenUnconfirmed((message) => messages.push(message));
+  vi.stubGlobal("fetch", () => Promise.resolve(new Response(body, { status })));
+  await request("/tokens/1", { method: "DELETE" });
+  vi.unstubAllGlobals();
+  expect(messages).toEqual(expected);
 });

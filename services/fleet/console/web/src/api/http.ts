@@ -6,7 +6,7 @@
  * Not here: the paths themselves (`calls.ts`), streams (`live.ts`, `kube/stream.ts`).
  */
 
-import type { Problem } from "./types";
+import type { Problem, UnconfirmedResponse } from "./types";
 
 /** An invalid request field: its path in the body, and the reason it was rejected. */
 export type FieldProblem = { path: readonly string[]; detail: string };
@@ -34,6 +34,12 @@ export function whenSignedOut(callback: () => void): void {
   onSignedOut = callback;
 }
 
+/** Called with the manager's message when a change of access is in force, but some replicas have not confirmed it. */
+let onUnconfirmed: (message: string) => void = () => {};
+export function whenUnconfirmed(callback: (message: string) => void): void {
+  onUnconfirmed = callback;
+}
+
 type Options = {
   method?: "GET" | "POST" | "PUT" | "PATCH" | "DELETE";
   body?: unknown;
@@ -59,7 +65,10 @@ export async function request<T>(path: string, options: Options = {}): Promise<T
   const response = await send(`/api/v1${path}`, init);
   if (!response.ok) throw await failure(response);
   const text = await response.text();
-  return (text === "" ? undefined : JSON.parse(text)) as T;
+  const body: unknown = text === "" ? undefined : JSON.parse(text);
+  const unconfirmed = response.status === 202 && (body as Partial<UnconfirmedResponse> | undefined)?.unconfirmed;
+  if (unconfirmed) onUnconfirmed(unconfirmed.message);
+  return body as T;
 }
 
 /** Retries on network errors. Any HTTP response, including an error status, is returned to the caller. */

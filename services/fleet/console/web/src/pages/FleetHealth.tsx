@@ -31,7 +31,14 @@ const MEASUREMENTS: readonly (readonly [string, (stats: CellStats) => string | n
 const REMEDIES: Record<string, string> = {
   RoadsteadMemberOffline: "Read the member's log. If it is gone for good, remove it below.",
   RoadsteadCellUnreachable: "Start the cell again. If its disk is lost, run “roadstead cell replace”.",
+  RoadsteadLinkDown: "Check the routes and firewalls between them, in both directions.",
+  RoadsteadLinkDegraded: "Measure loss and delay between the machines, and check their CPU.",
+  RoadsteadManagersDisagree: "Repair that manager's link. Clusters are not affected.",
+  RoadsteadGatewayIsolated: "Take the gateway out of service, and check its network to the cells.",
+  RoadsteadDiskStalled: "Read the kernel's log on that machine, and check its storage.",
+  RoadsteadReplicasNotServing: "Look for a broken link or a stalled disk, and check the cell's CPU.",
   RoadsteadClustersUnavailable: "Bring their cells back. If those are lost, follow the runbook.",
+  RoadsteadClustersDegraded: "Repair the faulty cells. If there are none, add or resume cells.",
   RoadsteadClustersQuarantined: "Find the cause in the table below, then release the cluster.",
   RoadsteadDedicatedCellNeeded: "Add dedicated cells.",
   RoadsteadReplicasWithoutQuorum: "Check the network between the cells.",
@@ -148,7 +155,7 @@ function Cells({ status }: { status: FleetStatus }) {
             <th scope="row">{name}</th>
             <td>{zone}</td>
             <td>
-              <Badge tone={reachable ? "good" : "bad"}>{reachable ? "serving" : "unreachable"}</Badge>
+              <CellBadge status={status} name={name} reachable={reachable} />
             </td>
             {MEASUREMENTS.map(([title, format]) => (
               <td key={title}>{stats ? format(stats) : "–"}</td>
@@ -158,6 +165,15 @@ function Cells({ status }: { status: FleetStatus }) {
       </Table>
     </Card>
   );
+}
+
+function CellBadge({ status, name, reachable }: { status: FleetStatus; name: string; reachable: boolean }) {
+  const report = status.reports?.find((candidate) => candidate.role === "cell" && candidate.name === name);
+  const problem =
+    (!reachable && "unreachable") ||
+    (report?.disk_stalled_seconds && "disk stalled") ||
+    (report?.replicas_not_serving && `${report.replicas_not_serving} not serving`);
+  return <Badge tone={problem ? "bad" : "good"}>{problem || "serving"}</Badge>;
 }
 
 function Members({ status }: { status: FleetStatus }) {

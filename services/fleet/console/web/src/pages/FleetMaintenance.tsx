@@ -80,7 +80,7 @@ function Upgrade({ status }: { status: FleetStatus }) {
       onConfirm={async () => {
         const { format } = await calls.finalizeUpgrade();
         await refreshFleet();
-        showToast("Upgrade finalized", `The fleet writes data format ${format}.`);
+        showToast(format === status.format ? "Nothing was changed" : "Upgrade finalized", `The fleet writes data format ${format}.`);
       }}
     >
       The fleet will write the newest data format that its members support. You can then no longer roll back to a version

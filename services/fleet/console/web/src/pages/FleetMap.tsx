@@ -3,10 +3,10 @@
 import { useState } from "react";
 import * as calls from "../api/calls";
 import { request } from "../api/http";
-import type { CellInfo, CellState } from "../api/types";
+import type { CellInfo, CellState, ZoneInfo, ZoneState } from "../api/types";
 import { bytes } from "../kube/format";
 import { groupBy } from "../live";
-import { Badge, Button, Card, Progress } from "../ui/basics";
+import { Badge, Button, Card, Note, Progress } from "../ui/basics";
 import { Meter } from "../ui/layout";
 import { ConfirmDialog, showErrorToast } from "../ui/overlays";
 import "./clusters.css";
@@ -22,7 +22,10 @@ export function FleetMap() {
               .sort(([a], [b]) => a.localeCompare(b))
               .map(([zone, members]) => (
                 <div key={zone} className="fleet-zone">
-                  <h3>{zone ? `Zone ${zone}` : "No zone"}</h3>
+                  <header>
+                    <h3>{zone ? `Zone ${zone}` : "No zone"}</h3>
+                    {zone && <ZoneActions zone={zone} cells={members} />}
+                  </header>
                   {members.map((cell) => (
                     <CellTile key={cell.id} cell={cell} />
                   ))}
@@ -35,9 +38,50 @@ export function FleetMap() {
   );
 }
 
+function ZoneActions({ zone, cells }: { zone: string; cells: readonly CellInfo[] }) {
+  const path = `/zones/${encodeURIComponent(zone)}`;
+  const hasCell = (desired: CellState) => cells.some(({ state = "active" }) => state === desired);
+  const setState = async (state: ZoneState) => {
+    await request(path, { method: "PATCH", body: { state } });
+    await refreshFleet();
+  };
+  return (
+    <>
+      {hasCell("active") && (
+        <ConfirmDialog title={`Drain the zone ${zone}?`} trigger={<Button aria-label={`Drain zone ${zone}`}>Drain zone</Button>} confirm="Drain" onConfirm={() => setState("draining")}>
+          <Polled label="the effects" id={zone} load={() => request<ZoneInfo>(path)}>
+            {(info) => <ZoneDrainEffects zone={info} />}
+          </Polled>
+        </ConfirmDialog>
+      )}
+      {hasCell("draining") && (
+        <Button aria-label={`Resume zone ${zone}`} onClick={() => void setState("active").catch(showErrorToast)}>
+          Resume zone
+        </Button>
+      )}
+    </>
+  );
+}
+
+function ZoneDrainEffects({ zone: { active_cells, draining_cells, leaders, drain } }: { zone: ZoneInfo }) {
+  return (
+    <div className="stack">
+      <p>
+        This moves {counted(leaders, "leader")} and {counted(drain.moving_replicas, "replica")} off {counted(active_cells.length + draining_cells.length, "cell")}. The zone gets no new replicas until you resume it.
+      </p>
+      {drain.staying_replicas > 0 && <p>No other cell can take {counted(drain.staying_replicas, "replica")}, which will stay.</p>}
+      {drain.dependent_clusters > 0 && <Note tone="busy">After the drain, stopping the zone still makes {counted(drain.dependent_clusters, "cluster")} unavailable.</Note>}
+    </div>
+  );
+}
+
 function CellTile({ cell }: { cell: CellInfo }) {
   const { name, state = "active", resources } = cell;
-  const problem = (state === "lost" && "lost") || (!cell.reachable && "unreachable") || (cell.full && "disk full");
+  const problem =
+    (state === "lost" && "lost") ||
+    (!cell.reachable && "unreachable") ||
+    (cell.disk_stalled && "disk stalled") ||
+    (cell.full && "disk full");
   const setState = async (desired: CellState) => {
     await request(`/cells/${encodeURIComponent(name)}`, { method: "PATCH", body: { state: desired } });
     await refreshFleet();

@@ -169,6 +169,11 @@ export function showToast(title: string, description?: string): void {
   toasts.add({ title, ...(description && { description }), timeout: 5000 });
 }
 
+/** Shows a toast that stays until the user closes it. */
+export function showWarningToast(title: string, description: string): void {
+  toasts.add({ title, description, type: "bad", priority: "high", timeout: 0 });
+}
+
 export function showErrorToast(thrown: unknown): void {
   const error = asApiError(thrown);
   toasts.add({ title: error.title, description: error.detail, type: "bad", priority: "high", timeout: 10_000 });

@@ -1,0 +1,72 @@
+//! `roadstead fleet recover --rehearse`: reads everything that a recovery of the whole fleet needs, and reports the
+//! result.
+//!
+//! The database is restored into a temporary file, and no manager is started on it. Nothing can therefore act on its
+//! members, mail server, webhooks or audit sinks.
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+
+use anyhow::{Context, Result, ensure};
+use base_clock::rfc3339;
+use fleet_cell::BackupReader;
+use fleet_cli::args::{OutputFormat, RecoverArgs};
+use fleet_cli::output::{TableColumns, print_line, print_list};
+use fleet_manager::DatabaseUrl;
+use futures::stream::{self, StreamExt};
+use host_config::ManagerFile;
+
+/// Each read builds a whole cluster in memory.
+const MAX_CONCURRENT_READS: usize = 4;
+
+const COLUMNS: TableColumns<Vec<String>> =
+    TableColumns { names: &["ORGANIZATION", "CLUSTER", "OBJECTS", "RECOVERED TO"], row: Vec::clone };
+
+pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
+    let directory = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
+    let directory = directory.context("failed to create a temporary directory")?;
+    let database = directory.path().join("rehearsal.db");
+    let file = ManagerFile::load(&std::path::absolute(&args.config)?)?;
+    crate::recover::require_fleet_key(&file.key_file())?;
+    let config = file.to_read_only_config()?;
+
+    let now = jiff::Timestamp::now();
+    let (fleet, mut clusters) =
+        fleet_manager::rehearse_recovery(&config, args.fleet_id, &database, now).await?;
+    // This decrypts the fleet CA, as the recovery does.
+    fleet_manager::init_fleet(&DatabaseUrl::Sqlite(database), &config.fleet_key).await?;
+    print_line(&format!(
+        "the database of fleet {} would be recovered to {}, from the dump of {} and {} later changes",
+        fleet.fleet,
+        rfc3339(fleet.last_change_at),
+        rfc3339(fleet.dump_created_at),
+        fleet.journal_entries
+    ))?;
+    for warning in &fleet.warnings {
+        print_line(&format!("warning: {warning}"))?;
+    }
+
+    let settings = config.backup.as_ref().context("the manager has no `backup` section")?;
+    let secrets = fleet_manager::cell_secrets(&config, &Default::default(), false);
+    let reader = BackupReader::open(settings, &secrets, args.backup_key.as_deref())
+        .context("failed to open the clusters' backups")?;
+    clusters.sort_by(|a, b| (&a.organization, &a.name).cmp(&(&b.organization, &b.name)));
+    let reads = stream::iter(&clusters).map(|cluster| reader.read_latest(cluster.id));
+    let outcomes: Vec<_> = reads.buffered(MAX_CONCURRENT_READS).collect().await;
+
+    let mut rows = Vec::new();
+    for (cluster, outcome) in clusters.iter().zip(&outcomes) {
+        let (objects, result) = match outcome {
+            Ok(point) => (point.keys.to_string(), rfc3339(point.last_change_at)),
+            Err(error) => ("-".to_owned(), format!("not recoverable: {}", base_error::chain(error))),
+        };
+        rows.push(vec![cluster.organization.to_string(), cluster.name.to_string(), objects, result]);
+    }
+    print_list(OutputFormat::Table, &rows, &COLUMNS)?;
+
+    let failed = outcomes.iter().filter(|outcome| outcome.is_err()).count();
+    let total = clusters.len();
+    print_line(&format!("{} of {total} clusters would be recovered; nothing was changed", total - failed))?;
+    ensure!(failed == 0, "{failed} of {total} clusters cannot be recovered from their backups");
+    Ok(())
+}
