@@ -107,6 +107,13 @@ function machines({ watched, directory, kubectl }) {
       await checkPage("drain", { fullPage: true });
       await button(tile, "Resume cell-3").click();
       await tile.getByText("active", { exact: true }).waitFor();
+
+      const zone = page.locator(".fleet-zone").filter({ has: tile });
+      await zone.getByRole("button", { name: /^Drain zone/ }).click();
+      await page.getByText(/^This moves \d+ leaders? and \d+ replicas? off/).waitFor();
+      await submitDialog(page, "Drain");
+      await zone.getByRole("button", { name: /^Resume zone/ }).click();
+      await tile.getByText("active", { exact: true }).waitFor();
     }],
     ["an enrollment token is created and deleted", async () => {
       await button(page, "Create token").click();

@@ -1,13 +1,20 @@
-//! Tests access entries with kubectl, through a kubeconfig that runs the exec plug-in.
+//! Tests access entries and outages with kubectl, through a kubeconfig that runs the exec plug-in.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{FleetOptions, Kubectl, TestFleet};
+use dev_testkit::{FleetOptions, Kubectl, TestFleet, TestPostgres, check_time};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::Value;
 
 #[test]
 fn a_developer_gets_one_namespace_through_the_exec_plugin() -> Result<()> {
-    let fleet = TestFleet::start(FleetOptions::default())?;
-    let run = |line: &str| fleet.roadstead(&line.split(' ').collect::<Vec<_>>());
+    let mut postgres = TestPostgres::start()?;
+    let database = Some(postgres.database()?);
+    let fleet = TestFleet::start(FleetOptions { database, ..FleetOptions::default() })?;
+    let run = |line: &str| roadstead(&fleet, line);
     let token: Value = serde_json::from_str(&run("token create ci --role developer --org demo -o json")?)?;
     let token_file = fleet.data().join("ci.token");
     let path = fleet.data().join("ci.kubeconfig");
@@ -26,14 +33,83 @@ fn a_developer_gets_one_namespace_through_the_exec_plugin() -> Result<()> {
     let id = token["id"].as_str().context("no ID")?;
     run(&format!("cluster access create demo ci --principal token:{id} --policy edit --namespace default"))?;
     // A controller aggregates the rules of `edit` shortly after the cluster is created.
-    kubectl.wait_for_output(
-        "-n default auth can-i create secrets",
-        "yes",
-        std::time::Duration::from_secs(60),
-    )?;
+    kubectl.wait_for_output("-n default auth can-i create secrets", "yes", Duration::from_secs(60))?;
     kubectl.ok("-n default create secret generic mine")?;
     expect_forbidden("-n kube-system get secrets")?;
 
+    kubectl_survives_outages(&fleet, &mut postgres, &kubectl)?;
+
     run("cluster access delete demo ci")?;
-    expect_forbidden("-n default get secrets")
+    expect_forbidden("-n default get secrets")?;
+
+    // A paused cell cannot confirm a revocation.
+    let cell = Pid::from_raw(*fleet.children("cell")?.first().context("no cell")?);
+    let output = while_paused(cell, || Ok(fleet.command("token").args(["delete", id]).output()?))?;
+    let message = String::from_utf8(output.stderr)?;
+    ensure!(output.status.code() == Some(7), "{}: {message}", output.status);
+    ensure!(message.contains("the revocation is in force") && message.contains("demo/demo"), "{message}");
+
+    // The manager's refusal removes the stored token.
+    ensure!(stored_token_count(&fleet)? == 1);
+    ensure!(!kubectl.run("-n default get secrets")?.success && stored_token_count(&fleet)? == 0);
+
+    logout_removes_stored_tokens(&fleet)
+}
+
+fn kubectl_survives_outages(fleet: &TestFleet, postgres: &mut TestPostgres, kubectl: &Kubectl) -> Result<()> {
+    let use_cluster = |outage: &str| {
+        let started = Instant::now();
+        let output = kubectl.run("-n default get secret mine")?;
+        ensure!(output.success && output.stderr.contains("using the last token"), "{outage}: {output:?}");
+        check_time(outage, started.elapsed(), Duration::from_millis(1800))
+    };
+
+    // The manager runs in the process of `up`. Its cell and gateway are other processes.
+    while_paused(fleet.pid()?, || use_cluster("kubectl with a paused manager"))?;
+
+    postgres.kill()?;
+    use_cluster("kubectl without a database")?;
+    postgres.restart()?;
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while let Err(error) = roadstead(fleet, "cluster access list demo") {
+        ensure!(Instant::now() < deadline, "the manager does not reconnect: {error}");
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    Ok(())
+}
+
+fn logout_removes_stored_tokens(fleet: &TestFleet) -> Result<()> {
+    let token_file = fleet.data().join("admin.token");
+    roadstead(fleet, &format!("login https://{} --token-file {}", fleet.manager, token_file.display()))?;
+    let run_signed_in = |verb: &str, args: &[&str]| {
+        let output = fleet.bare_command(verb).args(args).env("ROADSTEAD_CONFIG", config(fleet)).output()?;
+        ensure!(output.status.success(), "{verb}: {}", String::from_utf8_lossy(&output.stderr));
+        stored_token_count(fleet)
+    };
+    ensure!(run_signed_in("cluster", &["token", "demo", "--org", "demo"])? == 1);
+    ensure!(run_signed_in("logout", &[])? == 0);
+    Ok(())
+}
+
+/// Runs a command with the test's own configuration directory. A kubeconfig passes that on to the plug-in.
+fn roadstead(fleet: &TestFleet, line: &str) -> Result<String> {
+    let (verb, args) = line.split_once(' ').context("no arguments")?;
+    let output = fleet.command(verb).args(args.split(' ')).env("ROADSTEAD_CONFIG", config(fleet)).output()?;
+    ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+fn config(fleet: &TestFleet) -> PathBuf {
+    fleet.data().join("config")
+}
+
+fn stored_token_count(fleet: &TestFleet) -> Result<usize> {
+    Ok(std::fs::read_dir(config(fleet).join("tokens"))?.count())
+}
+
+fn while_paused<T>(process: Pid, action: impl FnOnce() -> Result<T>) -> Result<T> {
+    kill(process, Signal::SIGSTOP)?;
+    let outcome = action();
+    kill(process, Signal::SIGCONT)?;
+    outcome
 }

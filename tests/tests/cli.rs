@@ -592,7 +592,7 @@ fn user_errors_are_reported(fleet: &TestFleet) -> Result<()> {
     let mut stored: Value = serde_json::from_slice(&std::fs::read(ann.config().join("login.json"))?)?;
     stored["server"] = "https://127.0.0.1:1".into();
     std::fs::write(offline_user.config().join("login.json"), stored.to_string())?;
-    offline_user.run("cluster list")?.fails(6, "is not responding")?;
+    offline_user.run("cluster list")?.fails(6, "is not responding; check that it runs")?;
 
     std::fs::write(offline_user.config().join("login.json"), "{")?;
     offline_user.run("cluster list")?.fails(1, "sign in again")

@@ -128,7 +128,7 @@ async fn issue(client: &ManagerClient, id: &str, action: &str, suffix: &str) -> 
         _ => client.post::<Value>(&target, Some(&body)).await.map(drop),
     };
     match outcome {
-        Ok(()) => Ok(true),
+        Ok(()) | Err(fleet_client::ClientError::Unconfirmed(_)) => Ok(true),
         Err(error) if matches!(error.status(), Some(404 | 409 | 503)) => Ok(false),
         Err(error) => bail!("{action}: {error}"),
     }

@@ -12,6 +12,7 @@ use anyhow::{Context, Result, ensure};
 use dev_testkit::{Kubectl, rerun_in_namespaces};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use serde_json::{Value, json};
 
 /// Long enough for a heartbeat on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -124,6 +125,15 @@ fn is_ready(admin_port: u16) -> Result<bool> {
     Ok(response.starts_with("HTTP/1.1 200"))
 }
 
+fn succeeded_probes() -> Result<f64> {
+    let mut stream = TcpStream::connect(("127.0.0.1", 9440))?;
+    let mut response = String::new();
+    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: admin\r\nConnection: close\r\n\r\n")?;
+    stream.read_to_string(&mut response)?;
+    let prefix = r#"roadstead_manager_probes_total{result="success"} "#;
+    Ok(response.lines().find_map(|line| line.strip_prefix(prefix)).context(prefix)?.parse()?)
+}
+
 fn wait_until(description: &str, mut is_done: impl FnMut() -> bool) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     while !is_done() {
@@ -173,6 +183,17 @@ fn roles_are_set_up_and_run_as_services() -> Result<()> {
     fs::write(&kubeconfig, machine.ok("cluster kubeconfig --certificate blue --org acme")?)?;
     let kubectl = Kubectl::new(&kubeconfig);
     kubectl.ok("create configmap kept")?;
+
+    // The manager writes to the cell's canary through the gateway. Nobody has set that up, and no list shows it.
+    wait_until("several rounds of probes end", || succeeded_probes().is_ok_and(|count| count >= 6.0))?;
+    wait_until("the canary takes writes", || {
+        let status =
+            machine.ok("fleet status -o json").and_then(|json| Ok(serde_json::from_str::<Value>(&json)?));
+        status.is_ok_and(|status| {
+            status["probes"]["cells"] == json!([{"name": "cell-1", "succeeded": 1, "failed": 0}])
+                && status["cells"][0]["stats"]["replicas"]["open"] == 1
+        })
+    })?;
     provider_runs_its_program_until_it_is_removed(&machine)?;
 
     // A stopping gateway fails its health check, but serves during the delay. A second signal ends that.

@@ -1,6 +1,8 @@
 //! Tests the disaster recoveries with real cells on one machine. `production` repeats the main ones on a whole fleet.
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -32,6 +34,7 @@ async fn fleet_survives_an_old_dump_a_lost_database_and_lost_cells() -> Result<(
         let (valid, revoked) = lab.old_dump_catches_up_with_the_cells().await?;
         lab.cell_refuses_rows_that_have_overtaken_it().await?;
         lab.one_cluster_is_rebuilt(&valid).await?;
+        lab.damaged_cluster_is_rebuilt_in_place().await?;
         lab.everything_returns_from_the_bucket(&valid, &revoked).await
     }
     .await;
@@ -97,7 +100,7 @@ impl RecoveryLab {
             .run("fleet rebuild-cluster solo --org acme")
             .err()
             .context("a running cluster was rebuilt")?;
-        ensure!(format!("{refusal:#}").contains("not lost"), "{refusal:#}");
+        ensure!(format!("{refusal:#}").contains("not damaged"), "{refusal:#}");
 
         let client = self.fleet.client()?;
         let solo = self.json("cluster get solo --org acme")?;
@@ -131,12 +134,65 @@ impl RecoveryLab {
         .await
     }
 
+    async fn damaged_cluster_is_rebuilt_in_place(&mut self) -> Result<()> {
+        let cluster = self.json("cluster create hurt --org acme --replicas 1")?;
+        let id = cluster["id"].as_str().context("no id")?;
+        let credential = self.credential("hurt").await?;
+        credential.api.create(CONFIG_MAPS, &json!({"metadata": {"name": "kept"}})).await?;
+        self.wait_for_backup("hurt", &credential).await?;
+        let cells = self.fleet.client()?.cells().await?;
+        let cell = cells.iter().find(|cell| cluster["cells"][0] == cell.id.to_string()).context("no cell")?;
+        let store = self.fleet.data().join(format!("cells/{}/store", cell.name));
+
+        self.fleet.stop()?;
+        fs::write(store.join(format!("checkpoints/{id}.checkpoint")), "garbage")?;
+        self.fleet.restart()?;
+        wait_until("a 503 with the reason", async || {
+            let (status, body) = credential.api.call(Method::GET, CONFIG_MAPS, None).await?;
+            Ok(status == 503 && body.to_string().contains("data is damaged"))
+        })
+        .await?;
+
+        // Without a backup, nothing is set aside.
+        let backup = self.fleet.data().join("backups").join(id);
+        let kept_files = store.join("damaged").join(id);
+        fs::rename(&backup, self.fleet.data().join("away"))?;
+        ensure!(self.run("fleet rebuild-cluster hurt --org acme").is_err() && !kept_files.exists());
+        fs::rename(self.fleet.data().join("away"), &backup)?;
+
+        self.run("fleet rebuild-cluster hurt --org acme")?;
+        wait_for_status(&credential, 200).await?;
+        credential.api.get(&format!("{CONFIG_MAPS}/kept")).await?;
+        self.wait_for_output("fleet recovery-status", "clusters left to restore: 0").await?;
+        ensure!(self.json("cluster get hurt --org acme")?["cells"] == cluster["cells"]);
+        ensure!(fs::read(kept_files.join(format!("1/{id}.checkpoint")))? == b"garbage");
+        ensure!(fs::metadata(kept_files.join(format!("1/{id}.entries")))?.len() > 0);
+
+        // The second link shows what the purge leaves on the disk.
+        let key = self.fleet.data().join("kept-key");
+        fs::hard_link(kept_files.join(format!("1/{id}.key")), &key)?;
+        self.run("cluster delete hurt --org acme --purge --yes")?;
+        ensure!(!kept_files.exists() && fs::read(key)?.iter().all(|byte| *byte == 0));
+        Ok(())
+    }
+
+    fn rehearse(&self) -> Result<String> {
+        let data = self.fleet.data();
+        let data = data.display();
+        self.run(&format!(
+            "fleet recover --rehearse --config {data}/manager.yaml --backup-key {data}/backup.key"
+        ))
+    }
+
     async fn everything_returns_from_the_bucket(
         &mut self,
         valid: &Credential,
         revoked: &Credential,
     ) -> Result<()> {
         self.run("fleet backup")?;
+        let report = self.rehearse()?;
+        ensure!(report.contains("2 of 2 clusters would be recovered") && report.contains("solo"), "{report}");
+
         let broken = self.json("cluster create broken --org acme --replicas 1")?;
         let shop = self.credential("shop").await?;
         self.wait_for_backup("shop", &shop).await?;
@@ -153,6 +209,21 @@ impl RecoveryLab {
             self.fleet.data().join("backups").join(broken["id"].as_str().context("no id")?),
         );
 
+        // The recovery below would refuse a database that the rehearsal had filled.
+        let bucket = read_tree(&self.fleet.data().join("backups"))?;
+        let failure = format!("{:#}", self.rehearse().err().context("a missing backup was not noticed")?);
+        ensure!(failure.contains("1 of 3 clusters cannot be recovered"), "{failure}");
+        ensure!(read_tree(&self.fleet.data().join("backups"))? == bucket, "the rehearsal changed the bucket");
+
+        // A cell that reads a damaged snapshot records that in the manifest. A rehearsal must not.
+        let snapshots = || bucket.iter().filter(|(path, _)| path.to_string_lossy().contains(".snapshot."));
+        snapshots().try_for_each(|(path, _)| fs::write(path, "damaged"))?;
+        let damaged = read_tree(&self.fleet.data().join("backups"))?;
+        let failure = format!("{:#}", self.rehearse().err().context("the damage was not noticed")?);
+        ensure!(failure.contains("3 of 3 clusters cannot be recovered"), "{failure}");
+        ensure!(read_tree(&self.fleet.data().join("backups"))? == damaged, "the rehearsal wrote a manifest");
+        snapshots().try_for_each(|(path, content)| fs::write(path, content))?;
+
         let config = self.fleet.data().join("manager.yaml");
         let output = self.run(&format!("fleet recover --cells-lost --config {}", config.display()))?;
         ensure!(output.contains("clusters: 3"), "{output}");
@@ -164,7 +235,13 @@ impl RecoveryLab {
         wait_for_status(revoked, 401).await?;
         wait_for_status(valid, 200).await?;
         valid.api.get(&format!("{CONFIG_MAPS}/kept")).await?;
-        self.revoke(&shop).await.context("a revocation after the recovery")?;
+
+        // The cluster that cannot be restored cannot confirm a revocation. It holds in the others.
+        let revocation = self.fleet.client()?.delete_token(&shop.token_id).await;
+        let unconfirmed = revocation.err().context("every replica has confirmed")?.to_string();
+        ensure!(unconfirmed.contains("in force") && unconfirmed.contains("acme/broken"), "{unconfirmed}");
+        wait_for_status(&shop, 401).await.context("a revocation after the recovery")?;
+
         self.run("cluster delete broken --org acme --purge --yes")?;
         self.wait_for_output("fleet recovery-status", "clusters left to restore: 0").await
     }
@@ -219,6 +296,20 @@ impl RecoveryLab {
         })
         .await
     }
+}
+
+/// Returns the content of every file below `directory`.
+fn read_tree(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            files.extend(read_tree(&path)?);
+        } else {
+            files.insert(path.clone(), fs::read(path)?);
+        }
+    }
+    Ok(files)
 }
 
 async fn wait_for_status(credential: &Credential, expected: u16) -> Result<()> {

@@ -289,7 +289,7 @@ fn state(list: &Value) -> Result<KeyValueState> {
     list["items"].as_array().context("no items")?.iter().map(version).collect()
 }
 
-fn version(object: &Value) -> Result<(HistoryKey, VersionedValue)> {
+pub fn version(object: &Value) -> Result<(HistoryKey, VersionedValue)> {
     let field = |name: &str| object["data"][name].as_str().with_context(|| format!("no {name} in {object}"));
     Ok((
         field("key")?.parse()?,

@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
+pub use clients::{revision, version};
+
 /// Time limit for any wait. It is far longer than a busy machine needs.
 const LONG_TIMEOUT: Duration = Duration::from_secs(90);
 

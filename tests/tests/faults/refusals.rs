@@ -119,7 +119,8 @@ async fn foreign_certificates(cells: &mut TestCells, cell: usize) -> Result<()> 
         files.set_credentials(&credentials)?;
         cells.start(cell)?;
 
-        cells.wait_for_log(peer, log_offset[peer], &[id, "invalid peer certificate", peer_message]).await?;
+        let name = &format!("cell=cell-{} ", cell + 1);
+        cells.wait_for_log(peer, log_offset[peer], &[name, "invalid peer certificate", peer_message]).await?;
         cells.wait_for_log(cell, log_offset[cell], &[own_message]).await?;
         let api = cells.api(cell)?;
         let (code, body) =

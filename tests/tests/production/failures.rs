@@ -61,7 +61,8 @@ pub fn zone_is_cut_off_and_returns(fleet: &mut ProductionFleet) -> Result<()> {
         // The first request may still use a connection into the lost zone.
         fleet.wait_for_status(&credential.client, 200)?;
         let revoked = Instant::now();
-        fleet.revoke(&credential)?;
+        let message = fleet.revoke_during_outage(&credential)?;
+        ensure!(message.contains("acme/shop in zone a on cell cell-"), "{message}");
         let limit = time_limit(MAX_REVOCATION_DELAY);
         while fleet.status_of(&credential.client)? != 401 && revoked.elapsed() <= limit {}
         check_time("the revocation", revoked.elapsed(), MAX_REVOCATION_DELAY)?;
@@ -131,7 +132,7 @@ pub fn upgrade_and_rollback(fleet: &mut ProductionFleet) -> Result<()> {
             let install =
                 format!("sh service.sh install $ROADSTEAD_MEMBER $ROADSTEAD_VERSION,{min},{max_format}");
             fleet.lab.run(&format!(
-                "roadstead fleet upgrade --to {to} {direction} --timeout 60s --command '{install}'"
+                "roadstead fleet upgrade --to {to} {direction} --observe 3s --timeout 60s --command '{install}'"
             ))?;
             let status = fleet.json("fleet status")?;
             let members = status["members"].as_array().context("no members")?;
@@ -141,6 +142,34 @@ pub fn upgrade_and_rollback(fleet: &mut ProductionFleet) -> Result<()> {
         Ok(())
     })?;
     ensure!(report.failures.is_empty(), "{report:?}");
+    wait_until_healthy(&fleet.lab)?;
+    fleet.check_pod_kept_running()
+}
+
+/// Installs a release whose cells fail every write, and runs the command that the upgrade prints.
+pub fn bad_release_stops_at_the_first_cell(fleet: &mut ProductionFleet) -> Result<()> {
+    let current = fleet_model::version::BuildVersion::current();
+    let formats = format!("{},{}", current.min_format, current.max_format);
+    let upgrade = format!(
+        "if roadstead fleet upgrade --to 99.0.0-bad --observe 40s --timeout 60s \
+         --command 'sh service.sh install $ROADSTEAD_MEMBER $ROADSTEAD_VERSION,{formats}' 2>&1; then exit 1; fi"
+    );
+    let upgraded = |fleet: &ProductionFleet| -> Result<Vec<String>> {
+        let members = fleet.json("fleet members")?;
+        let members = members["items"].as_array().context("no members")?.iter();
+        let upgraded = members.filter(|member| member["build"]["version"] != current.version.as_str());
+        Ok(upgraded.map(|member| member["name"].as_str().unwrap_or_default().to_owned()).collect())
+    };
+
+    let output = fleet.lab.run(&upgrade)?;
+    ensure!(output.contains("of the probes of cell cell-1 failed"), "{output}");
+    ensure!(upgraded(fleet)? == ["cell-1", "manager-1", "manager-2"], "{output}");
+    let status = fleet.lab.run("roadstead fleet status")?;
+    ensure!(status.contains("probes of cell cell-1 fail: writes fail with status 500"), "{status}");
+
+    let rollback = output.lines().find(|line| line.ends_with("--rollback")).context(output.clone())?;
+    fleet.lab.run(rollback)?;
+    ensure!(upgraded(fleet)?.is_empty(), "{rollback} has not rolled back all members");
     wait_until_healthy(&fleet.lab)?;
     fleet.check_pod_kept_running()
 }

@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 
-use super::lab::{Lab, MACHINES, eventually, machines, yaml_lines};
+use super::lab::{Lab, MACHINES, eventually, machines, yaml_lines, zone_of};
 
 /// Returns the shell code blocks below a heading of the operator guide.
 ///
@@ -43,7 +43,7 @@ pub fn set_up_fleet(lab: &mut Lab) -> Result<()> {
 
 /// Writes the guide's configuration for `manager`, with the test's bucket.
 pub fn configure_manager(lab: &Lab, manager: &str, configure: &str) -> Result<()> {
-    let zone = MACHINES.iter().find(|(name, _)| *name == manager).context("an unknown machine")?.1;
+    let zone = zone_of(manager);
     let options = format!("  options:\n{}", yaml_lines(&lab.s3.options(), "    "));
     let script = configure
         .replace("manager-1", manager)
@@ -104,6 +104,11 @@ pub fn wait_until_healthy(lab: &Lab) -> Result<()> {
                 (online, reachable) == (MACHINES.len(), 6),
                 "{manager}: {online} online, {reachable} reachable"
             );
+
+            let probed =
+                metrics.lines().filter(|line| line.starts_with("roadstead_fleet_probes_failing{")).count();
+            let failing = count("roadstead_fleet_probes_failing{");
+            ensure!((probed, failing) == (6, 0), "{manager}: {probed} cells are probed, {failing} fail");
 
             for name in ["roadstead_fleet_clusters_degraded ", "roadstead_fleet_clusters_unavailable "] {
                 let line = metrics.lines().find(|line| line.starts_with(name)).context(name)?;

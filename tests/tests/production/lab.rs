@@ -2,7 +2,7 @@
 //!
 //! The test's own network namespace is the operator's workstation. It also runs PostgreSQL, S3 and DNS, which
 //! are in no zone. Each zone is a bridge with one uplink to the workstation's bridge. Each machine has its own
-//! network, host name, `/etc` and `/var/lib`.
+//! network, host name and `/etc`, and its own disk for `/var/lib`.
 //!
 //! Not here: systemd, which cannot run once for each machine. `service.sh` starts and stops the processes.
 
@@ -17,6 +17,8 @@ use anyhow::{Context, Result, bail, ensure};
 use dev_testkit::{Kubectl, S3Server, TestPostgres, binary_under_test, output_of, spawn_child};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+
+use super::disks::Disks;
 
 /// The address of the workstation, and so of PostgreSQL, S3 and DNS.
 const WORKSTATION: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
@@ -46,6 +48,7 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Lab {
     pub postgres: TestPostgres,
     pub s3: S3Server,
+    pub disks: Disks,
     dns: Child,
     dir: tempfile::TempDir,
 }
@@ -58,6 +61,10 @@ pub fn machines(role: &str) -> impl Iterator<Item = &'static str> {
 pub fn address_of(machine: &str) -> Ipv4Addr {
     let index = MACHINES.iter().position(|(name, _)| *name == machine).expect("a known machine");
     Ipv4Addr::new(10, 77, 0, 10 + index as u8)
+}
+
+pub fn zone_of(machine: &str) -> &'static str {
+    MACHINES.iter().find(|(name, _)| *name == machine).expect("a known machine").1
 }
 
 /// Calls `check` until it succeeds. After [`WAIT_TIMEOUT`], returns its last error.
@@ -99,6 +106,8 @@ impl Lab {
              ip link add core up address 02:00:00:00:00:01 type bridge; ip address add {WORKSTATION}/24 dev core
              ip link add lan up type bridge; ip address add {NAT_ROUTER}/24 dev lan
              echo 1 > /proc/sys/net/ipv4/ip_forward
+             # Otherwise each bridge would claim the workstation's address, with a MAC address that changes with its ports.
+             echo 1 > /proc/sys/net/ipv4/conf/all/arp_ignore
              # Otherwise NAT would see each packet again on the zone's bridge.
              [ ! -d /proc/sys/net/bridge ] || echo 0 > /proc/sys/net/bridge/bridge-nf-call-iptables
              nft 'table ip nat {{ chain out {{ type nat hook postrouting priority 100; ip saddr {NAT_ROUTER}/24 oifname core masquerade; }}; }}'\n"
@@ -112,11 +121,13 @@ impl Lab {
             );
         }
 
+        let disks = Disks::connect()?;
         for (name, zone) in MACHINES {
+            let device = disks.create(name)?;
             script += &format!(
                 "ip netns add {name}; ip link add {name} up master zone-{zone} type veth peer name eth0 netns {name}
                  ip -n {name} address add {}/24 dev eth0; ip -n {name} link set eth0 up; ip -n {name} link set lo up
-                 sh service.sh wipe {name}\n",
+                 mkdir -p {name}/var/lib; mount {device} {name}/var/lib; sh service.sh wipe {name}\n",
                 address_of(name)
             );
         }
@@ -139,7 +150,7 @@ impl Lab {
 
         let postgres = TestPostgres::start_on(WORKSTATION)?;
         let s3 = S3Server::start(WORKSTATION.into(), &[])?;
-        Ok(Lab { postgres, s3, dns, dir })
+        Ok(Lab { postgres, s3, disks, dns, dir })
     }
 
     /// Returns a path in the workstation's working directory.
@@ -212,6 +223,7 @@ impl Drop for Lab {
     fn drop(&mut self) {
         // The processes would end with the namespace, but until then they would write into the directory.
         let _ = self.service("kill", machines(""));
+        let _ = self.run("umount --lazy */var/lib");
         let _ = self.dns.kill();
         let _ = self.dns.wait();
     }

@@ -2,7 +2,8 @@
 //! S3, DNS, and a node behind NAT.
 //!
 //! The fleet is built with the operator guide's commands (`guide`) in network namespaces (`lab`). It then goes
-//! through the events in [`EVENTS`], one after another, because building it takes longer than most of them.
+//! through the events in [`EVENTS`], one after another, because building it takes longer than most of them. The
+//! fault matrix (`matrix`) uses the same fleet.
 //!
 //! - `ROADSTEAD_SCENARIO=zone,upgrade` runs only these events.
 //! - `ROADSTEAD_TEST_LOGS=DIR` keeps the logs of all processes.
@@ -10,9 +11,11 @@
 //! Requires root and the tools that `cargo xtask packages` installs.
 
 mod clock;
+mod disks;
 mod failures;
 mod guide;
 mod lab;
+mod matrix;
 mod monitoring;
 mod probe;
 mod recovery;
@@ -31,12 +34,14 @@ use probe::{CONFIG_MAPS, ClusterClient, Probe, ProbeReport};
 type Event = fn(&mut ProductionFleet) -> Result<()>;
 
 /// The clock comes last, because the test's own clients keep the real time.
-const EVENTS: [(&str, Event); 10] = [
+const EVENTS: [(&str, Event); 12] = [
     ("refusals", failures::bad_joins_are_refused),
     ("monitoring", monitoring::metrics_match_the_alerts_and_the_reference),
     ("zone", failures::zone_is_cut_off_and_returns),
+    ("matrix", matrix::sample_of_cases_passes),
     ("kills", failures::processes_are_killed),
     ("upgrade", failures::upgrade_and_rollback),
+    ("bad-release", failures::bad_release_stops_at_the_first_cell),
     ("deletion", recovery::deleted_cluster_is_brought_back),
     ("old-dump", recovery::database_is_restored_from_an_old_dump),
     ("lost-database", recovery::database_is_lost),
@@ -44,22 +49,24 @@ const EVENTS: [(&str, Event); 10] = [
     ("clock", clock::four_hundred_days_pass),
 ];
 
-/// The slowest events. The test in `crate::recovery` covers the same disasters on one machine.
-const LONG_EVENTS: [&str; 2] = ["old-dump", "lost-fleet"];
+/// The slowest events. The test in `crate::recovery` covers the same disasters on one machine, and the tests of
+/// `fleet-client` a bad release.
+const LONG_EVENTS: [&str; 3] = ["bad-release", "old-dump", "lost-fleet"];
 
 #[test]
 fn fleet_in_three_zones_survives_failures_upgrades_and_time() -> Result<()> {
-    run_on_new_fleet(&EVENTS.into_iter().filter(|(name, _)| !LONG_EVENTS.contains(name)).collect::<Vec<_>>())
+    let events: Vec<_> = EVENTS.into_iter().filter(|(name, _)| !LONG_EVENTS.contains(name)).collect();
+    run_on_new_fleet(|fleet| run_events(fleet, &events))
 }
 
 #[test]
 fn fleet_in_three_zones_survives_every_event_long() -> Result<()> {
-    run_on_new_fleet(&EVENTS)
+    run_on_new_fleet(|fleet| run_events(fleet, &EVENTS))
 }
 
-fn run_on_new_fleet(events: &[(&str, Event)]) -> Result<()> {
+fn run_on_new_fleet(test: impl FnOnce(&mut ProductionFleet) -> Result<()>) -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
-    if let Some(status) = rerun_in_namespaces(&["--net"], "")? {
+    if let Some(status) = rerun_in_namespaces(&["--net"], &disks::start_keeper()?)? {
         ensure!(status.success(), "the test failed in its namespaces");
         return Ok(());
     }
@@ -77,7 +84,7 @@ fn run_on_new_fleet(events: &[(&str, Event)]) -> Result<()> {
 
     let outcome = fleet.add_tenant().context("the first tenant").and_then(|()| {
         eprintln!("the fleet and its first tenant were ready after {:.1?}", started.elapsed());
-        run_events(&mut fleet, events)
+        test(&mut fleet)
     });
     fleet.lab.save_logs()?;
     outcome.inspect_err(|_| eprintln!("{}", fleet.lab.logs()))
@@ -202,6 +209,14 @@ impl ProductionFleet {
 
     fn revoke(&self, credential: &Credential) -> Result<()> {
         self.lab.run(&format!("roadstead token delete {}", credential.id)).map(drop)
+    }
+
+    /// Revokes a credential while a replica cannot confirm that. Returns the command's message.
+    fn revoke_during_outage(&self, credential: &Credential) -> Result<String> {
+        let output =
+            self.lab.run(&format!("roadstead token delete {} 2>&1 || echo exit $?", credential.id))?;
+        ensure!(output.contains("the revocation is in force") && output.ends_with("exit 7"), "{output}");
+        Ok(output)
     }
 
     fn status_of(&self, client: &ClusterClient) -> Result<u16> {

@@ -35,6 +35,8 @@ pub struct ClusterClient {
     http: reqwest::Client,
     /// Opens a new connection for each request. When a gateway dies, all pooled connections to it are dead.
     unpooled: reqwest::Client,
+    ca: reqwest::Certificate,
+    identity: reqwest::Identity,
     pub server: String,
 }
 
@@ -61,7 +63,14 @@ impl ClusterClient {
             http: builder().build()?,
             unpooled: builder().pool_max_idle_per_host(0).build()?,
             server: field("/clusters/0/cluster/server")?.to_owned(),
+            ca,
+            identity,
         })
+    }
+
+    /// Returns a builder for another client with the same credentials.
+    pub fn builder(&self) -> reqwest::ClientBuilder {
+        reqwest::Client::builder().tls_certs_only([self.ca.clone()]).identity(self.identity.clone())
     }
 
     pub fn request(&self, method: Method, path: &str) -> reqwest::RequestBuilder {

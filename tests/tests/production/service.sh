@@ -12,8 +12,9 @@ fake-clock) # Runs a program with the test's clock. It must not share libfaketim
     FAKETIME_CACHE_DURATION=1 FAKETIME_DONT_FAKE_MONOTONIC=1 exec "$@"
   ;;
 wipe) # Replaces the machine's disk with an empty one.
-  rm -rf "$root"
-  mkdir -p "$root/etc" "$root/var/lib"
+  rm -rf "$root/etc" "$root/version"
+  find "$root/var/lib" -mindepth 1 -delete
+  mkdir "$root/etc"
   cp -L /etc/passwd /etc/group /etc/nsswitch.conf /etc/resolv.conf /etc/ld.so.cache "$root/etc"
   mkdir -p "$root/etc/ssl/certs" "$root/etc/roadstead"
   cp -L /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs"
@@ -37,6 +38,8 @@ stop | kill) # Sends SIGTERM or SIGKILL, and waits until the service has exited.
   flock --nonblock "$root.lock" true || kill -s $signal "$(cat "$root.pid")"
   flock "$root.lock" true
   ;;
+pause) kill -s STOP "$(cat "$root.pid")" ;;
+resume) kill -s CONT "$(cat "$root.pid")" ;;
 install) # Restarts the service as the version VERSION,MIN_FORMAT,MAX_FORMAT.
   sh "$0" stop "$machine"
   echo "$1" >"$root/version"

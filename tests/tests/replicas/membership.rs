@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{ApiClient, FleetOptions, TestFleet};
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
 use fleet_client::ManagerClient;
 use fleet_model::{Cluster, CreateCluster};
 use nix::sys::signal::{Signal, kill};
@@ -190,6 +190,54 @@ async fn lose_cells(fleet: &mut TestFleet) -> Result<()> {
     let resumed = format!("{CONFIG_MAPS}?watch=1&timeoutSeconds=5&resourceVersion={version}");
     let output = ApiClient::new(&config)?.request(Method::GET, &resumed).send().await?.text().await?;
     ensure!(output.contains("Expired"), "{output}");
+    recover_quorum_on_a_running_cell(fleet, &cluster, &config).await
+}
+
+async fn recover_quorum_on_a_running_cell(
+    fleet: &TestFleet,
+    cluster: &Cluster,
+    config: &Kubeconfig,
+) -> Result<()> {
+    let client = fleet.client()?;
+    let cells = settled_cells(&client, cluster).await?;
+    let lost = [cells[0], cells[1]];
+    let survivor = pid_of(fleet, cells[2])?;
+    let paused = [PausedCell::cell(fleet, lost[0])?, PausedCell::cell(fleet, lost[1])?];
+    eventually("both cells are unreachable", async || {
+        Ok(client.cells().await?.iter().filter(|cell| !cell.reachable).count() == 2)
+    })
+    .await?;
+    ensure!(
+        run(fleet, "fleet recover-quorum --yes")?.contains("no cluster"),
+        "the cells are not marked as lost"
+    );
+
+    for cell in lost {
+        run(fleet, &format!("cell replace cell-{cell} --wait=false"))?;
+    }
+    let preview = run(fleet, "fleet recover-quorum --dry-run")?;
+    ensure!(preview.contains("2 of 3") && preview.contains(&format!("cell-{}", cells[2])), "{preview}");
+    ensure!(run(fleet, "fleet recover-quorum").is_err(), "it must ask first");
+    ensure!(run(fleet, "fleet recover-quorum --yes")?.contains("recovered 1 cluster"));
+    let written =
+        async || ApiClient::new(config)?.create(CONFIG_MAPS, &config_map("online")).await.map(|_| true);
+    eventually("a write succeeds", written).await?;
+    ensure!(names(&ApiClient::new(config)?).await?.contains("after") && pid_of(fleet, cells[2])? == survivor);
+
+    // The old replicas start again together, and would form a majority.
+    let old_replicas = [direct_client(fleet, lost[0], config)?, direct_client(fleet, lost[1], config)?];
+    for cell in paused {
+        kill(cell.0, Signal::SIGKILL)?;
+    }
+    let deadline = Instant::now() + TIMEOUT;
+    while has_cluster_files(fleet, lost[0], cluster)? || has_cluster_files(fleet, lost[1], cluster)? {
+        for replica in &old_replicas {
+            let read = replica.get(&format!("{CONFIG_MAPS}?resourceVersion=0")).await;
+            ensure!(read.is_err(), "an old replica has served a local read");
+        }
+        ensure!(Instant::now() < deadline, "the old replicas were not deleted");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
     Ok(())
 }
 
@@ -212,7 +260,12 @@ async fn leaders_leave_a_draining_cell_and_return_after_resume() -> Result<()> {
     ensure!(output.contains("6 replicas and 0 leaders"), "{output}");
     eventually("cell-1 has no leaders", async || leaders_match(|leaders| leaders[0] == 0).await).await?;
     ensure!(run(&fleet, "cell list")?.contains("draining"));
-    run(&fleet, "cell resume cell-1")?;
+
+    let zone = client.cells().await?[0].zone.clone();
+    let forecast = run(&fleet, &format!("cell drain --zone {zone} --dry-run"))?;
+    ensure!(forecast.contains("cell-1") && forecast.contains("replicas that move:  0"), "{forecast}");
+    ensure!(run(&fleet, &format!("cell drain --zone {zone}")).is_err(), "it must ask first");
+    run(&fleet, &format!("cell resume --zone {zone}"))?;
     eventually("leaders are spread again", async || leaders_match(spread).await).await
 }
 

@@ -47,14 +47,17 @@ const UMOCI: RequiredPackage = ("/usr/bin/umoci", "umoci");
 /// The DNS server of the whole-fleet test. This package has no service that would start.
 const DNSMASQ: RequiredPackage = ("/usr/sbin/dnsmasq", "dnsmasq-base");
 
+/// Delays packets in the fault matrix. Unlike netem, it needs no kernel module.
+const WIREFILTER: RequiredPackage = ("/usr/bin/wirefilter", "vde-wirefilter");
+
 /// Compiles and runs the test of the fabric8 client.
 const JAVA: RequiredPackage = ("/usr/bin/javac", "default-jdk-headless");
 
-/// Puts `promtool` in `target/tools/prometheus/bin`. Its package is unpacked and not installed, because
-/// installing it would start a Prometheus server.
-pub fn extract_promtool(target: &Path) -> Result<()> {
+/// Puts `prometheus` and `promtool` in `target/tools/prometheus/bin`. Their package is unpacked and not installed,
+/// because installing it would start a Prometheus server.
+pub fn extract_prometheus(target: &Path) -> Result<()> {
     let dir = target.join("tools/prometheus");
-    if dir.join("bin/promtool").exists() {
+    if dir.join("bin/prometheus").exists() {
         return Ok(());
     }
     std::fs::create_dir_all(dir.join("bin"))?;
@@ -63,7 +66,7 @@ pub fn extract_promtool(target: &Path) -> Result<()> {
         run(Command::new("apt-get").args(["update", "-q"]))?;
         download()?;
     }
-    let script = "dpkg-deb --extract *.deb package && mv package/usr/bin/promtool bin && rm -r package *.deb";
+    let script = "dpkg-deb --extract *.deb package && mv package/usr/bin/prom* bin && rm -r package *.deb";
     run(Command::new("sh").args(["-c", script]).current_dir(&dir))
 }
 
@@ -86,6 +89,7 @@ pub fn install_for_tests() -> Result<()> {
                 PEBBLE,
                 UMOCI,
                 DNSMASQ,
+                WIREFILTER,
                 JAVA,
             ],
         ]

@@ -168,7 +168,7 @@ fn has_code_block(path: &Path) -> Result<bool> {
 pub fn install_tools(node: &console::Node) -> Result<()> {
     let target = target_dir()?;
     packages::install_for_tests()?;
-    packages::extract_promtool(&target)?;
+    packages::extract_prometheus(&target)?;
     python::moto(&target)?;
     python::aiosmtpd(&target)?;
     python::schemathesis(&target)?;
@@ -195,7 +195,7 @@ fn test_release_files(whole_fleet: bool, vm: bool) -> Result<()> {
     let mut tests = cargo();
     tests.args(["nextest", "run", "--run-ignored", "all"]).args(TARGETS);
     for (pattern, _) in
-        [("production::.*_long$", whole_fleet), ("vm::", vm)].iter().filter(|(_, is_chosen)| *is_chosen)
+        [("production::fleet_.*_long$", whole_fleet), ("vm::", vm)].iter().filter(|(_, is_chosen)| *is_chosen)
     {
         tests.args(["--filterset", &format!("package(end-to-end) and test(/^{pattern}/)")]);
     }
