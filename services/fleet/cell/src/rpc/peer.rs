@@ -49,8 +49,8 @@ impl Peer for PeerService {
         request: Request<Streaming<PeerFrame>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
         let caller = calling_cell(&request)?;
-        let is_dedicated =
-            MemberSubject::from_peer(&*base_mtls::peer(&request)?).is_some_and(|subject| subject.dedicated);
+        let subject = MemberSubject::from_peer(&*base_mtls::peer(&request)?);
+        let is_dedicated = subject.as_ref().is_some_and(|subject| subject.dedicated);
 
         let mut inbound = request.into_inner();
         let first = inbound.message().await?.and_then(|frame| frame.hello);
@@ -63,6 +63,9 @@ impl Peer for PeerService {
 
         if let Ok(address) = hello.address.parse() {
             self.0.peers.update_address(cell, address);
+            if let Some(subject) = &subject {
+                self.0.peers.register(cell, subject.name.as_str(), address);
+            }
         }
 
         let (frames, outbound) = mpsc::channel(FRAME_QUEUE_CAPACITY);
