@@ -17,6 +17,10 @@ use crate::driver::DriveError;
 use crate::observe::CellEvent;
 use crate::{LifecycleState, backup, routing};
 
+/// Time in which peers and other managers report that a cell has stopped: 1.5 s of silence, and two rounds of reports.
+const STOP_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Interval between attempts to delete stale replicas, and to ask a cell for its recoveries.
 const ROUND_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum number of concurrent calls. Deleting a replica syncs the cell's disk.
@@ -150,8 +154,17 @@ pub fn lost_cells(state: &LifecycleState, cells: &[CellRow]) -> Vec<CellId> {
 
 /// Returns the cells that the operator has marked as lost, and that no manager or peer reaches. Only their replicas
 /// may be left behind by a recovery: those of a running cell could go on as a group of their own.
-pub fn stopped_lost_cells(state: &LifecycleState, cells: &[CellRow]) -> Vec<CellId> {
+pub async fn stopped_lost_cells(state: &LifecycleState, cells: &[CellRow]) -> Vec<CellId> {
     let mut lost = lost_cells(state, cells);
+    lost.retain(|cell| !state.observed.is_reachable(*cell));
+
+    // The others report a cell that has just stopped later than this manager notices it.
+    let confirmed = async {
+        while !lost.iter().all(|cell| state.observed.is_down(*cell)) {
+            tokio::time::sleep(STOP_POLL_INTERVAL).await;
+        }
+    };
+    let _ = tokio::time::timeout(STOP_CONFIRMATION_TIMEOUT, confirmed).await;
     lost.retain(|cell| state.observed.is_down(*cell));
     lost
 }

@@ -77,7 +77,7 @@ pub fn recover_cluster(state: &Arc<LifecycleState>, id: ClusterId) -> BoxFuture<
     Box::pin(async move {
         let row = state.db.cluster_row(id).await?.ok_or(ApiError::NotFound("cluster"))?;
         let mut remaining = state.db.cells().await?;
-        let lost = maintenance::stopped_lost_cells(state, &remaining);
+        let lost = maintenance::stopped_lost_cells(state, &remaining).await;
         remaining.retain(|cell| row.cluster.cells.contains(&cell.id) && !lost.contains(&cell.id));
         for cell in &remaining {
             set_aside(state, &row, cell, true).await?;

@@ -43,7 +43,7 @@ struct FleetCells {
 impl FleetCells {
     async fn read(state: &LifecycleState) -> Result<FleetCells, DbError> {
         let all = state.db.cells().await?;
-        Ok(FleetCells { lost: maintenance::stopped_lost_cells(state, &all), all })
+        Ok(FleetCells { lost: maintenance::stopped_lost_cells(state, &all).await, all })
     }
 
     /// Returns the cells of a cluster's replicas that are not lost.

@@ -126,6 +126,14 @@ async fn quorum_is_recovered_only_from_the_previewed_survivor_of_lost_cells() {
     for name in ["a2", "b2", "c1", "c2"] {
         dead.push(fleet.add_unreachable_cell(name).await);
     }
+    let down = |cell: &CellId| fleet_rpc::PeerLinkReport {
+        cell_id: cell.as_uuid().as_bytes().to_vec().into(),
+        ..Default::default()
+    };
+    for survivor in [&longer, &newer] {
+        survivor.set_links(dead.iter().map(down).collect());
+    }
+
     let five = fleet.add_cluster("five", &[longer_id, newer_id, dead[0], dead[1], dead[2]]).await;
     let unknown = fleet.add_cluster("unknown", &[newer_id, dead[0], dead[1], dead[2], dead[3]]).await;
     longer.set_log_position(2, 90);
