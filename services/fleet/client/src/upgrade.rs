@@ -528,7 +528,8 @@ mod tests {
             (OBSERVATION_TIME, true, None),
             (Duration::ZERO, false, None),
         ] {
-            let (gateway, reason) = (Some("g".parse().unwrap()), "no response".to_owned());
+            let gateway = Some("g".parse().unwrap());
+            let reason = "no response".to_owned();
             let failure = ProbeFailure { gateway, cell: None, reason, gateway_never_worked };
             let fleet = FakeFleet { probe_failures: vec![failure], ..FakeFleet::new() };
             let upgrade = RollingUpgrade {

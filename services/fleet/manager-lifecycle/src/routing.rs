@@ -409,7 +409,8 @@ mod tests {
 
     #[test]
     fn a_canary_id_depends_on_the_cell_and_the_fleet_key() {
-        let (key, cell) = (FleetKey::generate(), CellId::generate());
+        let key = FleetKey::generate();
+        let cell = CellId::generate();
         let id = canary_id(&key, cell);
         assert!(id.is_canary());
         assert_eq!(id, canary_id(&key, cell));

@@ -244,7 +244,8 @@ impl Prober {
             canaries
         };
         let failing: Vec<ClusterId> = failing.iter().copied().filter(|id| self.is_active(*id)).collect();
-        let (suspect_canaries, other_canaries) = (canaries(true), canaries(false));
+        let suspect_canaries = canaries(true);
+        let other_canaries = canaries(false);
         let planned = self.planner.plan(&ProbeDemand {
             gateways: self.gateways.len(),
             suspect_canaries: &suspect_canaries,

@@ -134,7 +134,8 @@ pub(crate) fn status(
     let mut list = |gateway: Option<&Slug>, cell: Option<&Slug>, failure: Failure| {
         let reason = failure.kind.describe().to_owned();
         let gateway_never_worked = gateway.map_or(proven.is_empty(), |name| !proven.contains(&name));
-        let (gateway, cell) = (gateway.cloned(), cell.cloned());
+        let gateway = gateway.cloned();
+        let cell = cell.cloned();
         status.failures.push(ProbeFailure { gateway, cell, reason, gateway_never_worked });
     };
 

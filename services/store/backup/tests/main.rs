@@ -367,7 +367,8 @@ fn a_flush_without_writes_fences_the_group_from_before_a_recovery() {
 #[test]
 fn a_recovered_group_takes_precedence_over_an_old_group_that_flushed_first() {
     let mut fixture = TestFixture::filled(&Backend::Directory);
-    let (before_ms, before) = (fixture.now_ms, fixture.current_state());
+    let before_ms = fixture.now_ms;
+    let before = fixture.current_state();
     let (mut other_space, mut other_backlog) = force_new_group(&mut fixture);
     let mut switch_groups = |fixture: &mut TestFixture| {
         std::mem::swap(&mut fixture.space, &mut other_space);
@@ -378,7 +379,8 @@ fn a_recovered_group_takes_precedence_over_an_old_group_that_flushed_first() {
 
     switch_groups(&mut fixture);
     fixture.put("stale", "old group");
-    let (stale_revision, stale) = (fixture.flush().unwrap(), fixture.current_state());
+    let stale_revision = fixture.flush().unwrap();
+    let stale = fixture.current_state();
     switch_groups(&mut fixture);
     fixture.flush().unwrap();
 
