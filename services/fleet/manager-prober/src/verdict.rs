@@ -28,7 +28,7 @@ pub(crate) struct ReportedReplica {
 }
 
 /// Returns the failures on which all managers agree. A failure that only one of them sees is a fault of its own link.
-/// A manager that cannot connect to a gateway has no say about it.
+/// A manager's results for a gateway are ignored if it cannot connect to that gateway.
 pub(crate) fn agreed(own: &ProbeReport, others: &[ProbeReport]) -> ProbeReport {
     let merge = |(id, own_view): (&FleetMemberId, &GatewayReport)| {
         let other_views = others.iter().filter_map(|report| report.gateways.get(id));

@@ -1,4 +1,4 @@
-//! What the members of a fleet report about their links and disks, and the problems that follow from it.
+//! The reports of a fleet's members about their links and disks, and the problems that they show.
 //!
 //! Not here: collecting the reports (`fleet-manager-lifecycle`), and the other problems of a fleet (`status`).
 

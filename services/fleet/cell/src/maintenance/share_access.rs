@@ -23,7 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time limit for one request, including its connection on a slow link.
 const SEND_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What one peer has not confirmed yet.
+/// The clusters whose access rules one peer has not confirmed yet.
 #[derive(Default)]
 struct PeerQueue {
     /// The run of the peer's process that has received everything else.

@@ -64,7 +64,7 @@ pub(crate) struct PeerNetwork {
     address: OnceLock<SocketAddr>,
     fleet: FleetLink,
     links: RwLock<HashMap<CellId, Arc<PeerLink>>>,
-    /// What this cell tells its peers about itself.
+    /// The health report that this cell sends to its peers.
     own_health: Mutex<Arc<CellHealth>>,
     /// The nodes whose tunnel ends at this cell, by cluster, together with that cluster's cells.
     local_tunnels: Mutex<HashMap<ClusterId, LocalTunnels>>,

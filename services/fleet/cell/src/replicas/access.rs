@@ -12,7 +12,7 @@ use crate::assignments::{ClusterAssignment, CredentialRevocation};
 /// Maximum size of the rules that another cell can leave in memory for one cluster: about 10,000 revocations.
 const MAX_SHARED_BYTES: usize = 512 << 10;
 
-/// Who may access a cluster, as of one generation of its assignment.
+/// A cluster's revocations and access entries, as of one generation of its assignment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AccessRules {
     /// The cell that passed the rules on, or `None` if they come from a manager.

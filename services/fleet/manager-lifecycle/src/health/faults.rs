@@ -24,7 +24,7 @@ pub(crate) enum LinkState {
     Slow,
 }
 
-/// What one member reports. Managers of different versions exchange it, so a new field needs a default.
+/// One member's report. Managers of different versions exchange it, so a new field needs a default.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemberHealth {
     pub(crate) id: FleetMemberId,

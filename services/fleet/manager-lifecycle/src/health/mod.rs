@@ -226,7 +226,7 @@ fn health_missed_by_others(
 
 /// Stores this manager's view, and returns the rows of the others. Returns `None` if the database has failed.
 async fn exchange(state: &LifecycleState, view: &[MemberHealth]) -> Option<Vec<ManagerReportRow>> {
-    // The only manager of a SQLite database has nobody to tell, and its disk may be the stalled one.
+    // With SQLite there is no other manager to read the report, and the disk may be the stalled one.
     if !state.db.is_shared() {
         return Some(Vec::new());
     }
