@@ -11,7 +11,7 @@ use reqwest::{Method, StatusCode};
 use serde_json::json;
 
 use super::cases::{AimedFault, Script, Target};
-use super::clients::{Connection, GATEWAY_PORT};
+use super::clients::{ClusterLoad, Connection, GATEWAY_PORT};
 use super::inject::CELL_API_PORT;
 use super::model::{LinkFault, MachineFault};
 use super::trial::{Trial, connect_to};
@@ -207,6 +207,9 @@ pub fn nothing_happens_beside_busy_loops(trial: &mut Trial<'_>) -> Result<()> {
         ))
     };
     let before = counters(trial)?;
+
+    // The case outlasts the watch history, so the replay cannot wait for its end.
+    trial.fleet.runtime.block_on(async { trial.loads.iter_mut().for_each(ClusterLoad::start_replay) });
 
     let started = Instant::now();
     let busy_loops = [BusyLoop::start()?, BusyLoop::start()?];
