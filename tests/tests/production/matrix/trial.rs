@@ -32,6 +32,8 @@ const MAX_TIME_TO_NAME: Duration = Duration::from_secs(30);
 const MIN_COUNTED_GAP: Duration = Duration::from_secs(5);
 /// The availability figure counts longer gaps, and differs from the clients' measurement by at most this much.
 const DOWNTIME_TOLERANCE: Duration = Duration::from_secs(15);
+/// A manager that takes over the lease within this time after an outage records it again, with its own start and end.
+const OUTAGE_HANDOVER_TIME: Duration = Duration::from_secs(15);
 
 /// One change takes the leadership away from a fault, and a second one may find a better replica.
 const MAX_LEADER_CHANGES_PER_FAULT: usize = 2;
@@ -376,6 +378,8 @@ impl<'a> Trial<'a> {
                 ensure!(previous == downtime, "the downtime keeps growing: {downtime:?}");
                 Ok(())
             })?;
+            // The next case may move the lease, and would then be blamed for the new holder's version of this outage.
+            sleep(OUTAGE_HANDOVER_TIME);
         }
 
         let mut longest = (Duration::ZERO, Duration::ZERO);
