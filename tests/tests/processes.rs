@@ -56,6 +56,12 @@ impl Machine {
         Ok(())
     }
 
+    /// Ignores the exit code, which says whether the fleet has problems.
+    fn status_contains(&self, expected: &str) -> bool {
+        let status = self.command("fleet status").and_then(|mut command| Ok(command.output()?.stdout));
+        status.is_ok_and(|status| String::from_utf8_lossy(&status).contains(expected))
+    }
+
     /// Returns the arguments of a new token's join command.
     fn join_command(&self, role: &str) -> Result<String> {
         let output = self.ok(&format!("fleet token create --role {role} --zone a"))?;
@@ -90,6 +96,29 @@ impl Service {
             "{}",
             String::from_utf8_lossy(&message)
         );
+        Ok(())
+    }
+
+    /// `/proc` does not show Landlock's rules, but a thread gets the process's filter only after them.
+    fn check_every_thread_is_confined(&self) -> Result<()> {
+        let filters = |status: &str| -> Result<u32> {
+            let count = status.lines().find_map(|line| line.strip_prefix("Seccomp_filters:"));
+            Ok(count.context("no Seccomp_filters")?.trim().parse()?)
+        };
+        let inherited = filters(&fs::read_to_string("/proc/self/status")?)?;
+
+        let mut statuses = Vec::new();
+        for thread in fs::read_dir(format!("/proc/{}/task", self.child.id()))? {
+            // A thread may have ended since it was listed.
+            statuses.extend(fs::read_to_string(thread?.path().join("status")));
+        }
+        ensure!(
+            statuses.iter().any(|status| status.contains("jemalloc")),
+            "the allocator's thread is missing"
+        );
+        for status in statuses {
+            ensure!(filters(&status)? == inherited + 1 && status.contains("NoNewPrivs:\t1"), "{status}");
+        }
         Ok(())
     }
 
@@ -196,6 +225,14 @@ fn roles_are_set_up_and_run_as_services() -> Result<()> {
     })?;
     provider_runs_its_program_until_it_is_removed(&machine)?;
 
+    // By now both processes have started all kinds of threads. `join` has allowed the fleet's backup directory.
+    cell.check_every_thread_is_confined()?;
+    gateway.check_every_thread_is_confined()?;
+    wait_until("the cell has written a backup", || {
+        machine.ok("cluster view blue --org acme --at latest").is_ok()
+    })?;
+    ensure!(machine.status_contains("all cells and gateways"), "the status does not show the confinement");
+
     // A stopping gateway fails its health check, but serves during the delay. A second signal ends that.
     ensure!(is_ready(9442)?, "the gateway is not ready");
     gateway.stop_after(|| {
@@ -204,9 +241,45 @@ fn roles_are_set_up_and_run_as_services() -> Result<()> {
     })?;
     cell.stop()?;
     manager.stop()?;
+
+    // The fleet's settings still name the backup directory, but only the cell's file can allow it.
+    let config = dir.path().join("cell.yaml");
+    let text = fs::read_to_string(&config)?;
+    fs::write(&config, text.split_once("allowPaths:").context(text.clone())?.0)?;
     let _cell = machine.start("cell")?;
-    let _gateway = machine.start("gateway")?;
-    kubectl.wait_for_output("get configmap kept -o name", "configmap/kept", TIMEOUT).map(drop)
+    let gateway = machine.start("gateway")?;
+    kubectl.wait_for_output("get configmap kept -o name", "configmap/kept", TIMEOUT)?;
+
+    let _manager = machine.start("manager")?;
+    kubectl.ok("create configmap later")?;
+    wait_until("backups fail", || machine.status_contains("cannot back up its clusters"))?;
+
+    gateway.stop_after(|| Ok(()))?;
+    gateway_is_unconfined_only_on_a_kernel_without_landlock(&machine)
+}
+
+fn gateway_is_unconfined_only_on_a_kernel_without_landlock(machine: &Machine) -> Result<()> {
+    // With `-DD`, the gateway itself is the child of this process.
+    let with_failure = |error: &str| {
+        let mut strace = Command::new("strace");
+        strace.args(["-DD", "-o", "/dev/null", "-e", "trace=landlock_create_ruleset", "-e"]);
+        strace.arg(format!("inject=landlock_create_ruleset:error={error}"));
+        strace.arg(dev_testkit::binary_under_test()?).args(["gateway", "run", "--config", "gateway.yaml"]);
+        strace.current_dir(&machine.0);
+        anyhow::Ok(strace)
+    };
+
+    let refused = with_failure("EPERM")?.output().context("`cargo xtask packages` installs strace")?;
+    let message = String::from_utf8_lossy(&refused.stderr);
+    ensure!(refused.status.code() == Some(1) && message.contains("the kernel refused Landlock"), "{message}");
+
+    let mut gateway = with_failure("ENOSYS")?.spawn()?;
+    let outcome = wait_until("the status names the gateway", || {
+        machine.status_contains("incomplete on gateway gateway-1")
+    });
+    gateway.kill()?;
+    gateway.wait()?;
+    outcome
 }
 
 fn init_fleet(machine: &Machine) -> Result<()> {

@@ -45,6 +45,14 @@ POD
 status() { kubectl get pod "$1" -o "jsonpath={.status.$2}"; }
 dedicated() { systemctl show --value -p "$1" roadstead-dedicated@1; }
 
+# check_confined UNIT: all threads have the same filters as the main one, which reports that it is confined.
+check_confined() {
+  filters() { sed -n 's/^Seccomp_filters:[[:space:]]*//p' "$@" | sort -u; }
+  pid=$(systemctl show --value -p MainPID "$1")
+  [ "$(filters /proc/"$pid"/task/*/status)" = "$(filters "/proc/$pid/status")" ]
+  expect 'all cells and gateways' sh -c 'roadstead fleet status || true'
+}
+
 nfs_volumes() {
   step 'NFS exports are mounted inline and through a claim with mount options'
   mkdir -p /srv/export
@@ -151,6 +159,10 @@ first_boot() {
   expect shop roadstead cluster create shop --org acme
   roadstead cluster kubeconfig --certificate shop --org acme >"$KUBECONFIG"
 
+  step 'the cell and the gateway confine themselves under their units'
+  check_confined roadstead-cell
+  check_confined roadstead-gateway
+
   step 'join with the one-line command'
   install -D -t /var/lib/roadstead/images /test/demo-1.tar
   sh -c "$(roadstead cluster join-command shop --org acme)"
@@ -189,6 +201,7 @@ first_boot() {
   expect '^NoNewPrivs:[[:space:]]+1$' cat "/proc/$cell/status"
   expect 'Permission denied' sh -c 'runuser -u roadstead-dedicated-1 -- ls /var/lib/roadstead-cell || true'
   expect 'Permission denied' sh -c 'runuser -u roadstead-cell -- ls /var/lib/roadstead-dedicated-1 || true'
+  check_confined roadstead-dedicated@1
   expect '^0$' dedicated NRestarts
 
   step 'a container over its memory limit is killed, and a pod over its disk limit is evicted'

@@ -17,8 +17,8 @@ const STEP_TIME: Duration = Duration::from_millis(1100);
 pub fn four_hundred_days_pass(fleet: &mut ProductionFleet) -> Result<()> {
     let process_ids = fleet.lab.run("cat *.pid")?;
     for days in (STEP_DAYS..=400).step_by(STEP_DAYS as usize) {
-        fs::write(fleet.lab.path("clock.new"), format!("+{days}d"))?;
-        fs::rename(fleet.lab.path("clock.new"), fleet.lab.path("clock"))?;
+        fs::write(fleet.lab.path("clock/offset.new"), format!("+{days}d"))?;
+        fs::rename(fleet.lab.path("clock/offset.new"), fleet.lab.path("clock/offset"))?;
         std::thread::sleep(STEP_TIME);
 
         // In ten real days a member would have thousands of chances to renew, so wait for it here.

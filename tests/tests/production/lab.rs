@@ -97,7 +97,8 @@ impl Lab {
         }
 
         fs::write(path.join("service.sh"), include_str!("service.sh"))?;
-        fs::write(path.join("clock"), "+0d")?;
+        fs::create_dir(path.join("clock"))?;
+        fs::write(path.join("clock/offset"), "+0d")?;
         fs::write(path.join("resolv.conf"), format!("nameserver {WORKSTATION}\n"))?;
 
         let mut script = format!(

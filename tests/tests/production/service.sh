@@ -8,7 +8,7 @@ role=${machine%-*} root=$lab/$machine
 case $action in
 fake-clock) # Runs a program with the test's clock. It must not share libfaketime's state with a parent that may exit.
   unset FAKETIME_SHARED
-  LD_PRELOAD="/usr/lib/$(uname -m)-linux-gnu/faketime/libfaketimeMT.so.1" FAKETIME_TIMESTAMP_FILE="$lab/clock" \
+  LD_PRELOAD="/usr/lib/$(uname -m)-linux-gnu/faketime/libfaketimeMT.so.1" FAKETIME_TIMESTAMP_FILE="$lab/clock/offset" \
     FAKETIME_CACHE_DURATION=1 FAKETIME_DONT_FAKE_MONOTONIC=1 exec "$@"
   ;;
 wipe) # Replaces the machine's disk with an empty one.
@@ -27,6 +27,11 @@ enter) # Runs a command on the machine, with the machine's version of Roadstead.
     'mount --bind "$0/etc" /etc; mount --bind "$0/var/lib" /var/lib; hostname "${0##*/}"; exec "$@"' "$root" "$@"
   ;;
 start) # Starts the machine's service unless it runs already. It holds a lock while it runs.
+  # A confined process may read the test's clock only if its file says so.
+  config=$root/etc/roadstead/$role.yaml
+  case $role in cell | gateway)
+    [ ! -f "$config" ] || grep -q allowPaths "$config" || echo "allowPaths: {read: ['$lab/clock']}" >>"$config" ;;
+  esac
   (
     flock --nonblock 9 || exit 0
     sh "$0" enter "$machine" roadstead "$role" run >>"$lab/$machine.log" 2>&1 </dev/null &

@@ -248,6 +248,7 @@ impl FleetBench {
             api_address: Some(api.local_addr()?.into()),
             admin_address: None,
             max_replicas: u32::try_from(2 * (replicas + self.fleet_samples))?,
+            unconfined: false,
         };
 
         let data_dir = dir.join(name.as_str());

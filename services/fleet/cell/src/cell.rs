@@ -102,8 +102,8 @@ impl Cell {
         let mut host_config = HostConfig::new(config.id);
         host_config.transport = Some(peers.clone());
         let memory = MemoryMonitor::new(config.cluster_memory_bytes, config.memory_limit_bytes);
-        host_config.accounts = Some(memory.clone());
-        let key_provider = crate::key_provider::load_or_create_key_provider(&config, &store_dir)?;
+        host_config.shares = Some(memory.clone());
+        let key_provider = crate::key_provider::load_or_create_key_provider(&config)?;
         host_config.key_provider = Some(key_provider.clone());
         let host = RaftHost::open(&store_dir, host_config)
             .await
@@ -111,6 +111,7 @@ impl Cell {
         let faults = FaultRecords::open(&config.data_dir)
             .map_err(|source| CellError::FaultRecords { path: config.data_dir.clone(), source })?;
         let clouds = Arc::new(CloudProviders::new(&config.providers, link.clone()));
+        let backups = backup_service(&config, &link, &key_provider, &occupancy, &memory, &clock)?;
         let shared = Arc::new(CellState(Opaque::new(CellFields {
             id: config.id,
             dedicated: link.is_dedicated(),
@@ -119,7 +120,7 @@ impl Cell {
             memory_limit_bytes: config.memory_limit_bytes,
             memory,
             peers,
-            backups: backup_service(&config, &link, &key_provider, &occupancy, &clock)?,
+            backups,
             occupancy,
             clock,
             assignment_store,
@@ -259,6 +260,7 @@ fn backup_service(
     link: &FleetLink,
     key_provider: &Arc<dyn KeyProvider>,
     occupancy: &Occupancy,
+    memory: &Arc<MemoryMonitor>,
     clock: &SharedClock,
 ) -> Result<Arc<BackupService>, CellError> {
     let delegated_keys = link.is_dedicated().then(|| -> Arc<dyn KeyProvider> {
@@ -279,11 +281,13 @@ fn backup_service(
         }
     };
 
+    let memory = memory.clone();
     Ok(BackupService::new(BackupOptions {
         cell: config.id,
         data_dir: config.data_dir.clone(),
         link: link.clone(),
         clock: clock.clone(),
+        shares: Box::new(move |id| memory.existing_share(id)),
         key_encryption_key: key_provider.clone(),
         delegated_keys,
         local,

@@ -3,7 +3,7 @@
 //! Not here: clusters that wait for a key (`lifecycle::keys`), and the KMS plug-in protocol (`store-kms`).
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use store_kms::KmsKeyProvider;
@@ -15,18 +15,27 @@ use crate::error::CellError;
 /// Default name of the key-encryption key file in a cell's data directory.
 pub(crate) const KEY_FILE: &str = "key-encryption.key";
 
-/// Returns the key provider selected by `config`. Creates the key file if it is missing and `store` holds no
-/// data encrypted with another key.
-pub(crate) fn load_or_create_key_provider(
-    config: &CellConfig,
-    store: &Path,
-) -> Result<Arc<dyn KeyProvider>, CellError> {
-    let file = config.key_encryption_key.clone().unwrap_or_else(|| config.data_dir.join(KEY_FILE));
-    if config.kms_plugin.is_none() && !file.exists() && !RaftHost::is_encrypted(store) {
-        KeyFile::create(&file)
-            .map_err(|source| CellError::KeyEncryptionKey { path: file.clone(), source })?;
+/// Creates the key file of `config` if it is missing and the store holds no data encrypted with another key.
+///
+/// # Errors
+/// Fails if the file cannot be written.
+pub fn create_missing_key_file(config: &CellConfig) -> Result<(), CellError> {
+    let file = key_file(config);
+    if config.kms_plugin.is_none() && !file.exists() && !RaftHost::is_encrypted(config.data_dir.join("store"))
+    {
+        KeyFile::create(&file).map_err(|source| CellError::KeyEncryptionKey { path: file, source })?;
     }
-    load_key_provider(&file, config.kms_plugin.as_deref())
+    Ok(())
+}
+
+/// Returns the key provider selected by `config`, after [`create_missing_key_file`].
+pub(crate) fn load_or_create_key_provider(config: &CellConfig) -> Result<Arc<dyn KeyProvider>, CellError> {
+    create_missing_key_file(config)?;
+    load_key_provider(&key_file(config), config.kms_plugin.as_deref())
+}
+
+fn key_file(config: &CellConfig) -> PathBuf {
+    config.key_encryption_key.clone().unwrap_or_else(|| config.data_dir.join(KEY_FILE))
 }
 
 /// Returns the KMS plug-in if one is configured, with the key file as a fallback for keys wrapped earlier.

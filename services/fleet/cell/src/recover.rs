@@ -35,7 +35,7 @@ pub fn force_new_groups<'a>(
         format::check(&config.data_dir)?;
         let path = config.data_dir.join("store");
         let mut host_config = HostConfig::new(config.id);
-        host_config.key_provider = Some(crate::key_provider::load_or_create_key_provider(config, &path)?);
+        host_config.key_provider = Some(crate::key_provider::load_or_create_key_provider(config)?);
         let host =
             RaftHost::open(&path, host_config).await.map_err(|source| CellError::Store { path, source })?;
         let mut outcomes = Vec::new();

@@ -28,6 +28,7 @@ from_row!(FleetMember {
     zone,
     host,
     dedicated,
+    unconfined,
     address,
     admin_address,
     build as json,
@@ -92,7 +93,7 @@ macro_rules! select_members {
     ($rest:literal) => {
         sql(concat!(
             "SELECT id, role, name, zone, host, address, resolved_address, admin_address, build, key_hash,
-                 ca_bundle_digest, certificate_expires_ms, started_ms, last_seen_ms, dedicated
+                 ca_bundle_digest, certificate_expires_ms, started_ms, last_seen_ms, dedicated, unconfined
              FROM fleet_members ",
             $rest
         ))
@@ -234,13 +235,15 @@ impl ManagerDb {
 fn upsert_member(row: &MemberRow) -> SqlStatement {
     let member = &row.member;
     sql("INSERT INTO fleet_members (id, role, name, zone, host, address, resolved_address, admin_address, build,
-             key_hash, ca_bundle_digest, certificate_expires_ms, started_ms, last_seen_ms, joined_ms, dedicated)
-         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $14, $15)
+             key_hash, ca_bundle_digest, certificate_expires_ms, started_ms, last_seen_ms, joined_ms, dedicated,
+             unconfined)
+         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $14, $15, $16)
          ON CONFLICT (id) DO UPDATE SET name = excluded.name, zone = excluded.zone, host = excluded.host,
              address = excluded.address, resolved_address = excluded.resolved_address,
              admin_address = excluded.admin_address, build = excluded.build, key_hash = excluded.key_hash,
              ca_bundle_digest = excluded.ca_bundle_digest, certificate_expires_ms = excluded.certificate_expires_ms,
-             started_ms = excluded.started_ms, last_seen_ms = excluded.last_seen_ms, dedicated = excluded.dedicated")
+             started_ms = excluded.started_ms, last_seen_ms = excluded.last_seen_ms, dedicated = excluded.dedicated,
+             unconfined = excluded.unconfined")
     .bind(member.id.to_string())
     .bind(member.role.as_str())
     .bind(&member.name)
@@ -256,6 +259,7 @@ fn upsert_member(row: &MemberRow) -> SqlStatement {
     .bind(member.started_at)
     .bind(member.last_seen_at)
     .bind(member.dedicated)
+    .bind(member.unconfined)
 }
 
 /// Applies [`retire_cell`] to removed cells whose rows come from a dump, a journal entry or a descriptor that is

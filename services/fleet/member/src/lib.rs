@@ -21,7 +21,7 @@ use base_ids::{FleetMemberId, Slug};
 use base_mtls::{MtlsError, TlsIdentity};
 use base_net::pki::{CertificateAndKey, PkiError};
 use fleet_model::HostPort;
-use fleet_model::fleet::{DedicatedPlacements, FleetRole};
+use fleet_model::fleet::FleetRole;
 use fleet_model::version::BuildVersion;
 use fleet_pki::{MemberKey, MemberSubject};
 use tokio::sync::watch;
@@ -45,6 +45,8 @@ pub struct MemberReport {
     pub admin_address: Option<HostPort>,
     /// The number of replicas that a cell accepts.
     pub max_replicas: u32,
+    /// True if the kernel of a cell or gateway lacks a feature with which it would confine itself.
+    pub unconfined: bool,
 }
 
 impl MemberReport {
@@ -57,6 +59,7 @@ impl MemberReport {
             api_address: text(&self.api_address),
             admin_address: text(&self.admin_address),
             max_replicas: self.max_replicas,
+            unconfined: self.unconfined,
             version: build.version.clone(),
             min_format: build.min_format,
             max_format: build.max_format,
@@ -71,8 +74,6 @@ pub struct MemberCredentials {
     pub ca_bundle_pem: String,
     pub certificate: CertificateAndKey,
     pub removed_members: BTreeSet<FleetMemberId>,
-    /// Set only for a cloud provider.
-    pub dedicated_cells: Option<DedicatedPlacements>,
 }
 
 /// A failure to join, to load a member or to send a heartbeat. Only `Unreachable` is worth a retry.
@@ -203,8 +204,7 @@ impl Member {
         self.0.link.clone()
     }
 
-    /// Returns the credentials, which change with each renewal, each removal of a member, and each move to or from
-    /// a dedicated cell.
+    /// Returns the credentials, which change with each renewal and each removal of a member.
     pub fn credentials(&self) -> watch::Receiver<MemberCredentials> {
         self.0.credentials.subscribe()
     }

@@ -66,6 +66,9 @@ pub struct FleetMember {
     /// True for a dedicated cell, which hosts one cluster at a time.
     #[serde(default)]
     pub dedicated: bool,
+    /// True for a cell or gateway whose kernel lacks Landlock or seccomp, with which it would confine itself.
+    #[serde(default)]
+    pub unconfined: bool,
     /// The `HOST:PORT` of the member's gRPC service. For a gateway, the address through which managers probe clusters,
     /// or empty if it advertises none.
     pub address: String,
@@ -127,23 +130,6 @@ pub struct FleetSettings {
     pub clusters: ClusterSettings,
     /// `None` if the managers do not configure backups.
     pub backup: Option<BackupSettings>,
-    /// The cluster of each dedicated cell that has one. Only cloud providers receive it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub dedicated_cells: Option<DedicatedPlacements>,
-}
-
-/// The clusters on dedicated cells, by the cell's member ID.
-pub type DedicatedPlacements = BTreeMap<FleetMemberId, DedicatedCluster>;
-
-/// The only cluster for which a dedicated cell may call cloud providers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DedicatedCluster {
-    pub cluster: ClusterId,
-    pub organization: Slug,
-    pub organization_id: base_ids::OrgId,
-    /// The providers at which the operator does not let the organization create resources.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub denied_providers: BTreeSet<String>,
 }
 
 /// A cloud provider that cells may call.

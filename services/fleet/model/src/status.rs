@@ -311,6 +311,7 @@ mod tests {
             zone: "a".to_owned(),
             host: "a".to_owned(),
             dedicated: false,
+            unconfined: false,
             address: String::new(),
             admin_address: String::new(),
             build: BuildVersion::current().clone(),

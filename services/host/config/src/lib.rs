@@ -24,8 +24,8 @@ use serde_yaml::Value;
 
 pub use manager::{BackupSection, DatabaseSection, MailSection, ManagerFile};
 pub use member::{
-    CellFile, GatewayFile, LocalBackupSection, MemberSettings, ProviderEntry, ProviderFile,
-    default_admin_port,
+    AllowPathsSection, CellFile, GatewayFile, LocalBackupSection, MemberSettings, ProviderEntry,
+    ProviderFile, default_admin_port,
 };
 pub use values::{ByteSize, TimeSpan};
 

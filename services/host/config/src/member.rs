@@ -45,6 +45,8 @@ pub struct MemberSettings {
     pub rpc: Option<Port>,
     pub api: Option<Port>,
     pub max_replicas: u32,
+    /// As in [`MemberReport`]. No file has this setting; the process fills it in when it starts.
+    pub unconfined: bool,
 }
 
 impl MemberSettings {
@@ -85,6 +87,7 @@ impl MemberSettings {
             rpc: None,
             api: None,
             max_replicas: 0,
+            unconfined: false,
         }
     }
 
@@ -109,6 +112,7 @@ impl MemberSettings {
             api_address: api?,
             admin_address: admin?,
             max_replicas: self.max_replicas,
+            unconfined: self.unconfined,
         })
     }
 
@@ -150,6 +154,23 @@ pub struct CellFile {
     pub stall_timeout: Option<TimeSpan>,
     pub providers: Vec<ProviderEntry>,
     pub backup: Option<LocalBackupSection>,
+    pub allow_paths: AllowPathsSection,
+}
+
+/// The files and directories that a confined process may use, in addition to those that its other settings name.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct AllowPathsSection {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub read: Vec<PathBuf>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub write: Vec<PathBuf>,
+}
+
+impl AllowPathsSection {
+    fn resolve(&mut self, directory: &Path) {
+        resolve_paths(directory, self.read.iter_mut().chain(&mut self.write).map(Some));
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -219,7 +240,16 @@ impl CellFile {
             &directory,
             [file.data_dir.as_mut(), key_file.as_mut(), kms_plugin.as_mut(), backups, backup_key],
         );
+        file.allow_paths.resolve(&directory);
         Ok(file)
+    }
+
+    /// Returns the directories in which the cell may write.
+    pub fn writable_paths(&self) -> Vec<PathBuf> {
+        let mut paths = vec![self.member().data_dir];
+        paths.extend(self.backup.iter().map(|backup| backup.directory.clone()));
+        paths.extend(self.allow_paths.write.clone());
+        paths
     }
 
     fn rpc_port(&self) -> Port {
@@ -306,6 +336,7 @@ pub struct GatewayFile {
     pub proxy_protocol: ProxyProtocolSection,
     pub drain_delay: TimeSpan,
     pub drain_timeout: TimeSpan,
+    pub allow_paths: AllowPathsSection,
 }
 
 impl Default for GatewayFile {
@@ -324,6 +355,7 @@ impl Default for GatewayFile {
             drain_delay: TimeSpan { seconds: 5 },
             // Enough for every request but a watch, which its client resumes elsewhere.
             drain_timeout: TimeSpan { seconds: 30 },
+            allow_paths: AllowPathsSection::default(),
         }
     }
 }
@@ -360,7 +392,13 @@ impl GatewayFile {
         let (mut file, directory): (GatewayFile, _) = read(path)?;
         check_rules(path, &[(!file.listen.is_empty(), "listen needs at least one address")])?;
         resolve_paths(&directory, [file.data_dir.as_mut()]);
+        file.allow_paths.resolve(&directory);
         Ok(file)
+    }
+
+    /// Returns the directories in which the gateway may write.
+    pub fn writable_paths(&self) -> Vec<PathBuf> {
+        [vec![self.member().data_dir], self.allow_paths.write.clone()].concat()
     }
 
     /// Returns the port through which managers probe clusters.

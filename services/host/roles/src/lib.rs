@@ -1,7 +1,7 @@
 //! Runs the processes of a fleet: managers, cells, gateways and cloud providers.
 //!
-//! Start with [`run`]. [`manager`], [`member`] and [`cloud_local`] are the services, and [`process`] is what they have
-//! in common.
+//! Start with [`confine()`] and [`run`]. [`manager`], [`member`] and [`cloud_local`] are the services, and [`process`]
+//! is what they have in common.
 //!
 //! Not here: the configuration files (`host-config`), the first set-up of a machine (`host-setup`), and nodes
 //! (`host-node`).
@@ -10,6 +10,7 @@
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod cloud_local;
+mod confine;
 pub mod manager;
 pub mod member;
 pub mod process;
@@ -20,6 +21,9 @@ use anyhow::Result;
 use fleet_model::fleet::FleetRole;
 use futures::future::LocalBoxFuture;
 
+pub use base_confine::Confinement;
+pub use confine::confine;
+
 /// The options of `roadstead ROLE run`.
 #[derive(Debug)]
 pub struct RunOptions {
@@ -29,6 +33,8 @@ pub struct RunOptions {
     pub supervised: bool,
     /// The version of the binary, for the log.
     pub version: &'static str,
+    /// The result of [`confine()`].
+    pub confinement: Confinement,
 }
 
 impl RunOptions {

@@ -3,19 +3,20 @@
 //! A member starts from the certificate and settings on its disk, so it needs no manager.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use base_clock::SystemClock;
 use base_files::write_private;
-use base_ids::{CellId, Slug};
+use base_ids::CellId;
 use base_net::tasks::TaskGroup;
-use cloud_interface::{CellGrants, ClusterGrant, IDENTITY_FILE, ProviderIdentity};
+use cloud_interface::{IDENTITY_FILE, ProviderIdentity};
 use fleet_cell::{Cell, CellConfig};
 use fleet_cli::exit::CliError;
 use fleet_gateway::{Gateway, GatewayConfig};
 use fleet_member::{Member, MemberCredentials, MemberError};
-use fleet_model::fleet::{DedicatedPlacements, FleetRole};
+use fleet_model::fleet::FleetRole;
 use host_config::{CellFile, GatewayFile, MemberSettings, ProviderFile};
 use serde::{Deserialize, Serialize};
 
@@ -63,6 +64,12 @@ async fn start_process(args: &RunOptions, settings: &mut MemberSettings) -> Resu
     if member.is_expired() {
         bail!(CliError::NotAMember(MemberError::Expired.to_string()));
     }
+
+    for feature in &args.confinement.missing_features {
+        tracing::warn!("the kernel lacks {feature}, so the {} is not fully confined", settings.role);
+        settings.unconfined = true;
+    }
+
     let identity = member.link().identity;
     process.admin.add_collector(move || {
         let mut metrics = base_admin::MetricSet::default();
@@ -109,6 +116,7 @@ pub(crate) async fn run_cell(args: &RunOptions) -> Result<()> {
     // Before anything is written to the directory.
     fleet_cell::check_format(&settings.data_dir).map_err(fleet_cell::CellError::from)?;
     let (mut process, member) = start_process(args, &mut settings).await?;
+    process.tasks.spawn(report_forbidden_backup_directories(file.clone(), member.clone()));
 
     let mut config =
         CellConfig { any_port_if_taken: args.supervised, ..file.to_cell_config(cell_id(&member)) };
@@ -146,6 +154,35 @@ pub(crate) async fn run_cell(args: &RunOptions) -> Result<()> {
     cell.stop().await;
     process.finish().await;
     outcome
+}
+
+/// Returns the directory in which the fleet's settings tell the cell to keep backups, if its file does not allow that.
+pub fn forbidden_backup_directory(file: &CellFile, member: &Member) -> Option<PathBuf> {
+    let link = member.link();
+    let settings = link.settings.borrow().backup.clone()?;
+    if file.backup.is_some() || (link.is_dedicated() && settings.relay_dedicated_cells) {
+        return None;
+    }
+    let directory = base_object_store::directory_of(&settings.url)?;
+    let is_allowed = file.writable_paths().iter().any(|path| directory.starts_with(path));
+    (!is_allowed).then_some(directory)
+}
+
+/// Explains why backups fail. The cell would otherwise report only that permission is denied.
+async fn report_forbidden_backup_directories(file: CellFile, member: Member) {
+    let mut settings = member.link().settings;
+    loop {
+        if let Some(directory) = forbidden_backup_directory(&file, &member) {
+            tracing::error!(
+                "the cell may not write backups to {}; add it to `allowPaths.write` in the cell's configuration \
+                 file, and restart the cell",
+                directory.display()
+            );
+        }
+        if settings.changed().await.is_err() {
+            return;
+        }
+    }
 }
 
 pub fn cell_id(member: &Member) -> CellId {
@@ -210,9 +247,9 @@ pub(crate) async fn run_provider(args: &RunOptions) -> Result<()> {
     outcome
 }
 
-/// Writes the file from which a provider's program reads its certificate, its listen address and the grants.
+/// Writes the file from which a provider's program reads its certificate and its listen address.
 pub fn write_identity(member: &Member, file: &ProviderFile) -> Result<()> {
-    let MemberCredentials { ca_bundle_pem, certificate, removed_members, dedicated_cells } =
+    let MemberCredentials { ca_bundle_pem, certificate, removed_members } =
         member.credentials().borrow().clone();
     let identity = ProviderIdentity {
         name: member.name().to_string(),
@@ -221,33 +258,9 @@ pub fn write_identity(member: &Member, file: &ProviderFile) -> Result<()> {
         cert_pem: certificate.cert_pem,
         key_pem: certificate.key_pem,
         removed_members,
-        grants: dedicated_cells
-            .map(|cells| to_grants(&cells, member.name().as_str(), file.machines_only_for.as_deref()))
-            .unwrap_or_default(),
+        machines_only_for: file.machines_only_for.clone(),
     };
     write_private(&file.member().data_dir.join(IDENTITY_FILE), &serde_json::to_vec_pretty(&identity)?)
-}
-
-/// Returns the rights of dedicated cells at `provider`. With `machines_only_for`, only those organizations may
-/// create machines.
-pub fn to_grants(
-    cells: &DedicatedPlacements,
-    provider: &str,
-    machines_only_for: Option<&[Slug]>,
-) -> CellGrants {
-    let grants = cells.iter().map(|(cell, hosted)| {
-        let may_create_machines = !hosted.denied_providers.contains(provider)
-            && machines_only_for.is_none_or(|allowed| allowed.contains(&hosted.organization));
-        (
-            *cell,
-            ClusterGrant {
-                cluster: hosted.cluster,
-                may_create_machines,
-                organization: hosted.organization_id,
-            },
-        )
-    });
-    grants.collect()
 }
 
 async fn keep_identity_current(member: Member, file: ProviderFile) {
@@ -259,37 +272,6 @@ async fn keep_identity_current(member: Member, file: ProviderFile) {
         }
         if credentials.changed().await.is_err() {
             return;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use base_ids::{ClusterId, FleetMemberId};
-    use fleet_model::fleet::DedicatedCluster;
-
-    use super::*;
-
-    #[test]
-    fn only_allowed_organizations_are_granted_machines() {
-        let cell = FleetMemberId::generate();
-        let cluster = ClusterId::generate();
-        let [red, blue]: [Slug; 2] = ["red", "blue"].map(|name| name.parse().unwrap());
-        let organization = base_ids::OrgId::generate();
-        let hosted = DedicatedCluster {
-            cluster,
-            organization: red.clone(),
-            organization_id: organization,
-            denied_providers: ["denied".to_owned()].into(),
-        };
-        let cells = DedicatedPlacements::from([(cell, hosted)]);
-        for (allowed, may_create_machines) in
-            [(None, true), (Some(vec![red]), true), (Some(vec![blue]), false), (Some(Vec::new()), false)]
-        {
-            let expected =
-                CellGrants::from([(cell, ClusterGrant { cluster, may_create_machines, organization })]);
-            assert_eq!(to_grants(&cells, "aws", allowed.as_deref()), expected, "{allowed:?}");
-            assert!(!to_grants(&cells, "denied", allowed.as_deref())[&cell].may_create_machines);
         }
     }
 }

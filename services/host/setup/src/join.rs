@@ -17,7 +17,7 @@ use fleet_model::fleet::FleetRole;
 use futures::future::LocalBoxFuture;
 use host_config::{CellFile, MemberSettings, Port, PortSection, ProviderFile, host_port, name_or_host_name};
 use host_installer::{ServiceUnit, SystemdService};
-use host_roles::member::write_identity;
+use host_roles::member::{forbidden_backup_directory, write_identity};
 use serde::Serialize;
 use tokio::net::TcpListener;
 
@@ -73,10 +73,25 @@ async fn execute(role: FleetRole, mut args: EnrollArgs) -> Result<()> {
     })?;
     print_line(&format!("{role} {} has joined the fleet in zone {}", member.name(), member.zone()))?;
     host_installer::give_to_directory_owner(&data_dir)?;
+    if role == FleetRole::Cell {
+        allow_backup_directory(&path, is_new_file, &member)?;
+    }
     Ok(print_line(&match service {
         Some(service) => service.start()?,
         None => format!("start it with: {}", host_installer::run_command(role, &path, &data_dir)),
     })?)
+}
+
+/// Lets a cell write to the fleet's backup directory, if the fleet has one. The operator's own file is not changed.
+fn allow_backup_directory(path: &Path, is_new_file: bool, member: &Member) -> Result<()> {
+    let mut file = CellFile::load(path)?;
+    let Some(directory) = forbidden_backup_directory(&file, member) else { return Ok(()) };
+    if !is_new_file {
+        let advice = format!("backups fail until `allowPaths.write` in {} lists", path.display());
+        return Ok(print_line(&format!("{advice} {}", directory.display()))?);
+    }
+    file.allow_paths.write.push(directory);
+    write_config(path, &file)
 }
 
 /// Returns the service that `--dedicated` selects. The number 0 stands for the first one that is not taken.
@@ -267,6 +282,7 @@ fn dedicated_config(chosen: NewConfig, shared: CellFile) -> CellFile {
         capacity: Default::default(),
         cluster_memory: None,
         encryption: Default::default(),
+        allow_paths: Default::default(),
         ..shared
     }
 }

@@ -142,7 +142,7 @@ fn resolve_directory(
         ensure_private_dir(&default_directory)?;
     } else if !config.directory.is_dir() {
         print_stderr(&format!(
-            "{} is not a directory; backups are paused until it exists",
+            "{} is not a directory; backups are paused until it exists and the fleet is restarted",
             config.directory.display()
         ));
     }

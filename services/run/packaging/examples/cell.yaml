@@ -96,3 +96,11 @@ stallTimeout: 5s
 #  directory: /mnt/backups
 #  keyFile: /etc/roadstead/backup.key
 #  retention: 7d
+
+# The cell can open only its data directory, the files named above, and system files such as root certificates.
+# These paths are allowed too, with everything below them. They must exist when the cell starts. Default: none.
+#allowPaths:
+#  # For example, a file that an option of the backup store names.
+#  read: [/var/run/secrets/backup]
+#  # For example, the managers' backup directory, if their `backup.url` starts with file://.
+#  write: [/mnt/backups]

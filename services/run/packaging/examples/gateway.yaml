@@ -41,3 +41,10 @@ drainDelay: 5s
 
 # The time that open connections then get to finish. Default: 30s.
 drainTimeout: 30s
+
+# The gateway can open only its data directory and system files. These paths are allowed too, with everything below
+# them. They must exist when the gateway starts. Default: none.
+#allowPaths:
+#  # For example, the files of a preloaded profiler.
+#  read: [/opt/profiler]
+#  write: [/var/lib/profiler]

@@ -11,7 +11,7 @@ mod doc_commands;
 
 use std::process::ExitCode;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use clap::FromArgMatches;
 use fleet_cell::{CellError, FormatError};
 use fleet_cli::args::{
@@ -23,8 +23,9 @@ use fleet_cli::output::{print_raw, print_stderr};
 use fleet_manager::{DbError, ManagerError};
 use fleet_model::fleet::FleetRole;
 use fleet_model::version::BuildVersion;
-use host_roles::RunOptions;
+use host_roles::{Confinement, RunOptions};
 use host_setup::{cell_store, init, join, recover};
+use tikv_jemalloc_ctl::background_thread;
 
 use crate::cli::{Cli, CliCommand};
 
@@ -42,27 +43,7 @@ pub fn main(commit: &str) -> ExitCode {
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
 
     base_net::tls::install_crypto_provider();
-    // No panic handler is needed: tokio catches panics per task, so no runtime thread is lost, and the
-    // default hook logs the location.
-    let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(cpus + SPARE_THREADS).enable_all().build();
-    let runtime = match runtime {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            print_stderr(&format!("roadstead: failed to start the runtime: {error}"));
-            return ExitCode::FAILURE;
-        }
-    };
-
-    let is_cluster_command = matches!(cli.command, CliCommand::Client(ClientCommand::Cluster(_)));
-    let outcome = runtime.block_on(run(cli, version));
-    if is_cluster_command {
-        // kubectl waits until its exec plug-in exits, so that must not wait for an abandoned DNS lookup.
-        runtime.shutdown_background();
-    }
-
-    match outcome {
+    match run_in_runtime(cli, version) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if exit::is_broken_pipe(&error) => ExitCode::from(exit::BROKEN_PIPE),
         Err(error) => {
@@ -102,7 +83,29 @@ fn forbid_memory_dumps() -> std::io::Result<()> {
     Ok(())
 }
 
-async fn run(cli: Cli, version: &'static str) -> Result<()> {
+/// Returns the role that the command runs, if it is one of `roadstead ROLE run`.
+fn role_to_run(command: &CliCommand) -> Option<(FleetRole, &RunArgs)> {
+    match command {
+        CliCommand::Manager(ManagerCommand::Run(args)) => Some((FleetRole::Manager, args)),
+        CliCommand::Cell(CellArgs { verb: CellCommand::Run(args), .. }) => Some((FleetRole::Cell, args)),
+        CliCommand::Gateway(GatewayCommand::Run(args)) => Some((FleetRole::Gateway, args)),
+        CliCommand::Provider(ProviderCommand::Run(args)) => Some((FleetRole::Provider, args)),
+        _ => None,
+    }
+}
+
+/// Confines the process. jemalloc has started a thread before `main`, which must start again to inherit the limits.
+fn confine(role: FleetRole, options: &RunOptions) -> Result<Confinement> {
+    let jemalloc_error = |error| anyhow!("failed to control jemalloc's background thread: {error}");
+    let was_enabled = background_thread::read().map_err(jemalloc_error)?;
+    background_thread::write(false).map_err(jemalloc_error)?;
+    let confinement = host_roles::confine(role, options)?;
+    background_thread::write(was_enabled).map_err(jemalloc_error)?;
+    Ok(confinement)
+}
+
+/// Does what must happen before any thread starts, and then starts the runtime and runs the command.
+fn run_in_runtime(cli: Cli, version: &'static str) -> Result<()> {
     let holds_keys = matches!(
         cli.command,
         CliCommand::Up(_)
@@ -116,9 +119,35 @@ async fn run(cli: Cli, version: &'static str) -> Result<()> {
         forbid_memory_dumps().context("failed to disable core dumps")?;
     }
 
-    let run_role = |role, RunArgs { config, supervised }| {
-        host_roles::run(role, RunOptions { config, supervised, version })
+    let confinement = match role_to_run(&cli.command) {
+        Some((role, args)) => confine(role, &run_options(args, version, Confinement::default()))?,
+        None => Confinement::default(),
     };
+
+    // No panic handler is needed: tokio catches panics per task, so no runtime thread is lost, and the
+    // default hook logs the location.
+    let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(cpus + SPARE_THREADS)
+        .enable_all()
+        .build()
+        .context("failed to start the runtime")?;
+
+    let is_cluster_command = matches!(cli.command, CliCommand::Client(ClientCommand::Cluster(_)));
+    let outcome = runtime.block_on(run(cli, version, confinement));
+    if is_cluster_command {
+        // kubectl waits until its exec plug-in exits, so that must not wait for an abandoned DNS lookup.
+        runtime.shutdown_background();
+    }
+    outcome
+}
+
+fn run_options(args: &RunArgs, version: &'static str, confinement: Confinement) -> RunOptions {
+    RunOptions { config: args.config.clone(), supervised: args.supervised, version, confinement }
+}
+
+async fn run(cli: Cli, version: &'static str, confinement: Confinement) -> Result<()> {
+    let run_role = |role, args| host_roles::run(role, run_options(&args, version, confinement));
     match cli.command {
         CliCommand::Up(options) => host_up::run(options).await,
         CliCommand::Manager(ManagerCommand::Run(args)) => run_role(FleetRole::Manager, args).await,

@@ -24,6 +24,10 @@ impl DataSource for FleetMembersDataSource {
             Attribute::text("zone", "Failure domain of the member."),
             Attribute::text("host", "Machine on which the member runs."),
             Attribute::bool("dedicated", "Whether the member is a dedicated cell."),
+            Attribute::bool(
+                "unconfined",
+                "Whether the kernel of a cell or gateway lacks Landlock or seccomp.",
+            ),
             Attribute::text(
                 "address",
                 "`HOST:PORT` of the member's gRPC service, or at which managers probe a gateway.",
@@ -65,6 +69,7 @@ fn to_value(member: &FleetMember) -> TerraformValue {
         .with("zone", member.zone.as_str())
         .with("host", member.host.as_str())
         .with("dedicated", member.dedicated)
+        .with("unconfined", member.unconfined)
         .with("address", non_empty(&member.address))
         .with("admin_address", non_empty(&member.admin_address))
         .with("version", member.build.version.as_str())

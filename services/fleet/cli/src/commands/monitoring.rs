@@ -97,6 +97,15 @@ pub(super) async fn run(
     Ok(())
 }
 
+fn describe_confinement(members: &[FleetMember]) -> String {
+    let unconfined = members.iter().filter(|member| member.unconfined);
+    let names: Vec<String> = unconfined.map(|member| format!("{} {}", member.role, member.name)).collect();
+    match names.is_empty() {
+        true => "all cells and gateways".to_owned(),
+        false => format!("incomplete on {}, because the kernel lacks Landlock or seccomp", names.join(", ")),
+    }
+}
+
 fn print_status(status: &FleetStatus) -> Result<()> {
     // The manager notices an unreachable cell within seconds, but a cell's missing heartbeats only after 90 s.
     let is_online = |member: &FleetMember| {
@@ -129,6 +138,7 @@ fn print_status(status: &FleetStatus) -> Result<()> {
             "Dedicated cells:  {} of {} free, {} clusters waiting",
             isolation.free_dedicated_cells, isolation.dedicated_cells, isolation.waiting_clusters
         ),
+        format!("Confinement:      {}", describe_confinement(&status.members)),
         format!("Certificates:     valid until {:.0}", first_expiry.unwrap_or_default()),
         format!("Database backup:  {}", backup.as_deref().unwrap_or("not configured")),
         String::new(),

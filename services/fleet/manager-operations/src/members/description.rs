@@ -26,6 +26,7 @@ pub(super) struct ValidDescription {
     pub(super) api_address: Option<HostPort>,
     admin_address: Option<HostPort>,
     max_replicas: u32,
+    unconfined: bool,
     pub(super) build: BuildVersion,
     started_at: Timestamp,
 }
@@ -87,6 +88,7 @@ impl ValidDescription {
             api_address: address(proto.api_address)?,
             admin_address: address(proto.admin_address)?,
             max_replicas: proto.max_replicas,
+            unconfined: proto.unconfined,
             build: BuildVersion {
                 version: check_text("version", proto.version)?,
                 min_format: proto.min_format,
@@ -136,6 +138,7 @@ impl ValidDescription {
             zone: subject.zone.clone(),
             host: self.host.clone(),
             dedicated: subject.dedicated,
+            unconfined: self.unconfined,
             address: text(address),
             admin_address: text(&self.admin_address),
             build: self.build.clone(),

@@ -54,6 +54,7 @@ pub fn start(state: &Arc<OperationsState>, bound: SocketAddr) -> BoxFuture<'_, R
             zone: config.zone.clone(),
             host: config.host.clone(),
             dedicated: false,
+            unconfined: false,
             address: address.to_string(),
             admin_address: config.admin_address.as_ref().map(ToString::to_string).unwrap_or_default(),
             build: BuildVersion::current().clone(),

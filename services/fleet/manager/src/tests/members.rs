@@ -15,9 +15,7 @@ use fleet_manager_lifecycle::observe;
 use fleet_manager_operations::{ca_rotation, members};
 use fleet_member::{JoinOptions, Member, MemberError, MemberReport};
 use fleet_model::enrollment::EnrollmentToken;
-use fleet_model::fleet::{
-    BackupSettings, DedicatedCluster, DedicatedPlacements, FleetMember, FleetRole, FleetSettings,
-};
+use fleet_model::fleet::{BackupSettings, FleetMember, FleetRole, FleetSettings};
 use fleet_pki::{CERTIFICATE_LIFETIME, FleetKey, MANAGER_ROLE, MemberKey, MemberSubject, derived_member_id};
 use fleet_rpc::backup_keys_client::BackupKeysClient;
 use fleet_rpc::backup_objects_client::BackupObjectsClient;
@@ -67,6 +65,7 @@ impl Machine {
             api_address: (role == FleetRole::Cell).then(|| "127.0.0.1:2".parse().unwrap()),
             admin_address: None,
             max_replicas: 10,
+            unconfined: false,
         };
         let EnrollmentToken { token, ca_hash, managers, dedicated, .. } = token;
         let options = JoinOptions {
@@ -245,25 +244,6 @@ async fn a_dedicated_cell_is_trusted_only_with_its_cluster(harness: &Harness) {
     let place = sql("INSERT INTO cluster_replicas (cluster_id, number, cell_id) VALUES ($1, 99, $2)");
     state.db.run(place.bind(own).bind(cell.id)).await.unwrap();
 
-    let rule = Some(serde_json::json!({"name": "cloud", "organizations": []}));
-    let operator = harness.operator_token().await;
-    harness.send(&operator, "POST", "/api/v1/fleet/cloud-providers", rule).await.expect_status(201);
-
-    // Only providers learn which cluster a dedicated cell has, and they remember it without a manager.
-    let (provider_machine, provider) = Machine::running(harness, FleetRole::Provider, "cloud").await;
-    machine.heartbeat(&member).await;
-    assert_eq!(member.link().settings.borrow().dedicated_cells, None);
-    let hosted = DedicatedCluster {
-        cluster: own,
-        organization: "acme".parse().unwrap(),
-        organization_id: organization,
-        denied_providers: ["cloud".to_owned()].into(),
-    };
-    let expected = Some(DedicatedPlacements::from([(member.id(), hosted)]));
-    for loaded in [&provider, &provider_machine.restart(harness)] {
-        assert_eq!(loaded.credentials().borrow().dedicated_cells, expected);
-    }
-
     let fork = sql("INSERT INTO cluster_origins (cluster_id, source_id, generation, revision, changed_ms)
          VALUES ($1, $2, 1, 1, 1)");
     state.db.run(fork.bind(own).bind(source)).await.unwrap();
@@ -306,11 +286,6 @@ async fn a_dedicated_cell_is_trusted_only_with_its_cluster(harness: &Harness) {
         fleet_rpc::HealthUpdate { replicas: vec![claim(foreign), claim(own)], ..Default::default() };
     observe::drop_foreign_replicas(state, cell.id, &mut Vec::new(), &mut update).await;
     assert_eq!(update.replicas, [claim(own)]);
-
-    state.db.run(sql("DELETE FROM cluster_replicas WHERE cell_id = $1").bind(cell.id)).await.unwrap();
-    settings::reload(state).await.unwrap();
-    provider_machine.heartbeat(&provider).await;
-    assert_eq!(provider.credentials().borrow().dedicated_cells, Some(DedicatedPlacements::new()));
 }
 
 async fn a_token_enrolls_one_machine(harness: &Harness) {
@@ -703,7 +678,7 @@ async fn members_repair_a_restored_database() {
     members::set_format(state, 99).await.unwrap();
     let refusal = newer.heartbeat(&machine.options.report).await.unwrap_err().to_string();
     assert!(refusal.contains("the fleet uses format 99"), "{refusal}");
-    let decisions = state.fleet_settings.update(FleetRole::Cell).decisions.clone();
+    let decisions = state.fleet_settings.update().decisions.clone();
     state.db.run(sql("UPDATE fleet_settings SET data_format = 1")).await.unwrap();
     settings::reload(state).await.unwrap();
     settings::restore_decisions(state, &decisions).await.unwrap();

@@ -187,7 +187,8 @@ function Members({ status }: { status: FleetStatus }) {
             <td>{member.zone}</td>
             <td>{member.host}</td>
             <td>
-              <Badge tone={member.online ? "good" : "bad"}>{member.online ? "online" : "offline"}</Badge>
+              <Badge tone={member.online ? "good" : "bad"}>{member.online ? "online" : "offline"}</Badge>{" "}
+              {member.unconfined && <Badge tone="bad">not confined</Badge>}
             </td>
             <td>{member.build.version}</td>
             <td>{member.certificate_expires_at.slice(0, 10)}</td>
