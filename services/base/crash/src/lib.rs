@@ -9,6 +9,8 @@
 //!
 //! Not here: the mapping from threads to clusters, which is in `base-fair-cpu`.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests serve no tenants"))]
+
 use std::ffi::{c_int, c_void};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -10,10 +10,15 @@
 //! Long computations must yield, or use [`offload`] if they cannot. [`inspect_threads`] deals with those that do
 //! neither. Everything that a poll allocates is charged to [`TenantShare::memory`].
 //!
+//! Blocking work, such as a restore or a checkpoint, runs as a job on a thread of its own. See
+//! [`TenantShare::run_job`] and [`TenantShare::spawn_essential`].
+//!
 //! [`TaskMultiplexer`] runs the requests of one connection in one task, under one permit.
 //!
 //! No task waits while its cluster may take a free permit, and an idle cluster costs a few counters.
 
+mod job;
+mod limit;
 mod multiplex;
 mod watchdog;
 
@@ -32,6 +37,8 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinHandle;
 
+pub use job::{JobError, pace, without_permit};
+pub use limit::{is_poll_overdue, work_limit, yield_if_overdue};
 pub use multiplex::{TaskMultiplexer, after_batch, batch_each_poll, end_stage};
 pub use watchdog::{
     LongRunningWork, RunningWork, WATCHDOG_INTERVAL, describe, inspect_threads, work_on_thread,
@@ -49,6 +56,14 @@ const RESTRICTION_PERIOD: Duration = Duration::from_secs(10);
 
 /// Number of long offloaded jobs per CPU that may run in addition to the short ones. Each takes CPU time from polls.
 const LONG_OFFLOADS_PER_CPU: usize = 4;
+
+/// The most by which essential work raises a cluster's virtual runtime above the others'. That work cannot be held
+/// back, so a follower could otherwise build up a debt for hours, and starve once it has become the leader.
+const MAX_DEBT_NANOSECONDS: u64 = 100_000_000;
+
+/// The least that a poll adds to a member's virtual runtime. It spaces the polls that one member queues at once, so
+/// that those of another member fit in between.
+const MEMBER_POLL_NANOSECONDS: u64 = 100_000;
 
 /// The CPU permits and the queue of tasks that wait for one.
 #[derive(Debug)]
@@ -83,8 +98,17 @@ struct ShareQueue {
     waiters: VecDeque<Arc<PermitWaiter>>,
 }
 
+/// The place of a new waiter among those of its own cluster.
+#[derive(Debug, Clone, Copy)]
+enum QueuePosition {
+    Front,
+    Back,
+}
+
 #[derive(Debug, Default)]
 struct PermitWaiter {
+    /// The virtual runtime of the share's member, by which the share's waiters are ordered.
+    rank: u64,
     granted: AtomicBool,
     /// The waiting future was dropped.
     abandoned: AtomicBool,
@@ -97,6 +121,8 @@ struct PermitWaiter {
 pub struct TenantShare {
     scheduler: Arc<FairScheduler>,
     account: Arc<ShareAccount>,
+    /// The virtual runtime within the share, if this is a [member](TenantShare::member) of it.
+    member_vruntime: Option<Arc<AtomicU64>>,
 }
 
 /// The counters of a share. They change only under the scheduler's lock.
@@ -107,6 +133,8 @@ struct ShareAccount {
     memory: MemoryAccount,
     /// Virtual runtime: nanoseconds of CPU used, raised to `min_vruntime` when the cluster is scheduled.
     vruntime: AtomicU64,
+    /// The highest rank that was granted a permit. A member that was idle resumes there.
+    granted_rank: AtomicU64,
     used_nanoseconds: AtomicU64,
     /// Number of running polls, including those whose permit was revoked.
     running: AtomicUsize,
@@ -144,12 +172,13 @@ impl FairScheduler {
             cluster,
             memory: MemoryAccount::new(),
             vruntime: AtomicU64::new(0),
+            granted_rank: AtomicU64::new(0),
             used_nanoseconds: AtomicU64::new(0),
             running: AtomicUsize::new(0),
             restricted_since: Mutex::new(None),
             offload_slot: Semaphore::new(1),
         };
-        TenantShare { scheduler: self.clone(), account: Arc::new(account) }
+        TenantShare { scheduler: self.clone(), account: Arc::new(account), member_vruntime: None }
     }
 
     /// Returns true if the cluster is below its maximum of concurrent polls.
@@ -166,8 +195,9 @@ impl FairScheduler {
             let next = state.waiting.iter_mut().find(|(_, queue)| self.may_run(&queue.account));
             let Some((&key, queue)) = next else { break };
             let waiter = queue.waiters.pop_front().filter(|waiter| !waiter.abandoned.load(Ordering::Relaxed));
-            if waiter.is_some() {
+            if let Some(waiter) = &waiter {
                 queue.account.running.fetch_add(1, Ordering::Relaxed);
+                queue.account.granted_rank.fetch_max(waiter.rank, Ordering::Relaxed);
             }
             if queue.waiters.is_empty() {
                 state.waiting.remove(&key);
@@ -209,6 +239,12 @@ impl TenantShare {
         GLOBAL_SCHEDULER.new_share(Some(cluster))
     }
 
+    /// Returns a handle for one of several parties that divide this share. The members have the share's CPU time and
+    /// memory account together, and the one that has used the least runs first.
+    pub fn member(&self) -> TenantShare {
+        TenantShare { member_vruntime: Some(Arc::default()), ..self.clone() }
+    }
+
     /// Returns the share whose work this thread is running.
     pub fn current() -> Option<TenantShare> {
         with_slice(|slice| slice.as_ref().map(|slice| slice.share.clone()))
@@ -224,7 +260,7 @@ impl TenantShare {
         &self.account.memory
     }
 
-    /// Returns the total duration of this share's finished polls and offloaded jobs.
+    /// Returns the total duration of this share's finished polls and jobs.
     pub fn cpu_time(&self) -> Duration {
         Duration::from_nanos(self.account.used_nanoseconds.load(Ordering::Relaxed))
     }
@@ -239,25 +275,46 @@ impl TenantShare {
         *self.account.restricted_since.lock() = Some(Instant::now());
     }
 
+    /// Returns the position of a new poll among those of the share. The caller holds the scheduler's lock.
+    fn next_rank(&self) -> u64 {
+        let granted_rank = self.account.granted_rank.load(Ordering::Relaxed);
+        let Some(vruntime) = &self.member_vruntime else { return granted_rank };
+        let rank = vruntime.load(Ordering::Relaxed).max(granted_rank);
+        vruntime.store(rank + MEMBER_POLL_NANOSECONDS, Ordering::Relaxed);
+        rank
+    }
+
     /// Takes a permit and returns `None`, or queues for one and returns the waiter.
     fn acquire(&self) -> Option<Arc<PermitWaiter>> {
+        self.acquire_at(QueuePosition::Back)
+    }
+
+    fn acquire_at(&self, position: QueuePosition) -> Option<Arc<PermitWaiter>> {
         let mut state = self.scheduler.state.lock();
         let previous_vruntime = self.account.vruntime.load(Ordering::Relaxed);
         // A share that is already waiting keeps its position in the queue.
         let is_waiting = state.waiting.contains_key(&(previous_vruntime, self.account.id));
         let vruntime = if is_waiting { previous_vruntime } else { previous_vruntime.max(state.min_vruntime) };
         self.account.vruntime.store(vruntime, Ordering::Relaxed);
+        let rank = self.next_rank();
         // If a permit is free, all waiters belong to clusters that are at their maximum.
         if !is_waiting && state.running < self.scheduler.permits && self.scheduler.may_run(&self.account) {
             state.running += 1;
             state.min_vruntime = vruntime;
             self.account.running.fetch_add(1, Ordering::Relaxed);
+            self.account.granted_rank.store(rank, Ordering::Relaxed);
             return None;
         }
-        let waiter = Arc::new(PermitWaiter::default());
+        let waiter = Arc::new(PermitWaiter { rank, ..PermitWaiter::default() });
         let new_queue = || ShareQueue { account: self.account.clone(), waiters: VecDeque::new() };
         let queue = state.waiting.entry((vruntime, self.account.id)).or_insert_with(new_queue);
-        queue.waiters.push_back(waiter.clone());
+        match position {
+            QueuePosition::Front => queue.waiters.push_front(waiter.clone()),
+            QueuePosition::Back => {
+                let index = queue.waiters.partition_point(|other| other.rank <= rank);
+                queue.waiters.insert(index, waiter.clone());
+            }
+        }
         Some(waiter)
     }
 
@@ -273,9 +330,16 @@ impl TenantShare {
         // The share's waiters move back in the queue.
         let nanoseconds = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let previous_vruntime = self.account.vruntime.load(Ordering::Relaxed);
-        let vruntime = previous_vruntime.saturating_add(nanoseconds);
+        let mut vruntime = previous_vruntime.saturating_add(nanoseconds);
+        if matches!(permit, SlicePermit::Essential) {
+            let max_vruntime = state.min_vruntime.saturating_add(MAX_DEBT_NANOSECONDS);
+            vruntime = vruntime.min(max_vruntime).max(previous_vruntime);
+        }
         self.account.vruntime.store(vruntime, Ordering::Relaxed);
         self.account.used_nanoseconds.fetch_add(nanoseconds, Ordering::Relaxed);
+        if let Some(member_vruntime) = &self.member_vruntime {
+            member_vruntime.fetch_add(nanoseconds, Ordering::Relaxed);
+        }
         if let Some(queue) = state.waiting.remove(&(previous_vruntime, self.account.id)) {
             state.waiting.insert((vruntime, self.account.id), queue);
         }
@@ -301,6 +365,21 @@ pub struct ScheduledFuture<F> {
     share: TenantShare,
     work: Pin<Box<F>>,
     waiter: Option<Arc<PermitWaiter>>,
+}
+
+impl<F: Future> ScheduledFuture<F> {
+    /// Polls the work at once, and charges the poll. Use it only while the work holds something that other shares
+    /// wait for.
+    pub fn poll_without_permit(&mut self, context: &mut Context<'_>) -> Poll<F::Output> {
+        if let Some(waiter) = self.waiter.take() {
+            self.share.abandon(&waiter);
+        }
+
+        let mut time_slice = TimeSlice::new(self.share.clone());
+        time_slice.permit = SlicePermit::Released;
+        let _guard = SliceGuard { outer: with_slice(|slice| slice.replace(time_slice)) };
+        self.share.memory().run(|| self.work.as_mut().poll(context))
+    }
 }
 
 impl<F: Future> Future for ScheduledFuture<F> {
@@ -356,6 +435,7 @@ impl Drop for SliceGuard {
 }
 
 /// Runs `work` on this thread, and lets another thread run the runtime's tasks meanwhile.
+#[expect(clippy::disallowed_methods, reason = "the caller's time slice continues on this thread")]
 fn outside_runtime<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current() {
         // `block_on` gives `work` a cooperative budget, without which a poll might never yield.
@@ -494,6 +574,34 @@ mod tests {
         assert_eq!(harness.release(0, 1000), ["quiet again"]);
         assert_eq!(harness.release(1, 5000), ["third"]);
         assert_eq!(harness.release(2, 5000), ["flood 2"]);
+    }
+
+    #[test]
+    fn members_divide_one_share_equally() {
+        const LABELS: [&str; 4] = ["alone", "flooding member", "expensive member", "quiet member"];
+        let mut harness = SchedulerHarness::new(1, 2);
+        let divided = harness.shares.pop().unwrap();
+        harness.shares.extend([divided.member(), divided.member(), divided.member()]);
+        assert!(harness.acquire(0, ""));
+        for (share, polls) in [(0, 1), (1, 64), (2, 2), (3, 2)] {
+            for _ in 0..polls {
+                harness.acquire(share, LABELS[share]);
+            }
+        }
+
+        let mut cpu_ms = [0u64; 4];
+        let mut running = 0;
+        for _ in 0..5000 {
+            let cost_ms = if running == 2 { 10 } else { 1 };
+            cpu_ms[running] += cost_ms;
+            let next = harness.release(running, cost_ms * 1_000_000);
+            harness.acquire(running, LABELS[running]);
+            running = LABELS.iter().position(|label| next == [*label]).unwrap();
+        }
+
+        let [alone, members @ ..] = cpu_ms;
+        assert!(alone.abs_diff(members.iter().sum()) <= 10, "{cpu_ms:?}");
+        assert!(members.iter().all(|used| used.abs_diff(alone / 3) < alone / 20), "{cpu_ms:?}");
     }
 
     #[test]

@@ -47,12 +47,13 @@ pub(crate) fn with_slice<T>(access: impl FnOnce(&mut Option<TimeSlice>) -> T) ->
     THIS_THREAD.with(|thread| access(&mut thread.slice.lock()))
 }
 
-/// One poll of a cluster's future.
+/// One poll of a cluster's future, or one step of its job.
 pub(crate) struct TimeSlice {
     pub(crate) share: TenantShare,
     pub(crate) started: Instant,
     pub(crate) permit: SlicePermit,
     activity: Option<Arc<str>>,
+    is_job: bool,
     /// The thread's CPU time when the watchdog first saw this poll.
     first_cpu_time: Option<Duration>,
 }
@@ -65,8 +66,10 @@ pub(crate) enum SlicePermit {
     Revoked,
     /// An offloaded job runs with one of the process's offload permits.
     Offloaded { _permit: OwnedSemaphorePermit, is_long: bool },
-    /// The poll has given up its CPU permit to offload a job.
+    /// The poll has given up its CPU permit to offload a job, or a job has lost its permit or did not get one in time.
     Released,
+    /// The work needs no permit, because it cannot be held back or mostly waits.
+    Essential,
 }
 
 impl TimeSlice {
@@ -76,8 +79,13 @@ impl TimeSlice {
             started: Instant::now(),
             permit: SlicePermit::Held,
             activity: None,
+            is_job: false,
             first_cpu_time: None,
         }
+    }
+
+    pub(crate) fn for_job(share: TenantShare, permit: SlicePermit, activity: Option<Arc<str>>) -> TimeSlice {
+        TimeSlice { permit, activity, is_job: true, ..TimeSlice::new(share) }
     }
 
     fn work(&self) -> Option<RunningWork> {
@@ -100,6 +108,8 @@ pub struct LongRunningWork {
     /// The CPU time that it has used since the watchdog first saw it. Time spent waiting for a disk, a lock or a
     /// CPU does not count, so an overloaded machine makes no work look stalled.
     pub cpu_time: Duration,
+    /// True for work that only moves a cluster's stored bytes. It takes long for a large cluster, and that is no stall.
+    pub is_essential: bool,
 }
 
 /// Runs `work` and names it in [`RunningWork`]. `activity` appears in logs and events, so it must be short and
@@ -146,8 +156,14 @@ fn inspect(thread: &ThreadState) -> Option<LongRunningWork> {
     let slice = slice.as_mut().filter(|slice| slice.started.elapsed() >= WATCHDOG_INTERVAL)?;
     let scheduler = slice.share.scheduler.clone();
     if matches!(slice.permit, SlicePermit::Held) {
-        slice.permit = SlicePermit::Revoked;
-        scheduler.release_revoked();
+        if slice.is_job {
+            // A job has a thread of its own, so its cluster's polls need not wait for it.
+            slice.permit = SlicePermit::Released;
+            slice.share.release(SlicePermit::Held, Duration::ZERO);
+        } else {
+            slice.permit = SlicePermit::Revoked;
+            scheduler.release_revoked();
+        }
     }
     let total_cpu_time = thread_cpu_time(thread.id)?;
     let cpu_time = total_cpu_time.saturating_sub(*slice.first_cpu_time.get_or_insert(total_cpu_time));
@@ -163,11 +179,17 @@ fn inspect(thread: &ThreadState) -> Option<LongRunningWork> {
             _ => {}
         }
     }
-    Some(LongRunningWork { work: slice.work()?, cpu_time })
+    let is_essential = matches!(slice.permit, SlicePermit::Essential);
+    Some(LongRunningWork { work: slice.work()?, cpu_time, is_essential })
+}
+
+/// Returns the user and system time of this thread.
+pub(crate) fn own_cpu_time() -> Option<Duration> {
+    thread_cpu_time(THIS_THREAD.with(|thread| thread.id))
 }
 
 /// Returns the user and system time of one of this process's threads.
-fn thread_cpu_time(thread_id: i32) -> Option<Duration> {
+pub(crate) fn thread_cpu_time(thread_id: i32) -> Option<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/self/task/{thread_id}/stat")).ok()?;
     // proc_pid_stat(5): `utime` and `stime` are fields 14 and 15. Field 2 is in parentheses and may contain spaces.
     let mut ticks = stat.rsplit_once(')')?.1.split_whitespace().skip(11).map(str::parse::<u32>);
@@ -223,6 +245,36 @@ mod tests {
             assert_eq!(tokio::spawn(busy.schedule(offload(|| 8))).await.unwrap(), 8);
             assert_eq!(scheduler.state.lock().running, 0);
             assert!(busy.cpu_time() >= LONG_WORK_CPU_TIME / 2);
+        }
+    }
+
+    #[tokio::test]
+    async fn spinning_job_is_named_and_does_not_hold_back_its_cluster() {
+        for is_essential in [false, true] {
+            let cluster = ClusterId::generate();
+            let share = Arc::new(FairScheduler::new(1, 1)).new_share(Some(cluster));
+            let is_done = Arc::new(AtomicBool::new(false));
+            let stop = is_done.clone();
+            let spin = move || {
+                while !stop.load(Ordering::Relaxed) {
+                    std::hint::spin_loop();
+                }
+            };
+            let job = async {
+                match is_essential {
+                    true => share.spawn_essential("spinning", spin).await.unwrap(),
+                    false => share.run_job("spinning", || true, spin).await.unwrap(),
+                }
+            };
+            let observe = async {
+                let long = watch(cluster, |long| long.cpu_time >= LONG_WORK_CPU_TIME).await;
+                share.schedule(async { is_done.store(true, Ordering::Relaxed) }).await;
+                long
+            };
+
+            let ((), long) = tokio::join!(job, observe);
+            assert_eq!((long.work.activity.as_deref(), long.is_essential), (Some("spinning"), is_essential));
+            assert!(share.cpu_time() >= LONG_WORK_CPU_TIME && !share.is_restricted());
         }
     }
 

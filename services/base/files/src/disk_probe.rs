@@ -46,6 +46,7 @@ impl DiskProbe {
         }))
     }
 
+    #[expect(clippy::disallowed_methods, reason = "one thread for each disk")]
     fn with_write(mut write: Box<dyn FnMut() + Send>) -> std::io::Result<DiskProbe> {
         let write_started = Arc::<WriteStart>::default();
         let shared = Arc::downgrade(&write_started);

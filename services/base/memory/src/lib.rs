@@ -24,6 +24,8 @@
 //! }
 //! ```
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests serve no tenants"))]
+
 mod allocator;
 mod peak;
 mod shared;

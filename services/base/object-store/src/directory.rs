@@ -37,6 +37,7 @@ impl LocalDirectory {
         location: Path,
         work: impl FnOnce(&LocalDirectory, &Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
+        #[expect(clippy::disallowed_methods, reason = "file I/O, whose size the caller limits")]
         let task = tokio::task::spawn_blocking(move || {
             work(&self, &location).map_err(|error| {
                 let path = self.file(&location).display().to_string();

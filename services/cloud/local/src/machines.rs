@@ -424,6 +424,7 @@ impl MachineManager {
     }
 
     /// Removes the machine's kernel resources. If `delete` is true, also removes its files and its record.
+    #[expect(clippy::disallowed_methods, reason = "a provider removes files, and has no shares")]
     async fn tear_down(&self, id: &str, delete: bool) -> Result<()> {
         let Some(number) = self.slots.lock().get(id).map(|slot| slot.record.number) else { return Ok(()) };
         node_local::clear(&self.host, number, id).await?;

@@ -102,6 +102,7 @@ impl LocalProvider {
         work: impl FnOnce(&VolumeStore) -> Result<T> + Send + 'static,
     ) -> Result<T, CloudError> {
         let store = self.volumes.clone();
+        #[expect(clippy::disallowed_methods, reason = "file I/O of a provider, which has no shares")]
         let result = tokio::task::spawn_blocking(move || work(&store)).await;
         result.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
             error

@@ -20,13 +20,16 @@ use tenant_apiserver::ChangesRequest;
 
 use crate::audit::attribution::AuditedWrite;
 use crate::cluster::OpenCluster;
+use crate::jobs::{Job, JobKind};
 use crate::{BackupService, RestoreError};
 
 const DEFAULT_LIMIT: usize = 100;
+/// A page ends early at this size of its names. Some kinds have no limit on the length of a name.
+const MAX_PAGE_NAME_BYTES: usize = 1 << 20;
 /// A request starts no further generation after this time, and returns its position instead.
 const SEARCH_TIME: Duration = Duration::from_secs(3);
-/// The time that one request may spend in the authorizer, whose cost the tenant's roles decide. The search cannot be
-/// interrupted, and holds one of the cell's few permits to read a backup. Usual roles take microseconds per check.
+/// The time that one request may spend in the authorizer, whose cost the tenant's roles decide. Usual roles take
+/// microseconds per check.
 const MAX_AUTHORIZATION_TIME: Duration = Duration::from_secs(2);
 /// A field manager counts only if its entry is this close to the write. Entries have whole seconds, and are made
 /// before admission.
@@ -55,7 +58,6 @@ pub(crate) async fn list(
     // A full backup store is still readable, and the regular flush logs the failure.
     let _ = backups.catch_up(hosted).await;
 
-    let _reading = hosted.begin_backup_read();
     let read = move |store: &BackupStore| -> Result<_, BackupError> {
         let Some(log) = store.log(id)? else { return Ok(Some(Default::default())) };
         let permissions = RefCell::new(ListPermissions::new(MAX_AUTHORIZATION_TIME));
@@ -68,8 +70,8 @@ pub(crate) async fn list(
         Ok(is_complete.then_some(found))
     };
 
-    let found =
-        backups.run_blocking(&backups.reads, Some(id), read).await.map_err(RestoreError::into_status)?;
+    let job = Job { cluster: id, kind: JobKind::History };
+    let found = backups.run_job(&job, read).await.map_err(RestoreError::into_status)?;
     let Some((mut page, writes)) = found else {
         return Err(Status::timeout(
             "checking your permissions took too long; select a resource or a namespace",
@@ -208,6 +210,7 @@ fn search(
     let generations = log.generations();
     let oldest = generations.first().map(|(_, window)| to_timestamp(window.first.at_ms));
     let mut found = Vec::<(ObjectChange, AuditedWrite)>::new();
+    let mut name_bytes = 0;
     let mut next = None;
 
     let remaining = generations
@@ -216,7 +219,8 @@ fn search(
         .skip_while(|(id, _)| query.position.is_some_and(|(generation, _)| generation != *id))
         .filter(|(_, window)| window.first.at_ms <= query.until_ms && window.last.at_ms >= query.since_ms);
     for (index, (id, window)) in remaining.enumerate() {
-        if found.len() == query.limit || (index > 0 && started.elapsed() > SEARCH_TIME) {
+        let is_full = found.len() == query.limit || name_bytes > MAX_PAGE_NAME_BYTES;
+        if is_full || (index > 0 && started.elapsed() > SEARCH_TIME) {
             next = Some((id, u64::MAX));
             break;
         }
@@ -226,21 +230,25 @@ fn search(
         let room = query.limit - found.len();
         let mut replay = GenerationReplay { query, may_list, objects: HashMap::new() };
 
-        // The log is read from its oldest record, so keep the last matches. One more shows that the page is full.
-        let mut matches = VecDeque::new();
+        // The log is read from its oldest record, so keep the last matches.
+        let mut matches = VecDeque::<(ObjectChange, AuditedWrite)>::new();
+        let mut has_more = false;
         log.replay(id, |at, key, entry| {
             if at.revision.0 < before
                 && let Some(change) = replay.apply(at, &key, entry, at.revision > window.first.revision)
             {
-                if matches.len() > room {
-                    matches.pop_front();
-                }
+                name_bytes += change.0.name.len();
                 matches.push_back(change);
+                while (matches.len() > room || (matches.len() > 1 && name_bytes > MAX_PAGE_NAME_BYTES))
+                    && let Some((oldest, _)) = matches.pop_front()
+                {
+                    name_bytes -= oldest.name.len();
+                    has_more = true;
+                }
             }
         })?;
 
-        let has_more = matches.len() > room;
-        found.extend(matches.into_iter().rev().take(room));
+        found.extend(matches.into_iter().rev());
         if has_more {
             next = found.last().map(|(change, _)| (id, change.revision));
             break;
@@ -532,6 +540,33 @@ mod tests {
         assert_eq!(page.items[0].resource, "deployments.apps");
         let cause = (writes[0].resource.as_str(), writes[0].at.at_ms);
         assert_eq!(cause, ("namespaces", 10_000), "the deletion began with that of the namespace");
+    }
+
+    #[test]
+    fn long_names_end_a_page_early() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = BackupStore::new(
+            Arc::new(DirectoryStore::new(directory.path(), 0)),
+            Arc::new(FixedKey::from_hex("test", &"01".repeat(32)).unwrap()),
+            RetentionPolicy { age_ms: i64::MAX, bytes: u64::MAX },
+        );
+        let space = KeySpace::new(KeySpaceLimits::default());
+        for (at_ms, letter) in (1..).zip(["a", "b", "c", "d"]) {
+            let key = StoreKey::new("clusterroles", letter.repeat(MAX_PAGE_NAME_BYTES / 2));
+            let value = StoredValue { body: r#"{"metadata":{}}"#.into(), stamp: "stamp".into() };
+            let op =
+                WriteOp::Put { key, value, expect: KeyPrecondition::Any, expires_at_ms: None, shared: false };
+            space.apply(Term(1), &WriteCommand { ops: vec![op], at_ms, ..WriteCommand::default() }).unwrap();
+        }
+        let id = ClusterId::generate();
+        store.flush(id, &BackupBacklog::new(|_| true), &space, 10).unwrap();
+
+        let log = store.log(id).unwrap().unwrap();
+        let page =
+            |text: &str| search(&log, &parse(text).unwrap(), &|_: &str, _: &str, _: &str| true).unwrap().0;
+        let first = page("");
+        let second = page(&format!("continue={}", first.next.unwrap()));
+        assert_eq!((first.items.len(), second.items.len(), second.next), (2, 1, None));
     }
 
     #[test]

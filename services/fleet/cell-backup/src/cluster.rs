@@ -28,7 +28,7 @@ pub trait OpenCluster: Send + Sync {
     fn is_manually_hibernated(&self) -> bool;
     /// Prevents automatic hibernation.
     fn keep_awake(&self) -> ClusterGuard<'static>;
-    /// Excuses the cluster's memory use. A past state may be far larger than the current one.
+    /// Excuses the memory use of a restore, which holds a past state beside the current one.
     fn begin_backup_read(&self) -> ClusterGuard<'_>;
 }
 

@@ -143,6 +143,7 @@ impl BackupKeys for BackupKeyService {
             Ok(ConvertBackupKeyResponse { key: unwrapped.key.to_vec().into(), stale: unwrapped.stale })
         };
 
+        #[expect(clippy::disallowed_methods, reason = "it wraps one key, and mostly waits for the KMS")]
         let converted = tokio::task::spawn_blocking(convert).await.map_err(io::Error::other);
         converted.flatten().map(Response::new).map_err(|error| {
             tracing::warn!(tenant = %id, error = %base_error::chain(&error), "failed to convert a backup key");

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use crate::jobs::PacedStore;
 use crate::relay::RelayedStore;
 use crate::secrets::SecretsFile;
 use crate::{BackupConfig, BackupService, RESERVE_BYTES};
@@ -105,7 +106,11 @@ impl Destination {
 
     /// Returns the backups for one operation. Its requests to a bucket end when `cancel` is canceled.
     pub(crate) fn store(&self, cancel: CancellationToken) -> BackupStore {
-        BackupStore::new(self.objects(cancel), self.key_provider.clone(), self.retention)
+        BackupStore::new(
+            Arc::new(PacedStore(self.objects(cancel))),
+            self.key_provider.clone(),
+            self.retention,
+        )
     }
 
     /// Like [`Destination::store`], but returns the encrypted objects.
@@ -142,6 +147,7 @@ pub(crate) async fn follow(backups: Arc<BackupService>, mut link: FleetLink, fil
             let file = file.clone();
             let is_relayed = settings.as_ref().is_some_and(|settings| settings.relay_dedicated_cells);
             let relay = (is_relayed && link.is_dedicated()).then(|| link.clone());
+            #[expect(clippy::disallowed_methods, reason = "the settings belong to the fleet")]
             let task = tokio::task::spawn_blocking(move || {
                 resolve(settings, received, &file, delegated_keys, relay)
             });

@@ -17,6 +17,7 @@ use store_backup::{BackupError, RestorePoint, RestoreWindow, TimedRevision};
 use store_mvcc::{KeySpaceLimits, Revision, StoreKey};
 use tonic::{Code, Status};
 
+use crate::jobs::{Job, JobKind};
 use crate::restore::{self, RestoreKind};
 use crate::{BackupService, CellReplicas, OpenCluster, RestoreError, recover};
 
@@ -65,14 +66,27 @@ pub fn verify<'a>(
         // If the cluster cannot be opened, only its backup is available.
         let hosted = cell.get_or_wake(id).await;
         let _awake = hosted.as_ref().map(|hosted| hosted.keep_awake());
-        let read = backups.read(id, hosted.as_deref(), to_restore_point(requested));
+        let _reading = hosted.as_ref().map(|hosted| hosted.begin_backup_read());
+        let kind = match &hosted {
+            Some(hosted) => JobKind::PointCheck(hosted.backup().clone()),
+            None => JobKind::Verification,
+        };
+
+        let job = Job { cluster: id, kind };
+        let read = backups.read(&job, id, hosted.as_deref(), to_restore_point(requested));
         let past_state = unless_store_is_down(read, read_windows(backups, id)).await?;
         let resolved_point = to_backup_point(past_state.generation, past_state.at);
         let now = backups.clock.now();
         let check = move || {
-            if for_fork { restore::check_fork(&past_state, KeySpaceLimits::DEFAULT, now) } else { Ok(()) }
+            let checked = if for_fork {
+                restore::check_fork(&past_state, KeySpaceLimits::DEFAULT, now)
+            } else {
+                Ok(())
+            };
+            base_fair_cpu::without_permit(|| drop(past_state));
+            checked
         };
-        tokio::task::spawn_blocking(check).await.map_err(|_| RestoreError::Interrupted)??;
+        backups.jobs.compute(&job, check).await??;
         Ok(resolved_point)
     })
 }
@@ -93,7 +107,8 @@ pub fn verify_recovery(
             let task = tokio::spawn(async move {
                 // A new cluster has no backup until its first flush.
                 let hosted = cell.cluster(id).filter(|hosted| backups.is_behind(hosted.as_ref()));
-                let read = backups.read(id, hosted.as_deref(), RestorePoint::Latest).await;
+                let job = Job { cluster: id, kind: JobKind::Verification };
+                let read = backups.read(&job, id, hosted.as_deref(), RestorePoint::Latest).await;
                 backups.verifications.lock().remove(&id);
                 if let (Err(_), Some(hosted)) = (&read, cell.cluster(id)) {
                     // The next flush replaces a damaged generation, so do not wait for the cluster's next write.

@@ -5,6 +5,7 @@
 //! costs nothing. `restore` writes a past state into a cluster, `recover` creates a lost cluster again, `view` serves
 //! a past state read-only, `changes` lists the timeline, and [`handlers`] implements the manager's requests.
 //! `destination` selects the object store, `maintenance` handles inactive clusters, and [`audit`] stores audit logs.
+//! `jobs` runs all of this under the clusters' shares.
 //!
 //! Not here: the backup format (`store-backup`), the restore rules for each kind (`tenant-restore`), and opening and
 //! closing clusters (`fleet-cell`).
@@ -15,21 +16,24 @@ mod cluster;
 mod delegated;
 mod destination;
 pub mod handlers;
+mod jobs;
 mod maintenance;
 mod recover;
 mod rehearsal;
 mod relay;
 mod restore;
 mod secrets;
+#[cfg(test)]
+mod tests;
 mod view;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base_clock::SharedClock;
-use base_fair_cpu::TenantShare;
 use base_ids::{CellId, ClusterId};
 use base_net::limiter::KeyedLimiter;
 use base_net::tasks::TaskGroup;
@@ -44,20 +48,21 @@ use store_backup::{
 use store_mvcc::Revision;
 use store_raft::{KeyFile, KeyProvider, WriteError};
 use tenant_restore::UndeleteError;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::destination::{Destination, DestinationState};
+use self::jobs::{Job, JobRunner};
 use self::secrets::SecretsFile;
 
 pub use cluster::{CellReplicas, ClusterGuard, OpenCluster};
 pub use delegated::{BackupKeyService, DelegatedKeys, SAVED_KEY_FILE};
 pub use destination::DestinationId;
+pub use jobs::ShareLookup;
 pub use recover::{backed_up_keys, recovered_state};
 pub use rehearsal::{BackupReader, RecoveryPoint};
 pub use relay::BackupObjectService;
-pub use restore::{RestoreGate, give_up as give_up_restore};
+pub use restore::{RestoreGate, cancel as cancel_for_deletion};
 pub use secrets::FILE_NAME as SECRETS_FILE;
 pub use view::HistoryMount;
 
@@ -82,8 +87,6 @@ const CLOSING_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which a failing backup keeps an unused cluster from hibernating. During a longer outage, the
 /// cell would run out of memory. The cluster is woken again when the object store is back.
 const MAX_HIBERNATION_DELAY: Duration = Duration::from_secs(300);
-/// Maximum number of concurrent backup reads. Each builds a whole cluster in memory. A cluster runs one at a time.
-const MAX_CONCURRENT_READS: usize = 2;
 /// Maximum number of attempts for a flush that conflicts with another replica's flush.
 const MAX_FLUSH_ATTEMPTS: u32 = 5;
 /// Disk space that backups leave free: more than the write-ahead logs of a few cells need to accept writes.
@@ -144,6 +147,10 @@ pub enum RestoreError {
     Future(RestorePoint),
     #[error("the restored state would exceed the cluster's storage quota")]
     OverQuota,
+    #[error("the past state does not fit into the cluster's memory budget")]
+    OverBudget,
+    #[error("reading the backup took too long")]
+    TimedOut,
     #[error("the state exceeds the storage quota of a new cluster; only the operator can fork it")]
     TooLargeToFork,
     #[error("the backup does not contain the cluster's keys, so it can only be used for a fork")]
@@ -172,9 +179,13 @@ impl From<BackupError> for RestoreError {
 impl RestoreError {
     /// Converts the error for a client of the Kubernetes API.
     fn into_status(self) -> api_machinery::Status {
-        match self.is_transient() {
-            true => api_machinery::Status::unavailable(self.to_string()),
-            false => api_machinery::Status::gone(self.to_string()),
+        match &self {
+            Self::OverBudget => {
+                api_machinery::Status::insufficient_storage(format!("{self}; read it in a fork"))
+            }
+            Self::TimedOut => api_machinery::Status::timeout(self.to_string()),
+            _ if self.is_transient() => api_machinery::Status::unavailable(self.to_string()),
+            _ => api_machinery::Status::gone(self.to_string()),
         }
     }
 
@@ -186,6 +197,8 @@ impl RestoreError {
             | Self::Undelete(_)
             | Self::Future(_)
             | Self::OverQuota
+            | Self::OverBudget
+            | Self::TimedOut
             | Self::TooLargeToFork
             | Self::NoKeys
             | Self::Hibernated => false,
@@ -204,6 +217,7 @@ pub struct BackupOptions {
     pub data_dir: PathBuf,
     pub link: FleetLink,
     pub clock: SharedClock,
+    pub shares: ShareLookup,
     /// Encrypts the fleet's secrets on the cell's disk.
     pub key_encryption_key: Arc<dyn KeyProvider>,
     /// The [`DelegatedKeys`] of a dedicated cell.
@@ -225,9 +239,9 @@ pub struct BackupServiceFields {
     /// Set in a dedicated cell, which does not have the key that wraps the backup keys.
     delegated_keys: Option<Arc<dyn KeyProvider>>,
     clock: SharedClock,
-    /// Both are shared by cluster. `None` is the key of work for the whole cell.
+    /// Shared by cluster. `None` is the key of work for the whole cell.
     flushes: KeyedLimiter<Option<ClusterId>>,
-    reads: KeyedLimiter<Option<ClusterId>>,
+    jobs: JobRunner,
     views: view::ViewCache,
     pub audit: audit::AuditService,
     verifications: handlers::RunningVerifications,
@@ -255,6 +269,7 @@ pub struct ClusterBackupState {
     flush_lock: Arc<tokio::sync::Mutex<()>>,
     /// Canceled when the cluster stops, because a later flush could run after the cluster's deletion.
     closed: CancellationToken,
+    max_restore_bytes: AtomicU64,
     pub gate: restore::RestoreGate,
 }
 
@@ -277,13 +292,20 @@ impl Default for ClusterBackupState {
             schedule: Mutex::default(),
             flush_lock: Arc::default(),
             closed: CancellationToken::new(),
+            max_restore_bytes: AtomicU64::new(u64::MAX),
             gate: restore::RestoreGate::default(),
         }
     }
 }
 
 impl ClusterBackupState {
-    /// Prevents new flushes, and waits for a running one to end. Its requests to a bucket are canceled.
+    /// Sets the memory of the whole cluster above which a restore fails, unless it has begun to write.
+    pub fn set_max_restore_bytes(&self, bytes: u64) {
+        self.max_restore_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Interrupts a restore, prevents new flushes, and waits for a running one to end. Its requests to a bucket are
+    /// canceled.
     pub fn close(&self, max_wait: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.closed.cancel();
@@ -295,7 +317,7 @@ impl ClusterBackupState {
 impl BackupService {
     /// Creates the service. The fleet's settings take effect in [`run`].
     pub fn new(options: BackupOptions) -> Arc<BackupService> {
-        let BackupOptions { cell, data_dir, link, clock, key_encryption_key, delegated_keys, local } =
+        let BackupOptions { cell, data_dir, link, clock, shares, key_encryption_key, delegated_keys, local } =
             options;
         let (destination, fleet, max_flushes) = match local {
             Some((config, backup_keys)) => {
@@ -318,7 +340,7 @@ impl BackupService {
             delegated_keys,
             clock,
             flushes: KeyedLimiter::new(MAX_CONCURRENT_FLUSHES_PER_CLUSTER).with_total(max_flushes),
-            reads: KeyedLimiter::new(1).with_total(MAX_CONCURRENT_READS),
+            jobs: JobRunner::new(shares),
             views: view::ViewCache::default(),
             audit: audit::AuditService::new(&data_dir, cell),
             verifications: Default::default(),
@@ -423,6 +445,7 @@ impl BackupService {
             let Some((_, secrets)) = self.fleet.clone() else {
                 return self.run_blocking(&self.flushes, None, BackupStore::refresh_keys).await;
             };
+            #[expect(clippy::disallowed_methods, reason = "the secrets belong to the fleet")]
             let rewrapped = tokio::task::spawn_blocking(move || secrets.rewrap()).await;
             Ok(rewrapped.map_err(|_| RestoreError::Interrupted)?.map_err(BackupError::KeyService)?)
         })
@@ -482,7 +505,8 @@ impl BackupService {
             let max_bytes = hosted.max_backup_bytes();
             let flushed = self.run_blocking(&self.flushes, Some(id), move |store| {
                 let _flush_guard = flush_guard;
-                let store = store.limited_to(max_bytes);
+                let store =
+                    store.limited_to(max_bytes).keeping(&backup_state.gate.needed_generations(&space));
                 store.flush(id, &backup_state.backlog, &space, clock.now().as_millisecond())?;
                 backup_state.schedule.lock().flushed_to = destination;
                 Ok(())
@@ -520,6 +544,7 @@ impl BackupService {
     /// than the last flush.
     async fn read(
         &self,
+        job: &Job,
         id: ClusterId,
         hosted: Option<&dyn OpenCluster>,
         point: RestorePoint,
@@ -545,26 +570,7 @@ impl BackupService {
                 return Err(error);
             }
         }
-        self.run_blocking(&self.reads, Some(id), move |store| store.read(id, point)).await
-    }
-
-    /// Runs `work` on a blocking thread while holding one of `permits`. Dropping the future cancels the
-    /// thread's requests to a bucket.
-    async fn run_blocking<T: Send + 'static>(
-        &self,
-        permits: &KeyedLimiter<Option<ClusterId>>,
-        cluster: Option<ClusterId>,
-        work: impl FnOnce(&BackupStore) -> Result<T, BackupError> + Send + 'static,
-    ) -> Result<T, RestoreError> {
-        let permit = permits.acquire(cluster).await;
-        let cancel = CancellationToken::new();
-        let store = self.destination()?.store(cancel.clone());
-        let _cancel_on_drop = cancel.drop_guard();
-        let task = crate::spawn_blocking(move || {
-            let _permit = permit;
-            work(&store)
-        });
-        Ok(task.await.map_err(|_| RestoreError::Interrupted)??)
+        self.run_job(job, move |store| store.read(id, point)).await
     }
 }
 
@@ -585,37 +591,37 @@ pub fn run(
             tokio::time::sleep(POLL_INTERVAL).await;
             let now = Instant::now();
             backups.views.expire(now);
+
+            // A restore that is left over from a time with backups keeps failing until it is abandoned.
+            let open_clusters = cell.open_clusters();
+            for hosted in open_clusters.iter().filter(|hosted| restore::claim_resume(hosted.as_ref(), now)) {
+                tasks.spawn(hosted.share().schedule(resume_restore(backups.clone(), hosted.clone())));
+            }
             if !backups.is_enabled() {
-                abandon_leftover_restores(&backups, &*cell).await;
+                drop(open_clusters);
                 tokio::time::sleep(FLUSH_DELAY).await;
                 continue;
             }
-            let open_clusters = cell.open_clusters();
+
             let destination = backups.destination_id();
             for hosted in
                 open_clusters.into_iter().filter(|hosted| claim_if_due(hosted.as_ref(), destination, now))
             {
                 let share = hosted.share().clone();
-                tasks.spawn(share.schedule(resume_and_flush(backups.clone(), hosted)));
+                tasks.spawn(share.schedule(flush_claimed(backups.clone(), hosted)));
             }
         }
     })
 }
 
-/// Handles restores left over from a time when this cell had backups enabled. They keep failing until they
-/// are abandoned.
-async fn abandon_leftover_restores(backups: &BackupService, cell: &dyn CellReplicas) {
-    let led_clusters: Vec<_> =
-        cell.open_clusters().into_iter().filter(|hosted| is_leader(hosted.as_ref())).collect();
-    for hosted in led_clusters {
-        if let Err(error) = restore::resume(backups, &*hosted).await {
-            tracing::warn!(tenant = %hosted.id(), error = %base_error::chain(&error), "failed to finish restore");
-        }
+async fn resume_restore(backups: Arc<BackupService>, hosted: Arc<dyn OpenCluster>) {
+    if let Err(error) = restore::resume(&backups, &*hosted).await {
+        tracing::warn!(tenant = %hosted.id(), error = %base_error::chain(&error), "failed to finish restore; retrying");
     }
 }
 
 /// Returns true if this replica should flush the cluster's backup now. In that case it marks the schedule as
-/// busy, and the caller must run `resume_and_flush`.
+/// busy, and the caller must run `flush_claimed`.
 fn claim_if_due(hosted: &dyn OpenCluster, destination: Option<DestinationId>, now: Instant) -> bool {
     let backup_state = hosted.backup();
     let space = hosted.group().space();
@@ -634,16 +640,14 @@ fn claim_if_due(hosted: &dyn OpenCluster, destination: Option<DestinationId>, no
     let pending_bytes = pending_bytes.or(is_moved.then_some(0));
     schedule.behind_since = pending_bytes.map(|_| schedule.behind_since.unwrap_or(now));
 
-    let has_interrupted_restore = !hosted.is_store_only() && backup_state.gate.has_interrupted_job(space);
-    if pending_bytes.is_none() && !has_interrupted_restore {
+    if pending_bytes.is_none() {
         schedule.pending_since = None;
         return false;
     }
 
     // The first flush of a recovered group fences the old group out of the backup.
     let must_fence = is_moved && is_from_later_recovery(space.revision(), Revision(0));
-    let is_urgent = !schedule.failing
-        && (must_fence || has_interrupted_restore || pending_bytes >= Some(FLUSH_THRESHOLD_BYTES));
+    let is_urgent = !schedule.failing && (must_fence || pending_bytes >= Some(FLUSH_THRESHOLD_BYTES));
     let is_due = now - *schedule.pending_since.get_or_insert(now) >= FLUSH_DELAY || is_urgent;
     if schedule.busy || !is_due {
         return false;
@@ -653,9 +657,8 @@ fn claim_if_due(hosted: &dyn OpenCluster, destination: Option<DestinationId>, no
     true
 }
 
-async fn resume_and_flush(backups: Arc<BackupService>, hosted: Arc<dyn OpenCluster>) {
-    let resumed = restore::resume(&backups, &*hosted).await;
-    let outcome = backups.flush(&*hosted).await.and(resumed);
+async fn flush_claimed(backups: Arc<BackupService>, hosted: Arc<dyn OpenCluster>) {
+    let outcome = backups.flush(&*hosted).await;
     let mut schedule = hosted.backup().schedule.lock();
     match &outcome {
         Ok(()) if schedule.failing => tracing::info!(tenant = %hosted.id(), "backup has caught up"),
@@ -674,15 +677,6 @@ async fn resume_and_flush(backups: Arc<BackupService>, hosted: Arc<dyn OpenClust
         schedule.behind_since = schedule.pending_since;
     }
     (schedule.busy, schedule.failing) = (false, outcome.is_err());
-}
-
-/// Like [`tokio::task::spawn_blocking`], but charges the allocations to the caller's cluster, if it has one.
-fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-    let share = TenantShare::current();
-    tokio::task::spawn_blocking(move || {
-        let _account = share.as_ref().map(|share| share.memory().enter());
-        work()
-    })
 }
 
 fn is_leader(hosted: &dyn OpenCluster) -> bool {

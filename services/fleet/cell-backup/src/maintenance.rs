@@ -43,7 +43,10 @@ pub(crate) async fn prune(backups: Arc<BackupService>, cell: Arc<dyn CellReplica
 
             // Insert first, so that the removal by a concurrent flush is not lost.
             backups.next_prune_ms.lock().insert(id, now_ms);
+            let hosted = cell.cluster(id);
+            let kept = hosted.map(|hosted| hosted.backup().gate.needed_generations(hosted.group().space()));
             let prune = move |store: &store_backup::BackupStore| -> Result<_, store_backup::BackupError> {
+                let store = store.keeping(kept.as_deref().unwrap_or_default());
                 Ok(store.prune(id, now_ms)?.into_iter().chain(store.prune_audit(id, now_ms)?).min())
             };
             match backups.run_blocking(&backups.flushes, Some(id), prune).await {

@@ -16,6 +16,7 @@ use store_mvcc::{KeySpace, KeySpaceLimits, Revision, StoreKey, StoredEntry, Stor
 use tenant_auth::ClusterPki;
 use tenant_registry::bootstrap::KEYS_COLLECTION;
 
+use crate::jobs::{Job, JobKind};
 use crate::{BackupService, RestoreError};
 
 /// Minimum number of revisions that a recovery skips. Clients have seen revisions that are not in the backup,
@@ -35,7 +36,10 @@ pub fn backed_up_keys(
     backups: &BackupService,
     id: ClusterId,
 ) -> BoxFuture<'_, Result<ClusterPki, RestoreError>> {
-    Box::pin(async move { check_keys(&backups.read(id, None, RestorePoint::Latest).await?) })
+    Box::pin(async move {
+        let job = Job { cluster: id, kind: JobKind::Verification };
+        check_keys(&backups.read(&job, id, None, RestorePoint::Latest).await?)
+    })
 }
 
 /// Returns the state with which cluster `id` starts again: the newest one in its backup, at a later revision. The
@@ -46,7 +50,8 @@ pub fn recovered_state(
     time_key: StoreKey,
 ) -> BoxFuture<'_, Result<KeySpace, RestoreError>> {
     Box::pin(async move {
-        let mut state = backups.read(id, None, RestorePoint::Latest).await?;
+        let job = Job { cluster: id, kind: JobKind::Verification };
+        let mut state = backups.read(&job, id, None, RestorePoint::Latest).await?;
         check_keys(&state)?;
         let now = backups.clock.now();
         let revision = first_revision(state.at.revision, now);
@@ -69,7 +74,7 @@ pub fn recovered_state(
         };
         state.entries.insert(marker.key.clone(), Arc::new(marker));
         let build = move || KeySpace::from_entries(KeySpaceLimits::DEFAULT, revision, state.entries);
-        tokio::task::spawn_blocking(build).await.map_err(|_| RestoreError::Interrupted)
+        backups.jobs.compute(&job, || base_fair_cpu::without_permit(build)).await
     })
 }
 

@@ -52,6 +52,7 @@ impl BackupReader {
     ///
     /// # Errors
     /// Fails in the cases in which a recovery of the cluster would.
+    #[expect(clippy::disallowed_methods, reason = "a command of the operator, outside any cell")]
     pub fn read_latest(&self, id: ClusterId) -> BoxFuture<'static, Result<RecoveryPoint, RestoreError>> {
         let store = self.0.clone();
         let read = move || -> Result<RecoveryPoint, RestoreError> {

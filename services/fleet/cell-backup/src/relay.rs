@@ -175,7 +175,7 @@ impl BackupObjects for BackupObjectService {
         let cancel = CancellationToken::new();
         let objects = destination.objects(cancel.clone());
         let _cancel_on_drop = cancel.drop_guard();
-        let task = tokio::task::spawn_blocking(move || {
+        let task = backups.jobs.share(Some(id)).spawn_essential("relaying a backup request", move || {
             let _permit = permit;
             execute(&*objects, id, action, &request)
         });

@@ -3,13 +3,16 @@
 //! Nothing is written until the past state has been read, authenticated and planned. A plan that fits into
 //! one command is atomic. A longer plan records a pending job in its first command and removes it in its
 //! last, so that the next leader can finish it after a crash. The controllers are stopped until then
-//! ([`RestoreGate`]), because they would garbage-collect objects whose owners are not restored yet. A job
-//! that cannot be finished is abandoned after [`GIVE_UP_AFTER`].
+//! ([`RestoreGate`]), because they would garbage-collect objects whose owners are not restored yet.
+//!
+//! Deadlines and memory limits apply only until the first write. After it, a job is resumed until it ends. It is
+//! abandoned only if its cluster is deleted, or if the backup that it needs stays unreadable for [`GIVE_UP_AFTER`].
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use base_clock::Timestamp;
+use base_fair_cpu::without_permit;
 use base_ids::ClusterId;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -24,7 +27,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 use crate::cluster::OpenCluster;
-use crate::{BackupService, RestoreError};
+use crate::jobs::{Job, JobKind};
+use crate::{BackupService, RestoreError, is_leader};
 
 /// Keys of the unfinished job and of the last finished job. The API does not expose this collection.
 static PENDING: LazyLock<StoreKey> = LazyLock::new(|| StoreKey::new("_restore", "pending"));
@@ -48,9 +52,11 @@ const MAX_PLAN_ATTEMPTS: u32 = 5;
 const GATE_POLL: Duration = Duration::from_secs(1);
 /// Time that the leader's control loops get to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time that the controllers wait for a job that cannot be finished. It lets the operator restore a key,
-/// raise a quota or request another restore before the controllers act on a partial state.
-const GIVE_UP_AFTER: Duration = Duration::from_secs(600);
+/// Minimum interval between attempts to finish an interrupted job. Each reads the whole past state.
+const RESUME_INTERVAL: Duration = Duration::from_secs(4);
+/// Time that the controllers wait for a job whose backup is unreadable. It lets the operator restore a key or
+/// request another restore before the controllers act on a partial state.
+pub(crate) const GIVE_UP_AFTER: Duration = Duration::from_secs(600);
 
 /// The type of restore requested.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -79,13 +85,38 @@ pub(crate) struct RestoreJob {
     remaining: u64,
 }
 
+impl RestoreKind {
+    /// Returns the limits for the next step.
+    fn job(&self, hosted: &dyn OpenCluster, has_begun: bool) -> Job {
+        let kind = match has_begun || matches!(self, RestoreKind::Fork { may_raise_quota: true, .. }) {
+            true => JobKind::UnlimitedRestore,
+            false => JobKind::Restore(hosted.backup().clone()),
+        };
+        Job { cluster: hosted.id(), kind }
+    }
+}
+
+impl RestoreJob {
+    fn has_begun(&self) -> bool {
+        self.written + self.deleted > 0
+    }
+
+    /// Returns the generation of the cluster's own backup that the job reads.
+    fn own_generation(&self) -> Option<u64> {
+        (!matches!(self.kind, RestoreKind::Fork { .. })).then_some(self.generation)
+    }
+}
+
 /// Prevents the leader's control loops from running during a restore.
 #[derive(Default)]
 pub struct RestoreGate {
-    /// Allows one restore at a time. Holds the ID of the last request that failed with a permanent error, and
-    /// the time of its first failure.
+    /// Allows one restore at a time. Holds the ID of the last request whose backup was unreadable, and the time
+    /// of its first failure.
     restore_lock: Mutex<Option<(String, Instant)>>,
     loop_state: watch::Sender<LoopState>,
+    /// The [`RestoreJob::own_generation`] of the job that has closed the gate.
+    running_generation: parking_lot::Mutex<Option<u64>>,
+    resumed_at: parking_lot::Mutex<Option<Instant>>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -131,13 +162,17 @@ impl RestoreGate {
         self.restore_lock.try_lock().is_err() || is_pending(space)
     }
 
-    /// Returns true if a job is unfinished and no task is working on it.
-    pub(crate) fn has_interrupted_job(&self, space: &KeySpace) -> bool {
-        is_pending(space) && self.restore_lock.try_lock().is_ok()
+    /// Returns the generations of the backup that must not expire, because an unfinished job would need them again. A
+    /// job's own writes may take the backup over its size limit. A new job replaces a pending one only when it writes.
+    pub(crate) fn needed_generations(&self, space: &KeySpace) -> Vec<u64> {
+        let running = *self.running_generation.lock();
+        let pending = load_job(space, &PENDING).and_then(|job| job.own_generation());
+        running.into_iter().chain(pending).collect()
     }
 
-    async fn close(&self) -> Result<ClosedGateGuard<'_>, RestoreError> {
+    async fn close(&self, job: &RestoreJob) -> Result<ClosedGateGuard<'_>, RestoreError> {
         let guard = ClosedGateGuard(self);
+        *self.running_generation.lock() = job.own_generation();
         let mut loop_state = self.loop_state.subscribe();
         self.loop_state.send_replace(LoopState::StopRequested);
         let stopped = loop_state.wait_for(|loop_state| *loop_state == LoopState::Stopped);
@@ -151,6 +186,7 @@ impl RestoreGate {
 
 impl Drop for ClosedGateGuard<'_> {
     fn drop(&mut self) {
+        *self.0.running_generation.lock() = None;
         self.0.loop_state.send_replace(LoopState::Allowed);
     }
 }
@@ -158,6 +194,31 @@ impl Drop for ClosedGateGuard<'_> {
 /// Executes a restore request. An undelete ignores `point` and uses the last point at which the object
 /// existed.
 pub(crate) async fn start(
+    backups: &BackupService,
+    hosted: &dyn OpenCluster,
+    request: String,
+    kind: RestoreKind,
+    point: RestorePoint,
+) -> Result<RestoreJob, RestoreError> {
+    until_interrupted(backups, hosted, Box::pin(execute(backups, hosted, request, kind, point))).await
+}
+
+/// Runs `work` until the cluster is deleted or closes on this cell. A job that has begun stays recorded.
+async fn until_interrupted<T>(
+    backups: &BackupService,
+    hosted: &dyn OpenCluster,
+    work: BoxFuture<'_, Result<T, RestoreError>>,
+) -> Result<T, RestoreError> {
+    let deleted = backups.jobs.token(hosted.id());
+    tokio::select! {
+        biased;
+        () = deleted.cancelled() => Err(RestoreError::Interrupted),
+        () = hosted.backup().closed.cancelled() => Err(RestoreError::Interrupted),
+        outcome = work => outcome,
+    }
+}
+
+async fn execute(
     backups: &BackupService,
     hosted: &dyn OpenCluster,
     request: String,
@@ -183,19 +244,21 @@ pub(crate) async fn start(
         return Ok(job);
     }
 
+    let step = kind.job(hosted, false);
     let past_state = match &kind {
-        RestoreKind::Fork { source, .. } => backups.read(*source, None, point).await?,
+        RestoreKind::Fork { source, .. } => backups.read(&step, *source, None, point).await?,
         // A restore replaces an unfinished job, so it is the way to recover from a job that cannot be
         // finished.
         RestoreKind::Restore { .. } => {
             // Back up the current state before overwriting it.
             backups.flush(hosted).await?;
-            backups.read(id, None, point).await?
+            backups.read(&step, id, None, point).await?
         }
         RestoreKind::Undelete { .. } if is_pending(space) => return Err(RestoreError::Unfinished),
         RestoreKind::Undelete { collection, name } => {
             backups.flush(hosted).await?;
-            read_state_before_deletion(backups, id, StoreKey::new(collection.clone(), name.clone())).await?
+            read_state_before_deletion(backups, &step, StoreKey::new(collection.clone(), name.clone()))
+                .await?
         }
     };
 
@@ -214,14 +277,30 @@ pub(crate) async fn start(
     apply(backups, hosted, term, job, past_state).await
 }
 
-/// Finishes the job that a crash or a leader change interrupted, if there is one.
-pub(crate) async fn resume(backups: &BackupService, hosted: &dyn OpenCluster) -> Result<(), RestoreError> {
-    let space = hosted.group().space();
+/// Returns true if this replica should call [`resume`] now.
+pub(crate) fn claim_resume(hosted: &dyn OpenCluster, now: Instant) -> bool {
     // A restore interprets the cluster's objects, so it waits for the end of a quarantine.
-    if !is_pending(space) || hosted.is_store_only() {
-        return Ok(());
+    if !is_leader(hosted) || !is_pending(hosted.group().space()) || hosted.is_store_only() {
+        return false;
     }
 
+    let gate = &hosted.backup().gate;
+    let mut resumed_at = gate.resumed_at.lock();
+    let is_due =
+        resumed_at.is_none_or(|at| now >= at + RESUME_INTERVAL) && gate.restore_lock.try_lock().is_ok();
+    if is_due {
+        *resumed_at = Some(now);
+    }
+    is_due
+}
+
+/// Finishes the job that a crash, a leader change or an error interrupted, if there is one.
+pub(crate) async fn resume(backups: &BackupService, hosted: &dyn OpenCluster) -> Result<(), RestoreError> {
+    until_interrupted(backups, hosted, Box::pin(finish_or_give_up(backups, hosted))).await
+}
+
+async fn finish_or_give_up(backups: &BackupService, hosted: &dyn OpenCluster) -> Result<(), RestoreError> {
+    let space = hosted.group().space();
     let Ok(mut failing_since) = hosted.backup().gate.restore_lock.try_lock() else { return Ok(()) };
     let _reading = hosted.begin_backup_read();
     let term = confirm_leadership(hosted).await?;
@@ -232,14 +311,15 @@ pub(crate) async fn resume(backups: &BackupService, hosted: &dyn OpenCluster) ->
     failing_since.take_if(|(failed_request, _)| *failed_request != request);
     let outcome = finish(backups, hosted, term, job).await.map(drop);
 
-    if let Err(error) = &outcome
+    // Any other error can end, for example when the tenant frees some of its quota.
+    if let Err(error @ (RestoreError::Backup(_) | RestoreError::Disabled)) = &outcome
         && !error.is_transient()
     {
         let (_, since) = failing_since.get_or_insert((request, Instant::now()));
         if since.elapsed() >= GIVE_UP_AFTER {
             tracing::error!(
                 tenant = %hosted.id(),
-                error = %base_error::chain(&error),
+                error = %base_error::chain(error),
                 "failed to finish restore; abandoning it with a partial state"
             );
             give_up(hosted.group(), term, backups.clock.now()).await?;
@@ -248,24 +328,31 @@ pub(crate) async fn resume(backups: &BackupService, hosted: &dyn OpenCluster) ->
     outcome
 }
 
+/// Cancels the jobs of a cluster that is being deleted, and abandons its restore. Only the leader can do so.
+pub fn cancel<'a>(
+    backups: &'a BackupService,
+    hosted: &'a dyn OpenCluster,
+    term: Term,
+) -> BoxFuture<'a, Result<(), WriteError>> {
+    Box::pin(async move {
+        // Queue for the lock first, so that no restore can start between the two steps.
+        let lock = hosted.backup().gate.restore_lock.lock();
+        let (_guard, ()) = futures::future::join(lock, async { backups.cancel_jobs(hosted.id()) }).await;
+        give_up(hosted.group(), term, backups.clock.now()).await
+    })
+}
+
 /// Abandons the unfinished job, if any, so that the leader's control loops run again. The write shrinks the
 /// store, so the quota cannot reject it.
-pub fn give_up(group: &RaftGroup, term: Term, now: Timestamp) -> BoxFuture<'_, Result<(), WriteError>> {
-    Box::pin(async move {
-        if !is_pending(group.space()) {
-            return Ok(());
-        }
-        let ops = vec![delete_op(&PENDING), put_op(&INCOMPLETE, Vec::new())];
-        group
-            .write(WriteCommand {
-                ops,
-                fence: Some(term),
-                at_ms: now.as_millisecond(),
-                ..WriteCommand::default()
-            })
-            .await
-            .map(drop)
-    })
+async fn give_up(group: &RaftGroup, term: Term, now: Timestamp) -> Result<(), WriteError> {
+    if !is_pending(group.space()) {
+        return Ok(());
+    }
+
+    let ops = vec![delete_op(&PENDING), put_op(&INCOMPLETE, Vec::new())];
+    let command =
+        WriteCommand { ops, fence: Some(term), at_ms: now.as_millisecond(), ..WriteCommand::default() };
+    group.write(command).await.map(drop)
 }
 
 /// Returns how far the job of `request` has come.
@@ -312,7 +399,7 @@ async fn finish(
         hosted.id()
     };
     let point = RestorePoint::Exact { generation: job.generation, revision: Revision(job.revision) };
-    let past_state = backups.read(source, None, point).await?;
+    let past_state = backups.read(&job.kind.job(hosted, true), source, None, point).await?;
     apply(backups, hosted, term, job, past_state).await
 }
 
@@ -331,15 +418,15 @@ async fn confirm_leadership(hosted: &dyn OpenCluster) -> Result<Term, RestoreErr
 
 async fn read_state_before_deletion(
     backups: &BackupService,
-    id: ClusterId,
+    step: &Job,
     root: StoreKey,
 ) -> Result<RestoredState, RestoreError> {
+    let id = step.cluster;
     let key = root.clone();
-    let search = backups.run_blocking(&backups.reads, Some(id), move |store| {
-        store.last_point_with_entry(id, &key, tenant_restore::is_live)
-    });
+    let search =
+        backups.run_job(step, move |store| store.last_point_with_entry(id, &key, tenant_restore::is_live));
     let point = search.await?.ok_or(UndeleteError::NotInBackup(root))?;
-    backups.read(id, None, point).await
+    backups.read(step, id, None, point).await
 }
 
 async fn apply(
@@ -349,7 +436,7 @@ async fn apply(
     mut job: RestoreJob,
     past_state: RestoredState,
 ) -> Result<RestoreJob, RestoreError> {
-    let _closed = hosted.backup().gate.close().await?;
+    let _closed = hosted.backup().gate.close(&job).await?;
     let past_state = Arc::new(past_state);
     let mut attempts = 0;
     loop {
@@ -358,8 +445,9 @@ async fn apply(
         let kind = job.kind.clone();
         let space = hosted.group().space().clone();
         let past_state = past_state.clone();
-        let plan = crate::spawn_blocking(move || plan(&kind, &space, &past_state, now));
-        let plan = plan.await.map_err(|_| RestoreError::Interrupted)??;
+        let step = job.kind.job(hosted, job.has_begun());
+        let plan = backups.jobs.compute(&step, move || plan(&kind, &space, &past_state, now)).await??;
+
         job.rbac_withheld = plan.rbac_withheld as u64;
         ensure_quota(hosted.group(), term, &job.kind, &plan, now).await?;
         match write_in_batches(hosted.group(), &hosted.backup().backlog, term, &mut job, plan.ops, now).await
@@ -380,7 +468,7 @@ fn plan(
     past_state: &RestoredState,
     now: Timestamp,
 ) -> Result<RestorePlan, RestoreError> {
-    let current = space.entries();
+    let current = without_permit(|| space.entries());
     Ok(match kind {
         RestoreKind::Restore { with_rbac } => {
             tenant_restore::restore(&current, &past_state.entries, *with_rbac, now)
@@ -388,9 +476,10 @@ fn plan(
         RestoreKind::Fork { .. } => tenant_restore::fork(&current, &past_state.entries, now),
         RestoreKind::Undelete { collection, name } => {
             let root = StoreKey::new(collection.clone(), name.clone());
-            if !is_pending(space) {
-                tenant_restore::check_undelete(&current, &past_state.entries, &root)?;
+            if is_pending(space) {
+                return Ok(tenant_restore::finish_undelete(&current, &past_state.entries, &root, now));
             }
+            tenant_restore::check_undelete(&current, &past_state.entries, &root)?;
             tenant_restore::undelete(&current, &past_state.entries, &root, now)?
         }
     })
@@ -451,7 +540,7 @@ async fn write_in_batches(
 ) -> Result<(), WriteError> {
     // Record the undo point only after planning: clients keep writing, and an undo must bring back everything
     // that the plan deletes.
-    if job.written + job.deleted == 0 {
+    if !job.has_begun() {
         job.previous_revision = group.space().revision().0;
     }
 
@@ -502,16 +591,16 @@ async fn write_in_batches(
     }
 }
 
-fn put_op(key: &StoreKey, body: Vec<u8>) -> WriteOp {
+pub(crate) fn put_op(key: &StoreKey, body: Vec<u8>) -> WriteOp {
     let value = StoredValue { body: body.into(), ..StoredValue::default() };
     WriteOp::Put { key: key.clone(), value, expect: KeyPrecondition::Any, expires_at_ms: None, shared: false }
 }
 
-fn delete_op(key: &StoreKey) -> WriteOp {
+pub(crate) fn delete_op(key: &StoreKey) -> WriteOp {
     WriteOp::Delete { key: key.clone(), expect: KeyPrecondition::Any }
 }
 
-fn is_pending(space: &KeySpace) -> bool {
+pub(crate) fn is_pending(space: &KeySpace) -> bool {
     space.get(&PENDING).is_some()
 }
 

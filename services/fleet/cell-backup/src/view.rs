@@ -23,6 +23,7 @@ use tenant_outbound::EgressDialer;
 use tokio::time::Instant;
 
 use crate::cluster::OpenCluster;
+use crate::jobs::{Job, JobKind};
 use crate::{BackupService, RestoreError, changes};
 
 /// Maximum number of views per cell, whether loading, in use or cached. Each holds a whole cluster in memory.
@@ -95,8 +96,7 @@ pub struct HistoryMount {
     backups: Arc<BackupService>,
     egress: Arc<EgressDialer>,
     hosted: Arc<OnceLock<Weak<dyn OpenCluster>>>,
-    /// Allows one backup read per cluster at a time. A client sends its first requests concurrently, and
-    /// other clusters need reads too.
+    /// Allows one backup read per cluster at a time. A client sends its first requests concurrently.
     loading: tokio::sync::Mutex<()>,
 }
 
@@ -127,12 +127,10 @@ impl HistoryMount {
         if let Some(plane) = slot.get() {
             return Ok(plane.clone());
         }
-        let _reading = hosted.begin_backup_read();
         let plane = self.load(hosted, revision).await?;
         // Its size is unknown until it is loaded. Keeping it would make the cluster refuse writes.
         if !hosted.share().memory().has_room_to_store(0) {
-            let message = "this revision does not fit into the cluster's memory budget; read it in a fork";
-            return Err(Status::insufficient_storage(message));
+            return Err(RestoreError::OverBudget.into_status());
         }
         Ok(slot.get_or_init(|| plane).clone())
     }
@@ -149,15 +147,17 @@ impl HistoryMount {
     async fn load(&self, hosted: &dyn OpenCluster, revision: Revision) -> Result<Arc<ControlPlane>, Status> {
         let to_status = RestoreError::into_status;
         let backups = &self.backups;
-        let mut past_state = backups
-            .read(hosted.id(), Some(hosted), RestorePoint::Revision(revision))
-            .await
-            .map_err(to_status)?;
-        let space = backups.run_blocking(&backups.reads, Some(hosted.id()), move |_| {
-            past_state.entries.retain(|_, entry| tenant_restore::is_viewable(entry));
-            Ok(KeySpace::from_entries(KeySpaceLimits::default(), revision, past_state.entries))
+        let job = Job { cluster: hosted.id(), kind: JobKind::History };
+        let read = backups.read(&job, hosted.id(), Some(hosted), RestorePoint::Revision(revision));
+        let mut entries = read.await.map_err(to_status)?.entries;
+        let space = backups.jobs.compute(&job, move || {
+            entries.retain(|_, entry| tenant_restore::is_viewable(entry));
+            base_fair_cpu::without_permit(|| {
+                KeySpace::from_entries(KeySpaceLimits::default(), revision, entries)
+            })
         });
-        let plane = ControlPlane::start(tenant_apiserver::ControlPlaneConfig {
+
+        let config = tenant_apiserver::ControlPlaneConfig {
             tenant: hosted.id(),
             group: RaftGroup::in_memory_with(space.await.map_err(to_status)?),
             pki: hosted.plane().pki(),
@@ -168,7 +168,8 @@ impl HistoryMount {
             dns_names: Vec::new(),
             ip_addresses: Vec::new(),
             tasks: TaskGroup::new(),
-        });
+        };
+        let plane = ControlPlane::start_with_share(hosted.share().clone(), config);
         plane.map_err(|error| Status::internal(error.to_string()))
     }
 }

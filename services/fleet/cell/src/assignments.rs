@@ -109,8 +109,6 @@ pub enum ReplicaRole {
 pub enum AssignmentError {
     #[error("failed to read or write {}", path.display())]
     Io { path: PathBuf, source: std::io::Error },
-    #[error("failed to encrypt the external ID of a cloud account")]
-    Encrypt(#[source] std::io::Error),
 }
 
 /// The directory with the assignment files.
@@ -186,6 +184,7 @@ impl AssignmentStore {
         let path = self.dir.join(format!("{id}.json"));
         let file = path.clone();
         let dir = self.dir.clone();
+        #[expect(clippy::disallowed_methods, reason = "it writes or removes one small file")]
         let task =
             tokio::task::spawn_blocking(move || change(&file).and_then(|()| File::open(dir)?.sync_all()));
         task.await

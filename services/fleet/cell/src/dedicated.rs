@@ -67,6 +67,7 @@ impl Occupancy {
         }
         let marker = self.marker.clone();
         let write = move || base_files::write_private(&marker, b"").map_err(io::Error::other);
+        #[expect(clippy::disallowed_methods, reason = "a dedicated cell has one tenant")]
         let written = tokio::task::spawn_blocking(write).await.map_err(io::Error::other);
         if let Err(error) = written.flatten() {
             // The data key is destroyed already, so the files that remain are unreadable.

@@ -211,6 +211,8 @@ impl CellState {
 
     /// Sets the cluster's limit from its budget and the latest plan.
     pub(crate) fn update_memory_limit(&self, hosted: &HostedCluster) {
-        self.memory.set_budget(&hosted.memory, self.memory_budget_bytes(hosted));
+        let budget_bytes = self.memory_budget_bytes(hosted);
+        self.memory.set_budget(&hosted.memory, budget_bytes);
+        hosted.backup.set_max_restore_bytes(self.memory.max_restore_bytes(budget_bytes));
     }
 }

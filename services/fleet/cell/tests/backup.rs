@@ -437,6 +437,48 @@ async fn a_fork_is_filled_only_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleting_or_purging_a_cluster_cancels_its_restore() {
+    let fleet = BackupFleet::new(start_s3());
+    let dir = tempfile::tempdir().unwrap();
+    fleet.enable_backups(fleet.s3.url());
+    let cells = [fleet.start_cell(CellId::generate(), dir.path()).await];
+    let cell = &cells[0];
+    cell.assign(fleet.assignment(&cells)).await.unwrap();
+    eventually("the backup", async || fleet.verify(cell).await.ok()).await;
+
+    // Without the cancellation, the restore would fail after its requests have timed out, with another code.
+    fleet.s3.pause().unwrap();
+    let cluster_id = fleet.cluster.to_string();
+    for is_purged in [false, true] {
+        let is_busy = async || {
+            let name = "restore_progress".to_owned();
+            let json = json!({"request_id": "slow"}).to_string();
+            let query = fleet_rpc::QueryClusterRequest { cluster_id: cluster_id.clone(), name, json };
+            let progress = cell.rpc.clone().query_cluster(query).await.ok()?.into_inner().json;
+            progress.contains(r#""is_busy":true"#).then_some(())
+        };
+        let delete = async {
+            eventually("the restore", is_busy).await;
+            let cluster_id = cluster_id.clone();
+            let mut rpc = cell.rpc.clone();
+            match is_purged {
+                true => rpc.remove_cluster(RemoveClusterRequest { cluster_id }).await.map(drop),
+                false => rpc
+                    .drain_cluster(fleet_rpc::DrainClusterRequest { cluster_id, ..Default::default() })
+                    .await
+                    .map(drop),
+            }
+        };
+
+        let restore = fleet.restore(cell, "slow", Action::InPlace(RestoreInPlace::default()));
+        let (restored, deleted) = tokio::join!(restore, delete);
+        deleted.unwrap();
+        assert_eq!(restored.unwrap_err().code(), Code::Unavailable, "purged: {is_purged}");
+    }
+    join_all(cells.map(RunningCell::stop)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_bucket_refuses_restores_and_blocks_nothing_else() {
     let fleet = BackupFleet::new(start_s3());
     let dir = tempfile::tempdir().unwrap();

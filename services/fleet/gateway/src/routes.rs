@@ -109,6 +109,7 @@ pub(crate) async fn follow(
     tokio::join!(keep_saved(&state_file, &routes), crate::managers::keep_current(&link, &routes, &synced));
 }
 
+#[expect(clippy::disallowed_methods, reason = "it saves the routes of all clusters")]
 async fn keep_saved(path: &Path, routes: &RouteTable) {
     let mut table = routes.subscribe();
     while table.changed().await.is_ok() {

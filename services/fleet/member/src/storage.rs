@@ -44,7 +44,6 @@ impl MemberRecord {
             ca_bundle_pem: self.ca_bundle_pem.clone(),
             certificate: CertificateAndKey { cert_pem: self.certificate_pem.clone(), key_pem: key.to_pem() },
             removed_members: self.settings.removed_members.clone(),
-            dedicated_cells: self.settings.dedicated_cells.clone(),
         }
     }
 
@@ -103,6 +102,7 @@ impl MemberDirectory {
         let path = self.0.join(RECORD_FILE);
         let record = record.clone();
         let write = move || write_private(&path, &serde_json::to_vec_pretty(&record)?);
+        #[expect(clippy::disallowed_methods, reason = "it writes the member's own record")]
         let written = tokio::task::spawn_blocking(write).await;
         written.map_err(|error| MemberError::Storage(error.into()))?.map_err(storage_error)
     }

@@ -62,6 +62,7 @@ pub fn maintain_client_files(file: &ManagerFile, manager: &Manager, tasks: &Task
 
             // On a thread of its own, because the disk may be stalled.
             let arguments = (file.clone(), stored_url.clone(), bundle.clone());
+            #[expect(clippy::disallowed_methods, reason = "it writes the operator's files")]
             let write = tokio::task::spawn_blocking(move || {
                 let (file, url, bundle) = arguments;
                 write_client_files(&file, &url, &bundle)

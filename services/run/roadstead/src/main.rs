@@ -21,6 +21,7 @@ mod tests {
 
     /// Allocates and frees about 32 MiB of small blocks, and adds their pages to `pages`. It then does the same on
     /// `more_threads` other threads in turn. No thread ends before the last, so none inherits another's arena.
+    #[expect(clippy::disallowed_methods, reason = "tests serve no tenants")]
     fn run_bursts(more_threads: usize, pages: &mut BTreeSet<usize>) {
         let blocks: Vec<Vec<u8>> = (0..50_000).map(|_| Vec::with_capacity(632)).collect();
         pages.extend(blocks.iter().map(|block| block.as_ptr().addr() / 4096));

@@ -33,6 +33,7 @@ use std::sync::Arc;
 use store_raft::KeyProvider;
 
 pub use self::object_store::{ObjectStore, PutCondition};
+pub use audit::shares::{AuditLosses, AuditShares, audit_source};
 pub use audit::{AUDIT_RETENTION_MS, AuditBatch, AuditKeyCache, AuditReader, AuditSegment};
 pub use backlog::BackupBacklog;
 pub use bucket::{Bucket, BucketStore};
@@ -52,6 +53,8 @@ pub struct BackupStore {
     objects: Arc<dyn ObjectStore>,
     key_provider: Arc<dyn KeyProvider>,
     retention: RetentionPolicy,
+    /// See [`BackupStore::keeping`].
+    kept_generations: Vec<u64>,
 }
 
 impl BackupStore {
@@ -62,12 +65,18 @@ impl BackupStore {
         key_provider: Arc<dyn KeyProvider>,
         retention: RetentionPolicy,
     ) -> BackupStore {
-        BackupStore { objects, key_provider, retention }
+        BackupStore { objects, key_provider, retention, kept_generations: Vec::new() }
     }
 
     /// Returns a handle that retains at most `max_bytes` per tenant, if that is less than this one does.
     pub fn limited_to(&self, max_bytes: u64) -> BackupStore {
         let retention = RetentionPolicy { bytes: self.retention.bytes.min(max_bytes), ..self.retention };
-        BackupStore::new(self.objects.clone(), self.key_provider.clone(), retention)
+        BackupStore { retention, ..self.keeping(&self.kept_generations) }
+    }
+
+    /// Returns a handle that does not delete `generations` when they expire, because restores still need them.
+    pub fn keeping(&self, generations: &[u64]) -> BackupStore {
+        let store = BackupStore::new(self.objects.clone(), self.key_provider.clone(), self.retention);
+        BackupStore { kept_generations: generations.to_vec(), ..store }
     }
 }

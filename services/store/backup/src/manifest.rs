@@ -122,6 +122,26 @@ impl BackupManifest {
         expired.count()
     }
 
+    /// Removes the generations that `retention` no longer covers, except for those whose IDs are in `kept`. Returns
+    /// their number.
+    pub(crate) fn remove_expired(&mut self, retention: RetentionPolicy, now_ms: i64, kept: &[u64]) -> usize {
+        let expired = self.expired_count(retention, now_ms);
+        let count_before = self.generations.len();
+
+        let mut index = 0;
+        let mut has_older = false;
+        let mut follows_gap = false;
+        self.generations.retain_mut(|generation| {
+            let stays = index >= expired || kept.contains(&generation.id);
+            generation.continues_previous &= !follows_gap;
+            index += 1;
+            has_older |= stays;
+            follows_gap = has_older && !stays;
+            stays
+        });
+        count_before - self.generations.len()
+    }
+
     /// Returns the time after which the oldest generation expires, unless it is the only one.
     pub(crate) fn next_expiry_ms(&self, retention: RetentionPolicy) -> Option<i64> {
         self.generations.get(1).map(|successor| successor.first.at_ms.saturating_add(retention.age_ms))
@@ -227,4 +247,28 @@ impl fmt::Display for RestoreWindow {
 
 fn timestamp_from_ms(at_ms: i64) -> jiff::Timestamp {
     jiff::Timestamp::from_millisecond(at_ms).unwrap_or(jiff::Timestamp::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn generations_that_restores_need_outlast_the_retention() {
+        let nothing = RetentionPolicy { age_ms: 0, bytes: 0 };
+        for (kept, expected_ids, expected_windows) in [
+            (vec![], vec![5], 1),
+            (vec![4], vec![4, 5], 1),
+            (vec![2, 3], vec![2, 3, 5], 2),
+            (vec![3, 1], vec![1, 3, 5], 3),
+        ] {
+            let generation = |id| BackupGeneration { id, continues_previous: true, ..Default::default() };
+            let generations = (1..=5).map(generation).collect();
+            let mut manifest = BackupManifest { generations, ..Default::default() };
+
+            assert_eq!(manifest.remove_expired(nothing, 1, &kept), 5 - expected_ids.len());
+            let ids: Vec<u64> = manifest.generations.iter().map(|generation| generation.id).collect();
+            assert_eq!((ids, manifest.windows().len()), (expected_ids, expected_windows), "{kept:?}");
+        }
+    }
 }

@@ -172,6 +172,7 @@ fn replay(
         let records = records?;
         let mut reader = WireReader::new(&records);
         while reader.remaining() > 0 {
+            base_fair_cpu::pace();
             let record =
                 record::decode(&mut reader).map_err(|_| BackupError::damaged(&name, "cannot be decoded"))?;
             if visit(record).is_break() {

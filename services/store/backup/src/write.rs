@@ -72,8 +72,7 @@ impl BackupStore {
     /// Returns the time at which the next generation expires, or `None` if none does until the next flush.
     pub fn prune(&self, tenant: ClusterId, now_ms: i64) -> Result<Option<i64>, BackupError> {
         let Some((mut store, mut manifest)) = self.open(tenant)? else { return Ok(None) };
-        let expired = manifest.expired_count(self.retention, now_ms);
-        manifest.generations.drain(..expired);
+        let expired = manifest.remove_expired(self.retention, now_ms, &self.kept_generations);
         let retained: HashSet<u64> = manifest.generations.iter().map(|generation| generation.id).collect();
         let mut garbage = store.list()?;
         garbage.retain(|name| {

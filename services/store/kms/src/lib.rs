@@ -62,6 +62,7 @@ pub struct KmsKeyProvider {
 impl KmsKeyProvider {
     /// Creates a client without connecting. `previous_key_file` unwraps keys that were wrapped before the
     /// plug-in was configured. It is never used for wrapping.
+    #[expect(clippy::disallowed_methods, reason = "one thread for the connection to the plug-in")]
     pub fn new(socket: &Path, previous_key_file: Option<KeyFile>) -> io::Result<KmsKeyProvider> {
         let endpoint =
             Endpoint::from_shared(format!("unix://{}", socket.display())).map_err(io::Error::other)?;

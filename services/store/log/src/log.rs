@@ -198,6 +198,10 @@ impl WriteAheadLog {
         let (shared, tail) = LogInner::recover(&files, config, WriterWaiter::thread())?;
         let writer = LogWriter::new(shared.clone(), files, tail)?;
         let panic_state = shared.clone();
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the writer serves all tenants, and divides the disk itself"
+        )]
         let handle = std::thread::Builder::new()
             .name("store-log".into())
             .spawn(move || {

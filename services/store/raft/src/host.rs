@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use base_fair_cpu::TenantShare;
 use base_ids::{CellId, ClusterId};
 use base_memory::MemoryAccount;
 use base_opaque::{Opaque, deref_to_fields};
@@ -40,10 +41,10 @@ use crate::transport::PeerTransport;
 use crate::types::{CommandProposal, Membership, Payload, ReplicaLocation, StoredMembership, Vote, log_id};
 use crate::{HostError, RaftGroup, WriteError, codec, metadata, stall, tick};
 
-/// Provides the account to which a tenant's key space and log entries are charged.
-pub trait AccountProvider: std::fmt::Debug + Send + Sync {
+/// Provides the share to which a tenant's key space, log entries, checkpoints and snapshots are charged.
+pub trait ShareProvider: std::fmt::Debug + Send + Sync {
     /// Called whenever the tenant's replica is created or loaded.
-    fn account(&self, tenant: ClusterId) -> MemoryAccount;
+    fn share(&self, tenant: ClusterId) -> TenantShare;
 }
 
 /// Configuration of a [`RaftHost`].
@@ -69,8 +70,8 @@ pub struct HostConfig {
     pub transport: Option<Arc<dyn PeerTransport>>,
     /// Wraps the clusters' data keys. Without it, data is stored unencrypted.
     pub key_provider: Option<Arc<dyn KeyProvider>>,
-    /// Without it, the memory of replicas is not charged to their tenants.
-    pub accounts: Option<Arc<dyn AccountProvider>>,
+    /// Without it, the CPU time and memory of replicas are not charged to their tenants.
+    pub shares: Option<Arc<dyn ShareProvider>>,
 }
 
 impl HostConfig {
@@ -85,7 +86,7 @@ impl HostConfig {
             retained_entries: 2_000,
             transport: None,
             key_provider: None,
-            accounts: None,
+            shares: None,
         }
     }
 }
@@ -386,9 +387,7 @@ impl RaftHost {
         let log = self.log.clone();
         let checkpoints = self.checkpoints.clone();
         let mut replica = LocalReplica::empty(tenant, id, limits, log, checkpoints, cipher);
-        if let Some(account) = self.account(tenant) {
-            replica.space.set_memory(account);
-        }
+        replica.charge_to(self.share(tenant));
 
         let locations: BTreeMap<u64, ReplicaLocation> =
             (FIRST_REPLICA..).zip(cells.iter().map(|cell| ReplicaLocation { cell: *cell })).collect();
@@ -484,17 +483,18 @@ impl RaftHost {
         // The group may have just been closed with writes still queued, and a sole voter applies every entry
         // that it finds.
         log.wait_synced(group_of(tenant)).await?;
-        let account = self.account(tenant);
-        let loaded = crate::blocking::spawn(move || {
-            let replica = LocalReplica::load(tenant, limits, log, checkpoints, account)?;
+        let share = self.share(tenant);
+        let replica_share = share.clone();
+        let loaded = crate::blocking::spawn_for(share.as_ref(), "loading the replica", move || {
+            let replica = LocalReplica::load(tenant, limits, log, checkpoints, replica_share)?;
             crate::storage::discard_outdated_log(&replica).map(|()| replica).map_err(HostError::from)
         });
         let replica = loaded.await.map_err(|_| HostError::Closed)??;
         self.new_member(replica, false)
     }
 
-    fn account(&self, tenant: ClusterId) -> Option<MemoryAccount> {
-        self.config.accounts.as_ref().map(|accounts| accounts.account(tenant))
+    fn share(&self, tenant: ClusterId) -> Option<TenantShare> {
+        self.config.shares.as_ref().map(|shares| shares.share(tenant))
     }
 
     fn new_member(&self, replica: LocalReplica, founder: bool) -> Result<Arc<RaftMember>, HostError> {

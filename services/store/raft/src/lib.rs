@@ -51,7 +51,7 @@ mod types;
 pub use encryption::{KeyProvider, UnwrappedKey};
 pub use error::{HostError, WriteError};
 pub use group::RaftGroup;
-pub use host::{AccountProvider, HostConfig, RaftHost, destroy_set_aside};
+pub use host::{HostConfig, RaftHost, ShareProvider, destroy_set_aside};
 pub use key_file::{FixedKey, KeyFile};
 pub use membership::{AssignedCells, GroupMembers, MembershipError};
 pub use offline::{OfflineHost, ReplayedReplica, ReplicaDiskUsage};

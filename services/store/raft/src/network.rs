@@ -266,13 +266,8 @@ impl RaftNetworkV2<RaftTypes> for PeerLink {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<RaftTypes>, StreamingError<RaftTypes>> {
-        let tenant = self.tenant;
-        let read = crate::blocking::spawn(move || {
-            snapshot.snapshot.into_checkpoint().map(|checkpoint| checkpoint.encode(tenant))
-        });
-        let checkpoint: Bytes = match read.await {
-            Ok(Ok(bytes)) => bytes.into(),
-            Ok(Err(error)) => return Err(NetworkError::new(&error).into()),
+        let checkpoint = match snapshot.snapshot.encode(self.tenant).await {
+            Ok(bytes) => bytes,
             Err(error) => return Err(NetworkError::new(&error).into()),
         };
         tokio::select! {

@@ -9,8 +9,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_fair_cpu::TenantShare;
 use base_ids::{CellId, ClusterId};
-use base_memory::MemoryAccount;
 use parking_lot::Mutex;
 use store_log::{GroupId, LogPosition, SpaceShortageGuard, WriteAheadLog};
 use store_mvcc::{ApplyError, ApplyResult, KeySpace, KeySpaceLimits, Term};
@@ -49,6 +49,8 @@ pub(crate) struct LocalReplica {
     pub(crate) checkpoints: CheckpointStore,
     /// `None` on a host without encryption.
     pub(crate) cipher: Option<ReplicaCipher>,
+    /// `None` on a host that does not charge its tenants.
+    pub(crate) share: Option<TenantShare>,
     progress: Mutex<ApplyProgress>,
     /// Entries that are appended but not yet applied, so that applying does not read the disk. The in-flight
     /// limit bounds their size.
@@ -140,6 +142,7 @@ impl LocalReplica {
             log,
             checkpoints,
             cipher,
+            share: None,
             progress: Mutex::default(),
             recent: Mutex::default(),
             next_to_apply: watch::Sender::new(0),
@@ -149,14 +152,22 @@ impl LocalReplica {
         }
     }
 
-    /// Loads the checkpoint and log of a group that exists on this host. Its key space is charged to `account`.
+    /// Charges the key space and all further work on it to `share`.
+    pub(crate) fn charge_to(&mut self, share: Option<TenantShare>) {
+        if let Some(share) = &share {
+            self.space.set_memory(share.memory().clone());
+        }
+        self.share = share;
+    }
+
+    /// Loads the checkpoint and log of a group that exists on this host. Its key space is charged to `share`.
     /// Blocks.
     pub(crate) fn load(
         tenant: ClusterId,
         limits: KeySpaceLimits,
         log: WriteAheadLog,
         checkpoints: CheckpointStore,
-        account: Option<MemoryAccount>,
+        share: Option<TenantShare>,
     ) -> Result<LocalReplica, HostError> {
         let group = group_of(tenant);
         // Check for damage first: a damaged group may have lost its identity, and must not be reported as
@@ -174,8 +185,8 @@ impl LocalReplica {
         let cipher = checkpoints.open_cipher(tenant, &log)?;
         let mut replica = LocalReplica::empty(tenant, id, limits, log, checkpoints, cipher);
 
-        let restored =
-            replica.checkpoints.restore(tenant, replica.cipher.as_ref(), limits, account.as_ref())?;
+        let account = share.as_ref().map(TenantShare::memory);
+        let restored = replica.checkpoints.restore(tenant, replica.cipher.as_ref(), limits, account)?;
         if let Some((saved, space)) = restored {
             replica.space = Arc::new(space);
             let progress = replica.progress.get_mut();
@@ -191,9 +202,7 @@ impl LocalReplica {
             progress.checkpoint = Some(saved);
         }
 
-        if let Some(account) = account {
-            replica.space.set_memory(account);
-        }
+        replica.charge_to(share);
         replica.replay()?;
         Ok(replica)
     }
@@ -256,7 +265,17 @@ impl LocalReplica {
     }
 
     /// Applies one committed entry on behalf of `generation`.
+    ///
+    /// It never waits for the tenant's turn, because reads and elections wait for it. The charge slows down the
+    /// tenant's next requests instead.
     pub(crate) fn apply(&self, generation: u64, entry: &Entry) -> io::Result<ApplyResponse> {
+        match &self.share {
+            Some(share) => share.charge(|| self.apply_once(generation, entry)),
+            None => self.apply_once(generation, entry),
+        }
+    }
+
+    fn apply_once(&self, generation: u64, entry: &Entry) -> io::Result<ApplyResponse> {
         let mut progress = self.progress.lock();
         if progress.generation != generation {
             return Err(io::Error::other("this Raft instance has been closed"));

@@ -7,6 +7,8 @@ use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
+use base_ids::ClusterId;
+use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use openraft::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::storage::{EntryResponder, IOFlushed, RaftLogReader, RaftLogStorage, RaftStateMachine};
@@ -223,6 +225,21 @@ pub(crate) enum SnapshotSource {
 }
 
 impl SnapshotSource {
+    /// Returns the encoded checkpoint, to send it to a peer.
+    pub(crate) async fn encode(self, tenant: ClusterId) -> io::Result<Bytes> {
+        let share = match &self {
+            SnapshotSource::Stored(replica) => replica.share.clone(),
+            SnapshotSource::Received(_) => None,
+        };
+
+        // The fleet needs this copy of the whole state, so the tenant's writes must not fail for its size.
+        let encode = move || -> io::Result<Bytes> {
+            base_memory::unaccounted(|| Ok(self.into_checkpoint()?.encode(tenant).into()))
+        };
+        let job = crate::blocking::spawn_for(share.as_ref(), "sending a snapshot", encode);
+        job.await.unwrap_or_else(|error| Err(io::Error::other(error)))
+    }
+
     /// Returns the checkpoint. Blocks if it must be read from disk.
     pub(crate) fn into_checkpoint(self) -> io::Result<Checkpoint> {
         match self {
@@ -263,10 +280,9 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
         meta: &SnapshotMetaOf<RaftTypes>,
         snapshot: SnapshotSource,
     ) -> Result<(), io::Error> {
-        let replica = self.replica.clone();
         let generation = self.generation;
         let expected = meta.last_log_id.as_ref().map(position);
-        run_blocking(move || {
+        run_job(&self.replica, "installing a snapshot", move |replica| {
             let checkpoint = snapshot.into_checkpoint()?;
             if Some(checkpoint.applied) != expected {
                 return Err(io::Error::other("the snapshot does not match the announced position"));
@@ -326,19 +342,23 @@ pub(crate) fn received_snapshot(checkpoint: Checkpoint) -> SnapshotOf<RaftTypes,
 
 /// Writes a checkpoint of the current state.
 pub(crate) async fn save_checkpoint(replica: &Arc<LocalReplica>) -> io::Result<()> {
-    let replica = replica.clone();
-    run_blocking(move || replica.save()).await
+    run_job(replica, "writing a checkpoint", LocalReplica::save).await
 }
 
-pub(crate) async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    crate::blocking::spawn(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
+/// Runs blocking work on the files of `replica`, under its tenant's share.
+pub(crate) async fn run_job(
+    replica: &Arc<LocalReplica>,
+    activity: &str,
+    work: impl FnOnce(&LocalReplica) -> io::Result<()> + Send + 'static,
+) -> io::Result<()> {
+    let owned = replica.clone();
+    let job = crate::blocking::spawn_for(replica.share.as_ref(), activity, move || work(&owned));
+    job.await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
 
 #[cfg(test)]
 mod tests {
-    use base_ids::ClusterId;
+    use base_fair_cpu::TenantShare;
     use store_log::memory::MemoryFiles;
     use store_log::{LogConfig, LogPosition, LogRecord, WriteAheadLog};
     use store_mvcc::KeySpaceLimits;
@@ -377,6 +397,36 @@ mod tests {
                 (is_kept, (!is_kept).then_some(checkpoint)),
                 "{terms:?}"
             );
+        }
+    }
+
+    #[tokio::test]
+    async fn all_work_on_a_replica_is_charged_and_succeeds_over_budget() {
+        for work in ["apply", "checkpoint", "send", "install"] {
+            let share = TenantShare::new();
+            share.memory().set_limit_bytes(0);
+            let mut replica = replica();
+            replica.charge_to(Some(share.clone()));
+            replica.apply_initial_entry(LogPosition { term: 1, index: 0 }, Payload::Blank).unwrap();
+            replica.save().unwrap();
+            let replica = Arc::new(replica);
+            let mut machine = StateMachine { replica: replica.clone(), generation: 0 };
+
+            // The kernel counts a job's CPU time in steps, so one short job may cost nothing.
+            let started = std::time::Instant::now();
+            while share.cpu_time().is_zero() {
+                assert!(started.elapsed().as_secs() < 60, "{work} is not charged");
+                let SnapshotOf::<RaftTypes, SnapshotSource> { meta, snapshot } =
+                    stored_snapshot(&replica, replica.saved_checkpoint().unwrap());
+                let entry =
+                    Entry { log_id: log_id(LogPosition { term: 1, index: 1 }), payload: Payload::Blank };
+                match work {
+                    "apply" => assert!(replica.apply(0, &entry).is_ok()),
+                    "checkpoint" => save_checkpoint(&replica).await.unwrap(),
+                    "send" => assert!(!snapshot.encode(replica.tenant).await.unwrap().is_empty()),
+                    _ => machine.install_snapshot(&meta, snapshot).await.unwrap(),
+                }
+            }
         }
     }
 

@@ -5,10 +5,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base_fair_cpu::TenantShare;
 use base_ids::ClusterId;
 use base_memory::{AccountingAllocator, MemoryAccount};
 use store_mvcc::{KeyPrecondition, KeySpace, KeySpaceLimits, StoreKey, WriteCommand, WriteOp};
-use store_raft::AccountProvider;
+use store_raft::ShareProvider;
 
 use crate::cells::{TestCells, put};
 
@@ -21,11 +22,11 @@ const FULL: Range<u64> = OBJECTS * OBJECT_BYTES..OBJECTS * OBJECT_BYTES * 5 / 4;
 const NEARLY_EMPTY: Range<u64> = 0..OBJECTS * OBJECT_BYTES / 8;
 
 #[derive(Debug)]
-struct NewAccounts;
+struct NewShares;
 
-impl AccountProvider for NewAccounts {
-    fn account(&self, _tenant: ClusterId) -> MemoryAccount {
-        MemoryAccount::new()
+impl ShareProvider for NewShares {
+    fn share(&self, _tenant: ClusterId) -> TenantShare {
+        TenantShare::new()
     }
 }
 
@@ -41,7 +42,7 @@ async fn wait_for_charge(case: &str, space: &KeySpace, expected: Range<u64>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_decoding_thread_charges_the_tenant() {
     const LARGE_OBJECTS: u64 = 600;
-    let mut cells = TestCells::start(|config| config.accounts = Some(Arc::new(NewAccounts))).await;
+    let mut cells = TestCells::start(|config| config.shares = Some(Arc::new(NewShares))).await;
     let leader = cells.group(0).await;
     let body = "x".repeat(OBJECT_BYTES as usize);
     for number in 0..LARGE_OBJECTS {
@@ -57,7 +58,7 @@ async fn every_decoding_thread_charges_the_tenant() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_replica_charges_its_objects_to_the_tenant() {
-    let mut cells = TestCells::start(|config| config.accounts = Some(Arc::new(NewAccounts))).await;
+    let mut cells = TestCells::start(|config| config.shares = Some(Arc::new(NewShares))).await;
     let leader = cells.group(0).await;
     let body = "x".repeat(OBJECT_BYTES as usize);
     for number in 0..OBJECTS {

@@ -6,6 +6,8 @@
 //! server behind a Service with endpoints on node `n1`. `ROADSTEAD_EGRESS_ALLOW=127.0.0.0/8` allows calling
 //! webhooks on this machine by URL.
 
+#![allow(clippy::disallowed_methods, reason = "the example serves one cluster")]
+
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;

@@ -32,6 +32,7 @@ use crate::mount::MountedService;
 use crate::renewal::RenewingCache;
 use crate::request_series::{MinuteLoad, RequestSeries};
 use crate::service_directory::ServiceDirectory;
+use crate::transport::backlog::ResponseBacklogs;
 
 /// Default cluster IP of the `kubernetes` Service. The host adds another one to the serving certificate's addresses.
 const SERVICE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 1));
@@ -96,6 +97,10 @@ pub struct ControlPlaneFields {
     /// Requests are not audited until the host sets it.
     pub(crate) audit: std::sync::OnceLock<Arc<dyn crate::AuditBackend>>,
     pub(crate) budget: ClusterBudget,
+    pub(crate) backlogs: Arc<ResponseBacklogs>,
+    /// Held while an OpenAPI document is built or decompressed. Every user may ask for that, and a cluster does it for
+    /// one request at a time, so the others must not reserve memory while they wait.
+    pub(crate) openapi_turn: tokio::sync::Mutex<()>,
     pub(crate) encodings: Arc<EncodingCache>,
     pub(crate) metrics: ApiServerMetrics,
     pub(crate) clients: ClientTable,
@@ -149,7 +154,7 @@ impl ControlPlane {
         let authorizer: SharedAuthorizer = cluster_authorizer.clone();
         let services = Arc::new(ServiceDirectory(group.space().clone()));
 
-        // The views of past revisions use the same share as the cluster.
+        // The views of past revisions use the same share of connections as the cluster.
         let loopback = LoopbackOutbound::new(ClusterOutbound::with_id(
             tenant_outbound::EgressClientId(tenant.as_uuid().as_u64_pair().1),
             services,
@@ -192,6 +197,8 @@ impl ControlPlane {
             audit: std::sync::OnceLock::new(),
             flow_control: FlowControl::new(group.space().clone()),
             budget: ClusterBudget::new(cpu_share.memory().clone()),
+            backlogs: ResponseBacklogs::new(cpu_share.memory().clone()),
+            openapi_turn: tokio::sync::Mutex::default(),
             encodings: EncodingCache::new(tasks.clone(), cpu_share.clone()),
             metrics,
             tasks,
@@ -273,8 +280,9 @@ impl ControlPlane {
     }
 
     /// Replaces all access entries. They apply to the next request, and the long-running requests that may depend on
-    /// a removed or changed entry end.
+    /// a removed or changed entry end. So do the certificates and join tokens that were derived with such an entry.
     pub fn set_access_entries(&self, entries: Vec<tenant_auth::ClusterAccessEntry>) {
+        self.authenticator.set_access_entries(entries.clone());
         self.authorizer.rbac().set_access_entries(entries);
         self.revocations_changed.send_replace(());
     }
@@ -335,6 +343,12 @@ impl ControlPlane {
     /// that a tenant causes in a shared process.
     pub fn with_cpu_share<F: Future>(&self, work: F) -> ScheduledFuture<F> {
         self.cpu_share.schedule(work)
+    }
+
+    /// Runs `task` under this cluster's share, until it ends or the control plane stops.
+    #[expect(clippy::disallowed_methods, reason = "the task runs under the share")]
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(self.with_cpu_share(task));
     }
 
     /// Returns a client that acts as `system:apiserver`, for the API server's own controllers on the leader.

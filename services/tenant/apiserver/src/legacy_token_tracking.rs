@@ -23,7 +23,7 @@ pub fn start_tracking(plane: &Arc<ControlPlane>) {
         let mut server = UserInfo::component("system:apiserver");
         server.groups.push(UserInfo::MASTERS.to_owned());
         let api = plane.client(server, None);
-        plane.tasks.spawn(plane.with_cpu_share(async move {
+        plane.spawn(async move {
             let LegacyTokenUse { namespace, secret, day } = token_use;
             let patch = PatchRequest::Merge(json!({"metadata": {"labels": {LegacyTokenUse::LABEL: day}}}));
             if let Err(status) =
@@ -35,6 +35,6 @@ pub fn start_tracking(plane: &Arc<ControlPlane>) {
                 );
             }
             drop(permit);
-        }));
+        });
     });
 }

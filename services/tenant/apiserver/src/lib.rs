@@ -21,6 +21,8 @@
 //! Not here: the behavior of each kind (`tenant-registry`), authentication and authorization rules
 //! (`tenant-auth`), and SNI routing (`fleet`).
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests serve no tenants"))]
+
 mod aggregation;
 mod api_usage;
 mod audit;
@@ -48,7 +50,7 @@ mod transport;
 
 pub use aggregation::availability::run as keep_availability;
 pub use api_usage::ApiUsage;
-pub use audit::{AuditBackend, AuditScope, REVISION_ANNOTATION};
+pub use audit::{AuditBackend, AuditScope, AuditSender, ORIGIN_ANNOTATION, REVISION_ANNOTATION};
 pub use client_load::{ClientLoad, LoadCounts};
 pub use control_plane::{ControlPlane, ControlPlaneConfig, StartError};
 pub use hibernation_stub::{HibernationStub, error_response};

@@ -14,8 +14,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{Status, truncate_text};
-use base_fair_cpu::end_stage;
+use api_machinery::{Status, steps, truncate_text};
+use base_fair_cpu::{end_stage, work_limit};
 use base_telemetry::{CallerTrust, LazySpan};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -27,7 +27,9 @@ use jiff::fmt::rfc2822::DateTimePrinter;
 use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 use tenant_admission::{AuditAnnotations, WarningRecorder};
-use tenant_auth::{AuthenticationError, CertificateCache, CredentialChain, RequestCredentials};
+use tenant_auth::{
+    AuthenticationError, CertificateCache, CredentialChain, CredentialKind, RequestCredentials,
+};
 use tenant_client::UserInfo;
 use tenant_request_budget::{AdmittedRequest, RequestPriority};
 use tokio::time::Instant;
@@ -61,6 +63,9 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of a URL's path. Errors repeat parts of it. Only proxied paths come near this, and most web
 /// servers have the same limit. The `http` crate limits the whole URL to 64 KiB.
 pub const MAX_PATH_BYTES: usize = 8 * 1024;
+
+/// The CPU time for checking a request's impersonation headers. Each of them is compared with all roles of the sender.
+const MAX_IMPERSONATION_CPU_TIME: Duration = Duration::from_secs(1);
 
 /// Time in which a streamed response, such as a large list, must be sent. It holds an old snapshot meanwhile. This
 /// is enough for the largest cluster's data at 30 Mbit/s.
@@ -221,37 +226,38 @@ async fn process(
     meter: &mut RequestMeter<'_>,
     (delivery, audit): (&mut DeliveryPolicy, &mut Option<Box<RequestAudit>>),
 ) -> Result<Response, Status> {
-    if parsed.request.uri().path().len() > MAX_PATH_BYTES {
-        return Ok(plain_response(414, "text/plain; charset=utf-8", "414 URI Too Long"));
-    }
-    if query::has_invalid_escape(&parsed.info.path) {
-        return Ok(plain_response(400, "text/plain; charset=utf-8", "400 Bad Request"));
-    }
-    // Upstream validates `timeout` before authentication. Long-running requests ignore the parameter.
-    let long_running = parsed.long_running_guard.is_some();
-    let timeout = if long_running { REQUEST_TIMEOUT } else { request_timeout(&parsed.query)? };
     let key_fetch = fetch_issuer_keys(&plane, parsed.request.headers());
     if let Some(key_fetch) = key_fetch {
         key_fetch.await;
     }
-    let (mut user, chain) = {
-        let identity = match parsed.request.extensions().get() {
-            Some(PreauthorizedUser(user)) => Ok((user.clone(), CredentialChain::default(), None)),
+    let long_running = parsed.long_running_guard.is_some();
+    let (user, chain, timeout) = {
+        let Sender { user, chain, impersonator, refusal } = match parsed.request.extensions().get() {
+            Some(PreauthorizedUser(user)) => {
+                let chain = CredentialChain::of_kind(CredentialKind::InProcess);
+                Sender { user: user.clone(), chain, impersonator: None, refusal: None }
+            }
             None => authenticate(&plane, peer, &parsed.request, &parsed.info, &parsed.warnings, span),
         };
-        let unknown = UserInfo::default();
-        let users = match &identity {
-            Ok((user, _, impersonator)) => AuditedUsers { user, impersonator: impersonator.as_ref() },
-            Err(_) => AuditedUsers { user: &unknown, impersonator: None },
-        };
+        let users = AuditedUsers { user: &user, impersonator: impersonator.as_ref(), chain: &chain };
         let ParsedRequest { request, info, request_id, annotations, .. } = &mut parsed;
         *audit = RequestAudit::begin(&plane, request, info, request_id, users, annotations);
-        identity.map(|(user, chain, _)| (user, chain))?
+
+        // As in upstream, an invalid URL takes precedence over invalid credentials.
+        if parsed.request.uri().path().len() > MAX_PATH_BYTES {
+            return Ok(plain_response(414, "text/plain; charset=utf-8", "414 URI Too Long"));
+        }
+        if query::has_invalid_escape(&parsed.info.path) {
+            return Ok(plain_response(400, "text/plain; charset=utf-8", "400 Bad Request"));
+        }
+        // Long-running requests ignore the parameter.
+        let timeout = if long_running { REQUEST_TIMEOUT } else { request_timeout(&parsed.query)? };
+        if let Some(status) = refusal {
+            return Err(status);
+        }
+        (user, chain, timeout)
     };
     meter.set_user(&user.name);
-    if parsed.info.resource.as_ref().is_some_and(|target| target.resource == "certificatesigningrequests") {
-        set_origin(&mut user, &chain);
-    }
     let headers = parsed.request.headers();
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     if let Some(span) = span.get() {
@@ -260,10 +266,13 @@ async fn process(
 
     let is_mounted_stream =
         mount_for(&plane, &parsed.info).is_some_and(|mount| mount.is_long_running(&parsed.info.path));
-    let priority = budget::priority(&user, &parsed.info);
+    let priority = budget::priority(chain.kind, &parsed.info);
     delivery.is_authenticated = priority != RequestPriority::Anonymous;
     delivery.may_pause = is_mounted_stream || (long_running && parsed.info.verb != "watch");
     delivery.activity = budget::activity(&user, &parsed.info);
+    if delivery.is_authenticated && delivery.backlog.insert(plane.backlogs.of_user(&user.name)).is_full() {
+        return Err(Status::too_many_requests("this user has too many unread responses", 1));
+    }
     let request_budget = delivery.budget.insert(plane.budget.for_priority(priority));
     let admitted = budget::admit(request_budget, &parsed.request, long_running)?;
     let response = {
@@ -290,12 +299,24 @@ pub(crate) fn impersonated_action(
     (is_supported && mount_for(plane, info).is_none()).then(|| info.authorization_attributes())
 }
 
-/// Puts the origin of the client's credentials into the user's `extra`, from where the registry copies it
-/// into a CertificateSigningRequest. Impersonation can neither hide nor replace it.
-fn set_origin(user: &mut UserInfo, chain: &CredentialChain) {
+/// Returns true for the requests that can create a client certificate, a join token or a service account token.
+fn can_create_credential(info: &RequestInfo) -> bool {
+    let Some(target) = &info.resource else { return false };
+    let is_credential = match target.resource.as_str() {
+        "certificatesigningrequests" => true,
+        "secrets" => target.namespace == "kube-system",
+        _ => target.subresource == "token",
+    };
+    is_credential && matches!(info.verb.as_str(), "create" | "update" | "patch")
+}
+
+/// Puts the origins of the client's credentials into the user's `extra`, from where they are copied into the new
+/// credential. Impersonation can neither hide nor replace them.
+fn set_origins(plane: &ControlPlane, user: &mut UserInfo, chain: &CredentialChain) {
     user.extra.remove(UserInfo::ORIGIN_KEY);
-    if let Some(origin) = chain.origin() {
-        user.extra.insert(UserInfo::ORIGIN_KEY.to_owned(), vec![origin.to_string()]);
+    let origins = plane.authenticator.origins_to_pass_on(chain);
+    if !origins.is_empty() {
+        user.extra.insert(UserInfo::ORIGIN_KEY.to_owned(), origins.iter().map(ToString::to_string).collect());
     }
 }
 
@@ -310,7 +331,7 @@ async fn serve(
     plane: Arc<ControlPlane>,
     parsed: ParsedRequest,
     request_timeout: Duration,
-    user: UserInfo,
+    mut user: UserInfo,
     chain: CredentialChain,
     admitted: &AdmittedRequest,
     classification: &mut Classification,
@@ -359,6 +380,10 @@ async fn serve(
     if matches!(info.verb.as_str(), "list" | "watch" | "deletecollection") {
         // An invalid selector is rejected later by the handler, with the parser's error message.
         access.fields = options::fields(&query).unwrap_or_default();
+    }
+    // An origin records the access entries that authorize this request, so the request must not wait in between.
+    if can_create_credential(&info) {
+        set_origins(&plane, &mut user, &chain);
     }
     plane.authorizer.require(&user, &access).inspect_err(|_| annotations.add(audit::DECISION, "forbid"))?;
     // Reads run in one poll, so that a burst of them needs only one seat.
@@ -488,10 +513,19 @@ fn too_many_requests(rejected: &FlowRejection) -> Response {
     response
 }
 
+/// The sender of a request, as far as authentication has identified it.
+struct Sender {
+    /// The effective user. It is empty if the credential is not recognized.
+    user: UserInfo,
+    chain: CredentialChain,
+    /// The authenticated user, if it impersonates another.
+    impersonator: Option<UserInfo>,
+    /// The response if authentication or impersonation has failed. The other fields are then only for the audit event.
+    refusal: Option<Status>,
+}
+
 /// Authenticates the request and applies impersonation. Takes `peer` by value so that the certificates are
 /// dropped before the next await.
-///
-/// Returns the effective user, the credentials, and the authenticated user if it impersonates another.
 fn authenticate(
     plane: &ControlPlane,
     peer: PeerCertificates,
@@ -499,12 +533,15 @@ fn authenticate(
     info: &RequestInfo,
     warnings: &WarningRecorder,
     span: &LazySpan,
-) -> Result<(UserInfo, CredentialChain, Option<UserInfo>), Status> {
+) -> Sender {
     let credentials = RequestCredentials { peer_certificates: &peer, headers: request.headers() };
     let empty_cache = CertificateCache::default();
     let cache = request.extensions().get::<Arc<CertificateCache>>().map_or(&empty_cache, Arc::as_ref);
     let action = || impersonated_action(plane, info);
-    match plane.authenticator.authenticate_on_connection(cache, &credentials, &*plane.authorizer, action) {
+    let result = limit_impersonation(|| {
+        plane.authenticator.authenticate_on_connection(cache, &credentials, &*plane.authorizer, action)
+    });
+    match result {
         Ok(identity) => {
             // The certificates of loopback calls are short-lived by design and would raise expiry alerts.
             if !peer.is_empty()
@@ -516,15 +553,35 @@ fn authenticate(
             if let Some(warning) = identity.warning {
                 warnings.add(warning);
             }
-            Ok((identity.user, identity.chain, identity.impersonator))
+            Sender {
+                user: identity.user,
+                chain: identity.chain,
+                impersonator: identity.impersonator,
+                refusal: None,
+            }
         }
         Err(error) => {
             if let AuthenticationError::Unauthorized(reason) = &error {
                 span.force().in_scope(|| tracing::debug!(reason, "unauthorized"));
             }
-            Err(error.to_status())
+            let (user, chain) =
+                plane.authenticator.refused_sender(cache, &credentials, &error).unwrap_or_default();
+            Sender { user, chain, impersonator: None, refusal: Some(error.to_status()) }
         }
     }
+}
+
+/// Runs an authentication, and refuses its impersonation if the checks take too long.
+pub(crate) fn limit_impersonation<T>(
+    authenticate: impl FnOnce() -> Result<T, AuthenticationError>,
+) -> Result<T, AuthenticationError> {
+    steps::run_until(work_limit(MAX_IMPERSONATION_CPU_TIME), authenticate).unwrap_or_else(
+        |steps::Interrupted| {
+            let message =
+                "checking the impersonation needs too much CPU time: use fewer groups or smaller roles";
+            Err(AuthenticationError::Impersonation(Box::new(Status::too_large(message))))
+        },
+    )
 }
 
 fn fetch_issuer_keys(plane: &ControlPlane, headers: &HeaderMap) -> Option<tenant_auth::KeyFetch> {

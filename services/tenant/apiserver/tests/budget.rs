@@ -152,6 +152,42 @@ async fn unread_responses_are_refused_and_then_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn unread_responses_of_a_user_without_rights_leave_room_for_the_others() {
+    let cluster = BudgetedCluster::start().await;
+    let admin = cluster.admin(READS).await;
+    let stranger = cluster.cluster.pki.issue_client("stranger", &[], Duration::from_secs(3600)).unwrap();
+    let certificates: PeerCertificates = base_net::pki::certs_from_pem(&stranger.cert_pem).unwrap().into();
+    let document = "/openapi/v3/apis/batch/v1";
+    assert_eq!(admin.call("GET", document, &Value::Null).await, 200);
+
+    // The review repeats its request, and is no GET.
+    let reviews = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
+    let review = json!({"spec": {"resourceAttributes": {"verb": "get", "name": "x".repeat(300_000)}}});
+    for (method, path, body, burst) in
+        [("GET", document, String::new(), 50), ("POST", reviews, review.to_string(), 1)]
+    {
+        let stalled = cluster.connect(certificates.clone(), NEVER_READS).await;
+        let mut unread = Vec::new();
+        while unread.len() < 100 {
+            unread.extend(
+                join_all((0..burst).map(|_| stalled.send(method, path, JSON, body.clone().into()))).await,
+            );
+        }
+        assert!(unread[0].status().is_success() && count(&unread, 429) > 0, "{path}");
+        assert!(cluster.memory.used_bytes() < BUDGET_BYTES / 2, "{path}: {}", cluster.memory.used_bytes());
+
+        let large = config_map(&method.to_lowercase(), 500_000);
+        assert_eq!(admin.call("POST", CONFIGMAPS, &large).await, 201, "{path}");
+        assert_eq!(admin.call("GET", document, &Value::Null).await, 200, "{path}");
+
+        drop(unread);
+        sleep(Duration::from_secs(1)).await;
+        let reading = cluster.connect(certificates.clone(), READS).await;
+        assert_eq!(reading.call("GET", document, &Value::Null).await, 200, "{path}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn unread_watches_and_lists_are_ended() {
     let cluster = BudgetedCluster::start().await;
     let admin = cluster.admin(READS).await;

@@ -1,5 +1,7 @@
 //! Integration tests of `tenant-apiserver`. They share one binary, because each binary is linked separately.
 
+#![allow(clippy::disallowed_methods, reason = "tests serve no tenants")]
+
 mod aggregated;
 mod audit;
 mod authorization;

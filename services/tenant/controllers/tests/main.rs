@@ -1,5 +1,7 @@
 //! Integration tests of `tenant-controllers`. They share one binary, because each binary is linked separately.
 
+#![allow(clippy::disallowed_methods, reason = "tests serve no tenants")]
+
 mod cluster;
 mod memory;
 mod more_workloads;

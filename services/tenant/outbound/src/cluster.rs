@@ -220,6 +220,7 @@ impl ClusterOutbound {
             // A connection error is reported to the caller that waits for the response.
             let _ = connection.await;
         };
+        #[expect(clippy::disallowed_methods, reason = "the task keeps the caller's share")]
         match base_fair_cpu::TenantShare::current() {
             Some(share) => self.tasks.spawn(share.schedule(drive)),
             None => self.tasks.spawn(drive),

@@ -218,7 +218,7 @@ impl EgressDialer {
         let name = host.to_owned();
         // Use a separate task, so that the permit is held until the lookup's thread finishes, even if the
         // caller is canceled.
-        let lookup = tokio::spawn(async move {
+        let lookup = base_fair_cpu::spawn(async move {
             let result = resolver.resolve(&name).await;
             drop(permit);
             result

@@ -16,6 +16,8 @@
 //! Not here: request contents (`tenant-admission`, conversion, the aggregator), and connections to kubelets
 //! (`tenant-apiserver`).
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests serve no tenants"))]
+
 mod addresses;
 pub mod claims;
 mod cluster;

@@ -100,6 +100,7 @@ impl ConnectionPool {
         senders.push((sender, opened_at));
         state.count += 1;
         if !std::mem::replace(&mut state.sweeper_running, true) {
+            #[expect(clippy::disallowed_methods, reason = "it only drops idle connections")]
             tasks.spawn(sweep(Arc::downgrade(self)));
         }
     }

@@ -1,5 +1,7 @@
 //! Test helpers: a loopback TLS server that counts requests, and a fake node dialer.
 
+#![allow(clippy::disallowed_methods, reason = "tests serve no tenants")]
+
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -30,6 +30,8 @@
 //! Not here: measuring memory (`base-memory`), responses that wait for their client (`tenant-apiserver`), and memory
 //! that outlives a request.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests serve no tenants"))]
+
 mod accounts;
 mod cel;
 pub mod estimate;

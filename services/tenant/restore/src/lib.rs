@@ -4,6 +4,9 @@
 //! deletes. Revisions therefore keep increasing, and watchers see a restore as normal changes. A partly
 //! applied plan is completed by planning again. Start with `rules`, which defines how each kind is treated.
 //!
+//! Planning parses each object only a few times, and never compares every object with every other. It calls [`pace`]
+//! for each object, so inside a job it shares the CPU and can be canceled.
+//!
 //! Not here: I/O. `store/backup` reads the past state, and `fleet/cell-backup` applies a plan.
 
 mod rules;
@@ -14,13 +17,16 @@ mod undelete;
 use std::sync::Arc;
 
 use api_machinery::{Document, Object};
+use base_fair_cpu::pace;
 use jiff::Timestamp;
 use store_mvcc::{
     EntryMap, EntryMark, KeyPrecondition, MemoSlot, Revision, StoreKey, StoredEntry, StoredValue, WriteOp,
 };
 
 pub use rules::{is_backed_up, is_viewable};
-pub use undelete::{UndeleteError, check_undelete, is_live, object_key, resource_of, undelete};
+pub use undelete::{
+    UndeleteError, check_undelete, finish_undelete, is_live, object_key, resource_of, undelete,
+};
 
 use rules::RestoreClass;
 
@@ -53,11 +59,13 @@ pub fn restore(current: &EntryMap, past: &EntryMap, with_rbac: bool, now: Timest
 
     let mut desired = current.clone();
     desired.retain(|key, entry| {
+        pace();
         is_preserved(entry) && namespace_of(key).is_none_or(|namespace| past.contains_key(&namespace))
     });
 
     let mut rbac_withheld = 0;
     for (key, entry) in past {
+        pace();
         if rules::classify(entry) == RestoreClass::Rbac && !with_rbac {
             rbac_withheld +=
                 usize::from(current.get(key).is_none_or(|now| now.value.body != entry.value.body));
@@ -66,7 +74,7 @@ pub fn restore(current: &EntryMap, past: &EntryMap, with_rbac: bool, now: Timest
         }
     }
 
-    for allocation in allocations(&desired, now) {
+    for allocation in services(&desired).iter().flat_map(|service| allocations(service, now)) {
         let held = current.get(&allocation.key).filter(|held| held.value.body == allocation.value.body);
         desired.insert(allocation.key.clone(), held.cloned().unwrap_or(allocation));
     }
@@ -88,6 +96,7 @@ fn plan_difference(current: &EntryMap, desired: &EntryMap) -> RestorePlan {
 
     let mut deferred_ops = Vec::new();
     for key in current.keys().filter(|key| !desired.contains_key(key)).chain(desired.keys()) {
+        pace();
         let before = current.get(key);
         let after = desired.get(key);
 
@@ -123,13 +132,16 @@ fn plan_difference(current: &EntryMap, desired: &EntryMap) -> RestorePlan {
     plan
 }
 
-/// Returns the address and node port entries of the Services in `entries`. They are derived instead of
-/// copied, because at a Service's `resourceVersion` the Service exists but its allocations do not yet.
-fn allocations(entries: &EntryMap, now: Timestamp) -> Vec<Arc<StoredEntry>> {
-    let services = entries.values().filter(|entry| &*entry.key.collection == "services");
-    let services = services.filter_map(|entry| parse_document(entry));
-    let entries_to_reserve = services.flat_map(|service| tenant_registry::service_allocations(&service, now));
-    entries_to_reserve.map(|(key, value)| new_entry(key, value)).collect()
+fn services(entries: &EntryMap) -> Vec<Arc<StoredEntry>> {
+    entries.values().filter(|entry| &*entry.key.collection == "services").cloned().collect()
+}
+
+/// Returns the address and node port entries of a Service. They are derived instead of copied, because at a Service's
+/// `resourceVersion` the Service exists but its allocations do not yet.
+fn allocations(service: &StoredEntry, now: Timestamp) -> Vec<Arc<StoredEntry>> {
+    let Some(service) = parse_document(service) else { return Vec::new() };
+    let entries = tenant_registry::service_allocations(&service, now);
+    entries.into_iter().map(|(key, value)| new_entry(key, value)).collect()
 }
 
 /// The key of the Namespace that `key` is in.
@@ -140,6 +152,7 @@ fn namespace_of(key: &StoreKey) -> Option<StoreKey> {
 
 /// Parses an entry. Returns `None` for internal entries, which are not API objects.
 fn parse_object(entry: &StoredEntry) -> Option<Object> {
+    pace();
     Object::from_stored(entry.value.body.clone(), &entry.value.stamp, entry.modified.0).ok()
 }
 

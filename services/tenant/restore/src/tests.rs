@@ -213,3 +213,67 @@ fn volume_is_restored_after_its_claim() {
     let plan = restore(&cluster(&[volume("Released")]), &past, false, NOW);
     assert_eq!(describe(&plan), "+persistentvolumeclaims a/c, +persistentvolumes v");
 }
+
+#[test]
+fn undelete_that_has_begun_leaves_out_a_service_whose_port_is_taken() {
+    let past = cluster(&[("services a/x", service()), ("configmaps a/x", json!({}))]);
+    let current = cluster(&[("_nodeports 30001", json!({}))]);
+    assert_eq!(describe(&finish_undelete(&current, &past, &key("namespaces a"), NOW)), "+configmaps a/x");
+}
+
+fn with_owners(uids: impl Iterator<Item = String>) -> Json {
+    let reference = |uid| json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "a", "uid": uid});
+    json!({"metadata": {"ownerReferences": uids.map(reference).collect::<Vec<_>>()}})
+}
+
+/// Runs `work`, which takes under a second if its cost is linear, and minutes if it is not.
+fn check_is_linear<T>(work: impl FnOnce() -> T) -> T {
+    let started = std::time::Instant::now();
+    let output = work();
+    assert!(started.elapsed().as_secs() < 30, "{:?}", started.elapsed());
+    output
+}
+
+#[test]
+fn undelete_does_not_parse_an_object_for_each_owner_reference() {
+    let labels: serde_json::Map<_, _> = (0..20_000).map(|number| (format!("l{number}"), json!(""))).collect();
+    let locations: Vec<String> = (0..10).map(|number| format!("configmaps a/{number}a")).collect();
+    let labeled = |location| (location, json!({"metadata": {"labels": labels}}));
+    let current = cluster(&locations.iter().map(String::as_str).map(labeled).collect::<Vec<_>>());
+    let root = "configmaps a/root";
+    let mut past = current.clone();
+    past.extend(cluster(&[(root, with_owners((0..5000).map(|number| uid(&number.to_string()))))]));
+
+    let checked = check_is_linear(|| check_undelete(&current, &past, &key(root)));
+    assert!(matches!(checked, Err(UndeleteError::ParentMissing(_))), "{checked:?}");
+}
+
+#[test]
+fn undelete_does_not_read_a_long_name_for_each_owner_reference() {
+    let [owner, dependent] = ["o", "d"].map(|letter| format!("clusterroles {}", letter.repeat(1 << 20)));
+    let references = with_owners(std::iter::repeat_n(uid(&owner), 20_000));
+    let past = cluster(&[(owner.as_str(), json!({})), (dependent.as_str(), references)]);
+
+    let plan = check_is_linear(|| undelete(&cluster(&[]), &past, &key(&owner), NOW));
+    assert_eq!(plan.unwrap().ops.len(), 2);
+}
+
+#[tokio::test]
+async fn planning_stops_when_its_job_must() {
+    type Planner = fn(&EntryMap) -> usize;
+    let planners: [Planner; 3] = [
+        |past| restore(past, past, true, NOW).ops.len(),
+        |past| fork(&EntryMap::new(), past, NOW).ops.len(),
+        |past| finish_undelete(&EntryMap::new(), past, &key("namespaces a"), NOW).ops.len(),
+    ];
+    for plan in planners {
+        let share = base_fair_cpu::TenantShare::new();
+        let checked_share = share.clone();
+        let plan_forever = move || {
+            let past = cluster(&[("configmaps a/x", json!({}))]);
+            while plan(&past) < usize::MAX {}
+        };
+        let outcome = share.run_job("planning", move || checked_share.cpu_time().is_zero(), plan_forever);
+        assert_eq!(outcome.await, Err(base_fair_cpu::JobError::OverBudget));
+    }
+}

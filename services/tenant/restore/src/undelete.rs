@@ -1,12 +1,14 @@
 //! Restores one deleted object and the objects that were deleted with it. Existing objects are not changed.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use api_kinds::kinds;
+use api_machinery::ObjectStamp;
+use base_fair_cpu::pace;
 use jiff::Timestamp;
 use store_mvcc::{EntryMap, StoreKey, StoredEntry};
 
-use crate::{RestorePlan, allocations, namespace_of, parse_object, plan_difference, rules};
+use crate::{RestorePlan, allocations, namespace_of, parse_object, plan_difference, rules, services};
 
 /// The reason why a deletion cannot be undone. Nothing was written.
 #[derive(Debug, thiserror::Error)]
@@ -90,11 +92,13 @@ pub fn check_undelete(current: &EntryMap, past: &EntryMap, root: &StoreKey) -> R
     {
         return Err(UndeleteError::ParentMissing(missing));
     }
+
     let owners = parse_object(entry).map(|object| object.header.owners).unwrap_or_default();
+    let owner_uids: HashSet<&str> = owners.iter().map(|owner| owner.uid.as_str()).collect();
     let is_owner = |entry: &StoredEntry| {
-        let mut by_name = owners.iter().filter(|owner| entry.key.name.ends_with(&owner.name));
-        by_name
-            .any(|owner| parse_object(entry).is_some_and(|object| object.header.uid.to_string() == owner.uid))
+        pace();
+        ObjectStamp::decode(&entry.value.stamp)
+            .is_ok_and(|stamp| owner_uids.contains(&*stamp.uid.to_string()))
     };
     match owners.first() {
         Some(owner) if !current.values().any(|entry| is_owner(entry)) => {
@@ -115,41 +119,82 @@ pub fn undelete(
     root: &StoreKey,
     now: Timestamp,
 ) -> Result<RestorePlan, UndeleteError> {
+    match plan_undelete(current, past, root, now) {
+        (_, Some(conflict)) => Err(UndeleteError::AllocationConflict(conflict)),
+        (plan, None) => Ok(plan),
+    }
+}
+
+/// Like [`undelete`], for one that has begun and must end. A Service whose address or node port has been taken since
+/// then stays deleted.
+pub fn finish_undelete(current: &EntryMap, past: &EntryMap, root: &StoreKey, now: Timestamp) -> RestorePlan {
+    plan_undelete(current, past, root, now).0
+}
+
+/// Returns a plan without the Services whose allocations are taken, and the first such allocation.
+fn plan_undelete(
+    current: &EntryMap,
+    past: &EntryMap,
+    root: &StoreKey,
+    now: Timestamp,
+) -> (RestorePlan, Option<StoreKey>) {
     let root_and_dependents = with_dependents(past, root);
     let will_exist = |key: StoreKey| root_and_dependents.contains(&key) || current.contains_key(&key);
-    let missing = root_and_dependents
-        .iter()
-        .filter(|key| !current.contains_key(key) && parent_keys(key).all(will_exist));
+    let missing = root_and_dependents.iter().filter(|key| {
+        pace();
+        !current.contains_key(key) && parent_keys(key).all(will_exist)
+    });
     let restored = missing.filter_map(|key| rules::restored_entry(past.get(key)?, None));
     let mut desired: EntryMap = restored.map(|entry| (entry.key.clone(), entry)).collect();
-    for allocation in allocations(&desired, now) {
-        match current.get(&allocation.key) {
-            None => drop(desired.insert(allocation.key.clone(), allocation)),
-            Some(existing) if existing.value.body == allocation.value.body => {}
-            Some(existing) => return Err(UndeleteError::AllocationConflict(existing.key.clone())),
+
+    let mut conflict = None;
+    for service in services(&desired) {
+        let needed = allocations(&service, now);
+        let taken = needed.iter().find(|allocation| {
+            current.get(&allocation.key).is_some_and(|existing| existing.value.body != allocation.value.body)
+        });
+        if let Some(taken) = taken {
+            conflict.get_or_insert_with(|| taken.key.clone());
+            desired.remove(&service.key);
+            continue;
         }
+
+        let free = needed.into_iter().filter(|allocation| !current.contains_key(&allocation.key));
+        desired.extend(free.map(|allocation| (allocation.key.clone(), allocation)));
     }
-    Ok(plan_difference(&EntryMap::new(), &desired))
+    (plan_difference(&EntryMap::new(), &desired), conflict)
 }
 
 /// Returns `root` and everything that is deleted with it, except objects that were already being deleted.
-fn with_dependents<'a>(past: &'a EntryMap, root: &'a StoreKey) -> BTreeSet<&'a StoreKey> {
-    let headers = past.iter().filter_map(|(key, entry)| Some((key, parse_object(entry)?.header)));
-    let headers: Vec<_> = headers.filter(|(_, header)| header.deleting_since.is_none()).collect();
-    let by_uid: HashMap<String, &StoreKey> =
-        headers.iter().map(|(key, header)| (header.uid.to_string(), *key)).collect();
-    let mut children: HashMap<StoreKey, Vec<&StoreKey>> = HashMap::new();
-    for (key, header) in &headers {
-        let owners = header.owners.iter().filter_map(|owner| by_uid.get(&owner.uid).copied().cloned());
-        for parent in parent_keys(key).chain(owners) {
-            children.entry(parent).or_default().push(key);
+fn with_dependents<'a>(past: &'a EntryMap, root: &StoreKey) -> BTreeSet<&'a StoreKey> {
+    // Dependents are positions in `objects`, and owners are UIDs. A key can be far longer than a reference to it, so it
+    // must not be hashed or compared for each reference.
+    let mut objects = Vec::new();
+    let mut by_parent: HashMap<StoreKey, Vec<usize>> = HashMap::new();
+    let mut by_owner: HashMap<String, Vec<usize>> = HashMap::new();
+    for (key, entry) in past {
+        let Some(header) = parse_object(entry).map(|object| object.header) else { continue };
+        if header.deleting_since.is_some() {
+            continue;
         }
+
+        for parent in parent_keys(key) {
+            by_parent.entry(parent).or_default().push(objects.len());
+        }
+        for owner in header.owners {
+            by_owner.entry(owner.uid).or_default().push(objects.len());
+        }
+        objects.push(Some((key, header.uid)));
     }
+
     let mut keys = BTreeSet::new();
-    let mut stack = vec![root];
-    while let Some(key) = stack.pop() {
+    let mut stack = Vec::from_iter(objects.iter().flatten().position(|(key, _)| *key == root));
+    while let Some(position) = stack.pop() {
+        pace();
+        let Some((key, uid)) = objects[position].take() else { continue };
         keys.insert(key);
-        stack.extend(children.remove(key).unwrap_or_default());
+        stack.extend(by_parent.remove(key).unwrap_or_default());
+        stack.extend(by_owner.remove(&uid.to_string()).unwrap_or_default());
     }
     keys
 }

@@ -1,5 +1,7 @@
 //! Tests of the scheduler against the in-memory fake API.
 
+#![allow(clippy::disallowed_methods, reason = "tests serve no tenants")]
+
 mod devices;
 
 use std::sync::Arc;
@@ -261,4 +263,32 @@ async fn deleting_a_nominated_pod_frees_its_capacity() {
     api.remove(&PODS, "d", "greater");
     wait_until("it gets the freed capacity", || node_of(&api, "small") == "n1").await;
     assert_eq!(began.elapsed().as_secs(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn expensive_pod_fails_and_others_are_scheduled() {
+    // Each taint is compared with every toleration.
+    const COUNT: usize = 40_000;
+    let (api, _stop) = start();
+    node(&api, "plain", "4");
+    let taints = vec![json!({"key": "t", "effect": "NoSchedule"}); COUNT];
+    api.put(&NODES, json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "tainted"}, "spec": {"taints": taints}}));
+
+    let mut tolerations = vec![json!({"key": "a"}); COUNT];
+    tolerations.push(json!({"operator": "Exists"}));
+    api.put(
+        &PODS,
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "expensive", "namespace": "d"},
+        "spec": {"priority": 10, "containers": [{"name": "c"}], "tolerations": tolerations}}),
+    );
+    pod(&api, "ordinary", "1", 0);
+
+    wait_until("both pods have an Event", || reasons(&api) == ["FailedScheduling", "Scheduled"]).await;
+    assert_eq!(node_of(&api, "ordinary"), "plain");
+    wait_until("the failure is in the pod's condition", || {
+        condition_text(&api, "expensive")
+            .starts_with("SchedulerError: scheduling this pod needs too much CPU")
+    })
+    .await;
+    assert_eq!(node_of(&api, "expensive"), "");
 }

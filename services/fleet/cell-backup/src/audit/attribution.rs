@@ -11,10 +11,11 @@ use base_clock::Timestamp;
 use base_ids::ClusterId;
 use serde::Deserialize;
 use store_backup::{AuditReader, BackupError, BackupStore, TimedRevision};
-use tenant_apiserver::REVISION_ANNOTATION;
+use tenant_apiserver::{ORIGIN_ANNOTATION, REVISION_ANNOTATION};
 
 use super::FLUSH_TIMEOUT;
 use crate::BackupService;
+use crate::jobs::{Job, JobKind};
 
 /// The writes that are not found within this time have no user.
 const SEARCH_TIME: Duration = Duration::from_secs(3);
@@ -56,7 +57,8 @@ impl BackupService {
             Some(reader) => search(&reader, &writes),
             None => Ok(Vec::new()),
         };
-        self.run_blocking(&self.audit.reads, Some(id), read).await.unwrap_or_else(|error| {
+        let job = Job { cluster: id, kind: JobKind::AuditRead };
+        self.run_job(&job, read).await.unwrap_or_else(|error| {
             tracing::warn!(tenant = %id, error = %base_error::chain(&error), "failed to search the audit log");
             Vec::new()
         })
@@ -76,6 +78,7 @@ fn search(reader: &AuditReader<'_>, writes: &[AuditedWrite]) -> Result<Vec<Optio
         }
         let Some(segment) = reader.segment(number)? else { return Ok(i64::MIN) };
         for line in segment.lines.lines() {
+            base_fair_cpu::pace();
             attribute(line, writes, users);
         }
         end_times_ms.insert(number, segment.last_ms);
@@ -151,7 +154,12 @@ fn attribute(line: &str, writes: &[AuditedWrite], users: &mut [Option<String>]) 
             && write.namespace.as_ref().is_none_or(|namespace| *namespace == object.namespace)
             && (object.name.is_empty() || object.name == write.name);
         if is_end || (is_target && user.is_none()) {
-            *user = Some(event.user.username.clone());
+            // The requester of a certificate can choose the name of another user.
+            let name = &event.user.username;
+            *user = Some(match event.annotations.get(ORIGIN_ANNOTATION) {
+                Some(origin) if origin != name => format!("{name} (from {origin})"),
+                _ => name.clone(),
+            });
         }
     }
     Some(())
@@ -188,12 +196,12 @@ mod tests {
                 "user": {"username": "ann"},
                 "objectRef": {"resource": resource, "namespace": "shop", "name": name},
                 "stageTimestamp": time,
-                "annotations": {REVISION_ANNOTATION: revisions},
+                "annotations": {REVISION_ANNOTATION: revisions, ORIGIN_ANNOTATION: "eve"},
             });
 
             let mut users = [None];
             attribute(&event.to_string(), &[write], &mut users);
-            assert_eq!(users[0].as_deref(), expected.then_some("ann"), "{event}");
+            assert_eq!(users[0].as_deref(), expected.then_some("ann (from eve)"), "{event}");
         }
     }
 }

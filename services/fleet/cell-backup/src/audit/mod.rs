@@ -1,7 +1,8 @@
 //! Queues the audit events of this cell's replicas, and appends them to the clusters' logs in the backup store.
 //!
-//! A request only adds a line to a bounded [`AuditQueue`]. One timer for the whole cell (`run`) flushes the queues.
-//! A queue outlives its open cluster, so hibernation loses nothing. `queries` reads the logs for the manager.
+//! A request only adds a line to a bounded [`AuditQueue`], of which each sender gets a share. One timer for the whole
+//! cell (`run`) flushes the queues. A queue outlives its open cluster, so hibernation loses nothing. `queries` reads
+//! the logs for the manager.
 //!
 //! Not here: the events (`tenant-apiserver`), the hash chain (`store-backup`) and tenants' sinks (the manager).
 
@@ -23,8 +24,10 @@ use fleet_model::audit_policy::{
 };
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
-use store_backup::{AuditBatch, AuditKeyCache, BackupError, BackupStore};
-use tenant_apiserver::{AuditBackend, AuditScope, RequestInfo};
+use store_backup::{
+    AuditBatch, AuditKeyCache, AuditLosses, AuditShares, BackupError, BackupStore, audit_source,
+};
+use tenant_apiserver::{AuditBackend, AuditScope, AuditSender, RequestInfo};
 use tenant_client::UserInfo;
 use tokio::time::{Instant, timeout};
 
@@ -35,21 +38,23 @@ const FLUSH_DELAY: Duration = Duration::from_secs(2);
 /// Queued bytes that trigger an immediate flush, and the most that one append takes.
 const FLUSH_THRESHOLD_BYTES: usize = 512 << 10;
 const MAX_BATCH_BYTES: usize = 2 << 20;
-/// Size of a full queue: over a second of the highest write rate, or about 15,000 events during an outage.
-const MAX_QUEUE_BYTES: usize = 8 << 20;
-/// While all queues together exceed the first size, each is full at the second.
+/// Size of a queue. One sender can fill half of it: over a second of the highest write rate, or about 12,000 events.
+const MAX_QUEUE_BYTES: u64 = 16 << 20;
+/// While all queues together exceed the first size, each can grow by the second until its next flush.
 const MAX_CELL_QUEUE_BYTES: usize = 256 << 20;
-const MIN_QUEUE_BYTES: usize = 64 << 10;
-/// Events of unauthenticated clients per window. Without a limit, anyone could displace a cluster's real events.
-const MAX_ANONYMOUS_BYTES: usize = 8 << 10;
+const SCARCE_QUEUE_BYTES: u64 = 128 << 10;
+/// A larger event counts with this size toward [`SCARCE_QUEUE_BYTES`], so that its size alone does not exclude it.
+const MAX_SCARCE_EVENT_BYTES: u64 = SCARCE_QUEUE_BYTES / 8;
+/// Refused requests without a credential that are recorded per window. Anyone can send them, and the tenant pays for
+/// the space.
+const MAX_ANONYMOUS_EVENTS: usize = 16;
 const ANONYMOUS_WINDOW: Duration = Duration::from_secs(60);
 /// Time that a closing replica, a stopping cell or a search waits for a flush.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for which the empty queue of a closed cluster is kept, so that the manager sees its last version.
 const QUEUE_RETENTION: Duration = Duration::from_secs(600);
-/// Threads for appends and for reads. They are separate from those of backups, which are more urgent.
+/// Threads for appends. They are separate from those of backups, which are more urgent.
 const MAX_CONCURRENT_APPENDS: usize = 16;
-const MAX_CONCURRENT_READS: usize = 8;
 
 /// Holds the cell's epoch between a clean stop and the next start.
 const EPOCH_FILE: &str = "audit-epoch";
@@ -62,7 +67,6 @@ pub struct AuditService {
     queues: Mutex<HashMap<ClusterId, Arc<AuditQueue>>>,
     totals: Arc<AuditTotals>,
     appends: KeyedLimiter<Option<ClusterId>>,
-    reads: KeyedLimiter<Option<ClusterId>>,
     writer: u64,
     /// Changes after every stop that may have lost events. The next append to each log then records a gap.
     epoch: u64,
@@ -90,9 +94,15 @@ pub struct AuditQueue {
 
 #[derive(Default)]
 struct QueueState {
-    /// Events stay here until they are stored, so a failed or canceled flush loses none.
+    /// Each line is a source, a tab and an event. They stay here until they are stored, so a failed or canceled flush
+    /// loses none.
     lines: String,
-    dropped: u64,
+    shares: AuditShares,
+    /// The events that were added since the last flush while the cell's memory was short.
+    scarce_shares: AuditShares,
+    dropped: AuditLosses,
+    /// The dropped events that the running flush records, or that a failed one has left.
+    flushing_dropped: AuditLosses,
     pending_since: Option<Instant>,
     flushed_at: Option<Instant>,
     /// A random number that changes with every append.
@@ -104,26 +114,46 @@ struct QueueState {
 
 impl QueueState {
     fn is_empty(&self) -> bool {
-        self.lines.is_empty() && self.dropped == 0
+        self.lines.is_empty() && self.dropped.is_empty() && self.flushing_dropped.is_empty()
     }
 
-    /// Adds an event. Returns false if the queue is full.
-    fn push(&mut self, event: &str, is_authenticated: bool, max_bytes: usize, now: Instant) -> bool {
-        if !is_authenticated {
+    /// Adds an event. Returns false, and counts the event as dropped, if its sender has used up its share.
+    fn push(&mut self, event: &str, sender: &AuditSender, is_memory_short: bool, now: Instant) -> bool {
+        let source = audit_source(sender.class, &sender.owner, &sender.user, sender.is_refused);
+        if sender.is_anonymous && sender.is_refused {
             let window = self.anonymous_window.filter(|(start, _)| now < *start + ANONYMOUS_WINDOW);
-            let (start, bytes) = window.unwrap_or((now, 0));
-            if bytes + event.len() > MAX_ANONYMOUS_BYTES {
-                return true;
+            let (start, count) = window.unwrap_or((now, 0));
+            self.anonymous_window = Some((start, count + 1));
+            if count >= MAX_ANONYMOUS_EVENTS {
+                // The gap waits for the end of the window, or else its records would become the flood.
+                self.pending_since.get_or_insert(start + ANONYMOUS_WINDOW);
+                self.dropped.add(&source);
+                return false;
             }
-            self.anonymous_window = Some((start, bytes + event.len()));
         }
-        self.pending_since.get_or_insert(now);
-        if self.lines.len() >= max_bytes {
-            self.dropped += 1;
-            return false;
+
+        self.pending_since = Some(self.pending_since.map_or(now, |since| since.min(now)));
+        let bytes = event.len() as u64;
+        let scarce_bytes = bytes.min(MAX_SCARCE_EVENT_BYTES);
+        let has_room = (!is_memory_short
+            || self.scarce_shares.try_add(&source, scarce_bytes, SCARCE_QUEUE_BYTES))
+            && self.shares.try_add(&source, bytes, MAX_QUEUE_BYTES);
+        if has_room {
+            self.lines.extend([source.as_str(), "\t", event, "\n"]);
+        } else {
+            self.dropped.add(&source);
         }
-        self.lines.extend([event, "\n"]);
-        true
+        has_room
+    }
+
+    /// Forgets the first `length` bytes of the lines, and the dropped events that were recorded with them.
+    fn remove_stored(&mut self, length: usize) {
+        for (source, event) in self.lines[..length].lines().filter_map(|line| line.split_once('\t')) {
+            self.shares.remove(source, event.len() as u64);
+        }
+        self.lines = self.lines.split_off(length);
+        self.scarce_shares = AuditShares::default();
+        self.flushing_dropped = AuditLosses::default();
     }
 }
 
@@ -167,11 +197,10 @@ impl AuditBackend for AuditQueue {
         })
     }
 
-    fn write(&self, event: &str, is_authenticated: bool) {
-        let max_bytes =
-            if self.totals.is_memory_short.load(Relaxed) { MIN_QUEUE_BYTES } else { MAX_QUEUE_BYTES };
+    fn write(&self, event: &str, sender: &AuditSender) {
+        let is_memory_short = self.totals.is_memory_short.load(Relaxed);
         self.totals.events.fetch_add(1, Relaxed);
-        if !self.state.lock().push(event, is_authenticated, max_bytes, Instant::now()) {
+        if !self.state.lock().push(event, sender, is_memory_short, Instant::now()) {
             self.totals.dropped.fetch_add(1, Relaxed);
         }
     }
@@ -185,7 +214,6 @@ impl AuditService {
             queues: Mutex::default(),
             totals: Arc::default(),
             appends: KeyedLimiter::new(1).with_total(MAX_CONCURRENT_APPENDS),
-            reads: KeyedLimiter::new(2).with_total(MAX_CONCURRENT_READS),
             writer: cell.as_uuid().as_u64_pair().1,
             epoch: saved.filter(|_| std::fs::remove_file(&epoch_file).is_ok()).unwrap_or_else(rand::random),
             epoch_file,
@@ -231,14 +259,17 @@ impl BackupService {
         let mut conflicts = 0;
         loop {
             let (lines, dropped) = {
-                let state = queue.state.lock();
+                let mut state = queue.state.lock();
                 if state.is_empty() {
                     return Ok(());
+                }
+                if state.flushing_dropped.is_empty() {
+                    state.flushing_dropped = std::mem::take(&mut state.dropped);
                 }
                 let rest = state.lines.as_bytes().get(MAX_BATCH_BYTES..).unwrap_or_default();
                 let line_end = rest.iter().position(|byte| *byte == b'\n');
                 let length = line_end.map_or(state.lines.len(), |at| MAX_BATCH_BYTES + at + 1);
-                (state.lines[..length].to_owned(), state.dropped)
+                (state.lines[..length].to_owned(), state.flushing_dropped.clone())
             };
 
             let length = lines.len();
@@ -251,7 +282,7 @@ impl BackupService {
                 store.limited_to(max_bytes).append_audit(
                     id,
                     &key,
-                    AuditBatch { lines: &lines, dropped, writer, epoch },
+                    AuditBatch { lines: &lines, dropped: &dropped, writer, epoch },
                     now_ms,
                 )
             };
@@ -270,8 +301,7 @@ impl BackupService {
 
             self.next_prune_ms.lock().remove(&id);
             let mut state = queue.state.lock();
-            state.lines = state.lines.split_off(length);
-            state.dropped -= dropped;
+            state.remove_stored(length);
             (state.version, state.flushed_at) = (rand::random(), Some(Instant::now()));
 
             remaining_bytes = remaining_bytes.saturating_sub(length);
@@ -347,27 +377,51 @@ async fn flush_due(backups: Arc<BackupService>, id: ClusterId, queue: Arc<AuditQ
         tracing::warn!(tenant = %id, error = %base_error::chain(error), "failed to store audit events; retrying");
     }
     (state.is_busy, state.is_failing) = (false, failure.is_some());
-    state.pending_since = (!state.is_empty()).then(Instant::now);
+    if !state.lines.is_empty() || !state.flushing_dropped.is_empty() {
+        state.pending_since = Some(Instant::now());
+    } else if !state.dropped.is_empty() {
+        state.pending_since.get_or_insert_with(Instant::now);
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn sender(class: &'static str, owner: &str, user: &str) -> AuditSender {
+        let is_anonymous = class == "anonymous";
+        AuditSender { class, owner: owner.to_owned(), user: user.to_owned(), is_anonymous, is_refused: true }
+    }
+
     #[test]
-    fn a_full_queue_counts_its_losses_and_anonymous_clients_cannot_fill_it() {
+    fn a_flood_loses_only_its_own_events() {
+        let now = Instant::now();
+        let large = "x".repeat(16_000);
+        for (varies_name, is_memory_short) in [(false, false), (true, false), (false, true), (true, true)] {
+            let mut state = QueueState::default();
+            for number in 0..1200 {
+                let user = if varies_name { format!("eve{number}") } else { "eve".to_owned() };
+                state.push(&large, &sender("people", "eve", &user), is_memory_short, now);
+            }
+            let max_bytes = if is_memory_short { SCARCE_QUEUE_BYTES } else { MAX_QUEUE_BYTES };
+            assert!((state.lines.len() as u64) < max_bytes && state.dropped.to_string().contains("eve"));
+            assert!(state.push("{}", &sender("people", "ann", "ann"), is_memory_short, now));
+
+            state.remove_stored(state.lines.len());
+            assert!(state.push(&large.repeat(20), &sender("people", "eve", "eve"), is_memory_short, now));
+        }
+    }
+
+    #[test]
+    fn refused_anonymous_requests_are_limited_and_leave_a_gap() {
         let mut state = QueueState::default();
         let now = Instant::now();
-        let event = "x".repeat(MAX_ANONYMOUS_BYTES);
-        for (is_authenticated, now, expected) in [
-            (false, now, (1, 0)),
-            (false, now, (1, 0)),
-            (false, now + ANONYMOUS_WINDOW, (2, 0)),
-            (true, now, (3, 0)),
-            (true, now, (3, 1)),
-        ] {
-            state.push(&event, is_authenticated, 3 * event.len(), now);
-            assert_eq!((state.lines.lines().count(), state.dropped), expected);
-        }
+        let refused = sender("anonymous", "anyone", "anyone");
+        let recorded = (0..20).filter(|_| state.push("{}", &refused, false, now)).count();
+        assert_eq!((recorded, state.dropped.to_string()), (MAX_ANONYMOUS_EVENTS, "4 of anyone".to_owned()));
+
+        // A binding can give anonymous clients rights, and they must not hide their use behind refused requests.
+        assert!(state.push("{}", &AuditSender { is_refused: false, ..refused.clone() }, false, now));
+        assert!(state.push("{}", &refused, false, now + ANONYMOUS_WINDOW));
     }
 }

@@ -13,6 +13,7 @@ use store_backup::{AUDIT_RETENTION_MS, AuditReader, BackupError, BackupStore};
 use tonic::Status;
 
 use super::FLUSH_TIMEOUT;
+use crate::jobs::{Job, JobKind};
 use crate::{BackupService, CellReplicas, is_leader};
 
 /// A search returns its position after this time, which leaves room within the manager's timeout.
@@ -88,7 +89,7 @@ async fn with_reader(
         Some(reader) => work(&reader),
         None => Ok(AuditLines::default()),
     };
-    Ok(backups.run_blocking(&backups.audit.reads, Some(id), read).await?)
+    Ok(backups.run_job(&Job { cluster: id, kind: JobKind::AuditRead }, read).await?)
 }
 
 /// The parts of an event that a search compares.
@@ -101,7 +102,7 @@ struct EventSummary<'a> {
     impersonated_user: Option<UserSummary>,
     object_ref: ObjectSummary,
     stage_timestamp: Timestamp,
-    annotations: GapAnnotation,
+    annotations: AnnotationSummary,
 }
 
 #[derive(Default, Deserialize)]
@@ -120,9 +121,11 @@ struct ObjectSummary {
 }
 
 #[derive(Default, Deserialize)]
-struct GapAnnotation {
+struct AnnotationSummary {
     #[serde(rename = "audit.roadstead.dev/gap")]
     gap: Option<String>,
+    #[serde(rename = "audit.roadstead.dev/origin")]
+    origin: Option<String>,
 }
 
 impl EventSummary<'_> {
@@ -135,8 +138,9 @@ impl EventSummary<'_> {
             *name == object.resource
                 || name.split_once('/') == Some((object.resource.as_str(), object.subresource.as_str()))
         };
-        (is(&filter.user, &self.user.username)
-            || self.impersonated_user.as_ref().is_some_and(|user| is(&filter.user, &user.username)))
+        let origins = self.annotations.origin.iter().flat_map(|origins| origins.split(", "));
+        let users = std::iter::once(&self.user).chain(&self.impersonated_user);
+        users.map(|user| user.username.as_str()).chain(origins).any(|name| is(&filter.user, name))
             && is(&filter.verb, &self.verb)
             && is(&filter.namespace, &object.namespace)
             && is(&filter.name, &object.name)
@@ -155,6 +159,14 @@ fn search_log(
     let before = query.before.unwrap_or(AuditPosition { segment: newest, line: usize::MAX });
     let mut found = AuditLines::default();
     let mut bytes = 0;
+
+    let (losses, evicted_until_ms) = reader.evicted();
+    if query.before.is_none() && evicted_until_ms >= since_ms {
+        let time = Timestamp::from_millisecond(evicted_until_ms).unwrap_or_default();
+        found
+            .gaps
+            .push(format!("events up to {time} were deleted to keep the log within its quota: {losses}"));
+    }
 
     for number in (oldest..=before.segment.min(newest)).rev() {
         if number < before.segment && (started.elapsed() > SEARCH_TIME || found.gaps.len() >= MAX_GAPS) {
@@ -175,14 +187,13 @@ fn search_log(
         let end = if number == before.segment { before.line } else { usize::MAX };
         let lines: Vec<&str> = segment.lines.lines().take(end).collect();
         for (index, line) in lines.into_iter().enumerate().rev() {
+            base_fair_cpu::pace();
             let Ok(event) = serde_json::from_str::<EventSummary<'_>>(line) else { continue };
             if event.stage_timestamp.as_millisecond() < since_ms {
                 continue;
             }
 
-            // An admission policy could add the annotation to a real event, which has a verb or a user.
-            let is_marker = event.verb.is_empty() && event.user.username.is_empty();
-            if let Some(reason) = event.annotations.gap.as_ref().filter(|_| is_marker) {
+            if let Some(reason) = &event.annotations.gap {
                 if found.gaps.len() < MAX_GAPS {
                     found.gaps.push(format!("{}: {reason}", event.stage_timestamp));
                 }
@@ -199,10 +210,6 @@ fn search_log(
         }
     }
 
-    if reader.evicted_until_ms() >= since_ms {
-        let time = Timestamp::from_millisecond(reader.evicted_until_ms()).unwrap_or_default();
-        found.gaps.push(format!("the events up to {time} were deleted to keep the log within its quota"));
-    }
     Ok(found)
 }
 
@@ -217,22 +224,27 @@ fn read_log(reader: &AuditReader<'_>, from: AuditPosition) -> Result<AuditLines,
         return Ok(skip_to(oldest));
     }
 
-    let text = reader.segment(from.segment)?.map(|segment| segment.lines).unwrap_or_default();
+    let segment = reader.segment(from.segment)?;
+    let (text, next_segment) = segment
+        .map_or((String::new(), from.segment.saturating_add(1)), |segment| (segment.lines, segment.next));
     let mut lines = Vec::new();
     let mut bytes = 0;
+    let mut next = from;
     for line in text.lines().skip(from.line) {
         if bytes >= MAX_RESPONSE_BYTES {
             break;
         }
         bytes += line.len();
-        lines.push(line.to_owned());
+        next.line += 1;
+        if !line.is_empty() {
+            lines.push(line.to_owned());
+        }
     }
 
     if !lines.is_empty() {
-        let next = Some(AuditPosition { line: from.line + lines.len(), ..from });
-        Ok(AuditLines { lines, gaps: Vec::new(), next })
+        Ok(AuditLines { lines, gaps: Vec::new(), next: Some(next) })
     } else if from.segment < newest {
-        Ok(skip_to(from.segment + 1))
+        Ok(skip_to(next_segment.min(newest)))
     } else if from.line > text.lines().count() {
         Ok(skip_to(newest))
     } else {

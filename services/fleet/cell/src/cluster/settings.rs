@@ -4,6 +4,8 @@
 //!
 //! Not here: revocations and access entries (`lifecycle::access`).
 
+use std::sync::Arc;
+
 use fleet_model::access::{AccessEntries, AccessEntry};
 use fleet_model::cluster_upgrade::KubernetesVersion;
 use tenant_auth::ClusterAccessEntry;
@@ -28,7 +30,19 @@ pub(crate) fn to_cluster_entries(entries: &AccessEntries) -> Vec<ClusterAccessEn
 /// Configures the API server of every replica. It runs before an opened cluster serves its first request, and for
 /// every later assignment, so each call in it must be quick and idempotent. During the call,
 /// [`HostedCluster::assignment`] may still return the previous assignment.
-pub(crate) fn apply(hosted: &HostedCluster, assignment: &ClusterAssignment) {
+///
+/// It parses the tenant's audit policy and expressions, so it runs as a job of the cluster.
+pub(crate) async fn apply(hosted: &Arc<HostedCluster>, assignment: ClusterAssignment) {
+    let cluster = hosted.clone();
+    let job =
+        hosted.frontend.share.spawn_essential("applying settings", move || configure(&cluster, &assignment));
+    // The cluster must not serve without its settings.
+    if let Err(error) = job.await {
+        std::panic::resume_unwind(error.try_into_panic().unwrap_or_else(|error| Box::new(error)));
+    }
+}
+
+fn configure(hosted: &HostedCluster, assignment: &ClusterAssignment) {
     let plane = hosted.plane();
     signing_keys::reload(hosted, |_| assignment.directives.issuer_url.clone());
     hosted.frontend.policy.configure(&assignment.spec.settings, &hosted.egress);

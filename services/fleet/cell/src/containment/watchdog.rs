@@ -44,6 +44,7 @@ impl Watchdog {
         let stop = Arc::new(AtomicBool::new(false));
         let runtime = Handle::current();
         let thread_stop = stop.clone();
+        #[expect(clippy::disallowed_methods, reason = "the watchdog must not depend on the scheduler")]
         let thread = std::thread::Builder::new()
             .name("watchdog".to_owned())
             .spawn(move || watch(&cell, &runtime, stall_timeout, &thread_stop))?;
@@ -79,13 +80,15 @@ fn watch(cell: &Arc<CellState>, runtime: &Handle, stall_timeout: Duration, stop:
 
         let long_running = base_fair_cpu::inspect_threads();
         if !long_running.is_empty() {
-            cell.metrics.long_poll_samples.fetch_add(long_running.len() as u64, Ordering::Relaxed);
+            let long_polls = long_running.iter().filter(|long| !long.is_essential).count();
+            cell.metrics.long_poll_samples.fetch_add(long_polls as u64, Ordering::Relaxed);
             // If the busy thread was the one that polls the sockets, the others sleep until a task wakes one.
             drop(runtime.spawn(async {}));
         }
 
-        for LongRunningWork { work, cpu_time } in long_running {
-            if cpu_time >= stall_timeout {
+        for LongRunningWork { work, cpu_time, is_essential } in long_running {
+            // A quarantined replica would repeat essential work, so an exit would not end it.
+            if cpu_time >= stall_timeout && !is_essential {
                 exit_after_fault(cell, Cause::Stall, work, None);
             }
             if cpu_time >= stall_timeout / WARNING_DIVISOR {
@@ -131,6 +134,7 @@ fn exit_after_fault(
 
     // The rest may wait for a lock that the faulty thread holds, so it runs on another thread.
     let (cell, (done, finished)) = (cell.clone(), mpsc::channel::<()>());
+    #[expect(clippy::disallowed_methods, reason = "the process is about to exit")]
     let _announcer = std::thread::Builder::new().spawn(move || {
         let activity = work.activity.as_deref().unwrap_or_default();
         tracing::error!(

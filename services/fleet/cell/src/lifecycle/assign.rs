@@ -85,7 +85,7 @@ impl CellState {
                 let should_hibernate =
                     assignment.hibernated.is_some() && hosted.manual_hibernation_reason().is_none();
                 membership::register_replicas(self, &assignment);
-                settings::apply(&hosted, &assignment);
+                settings::apply(&hosted, assignment.clone()).await;
                 self.apply_access(&hosted);
                 hosted.reassign(assignment);
                 let hosted = self.apply_quarantine(hosted).await?;
@@ -126,6 +126,7 @@ impl CellState {
 
     /// Like `remove`, for a caller that holds the cluster lock.
     pub(crate) async fn remove_locked(&self, id: ClusterId) -> Result<(), ReplicaError> {
+        self.backups.cancel_jobs(id);
         if let Some(hosted) = self.replicas.close(id) {
             hosted.stop(STOP_TIMEOUT).await;
         }

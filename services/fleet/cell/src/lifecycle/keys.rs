@@ -15,10 +15,8 @@ use fleet_rpc::RewrapKeysResponse;
 use futures::stream::{self, StreamExt};
 use tonic::Status;
 
-use crate::assignments::{AssignmentError, ClusterAssignment};
-use crate::cloud::scope::{convert_external_ids, has_role};
+use crate::assignments::ClusterAssignment;
 use crate::error::{ReplicaError, key_unavailable_status};
-use crate::lifecycle::open::write_assignment;
 use crate::limits::MAX_CONCURRENT_OPENS;
 use crate::state::CellState;
 
@@ -61,6 +59,7 @@ async fn reopen(cell: &CellState, id: ClusterId) {
 pub(crate) async fn rewrap(cell: &CellState, after: Option<ClusterId>) -> Result<RewrapKeysResponse, Status> {
     let key_provider = cell.key_provider.clone();
     let started = Instant::now();
+    #[expect(clippy::disallowed_methods, reason = "the key belongs to the cell")]
     let refreshed =
         tokio::task::spawn_blocking(move || key_provider.refresh()).await.map_err(io::Error::other);
     refreshed.flatten().map_err(|error| key_unavailable_status(error.to_string()))?;
@@ -83,11 +82,6 @@ pub(crate) async fn rewrap(cell: &CellState, after: Option<ClusterId>) -> Result
             }
         }
 
-        for id in batch {
-            if let Err(error) = Box::pin(rewrap_external_ids(cell, *id)).await {
-                response.problems.push(format!("cluster {id}: {}", base_error::chain(&error)));
-            }
-        }
         response.problems.extend(cell.backups.rewrap(batch).await);
 
         if started.elapsed() > REWRAP_TIME_BUDGET {
@@ -97,25 +91,4 @@ pub(crate) async fn rewrap(cell: &CellState, after: Option<ClusterId>) -> Result
     }
 
     Ok(response)
-}
-
-/// Encrypts a cluster's external IDs again, under the newest key-encryption key.
-pub(crate) async fn rewrap_external_ids(cell: &CellState, id: ClusterId) -> Result<(), AssignmentError> {
-    let with_role = || cell.replicas.assignment(id).filter(|stored| has_role(&stored.directives.cloud));
-    if with_role().is_none() {
-        return Ok(());
-    }
-    let cluster_lock = cell.cluster_lock(id);
-    let _guard = cluster_lock.lock().await;
-    let Some(mut assignment) = with_role() else { return Ok(()) };
-    // The copies in memory may be encrypted with the key that is about to be retired.
-    let plain =
-        convert_external_ids(&cell.key_provider, id, assignment.directives.cloud.clone(), false).await;
-    assignment.directives.cloud = plain.map_err(AssignmentError::Encrypt)?;
-    write_assignment(cell, &assignment).await?;
-    if let Some(hosted) = cell.cluster(id) {
-        hosted.cloud_state().reassign(&assignment);
-    }
-    cell.replicas.set_assignment(assignment);
-    Ok(())
 }

@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use base_fair_cpu::TenantShare;
 use base_ids::{CellId, ClusterId};
 use fleet_model::TokenAlgorithm;
 use store_raft::{AssignedCells, RaftGroup};
@@ -144,7 +145,7 @@ pub(crate) async fn create_replica(
         return found_group(cell, id, &cells).await;
     }
 
-    let pki = generate_pki(assignment.spec.token_algorithm).await?;
+    let pki = generate_pki(&cell.memory.share(id), assignment.spec.token_algorithm).await?;
     let options = bootstrap::BootstrapOptions {
         now: cell.clock.now(),
         keys: pki.to_entries(),
@@ -162,12 +163,15 @@ pub(crate) async fn create_replica(
     })
 }
 
-async fn generate_pki(algorithm: TokenAlgorithm) -> Result<ClusterPki, PkiEntryError> {
+async fn generate_pki(share: &TenantShare, algorithm: TokenAlgorithm) -> Result<ClusterPki, PkiEntryError> {
     let pki = ClusterPki::generate()?;
     if algorithm == TokenAlgorithm::Es256 {
         return Ok(pki);
     }
-    let issuer = tokio::task::spawn_blocking(TokenIssuer::generate_rsa).await.unwrap_or(Err(TokenError::Key));
+    let issuer = share
+        .spawn_essential("generating keys", TokenIssuer::generate_rsa)
+        .await
+        .unwrap_or(Err(TokenError::Key));
     Ok(pki.with_issuer(issuer.map_err(PkiEntryError::Token)?))
 }
 

@@ -16,7 +16,6 @@ use tonic::Status;
 
 use crate::assignments::{AssignmentError, ClusterAssignment};
 use crate::cloud::controllers::CloudControllerState;
-use crate::cloud::scope::convert_external_ids;
 use crate::cluster::hosted::{HostedCluster, HostedClusterFields};
 use crate::cluster::leader::run_leader_loops;
 use crate::cluster::tunnels::{TunnelDialer, TunnelMount, announce_tunnels};
@@ -38,7 +37,7 @@ impl CellState {
         assignment: &ClusterAssignment,
     ) -> Result<(), AssignmentError> {
         if self.replicas.assignment(assignment.cluster).as_ref() != Some(assignment) {
-            Box::pin(write_assignment(self, assignment)).await?;
+            Box::pin(self.assignment_store.put(assignment)).await?;
             self.replicas.set_assignment(assignment.clone());
             self.faults.forget_before(assignment.cluster, assignment.released_generation).await;
         }
@@ -116,18 +115,6 @@ impl CellState {
     }
 }
 
-/// Writes the assignment's file, with encrypted external IDs. The caller holds the cluster lock.
-pub(crate) async fn write_assignment(
-    cell: &CellState,
-    assignment: &ClusterAssignment,
-) -> Result<(), AssignmentError> {
-    let cloud = assignment.directives.cloud.clone();
-    let encrypted = convert_external_ids(&cell.key_provider, assignment.cluster, cloud, true).await;
-    let mut stored = Box::new(assignment.clone());
-    stored.directives.cloud = encrypted.map_err(AssignmentError::Encrypt)?;
-    cell.assignment_store.put(&stored).await
-}
-
 /// Waits for the group's first command, which contains the cluster's keys, and returns them.
 async fn wait_for_pki(group: &RaftGroup) -> Result<ClusterPki, ReplicaError> {
     let deadline = tokio::time::Instant::now() + BOOTSTRAP_TIMEOUT;
@@ -190,7 +177,7 @@ async fn open_cluster(
     let plane = frontend.run("starting the API server", start).await?;
     // This is the only place that sets the value, so it cannot fail.
     let _ = late_plane.set(Arc::downgrade(&plane));
-    let cloud_state = CloudControllerState::new(cell.clouds.clone(), cell.key_provider.clone(), &assignment);
+    let cloud_state = CloudControllerState::new(cell.clouds.clone(), &assignment);
     let assignment = watch::Sender::new(assignment);
     tasks.spawn(announce_tunnels(group.clone(), id, tunnels.clone(), cell.peers.clone()));
     let hosted = Arc::new(HostedCluster(Opaque::new(HostedClusterFields {
@@ -214,7 +201,7 @@ async fn open_cluster(
         cloud_state,
         tasks,
     })));
-    settings::apply(&hosted, &hosted.assignment());
+    settings::apply(&hosted, hosted.assignment()).await;
     cell.apply_access(&hosted);
     cell.update_memory_limit(&hosted);
     if hosted.manual_hibernation_reason().is_none() && !hosted.store_only {

@@ -133,6 +133,7 @@ impl CellState {
     pub(crate) async fn destroy_set_aside(&self, id: ClusterId) -> Result<(), HostError> {
         let path = self.set_aside_directory(id);
         let directory = path.clone();
+        #[expect(clippy::disallowed_methods, reason = "it only removes files")]
         let destroyed =
             tokio::task::spawn_blocking(move || store_raft::destroy_set_aside(id, &directory)).await;
         destroyed.map_err(|_| HostError::Closed)?.map_err(|source| HostError::Io {

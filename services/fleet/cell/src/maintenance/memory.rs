@@ -49,9 +49,13 @@ pub(crate) async fn run(cell: Arc<CellState>) {
 
         if !open.is_empty() && eviction.as_ref().is_none_or(|running| running.is_finished()) {
             let now_ms = cell.clock.now().as_millisecond();
-            let evict_all =
-                move || open.iter().for_each(|hosted| evict(&hosted.memory, hosted.plane(), now_ms));
-            eviction = Some(tokio::task::spawn_blocking(evict_all));
+            #[expect(clippy::disallowed_methods, reason = "each cluster is charged for its part")]
+            let task = tokio::task::spawn_blocking(move || {
+                for hosted in open {
+                    hosted.frontend.share.charge(|| evict(&hosted.memory, hosted.plane(), now_ms));
+                }
+            });
+            eviction = Some(task);
         }
     }
 }

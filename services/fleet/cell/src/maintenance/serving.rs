@@ -43,6 +43,7 @@ pub(crate) async fn run(cell: Arc<CellState>) {
         if *previous != health {
             // The log may be on the stalled disk, so this loop must not wait for it.
             let cell = cell.clone();
+            #[expect(clippy::disallowed_methods, reason = "it logs the health of the cell")]
             tokio::task::spawn_blocking(move || log_changes(&cell, &previous, &health));
         }
     }

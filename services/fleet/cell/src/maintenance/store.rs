@@ -1,6 +1,6 @@
 //! Deletes expired entries, and compresses the history and the unused objects of open clusters.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
@@ -46,20 +46,10 @@ pub(crate) async fn sweep_expired(shared: Arc<CellState>) {
 pub(crate) async fn compress_history(shared: Arc<CellState>) {
     loop {
         tokio::time::sleep(HISTORY_COMPRESSION_INTERVAL).await;
-        let key_spaces: Vec<_> = shared
-            .replicas
-            .open_clusters()
-            .iter()
-            .map(|hosted| Arc::downgrade(hosted.group().space()))
-            .collect();
         let now_ms = shared.clock.now().as_millisecond();
-        let compress = move || {
-            key_spaces
-                .iter()
-                .filter_map(|space| Some(space.upgrade()?.compress_history(now_ms)))
-                .sum::<usize>()
-        };
-        if let Ok(events @ 1..) = tokio::task::spawn_blocking(compress).await {
+        let events =
+            compress_each(shared.replicas.open_clusters(), move |space| space.compress_history(now_ms)).await;
+        if events > 0 {
             tracing::debug!(events, "compressed event history");
         }
     }
@@ -71,15 +61,10 @@ pub(crate) async fn compress_unused(shared: Arc<CellState>) {
     let Some(interval) = shared.activity.idle_after() else { return };
     loop {
         tokio::time::sleep(interval).await;
-        let space = |hosted: &Arc<HostedCluster>| {
-            let is_follower = hosted.group().leader_term().is_none();
-            (is_follower || hosted.idle.lock().is_some()).then(|| Arc::downgrade(hosted.group().space()))
-        };
-        let spaces: Vec<_> = shared.replicas.open_clusters().iter().filter_map(space).collect();
-        let compress = move || {
-            spaces.iter().filter_map(Weak::upgrade).map(|space| space.compress_unused()).sum::<usize>()
-        };
-        if let Ok(collections @ 1..) = tokio::task::spawn_blocking(compress).await {
+        let mut clusters = shared.replicas.open_clusters();
+        clusters.retain(|hosted| hosted.group().leader_term().is_none() || hosted.idle.lock().is_some());
+        let collections = compress_each(clusters, KeySpace::compress_unused).await;
+        if collections > 0 {
             tracing::debug!(collections, "compressed unused objects");
         }
     }
@@ -90,15 +75,28 @@ pub(crate) async fn compress_unused(shared: Arc<CellState>) {
 pub(crate) async fn compress_unused_crds(shared: Arc<CellState>) {
     loop {
         tokio::time::sleep(CRD_COMPRESSION_INTERVAL).await;
-        let clusters = shared.replicas.open_clusters();
-        let spaces: Vec<_> =
-            clusters.into_iter().map(|hosted| Arc::downgrade(hosted.group().space())).collect();
-        let compress = move || {
-            let compress = |space: Arc<KeySpace>| space.compress_unused_where(|name| name == CRD_COLLECTION);
-            spaces.iter().filter_map(Weak::upgrade).map(compress).sum::<usize>()
-        };
-        if let Ok(clusters @ 1..) = tokio::task::spawn_blocking(compress).await {
+        let compress = |space: &KeySpace| space.compress_unused_where(|name| name == CRD_COLLECTION);
+        let clusters = compress_each(shared.replicas.open_clusters(), compress).await;
+        if clusters > 0 {
             tracing::debug!(clusters, "compressed unused CRDs");
         }
     }
+}
+
+/// Calls `compress` for one cluster after another, and returns the sum of the results. It keeps no closed cluster
+/// alive.
+async fn compress_each(
+    clusters: Vec<Arc<HostedCluster>>,
+    compress: impl Fn(&KeySpace) -> usize + Send + 'static,
+) -> usize {
+    let downgrade =
+        |hosted: Arc<HostedCluster>| (hosted.frontend.share.clone(), Arc::downgrade(hosted.group().space()));
+    let spaces: Vec<_> = clusters.into_iter().map(downgrade).collect();
+
+    #[expect(clippy::disallowed_methods, reason = "each cluster is charged for its part")]
+    let task = tokio::task::spawn_blocking(move || {
+        let open = spaces.iter().filter_map(|(share, space)| Some((share, space.upgrade()?)));
+        open.map(|(share, space)| share.charge(|| compress(&space))).sum::<usize>()
+    });
+    task.await.unwrap_or(0)
 }

@@ -181,6 +181,7 @@ impl FaultRecords {
 
     async fn run_blocking(&self, write: fn(&RecordsState) -> io::Result<()>) {
         let state = self.0.clone();
+        #[expect(clippy::disallowed_methods, reason = "the records belong to the cell")]
         let written = tokio::task::spawn_blocking(move || write(&state)).await;
         log_failure(written.unwrap_or_else(|error| Err(error.into())));
     }

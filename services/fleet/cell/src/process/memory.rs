@@ -26,7 +26,7 @@ use base_memory::MemoryAccount;
 use parking_lot::Mutex;
 use serde_json::json;
 use store_mvcc::{KeySpace, KeySpaceLimits};
-use store_raft::AccountProvider;
+use store_raft::ShareProvider;
 use tenant_apiserver::ControlPlane;
 use tenant_client::{CreateOptions, UserInfo};
 use tokio::sync::Notify;
@@ -201,6 +201,11 @@ impl MemoryMonitor {
         self.shares.lock().entry(id).or_insert_with(|| TenantShare::for_cluster(id)).clone()
     }
 
+    /// Returns the share of a cluster that has a replica on this cell.
+    pub(crate) fn existing_share(&self, id: ClusterId) -> Option<TenantShare> {
+        self.shares.lock().get(&id).cloned()
+    }
+
     /// Returns the number of connections that may wait to authenticate to one cluster. Their buffers count toward its
     /// budget, and take up to half a MiB each, so clients without credentials can fill a quarter of it at most.
     pub(crate) fn max_unauthenticated_connections(&self) -> usize {
@@ -230,6 +235,12 @@ impl MemoryMonitor {
         let max_limit_bytes = self.sample.lock().plan.max_limit_bytes;
         cluster.budget_bytes.store(budget_bytes, Relaxed);
         cluster.account.set_limit_bytes(budget_bytes.min(max_limit_bytes));
+    }
+
+    /// Returns the memory that a cluster may use during a restore, when it holds a past state beside the current one.
+    /// Each of them fits into the budget, and both must fit into the cell.
+    pub(crate) fn max_restore_bytes(&self, budget_bytes: u64) -> u64 {
+        budget_bytes.saturating_mul(2).min(self.sample.lock().plan.max_limit_bytes)
     }
 
     /// Returns true if clients and timers must not wake hibernated clusters.
@@ -359,9 +370,9 @@ impl MemoryMonitor {
     }
 }
 
-impl AccountProvider for MemoryMonitor {
-    fn account(&self, tenant: ClusterId) -> MemoryAccount {
-        self.share(tenant).memory().clone()
+impl ShareProvider for MemoryMonitor {
+    fn share(&self, tenant: ClusterId) -> TenantShare {
+        MemoryMonitor::share(self, tenant)
     }
 }
 

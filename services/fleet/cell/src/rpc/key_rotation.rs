@@ -56,7 +56,8 @@ async fn take_step(hosted: &HostedCluster, step: RotationStep, now: Timestamp) -
     // Read before the keys, so that the write fails if another step has happened since.
     let observed = state_revision(hosted.group().space(), key);
     let pki = load(hosted.group().space()).map_err(internal)?;
-    let planned = tokio::task::spawn_blocking(move || pki.rotation_entries(key, &step.id, phase, now)).await;
+    let plan = move || pki.rotation_entries(key, &step.id, phase, now);
+    let planned = hosted.frontend.share.spawn_essential("generating keys", plan).await;
     let entries = planned.map_err(internal)?.map_err(internal)?;
     if entries.is_empty() {
         return Ok(());

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use base_ids::{ClusterId, Slug};
 use base_net::pki::{CertificateAndKey, CertificateProfile};
 use cloud_controllers::NodePoolSpec;
-use fleet_cell_backup::{give_up_restore, handlers};
+use fleet_cell_backup::{cancel_for_deletion, handlers};
 use fleet_model::{ClusterDirectives, ClusterSpec};
 use fleet_rpc::cell_server::Cell;
 use fleet_rpc::{
@@ -219,11 +219,13 @@ impl Cell for CellService {
         }
         // Abandon any unfinished restore. The draining controller would otherwise wait for it, possibly
         // forever.
-        let abandoned = give_up_restore(hosted.group(), term, self.0.clock.now()).await;
+        let abandoned = cancel_for_deletion(&self.0.backups, &*hosted, term).await;
         abandoned.map_err(|error| Status::unavailable(error.to_string()))?;
         hosted.allow_loops();
         let drained = hosted.cloud_state().drain(hosted.group(), &self.0.clock, term, generation).await;
-        drained.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
+        let mut drained = drained.map_err(|error| Status::unavailable(error.to_string()))?;
+        (drained.volume_bytes, drained.snapshot_bytes) = crate::rpc::billing::storage_bytes(&hosted);
+        Ok(Response::new(drained))
     }
 
     async fn list_restore_points(

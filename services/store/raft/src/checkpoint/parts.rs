@@ -150,6 +150,10 @@ impl PartStore {
 
     /// Decodes the entries of `manifest` and charges them to `account`. Returns them in the manifest's order, with their
     /// offsets in the outline. A large checkpoint is decoded on several threads.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "`extra_threads` limits the threads of all tenants, and each enters the account"
+    )]
     pub(super) fn read_entries(
         &self,
         cipher: Option<&ReplicaCipher>,

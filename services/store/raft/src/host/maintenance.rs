@@ -129,8 +129,9 @@ impl RaftMember {
         timeout: Duration,
     ) -> Result<(), WriteError> {
         let failed = |error: &dyn std::error::Error| unavailable(error.to_string());
-        let replica = self.replica.clone();
-        storage::run_blocking(move || replica.save_as(mode)).await.map_err(|error| failed(&error))?;
+        let save =
+            storage::run_job(&self.replica, "writing a checkpoint", move |replica| replica.save_as(mode));
+        save.await.map_err(|error| failed(&error))?;
 
         let log = &self.replica.log;
         let group = self.replica.group;

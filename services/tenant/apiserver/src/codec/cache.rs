@@ -113,6 +113,7 @@ impl EncodingCache {
         state.current.insert((Arc::as_ptr(object).addr(), encoding), entry);
         if !std::mem::replace(&mut state.has_expiry_task, true) {
             drop(state);
+            #[expect(clippy::disallowed_methods, reason = "the task runs under the share")]
             self.tasks.spawn(self.cpu_share.schedule(self.clone().expire()));
         }
     }

@@ -43,7 +43,7 @@ pub enum ReconcileAction {
 /// Reconciles the flow control objects of `plane` in the background.
 pub fn spawn_reconcile(plane: &Arc<ControlPlane>) {
     let task_plane = plane.clone();
-    plane.tasks.spawn(plane.with_cpu_share(async move {
+    plane.spawn(async move {
         let user = UserInfo {
             name: "system:apiserver".to_owned(),
             groups: vec![UserInfo::MASTERS.to_owned()],
@@ -68,7 +68,7 @@ pub fn spawn_reconcile(plane: &Arc<ControlPlane>) {
 
         tokio::time::sleep(MIN_INTERVAL).await;
         task_plane.flow_control.finish_reconcile();
-    }));
+    });
 }
 
 /// Calls [`plan`] with stored schemas and levels. It removes their nulls, which the defaults do not have.

@@ -85,12 +85,15 @@ impl OpenApiBuilder {
         if let Some(document) = lookup() {
             return document;
         }
+
+        // Another request may build it while this one waits.
+        let _turn = self.plane.openapi_turn.lock().await;
+        if let Some(document) = lookup() {
+            return document;
+        }
+
         self.reserve_to_build(key.split('/').nth(1)).await;
         let make = || {
-            // Another request may have built it while this one waited.
-            if let Some(document) = lookup() {
-                return document;
-            }
             let built = make();
             cache.lock().entry(key.to_owned()).or_insert(built).clone()
         };
@@ -156,6 +159,11 @@ impl OpenApiBuilder {
         };
 
         let slot = if protobuf { &merged.protobuf } else { &merged.json };
+        if let Some(document) = slot.get() {
+            return document.clone();
+        }
+
+        let _turn = self.plane.openapi_turn.lock().await;
         if let Some(document) = slot.get() {
             return document.clone();
         }
@@ -338,6 +346,7 @@ async fn document_response(
     spec: &OpenApiDocument,
     content_type: &'static str,
 ) -> Response {
+    let _turn = if request.gzip { None } else { Some(request.plane.openapi_turn.lock().await) };
     if !request.gzip {
         reserve(spec.len() + spec.gzip_copy_bytes()).await;
         offload_request().await;

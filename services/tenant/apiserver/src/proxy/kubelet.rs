@@ -435,10 +435,10 @@ where
 {
     let (sender, connection) =
         tenant_outbound::http1_handshake::<_, Body>(stream).await.map_err(|cause| cause.to_string())?;
-    plane.tasks.spawn(plane.with_cpu_share(async move {
+    plane.spawn(async move {
         // Connection errors also reach the caller that awaits the response.
         let _ = connection.with_upgrades().await;
-    }));
+    });
     Ok(sender)
 }
 

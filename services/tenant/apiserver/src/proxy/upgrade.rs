@@ -110,7 +110,7 @@ fn spawn_relay(
     let span = base_telemetry::current_span();
     let long_running_guard = request.long_running_guard.lock().take();
 
-    let relay = request.plane.with_cpu_share(async move {
+    let relay = async move {
         let _running = long_running_guard;
         let (client, backend) = match tokio::try_join!(client, backend) {
             Ok(connections) => connections,
@@ -143,7 +143,7 @@ fn spawn_relay(
                 )
             });
         }
-    });
+    };
     request.spawn_upgraded(relay);
 
     let (parts, _) = response.into_parts();
@@ -280,7 +280,7 @@ where
     let base64 = chosen == Some(BASE64_LOG_PROTOCOL);
     let long_running_guard = request.long_running_guard.lock().take();
     let budget = RequestBudget::current();
-    let sending = request.plane.with_cpu_share(async move {
+    let sending = async move {
         let _running = long_running_guard;
         let Ok(upgraded) = upgrade.await else { return };
 
@@ -331,7 +331,7 @@ where
 
         let normal = CloseFrame { code: CloseCode::Normal, reason: "".into() };
         let _ = timeout(SEND_TIMEOUT, socket.close(Some(normal))).await;
-    });
+    };
 
     request.spawn_upgraded(sending);
     Ok(response)

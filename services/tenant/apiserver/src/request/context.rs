@@ -54,11 +54,11 @@ pub struct RequestPayload {
 }
 
 impl ApiRequest {
-    /// Spawns the task that serves an upgraded connection. It is dropped when the request's credential expires or
-    /// is revoked.
+    /// Spawns the task that serves an upgraded connection, under the cluster's share. It is dropped when the request's
+    /// credential expires or is revoked.
     pub fn spawn_upgraded(&self, task: impl Future<Output = ()> + Send + 'static) {
         let ended = self.plane.credential_ended(self.chain.clone());
-        self.plane.tasks.spawn(async move {
+        self.plane.spawn(async move {
             tokio::select! {
                 biased;
                 () = ended => {}

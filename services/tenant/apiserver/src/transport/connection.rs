@@ -163,6 +163,7 @@ fn serve_boxed(
     handler: RequestHandler,
 ) -> BoxFuture<'static, ()> {
     // The callers wait for other rare events beside this future. In their task, each frame would poll those too.
+    #[expect(clippy::disallowed_methods, reason = "`serve_http` enters the share")]
     let task = AbortOnDropHandle::new(tokio::spawn(serve_http(tenant, stream, cpu_share, stopping, handler)));
     // The runtime has already logged a panic.
     task.map(drop).boxed()

@@ -29,6 +29,7 @@ use tenant_request_budget::RequestBudget;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
+use crate::transport::backlog::UserBacklog;
 use crate::transport::body::{Body, BodyError, Response, empty};
 
 /// Time in which a client must read a chunk. It is the request timeout.
@@ -89,6 +90,8 @@ pub struct DeliveryPolicy {
     pub budget: Option<RequestBudget>,
     /// Kept until the response has been sent.
     pub allowance: Option<Arc<Reservation>>,
+    /// Counts the unsent data of an authenticated user, on all connections.
+    pub backlog: Option<UserBacklog>,
 }
 
 /// Returns the approximate memory that a request takes once its URL and headers are parsed.
@@ -231,11 +234,20 @@ impl RunningRequest {
             state.unsent_bytes >= MAX_UNSENT_BYTES
         };
         let is_error = response.status().as_u16() >= 400;
-        if has_backlog && is_error && (!policy.is_authenticated || self.monitor.is_short_of_memory()) {
+        // The pipeline checks this too, but a burst of requests passes there before any of them has a response.
+        let is_user_full = policy.backlog.as_ref().is_some_and(UserBacklog::is_full);
+        let is_connection_full =
+            has_backlog && (!policy.is_authenticated || self.monitor.is_short_of_memory());
+        if is_error && (is_user_full || is_connection_full) {
             response.headers_mut().remove(CONTENT_LENGTH);
             return response.map(|_| empty());
         }
-        if has_backlog && self.is_get && !policy.is_authenticated {
+        let is_refused = if policy.is_authenticated {
+            is_user_full && response.status().is_success()
+        } else {
+            has_backlog
+        };
+        if self.is_get && is_refused {
             return too_many_requests();
         }
         let stream = STREAM.try_with(AbortHandle::clone).ok().filter(|_| policy.is_authenticated);
@@ -296,6 +308,10 @@ impl TrackedBody {
             id
         };
         self.monitor.has_unsent.notify_one();
+        let backlog = self.policy.backlog.clone();
+        if let Some(backlog) = &backlog {
+            backlog.add(bytes);
+        }
 
         self.taken_bytes = self.taken_bytes.saturating_add(length);
         let may_need_reset = self.stream.is_some() && self.taken_bytes > DEFAULT_WINDOW_BYTES;
@@ -305,7 +321,14 @@ impl TrackedBody {
         let monitor = self.monitor.clone();
         let allowances = (self.policy.allowance.clone(), chunk_allowance);
         Ok(frame.map_data(|data| {
-            Bytes::from_owner(TrackedChunk { data, id, monitor, _allowances: allowances, _sent: sent })
+            Bytes::from_owner(TrackedChunk {
+                data,
+                id,
+                monitor,
+                backlog,
+                _allowances: allowances,
+                _sent: sent,
+            })
         }))
     }
 }
@@ -347,6 +370,7 @@ struct TrackedChunk {
     data: Bytes,
     id: u64,
     monitor: Arc<ConnectionMonitor>,
+    backlog: Option<UserBacklog>,
     /// The reservations of the request and of this chunk.
     _allowances: (Option<Arc<Reservation>>, Option<Reservation>),
     /// Dropping it resolves [`TrackedBody::last_chunk_sent`].
@@ -361,8 +385,13 @@ impl AsRef<[u8]> for TrackedChunk {
 
 impl Drop for TrackedChunk {
     fn drop(&mut self) {
+        let bytes = self.data.len() + UNSENT_OVERHEAD_BYTES;
+        if let Some(backlog) = &self.backlog {
+            backlog.remove(bytes);
+        }
+
         let mut state = self.monitor.state.lock();
-        state.unsent_bytes -= self.data.len() + UNSENT_OVERHEAD_BYTES;
+        state.unsent_bytes -= bytes;
         state.unsent.remove(&self.id);
     }
 }

@@ -7,6 +7,7 @@
 //!
 //! Not here: the content of bodies (`codec`), and connections to nodes (`proxy`).
 
+pub mod backlog;
 pub mod body;
 pub mod connection;
 pub mod delivery;

@@ -1,5 +1,7 @@
-use api_reconcile::{ReconcileAction, ReconcilePlan};
-use tenant_client::fake::{FakeApi, TokioClock};
+#![allow(clippy::disallowed_methods, reason = "tests serve no tenants")]
+
+use api_reconcile::ReconcileAction;
+use tenant_client::fake::{FakeApi, TokioClock, wait_until};
 
 use super::*;
 
@@ -61,4 +63,66 @@ async fn read_response_is_consumed_before_other_keys_read() {
         stop,
     );
     tokio::time::timeout(Duration::from_secs(60), run).await.unwrap();
+}
+
+/// Deletes every node. The plan for a node whose name starts with `endless` reads the cache without end.
+struct DeletingController;
+
+impl Controller for DeletingController {
+    fn name(&self) -> &'static str {
+        "deleter"
+    }
+    fn resources(&self) -> &'static [ResourceId] {
+        &[res::NODES]
+    }
+    fn keys_for_event(
+        &mut self,
+        _cache: &InformerCache,
+        change: &ObjectChange<'_>,
+        _now: ClockReading,
+        enqueue: &mut dyn FnMut(ObjectKey),
+    ) {
+        enqueue(ObjectKey::for_object(change.resource, change.object));
+    }
+    fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
+        let Some(node) = cache.get_by_key(key) else { return ReconcilePlan::empty() };
+        let deletion = ReconcileAction::Delete(convert::delete_request(cache, res::NODES, node));
+        while key.name.starts_with("endless") && cache.all(res::NODES).count() > 0 {}
+        ReconcilePlan::from_actions(vec![deletion])
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn expensive_plan_fails_only_for_its_own_object() {
+    let clock = TokioClock::shared();
+    let api = FakeApi::new(clock.clone());
+    let nodes = Gvr::core("nodes");
+    for name in ["endless-1", "endless-2", "endless-3", "ordinary"] {
+        api.put(&nodes, serde_json::json!({"metadata": {"name": name}}));
+    }
+    let shared: SharedApi = Arc::new(api.clone());
+    let run = tokio::spawn(ControllerManager::run_with(
+        vec![Box::new(DeletingController)],
+        move |_| shared.clone(),
+        clock,
+        ControllerManagerConfig::new("cell", ""),
+        CancellationToken::new(),
+    ));
+
+    // The ordinary node waits for only one of the endless plans to use its full time.
+    let events = || api.all(&Gvr::core("events"));
+    wait_until("a node is deleted and a failure is reported", || {
+        api.all(&nodes).len() < 4 && !events().is_empty()
+    })
+    .await;
+    assert_eq!(api.all(&nodes).len(), 3);
+    assert!(api.read(&nodes, "", "ordinary").is_none());
+    assert_eq!(events().len(), 1);
+    assert_eq!(events()[0]["reason"], "PlanTooExpensive");
+    assert_eq!(events()[0]["involvedObject"]["name"], "endless-1");
+
+    // The others get their full time later.
+    tokio::time::sleep(MAX_PLAN_CPU_TIME + Duration::from_secs(1)).await;
+    assert_eq!((events().len(), api.all(&nodes).len()), (2, 3));
+    assert!(!run.is_finished());
 }

@@ -124,7 +124,7 @@ fn join_or_start(plane: &Arc<ControlPlane>, node: &str) -> Option<ScrapeReceiver
     }
     let (sender, scrape) = watch::channel(None);
     scrapes.insert(node.to_owned(), scrape.clone());
-    plane.tasks.spawn(plane.with_cpu_share(scrape_and_cache(plane.clone(), node.to_owned(), sender)));
+    plane.spawn(scrape_and_cache(plane.clone(), node.to_owned(), sender));
     Some(scrape)
 }
 
@@ -170,7 +170,7 @@ async fn scrape_node(plane: &Arc<ControlPlane>, node: &str) -> Result<NodeSample
 
 fn parse(body: &[u8], budget: &Arc<Semaphore>) -> Result<NodeSample, Status> {
     let summary: StatsSummary =
-        serde_json::from_slice(body).map_err(|cause| Status::internal(cause.to_string()))?;
+        base_json::from_slice(body).map_err(|cause| Status::internal(cause.to_string()))?;
     // Skip pods that have data for only some of their containers, because their usage would be underreported.
     let complete_pod_usage = |pod: PodStats| {
         let usages = pod.containers?.into_iter().map(|container| {

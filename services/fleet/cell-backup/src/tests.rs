@@ -1,0 +1,303 @@
+//! Tests the limits of jobs and the resumption of restores, with clusters in memory and backups in a directory.
+
+use std::alloc::System;
+use std::hint::black_box;
+
+use base_clock::SystemClock;
+use base_fair_cpu::{TenantShare, pace};
+use base_memory::AccountingAllocator;
+use base_net::pki::Ca;
+use fleet_model::fleet::{FleetRole, FleetSettings};
+use store_mvcc::{KeySpace, KeySpaceLimits, StorageQuota, StoreKey, WriteCommand, WriteOp};
+use store_raft::{FixedKey, RaftGroup};
+use tenant_apiserver::ControlPlane;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use super::*;
+use crate::jobs::JobKind;
+use crate::restore::{RestoreKind, delete_op, is_incomplete, is_pending, put_op};
+
+#[global_allocator]
+static ALLOCATOR: AccountingAllocator<System> = AccountingAllocator(System);
+
+const OBJECT_BYTES: usize = 100_000;
+const IN_PLACE: RestoreKind = RestoreKind::Restore { with_rbac: false };
+
+struct TestCluster {
+    id: ClusterId,
+    group: RaftGroup,
+    backup: Arc<ClusterBackupState>,
+    share: TenantShare,
+    max_backup_bytes: u64,
+}
+
+impl OpenCluster for TestCluster {
+    fn id(&self) -> ClusterId {
+        self.id
+    }
+    fn group(&self) -> &RaftGroup {
+        &self.group
+    }
+    fn plane(&self) -> &Arc<ControlPlane> {
+        unreachable!("only views need an API server")
+    }
+    fn backup(&self) -> &Arc<ClusterBackupState> {
+        &self.backup
+    }
+    fn share(&self) -> &TenantShare {
+        &self.share
+    }
+    fn max_backup_bytes(&self) -> u64 {
+        self.max_backup_bytes
+    }
+    fn is_store_only(&self) -> bool {
+        false
+    }
+    fn is_manually_hibernated(&self) -> bool {
+        false
+    }
+    fn keep_awake(&self) -> ClusterGuard<'static> {
+        Box::new(())
+    }
+    fn begin_backup_read(&self) -> ClusterGuard<'_> {
+        Box::new(())
+    }
+}
+
+impl TestCluster {
+    /// Opens the cluster, with control loops that stop whenever a restore asks them to.
+    fn open(id: ClusterId, group: RaftGroup, share: TenantShare) -> TestCluster {
+        let cluster = TestCluster { id, group, backup: Arc::default(), share, max_backup_bytes: u64::MAX };
+        let backup = cluster.backup.clone();
+        let space = cluster.group.space().clone();
+        tokio::spawn(async move {
+            loop {
+                backup.gate.changed(backup.gate.is_open(&space)).await;
+            }
+        });
+        cluster
+    }
+
+    async fn write(&self, ops: impl IntoIterator<Item = WriteOp>) -> Revision {
+        let at_ms = SystemClock::shared().now().as_millisecond();
+        let command = WriteCommand { ops: ops.into_iter().collect(), at_ms, ..WriteCommand::default() };
+        self.group.write(command).await.unwrap();
+        self.group.space().revision()
+    }
+
+    fn objects(&self) -> usize {
+        self.group.space().snapshot("things").entries.len()
+    }
+
+    fn exceed_budget(&self) {
+        std::mem::forget(self.share.memory().run(|| black_box(vec![1u8; 256 << 10])));
+        self.share.memory().set_limit_bytes(0);
+        self.backup.set_max_restore_bytes(0);
+    }
+
+    fn job(&self, kind: JobKind) -> Job {
+        Job { cluster: self.id, kind }
+    }
+}
+
+fn object_key(number: usize) -> StoreKey {
+    StoreKey::new("things", number.to_string())
+}
+
+fn start() -> (Arc<BackupService>, TestCluster, tempfile::TempDir) {
+    base_net::tls::install_crypto_provider();
+    let group = RaftGroup::in_memory_with(KeySpace::new(KeySpaceLimits::DEFAULT));
+    let cluster = TestCluster::open(ClusterId::generate(), group, TenantShare::new());
+    let id = cluster.id;
+    let share = cluster.share.clone();
+
+    let directory = tempfile::tempdir().unwrap();
+    let ca = Ca::generate("fleet").unwrap();
+    let identity = fleet_pki::test_identity(&ca, FleetRole::Cell, base_ids::FleetMemberId::generate());
+    let key: Arc<dyn KeyProvider> = Arc::new(FixedKey::from_hex("test", &"01".repeat(32)).unwrap());
+    let config =
+        BackupConfig { directory: directory.path().to_owned(), key: PathBuf::new(), retention_seconds: 3600 };
+    let backups = BackupService::new(BackupOptions {
+        cell: CellId::generate(),
+        data_dir: directory.path().to_owned(),
+        link: FleetLink::fixed(identity.unwrap(), FleetSettings::default()),
+        clock: SystemClock::shared(),
+        shares: Box::new(move |cluster| (cluster == id).then(|| share.clone())),
+        key_encryption_key: key.clone(),
+        delegated_keys: None,
+        local: Some((config, key)),
+    });
+    (backups, cluster, directory)
+}
+
+/// Backs up `count` objects, deletes them, and returns the point before the deletion.
+async fn lose_objects(backups: &BackupService, cluster: &TestCluster, count: usize) -> RestorePoint {
+    let full =
+        cluster.write((0..count).map(|number| put_op(&object_key(number), vec![0; OBJECT_BYTES]))).await;
+    backups.flush(cluster).await.unwrap();
+    cluster.write((0..count).map(|number| delete_op(&object_key(number)))).await;
+    RestorePoint::Revision(full)
+}
+
+/// Leaves a restore of `count` objects as a crash after its first command would.
+async fn interrupt_restore(backups: &BackupService, cluster: &TestCluster, count: usize) {
+    let point = lose_objects(backups, cluster, count).await;
+    let job = restore::start(backups, cluster, "request".to_owned(), IN_PLACE, point).await.unwrap();
+    let pending = put_op(&StoreKey::new("_restore", "pending"), serde_json::to_vec(&job).unwrap());
+    cluster.write([pending, delete_op(&StoreKey::new("_restore", "finished"))]).await;
+    cluster.write((1..count).map(|number| delete_op(&object_key(number)))).await;
+}
+
+/// Starts a job that computes until it is stopped. The receiver fails once its thread has ended.
+async fn start_endless_job(
+    backups: &Arc<BackupService>,
+    job: Job,
+) -> (JoinHandle<Result<(), RestoreError>>, oneshot::Receiver<()>) {
+    let (start, started) = oneshot::channel();
+    let (running, ended) = oneshot::channel::<()>();
+    let work = move |_: &BackupStore| -> Result<(), BackupError> {
+        let _running = running;
+        start.send(()).unwrap();
+        loop {
+            pace();
+        }
+    };
+
+    let backups = backups.clone();
+    let task = tokio::spawn(async move { backups.run_job(&job, work).await });
+    started.await.unwrap();
+    (task, ended)
+}
+
+#[tokio::test]
+async fn every_kind_of_job_is_charged_and_ends_with_its_cluster() {
+    let (backups, cluster, _directory) = start();
+    for (kind, charged_bytes) in [
+        (JobKind::History, 1 << 20),
+        (JobKind::AuditRead, 1 << 20),
+        (JobKind::PointCheck(cluster.backup.clone()), 1 << 20),
+        (JobKind::Restore(cluster.backup.clone()), 1 << 20),
+        (JobKind::UnlimitedRestore, 1 << 20),
+        (JobKind::Verification, 0),
+    ] {
+        let job = cluster.job(kind);
+        let allocated = backups.run_job(&job, |_| Ok(black_box(vec![1u8; 3 << 19]))).await.unwrap();
+        assert_eq!(cluster.share.memory().allocated_bytes() >> 20 << 20, charged_bytes);
+        drop(allocated);
+
+        let before = cluster.share.cpu_time();
+        let (task, ended) = start_endless_job(&backups, job).await;
+        backups.cancel_jobs(cluster.id);
+        assert!(matches!(task.await.unwrap(), Err(RestoreError::Interrupted)));
+        ended.await.unwrap_err();
+        assert!(cluster.share.cpu_time() > before);
+    }
+}
+
+#[tokio::test]
+async fn job_ends_at_its_deadline() {
+    let (backups, cluster, _directory) = start();
+    let (task, ended) =
+        start_endless_job(&backups, cluster.job(JobKind::Restore(cluster.backup.clone()))).await;
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(601)).await;
+    assert!(matches!(task.await.unwrap(), Err(RestoreError::TimedOut)));
+    ended.await.unwrap_err();
+}
+
+#[tokio::test]
+async fn clusters_that_keep_reading_history_do_not_delay_a_restore() {
+    let (backups, cluster, _directory) = start();
+    let point = lose_objects(&backups, &cluster, 1).await;
+    let readers = [ClusterId::generate(), ClusterId::generate(), cluster.id];
+    for reader in readers {
+        start_endless_job(&backups, Job { cluster: reader, kind: JobKind::History }).await;
+    }
+
+    let restored = restore::start(&backups, &cluster, "request".to_owned(), IN_PLACE, point);
+    timeout(Duration::from_secs(50), restored).await.expect("the readers have not ended yet").unwrap();
+    assert_eq!(cluster.objects(), 1);
+}
+
+#[tokio::test]
+async fn over_budget_a_cluster_is_backed_up_but_starts_no_restore() {
+    let (backups, cluster, _directory) = start();
+    cluster.exceed_budget();
+    let point = lose_objects(&backups, &cluster, 3).await;
+    let revision = cluster.group.space().revision();
+
+    let restored = restore::start(&backups, &cluster, "request".to_owned(), IN_PLACE, point).await;
+    assert!(matches!(restored, Err(RestoreError::OverBudget)), "{restored:?}");
+    assert_eq!(cluster.group.space().revision(), revision, "nothing was written");
+    let viewed = backups.read(&cluster.job(JobKind::History), cluster.id, None, point).await;
+    assert_eq!(viewed.unwrap_err().into_status().code, 507);
+
+    let verified =
+        backups.read(&cluster.job(JobKind::Verification), cluster.id, None, RestorePoint::Latest).await;
+    assert_eq!(verified.unwrap().at.revision, revision);
+    let allocate = |_: &BackupStore| Ok(black_box(vec![1u8; 1 << 20]));
+    let _allocated = backups.run_blocking(&backups.flushes, Some(cluster.id), allocate).await.unwrap();
+    assert!(cluster.share.memory().allocated_bytes() >= 1 << 20, "backups are charged");
+}
+
+#[tokio::test]
+async fn restore_that_has_begun_ends_after_a_restart_whatever_the_limits() {
+    let (backups, cluster, _directory) = start();
+    interrupt_restore(&backups, &cluster, 10).await;
+    let mut cluster = TestCluster::open(cluster.id, cluster.group, cluster.share);
+    cluster.exceed_budget();
+
+    // The backup exceeds its limit, and drops all generations that it does not need.
+    cluster.max_backup_bytes = 1;
+    for _ in 0..3 {
+        cluster.write([put_op(&object_key(0), vec![1; 10 * OBJECT_BYTES])]).await;
+        backups.flush(&cluster).await.unwrap();
+    }
+    let id = cluster.id;
+    let windows = backups.run_blocking(&backups.flushes, Some(id), move |store| store.windows(id)).await;
+    assert_eq!(windows.unwrap().len(), 2, "the generations in between are gone");
+
+    // A full quota delays the restore for any length of time.
+    cluster.write([StorageQuota { bytes: 1, keys: 100 }.to_op()]).await;
+    for _ in 0..2 {
+        assert!(restore::claim_resume(&cluster, Instant::now()));
+        assert!(!restore::claim_resume(&cluster, Instant::now() - POLL_INTERVAL));
+        assert!(matches!(restore::resume(&backups, &cluster).await, Err(RestoreError::OverQuota)));
+        tokio::time::pause();
+        tokio::time::advance(restore::GIVE_UP_AFTER).await;
+        tokio::time::resume();
+    }
+
+    cluster.write([StorageQuota { bytes: 1 << 30, keys: 100 }.to_op()]).await;
+    restore::resume(&backups, &cluster).await.unwrap();
+    let space = cluster.group.space();
+    assert_eq!((cluster.objects(), is_pending(space), is_incomplete(space)), (10, false, false));
+}
+
+#[tokio::test]
+async fn closing_interrupts_a_restore_and_deleting_abandons_it() {
+    for is_deleted in [false, true] {
+        let (backups, cluster, _directory) = start();
+        interrupt_restore(&backups, &cluster, 2).await;
+
+        // The restore waits for this flush.
+        let _flush = cluster.backup.flush_lock.lock().await;
+        let interrupt = async {
+            while !restore::progress(&cluster, "request").is_busy {
+                tokio::task::yield_now().await;
+            }
+            match is_deleted {
+                true => {
+                    restore::cancel(&backups, &cluster, cluster.group.leader_term().unwrap()).await.unwrap()
+                }
+                false => cluster.backup.close(Duration::ZERO).await,
+            }
+        };
+        let (resumed, ()) = tokio::join!(restore::resume(&backups, &cluster), interrupt);
+
+        let space = cluster.group.space();
+        assert!(matches!(resumed, Err(RestoreError::Interrupted)));
+        assert_eq!((is_pending(space), is_incomplete(space)), (!is_deleted, is_deleted));
+    }
+}
