@@ -2,6 +2,7 @@
 //!
 //! Upstream: `ToleratesTaint` in `k8s.io/api/core/v1/toleration.go`.
 
+use api_machinery::steps;
 use k8s_openapi::api::core::v1::{Taint, Toleration};
 use k8s_openapi::api::resource::v1::{DeviceTaint, DeviceToleration};
 use serde_json::Value;
@@ -28,6 +29,8 @@ pub struct TolerationView<'a> {
 /// An empty key or effect in the toleration matches any. The default operator is `Equal`. `Lt` and `Gt` match
 /// if the taint's value is less or greater than the toleration's. `tolerationSeconds` is ignored.
 pub fn tolerates<'a>(toleration: impl Into<TolerationView<'a>>, taint: impl Into<TaintView<'a>>) -> bool {
+    steps::charge(1);
+
     let toleration = toleration.into();
     let taint = taint.into();
     let numbers = || parse_canonical_integer(taint.value).zip(parse_canonical_integer(toleration.value));

@@ -23,6 +23,7 @@ mod quantity;
 mod schedule;
 mod selector;
 mod status;
+pub mod steps;
 pub mod validation;
 
 pub use document::{Document, MAX_DEPTH, is_deeper_than};

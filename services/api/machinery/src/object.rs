@@ -16,7 +16,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::names::Gvk;
-use crate::{Document, JsonCursor, Labels};
+use crate::{Document, JsonCursor, Labels, steps};
 
 /// The prefix of every stored body. The omitted metadata fields are spliced in directly after it.
 pub(crate) const BODY_START: &[u8] = b"{\"metadata\":{";
@@ -238,6 +238,7 @@ impl Object {
     /// Parses the object into a mutable document. It has `uid`, `creationTimestamp` and `resourceVersion`,
     /// but no `apiVersion` or `kind`.
     pub fn to_document(&self) -> Result<Document, ObjectError> {
+        self.charge_parse();
         let mut out = Vec::new();
         self.write_json(None, &mut out);
         serde_json::from_slice(&out).map(Document).map_err(ObjectError::Json)
@@ -246,13 +247,20 @@ impl Object {
     /// Deserializes the object into a typed struct, such as one from `k8s_openapi`. Unknown fields are
     /// dropped from the result only.
     pub fn view<T: serde::de::DeserializeOwned>(&self, gvk: &Gvk) -> Result<T, ObjectError> {
+        self.charge_parse();
         serde_json::from_slice(&self.to_json(gvk)).map_err(ObjectError::Json)
     }
 
     /// Returns the field at a dot-separated path such as `spec.nodeName`, without building the rest of the
     /// tree. Returns `None` if it is absent.
     pub fn field(&self, path: &str) -> Option<Value> {
+        self.charge_parse();
         JsonCursor::new(&self.body).at(path).to_value()
+    }
+
+    /// Charges the [`steps`] of reading the body once. Call it before you parse [`Object::body`] in a loop.
+    pub fn charge_parse(&self) {
+        steps::charge(steps::LARGE_STEP + self.body.len() / 64);
     }
 
     /// Returns the owner reference with `controller: true`, if any.

@@ -6,7 +6,11 @@ mod parse;
 
 use std::collections::BTreeMap;
 
-use crate::LabelSet;
+use crate::{LabelSet, steps};
+
+/// The most requirements, and the most values of one requirement, that [`LabelSelector::may_match`] compares. Few real
+/// selectors have more.
+const MAX_PREFILTER_SIZE: usize = 24;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
@@ -56,10 +60,26 @@ impl LabelSelector {
     pub fn matches(&self, labels: &impl LabelSet) -> bool {
         self.requirements.iter().all(|requirement| requirement.matches(labels))
     }
+
+    /// Returns false only if the selector does not match. The cost does not grow with the selector's size, because
+    /// the requirements of a large one are assumed to hold.
+    pub fn may_match(&self, labels: &impl LabelSet) -> bool {
+        let mut first = self.requirements.iter().take(MAX_PREFILTER_SIZE);
+        first.all(|requirement| requirement.value_count() > MAX_PREFILTER_SIZE || requirement.matches(labels))
+    }
 }
 
 impl LabelRequirement {
+    fn value_count(&self) -> usize {
+        match self {
+            LabelRequirement::In(_, values) | LabelRequirement::NotIn(_, values) => values.len(),
+            _ => 0,
+        }
+    }
+
     pub fn matches(&self, labels: &impl LabelSet) -> bool {
+        steps::charge(1 + self.value_count());
+
         let number = |key: &String| labels.label(key).and_then(|value| value.parse::<i64>().ok());
         match self {
             LabelRequirement::In(key, values) => {
@@ -169,5 +189,24 @@ mod tests {
             String::new()
         });
         assert_eq!((is_match, reads), (true, 2));
+    }
+
+    #[test]
+    fn prefilter_has_bounded_cost_and_keeps_every_match() {
+        let labels = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
+        let many_requirements = "!a,".repeat(1000);
+        let many_values: String = (0..1000).map(|index| index.to_string() + ",").collect();
+        for (text, expected) in [
+            ("app=web".to_owned(), true),
+            ("app=db".to_owned(), false),
+            (format!("app=db,{many_requirements}app"), false),
+            (format!("{many_requirements}app=web"), true),
+            (format!("app in ({many_values}web)"), true),
+        ] {
+            let selector = LabelSelector::parse(&text).unwrap();
+            let before = steps::total();
+            assert_eq!(selector.may_match(&labels), expected, "{text:.40}");
+            assert!(steps::total() - before < 100, "{text:.40}");
+        }
     }
 }

@@ -87,7 +87,7 @@ impl SchedulerCache {
         self.nodes.pods_by_namespace.insert(&pod);
         match self.nodes.slot(&pod.node) {
             Some(slot) => {
-                self.counts.adjust(&pod, slot, 1, &self.nodes);
+                self.counts.adjust(std::slice::from_ref(&pod), slot, 1, &self.nodes);
                 self.nodes.edit(slot, |node| node.add(pod));
             }
             None => self.pods_on_unknown_nodes.entry(pod.node.clone()).or_default().push(pod),
@@ -103,7 +103,7 @@ impl SchedulerCache {
         }
         if let Some(slot) = self.nodes.slot(&pod.node) {
             if let Some(Some(removed)) = self.nodes.edit(slot, |node| node.remove(&pod.uid)) {
-                self.counts.adjust(&removed, slot, -1, &self.nodes);
+                self.counts.adjust(std::slice::from_ref(&removed), slot, -1, &self.nodes);
                 self.nodes.pods_by_namespace.remove(&removed);
             }
         } else if let Some(pods) = self.pods_on_unknown_nodes.get_mut(&pod.node) {
@@ -150,6 +150,13 @@ impl SchedulerCache {
     /// Clears the cached filter and score results. Call this when the profiles change.
     pub fn clear_results(&mut self) {
         self.results.clear();
+    }
+
+    /// Discards the intermediate results of [`schedule_pod`](crate::schedule_pod) or [`preempt`](crate::preempt). Call
+    /// this after one of them was interrupted, before any other use of the cache.
+    pub fn undo_attempt(&mut self) {
+        self.results.clear();
+        self.counts.undo_attempt(&self.nodes);
     }
 
     /// Makes the pod share its requirements and constraints with a recent equal pod, to save memory.
@@ -307,5 +314,50 @@ impl NodeTable {
         if !self.images.is_empty() || !properties.images.is_empty() {
             self.images_generation += 1;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A preemption removes pods from the counts for a while. They must be back wherever it is interrupted.
+    #[test]
+    fn interrupted_attempt_leaves_no_trace() {
+        use crate::model::testing;
+        use crate::{SchedulerProfile, preempt, schedule_pod};
+
+        let term = serde_json::json!({"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "new"}}});
+        let repels = serde_json::json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}});
+        let mut full = testing::node("n1", serde_json::json!({}));
+        for name in ["a", "b", "c"] {
+            full.add(Arc::new(testing::pod(name, repels.clone())));
+        }
+        let preemptor = testing::pod("new", serde_json::json!({"labels": {"app": "new"}, "priority": 10}));
+        let profile = SchedulerProfile::default();
+        let count_victims = |cache: &mut SchedulerCache| {
+            let mut diagnosis = schedule_pod(&preemptor, cache, &profile, 0).err()?;
+            Some(preempt(&preemptor, cache, &profile, &mut diagnosis, 0)?.victims.len())
+        };
+
+        for allowed_checks in 0..1000 {
+            let mut cache = testing::cluster(vec![full.clone()]);
+            let mut checks = 0..allowed_checks;
+            let should_stop = move || checks.next().is_none();
+            if api_machinery::steps::run_until(should_stop, || count_victims(&mut cache)).is_ok() {
+                return assert!(allowed_checks > 6, "each simulated change must be interrupted once");
+            }
+
+            cache.undo_attempt();
+            assert_eq!(count_victims(&mut cache), Some(3), "after {allowed_checks} checks");
+            for pod in &full.pods {
+                cache.remove_pod(&PodInfo { node: "n1".to_owned(), ..(**pod).clone() });
+            }
+            assert!(
+                schedule_pod(&preemptor, &mut cache, &profile, 0).is_ok(),
+                "after {allowed_checks} checks"
+            );
+        }
+        panic!("the attempt never ended");
     }
 }

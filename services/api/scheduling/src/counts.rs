@@ -6,7 +6,9 @@
 //! counts once for a new query and maintains the result from then on.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
+use api_machinery::steps;
 use k8s_openapi::api::core::v1::Toleration;
 
 use crate::cluster::NodeTable;
@@ -19,6 +21,10 @@ use crate::topology::{DomainCounts, DomainId, TopologyIndex};
 /// Maximum cached queries per cluster. Each costs one comparison per pod event; an evicted query costs a full
 /// recount.
 const MAX_CACHED_QUERIES: usize = 256;
+
+/// Maximum steps in which one event updates the cached queries. Above it they are dropped, so that the pods that need
+/// them pay for them. A node with 110 pods takes about a tenth of it if all queries are in use.
+const MAX_UPDATE_STEPS: u64 = 1_000_000;
 
 /// A query for the number of pods that match all `selectors`, in each domain of the topology `key`.
 #[derive(Debug, Clone, PartialEq)]
@@ -41,6 +47,7 @@ pub(crate) struct NodeFilter {
 
 impl NodeFilter {
     fn includes(&self, node: &NodeProperties) -> bool {
+        steps::charge(1 + self.keys.len());
         self.keys.iter().all(|key| node.labels.contains_key(key))
             && self.node_affinity.as_ref().is_none_or(|node_affinity| node_affinity.matches(node))
             && self.tolerations.as_ref().is_none_or(|tolerations| {
@@ -81,6 +88,8 @@ pub(crate) struct PodCounts {
     terms: HashMap<AffinityTerm, TermCounts>,
     pub namespaces: NamespaceLabels,
     use_counter: u64,
+    /// The changes to `terms` that [`PodCounts::simulate`] has not reverted yet, by the pod's address and its slot.
+    simulated: HashMap<(usize, usize), (Arc<PodInfo>, i64)>,
 }
 
 impl PodCounts {
@@ -93,30 +102,72 @@ impl PodCounts {
         for cached in &mut self.queries {
             cached.add_node(slot, node, &self.topology);
         }
-        node.pods.iter().for_each(|pod| self.adjust(pod, slot, 1, nodes));
+        self.adjust(&node.pods, slot, 1, nodes);
     }
     /// Removes the node in `slot` and its pods from the counts. Call this before the node is deleted or
     /// changed.
     pub fn remove_node(&mut self, slot: usize, nodes: &NodeTable) {
         let Some(node) = nodes.get(slot) else { return };
-        node.pods.iter().for_each(|pod| self.adjust(pod, slot, -1, nodes));
+        self.adjust(&node.pods, slot, -1, nodes);
         for cached in &mut self.queries {
             cached.remove_node(slot, &self.topology);
         }
         self.topology.remove_node(slot, &node.labels);
     }
-    /// Counts a pod that was added to (`delta` = 1) or removed from (`delta` = -1) the node in `slot`.
-    pub fn adjust(&mut self, pod: &PodInfo, slot: usize, delta: i64, nodes: &NodeTable) {
+    /// Counts pods that were added to (`delta` = 1) or removed from (`delta` = -1) the node in `slot`.
+    pub fn adjust(&mut self, pods: &[Arc<PodInfo>], slot: usize, delta: i64, nodes: &NodeTable) {
+        let max_total = steps::total() + MAX_UPDATE_STEPS;
+        for pod in pods {
+            self.adjust_queries(pod, slot, delta);
+            if steps::total() > max_total {
+                self.drop_queries();
+            }
+
+            if pod.inter_pod.has_terms() {
+                steps::checkpoint();
+                self.adjust_terms(pod, slot, delta, nodes);
+            }
+        }
+    }
+
+    /// Like [`PodCounts::adjust`], for a change that the running attempt reverts before it ends.
+    pub fn simulate(&mut self, pod: &Arc<PodInfo>, slot: usize, delta: i64, nodes: &NodeTable) {
+        self.adjust_queries(pod, slot, delta);
+        if !pod.inter_pod.has_terms() {
+            return;
+        }
+
+        steps::checkpoint();
+        self.adjust_terms(pod, slot, delta, nodes);
+
+        let id = (Arc::as_ptr(pod).addr(), slot);
+        let sum = self.simulated.remove(&id).map_or(0, |(_, earlier)| earlier) + delta;
+        if sum != 0 {
+            self.simulated.insert(id, (pod.clone(), sum));
+        }
+    }
+
+    /// Makes the counts valid again after an interrupted attempt.
+    pub fn undo_attempt(&mut self, nodes: &NodeTable) {
+        self.drop_queries();
+        for ((_, slot), (pod, delta)) in std::mem::take(&mut self.simulated) {
+            self.adjust_terms(&pod, slot, -delta, nodes);
+        }
+    }
+
+    fn drop_queries(&mut self) {
+        self.queries.drain(..).for_each(|cached| self.topology.release(cached.key));
+    }
+
+    fn adjust_queries(&mut self, pod: &PodInfo, slot: usize, delta: i64) {
         for cached in &mut self.queries {
             if cached.included.get(slot) == Some(&true) && cached.query.matches(pod, &self.namespaces) {
                 cached.pods.add(self.topology.domain(cached.key, slot), delta);
             }
         }
-        if pod.inter_pod.has_terms() {
-            self.adjust_terms(pod, slot, delta, nodes);
-        }
     }
 
+    /// It charges no steps, so that it is never interrupted.
     fn adjust_terms(&mut self, pod: &PodInfo, slot: usize, delta: i64, nodes: &NodeTable) {
         let relations = &pod.inter_pod;
         let anti_affinity = relations.anti_affinity.iter().map(|term| (term, TermKind::AntiAffinity));
@@ -169,13 +220,19 @@ impl PodCounts {
 
     /// Registers a query and returns the index of its result. The index is valid until the next event.
     pub fn query(&mut self, query: CountQuery, nodes: &NodeTable) -> usize {
+        steps::charge(steps::LARGE_STEP);
         self.use_counter += 1;
         if let Some(index) = self.queries.iter().position(|cached| cached.query == query) {
             self.queries[index].last_used = self.use_counter;
             return index;
         }
+
+        // Store the query before counting, so that `undo_attempt` releases its key.
         let key = self.topology.acquire(&query.key, nodes.labels());
-        let mut cached = CachedQuery::new(query, key, self.use_counter);
+        let index = self.queries.len();
+        self.queries.push(CachedQuery::new(query, key, self.use_counter));
+
+        let cached = &mut self.queries[index];
         nodes.iter().for_each(|(slot, node)| cached.add_node(slot, node, &self.topology));
         let is_selected = |namespace: &str| {
             cached
@@ -191,8 +248,7 @@ impl PodCounts {
                 cached.pods.add(self.topology.domain(key, slot), 1);
             }
         }
-        self.queries.push(cached);
-        self.queries.len() - 1
+        index
     }
     /// Evicts the least recently used queries. This invalidates indexes, so do not call it between a query
     /// and the use of its result.

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use api_machinery::{LabelRequirement, LabelSelector as Selector};
+use api_machinery::{LabelRequirement, LabelSelector as Selector, steps};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use crate::model::{Labels, PodInfo};
@@ -62,7 +62,10 @@ impl OwnerSelectors {
         let mut requirements: Vec<LabelRequirement> =
             matching.flat_map(|selector| &selector.requirements).cloned().collect();
         // Use a canonical order, so that equal selectors hit the same cached query.
-        requirements.sort_by_cached_key(|requirement| format!("{requirement:?}"));
+        requirements.sort_by_cached_key(|requirement| {
+            steps::charge(steps::LARGE_STEP);
+            format!("{requirement:?}")
+        });
         requirements.dedup();
         let selector = Selector { requirements };
         (!selector.is_everything()).then_some(selector)

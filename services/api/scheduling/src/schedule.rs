@@ -464,10 +464,10 @@ pub(crate) fn filter_with_nominated_pods(
     if !nominees(context, node).any(|other| is_relevant(&other)) {
         return Ok(());
     }
-    nominees(context, node).for_each(|other| counts.adjust(other, slot, 1, context.nodes));
+    nominees(context, node).for_each(|other| counts.simulate(other, slot, 1, context.nodes));
     let inter_pod_state = InterPodState::new(context.pod, context.profile, owners, counts, context.nodes);
     let result = inter_pod_state.filter(slot, context.profile, counts);
-    nominees(context, node).for_each(|other| counts.adjust(other, slot, -1, context.nodes));
+    nominees(context, node).for_each(|other| counts.simulate(other, slot, -1, context.nodes));
     result
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::hash::{Hash, Hasher};
 
-use api_machinery::{LabelRequirement, LabelSelector as Selector};
+use api_machinery::{LabelRequirement, LabelSelector as Selector, steps};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use crate::model::{Labels, PodInfo};
@@ -81,10 +81,12 @@ impl PodSelector {
     }
     /// Like `matches`, but assumes that a namespace selector matches every namespace.
     pub fn may_match(&self, pod: &PodInfo) -> bool {
+        steps::charge(1 + self.namespaces.len());
         (self.namespace_selector.is_some() || self.namespaces.contains(&pod.namespace))
             && self.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels))
     }
     pub fn matches_namespace(&self, namespace: &str, namespaces: &NamespaceLabels) -> bool {
+        steps::charge(1 + self.namespaces.len());
         if self.namespaces.iter().any(|name| name == namespace) {
             return true;
         }

@@ -3,7 +3,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use api_machinery::{LabelSelector as Selector, Quantity};
+use api_machinery::{LabelSelector as Selector, Quantity, steps};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, TopologySelectorTerm};
 use k8s_openapi::api::storage::v1::{
     CSIDriver, CSINode, CSINodeDriver, CSIStorageCapacity, StorageClass, VolumeAttachment,
@@ -308,6 +308,7 @@ impl StorageCache {
     /// Returns the CSI driver and a unique ID for the claim's volume, or for the volume that will be
     /// provisioned for it.
     pub(crate) fn attachable_volume(&self, name: &NamespacedName) -> Option<(&str, String)> {
+        steps::charge(steps::LARGE_STEP);
         let claim = self.claims.get(name)?;
         match self.volumes.get(&claim.volume) {
             Some(volume) => volume.csi.as_ref().map(|(driver, handle)| (driver.as_str(), handle.clone())),
@@ -322,6 +323,7 @@ impl StorageCache {
 impl ClassInfo {
     pub fn allows_node(&self, node: &NodeProperties) -> bool {
         let holds = |(key, values): &(String, Vec<String>)| {
+            steps::charge(1 + values.len());
             node.labels.get(key).is_some_and(|value| values.contains(value))
         };
         self.topologies.is_empty() || self.topologies.iter().any(|term| term.iter().all(holds))

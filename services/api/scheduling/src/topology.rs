@@ -47,6 +47,8 @@ impl DomainCounts {
 pub(crate) struct TopologyIndex {
     keys: Vec<TopologyKey>,
     by_name: HashMap<String, usize>,
+    /// The indexes of `keys` that have no users.
+    unused: Vec<usize>,
 }
 
 #[derive(Debug, Default)]
@@ -67,7 +69,7 @@ impl TopologyIndex {
             self.keys[*index].users += 1;
             return *index;
         }
-        let index = self.keys.iter().position(|key| key.users == 0).unwrap_or(self.keys.len());
+        let index = self.unused.pop().unwrap_or(self.keys.len());
         if index == self.keys.len() {
             self.keys.push(TopologyKey::default());
         }
@@ -83,6 +85,7 @@ impl TopologyIndex {
         if key.users == 0 {
             self.by_name.remove(&key.name);
             *key = TopologyKey::default();
+            self.unused.push(index);
         }
     }
     pub fn add_node(&mut self, slot: usize, labels: &Labels) {

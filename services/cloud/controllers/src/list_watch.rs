@@ -16,6 +16,26 @@ pub(crate) enum WatchUpdate {
     Event(WatchEvent),
 }
 
+impl WatchUpdate {
+    /// Returns the objects of a list. An event has none.
+    pub(crate) fn listed(&self) -> &[Arc<Object>] {
+        match self {
+            WatchUpdate::Listed(items) => items,
+            WatchUpdate::Event(_) => &[],
+        }
+    }
+}
+
+/// Returns the results of `parse`. It yields in between, because a list of large objects can take many seconds.
+pub(crate) async fn parse_each<T>(objects: &[Arc<Object>], parse: impl Fn(&Object) -> Option<T>) -> Vec<T> {
+    let mut parsed = Vec::new();
+    for object in objects {
+        base_fair_cpu::yield_if_overdue().await;
+        parsed.extend(parse(object));
+    }
+    parsed
+}
+
 enum WatchState {
     List { failures: u32 },
     Watch { after: u64, failures: u32 },

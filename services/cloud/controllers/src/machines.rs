@@ -451,6 +451,7 @@ pub(crate) async fn local_volumes(context: &CloudContext) -> Result<BTreeMap<Str
     let mut volumes = BTreeMap::new();
     for volume in context.api.list(&PERSISTENT_VOLUMES, ListOptions::default()).await?.items {
         tokio::task::consume_budget().await;
+        base_fair_cpu::yield_if_overdue().await;
         let spec = volume.field("spec").unwrap_or_default();
         let phase = volume.field("status.phase").unwrap_or_default();
         let is_bound =

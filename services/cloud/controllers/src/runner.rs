@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{Gvr, Object};
+use api_machinery::Gvr;
 use api_reconcile::{EventText, InvolvedObject, WorkQueue};
 use base_backoff::ExponentialBackoff;
 use base_clock::{SharedClock, Timestamp};
@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::history::{PoolError, PoolHistory};
 use crate::ledger::{CloudLedger, LedgerEntry, LedgerError, LedgerResource};
-use crate::list_watch::{RELIST_BACKOFF, WatchUpdate, list_and_watch};
+use crate::list_watch::{RELIST_BACKOFF, WatchUpdate, list_and_watch, parse_each};
 use crate::metrics::CloudMetrics;
 use crate::model::{
     BalancerStatus, CloudStatus, DesiredCloudState, JoinTokens, NodePoolSpec, NodeView, PoolCondition,
@@ -446,6 +446,7 @@ pub fn run(config: CloudControllerConfig, stop: CancellationToken) -> BoxFuture<
         loop {
             // Yield, so that a cluster whose jobs never wait does not starve other tasks on the thread.
             tokio::task::consume_budget().await;
+            base_fair_cpu::yield_if_overdue().await;
             if runner.nodes.is_none() && context.state.lock().needs_node_watch(&desired.borrow()) {
                 runner.nodes = Some(list_and_watch(context.api.clone(), NODES));
             }
@@ -464,8 +465,8 @@ pub fn run(config: CloudControllerConfig, stop: CancellationToken) -> BoxFuture<
                 biased;
                 () = stop.cancelled() => return,
                 // Process watch events first, because a job based on stale state may have to be repeated.
-                Some(update) = next_update(&mut runner.services) => runner.handle_service_update(update),
-                Some(update) = next_update(&mut runner.nodes) => runner.handle_node_update(update),
+                Some(update) = next_update(&mut runner.services) => runner.handle_service_update(update).await,
+                Some(update) = next_update(&mut runner.nodes) => runner.handle_node_update(update).await,
                 () = runner.recorder.next(), if !runner.recorder.is_idle() => {}
                 Some((key, outcome)) = runner.jobs.next(), if !runner.jobs.is_empty() => runner.finish(key, outcome),
                 Ok(()) = desired.changed() => runner.enqueue_all(),
@@ -566,12 +567,16 @@ impl CloudRunner {
         })
     }
 
-    fn handle_service_update(&mut self, update: WatchUpdate) {
+    async fn handle_service_update(&mut self, update: WatchUpdate) {
+        let needs_work = |view: &ServiceView| view.need() != BalancerNeed::Nothing;
+        let listed =
+            parse_each(update.listed(), |object| Some(ServiceView::from_object(object)).filter(needs_work))
+                .await;
+
         let mut keys = Vec::new();
         {
             let mut state = self.shared.state.lock();
-            let mut apply_service = |state: &mut CloudState, object: &Object| {
-                let view = ServiceView::from_object(object);
+            let mut apply_service = |state: &mut CloudState, view: ServiceView| {
                 let key = view.key();
                 if view.need() == BalancerNeed::Nothing {
                     // The Service no longer needs a load balancer, so any remaining one is an orphan.
@@ -585,16 +590,16 @@ impl CloudRunner {
             };
 
             match update {
-                WatchUpdate::Listed(items) => {
+                WatchUpdate::Listed(_) => {
                     let previous = std::mem::take(&mut state.services);
-                    items.iter().for_each(|object| apply_service(&mut state, object));
+                    listed.into_iter().for_each(|view| apply_service(&mut state, view));
                     state.services_synced = true;
                     let deleted = previous.iter().filter(|(key, _)| !state.services.contains_key(*key));
                     keys.extend(deleted.filter_map(|(_, view)| view.token()).map(WorkKey::Orphan));
                     keys.extend(state.entries.values().map(key_of));
                 }
                 WatchUpdate::Event(WatchEvent::Added(object) | WatchEvent::Modified(object)) => {
-                    apply_service(&mut state, &object);
+                    apply_service(&mut state, ServiceView::from_object(&object));
                 }
                 WatchUpdate::Event(WatchEvent::Deleted(object)) => {
                     let view = ServiceView::from_object(&object);
@@ -610,16 +615,17 @@ impl CloudRunner {
         keys.into_iter().for_each(|key| self.queue.add(key));
     }
 
-    fn handle_node_update(&mut self, update: WatchUpdate) {
+    async fn handle_node_update(&mut self, update: WatchUpdate) {
+        let listed = parse_each(update.listed(), |object| Some(NodeView::from_object(object))).await;
+
         let mut keys = Vec::new();
         {
             let mut state = self.shared.state.lock();
             let mut changed: BTreeSet<String> = BTreeSet::new();
             match update {
-                WatchUpdate::Listed(items) => {
-                    let views = items.iter().map(|object| NodeView::from_object(object));
+                WatchUpdate::Listed(_) => {
                     let listed_nodes: BTreeMap<String, NodeView> =
-                        views.map(|item| (item.name.clone(), item)).collect();
+                        listed.into_iter().map(|item| (item.name.clone(), item)).collect();
                     let previous = std::mem::replace(&mut state.nodes, listed_nodes);
                     changed.extend(previous.into_keys());
                     changed.extend(state.nodes.keys().cloned());

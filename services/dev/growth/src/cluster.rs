@@ -125,7 +125,7 @@ impl TestCluster {
         self.last_serial
     }
 
-    fn create(&self, path: &str, object: Value) {
+    pub(crate) fn create(&self, path: &str, object: Value) {
         let (code, body) = self.send(Caller::Admin, request("POST", path, JSON, object.to_string()));
         assert_eq!(code, 201, "{}", String::from_utf8_lossy(&body));
     }

@@ -5,13 +5,15 @@
 //! every encoding and with every kind of write. [`measure`] compares the CPU time and peak memory at several sizes.
 //! Start with [`search`], which combines them. `CONTRIBUTING.md` has the commands.
 //!
-//! [`allocations`] uses the same control plane to count the allocations of ordinary requests.
+//! [`fan_out`] also varies the number of other objects. [`allocations`] uses the same control plane to count the
+//! allocations of ordinary requests.
 //!
-//! Not here: the cloud controllers, the node's components, and costs that grow with the number of objects.
+//! Not here: the cloud controllers and the node's components.
 
 pub mod allocations;
 pub mod cases;
 pub mod cluster;
+pub mod fan_out;
 pub mod measure;
 pub mod operations;
 pub mod products;

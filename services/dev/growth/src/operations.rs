@@ -13,7 +13,7 @@ use crate::measure::Cost;
 
 const YAML: &str = "application/yaml";
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
-const MERGE_PATCH: &str = "application/merge-patch+json";
+pub(crate) const MERGE_PATCH: &str = "application/merge-patch+json";
 
 /// A request that follows the creation of the object from JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,13 +130,13 @@ pub struct StepOutcome {
     pub error: Option<String>,
 }
 
-struct ObjectUrl {
-    collection: String,
-    object: String,
+pub(crate) struct ObjectUrl {
+    pub collection: String,
+    pub object: String,
 }
 
 impl ObjectUrl {
-    fn of(object: &Value) -> ObjectUrl {
+    pub(crate) fn of(object: &Value) -> ObjectUrl {
         let api_version = object["apiVersion"].as_str().unwrap_or_default();
         let root = if api_version.contains('/') { "apis" } else { "api" };
         let (namespaced, plural) =

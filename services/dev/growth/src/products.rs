@@ -70,7 +70,7 @@ pub fn cases() -> Vec<GrowthCase> {
     ]
 }
 
-fn name(index: usize) -> String {
+pub(crate) fn name(index: usize) -> String {
     format!("n{index:06}")
 }
 
@@ -80,15 +80,15 @@ fn long(count: usize, bytes: usize) -> String {
 }
 
 /// Returns a list of `count + 1` items, so that it is not empty in the seed.
-fn list(count: usize, item: impl Fn(usize) -> Value) -> Value {
+pub(crate) fn list(count: usize, item: impl Fn(usize) -> Value) -> Value {
     (0..=count).map(item).collect()
 }
 
-fn containers(count: usize) -> Value {
+pub(crate) fn containers(count: usize) -> Value {
     list(count, |index| json!({"name": name(index), "image": "web"}))
 }
 
-fn pod(spec: Value) -> Value {
+pub(crate) fn pod(spec: Value) -> Value {
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "$NAME"}, "spec": spec})
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use api_kinds::kinds;
 use dev_growth::cases::{self, GrowthCase};
 use dev_growth::cluster::TestCluster;
+use dev_growth::fan_out::{self, FanOutSearch, Product, Scale, Work};
 use dev_growth::measure::{Cost, MAX_INPUT_BYTES, Metric, find_growth};
 use dev_growth::operations::{self, Operation};
 use dev_growth::{allocations, products, search};
@@ -175,6 +176,48 @@ fn every_field_has_linear_cost() {
         .collect();
     eprintln!("{} cases are selected", cases.len());
     assert_linear(&cases, &sizes);
+}
+
+#[test]
+fn size_times_number_of_objects_is_counted_or_absent() {
+    let mut search = FanOutSearch::new(Scale { elements: 150, objects: 16 });
+    let mut failures = Vec::new();
+    for (case, expected) in fan_out::cases() {
+        let (actual, errors) = search.measure(&case);
+        if actual != expected || !errors.is_empty() {
+            failures.push(format!("{}: expected {expected:?}, found {actual:?}: {errors:?}", case.name));
+        }
+    }
+    assert!(failures.is_empty(), "\n{}", failures.join("\n"));
+}
+
+#[test]
+fn a_product_without_steps_is_found() {
+    let scale = Scale { elements: 100, objects: 20 };
+    let work =
+        |steps, allocations, seconds| Work { steps, allocations, cpu_time: Duration::from_secs(seconds) };
+    for (among_many, expected) in [
+        (work(600, 1400, 2), Product::None),
+        (work(2500, 3000, 9), Product::Counted),
+        (work(500, 3000, 1), Product::Uncounted),
+        (work(500, 1000, 9), Product::Uncounted),
+    ] {
+        assert_eq!(fan_out::classify(work(500, 1000, 1), among_many, scale), expected, "{among_many:?}");
+    }
+}
+
+#[test]
+#[ignore = "takes hours; see CONTRIBUTING.md"]
+fn no_field_has_an_uncounted_product_with_the_number_of_objects() {
+    let filter = std::env::var("ROADSTEAD_GROWTH_FILTER").unwrap_or_default();
+    let written = fan_out::cases().into_iter().map(|(case, _)| case);
+    let selected = written.chain(cases::generate().collections).filter(|case| case.name.contains(&filter));
+
+    let mut search = FanOutSearch::new(Scale { elements: 900, objects: 200 });
+    let results: Vec<_> = selected.map(|case| (search.measure(&case).0, case.name)).collect();
+    assert!(!results.is_empty(), "no case is selected");
+    let uncounted: Vec<_> = results.iter().filter(|(product, _)| *product == Product::Uncounted).collect();
+    assert!(uncounted.is_empty(), "no limit can interrupt these products: {uncounted:#?}");
 }
 
 fn assert_linear(cases: &[(GrowthCase, Vec<Operation>)], sizes: &[usize]) {

@@ -8,7 +8,7 @@
 
 use std::collections::HashSet;
 
-use api_machinery::{Document, Gvk, Gvr, LabelRequirement, LabelSelector, LabelSet, Status};
+use api_machinery::{Document, Gvk, Gvr, LabelRequirement, LabelSelector, LabelSet, Status, steps};
 use serde_json::Value;
 
 use crate::attributes::{AdmissionAttributes, AdmissionOperation};
@@ -105,6 +105,8 @@ impl MatchRule {
     }
 
     fn matches_except_version(&self, attributes: &AdmissionAttributes<'_>, gvr: &Gvr) -> bool {
+        steps::charge(1 + self.groups.len() + self.resources.len() + self.names.len());
+
         let in_namespace = *gvr != NAMESPACES && !attributes.effective_namespace().is_empty();
         (self.scope == RuleScope::All || in_namespace == (self.scope == RuleScope::Namespaced))
             && matches_any(&self.operations, attributes.operation.as_str())

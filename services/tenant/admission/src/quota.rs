@@ -13,7 +13,7 @@ use api_helpers::{
     ContainerRole, DEVICE_CLASS_RESOURCE_PREFIX, EXTENDED_RESOURCE_CLAIM_ANNOTATION, PodView, QosClass,
     ResourceSum, is_extended_resource, is_pod_level_resource, parse_amounts,
 };
-use api_machinery::{Document, Gvr, Object, Quantity, Status};
+use api_machinery::{Document, Gvr, Object, Quantity, Status, steps};
 use async_trait::async_trait;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
@@ -503,6 +503,7 @@ fn in_scope(spec: &Value, new: &Document, group_resource: &str) -> bool {
     // A quota can repeat a scope any number of times, and these scopes look at the whole pod.
     let mut results = BTreeMap::new();
     let mut matches = |scope: &str, operator: &str, values: &[&str]| {
+        steps::charge(1 + values.len());
         let evaluate = || scope_matches(scope, operator, values, new, group_resource);
         match scope {
             "PriorityClass" | "VolumeAttributesClass" => evaluate(),

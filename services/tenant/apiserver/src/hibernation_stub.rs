@@ -23,7 +23,7 @@ use crate::codec::encode;
 use crate::codec::negotiate::Accept;
 use crate::control_plane::{ControlPlane, StartError, serving_identity, serving_tls};
 use crate::handlers::non_resource;
-use crate::pipeline::impersonated_action;
+use crate::pipeline::{impersonated_action, limit_impersonation};
 use crate::request::info::RequestInfo;
 use crate::request::query::QueryParams;
 use crate::transport::body::{Request, Response};
@@ -105,8 +105,8 @@ impl ControlPlane {
             let query = QueryParams::parse(request.uri().query());
             impersonated_action(self, &RequestInfo::parse(request.method(), request.uri().path(), &query))
         };
-        !credentials.is_empty()
-            && self.authenticator.authenticate(&credentials, &*self.authorizer, action).is_ok()
+        let authenticate = || self.authenticator.authenticate(&credentials, &*self.authorizer, action);
+        !credentials.is_empty() && limit_impersonation(authenticate).is_ok()
     }
 
     fn cluster_info(&self) -> Option<String> {

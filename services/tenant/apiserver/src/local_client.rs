@@ -71,13 +71,16 @@ impl LocalClient {
         self.plane.budget.for_priority(priority).run(work).await
     }
 
-    fn authorize(
+    async fn authorize(
         &self,
         verb: &str,
         gvr: &Gvr,
         location: RequestTarget<'_>,
         fields: &FieldSelector,
     ) -> Result<(), Status> {
+        // A controller starts many requests in one poll, and each may have to scan large roles.
+        base_fair_cpu::yield_if_overdue().await;
+
         // As over HTTP, a list or watch that selects one name is authorized for that name.
         let name =
             if location.name.is_empty() { fields.single_name().unwrap_or_default() } else { location.name };
@@ -167,7 +170,7 @@ fn field_manager_for(user: &str) -> String {
 impl ApiClient for LocalClient {
     async fn get(&self, gvr: &Gvr, namespace: Option<&str>, name: &str) -> Result<Arc<Object>, Status> {
         let target = RequestTarget { namespace, name, ..RequestTarget::default() };
-        self.authorize("get", gvr, target, &FieldSelector::default())?;
+        self.authorize("get", gvr, target, &FieldSelector::default()).await?;
         if let Some(remote) = self.remote(gvr) {
             return remote.get(gvr, namespace, name).await;
         }
@@ -176,12 +179,8 @@ impl ApiClient for LocalClient {
 
     async fn list(&self, gvr: &Gvr, options: ListOptions) -> Result<ObjectList, Status> {
         let namespace = options.namespace.as_deref();
-        self.authorize(
-            "list",
-            gvr,
-            RequestTarget { namespace, ..RequestTarget::default() },
-            &options.fields,
-        )?;
+        self.authorize("list", gvr, RequestTarget { namespace, ..RequestTarget::default() }, &options.fields)
+            .await?;
         if let Some(remote) = self.remote(gvr) {
             return remote.list(gvr, &options).await;
         }
@@ -201,7 +200,8 @@ impl ApiClient for LocalClient {
             gvr,
             RequestTarget { namespace, ..RequestTarget::default() },
             &options.fields,
-        )?;
+        )
+        .await?;
 
         if let Some(remote) = self.remote(gvr) {
             return remote.watch(gvr, &options).await;
@@ -250,7 +250,8 @@ impl ApiClient for LocalClient {
                 gvr,
                 RequestTarget { namespace, ..RequestTarget::default() },
                 &FieldSelector::default(),
-            )?;
+            )
+            .await?;
 
             if review::GROUPS.contains(&&*gvr.group) {
                 let plane = &self.plane;
@@ -280,7 +281,8 @@ impl ApiClient for LocalClient {
             gvr,
             RequestTarget { namespace, name, subresource },
             &FieldSelector::default(),
-        )?;
+        )
+        .await?;
 
         let registry = self.plane.registry();
         if *subresource == "token" {
@@ -288,7 +290,8 @@ impl ApiClient for LocalClient {
             let now = self.plane.clock.now();
             let pki = self.plane.pki();
             let issuer = pki.issuer();
-            let issued = issue_token(registry.group().space(), issuer, namespace, name, object, now)?;
+            let issued =
+                issue_token(registry.group().space(), issuer, &self.user, namespace, name, object, now)?;
             return from_document(&issued);
         }
 
@@ -313,7 +316,7 @@ impl ApiClient for LocalClient {
         let name = object.name().to_owned();
         let namespace = (!namespace.is_empty()).then_some(namespace.as_str());
         let target = RequestTarget { namespace, name: &name, subresource: subresource.unwrap_or_default() };
-        self.authorize("update", gvr, target, &FieldSelector::default())?;
+        self.authorize("update", gvr, target, &FieldSelector::default()).await?;
 
         if let (Some("scale"), Some(namespace)) = (subresource, namespace)
             && let Some(remote) = self.remote(gvr)
@@ -358,7 +361,7 @@ impl ApiClient for LocalClient {
         patch: PatchRequest,
     ) -> Result<Arc<Object>, Status> {
         let target = RequestTarget { namespace, name, subresource: subresource.unwrap_or_default() };
-        self.authorize("patch", gvr, target, &FieldSelector::default())?;
+        self.authorize("patch", gvr, target, &FieldSelector::default()).await?;
         if subresource.is_none()
             && let Some(remote) = self.remote(gvr)
         {
@@ -400,7 +403,8 @@ impl ApiClient for LocalClient {
             gvr,
             RequestTarget { namespace, name, ..RequestTarget::default() },
             &FieldSelector::default(),
-        )?;
+        )
+        .await?;
         if let Some(remote) = self.remote(gvr) {
             return remote.delete(gvr, namespace, name, &options).await;
         }

@@ -7,11 +7,14 @@
 //! [`InformerCache::record_delete`]), before the watch delivers them. The controllers therefore do not need
 //! upstream's expectations. Revisions order the two sources: a late write response never overwrites a newer
 //! watch event.
+//!
+//! Reading the cache charges [`steps`], so a plan that reads it in a loop can be interrupted.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use api_machinery::{Document, LabelSelector, Object};
+use api_machinery::{Document, LabelSelector, Object, steps};
 use api_structural::CrdSchemas;
 use uuid::Uuid;
 
@@ -28,7 +31,7 @@ use crate::workloads::pods::{PodState, PodView};
 pub struct InformerCache {
     catalog: Arc<ResourceCatalog>,
     stores: Vec<ResourceStore>,
-    by_owner: HashMap<Uuid, BTreeMap<ObjectKey, Arc<Object>>>,
+    by_owner: HashMap<Uuid, BTreeSet<Dependent>>,
     pods_by_node: BTreeMap<Arc<str>, BTreeSet<PodName>>,
     orphan_pods: BTreeSet<PodName>,
     terminated_pods: usize,
@@ -43,6 +46,43 @@ pub struct InformerCache {
 
 /// Namespace and name.
 type PodName = (Arc<str>, Arc<str>);
+
+/// An object in the index by owner. It is ordered by its key.
+#[derive(Debug)]
+struct Dependent {
+    key: ObjectKey,
+    object: Arc<Object>,
+}
+
+impl Dependent {
+    /// Only the start of the name counts. A role can have a name of a megabyte, and thousands of owners.
+    fn sort_key(&self) -> (ResourceId, &str, &[u8]) {
+        const MAX_COMPARED_BYTES: usize = 256;
+        let name = self.key.name.as_bytes();
+        (self.key.resource, &self.key.namespace, &name[..name.len().min(MAX_COMPARED_BYTES)])
+    }
+}
+
+impl Ord for Dependent {
+    fn cmp(&self, other: &Dependent) -> Ordering {
+        let by_uid = || self.object.header.uid.cmp(&other.object.header.uid);
+        self.sort_key().cmp(&other.sort_key()).then_with(by_uid)
+    }
+}
+
+impl PartialOrd for Dependent {
+    fn partial_cmp(&self, other: &Dependent) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Dependent {
+    fn eq(&self, other: &Dependent) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Dependent {}
 
 #[derive(Debug, Default)]
 struct ResourceStore {
@@ -86,13 +126,14 @@ impl InformerCache {
         self.store(resource).observed_revision
     }
     pub fn get(&self, resource: ResourceId, namespace: &str, name: &str) -> Option<&Arc<Object>> {
+        steps::charge(steps::LARGE_STEP);
         self.store(resource).namespaces.get(namespace)?.get(name)
     }
     pub fn get_by_key(&self, key: &ObjectKey) -> Option<&Arc<Object>> {
         self.get(key.resource, &key.namespace, &key.name)
     }
     pub fn all(&self, resource: ResourceId) -> impl Iterator<Item = &Arc<Object>> {
-        self.store(resource).namespaces.values().flat_map(BTreeMap::values)
+        self.store(resource).namespaces.values().flat_map(BTreeMap::values).inspect(|_| steps::charge(1))
     }
     pub fn count(&self, resource: ResourceId) -> usize {
         self.store(resource).count
@@ -107,7 +148,8 @@ impl InformerCache {
         resource: ResourceId,
         namespace: &str,
     ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
-        self.store(resource).namespaces.get(namespace).into_iter().flat_map(BTreeMap::values)
+        let objects = self.store(resource).namespaces.get(namespace);
+        objects.into_iter().flat_map(BTreeMap::values).inspect(|_| steps::charge(1))
     }
     pub fn select<'a>(
         &'a self,
@@ -131,7 +173,10 @@ impl InformerCache {
     }
     /// Returns all objects that have `owner` in their owner references.
     pub fn owned_by(&self, owner: &Uuid) -> impl Iterator<Item = (&ObjectKey, &Arc<Object>)> {
-        self.by_owner.get(owner).into_iter().flatten()
+        self.by_owner.get(owner).into_iter().flatten().map(|Dependent { key, object }| {
+            steps::charge(1 + object.header.owners.len());
+            (key, object)
+        })
     }
     /// Returns the objects of one resource that `owner` controls. Only `namespace` is searched, because
     /// objects in other namespaces could also refer to its UID.
@@ -174,7 +219,7 @@ impl InformerCache {
         }
         Some(document)
     }
-    /// Returns the workloads or disruption budgets of one resource whose selector matches `object`.
+    /// Returns the workloads or disruption budgets of one resource whose selector may match `object`.
     pub fn selecting<'a>(
         &'a self,
         resource: ResourceId,
@@ -182,7 +227,7 @@ impl InformerCache {
     ) -> impl Iterator<Item = &'a Arc<Object>> {
         let candidates = self.in_namespace(resource, object.header.namespace.as_deref().unwrap_or_default());
         candidates.filter(|candidate| {
-            self.selector(candidate).is_some_and(|selector| selector.matches(&object.header.labels))
+            self.selector(candidate).is_some_and(|selector| selector.may_match(&object.header.labels))
         })
     }
     /// Returns true if the object is being deleted, including by a controller's delete that the watch has not
@@ -328,7 +373,8 @@ impl InformerCache {
         let object = outline.as_ref().unwrap_or(object);
         for owner in &object.header.owners {
             if let Ok(uid) = Uuid::parse_str(&owner.uid) {
-                self.by_owner.entry(uid).or_default().insert(key.clone(), object.clone());
+                let dependent = Dependent { key: key.clone(), object: object.clone() };
+                self.by_owner.entry(uid).or_default().insert(dependent);
             }
         }
 
@@ -378,9 +424,9 @@ impl InformerCache {
 
         for owner in &object.header.owners {
             let Ok(uid) = Uuid::parse_str(&owner.uid) else { continue };
-            if let Some(keys) = self.by_owner.get_mut(&uid) {
-                keys.remove(&key);
-                if keys.is_empty() {
+            if let Some(dependents) = self.by_owner.get_mut(&uid) {
+                dependents.remove(&Dependent { key: key.clone(), object: object.clone() });
+                if dependents.is_empty() {
                     self.by_owner.remove(&uid);
                 }
             }
@@ -554,5 +600,19 @@ mod tests {
         cache.record_write(PODS, &pod("a", 2, 7, "", 9));
         assert!(cache.observe_deletion(PODS, &pod("a", 1, 6, "", 9)).is_none());
         assert_eq!(names(&cache), ["a@7"]);
+    }
+
+    #[test]
+    fn dependents_whose_long_names_start_alike_stay_apart() {
+        let mut cache = InformerCache::new(Arc::new(ResourceCatalog::well_known()));
+        let prefix = "a".repeat(1000);
+        let [first, second] = [1, 2].map(|uid| pod(&format!("{prefix}{uid}"), uid, 5, "", 9));
+        cache.observe(PODS, &first);
+        cache.observe(PODS, &second);
+        cache.observe_deletion(PODS, &first);
+
+        let owner = Uuid::from_bytes([9; 16]);
+        let remaining: Vec<Uuid> = cache.owned_by(&owner).map(|(_, pod)| pod.header.uid).collect();
+        assert_eq!(remaining, [second.header.uid]);
     }
 }

@@ -5,9 +5,10 @@
 //! objects with owners or finalizers. The hundreds of default objects of a new cluster therefore use no
 //! memory here.
 
-use std::sync::{Arc, LazyLock};
+use std::collections::HashMap;
+use std::sync::{Arc, LazyLock, OnceLock};
 
-use api_machinery::{Gvk, Gvr, Object};
+use api_machinery::{Gvk, Gvr, Object, steps};
 
 use crate::cluster::defaults::NETWORK_CONFIG_MAP;
 use crate::cluster::system::{AUTHENTICATION_CONFIG_MAP, TOKEN_TRACKING_CONFIG_MAP};
@@ -55,6 +56,8 @@ impl WatchedResource {
 #[derive(Debug, Clone)]
 pub struct ResourceCatalog {
     resources: Arc<Vec<WatchedResource>>,
+    /// The served resources by group and kind, with an empty version. It is built on first use.
+    kinds: Arc<OnceLock<HashMap<Gvk, ResourceId>>>,
 }
 
 macro_rules! known {
@@ -165,7 +168,7 @@ fn contains(haystack: &[u8], needle: &[u8]) -> bool {
 impl ResourceCatalog {
     /// Returns a catalog with only the resources that controllers refer to by name.
     pub fn well_known() -> ResourceCatalog {
-        ResourceCatalog { resources: Arc::new(known()) }
+        ResourceCatalog { resources: Arc::new(known()), kinds: Arc::default() }
     }
 
     /// Returns a catalog of all built-in resources that support list, watch and delete, each in its storage
@@ -194,7 +197,7 @@ impl ResourceCatalog {
         // Events are the only resource that upstream's garbage collector ignores. They expire on their own.
         let is_event = gvr.resource == "events" && matches!(&*gvr.group, "" | "events.k8s.io");
         if !is_event && !self.resources.iter().any(is_same_resource) {
-            Arc::make_mut(&mut self.resources).push(WatchedResource {
+            self.resources_mut().push(WatchedResource {
                 gvr,
                 gvk,
                 namespaced,
@@ -232,7 +235,7 @@ impl ResourceCatalog {
         let Some(index) = self.resources.iter().position(is_same_resource) else {
             // Ignore the resource if no `u16` ID is left.
             let id = ResourceId(u16::try_from(self.resources.len()).ok()?);
-            Arc::make_mut(&mut self.resources).push(entry);
+            self.resources_mut().push(entry);
             return Some(id);
         };
 
@@ -243,7 +246,7 @@ impl ResourceCatalog {
             return None;
         }
 
-        Arc::make_mut(&mut self.resources)[index] = entry;
+        self.resources_mut()[index] = entry;
         u16::try_from(index).ok().map(ResourceId)
     }
 
@@ -260,13 +263,20 @@ impl ResourceCatalog {
                 && existing.gvr.resource == plural
                 && existing.gvr.group == group
         })?;
-        Arc::make_mut(&mut self.resources)[index].removed = true;
+        self.resources_mut()[index].removed = true;
         u16::try_from(index).ok().map(ResourceId)
     }
 
     pub fn get(&self, id: ResourceId) -> &WatchedResource {
+        steps::charge(1);
         &self.resources[usize::from(id.0)]
     }
+
+    fn resources_mut(&mut self) -> &mut Vec<WatchedResource> {
+        self.kinds = Arc::default();
+        Arc::make_mut(&mut self.resources)
+    }
+
     /// Returns the IDs of all served resources.
     pub fn ids(&self) -> impl Iterator<Item = ResourceId> + use<'_> {
         let served = self.resources.iter().enumerate().filter(|(_, existing)| !existing.removed);
@@ -287,11 +297,15 @@ impl ResourceCatalog {
     /// Looks up a resource by group and kind. The version is ignored, because owner references outlive API
     /// versions.
     pub fn by_kind(&self, api_version: &str, kind: &str) -> Option<ResourceId> {
-        let gvk = Gvk::parse(api_version, kind)?;
-        self.ids().find(|id| {
-            let existing = &self.get(*id).gvk;
-            existing.group == gvk.group && existing.kind == gvk.kind
-        })
+        let without_version = |gvk: Gvk| Gvk { version: "".into(), ..gvk };
+        let kinds = self.kinds.get_or_init(|| {
+            let mut kinds = HashMap::new();
+            for id in self.ids() {
+                kinds.entry(without_version(self.get(id).gvk.clone())).or_insert(id);
+            }
+            kinds
+        });
+        kinds.get(&without_version(Gvk::parse(api_version, kind)?)).copied()
     }
     pub(crate) fn should_cache(&self, id: ResourceId, object: &Object) -> bool {
         (self.get(id).cache_filter)(object)

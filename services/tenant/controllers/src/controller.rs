@@ -97,6 +97,9 @@ pub trait Controller: Send {
     /// The resources that it watches. `plan` is not called until all of them have been listed.
     fn resources(&self) -> &'static [ResourceId];
     /// Calls `enqueue` for each key that must be reconciled after `change`.
+    ///
+    /// It may parse the changed object, but must do only a little work for each other object. If it exceeds the time
+    /// limit of a plan, its state is incomplete, and all controllers of the cluster restart.
     fn keys_for_event(
         &mut self,
         cache: &InformerCache,
@@ -104,7 +107,15 @@ pub trait Controller: Send {
         now: ClockReading,
         enqueue: &mut dyn FnMut(ObjectKey),
     );
+    /// Called after `keys_for_event`. Returns a resource whose cached objects the controller must receive again, as
+    /// added objects and before its next plan.
+    fn take_replay_request(&mut self) -> Option<ResourceId> {
+        None
+    }
     /// Returns the actions that bring the object at `key` to its desired state. Performs no I/O.
+    ///
+    /// A call that takes too long is interrupted where it reads the cache or charges other
+    /// [steps](api_machinery::steps). The controller's state must be valid at those points.
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan;
     /// Receives the result of an action in the last plan. The key is reconciled again afterward.
     fn on_result(&mut self, _key: &ObjectKey, _result: &ActionResult) {}

@@ -64,7 +64,7 @@ fn all_controllers(config: &ControllerManagerConfig) -> Vec<Box<dyn Controller>>
         Box::new(workloads::ttl::TtlAfterFinishedController),
         Box::new(policies::budgets::DisruptionController::default()),
         Box::new(policies::quotas::ResourceQuotaController::default()),
-        Box::new(policies::roles::ClusterRoleAggregationController),
+        Box::new(policies::roles::ClusterRoleAggregationController::default()),
         Box::new(policies::types::PolicyStatusController),
         Box::new(endpoints::slices::EndpointSliceController::default()),
         Box::new(endpoints::legacy::EndpointsController::default()),

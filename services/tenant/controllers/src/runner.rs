@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{Document, Gvr, Object, Quantity, Status, StatusReason};
+use api_machinery::{Document, Gvr, Object, Quantity, Status, StatusReason, steps};
 use api_reconcile::{
-    ActionWithEvents, DeleteRequest, EventText, InvolvedObject, PatchKind, ReconcileAction, ReviewSubject,
-    SlowStartBatch,
+    ActionWithEvents, DeleteRequest, EventText, InvolvedObject, MAX_PLAN_CPU_TIME, PatchKind,
+    ReconcileAction, ReviewSubject, SlowStartBatch,
 };
+use base_fair_cpu::{work_limit, yield_if_overdue};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use futures::StreamExt;
@@ -42,8 +43,10 @@ pub struct SignProfile {
     pub usages: Vec<String>,
     /// From `spec.expirationSeconds`; the signer caps it.
     pub lifetime: Option<Duration>,
-    /// The credential from which the certificate is derived, as the API server recorded it in `spec.extra`.
-    pub origin: Option<String>,
+    /// The credentials from which the certificate is derived, as the API server recorded them in `spec.extra`.
+    pub origins: Vec<String>,
+    /// From `spec.username`.
+    pub requester: String,
 }
 
 /// An error from [`CertificateSigner::sign`].
@@ -462,14 +465,16 @@ impl PlanExecutor {
         let lifetime =
             object.get_i64("spec.expirationSeconds").and_then(|seconds| u64::try_from(seconds).ok());
 
+        let extra = object.get("spec.extra");
+        let origins = extra.and_then(|extra| extra[tenant_client::UserInfo::ORIGIN_KEY].as_array());
+        let origins = origins.into_iter().flatten().filter_map(|origin| origin.as_str().map(str::to_owned));
+
         let profile = SignProfile {
             signer_name: profile.to_owned(),
             usages: usages.collect(),
             lifetime: lifetime.map(Duration::from_secs),
-            origin: object
-                .get("spec.extra")
-                .and_then(|extra| extra[tenant_client::UserInfo::ORIGIN_KEY][0].as_str())
-                .map(str::to_owned),
+            origins: origins.collect(),
+            requester: object.get_str("spec.username").unwrap_or_default().to_owned(),
         };
 
         let signed = match request {
@@ -536,12 +541,22 @@ async fn count_quota_usage(
     let mut evaluator = QuotaEvaluator::new(jiff::Timestamp::from_second(now_s).unwrap_or_default());
     if gvr.group == "resource.k8s.io" && gvr.resource == "resourceclaims" && !objects.is_empty() {
         let classes = Gvr::new("resource.k8s.io", "v1", "deviceclasses");
-        evaluator.add_device_classes(&api.list(&classes, ListOptions::default()).await?.items);
-        evaluator.add_pods(&api.list(&Gvr::core("pods"), options).await?.items, &objects);
+        let classes = api.list(&classes, ListOptions::default()).await?.items;
+        let pods = api.list(&Gvr::core("pods"), options).await?.items;
+
+        yield_if_overdue().await;
+        let add = || {
+            evaluator.add_device_classes(&classes);
+            evaluator.add_pods(&pods, &objects);
+        };
+        steps::run_until(work_limit(MAX_PLAN_CPU_TIME), add)
+            .map_err(|cause| Status::too_large(format!("failed to count devices: {cause}")))?;
     }
     let mut used = BTreeMap::<String, Quantity>::new();
     let mut bytes = 0;
     for object in &objects {
+        // The cost of one object also depends on the number of the quota's scopes.
+        yield_if_overdue().await;
         let document = object.to_document().map_err(|cause| Status::internal(cause.to_string()))?;
         for (name, amount) in evaluator.usage(&spec, gvr, &document) {
             used.entry(name).and_modify(|sum| *sum = sum.plus(amount)).or_insert(amount);

@@ -3,16 +3,21 @@
 //! It applies watch events to the cache, enqueues the affected keys, starts the writes of the resulting
 //! plans, and processes their results. It owns all state, so there are no locks and the cache never changes
 //! during a call to `plan`. Writes for different keys run concurrently inside this task.
+//!
+//! A plan that takes too long is interrupted, and fails only for its own key (see [`PlanLimiter`]).
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use api_machinery::steps::{self, Interrupted};
 use api_machinery::{Gvk, Gvr, Object};
-use api_reconcile::{CONTROLLER_BACKOFF, NamedQueueStats, WorkQueue};
+use api_reconcile::{
+    CONTROLLER_BACKOFF, EventText, MAX_PLAN_CPU_TIME, NamedQueueStats, PlanLimiter, ReconcilePlan, WorkQueue,
+};
 use base_clock::SharedClock;
-use base_fair_cpu::offload;
+use base_fair_cpu::{offload, work_limit, yield_if_overdue};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, SelectAll, StreamExt};
 use futures::{FutureExt, Stream};
@@ -27,6 +32,7 @@ use crate::catalog::{self, ResourceCatalog, ResourceId, ResourceOrigin, res};
 use crate::cluster::definitions;
 use crate::cluster::endpoint::API_SERVER;
 use crate::controller::{ActionResult, ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
+use crate::convert;
 use crate::pending_work::{PendingWork, PendingWorkProbe, TimerKind};
 use crate::runner::{CertificateSigner, PlanJob, PlanOutcome};
 use crate::source::{ResourceWatcher, WatchTarget, WatcherEvent};
@@ -193,14 +199,21 @@ struct ControllerSlot {
 }
 
 impl ControllerSlot {
-    fn next_key(&mut self, now: Duration) -> Option<ObjectKey> {
+    /// Returns the next key to plan. `wait_until` returns the end of a slow key's pause.
+    fn next_key(
+        &mut self,
+        now: Duration,
+        wait_until: impl Fn(&ObjectKey) -> Option<Duration>,
+    ) -> Option<ObjectKey> {
         if !self.completed_reads.is_empty() || self.queue.processing_count() >= self.controller.workers() {
             return self.completed_reads.pop();
         }
         loop {
             let key = self.queue.pop(now)?;
-            let Some(until) = self.cooldowns.get(&key) else { return Some(key) };
-            self.queue.add_at(key.clone(), *until);
+            let Some(until) = self.cooldowns.get(&key).copied().max(wait_until(&key)) else {
+                return Some(key);
+            };
+            self.queue.add_at(key.clone(), until);
             self.queue.done(&key);
         }
     }
@@ -209,6 +222,8 @@ impl ControllerSlot {
 struct ControllerSupervisor {
     pending_work: Arc<PendingWorkProbe>,
     slots: Vec<ControllerSlot>,
+    /// Its keys include the index of their slot.
+    limiter: PlanLimiter<(usize, ObjectKey)>,
     /// For each resource, the indexes of the slots that watch it.
     subscribers: Vec<Vec<usize>>,
     builtin_list_permits: Arc<Semaphore>,
@@ -271,6 +286,7 @@ impl ControllerSupervisor {
         ControllerSupervisor {
             pending_work: config.pending_work,
             slots,
+            limiter: PlanLimiter::default(),
             subscribers,
             builtin_list_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_LISTS)),
             aggregated_list_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_LISTS)),
@@ -315,9 +331,7 @@ impl ControllerSupervisor {
             self.drain(&mut watchers).await;
             watchers.extend(self.new_watchers.drain(..));
 
-            let is_cpu_intensive =
-                self.slots.iter().any(|slot| slot.controller.is_cpu_intensive() && slot.queue.has_ready());
-            let wake_at = if is_cpu_intensive { offload(|| self.dispatch()).await } else { self.dispatch() };
+            let wake_at = self.dispatch().await;
 
             let now = self.clock.monotonic();
             if now.saturating_sub(last_yield_at) > TIME_SLICE {
@@ -337,11 +351,11 @@ impl ControllerSupervisor {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                Some(outcome) = self.jobs.next(), if !self.jobs.is_empty() => self.handle_outcome(outcome),
+                Some(outcome) = self.jobs.next(), if !self.jobs.is_empty() => self.handle_outcome(outcome).await,
                 () = self.recorder.next(), if !self.recorder.is_idle() => {}
                 discovered = wait_for(&mut self.discovery), if self.discovery.is_some() => {
                     self.discovery = None;
-                    self.apply_discovery(discovered);
+                    self.apply_discovery(discovered).await;
                 }
                 () = wait_for(&mut self.lease_write), if self.lease_write.is_some() => self.lease_write = None,
                 Some((id, event)) = watchers.next() => self.handle_watcher_event(id, event).await,
@@ -421,13 +435,13 @@ impl ControllerSupervisor {
         match event {
             WatcherEvent::Listed { revision, items } => {
                 for removed in self.cache.observe_list(id, revision, &items) {
-                    self.notify_controllers(id, ChangeKind::Deleted, &removed, Some(&removed));
+                    self.notify_controllers(id, ChangeKind::Deleted, &removed, Some(&removed)).await;
                 }
                 // A list of 150,000 pods takes seconds, which the cell would treat as a stall. Nothing is planned
                 // until the whole list is in the cache.
                 let mut yield_at = self.clock.monotonic() + TIME_SLICE;
                 for object in items {
-                    self.observe(id, &object);
+                    self.observe(id, &object).await;
                     if self.clock.monotonic() >= yield_at {
                         tokio::task::yield_now().await;
                         yield_at = self.clock.monotonic() + TIME_SLICE;
@@ -435,32 +449,32 @@ impl ControllerSupervisor {
                 }
             }
             WatcherEvent::Event(WatchEvent::Added(object) | WatchEvent::Modified(object)) => {
-                self.observe(id, &object)
+                self.observe(id, &object).await
             }
             WatcherEvent::Event(WatchEvent::Deleted(object)) => {
                 let old = self.cache.observe_deletion(id, &object);
-                self.notify_controllers(id, ChangeKind::Deleted, &object, old.as_ref());
+                self.notify_controllers(id, ChangeKind::Deleted, &object, old.as_ref()).await;
             }
             WatcherEvent::Event(WatchEvent::Bookmark(revision)) => self.cache.observe_bookmark(id, revision),
         }
 
         if self.aggregated.contains(&id) {
-            self.enforce_aggregated_limit(id);
+            self.enforce_aggregated_limit(id).await;
         }
     }
 
     /// Stops watching `latest` if too many objects from aggregated servers are cached. The next discovery
     /// adds it again.
-    fn enforce_aggregated_limit(&mut self, latest: ResourceId) {
+    async fn enforce_aggregated_limit(&mut self, latest: ResourceId) {
         let cached_count: usize = self.aggregated.iter().map(|id| self.cache.count(*id)).sum();
         if cached_count > MAX_AGGREGATED_OBJECTS {
             let gvr = self.catalog.get(latest).gvr.clone();
             tracing::warn!(resource = %gvr, "aggregated API server has too many objects; disabling garbage collection for this resource");
-            self.stop_watching(&gvr.resource, &gvr.group, ResourceOrigin::Aggregated);
+            self.stop_watching(&gvr.resource, &gvr.group, ResourceOrigin::Aggregated).await;
         }
     }
 
-    fn observe(&mut self, id: ResourceId, object: &Arc<Object>) {
+    async fn observe(&mut self, id: ResourceId, object: &Arc<Object>) {
         if let Some(old) = self.cache.observe(id, object) {
             // Several controllers parse a changed CRD, and the cached copy is much smaller.
             let outline =
@@ -468,7 +482,7 @@ impl ControllerSupervisor {
             let outline = outline.flatten();
             let object = outline.as_ref().unwrap_or(object);
             let kind = if old.is_some() { ChangeKind::Modified } else { ChangeKind::Added };
-            self.notify_controllers(id, kind, object, old.as_ref());
+            self.notify_controllers(id, kind, object, old.as_ref()).await;
         }
     }
 
@@ -480,15 +494,15 @@ impl ControllerSupervisor {
     }
 
     /// Stops watching the resource of a deleted CRD.
-    fn unwatch_crd(&mut self, definition: &Object) {
+    async fn unwatch_crd(&mut self, definition: &Object) {
         if let Some((plural, group)) = definition.header.name.split_once('.') {
-            self.stop_watching(plural, group, ResourceOrigin::Crd);
+            self.stop_watching(plural, group, ResourceOrigin::Crd).await;
         }
     }
 
     /// Starts watching the aggregated resources that support it, and stops watching those that are no longer
     /// served. The resources of a server whose discovery failed are kept.
-    fn apply_discovery(&mut self, aggregated: AggregatedApis) {
+    async fn apply_discovery(&mut self, aggregated: AggregatedApis) {
         let is_collectable = |resource: &AggregatedResource| {
             ["list", "watch", "delete"]
                 .iter()
@@ -504,16 +518,20 @@ impl ControllerSupervisor {
             .filter(|existing| existing.is_aggregated() && !failed.contains(&existing.gvr.api_version()))
             .map(|existing| existing.gvr.clone())
             .collect();
+
+        // A server can list thousands of resources, and each change copies the catalog.
         for gvr in existing {
+            yield_if_overdue().await;
             if !served
                 .iter()
                 .any(|resource| resource.gvr.group == gvr.group && resource.gvr.resource == gvr.resource)
             {
-                self.stop_watching(&gvr.resource, &gvr.group, ResourceOrigin::Aggregated);
+                self.stop_watching(&gvr.resource, &gvr.group, ResourceOrigin::Aggregated).await;
             }
         }
 
         for resource in served {
+            yield_if_overdue().await;
             self.start_watching(resource.gvr, resource.gvk, resource.namespaced, ResourceOrigin::Aggregated);
         }
 
@@ -555,13 +573,19 @@ impl ControllerSupervisor {
         self.new_watchers.push(ResourceWatcher::new(api, resource, id, list_permits));
     }
 
-    fn stop_watching(&mut self, plural: &str, group: &str, origin: ResourceOrigin) {
+    async fn stop_watching(&mut self, plural: &str, group: &str, origin: ResourceOrigin) {
         let mut catalog = ResourceCatalog::clone(&self.catalog);
         let Some(id) = catalog.unregister(plural, group, origin) else { return };
         self.catalog = Arc::new(catalog);
         self.aggregated.remove(&id);
         for removed in self.cache.remove_resource(id) {
-            self.notify_controllers(id, ChangeKind::Deleted, &removed, Some(&removed));
+            let change = ObjectChange {
+                resource: id,
+                kind: ChangeKind::Deleted,
+                object: &removed,
+                old: Some(&removed),
+            };
+            self.run_event_handlers(&change).await;
         }
         self.cache.set_catalog(self.catalog.clone());
         if let Some(stop_flag) = self.stop_flags.remove(&id) {
@@ -569,33 +593,65 @@ impl ControllerSupervisor {
         }
     }
 
-    fn notify_controllers(
+    async fn notify_controllers(
         &mut self,
         resource: ResourceId,
         kind: ChangeKind,
         object: &Arc<Object>,
         old: Option<&Arc<Object>>,
     ) {
-        let now = self.now();
-        let change = ObjectChange { resource, kind, object, old };
-        for slot_index in &self.subscribers[usize::from(resource.0)] {
-            let ControllerSlot { controller, queue, .. } = &mut self.slots[*slot_index];
-            controller.keys_for_event(&self.cache, &change, now, &mut |key| queue.add(key));
-        }
+        self.run_event_handlers(&ObjectChange { resource, kind, object, old }).await;
+
         if resource == res::DEFINITIONS {
             match kind {
-                ChangeKind::Deleted => self.unwatch_crd(object),
+                ChangeKind::Deleted => self.unwatch_crd(object).await,
                 ChangeKind::Added | ChangeKind::Modified => self.watch_crd(object),
             }
         }
         if resource == res::API_SERVICES && catalog::is_remote_api_service(object) {
-            self.discover_at = Some(now.mono);
+            self.discover_at = Some(self.clock.monotonic());
         }
+    }
+
+    /// Passes a change to the controllers that watch its resource, and then the objects that they ask for.
+    async fn run_event_handlers(&mut self, change: &ObjectChange<'_>) {
+        let resource_index = usize::from(change.resource.0);
+        for position in 0..self.subscribers[resource_index].len() {
+            let slot_index = self.subscribers[resource_index][position];
+            yield_if_overdue().await;
+            self.run_event_handler(slot_index, change);
+
+            let Some(resource) = self.slots[slot_index].controller.take_replay_request() else { continue };
+            let objects: Vec<Arc<Object>> = self.cache.all(resource).cloned().collect();
+            for object in &objects {
+                yield_if_overdue().await;
+                let added = ObjectChange { resource, kind: ChangeKind::Added, object, old: None };
+                self.run_event_handler(slot_index, &added);
+            }
+        }
+    }
+
+    /// Panics if the handler takes too long. The controller's indexes are then incomplete, so it must not plan again.
+    /// The host restarts a control loop that has panicked.
+    fn run_event_handler(&mut self, slot_index: usize, change: &ObjectChange<'_>) {
+        let now = self.now();
+        let ControllerSlot { controller, queue, .. } = &mut self.slots[slot_index];
+        let handle = || controller.keys_for_event(&self.cache, change, now, &mut |key| queue.add(key));
+        if steps::run_until(work_limit(MAX_PLAN_CPU_TIME), handle).is_ok() {
+            return;
+        }
+
+        let name = controller.name();
+        let kind = &self.catalog.get(change.resource).gvk.kind;
+        let message =
+            format!("{name}: a change of {kind} {:.253} is too expensive", change.object.header.name);
+        self.api(name).log_error("controller", &message);
+        panic!("{message}");
     }
 
     /// Plans every ready key, up to each controller's worker limit. Returns the time at which the next
     /// delayed key is due.
-    fn dispatch(&mut self) -> Option<Duration> {
+    async fn dispatch(&mut self) -> Option<Duration> {
         let now = self.now();
         let mut has_started_job = false;
         for slot_index in 0..self.slots.len() {
@@ -609,13 +665,23 @@ impl ControllerSupervisor {
             self.slots[slot_index].cooldowns.retain(|_, until| *until > now.mono);
             let mut spent = Duration::ZERO;
             while spent < TIME_SLICE {
-                let slot = &mut self.slots[slot_index];
-                let Some(key) = slot.next_key(now.mono) else { break };
+                let wait_until =
+                    |key: &ObjectKey| self.limiter.wait_until(&(slot_index, key.clone()), now.mono);
+                let Some(key) = self.slots[slot_index].next_key(now.mono, wait_until) else { break };
 
+                yield_if_overdue().await;
                 let started = self.clock.monotonic();
-                let plan = slot.controller.plan(&self.cache, &key, now);
+                let plan = self.plan_within_limit(slot_index, &key, now).await;
                 let plan_duration = self.clock.monotonic().saturating_sub(started);
                 spent += plan_duration;
+
+                let slot = &mut self.slots[slot_index];
+                let Ok(plan) = plan else {
+                    slot.queue.add(key.clone());
+                    slot.queue.done(&key);
+                    continue;
+                };
+
                 if plan_duration > SLOW_PLAN_THRESHOLD && self.cache.count(res::PODS) > COOLDOWN_POD_THRESHOLD
                 {
                     slot.cooldowns.insert(
@@ -676,7 +742,64 @@ impl ControllerSupervisor {
             .min()
     }
 
-    fn handle_outcome(&mut self, outcome: PlanOutcome) {
+    /// Plans one key, and reports it if that is too expensive.
+    async fn plan_within_limit(
+        &mut self,
+        slot_index: usize,
+        key: &ObjectKey,
+        now: ClockReading,
+    ) -> Result<ReconcilePlan, Interrupted> {
+        let id = (slot_index, key.clone());
+        let started = self.clock.monotonic();
+        let cpu_limit = self.limiter.cpu_limit(&id, started);
+        let is_long = self.limiter.is_slow(&id) || self.slots[slot_index].controller.is_cpu_intensive();
+        let result = if is_long {
+            offload(|| self.plan(slot_index, key, now, cpu_limit)).await
+        } else {
+            self.plan(slot_index, key, now, cpu_limit)
+        };
+
+        let ended = self.clock.monotonic();
+        if result.is_ok() {
+            self.limiter.record_success(&id, started, ended);
+        } else if self.limiter.record_interruption(id, cpu_limit, ended) {
+            self.report_expensive_plan(slot_index, key);
+        }
+        result
+    }
+
+    fn plan(
+        &mut self,
+        slot_index: usize,
+        key: &ObjectKey,
+        now: ClockReading,
+        cpu_limit: Duration,
+    ) -> Result<ReconcilePlan, Interrupted> {
+        steps::run_until(work_limit(cpu_limit), || {
+            self.slots[slot_index].controller.plan(&self.cache, key, now)
+        })
+    }
+
+    fn report_expensive_plan(&mut self, slot_index: usize, key: &ObjectKey) {
+        const REASON: &str = "it needs too much CPU time or memory; make it smaller, or let it select or refer to fewer \
+                              objects";
+        let name = self.slots[slot_index].controller.name();
+        let source = self.slots[slot_index].controller.event_source();
+        let path = format!("{}/{:.253}", key.namespace, key.name);
+        tracing::info!(controller = name, key = path, "plan is too expensive; will retry");
+
+        // Not every controller's own identity may create Events.
+        let api = self.api(CONTROLLER_MANAGER);
+        api.log_error("controller", &format!("{name}: failed to reconcile {path}: {REASON}"));
+        let Some(object) = self.cache.get_by_key(key) else { return };
+        let regarding = convert::involved_object(&self.catalog.get(key.resource).gvk, object);
+        let text =
+            EventText::warning("PlanTooExpensive", format!("failed to reconcile this object: {REASON}"));
+        let now = self.now();
+        self.recorder.record(&api, source, regarding, text, (now.wall, now.mono));
+    }
+
+    async fn handle_outcome(&mut self, outcome: PlanOutcome) {
         let now = self.now();
         for (id, deletion) in &outcome.deleted {
             let namespace = deletion.namespace.as_deref().unwrap_or_default();
@@ -685,7 +808,7 @@ impl ControllerSupervisor {
         for (id, object) in &outcome.written {
             if let Some(old) = self.cache.record_write(*id, object) {
                 let kind = if old.is_some() { ChangeKind::Modified } else { ChangeKind::Added };
-                self.notify_controllers(*id, kind, object, old.as_ref());
+                self.notify_controllers(*id, kind, object, old.as_ref()).await;
             }
         }
 

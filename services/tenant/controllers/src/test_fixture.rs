@@ -262,6 +262,12 @@ impl<C: Controller> ControllerFixture<C> {
                 },
             );
         }
+
+        if let Some(resource) = self.controller.take_replay_request() {
+            for object in self.cache.all(resource).cloned().collect::<Vec<_>>() {
+                self.notify(resource, ChangeKind::Added, &object, None);
+            }
+        }
     }
     fn gvr(&self, gvr: ResourceId) -> &Gvr {
         &self.catalog.get(gvr).gvr

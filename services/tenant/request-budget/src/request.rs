@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
-use api_machinery::Status;
+use api_machinery::{Status, steps};
 use base_memory::Reservation;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -31,6 +31,9 @@ const MIN_OFFLOADED_BYTES: usize = 4 << 20;
 
 /// Time after which a loop lets other tasks run.
 const TIME_SLICE: Duration = Duration::from_millis(1);
+
+/// The CPU time of one poll after which a request fails. A cell ends its process at 5 s by default.
+const MAX_POLL_CPU_TIME: Duration = Duration::from_secs(3);
 
 tokio::task_local! {
     static REQUEST: Arc<RequestState>;
@@ -64,7 +67,7 @@ impl AdmittedRequest {
     /// # Errors
     /// The error of `work`. `TooManyRequests` (429) if memory did not become available in time, and
     /// `RequestEntityTooLarge` (413) if a step needs more than half of the budget and the allocated memory
-    /// leaves no room for it.
+    /// leaves no room for it, or if a step computes for seconds without yielding.
     pub async fn run<T>(
         &self,
         mut work: impl Future<Output = Result<T, Status>> + Unpin,
@@ -74,6 +77,11 @@ impl AdmittedRequest {
         }
         let inline = poll_fn(|context| match self.0.is_offloaded.load(Ordering::Relaxed) {
             true => Poll::Ready(None),
+            // One task can run many requests, such as the creates of a ReplicaSet.
+            false if base_fair_cpu::is_poll_overdue() => {
+                context.waker().wake_by_ref();
+                Poll::Pending
+            }
             false => self.poll_work(&mut work, context).map(Some),
         });
         if let Some(result) = inline.await {
@@ -83,6 +91,7 @@ impl AdmittedRequest {
         let signal = Arc::new(WakeSignal(Notify::new()));
         let waker = Waker::from(signal.clone());
         loop {
+            base_fair_cpu::yield_if_overdue().await;
             let job = || self.poll_work(&mut work, &mut Context::from_waker(&waker));
             if let Poll::Ready(result) = base_fair_cpu::offload(job).await {
                 return result;
@@ -96,11 +105,16 @@ impl AdmittedRequest {
         work: &mut (impl Future<Output = Result<T, Status>> + Unpin),
         context: &mut Context<'_>,
     ) -> Poll<Result<T, Status>> {
-        match REQUEST.sync_scope(self.0.clone(), || Pin::new(work).poll(context)) {
-            Poll::Pending => {
+        let poll = || REQUEST.sync_scope(self.0.clone(), || Pin::new(work).poll(context));
+        match steps::run_until(base_fair_cpu::work_limit(MAX_POLL_CPU_TIME), poll) {
+            Ok(Poll::Pending) => {
                 self.0.rejection.lock().take().map_or(Poll::Pending, |status| Poll::Ready(Err(status)))
             }
-            ready => ready,
+            Ok(ready) => ready,
+            Err(steps::Interrupted) => Poll::Ready(Err(Status::too_large(
+                "the request needs too much CPU time or memory: make the object smaller, or use fewer or smaller \
+                 policies, quotas, limit ranges and roles",
+            ))),
         }
     }
 
@@ -318,5 +332,13 @@ mod tests {
         };
         let request = TenantShare::new().schedule(code_of(cluster().1.for_priority(Normal), steps));
         assert_eq!(tokio::spawn(request).await.unwrap(), 200);
+    }
+
+    #[tokio::test]
+    async fn request_that_computes_without_end_fails() {
+        let (_memory, cluster) = cluster();
+        let endless = async { (0..u64::MAX).for_each(|_| steps::charge(1)) };
+        assert_eq!(code_of(cluster.for_priority(Normal), endless).await, 413);
+        assert_eq!(code_of(cluster.for_priority(Normal), async { steps::charge(1000) }).await, 200);
     }
 }

@@ -13,8 +13,10 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_machinery::steps;
 use api_scheduling::{ClusterEvent, PluginSet, PodInfo, SchedulerConfiguration};
 use base_backoff::ExponentialBackoff;
+use base_fair_cpu::work_limit;
 
 pub(crate) type ObjectKey = (Arc<str>, Arc<str>);
 
@@ -25,6 +27,10 @@ const MAX_UNSCHEDULABLE_DURATION: Duration = Duration::from_secs(300);
 /// Maximum attempts per second that skip their backoff. Upstream has no limit, but it does not share its CPU
 /// with other tenants.
 const MAX_EARLY_ATTEMPTS_PER_SECOND: u32 = 200;
+
+/// The CPU time for the queueing hints of one event. A hint only saves an attempt, so pods that were not asked are
+/// requeued.
+const MAX_HINT_CPU_TIME: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(crate) struct SchedulingQueue {
@@ -229,15 +235,23 @@ impl SchedulingQueue {
             .parked
             .iter()
             .filter(|(rejected_by, _)| rejected_by.is_empty() || rejected_by.intersects(affected));
+        let mut unasked =
+            groups.flat_map(|(rejected_by, keys)| keys.iter().map(move |key| (rejected_by, key))).peekable();
         let mut woken = Vec::new();
-        for (rejected_by, keys) in groups {
-            for key in keys {
-                let Some(entry) = self.pods.get(key) else { continue };
-                let profile = configuration.profile(&entry.pod.scheduler);
-                if profile.is_some_and(|profile| rejected_by.should_requeue(&entry.pod, change, profile)) {
+        let ask = || {
+            while let Some(&(rejected_by, key)) = unasked.peek() {
+                steps::charge(steps::LARGE_STEP);
+                if let Some(entry) = self.pods.get(key)
+                    && let Some(profile) = configuration.profile(&entry.pod.scheduler)
+                    && rejected_by.should_requeue(&entry.pod, change, profile)
+                {
                     woken.push(key.clone());
                 }
+                unasked.next();
             }
+        };
+        if !self.parked.is_empty() && steps::run_until(work_limit(MAX_HINT_CPU_TIME), ask).is_err() {
+            woken.extend(unasked.map(|(_, key)| key.clone()));
         }
 
         for key in woken {
@@ -286,7 +300,8 @@ impl SchedulingQueue {
             self.ready.insert((Reverse(entry.pod.priority()), entry.arrival, key.clone()));
         }
     }
-    fn postpone(&mut self, key: &ObjectKey, due_time: Duration) {
+    /// Makes the pod wait until `due_time`.
+    pub fn postpone(&mut self, key: &ObjectKey, due_time: Duration) {
         self.dequeue(key);
         if let Some(entry) = self.pods.get_mut(key) {
             entry.state = QueueState::BackingOff(due_time);

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api_machinery::LabelSelector as Selector;
+use api_machinery::steps;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
 use crate::cluster::SchedulerCache;
@@ -55,6 +56,7 @@ impl DisruptionBudget {
         }
     }
     fn covers(&self, pod: &PodInfo) -> bool {
+        steps::charge(1 + self.disrupted.len());
         self.namespace == pod.namespace
             && !self.selector.is_everything()
             && self.selector.matches(&pod.labels)
@@ -301,7 +303,7 @@ impl PreemptionDryRun<'_> {
         }
 
         if self.has_inter_pod_constraints {
-            victims.iter().for_each(|other| self.counts.adjust(other, slot, 1, self.context.nodes));
+            victims.iter().for_each(|other| self.counts.simulate(other, slot, 1, self.context.nodes));
         }
 
         victims.sort_by_key(|other| other.importance());
@@ -321,13 +323,14 @@ impl PreemptionDryRun<'_> {
     fn add(&mut self, node: &mut NodeInfo, slot: usize, pod: &Arc<PodInfo>) {
         node.add(pod.clone());
         if self.has_inter_pod_constraints {
-            self.counts.adjust(pod, slot, 1, self.context.nodes);
+            self.counts.simulate(pod, slot, 1, self.context.nodes);
         }
     }
     fn remove(&mut self, node: &mut NodeInfo, slot: usize, pod: &Arc<PodInfo>) {
+        steps::charge(node.pods.len());
         node.remove(&pod.uid);
         if self.has_inter_pod_constraints {
-            self.counts.adjust(pod, slot, -1, self.context.nodes);
+            self.counts.simulate(pod, slot, -1, self.context.nodes);
         }
     }
     fn run_filters(&mut self, node: &NodeInfo, slot: usize) -> Result<(), Vec<Cow<'static, str>>> {

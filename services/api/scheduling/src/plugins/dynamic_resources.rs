@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use api_machinery::steps;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim, ResourceClaimConsumerReference};
 
@@ -69,6 +70,7 @@ pub(crate) fn resolve_claims<'a>(
     let pod_name = &pod.name;
 
     for reference in &pod.device_claims {
+        steps::charge(steps::LARGE_STEP);
         let name = reference
             .name()
             .ok_or_else(|| format!("pod \"{namespace}/{pod_name}\": ResourceClaim not created yet"))?;
@@ -183,6 +185,7 @@ impl<'a> ResourceClaimState<'a> {
 
     /// Filters the node and returns its score before normalization.
     pub fn filter_and_score(&mut self, node: &NodeProperties) -> Result<i64, AllocationFailure> {
+        steps::charge(steps::LARGE_STEP);
         if let Some(claim) = self.leftover {
             self.deallocation_candidate.get_or_insert_with(|| ClaimReservation {
                 claim: name_of(claim),

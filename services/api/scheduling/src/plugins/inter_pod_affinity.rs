@@ -4,6 +4,8 @@
 
 use std::collections::HashMap;
 
+use api_machinery::steps;
+
 use crate::change::ClusterEvent;
 use crate::cluster::NodeTable;
 use crate::counts::{CountQuery, NodeFilter, PodCounts};
@@ -120,6 +122,7 @@ impl InterPodAffinity {
     }
     #[inline]
     pub fn filter(&self, slot: usize, counts: &PodCounts) -> Result<(), StaticRejection> {
+        steps::charge(self.existing_anti_affinity.len());
         for query in &self.affinity {
             let domain = counts.domain(*query, slot);
             if domain == 0 || (counts.pods(*query).get(domain) == 0 && !self.starts_group) {
@@ -145,6 +148,7 @@ impl InterPodAffinity {
             return None;
         }
         let preference = |slot: &usize| -> i64 {
+            steps::charge(self.preferences.len());
             self.preferences
                 .iter()
                 .map(|(key, domain_counts)| domain_counts.get(counts.domain_of_key(*key, *slot)))

@@ -29,6 +29,8 @@ pub(crate) mod volume_zone;
 
 use std::borrow::Cow;
 
+use api_machinery::steps;
+
 use crate::change::ClusterEvent;
 use crate::cluster::NodeTable;
 use crate::devices::DeviceCache;
@@ -230,6 +232,7 @@ pub(crate) fn filter(
     context: &PluginContext<'_>,
     node: &NodeInfo,
 ) -> Result<(), (SchedulerPlugin, FilterRejection)> {
+    steps::charge(steps::LARGE_STEP);
     for (plugin, filter) in FILTERS {
         if context.profile.filters.contains(plugin) {
             filter(context, node).map_err(|rejection| (plugin, rejection))?;

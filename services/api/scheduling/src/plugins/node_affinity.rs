@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use api_machinery::{LabelRequirement, LabelSelector as Selector};
+use api_machinery::{LabelRequirement, LabelSelector as Selector, steps};
 use k8s_openapi::api::core::v1::{
     NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PodSpec,
 };
@@ -108,6 +108,7 @@ impl CompiledNodeTerm {
     }
     fn matches(&self, node: &NodeProperties) -> bool {
         // `matchFields` supports only `metadata.name`, with the operators `In` and `NotIn`.
+        steps::charge(1 + self.names.len());
         let matches_name = |name_requirement: &LabelRequirement| match name_requirement {
             LabelRequirement::In(_, names) => names.contains(&node.name),
             LabelRequirement::NotIn(_, names) => !names.contains(&node.name),

@@ -4,6 +4,8 @@
 
 use std::collections::{HashMap, HashSet};
 
+use api_machinery::steps;
+
 use crate::change::ClusterEvent;
 use crate::model::{HostPort, NodeInfo, PodInfo};
 use crate::plugins::{FilterRejection, FilterResult, PluginContext};
@@ -38,6 +40,7 @@ fn any_conflict(requested: &[HostPort], used: &[HostPort]) -> bool {
 /// Compares two lists that have the same port number throughout. Both can have thousands of addresses.
 fn any_shared_address(requested: &[HostPort], used: &[HostPort]) -> bool {
     const WILDCARDS: [&str; 2] = ["0.0.0.0", "::"];
+    steps::charge(requested.len() + used.len());
     let mut addresses: HashMap<&str, HashSet<&str>> = HashMap::new();
     for port in requested {
         addresses.entry(port.protocol.as_str()).or_default().insert(port.ip.as_str());

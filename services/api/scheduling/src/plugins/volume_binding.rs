@@ -8,6 +8,8 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 
+use api_machinery::steps;
+
 use crate::change::ClusterEvent;
 use crate::model::{NodeInfo, NodeProperties, PodInfo};
 use crate::plugins::{FilterRejection, FilterResult, PluginContext};
@@ -90,8 +92,10 @@ impl<'a> PodVolumes<'a> {
             }
         }
 
-        let is_pod_claim =
-            |(name, _): &(NamespacedName, String)| claims.iter().any(|(claim_name, _)| claim_name == name);
+        let is_pod_claim = |(name, _): &(NamespacedName, String)| {
+            steps::charge(claims.len());
+            claims.iter().any(|(claim_name, _)| claim_name == name)
+        };
         let candidates = storage
             .volumes
             .iter()
@@ -178,6 +182,7 @@ fn find_matching_volume<'a>(
 ) -> Option<&'a str> {
     let mut best: Option<(i64, &str)> = None;
     for (volume_name, volume) in volumes.candidates.iter().copied() {
+        steps::charge(1 + chosen_volumes.len());
         let is_prebound = match &volume.claim {
             Some((other, uid)) if other == name && (uid.is_empty() || *uid == claim.uid) => true,
             Some(_) => continue,
@@ -232,6 +237,7 @@ fn can_provision(
     let reports_capacity =
         storage.drivers.get(&class.provisioner).is_some_and(|driver| driver.reports_capacity);
     let has_capacity = || {
+        steps::charge(storage.capacities.len());
         storage.capacities.values().any(|capacity| {
             capacity.class == claim.class
                 && capacity.max_volume_size.is_some_and(|max| max >= claim.size)

@@ -4,6 +4,8 @@
 
 use std::sync::Arc;
 
+use api_machinery::steps;
+
 use crate::change::ClusterEvent;
 use crate::model::{InlineDisk, NodeInfo, PodInfo};
 use crate::plugins::{FilterRejection, FilterResult, PluginContext, volume_binding};
@@ -31,6 +33,7 @@ fn is_used_elsewhere(context: &PluginContext<'_>, node: &NodeInfo) -> bool {
     let cached_node = context.nodes.slot(&node.name).and_then(|slot| context.nodes.get(slot));
     volumes.claims.iter().filter(|(_, claim)| is_read_write_once_pod(claim)).any(|((namespace, name), _)| {
         let uses_claim = |pod: &&Arc<PodInfo>| {
+            steps::charge(1 + pod.requirements.claims.len());
             pod.namespace == *namespace && pod.requirements.claims.iter().any(|claim| claim.name == *name)
         };
         let cached = cached_node.map_or(0, |cached| cached.pods.iter().filter(uses_claim).count());
@@ -57,7 +60,10 @@ fn any_conflict(requested: &[InlineDisk], used: &[InlineDisk]) -> bool {
     used.iter().any(|used| {
         let candidates = &requested[requested.partition_point(|requested| requested.id < used.id)..];
         let mut candidates = candidates.iter().take_while(|requested| requested.id == used.id);
-        candidates.any(|requested| !(requested.read_only && used.read_only))
+        candidates.any(|requested| {
+            steps::charge(1);
+            !(requested.read_only && used.read_only)
+        })
     })
 }
 

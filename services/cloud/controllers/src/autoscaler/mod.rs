@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{FieldSelector, Object};
+use api_machinery::{FieldSelector, Object, steps};
 use api_reconcile::{EventText, InvolvedObject};
 use api_scheduling::PodInfo;
 use base_ids::NodePoolId;
@@ -48,6 +48,13 @@ const BATCH_DELAY: Duration = Duration::from_millis(40);
 
 /// The pause after a plan, as a multiple of its duration. A busy cluster spends at most a fifth of a core on plans.
 const PAUSE_FACTOR: u32 = 4;
+
+/// The CPU time after which a plan fails. The simulation's own limit normally ends it after a second, but does not
+/// count the size of selectors. A cell ends its process at 5 s by default.
+const MAX_PLAN_CPU_TIME: Duration = Duration::from_secs(3);
+
+/// The pause after a plan that has failed.
+const FAILED_PLAN_PAUSE: Duration = Duration::from_secs(60);
 
 /// Interval between plans while something waits that no watch reports, such as the end of a backoff.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -106,6 +113,7 @@ async fn watch_and_scale(context: &CloudContext) {
 
     loop {
         tokio::task::consume_budget().await;
+        base_fair_cpu::yield_if_overdue().await;
         let is_enabled = has_autoscaled_pool(&desired.borrow());
         if !is_enabled {
             return;
@@ -229,9 +237,24 @@ impl Autoscaler {
         };
         let (plan, duration) = base_fair_cpu::offload(|| {
             let started = context.clock.monotonic();
-            (plan(&inputs), context.clock.monotonic().saturating_sub(started))
+            let plan = steps::run_until(base_fair_cpu::work_limit(MAX_PLAN_CPU_TIME), || plan(&inputs));
+            (plan, context.clock.monotonic().saturating_sub(started))
         })
         .await;
+
+        let Ok(plan) = plan else {
+            let message = "failed to plan the size of this pool: it needs too much CPU time or memory; use fewer or \
+                           smaller affinity terms in pods and DaemonSets, and smaller selectors in disruption budgets";
+            for spec in &specs {
+                let text = EventText::warning("PlanTooExpensive", message);
+                context.record_event(COMPONENT, machines::pool_reference(spec), text);
+            }
+
+            // A node may have been needed in the meantime.
+            self.unneeded_since.clear();
+            self.paused_until = context.clock.monotonic() + FAILED_PLAN_PAUSE;
+            return Some(self.paused_until);
+        };
         self.paused_until = context.clock.monotonic() + duration * PAUSE_FACTOR;
 
         if local_volumes.is_some() {

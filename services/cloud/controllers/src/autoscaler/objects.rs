@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api_machinery::{Gvk, Gvr, LabelSelector, Object};
+use api_machinery::{Gvk, Gvr, LabelSelector, Object, steps};
 use api_scheduling::{NodeProperties, OwnerSelectors, PodInfo, SchedulerCache};
 use base_clock::Timestamp;
 use k8s_openapi::api::apps::v1::DaemonSet;
@@ -186,6 +186,7 @@ impl ClusterObjects {
                 }
                 for batch in items.chunks(LIST_BATCH_SIZE) {
                     for object in batch {
+                        base_fair_cpu::yield_if_overdue().await;
                         self.store(kind, object, true);
                     }
                     tokio::task::yield_now().await;
@@ -258,6 +259,7 @@ impl ClusterObjects {
         self.parsed::<StorageClass>(WatchedKind::Classes).for_each(|class| storage.update_class(&class));
         self.parsed::<CSINode>(WatchedKind::CsiNodes).for_each(|node| storage.update_csi_node(&node));
         for pod in self.pods.values().filter(|pod| pod.state == PodState::Assigned) {
+            steps::charge(1);
             cache.add_pod(pod.info.clone());
         }
         cache

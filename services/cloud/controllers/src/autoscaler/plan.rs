@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_machinery::steps;
 use api_scheduling::{NodeProperties, PodInfo, ResourceAmounts};
 
 use super::objects::{
@@ -124,6 +125,7 @@ pub(super) fn plan(inputs: &AutoscalerInputs<'_>) -> AutoscalerPlan {
     let stages: BTreeMap<&str, &MachineStage> =
         inputs.machines.iter().map(|machine| (machine.name.as_str(), &machine.stage)).collect();
     for node in objects.nodes.values().filter(|_| needs_cache) {
+        steps::charge(steps::LARGE_STEP);
         let mut properties = node.properties.clone();
         match stages.get(properties.name.as_str()) {
             Some(MachineStage::Starting(_)) => continue,
@@ -411,6 +413,7 @@ impl<'a> RemovalFinder<'a> {
         }
 
         candidate.pods.iter().find_map(|pod| {
+            steps::charge(self.budgets.len());
             let info = &pod.info;
             let mut budgets = self
                 .budgets

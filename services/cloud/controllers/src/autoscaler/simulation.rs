@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use api_machinery::steps;
 use api_scheduling::{
     NodeInfo, NodeProperties, PodInfo, ResourceAmounts, SchedulerCache, SchedulerProfile, VolumeWrite,
     check_daemon_eligibility, schedule_pod,
@@ -91,6 +92,8 @@ impl<'a> Simulation<'a> {
     /// Adds a pod to `only_node`, or to any node, if it fits.
     pub(super) fn assume(&mut self, pod: &PodInfo, only_node: Option<&str>) -> Option<AssumedPod> {
         // The scheduler tries a nominated node first.
+        steps::checkpoint();
+
         let nominated = only_node.unwrap_or_default().to_owned();
         let mut pod = PodInfo { node: String::new(), nominated, ..pod.clone() };
         let result = schedule_pod(&pod, &mut self.cache, &self.profile, 0);
@@ -192,6 +195,7 @@ impl<'a> Simulation<'a> {
     ) -> (NodeInfo, Vec<Arc<PodInfo>>) {
         let mut node = NodeInfo { properties: Arc::new(properties), ..NodeInfo::default() };
         let exists = |daemon: &PodInfo| {
+            steps::charge(steps::LARGE_STEP + assigned.len());
             assigned.iter().any(|pod| pod.namespace == daemon.namespace && pod.owner == daemon.owner)
         };
         let missing = self.daemons.iter().filter(|daemon| is_eligible(daemon, &node) && !exists(daemon));
@@ -228,6 +232,7 @@ fn is_eligible(pod: &PodInfo, node: &NodeInfo) -> bool {
 fn has_room(node: &NodeInfo, requests: &ResourceAmounts) -> bool {
     let used = &node.requested;
     let total = &node.allocatable;
+    steps::charge(1 + requests.others.len());
     let fits = |request: i64, used: i64, total: i64| request == 0 || request <= total.saturating_sub(used);
     let amount = |amounts: &BTreeMap<String, i64>, name: &str| amounts.get(name).copied().unwrap_or(0);
     (node.pods.len() as i64) < total.pods

@@ -238,6 +238,7 @@ impl VolumeController {
         self.observe_nodes();
         loop {
             tokio::task::consume_budget().await;
+            base_fair_cpu::yield_if_overdue().await;
             let now = self.context.clock.monotonic();
             let is_indexed =
                 self.inventory.nodes.is_some() && self.volumes.is_some() && self.attachments.is_some();
@@ -255,7 +256,7 @@ impl VolumeController {
             tokio::select! {
                 biased;
                 Ok(()) = changes.changed() => self.observe_nodes(),
-                Some((resource, update)) = watches.next() => self.handle_update(&resource, update),
+                Some((resource, update)) = watches.next() => self.handle_update(&resource, update).await,
                 () = due => self.run_next_job().await,
             }
 
@@ -316,7 +317,7 @@ impl VolumeController {
         volumes.iter().for_each(|name| self.enqueue_volume(name));
     }
 
-    fn handle_update(&mut self, resource: &Gvr, update: WatchUpdate) {
+    async fn handle_update(&mut self, resource: &Gvr, update: WatchUpdate) {
         match update {
             WatchUpdate::Listed(items) => {
                 // A job never runs between the steps of this update, so it never sees a partial index.
@@ -327,7 +328,10 @@ impl VolumeController {
                     let previous = self.attachments.replace(BTreeMap::new()).unwrap_or_default();
                     previous.values().for_each(|name| self.enqueue_volume(name));
                 }
-                items.iter().for_each(|object| self.handle_object(resource, object, true));
+                for object in &items {
+                    base_fair_cpu::yield_if_overdue().await;
+                    self.handle_object(resource, object, true);
+                }
             }
             WatchUpdate::Event(WatchEvent::Added(object) | WatchEvent::Modified(object)) => {
                 self.handle_object(resource, &object, true);

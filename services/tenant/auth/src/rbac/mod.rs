@@ -17,6 +17,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use api_machinery::steps;
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use store_mvcc::{CollectionSnapshot, KeySpace};
@@ -106,6 +107,7 @@ impl RbacAuthorizer {
         sorted_groups.sort_unstable();
 
         let mut visit_binding = |binding: &ParsedBinding, binding_namespace: &str| {
+            steps::charge(steps::LARGE_STEP + binding.subjects.len());
             let Some(subject) = binding.subject_for(&user.name, &sorted_groups, binding_namespace) else {
                 return true;
             };

@@ -78,7 +78,7 @@ impl ServiceSelectors {
             .range(ObjectKey::new(res::SERVICES, namespace, "")..)
             .take_while(|(key, _)| &*key.namespace == namespace)
             .filter(|(_, selector)| {
-                relabeled.into_iter().chain([change.object]).any(|pod| selector.matches(&pod.header.labels))
+                relabeled.into_iter().chain([change.object]).any(|pod| selector.may_match(&pod.header.labels))
             })
             .peekable();
         if affected.peek().is_none() {

@@ -207,6 +207,7 @@ pub(crate) struct ContainerStatus {
 impl PodView {
     /// Parses a pod. A pod that cannot be parsed is treated as having no status yet.
     pub fn from_object(pod: &Object) -> PodView {
+        pod.charge_parse();
         serde_json::from_slice(pod.body()).unwrap_or_default()
     }
     pub fn phase(&self) -> &str {

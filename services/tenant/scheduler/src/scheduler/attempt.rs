@@ -4,12 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_machinery::steps::{self, Interrupted};
 use api_reconcile::{EventText, InvolvedObject};
 use api_scheduling::{
     ClusterEvent, DeviceKind, FitError, PodInfo, PreemptionCandidate, ScheduleResult, SchedulerPlugin,
     SchedulerProfile, StorageKind, is_gated, preempt, schedule_pod,
 };
 use base_clock::rfc3339;
+use base_fair_cpu::{offload, work_limit, yield_if_overdue};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
@@ -20,6 +22,16 @@ use crate::writes::{
     PreBindOptions, SCHEDULER_ERROR, UNSCHEDULABLE, WriteOutcome, bind, clear_nomination, deallocate, evict,
     prepare_and_bind, write_unscheduled_condition,
 };
+
+/// The result of an attempt, before anything is written.
+enum Decision {
+    /// The pod's ResourceClaims are not ready.
+    Gated,
+    Placed(ScheduleResult),
+    /// Preemption needs the disruption budgets, which have not been listed yet.
+    NeedsBudgets,
+    Unschedulable(Box<FitError>, Option<PreemptionCandidate>),
+}
 
 impl Scheduler {
     pub(super) fn may_schedule(&self) -> bool {
@@ -37,13 +49,12 @@ impl Scheduler {
             self.queue.hold(&key);
         } else if let Some(status_writes) = self.status_writes.get_mut(&key) {
             status_writes.deferred = Some(pod);
+        } else if let Some(until) = self.limiter.wait_until(&key, now) {
+            self.queue.postpone(&key, until);
         } else if !self.ensure_informers(&pod) {
             self.queue.put_back(&key);
-        } else if !self.needs_devices(&pod) && pod.requirements.claims.is_empty() {
-            self.schedule_one(key, &pod, now);
         } else {
-            // A search for devices or volumes can take a second and cannot yield, so offload it.
-            base_fair_cpu::offload(|| self.schedule_one(key, &pod, now)).await;
+            self.schedule_one(key, &pod, now).await;
         }
         true
     }
@@ -77,46 +88,91 @@ impl Scheduler {
         all_synced
     }
 
-    fn schedule_one(&mut self, key: ObjectKey, pod: &Arc<PodInfo>, now: Duration) {
+    async fn schedule_one(&mut self, key: ObjectKey, pod: &Arc<PodInfo>, now: Duration) {
         self.renew_lease();
-        let Some(profile) = self.configuration.profile(&pod.scheduler) else { return };
         self.decisions = self.decisions.wrapping_add(1);
 
-        let cluster = &mut self.state.cluster;
-        if is_gated(pod, cluster, profile) {
-            return self.queue.park(&key, [SchedulerPlugin::DynamicResources].into_iter().collect(), now);
-        }
+        // A search for devices or volumes can take a second and cannot yield, so offload it.
+        let is_long =
+            self.needs_devices(pod) || !pod.requirements.claims.is_empty() || self.limiter.is_slow(&key);
+        let cpu_limit = self.limiter.cpu_limit(&key, now);
+        let mut decide = || steps::run_until(work_limit(cpu_limit), || self.decide(pod));
+        let decision = if is_long { offload(decide).await } else { decide() };
+        yield_if_overdue().await;
 
-        let mut diagnosis = match schedule_pod(pod, cluster, profile, self.decisions) {
-            Ok(placement) => {
-                let SchedulerProfile { volumes_timeout, devices_timeout, .. } = *profile;
-                self.remove_nomination(&key, &placement.node);
-                self.state.assume(&key, pod, &placement);
-                let api = self.api.clone();
-                let pod = pod.clone();
-                if placement.volumes.is_empty() && placement.claims.is_empty() {
-                    return self.writes.push(bind(api, key, pod, placement).boxed());
-                }
-                let options =
-                    PreBindOptions { volumes_timeout, devices_timeout, now: rfc3339(self.clock.now()) };
-                return self.pre_binds.push(prepare_and_bind(api, key, pod, placement, options).boxed());
+        let decision = match decision {
+            Ok(decision) => decision,
+            Err(Interrupted) => return self.handle_interruption(key, pod, cpu_limit),
+        };
+        self.limiter.record_success(&key, now, self.clock.monotonic());
+
+        match decision {
+            Decision::Gated => {
+                self.queue.park(&key, [SchedulerPlugin::DynamicResources].into_iter().collect(), now);
             }
-            Err(diagnosis) => diagnosis,
+            Decision::Placed(placement) => self.start_binding(key, pod, placement),
+            Decision::NeedsBudgets => self.queue.put_back(&key),
+            Decision::Unschedulable(mut diagnosis, candidate) => {
+                if let Some(claim) = diagnosis.deallocate.take() {
+                    self.start_status_write(&key, deallocate(self.api.clone(), pod.clone(), claim).boxed());
+                }
+                self.handle_unschedulable(key, pod, &diagnosis, candidate, now).await;
+            }
+        }
+    }
+
+    /// Searches for a node or for victims. It can be interrupted, so it must not change the queue or start a write.
+    fn decide(&mut self, pod: &PodInfo) -> Decision {
+        let cluster = &mut self.state.cluster;
+        let profile = self.configuration.profile(&pod.scheduler);
+        let Some(profile) = profile.filter(|profile| !is_gated(pod, cluster, profile)) else {
+            return Decision::Gated;
         };
 
+        let mut diagnosis = match schedule_pod(pod, cluster, profile, self.decisions) {
+            Ok(placement) => return Decision::Placed(placement),
+            Err(diagnosis) => diagnosis,
+        };
         if diagnosis.may_preempt() && !self.informers.ensure_started(&self.api, WatchedResource::Budgets) {
-            self.queue.put_back(&key);
-            return;
+            return Decision::NeedsBudgets;
         }
 
         let candidate = preempt(pod, cluster, profile, &mut diagnosis, self.decisions);
-        if let Some(claim) = diagnosis.deallocate.take() {
-            self.start_status_write(&key, deallocate(self.api.clone(), pod.clone(), claim).boxed());
-        }
-        self.handle_unschedulable(key, pod, &diagnosis, candidate, now);
+        Decision::Unschedulable(Box::new(diagnosis), candidate)
     }
 
-    fn handle_unschedulable(
+    fn start_binding(&mut self, key: ObjectKey, pod: &Arc<PodInfo>, placement: ScheduleResult) {
+        let Some(&SchedulerProfile { volumes_timeout, devices_timeout, .. }) =
+            self.configuration.profile(&pod.scheduler)
+        else {
+            return;
+        };
+        self.remove_nomination(&key, &placement.node);
+        self.state.assume(&key, pod, &placement);
+
+        let api = self.api.clone();
+        let pod = pod.clone();
+        if placement.volumes.is_empty() && placement.claims.is_empty() {
+            return self.writes.push(bind(api, key, pod, placement).boxed());
+        }
+        let options = PreBindOptions { volumes_timeout, devices_timeout, now: rfc3339(self.clock.now()) };
+        self.pre_binds.push(prepare_and_bind(api, key, pod, placement, options).boxed());
+    }
+
+    /// Queues a pod again whose attempt took too long. It then waits for as long as the limiter says.
+    fn handle_interruption(&mut self, key: ObjectKey, pod: &Arc<PodInfo>, cpu_limit: Duration) {
+        self.state.cluster.undo_attempt();
+        self.queue.put_back(&key);
+
+        if self.limiter.record_interruption(key.clone(), cpu_limit, self.clock.monotonic()) {
+            let message = "scheduling this pod needs too much CPU time or memory; use fewer or smaller affinity terms, \
+                           constraints, tolerations and volumes";
+            self.nominate(&key, "");
+            self.report_failure(&key, pod, SCHEDULER_ERROR, message.to_owned(), Some(""));
+        }
+    }
+
+    async fn handle_unschedulable(
         &mut self,
         key: ObjectKey,
         pod: &Arc<PodInfo>,
@@ -142,14 +198,19 @@ impl Scheduler {
         }
 
         let Some(candidate) = candidate else { return };
-        for displaced in self.state.cluster.nominees_below(&candidate.node, pod.priority()) {
+        let displaced_pods = self.state.cluster.nominees_below(&candidate.node, pod.priority());
+        for displaced in displaced_pods {
+            yield_if_overdue().await;
             let key = key_of(&displaced);
             self.nominate(&key, "");
             self.queue.activate(&key);
             self.start_status_write(&key, clear_nomination(self.api.clone(), displaced).boxed());
         }
 
-        for victim in candidate.victims.into_iter().filter(|victim| !victim.is_deleting) {
+        let mut victims = candidate.victims;
+        victims.retain(|victim| !victim.is_deleting);
+        for victim in victims {
+            yield_if_overdue().await;
             let message = format!("Preempted by pod {} on node {}", pod.uid, victim.node);
             let text = EventText::normal("Preempted", message).action("Preempting");
             self.record(involved_object(&victim), &pod.scheduler, text);

@@ -4,13 +4,14 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{Gvk, Object};
-use api_reconcile::{EventText, InvolvedObject};
+use api_machinery::{Gvk, Object, steps};
+use api_reconcile::{EventText, InvolvedObject, MAX_PLAN_CPU_TIME};
 use api_scheduling::{
     ClusterEvent, DeviceKind, DisruptionBudget, Labels, NodeUpdate, OwnerSelectors, SchedulerConfiguration,
     StorageKind,
 };
 use base_backoff::ExponentialBackoff;
+use base_fair_cpu::{work_limit, yield_if_overdue};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use tenant_client::WatchEvent;
@@ -27,13 +28,17 @@ impl Scheduler {
         match event {
             InformerEvent::Listed(items) => {
                 if self.informers.mark_synced(source) {
-                    self.forget_unlisted(source, &items);
+                    let unlisted = self.unlisted_keys(source, &items);
+                    for key in unlisted {
+                        self.apply_change(|scheduler| scheduler.on_delete(source, &key)).await;
+                    }
                 }
+
                 // Yield by time and not by count. Each yield waits behind all requests of a busy cluster, and most
                 // objects of a relist take less than a microsecond.
                 let mut yield_at = self.clock.monotonic() + WATCH_TIME_SLICE;
                 for object in items {
-                    self.on_update(source, &object);
+                    self.apply_change(|scheduler| scheduler.on_update(source, &object)).await;
                     if self.clock.monotonic() >= yield_at {
                         tokio::task::yield_now().await;
                         yield_at = self.clock.monotonic() + WATCH_TIME_SLICE;
@@ -41,11 +46,24 @@ impl Scheduler {
                 }
             }
             InformerEvent::Event(WatchEvent::Added(object) | WatchEvent::Modified(object)) => {
-                self.on_update(source, &object)
+                self.apply_change(|scheduler| scheduler.on_update(source, &object)).await;
             }
-            InformerEvent::Event(WatchEvent::Deleted(object)) => self.on_delete(source, &key(&object)),
+            InformerEvent::Event(WatchEvent::Deleted(object)) => {
+                self.apply_change(|scheduler| scheduler.on_delete(source, &key(&object))).await;
+            }
             InformerEvent::Event(WatchEvent::Bookmark(_)) => {}
         }
+    }
+
+    /// Panics if `handle` takes too long, because the cache is then incomplete. The host restarts a control loop that
+    /// has panicked.
+    async fn apply_change(&mut self, handle: impl FnOnce(&mut Scheduler)) {
+        if steps::run_until(work_limit(MAX_PLAN_CPU_TIME), || handle(self)).is_err() {
+            let message = "a change of a pod or node is too expensive for the scheduler";
+            self.api.log_error("scheduler", message);
+            panic!("{message}");
+        }
+        yield_if_overdue().await;
     }
 
     fn on_update(&mut self, source: WatchedResource, object: &Arc<Object>) {
@@ -215,8 +233,8 @@ impl Scheduler {
         }
     }
 
-    /// Removes cached objects that are missing from a new list. They were deleted while the watch was down.
-    fn forget_unlisted(&mut self, source: WatchedResource, items: &[Arc<Object>]) {
+    /// Returns the cached objects that are missing from a new list. They were deleted while the watch was down.
+    fn unlisted_keys(&self, source: WatchedResource, items: &[Arc<Object>]) -> Vec<ObjectKey> {
         let present: HashSet<(&str, &str)> = items
             .iter()
             .map(|object| (object.header.namespace.as_deref().unwrap_or_default(), &*object.header.name))
@@ -256,10 +274,7 @@ impl Scheduler {
                 .collect(),
         };
 
-        cached
-            .iter()
-            .filter(|key| !present.contains(&(&*key.0, &*key.1)))
-            .for_each(|key| self.on_delete(source, key));
+        cached.into_iter().filter(|key| !present.contains(&(&*key.0, &*key.1))).collect()
     }
 
     pub(super) fn requeue_for(&mut self, change: &ClusterEvent<'_>) {

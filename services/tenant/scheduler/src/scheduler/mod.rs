@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_reconcile::{EventText, InvolvedObject, SCHEDULER_BACKOFF};
+use api_reconcile::{EventText, InvolvedObject, PlanLimiter, SCHEDULER_BACKOFF};
 use api_scheduling::{PodInfo, SchedulerConfiguration};
 use base_clock::SharedClock;
 use futures::FutureExt;
@@ -46,6 +46,7 @@ pub struct Scheduler {
     informers: InformerSet,
     state: SchedulerState,
     queue: SchedulingQueue,
+    limiter: PlanLimiter<ObjectKey>,
     writes: FuturesUnordered<BoxFuture<'static, WriteOutcome>>,
     /// Pods with a status write in progress. A binding must wait for it, or a late "unschedulable" condition
     /// would overwrite the result.
@@ -83,6 +84,7 @@ impl Scheduler {
                 informers: InformerSet::default(),
                 state: SchedulerState::default(),
                 queue: SchedulingQueue::new(SCHEDULER_BACKOFF),
+                limiter: PlanLimiter::default(),
                 status_writes: HashMap::new(),
                 writes: FuturesUnordered::new(),
                 pre_binds: FuturesUnordered::new(),

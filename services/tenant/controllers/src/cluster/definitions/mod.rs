@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
-use api_machinery::{Document, Gvk, Gvr, Object};
+use api_machinery::{Document, Gvk, Gvr, Object, steps};
 use api_reconcile::{ReconcileAction, ReconcilePlan};
 use api_structural::ApprovalState;
 use base_clock::Timestamp;
@@ -139,6 +139,7 @@ impl CrdNamingController {
         let group = group_of(crd).and_then(|group| self.accepted.get(group));
         let others = group.into_iter().flatten().filter(|(name, _)| **name != crd.header.name);
         for (_, accepted_names) in others {
+            steps::charge(accepted_names.resources.len());
             names_in_use.resources.extend(accepted_names.resources.iter().map(String::as_str));
             names_in_use.kinds.extend(accepted_names.kinds.iter().map(String::as_str));
         }

@@ -48,6 +48,8 @@ const MAX_IDENTITY_BYTES: usize = 32 << 10;
 #[derive(Default)]
 pub struct PolicyPeerController {
     active: bool,
+    /// True if the controller has become active, and has not asked for the existing pods yet.
+    needs_pods: bool,
     pods: HashMap<ObjectKey, Vec<(String, IpAddr)>>,
     groups: HashMap<String, PeerGroup>,
 }
@@ -79,7 +81,7 @@ impl Controller for PolicyPeerController {
             || ADMIN_DEFINITIONS.iter().any(|name| has_admin_policy_crd(cache, name));
         if has_policies && !self.active {
             self.active = true;
-            cache.all(res::PODS).for_each(|pod| self.regroup(pod, peer_identity(pod), &mut enqueue));
+            self.needs_pods = true;
         } else if self.active && !has_policies {
             std::mem::take(self).groups.keys().for_each(|name| enqueue(name));
         }
@@ -98,6 +100,10 @@ impl Controller for PolicyPeerController {
         if change.resource == res::DEFINITIONS && ADMIN_DEFINITIONS.contains(&&*object.header.name) {
             enqueue(&object.header.name);
         }
+    }
+
+    fn take_replay_request(&mut self) -> Option<ResourceId> {
+        std::mem::take(&mut self.needs_pods).then_some(res::PODS)
     }
 
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {

@@ -51,6 +51,9 @@ impl ZoneEvictionLimiter {
         if self.counted_at.is_some_and(|timestamp| now < timestamp + COUNT_TTL) {
             return;
         }
+
+        // Reading the nodes can interrupt the plan, which must not leave partial counts behind.
+        let nodes: Vec<(&Object, NodeHealth)> = nodes.collect();
         self.counted_at = Some(now);
         let mut previous_zones = std::mem::take(&mut self.zones);
         let mut total = 0;

@@ -2,7 +2,7 @@
 //!
 //! Upstream: `pkg/controller/clusterroleaggregation`.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use api_machinery::Object;
 use api_reconcile::{ReconcileAction, ReconcilePlan};
@@ -10,11 +10,14 @@ use serde_json::Value;
 
 use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
+use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
 
 #[derive(Default)]
-pub struct ClusterRoleAggregationController;
+pub struct ClusterRoleAggregationController {
+    /// The roles that have an `aggregationRule`.
+    aggregated: BTreeSet<ObjectKey>,
+}
 
 fn has_aggregation_rule(role: &Object) -> bool {
     role.field("aggregationRule").is_some_and(|rule| !rule.is_null())
@@ -29,21 +32,23 @@ impl Controller for ClusterRoleAggregationController {
     }
     fn keys_for_event(
         &mut self,
-        cache: &InformerCache,
+        _cache: &InformerCache,
         change: &ObjectChange<'_>,
         _now: ClockReading,
         enqueue: &mut dyn FnMut(ObjectKey),
     ) {
+        let key = ObjectKey::for_object(res::CLUSTER_ROLES, change.object);
+        if change.kind != ChangeKind::Deleted && has_aggregation_rule(change.object) {
+            self.aggregated.insert(key.clone());
+            enqueue(key);
+        } else {
+            self.aggregated.remove(&key);
+        }
+
         let labeled =
             |role: &Object| role.header.labels.keys().any(|key| key != "kubernetes.io/bootstrapping");
         if labeled(change.object) || change.old.is_some_and(|old| labeled(old)) {
-            cache
-                .all(res::CLUSTER_ROLES)
-                .filter(|role| has_aggregation_rule(role))
-                .for_each(|role| enqueue(ObjectKey::for_object(res::CLUSTER_ROLES, role)));
-        }
-        if has_aggregation_rule(change.object) {
-            enqueue(ObjectKey::for_object(res::CLUSTER_ROLES, change.object));
+            self.aggregated.iter().cloned().for_each(enqueue);
         }
     }
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, _now: ClockReading) -> ReconcilePlan {
@@ -56,24 +61,17 @@ impl Controller for ClusterRoleAggregationController {
         let resource = cache.catalog().get(res::CLUSTER_ROLES);
         let Some(mut document) = convert::document(resource, role) else { return ReconcilePlan::empty() };
         let selectors = document.get_array("aggregationRule.clusterRoleSelectors");
-        let selectors: Vec<_> =
-            selectors.iter().filter_map(|item| convert::parse_selector(Some(item))).collect();
+        let selectors = selectors.iter().filter_map(|item| convert::parse_selector(Some(item)));
 
-        let (mut rules, mut seen_rules): (Vec<Value>, HashSet<Value>) = Default::default();
-        // Thousands of selectors can match the same role, which is parsed only once.
-        let mut visited = HashSet::from([role.header.name.clone()]);
-        for selector in &selectors {
-            for source_role in cache.select(res::CLUSTER_ROLES, "", selector) {
-                if !visited.insert(source_role.header.name.clone()) {
-                    continue;
-                }
-                for rule in
-                    source_role.field("rules").and_then(|rules| rules.as_array().cloned()).unwrap_or_default()
-                {
-                    if seen_rules.insert(rule.clone()) {
-                        rules.push(rule);
-                    }
-                }
+        // Thousands of selectors can match the same role. Only the first of them sees it.
+        let mut unselected: Vec<_> =
+            cache.all(res::CLUSTER_ROLES).filter(|other| other.header.uid != role.header.uid).collect();
+        let mut rules: Vec<Value> = Vec::new();
+        let mut seen_rules = HashSet::new();
+        for selector in selectors {
+            for source_role in unselected.extract_if(.., |other| selector.matches(&other.header.labels)) {
+                let Some(Value::Array(source_rules)) = source_role.field("rules") else { continue };
+                rules.extend(source_rules.into_iter().filter(|rule| seen_rules.insert(rule.clone())));
             }
         }
 

@@ -12,7 +12,7 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use api_reconcile::ReconcilePlan;
 use super::{ClaimUse, claim_of, claims_of};
 use crate::cache::InformerCache;
 use crate::catalog::{ResourceId, res};
-use crate::controller::{ClockReading, Controller, ObjectChange, ObjectKey};
+use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::draft::ObjectDraft;
 use crate::references::{ReferenceIndex, body_contains, key_from_field};
 use crate::workloads::pods::PodView;
@@ -43,6 +43,9 @@ pub struct AttachDetachController {
     attachments: ReferenceIndex,
     /// Nodes by the devices that their status lists.
     nodes: ReferenceIndex,
+    /// The claims of each pod, the volume of each claim and the device of each volume. With them, an event finds its
+    /// devices without parsing other objects.
+    targets: HashMap<ObjectKey, Vec<ObjectKey>>,
     /// Attachments that are no longer needed, by device.
     unused_since: BTreeMap<ObjectKey, UnusedSince>,
 }
@@ -62,35 +65,36 @@ impl Controller for AttachDetachController {
         _now: ClockReading,
         enqueue: &mut dyn FnMut(ObjectKey),
     ) {
-        let volume_device = |volume: ObjectKey| device_of(cache.get_by_key(&volume)?);
-        let claim_device =
-            |claim: &Object| volume_device(key_from_field(claim, "spec.volumeName", res::VOLUMES)?);
-        let claim_key_device = |claim: ObjectKey| claim_device(cache.get_by_key(&claim)?);
-
-        match change.resource {
+        let affected = match change.resource {
             res::PODS => {
-                self.pods.update(change, claims_of).into_iter().filter_map(claim_key_device).for_each(enqueue)
+                self.record_targets(change, claims_of(change.object));
+                self.pods.update(change, claims_of)
             }
-            res::CLAIMS => claim_device(change.object).into_iter().for_each(enqueue),
-            res::VOLUMES => self.volumes.update(change, device_of).into_iter().for_each(enqueue),
+            res::CLAIMS => {
+                let volume = Vec::from_iter(key_from_field(change.object, "spec.volumeName", res::VOLUMES));
+                self.record_targets(change, volume.clone());
+                volume
+            }
+            res::VOLUMES => {
+                self.record_targets(change, Vec::from_iter(device_of(change.object)));
+                self.volumes.update(change, device_of)
+            }
             res::ATTACHMENTS => {
                 let source =
                     |item: &Object| key_from_field(item, "spec.source.persistentVolumeName", res::VOLUMES);
-                self.attachments
-                    .update(change, source)
-                    .into_iter()
-                    .filter_map(volume_device)
-                    .for_each(enqueue);
+                self.attachments.update(change, source)
             }
             res::NODES => {
-                self.nodes.update(change, devices_on).into_iter().for_each(&mut *enqueue);
+                let mut affected = self.nodes.update(change, devices_on);
                 if self.volumes.targets().next().is_some() {
-                    let claims = cache.pods_on(&change.object.header.name).flat_map(|pod| claims_of(pod));
-                    claims.filter_map(claim_key_device).for_each(enqueue);
+                    let pods = cache.pods_on(&change.object.header.name);
+                    affected.extend(pods.map(|pod| ObjectKey::for_object(res::PODS, pod)));
                 }
+                affected
             }
-            _ => self.volumes.targets().for_each(enqueue),
-        }
+            _ => self.volumes.targets().collect(),
+        };
+        self.enqueue_devices(&affected, enqueue);
     }
 
     fn plan(&mut self, cache: &InformerCache, key: &ObjectKey, now: ClockReading) -> ReconcilePlan {
@@ -105,6 +109,28 @@ impl Controller for AttachDetachController {
 }
 
 impl AttachDetachController {
+    fn record_targets(&mut self, change: &ObjectChange<'_>, targets: Vec<ObjectKey>) {
+        let key = ObjectKey::for_object(change.resource, change.object);
+        if change.kind == ChangeKind::Deleted || targets.is_empty() {
+            self.targets.remove(&key);
+        } else {
+            self.targets.insert(key, targets);
+        }
+    }
+
+    /// Enqueues the devices among `keys`, and those to which the pods, claims and volumes among them lead.
+    fn enqueue_devices(&self, keys: &[ObjectKey], enqueue: &mut dyn FnMut(ObjectKey)) {
+        let mut pending: Vec<&ObjectKey> = keys.iter().rev().collect();
+        let mut visited = HashSet::new();
+        while let Some(key) = pending.pop() {
+            if key.resource == res::ATTACHMENTS {
+                enqueue(key.clone());
+            } else if let Some(targets) = self.targets.get(key).filter(|_| visited.insert(key)) {
+                pending.extend(targets.iter().rev());
+            }
+        }
+    }
+
     fn observe_device<'a>(&self, cache: &InformerCache, key: &'a ObjectKey) -> Option<CsiDevice<'a>> {
         let (driver, handle) = key.name.strip_prefix(CSI_DEVICE_PREFIX)?.split_once('^')?;
         let needs_attachment = cache

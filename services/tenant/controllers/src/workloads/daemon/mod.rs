@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{Document, Object};
+use api_machinery::{Document, Object, steps};
 use api_reconcile::{EventText, ReconcileAction, ReconcilePlan};
 use api_scheduling::{NodeInfo, PodInfo, check_daemon_eligibility};
 use base_backoff::ExponentialBackoff;
@@ -170,6 +170,7 @@ impl DaemonSetController {
         plan: &mut ReconcilePlan,
     ) -> bool {
         let nodes = self.replaced.entry(key.clone()).or_default();
+        steps::charge(nodes.len());
         let (count, last_replaced_at) = nodes.entry(node.to_owned()).or_default();
         let wait = REPLACE_BACKOFF.after(*count);
         let elapsed = now.mono.saturating_sub(*last_replaced_at);

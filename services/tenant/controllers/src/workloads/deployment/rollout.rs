@@ -5,6 +5,8 @@
 //!
 //! Upstream: `pkg/controller/deployment/{rolling,sync}.go`.
 
+use std::collections::HashMap;
+
 use api_machinery::Document;
 
 use crate::convert::int_or_percent;
@@ -100,10 +102,11 @@ pub(super) fn shrink_old(
         spare -= scale_down_count;
     }
 
-    let original_size = |name: &str| old.iter().find(|set| set.name == name).map_or(0, |set| set.replicas);
+    let original_sizes: HashMap<&str, i64> =
+        old.iter().map(|set| (set.name.as_str(), set.replicas)).collect();
     sizes
         .into_iter()
-        .filter(|set| set.replicas != original_size(&set.name))
+        .filter(|set| original_sizes.get(set.name.as_str()) != Some(&set.replicas))
         .map(|set| (set.name, set.replicas))
         .collect()
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use api_machinery::{Document, Object};
+use api_machinery::{Document, Object, steps};
 use base_clock::Timestamp;
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
@@ -74,6 +74,7 @@ impl ReplicaSetView {
     }
     /// Returns true if the ReplicaSet has this template, ignoring the hash label.
     pub fn has_template(&self, template: &Value) -> bool {
+        steps::charge(steps::LARGE_STEP);
         let mut set_template = self.document.get("spec.template").cloned().unwrap_or(Value::Null);
         let mut other = template.clone();
         for item in [&mut set_template, &mut other] {
@@ -136,13 +137,13 @@ fn append_history(annotations: &Map<String, Value>, revision: &str) -> String {
         history.push(',');
     }
     history.push_str(revision);
-    while history.len() > MAX_BYTES {
-        match history.split_once(',') {
-            Some((_, rest)) => history = rest.to_owned(),
-            None => break,
-        }
+    let mut kept = history.as_str();
+    while kept.len() > MAX_BYTES
+        && let Some((_, rest)) = kept.split_once(',')
+    {
+        kept = rest;
     }
-    history
+    kept.to_owned()
 }
 
 /// Records the Deployment's desired and maximum replicas in the ReplicaSet's annotations. Returns true if
