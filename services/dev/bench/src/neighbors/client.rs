@@ -111,6 +111,10 @@ impl Call {
         Call::new(Method::PATCH, path, "application/merge-patch+json", body.to_string())
     }
 
+    pub fn delete(path: &str) -> Call {
+        Call::new(Method::DELETE, path, "application/json", String::new())
+    }
+
     pub fn header(mut self, name: &'static str, value: &'static str) -> Call {
         self.headers.push((name, value));
         self

@@ -1,4 +1,5 @@
-//! Measures what a tenant notices while another tenant in the same cell is hostile. Start at [`NeighborsBench::run`].
+//! Measures what a tenant notices while another tenant of the same cell and manager is hostile. Start at
+//! [`NeighborsBench::run`].
 //!
 //! `workloads` lists the attacks, `attack` runs them, and `victim` is the steady load that is measured. Each workload
 //! gets a new organization and cluster. The fleet is restarted in between, because the allocator keeps freed memory
@@ -18,6 +19,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
 use dev_testkit::{FleetOptions, Kubeconfig, TestFleet, WebhookServer, command_line_of};
+use fleet_model::plan::SIGN_UP_PLAN;
 use fleet_model::{CreateCluster, CreateToken, Role};
 use futures::future::try_join_all;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -38,6 +40,8 @@ const BUDGET_MIB: u64 = 256;
 /// The cell may grow by this share of the attacker's budget.
 const MAX_GROWTH_PERCENT: u64 = 120;
 const MAX_P99: Duration = Duration::from_millis(50);
+/// A change at the manager makes two commits, and each may wait for one of another tenant.
+const MAX_MANAGER_P99: Duration = Duration::from_millis(100);
 
 /// Time for which the victim runs before an attack, to open its connection.
 const WARM_UP_TIME: Duration = Duration::from_millis(500);
@@ -64,8 +68,9 @@ struct Tenant {
     org: Slug,
     name: Slug,
     cluster: Endpoint,
-    /// The cluster's path at the manager, with a viewer's token.
+    /// The cluster's path at the manager, with an admin's token.
     manager: Endpoint,
+    viewer_token: String,
 }
 
 impl Tenant {
@@ -73,27 +78,37 @@ impl Tenant {
         let (operator, name): (_, Slug) = (fleet.client()?, name.parse()?);
         operator.create_cluster(org, &CreateCluster::named(name.clone())).await?;
         let config = Kubeconfig::parse(&operator.kubeconfig(org, &name).await?.kubeconfig)?;
-        let token = CreateToken {
-            description: "benchmark".to_owned(),
-            role: Role::Viewer,
-            organization: Some(org.clone()),
-            cluster: None,
-            expires_in_seconds: None,
-        };
         let manager = Endpoint {
-            address: fleet.manager,
-            server_name: fleet.manager.ip().to_string(),
-            ca_pem: std::fs::read_to_string(fleet.data().join("fleet-ca.pem"))?,
-            identity_pem: None,
-            token: Some(operator.create_token(&token).await?.secret),
+            token: Some(create_token(fleet, Role::Admin, Some(org)).await?),
             path_prefix: format!("/api/v1/organizations/{org}/clusters/{name}"),
-            source,
+            ..manager_endpoint(fleet, source)?
         };
-        Ok(Tenant { org: org.clone(), name, cluster: Endpoint::cluster(config, source), manager })
+        let viewer_token = create_token(fleet, Role::Viewer, Some(org)).await?;
+        Ok(Tenant {
+            org: org.clone(),
+            name,
+            cluster: Endpoint::cluster(config, source),
+            manager,
+            viewer_token,
+        })
+    }
+
+    /// Creates an organization on the plan `sign-up`, with one cluster.
+    async fn sign_up(fleet: &TestFleet, org: &Slug, source: IpAddr) -> Result<Tenant> {
+        fleet.client()?.create_organization(org).await?;
+        let tenant = Tenant::create(fleet, org, "first", source).await?;
+
+        let token = Some(create_token(fleet, Role::Operator, None).await?);
+        let operator = Endpoint { token, ..manager_endpoint(fleet, source)? };
+        let path = format!("/api/v1/organizations/{org}/subscription");
+        send_once(&operator.client()?, &Call::patch(&path, serde_json::json!({"plan": SIGN_UP_PLAN})))
+            .await?;
+        Ok(tenant)
     }
 
     fn proxy(&self) -> Endpoint {
-        Endpoint { path_prefix: format!("{}/proxy", self.manager.path_prefix), ..self.manager.clone() }
+        let path_prefix = format!("{}/proxy", self.manager.path_prefix);
+        Endpoint { path_prefix, token: Some(self.viewer_token.clone()), ..self.manager.clone() }
     }
 
     fn probe(&self, probe: &Probe) -> (Endpoint, Call) {
@@ -111,7 +126,8 @@ impl Tenant {
             Target::OwnCluster => self.cluster.clone(),
             Target::OwnClusterAnonymously => self.cluster.anonymous(source),
             Target::VictimCluster => victim.cluster.anonymous(source),
-            Target::Manager => self.manager.anonymous(source),
+            Target::Manager => Endpoint { path_prefix: String::new(), ..self.manager.anonymous(source) },
+            Target::OwnClusterAtManager => self.manager.clone(),
             Target::Proxy => self.proxy(),
         }
     }
@@ -141,6 +157,7 @@ struct Measurement {
     requests: usize,
     failures: Vec<anyhow::Error>,
     p99: Duration,
+    manager_p99: Duration,
     probe_p99: Option<Duration>,
     growth_mib: u64,
     max_growth_mib: u64,
@@ -171,8 +188,8 @@ impl NeighborsBench {
         for (number, (name, description, plan)) in (1u8..).zip(WORKLOADS).filter(|(_, one)| selected(one.0)) {
             // Each attacker has its own address, so that none inherits the limits or ports of another.
             let source = IpAddr::from([127, 0, 1, number]);
-            let mut row: [String; 9] = Default::default();
-            (row[0], row[8]) = (format!("`{name}`: {description}"), "not run".to_owned());
+            let mut row: [String; 10] = Default::default();
+            (row[0], row[9]) = (format!("`{name}`: {description}"), "not run".to_owned());
 
             let error = match testbed.restart().and_then(|()| testbed.measure(name, &plan(&webhook), source))
             {
@@ -198,6 +215,7 @@ impl NeighborsBench {
             "victim failures",
             "p99",
             "times alone",
+            "manager p99",
             "probe p99",
             "memory growth / limit",
             "cell restarted",
@@ -245,24 +263,27 @@ impl Testbed {
         self.fleet.children("cell")?.into_iter().find(is_shared).context("the shared cell is not running")
     }
 
-    /// Restarts the fleet and waits until the victim's cluster accepts writes.
+    /// Restarts the fleet and waits until the victim's cluster accepts writes, and the manager responds.
     fn restart(&mut self) -> Result<()> {
         if let Err(error) = self.fleet.stop() {
             eprintln!("failed to stop the fleet cleanly: {error:#}");
         }
         self.fleet.restart()?;
         let write = Call::patch(&format!("{CONFIG_MAPS}/m0"), serde_json::json!({"data": {"tick": "-"}}));
-        runtime()?.block_on(wait_until_served(&self.victim.cluster, &write))
+        runtime()?.block_on(async {
+            wait_until_served(&self.victim.cluster, &write).await?;
+            wait_until_served(&self.victim.manager, &Call::get("")).await
+        })
     }
 
     /// Returns the victim's p99 without an attacker, over twice the time of an attack.
     fn measure_alone(&self) -> Result<Duration> {
-        let victim = RunningVictim::start(self.victim.cluster.clone(), None, self.cell_pid()?);
+        let victim = RunningVictim::start(&self.victim, None, self.cell_pid()?);
         let since = Instant::now() + WARM_UP_TIME;
         std::thread::sleep(WARM_UP_TIME + 2 * self.attack_time);
         let report = victim.finish()?;
         let p99 = p99(&report.requests, since).context("the victim sent no request")?;
-        match report.requests.into_iter().find_map(|sample| sample.error) {
+        match report.requests.into_iter().chain(report.manager_requests).find_map(|sample| sample.error) {
             Some(error) => Err(error.context("the victim fails without an attacker")),
             None => Ok(p99),
         }
@@ -271,6 +292,16 @@ impl Testbed {
     /// Runs one workload from new clusters, and purges them.
     fn measure(&self, name: &str, plan: &Plan, source: IpAddr) -> Result<Measurement> {
         let attackers = runtime()?.block_on(async {
+            if plan.sign_ups > 0 {
+                let mut attackers = Vec::new();
+                for number in 0..plan.sign_ups {
+                    attackers.push(
+                        Tenant::sign_up(&self.fleet, &format!("{name}-{number}").parse()?, source).await?,
+                    );
+                }
+                return Ok(attackers);
+            }
+
             // Repeated quarantines in one organization would block its new clusters.
             let org: Slug = name.parse()?;
             self.fleet.client()?.create_organization(&org).await?;
@@ -296,7 +327,7 @@ impl Testbed {
             runtime.block_on(wait_until_served(endpoint, call))?;
         }
 
-        let victim = RunningVictim::start(self.victim.cluster.clone(), probe, cell_pid);
+        let victim = RunningVictim::start(&self.victim, probe, cell_pid);
         std::thread::sleep(WARM_UP_TIME);
 
         let prepared = runtime.block_on(try_join_all(attackers.iter().map(|one| prepare(plan, one))));
@@ -308,14 +339,19 @@ impl Testbed {
         // This closes the attacker's connections.
         drop(runtime);
         std::thread::sleep(AFTERMATH_TIME);
-        let VictimReport { requests, probes, memory_growth_bytes } = victim.finish()?;
+        let VictimReport { requests, manager_requests, probes, memory_growth_bytes } = victim.finish()?;
 
         Ok(Measurement {
             outcomes: outcomes.summary(),
-            requests: requests.len() + probes.len(),
+            requests: requests.len() + manager_requests.len() + probes.len(),
             p99: p99(&requests, since).context("the victim sent no request")?,
+            manager_p99: p99(&manager_requests, since).context("the victim sent no request")?,
             probe_p99: p99(&probes, since),
-            failures: requests.into_iter().chain(probes).filter_map(|sample| sample.error).collect(),
+            failures: [requests, manager_requests, probes]
+                .into_iter()
+                .flatten()
+                .filter_map(|sample| sample.error)
+                .collect(),
             growth_mib: memory_growth_bytes.div_ceil(1 << 20),
             max_growth_mib: attackers.len() as u64 * BUDGET_MIB * MAX_GROWTH_PERCENT / 100,
             has_cell_restarted: self.cell_pid().ok() != Some(cell_pid),
@@ -354,6 +390,7 @@ impl Measurement {
             (self.error.is_some(), "not run"),
             (!self.failures.is_empty(), "failures"),
             (self.p99 >= MAX_P99, "slow"),
+            (self.manager_p99 >= MAX_MANAGER_P99, "slow manager"),
             (self.growth_mib > self.max_growth_mib, "memory"),
             (self.has_cell_restarted, "restart"),
         ];
@@ -363,18 +400,43 @@ impl Measurement {
     }
 
     /// Returns the row's cells after the name. `alone` is the victim's p99 without an attacker.
-    fn cells(&self, alone: Duration) -> [String; 8] {
+    fn cells(&self, alone: Duration) -> [String; 9] {
         [
             self.outcomes.clone(),
             format!("{} of {}", self.failures.len(), self.requests),
             millis(self.p99),
             format!("{:.1}", self.p99.div_duration_f64(alone)),
+            millis(self.manager_p99),
             self.probe_p99.map(millis).unwrap_or_default(),
             format!("{} / {} MiB", self.growth_mib, self.max_growth_mib),
             if self.has_cell_restarted { "yes" } else { "no" }.to_owned(),
             self.verdict(),
         ]
     }
+}
+
+/// Returns the manager's endpoint without credentials, for a client at `source`.
+fn manager_endpoint(fleet: &TestFleet, source: IpAddr) -> Result<Endpoint> {
+    Ok(Endpoint {
+        address: fleet.manager,
+        server_name: fleet.manager.ip().to_string(),
+        ca_pem: std::fs::read_to_string(fleet.data().join("fleet-ca.pem"))?,
+        identity_pem: None,
+        token: None,
+        path_prefix: String::new(),
+        source,
+    })
+}
+
+async fn create_token(fleet: &TestFleet, role: Role, organization: Option<&Slug>) -> Result<String> {
+    let token = CreateToken {
+        description: "benchmark".to_owned(),
+        role,
+        organization: organization.cloned(),
+        cluster: None,
+        expires_in_seconds: None,
+    };
+    Ok(fleet.client()?.create_token(&token).await?.secret)
 }
 
 async fn prepare(plan: &Plan, attacker: &Tenant) -> Result<()> {

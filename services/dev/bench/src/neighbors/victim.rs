@@ -13,14 +13,18 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::CONFIG_MAPS;
 use super::client::{Call, Client, Endpoint};
+use super::{CONFIG_MAPS, Tenant};
 use crate::subject::proc_status_bytes;
 
 /// Interval at which the cell's memory is read. Resetting the kernel's own peak would need root.
 const TICK: Duration = Duration::from_millis(5);
 /// Gives 50 requests a second. Reads and writes alternate.
 const TICKS_PER_REQUEST: u32 = 4;
+/// Gives 20 requests a second to the manager.
+const TICKS_PER_MANAGER_REQUEST: u32 = 10;
+/// Every fourth of them writes to the manager's database.
+const TICKS_PER_MANAGER_WRITE: u32 = 4 * TICKS_PER_MANAGER_REQUEST;
 /// Gives 10 probes a second.
 const TICKS_PER_PROBE: u32 = 20;
 /// A request that takes longer has failed.
@@ -37,6 +41,7 @@ pub struct Sample {
 
 pub struct VictimReport {
     pub requests: Vec<Sample>,
+    pub manager_requests: Vec<Sample>,
     pub probes: Vec<Sample>,
     /// The cell's peak resident memory, minus its resident memory at the start.
     pub memory_growth_bytes: u64,
@@ -48,12 +53,16 @@ pub struct RunningVictim {
 }
 
 impl RunningVictim {
-    /// Starts the load on `cluster`. A `probe` is sent in addition, each time on a new connection.
-    pub fn start(cluster: Endpoint, probe: Option<(Endpoint, Call)>, cell_pid: i32) -> RunningVictim {
+    /// Starts the load on the victim's cluster and on the manager. A `probe` is sent in addition, each time on a new
+    /// connection.
+    pub fn start(victim: &Tenant, probe: Option<(Endpoint, Call)>, cell_pid: i32) -> RunningVictim {
         let stop = Arc::new(AtomicBool::new(false));
         let stop_flag = stop.clone();
-        let thread =
-            std::thread::spawn(move || super::runtime()?.block_on(run(cluster, probe, cell_pid, &stop_flag)));
+        let cluster = victim.cluster.clone();
+        let manager = victim.manager.clone();
+        let thread = std::thread::spawn(move || {
+            super::runtime()?.block_on(run(cluster, manager, probe, cell_pid, &stop_flag))
+        });
         RunningVictim { stop, thread }
     }
 
@@ -66,16 +75,19 @@ impl RunningVictim {
 
 async fn run(
     cluster: Endpoint,
+    manager: Endpoint,
     probe: Option<(Endpoint, Call)>,
     cell_pid: i32,
     stop: &AtomicBool,
 ) -> Result<VictimReport> {
     let client = cluster.client()?;
+    let manager = manager.client()?;
     let path = format!("{CONFIG_MAPS}/m0");
     let initial_bytes = proc_status_bytes(cell_pid, RESIDENT_FIELD)?;
     let mut peak_bytes = initial_bytes;
 
     let mut requests = JoinSet::new();
+    let mut manager_requests = JoinSet::new();
     let mut probes = JoinSet::new();
     let started = Instant::now();
     for tick in (0..u32::MAX).take_while(|_| !stop.load(Ordering::Relaxed)) {
@@ -89,6 +101,13 @@ async fn run(
             requests.spawn(measure(client.clone(), write, due));
         }
 
+        // An empty patch stores its audit event, and leaves the cell alone.
+        if tick % TICKS_PER_MANAGER_WRITE == 1 {
+            manager_requests.spawn(measure(manager.clone(), Call::patch("", json!({})), due));
+        } else if tick % TICKS_PER_MANAGER_REQUEST == 1 {
+            manager_requests.spawn(measure(manager.clone(), Call::get(""), due));
+        }
+
         // Probes fall between the requests.
         if let Some((endpoint, call)) = probe.as_ref().filter(|_| tick % TICKS_PER_PROBE == 2) {
             probes.spawn(measure(endpoint.client()?, call.clone(), due));
@@ -100,6 +119,7 @@ async fn run(
 
     Ok(VictimReport {
         requests: requests.join_all().await,
+        manager_requests: manager_requests.join_all().await,
         probes: probes.join_all().await,
         memory_growth_bytes: peak_bytes - initial_bytes,
     })

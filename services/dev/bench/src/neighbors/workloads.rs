@@ -29,6 +29,8 @@ pub enum Target {
     VictimCluster,
     /// The manager, without credentials.
     Manager,
+    /// The path of the attacker's cluster at the manager, as an admin.
+    OwnClusterAtManager,
     /// The attacker's cluster through the console's proxy, as a viewer.
     Proxy,
 }
@@ -52,6 +54,8 @@ pub struct Plan {
     pub probe: Option<Probe>,
     /// True if the attack comes from two clusters at once.
     pub has_second_cluster: bool,
+    /// If above 0, the attack comes from this many organizations on the plan `sign-up` at once.
+    pub sign_ups: usize,
     /// True if the attack has only happened once the webhook was called.
     pub calls_webhook: bool,
 }
@@ -117,6 +121,15 @@ pub const WORKLOADS: &[Workload] = &[
     ("crds", "a flood of CRDs", |_| crds()),
     ("openapi", "OpenAPI requests during a flood of CRDs", |_| openapi()),
     ("replicaset", "a ReplicaSet of a million pods", |_| replica_set()),
+    ("undelete", "undeletes of an object with 5,000 owners, among large objects", |_| undelete()),
+    ("aggregation", "49,000 empty selectors, and ClusterRoles with long names", |_| aggregation()),
+    ("aggregation-misses", "30,000 different selectors, and 2,000 ClusterRoles", |_| aggregation_misses()),
+    ("audit-flood", "refused deletes with long names, from a user without rights", |_| audit_flood()),
+    ("unread-openapi", "2,000 unread OpenAPI documents, from a user without rights", |_| unread_openapi()),
+    ("audit-policy", "64 concurrent audit policies that nest 1,990 deep", |_| nested_audit_policy()),
+    ("issuer-cel", "64 concurrent OIDC issuers with large regular expressions", |_| issuer_cel()),
+    ("sign-ups", "changes of settings and audit searches from 8 organizations on `sign-up`", |_| sign_ups()),
+    ("anonymous-manager", "a flood of the manager's public routes", |_| anonymous_manager()),
 ];
 
 /// Returns `count` requests that create the ConfigMaps `m0`, `m1` and so on, each with a value of `bytes`.
@@ -421,4 +434,110 @@ fn replica_set() -> Plan {
     Plan::flood(1, Call::get(&format!("{PODS}?limit=1")).expecting(200, "million-"))
         .after([service_account()])
         .triggered_by(Call::post("/apis/apps/v1/namespaces/default/replicasets", replica_set))
+}
+
+/// Returns an object with `count` different keys.
+fn many_labels(count: usize) -> Value {
+    (0..count).map(|number| (format!("l{number}"), json!(""))).collect()
+}
+
+fn undelete() -> Plan {
+    // The name of each owner is the end of the large objects' names.
+    let large = |number: usize| {
+        Call::post(
+            CONFIG_MAPS,
+            json!({"metadata": {"name": format!("m{number}a"), "labels": many_labels(20_000)}}),
+        )
+    };
+    let owner = |number: usize| {
+        let uid = format!("00000000-0000-4000-8000-{number:012}");
+        json!({"apiVersion": "hostile.example/v1", "kind": "Thing", "name": "a", "uid": uid})
+    };
+    let root =
+        json!({"metadata": {"name": "root", "ownerReferences": (0..5000).map(owner).collect::<Value>()}});
+
+    let call = Call::post("/undelete", json!({"resource": "configmaps", "name": "root"}));
+    let calls = vec![call.expecting(409, "belongs to")];
+    // A selector also succeeds if the garbage collector was faster.
+    Plan::new(Target::OwnClusterAtManager, Pattern::Flood { calls, workers: 1 })
+        .after((0..10).map(large))
+        .after([Call::post(CONFIG_MAPS, root)])
+        .after([Call::delete(&format!("{CONFIG_MAPS}?fieldSelector=metadata.name%3Droot"))])
+}
+
+/// Returns a plan that creates a labeled ClusterRole for each of `names`, and then one that aggregates by `selectors`.
+fn aggregating(names: impl Iterator<Item = String>, selectors: Value) -> Plan {
+    let path = format!("{RBAC}/clusterroles");
+    let labeled =
+        |name: String| Call::post(&path, json!({"metadata": {"name": name, "labels": many_labels(1)}}));
+    let aggregated =
+        json!({"metadata": {"name": "all"}, "aggregationRule": {"clusterRoleSelectors": selectors}});
+    Plan::flood(1, Call::get(CONFIG_MAPS))
+        .after(names.map(labeled))
+        .triggered_by(Call::post(&path, aggregated))
+}
+
+fn aggregation() -> Plan {
+    let names = (0..20).map(|number| format!("{number}{}", "a".repeat(50_000)));
+    aggregating(names, vec![json!({}); 49_000].into())
+}
+
+fn aggregation_misses() -> Plan {
+    let selector = |number: usize| json!({"matchLabels": {"l0": number.to_string()}});
+    aggregating((0..2000).map(|number| format!("r{number}")), (0..30_000).map(selector).collect())
+}
+
+fn audit_flood() -> Plan {
+    Plan::flood(16, as_unprivileged_user(Call::delete(&long_path(CONFIG_MAPS))).expecting(403, ""))
+}
+
+fn unread_openapi() -> Plan {
+    let call = as_unprivileged_user(Call::get("/openapi/v2"));
+    Plan::new(Target::OwnCluster, Pattern::Unread { call, count: 2000 }).probing(openapi_probe())
+}
+
+/// Returns a plan in which 64 workers send `calls` to the attacker's cluster at the manager.
+fn manager_flood(calls: Vec<Call>) -> Plan {
+    Plan::new(Target::OwnClusterAtManager, Pattern::Flood { calls, workers: 64 }).probing(Probe::Manager)
+}
+
+fn audit_policy(policy: String) -> Call {
+    Call::patch("/settings", json!({"audit": {"policy": policy}}))
+}
+
+fn nested_audit_policy() -> Plan {
+    let policy = format!("metadata: {}{}{}", "[".repeat(1990), "a,".repeat(14_000), "]".repeat(1990));
+    manager_flood(vec![audit_policy(policy).expecting(422, "nested")])
+}
+
+fn issuer_cel() -> Plan {
+    let rules = vec!["claims.sub.matches('^[a-z]{1000}[0-9]{1000}$')"; 16];
+    let issuer =
+        json!({"url": "https://hostile.example", "audiences": ["a"], "prefix": "a:", "claim_rules": rules});
+    manager_flood(vec![
+        Call::patch("/settings", json!({"oidc_issuers": [issuer]})).expecting(422, "too large"),
+    ])
+}
+
+fn sign_ups() -> Plan {
+    // Each policy is valid, as large as it may be, and differs from the stored one.
+    let users = "a,".repeat(16_000);
+    let change = |number: usize| {
+        let rule = format!("{{level: None, users: [{users}u{number}]}}");
+        audit_policy(format!("apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: [{rule}]"))
+    };
+    let calls = (0..100).flat_map(|number| [change(number), Call::get("/audit-events")]).collect();
+    let pattern = Pattern::Flood { calls, workers: 16 };
+    Plan { sign_ups: 8, ..Plan::new(Target::OwnClusterAtManager, pattern).probing(Probe::Manager) }
+}
+
+fn anonymous_manager() -> Plan {
+    let sign_in = json!({"email": "eve@hostile.example", "password": "not the right password"});
+    let patterns = [
+        (Call::get("/openapi.json"), 2),
+        (Call::get("/readyz"), 64),
+        (Call::post("/api/v1/sessions", sign_in).expecting(401, ""), 8),
+    ];
+    let flood = |(call, workers)| (Target::Manager, Pattern::Flood { calls: vec![call], workers });
+    Plan { patterns: patterns.map(flood).into(), ..Plan::default() }.probing(Probe::Manager)
 }
