@@ -76,6 +76,8 @@ pub fn parse(bytes: &[u8]) -> Result<(Value, Vec<String>), String> {
 }
 
 fn parse_with_duplicates(bytes: &[u8]) -> Result<(Value, Vec<StrictError>), String> {
+    base_json::check(bytes).map_err(|cause| cause.to_string())?;
+
     let mut parser = ParserState::default();
     let mut deserializer = serde_json::Deserializer::from_slice(bytes);
     let value = ValueSeed(&mut parser)

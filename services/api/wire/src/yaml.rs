@@ -277,6 +277,33 @@ mod tests {
     }
 
     #[test]
+    fn keys_count_when_they_are_repeated() {
+        let long_key = format!("a: &a {{? {} : 1}}\nb: [{}]", "k".repeat(100_000), "*a,".repeat(200));
+        let members: String = (0..4000).map(|number| format!("k{number}: 1, ")).collect();
+        let nested_merges = format!("{}{{{members}}}{}", "{<<: ".repeat(110), "}".repeat(110));
+        for yaml in [long_key, nested_merges] {
+            let error = read(yaml.as_bytes()).map(drop).unwrap_err().to_string();
+            assert!(error.contains("excessive aliasing"), "{yaml:.40}: {error}");
+        }
+    }
+
+    #[test]
+    fn the_key_that_json_parsers_reserve_is_refused() {
+        let error = read(br#"a: {"\x24serde_json::private::RawValue": "1"}"#).unwrap_err();
+        assert_eq!(error.to_string(), base_json::RESERVED_KEY_MESSAGE);
+    }
+
+    #[test]
+    fn an_error_among_many_brackets_is_not_parsed_again() {
+        // Only the second parser has this wording.
+        let is_explained = |brackets: usize| {
+            let yaml = format!("a: b\nc: [@, {}", "[a,".repeat(brackets));
+            read(yaml.as_bytes()).unwrap_err().to_string().contains("cannot start any token")
+        };
+        assert_eq!([10, 5000].map(is_explained), [true, false]);
+    }
+
+    #[test]
     fn emitted_yaml_round_trips() {
         for value in [
             serde_json::json!({"a": "yes", "b": "1", "c": "null", "d": [1, {"e": "x: y"}], "f": "", "g": "two\nlines"}),

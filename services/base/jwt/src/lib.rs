@@ -41,7 +41,7 @@ impl<'a> SignedToken<'a> {
         let (header, payload) = message.split_once('.')?;
 
         // `crit` names extensions that a verifier must understand.
-        let header: Map<String, Value> = serde_json::from_slice(&decode(header)?).ok()?;
+        let header: Map<String, Value> = base_json::from_slice(&decode(header)?).ok()?;
         if header.contains_key("crit") {
             return None;
         }

@@ -1,6 +1,8 @@
 //! Builds the audit events (`audit.k8s.io/v1`) of a request. Start at [`RequestAudit::begin`].
 //!
-//! The last event is written when its [`RequestAudit`] is dropped, so a client cannot avoid it by disconnecting.
+//! The last event is written when its [`RequestAudit`] is dropped, so a client cannot avoid it by disconnecting. A
+//! client can choose the names in its certificate, so [`AuditSender`] rests on the kind and the origin of the
+//! credential.
 //!
 //! Not here: the policy and the storage, which the host provides as an [`AuditBackend`].
 //!
@@ -21,11 +23,14 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tenant_admission::AuditAnnotations;
+use tenant_auth::{CredentialChain, CredentialKind};
 use tenant_client::UserInfo;
 use tenant_request_budget::estimate;
 
 use crate::control_plane::ControlPlane;
+use crate::history::HISTORY_PREFIX;
 use crate::request::info::{RequestInfo, ResourcePath};
+use crate::request::query::QueryParams;
 use crate::transport::body::{self, Body, BodyError, Request, Response};
 use crate::transport::connection::ClientAddress;
 
@@ -34,7 +39,15 @@ pub(crate) const OBJECT_NAME: &str = "object-name";
 pub(crate) const DECISION: &str = "authorization.k8s.io/decision";
 /// The audit annotation with the revision that a request wrote, or `FIRST-LAST` if it wrote several times.
 pub const REVISION_ANNOTATION: &str = "audit.roadstead.dev/revision";
+/// The audit annotation with the users from whom the request's credential is derived, separated by `, `.
+pub const ORIGIN_ANNOTATION: &str = "audit.roadstead.dev/origin";
+const CREDENTIAL_ANNOTATION: &str = "audit.roadstead.dev/credential";
+/// Webhooks and admission policies cannot set the annotations with this prefix.
+const OWN_ANNOTATION_PREFIX: &str = "audit.roadstead.dev/";
 const TRUNCATED: &str = "audit.k8s.io/truncated";
+
+/// `serde_json` gives a special meaning to keys with this prefix, and readers could not parse an event that has one.
+const RESERVED_KEY_PREFIX: &str = "$serde_json::";
 
 /// Larger bodies are left out. Upstream's limit for a whole event, if it is enabled, is 100 KiB.
 const MAX_BODY_BYTES: usize = 128 << 10;
@@ -46,6 +59,8 @@ const MAX_BODY_DEPTH: usize = 100;
 const MAX_NAME_BYTES: usize = 512;
 const MAX_TEXT_BYTES: usize = 8 << 10;
 const MAX_ANNOTATION_BYTES: usize = 32 << 10;
+/// The number of groups that remain of a user who exceeds [`MAX_TEXT_BYTES`].
+const MAX_GROUPS: usize = 16;
 
 /// The code of a request whose client left before the response. The request may have taken effect.
 const CLIENT_CLOSED: u16 = 499;
@@ -55,7 +70,47 @@ pub trait AuditBackend: Send + Sync {
     /// Returns the parts of the request to record, or `None` for the level `None`.
     fn scope(&self, user: &UserInfo, info: &RequestInfo) -> Option<AuditScope>;
     /// Takes one event, as JSON on one line whose last member is the object `annotations`.
-    fn write(&self, event: &str, is_authenticated: bool);
+    fn write(&self, event: &str, sender: &AuditSender);
+}
+
+/// The party that has caused an event, from general to specific. A backend uses it to divide limited space.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AuditSender {
+    /// One of a few fixed names, such as `people` or `service accounts`.
+    pub class: &'static str,
+    /// The user from whom the credential is derived, or else a service account's namespace, or else `user`.
+    pub owner: String,
+    /// The authenticated user, even under impersonation.
+    pub user: String,
+    /// True if the request has no credential that the cluster recognizes.
+    pub is_anonymous: bool,
+    /// True if the request was refused. An anonymous request counts as refused until its response is known.
+    pub is_refused: bool,
+}
+
+impl AuditSender {
+    fn new(user: &UserInfo, chain: &CredentialChain) -> AuditSender {
+        let origin = chain.origins().first().map(|origin| origin.credential.user.as_str());
+        let is_person = origin.is_some() || chain.issued_by_manager().is_some();
+        let (class, fallback_owner) = match chain.kind {
+            CredentialKind::Anonymous => ("anonymous", None),
+            CredentialKind::UserToken => ("people", None),
+            CredentialKind::ClientCertificate if is_person => ("people", None),
+            CredentialKind::ClientCertificate => match chain.requester() {
+                Some(requester) => ("other certificates", Some(requester)),
+                None => ("nodes", None),
+            },
+            CredentialKind::ServiceAccountToken => ("service accounts", user.name.split(':').nth(2)),
+            CredentialKind::JoinToken => ("join tokens", None),
+            CredentialKind::OidcToken | CredentialKind::FrontProxy => ("external users", None),
+            CredentialKind::InProcess => ("control plane", None),
+        };
+
+        let is_anonymous = chain.kind == CredentialKind::Anonymous;
+        let name = if is_anonymous { "system:anonymous" } else { user.name.as_str() };
+        let owner = short(origin.or(fallback_owner).unwrap_or(name)).into_owned();
+        AuditSender { class, owner, user: short(name).into_owned(), is_anonymous, is_refused: is_anonymous }
+    }
 }
 
 /// The policy's decision about a request. The default is the level `Metadata` at all stages.
@@ -66,6 +121,20 @@ pub struct AuditScope {
     pub omit_managed_fields: bool,
     /// In the order `RequestReceived`, `ResponseStarted`, `ResponseComplete`, `Panic`.
     pub omitted_stages: [bool; 4],
+}
+
+impl AuditScope {
+    /// Returns the scope that records all that either of the two does.
+    fn union(self, other: AuditScope) -> AuditScope {
+        AuditScope {
+            request_object: self.request_object || other.request_object,
+            response_object: self.response_object || other.response_object,
+            omit_managed_fields: self.omit_managed_fields && other.omit_managed_fields,
+            omitted_stages: std::array::from_fn(|stage| {
+                self.omitted_stages[stage] && other.omitted_stages[stage]
+            }),
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -87,7 +156,10 @@ pub(crate) struct RequestAudit {
     /// The JSON members that all stages share, after the opening brace.
     head: Vec<u8>,
     target: Option<ResourcePath>,
-    is_authenticated: bool,
+    sender: AuditSender,
+    credential: CredentialKind,
+    /// The value of [`ORIGIN_ANNOTATION`].
+    origin: Option<String>,
     is_long_running: bool,
     last_stage: Stage,
     code: u16,
@@ -104,11 +176,15 @@ pub(crate) struct RequestAudit {
 pub(crate) struct AuditedUsers<'a> {
     pub(crate) user: &'a UserInfo,
     pub(crate) impersonator: Option<&'a UserInfo>,
+    pub(crate) chain: &'a CredentialChain,
 }
 
 impl RequestAudit {
     /// Writes the `RequestReceived` event, and starts to copy the request's body if the policy asks for it. Returns
     /// `None` if the request is not audited. As in upstream, the policy sees the authenticated user.
+    ///
+    /// The policy also sees the users from whom the credential is derived, and the request inside of a view of the
+    /// past. Choosing a name or a URL that the policy leaves out therefore avoids no event.
     pub(crate) fn begin(
         plane: &ControlPlane,
         request: &mut Request,
@@ -119,7 +195,13 @@ impl RequestAudit {
     ) -> Option<Box<RequestAudit>> {
         let backend = plane.audit.get()?;
         let sender = users.impersonator.unwrap_or(users.user);
-        let mut scope = backend.scope(sender, info)?;
+        let origins = origin_users(users.chain);
+        let historical = historical_request(request, info);
+        let requests = [Some(info), historical.as_ref()];
+        let scopes = std::iter::once(sender).chain(&origins).flat_map(|user| {
+            requests.into_iter().flatten().filter_map(move |request| backend.scope(user, request))
+        });
+        let mut scope = scopes.reduce(AuditScope::union)?;
 
         let is_long_running = info.is_long_running();
         if is_long_running || info.resource.as_ref().is_none_or(has_secrets) {
@@ -136,7 +218,9 @@ impl RequestAudit {
         add(&mut head, "level", &level);
         add(&mut head, "auditID", &id);
         let uri = request.uri().path_and_query().map_or("", |uri| uri.as_str());
-        add(&mut head, "requestURI", &truncate_text(uri, MAX_TEXT_BYTES));
+        let is_anonymous = users.chain.kind == CredentialKind::Anonymous;
+        let max_uri_bytes = if is_anonymous { MAX_NAME_BYTES } else { MAX_TEXT_BYTES };
+        add(&mut head, "requestURI", &truncate_text(uri, max_uri_bytes));
         add(&mut head, "verb", &short(&info.verb));
 
         add_user(&mut head, "user", sender);
@@ -151,13 +235,17 @@ impl RequestAudit {
         }
         add(&mut head, "requestReceivedTimestamp", &format!("{:.6}", plane.clock.now()));
 
+        let mut origin_names: Vec<_> = origins.iter().map(|user| short(&user.name)).collect();
+        origin_names.dedup();
         let audit = Box::new(RequestAudit {
             backend: backend.clone(),
             clock: plane.clock.clone(),
             scope,
             head,
-            target: info.resource.clone(),
-            is_authenticated: !matches!(sender.name.as_str(), "" | "system:anonymous"),
+            target: historical.as_ref().unwrap_or(info).resource.clone(),
+            sender: AuditSender::new(sender, users.chain),
+            credential: users.chain.kind,
+            origin: (!origin_names.is_empty()).then(|| origin_names.join(", ")),
             is_long_running,
             last_stage: Stage::ResponseComplete,
             code: CLIENT_CLOSED,
@@ -196,6 +284,7 @@ impl RequestAudit {
     /// Writes the last event, or leaves that to the end of the response's body.
     pub(crate) fn finish(mut self: Box<Self>, mut response: Response) -> Response {
         self.code = response.status().as_u16();
+        self.sender.is_refused = response.status().is_client_error();
         self.annotations = self.recorder.take();
         if let Some(copy) = self.response_body.clone() {
             response = response.map(|body| CopiedBody { body, copy }.boxed_unsync());
@@ -241,15 +330,17 @@ impl RequestAudit {
         if !matches!(stage, Stage::RequestReceived) {
             self.add_outcome(&mut event, &mut annotations);
         }
-        // A webhook or an admission policy must not be able to name the author of a revision.
-        annotations.remove(REVISION_ANNOTATION);
         annotations.extend(revisions.as_deref().map(|text| (REVISION_ANNOTATION, text)));
+        annotations.insert(CREDENTIAL_ANNOTATION, self.credential.as_str());
+        annotations.extend(self.origin.as_deref().map(|text| (ORIGIN_ANNOTATION, text)));
         add(&mut event, "annotations", &annotations);
         event.push(b'}');
 
-        if let Ok(event) = std::str::from_utf8(&event) {
-            self.backend.write(event, self.is_authenticated);
+        let Ok(mut event) = String::from_utf8(event) else { return };
+        if event.contains(RESERVED_KEY_PREFIX) {
+            event = event.replace(RESERVED_KEY_PREFIX, "$serde_json…");
         }
+        self.backend.write(&event, &self.sender);
     }
 
     fn add_outcome<'a>(&'a self, event: &mut Vec<u8>, annotations: &mut BTreeMap<&'a str, &'a str>) {
@@ -281,7 +372,8 @@ impl RequestAudit {
             let is_patch = key.starts_with("patch.webhook.admission.k8s.io/");
             // Webhooks and admission policies can copy any field of a Secret into their annotations.
             let may_quote_secret = self.target.as_ref().is_some_and(has_secrets) && key != DECISION;
-            if key == OBJECT_NAME || may_quote_secret || (is_patch && !self.scope.request_object) {
+            let is_reserved = key == OBJECT_NAME || key.starts_with(OWN_ANNOTATION_PREFIX);
+            if is_reserved || may_quote_secret || (is_patch && !self.scope.request_object) {
                 continue;
             }
 
@@ -298,6 +390,8 @@ impl RequestAudit {
 impl Drop for RequestAudit {
     fn drop(&mut self) {
         self.annotations.append(&mut self.recorder.take());
+        // A request can write before its client leaves, or before it fails.
+        self.sender.is_refused &= self.recorder.revisions().is_none();
         self.write(self.last_stage);
     }
 }
@@ -332,11 +426,31 @@ impl ControlPlane {
         let Ok(mut request) = http::Request::delete(&path).body(body::empty()) else { return };
         let info = RequestInfo::parse(request.method(), &path, &Default::default());
         let id = uuid::Uuid::new_v4().to_string();
-        let users = AuditedUsers { user, impersonator: None };
+        let chain = CredentialChain::of_kind(CredentialKind::InProcess);
+        let users = AuditedUsers { user, impersonator: None, chain: &chain };
         if let Some(audit) = RequestAudit::begin(self, &mut request, &info, &id, users, recorder) {
             drop(audit.finish(Response::new(body::empty())));
         }
     }
+}
+
+/// Returns the users from whom the credential is derived.
+fn origin_users(chain: &CredentialChain) -> Vec<UserInfo> {
+    let holders = chain.origins().iter().map(|origin| origin.holder());
+    let requester = chain.requester().map(|name| {
+        match name.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':')) {
+            Some((namespace, account)) => UserInfo::service_account(namespace, account),
+            None => UserInfo::component(name),
+        }
+    });
+    holders.chain(requester).collect()
+}
+
+/// Returns the request that follows `/history/REVISION` in the URL, if there is one.
+fn historical_request(request: &Request, info: &RequestInfo) -> Option<RequestInfo> {
+    let rest = info.path.strip_prefix(HISTORY_PREFIX)?;
+    let path = &rest[rest.find('/')?..];
+    Some(RequestInfo::parse(request.method(), path, &QueryParams::parse(request.uri().query())))
 }
 
 /// Returns true if the bodies of requests for `target` contain credentials.
@@ -374,7 +488,9 @@ fn add_user(event: &mut Vec<u8>, name: &str, user: &UserInfo) {
     add(event, name, &reference);
     if event.len() - start > MAX_TEXT_BYTES {
         event.truncate(start);
-        add(event, name, &UserReference { groups: &[], extra: None, ..reference });
+        let groups = user.groups.iter().take(MAX_GROUPS).map(|group| short(group).into_owned());
+        let groups: Vec<String> = groups.chain(["…".to_owned()]).collect();
+        add(event, name, &UserReference { groups: &groups, extra: None, ..reference });
     }
 }
 
@@ -398,7 +514,7 @@ fn decode(bytes: &[u8], omit_managed_fields: bool) -> Option<Value> {
     let fits = |decoded_bytes: usize| bytes.len() <= MAX_BODY_BYTES && decoded_bytes <= MAX_DECODED_BYTES;
     let mut object: Value = if bytes.starts_with(b"k8s\0") {
         fits(estimate::protobuf_bytes(bytes)).then(|| api_wire::protobuf::decode(bytes, None))?.ok()?.1
-    } else if let Ok(object) = fits(estimate::json_bytes(bytes)).then(|| serde_json::from_slice(bytes))? {
+    } else if let Ok(object) = fits(estimate::json_bytes(bytes)).then(|| base_json::from_slice(bytes))? {
         object
     } else {
         fits(estimate::yaml_bytes(bytes)).then(|| api_wire::yaml::read(bytes))?.ok()?.value

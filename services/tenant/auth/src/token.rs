@@ -260,7 +260,7 @@ impl TokenKeys {
     /// [`TokenClaims::check`] checks time and audience.
     pub fn verify(&self, token: &str) -> Result<TokenClaims, TokenError> {
         let payload = self.verified_payload(token, ISSUER)?;
-        serde_json::from_slice(&payload)
+        base_json::from_slice(&payload)
             .map_err(|_| TokenError::Invalid("service account token has unreadable claims".to_owned()))
     }
 
@@ -279,7 +279,7 @@ impl TokenKeys {
 
         // The issuer is read before verification, only to distinguish another issuer's token from an invalid
         // one of ours.
-        let IssuerClaim { iss } = serde_json::from_slice(token.payload()).map_err(|_| TokenError::Foreign)?;
+        let IssuerClaim { iss } = base_json::from_slice(token.payload()).map_err(|_| TokenError::Foreign)?;
         let is_public_name =
             issuer == ISSUER && self.issuer_path.as_deref().is_some_and(|path| iss.ends_with(path));
         if iss != issuer && !is_public_name {
@@ -321,6 +321,9 @@ pub struct TokenClaims {
     pub kubernetes: KubernetesClaims,
     #[serde(default)]
     pub nbf: i64,
+    /// The origins of the credential that requested the token, one on each line.
+    #[serde(default, rename = "roadstead.dev/origin", skip_serializing_if = "String::is_empty")]
+    pub origins: String,
     pub sub: String,
 }
 
@@ -395,6 +398,7 @@ impl TokenClaims {
                 warnafter: None,
             },
             nbf: now,
+            origins: String::new(),
         }
     }
 

@@ -80,7 +80,7 @@ fn node_status(
     offer: Option<&AgentOffer>,
 ) -> NodeAgentStatus {
     let text = annotations[REPORT_ANNOTATION].as_str().unwrap_or_default();
-    let report: AgentReport = serde_json::from_str(text).unwrap_or_default();
+    let report: AgentReport = base_json::from_str(text).unwrap_or_default();
     let running = parse_version(&report.version);
     let state = match offer {
         _ if running.is_none() => AgentUpdateState::Unsupported,

@@ -180,7 +180,7 @@ async fn read_document<T: serde::de::DeserializeOwned>(
 ) -> Result<T, DiscoveryError> {
     let body = download(outbound, url, ca_pem, LIMITS).await;
     let body = body.map_err(|cause| DiscoveryError::Fetch { document, cause })?;
-    serde_json::from_slice(&body).map_err(|_| DiscoveryError::Malformed(document))
+    base_json::from_slice(&body).map_err(|_| DiscoveryError::Malformed(document))
 }
 
 /// Returns the token with its unverified claims.
@@ -189,7 +189,7 @@ fn parse(token: &str) -> Option<(SignedToken<'_>, TokenClaims)> {
         return None;
     }
     let token = SignedToken::parse(token)?;
-    let claims = serde_json::from_slice(token.payload()).ok()?;
+    let claims = base_json::from_slice(token.payload()).ok()?;
     Some((token, claims))
 }
 

@@ -39,6 +39,9 @@ pub(crate) fn put_within_limit(
         return Err(Status::bad_request("exceeded max depth"));
     }
     let op = put(resource, key.clone(), &stored, expect, now_ms);
+    if let WriteOp::Put { value, .. } = &op {
+        base_json::check(&value.body).map_err(|cause| Status::bad_request(cause.to_string()))?;
+    }
     if is_within_limit(resource, &stored, &op) {
         return Ok(op);
     }

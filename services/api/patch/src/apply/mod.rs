@@ -705,7 +705,7 @@ fn conflict_error(conflicts: &[(FieldManager, ManagedEntry)]) -> PatchError {
 /// Returns the fields that client-side `kubectl apply` wrote and that are unchanged since then.
 fn last_applied_fields(context: &FieldManagerContext<'_>, live: &Document) -> Option<FieldSet> {
     let text = live.annotation(LAST_APPLIED)?;
-    let config = Document::from_value(serde_json::from_str(text).ok()?)?;
+    let config = Document::from_value(base_json::from_str(text).ok()?)?;
     if config.api_version() != context.api_version {
         return None;
     }

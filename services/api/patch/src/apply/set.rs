@@ -390,7 +390,7 @@ impl ElementSortKey {
             Value::String(text) => SortValue::Text(text),
             other => SortValue::Other(other.to_string()),
         };
-        match (kind, serde_json::from_str(rest)) {
+        match (kind, base_json::from_str(rest)) {
             ("k", Ok(Value::Object(keys))) => {
                 let keys: BTreeMap<String, Value> = keys.into_iter().collect();
                 ElementSortKey(1, keys.into_iter().map(|(key, value)| (key, scalar(value))).collect())
@@ -408,7 +408,7 @@ fn canonical_element(element: &str) -> Option<String> {
     match kind {
         "f" => Some(element.to_owned()),
         "k" | "v" => {
-            let value: Value = serde_json::from_str(rest).ok()?;
+            let value: Value = base_json::from_str(rest).ok()?;
             (kind == "v" || value.is_object()).then(|| format!("{kind}:{value}"))
         }
         "i" => rest.parse::<usize>().ok().map(|index| format!("i:{index}")),
@@ -427,7 +427,7 @@ pub(super) fn format_element(element: &str) -> String {
     match kind {
         "f" => format!(".{rest}"),
         "k" => {
-            let keys: Map<String, Value> = serde_json::from_str(rest).unwrap_or_default();
+            let keys: Map<String, Value> = base_json::from_str(rest).unwrap_or_default();
             let keys: BTreeMap<String, Value> = keys.into_iter().collect();
             let pairs: Vec<String> = keys.iter().map(|(key, value)| format!("{key}={value}")).collect();
             format!("[{}]", pairs.join(","))

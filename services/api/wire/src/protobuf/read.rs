@@ -267,7 +267,7 @@ fn read_value(field: &FieldInfo, wire: &WireField<'_>, depth: usize) -> Result<O
                 }
                 return read_nested_object(raw, depth).map(Some);
             }
-            serde_json::from_slice(raw)
+            base_json::from_slice(raw)
                 .map_err(|_| ProtobufError::Malformed("embedded JSON cannot be parsed"))?
         }
         FieldKind::Strings => {

@@ -336,7 +336,7 @@ fn parse_filter(filter: &str) -> Option<PathStep> {
     let (accepted, right) = OPERATORS
         .into_iter()
         .find_map(|(operator, accepted)| Some((accepted, right.strip_prefix(operator)?.trim())))?;
-    let operand = match (strip_quotes(right), serde_json::from_str::<Value>(right)) {
+    let operand = match (strip_quotes(right), base_json::from_str::<Value>(right)) {
         (_, Ok(literal)) => Operand::Literal(literal),
         (Some(text), Err(_)) => Operand::Literal(text.into()),
         (None, Err(_)) => Operand::Path(parse_path(right)?),

@@ -19,11 +19,15 @@ const MAX_DEPTH: usize = 120;
 const MAX_REPEATED_BYTES: usize = 12 * 1024 * 1024;
 /// Maximum number of nodes stored for later aliases. A node inside nested anchors is stored once per anchor.
 const MAX_ANCHORED_NODES: usize = 400_000;
+/// Maximum number of members that merge keys insert. A member of nested merges is inserted once per level.
+const MAX_MERGED_MEMBERS: usize = 400_000;
 /// Maximum number of duplicate keys reported.
 const MAX_DUPLICATE_KEYS: usize = 100;
 /// Maximum size of a body that is parsed again to get Go's error message. Larger bodies get our parser's
 /// message.
 const MAX_EXPLAINED_BYTES: usize = 16 * 1024;
+/// Maximum number of opening brackets in such a body. The second parser's time is their nesting times the length.
+const MAX_EXPLAINED_BRACKETS: usize = 64;
 /// Maximum number of plain dashes, as in `[-]` and `{-: a}`. Each one causes the text to be parsed again, and
 /// real documents have none.
 const MAX_DASHES: usize = 8;
@@ -60,6 +64,7 @@ fn parse_document(text: &str, dash: &mut Option<usize>) -> Result<ParsedYaml, Ya
         total: DataSize::default(),
         repeated: DataSize::default(),
         anchored_size: DataSize::default(),
+        merged_keys: DataSize::default(),
         duplicate_keys: Vec::new(),
         alias: "",
         dash,
@@ -122,6 +127,8 @@ struct YamlReader<'a> {
     repeated: DataSize,
     /// The total size of `anchors`.
     anchored_size: DataSize,
+    /// The keys that merge keys have inserted.
+    merged_keys: DataSize,
     duplicate_keys: Vec<String>,
     /// The name of the most recent alias.
     alias: &'a str,
@@ -253,6 +260,9 @@ impl<'a> YamlReader<'a> {
             let line = span.start.line();
             let value = self.parse_node(event, line)?;
             let name = key.to_json_key(&value)?;
+            if name == base_json::RESERVED_KEY {
+                return Err(YamlError::Json(base_json::RESERVED_KEY_MESSAGE.to_owned()));
+            }
             self.insert_member(mapping, name, &key, line, value);
         }
         self.depth -= 1;
@@ -261,7 +271,7 @@ impl<'a> YamlReader<'a> {
 
     fn parse_key(&mut self, event: Event<'a>, line: usize) -> Result<YamlScalar, YamlError> {
         if let Event::Scalar(text, style, 0, tag) = &event {
-            self.total.nodes += 1;
+            self.total.add(DataSize { nodes: 1, bytes: text.len() });
             return resolve_scalar(text, *style, tag.as_deref());
         }
         match self.parse_node(event, line)? {
@@ -313,6 +323,12 @@ impl<'a> YamlReader<'a> {
         }
         for mut source in sources.into_iter().rev() {
             for (name, line) in source.lines {
+                self.merged_keys.add(DataSize { nodes: 1, bytes: name.len() });
+                if self.merged_keys.nodes > MAX_MERGED_MEMBERS || self.merged_keys.bytes > MAX_REPEATED_BYTES
+                {
+                    return Err(excessive_aliasing_error());
+                }
+
                 if let Some(value) = source.values.remove(&name) {
                     let key = YamlScalar::Text(name.clone());
                     self.insert_member(mapping, name, &key, line, value);
@@ -393,9 +409,11 @@ fn syntax_error_message(text: &str, line: usize, cause: &str) -> String {
     if longest_bracket_run(text) > MAX_DEPTH {
         return "exceeded max depth".to_owned();
     }
-    // libyaml takes quadratic time in open brackets and in tag directives. Megabytes of them would take
-    // hours.
-    if text.len() > MAX_EXPLAINED_BYTES {
+    // libyaml takes quadratic time in open brackets and in tag directives.
+    if text.len() > MAX_EXPLAINED_BYTES
+        || text.matches(['[', '{']).count() > MAX_EXPLAINED_BRACKETS
+        || text.contains("%TAG")
+    {
         return format!("line {line}: {cause}");
     }
     let result = <serde::de::IgnoredAny as serde::Deserialize<'_>>::deserialize(

@@ -59,7 +59,7 @@ pub(super) fn add_node_selector(
 fn namespace_tolerations(attributes: &AdmissionAttributes<'_>, key: &str) -> Result<Vec<Value>, Status> {
     let Some(annotation) = namespace_annotation(attributes, key) else { return Ok(Vec::new()) };
     let is_valid = |list: &Vec<Value>| list.len() <= MAX_TOLERATIONS && list.iter().all(Value::is_object);
-    serde_json::from_str::<Vec<Value>>(&annotation).ok().filter(is_valid).ok_or_else(|| {
+    base_json::from_str::<Vec<Value>>(&annotation).ok().filter(is_valid).ok_or_else(|| {
         attributes.forbidden(format!(
             "the namespace's annotation {key} must be a JSON list of at most {MAX_TOLERATIONS} tolerations"
         ))

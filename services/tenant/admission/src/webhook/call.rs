@@ -164,7 +164,7 @@ pub fn client_error_message(response: &http::Response<Bytes>) -> String {
         return format!("the webhook responded with a redirect ({code}), which is not followed");
     }
 
-    if let Ok(status) = serde_json::from_slice::<Value>(body)
+    if let Ok(status) = base_json::from_slice::<Value>(body)
         && status["kind"] == "Status"
         && let Some(message) = status["message"].as_str().filter(|message| !message.is_empty())
     {

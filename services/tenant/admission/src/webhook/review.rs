@@ -231,7 +231,7 @@ pub(crate) fn parse_decision(
 /// Parses the response body. The errors that webhook authors commonly see match those of upstream's decoder.
 fn parse_response(body: &[u8]) -> Result<AdmissionReviewResponse, String> {
     // Upstream parses a body that is not JSON as YAML, which yields a string.
-    let mut value = serde_json::from_str(&String::from_utf8_lossy(body)).unwrap_or_else(|_| Value::from(""));
+    let mut value = base_json::from_str(&String::from_utf8_lossy(body)).unwrap_or_else(|_| Value::from(""));
     go::remove_null_members(&mut value);
     let json_type = go::json_type(&value);
     let Value::Object(value) = value else {
@@ -283,7 +283,7 @@ fn decode_bytes(value: &Value) -> Result<Vec<u8>, String> {
 
 fn decode_patch(bytes: &[u8]) -> Result<Value, String> {
     let undecodable = |cause: String| format!("received undecodable patch in webhook response: {cause}");
-    let operations: Value = serde_json::from_slice(bytes).map_err(|cause| undecodable(cause.to_string()))?;
+    let operations: Value = base_json::from_slice(bytes).map_err(|cause| undecodable(cause.to_string()))?;
     // Go encodes a nil slice as `null`. Webhooks built on knative.dev/pkg send that when they change nothing.
     if operations.is_null() {
         return Ok(Value::Array(Vec::new()));

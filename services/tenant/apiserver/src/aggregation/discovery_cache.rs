@@ -165,7 +165,7 @@ pub async fn cache_resource_list(plane: &ControlPlane, api: &AggregatedApi, body
     let queried =
         registered.aggregated.iter().take(MAX_QUERIED_VERSIONS).find(|other| other.name == api.name);
     if queried.is_some_and(|current| current.revision == api.revision)
-        && let Ok(resources) = serde_json::from_slice(body)
+        && let Ok(resources) = base_json::from_slice(body)
             .map(|list: Value| parse_resource_list(&list, &api.group, &api.version))
     {
         cache.put(&*plane.clock, api, resources).await;
@@ -253,7 +253,7 @@ fn parse_response(path: &str, code: StatusCode, body: &[u8]) -> Result<Value, St
     if !code.is_success() {
         return Err(format!("{path}: {}", code.as_u16()));
     }
-    serde_json::from_slice(body).map_err(|cause| format!("{path}: {cause}"))
+    base_json::from_slice(body).map_err(|cause| format!("{path}: {cause}"))
 }
 
 /// Sends a GET for `path` to an aggregated server, as the aggregator. The response is limited to `max_bytes`.

@@ -122,7 +122,7 @@ impl RemoteClient<'_> {
         if !response.status().is_success() {
             return Err(status_from_response(response.status(), response.body()));
         }
-        serde_json::from_slice(response.body()).map_err(|cause| Status::internal(cause.to_string()))
+        base_json::from_slice(response.body()).map_err(|cause| Status::internal(cause.to_string()))
     }
 
     pub async fn get(&self, gvr: &Gvr, namespace: Option<&str>, name: &str) -> Result<Arc<Object>, Status> {
@@ -276,7 +276,7 @@ fn lines(body: BoxStream<'static, Result<Bytes, BodyError>>) -> BoxStream<'stati
 
 fn parse_event(gvr: &Gvr, line: &[u8]) -> Result<WatchEvent, Status> {
     let mut event: Value =
-        serde_json::from_slice(line).map_err(|cause| Status::internal(cause.to_string()))?;
+        base_json::from_slice(line).map_err(|cause| Status::internal(cause.to_string()))?;
     let mut member = |name: &str| event.get_mut(name).map(Value::take).unwrap_or_default();
     let kind = member("type");
     let body = member("object");
@@ -316,7 +316,7 @@ fn metadata_only_object(gvr: &Gvr, value: Value) -> Result<Arc<Object>, Status> 
 
 /// Converts an error response to a `Status`.
 pub fn status_from_response(code: StatusCode, body: &[u8]) -> Status {
-    if let Ok(status) = serde_json::from_slice::<Status>(body)
+    if let Ok(status) = base_json::from_slice::<Status>(body)
         && status.code >= 400
     {
         return status;

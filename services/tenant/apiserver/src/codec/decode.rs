@@ -201,7 +201,7 @@ fn parse_type_meta(json: &[u8]) -> Result<TypeMeta, String> {
     let malformed =
         |cause: serde_json::Error| parse_error(syntax_error(json).unwrap_or_else(|| cause.to_string()));
     if json.trim_ascii_start().first() != Some(&b'{') {
-        return match serde_json::from_slice(json).map_err(malformed)? {
+        return match base_json::from_slice(json).map_err(malformed)? {
             Value::Null => Ok(TypeMeta::default()),
             other => Err(parse_error(format!(
                 "json: cannot unmarshal {} into Go value of type struct {{ APIVersion string \"json:\\\"apiVersion,omitempty\\\"\"; Kind string \"json:\\\"kind,omitempty\\\"\" }}",
@@ -209,7 +209,7 @@ fn parse_type_meta(json: &[u8]) -> Result<TypeMeta, String> {
             ))),
         };
     }
-    let RawTypeMeta(api_version, kind) = serde_json::from_slice(json).map_err(malformed)?;
+    let RawTypeMeta(api_version, kind) = base_json::from_slice(json).map_err(malformed)?;
     let text = |name: &str, value: Value| match value {
         Value::Null => Ok(String::new()),
         Value::String(text) => Ok(text),

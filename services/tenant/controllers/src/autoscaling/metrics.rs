@@ -268,7 +268,7 @@ pub(super) fn resolve_resource(cache: &InformerCache, reference: &Value) -> Resu
 
 pub(super) fn parse<T: DeserializeOwned>(response: ApiResponse) -> Result<T, String> {
     let json = response.map_err(|status| truncate_message(&status.message))?;
-    serde_json::from_slice(&json).map_err(|cause| truncate_message(&cause.to_string()))
+    base_json::from_slice(&json).map_err(|cause| truncate_message(&cause.to_string()))
 }
 
 pub(super) fn truncate_message(message: &str) -> String {

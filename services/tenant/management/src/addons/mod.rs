@@ -345,7 +345,7 @@ impl<'a> AddonClient<'a> {
             Err(status) if status.is_not_found() => Value::Null,
             Err(status) => return Err(format!("failed to read the ConfigMap {name}: {}", status.message)),
         };
-        Ok(serde_json::from_str(data["inventory"].as_str().unwrap_or_default()).unwrap_or_default())
+        Ok(base_json::from_str(data["inventory"].as_str().unwrap_or_default()).unwrap_or_default())
     }
 
     /// Stores the inventory, or deletes it if the add-on is removed and nothing is left.

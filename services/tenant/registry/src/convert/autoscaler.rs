@@ -148,7 +148,7 @@ pub(super) fn to_v1(document: &mut Document) {
 pub(super) fn to_v2(document: &mut Document) {
     // Annotations that cannot be parsed are ignored.
     let mut parse_annotation =
-        |key: &str| -> Option<Value> { serde_json::from_str(&take_annotation(document, key)?).ok() };
+        |key: &str| -> Option<Value> { base_json::from_str(&take_annotation(document, key)?).ok() };
     let metrics = parse_annotation(METRICS);
     let current = parse_annotation(CURRENT_METRICS);
     let conditions = parse_annotation(CONDITIONS);

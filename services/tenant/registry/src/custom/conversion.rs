@@ -98,7 +98,7 @@ impl Registry {
             return Err(client_error_message(&response));
         }
 
-        let review: Value = serde_json::from_str(&String::from_utf8_lossy(response.body()))
+        let review: Value = base_json::from_str(&String::from_utf8_lossy(response.body()))
             .map_err(|cause| cause.to_string())?;
         let kind =
             (review["apiVersion"].as_str().unwrap_or_default(), review["kind"].as_str().unwrap_or_default());

@@ -147,7 +147,7 @@ fn validate_avoided_pods(new: &Document, old: Option<&Document>, errors: &mut Er
 
     let Some(text) = changed_annotation(new, old, AVOIDED_PODS) else { return };
     let field = FieldPath::new("metadata.annotations");
-    let avoided = match serde_json::from_str::<Option<Map<String, Value>>>(text) {
+    let avoided = match base_json::from_str::<Option<Map<String, Value>>>(text) {
         Ok(members) => Value::Object(members.unwrap_or_default()),
         Err(cause) => {
             errors.push(field.child("AvoidPods").invalid(AVOIDED_PODS, cause.to_string()));
@@ -171,7 +171,7 @@ fn validate_avoided_pods(new: &Document, old: Option<&Document>, errors: &mut Er
 fn validate_legacy_taints(new: &Document, old: Option<&Document>, errors: &mut ErrorList) {
     let Some(text) = changed_annotation(new, old, LEGACY_TAINTS) else { return };
     let field = FieldPath::new("metadata.annotations");
-    match serde_json::from_str::<Option<Vec<Map<String, Value>>>>(text) {
+    match base_json::from_str::<Option<Vec<Map<String, Value>>>>(text) {
         Ok(items) => {
             let items = Value::from(items.unwrap_or_default());
             validate_taints(&FieldCursor::new(Some(&items), field.child(LEGACY_TAINTS)), errors);

@@ -56,7 +56,7 @@ impl ContinueToken {
         let bytes = LENIENT_BASE64
             .decode(text)
             .map_err(|cause| invalid_key(&api_patch::illegal_base64(text, &cause)))?;
-        let token: ContinueToken = serde_json::from_slice(&bytes).map_err(|cause| {
+        let token: ContinueToken = base_json::from_slice(&bytes).map_err(|cause| {
             let detail = api_patch::syntax_error(&bytes).unwrap_or_else(|| cause.to_string());
             invalid_key(&detail)
         })?;

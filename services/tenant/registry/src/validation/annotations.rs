@@ -51,7 +51,7 @@ pub(crate) fn validate_legacy_tolerations(metadata: &FieldCursor<'_>, errors: &m
     if annotation.is_empty() || annotation.text().len() > super::meta::MAX_ANNOTATION_BYTES {
         return;
     }
-    match serde_json::from_str::<Option<Vec<Map<String, Value>>>>(annotation.text()) {
+    match base_json::from_str::<Option<Vec<Map<String, Value>>>>(annotation.text()) {
         Ok(items) => {
             let items = Value::from(items.unwrap_or_default());
             scheduling::validate_tolerations(&FieldCursor::new(Some(&items), annotation.field), errors);

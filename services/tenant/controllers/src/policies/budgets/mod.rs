@@ -170,7 +170,7 @@ impl Controller for DisruptionController {
     fn on_result(&mut self, key: &ObjectKey, result: &ActionResult) {
         if let ActionResult::Read { path, response } = result {
             let scale = match response {
-                Ok(bytes) => serde_json::from_slice(bytes).map_err(|cause| cause.to_string()),
+                Ok(bytes) => base_json::from_slice(bytes).map_err(|cause| cause.to_string()),
                 Err(status) => Err(status.message.clone()),
             };
             self.scales.entry(key.clone()).or_default().insert(path.clone(), scale);
