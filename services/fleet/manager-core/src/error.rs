@@ -15,6 +15,8 @@ type PartError = Box<dyn std::error::Error + Send + Sync>;
 pub enum ManagerError {
     #[error("cannot listen on {address}: {cause}; is another manager running?")]
     Listen { address: SocketAddr, cause: std::io::Error },
+    #[error("failed to start the watchdog thread")]
+    Watchdog(#[source] std::io::Error),
     #[error("database access failed")]
     Db(#[from] DbError),
     #[error(

@@ -15,9 +15,11 @@ pub mod encrypted_secret;
 pub mod error;
 pub mod leases;
 pub mod mail;
+pub mod parties;
 pub mod problem;
 pub mod provider_rules;
 pub mod rate_limit;
+pub mod refusals;
 pub mod secret;
 pub mod settings;
 pub mod time;
@@ -56,6 +58,8 @@ pub struct CoreFields {
     pub fleet_settings: settings::SettingsCache,
     pub egress: egress::EgressClients,
     pub mail: mail::Mailer,
+    pub parties: parties::PartyCache,
+    pub refusals: refusals::RefusalQueue,
     pub feed: changefeed::ChangeFeed,
     /// Wakes event streams.
     pub changes: changes::ChangeNotifier,
@@ -95,6 +99,8 @@ impl CoreState {
                 fleet_settings,
                 egress: egress::EgressClients::new(&config, &tasks)?,
                 mail: mail::Mailer::new(&config)?,
+                refusals: refusals::RefusalQueue::default(),
+                parties: parties::PartyCache::default(),
                 feed: changefeed::ChangeFeed::default(),
                 changes: changes::ChangeNotifier::default(),
                 wake_driver: Notify::new(),

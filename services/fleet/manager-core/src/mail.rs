@@ -1,4 +1,4 @@
-//! Sends one-time links by SMTP, or writes them to a directory. Start at [`Mailer::send_link`].
+//! Sends one-time links and notices by SMTP, or writes them to a directory. Start at [`Mailer::send_link`].
 //!
 //! Nothing is queued. A request waits for its message, and fails if the server does not accept it.
 //!
@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use fleet_manager_shares::{Party, ShareLimiter};
 use fleet_model::{EmailAddress, SecretString};
 use futures::future::BoxFuture;
 use lettre::address::Envelope;
@@ -19,7 +20,6 @@ use lettre::message::header::{ContentTransferEncoding, ContentType};
 use lettre::message::{Body, Mailbox};
 use lettre::{Address, AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 use crate::config::ManagerConfig;
@@ -74,7 +74,7 @@ pub struct Mailer {
     outbox: Option<(Mailbox, MailTransport)>,
     /// The start of every link. It never comes from a request, whose `Host` an attacker chooses.
     console_url: OnceLock<String>,
-    connections: Semaphore,
+    connections: ShareLimiter,
     buckets: Mutex<HashMap<BucketKey, Duration>>,
     failures: AtomicU64,
 }
@@ -86,7 +86,7 @@ impl Mailer {
         Ok(Mailer {
             outbox: outbox.map_err(|error| ManagerError::Mail(format!("{error:#}")))?,
             console_url: config.url.clone().map(OnceLock::from).unwrap_or_default(),
-            connections: Semaphore::new(MAX_CONCURRENT_MESSAGES),
+            connections: ShareLimiter::new(MAX_CONCURRENT_MESSAGES / 2).with_total(MAX_CONCURRENT_MESSAGES),
             buckets: Mutex::default(),
             failures: AtomicU64::new(0),
         })
@@ -137,10 +137,26 @@ impl Mailer {
         code: &'a str,
     ) -> BoxFuture<'a, Result<bool, ApiError>> {
         Box::pin(async move {
+            let body = link_body(text, self.manager_url().unwrap_or_default(), code);
+            self.send_notice(to, text.subject, &body).await
+        })
+    }
+
+    /// Sends `text`, which must be ASCII and must not contain free text from a tenant. Returns false if the fleet has
+    /// no mail.
+    ///
+    /// # Errors
+    /// `Unavailable` if the message was not accepted in time.
+    pub fn send_notice<'a>(
+        &'a self,
+        to: &'a EmailAddress,
+        subject: &'a str,
+        text: &'a str,
+    ) -> BoxFuture<'a, Result<bool, ApiError>> {
+        Box::pin(async move {
             let Some((from, transport)) = &self.outbox else { return Ok(false) };
-            let console_url = self.console_url.get().map_or("", String::as_str);
             self.attempt(async {
-                let message = compose(from, to, text, console_url, code)?;
+                let message = compose(from, to, subject, text)?;
                 match transport {
                     MailTransport::Smtp(smtp) => {
                         smtp.send(message).await.map(drop).map_err(anyhow::Error::from)
@@ -148,7 +164,9 @@ impl Mailer {
                     MailTransport::Directory(directory) => {
                         let directory = directory.clone();
                         let content = message.formatted();
-                        tokio::task::spawn_blocking(move || store(&directory, &content)).await?
+                        #[expect(clippy::disallowed_methods, reason = "it writes one small file")]
+                        let stored = tokio::task::spawn_blocking(move || store(&directory, &content));
+                        stored.await?
                     }
                 }
             })
@@ -166,7 +184,7 @@ impl Mailer {
     async fn attempt(&self, work: impl Future<Output = Result<()>>) -> Result<(), ApiError> {
         // Boxed, because the SMTP client's state would otherwise be part of every handler's.
         let limited = Box::pin(async {
-            let _connection = self.connections.acquire().await;
+            let _connection = self.connections.acquire(Party::current()).await;
             work.await
         });
         let outcome = tokio::time::timeout(SEND_TIMEOUT, limited).await;
@@ -202,24 +220,20 @@ fn open_outbox(config: &MailConfig) -> Result<(Mailbox, MailTransport)> {
     Ok((from, transport))
 }
 
-fn compose(
-    from: &Mailbox,
-    to: &EmailAddress,
-    text: &LinkMessage<'_>,
-    console_url: &str,
-    code: &str,
-) -> Result<Message> {
-    let LinkMessage { subject, introduction, page, lifetime } = text;
+fn link_body(text: &LinkMessage<'_>, console_url: &str, code: &str) -> String {
+    let LinkMessage { introduction, page, lifetime, .. } = text;
     let lifetime = match lifetime.as_secs() / 60 {
         minutes @ 0..1440 => format!("{minutes} minutes"),
         minutes => format!("{} hours", minutes / 60),
     };
     // Browsers do not send the fragment, so the code stays out of logs, and a link scanner cannot use it up.
-    let body = format!(
+    format!(
         "{introduction}\n\n{console_url}{page}#{code}\n\nThe link works once, for {lifetime}. On the command line, use \
          this code:\n\n{code}\n\nIf you did not expect this message, ignore it.\n"
-    );
+    )
+}
 
+fn compose(from: &Mailbox, to: &EmailAddress, subject: &str, body: &str) -> Result<Message> {
     // `EmailAddress` has checked the syntax. The library would also refuse long local parts.
     let (local_part, domain) = to.as_str().rsplit_once('@').unwrap_or_default();
     let recipient = Address::new_dangerous(local_part, domain);
@@ -233,7 +247,7 @@ fn compose(
         .envelope(Envelope::new(Some(from.email.clone()), vec![recipient.clone()])?)
         .from(from.clone())
         .to(Mailbox::new(None, recipient))
-        .subject(*subject)
+        .subject(subject)
         .message_id(Some(format!("<{}@{}>", Uuid::now_v7(), from.email.domain())))
         .header(ContentType::TEXT_PLAIN);
     Ok(message.body(body)?)

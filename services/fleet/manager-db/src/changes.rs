@@ -157,6 +157,7 @@ impl ManagerDb {
         let range = sql("SELECT (SELECT MIN(revision) FROM changes) AS oldest,
              (SELECT MAX(revision) FROM changes) AS newest");
         let RevisionRange(oldest, newest) = self.one(range).await?.unwrap_or_default();
+        let _priority = fleet_manager_shares::hold_shared_resource();
         let mut cache = self.replica_count_cache.lock().await;
         let statement = match &*cache {
             Some((counted, counts)) if *counted >= newest => return Ok(counts.clone()),

@@ -1,8 +1,8 @@
 //! The manager's database: SQLite or PostgreSQL, with the same SQL for both.
 //!
-//! Start reading at [`ManagerDb`]. `statement` runs SQL on either backend, and `row` decodes the results into the
-//! model's types. The other modules contain all statements, grouped by subject. The tables are in
-//! the top-level directory `migrations`.
+//! Start reading at [`ManagerDb`]. `statement` runs SQL on either backend, `turns` divides the connections between
+//! tenants, and `row` decodes the results into the model's types. The other modules contain all statements, grouped by
+//! subject. The tables are in the top-level directory `migrations`.
 //!
 //! Not here: business decisions. Each method is one statement or a short transaction, and returns its result.
 
@@ -12,6 +12,7 @@ mod backup_verification;
 mod cells;
 mod changes;
 mod cloud;
+mod cluster_access;
 mod cluster_upgrade;
 mod clusters;
 mod confirmation;
@@ -32,6 +33,7 @@ mod operations;
 mod organization_members;
 mod organizations;
 mod placement;
+mod plans;
 mod pools;
 mod principals;
 mod probes;
@@ -40,13 +42,17 @@ mod receipts;
 pub mod recovery;
 mod replication;
 mod resource_locks;
+mod retained_volumes;
 mod revocations;
 mod row;
 mod schema;
+mod security_policy;
 mod settings;
+mod sign_ups;
 mod statement;
 mod status;
 mod tokens;
+mod turns;
 mod users;
 mod versions;
 mod webhooks;
@@ -62,9 +68,12 @@ use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions, SqliteSynchronous};
 
 pub use accounts::{EmailLink, LinkPurpose, ProvenAccount};
+pub use audit::AccountMembership;
 pub use backup_verification::VerificationSummary;
 pub use cells::{CellRegistration, CellRow, RouteRow};
 pub use changes::ChangeRow;
+pub use cloud::ClusterHostsRow;
+pub use cluster_access::DirectivesRow;
 pub use clusters::ClusterRow;
 pub use confirmation::{ConfirmationScope, PendingReplicaRow};
 pub use descriptors::{Adoption, ClusterDescriptor};
@@ -81,11 +90,15 @@ pub use pools::{MAX_POOLS, PoolChange, PoolPlanState, PoolRow};
 pub use principals::{PrincipalToken, TokenChange};
 pub use probes::GatewayRow;
 pub use replication::{ReplicaPlacement, StaleReplica};
+pub use retained_volumes::RetainedVolumeRow;
 pub use revocations::RevocationRow;
 pub use row::{CountRow, DbRow, FromColumn, FromDbRow, undecodable};
+pub use security_policy::{IDENTITY_PROVIDER_KIND, PolicyMembership};
 pub use settings::{AuthorityRow, StoredCa};
+pub use sign_ups::{NewSignUp, SignUpRefusal};
 pub use statement::{DbTransaction, SqlStatement, Value, sql};
 pub use tokens::{MAX_TOKENS, NewToken, TokenRow, TokenScope};
+pub use turns::OpenTransaction;
 pub use webhooks::PendingEvent;
 pub use workflows::WorkflowStart;
 
@@ -126,6 +139,10 @@ pub enum DbError {
     /// The change would exceed a limit of the organization's plan. The message is safe to show to the tenant.
     #[error("{0}")]
     QuotaExceeded(String),
+    /// The change could lock an organization out through its security policy. The message is safe to show to the
+    /// tenant.
+    #[error("{0}")]
+    LockOut(&'static str),
     /// PostgreSQL cannot store NUL in a text column.
     #[error("a value contains a NUL character")]
     Nul,
@@ -211,9 +228,9 @@ impl std::fmt::Display for DatabaseUrl {
     }
 }
 
-/// Maximum number of pooled connections. SQLite has only one writer anyway, and several managers share
-/// PostgreSQL's default limit of a hundred.
-const MAX_CONNECTIONS: u32 = 8;
+/// Maximum number of pooled connections. Two remain for the system even if every tenant's transaction uses a second
+/// one. They are opened on demand, and several managers share PostgreSQL's default limit of a hundred.
+const MAX_CONNECTIONS: u32 = 2 * turns::MAX_TENANT_TURNS + 2;
 
 /// Time that a request waits for a connection before it fails with a retryable error.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -249,6 +266,7 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 #[derive(Debug, Clone)]
 pub struct ManagerDb {
     pool: Opaque<statement::DbPool>,
+    turns: Opaque<turns::ConnectionTurns>,
     replica_count_cache: changes::ReplicaCountCache,
     machine_types: quotas::MachineTypeCache,
     /// The tables as of this manager's start.
@@ -338,6 +356,7 @@ impl ManagerDb {
         };
         let db = ManagerDb {
             pool: Opaque::new(pool),
+            turns: Opaque::new(turns::ConnectionTurns::new(matches!(location, DatabaseUrl::Sqlite(_)))),
             replica_count_cache: Default::default(),
             machine_types: Default::default(),
             schema: Default::default(),

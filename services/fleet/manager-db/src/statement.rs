@@ -15,8 +15,9 @@ use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use sqlx::postgres::PgPool;
 use sqlx::sqlite::SqlitePool;
-use sqlx::{Postgres, Sqlite};
+use sqlx::{Postgres, Sqlite, Transaction};
 
+use super::turns::{Access, OpenTransaction};
 use super::{DbError, DbRow, FromDbRow, ManagerDb};
 
 #[derive(Debug, Clone)]
@@ -196,29 +197,41 @@ impl ManagerDb {
         decode_one(self.fetch_one(statement).await?)
     }
     fn fetch_all(&self, statement: SqlStatement) -> DbFuture<'_, Vec<DbRow>> {
-        Box::pin(async move {
-            match &*self.pool {
-                DbPool::Sqlite { readers, .. } => all!(statement, readers, DbRow::Sqlite),
-                DbPool::Postgres(pool) => all!(statement, pool, DbRow::Postgres),
-            }
-        })
+        let pool = DbPool::clone(&self.pool);
+        Box::pin(self.turns.run(Access::Read, move |turn| {
+            Box::pin(async move {
+                let _turn = turn;
+                match &pool {
+                    DbPool::Sqlite { readers, .. } => all!(statement, readers, DbRow::Sqlite),
+                    DbPool::Postgres(pool) => all!(statement, pool, DbRow::Postgres),
+                }
+            })
+        }))
     }
     fn fetch_one(&self, statement: SqlStatement) -> DbFuture<'_, Option<DbRow>> {
-        Box::pin(async move {
-            match &*self.pool {
-                DbPool::Sqlite { readers, .. } => one!(statement, readers, DbRow::Sqlite),
-                DbPool::Postgres(pool) => one!(statement, pool, DbRow::Postgres),
-            }
-        })
+        let pool = DbPool::clone(&self.pool);
+        Box::pin(self.turns.run(Access::Read, move |turn| {
+            Box::pin(async move {
+                let _turn = turn;
+                match &pool {
+                    DbPool::Sqlite { readers, .. } => one!(statement, readers, DbRow::Sqlite),
+                    DbPool::Postgres(pool) => one!(statement, pool, DbRow::Postgres),
+                }
+            })
+        }))
     }
     /// Executes the statement and returns the number of affected rows.
     pub fn run(&self, statement: SqlStatement) -> DbFuture<'_, u64> {
-        Box::pin(async move {
-            match &*self.pool {
-                DbPool::Sqlite { writer, .. } => run!(statement, writer),
-                DbPool::Postgres(pool) => run!(statement, pool),
-            }
-        })
+        let pool = DbPool::clone(&self.pool);
+        Box::pin(self.turns.run(Access::Write, move |turn| {
+            Box::pin(async move {
+                let _turn = turn;
+                match &pool {
+                    DbPool::Sqlite { writer, .. } => run!(statement, writer),
+                    DbPool::Postgres(pool) => run!(statement, pool),
+                }
+            })
+        }))
     }
     /// Begins a write transaction, which rolls back when dropped.
     ///
@@ -226,40 +239,45 @@ impl ManagerDb {
     /// transactions. A transaction that decides based on its reads must therefore first lock the relevant row
     /// with a no-op `UPDATE`. Both databases support that, whereas SQLite lacks `FOR UPDATE`.
     pub fn begin(&self) -> DbFuture<'_, DbTransaction> {
-        Box::pin(async move {
-            Ok(match &*self.pool {
-                DbPool::Sqlite { writer, .. } => {
-                    DbTransaction::Sqlite(match writer.begin_with("BEGIN IMMEDIATE").await {
-                        // On a full disk SQLite rolls back by itself. sqlx misses that, and refuses all further
-                        // transactions on the connection.
-                        Err(sqlx::Error::InvalidSavePointStatement) => {
-                            writer.acquire().await?.close().await?;
-                            writer.begin_with("BEGIN IMMEDIATE").await?
-                        }
-                        begun => begun?,
-                    })
-                }
-                DbPool::Postgres(pool) => begin_on_postgres(pool, "BEGIN").await?,
+        let pool = DbPool::clone(&self.pool);
+        Box::pin(self.turns.run(Access::Write, move |turn| {
+            Box::pin(async move {
+                Ok(match &pool {
+                    DbPool::Sqlite { writer, .. } => {
+                        DbTransaction::Sqlite(OpenTransaction::new(begin_on_sqlite(writer).await?, turn))
+                    }
+                    DbPool::Postgres(pool) => {
+                        let transaction = begin_on_postgres(pool, "BEGIN").await?;
+                        DbTransaction::Postgres(OpenTransaction::new(transaction, turn))
+                    }
+                })
             })
-        })
+        }))
     }
     /// Begins a read-only transaction whose statements all see the same state. It does not block writers.
     pub(crate) fn snapshot(&self) -> DbFuture<'_, DbTransaction> {
-        Box::pin(async move {
-            Ok(match &*self.pool {
-                DbPool::Sqlite { readers, .. } => DbTransaction::Sqlite(readers.begin().await?),
-                DbPool::Postgres(pool) => {
-                    begin_on_postgres(pool, "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?
-                }
+        let pool = DbPool::clone(&self.pool);
+        Box::pin(self.turns.run(Access::Read, move |turn| {
+            Box::pin(async move {
+                Ok(match &pool {
+                    DbPool::Sqlite { readers, .. } => {
+                        DbTransaction::Sqlite(OpenTransaction::new(readers.begin().await?, turn))
+                    }
+                    DbPool::Postgres(pool) => {
+                        let statement = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
+                        let transaction = begin_on_postgres(pool, statement).await?;
+                        DbTransaction::Postgres(OpenTransaction::new(transaction, turn))
+                    }
+                })
             })
-        })
+        }))
     }
 }
 
 /// A write transaction. See [`ManagerDb::begin`].
 pub enum DbTransaction {
-    Sqlite(sqlx::Transaction<'static, Sqlite>),
-    Postgres(sqlx::Transaction<'static, Postgres>),
+    Sqlite(OpenTransaction<Sqlite>),
+    Postgres(OpenTransaction<Postgres>),
 }
 
 impl DbTransaction {
@@ -270,8 +288,8 @@ impl DbTransaction {
     fn fetch_all(&mut self, statement: SqlStatement) -> DbFuture<'_, Vec<DbRow>> {
         Box::pin(async move {
             match self {
-                DbTransaction::Sqlite(tx) => all!(statement, &mut **tx, DbRow::Sqlite),
-                DbTransaction::Postgres(tx) => all!(statement, &mut **tx, DbRow::Postgres),
+                DbTransaction::Sqlite(tx) => all!(statement, tx.connection()?, DbRow::Sqlite),
+                DbTransaction::Postgres(tx) => all!(statement, tx.connection()?, DbRow::Postgres),
             }
         })
     }
@@ -282,8 +300,8 @@ impl DbTransaction {
     fn fetch_one(&mut self, statement: SqlStatement) -> DbFuture<'_, Option<DbRow>> {
         Box::pin(async move {
             match self {
-                DbTransaction::Sqlite(tx) => one!(statement, &mut **tx, DbRow::Sqlite),
-                DbTransaction::Postgres(tx) => one!(statement, &mut **tx, DbRow::Postgres),
+                DbTransaction::Sqlite(tx) => one!(statement, tx.connection()?, DbRow::Sqlite),
+                DbTransaction::Postgres(tx) => one!(statement, tx.connection()?, DbRow::Postgres),
             }
         })
     }
@@ -291,8 +309,8 @@ impl DbTransaction {
     pub fn run(&mut self, statement: SqlStatement) -> DbFuture<'_, u64> {
         Box::pin(async move {
             match self {
-                DbTransaction::Sqlite(tx) => run!(statement, &mut **tx),
-                DbTransaction::Postgres(tx) => run!(statement, &mut **tx),
+                DbTransaction::Sqlite(tx) => run!(statement, tx.connection()?),
+                DbTransaction::Postgres(tx) => run!(statement, tx.connection()?),
             }
         })
     }
@@ -312,10 +330,10 @@ impl DbTransaction {
         Box::pin(async move {
             let mut rows: futures::stream::BoxStream<'_, Result<DbRow, sqlx::Error>> = match self {
                 DbTransaction::Sqlite(tx) => {
-                    Box::pin(ready!(statement).fetch(&mut **tx).map_ok(DbRow::Sqlite))
+                    Box::pin(ready!(statement).fetch(tx.connection()?).map_ok(DbRow::Sqlite))
                 }
                 DbTransaction::Postgres(tx) => {
-                    Box::pin(ready!(statement).fetch(&mut **tx).map_ok(DbRow::Postgres))
+                    Box::pin(ready!(statement).fetch(tx.connection()?).map_ok(DbRow::Postgres))
                 }
             };
             while let Some(row) = rows.try_next().await? {
@@ -337,14 +355,29 @@ impl DbTransaction {
     }
 }
 
+async fn begin_on_sqlite(writer: &SqlitePool) -> Result<Transaction<'static, Sqlite>, sqlx::Error> {
+    match writer.begin_with("BEGIN IMMEDIATE").await {
+        // On a full disk SQLite rolls back by itself. sqlx misses that, and refuses all further transactions on the
+        // connection.
+        Err(sqlx::Error::InvalidSavePointStatement) => {
+            writer.acquire().await?.close().await?;
+            writer.begin_with("BEGIN IMMEDIATE").await
+        }
+        begun => begun,
+    }
+}
+
 /// Begins a transaction in a task of its own, so that the caller may be canceled.
 ///
 /// If sqlx's future is dropped while it waits for the server, the connection returns to the pool inside the
 /// transaction. Later statements on it would report success and never be committed.
-async fn begin_on_postgres(pool: &PgPool, statement: &'static str) -> Result<DbTransaction, DbError> {
+async fn begin_on_postgres(
+    pool: &PgPool,
+    statement: &'static str,
+) -> Result<Transaction<'static, Postgres>, sqlx::Error> {
     let pool = pool.clone();
     let begun = tokio::spawn(async move { pool.begin_with(statement).await }).await;
-    Ok(DbTransaction::Postgres(begun.unwrap_or(Err(sqlx::Error::PoolClosed))?))
+    begun.unwrap_or(Err(sqlx::Error::PoolClosed))
 }
 
 #[cfg(test)]

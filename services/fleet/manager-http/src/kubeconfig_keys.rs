@@ -4,31 +4,32 @@
 //! manager can spare more easily than a cell that serves other tenants.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base_ids::OrgId;
 use base_net::limiter::{KeyedLimiter, KeyedPermit};
-use base_net::pki::{PkiError, RsaKey};
+use base_net::pki::RsaKey;
 use fleet_manager_core::problem::ApiError;
 use fleet_manager_core::rate_limit::{BucketKey, RateLimit, bucket_key, spend};
+use fleet_manager_shares::{compute, inherit};
 use fleet_model::Role;
 use tokio::sync::Mutex;
-use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
 
 /// The limit for the members of one organization who have the same role, so that viewers cannot delay admins. After
 /// the burst, they use about a tenth of a core.
 const KEY_LIMIT: RateLimit = RateLimit { burst: 60, refill_interval: Duration::from_secs(1) };
 
-/// Generates one key at a time, and one in advance, so that a single request does not wait.
+/// Generates keys under the caller's share, and one in advance, so that a single request does not wait.
 pub struct KubeconfigKeys {
-    /// Only one request for each bucket waits for `next`, so the buckets take turns.
+    /// Only one request for each bucket waits for a key, so the buckets take turns.
     turns: KeyedLimiter<BucketKey>,
     buckets: parking_lot::Mutex<HashMap<BucketKey, Duration>>,
     /// The origin of the times in `buckets`.
     started: Instant,
-    /// `None` until the first request.
-    next: Mutex<Option<JoinHandle<Result<RsaKey, PkiError>>>>,
+    /// It is locked while it is being generated. No request waits for that, because another share may be doing it.
+    spare: Arc<Mutex<Option<RsaKey>>>,
 }
 
 impl KubeconfigKeys {
@@ -37,19 +38,25 @@ impl KubeconfigKeys {
             turns: KeyedLimiter::new(1),
             buckets: Default::default(),
             started: Instant::now(),
-            next: Mutex::default(),
+            spare: Arc::default(),
         }
     }
 
-    /// Returns a key that is used only once. If a call is canceled, the next call gets its key. A caller
-    /// above [`KEY_LIMIT`] waits.
+    /// Returns a key that is used only once. A caller above [`KEY_LIMIT`] waits.
     pub async fn take(&self, organization: OrgId, role: Role) -> Result<RsaKey, ApiError> {
         let _turn = self.wait_for_turn(organization, role).await;
-        let mut next = self.next.lock().await;
-        let key = next.get_or_insert_with(|| spawn_blocking(RsaKey::generate)).await;
-        *next = Some(spawn_blocking(RsaKey::generate));
-        key.map_err(|error| ApiError::Internal(Box::new(error)))?
-            .map_err(|error| ApiError::Internal(Box::new(error)))
+        let spare = self.spare.try_lock().ok().and_then(|mut spare| spare.take());
+        let key = match spare {
+            Some(key) => key,
+            None => compute(RsaKey::generate).await.map_err(|error| ApiError::Internal(Box::new(error)))?,
+        };
+
+        if let Ok(mut spare) = self.spare.clone().try_lock_owned()
+            && spare.is_none()
+        {
+            tokio::spawn(inherit(async move { *spare = compute(RsaKey::generate).await.ok() }));
+        }
+        Ok(key)
     }
 
     async fn wait_for_turn(&self, organization: OrgId, role: Role) -> KeyedPermit<BucketKey> {

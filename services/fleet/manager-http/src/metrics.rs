@@ -8,6 +8,7 @@ use std::time::Duration;
 use base_admin::{AdminServer, Histogram, MetricSet};
 use fleet_manager_lifecycle::recovery;
 use fleet_manager_operations::status;
+use fleet_manager_shares::metrics as shares;
 use fleet_model::fleet::FleetRole;
 use fleet_model::health::HealthReport;
 use fleet_model::status::{CellStatus, FleetStatus};
@@ -85,6 +86,8 @@ pub fn collect(api: ApiState) -> BoxFuture<'static, MetricSet> {
             ],
         );
 
+        add_share_metrics(&mut metrics);
+
         metrics.certificate_expiry([
             ("fleet", state.identity.expires_at()),
             ("https", state.https.expires_at()),
@@ -111,15 +114,19 @@ pub fn collect(api: ApiState) -> BoxFuture<'static, MetricSet> {
         let probes = ["failure", "success"].into_iter().zip(state.outages.probe_counts());
         metrics.labeled_counter("roadstead_manager_probes", help, "result", probes);
         api.operations.cloud_metrics.add_metrics(&mut metrics);
+        let help = "Cloud providers to which this manager fails to send the current grants";
+        let outdated = fleet_manager_lifecycle::cloud::grants::outdated_providers(state);
+        metrics.gauge("roadstead_manager_cloud_providers_outdated", help, outdated);
 
         let status = async {
             let status = status::without_cell_stats(&api.operations, &state.db.cells().await?).await?;
-            recovery::journal_lag(state).await.map(|journal_lag| (status, journal_lag))
+            let pending_sign_ups = state.db.pending_sign_up_count().await?;
+            recovery::journal_lag(state).await.map(|journal_lag| (status, journal_lag, pending_sign_ups))
         };
         let status = tokio::time::timeout(DATABASE_TIMEOUT, status).await.ok().and_then(Result::ok);
         metrics.gauge("roadstead_manager_database_up", "1 if the database responds", status.is_some());
 
-        if let Some((status, journal_lag)) = status {
+        if let Some((status, journal_lag, pending_sign_ups)) = status {
             add_fleet_metrics(&mut metrics, &status);
             if let Ok(Ok(counts)) =
                 tokio::time::timeout(VERSION_COUNT_TIMEOUT, state.db.cluster_counts_by_version()).await
@@ -129,9 +136,38 @@ pub fn collect(api: ApiState) -> BoxFuture<'static, MetricSet> {
             }
             let help = "Age of the oldest change to the managers' database that is not in the bucket";
             metrics.gauge("roadstead_fleet_journal_lag_seconds", help, journal_lag);
+            let help = "Sign-ups that wait for an operator's approval";
+            metrics.gauge("roadstead_fleet_pending_sign_ups", help, pending_sign_ups);
         }
         metrics
     })
+}
+
+/// Adds the use of this manager by tenants, and their waiting.
+fn add_share_metrics(metrics: &mut MetricSet) {
+    for (name, help, time) in [
+        ("roadstead_manager_share_cpu_seconds", "Time for which tenants' work has run", &shares::CPU_TIME),
+        (
+            "roadstead_manager_share_cpu_wait_seconds",
+            "Time for which tenants' work has waited for the CPU",
+            &shares::CPU_WAIT,
+        ),
+        (
+            "roadstead_manager_share_database_wait_seconds",
+            "Time for which tenants' work has waited for a database connection",
+            &shares::DATABASE_WAIT,
+        ),
+    ] {
+        metrics.labeled_counter(name, help, "share", time.series());
+    }
+
+    let help = "Requests that exceeded their deadline, or the memory budget of their share";
+    metrics.labeled_counter(
+        "roadstead_manager_canceled_requests",
+        help,
+        "reason",
+        shares::canceled_requests(),
+    );
 }
 
 /// Adds what the members report about their disks, links and replicas.

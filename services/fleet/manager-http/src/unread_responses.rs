@@ -1,16 +1,18 @@
 //! Limits the memory of responses and events that wait for their clients.
 //!
 //! A response stays in memory until its client has read it, and a client can open many streams and read none. When
-//! the total exceeds its limit, the organization that holds the most loses its fullest connection. All anonymous
-//! clients count as one organization. No request is refused, so a member that does not read cannot lock out the others.
+//! the total exceeds its limit, the share that holds the most loses the fullest connection of its party that holds the
+//! most. No request is refused, so a member that does not read cannot lock out the others.
 //!
 //! Not here: proxied responses and downloads, which are read from their source only as fast as the client reads.
 
 use std::collections::HashMap;
+use std::hash::Hash;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use fleet_manager_shares::{Job, Party};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -28,7 +30,7 @@ struct UnreadTotals {
 
 #[derive(Debug)]
 struct ConnectionState {
-    owner: Arc<OnceLock<String>>,
+    job: Job,
     /// It is read and written only while the totals are locked.
     is_evicted: AtomicBool,
     evicted: Notify,
@@ -59,24 +61,21 @@ impl UnreadResponses {
         UnreadResponses(Arc::new(Mutex::new(totals)))
     }
 
-    /// Returns the account of a new connection. `owner` is set when a caller authenticates on it.
-    pub(crate) fn open_account(&self, owner: Arc<OnceLock<String>>) -> ResponseAccount {
-        let state = ConnectionState { owner, is_evicted: AtomicBool::new(false), evicted: Notify::new() };
+    /// Returns the account of a new connection, which belongs to the party of `job`.
+    pub(crate) fn open_account(&self, job: Job) -> ResponseAccount {
+        let state = ConnectionState { job, is_evicted: AtomicBool::new(false), evicted: Notify::new() };
         ResponseAccount { totals: self.clone(), state: Arc::new(state) }
     }
 }
 
 impl UnreadTotals {
-    /// Returns the key of the fullest connection of the owner that holds the most.
+    /// Returns the key of the connection to evict.
     fn fullest_connection(&self) -> Option<usize> {
-        // For each owner: its total, and the bytes and the key of its fullest connection.
-        let mut owners: HashMap<Option<&String>, (usize, (usize, usize))> = HashMap::new();
-        for (key, (state, bytes)) in &self.connections {
-            let (total, fullest) = owners.entry(state.owner.get()).or_default();
-            *total += *bytes;
-            *fullest = (*fullest).max((*bytes, *key));
-        }
-        owners.into_values().max().map(|(_, (_, key))| key)
+        let mut candidates: Vec<(Party, usize, usize)> =
+            self.connections.iter().map(|(key, (state, bytes))| (state.job.party(), *bytes, *key)).collect();
+        keep_fullest_group(&mut candidates, Party::share);
+        keep_fullest_group(&mut candidates, |party| party);
+        candidates.into_iter().max_by_key(|(_, bytes, _)| *bytes).map(|(_, _, key)| key)
     }
 
     fn evict_excess(&mut self) {
@@ -88,6 +87,17 @@ impl UnreadTotals {
             state.evicted.notify_one();
         }
     }
+}
+
+/// Keeps the connections of the group that holds the most. Each has its party, its bytes and its key.
+fn keep_fullest_group<G: Eq + Hash>(connections: &mut Vec<(Party, usize, usize)>, group_of: fn(Party) -> G) {
+    let mut totals: HashMap<G, usize> = HashMap::new();
+    for (party, bytes, _) in connections.iter() {
+        *totals.entry(group_of(*party)).or_default() += bytes;
+    }
+
+    let Some((fullest, _)) = totals.into_iter().max_by_key(|(_, total)| *total) else { return };
+    connections.retain(|(party, ..)| group_of(*party) == fullest);
 }
 
 impl ResponseAccount {
@@ -140,6 +150,7 @@ impl AsRef<[u8]> for ChargedBytes {
 
 #[cfg(test)]
 mod tests {
+    use base_ids::OrgId;
     use futures::FutureExt;
 
     use super::*;
@@ -147,11 +158,12 @@ mod tests {
     #[test]
     fn the_owner_that_holds_most_loses_its_fullest_connection() {
         let unread = UnreadResponses::new(100);
-        let open = |owner: &str| unread.open_account(Arc::new(OnceLock::from(owner.to_owned())));
+        let open = |party| unread.open_account(Job::new(party));
+        let [red, blue] = [(); 2].map(|()| Party::Organization(OrgId::generate()));
         let is_evicted = |account: &ResponseAccount| account.evicted().now_or_never().is_some();
-        let small = open("red");
-        let large = open("red");
-        let neighbor = open("blue");
+        let small = open(red);
+        let large = open(red);
+        let neighbor = open(blue);
 
         drop(neighbor.hold(Bytes::from(vec![0_u8; 100])));
         let held = [small.charge(30), large.charge(35)];
@@ -163,5 +175,18 @@ mod tests {
         drop((held, unsent, late));
         let totals = unread.0.lock();
         assert_eq!((totals.bytes, totals.connections.len()), (0, 0));
+    }
+
+    #[test]
+    fn organizations_on_sign_up_count_together() {
+        let unread = UnreadResponses::new(100);
+        let [eve, ann] = [(); 2].map(|()| Party::SignUp(OrgId::generate()));
+        let red = Party::Organization(OrgId::generate());
+
+        let accounts = [eve, eve, ann, red].map(|party| unread.open_account(Job::new(party)));
+        let _held: Vec<_> =
+            accounts.iter().zip([15, 20, 25, 50]).map(|(one, bytes)| one.charge(bytes)).collect();
+        let evicted = accounts.each_ref().map(|account| account.evicted().now_or_never().is_some());
+        assert_eq!(evicted, [false, true, false, false]);
     }
 }

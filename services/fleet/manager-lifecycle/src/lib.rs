@@ -58,10 +58,6 @@ use futures::future::BoxFuture;
 use crate::receipts::{ReceiptError, ReceiptSigner};
 use crate::recovery::RecoveryState;
 
-/// Issuers whose CEL expressions are compiled at once, of which one per organization. Each takes a thread, and up to
-/// about 100 MB.
-const MAX_CONCURRENT_COMPILATIONS: usize = 2;
-
 /// The in-memory state about clusters and their cells. It dereferences to the [`CoreState`].
 pub struct LifecycleState(Opaque<LifecycleFields>);
 
@@ -86,7 +82,6 @@ pub struct LifecycleFields {
     /// redundant but harmless.
     pub cluster_locks: KeyedLimiter<ClusterId>,
     deletions: KeyedLimiter<OrgId>,
-    compilations: KeyedLimiter<OrgId>,
 }
 
 impl LifecycleState {
@@ -112,7 +107,6 @@ impl LifecycleState {
                 cloud: cloud::CloudState::default(),
                 cluster_locks: KeyedLimiter::new(1),
                 deletions: KeyedLimiter::new(driver::MAX_CONCURRENT_DELETIONS),
-                compilations: KeyedLimiter::new(1).with_total(MAX_CONCURRENT_COMPILATIONS),
                 core,
             }))))
         })
@@ -139,6 +133,7 @@ pub fn spawn_loops(state: &Arc<LifecycleState>) {
     tasks.spawn(queue::run(state.clone()));
     tasks.spawn(observe::run(state.clone()));
     tasks.spawn(health::run(state.clone()));
+    tasks.spawn(cloud::grants::run(state.clone()));
 
     let observer = state.clone();
     tasks.spawn(leases::run(core.clone(), Box::new(move || observer.observed.connected_shared_cells())));

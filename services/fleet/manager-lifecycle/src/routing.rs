@@ -246,6 +246,7 @@ pub(crate) async fn reload_some(
     state: &LifecycleState,
     clusters: &BTreeSet<ClusterId>,
 ) -> Result<(), DbError> {
+    let _priority = fleet_manager_shares::hold_shared_resource();
     let _guard = state.routes.publish_lock.lock().await;
     let rows = state.db.cluster_routes(clusters).await?;
     // A missing row must mean a deleted cluster, and not a table that is being filled.

@@ -64,17 +64,10 @@ async fn check_issuer(
         return None;
     }
     let json = serde_json::json!(issuer);
-    let permit = state.compilations.acquire(organization).await;
-    // The thread holds the permit, because it continues if the client disconnects.
-    let compiled = tokio::task::spawn_blocking(move || {
-        let _permit = permit;
-        ClaimMapper::compile(&json).err()
-    });
-    match compiled.await {
-        Ok(None) => {}
-        Ok(Some(error)) => return Some(FieldProblem::new(error.field, error.detail)),
-        Err(_) => return Some(FieldProblem::new("", "failed to compile the expressions")),
+    if let Some(error) = fleet_manager_shares::compute(move || ClaimMapper::compile(&json).err()).await {
+        return Some(FieldProblem::new(error.field, error.detail));
     }
+
     // An admin must be able to tighten the rules while the issuer is down.
     if current.iter().any(|known| known.url == issuer.url && known.ca_pem == issuer.ca_pem) {
         return None;

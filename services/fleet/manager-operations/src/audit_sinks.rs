@@ -10,13 +10,14 @@ use std::time::Duration;
 use aws_lc_rs::hmac;
 use base_clock::Timestamp;
 use base_ids::{ClusterId, OrgId};
-use base_net::limiter::KeyedLimiter;
 use bytes::Bytes;
 use fleet_manager_core::documents;
 use fleet_manager_core::encrypted_secret::EncryptedSecret;
+use fleet_manager_core::parties::party_of;
 use fleet_manager_core::problem::{self, ApiError, FieldErrors};
-use fleet_manager_db::{Document, DocumentOwner};
+use fleet_manager_db::{ClusterRow, Document, DocumentOwner};
 use fleet_manager_lifecycle::{LifecycleState, cell_calls};
+use fleet_manager_shares::{Job, Party, ShareLimiter};
 use fleet_model::access::OperatorGrant;
 use fleet_model::audit::{AuditPosition, AuditSink, AuditSinkKind, FlushAudit, ReadAudit};
 use fleet_model::{Cluster, merge_patch};
@@ -38,9 +39,11 @@ const SEND_LIMITS: CallLimits = CallLimits { timeout: Duration::from_secs(20), r
 const PROBE_LIMITS: CallLimits = CallLimits { timeout: Duration::from_secs(2), ..SEND_LIMITS };
 /// Each delivery holds a few MB. The share of an organization keeps its slow sinks from delaying the others.
 const MAX_CONCURRENT_DELIVERIES: usize = 64;
-const MAX_CONCURRENT_DELIVERIES_PER_ORGANIZATION: usize = 4;
+const MAX_CONCURRENT_DELIVERIES_PER_SHARE: usize = 4;
 /// Batches after which a delivery reads its sink's configuration again.
 const MAX_BATCHES: usize = 64;
+/// Time after which a delivery starts no further batch, so that a slow sink gives up its turn.
+const MAX_TURN: Duration = Duration::from_secs(10);
 const MAX_FIELD_CHARS: usize = 2048;
 const MAX_CA_CHARS: usize = 16_384;
 
@@ -210,10 +213,25 @@ fn is_https_url(url: &str) -> bool {
 /// The versions of a cluster's audit queues (`FlushAudit`) at which its sink had all events.
 type QueueVersions = Vec<Option<u64>>;
 
+struct DeliveryLimiter {
+    /// Held while a delivery finds its party. Those queries have no share yet, so they use one connection together.
+    lookup: tokio::sync::Mutex<()>,
+    deliveries: ShareLimiter,
+}
+
+impl DeliveryLimiter {
+    fn new() -> DeliveryLimiter {
+        let deliveries = ShareLimiter::new(MAX_CONCURRENT_DELIVERIES_PER_SHARE);
+        DeliveryLimiter {
+            lookup: Default::default(),
+            deliveries: deliveries.with_total(MAX_CONCURRENT_DELIVERIES),
+        }
+    }
+}
+
 /// Delivers the logs of all clusters that have a sink. Never returns. Run it under a lease.
 pub(crate) async fn run(state: Arc<LifecycleState>) {
-    let limiter =
-        KeyedLimiter::new(MAX_CONCURRENT_DELIVERIES_PER_ORGANIZATION).with_total(MAX_CONCURRENT_DELIVERIES);
+    let limiter = DeliveryLimiter::new();
     let mut running = FuturesUnordered::new();
     let mut caught_up = HashMap::<ClusterId, QueueVersions>::new();
     let mut busy = std::collections::HashSet::new();
@@ -279,25 +297,40 @@ async fn has_outlived_grant(
 /// Returns true if `deliver` refuses the cluster's sink. Every other delivery fails, because the test has no cell.
 pub async fn is_stopped(state: &LifecycleState, cluster: ClusterId) -> bool {
     let row = state.db.document::<StoredSink>(DocumentOwner::Cluster(cluster), NAME).await.unwrap().unwrap();
-    let limiter =
-        KeyedLimiter::new(MAX_CONCURRENT_DELIVERIES_PER_ORGANIZATION).with_total(MAX_CONCURRENT_DELIVERIES);
+    let limiter = DeliveryLimiter::new();
     deliver(state, &limiter, cluster, &row.value, None).await.is_ok()
 }
 
-/// Sends new events. Returns the queues' versions if the sink then has all events.
+/// Sends new events, as a job of the cluster's organization. Returns the queues' versions if the sink then has all
+/// events.
 async fn deliver(
     state: &LifecycleState,
-    limiter: &KeyedLimiter<OrgId>,
+    limiter: &DeliveryLimiter,
     id: ClusterId,
     stored: &StoredSink,
     caught_up: Option<QueueVersions>,
 ) -> Result<Option<QueueVersions>, ApiError> {
+    let lookup = limiter.lookup.lock().await;
     let Some(row) = state.db.cluster_row(id).await? else { return Ok(None) };
+    let job = Job::new(party_of(state, row.organization_id).await);
+    drop(lookup);
+
+    job.run(send_batches(state, &limiter.deliveries, &row, stored, caught_up)).await
+}
+
+async fn send_batches(
+    state: &LifecycleState,
+    limiter: &ShareLimiter,
+    row: &ClusterRow,
+    stored: &StoredSink,
+    caught_up: Option<QueueVersions>,
+) -> Result<Option<QueueVersions>, ApiError> {
+    let id = row.cluster.id;
     if has_outlived_grant(state, row.organization_id, id, stored).await? {
         return Ok(None);
     }
 
-    let _permit = limiter.acquire(row.organization_id).await;
+    let _permit = limiter.acquire(Party::current()).await;
     let versions = flush(state, &row.cluster).await?;
     if caught_up.as_ref() == Some(&versions) {
         return Ok(caught_up);
@@ -306,6 +339,7 @@ async fn deliver(
     let sink = stored.with_secret(state, id)?;
     let outbound = state.egress.for_organization(row.organization_id);
     let mut delivery = state.db.audit_delivery(id).await?;
+    let started = tokio::time::Instant::now();
     for _ in 0..MAX_BATCHES {
         let batch = cell_calls::query(state, &row.cluster, &ReadAudit { from: delivery.next }).await?;
         let Some(next) = batch.next else { return Ok(Some(versions)) };
@@ -336,6 +370,9 @@ async fn deliver(
 
         delivery.next = next;
         state.db.put_audit_delivery(id, &delivery).await?;
+        if started.elapsed() >= MAX_TURN {
+            break;
+        }
     }
     Ok(None)
 }

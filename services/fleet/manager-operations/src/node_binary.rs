@@ -33,6 +33,7 @@ impl Default for NodeBinarySource {
 }
 
 impl NodeBinarySource {
+    #[expect(clippy::disallowed_methods, reason = "it runs once per process")]
     pub async fn describe(&self) -> io::Result<&NodeBinary> {
         self.description.get_or_try_init(async || tokio::task::spawn_blocking(read_executable).await?).await
     }

@@ -12,14 +12,15 @@ use std::time::Duration;
 use aws_lc_rs::hmac;
 use base_clock::Timestamp;
 use base_ids::{OperationId, OrgId};
-use base_net::limiter::KeyedLimiter;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use fleet_manager_core::encrypted_secret::EncryptedSecret;
+use fleet_manager_core::parties::party_of;
 use fleet_manager_core::problem::ApiError;
 use fleet_manager_core::{CoreState, secret};
 use fleet_manager_db::{DbError, Document, DocumentOwner, PendingEvent};
+use fleet_manager_shares::{Job, Party, ShareLimiter};
 use fleet_model::webhook::{Webhook, WebhookEventType};
 use fleet_model::{OperationState, SecretString};
 use futures::future::BoxFuture;
@@ -42,7 +43,7 @@ const MAX_RETRY_DELAY_MS: i64 = 3600 * 1000;
 const MAX_ATTEMPTS: u32 = 34;
 /// The share of an organization keeps its slow receivers from delaying the others.
 const MAX_CONCURRENT_REQUESTS: usize = 256;
-const MAX_CONCURRENT_REQUESTS_PER_ORGANIZATION: usize = 4;
+const MAX_CONCURRENT_REQUESTS_PER_SHARE: usize = 4;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct StoredWebhook {
@@ -128,9 +129,7 @@ async fn publish_operations(state: &CoreState) -> Result<(), DbError> {
 
 /// Delivers the events of each webhook in a task of its own. Never returns. Run it under a lease.
 pub(crate) async fn run(state: Arc<CoreState>) {
-    let limiter = Arc::new(
-        KeyedLimiter::new(MAX_CONCURRENT_REQUESTS_PER_ORGANIZATION).with_total(MAX_CONCURRENT_REQUESTS),
-    );
+    let limiter = ShareLimiter::new(MAX_CONCURRENT_REQUESTS_PER_SHARE).with_total(MAX_CONCURRENT_REQUESTS);
     // Dropping the set ends the tasks when the lease is lost.
     let mut tasks = JoinSet::new();
     let mut active: HashMap<String, AbortHandle> = HashMap::new();
@@ -146,6 +145,11 @@ pub(crate) async fn run(state: Arc<CoreState>) {
         }
 
         for due in state.db.due_webhooks(state.now()).await.unwrap_or_default() {
+            if active.contains_key(&due.id) {
+                continue;
+            }
+
+            let job = Job::new(party_of(&state, due.organization).await);
             let state = state.clone();
             let limiter = limiter.clone();
             let id = due.id.clone();
@@ -154,7 +158,7 @@ pub(crate) async fn run(state: Arc<CoreState>) {
                     tracing::warn!(error = %base_error::chain(&error), "failed to deliver events to a webhook");
                 }
             };
-            active.entry(id).or_insert_with(|| tasks.spawn(delivery));
+            active.insert(id, tasks.spawn(job.run(delivery)));
         }
     }
 }
@@ -162,12 +166,12 @@ pub(crate) async fn run(state: Arc<CoreState>) {
 /// Sends the due events of one webhook, until one fails.
 async fn deliver(
     state: &CoreState,
-    limiter: &KeyedLimiter<OrgId>,
+    limiter: &ShareLimiter,
     organization: OrgId,
     id: &str,
 ) -> Result<(), DbError> {
     loop {
-        let _permit = limiter.acquire(organization).await;
+        let _permit = limiter.acquire(Party::current()).await;
         let Some(event) = state.db.due_webhook_event(id, state.now()).await? else { return Ok(()) };
         let Some(stored) =
             of_organization(state, organization).await?.into_iter().find(|stored| stored.id == id)

@@ -8,7 +8,8 @@
 //!
 //! | part | subject | uses |
 //! |---|---|---|
-//! | `db` | SQL statements | |
+//! | `shares` | fair use of the CPU and of pools | |
+//! | `db` | SQL statements | `shares` |
 //! | `core` | configuration, fleet settings, leases, mail, errors | `db` |
 //! | `identity` | authentication, accounts, single sign-on | `core` |
 //! | `lifecycle` | clusters, node pools, calls to cells, routes | `core` |
@@ -114,9 +115,9 @@ impl Manager {
         self.state.settings().removed_members.clone()
     }
 
-    /// Returns the cluster of each dedicated cell that has one.
-    pub fn dedicated_cells(&self) -> Option<fleet_model::fleet::DedicatedPlacements> {
-        self.state.settings().dedicated_cells.clone()
+    /// Adds a cloud provider that this process sets up itself. This manager then calls it, and sends it the grants.
+    pub fn add_provider(&self, name: &str, address: SocketAddr) {
+        fleet_manager_lifecycle::cloud::add_provider(&self.state, name, address);
     }
 
     /// Creates a token for a member that this process starts itself. Unlike a token from the REST API, it lets
@@ -279,6 +280,7 @@ async fn start_manager(
     let rpc_address = rpc_listener.local_addr().map_err(listen_error)?;
     members::this_manager::start(&operations, rpc_address).await?;
     rpc::serve(&operations, rpc_listener);
+    fleet_manager_shares::start_watchdog(&tasks).map_err(ManagerError::Watchdog)?;
     let rest_address = rest::serve(api.clone()).await?;
     core.mail.set_bound_address(rest_address);
 
@@ -286,11 +288,16 @@ async fn start_manager(
     fleet_manager_billing::spawn_loops(&api.billing);
     fleet_manager_operations::spawn_loops(&operations);
     fleet_manager_prober::spawn_loops(&lifecycle);
+    tasks.spawn(fleet_manager_core::refusals::run(core.clone()));
     leases::spawn_exclusive(&core, "expiry", &core, delete_expired_rows);
 
     let stop = tasks.stopping();
     tasks.spawn_graceful(async move {
         stop.cancelled().await;
+        // The stop must not wait for a database that is down.
+        let _ =
+            tokio::time::timeout(Duration::from_secs(1), fleet_manager_core::refusals::flush(&core, None))
+                .await;
         leases::release(&core).await;
         core.db.close().await;
     });

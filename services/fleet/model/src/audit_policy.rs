@@ -10,8 +10,6 @@ use crate::FieldProblem;
 
 /// Every request is compared with the rules. The policies of large providers have about 6 KiB.
 const MAX_POLICY_CHARS: usize = 32_768;
-/// The YAML parser takes quadratic time for nested brackets.
-const MAX_BRACKETS: usize = 2000;
 
 /// The policy of clusters that set none. It records who changed something, read a Secret or entered a container.
 pub const DEFAULT_AUDIT_POLICY: &str = r#"apiVersion: audit.k8s.io/v1
@@ -142,26 +140,11 @@ impl AuditPolicy {
     /// # Errors
     /// Returns the first problem, with its place in the policy.
     pub fn parse(text: &str) -> Result<AuditPolicy, String> {
-        if text.chars().count() > MAX_POLICY_CHARS || text.matches(['[', '{']).count() > MAX_BRACKETS {
-            return Err(format!(
-                "must have at most {MAX_POLICY_CHARS} characters and {MAX_BRACKETS} opening brackets"
-            ));
+        if text.chars().count() > MAX_POLICY_CHARS {
+            return Err(format!("must have at most {MAX_POLICY_CHARS} characters"));
         }
 
-        // Aliases could expand a small text to gigabytes.
-        let is_anchor = |(at, _): (usize, &str)| {
-            !text[..at].ends_with(|before: char| before.is_ascii_alphanumeric())
-                && !text[at + 1..].starts_with(' ')
-        };
-        if text.match_indices('&').any(is_anchor) {
-            return Err("must not contain YAML anchors (a word that starts with &)".to_owned());
-        }
-        // The parser copies such a directive's prefix into every node that uses it.
-        if text.contains("%TAG") {
-            return Err("must not contain YAML tag directives (%TAG)".to_owned());
-        }
-
-        let mut policy: AuditPolicy = serde_yaml::from_str(text).map_err(|error| error.to_string())?;
+        let mut policy: AuditPolicy = crate::plain_yaml::from_str(text, &["omitManagedFields"])?;
         if policy.api_version != "audit.k8s.io/v1" || policy.kind != "Policy" {
             return Err("must have the apiVersion audit.k8s.io/v1 and the kind Policy".to_owned());
         }

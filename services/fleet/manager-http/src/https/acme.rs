@@ -100,7 +100,6 @@ pub(super) async fn stored_certificate(state: &HttpState) -> Result<Option<Loade
 /// Returns the TLS configuration that responds to the pending challenge, or `None` if there is none.
 pub(super) async fn challenge_tls_config(state: &HttpState) -> Result<Option<Arc<ServerConfig>>, HttpsError> {
     let Some(store) = AcmeStore::open(state)? else { return Ok(None) };
-    let _lookup = state.https.challenge_lookup.lock().await;
     let Some(digest) = store.get::<[u8; 32]>(CHALLENGE).await? else { return Ok(None) };
     let key = rcgen::KeyPair::generate()?;
     let mut params = rcgen::CertificateParams::new([store.host])?;

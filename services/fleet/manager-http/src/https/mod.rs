@@ -78,8 +78,6 @@ impl From<HttpsError> for ManagerError {
 #[derive(Default)]
 pub struct HttpsCertificate {
     current: RwLock<Option<Arc<LoadedCertificate>>>,
-    /// Held while an ACME challenge is looked up. Anyone can cause a lookup, so they share one connection.
-    challenge_lookup: tokio::sync::Mutex<()>,
 }
 
 struct LoadedCertificate {

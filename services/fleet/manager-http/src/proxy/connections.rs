@@ -133,11 +133,11 @@ pub(crate) async fn dial(target: &ProxyTarget) -> Result<(SendRequest<Body>, Soc
         .keep_alive_timeout(PING_TIMEOUT)
         .handshake(TokioIo::new(stream))
         .await?;
-    tokio::spawn(async move {
+    tokio::spawn(fleet_manager_shares::inherit(async move {
         if let Err(error) = connection.await {
             tracing::debug!(error = %base_error::chain(&error), "connection to a cluster ended");
         }
-    });
+    }));
     Ok((sender, address))
 }
 

@@ -69,11 +69,11 @@ pub(crate) async fn send(
 ) -> Result<Response<Incoming>, LinkError> {
     let (stream, _) = connect_tls(target, "http/1.1").await?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(async move {
+    tokio::spawn(fleet_manager_shares::inherit(async move {
         if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(error = %base_error::chain(&error), "connection to a cluster ended");
         }
-    });
+    }));
     Ok(sender.send_request(request).await?)
 }
 

@@ -1,11 +1,10 @@
 //! Authentication and authorization. The [`authorize`] middleware runs before every handler.
 //!
 //! It identifies the caller, loads the resources named in the path, compares the caller's role with the
-//! route's [`RequiredAccess`], and stores the results for the handler. Handlers that issue credentials, or whose
-//! path does not name the cluster, also call `cluster_access`.
+//! route's [`RequiredAccess`], and stores the results for the handler. A [`ClusterContext`] comes only from
+//! [`OrganizationContext::into_cluster`], which applies the cluster's access entries.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::{FromRequestParts, MatchedPath, RawPathParams, Request, State as Extract};
 use axum::http::request::Parts;
@@ -13,19 +12,17 @@ use axum::http::{HeaderMap, Method, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base_ids::{ClusterId, Slug};
-use base_net::eviction::{EvictionTicket, client_network};
 use fleet_manager_billing::BillingState;
-use fleet_manager_billing::subscriptions;
 use fleet_manager_core::CoreState;
 use fleet_manager_core::problem::ApiError;
+use fleet_manager_db::DbError;
 use fleet_manager_identity::auth::{self, Caller};
-use fleet_manager_identity::cluster_access;
+use fleet_manager_identity::cluster_access::{self, AccessScope, ClusterNeed, VisibleClusters};
 use fleet_model::{Cluster, Organization, Role};
 
-use super::routes::{self, RequiredAccess};
-use super::{ApiResult, PeerAddress};
+use super::routes::RequiredAccess;
+use super::{ApiResult, PeerAddress, shares};
 use crate::HttpState;
-use crate::limits::RestConnection;
 
 /// Name of the cookie that holds the session secret.
 pub(super) const COOKIE: &str = "__Host-roadstead";
@@ -40,19 +37,49 @@ pub(crate) struct OrganizationContext {
 }
 
 impl OrganizationContext {
-    /// Returns the cluster to which the caller is limited, if any. Handlers must not reveal other clusters.
+    /// Returns the cluster to which the caller's token is limited, if any.
     pub(crate) fn only_cluster(&self) -> Option<ClusterId> {
         self.caller.only_cluster
     }
+
+    /// Returns the clusters that a response may reveal. With `only`, the result is valid only for that cluster.
+    pub(crate) async fn visible_clusters(
+        &self,
+        state: &CoreState,
+        only: Option<ClusterId>,
+    ) -> Result<VisibleClusters, DbError> {
+        cluster_access::visible_clusters(state, &self.caller, self.organization.id, self.role, only).await
+    }
+
+    /// Returns the context for one of the organization's clusters, if the caller has the access that the action needs.
+    pub(crate) async fn into_cluster(
+        self,
+        state: &CoreState,
+        cluster: Cluster,
+        need: ClusterNeed,
+    ) -> ApiResult<ClusterContext> {
+        let OrganizationContext { caller, organization, role } = self;
+        let scope = cluster_access::authorize(state, &caller, &organization, role, &cluster, need).await?;
+        Ok(ClusterContext { caller, organization, role, cluster, scope })
+    }
 }
 
-/// A caller together with an existing cluster that is visible to them.
+/// A caller together with an existing cluster to which they have access.
 #[derive(Debug, Clone)]
 pub(crate) struct ClusterContext {
     pub(crate) caller: Caller,
     pub(crate) organization: Organization,
     pub(crate) role: Role,
     pub(crate) cluster: Cluster,
+    /// Private, so that a handler cannot build a context without the check.
+    scope: AccessScope,
+}
+
+impl ClusterContext {
+    /// Returns the part of the cluster that the caller may view.
+    pub(crate) fn scope(&self) -> &AccessScope {
+        &self.scope
+    }
 }
 
 /// Adds the caller's context to the request, or rejects the request.
@@ -75,7 +102,7 @@ pub(super) async fn authorize(
     match grant {
         Ok(AccessGrant::Anonymous) => {}
         Ok(AccessGrant::Caller(caller)) => {
-            parts.extensions.insert(caller);
+            parts.extensions.insert(*caller);
         }
         Ok(AccessGrant::Organization(grant)) => {
             parts.extensions.insert(grant.caller.clone());
@@ -85,77 +112,18 @@ pub(super) async fn authorize(
             parts.extensions.insert(grant.caller.clone());
             parts.extensions.insert(*grant);
         }
-        Err(failure) => return failure.into_response(),
+        Err(failure) => {
+            shares::demote_connection(&parts.extensions);
+            return failure.into_response();
+        }
     }
 
-    run_within_share(&state, &billing, Request::from_parts(parts, body), next).await
-}
-
-/// Runs an authorized request within the share of its organization. The operator's requests are not limited.
-async fn run_within_share(
-    state: &HttpState,
-    billing: &BillingState,
-    mut request: Request,
-    next: Next,
-) -> Response {
-    let limits = &state.limits;
-    let extensions = request.extensions();
-    let Some(caller) = extensions.get::<Caller>() else { return next.run(request).await };
-
-    let organization = extensions
-        .get::<ClusterContext>()
-        .map(|context| context.organization.id)
-        .or(extensions.get::<OrganizationContext>().map(|context| context.organization.id))
-        .or(caller.organizations().first().map(|(organization, _)| organization.id))
-        .filter(|_| !caller.is_operator());
-    let key = organization.map_or_else(|| caller.name(), |id| id.to_string());
-
-    if let Some(connection) = extensions.get::<RestConnection>() {
-        connection.owner.get_or_init(|| key.clone());
-        connection.ticket.promote(|| limits.connections.try_acquire(key.clone()));
-    }
-
-    let ticket = extensions.get::<EvictionTicket>().cloned().unwrap_or_default();
-    if caller.is_operator() {
-        ticket.leave();
-        return next.run(request).await;
-    }
-
-    ticket.promote(|| limits.requests.try_acquire(key.clone()));
-    if !ticket.is_promoted() {
-        return ApiError::RateLimited(Duration::ZERO).into_response();
-    }
-
-    // A proxied request may wait for a tenant's webhook, so the proxy has its own limit.
-    if extensions.get::<MatchedPath>().is_some_and(|path| routes::is_streamed(path.as_str())) {
-        return next.run(request).await;
-    }
-
-    let subject = super::billing::request_subject(&request);
-    let slot = limits.acquire_handler(key).await;
-    if let Some((organization, is_change)) = subject
-        && let Err(refusal) = subscriptions::admit_request(billing, organization, is_change).await
-    {
-        return refusal.into_response();
-    }
-
-    request.extensions_mut().insert(slot.clone());
-    next.run(request).await
-}
-
-/// Returns the key under which a request waits for the database before its caller is known. Anonymous clients
-/// cannot delay a connection that has authenticated before, even from the same address.
-fn access_check_key(request: &Parts) -> String {
-    let owner =
-        request.extensions.get::<RestConnection>().and_then(|connection| connection.owner.get().cloned());
-    let network =
-        || request.extensions.get::<PeerAddress>().map(|peer| client_network(peer.0.ip()).to_string());
-    owner.or_else(network).unwrap_or_default()
+    shares::run_within_share(&state, &billing, Request::from_parts(parts, body), next).await
 }
 
 enum AccessGrant {
     Anonymous,
-    Caller(Caller),
+    Caller(Box<Caller>),
     Organization(Box<OrganizationContext>),
     Cluster(Box<ClusterContext>),
 }
@@ -171,17 +139,17 @@ async fn check_access(
         return Ok(AccessGrant::Anonymous);
     }
 
-    let _turn = state.limits.access_checks.acquire(access_check_key(request)).await;
     let mut caller = authenticate(state, &request.method, &request.uri, &request.headers).await?;
     caller.address = request.extensions.get::<PeerAddress>().map(|peer| peer.0.ip().to_canonical());
+    super::refusals::note_caller(&request.extensions, &caller);
 
     match required {
         RequiredAccess::Public => Ok(AccessGrant::Anonymous),
-        RequiredAccess::SignedIn => Ok(AccessGrant::Caller(caller)),
-        RequiredAccess::Operator if caller.is_operator() => Ok(AccessGrant::Caller(caller)),
-        RequiredAccess::Metrics if caller.may_read_metrics() => Ok(AccessGrant::Caller(caller)),
+        RequiredAccess::SignedIn => Ok(AccessGrant::Caller(Box::new(caller))),
+        RequiredAccess::Operator if caller.is_operator() => Ok(AccessGrant::Caller(Box::new(caller))),
+        RequiredAccess::Metrics if caller.may_read_metrics() => Ok(AccessGrant::Caller(Box::new(caller))),
         RequiredAccess::Operator | RequiredAccess::Metrics => Err(ApiError::NotFound("path")),
-        RequiredAccess::AnyAdmin if caller.is_admin_anywhere() => Ok(AccessGrant::Caller(caller)),
+        RequiredAccess::AnyAdmin if caller.is_admin_anywhere() => Ok(AccessGrant::Caller(Box::new(caller))),
         RequiredAccess::AnyAdmin => Err(ApiError::Forbidden("only organization admins can manage tokens")),
         RequiredAccess::Member => {
             let (organization, role) = visible_organization(state, &caller, organization).await?;
@@ -205,21 +173,35 @@ async fn check_access(
             }
             Ok(AccessGrant::Organization(Box::new(OrganizationContext { caller, organization, role })))
         }
-        RequiredAccess::Cluster(_) | RequiredAccess::ClusterAdmin | RequiredAccess::ClusterData => {
-            let min_role = if let RequiredAccess::Cluster(role) = required { role } else { Role::Developer };
+        RequiredAccess::EmergencyAdmin => {
+            let emergency =
+                organization.parse::<Slug>().ok().and_then(|name| caller.emergency_membership(&name));
+            let (organization, role) = match emergency {
+                Some(organization) => (organization.clone(), Role::Admin),
+                None => visible_organization(state, &caller, organization).await?,
+            };
+            require_role(role, Role::Admin)?;
+            Ok(AccessGrant::Organization(Box::new(OrganizationContext { caller, organization, role })))
+        }
+        RequiredAccess::Cluster(_)
+        | RequiredAccess::ClusterApi(_)
+        | RequiredAccess::ClusterAdmin
+        | RequiredAccess::ClusterData => {
+            let (min_role, need) = match required {
+                RequiredAccess::Cluster(role) => (role, ClusterNeed::Entry),
+                RequiredAccess::ClusterApi(role) => (role, ClusterNeed::Api),
+                RequiredAccess::ClusterAdmin => (Role::Developer, ClusterNeed::Admin),
+                _ => (Role::Developer, ClusterNeed::Data),
+            };
             let (organization, role) = visible_organization(state, &caller, organization).await?;
             let stored_cluster = state.db.cluster(organization.id, cluster).await?;
             let cluster = stored_cluster
                 .filter(|cluster| caller.only_cluster.is_none_or(|allowed_id| allowed_id == cluster.id))
                 .ok_or(ApiError::NotFound("cluster"))?;
             require_role(role, min_role)?;
-            if !matches!(required, RequiredAccess::Cluster(_)) {
-                cluster_access::require_cluster_admin(state, &caller, role, cluster.id).await?;
-            }
-            if required == RequiredAccess::ClusterData {
-                cluster_access::require_grant(state, &caller, &organization, cluster.id).await?;
-            }
-            Ok(AccessGrant::Cluster(Box::new(ClusterContext { caller, organization, role, cluster })))
+
+            let context = OrganizationContext { caller, organization, role };
+            Ok(AccessGrant::Cluster(Box::new(context.into_cluster(state, cluster, need).await?)))
         }
     }
 }
@@ -272,7 +254,7 @@ fn session_cookie(headers: &HeaderMap) -> Option<&str> {
 
 /// Returns true if the request comes from one of this server's own pages. It relies on two headers that pages
 /// cannot set; `Sec-Fetch-Site` takes precedence over `Origin`.
-fn is_same_origin(uri: &Uri, headers: &HeaderMap) -> bool {
+pub(super) fn is_same_origin(uri: &Uri, headers: &HeaderMap) -> bool {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     match (text("sec-fetch-site"), text("origin")) {
         (Some(site), _) => site == "same-origin",
@@ -286,7 +268,7 @@ fn is_same_origin(uri: &Uri, headers: &HeaderMap) -> bool {
 }
 
 /// Returns the organization and the caller's role in it, or 404 if it does not exist or the caller has no
-/// role.
+/// role. A member who does not meet its sign-in requirement gets 403.
 async fn visible_organization(
     state: &CoreState,
     caller: &Caller,
@@ -295,6 +277,7 @@ async fn visible_organization(
     let missing = || ApiError::NotFound("organization");
     // An invalid name gets the same response as an unknown one.
     let name: Slug = name.parse().map_err(|_| missing())?;
+    caller.require_sign_in(&name)?;
     if let Some((organization, role)) = caller.membership(&name) {
         return Ok((organization.clone(), *role));
     }

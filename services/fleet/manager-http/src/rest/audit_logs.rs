@@ -33,7 +33,7 @@ fn parse_filter<T: DeserializeOwned>(uri: &Uri) -> ApiResult<T> {
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/audit-events", operation_id = "list_audit_events",
     params(("organization" = String, Path), ManagementAuditFilter, PageQuery),
-    responses((status = 200, description = "The organization's changes and issued credentials, newest first.", body = Page<ManagementAuditEvent>)))]
+    responses((status = 200, description = "The organization's changes, issued credentials and refused requests, newest first.", body = Page<ManagementAuditEvent>)))]
 pub(super) async fn of_organization(
     state: State<Arc<HttpState>>,
     ctx: OrganizationContext,
@@ -62,7 +62,9 @@ async fn list(
 ) -> ApiResult<Json<Page<ManagementAuditEvent>>> {
     let filter = parse_filter::<ManagementAuditFilter>(uri)?;
     let limit = query.limit()?;
-    let _permit = state.limits.audit_reads.acquire(organization).await;
+    let _permit = state.limits.audit_reads.acquire(fleet_manager_shares::Party::current()).await;
+    // The log stays readable while the database takes no writes. The background writer reports the failure.
+    let _ = fleet_manager_core::refusals::flush(state, organization).await;
     let events = state.db.audit_events(organization, &filter, query.after(), limit + 1).await?;
     Ok(page(events, limit, |event| event.id.clone()))
 }

@@ -176,11 +176,11 @@ impl Drop for ResourceLock {
         let state = self.state.clone();
         let name = self.name.clone();
         let holder = self.holder.clone();
-        self.state.tasks.spawn(async move {
+        self.state.tasks.spawn(fleet_manager_shares::inherit(async move {
             if let Err(error) = state.db.unlock_resource(&name, &holder).await {
                 tracing::warn!(error = %base_error::chain(&error), "failed to release the lock of a resource");
             }
-        });
+        }));
     }
 }
 

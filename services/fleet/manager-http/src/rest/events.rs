@@ -4,7 +4,7 @@
 //! status of its clusters changes, the stream reads the rows again and sends the differences. A client that
 //! reconnects starts again from the current state.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -18,7 +18,8 @@ use fleet_manager_core::problem::ApiError;
 use fleet_manager_db::DbError;
 use fleet_manager_identity::auth;
 use fleet_manager_lifecycle::{LifecycleState, observe};
-use fleet_model::{DeletedResource, OrganizationEvent, Problem, Role};
+use fleet_manager_shares::{Party, inherit};
+use fleet_model::{DeletedResource, OrganizationEvent, Problem};
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -64,23 +65,24 @@ pub(super) async fn watch(
     ctx: OrganizationContext,
     extensions: Extensions,
 ) -> ApiResult<Response> {
-    let permit = state.limits.event_streams.try_acquire(ctx.organization.id, ctx.caller.name());
+    let permit =
+        state.limits.event_streams.try_acquire(Party::current(), ctx.organization.id, ctx.caller.name());
     let permit = permit.ok_or(ApiError::RateLimited(KEEP_ALIVE))?;
     let account = extensions.get::<RestConnection>().map(|connection| connection.responses.clone());
     let (sender, receiver) = mpsc::channel::<QueuedMessage>(QUEUE_CAPACITY);
     let state = state.0.clone();
     let stop = state.tasks.stopping();
-    tokio::spawn(async move {
+    tokio::spawn(inherit(async move {
         tokio::select! {
             () = stop.cancelled() => {}
             () = sender.closed() => {}
-            // Every role sees the same events, so any role is sufficient.
-            () = auth::access_ended(&state, &ctx.caller, &ctx.organization.name, Role::Viewer) => {}
+            // A lower role may see fewer clusters, so the reader must then connect again.
+            () = auth::access_ended(&state, &ctx.caller, &ctx.organization.name, ctx.role, None) => {}
             ended = stream_events(&state, &ctx, account.as_ref(), &sender) => if let Err(error) = ended {
                 tracing::warn!(error = %base_error::chain(&error), "failed to stream events");
             },
         }
-    });
+    }));
     // The body has the permit, because a stream that is not read outlives its task.
     let stream = futures::stream::unfold((receiver, permit), |(mut receiver, permit)| async move {
         let (message, _charge): QueuedMessage = receiver.recv().await?;
@@ -127,18 +129,26 @@ async fn stream_events(
     }
 }
 
-/// Reads all objects, ordered so that each follows the objects that it refers to.
+/// Reads the objects of the clusters that the caller may see, ordered so that each follows the objects that it refers
+/// to.
 async fn read_current(
     state: &LifecycleState,
     ctx: &OrganizationContext,
 ) -> Result<Vec<OrganizationEvent>, DbError> {
     let organization = ctx.organization.id;
     let mut events = Vec::new();
-    let clusters = state.db.clusters(organization, ctx.only_cluster(), "", MAX_OBJECTS).await?;
-    let pools = state.db.organization_pools(organization, ctx.only_cluster(), MAX_OBJECTS).await?;
+    let mut clusters = state.db.clusters(organization, ctx.only_cluster(), "", MAX_OBJECTS).await?;
+    let mut pools = state.db.organization_pools(organization, ctx.only_cluster(), MAX_OBJECTS).await?;
     let mut operations =
         state.db.operations(organization, ctx.only_cluster(), None, "", MAX_OPERATIONS).await?;
     operations.reverse();
+
+    let visible = ctx.visible_clusters(state, None).await?;
+    clusters.retain(|cluster| visible.contains(cluster.id));
+    let names: HashSet<&str> = clusters.iter().map(|cluster| cluster.name.as_str()).collect();
+    pools.retain(|pool| names.contains(pool.cluster.as_str()));
+    operations.retain(|operation| visible.contains_operation(operation));
+
     events.extend(
         clusters.into_iter().map(|cluster| OrganizationEvent::Cluster(observe::with_status(state, cluster))),
     );

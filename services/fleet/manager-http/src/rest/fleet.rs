@@ -1,6 +1,6 @@
 //! Handlers for the fleet itself: cells, health, metrics and the OpenAPI document.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use axum::Json;
 use axum::extract::State;
@@ -67,8 +67,11 @@ pub(super) async fn info(state: &OperationsState, cell: CellRow) -> ApiResult<Ce
     })
 }
 
-pub(super) async fn openapi() -> Json<utoipa::openapi::OpenApi> {
-    Json(super::openapi::document())
+pub(super) async fn openapi() -> Response {
+    // Anyone can request the document, and building it takes much longer than sending it.
+    static DOCUMENT: LazyLock<String> =
+        LazyLock::new(|| serde_json::to_string(&super::openapi::document()).unwrap_or_default());
+    ([(header::CONTENT_TYPE, "application/json")], DOCUMENT.as_str()).into_response()
 }
 
 pub(super) async fn healthy() -> &'static str {

@@ -119,13 +119,13 @@ async fn handle_with_key(
     // Run in a separate task, so that the outcome is recorded even if the client disconnects. The task keeps the slot.
     let handler =
         async move { run_handler(&state, slot.as_ref(), &row_key, &cipher, key_lease, request, next).await };
-    let work = tokio::spawn(operations::with_actor(caller.actor(), handler));
+    let work = tokio::spawn(fleet_manager_shares::inherit(operations::with_actor(caller.actor(), handler)));
     work.await.map_err(|error| ApiError::Internal(Box::new(error)))
 }
 
 /// Returns true if the request's organization may store another `kib` KiB. The operator has no slot and no limit.
 fn may_store(state: &HttpState, slot: Option<&HandlerSlot>, kib: usize) -> bool {
-    slot.is_none_or(|slot| state.limits.admit_idempotency_data(&slot.owner, kib, state.clock.monotonic()))
+    slot.is_none_or(|slot| state.limits.admit_idempotency_data(slot.owner, kib, state.clock.monotonic()))
 }
 
 enum KeyClaim {
@@ -199,23 +199,28 @@ async fn run_handler(
     request: Request,
     next: Next,
 ) -> Response {
-    let mut lease = key_lease.lease;
-    let response = {
-        let mut handler = std::pin::pin!(next.run(request));
-        loop {
-            tokio::select! {
-                response = &mut handler => break response,
-                () = tokio::time::sleep(LEASE_RENEW_INTERVAL) => {
-                    let renewed = saturating_add(state.now(), LEASE_DURATION);
-                    // Ignore a lost lease or a database failure. Continuing is safe, because any later
-                    // attempt uses the same ID.
-                    if let Ok(true) = state.db.take_lease(row_key, lease, renewed).await {
-                        lease = renewed;
-                    }
-                }
+    let (running, mut ended) = tokio::sync::oneshot::channel::<()>();
+    let handler = async {
+        let response = super::shares::with_limits(Box::pin(next.run(request))).await;
+        drop(running);
+        response
+    };
+
+    // The handler must be polled during a renewal, which may wait for the handler's own transaction.
+    let renewals = async {
+        let mut lease = key_lease.lease;
+        while tokio::time::timeout(LEASE_RENEW_INTERVAL, &mut ended).await.is_err() {
+            let renewed = saturating_add(state.now(), LEASE_DURATION);
+            // Ignore a lost lease or a database failure. Continuing is safe, because any later attempt uses the
+            // same ID.
+            if let Ok(true) = state.db.take_lease(row_key, lease, renewed).await {
+                lease = renewed;
             }
         }
+        lease
     };
+
+    let (response, lease) = tokio::join!(handler, renewals);
     match record_response(state, slot, row_key, cipher, &key_lease, lease, response).await {
         Ok(response) => response,
         Err(failure) => failure.into_response(),

@@ -1,7 +1,8 @@
 //! The REST API's listener and middleware.
 //!
-//! A request passes through `charge_response`, `observe`, `evict_unauthenticated`, `buffer_body`, `access::authorize`,
-//! `confirmation::wait_for_replicas`, `audit::record`, `idempotency::once`, `conditional::check` and then its handler.
+//! A request passes through `charge_response`, `observe`, `evict_unauthenticated`, `shares::start_job`,
+//! `refusals::record`, `buffer_body`, `access::authorize`, `confirmation::wait_for_replicas`, `audit::record`,
+//! `idempotency::once`, `conditional::check` and then its handler.
 //! Start reading at `routes`, the table of all routes and their required permissions. `extract` and
 //! `body` contain the extractors, and [`fleet_manager_core::problem`] the error responses.
 //!
@@ -44,12 +45,16 @@ mod pool_config;
 mod pools;
 mod proxy;
 mod recovery;
+mod refusals;
 mod replication;
 mod restores;
+mod retained_volumes;
 pub mod routes;
+mod security_policy;
 mod service_accounts;
 mod session;
 mod settings;
+mod shares;
 mod sign_up;
 mod sso;
 mod store;
@@ -74,6 +79,7 @@ use base_net::eviction::EvictionTicket;
 use fleet_manager_core::error::ManagerError;
 use fleet_manager_core::problem::ApiError;
 use fleet_manager_core::{config, leases};
+use fleet_manager_shares::{Job, Party};
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
@@ -152,9 +158,13 @@ async fn listen(api: ApiState) -> Result<SocketAddr, ManagerError> {
                 let _slot = slot;
                 // Without this, small responses would wait for the peer's delayed ACK.
                 let _ = stream.set_nodelay(true);
-                let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, https::accept(&state, stream));
+                // Eviction is outside the job, so that it frees the slot without waiting for the CPU.
+                let job = Job::new(Party::anonymous(peer.ip()));
+                let handshake =
+                    tokio::time::timeout(HANDSHAKE_TIMEOUT, job.run(https::accept(&state, stream)));
                 let Some(Ok(Some(stream))) = ticket.unless_evicted(handshake).await else { return };
-                let connection = RestConnection::new(ticket.clone(), &state.limits.unread_responses);
+                let connection =
+                    RestConnection::new(ticket.clone(), job.clone(), &state.limits.unread_responses);
                 let responses = connection.responses.clone();
                 let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
                 // `Router::layer` would copy every route for each connection.
@@ -166,7 +176,7 @@ async fn listen(api: ApiState) -> Result<SocketAddr, ManagerError> {
                         request
                     },
                 );
-                let serving = serve_connection(is_http2, stream, TowerToHyperService::new(service));
+                let serving = job.run(serve_connection(is_http2, stream, TowerToHyperService::new(service)));
                 let outcome = tokio::select! {
                     outcome = ticket.unless_evicted(serving) => outcome,
                     () = responses.evicted() => None,
@@ -253,6 +263,8 @@ pub fn router(state: ApiState) -> Router {
         .fallback(fallback)
         .method_not_allowed_fallback(|| async { ApiError::MethodNotAllowed })
         .layer(middleware::from_fn(buffer_body))
+        .layer(middleware::from_fn_with_state(state.clone(), refusals::record))
+        .layer(middleware::from_fn(shares::start_job))
         .layer(middleware::from_fn_with_state(state.clone(), evict_unauthenticated))
         .layer(middleware::from_fn_with_state(state.clone(), observe))
         .layer(middleware::from_fn(charge_response))
@@ -289,13 +301,23 @@ async fn buffer_body(request: Request, next: Next) -> Response {
     if matched.is_some_and(|path| routes::is_streamed(path.as_str())) {
         return next.run(request).await;
     }
-    let (parts, body) = request.into_parts();
+    let (mut parts, body) = request.into_parts();
     let buffered = tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, MAX_BODY_BYTES));
-    let Ok(buffered) = buffered.await else { return ApiError::BodyTimeout.into_response() };
-    match buffered {
-        Ok(bytes) => next.run(Request::from_parts(parts, bytes.into())).await,
-        Err(_) => ApiError::TooLarge.into_response(),
+    let refusal = match buffered.await {
+        Ok(Ok(bytes)) if base_json::check(&bytes).is_err() => {
+            ApiError::field("", base_json::RESERVED_KEY_MESSAGE)
+        }
+        Ok(Ok(bytes)) => return next.run(Request::from_parts(parts, bytes.into())).await,
+        Ok(Err(_)) => ApiError::TooLarge,
+        Err(_) => ApiError::BodyTimeout,
+    };
+
+    // The audit event needs the caller. `audit::record` ends the request before its handler.
+    if parts.extensions.get::<refusals::SenderNote>().is_some() {
+        parts.extensions.insert(refusals::BodyRefused);
+        next.run(Request::from_parts(parts, axum::body::Body::empty())).await;
     }
+    refusal.into_response()
 }
 
 /// Counts a response against its connection until the client has read it. A streamed body is left as it is.

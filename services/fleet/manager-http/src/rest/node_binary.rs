@@ -54,12 +54,12 @@ pub(super) async fn download(
     let mut file = tokio::fs::File::open(EXECUTABLE).await.map_err(unreadable)?;
     // A task feeds the body, so that the timeout also applies to a client that has stopped reading.
     let (mut writer, reader) = tokio::io::duplex(CHUNK_BYTES);
-    state.tasks.spawn(async move {
+    state.tasks.spawn(fleet_manager_shares::inherit(async move {
         let mut file = tokio::io::BufReader::with_capacity(CHUNK_BYTES, &mut file);
         // The client notices a failure, because it receives less than the Content-Length.
         let _ = tokio::time::timeout(DOWNLOAD_TIMEOUT, tokio::io::copy_buf(&mut file, &mut writer)).await;
         drop(permit);
-    });
+    }));
     let chunks = futures::stream::try_unfold(reader, async |mut reader| {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);
         std::io::Result::Ok((reader.read_buf(&mut chunk).await? > 0).then_some((chunk, reader)))

@@ -12,6 +12,7 @@ use fleet_manager_core::problem::ApiError;
 use fleet_manager_identity::auth;
 use fleet_manager_identity::cluster_access::{kubernetes_groups, require_grant};
 use fleet_manager_lifecycle::cell_calls;
+use fleet_manager_shares::{Party, inherit};
 use fleet_model::{Cluster, ClusterState, Problem, Role};
 use fleet_rpc::IssueTokenRequest;
 use futures::StreamExt;
@@ -32,7 +33,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/proxy/{path}", operation_id = "proxy",
     description = "Forwards a request with any method to the cluster's Kubernetes API as the signed-in user. \
-     Admins have full access, and others have that of their access entries. An operator needs a grant. Bodies are \
+     Admins have full access, and others have that of their access entries. An operator needs a grant. The cluster's \
+     `allowed_sources` apply. Bodies are \
      streamed in both directions, so watches and followed logs work. Exec and attach work over WebSocket, with the \
      `channel.k8s.io` subprotocols. With a cookie, a WebSocket must come from the same origin. SPDY is not supported.",
     params(("organization" = String, Path), ("cluster" = String, Path), ("path" = String, Path, description = "Path and query string of the Kubernetes API request")),
@@ -44,7 +46,8 @@ pub(super) async fn forward(
     ctx: ClusterContext,
     mut request: Request,
 ) -> ApiResult<Response> {
-    let permit = state.limits.proxied_requests.try_acquire(ctx.organization.id, ctx.caller.name());
+    let permit =
+        state.limits.proxied_requests.try_acquire(Party::current(), ctx.organization.id, ctx.caller.name());
     let permit = permit.ok_or(ApiError::RateLimited(RETRY_AFTER))?;
 
     let grant_expiry = require_grant(&state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
@@ -97,9 +100,10 @@ pub(super) async fn forward(
     // database connection. Dropping the set aborts the task.
     let mut access_check = JoinSet::new();
     let manager = state.0.clone();
-    access_check.spawn(async move {
-        auth::access_ended(&manager, &ctx.caller, &ctx.organization.name, ctx.role).await;
-    });
+    access_check.spawn(inherit(async move {
+        auth::access_ended(&manager, &ctx.caller, &ctx.organization.name, ctx.role, Some(ctx.cluster.id))
+            .await;
+    }));
 
     let mut response = tokio::select! {
         sent = sending => sent.map_err(unreachable_error)?,
@@ -108,13 +112,13 @@ pub(super) async fn forward(
 
     if let Some(client) = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {
         let cluster = hyper::upgrade::on(&mut response);
-        state.tasks.spawn(async move {
+        state.tasks.spawn(inherit(async move {
             let _permit = permit;
             tokio::select! {
                 () = websocket::relay(client, cluster) => {}
                 _ = access_check.join_next() => {}
             }
-        });
+        }));
 
         let mut accepted = Response::new(Body::empty());
         *accepted.status_mut() = StatusCode::SWITCHING_PROTOCOLS;

@@ -1,4 +1,4 @@
-//! Password hashing with argon2id, on blocking threads and with limited concurrency.
+//! Password hashing with argon2id, as a computation of the caller's share.
 //!
 //! Not here: rate limiting of sign-in attempts (`throttle`).
 
@@ -20,12 +20,9 @@ const MEMORY_KIB: u32 = 19 * 1024;
 const PASSES: u32 = 2;
 const LANES: u32 = 1;
 
-/// Maximum number of concurrent hash computations. Each takes 19 MiB and one core for tens of milliseconds,
-/// on a machine that may also serve clusters.
-const MAX_CONCURRENT_HASHES: usize = 2;
-
-/// Maximum time that a request waits for its turn before it is rejected as busy.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time that a request waits for its turn before it is rejected as busy. A share computes one hash at a time,
+/// which takes tens of milliseconds.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of running and waiting requests. Further requests are rejected immediately. Addresses take turns,
 /// and the second half of the queue is for addresses that have no other request in it.
@@ -65,7 +62,6 @@ pub fn check(password: &SecretString) -> Result<(), PasswordError> {
 /// Hashes and verifies passwords. Clones share the concurrency limit.
 #[derive(Debug, Clone)]
 pub struct PasswordService {
-    permits: KeyedLimiter<IpAddr>,
     queue: KeyedLimiter<IpAddr>,
     /// The hash of a random password. It is verified for unknown users, so that the response takes the same
     /// time.
@@ -76,7 +72,6 @@ impl PasswordService {
     pub fn new() -> Result<PasswordService, PasswordError> {
         let dummy_hash = hash_blocking(&hex::encode(random::<32>()))?;
         Ok(PasswordService {
-            permits: KeyedLimiter::new(MAX_CONCURRENT_HASHES).with_total(MAX_CONCURRENT_HASHES),
             queue: KeyedLimiter::new(MAX_QUEUED_PER_ADDRESS)
                 .with_total(MAX_QUEUED)
                 .with_reserve(MAX_QUEUED / 2, 1),
@@ -115,15 +110,8 @@ impl PasswordService {
     ) -> Result<T, PasswordError> {
         let client = client_network(client);
         let _queue_slot = self.queue.try_acquire(client).ok_or(PasswordError::Busy)?;
-        let permit = tokio::time::timeout(QUEUE_TIMEOUT, self.permits.acquire(client))
-            .await
-            .map_err(|_| PasswordError::Busy)?;
-        // Hold the permit until the work ends, even if the caller is canceled.
-        let task = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            work()
-        });
-        task.await.map_err(|error| PasswordError::Hash(error.to_string()))
+        let computed = tokio::time::timeout(QUEUE_TIMEOUT, fleet_manager_shares::compute(work)).await;
+        computed.map_err(|_| PasswordError::Busy)
     }
 }
 

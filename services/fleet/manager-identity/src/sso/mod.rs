@@ -119,7 +119,7 @@ fn discover_cached(
     let discovery = async move { discover_with(outbound, &issuer, ca_pem.as_deref()).await.map(Arc::new) };
     let result = discovery.boxed().shared();
     // Otherwise, a client that disconnects would leave the discovery to time out for everyone.
-    state.tasks.spawn(result.clone().map(drop));
+    state.tasks.spawn(fleet_manager_shares::inherit(result.clone().map(drop)));
     cache.push_back(CachedDiscovery { key, expires_at: now + DISCOVERY_LIFETIME, result: result.clone() });
     result
 }

@@ -55,7 +55,7 @@ struct StoredProvider {
 }
 
 impl Document for StoredProvider {
-    const KIND: &'static str = "identity provider";
+    const KIND: &'static str = fleet_manager_db::IDENTITY_PROVIDER_KIND;
     const MAX_PER_OWNER: i64 = 1;
 }
 
@@ -104,8 +104,8 @@ pub async fn get(state: &CoreState, organization: OrgId) -> Result<IdentityProvi
 /// Applies a merge patch. A change that could take a role from someone ends all sessions from single sign-on.
 ///
 /// # Errors
-/// `Fields`, `Contradiction` for a new issuer without the secret, or `Conflict` if a new issuer cannot be used. Nothing
-/// is stored then.
+/// `Fields`, `Contradiction` for a new issuer without the secret, or `Conflict` if a new issuer cannot be used or the
+/// organization requires single sign-on and no admin could use the result. Nothing is stored then.
 pub fn update<'a>(
     state: &'a CoreState,
     organization: OrgId,
@@ -403,7 +403,7 @@ async fn call(
     let response = tenant_outbound::fetch(&*outbound, request, ca_pem, LIMITS).await;
     let response =
         response.map_err(|error| ApiError::Unavailable(format!("failed to call the issuer: {error}")))?;
-    let object = serde_json::from_slice::<TokenClaims>(response.body()).ok();
+    let object = base_json::from_slice::<TokenClaims>(response.body()).ok();
     if !response.status().is_success() {
         let code = object.as_ref().and_then(|object| object.get("error")?.as_str());
         return Err(refusal(code.unwrap_or(response.status().as_str())));

@@ -9,20 +9,18 @@ use std::time::Duration;
 
 use base_clock::Timestamp;
 use base_ids::{OrgId, Slug};
+use cloud_interface::{AccountCheck, CloudError};
 use fleet_manager_core::documents;
 use fleet_manager_core::encrypted_secret::EncryptedSecret;
 use fleet_manager_core::problem::{ApiError, FieldErrors};
 use fleet_manager_core::validation::check_identifier;
 use fleet_manager_db::{DbError, Document, DocumentOwner};
-use fleet_model::cloud::{
-    CheckAccountQuery, CloudAccount, CloudAccountCheck, CloudAccountSetup, InventoryQuery, ProviderAccount,
-    ProviderFailure,
-};
+use fleet_model::cloud::{CloudAccount, CloudAccountCheck, CloudAccountSetup};
 use fleet_model::{AssumedRole, CallScope, CloudAccess, FieldProblem, SecretString};
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-use super::{ProviderCalls, REQUEST_TIMEOUT, provider_names};
+use super::{ProviderAccount, ProviderCalls, REQUEST_TIMEOUT, provider_names};
 use crate::LifecycleState;
 
 const DOCUMENT_NAME: &str = "accounts";
@@ -42,6 +40,8 @@ pub struct OrganizationAccounts {
     accounts: BTreeMap<String, StoredAccount>,
     /// The time at which the organization last left its own account. Ledgers still list the resources from before.
     billed_since: BTreeMap<String, Timestamp>,
+    /// Increases with each change. It keeps a provider from acting for a cell that knows of a newer account.
+    revision: u64,
 }
 
 impl Document for OrganizationAccounts {
@@ -63,6 +63,10 @@ impl OrganizationAccounts {
 
     pub fn get(&self, provider: &str) -> Option<CloudAccount> {
         self.accounts.get(provider).map(|stored| stored.account.clone())
+    }
+
+    pub(super) fn revision(&self) -> u64 {
+        self.revision
     }
 
     /// Returns false for a resource in the organization's own account, which pays the cloud directly.
@@ -129,11 +133,10 @@ pub fn setup(state: &LifecycleState, organization: OrgId) -> BoxFuture<'_, Cloud
                     principals.push(principal);
                     continue;
                 }
-                let query = CheckAccountQuery(ProviderAccount { provider, scope: CallScope::default() });
-                let principal =
-                    calls.send(&query).await.map(|check| check.provider_principal).unwrap_or_default();
+                let account = ProviderAccount { provider, scope: CallScope::default() };
+                let principal = check_account(&calls, &account).await.unwrap_or_default().provider_principal;
                 if !principal.is_empty() {
-                    state.cloud.principals.lock().insert(query.0.provider, (principal.clone(), now));
+                    state.cloud.principals.lock().insert(account.provider, (principal.clone(), now));
                     principals.push(principal);
                 }
             }
@@ -163,11 +166,21 @@ async fn run_check(
     calls: &ProviderCalls<'_>,
     account: ProviderAccount,
 ) -> Result<CloudAccountCheck, ApiError> {
-    match calls.send(&CheckAccountQuery(account)).await {
-        Ok(check) => Ok(check),
-        Err(ProviderFailure { unavailable: true, message, .. }) => Err(ApiError::Unavailable(message)),
-        Err(failure) => Ok(CloudAccountCheck { problems: vec![failure.message], ..Default::default() }),
+    match check_account(calls, &account).await {
+        Ok(AccountCheck { provider_principal, missing_permissions, problems }) => {
+            Ok(CloudAccountCheck { provider_principal, missing_permissions, problems })
+        }
+        Err(error) if !error.is_outcome_certain() => Err(ApiError::Unavailable(error.to_string())),
+        Err(error) => Ok(CloudAccountCheck { problems: vec![error.to_string()], ..Default::default() }),
     }
+}
+
+async fn check_account(
+    calls: &ProviderCalls<'_>,
+    account: &ProviderAccount,
+) -> Result<AccountCheck, CloudError> {
+    let provider = calls.provider(account)?;
+    calls.run(provider.check_account()).await
 }
 
 fn validate(account: &CloudAccount) -> Result<(), ApiError> {
@@ -243,8 +256,9 @@ pub async fn change(
         require_unused(&calls, organization, account).await?;
     }
 
-    // A client that disconnects must not leave the cells with the old account.
-    let saved = tokio::spawn(save(state.clone(), organization, provider.to_owned(), desired.clone()));
+    // A client that disconnects must not leave the providers with the old account.
+    let saving = save(state.clone(), organization, provider.to_owned(), desired.clone());
+    let saved = tokio::spawn(fleet_manager_shares::inherit(saving));
     saved.await.map_err(|error| ApiError::Internal(Box::new(error)))??;
     Ok(desired)
 }
@@ -281,16 +295,11 @@ async fn require_unused(
         return Ok(());
     }
 
-    let entries = match calls.send(&InventoryQuery(account)).await {
-        Ok(entries) => entries,
-        Err(failure) if failure.unsupported => Vec::new(),
-        Err(failure) => {
-            return Err(ApiError::Conflict(format!(
-                "the organization's clusters may have resources at {provider}, which cannot be listed: {}",
-                failure.message
-            )));
-        }
-    };
+    let entries = calls.inventory(&account).await.map_err(|error| {
+        ApiError::Conflict(format!(
+            "the organization's clusters may have resources at {provider}, which cannot be listed: {error}"
+        ))
+    })?;
     match entries.iter().find(|entry| entry.cluster.is_some_and(|id| clusters.contains(&id))) {
         Some(entry) => Err(in_use(&format!("has the {} {}", entry.kind, entry.id))),
         None => Ok(()),
@@ -309,6 +318,7 @@ async fn save(
         EncryptedSecret::new(&state.config.fleet_key, &secret_context(organization), &SecretString::new(id));
     documents::create(&state, owner, DOCUMENT_NAME, OrganizationAccounts::default(), true).await?;
     documents::update(&state, owner, DOCUMENT_NAME, |stored: &mut OrganizationAccounts| {
+        stored.revision += 1;
         if stored.accounts.remove(&provider).is_some_and(|old| old.account.role_arn.is_some()) {
             stored.billed_since.insert(provider.clone(), state.now());
         }

@@ -9,6 +9,7 @@ use base_net::eviction::EvictionTicket;
 use fleet_manager_http::limits::RestConnection;
 use fleet_manager_http::rest::PeerAddress;
 use fleet_manager_http::unread_responses::UnreadResponses;
+use fleet_manager_shares::{Job, Party};
 use futures::FutureExt;
 use tower::ServiceExt;
 
@@ -28,13 +29,14 @@ async fn one_caller_cannot_use_up_a_pool(harness: &Harness) {
     let limits = &harness.manager.api.http.limits;
     let status = async |credentials, path| harness.send(credentials, "GET", path, None).await.status.as_u16();
 
-    let streams: Vec<_> =
-        std::iter::from_fn(|| limits.event_streams.try_acquire(red, "ann@red.example".to_owned())).collect();
+    let party = Party::Organization(red);
+    let open_stream = || limits.event_streams.try_acquire(party, red, "ann@red.example".to_owned());
+    let streams: Vec<_> = std::iter::from_fn(open_stream).collect();
     assert_eq!(status(&ann, "/api/v1/organizations/red/events").await, 429);
     assert_eq!(status(&bob, "/api/v1/organizations/blue/events").await, 200);
     drop(streams);
 
-    let requests: Vec<_> = std::iter::from_fn(|| limits.requests.try_acquire(red.to_string())).collect();
+    let requests: Vec<_> = std::iter::from_fn(|| limits.requests.try_acquire(party)).collect();
     assert_eq!(status(&ann, "/api/v1/organizations/red/clusters").await, 429);
     assert_eq!(status(&bob, "/api/v1/organizations/blue/clusters").await, 200);
     drop(requests);
@@ -69,7 +71,10 @@ async fn unread_responses_close_their_connection(harness: &Harness) {
         response
     };
     // Each response describes the cluster in more than 100 bytes, so 100 of them exceed this limit.
-    let connect = || RestConnection::new(EvictionTicket::default(), &UnreadResponses::new(10_000));
+    let connect = || {
+        let job = Job::new(Party::anonymous([192, 0, 2, 1].into()));
+        RestConnection::new(EvictionTicket::default(), job, &UnreadResponses::new(10_000))
+    };
 
     let reader = connect();
     for _ in 0..100 {
@@ -104,7 +109,7 @@ async fn idempotency_keys_have_a_share_per_organization(harness: &Harness) {
 
     let state = &harness.manager.state;
     assert!(!harness.manager.api.http.limits.admit_idempotency_data(
-        &red.to_string(),
+        Party::Organization(red),
         1 << 20,
         state.clock.monotonic()
     ));

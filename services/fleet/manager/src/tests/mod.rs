@@ -18,6 +18,7 @@ mod bodies;
 mod bulk_operations;
 mod cloud;
 mod cluster_access;
+mod cluster_routes;
 mod cluster_settings;
 mod cluster_upgrade;
 mod confirmation;
@@ -39,9 +40,13 @@ mod pool_config;
 mod races;
 mod recovery;
 mod replication;
+mod retained_volumes;
 mod revocations;
 mod scaling;
+mod security_policy;
 mod shared_parts;
+mod shares;
+mod sign_up;
 mod sso;
 mod upgrade;
 
@@ -138,6 +143,7 @@ impl Harness {
             backup_credentials: Default::default(),
             mail: None,
             sign_up: false,
+            sign_up_rules: Default::default(),
             // For the issuers and webhooks that tests start.
             egress: crate::EgressConfig { allow: vec!["127.0.0.1/32".to_owned()], ..Default::default() },
         }
