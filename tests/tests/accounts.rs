@@ -8,7 +8,8 @@ use dev_testkit::{FleetOptions, SmtpServer, TestFleet};
 #[test]
 fn a_company_signs_up_and_invites_by_email() -> Result<()> {
     let smtp = SmtpServer::start()?;
-    let extra_args = vec!["--sign-up".to_owned(), format!("--smtp-url={}", smtp.url())];
+    let extra_args =
+        vec!["--sign-up".to_owned(), "--sign-up-approval".to_owned(), format!("--smtp-url={}", smtp.url())];
     let fleet = TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })?;
     let home = tempfile::tempdir()?;
     let server = format!("https://{}", fleet.manager);
@@ -32,7 +33,12 @@ fn a_company_signs_up_and_invites_by_email() -> Result<()> {
     let received = smtp.link("ann@example.com")?;
     ensure!(received.starts_with(&format!("{server}/sign-up#rsl_")), "{received}");
     std::fs::write(&link, received)?;
-    run("account confirm-sign-up acme --code-file link --name Ann --password-stdin", 0)?;
+    let confirmed = run("account confirm-sign-up acme --code-file link --name Ann --password-stdin", 0)?;
+    ensure!(confirmed.contains("must approve"), "{confirmed}");
+    for (action, expected) in [(&["list"][..], "ann@example.com"), (&["approve", "acme"], "was sent")] {
+        let output = fleet.command("fleet").arg("sign-up").args(action).output()?;
+        ensure!(String::from_utf8_lossy(&output.stdout).contains(expected), "{action:?}: {output:?}");
+    }
     run(&login, 0)?;
 
     let invited = run("member create bob@example.com --org acme --role billing", 0)?;

@@ -15,7 +15,7 @@ use fleet_client::ManagerClient;
 use fleet_model::{Cluster, Operation, OperationState};
 use jiff::Timestamp;
 use nix::sys::signal::Signal;
-use reqwest::header::{COOKIE, LOCATION, SET_COOKIE};
+use reqwest::header::{COOKIE, SET_COOKIE};
 use serde_json::{Value, json};
 
 const ORG: &str = "/api/v1/organizations/acme";
@@ -67,6 +67,11 @@ async fn run_story(managers: &TwoManagers, smtp: &SmtpServer) -> Result<()> {
     let clusters = format!("{ORG}/clusters");
     post(&ci[1], &clusters, json!({"name": "shop", "kubernetes_version": "1.35"})).await?;
     eventually(async || expect_minor(&ann[0], "35").await).await?;
+    let settings: Value = ann[0].get(&format!("{SHOP}/settings")).await?;
+    ensure!(
+        settings["restrict_cloud_resources"] == true,
+        "a developer's cluster is not restricted: {settings}"
+    );
 
     let bob = managers.clients(&managers.sign_in_as_bob(&issuer).await?)?;
     post(&ann[0], &format!("{SHOP}/proxy/api/v1/namespaces"), json!({"metadata": {"name": "web"}})).await?;
@@ -157,7 +162,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ("billing plan list", "team"),
     ("billing subscription --plan team", "team"),
     ("billing quotas", "volume_gib 50 100"),
-    ("billing subscription --no-plan", "- false"),
+    ("billing subscription --no-plan", "unlimited false"),
     ("billing plan delete team", "deleted"),
     ("billing availability shop", "%"),
     ("cluster access create shop bob --principal bob@example.com --policy edit", "edit"),
@@ -233,14 +238,18 @@ fn run_commands(fleet: &TestFleet, issuer: &FakeIssuer) -> Result<()> {
     Ok(())
 }
 
-/// Compares the billed seconds of control planes with the lifetimes of the clusters.
+/// Compares the billed seconds of control planes with the time from each cluster's creation to the end of its deletion.
 async fn check_statement(client: &ManagerClient, count: usize) -> Result<()> {
     let deleted: Vec<Cluster> = client.all_pages(&format!("{ORG}/deleted-clusters")).await?;
+    let operations: Vec<Value> = client.all_pages(&format!("{ORG}/operations")).await?;
     let mut expected = 0;
     let mut actual = 0;
     let mut months = BTreeSet::new();
     for cluster in &deleted {
-        let deleted_at = cluster.retention.context("the cluster is not retained")?.deleted_at;
+        let id = cluster.id.to_string();
+        let deletion =
+            operations.iter().find(|item| item["kind"] == "cluster.delete" && item["cluster"] == id);
+        let deleted_at: jiff::Timestamp = text(deletion.context("no deletion")?, "finished_at")?.parse()?;
         expected += deleted_at.as_second() - cluster.created_at.as_second();
         months.extend([cluster.created_at, deleted_at].map(|time| time.strftime("%Y-%m").to_string()));
     }
@@ -327,9 +336,10 @@ impl TwoManagers {
             Ok(cookie.to_str()?.split(';').next().unwrap_or_default().to_owned())
         };
 
-        let started = browser.get(format!("{}/api/v1/sso/acme/start", self.urls[0])).send().await?;
+        let start = browser.post(format!("{}/api/v1/sso/acme/start", self.urls[0]));
+        let started = start.header("sec-fetch-site", "same-origin").send().await?;
         let flow = first_cookie(&started)?;
-        let location = reqwest::Url::parse(started.headers()[LOCATION].to_str()?)?;
+        let location = reqwest::Url::parse(text(&serde_json::from_str(&started.text().await?)?, "url")?)?;
         let parameter = |name: &str| {
             location.query_pairs().find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
         };

@@ -1,11 +1,12 @@
 //! Plans, subscriptions, metering and statements.
 //!
-//! [`subscriptions`] changes plans and subscriptions; start reading there. `meter` records usage, [`statement`] adds it
-//! up, and `rate` limits requests. `docs/design/managed-service.md` gives the reasons.
+//! [`subscriptions`] gives organizations the [`plans`]; start reading there. `meter` records usage, [`statement`] adds
+//! it up, and `rate` limits requests. `docs/design/managed-service.md` gives the reasons.
 //!
 //! Not here: the check of a quota, which is part of the transaction that adds a resource (`fleet-manager-db`).
 
 mod meter;
+pub mod plans;
 mod rate;
 pub mod statement;
 pub mod subscriptions;

@@ -8,6 +8,7 @@ use base_ids::{FleetMemberId, Slug};
 use fleet_manager_db::DatabaseUrl;
 use fleet_model::HostPort;
 use fleet_model::fleet::{BackupSettings, ClusterSettings};
+use fleet_model::sign_up::SignUpRules;
 use fleet_pki::FleetKey;
 use tenant_outbound::EgressConfig;
 
@@ -52,6 +53,7 @@ pub struct ManagerConfig {
     pub mail: Option<MailConfig>,
     /// Lets anyone with an email address create an organization. It requires `mail`.
     pub sign_up: bool,
+    pub sign_up_rules: SignUpRules,
 }
 
 /// Omits the fields that contain secrets.

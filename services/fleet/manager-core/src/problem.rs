@@ -4,6 +4,7 @@
 //!
 //! Not here: parsing bodies (`rest/body.rs`).
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use axum::Json;
@@ -21,9 +22,10 @@ pub enum ApiError {
     SecondFactor(&'static str),
     /// Rate limited. The caller may retry after this duration.
     RateLimited(Duration),
-    /// The organization has used up the requests that its plan allows.
-    PlanRateLimited {
-        per_minute: u32,
+    /// The caller has used up a rate that has a name, such as `requests_per_minute` of a plan.
+    RateQuotaExceeded {
+        name: &'static str,
+        limit: u32,
         wait: Duration,
     },
     /// An earlier request with this idempotency key is still in progress.
@@ -35,6 +37,8 @@ pub enum ApiError {
     /// Also returned for an existing resource that the caller may not see (`docs/architecture.md`).
     NotFound(&'static str),
     Forbidden(&'static str),
+    /// The caller's address is not among the cluster's `allowed_sources`.
+    SourceNotAllowed(IpAddr),
     /// An invalid part of the request other than a body field.
     Invalid(String),
     /// Invalid fields of the body. See [`FieldErrors`].
@@ -133,6 +137,7 @@ impl From<DbError> for ApiError {
     fn from(error: DbError) -> ApiError {
         match error {
             DbError::QuotaExceeded(message) => ApiError::Conflict(message),
+            DbError::LockOut(reason) => ApiError::Conflict(reason.to_owned()),
             DbError::Nul => ApiError::Invalid("a text value contains a NUL character".to_owned()),
             DbError::Busy(_) | DbError::Restoring | DbError::Unreachable { .. } => {
                 tracing::warn!(error = %base_error::chain(&error), "failed to handle request");
@@ -176,12 +181,11 @@ impl ApiError {
                 "Too many requests",
                 "too many requests; retry after the time given in Retry-After",
             ),
-            ApiError::PlanRateLimited { per_minute, .. } => (
+            ApiError::RateQuotaExceeded { name, limit, .. } => (
                 StatusCode::TOO_MANY_REQUESTS,
                 "Too many requests",
                 format!(
-                    "exceeded quota for requests_per_minute: limit {per_minute}, used {per_minute}; retry after the \
-                     time given in Retry-After"
+                    "exceeded quota for {name}: limit {limit}, used {limit}; retry after the time given in Retry-After"
                 ),
             ),
             ApiError::StillRunning => fixed(
@@ -201,6 +205,14 @@ impl ApiError {
                 (StatusCode::NOT_FOUND, "Not found", format!("there is no such {kind}"))
             }
             ApiError::Forbidden(reason) => fixed(StatusCode::FORBIDDEN, "Not allowed", reason),
+            ApiError::SourceNotAllowed(address) => (
+                StatusCode::FORBIDDEN,
+                "Not allowed",
+                format!(
+                    "your address {address} is not among the cluster's allowed_sources; an admin can change that \
+                     setting from any address"
+                ),
+            ),
             ApiError::Invalid(reason) => fixed(StatusCode::BAD_REQUEST, "Invalid request", reason),
             ApiError::Fields(errors) => (StatusCode::BAD_REQUEST, "Invalid request", join_errors(errors)),
             ApiError::Unusable(errors) => {
@@ -256,7 +268,9 @@ impl ApiError {
     /// Returns the value for the `Retry-After` header, in seconds.
     fn retry_after_seconds(&self) -> Option<u64> {
         match self {
-            ApiError::RateLimited(wait) | ApiError::PlanRateLimited { wait, .. } => Some(wait.as_secs() + 1),
+            ApiError::RateLimited(wait) | ApiError::RateQuotaExceeded { wait, .. } => {
+                Some(wait.as_secs() + 1)
+            }
             ApiError::Unavailable(_)
             | ApiError::NotReady(_)
             | ApiError::StillRunning
@@ -266,9 +280,28 @@ impl ApiError {
     }
 }
 
+/// An extension of an error response: the reason, for the audit log.
+#[derive(Debug, Clone)]
+pub struct RefusalReason {
+    /// A fixed text, which reveals nothing about any organization.
+    pub general: String,
+    /// A text that may name resources of the organization in the request's path, but does not quote the request's body.
+    pub specific: Option<String>,
+}
+
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let (status, title, detail) = self.response_parts();
+        let reason = match &self {
+            ApiError::WrongPassword(_)
+            | ApiError::SecondFactor(_)
+            | ApiError::Forbidden(_)
+            | ApiError::NotFound(_) => RefusalReason { general: detail.clone(), specific: None },
+            ApiError::Conflict(text) => {
+                RefusalReason { general: title.to_owned(), specific: Some(text.clone()) }
+            }
+            _ => RefusalReason { general: title.to_owned(), specific: None },
+        };
         let retry_after_seconds = self.retry_after_seconds();
         let errors = match self {
             ApiError::Fields(errors) | ApiError::Unusable(errors) => errors,
@@ -281,6 +314,7 @@ impl IntoResponse for ApiError {
         let kind = "about:blank".to_owned();
         let problem = Problem { kind, title: title.to_owned(), status: status.as_u16(), detail, errors };
         let mut response = (status, Json(problem)).into_response();
+        response.extensions_mut().insert(reason);
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, header::HeaderValue::from_static("application/problem+json"));
         if status == StatusCode::UNAUTHORIZED {

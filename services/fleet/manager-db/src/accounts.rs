@@ -3,10 +3,11 @@
 use base_clock::Timestamp;
 use base_ids::{OrgId, UserId};
 use fleet_model::accounts::{OperatorAccount, SessionSummary};
-use fleet_model::{EmailAddress, Organization, User};
+use fleet_model::{EmailAddress, User};
 
 use super::organization_members::{delete_sent_invitations, lock_organization};
 use super::revocations::revoke_user;
+use super::security_policy::{keep_emergency_admin, lock_organizations_of};
 use super::tokens::{delete_derived, revoke_and_delete};
 use super::{
     CountRow, DbError, DbRow, DbTransaction, FromColumn, FromDbRow, ManagerDb, MemberChangeOutcome, from_row,
@@ -143,24 +144,6 @@ impl ManagerDb {
         tx.commit().await.map(|()| true)
     }
 
-    /// Uses up `link`, and makes `account` the admin of a new organization. Returns false if the link is gone, or the
-    /// account has changed.
-    pub async fn finish_sign_up(
-        &self,
-        link: &EmailLink,
-        account: &ProvenAccount,
-        organization: &Organization,
-    ) -> Result<bool, DbError> {
-        let mut tx = self.begin().await?;
-        if !use_link(&mut tx, link).await? || !store_account(&mut tx, account, link.mailed).await? {
-            return Ok(false);
-        }
-        let insert = sql("INSERT INTO members (organization_id, user_id, role, invited, created_ms)
-             VALUES ($1, $2, 'admin', 0, $3)");
-        tx.run(insert.bind(organization.id).bind(account.user.id).bind(organization.created_at)).await?;
-        tx.commit().await.map(|()| true)
-    }
-
     /// Uses up `link`, sets the password and ends all sessions. With `has_new_holder`, it also ends the second factor
     /// and all other credentials. Returns false if the link or the account is gone.
     pub async fn reset_password(
@@ -225,6 +208,10 @@ impl ManagerDb {
         if !use_link(&mut tx, link).await? || !store_account(&mut tx, account, link.mailed).await? {
             return Ok(false);
         }
+        // An operator does not act as a member any more.
+        for organization in lock_organizations_of(&mut tx, account.user.id).await? {
+            keep_emergency_admin(&mut tx, organization, account.user.id).await?;
+        }
         // The older sessions were started without this role.
         tx.run(sql("DELETE FROM sessions WHERE user_id = $1").bind(account.user.id)).await?;
         tx.run(sql("UPDATE users SET is_operator = 1 WHERE id = $1").bind(account.user.id)).await?;
@@ -267,7 +254,7 @@ async fn delete_links(
 }
 
 /// Deletes `link` and the others for the same address and purpose. Of concurrent callers, only one gets true.
-async fn use_link(tx: &mut DbTransaction, link: &EmailLink) -> Result<bool, DbError> {
+pub(crate) async fn use_link(tx: &mut DbTransaction, link: &EmailLink) -> Result<bool, DbError> {
     let deleted = tx.run(sql("DELETE FROM email_links WHERE id = $1").bind(&link.id)).await?;
     delete_links(tx, &link.email, link.purpose).await?;
     Ok(deleted > 0)

@@ -18,7 +18,8 @@ use super::{CountRow, DbError, DbTransaction, ManagerDb, from_row, sql, undecoda
 /// Columns that record what cells have reported, or that are derived again at adoption.
 const OMITTED_CLUSTER_COLUMNS: [&str; 4] =
     ["assigned_generation", "backup_problem", "backup_verified_ms", "recovery_error"];
-const OMITTED_POOL_COLUMNS: [&str; 5] = ["conditions", "machines", "message", "refused", "settled"];
+const OMITTED_POOL_COLUMNS: [&str; 6] =
+    ["conditions", "machines", "message", "refused", "reserved", "settled"];
 
 /// The rows from which a cluster can be rebuilt in an empty database. They are kept by column name, so that a
 /// release ignores the columns that it does not have.
@@ -38,6 +39,9 @@ pub struct ClusterDescriptor {
     unconfirmed: Option<Vec<Record>>,
     /// Empty in the journal, which has an entry for each revocation.
     revocations: Vec<Record>,
+    /// The organization's stored subscription. Absent in the journal, which has an entry for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    subscription: Option<Record>,
 }
 
 impl ClusterDescriptor {
@@ -107,6 +111,14 @@ impl ManagerDb {
         let select = revocations.select("WHERE organization_id = $1 ORDER BY user_name");
         descriptor.revocations =
             revocations.records(&mut tx, select.bind(text(&descriptor.organization, "id"))).await?;
+
+        // A change of the subscription does not reach a deleted cluster, whose copy would become outdated.
+        if number(&descriptor.cluster, "deleted_ms") == 0 && text(&descriptor.cluster, "state") != "deleting"
+        {
+            let key = subscription_key(text(&descriptor.organization, "id"));
+            descriptor.subscription = self.schema.table("documents")?.get(&mut tx, &key).await?;
+        }
+
         let sent = sql("SELECT signature FROM sent_descriptors WHERE cluster_id = $1 AND generation > $2");
         let sent: Vec<SignatureRow> = tx.all(sent.bind(id).bind(confirmed_generation)).await?;
         tx.commit().await?;
@@ -211,8 +223,15 @@ pub(crate) async fn read(
         origin,
         unconfirmed,
         revocations: Vec::new(),
+        subscription: None,
     };
     Ok(Some((descriptor, confirmed_generation)))
+}
+
+/// Returns the key of an organization's subscription in the table `documents`.
+fn subscription_key(organization: &str) -> String {
+    let kind = <fleet_model::plan::Subscription as super::Document>::KIND;
+    format!("{kind}/{organization}/{kind}")
 }
 
 async fn rows_of(
@@ -277,6 +296,14 @@ pub(crate) async fn adopt(
     insert_if_missing(tx, schema.table("organizations")?, &descriptor.organization).await?;
     for cell in &descriptor.cells {
         insert_if_missing(tx, schema.table("cells")?, cell).await?;
+    }
+
+    // Without its subscription, the organization would have the plan `unlimited`.
+    let documents = schema.table("documents")?;
+    if let Some(subscription) = &descriptor.subscription
+        && documents.get(tx, &subscription_key(&organization.to_string())).await?.is_none()
+    {
+        tx.run(documents.upsert(subscription)).await?;
     }
 
     let mut cluster = merge_cluster(&current, descriptor, source);

@@ -130,19 +130,29 @@ impl ManagerDb {
     }
 
     /// Inserts a document. Returns false if the owner has [`Document::MAX_PER_OWNER`] others, and
-    /// [`DbError::Constraint`] if the name is taken or the owner is gone. Concurrent inserts may exceed the limit by
-    /// a few, which does no harm.
+    /// [`DbError::Constraint`] if the name is taken or the owner is gone. An organization's limits, including those
+    /// of its plan, are exact. For other owners, concurrent inserts may exceed the limit by a few.
     pub async fn insert_document<T: Document>(
         &self,
         owner: DocumentOwner,
         name: &str,
         value: &T,
     ) -> Result<bool, DbError> {
+        let mut tx = self.begin().await?;
+        let guard = match owner {
+            DocumentOwner::Organization(organization) => {
+                super::organization_members::lock_organization(&mut tx, organization).await?;
+                self.guard_quotas(&mut tx, organization).await?
+            }
+            _ => super::quotas::QuotaGuard::default(),
+        };
+
         let count = "SELECT COUNT(*) AS n FROM documents WHERE kind = $1 AND owner = $2 AND title <> $3";
-        let others: Option<CountRow> = self.one(keyed::<T>(count, owner, name)).await?;
+        let others: Option<CountRow> = tx.one(keyed::<T>(count, owner, name)).await?;
         if others.is_some_and(|others| others.0 >= T::MAX_PER_OWNER) {
             return Ok(false);
         }
+
         let insert =
             "INSERT INTO documents (kind, owner, title, organization_id, cluster_id, user_id, content)
              VALUES ($1, $2, $3, $4, $5, $6, $7)";
@@ -151,7 +161,9 @@ impl ManagerDb {
             .bind(matches!(owner, DocumentOwner::Cluster(_)).then(|| owner.key()))
             .bind(matches!(owner, DocumentOwner::User(_)).then(|| owner.key()))
             .bind(to_json(value));
-        self.run(insert).await.map(|_| true)
+        tx.run(insert).await?;
+        self.check_quotas(&mut tx, guard).await?;
+        tx.commit().await.map(|()| true)
     }
 
     /// Stores `row.value`. Returns false if the document has changed since `row` was read.

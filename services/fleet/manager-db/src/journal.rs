@@ -49,9 +49,11 @@ const JOURNALED_TABLES: &[(&str, &[&str])] = &[
     ("quarantines", ALL_CHANGES),
     ("receipts", &["INSERT"]),
     ("removed_members", &["INSERT"]),
+    ("retained_volumes", ALL_CHANGES),
     // Revocations only accumulate until they expire.
     ("revocations", &["INSERT", "UPDATE"]),
     ("sessions", &["DELETE"]),
+    ("sign_ups", ALL_CHANGES),
     ("users", ALL_CHANGES),
 ];
 

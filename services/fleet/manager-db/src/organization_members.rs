@@ -5,6 +5,7 @@ use base_ids::{OrgId, UserId};
 use fleet_model::{EmailAddress, Member, Role, User};
 
 use super::revocations::revoke_user;
+use super::security_policy::{keep_emergency_admin, second_factor_of_user};
 use super::tokens::lock_creating_token;
 use super::{CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, from_row, sql};
 
@@ -56,8 +57,9 @@ pub struct NewInvitation<'a> {
 macro_rules! select_members {
     ($rest:literal) => {
         sql(concat!(
-            "SELECT u.id AS user_id, u.email, u.name AS user_name, m.role, m.invited, m.created_ms
-             FROM members m JOIN users u ON u.id = m.user_id ",
+            "SELECT u.id AS user_id, u.email, u.name AS user_name, m.role, m.invited, m.created_ms, ",
+            second_factor_of_user!(),
+            " AS second_factor FROM members m JOIN users u ON u.id = m.user_id ",
             $rest
         ))
     };
@@ -65,7 +67,7 @@ macro_rules! select_members {
 
 impl FromDbRow for Member {
     fn read(row: &DbRow) -> Result<Member, sqlx::Error> {
-        let invited = row.get("invited")?;
+        let invited: bool = row.get("invited")?;
         let mut user = User::read(row)?;
         if invited {
             // Until the invitation is accepted, do not reveal whether the person has an account or their
@@ -76,6 +78,7 @@ impl FromDbRow for Member {
             user,
             role: row.get("role")?,
             invited,
+            second_factor: !invited && row.get::<bool>("second_factor")?,
             created_at: row.get("created_ms")?,
             invitation: None,
         })
@@ -128,6 +131,7 @@ impl ManagerDb {
     ) -> Result<InviteOutcome, DbError> {
         let mut tx = self.begin().await?;
         lock_organization(&mut tx, organization).await?;
+        let guard = self.guard_quotas(&mut tx, organization).await?;
         lock_creating_token(&mut tx, invitation.created_by_token).await?;
 
         if let Some(inviter) = invitation.created_by {
@@ -184,6 +188,7 @@ impl ManagerDb {
             .bind(now),
         )
         .await?;
+        self.check_quotas(&mut tx, guard).await?;
 
         tx.run(delete_invitation(organization, user.id)).await?;
         tx.run(
@@ -262,6 +267,9 @@ impl ManagerDb {
         if role < Role::Admin && is_last_admin(&mut tx, organization, user).await? {
             return Ok(MemberChangeOutcome::LastAdmin);
         }
+        if role < Role::Admin {
+            keep_emergency_admin(&mut tx, organization, user).await?;
+        }
 
         let before: Option<Member> = tx
             .one(
@@ -300,6 +308,8 @@ impl ManagerDb {
         if is_last_admin(&mut tx, organization, user).await? {
             return Ok(MemberChangeOutcome::LastAdmin);
         }
+        keep_emergency_admin(&mut tx, organization, user).await?;
+
         tx.run(delete_invitation(organization, user)).await?;
         delete_sent_invitations(&mut tx, organization, user).await?;
         // Revoke first, while the user's tokens can still be looked up.

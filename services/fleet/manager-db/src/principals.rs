@@ -10,6 +10,7 @@ use fleet_model::Role;
 use super::documents::{Document, DocumentRow};
 use super::organization_members::lock_organization;
 use super::revocations::{revoke_principals, revoke_token};
+use super::security_policy::{IDENTITY_PROVIDER_KIND, keep_required_provider};
 use super::tokens::delete_derived;
 use super::{CountRow, DbError, DbTransaction, ManagerDb, from_row, sql, to_json};
 
@@ -89,6 +90,11 @@ impl ManagerDb {
             }
         }
 
+        // Federated tokens have the limits above instead of the plan's.
+        let guard = match token.federated {
+            true => super::quotas::QuotaGuard::default(),
+            false => self.guard_quotas(&mut tx, organization).await?,
+        };
         let insert = sql("INSERT INTO api_tokens
                  (id, description, role, organization_id, secret_hash, created_ms, expires_ms, principal, federated)
              VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9)
@@ -103,6 +109,7 @@ impl ManagerDb {
             .bind(token.principal)
             .bind(token.federated);
         tx.run(insert).await?;
+        self.check_quotas(&mut tx, guard).await?;
         tx.commit().await.map(|()| true)
     }
 
@@ -130,6 +137,9 @@ impl ManagerDb {
             None => keyed("DELETE FROM documents WHERE kind = $1 AND owner = $2 AND title = $3"),
         };
         tx.run(write).await?;
+        if T::KIND == IDENTITY_PROVIDER_KIND {
+            keep_required_provider(&mut tx, organization).await?;
+        }
 
         if let Some(change) = change {
             // A join token outlives the federated token that created it, whose row is gone once it has expired.

@@ -6,18 +6,19 @@
 //!
 //! Not here: the comparison itself (`fleet_model::plan`), and usage over time (`metering`).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use base_ids::{ClusterId, OrgId};
+use base_ids::{ClusterId, NodePoolId, OrgId};
 use fleet_model::billing::{BalancerDemand, PriceList};
 use fleet_model::plan::{BillingPlan, OrganizationUsage, PlanLimits, Subscription, find_machine_type};
 use fleet_model::{MachineType, merge_patch};
 use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
 
 use super::organization_members::lock_organization;
 use super::{
-    CountRow, DbError, DbRow, DbTransaction, Document, DocumentOwner, FromDbRow, ManagerDb, SqlStatement,
-    from_row, sql,
+    CountRow, DbError, DbRow, DbTransaction, Document, FromDbRow, ManagerDb, SqlStatement, from_row, sql,
 };
 
 impl Document for BillingPlan {
@@ -42,7 +43,8 @@ impl Document for PriceList {
 /// The machine types that the cells last reported.
 pub(crate) type MachineTypeCache = Arc<RwLock<Vec<MachineType>>>;
 
-/// The limits of an organization and its usage before a change. `None` if it has no plan.
+/// The limits of an organization and its usage before a change. `None` if its plan has no limits.
+#[derive(Default)]
 pub(crate) struct QuotaGuard(Option<(OrgId, PlanLimits, OrganizationUsage)>);
 
 /// A document and its stored text.
@@ -65,28 +67,54 @@ impl FromDbRow for OrganizationUsage {
             deleted_clusters: row.get("deleted_clusters")?,
             replicas: row.get("replicas")?,
             load_balancers: row.get::<i64>("load_balancers")?.unsigned_abs(),
+            retained_bytes: row.get("retained_bytes")?,
             ..OrganizationUsage::default()
         })
     }
 }
 
+/// The machines that a pool's leader may create, by its settings or by earlier ones that it may still act on.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct MachineAllowance {
+    machines: u64,
+    machine_types: BTreeSet<String>,
+}
+
+impl FromDbRow for MachineAllowance {
+    fn read(row: &DbRow) -> Result<MachineAllowance, sqlx::Error> {
+        let config: fleet_model::NodePoolConfig = row.json("config")?;
+        let (_, max) = config.size_limits(row.get("size")?);
+        // A tenant can prolong a rollout at will. One extra machine is free, so that a full quota allows replacements.
+        let surge = config.rollout_limits().0.min(max).saturating_sub(1);
+
+        let mut allowance: MachineAllowance = row.optional_json("reserved")?.unwrap_or_default();
+        allowance.machines = allowance.machines.max(max.saturating_add(surge).into());
+        allowance.machine_types.insert(row.get("machine_type")?);
+        allowance.machine_types.extend(config.additional_machine_types);
+        Ok(allowance)
+    }
+}
+
+/// Makes a pool keep counting with its present settings until its leader's next report. Call it before changing them.
+pub(crate) async fn reserve_machines(tx: &mut DbTransaction, pool: NodePoolId) -> Result<(), DbError> {
+    let select = sql("SELECT machine_type, size, config, reserved FROM node_pools WHERE id = $1");
+    let Some(allowance) = tx.one::<MachineAllowance>(select.bind(pool)).await? else { return Ok(()) };
+    let update = sql("UPDATE node_pools SET reserved = $2 WHERE id = $1");
+    tx.run(update.bind(pool).bind(super::to_json(&allowance))).await.map(drop)
+}
+
 struct MachineCountRow {
     provider: String,
     /// The types that the pool has or may create.
-    machine_types: Vec<String>,
+    machine_types: BTreeSet<String>,
     machines: u64,
 }
 
 impl FromDbRow for MachineCountRow {
     fn read(row: &DbRow) -> Result<MachineCountRow, sqlx::Error> {
         let existing: Vec<fleet_model::Machine> = row.json("machines")?;
-        let config: fleet_model::NodePoolConfig = row.json("config")?;
-        let (_, max) = config.size_limits(row.get("size")?);
-        // A tenant can prolong a rollout at will. One extra machine is free, so that a full quota allows replacements.
-        let surge = config.rollout_limits().0.min(max).saturating_sub(1);
-        let machines = u64::from(max.saturating_add(surge)).max(existing.len() as u64);
-        let mut machine_types = config.additional_machine_types;
-        machine_types.push(row.get("machine_type")?);
+        let MachineAllowance { machines, mut machine_types } = MachineAllowance::read(row)?;
+        let machines = machines.max(existing.len() as u64);
         machine_types
             .extend(existing.into_iter().map(|machine| machine.machine_type).filter(|name| !name.is_empty()));
         Ok(MachineCountRow { provider: row.get("provider")?, machine_types, machines })
@@ -135,10 +163,14 @@ fn limits_of(plan: Option<BillingPlan>) -> PlanLimits {
 
 async fn read_limits(tx: &mut DbTransaction, organization: OrgId) -> Result<Option<PlanLimits>, DbError> {
     let stored: Option<ContentRow<Subscription>> = tx.one(select_subscription(organization)).await?;
-    let Some(name) = stored.and_then(|row| row.0.plan) else { return Ok(None) };
+    let name = stored.map(|row| row.0).unwrap_or_default().plan;
+    if name.as_str() == fleet_model::plan::UNLIMITED_PLAN {
+        return Ok(None);
+    }
+
     let select = select_document::<BillingPlan>("fleet".to_owned(), name.as_str());
     let plan: Option<ContentRow<BillingPlan>> = tx.one(select).await?;
-    Ok(Some(limits_of(plan.map(|row| row.0))))
+    Ok(Some(limits_of(BillingPlan::effective(name.as_str(), plan.map(|row| row.0)))))
 }
 
 /// Returns a cluster's stored grant and its next one.
@@ -176,9 +208,11 @@ impl ManagerDb {
     }
 
     pub async fn plan_limits(&self, subscription: &Subscription) -> Result<PlanLimits, DbError> {
-        let Some(name) = &subscription.plan else { return Ok(PlanLimits::default()) };
-        let plan = self.document::<BillingPlan>(DocumentOwner::Fleet, name.as_str()).await?;
-        Ok(limits_of(plan.map(|row| row.value)))
+        // Most assignments need no query.
+        if subscription.plan.as_str() == fleet_model::plan::UNLIMITED_PLAN {
+            return Ok(PlanLimits::default());
+        }
+        Ok(limits_of(self.plan(subscription.plan.as_str()).await?))
     }
 
     /// Stores a subscription, and has the assignments of the organization's clusters sent again. Returns false if the
@@ -223,24 +257,37 @@ impl ManagerDb {
         tx.commit().await.map(|()| usage)
     }
 
-    /// A node pool that is being shrunk or deleted counts its machines until they are gone. In a hibernated cluster,
-    /// they keep running. A pool counts with its maximum size and its largest type.
+    /// Everything counts until its cells have confirmed that it is gone: a cluster that is being deleted or purged, the
+    /// replicas that a resize removes, and the machines of a node pool that is being shrunk or deleted. In a hibernated
+    /// cluster, machines keep running. A pool counts with its maximum size and its largest type.
     async fn read_usage(
         &self,
         tx: &mut DbTransaction,
         organization: OrgId,
     ) -> Result<OrganizationUsage, DbError> {
-        let totals =
-            sql("SELECT COUNT(*) AS clusters, CAST(COALESCE(SUM(replicas), 0) AS BIGINT) AS replicas,
+        // A retained volume is part of its cluster's share until the purge has finished.
+        let totals = sql("SELECT COUNT(*) AS clusters,
+                 CAST(COALESCE(SUM(CASE WHEN is_resizing = 1 AND placed > replicas THEN placed ELSE replicas END), 0)
+                     AS BIGINT) AS replicas,
                  (SELECT COUNT(*) FROM clusters d WHERE d.organization_id = $1
-                  AND d.state <> 'deleting' AND d.deleted_ms IS NOT NULL) AS deleted_clusters,
+                  AND d.deleted_ms IS NOT NULL AND d.stopping = 0) AS deleted_clusters,
                  (SELECT CAST(COALESCE(SUM(g.held), 0) AS BIGINT) FROM load_balancer_grants g
-                  JOIN clusters c ON c.id = g.cluster_id WHERE c.organization_id = $1) AS load_balancers
-             FROM clusters WHERE organization_id = $1 AND state <> 'deleting' AND deleted_ms IS NULL");
+                  JOIN clusters c ON c.id = g.cluster_id WHERE c.organization_id = $1) AS load_balancers,
+                 (SELECT CAST(COALESCE(SUM(v.size_bytes), 0) AS BIGINT) FROM retained_volumes v
+                  WHERE v.organization_id = $1
+                      AND NOT EXISTS (SELECT 1 FROM clusters c WHERE c.id = v.cluster_id)) AS retained_bytes
+             FROM (SELECT c.replicas, (SELECT COUNT(*) FROM cluster_replicas r WHERE r.cluster_id = c.id) AS placed,
+                       (SELECT MAX(1) FROM operations o
+                        WHERE o.cluster_id = c.id AND o.state = 'running' AND o.kind = 'cluster.resize') AS is_resizing
+                   FROM clusters c
+                   WHERE c.organization_id = $1 AND (c.deleted_ms IS NULL OR c.stopping = 1)) counted");
         let mut usage: OrganizationUsage = tx.one(totals.bind(organization)).await?.unwrap_or_default();
-        let pools = sql("SELECT p.provider, p.machine_type, p.size, p.machines, p.config
+        super::plans::count_resources(tx, organization, &mut usage).await?;
+        let pools = sql(
+            "SELECT p.provider, p.machine_type, p.size, p.machines, p.config, p.reserved
              FROM node_pools p JOIN clusters c ON c.id = p.cluster_id
-             WHERE c.organization_id = $1 AND c.state <> 'deleting' AND c.deleted_ms IS NULL");
+             WHERE c.organization_id = $1 AND (c.deleted_ms IS NULL OR c.stopping = 1) AND c.drained IS NULL",
+        );
         let pools: Vec<MachineCountRow> = tx.all(pools.bind(organization)).await?;
         let types = self.machine_types.read();
         for MachineCountRow { provider, machine_types, machines } in pools {
@@ -256,7 +303,7 @@ impl ManagerDb {
         Ok(usage)
     }
 
-    /// Locks the organization and reads its usage, if it has a plan.
+    /// Locks the organization and reads its usage, if its plan has limits.
     pub(crate) async fn guard_quotas(
         &self,
         tx: &mut DbTransaction,

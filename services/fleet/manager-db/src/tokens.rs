@@ -20,6 +20,11 @@ pub struct TokenRow {
 }
 
 impl TokenRow {
+    /// Returns the token's creator, unless that is an operator.
+    pub fn creating_member(&self) -> Option<UserId> {
+        self.created_by.filter(|_| self.creator_role != Some(Role::Operator))
+    }
+
     /// Returns the token's effective role. A token never has more permissions than its creator: it is limited
     /// after a demotion, and invalid after the creator leaves.
     pub fn effective_role(&self) -> Option<Role> {
@@ -49,12 +54,21 @@ pub struct NewToken<'a> {
 }
 
 /// Selects the tokens that a caller may manage.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct TokenScope<'a> {
     /// Only tokens of this organization.
     pub organization: Option<&'a Slug>,
     /// Only tokens of organizations in which this user is an admin.
     pub admin: Option<UserId>,
+    /// No tokens of these organizations.
+    pub except: Vec<OrgId>,
+}
+
+impl TokenScope<'_> {
+    /// Returns `except` as one text, which a statement can search for an ID.
+    fn excepted_ids(&self) -> Option<String> {
+        (!self.except.is_empty()).then(|| super::to_json(&self.except))
+    }
 }
 
 /// Selects tokens with their organization and creator. `$rest` must be a literal.
@@ -122,6 +136,10 @@ impl ManagerDb {
     /// was deleted.
     pub async fn put_token(&self, token: &NewToken<'_>) -> Result<(), DbError> {
         let mut tx = self.begin().await?;
+        let guard = match token.organization {
+            Some(organization) => self.guard_quotas(&mut tx, organization).await?,
+            None => super::quotas::QuotaGuard::default(),
+        };
         lock_creating_token(&mut tx, token.created_by_token).await?;
         tx.run(
             sql("INSERT INTO api_tokens (id, description, role, organization_id, cluster_id, created_by,
@@ -140,6 +158,7 @@ impl ManagerDb {
             .bind(token.created_by_token),
         )
         .await?;
+        self.check_quotas(&mut tx, guard).await?;
         tx.commit().await
     }
 
@@ -165,11 +184,13 @@ impl ManagerDb {
                 select_tokens!(
                     "WHERE t.id = $1 AND ($2 IS NULL OR o.name = $2)
                      AND ($3 IS NULL OR EXISTS (SELECT 1 FROM members a WHERE a.organization_id = t.organization_id
-                         AND a.user_id = $3 AND a.role = 'admin' AND a.invited = 0))"
+                         AND a.user_id = $3 AND a.role = 'admin' AND a.invited = 0))
+                     AND ($4 IS NULL OR $4 NOT LIKE '%' || t.organization_id || '%')"
                 )
                 .bind(id)
                 .bind(scope.organization)
-                .bind(scope.admin),
+                .bind(scope.admin)
+                .bind(scope.excepted_ids().as_deref()),
             )
             .await?;
         Ok(row.map(|row| row.token))
@@ -188,12 +209,14 @@ impl ManagerDb {
                     "WHERE t.id > $1 AND ($2 IS NULL OR o.name = $2)
                      AND ($3 IS NULL OR EXISTS (SELECT 1 FROM members a WHERE a.organization_id = t.organization_id
                          AND a.user_id = $3 AND a.role = 'admin' AND a.invited = 0))
+                     AND ($5 IS NULL OR $5 NOT LIKE '%' || t.organization_id || '%')
                      ORDER BY t.id LIMIT $4"
                 )
                 .bind(after)
                 .bind(scope.organization)
                 .bind(scope.admin)
-                .bind(limit),
+                .bind(limit)
+                .bind(scope.excepted_ids().as_deref()),
             )
             .await?;
         Ok(rows.into_iter().map(|row| row.token).collect())

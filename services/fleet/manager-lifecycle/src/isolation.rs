@@ -15,7 +15,7 @@ use crate::{LifecycleState, replication};
 /// Dedicated cells start on demand for this long after the last poll. Polling pauses while a cell starts.
 const ON_DEMAND_PERIOD: Duration = Duration::from_secs(60);
 
-/// Returns the number of dedicated cells that one organization may use.
+/// Returns the number of dedicated cells that one organization may use, unless its plan has a limit.
 pub fn cells_per_organization(state: &LifecycleState) -> u32 {
     let configured = state.settings().clusters.dedicated_cells_per_organization;
     configured.unwrap_or(DEFAULT_DEDICATED_CELLS_PER_ORGANIZATION)
@@ -29,7 +29,8 @@ pub(crate) async fn check_dedicated_limit(
     replicas: u8,
 ) -> Result<(), ApiError> {
     let used = state.db.requested_dedicated_cells(organization, cluster.id).await?;
-    let limit = cells_per_organization(state);
+    let plan_limit = state.db.dedicated_cell_limit(organization).await?;
+    let limit = plan_limit.unwrap_or_else(|| cells_per_organization(state));
     if used + i64::from(replicas) > i64::from(limit) {
         return Err(ApiError::Conflict(format!(
             "the cluster needs {replicas} dedicated cells, and the organization already uses {used} of its \

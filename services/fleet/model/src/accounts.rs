@@ -17,6 +17,9 @@ pub const TOTP_CODE_FIELD: &str = "/totp_code";
 pub struct SignUpPolicy {
     /// True if anyone with an email address may create an organization.
     pub enabled: bool,
+    /// True if an operator must approve each new organization.
+    #[serde(default)]
+    pub requires_approval: bool,
 }
 
 /// Request for a one-time link.

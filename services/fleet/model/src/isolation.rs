@@ -148,18 +148,22 @@ pub struct IsolationDemand {
     pub reason: Option<IsolationReason>,
     /// True if the cluster was admitted earlier.
     pub admitted: bool,
+    /// The limit `dedicated_cells` of the organization's plan.
+    pub plan_limit: Option<u32>,
 }
 
 /// Decides for each of `demands`, which must be sorted by reason, whether it may use dedicated cells.
 ///
-/// An organization may use `limit` cells, plus those of its two oldest quarantines. An admitted cluster stays
-/// admitted for as long as it has a reason, even if the limit was lowered.
-pub fn admit(demands: &[IsolationDemand], limit: u32) -> Vec<bool> {
+/// An organization may use `fleet_limit` cells, plus those of its two oldest quarantines. A limit in its plan replaces
+/// both, so that a fault gets it no further cell. An admitted cluster stays admitted for as long as it has a reason,
+/// even if the limit was lowered.
+pub fn admit(demands: &[IsolationDemand], fleet_limit: u32) -> Vec<bool> {
     let mut faults = HashMap::<OrgId, usize>::new();
     let mut used = HashMap::<OrgId, u32>::new();
     let mut admitted = Vec::new();
     for demand in demands {
-        let is_exempt = matches!(demand.reason, Some(IsolationReason::Fault(_))) && {
+        let is_at_fault = matches!(demand.reason, Some(IsolationReason::Fault(_)));
+        let is_exempt = is_at_fault && demand.plan_limit.is_none() && {
             let count = faults.entry(demand.organization).or_default();
             *count += 1;
             *count <= EXEMPT_QUARANTINES
@@ -171,6 +175,7 @@ pub fn admit(demands: &[IsolationDemand], limit: u32) -> Vec<bool> {
         admitted.push(stays || is_exempt);
     }
     for (demand, is_admitted) in demands.iter().zip(&mut admitted) {
+        let limit = demand.plan_limit.unwrap_or(fleet_limit);
         let cells = used.entry(demand.organization).or_default();
         if !*is_admitted && demand.reason.is_some() && *cells + u32::from(demand.replicas) <= limit {
             *cells += u32::from(demand.replicas);
@@ -185,7 +190,7 @@ mod tests {
     use super::*;
 
     /// One word per cluster: its reason (`f` fault, `o` organization, `r` requested, `-` none) and its number of
-    /// replicas. `A` marks an admitted cluster, and `B` one of another organization.
+    /// replicas. `A` marks an admitted cluster, and `B` one of another organization. `P` ends with the limit of a plan.
     #[test]
     fn an_organization_gets_its_limit_plus_two_quarantines() {
         let organizations = [OrgId::generate(), OrgId::generate()];
@@ -199,6 +204,7 @@ mod tests {
                 _ => None,
             },
             admitted: word.contains('A'),
+            plan_limit: word.split_once('P').map(|(_, limit)| limit.parse().unwrap()),
         };
 
         for (clusters, limit, expected) in [
@@ -209,6 +215,8 @@ mod tests {
             ("f1 f1 o3 r3A", 3, "yyny"),
             ("-3A r3", 3, "ny"),
             ("r3A r1", 0, "yn"),
+            ("f1P0 o1P0 r1P0 f1B", 6, "nnny"),
+            ("f1P2 r1P2 r1P2", 0, "yyn"),
         ] {
             let demands: Vec<IsolationDemand> = clusters.split(' ').map(demand).collect();
             let actual: String =

@@ -9,6 +9,12 @@ use utoipa::ToSchema;
 use crate::store::UpdateStorage;
 use crate::{FieldProblem, MachineType};
 
+/// The built-in plan of the organizations that sign up by themselves. It has a value for every limit.
+pub const SIGN_UP_PLAN: &str = "sign-up";
+
+/// The built-in plan without limits. Organizations that the operator creates start with it.
+pub const UNLIMITED_PLAN: &str = "unlimited";
+
 /// The largest value of a limit. It fits into the 32-bit integers of generated clients.
 const MAX_LIMIT: u32 = 1_000_000_000;
 
@@ -83,21 +89,80 @@ pub struct PlanLimits {
     #[serde(deserialize_with = "crate::whole_number")]
     #[schema(minimum = 1, maximum = 1_000_000_000)]
     pub requests_per_minute: Option<u32>,
+    /// Those requests that create or change something, for each manager. Deletions do not count.
+    #[serde(deserialize_with = "crate::whole_number")]
+    #[schema(minimum = 1, maximum = 1_000_000_000)]
+    pub changes_per_hour: Option<u32>,
+    /// Deleted clusters that are not purged yet. At the limit, no cluster can be created.
+    #[serde(deserialize_with = "crate::whole_number")]
+    #[schema(maximum = 1_000_000_000)]
+    pub deleted_clusters: Option<u32>,
+    /// Dedicated cells, including those for quarantines. It replaces the fleet's limit for each organization.
+    #[serde(deserialize_with = "crate::whole_number")]
+    #[schema(maximum = 1_000_000_000)]
+    pub dedicated_cells: Option<u32>,
+    /// Members, including invited ones.
+    #[serde(deserialize_with = "crate::whole_number")]
+    #[schema(maximum = 1_000_000_000)]
+    pub members: Option<u32>,
+    /// API tokens, including expired ones and those of service accounts.
+    #[serde(deserialize_with = "crate::whole_number")]
+    #[schema(maximum = 1_000_000_000)]
+    pub api_tokens: Option<u32>,
+    /// Service accounts.
+    #[serde(deserialize_with = "crate::whole_number")]
+    #[schema(maximum = 1_000_000_000)]
+    pub service_accounts: Option<u32>,
 }
 
 /// An organization's plan, and whether it is suspended.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Subscription {
-    /// Name of the plan. Without one, the organization has no limits.
+    /// Name of the plan. In a patch, null selects the built-in plan `unlimited`.
     #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
-    pub plan: Option<Slug>,
+    pub plan: Slug,
     /// While true, the organization's clusters are hibernated, and its members can only read and delete.
     #[schema(value_type = Option<bool>)]
     pub suspended: bool,
     /// The reason for the suspension. The organization's members and the clusters' clients see it.
     #[schema(max_length = 200, pattern = "^[^\\x00-\\x1f\\x7f-\\x9f]*$")]
     pub suspension_reason: Option<String>,
+}
+
+impl Subscription {
+    /// Returns the subscription of an organization that has just signed up.
+    pub fn sign_up() -> Subscription {
+        Subscription { plan: built_in_name(SIGN_UP_PLAN), ..Subscription::default() }
+    }
+
+    pub fn is_sign_up(&self) -> bool {
+        self.plan.as_str() == SIGN_UP_PLAN
+    }
+}
+
+/// The subscription of an organization that has no stored one. Only the operator can create such an organization.
+impl Default for Subscription {
+    fn default() -> Subscription {
+        Subscription { plan: built_in_name(UNLIMITED_PLAN), suspended: false, suspension_reason: None }
+    }
+}
+
+impl BillingPlan {
+    /// Returns the plan `name` as it applies, given the operator's `stored` plan of that name. A built-in plan exists
+    /// without a stored one. The operator can change the limits of `sign-up`, but cannot remove any.
+    pub fn effective(name: &str, stored: Option<BillingPlan>) -> Option<BillingPlan> {
+        let limits = match name {
+            UNLIMITED_PLAN => PlanLimits::default(),
+            SIGN_UP_PLAN => stored.map(|plan| plan.limits).unwrap_or_default().or_sign_up_limits(),
+            _ => return stored,
+        };
+        Some(BillingPlan { name: built_in_name(name), limits })
+    }
+}
+
+fn built_in_name(name: &str) -> Slug {
+    name.parse().expect("the built-in plans have valid names")
 }
 
 /// One limit of an organization's plan, and its usage.
@@ -138,13 +203,42 @@ pub struct OrganizationUsage {
     /// Machines whose provider does not describe their type. They are missing from `cpu_millis`.
     pub machines_of_unknown_size: u64,
     pub load_balancers: u64,
+    /// The size of the volumes and snapshots that purged clusters have left in the operator's accounts.
+    pub retained_bytes: u64,
+    /// Replicas of the clusters that have requested dedicated cells or use them.
+    pub dedicated_cells: u64,
+    pub members: u64,
+    pub api_tokens: u64,
+    pub service_accounts: u64,
 }
 
 impl PlanLimits {
+    /// Gives each unset limit its built-in value: enough to try the service, and too little to harm the fleet.
+    fn or_sign_up_limits(self) -> PlanLimits {
+        PlanLimits {
+            clusters: self.clusters.or(Some(3)),
+            replicas: self.replicas.or(Some(9)),
+            memory_mib: self.memory_mib.or(Some(3 * 512)),
+            storage_mib: self.storage_mib.or(Some(3 * 128)),
+            backup_mib: self.backup_mib.or(Some(3 * 1024)),
+            machines: self.machines.or(Some(0)),
+            vcpus: self.vcpus.or(Some(0)),
+            load_balancers: self.load_balancers.or(Some(0)),
+            volume_gib: self.volume_gib.or(Some(0)),
+            requests_per_minute: self.requests_per_minute.or(Some(6000)),
+            changes_per_hour: self.changes_per_hour.or(Some(300)),
+            deleted_clusters: self.deleted_clusters.or(Some(3)),
+            dedicated_cells: self.dedicated_cells.or(Some(0)),
+            members: self.members.or(Some(10)),
+            api_tokens: self.api_tokens.or(Some(50)),
+            service_accounts: self.service_accounts.or(Some(10)),
+        }
+    }
+
     /// Returns one problem for each value that is out of range, with a pointer such as `/limits/clusters`.
     pub fn validate(&self) -> Vec<FieldProblem> {
         let check = |OrganizationQuota { name, limit, .. }| {
-            let min = u32::from(name == "requests_per_minute");
+            let min = u32::from(name == "requests_per_minute" || name == "changes_per_hour");
             let detail = format!("must be between {min} and {MAX_LIMIT}");
             (!(min..=MAX_LIMIT).contains(&limit?))
                 .then(|| FieldProblem::new(format!("/limits/{name}"), detail))
@@ -173,6 +267,7 @@ impl PlanLimits {
         let shares = self.for_cluster(0);
         let reserved = |share: Option<u32>| Some(u64::from(share?) * usage.clusters);
         let stored = |share: Option<u32>| Some(u64::from(share?) * (usage.clusters + usage.deleted_clusters));
+        let retained_gib = usage.retained_bytes.div_ceil(1 << 30);
         let quotas = [
             ("clusters", self.clusters, Some(usage.clusters)),
             ("replicas", self.replicas, Some(usage.replicas)),
@@ -182,8 +277,14 @@ impl PlanLimits {
             ("machines", self.machines, Some(usage.machines)),
             ("vcpus", self.vcpus, Some(usage.cpu_millis.div_ceil(1000))),
             ("load_balancers", self.load_balancers, Some(usage.load_balancers)),
-            ("volume_gib", self.volume_gib, stored(shares.volume_gib)),
+            ("volume_gib", self.volume_gib, stored(shares.volume_gib).map(|gib| gib + retained_gib)),
             ("requests_per_minute", self.requests_per_minute, None),
+            ("changes_per_hour", self.changes_per_hour, None),
+            ("deleted_clusters", self.deleted_clusters, Some(usage.deleted_clusters)),
+            ("dedicated_cells", self.dedicated_cells, Some(usage.dedicated_cells)),
+            ("members", self.members, Some(usage.members)),
+            ("api_tokens", self.api_tokens, Some(usage.api_tokens)),
+            ("service_accounts", self.service_accounts, Some(usage.service_accounts)),
         ];
         quotas.map(|(name, limit, used)| OrganizationQuota { name: name.to_owned(), limit, used }).into()
     }
@@ -194,7 +295,21 @@ impl PlanLimits {
     /// # Errors
     /// Returns a message with the first exceeded limit and its usage.
     pub fn check(&self, before: OrganizationUsage, after: OrganizationUsage) -> Result<(), String> {
+        // A deletion is never refused, because machines cost money. This limit stops the next creation instead.
+        let deleted = before.deleted_clusters;
+        let adds_cluster = after.clusters + after.deleted_clusters > before.clusters + deleted;
+        if let Some(limit) = self.deleted_clusters
+            && adds_cluster
+            && deleted >= u64::from(limit.max(1))
+        {
+            return Err(format!(
+                "exceeded quota for deleted_clusters: limit {limit}, used {deleted}; purge a deleted cluster, or ask \
+                 the operator for a larger plan"
+            ));
+        }
+
         let has_deleted = after.deleted_clusters > 0;
+        let has_retained = after.retained_bytes > 0;
         for (before, after) in self.quotas(before).into_iter().zip(self.quotas(after)) {
             if let (Some(limit), Some(used), Some(desired)) = (before.limit, before.used, after.used)
                 && desired > used.max(limit.into())
@@ -202,6 +317,8 @@ impl PlanLimits {
                 let counts_deleted = has_deleted
                     && matches!(before.name.as_str(), "storage_mib" | "backup_mib" | "volume_gib");
                 let advice = if counts_deleted { "purge a deleted cluster" } else { "free some" };
+                let counts_retained = has_retained && before.name == "volume_gib";
+                let advice = if counts_retained { "delete a retained volume" } else { advice };
                 return Err(format!(
                     "exceeded quota for {}: limit {limit}, used {used}, requested {}; {advice}, or ask the \
                      operator for a larger plan",
@@ -236,10 +353,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_plan_sign_up_has_every_limit_whatever_is_stored() {
+        let raised = json!({"name": SIGN_UP_PLAN, "limits": {"clusters": 5, "storage_mib": null}});
+        for (stored, clusters) in [(None, 3), (Some(serde_json::from_value(raised).unwrap()), 5)] {
+            let limits = BillingPlan::effective(SIGN_UP_PLAN, stored).unwrap().limits;
+            assert_eq!(limits.clusters, Some(clusters));
+
+            let fields = serde_json::to_value(limits).unwrap();
+            let fields = fields.as_object().unwrap();
+            assert!(fields.values().all(serde_json::Value::is_number), "{fields:?}");
+            assert_eq!(limits.quotas(OrganizationUsage::default()).len(), fields.len());
+        }
+    }
+
+    #[test]
     fn only_growth_beyond_a_limit_is_refused() {
         let clusters = |clusters| OrganizationUsage { clusters, ..OrganizationUsage::default() };
         let cpus = |cpu_millis| OrganizationUsage { cpu_millis, ..OrganizationUsage::default() };
         let one_deleted = |live| OrganizationUsage { deleted_clusters: 1, ..clusters(live) };
+        let retained = |live| OrganizationUsage { retained_bytes: 1, ..clusters(live) };
         let unknown = OrganizationUsage { machines_of_unknown_size: 1, ..OrganizationUsage::default() };
 
         for (limits, before, after, expected) in [
@@ -260,9 +392,15 @@ mod tests {
             (json!({"clusters": 2, "storage_mib": 10}), one_deleted(1), one_deleted(2), "purge a deleted"),
             (json!({"clusters": 2, "backup_mib": 10}), one_deleted(1), one_deleted(2), "limit 10, used 10"),
             (json!({"clusters": 2, "storage_mib": 10}), one_deleted(1), clusters(2), "allowed"),
+            (json!({"deleted_clusters": 2}), one_deleted(1), one_deleted(2), "allowed"),
+            (json!({"deleted_clusters": 1}), one_deleted(1), one_deleted(2), "deleted_clusters: limit 1"),
+            (json!({"deleted_clusters": 0}), one_deleted(1), clusters(2), "allowed"),
+            (json!({"deleted_clusters": 0}), clusters(1), clusters(2), "allowed"),
             (json!({"volume_gib": 0}), clusters(1), clusters(2), "allowed"),
             (json!({"volume_gib": 2048}), clusters(2), clusters(3), "volume_gib: limit 2048, used 2048"),
             (json!({"clusters": 2, "volume_gib": 10}), one_deleted(1), one_deleted(2), "purge a deleted"),
+            (json!({"clusters": 2, "volume_gib": 10}), retained(0), retained(1), "allowed"),
+            (json!({"clusters": 2, "volume_gib": 10}), retained(1), retained(2), "delete a retained"),
             (json!({"vcpus": 2}), cpus(2000), cpus(2500), "vcpus: limit 2, used 2, requested 1"),
             (json!({"vcpus": 2}), cpus(0), unknown, "is unknown"),
         ] {

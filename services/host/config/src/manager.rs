@@ -12,6 +12,7 @@ use fleet_cli::exit::CliError;
 use fleet_cli::layout::DataDirLayout;
 use fleet_manager::{DatabaseUrl, EgressConfig, HttpsConfig, MailConfig, MailDestination, ManagerConfig};
 use fleet_model::fleet::{BackupSettings, ClusterSettings, FleetRole};
+use fleet_model::sign_up::SignUpRules;
 use fleet_model::{AddressRange, HostPort, SecretString};
 use fleet_pki::FleetKey;
 use serde::{Deserialize, Serialize};
@@ -49,6 +50,8 @@ pub struct ManagerFile {
     pub mail: Option<MailSection>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub sign_up: bool,
+    #[serde(skip_serializing_if = "SignUpRules::is_default")]
+    pub sign_up_rules: SignUpRules,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -236,6 +239,10 @@ impl ManagerFile {
                 "mail.url must not contain a password; put the URL in a file, and set mail.urlFile",
             ),
             (!self.sign_up || self.mail.is_some(), "signUp needs the section mail, to verify addresses"),
+            (
+                self.sign_up_rules.max_per_mailbox > 0 && self.sign_up_rules.max_per_network_per_day > 0,
+                "the limits in signUpRules must be at least 1; to allow no sign-up, remove signUp",
+            ),
             (api.tls.is_none() || api.acme.is_none(), "set only one of api.tls and api.acme"),
             (
                 api.url.is_some() || (api.tls.is_none() && api.acme.is_none()),
@@ -405,6 +412,7 @@ impl ManagerFile {
                 .unwrap_or_default(),
             mail: self.mail.as_ref().map(MailSection::to_mail_config).transpose()?,
             sign_up: self.sign_up,
+            sign_up_rules: self.sign_up_rules,
             id: FleetMemberId::generate(),
         })
     }

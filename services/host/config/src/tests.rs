@@ -91,6 +91,7 @@ fn mistakes_are_explained() {
         (Manager, "database: {url: 'postgres://u:hunter2@db/x'}", "must not contain a password"),
         (Manager, "database: {url: 'postgres://db/x?password=hunter2'}", "must not contain a password"),
         (Manager, "signUp: true", "needs the section mail"),
+        (Manager, "signUpRules: {maxPerNetworkPerDay: 0}", "must be at least 1"),
         (Manager, "mail: {from: a@b}", "exactly one of mail.url"),
         (Manager, "mail: {from: a@b, url: 'smtps://u:hunter2@b'}", "set mail.urlFile"),
         (Manager, "api: {url: 'http://a.example'}", "https://HOST"),

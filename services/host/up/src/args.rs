@@ -86,6 +86,9 @@ pub struct UpArgs {
     /// Let anyone with an email address create an organization
     #[arg(long)]
     pub sign_up: bool,
+    /// Let each sign-up wait for `roadstead fleet sign-up approve`
+    #[arg(long, requires = "sign_up")]
+    pub sign_up_approval: bool,
     /// Mail server, as smtps://USER:PASSWORD@HOST or smtp://HOST:PORT. Default: write each message to the directory
     /// `mail` inside --data. If the URL has a password, use the environment variable
     #[arg(long, env = "ROADSTEAD_SMTP_URL", value_name = "URL", hide_env_values = true)]

@@ -86,6 +86,8 @@ pub(super) async fn start(
     file.api.listen = Some(options.manager);
     file.mail = Some(mail_section(options, layout)?);
     file.sign_up = options.sign_up;
+    file.sign_up_rules = previous.sign_up_rules;
+    file.sign_up_rules.require_approval = options.sign_up_approval;
     file.egress.allow.clone_from(&options.egress_allow);
     file.clusters.gateway_addresses = gateways;
     file.clusters.address_range = super::address_range(options);

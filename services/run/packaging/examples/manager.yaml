@@ -104,6 +104,15 @@ egress:
 # Let anyone with an email address create an organization, with the plan `sign-up`. It needs `mail`. Default: false.
 #signUp: true
 
+# Give every manager the same rules. The managers count sign-ups together.
+#signUpRules:
+#  # Create nothing until an operator runs `roadstead fleet sign-up approve`. Default: false.
+#  requireApproval: true
+#  # Variants of an address, such as ann+1@example.com, count as one mailbox. Default: 1.
+#  maxPerMailbox: 1
+#  # A network is an IPv4 /24 or an IPv6 /48. Default: 5.
+#  maxPerNetworkPerDay: 5
+
 # Without this section, neither the clusters nor the manager's database are backed up.
 backup:
   # s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, or file:///DIRECTORY on a shared file system.

@@ -6,7 +6,8 @@ use crate::schema::Attribute;
 
 pub const PLAN: RestResource = RestResource {
     type_name: "roadstead_plan",
-    description: "A set of limits for organizations. It requires the operator role. Import it as `NAME`.",
+    description: "A set of limits for organizations. It requires the operator role. For the built-in plan \
+     `sign-up`, set every limit, because an unset one has a built-in value. Import it as `NAME`.",
     path: "/api/v1/fleet/plans/{name}",
     attributes: plan_attributes,
 };
@@ -14,7 +15,7 @@ pub const PLAN: RestResource = RestResource {
 pub const SUBSCRIPTION: RestResource = RestResource {
     type_name: "roadstead_subscription",
     description: "The plan and the suspension of one organization. It requires the operator role. Destroying it \
-     removes all limits. Import it as `ORGANIZATION`.",
+     gives the organization the plan `unlimited`. Import it as `ORGANIZATION`.",
     path: "/api/v1/organizations/{organization}/subscription",
     attributes: subscription_attributes,
 };
@@ -39,6 +40,12 @@ fn plan_attributes() -> Vec<Attribute> {
         Attribute::number("load_balancers", "Load balancers of all clusters."),
         Attribute::number("volume_gib", "Cloud volumes and snapshots of all clusters, in GiB."),
         Attribute::number("requests_per_minute", "Requests to the management API, for each manager."),
+        Attribute::number("changes_per_hour", "Those requests that create or change something."),
+        Attribute::number("deleted_clusters", "Deleted clusters that are not purged yet."),
+        Attribute::number("dedicated_cells", "Dedicated cells, including those for quarantines."),
+        Attribute::number("members", "Members, including invited ones."),
+        Attribute::number("api_tokens", "API tokens, including those of service accounts."),
+        Attribute::number("service_accounts", "Service accounts."),
     ];
     vec![
         Attribute::text("name", "Name of the plan.")
@@ -51,7 +58,7 @@ fn plan_attributes() -> Vec<Attribute> {
 
 fn subscription_attributes() -> Vec<Attribute> {
     vec![
-        Attribute::text("plan", "Name of the plan. Without one, the organization has no limits."),
+        Attribute::text("plan", "Name of the plan.").default(fleet_model::plan::UNLIMITED_PLAN),
         Attribute::bool(
             "suspended",
             "Hibernates the organization's clusters, and lets it only read and delete.",

@@ -1,4 +1,4 @@
-//! `roadstead account …` and `roadstead fleet operator …`.
+//! `roadstead account …`, `roadstead fleet operator …` and `roadstead fleet sign-up …`.
 
 use std::path::PathBuf;
 
@@ -129,5 +129,24 @@ pub enum OperatorCommand {
     Delete {
         /// The operator's email address
         email: EmailAddress,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub enum SignUpCommand {
+    /// List the sign-ups that wait for your decision
+    #[command(after_help = examples(&["roadstead fleet sign-up list"]))]
+    List(OutputArgs),
+    /// Create the requested organization with the plan `sign-up`, and tell the person by email
+    #[command(after_help = examples(&["roadstead fleet sign-up approve acme"]))]
+    Approve {
+        /// Name of the requested organization
+        organization: Slug,
+    },
+    /// Refuse a sign-up, and tell the person by email
+    #[command(after_help = examples(&["roadstead fleet sign-up reject acme"]))]
+    Reject {
+        /// Name of the requested organization
+        organization: Slug,
     },
 }

@@ -45,7 +45,7 @@ pub enum BillingCommand {
         /// Give the organization this plan
         #[arg(long, value_name = "NAME")]
         plan: Option<Slug>,
-        /// Remove the plan, and with it all limits
+        /// The same as --plan unlimited
         #[arg(long, conflicts_with = "plan")]
         no_plan: bool,
         #[command(flatten)]
@@ -89,7 +89,8 @@ pub enum PlanCommand {
     /// Create a plan, or change its limits
     ///
     /// The limits are clusters, replicas, memory_mib, storage_mib, backup_mib, machines, vcpus, load_balancers,
-    /// volume_gib and requests_per_minute.
+    /// volume_gib, requests_per_minute, changes_per_hour, deleted_clusters, dedicated_cells, members, api_tokens and
+    /// service_accounts. The built-in plan `sign-up` has a value for each limit that you do not set.
     #[command(after_help = examples(&["roadstead billing plan set team --set clusters=10 --set machines=50"]))]
     Set {
         /// Name of the plan

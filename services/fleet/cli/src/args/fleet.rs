@@ -22,6 +22,9 @@ pub enum FleetCommand {
     /// Invite, list and remove the people who operate the fleet
     #[command(subcommand)]
     Operator(super::accounts::OperatorCommand),
+    /// Approve or reject the requests for new organizations
+    #[command(subcommand)]
+    SignUp(super::accounts::SignUpCommand),
     /// Let a user who has lost the password or the second factor set a new password
     ///
     /// The link goes to the account's address, or is printed if the fleet has no mail server. Using it ends the

@@ -11,12 +11,16 @@ use fleet_model::accounts::{
     AccountSecurity, EmailLinkReceipt, OperatorAccount, SessionSummary, TOTP_CODE_FIELD, TotpKey,
     TotpRecoveryCodes,
 };
+use fleet_model::sign_up::{PendingSignUp, SignUpDecision};
 use fleet_model::{EmailAddress, SecretString, Session};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::connect;
 use super::login::{prompt_line, read_password, read_secret_file};
-use crate::args::accounts::{AccountCommand, EmailLinkArgs, OperatorCommand, SessionCommand, TotpCommand};
+use crate::args::accounts::{
+    AccountCommand, EmailLinkArgs, OperatorCommand, SessionCommand, SignUpCommand, TotpCommand,
+};
 use crate::args::{ConnectionArgs, OutputFormat};
 use crate::exit::CliError;
 use crate::layout::DataDirLayout;
@@ -24,6 +28,7 @@ use crate::output::{TableColumns, age, print_line, print_list, print_one, print_
 
 const OPERATORS: &str = "/api/v1/fleet/operators";
 const SESSIONS: &str = "/api/v1/session/sessions";
+const SIGN_UPS: &str = "/api/v1/fleet/sign-ups";
 
 const SECURITY_COLUMNS: TableColumns<AccountSecurity> = TableColumns {
     names: &["VERIFIED", "TOTP", "RECOVERY CODES"],
@@ -56,6 +61,19 @@ const OPERATOR_COLUMNS: TableColumns<OperatorAccount> = TableColumns {
     names: &["EMAIL", "STATE"],
     row: |account| {
         vec![account.name.to_string(), if account.invited { "invited" } else { "active" }.to_owned()]
+    },
+};
+
+const SIGN_UP_COLUMNS: TableColumns<PendingSignUp> = TableColumns {
+    names: &["ORGANIZATION", "EMAIL", "NAME", "NETWORK", "AGE"],
+    row: |sign_up| {
+        vec![
+            sign_up.organization.to_string(),
+            sign_up.email.to_string(),
+            sign_up.name.clone(),
+            sign_up.network.clone(),
+            age(sign_up.created_at),
+        ]
     },
 };
 
@@ -160,6 +178,23 @@ pub(super) async fn operator(connection: &ConnectionArgs, command: OperatorComma
     }
 }
 
+pub(super) async fn sign_ups(connection: &ConnectionArgs, command: SignUpCommand) -> Result<()> {
+    let client = connect(connection)?.client;
+    let (organization, action, done) = match command {
+        SignUpCommand::List(output_args) => {
+            let pending: Vec<PendingSignUp> = client.all_pages(SIGN_UPS).await?;
+            return print_list(output_args.output, &pending, &SIGN_UP_COLUMNS);
+        }
+        SignUpCommand::Approve { organization } => (organization, "approve", "approved"),
+        SignUpCommand::Reject { organization } => (organization, "reject", "rejected"),
+    };
+
+    let SignUpDecision { email, notified, .. } =
+        client.post(&format!("{SIGN_UPS}/{organization}/{action}"), None::<&()>).await?;
+    let delivery = if notified { "was sent" } else { "could not be sent" };
+    Ok(print_line(&format!("sign-up {organization} {done}; a message to {email} {delivery}"))?)
+}
+
 pub(super) async fn recover(connection: &ConnectionArgs, email: &EmailAddress) -> Result<()> {
     let receipt =
         request_link(&connect(connection)?.client, "/api/v1/fleet/account-recoveries", email).await?;
@@ -188,7 +223,13 @@ async fn use_link(
     let client = anonymous_client(connection)?;
     body["code"] = json!(read_code(&link.code_file)?);
     body["password"] = json!(read_password(link.password_stdin, "Password (at least 12 characters): ")?);
-    let session = start_session(&client, path, body, link.totp_code).await?;
+    let response: Value = post_credentials(&client, path, body, link.totp_code).await?;
+    // Only a sign-up that needs an approval starts no session.
+    if response.get("secret").is_none() {
+        return Ok(print_line("the operator must approve your sign-up; you will get the decision by email")?);
+    }
+
+    let session: Session = serde_json::from_value(response)?;
     // The session's secret is not stored, so a failed sign-out does no harm.
     let _ = client_with_token(connection, &session.secret)?.sign_out().await;
     let server = client.server();
@@ -221,18 +262,28 @@ pub(crate) fn needs_second_factor(error: &ClientError) -> bool {
     error.fields().iter().any(|problem| problem.field == TOTP_CODE_FIELD)
 }
 
-/// Sends a request that signs in. On a terminal, it asks for the second factor if the account has one.
+/// Sends a request that signs in.
 pub(super) async fn start_session(
+    client: &ManagerClient,
+    path: &str,
+    body: Value,
+    totp_code: Option<String>,
+) -> Result<Session, ClientError> {
+    post_credentials(client, path, body, totp_code).await
+}
+
+/// Sends a request with a password. On a terminal, it asks for the second factor if the account has one.
+async fn post_credentials<T: DeserializeOwned>(
     client: &ManagerClient,
     path: &str,
     mut body: Value,
     totp_code: Option<String>,
-) -> Result<Session, ClientError> {
+) -> Result<T, ClientError> {
     let may_prompt = totp_code.is_none() && std::io::stdin().is_terminal();
     if let Some(code) = totp_code {
         body["totp_code"] = code.into();
     }
-    let error = match client.post::<Session>(path, Some(&body)).await {
+    let error = match client.post::<T>(path, Some(&body)).await {
         Err(error) if may_prompt && needs_second_factor(&error) => error,
         outcome => return outcome,
     };

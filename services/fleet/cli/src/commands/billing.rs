@@ -36,11 +36,7 @@ const PLAN_COLUMNS: TableColumns<BillingPlan> = TableColumns {
 const SUBSCRIPTION_COLUMNS: TableColumns<Subscription> = TableColumns {
     names: &["PLAN", "SUSPENDED", "REASON"],
     row: |item| {
-        vec![
-            or_dash(item.plan.as_ref()),
-            item.suspended.to_string(),
-            or_dash(item.suspension_reason.as_ref()),
-        ]
+        vec![item.plan.to_string(), item.suspended.to_string(), or_dash(item.suspension_reason.as_ref())]
     },
 };
 

@@ -71,6 +71,7 @@ pub async fn fleet(
         FleetCommand::Maintenance(verb) => super::upgrade::run(connection, verb).await,
         FleetCommand::Recovery(verb) => super::recovery::run(connection, verb).await,
         FleetCommand::Operator(verb) => super::accounts::operator(connection, verb).await,
+        FleetCommand::SignUp(verb) => super::accounts::sign_ups(connection, verb).await,
         FleetCommand::RecoverAccount { email } => super::accounts::recover(connection, &email).await,
         FleetCommand::Addon(verb) => super::addons::catalog(&connect(connection)?.client, verb).await,
         FleetCommand::CloudProvider(verb) => super::cloud::provider(&connect(connection)?.client, verb).await,

@@ -1,6 +1,6 @@
-//! Handlers for sign-up and password resets, which are public, and for the security of one's own account.
+//! Handlers for password resets, which are public, and for the security of one's own account.
 //!
-//! Not here: signing in and accepting invitations (`session`), and the operator's routes (`operators`).
+//! Not here: signing in and accepting invitations (`session`), `sign_up`, and the operator's routes (`operators`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,6 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use fleet_manager_billing::BillingState;
 use fleet_manager_core::CoreState;
 use fleet_manager_core::changefeed::announce_access_change;
 use fleet_manager_core::problem::ApiError;
@@ -17,9 +16,10 @@ use fleet_manager_db::{LinkPurpose, ProvenAccount};
 use fleet_manager_identity::IdentityState;
 use fleet_manager_identity::accounts::{self, no_such_link, totp};
 use fleet_manager_identity::auth::Caller;
+use fleet_manager_identity::security_policy::admit_recovery;
 use fleet_model::accounts::{
-    AccountSecurity, ConfirmPasswordReset, ConfirmSignUp, ConfirmationCode, CreateEmailLink, CreateTotp,
-    DisableTotp, EmailLinkReceipt, SessionSummary, SignUpPolicy, TotpKey, TotpRecoveryCodes,
+    AccountSecurity, ConfirmPasswordReset, ConfirmationCode, CreateEmailLink, CreateTotp, DisableTotp,
+    EmailLinkReceipt, SessionSummary, TotpKey, TotpRecoveryCodes,
 };
 use fleet_model::{EmailAddress, Page, Problem, SecretString, Session, User};
 
@@ -34,61 +34,6 @@ type LinkResponse = (StatusCode, Json<EmailLinkReceipt>);
 
 fn link_response(email: EmailAddress) -> LinkResponse {
     (StatusCode::ACCEPTED, Json(EmailLinkReceipt { email, secret: None }))
-}
-
-fn require_sign_up(state: &CoreState) -> ApiResult<()> {
-    if state.config.sign_up {
-        return Ok(());
-    }
-    Err(ApiError::Forbidden("sign-up is turned off in this fleet; ask for an invitation"))
-}
-
-#[utoipa::path(get, path = "/api/v1/sign-ups", operation_id = "get_sign_up_policy", tag = "accounts",
-    responses((status = 200, body = SignUpPolicy)))]
-pub(super) async fn sign_up_policy(state: State<Arc<CoreState>>) -> Json<SignUpPolicy> {
-    Json(SignUpPolicy { enabled: state.config.sign_up })
-}
-
-#[utoipa::path(post, path = "/api/v1/sign-ups", request_body = CreateEmailLink, operation_id = "create_sign_up",
-    tag = "accounts",
-    responses((status = 202, body = EmailLinkReceipt, description = "A link was sent. Nothing exists until it is used."),
-        (status = 403, body = Problem, description = "Sign-up is turned off.")))]
-pub(super) async fn start_sign_up(
-    state: State<Arc<CoreState>>,
-    client: SignInClient,
-    JsonBody(request): JsonBody<CreateEmailLink>,
-) -> ApiResult<LinkResponse> {
-    require_sign_up(&state)?;
-    accounts::admit_message(&state, LinkPurpose::SignUp, &request.email, client.address)?;
-    accounts::create_link(&state, LinkPurpose::SignUp, &request.email, None).await?;
-    Ok(link_response(request.email))
-}
-
-#[utoipa::path(post, path = "/api/v1/sign-ups/confirm", request_body = ConfirmSignUp,
-    operation_id = "confirm_sign_up", tag = "accounts",
-    responses((status = 201, body = Session, description = "The organization exists, and its admin is signed in."),
-        (status = 401, body = Problem, description = "The address has an account, whose password or second factor is required."),
-        (status = 403, body = Problem, description = "Sign-up is turned off."), (status = 404, body = Problem),
-        (status = 409, body = Problem, description = "The name is taken, or the account is in too many organizations."),
-        (status = 422, body = Problem, description = "A name is required to create a new account.")))]
-pub(super) async fn confirm_sign_up(
-    state: State<Arc<IdentityState>>,
-    State(billing): State<Arc<BillingState>>,
-    client: SignInClient,
-    JsonBody(request): JsonBody<ConfirmSignUp>,
-) -> ApiResult<Response> {
-    require_sign_up(&state)?;
-    let link =
-        accounts::find_link(&state, LinkPurpose::SignUp, &request.code).await?.ok_or_else(no_such_link)?;
-    let (user, hash) = session::account_of(&state, &link.email).await?;
-    let totp_code = request.totp_code.as_ref();
-    let account =
-        session::prove_account(&state, &client, user, hash, &request.name, &request.password, totp_code)
-            .await?;
-    // In its own task, so that a client that disconnects leaves no organization without an admin.
-    let task = tokio::spawn(super::sign_up::sign_up(billing, link, account.clone(), request.organization));
-    task.await.map_err(|error| ApiError::Internal(Box::new(error)))??;
-    session::sign_in_response(&state, &client, account).await
 }
 
 #[utoipa::path(post, path = "/api/v1/password-resets", request_body = CreateEmailLink,
@@ -129,7 +74,12 @@ pub(super) async fn confirm_reset(
             .await?
             .ok_or_else(no_such_link)?,
     };
+    client.sender.note_account(&state, link.email.as_str()).await?;
     let user = state.db.user_by_email(&link.email).await?.ok_or_else(no_such_link)?.user;
+    // The link may be older than the policy or the membership.
+    if link.purpose == LinkPurpose::Recovery {
+        admit_recovery(&state, user.id).await?;
+    }
     let password_hash = session::hash_new_password(&state, &client, &request.password).await?;
     // An unverified account may have been created by someone else, whose second factor must not keep the owner out.
     let has_new_holder = link.purpose == LinkPurpose::Recovery || !state.db.is_verified(user.id).await?;
@@ -269,7 +219,7 @@ pub(super) async fn disable_totp(
         // Clients take a 401 as the end of their session.
         Err(ApiError::SecondFactor(reason)) => return Err(ApiError::Forbidden(reason)),
         checked => checked?,
-    }
+    };
     totp::remove(&state, user.id).await?;
     security_of(&state, user).await
 }

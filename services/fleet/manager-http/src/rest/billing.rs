@@ -8,13 +8,13 @@ use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use base_ids::{OrgId, Slug};
 use fleet_manager_billing::statement::{self, BillingPeriod};
-use fleet_manager_billing::{BillingState, subscriptions};
-use fleet_manager_core::problem::{ApiError, FieldErrors};
-use fleet_manager_core::{CoreState, documents, time};
-use fleet_manager_db::DocumentOwner;
+use fleet_manager_billing::subscriptions::{self, RequestKind};
+use fleet_manager_billing::{BillingState, plans};
+use fleet_manager_core::problem::ApiError;
+use fleet_manager_core::{CoreState, time};
 use fleet_manager_lifecycle::LifecycleState;
 use fleet_model::billing::{BillingStatement, ClusterAvailability, CostEstimate, CreateEstimate, PriceList};
-use fleet_model::plan::{BillingPlan, OrganizationQuota, PlanLimits, Subscription, UpdateBillingPlan};
+use fleet_model::plan::{BillingPlan, OrganizationQuota, Subscription, UpdateBillingPlan};
 use fleet_model::{Page, Problem, merge_patch};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -25,22 +25,23 @@ use super::access::{ClusterContext, OrganizationContext};
 use super::body::{JsonBody, JsonBodyOrDefault, check_description};
 use super::extract::{NewId, PageQuery, page};
 
-/// Returns the organization that an authorized request is about, and whether a suspension forbids the request.
-pub(super) fn request_subject(request: &Request) -> Option<(OrgId, bool)> {
+/// Returns the organization that an authorized request is about, and the kind of the request.
+pub(super) fn request_subject(request: &Request) -> Option<(OrgId, RequestKind)> {
     let extensions = request.extensions();
     let of_cluster = extensions.get::<ClusterContext>().map(|context| context.organization.id);
     let organization =
         of_cluster.or(extensions.get::<OrganizationContext>().map(|context| context.organization.id))?;
-    // A suspended organization can still stop its costs, and revoke access.
+
     let route = extensions.get::<axum::extract::MatchedPath>().map_or("", |path| path.as_str());
     let is_removal = request.method() == Method::DELETE || route.ends_with("/{grant}/revoke");
-    Some((organization, !request.method().is_safe() && !is_removal))
-}
-
-fn check_limits(limits: &PlanLimits) -> ApiResult<()> {
-    let mut errors = FieldErrors::default();
-    errors.add_nested("", limits.validate());
-    errors.into_result()
+    let kind = if request.method().is_safe() || is_removal {
+        RequestKind::ReadOrRemoval
+    } else if route.ends_with("/{cluster}/token") || route.ends_with("/estimates") {
+        RequestKind::Transient
+    } else {
+        RequestKind::Change
+    };
+    Some((organization, kind))
 }
 
 fn plan_name(text: &str) -> ApiResult<Slug> {
@@ -54,19 +55,18 @@ fn parse_query<T: DeserializeOwned>(uri: &Uri) -> ApiResult<T> {
 #[utoipa::path(get, path = "/api/v1/fleet/plans", operation_id = "list_plans", params(PageQuery),
     responses((status = 200, body = Page<BillingPlan>)))]
 pub(super) async fn list_plans(
-    state: State<Arc<CoreState>>,
+    state: State<Arc<BillingState>>,
     query: PageQuery,
 ) -> ApiResult<Json<Page<BillingPlan>>> {
     let limit = query.limit()?;
-    let plans: Vec<BillingPlan> =
-        documents::list(&state, DocumentOwner::Fleet, query.after(), limit + 1).await?;
-    Ok(page(plans, limit, |plan| plan.name.to_string()))
+    let items = plans::list(&state, query.after(), limit + 1).await?;
+    Ok(page(items, limit, |plan| plan.name.to_string()))
 }
 
 #[utoipa::path(post, path = "/api/v1/fleet/plans", operation_id = "create_plan", request_body = BillingPlan,
     responses((status = 201, body = BillingPlan), (status = 409, body = Problem)))]
 pub(super) async fn create_plan(
-    state: State<Arc<CoreState>>,
+    state: State<Arc<BillingState>>,
     new_id: NewId,
     JsonBody(request): JsonBody<Value>,
 ) -> ApiResult<(StatusCode, Json<BillingPlan>)> {
@@ -74,56 +74,39 @@ pub(super) async fn create_plan(
         return Err(ApiError::field("/name", "this field is required"));
     }
     let plan: BillingPlan = merge_patch::parse_strictly(&request)?;
-    check_limits(&plan.limits)?;
-    let name = plan.name.to_string();
-    let plan = documents::create(&state, DocumentOwner::Fleet, &name, plan, new_id.is_retry).await?;
+    let plan = plans::create(&state, plan, new_id.is_retry).await?;
     Ok((StatusCode::CREATED, Json(plan)))
 }
 
 #[utoipa::path(get, path = "/api/v1/fleet/plans/{name}", operation_id = "get_plan", params(("name" = String, Path)),
     responses((status = 200, body = BillingPlan)))]
 pub(super) async fn get_plan(
-    state: State<Arc<CoreState>>,
+    state: State<Arc<BillingState>>,
     Path(name): Path<String>,
 ) -> ApiResult<Json<BillingPlan>> {
-    let name = plan_name(&name)?;
-    documents::get(&state, DocumentOwner::Fleet, name.as_str()).await.map(Json)
+    plans::get(&state, &plan_name(&name)?).await.map(Json)
 }
 
 #[utoipa::path(patch, path = "/api/v1/fleet/plans/{name}", operation_id = "update_plan", params(("name" = String, Path)),
     request_body(content = UpdateBillingPlan, content_type = "application/merge-patch+json"),
-    responses((status = 200, description = "The limits apply to every organization with this plan. A lower limit deletes no cluster, machine or load balancer.", body = BillingPlan)))]
+    responses((status = 200, description = "The limits apply to every organization with this plan. A lower limit deletes no cluster, machine or load balancer. In the plan `sign-up`, null selects the built-in value.", body = BillingPlan),
+        (status = 409, description = "The plan `unlimited` cannot be changed.", body = Problem)))]
 pub(super) async fn update_plan(
     state: State<Arc<BillingState>>,
     Path(name): Path<String>,
     JsonBody(patch): JsonBody<Value>,
 ) -> ApiResult<Json<BillingPlan>> {
-    let name = plan_name(&name)?;
-    let apply = |plan: &mut BillingPlan| -> ApiResult<()> {
-        let patched = merge_patch::patched(&UpdateBillingPlan { limits: Some(plan.limits) }, &patch)?;
-        plan.limits = patched.limits.unwrap_or_default();
-        check_limits(&plan.limits)
-    };
-    let plan = documents::update(&state, DocumentOwner::Fleet, name.as_str(), apply).await?;
-    subscriptions::publish_plan(&state, name.as_str()).await?;
-    Ok(Json(plan))
+    plans::update(&state, &plan_name(&name)?, &patch).await.map(Json)
 }
 
 #[utoipa::path(delete, path = "/api/v1/fleet/plans/{name}", operation_id = "delete_plan", params(("name" = String, Path)),
-    responses((status = 204, description = "The plan is deleted."),
-        (status = 409, description = "An organization has this plan.", body = Problem)))]
+    responses((status = 204, description = "The plan is deleted. The plan `sign-up` returns to its built-in limits."),
+        (status = 409, description = "An organization has this plan, or it is the plan `unlimited`.", body = Problem)))]
 pub(super) async fn delete_plan(
     state: State<Arc<BillingState>>,
     Path(name): Path<String>,
 ) -> ApiResult<StatusCode> {
-    let name = plan_name(&name)?;
-    let subscribers = subscriptions::subscribers(&state, name.as_str()).await?.len();
-    if subscribers > 0 {
-        return Err(ApiError::Conflict(format!(
-            "the plan {name} is in use (organizations: {subscribers}); give them another plan first"
-        )));
-    }
-    documents::delete::<BillingPlan>(&state, DocumentOwner::Fleet, name.as_str()).await?;
+    plans::delete(&state, &plan_name(&name)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

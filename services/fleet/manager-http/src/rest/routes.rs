@@ -8,12 +8,13 @@
 //! route changes that file.
 //!
 //! A handler extracts the context that `authorize` loaded: `Caller`, `OrganizationContext` or `ClusterContext`. It
-//! never looks up an organization or cluster from the path itself.
+//! never looks up an organization or cluster from the path itself. A handler that finds a cluster in another way calls
+//! `OrganizationContext::into_cluster`, and one that lists clusters or their parts filters by `visible_clusters`.
 
 use std::sync::LazyLock;
 
 use axum::http::Method;
-use axum::routing::{MethodFilter, MethodRouter, get, on};
+use axum::routing::{MethodFilter, MethodRouter, get, on, post};
 use fleet_model::Role;
 use utoipa_axum::router::UtoipaMethodRouter;
 
@@ -41,14 +42,19 @@ pub enum RequiredAccess {
     Organization(Role),
     /// Like `Organization`, for every role in `{organization}`, including the billing role.
     Member,
-    /// Like `Organization`, but tokens that are limited to one cluster are accepted. The handler must filter
-    /// by `super::access::OrganizationContext::only_cluster`.
+    /// Like `Organization(Admin)`, but an admin with a second factor is accepted where single sign-on is required.
+    EmergencyAdmin,
+    /// Like `Organization`, but tokens that are limited to one cluster are accepted.
     Filtered(Role),
-    /// At least this role in the organization of `{cluster}`, which is a name or an ID.
+    /// At least this role in the organization of `{cluster}`, which is a name or an ID. Below the admin role, the
+    /// caller also needs an access entry.
     Cluster(Role),
+    /// Like `Cluster`, for routes that reach the cluster's objects or issue its credentials. The caller's address must
+    /// be among its allowed sources, and an operator needs a grant.
+    ClusterApi(Role),
     /// Admin rights on the whole of `{cluster}`: the admin role, or the developer role with such an access entry.
     ClusterAdmin,
-    /// Like `ClusterAdmin`, for routes that reach the cluster's data. An operator also needs a grant.
+    /// Like `ClusterAdmin`, with the further conditions of `ClusterApi`.
     ClusterData,
 }
 
@@ -140,12 +146,12 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Operator, replication::update_zone),
         operation!(Operator, replication::rebalance),
         operation!(Operator, replication::update_rebalance),
-        operation!(Cluster(Viewer), credentials::kubeconfig),
-        operation!(Cluster(Admin), credentials::repair_access),
+        operation!(ClusterApi(Viewer), credentials::kubeconfig),
+        operation!(ClusterApi(Admin), credentials::repair_access),
         operation!(ClusterAdmin, credentials::list),
         operation!(ClusterData, credentials::create),
         operation!(ClusterAdmin, credentials::delete),
-        operation!(Cluster(Viewer), super::credentials::token),
+        operation!(ClusterApi(Viewer), super::credentials::token),
         operation!(Cluster(Viewer), usage::get),
         operation!(Cluster(Viewer), store::get),
         operation!(Cluster(Role::Operator), store::update),
@@ -168,7 +174,7 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Operator, super::recovery::status),
         operation!(Operator, super::recovery::preview_quorum_recovery),
         operation!(Operator, super::recovery::recover_quorum),
-        operation!(Cluster(Viewer), proxy::forward),
+        operation!(ClusterApi(Viewer), proxy::forward),
         operation!(Filtered(Viewer), operations::list),
         operation!(Filtered(Viewer), operations::get),
         operation!(Filtered(Developer), operations::cancel),
@@ -217,17 +223,23 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Cluster(Admin), super::access_entries::delete).revoking(),
         operation!(Organization(Viewer), super::operator_grants::list),
         operation!(Organization(Role::Operator), super::operator_grants::create),
+        operation!(Organization(Admin), super::operator_grants::approve),
         operation!(Organization(Admin), super::operator_grants::revoke).revoking(),
+        operation!(EmergencyAdmin, super::security_policy::get),
+        operation!(EmergencyAdmin, super::security_policy::update).revoking(),
         operation!(Operator, super::audit_logs::of_fleet),
         operation!(Organization(Admin), super::audit_logs::of_organization),
         operation!(ClusterData, super::audit_logs::of_cluster),
         operation!(Cluster(Admin), super::audit_logs::get_sink),
-        operation!(Cluster(Admin), super::audit_logs::update_sink),
+        operation!(ClusterApi(Admin), super::audit_logs::update_sink),
         operation!(Cluster(Admin), super::audit_logs::sink_status),
         operation!(ClusterData, super::audit_logs::logs),
-        operation!(Public, super::accounts::sign_up_policy),
-        operation!(Public, super::accounts::start_sign_up),
-        operation!(Public, super::accounts::confirm_sign_up),
+        operation!(Public, super::sign_up::policy),
+        operation!(Public, super::sign_up::start),
+        operation!(Public, super::sign_up::confirm),
+        operation!(Operator, super::sign_up::list_pending),
+        operation!(Operator, super::sign_up::approve),
+        operation!(Operator, super::sign_up::reject),
         operation!(Public, super::accounts::start_reset),
         operation!(Public, super::accounts::confirm_reset),
         operation!(SignedIn, super::accounts::security),
@@ -282,6 +294,10 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Organization(Admin), super::cloud::delete_account),
         operation!(Organization(Admin), super::cloud::check_account),
         operation!(Cluster(Viewer), super::cloud::agent_update),
+        operation!(Organization(Admin), super::retained_volumes::list),
+        operation!(Organization(Admin), super::retained_volumes::get),
+        operation!(Organization(Admin), super::retained_volumes::delete),
+        operation!(Organization(Role::Operator), super::retained_volumes::notify),
         operation!(Operator, super::cloud::list_access),
         operation!(Operator, super::cloud::create_access),
         operation!(Operator, super::cloud::get_access),
@@ -305,7 +321,11 @@ fn unlisted_routes() -> Vec<RouteSpec> {
         handler,
     };
     vec![
-        unlisted("/api/v1/sso/{organization}/start", Public, get(super::sso::start)),
+        unlisted("/api/v1/sso/{organization}/start", Public, get(super::sso::open_confirmation)),
+        RouteSpec {
+            method: Some(Method::POST),
+            ..unlisted("/api/v1/sso/{organization}/start", Public, post(super::sso::start))
+        },
         unlisted("/api/v1/sso/{organization}/callback", Public, get(super::sso::callback)),
         unlisted(
             "/issuers/{issuer}/.well-known/openid-configuration",

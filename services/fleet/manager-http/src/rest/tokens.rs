@@ -6,6 +6,8 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use base_ids::Slug;
+use fleet_manager_billing::BillingState;
+use fleet_manager_billing::subscriptions::{self, RequestKind};
 use fleet_manager_core::CoreState;
 use fleet_manager_core::changefeed::announce_access_change;
 use fleet_manager_core::problem::{ApiError, FieldErrors, concurrent_modification};
@@ -50,6 +52,7 @@ pub(super) async fn list(
     tag = "tokens", responses((status = 201, body = CreatedToken), (status = 404, body = Problem)))]
 pub(super) async fn create(
     state: State<Arc<CoreState>>,
+    State(billing): State<Arc<BillingState>>,
     caller: Caller,
     new_id: NewId,
     JsonBody(request): JsonBody<CreateToken>,
@@ -82,6 +85,11 @@ pub(super) async fn create(
     };
 
     let organization = owner.as_ref().map(|owner| owner.id);
+    // The path names no organization, so the middleware has not applied its subscription.
+    if let Some(organization) = organization.filter(|_| !caller.is_operator()) {
+        subscriptions::admit_request(&billing, organization, RequestKind::Change).await?;
+    }
+
     let cluster = match (&request.cluster, organization) {
         (None, _) => None,
         (Some(_), None) => {
@@ -184,6 +192,7 @@ async fn administered_organization(
 ) -> ApiResult<Organization> {
     let missing = || ApiError::NotFound("organization");
     let name: Slug = name.parse().map_err(|_| missing())?;
+    caller.require_sign_in(&name)?;
     let role = caller.role_in(&name).ok_or_else(missing)?;
     if role < Role::Admin {
         return Err(ApiError::Forbidden("only organization admins can manage its tokens"));
@@ -198,10 +207,13 @@ fn token_scope(caller: &Caller) -> TokenScope<'_> {
         return TokenScope::default();
     }
     match caller.user() {
-        Some(user) => TokenScope { organization: None, admin: Some(user.id) },
+        Some(user) => {
+            TokenScope { organization: None, admin: Some(user.id), except: caller.blocked_organizations() }
+        }
         None => TokenScope {
             organization: caller.organizations().first().map(|(organization, _)| &organization.name),
             admin: None,
+            except: caller.blocked_organizations(),
         },
     }
 }

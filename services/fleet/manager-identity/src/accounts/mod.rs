@@ -5,6 +5,7 @@
 //!
 //! Not here: invitations to an organization (`rest/organization_members.rs`), and checking passwords (`auth`).
 
+pub mod sign_up;
 pub mod totp;
 
 use std::net::IpAddr;
@@ -103,11 +104,15 @@ pub fn admit_message(
     }
     let now = state.clock.monotonic();
     state.mail.limit(&format!("client {}", client_network(client)), CLIENT_LIMIT, now)?;
-    // Before the recipient's bucket, which must not run empty without a message.
+
+    // The other links go only to accounts, so a variant of the address would empty the bucket without a message.
+    let mut recipient = email.to_string();
     if purpose == LinkPurpose::SignUp {
+        // Before the recipient's bucket, for the same reason.
         state.mail.limit("sign-ups", SIGN_UP_LIMIT, now)?;
+        recipient = fleet_model::sign_up::mailbox(email);
     }
-    state.mail.limit(&format!("{} {email}", purpose.as_str()), RECIPIENT_LIMIT, now)
+    state.mail.limit(&format!("{} {recipient}", purpose.as_str()), RECIPIENT_LIMIT, now)
 }
 
 /// Sends a link and then stores it. Returns its code if `caller` is an operator who may see it.
@@ -169,6 +174,12 @@ pub fn send_invitation<'a>(
         if state.mail.is_configured() && !caller.is_operator() {
             let id = organization.id;
             let now = state.clock.monotonic();
+            // Removing an invited member frees the quota, but takes back neither the message nor an account.
+            if let Some(members) = state.db.plan_limits(&state.db.subscription(id).await?).await?.members {
+                let burst = members.saturating_mul(2).max(1);
+                let daily = RateLimit { burst, refill_interval: HOUR * 24 / burst };
+                state.mail.limit(&format!("daily invitations {id} {burst}"), daily, now)?;
+            }
             state.mail.limit(&format!("invitations {id}"), INVITATION_LIMIT, now)?;
             state.mail.limit(&format!("invitation {id} {email}"), RECIPIENT_LIMIT, now)?;
         }

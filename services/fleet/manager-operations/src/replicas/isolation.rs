@@ -8,12 +8,12 @@
 //! steps of a move (`change`).
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base_ids::{CellId, ClusterId, OrgId};
 use fleet_manager_core::changefeed::{self, Topic};
-use fleet_manager_core::{provider_rules, settings};
 use fleet_manager_db::{CellRow, ClusterRow, DbError, ReplicaPlacement};
 use fleet_manager_lifecycle::driver::drive_soon;
 use fleet_manager_lifecycle::isolation::cells_per_organization;
@@ -132,11 +132,20 @@ fn isolation_reason(cluster: &Cluster) -> Option<IsolationReason> {
 async fn candidates(state: &OperationsState) -> Result<Vec<Candidate>, DbError> {
     let mut rows = state.db.isolation_candidates().await?;
     rows.sort_by_key(|row| (isolation_reason(&row.cluster), row.cluster.id));
+
+    let mut plan_limits = HashMap::new();
+    for row in &rows {
+        if let Entry::Vacant(entry) = plan_limits.entry(row.organization_id) {
+            entry.insert(state.db.dedicated_cell_limit(row.organization_id).await?);
+        }
+    }
+
     let to_demand = |row: &ClusterRow| IsolationDemand {
         organization: row.organization_id,
         replicas: row.cluster.replicas,
         reason: isolation_reason(&row.cluster),
         admitted: row.isolated,
+        plan_limit: plan_limits[&row.organization_id],
     };
     let demands: Vec<IsolationDemand> = rows.iter().map(to_demand).collect();
     let decided = rows.into_iter().zip(admit(&demands, cells_per_organization(state)));
@@ -175,8 +184,7 @@ pub fn run_round(state: &Arc<OperationsState>) -> BoxFuture<'_, Result<(), DbErr
         }
 
         let candidates = candidates(state).await?;
-        let has_grants = state.settings().dedicated_cells.as_ref().is_some_and(|cells| !cells.is_empty());
-        if candidates.is_empty() && !has_grants {
+        if candidates.is_empty() {
             return outcome;
         }
 
@@ -192,11 +200,6 @@ pub fn run_round(state: &Arc<OperationsState>) -> BoxFuture<'_, Result<(), DbErr
         for candidate in &candidates {
             let shown = messages.get(&candidate.row.cluster.id).map(String::as_str);
             outcome = outcome.and(take_step(state, candidate, shown, &mut fleet).await);
-        }
-
-        // Cloud providers accept a dedicated cell only for the cluster that the settings name.
-        if Some(provider_rules::dedicated_cells(&state.db).await?) != state.settings().dedicated_cells {
-            settings::publish(state).await;
         }
         outcome
     })

@@ -39,7 +39,11 @@ fn bearer(response: TestResponse) -> TestCredentials {
 }
 
 /// Turns on the second factor, and returns its key and its recovery codes.
-async fn enable_totp(harness: &Harness, user: &TestCredentials, password: &str) -> (String, Value) {
+pub(super) async fn enable_totp(
+    harness: &Harness,
+    user: &TestCredentials,
+    password: &str,
+) -> (String, Value) {
     let key = post(harness, user, "session/totp", json!({"password": password}))
         .await
         .expect_status(201)
@@ -50,7 +54,7 @@ async fn enable_totp(harness: &Harness, user: &TestCredentials, password: &str) 
 }
 
 /// Removes the only message from the directory, and returns its code.
-fn take_code(directory: &Path, recipient: &str) -> String {
+pub(super) fn take_code(directory: &Path, recipient: &str) -> String {
     let files: Vec<PathBuf> =
         std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
     assert_eq!(files.len(), 1, "{files:?}");

@@ -171,15 +171,11 @@ async fn a_cluster_waits_for_a_dedicated_cell_and_moves_both_ways() {
     assert_eq!(state.routes.addresses(plain), [dedicated.api_address]);
     eventually("the cell is assigned", async || dedicated.assignment(plain).is_some()).await;
     assert!(!dedicated.assignment(plain).unwrap().quarantined);
-    let granted = || -> Vec<ClusterId> {
-        state.settings().dedicated_cells.iter().flatten().map(|(_, hosted)| hosted.cluster).collect()
-    };
-    eventually("providers are told", async || granted() == [plain]).await;
 
     // A deleted cluster returns its dedicated cell.
     fleet.send("DELETE", "/clusters/plain", None).await.expect_status(202);
-    eventually("the grant ends", async || granted().is_empty()).await;
-    assert_eq!(state.db.cluster_row(plain).await.unwrap().unwrap().cluster.cells, [shared_row.id]);
+    let cells = async || state.db.cluster_row(plain).await.unwrap().unwrap().cluster.cells;
+    eventually("the cluster has moved", async || cells().await == [shared_row.id]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -238,6 +234,33 @@ async fn faults_quarantine_a_cluster_and_then_its_organization() {
     assert_eq!(released.cluster.quarantine, None);
     shared.report_fault(second, stall(released.released_generation));
     fleet.wait_for("second", "/quarantine/cause", json!("stall")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_plan_sign_up_gets_no_dedicated_cell_by_request_or_by_fault() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = DatabaseUrl::Sqlite(dir.path().join("manager.db"));
+    let fleet = FakeFleet::start(database, Ca::generate("fleet").unwrap()).await;
+    fleet.harness.organization("red").await;
+    fleet.send("PATCH", "/subscription", Some(json!({"plan": "sign-up"}))).await.expect_status(200);
+    let (shared_row, shared) = fleet.add_cell("shared", false).await;
+    let (dedicated_row, _dedicated) = fleet.add_cell("dedicated", true).await;
+    let id = fleet.create("demo").await;
+
+    let created =
+        fleet.send("POST", "/clusters", Some(json!({"name": "own", "isolation": "dedicated"}))).await;
+    for response in [created, fleet.set_isolation("demo", "dedicated").await] {
+        let detail = response.expect_status(409).text("detail");
+        assert!(detail.contains("uses 0 of its 0"), "{detail}");
+    }
+
+    shared.report_fault(id, stall(1));
+    fleet.wait_for_message("demo", "reached its limit of dedicated cells").await;
+    fleet.wait_for("demo", "/cells", json!([shared_row.id])).await;
+
+    // A larger plan ends the wait.
+    fleet.send("PATCH", "/subscription", Some(json!({"plan": "unlimited"}))).await.expect_status(200);
+    fleet.wait_for("demo", "/cells", json!([dedicated_row.id])).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,6 +4,7 @@ import { Link, useLocation, useNavigate } from "@tanstack/react-router";
 import { type ReactNode, useState } from "react";
 import { rememberSignedIn } from "../api/calls";
 import { ApiError, request } from "../api/http";
+import type { PendingSignUp, Session } from "../api/types";
 import { Button, Form, Note, TextField } from "../ui/basics";
 import { useSubmit } from "../ui/submit";
 import { MAX_PASSWORD, MIN_PASSWORD } from "./Accept";
@@ -76,15 +77,24 @@ type UseLinkProps = { path: string; code: string; submit: string; names: readonl
 
 function UseLink({ path, code, submit, names, children }: UseLinkProps) {
   const navigate = useNavigate();
+  const [pending, setPending] = useState<PendingSignUp>();
   const form = useSubmit(async (data) => {
     const password = String(data.get("password"));
     if (password !== data.get("again")) throw new ApiError(0, "Passwords do not match", "Type the same password twice.");
     const fields = Object.fromEntries(names.map((name) => [name, String(data.get(name)).trim()]));
-    await request(path, { method: "POST", body: { ...fields, ...secondFactor(data), code, password } });
+    const response = await request<Session | PendingSignUp>(path, { method: "POST", body: { ...fields, ...secondFactor(data), code, password } });
+    if ("network" in response) return setPending(response);
     rememberSignedIn(true);
     await clearUserData();
     await navigate({ to: "/", replace: true });
   });
+  if (pending) {
+    return (
+      <Note tone="good">
+        The operator must approve the organization {pending.organization}. We will send the decision to {pending.email}.
+      </Note>
+    );
+  }
   return (
     <Form form={form} buttons={<Button variant="primary" type="submit" busy={form.busy}>{submit}</Button>}>
       {children}

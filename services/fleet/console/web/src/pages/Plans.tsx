@@ -1,7 +1,8 @@
-/** The fleet's plans and prices, for operators. */
+/** The fleet's plans and prices, and the sign-ups that wait for approval, for operators. */
 
 import type { BillingPlan } from "../api/types";
 import type { FieldSpec } from "../ui/fields";
+import { PendingSignUps } from "./PendingSignUps";
 import { ResourceForm, ResourceTable } from "./Resource";
 
 const number = (name: string, label: string): FieldSpec => ({ name, label, type: "number" });
@@ -20,6 +21,12 @@ const planFields: readonly FieldSpec[] = [
   number("limits.load_balancers", "Load balancers"),
   number("limits.volume_gib", "Volumes and snapshots in GiB"),
   number("limits.requests_per_minute", "Requests per minute"),
+  number("limits.changes_per_hour", "Changes per hour"),
+  number("limits.deleted_clusters", "Deleted but not purged"),
+  number("limits.dedicated_cells", "Dedicated cells"),
+  number("limits.members", "Members"),
+  number("limits.api_tokens", "API tokens"),
+  number("limits.service_accounts", "Service accounts"),
 ];
 
 const priceFields: readonly FieldSpec[] = [
@@ -43,6 +50,7 @@ function describeLimits(plan: BillingPlan): string {
 export default function Plans({ path }: { path: string }) {
   return (
     <>
+      <PendingSignUps path={`${path}/sign-ups`} />
       <ResourceTable<BillingPlan>
         title="Plans"
         noun="plan"
@@ -54,7 +62,7 @@ export default function Plans({ path }: { path: string }) {
         ]}
         fields={planFields}
         editable
-        deletion="Only a plan that no organization has can be deleted."
+        deletion="Only a plan that no organization has can be deleted. The plan sign-up then returns to its built-in limits."
       />
       <ResourceForm title="Prices per hour" path={`${path}/prices`} fields={priceFields} />
     </>

@@ -12,7 +12,7 @@ import { useSubmit } from "../ui/submit";
 import { Fields, ResourceForm, ResourceTable } from "./Resource";
 
 const subscriptionFields: readonly FieldSpec[] = [
-  { name: "plan", label: "Plan", hint: "Without a plan, the organization has no limits." },
+  { name: "plan", label: "Plan", hint: "The plans sign-up and unlimited are built in.", required: true },
   { name: "suspended", label: "Suspended", hint: "Its clusters are hibernated, and it can only read and delete.", type: "boolean" },
   { name: "suspension_reason", label: "Reason for the suspension" },
 ];
