@@ -84,6 +84,11 @@ async fn replace_machine(fleet: &TestFleet) -> Result<()> {
     }
     ensure!(kubectl.ok("get pod db-0 -o jsonpath={.spec.nodeName}")? != node, "the pod has not moved");
 
+    let volume = kubectl.ok("get pvc data-db-1 -o jsonpath={.spec.volumeName}")?;
+    let retain = r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#;
+    kubectl.ok_with(&["patch", "pv", volume.trim(), "-p", retain], "")?;
+    let retained = kubectl.ok(&format!("get pv {} -o jsonpath={{.spec.csi.volumeHandle}}", volume.trim()))?;
+
     let client = fleet.client()?;
     let demo = "demo".parse()?;
     let cluster = client.cluster(&demo, &demo).await?;
@@ -93,7 +98,16 @@ async fn replace_machine(fleet: &TestFleet) -> Result<()> {
     ensure!(count()? == 3, "a cluster that can be recovered keeps its volumes and its snapshot");
     let operation = client.purge_deleted_cluster(&demo, cluster.id).await?;
     client.wait_for_operation(&demo, operation.id, TIMEOUT, |_| ()).await?;
-    ensure!(count()? == 0, "the purge has left volumes behind");
+    ensure!(count()? == 1, "the purge must leave exactly the retained volume");
+
+    let listed = fleet.roadstead(&["org", "retained-volume", "list", "--org", "demo"])?;
+    ensure!(
+        [retained.trim(), "128Mi", "default/data-db-1"].iter().all(|part| listed.contains(part)),
+        "{listed}"
+    );
+    fleet.roadstead(&["org", "retained-volume", "delete", retained.trim(), "--org", "demo", "--yes"])?;
+    ensure!(count()? == 0, "the retained volume was not deleted");
+
     let receipt = client.receipt(&demo, cluster.id).await?;
     ensure!(
         receipt.resources.iter().filter(|resource| resource.kind == "volume").count() == 2,

@@ -7,17 +7,19 @@ use std::time::Duration;
 use async_trait::async_trait;
 use base_ids::ClusterId;
 use base_mtls::{MtlsError, TlsIdentity};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tonic::Request;
 use tonic::metadata::{BinaryMetadataValue, MetadataValue};
 use tonic::transport::Channel;
 
-use crate::convert::{SCOPE_KEY, parse_json, to_json};
+use crate::convert::{CLAIM_KEY, SCOPE_KEY, parse_json, to_json};
 use crate::model::*;
 use crate::proto::provider_client::ProviderClient;
 use crate::{
-    AccountCheck, CallScope, CloudError, CloudResource, InventoryItem, ResourceKind, ResourceSpec, proto,
+    AccountCheck, CallScope, CloudError, CloudResource, ClusterClaim, GrantDigests, GrantPartition,
+    InventoryItem, ResourceKind, ResourceSpec, proto,
 };
 
 /// The common name of every provider's certificate, and one of its DNS names.
@@ -41,8 +43,8 @@ const MAX_MACHINE_TYPES: usize = 4096;
 #[derive(Debug, Clone)]
 pub struct RemoteProvider {
     client: Arc<Mutex<ProviderClient<Channel>>>,
-    /// The encoded scope, which every call carries.
-    scope: Option<BinaryMetadataValue>,
+    /// The key and the value of the scope or the claim, which every call carries.
+    metadata: Option<(&'static str, BinaryMetadataValue)>,
 }
 
 impl RemoteProvider {
@@ -60,7 +62,7 @@ impl RemoteProvider {
             endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT)
         })?;
         let client = ProviderClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        Ok(RemoteProvider { client: Arc::new(Mutex::new(client)), scope: None })
+        Ok(RemoteProvider { client: Arc::new(Mutex::new(client)), metadata: None })
     }
 
     /// Sends all later calls of this client and its clones to the server of `target`.
@@ -69,14 +71,38 @@ impl RemoteProvider {
         *self.client.lock() = client;
     }
 
+    /// Returns a client for a cell's calls about one cluster. It shares the connection.
+    pub fn for_cluster(&self, claim: ClusterClaim) -> RemoteProvider {
+        self.with_metadata(CLAIM_KEY, &to_json(&claim))
+    }
+
+    /// Replaces `partition`, if there is one, and returns the digests of the partitions that the provider has stored.
+    ///
+    /// # Errors
+    /// `Unavailable` unless the caller is a manager.
+    pub fn update_grants(
+        &self,
+        partition: Option<&GrantPartition>,
+    ) -> BoxFuture<'static, Result<GrantDigests, CloudError>> {
+        let request = proto::UpdateGrantsRequest { json: partition.map(to_json).unwrap_or_default() };
+        let mut client = self.client();
+        Box::pin(async move { parse_response(&client.update_grants(request).await?.into_inner().json) })
+    }
+
+    fn with_metadata(&self, key: &'static str, json: &str) -> RemoteProvider {
+        let mut value: BinaryMetadataValue = MetadataValue::from_bytes(json.as_bytes());
+        value.set_sensitive(true);
+        RemoteProvider { client: self.client.clone(), metadata: Some((key, value)) }
+    }
+
     fn client(&self) -> ProviderClient<Channel> {
         self.client.lock().clone()
     }
 
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        if let Some(scope) = &self.scope {
-            request.metadata_mut().insert_bin(SCOPE_KEY, scope.clone());
+        if let Some((key, value)) = &self.metadata {
+            request.metadata_mut().insert_bin(*key, value.clone());
         }
         request
     }
@@ -142,9 +168,7 @@ impl CloudProvider for RemoteProvider {
     }
 
     fn scoped(&self, scope: &CallScope) -> Option<SharedCloud> {
-        let mut encoded: BinaryMetadataValue = MetadataValue::from_bytes(to_json(scope).as_bytes());
-        encoded.set_sensitive(true);
-        Some(Arc::new(RemoteProvider { client: self.client.clone(), scope: Some(encoded) }))
+        Some(Arc::new(self.with_metadata(SCOPE_KEY, &to_json(scope))))
     }
 
     async fn ensure_resource(&self, spec: &ResourceSpec) -> Result<CloudResource, CloudError> {

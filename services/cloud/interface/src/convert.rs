@@ -28,8 +28,9 @@ fn parse<T: FromStr>(description: &str, input: &str) -> ParseResult<T> {
     input.parse().map_err(|_| CloudError::Invalid(format!("invalid {description} {input:?}")))
 }
 
-/// The metadata that holds the JSON of a call's scope.
+/// The metadata that holds the JSON of the scope in a manager's call, and of the claim in a cell's call.
 pub(crate) const SCOPE_KEY: &str = "roadstead-scope-bin";
+pub(crate) const CLAIM_KEY: &str = "roadstead-cluster-bin";
 
 pub(crate) fn to_json(value: &impl Serialize) -> String {
     // Serializing cannot fail, because all keys are strings.

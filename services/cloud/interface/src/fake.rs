@@ -14,9 +14,9 @@ use base_ids::ClusterId;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use crate::CloudError;
 use crate::model::*;
 use crate::resources::*;
+use crate::{CallScope, CloudError};
 
 /// The methods of [`CloudProvider`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,12 +31,16 @@ pub enum ProviderCall {
     EnsureResource,
     ListResources,
     DeleteResource,
+    CheckAccount,
+    ListInventory,
+    DeleteInventoryItem,
 }
 
 /// The in-memory provider. Clones share their state.
 #[derive(Clone, Default)]
 pub struct FakeProvider {
     state: Arc<Mutex<FakeState>>,
+    scope: CallScope,
 }
 
 #[derive(Default)]
@@ -59,6 +63,10 @@ struct FakeState {
     calls: Vec<(ProviderCall, String)>,
     /// The latest join parameters by machine name, for tests that simulate the machine.
     joins: BTreeMap<String, JoinParameters>,
+    last_scope: CallScope,
+    account_check: AccountCheck,
+    /// The inventory of each account, by the ARN of its role.
+    inventories: BTreeMap<Option<String>, Vec<InventoryItem>>,
 }
 
 #[derive(Clone)]
@@ -93,7 +101,7 @@ impl FakeProvider {
     /// Returns a provider that also offers two zones, spot machines, networks and volumes.
     pub fn with_all_features() -> FakeProvider {
         let state = FakeState { has_all_features: true, ..FakeState::default() };
-        FakeProvider { state: Arc::new(Mutex::new(state)) }
+        FakeProvider { state: Arc::new(Mutex::new(state)), scope: CallScope::default() }
     }
     pub fn shared(&self) -> SharedCloud {
         Arc::new(self.clone())
@@ -141,7 +149,19 @@ impl FakeProvider {
     pub fn boot_slowly(&self, slowly: bool) {
         self.state.lock().boots_slowly = slowly;
     }
+    /// Sets the result of checking any account.
+    pub fn set_account_check(&self, check: AccountCheck) {
+        self.state.lock().account_check = check;
+    }
+    /// Sets the inventory of the account of a role, or of the operator's account.
+    pub fn set_inventory(&self, role_arn: Option<&str>, items: Vec<InventoryItem>) {
+        self.state.lock().inventories.insert(role_arn.map(str::to_owned), items);
+    }
 
+    /// Returns the scope of the last call.
+    pub fn last_scope(&self) -> CallScope {
+        self.state.lock().last_scope.clone()
+    }
     /// Returns all calls so far, each with its client token or resource ID.
     pub fn calls(&self) -> Vec<(ProviderCall, String)> {
         self.state.lock().calls.clone()
@@ -186,6 +206,7 @@ impl FakeProvider {
         let fault = {
             let mut state = self.state.lock();
             state.calls.push((call, subject.to_owned()));
+            state.last_scope = self.scope.clone();
             let index = state.faults.iter().position(|(item, _)| *item == call);
             let queued = index.and_then(|index| state.faults.remove(index)).map(|(_, fault)| fault);
             queued.or_else(|| state.random_fault())
@@ -421,6 +442,30 @@ impl CloudProvider for FakeProvider {
                 return Err(CloudError::Unavailable(format!("{id} is in use")));
             }
             state.resources.remove(id);
+            Ok(())
+        })
+        .await
+    }
+
+    fn scoped(&self, scope: &CallScope) -> Option<SharedCloud> {
+        Some(Arc::new(FakeProvider { state: self.state.clone(), scope: scope.clone() }))
+    }
+
+    async fn check_account(&self) -> Result<AccountCheck, CloudError> {
+        self.run_call(ProviderCall::CheckAccount, "", |state| Ok(state.account_check.clone())).await
+    }
+
+    async fn list_inventory(&self) -> Result<Vec<InventoryItem>, CloudError> {
+        let role_arn = self.scope.access.role.as_ref().map(|role| role.role_arn.clone());
+        self.run_call(ProviderCall::ListInventory, "", |state| {
+            Ok(state.inventories.get(&role_arn).cloned().unwrap_or_default())
+        })
+        .await
+    }
+
+    async fn delete_inventory_item(&self, item: &InventoryItem) -> Result<(), CloudError> {
+        self.run_call(ProviderCall::DeleteInventoryItem, &item.id, |state| {
+            state.inventories.values_mut().for_each(|items| items.retain(|listed| listed != item));
             Ok(())
         })
         .await

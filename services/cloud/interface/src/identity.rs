@@ -2,21 +2,26 @@
 //!
 //! Not here: the provider's cloud credentials, which the fleet must never see.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::{ClusterId, FleetMemberId, OrgId};
+use base_ids::{FleetMemberId, Slug};
 use base_mtls::TlsIdentity;
 use base_net::pki::CertificateAndKey;
 use base_net::tasks::TaskGroup;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
+use crate::grants::GrantStore;
+
 /// The name of the identity file.
 pub const IDENTITY_FILE: &str = "identity.json";
+
+/// The directory beside the identity file in which the provider stores its grants.
+const GRANTS_DIRECTORY: &str = "grants";
 
 /// Interval at which the identity file is checked for changes. It bounds the time for which a removed cell is
 /// still accepted after the file was updated.
@@ -41,7 +46,7 @@ pub struct ProviderIdentity {
     pub name: String,
     /// The address at which cells connect to the provider.
     pub address: SocketAddr,
-    /// The fleet's CA bundle, which is used to authenticate cells.
+    /// The fleet's CA bundle, which is used to authenticate cells and managers.
     pub ca_pem: String,
     /// The provider's certificate, issued for [`crate::TLS_NAME`].
     pub cert_pem: String,
@@ -49,33 +54,24 @@ pub struct ProviderIdentity {
     /// Members whose certificates are refused.
     #[serde(default)]
     pub removed_members: BTreeSet<FleetMemberId>,
-    /// The rights of the dedicated cells. One that is not listed has none.
-    pub grants: CellGrants,
-}
-
-/// The grant of each dedicated cell that has a cluster, by the cell's member ID.
-pub type CellGrants = BTreeMap<FleetMemberId, ClusterGrant>;
-
-/// Allows a dedicated cell to manage the resources of one cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClusterGrant {
-    pub cluster: ClusterId,
-    pub may_create_machines: bool,
-    /// The only organization that the cell may name in the scope of a call.
-    pub organization: OrgId,
+    /// The only organizations that may create machines and volumes. `None` allows all of them.
+    #[serde(default)]
+    pub machines_only_for: Option<Vec<Slug>>,
 }
 
 /// The credentials of a provider's server, and the rights of its callers. Clones share them.
 #[derive(Debug, Clone)]
 pub struct ServerIdentity {
     pub(crate) tls: TlsIdentity,
-    pub(crate) grants: Arc<RwLock<CellGrants>>,
+    pub(crate) machines_only_for: Arc<RwLock<Option<Vec<Slug>>>>,
+    pub(crate) grants: Arc<GrantStore>,
 }
 
 impl ServerIdentity {
-    /// See [`ProviderIdentity::grants`] for the meaning of `grants`.
-    pub fn new(tls: TlsIdentity, grants: CellGrants) -> ServerIdentity {
-        ServerIdentity { tls, grants: Arc::new(RwLock::new(grants)) }
+    /// Creates an identity that keeps its grants only in memory. See [`ProviderIdentity::machines_only_for`].
+    pub fn new(tls: TlsIdentity, machines_only_for: Option<Vec<Slug>>) -> ServerIdentity {
+        let machines_only_for = Arc::new(RwLock::new(machines_only_for));
+        ServerIdentity { tls, machines_only_for, grants: Arc::default() }
     }
 }
 
@@ -86,7 +82,8 @@ impl ProviderIdentity {
 }
 
 /// Loads the identity file at `path`, and reloads it into the returned [`ServerIdentity`] whenever it changes,
-/// until `tasks` is stopped. If a later version is invalid, the previous one stays in use.
+/// until `tasks` is stopped. If a later version is invalid, the previous one stays in use. The grants are stored in
+/// a directory beside the file.
 ///
 /// # Errors
 /// Fails if the file cannot be read or is invalid.
@@ -103,7 +100,8 @@ pub fn watch_identity_file(
     };
     let (content, file, identity) =
         load().map_err(|source| IdentityFileError { path: path.to_owned(), source })?;
-    let identity = ServerIdentity::new(identity, file.grants.clone());
+    let grants = Arc::new(GrantStore::open(path.with_file_name(GRANTS_DIRECTORY)));
+    let identity = ServerIdentity { grants, ..ServerIdentity::new(identity, file.machines_only_for.clone()) };
     tasks.spawn(reload_on_change(path.to_owned(), content, identity.clone()));
     Ok((file, identity))
 }
@@ -120,7 +118,7 @@ async fn reload_on_change(path: PathBuf, mut last_content: Vec<u8>, identity: Se
             let file: ProviderIdentity = serde_json::from_slice(&content)?;
             identity.tls.replace(&file.ca_pem, &file.certificate_and_key())?;
             identity.tls.set_removed_members(file.removed_members);
-            *identity.grants.write() = file.grants;
+            *identity.machines_only_for.write() = file.machines_only_for;
             Ok(())
         };
         if let Err(error) = reload() {

@@ -2,7 +2,8 @@
 //!
 //! Providers implement the [`CloudProvider`] trait, and controllers call it. They run in separate processes:
 //! [`serve`] exposes a provider over gRPC (mTLS with the fleet's CA), and [`RemoteProvider`] is the client.
-//! [`ProviderIdentity`] holds the credentials that a provider gets from the fleet. The variants of
+//! [`ProviderIdentity`] holds the credentials that a provider gets from the fleet, and a [`ClusterGrant`] lets
+//! a cluster's cells act for it. The variants of
 //! [`CloudError`] determine how a caller reacts. For tests, `fake` is an in-memory provider
 //! with fault injection, and `suite` is the conformance suite for all providers.
 //!
@@ -13,6 +14,7 @@ mod client;
 mod convert;
 mod error;
 pub mod fake;
+mod grants;
 mod identity;
 mod model;
 mod resources;
@@ -27,10 +29,8 @@ pub use cloud_model::{
     MachineSettings, NodePoolConfig, NodeSettings, RegistryMirror, is_default,
 };
 pub use error::CloudError;
-pub use identity::{
-    CellGrants, ClusterGrant, IDENTITY_FILE, IdentityFileError, ProviderIdentity, ServerIdentity,
-    watch_identity_file,
-};
+pub use grants::{ClusterClaim, ClusterGrant, GrantDigests, GrantPartition, partition_of};
+pub use identity::{IDENTITY_FILE, IdentityFileError, ProviderIdentity, ServerIdentity, watch_identity_file};
 pub use model::{
     ClientToken, CloudLoadBalancer, CloudProvider, HealthCheck, JoinParameters, LoadBalancerListener,
     LoadBalancerOptions, LoadBalancerSpec, LoadBalancerState, LoadBalancerTarget, Machine, MachineOptions,
@@ -42,7 +42,7 @@ pub use resources::{
     VolumeAttachment, VolumeSpec,
 };
 pub use restricted::WithoutNewMachines;
-pub use server::{DEDICATED_PREFIX, serve};
+pub use server::serve;
 
 /// Generated from `proto/cloud/v1/cloud.proto`.
 #[allow(clippy::all, rust_2018_idioms)]

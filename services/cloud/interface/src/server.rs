@@ -1,38 +1,39 @@
-//! The gRPC server for a provider. A shared cell may act for any cluster, and a dedicated cell only for its own.
+//! The gRPC server for a provider. A cell may act only for the clusters that it hosts, and only in the account that
+//! their grants name. Managers send the grants, and make the calls about a whole account.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use base_ids::ClusterId;
-use base_mtls::{ClientAuth, Peer};
+use base_ids::{ClusterId, FleetMemberId};
+use base_mtls::ClientAuth;
 use base_net::tasks::TaskGroup;
+use serde::de::DeserializeOwned;
 use tokio::net::TcpListener;
+use tonic::metadata::MetadataMap;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
-use crate::convert::{SCOPE_KEY, parse_json, to_json};
+use crate::convert::{CLAIM_KEY, SCOPE_KEY, parse_json, to_json};
 use crate::proto::provider_server::{Provider, ProviderServer};
 use crate::{
-    CallScope, InventoryItem, LoadBalancerSpec, MachineSpec, ResourceKind, ResourceSpec, ServerIdentity,
-    SharedCloud, WithoutNewMachines, convert, in_scope, proto,
+    CallScope, CloudError, ClusterClaim, ClusterGrant, InventoryItem, LoadBalancerSpec, MachineSpec,
+    ResourceKind, ResourceSpec, ServerIdentity, SharedCloud, WithoutNewMachines, convert, in_scope, proto,
 };
 
 /// Maximum concurrent calls per connection. A cell uses one connection for thousands of clusters, and clouds
 /// apply rate limits far below this.
 const MAX_CONCURRENT_CALLS: usize = 64;
 
-/// The common name that the fleet's CA issues only to cells.
+/// The common names that the fleet's CA issues only to cells and to managers.
 const CELL_COMMON_NAME: &str = "cell";
+const MANAGER_COMMON_NAME: &str = "manager";
 
-/// Starts the organization in a dedicated cell's certificate.
-pub const DEDICATED_PREFIX: &str = "dedicated:";
-
-/// Serves `cloud` over gRPC in a background task until `tasks` is stopped. Only cells are accepted.
+/// Serves `cloud` over gRPC in a background task until `tasks` is stopped. Only cells and managers are accepted.
 pub fn serve(listener: TcpListener, identity: &ServerIdentity, cloud: SharedCloud, tasks: &TaskGroup) {
     let service = ProviderService { cloud, identity: identity.clone() };
     let server = Server::builder()
         .concurrency_limit_per_connection(MAX_CONCURRENT_CALLS)
-        .add_service(ProviderServer::with_interceptor(service, cells_only));
+        .add_service(ProviderServer::with_interceptor(service, cells_and_managers_only));
     let incoming = identity.tls.incoming(listener, ClientAuth::Required);
     let stop = tasks.stopping();
     tasks.spawn_graceful(async move {
@@ -43,42 +44,66 @@ pub fn serve(listener: TcpListener, identity: &ServerIdentity, cloud: SharedClou
     });
 }
 
-/// Rejects all callers except cells. Managers and gateways have certificates from the same CA, but these
-/// calls cost money, and only cells record them in a ledger.
-fn cells_only(request: Request<()>) -> Result<Request<()>, Status> {
-    match base_mtls::peer(&request)?.role == CELL_COMMON_NAME {
-        true => Ok(request),
-        false => Err(Status::unauthenticated("only cells may call a cloud provider")),
-    }
+/// Rejects gateways and other providers, which have certificates from the same CA, before their message is read.
+fn cells_and_managers_only(request: Request<()>) -> Result<Request<()>, Status> {
+    Caller::of(&request).map(|_| request)
 }
 
-/// The cell that makes a call, and the scope that it claims.
-struct Caller {
-    peer: Arc<Peer>,
-    scope: CallScope,
+enum Caller {
+    Cell(CallingCell),
+    /// A manager, with the scope that it names.
+    Manager(CallScope),
+}
+
+struct CallingCell {
+    id: FleetMemberId,
+    claim: Option<ClusterClaim>,
 }
 
 impl Caller {
     fn of<T>(request: &Request<T>) -> Result<Caller, Status> {
-        let scope: CallScope = match request.metadata().get_bin(SCOPE_KEY) {
-            None => CallScope::default(),
-            Some(value) => value
-                .to_bytes()
-                .ok()
-                .and_then(|bytes| serde_json::from_slice(&bytes).ok())
-                .ok_or_else(|| Status::invalid_argument("the call's scope is malformed"))?,
-        };
-        if let Some(role) = &scope.access.role
-            && !scope.organization.is_some_and(|organization| role.belongs_to(organization))
-        {
-            return Err(Status::invalid_argument("the external ID belongs to another organization"));
+        let peer = base_mtls::peer(request)?;
+        match (peer.role.as_str(), peer.id) {
+            (CELL_COMMON_NAME, Some(id)) => {
+                Ok(Caller::Cell(CallingCell { id, claim: parse_metadata(request.metadata(), CLAIM_KEY)? }))
+            }
+            (MANAGER_COMMON_NAME, _) => {
+                let scope: CallScope = parse_metadata(request.metadata(), SCOPE_KEY)?.unwrap_or_default();
+                if let Some(role) = &scope.access.role
+                    && !scope.organization.is_some_and(|organization| role.belongs_to(organization))
+                {
+                    return Err(Status::invalid_argument("the external ID belongs to another organization"));
+                }
+                Ok(Caller::Manager(scope))
+            }
+            _ => Err(Status::unauthenticated("only cells and managers may call a cloud provider")),
         }
-        Ok(Caller { peer: base_mtls::peer(request)?, scope })
     }
 
-    fn is_dedicated(&self) -> bool {
-        self.peer.organization.starts_with(DEDICATED_PREFIX)
+    /// Admits only cells. These calls cost money, and only cells record them in a ledger.
+    fn cell(self) -> Result<CallingCell, Status> {
+        match self {
+            Caller::Cell(cell) => Ok(cell),
+            Caller::Manager(_) => Err(Status::unauthenticated("only cells may make this call")),
+        }
     }
+
+    /// Admits only managers, and returns the scope of the call.
+    fn manager(self) -> Result<CallScope, Status> {
+        match self {
+            Caller::Cell(_) => Err(Status::unauthenticated("only managers may make this call")),
+            Caller::Manager(scope) => Ok(scope),
+        }
+    }
+}
+
+fn parse_metadata<T: DeserializeOwned>(
+    metadata: &MetadataMap,
+    key: &'static str,
+) -> Result<Option<T>, Status> {
+    let Some(value) = metadata.get_bin(key) else { return Ok(None) };
+    let parsed = value.to_bytes().ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+    parsed.map(Some).ok_or_else(|| Status::invalid_argument(format!("the metadata {key} is malformed")))
 }
 
 struct ProviderService {
@@ -87,47 +112,44 @@ struct ProviderService {
 }
 
 impl ProviderService {
-    /// Returns the provider as `caller` may use it for `cluster`.
+    /// Returns the grant with which `cell` may act for `cluster`.
     ///
     /// # Errors
-    /// `UNAUTHENTICATED` for a dedicated cell without a grant for the cluster. The caller retries, because its grant
-    /// may still be on its way. `PERMISSION_DENIED` is reserved for the cloud's own credentials.
-    fn authorize(&self, caller: &Caller, cluster: ClusterId) -> Result<SharedCloud, Status> {
-        let cloud = || in_scope(&self.cloud, &caller.scope);
-        if !caller.is_dedicated() {
-            return Ok(cloud());
-        }
-
-        let grants = self.identity.grants.read();
-        let organization = caller.scope.organization;
-        let grant = caller.peer.id.and_then(|id| grants.get(&id));
-        match grant.filter(|grant| {
-            grant.cluster == cluster && organization.is_none_or(|claimed| claimed == grant.organization)
-        }) {
-            Some(grant) if grant.may_create_machines => Ok(cloud()),
-            Some(_) => Ok(Arc::new(WithoutNewMachines(cloud()))),
-            None => Err(Status::unauthenticated(format!(
-                "this dedicated cell has no grant for cluster {cluster}; a new grant takes a few seconds to arrive"
-            ))),
-        }
+    /// `UNAUTHENTICATED` if there is none. The cell retries, because its grant may still be on its way.
+    /// `PERMISSION_DENIED` is reserved for the cloud's own credentials.
+    fn grant(&self, cell: &CallingCell, cluster: ClusterId) -> Result<ClusterGrant, Status> {
+        let min_revision = cell.claim.map_or(0, |claim| claim.accounts_revision);
+        let grant = self.identity.grants.get(cluster);
+        let grant =
+            grant.filter(|grant| grant.cells.contains(&cell.id) && grant.accounts_revision >= min_revision);
+        grant.ok_or_else(|| {
+            Status::unauthenticated(format!(
+                "this cell has no grant for cluster {cluster}; a new grant takes a few seconds to arrive"
+            ))
+        })
     }
 
-    /// Returns the provider for a call about the whole account, which dedicated cells may not make.
-    fn authorize_account<T>(&self, request: &Request<T>) -> Result<SharedCloud, Status> {
-        let caller = Caller::of(request)?;
-        match caller.is_dedicated() {
-            true => Err(Status::unauthenticated("a dedicated cell may act only for its own cluster")),
-            false => Ok(in_scope(&self.cloud, &caller.scope)),
-        }
+    /// Returns the provider as the holder of `grant` may use it.
+    fn with_grant(&self, grant: &ClusterGrant) -> SharedCloud {
+        let cloud = in_scope(&self.cloud, &grant.scope);
+        let allowed = self.identity.machines_only_for.read();
+        let is_listed = allowed.as_ref().is_none_or(|names| names.contains(&grant.organization_name));
+        if is_listed && !grant.is_denied { cloud } else { Arc::new(WithoutNewMachines(cloud)) }
     }
 
-    /// Returns the provider for `Describe`. That needs no grant, but a scope selects an account, and so needs one.
-    fn describer(&self, caller: &Caller) -> Result<SharedCloud, Status> {
-        if !caller.is_dedicated() || caller.scope.organization.is_none() {
-            return Ok(in_scope(&self.cloud, &caller.scope));
+    fn for_cell(&self, cell: &CallingCell, cluster: ClusterId) -> Result<SharedCloud, Status> {
+        Ok(self.with_grant(&self.grant(cell, cluster)?))
+    }
+
+    fn for_manager(&self, caller: Caller) -> Result<SharedCloud, Status> {
+        Ok(in_scope(&self.cloud, &caller.manager()?))
+    }
+
+    fn for_either(&self, caller: Caller, cluster: ClusterId) -> Result<SharedCloud, Status> {
+        match caller {
+            Caller::Cell(cell) => self.for_cell(&cell, cluster),
+            manager @ Caller::Manager(_) => self.for_manager(manager),
         }
-        let cluster = caller.peer.id.and_then(|id| Some(self.identity.grants.read().get(&id)?.cluster));
-        cluster.map_or_else(|| Ok(self.cloud.clone()), |cluster| self.authorize(caller, cluster))
     }
 }
 
@@ -137,7 +159,14 @@ impl Provider for ProviderService {
         &self,
         request: Request<proto::DescribeRequest>,
     ) -> Result<Response<proto::DescribeResponse>, Status> {
-        let cloud = self.describer(&Caller::of(&request)?)?;
+        let cloud = match Caller::of(&request)? {
+            // The zones depend on the cluster's account.
+            Caller::Cell(cell) => match cell.claim {
+                Some(claim) => self.for_cell(&cell, claim.cluster)?,
+                None => self.cloud.clone(),
+            },
+            manager @ Caller::Manager(_) => self.for_manager(manager)?,
+        };
         Ok(Response::new(cloud.describe().await?.into()))
     }
 
@@ -145,9 +174,9 @@ impl Provider for ProviderService {
         &self,
         request: Request<proto::CreateMachineRequest>,
     ) -> Result<Response<proto::CreateMachineResponse>, Status> {
-        let caller = Caller::of(&request)?;
+        let cell = Caller::of(&request)?.cell()?;
         let spec: MachineSpec = request.into_inner().try_into()?;
-        let cloud = self.authorize(&caller, spec.cluster)?;
+        let cloud = self.for_cell(&cell, spec.cluster)?;
         let machine = cloud.create_machine(&spec).await?;
         Ok(Response::new(proto::CreateMachineResponse { machine: Some(machine.into()) }))
     }
@@ -156,9 +185,9 @@ impl Provider for ProviderService {
         &self,
         request: Request<proto::ListMachinesRequest>,
     ) -> Result<Response<proto::ListMachinesResponse>, Status> {
-        let caller = Caller::of(&request)?;
+        let cell = Caller::of(&request)?.cell()?;
         let cluster = convert::parse_cluster_id(&request.get_ref().cluster_id)?;
-        let cloud = self.authorize(&caller, cluster)?;
+        let cloud = self.for_cell(&cell, cluster)?;
         let machines = cloud.list_machines(cluster).await?.into_iter().map(Into::into).collect();
         Ok(Response::new(proto::ListMachinesResponse { machines }))
     }
@@ -167,10 +196,10 @@ impl Provider for ProviderService {
         &self,
         request: Request<proto::DeleteMachineRequest>,
     ) -> Result<Response<proto::DeleteMachineResponse>, Status> {
-        let caller = Caller::of(&request)?;
+        let cell = Caller::of(&request)?.cell()?;
         let request = request.into_inner();
         let cluster = convert::parse_cluster_id(&request.cluster_id)?;
-        let cloud = self.authorize(&caller, cluster)?;
+        let cloud = self.for_cell(&cell, cluster)?;
         cloud.delete_machine(cluster, &request.id).await?;
         Ok(Response::new(proto::DeleteMachineResponse {}))
     }
@@ -179,11 +208,22 @@ impl Provider for ProviderService {
         &self,
         request: Request<proto::EnsureLoadBalancerRequest>,
     ) -> Result<Response<proto::EnsureLoadBalancerResponse>, Status> {
-        let caller = Caller::of(&request)?;
+        let cell = Caller::of(&request)?.cell()?;
         let mut spec: LoadBalancerSpec = request.into_inner().try_into()?;
-        let cloud = self.authorize(&caller, spec.cluster)?;
+        let grant = self.grant(&cell, spec.cluster)?;
+        let cloud = self.with_grant(&grant);
+
+        // An existing load balancer keeps following its Service.
+        if grant.is_denied {
+            let existing = cloud.list_balancers(spec.cluster).await?;
+            if existing.iter().all(|balancer| balancer.client_token != spec.client_token) {
+                let reason = "the operator has not enabled its load balancers for this organization";
+                return Err(CloudError::Unsupported(reason.to_owned()).into());
+            }
+        }
+
         // A provider may trust the address of a target that names a machine, and reach other clusters' machines.
-        if caller.is_dedicated() && spec.targets.iter().any(|target| target.machine_id.is_some()) {
+        if spec.targets.iter().any(|target| target.machine_id.is_some()) {
             let machines = cloud.list_machines(spec.cluster).await?;
             let addresses: HashMap<_, _> =
                 machines.iter().map(|machine| (&machine.id, &machine.addresses)).collect();
@@ -192,6 +232,7 @@ impl Provider for ProviderService {
                 None => true,
             });
         }
+
         let balancer = cloud.ensure_balancer(&spec).await?;
         Ok(Response::new(proto::EnsureLoadBalancerResponse { load_balancer: Some(balancer.into()) }))
     }
@@ -200,9 +241,9 @@ impl Provider for ProviderService {
         &self,
         request: Request<proto::ListLoadBalancersRequest>,
     ) -> Result<Response<proto::ListLoadBalancersResponse>, Status> {
-        let caller = Caller::of(&request)?;
+        let cell = Caller::of(&request)?.cell()?;
         let cluster = convert::parse_cluster_id(&request.get_ref().cluster_id)?;
-        let cloud = self.authorize(&caller, cluster)?;
+        let cloud = self.for_cell(&cell, cluster)?;
         let load_balancers = cloud.list_balancers(cluster).await?.into_iter().map(Into::into).collect();
         Ok(Response::new(proto::ListLoadBalancersResponse { load_balancers }))
     }
@@ -211,10 +252,10 @@ impl Provider for ProviderService {
         &self,
         request: Request<proto::DeleteLoadBalancerRequest>,
     ) -> Result<Response<proto::DeleteLoadBalancerResponse>, Status> {
-        let caller = Caller::of(&request)?;
+        let cell = Caller::of(&request)?.cell()?;
         let request = request.into_inner();
         let cluster = convert::parse_cluster_id(&request.cluster_id)?;
-        let cloud = self.authorize(&caller, cluster)?;
+        let cloud = self.for_cell(&cell, cluster)?;
         cloud.delete_balancer(cluster, &request.id).await?;
         Ok(Response::new(proto::DeleteLoadBalancerResponse {}))
     }
@@ -223,10 +264,10 @@ impl Provider for ProviderService {
         &self,
         request: Request<proto::EnsureResourceRequest>,
     ) -> Result<Response<proto::EnsureResourceResponse>, Status> {
-        let caller = Caller::of(&request)?;
+        let cell = Caller::of(&request)?.cell()?;
         let mut spec: ResourceSpec = parse_json(&request.get_ref().json)?;
         spec.tags = convert::parse_tags(spec.tags)?;
-        let cloud = self.authorize(&caller, spec.cluster)?;
+        let cloud = self.for_cell(&cell, spec.cluster)?;
         let json = to_json(&cloud.ensure_resource(&spec).await?);
         Ok(Response::new(proto::EnsureResourceResponse { json }))
     }
@@ -239,7 +280,7 @@ impl Provider for ProviderService {
         let request = request.into_inner();
         let cluster = convert::parse_cluster_id(&request.cluster_id)?;
         let kind: ResourceKind = parse_json(&request.kind_json)?;
-        let cloud = self.authorize(&caller, cluster)?;
+        let cloud = self.for_either(caller, cluster)?;
         let json = to_json(&cloud.list_resources(cluster, kind).await?);
         Ok(Response::new(proto::ListResourcesResponse { json }))
     }
@@ -252,7 +293,7 @@ impl Provider for ProviderService {
         let request = request.into_inner();
         let cluster = convert::parse_cluster_id(&request.cluster_id)?;
         let kind: ResourceKind = parse_json(&request.kind_json)?;
-        let cloud = self.authorize(&caller, cluster)?;
+        let cloud = self.for_either(caller, cluster)?;
         cloud.delete_resource(cluster, kind, &request.id).await?;
         Ok(Response::new(proto::DeleteResourceResponse {}))
     }
@@ -261,7 +302,7 @@ impl Provider for ProviderService {
         &self,
         request: Request<proto::CheckAccountRequest>,
     ) -> Result<Response<proto::CheckAccountResponse>, Status> {
-        let cloud = self.authorize_account(&request)?;
+        let cloud = self.for_manager(Caller::of(&request)?)?;
         Ok(Response::new(proto::CheckAccountResponse { json: to_json(&cloud.check_account().await?) }))
     }
 
@@ -269,7 +310,7 @@ impl Provider for ProviderService {
         &self,
         request: Request<proto::ListInventoryRequest>,
     ) -> Result<Response<proto::ListInventoryResponse>, Status> {
-        let cloud = self.authorize_account(&request)?;
+        let cloud = self.for_manager(Caller::of(&request)?)?;
         Ok(Response::new(proto::ListInventoryResponse { json: to_json(&cloud.list_inventory().await?) }))
     }
 
@@ -277,9 +318,22 @@ impl Provider for ProviderService {
         &self,
         request: Request<proto::DeleteInventoryItemRequest>,
     ) -> Result<Response<proto::DeleteInventoryItemResponse>, Status> {
-        let cloud = self.authorize_account(&request)?;
+        let cloud = self.for_manager(Caller::of(&request)?)?;
         let item: InventoryItem = parse_json(&request.get_ref().json)?;
         cloud.delete_inventory_item(&item).await?;
         Ok(Response::new(proto::DeleteInventoryItemResponse {}))
+    }
+
+    async fn update_grants(
+        &self,
+        request: Request<proto::UpdateGrantsRequest>,
+    ) -> Result<Response<proto::UpdateGrantsResponse>, Status> {
+        Caller::of(&request)?.manager()?;
+        let json = request.into_inner().json;
+        let grants = &self.identity.grants;
+        if !json.is_empty() {
+            grants.replace(parse_json(&json)?).await;
+        }
+        Ok(Response::new(proto::UpdateGrantsResponse { json: to_json(&grants.digests()) }))
     }
 }

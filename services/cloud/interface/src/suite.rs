@@ -25,6 +25,8 @@ pub struct SuiteHarness {
     pub timeout: Duration,
     /// Valid load balancer targets for this provider.
     pub targets: Vec<LoadBalancerTarget>,
+    /// Returns the ID of a cluster that has no resources, and for which `cloud` may act.
+    pub new_cluster: Box<dyn Fn() -> ClusterId + Send + Sync>,
 }
 
 impl SuiteHarness {
@@ -34,6 +36,7 @@ impl SuiteHarness {
             join: JoinParameters::default(),
             timeout: Duration::from_secs(10),
             targets: Vec::new(),
+            new_cluster: Box::new(ClusterId::generate),
         }
     }
 
@@ -127,8 +130,8 @@ pub fn machines(harness: &SuiteHarness) -> LocalBoxFuture<'_, ()> {
     Box::pin(async move {
         describes_itself(harness).await;
         let cloud = &harness.cloud;
-        let cluster_a = ClusterId::generate();
-        let cluster_b = ClusterId::generate();
+        let cluster_a = (harness.new_cluster)();
+        let cluster_b = (harness.new_cluster)();
         assert_eq!(cloud.list_machines(cluster_a).await.expect("list"), [], "a fresh cluster has none");
 
         // Repeated and concurrent calls with the same token create one machine.
@@ -213,8 +216,8 @@ pub fn machines(harness: &SuiteHarness) -> LocalBoxFuture<'_, ()> {
 pub fn balancers(harness: &SuiteHarness) -> LocalBoxFuture<'_, ()> {
     Box::pin(async move {
         let cloud = &harness.cloud;
-        let cluster_a = ClusterId::generate();
-        let cluster_b = ClusterId::generate();
+        let cluster_a = (harness.new_cluster)();
+        let cluster_b = (harness.new_cluster)();
         assert_eq!(cloud.list_balancers(cluster_a).await.expect("list"), [], "a fresh cluster has none");
 
         let token = unique_token();
@@ -313,8 +316,8 @@ pub fn networks(harness: &SuiteHarness) -> LocalBoxFuture<'_, ()> {
             let networks = cloud.list_resources(cluster, ResourceKind::Network).await.expect("list");
             networks.into_iter().map(|network| network.id).collect()
         };
-        let cluster_a = ClusterId::generate();
-        let cluster_b = ClusterId::generate();
+        let cluster_a = (harness.new_cluster)();
+        let cluster_b = (harness.new_cluster)();
         let ensure = async |cluster: ClusterId| match cloud.ensure_resource(&request(cluster)).await {
             Ok(network) if network.state == ResourceState::Ready => Ok(network.id),
             other => Err(format!("{other:?}")),
@@ -363,7 +366,7 @@ pub fn placement(harness: &SuiteHarness) -> LocalBoxFuture<'_, ()> {
         let cloud = &harness.cloud;
         let description = cloud.describe().await.expect("describe");
         assert!(description.zones.len() >= 2 && description.capabilities.spot, "{description:?}");
-        let cluster = ClusterId::generate();
+        let cluster = (harness.new_cluster)();
         for (zone, spot) in description.zones.iter().zip([false, true]) {
             let mut spec = harness.machine(cluster, &unique_token(), "suite-zone");
             spec.options = MachineOptions { zone: zone.clone(), spot, ..MachineOptions::default() };

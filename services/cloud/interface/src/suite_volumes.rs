@@ -18,8 +18,8 @@ pub fn volumes(harness: &SuiteHarness) -> BoxFuture<'_, ()> {
     Box::pin(async move {
         let cloud = &harness.cloud;
         assert!(cloud.describe().await.expect("describe").capabilities.volumes);
-        let cluster = ClusterId::generate();
-        let other = ClusterId::generate();
+        let cluster = (harness.new_cluster)();
+        let other = (harness.new_cluster)();
         let machine = harness.machine(cluster, "suite-machine", "suite-disk");
         let machine = cloud.create_machine(&machine).await.expect("create a machine");
         let deadline = Instant::now() + harness.timeout;

@@ -1,24 +1,28 @@
-//! Runs the conformance suite against the fake provider, directly and over gRPC.
+//! Runs the conformance suite against the fake provider, directly and over gRPC, and tests the server's grants.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use base_ids::{ClusterId, FleetMemberId};
+use base_ids::{ClusterId, FleetMemberId, OrgId};
 use base_mtls::{TlsIdentity, member_dns_name};
 use base_net::pki::{Ca, CertificateAndKey, CertificateProfile, YEAR};
 use base_net::tasks::TaskGroup;
 use cloud_interface::fake::{FakeProvider, ProviderCall};
 use cloud_interface::suite::{self, SuiteHarness};
 use cloud_interface::{
-    CellGrants, CloudError, CloudProvider, ClusterGrant, DEDICATED_PREFIX, LoadBalancerTarget,
-    ProviderIdentity, RemoteProvider, ServerIdentity, TLS_NAME, serve, watch_identity_file,
+    AssumedRole, CallScope, CloudAccess, CloudError, CloudProvider, ClusterClaim, ClusterGrant,
+    DesiredResource, GrantPartition, InventoryItem, LoadBalancerTarget, ProviderIdentity, RemoteProvider,
+    ResourceKind, ResourceSpec, ServerIdentity, SharedCloud, TLS_NAME, VolumeSpec, in_scope, partition_of,
+    serve, watch_identity_file,
 };
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
-fn issue(ca: &Ca, name: &str) -> CertificateAndKey {
+fn issue(ca: &Ca, name: &str, id: FleetMemberId) -> CertificateAndKey {
     ca.issue(&CertificateProfile {
         common_name: name.to_owned(),
-        dns_names: vec![name.to_owned()],
+        dns_names: vec![name.to_owned(), member_dns_name(name, id)],
         server: true,
         client: true,
         lifetime: YEAR,
@@ -28,28 +32,85 @@ fn issue(ca: &Ca, name: &str) -> CertificateAndKey {
 }
 
 fn identity(ca: &Ca, name: &str) -> TlsIdentity {
-    TlsIdentity::new(ca.cert_pem(), &issue(ca, name)).unwrap()
+    TlsIdentity::new(ca.cert_pem(), &issue(ca, name, FleetMemberId::generate())).unwrap()
 }
 
-fn dedicated_identity(ca: &Ca, id: FleetMemberId) -> TlsIdentity {
-    let profile = CertificateProfile {
-        common_name: "cell".to_owned(),
-        organizations: vec![format!("{DEDICATED_PREFIX}own/a")],
-        dns_names: vec![member_dns_name("cell", id)],
-        client: true,
-        lifetime: YEAR,
-        ..CertificateProfile::default()
-    };
-    TlsIdentity::new(ca.cert_pem(), &ca.issue(&profile).unwrap()).unwrap()
+/// Returns the scope of a new organization that has its own account.
+fn own_account() -> CallScope {
+    let organization = OrgId::generate();
+    let role =
+        AssumedRole { role_arn: format!("arn:{organization}"), external_id: format!("{organization}-x") };
+    let access = CloudAccess { role: Some(role), subnet_ids: Vec::new() };
+    CallScope { fleet: None, organization: Some(organization), access }
 }
 
-async fn serve_over_grpc(fake: &FakeProvider, tasks: &TaskGroup) -> (Ca, SocketAddr, RemoteProvider) {
-    let ca = Ca::generate("fleet").unwrap();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    serve(listener, &ServerIdentity::new(identity(&ca, TLS_NAME), CellGrants::new()), fake.shared(), tasks);
-    let remote = RemoteProvider::new(address, TLS_NAME, &identity(&ca, "cell")).unwrap();
-    (ca, address, remote)
+fn grant_for(cell: FleetMemberId) -> ClusterGrant {
+    ClusterGrant {
+        cells: vec![FleetMemberId::generate(), cell],
+        organization_name: "red".parse().unwrap(),
+        scope: own_account(),
+        accounts_revision: 1,
+        is_denied: false,
+    }
+}
+
+/// A provider that serves over gRPC, and the clients of a shared cell and of a manager.
+struct ServedProvider {
+    fake: FakeProvider,
+    address: SocketAddr,
+    cell_id: FleetMemberId,
+    cell: RemoteProvider,
+    manager: RemoteProvider,
+}
+
+impl ServedProvider {
+    async fn start(
+        ca: &Ca,
+        server: &ServerIdentity,
+        cell_id: FleetMemberId,
+        tasks: &TaskGroup,
+    ) -> ServedProvider {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let fake = FakeProvider::with_all_features();
+        serve(listener, server, fake.shared(), tasks);
+
+        let cell = TlsIdentity::new(ca.cert_pem(), &issue(ca, "cell", cell_id)).unwrap();
+        let cell = RemoteProvider::new(address, TLS_NAME, &cell).unwrap();
+        let manager = RemoteProvider::new(address, TLS_NAME, &identity(ca, "manager")).unwrap();
+        ServedProvider { fake, address, cell_id, cell, manager }
+    }
+
+    /// Starts a provider that admits only the machines of the organization `red`.
+    async fn new(tasks: &TaskGroup) -> (Ca, ServedProvider) {
+        base_net::tls::install_crypto_provider();
+        let ca = Ca::generate("fleet").unwrap();
+        let server = ServerIdentity::new(identity(&ca, TLS_NAME), Some(vec!["red".parse().unwrap()]));
+        let served = ServedProvider::start(&ca, &server, FleetMemberId::generate(), tasks).await;
+        (ca, served)
+    }
+
+    /// Makes `grant` the only one in the cluster's partition.
+    async fn set_grant(&self, cluster: ClusterId, grant: Option<ClusterGrant>) {
+        self.manager.update_grants(Some(&partition(cluster, grant))).await.unwrap();
+    }
+
+    /// Returns a harness whose clusters the cell hosts.
+    async fn harness(&self) -> SuiteHarness {
+        let clusters: BTreeMap<u8, ClusterId> =
+            (0..16).map(|_| ClusterId::generate()).map(|id| (partition_of(id), id)).collect();
+        for cluster in clusters.values() {
+            self.set_grant(*cluster, Some(grant_for(self.cell_id))).await;
+        }
+        let clusters = Mutex::new(clusters);
+        let new_cluster = Box::new(move || clusters.lock().pop_first().unwrap().1);
+        SuiteHarness { new_cluster, ..SuiteHarness::new(Arc::new(self.cell.clone())) }
+    }
+}
+
+fn partition(cluster: ClusterId, grant: Option<ClusterGrant>) -> GrantPartition {
+    let grants = grant.map(|grant| (cluster, grant)).into_iter().collect();
+    GrantPartition { index: partition_of(cluster), digest: "digest".to_owned(), grants }
 }
 
 #[tokio::test]
@@ -68,23 +129,22 @@ async fn fake_passes_the_suites_of_networks_and_placement() {
 
 #[tokio::test]
 async fn fake_passes_conformance_suite_over_grpc() {
-    base_net::tls::install_crypto_provider();
-    let fake = FakeProvider::new();
     let tasks = TaskGroup::new();
-    let (_, _, remote) = serve_over_grpc(&fake, &tasks).await;
-    let harness = SuiteHarness::new(Arc::new(remote));
+    let (_, served) = ServedProvider::new(&tasks).await;
+    let harness = served.harness().await;
     suite::machines(&harness).await;
     suite::balancers(&harness).await;
-    assert!(fake.count(ProviderCall::CreateMachine) > 3);
+    assert!(served.fake.count(ProviderCall::CreateMachine) > 3);
     tasks.stop(std::time::Duration::from_secs(5)).await;
 }
 
 #[tokio::test]
 async fn rejects_untrusted_callers_and_reports_unavailable_provider() {
-    base_net::tls::install_crypto_provider();
-    let fake = FakeProvider::new();
     let tasks = TaskGroup::new();
-    let (ca, address, remote) = serve_over_grpc(&fake, &tasks).await;
+    let (ca, served) = ServedProvider::new(&tasks).await;
+    let cluster = ClusterId::generate();
+    served.set_grant(cluster, Some(grant_for(served.cell_id))).await;
+    let ServedProvider { fake, address, cell: remote, .. } = served;
     remote.describe().await.unwrap();
 
     let foreign = Ca::generate("fleet").unwrap();
@@ -104,7 +164,7 @@ async fn rejects_untrusted_callers_and_reports_unavailable_provider() {
     assert_eq!(fake.count(ProviderCall::Describe), 1);
 
     fake.fail(ProviderCall::ListMachines, CloudError::Exhausted("enough".to_owned()));
-    let error = remote.list_machines(ClusterId::generate()).await.unwrap_err();
+    let error = remote.list_machines(cluster).await.unwrap_err();
     assert_eq!(error, CloudError::Exhausted("enough".to_owned()));
 
     tasks.stop(std::time::Duration::from_secs(5)).await;
@@ -112,76 +172,131 @@ async fn rejects_untrusted_callers_and_reports_unavailable_provider() {
     assert!(matches!(error, CloudError::Unavailable(_)), "{error}");
 }
 
-#[tokio::test]
-async fn a_dedicated_cell_may_act_only_for_its_cluster() {
-    base_net::tls::install_crypto_provider();
-    let ca = Ca::generate("fleet").unwrap();
-    let tasks = TaskGroup::new();
-    let cell = FleetMemberId::generate();
-    let own = ClusterId::generate();
-    let foreign = ClusterId::generate();
-
-    let grant = |holder: FleetMemberId, may_create_machines: bool| {
-        CellGrants::from([(
-            holder,
-            ClusterGrant { cluster: own, may_create_machines, organization: base_ids::OrgId::generate() },
-        )])
+/// Makes every call of the protocol about `cluster`, in the order of `cloud.proto`. Returns one letter for each: `y`
+/// if it succeeded, `n` if it lacked a grant, `m` if it needs a manager, and `d` if new resources are not enabled.
+async fn try_every_call(cell: &RemoteProvider, cloud: SharedCloud, cluster: ClusterId) -> String {
+    let harness = SuiteHarness::new(cloud.clone());
+    let volume = ResourceSpec {
+        cluster,
+        client_token: "three".parse().unwrap(),
+        id: None,
+        name: String::new(),
+        tags: BTreeMap::new(),
+        desired: DesiredResource::Volume(VolumeSpec::default()),
+    };
+    let item = InventoryItem {
+        kind: "volume".to_owned(),
+        id: "unknown".to_owned(),
+        cluster: Some(cluster),
+        organization: None,
+        retained: false,
+        created_at: None,
     };
 
-    // One letter for each call: `y` succeeded, `n` refused for lack of a grant, `m` machines are not enabled.
-    for (case, grants, cluster, expected) in [
-        ("its cluster", grant(cell, true), own, "yyyyyy"),
-        ("without machines", grant(cell, false), own, "myyyyy"),
-        ("another cluster", grant(cell, true), foreign, "nnnnnn"),
-        ("the grant of another cell", grant(FleetMemberId::generate(), true), own, "nnnnnn"),
-        ("a fleet without grants", CellGrants::new(), own, "nnnnnn"),
+    let outcomes = [
+        cloud.describe().await.map(drop),
+        cloud.create_machine(&harness.machine(cluster, "one", "one")).await.map(drop),
+        cloud.list_machines(cluster).await.map(drop),
+        cloud.delete_machine(cluster, "unknown").await,
+        cloud.ensure_balancer(&harness.balancer(cluster, "two")).await.map(drop),
+        cloud.list_balancers(cluster).await.map(drop),
+        cloud.delete_balancer(cluster, "unknown").await,
+        cloud.ensure_resource(&volume).await.map(drop),
+        cloud.list_resources(cluster, ResourceKind::Volume).await.map(drop),
+        cloud.delete_resource(cluster, ResourceKind::Volume, "unknown").await,
+        cloud.check_account().await.map(drop),
+        cloud.list_inventory().await.map(drop),
+        cloud.delete_inventory_item(&item).await,
+        cell.update_grants(Some(&partition(cluster, None))).await.map(drop),
+    ];
+    let protocol = include_str!("../../../../proto/cloud/v1/cloud.proto");
+    assert_eq!(outcomes.len(), protocol.matches("\n  rpc ").count(), "a call is missing here");
+
+    let letter = |outcome: Result<(), CloudError>| match outcome {
+        Ok(()) => 'y',
+        Err(CloudError::Unavailable(message)) if message.contains("has no grant") => 'n',
+        Err(CloudError::Unavailable(message)) if message.contains("only managers") => 'm',
+        Err(CloudError::Unsupported(_)) => 'd',
+        Err(error) => panic!("{error}"),
+    };
+    outcomes.into_iter().map(letter).collect()
+}
+
+#[tokio::test]
+async fn a_shared_cell_may_act_only_for_the_clusters_that_it_hosts() {
+    let tasks = TaskGroup::new();
+    let (_, served) = ServedProvider::new(&tasks).await;
+    let hosted = || grant_for(served.cell_id);
+    let blue = "blue".parse().unwrap();
+
+    for (case, grant, expected) in [
+        ("its cluster", Some(hosted()), "yyyyyyyyyymmmm"),
+        ("a cluster of other cells", Some(grant_for(FleetMemberId::generate())), "nnnnnnnnnnmmmm"),
+        ("a cluster that has left the fleet", None, "nnnnnnnnnnmmmm"),
+        (
+            "a grant with an older account",
+            Some(ClusterGrant { accounts_revision: 0, ..hosted() }),
+            "nnnnnnnnnnmmmm",
+        ),
+        (
+            "a grant with a newer account",
+            Some(ClusterGrant { accounts_revision: 2, ..hosted() }),
+            "yyyyyyyyyymmmm",
+        ),
+        ("a denied provider", Some(ClusterGrant { is_denied: true, ..hosted() }), "ydyydyydyymmmm"),
+        (
+            "an unlisted organization",
+            Some(ClusterGrant { organization_name: blue, ..hosted() }),
+            "ydyyyyydyymmmm",
+        ),
     ] {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let remote =
-            RemoteProvider::new(listener.local_addr().unwrap(), TLS_NAME, &dedicated_identity(&ca, cell))
-                .unwrap();
-        let harness = SuiteHarness::new(FakeProvider::new().shared());
-        serve(listener, &ServerIdentity::new(identity(&ca, TLS_NAME), grants), harness.cloud.clone(), &tasks);
+        let cluster = ClusterId::generate();
+        served.set_grant(cluster, Some(hosted())).await;
+        served.set_grant(cluster, grant).await;
 
-        remote.describe().await.unwrap();
-        let outcomes = [
-            remote.create_machine(&harness.machine(cluster, "one", "one")).await.map(drop),
-            remote.list_machines(cluster).await.map(drop),
-            remote.delete_machine(cluster, "unknown").await,
-            remote.ensure_balancer(&harness.balancer(cluster, "two")).await.map(drop),
-            remote.list_balancers(cluster).await.map(drop),
-            remote.delete_balancer(cluster, "unknown").await,
-        ];
-
-        let letter = |outcome: Result<(), CloudError>| match outcome {
-            Ok(()) => 'y',
-            Err(CloudError::Unavailable(message)) if message.contains("has no grant") => 'n',
-            Err(CloudError::Unsupported(_)) => 'm',
-            Err(error) => panic!("{case}: {error}"),
-        };
-        assert_eq!(outcomes.into_iter().map(letter).collect::<String>(), expected, "{case}");
+        let calls_before = served.fake.calls().len();
+        let cloud = Arc::new(served.cell.for_cluster(ClusterClaim { cluster, accounts_revision: 1 }));
+        assert_eq!(try_every_call(&served.cell, cloud, cluster).await, expected, "{case}");
+        assert_eq!(served.fake.calls().len() > calls_before, expected.contains('y'), "{case}");
     }
 }
 
 #[tokio::test]
-async fn a_dedicated_cell_cannot_target_the_machines_of_another_cluster() {
-    base_net::tls::install_crypto_provider();
-    let ca = Ca::generate("fleet").unwrap();
-    let fake = FakeProvider::new();
+async fn a_cell_cannot_choose_the_account_or_borrow_another_grant() {
     let tasks = TaskGroup::new();
-    let cell = FleetMemberId::generate();
-    let cluster = ClusterId::generate();
-    let harness = SuiteHarness::new(fake.shared());
+    let (_, served) = ServedProvider::new(&tasks).await;
+    let own = ClusterId::generate();
+    let own_grant = grant_for(served.cell_id);
+    let foreign =
+        std::iter::repeat_with(ClusterId::generate).find(|id| partition_of(*id) != partition_of(own));
+    let foreign = foreign.unwrap();
+    let foreign_grant = grant_for(FleetMemberId::generate());
+    served.set_grant(own, Some(own_grant.clone())).await;
+    served.set_grant(foreign, Some(foreign_grant.clone())).await;
 
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let remote =
-        RemoteProvider::new(listener.local_addr().unwrap(), TLS_NAME, &dedicated_identity(&ca, cell))
-            .unwrap();
-    let grants = CellGrants::from([(
-        cell,
-        ClusterGrant { cluster, may_create_machines: true, organization: base_ids::OrgId::generate() },
-    )]);
-    serve(listener, &ServerIdentity::new(identity(&ca, TLS_NAME), grants), fake.shared(), &tasks);
+    let cell: SharedCloud = Arc::new(served.cell.clone());
+    let claiming =
+        |cluster| Arc::new(served.cell.for_cluster(ClusterClaim { cluster, accounts_revision: 0 }));
+    let disguises: [SharedCloud; 3] =
+        [in_scope(&cell, &foreign_grant.scope), in_scope(&cell, &CallScope::default()), claiming(own)];
+    for cloud in disguises {
+        assert_eq!(try_every_call(&served.cell, cloud.clone(), foreign).await, "ynnnnnnnnnmmmm");
+        assert_ne!(served.fake.last_scope(), foreign_grant.scope);
+        assert_eq!(try_every_call(&served.cell, cloud, own).await, "yyyyyyyyyymmmm");
+        assert_eq!(served.fake.last_scope(), own_grant.scope);
+    }
+
+    assert_eq!(try_every_call(&served.cell, claiming(foreign), own).await, "nyyyyyyyyymmmm");
+    assert_eq!(served.fake.last_scope(), own_grant.scope);
+}
+
+#[tokio::test]
+async fn a_cell_cannot_target_the_machines_of_another_cluster() {
+    let tasks = TaskGroup::new();
+    let (_, served) = ServedProvider::new(&tasks).await;
+    let harness = served.harness().await;
+    let cluster = (harness.new_cluster)();
+    let ServedProvider { fake, cell: remote, .. } = served;
 
     let own = fake.create_machine(&harness.machine(cluster, "one", "one")).await.unwrap();
     let foreign = fake.create_machine(&harness.machine(ClusterId::generate(), "two", "two")).await.unwrap();
@@ -198,6 +313,20 @@ async fn a_dedicated_cell_cannot_target_the_machines_of_another_cluster() {
     assert_eq!(fake.balancers()[0].0.targets, targets[..1].to_vec());
 }
 
+fn write_identity(path: &std::path::Path, ca: &Ca) {
+    let CertificateAndKey { cert_pem, key_pem } = issue(ca, TLS_NAME, FleetMemberId::generate());
+    let file = ProviderIdentity {
+        name: "fake".to_owned(),
+        address: ([127, 0, 0, 1], 0).into(),
+        ca_pem: ca.cert_pem().to_owned(),
+        cert_pem,
+        key_pem,
+        removed_members: [].into(),
+        machines_only_for: None,
+    };
+    std::fs::write(path, serde_json::to_vec(&file).unwrap()).unwrap();
+}
+
 #[tokio::test]
 async fn provider_follows_its_identity_file() {
     let dir = tempfile::tempdir().unwrap();
@@ -205,50 +334,68 @@ async fn provider_follows_its_identity_file() {
     let path = dir.path().join("identity.json");
     assert!(watch_identity_file(&path, &tasks).unwrap_err().to_string().contains("provider join"));
 
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    let write = |ca: &Ca, grants: CellGrants| {
-        let CertificateAndKey { cert_pem, key_pem } = issue(ca, TLS_NAME);
-        let name = "fake".to_owned();
-        let ca_pem = ca.cert_pem().to_owned();
-        let file =
-            ProviderIdentity { name, address, ca_pem, cert_pem, key_pem, removed_members: [].into(), grants };
-        std::fs::write(&path, serde_json::to_vec(&file).unwrap()).unwrap();
-    };
-
     let old = Ca::generate("old").unwrap();
     let new = Ca::generate("new").unwrap();
-    write(&old, CellGrants::new());
-    let (file, served_identity) = watch_identity_file(&path, &tasks).unwrap();
+    write_identity(&path, &old);
+    let (file, server) = watch_identity_file(&path, &tasks).unwrap();
     assert!(!format!("{file:?}").contains("PRIVATE KEY"));
-    serve(listener, &served_identity, FakeProvider::new().shared(), &tasks);
+    let served = ServedProvider::start(&old, &server, FleetMemberId::generate(), &tasks).await;
+    served.cell.describe().await.unwrap();
 
-    let [old_cell, new_cell] =
-        [&old, &new].map(|ca| RemoteProvider::new(address, TLS_NAME, &identity(ca, "cell")).unwrap());
-    old_cell.describe().await.unwrap();
-
-    write(&new, CellGrants::new());
+    write_identity(&path, &new);
+    let new_cell = RemoteProvider::new(served.address, TLS_NAME, &identity(&new, "cell")).unwrap();
     let accepted = async {
         while new_cell.describe().await.is_err() {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
     };
     tokio::time::timeout(std::time::Duration::from_secs(30), accepted).await.expect("the file is reloaded");
-    old_cell.describe().await.unwrap_err();
+    served.cell.describe().await.unwrap_err();
+}
 
-    let dedicated =
-        RemoteProvider::new(address, TLS_NAME, &dedicated_identity(&new, FleetMemberId::generate()));
-    let error = dedicated.unwrap().list_machines(ClusterId::generate()).await.unwrap_err();
-    assert!(error.to_string().contains("has no grant"), "{error}");
+#[tokio::test]
+async fn grants_survive_a_restart_without_a_manager() {
+    let dir = tempfile::tempdir().unwrap();
+    let tasks = TaskGroup::new();
+    let path = dir.path().join("identity.json");
+    let ca = Ca::generate("fleet").unwrap();
+    write_identity(&path, &ca);
+    let cell = FleetMemberId::generate();
+    let start = async || {
+        let (_, server) = watch_identity_file(&path, &tasks).unwrap();
+        ServedProvider::start(&ca, &server, cell, &tasks).await
+    };
+    let cluster = ClusterId::generate();
+    let digest = async |served: &ServedProvider| {
+        served.manager.update_grants(None).await.unwrap().remove(&partition_of(cluster))
+    };
+
+    // A grant that cannot be stored takes effect, but its digest makes the manager send it again.
+    let directory = dir.path().join("grants");
+    let first = start().await;
+    std::fs::write(&directory, "not a directory").unwrap();
+    first.set_grant(cluster, Some(grant_for(cell))).await;
+    first.cell.list_machines(cluster).await.unwrap();
+    assert_eq!(digest(&first).await.as_deref(), Some("unsaved"));
+
+    std::fs::remove_file(&directory).unwrap();
+    first.set_grant(cluster, Some(grant_for(cell))).await;
+    let second = start().await;
+    second.cell.list_machines(cluster).await.unwrap();
+    assert_eq!(digest(&second).await.as_deref(), Some("digest"));
+
+    second.set_grant(cluster, None).await;
+    start().await.cell.list_machines(cluster).await.unwrap_err();
+
+    std::fs::write(directory.join(format!("{:02x}.json", partition_of(cluster))), "damaged").unwrap();
+    assert_eq!(digest(&start().await).await, None);
 }
 
 #[tokio::test]
 async fn fake_passes_volume_suite_over_grpc() {
-    base_net::tls::install_crypto_provider();
-    let fake = FakeProvider::with_all_features();
     let tasks = TaskGroup::new();
-    let (_, _, remote) = serve_over_grpc(&fake, &tasks).await;
-    suite::volumes(&SuiteHarness::new(Arc::new(remote))).await;
-    assert!(fake.resources().is_empty());
+    let (_, served) = ServedProvider::new(&tasks).await;
+    suite::volumes(&served.harness().await).await;
+    assert!(served.fake.resources().is_empty());
     tasks.stop(std::time::Duration::from_secs(5)).await;
 }

@@ -6,26 +6,17 @@ use std::fmt;
 use base_ids::{FleetId, OrgId};
 use serde::{Deserialize, Serialize};
 
-/// The manager's decisions about a cluster's use of cloud providers.
+/// The manager's decisions about a cluster's use of cloud providers. They name no role, because only providers need
+/// one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CloudDirectives {
-    pub fleet: Option<FleetId>,
-    pub organization: Option<OrgId>,
-    /// The organization's own account or subnets, by provider name.
-    pub accounts: BTreeMap<String, CloudAccess>,
-    /// The providers at which the organization may create nothing. It can still delete what it has.
-    pub denied_providers: BTreeSet<String>,
+    /// The providers at which the organization has its own account. Its resources there are not metered.
+    pub own_accounts: BTreeSet<String>,
+    /// Increases with each change of the organization's accounts.
+    pub accounts_revision: u64,
     /// Empty unless the cluster has an autoscaled pool.
     pub machine_prices: MachinePrices,
-}
-
-impl CloudDirectives {
-    /// Returns the scope of the cluster's calls to `provider`.
-    pub fn scope_for(&self, provider: &str) -> CallScope {
-        let access = self.accounts.get(provider).cloned().unwrap_or_default();
-        CallScope { fleet: self.fleet, organization: self.organization, access }
-    }
 }
 
 /// Hourly prices by machine type, in millionths of the fleet's currency. A type may have no price.
@@ -37,13 +28,12 @@ pub struct MachinePrices {
 }
 
 /// Identifies the owner on whose behalf a provider is called. The default names no owner, and selects
-/// the operator's account and the subnets in the provider's configuration.
+/// the operator's account and the subnets in the provider's configuration. A scope always comes from a manager.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CallScope {
     /// Every created resource is tagged with it.
     pub fleet: Option<FleetId>,
-    /// The provider's server has verified this field. A dedicated cell can forge the others.
     pub organization: Option<OrgId>,
     pub access: CloudAccess,
 }

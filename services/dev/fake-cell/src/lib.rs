@@ -76,6 +76,8 @@ struct FakeState {
     stuck_organizations: Mutex<HashSet<String>>,
     frozen: watch::Sender<bool>,
     accepts_moves: AtomicBool,
+    /// The response to `DrainCluster`, for any cluster.
+    drain_response: Mutex<Option<fleet_rpc::DrainClusterResponse>>,
     /// The response to `InspectReplica`, for any cluster.
     inspection: Mutex<fleet_rpc::InspectReplicaResponse>,
     disk_stalled: AtomicBool,
@@ -111,6 +113,7 @@ impl FakeCell {
             stuck_organizations: Mutex::default(),
             frozen: watch::Sender::new(false),
             accepts_moves: AtomicBool::new(false),
+            drain_response: Mutex::default(),
             inspection: Mutex::default(),
             disk_stalled: AtomicBool::new(false),
             cut_off_manager: Mutex::default(),
@@ -153,6 +156,10 @@ impl FakeCell {
             usage_json: String::new(),
         };
         self.state.replicas.lock().insert(cluster.to_string(), replica);
+    }
+
+    pub fn remove_replica(&self, cluster: ClusterId) {
+        self.state.replicas.lock().remove(&cluster.to_string());
     }
 
     /// Returns the newest assignment of a cluster.
@@ -228,6 +235,11 @@ impl FakeCell {
     /// Fixes the response to a method of any service, such as `DrainCluster`. The calls then have no effect.
     pub fn set_response(&self, method: &'static str, response: FakeResponse) {
         self.state.responses.lock().insert(method, response);
+    }
+
+    /// Fixes the response to `DrainCluster`, for any cluster. It takes precedence over [`FakeCell::set_response`].
+    pub fn set_drain_response(&self, response: fleet_rpc::DrainClusterResponse) {
+        *self.state.drain_response.lock() = Some(response);
     }
 
     /// Fixes the JSON of the response to the query `name`, for any cluster.
@@ -377,6 +389,11 @@ async fn handle(
     }
 
     let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
+    let drain_response = state.drain_response.lock().clone().filter(|_| method == "DrainCluster");
+    if let Some(response) = drain_response {
+        return Ok(unary(request, |(): ()| std::future::ready(response.clone())).await);
+    }
+
     let fixed_response = state.responses.lock().get(method.as_str()).copied();
     match fixed_response {
         Some(FakeResponse::Empty) => return Ok(unary(request, |(): ()| std::future::ready(())).await),

@@ -62,10 +62,19 @@ async fn every_provider_method_and_every_caller() {
     let provider = cloud_interface::ServerIdentity::new(provider, Default::default());
     cloud_interface::serve(listener, &provider, FakeProvider::new().shared(), &tasks);
     let matrix = grpc::fleet_matrix(&server, &ca, removed, &[], "tests/authorization/provider.txt").await;
-    for caller in ["manager", "gateway", "provider"] {
+    for caller in ["gateway", "provider"] {
         matrix.assert_admits_only(caller, |_| false);
     }
-    assert_eq!(matrix.admitted("cell").len(), grpc::methods("cloud/v1").len());
+    let is_for_managers =
+        |route: &str| ["Account", "Inventory", "Grants"].iter().any(|word| route.contains(word));
+    let is_for_both = |route: &str| {
+        ["/Describe", "/ListResources", "/DeleteResource"].iter().any(|end| route.ends_with(end))
+    };
+    matrix.assert_admits_only("manager", |route| is_for_managers(route) || is_for_both(route));
+    for caller in ["cell", "dedicated"] {
+        matrix.assert_admits_only(caller, |route| !is_for_managers(route));
+    }
+    assert_eq!(matrix.admitted("cell").len(), grpc::methods("cloud/v1").len() - 4);
 }
 
 /// A cluster, and a manager's connection to its cell.

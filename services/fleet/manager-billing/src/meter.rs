@@ -170,7 +170,13 @@ impl UsageMeter {
                 }
             }
 
-            if !levels.is_empty() || is_live == open.is_empty() {
+            // The volumes of a deleted cluster stay metered, and its drains record their size.
+            let is_open = |resource: &str| open.iter().any(|interval| interval.resource == resource);
+            let may_be_outdated = match is_live {
+                true => !is_open("control_plane"),
+                false => is_open("control_plane") || is_open("downtime"),
+            };
+            if !levels.is_empty() || may_be_outdated {
                 changes.entry(row.organization_id).or_default().push((cluster.id, levels));
             }
         }

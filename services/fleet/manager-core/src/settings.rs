@@ -28,9 +28,7 @@ pub struct SettingsCache {
 
 struct LoadedSettings {
     settings: Arc<FleetSettings>,
-    for_providers: Arc<SettingsUpdate>,
-    /// Lacks `dedicated_cells`, because a dedicated cell must not learn about other clusters.
-    for_others: Arc<SettingsUpdate>,
+    update: Arc<SettingsUpdate>,
 }
 
 impl SettingsCache {
@@ -42,10 +40,9 @@ impl SettingsCache {
         self.current.read().settings.clone()
     }
 
-    /// Returns the settings in the form that members with `role` receive.
-    pub fn update(&self, role: FleetRole) -> Arc<SettingsUpdate> {
-        let current = self.current.read();
-        if role == FleetRole::Provider { current.for_providers.clone() } else { current.for_others.clone() }
+    /// Returns the settings in the form that members receive.
+    pub fn update(&self) -> Arc<SettingsUpdate> {
+        self.current.read().update.clone()
     }
 }
 
@@ -78,10 +75,8 @@ async fn read(db: &ManagerDb, key: &FleetKey) -> Result<LoadedSettings, DbError>
         .map(|decision| decision.sign(key))
         .collect();
 
-    let for_others = to_update(&settings, decisions.clone());
-    settings.dedicated_cells = Some(crate::provider_rules::dedicated_cells(db).await?);
-    let for_providers = to_update(&settings, decisions);
-    Ok(LoadedSettings { settings: Arc::new(settings), for_providers, for_others })
+    let update = to_update(&settings, decisions);
+    Ok(LoadedSettings { settings: Arc::new(settings), update })
 }
 
 fn to_update(settings: &FleetSettings, decisions: Vec<String>) -> Arc<SettingsUpdate> {

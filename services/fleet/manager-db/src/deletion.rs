@@ -32,7 +32,7 @@ impl ManagerDb {
         let id = observed.cluster.id;
         let claim = match retention {
             Some(retention) => sql("UPDATE clusters SET deleted_name = name, name = $3, deleted_ms = $4,
-                     purge_ms = $5, generation = generation + 1
+                     purge_ms = $5, stopping = 1, generation = generation + 1
                  WHERE id = $1 AND generation = $2 AND state = 'ready' AND deleted_ms IS NULL")
             .bind(id)
             .bind(observed.generation)
@@ -59,7 +59,7 @@ impl ManagerDb {
         if observed.cluster.retention.is_none() {
             let deleted_at =
                 retention.map_or(operation.operation.created_at, |retention| retention.deleted_at);
-            super::metering::stop_metering(&mut tx, id, deleted_at).await?;
+            super::metering::record_deletion(&mut tx, id, deleted_at).await?;
         }
 
         // A deletion that is still running finishes together with the purge.
@@ -93,21 +93,36 @@ impl ManagerDb {
             > 0)
     }
 
-    /// Completes the operation that deleted a retained cluster, unless the cluster has been recovered or purged
-    /// since `observed` was read.
+    /// Completes the operation that deleted a retained cluster and stops metering its control plane, unless the
+    /// cluster has been recovered or purged since `observed` was read. The cluster keeps counting like a running one
+    /// unless `is_drained`.
     pub async fn finish_retained_deletion(
         &self,
         observed: &ClusterRow,
+        is_drained: bool,
         message: &str,
         now: Timestamp,
     ) -> Result<(), DbError> {
+        let id = observed.cluster.id;
+        let mut tx = self.begin().await?;
+        super::organization_members::lock_organization(&mut tx, observed.organization_id).await?;
+        let unchanged =
+            sql("SELECT COUNT(*) AS n FROM clusters WHERE id = $1 AND generation = $2 AND state = 'ready'");
+        let unchanged: Option<CountRow> = tx.one(unchanged.bind(id).bind(observed.generation)).await?;
+        if unchanged.is_none_or(|count| count.0 == 0) {
+            return Ok(());
+        }
+
+        if is_drained {
+            tx.run(sql("UPDATE clusters SET stopping = 0 WHERE id = $1 AND stopping = 1").bind(id)).await?;
+        }
+        super::metering::stop_metering(&mut tx, id, now).await?;
+
         let finish =
-            sql("UPDATE operations SET state = 'succeeded', progress = 100, message = $3, finished_ms = $4
-             WHERE cluster_id = $1 AND state = 'running' AND kind = 'cluster.delete' AND EXISTS
-                 (SELECT 1 FROM clusters c WHERE c.id = $1 AND c.generation = $2 AND c.state = 'ready')");
-        self.run(finish.bind(observed.cluster.id).bind(observed.generation).bind(message).bind(now))
-            .await
-            .map(drop)
+            sql("UPDATE operations SET state = 'succeeded', progress = 100, message = $2, finished_ms = $3
+             WHERE cluster_id = $1 AND state = 'running' AND kind = 'cluster.delete'");
+        tx.run(finish.bind(id).bind(message).bind(now)).await?;
+        tx.commit().await
     }
 
     /// Makes a retained cluster ready again under `name`. Returns false if it is not retained, and
@@ -119,6 +134,10 @@ impl ManagerDb {
         now: Timestamp,
     ) -> Result<bool, DbError> {
         let mut tx = self.begin().await?;
+        // This lock orders the recovery and the end of the deletion, also for an organization without limits.
+        let lock = sql("UPDATE organizations SET name = name
+             WHERE id = (SELECT organization_id FROM clusters WHERE id = $1)");
+        tx.run(lock.bind(id)).await?;
         let guard = self.guard_cluster_quotas(&mut tx, id, None).await?;
 
         let claim =
@@ -128,16 +147,17 @@ impl ManagerDb {
         if tx.run(claim.bind(id).bind(name)).await? == 0 {
             return Ok(false);
         }
-        self.check_quotas(&mut tx, guard).await?;
 
         let active = super::UsageLevel::control_plane(fleet_model::billing::meters::ACTIVE);
         super::metering::set_level(&mut tx, id, active, now).await?;
 
-        let statements: [SqlStatement; 2] = [
-            // The last report lists machines that no longer exist.
-            sql("UPDATE node_pools SET machines = '[]', settled = 0, message = '', refused = 0, conditions = '[]'
-                 WHERE cluster_id = $1")
-                .bind(id),
+        let statements: [SqlStatement; 3] = [
+            // After a drain, the last report lists machines that no longer exist.
+            sql("UPDATE node_pools SET machines = '[]', reserved = NULL, settled = 0, message = '', refused = 0,
+                     conditions = '[]'
+                 WHERE cluster_id = $1 AND (SELECT c.stopping FROM clusters c WHERE c.id = $1) = 0")
+            .bind(id),
+            sql("UPDATE clusters SET stopping = 0 WHERE id = $1 AND stopping = 1").bind(id),
             sql("UPDATE operations SET state = 'cancelled', message = 'the cluster was recovered', finished_ms = $2
                  WHERE cluster_id = $1 AND state = 'running' AND kind = 'cluster.delete'")
             .bind(id)
@@ -147,6 +167,7 @@ impl ManagerDb {
             tx.run(statement).await?;
         }
 
+        self.check_quotas(&mut tx, guard).await?;
         tx.commit().await.map(|()| true)
     }
 

@@ -8,44 +8,19 @@
 use std::collections::HashMap;
 
 use base_clock::Timestamp;
-use base_ids::{CellId, ClusterId, FleetMemberId, OrgId};
+use base_ids::{CellId, ClusterId, OrgId};
 use fleet_model::Quarantine;
-use fleet_model::fleet::{DedicatedCluster, DedicatedPlacements};
 
 use super::clusters::{ClusterRow, IdRow};
 use super::operations::{OperationRow, insert_operation};
 use super::placement::request_check;
-use super::{CountRow, DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, from_row, sql, to_json};
-
-struct DedicatedRow(FleetMemberId, DedicatedCluster);
-
-impl FromDbRow for DedicatedRow {
-    fn read(row: &DbRow) -> Result<DedicatedRow, sqlx::Error> {
-        let cluster = DedicatedCluster {
-            cluster: row.get("id")?,
-            organization: row.get("organization")?,
-            organization_id: row.get("organization_id")?,
-            denied_providers: Default::default(),
-        };
-        Ok(DedicatedRow(row.get("cell_id")?, cluster))
-    }
-}
+use super::{CountRow, DbError, DbTransaction, ManagerDb, from_row, sql, to_json};
 
 struct MessageRow(ClusterId, String);
 
 from_row!(MessageRow("cluster_id", "message"));
 
 impl ManagerDb {
-    /// Returns the cluster of each dedicated cell that has a replica in any role.
-    pub async fn dedicated_placements(&self) -> Result<DedicatedPlacements, DbError> {
-        let select =
-            sql("SELECT r.cell_id, c.id, c.organization_id, o.name AS organization FROM cluster_replicas r
-                 JOIN clusters c ON c.id = r.cluster_id JOIN organizations o ON o.id = c.organization_id
-             WHERE r.cell_id IN (SELECT id FROM cells WHERE dedicated = 1)");
-        let rows: Vec<DedicatedRow> = self.all(select).await?;
-        Ok(rows.into_iter().map(|DedicatedRow(cell, cluster)| (cell, cluster)).collect())
-    }
-
     /// Quarantines a cluster for a fault at the assignment's `generation`, and records the finished `operation`.
     /// Returns false if the cluster is already quarantined, or was released since.
     pub async fn quarantine_cluster(

@@ -1,7 +1,7 @@
 //! Queries for usage intervals.
 //!
 //! Nothing is counted up, so a write that is lost or repeated cannot change a total. The transactions that create,
-//! delete and recover a cluster also start and end its intervals. Writers that decide from earlier reads hold the
+//! stop, purge and recover a cluster also start and end its intervals. Writers that decide from earlier reads hold the
 //! organization's lock.
 //!
 //! Not here: finding out what to record (`billing::meter`), and prices (`billing::statement`).
@@ -15,6 +15,7 @@ use fleet_model::billing::{MeteredResource, meters};
 
 use super::clusters::IdRow;
 use super::organization_members::lock_organization;
+use super::retained_volumes::{self, usage_resource};
 use super::{DbError, DbRow, DbTransaction, FromDbRow, ManagerDb, SqlStatement, from_row, sql, to_json};
 
 /// A cluster's use of one resource from some time on. It replaces the previous level of that resource.
@@ -87,18 +88,22 @@ struct LifetimeRow {
     created_at: Timestamp,
     deleted_at: Option<Timestamp>,
     is_live: bool,
+    /// True once the cells have confirmed a deletion.
+    is_stopped: bool,
 }
 
 impl FromDbRow for LifetimeRow {
     fn read(row: &DbRow) -> Result<LifetimeRow, sqlx::Error> {
         let deleted_at: Option<Timestamp> = row.get("deleted_ms")?;
         let is_live = deleted_at.is_none() && row.get::<String>("state")? != "deleting";
-        Ok(LifetimeRow { created_at: row.get("created_ms")?, deleted_at, is_live })
+        let is_stopped = deleted_at.is_some() && !row.get::<bool>("stopping")?;
+        Ok(LifetimeRow { created_at: row.get("created_ms")?, deleted_at, is_live, is_stopped })
     }
 }
 
 async fn read_lifetime(tx: &mut DbTransaction, cluster: ClusterId) -> Result<Option<LifetimeRow>, DbError> {
-    tx.one(sql("SELECT created_ms, deleted_ms, state FROM clusters WHERE id = $1").bind(cluster)).await
+    let select = sql("SELECT created_ms, deleted_ms, state, stopping FROM clusters WHERE id = $1");
+    tx.one(select.bind(cluster)).await
 }
 
 /// Opens an interval for the control plane unless one is open. A cluster's first interval starts at its creation.
@@ -133,35 +138,45 @@ pub(crate) async fn set_level(
     if level.amount > 0 {
         let insert = "INSERT INTO usage_intervals
                  (cluster_id, resource, start_ms, organization_id, cluster_name, meter, machine_type, amount)
-             SELECT id, $2, $3, organization_id, name, $4, '', $5 FROM clusters WHERE id = $1";
+             SELECT id, $2, $3, organization_id, COALESCE(deleted_name, name), $4, '', $5 FROM clusters WHERE id = $1";
         tx.run(keyed(insert).bind(level.meter).bind(level.amount)).await?;
     }
     Ok(())
 }
 
-/// Ends the usage of a cluster that is being deleted, except for that of its machines and load balancers. The caller
+/// Ends the downtime of a cluster whose deletion was requested. Everything else is metered until it is gone. The caller
 /// holds the organization's lock.
-pub(crate) async fn stop_metering(
+pub(crate) async fn record_deletion(
     tx: &mut DbTransaction,
     cluster: ClusterId,
     at: Timestamp,
 ) -> Result<(), DbError> {
     tx.run(start_metering(cluster, at)).await?;
+    tx.run(end_level(cluster, "downtime", at)).await.map(drop)
+}
+
+/// Ends the usage of a deleted cluster's control plane and backup. The caller holds the organization's lock.
+pub(crate) async fn stop_metering(
+    tx: &mut DbTransaction,
+    cluster: ClusterId,
+    at: Timestamp,
+) -> Result<(), DbError> {
     set_level(tx, cluster, UsageLevel { amount: 0, ..UsageLevel::control_plane(meters::ACTIVE) }, at).await?;
-    tx.run(end_levels(cluster, at)).await.map(drop)
+    tx.run(end_level(cluster, "backup", at)).await.map(drop)
 }
 
-fn end_levels(cluster: ClusterId, at: Timestamp) -> SqlStatement {
-    sql("UPDATE usage_intervals SET end_ms = $2 WHERE cluster_id = $1 AND end_ms IS NULL AND resource NOT LIKE '%/%'")
-        .bind(cluster)
-        .bind(at)
+fn end_level(cluster: ClusterId, resource: &str, at: Timestamp) -> SqlStatement {
+    let end = sql(
+        "UPDATE usage_intervals SET end_ms = $3 WHERE cluster_id = $1 AND resource = $2 AND end_ms IS NULL",
+    );
+    end.bind(cluster).bind(resource).bind(at)
 }
 
-/// Ends every interval of a cluster that is gone.
+/// Ends every interval of a cluster that is gone, except for those of its retained volumes.
 pub(crate) fn end_all_usage(cluster: ClusterId, at: Timestamp) -> SqlStatement {
-    sql("UPDATE usage_intervals SET end_ms = $2 WHERE cluster_id = $1 AND end_ms IS NULL")
-        .bind(cluster)
-        .bind(at)
+    let end = sql("UPDATE usage_intervals SET end_ms = $2
+         WHERE cluster_id = $1 AND end_ms IS NULL AND resource NOT LIKE 'retained:%'");
+    end.bind(cluster).bind(at)
 }
 
 /// Makes the cluster's intervals of machines and load balancers match `resources`, which lists all that exist.
@@ -247,7 +262,7 @@ impl ManagerDb {
     }
 
     /// Records the new levels of some of an organization's clusters. It also starts to meter a cluster that has no
-    /// interval, and ends the levels of one that is deleted.
+    /// interval, and ends the levels that a deleted one still has after a restore of the database.
     pub async fn record_levels(
         &self,
         organization: OrgId,
@@ -259,7 +274,12 @@ impl ManagerDb {
         for (cluster, levels) in changes {
             let Some(lifetime) = read_lifetime(&mut tx, *cluster).await? else { continue };
             if !lifetime.is_live {
-                tx.run(end_levels(*cluster, lifetime.deleted_at.unwrap_or(now))).await?;
+                let deleted_at = lifetime.deleted_at.unwrap_or(now);
+                tx.run(end_level(*cluster, "downtime", deleted_at)).await?;
+                if lifetime.is_stopped {
+                    tx.run(end_level(*cluster, "control_plane", deleted_at)).await?;
+                    tx.run(end_level(*cluster, "backup", deleted_at)).await?;
+                }
                 continue;
             }
             let at = now.max(lifetime.created_at);
@@ -284,6 +304,30 @@ impl ManagerDb {
         lock_organization(&mut tx, organization).await?;
         if read_lifetime(&mut tx, cluster).await?.is_some_and(|lifetime| lifetime.is_live) {
             replace_resources(&mut tx, cluster, resources, now).await?;
+        }
+        tx.commit().await
+    }
+
+    /// Records the sizes of the volumes and snapshots that a deleted cluster still has.
+    pub async fn record_remaining_storage(
+        &self,
+        organization: OrgId,
+        cluster: ClusterId,
+        levels: [UsageLevel; 2],
+        now: Timestamp,
+    ) -> Result<(), DbError> {
+        // A drain is requested again and again, and usually needs no write.
+        let open = self.usage_levels(&BTreeSet::from([cluster])).await?.remove(&cluster).unwrap_or_default();
+        if levels.iter().all(|level| level.is_recorded(&open)) {
+            return Ok(());
+        }
+
+        let mut tx = self.begin().await?;
+        lock_organization(&mut tx, organization).await?;
+        if read_lifetime(&mut tx, cluster).await?.is_some_and(|lifetime| !lifetime.is_live) {
+            for level in levels {
+                set_level(&mut tx, cluster, level, now).await?;
+            }
         }
         tx.commit().await
     }
@@ -333,13 +377,20 @@ impl ManagerDb {
         tx.commit().await
     }
 
-    /// Deletes the intervals that ended before `expired_at`. Ends those whose cluster is gone, which happens after a
-    /// restore of the database.
+    /// Deletes the intervals that ended before `expired_at`. After a restore of the database, it also ends those whose
+    /// cluster or retained volume is gone, and starts those that retained volumes lack.
     pub async fn clean_up_usage(&self, now: Timestamp, expired_at: Timestamp) -> Result<(), DbError> {
-        let end = sql("UPDATE usage_intervals SET end_ms =
+        let end = sql(concat!(
+            "UPDATE usage_intervals SET end_ms =
                  COALESCE((SELECT r.deleted_ms FROM receipts r WHERE r.cluster_id = usage_intervals.cluster_id), $1)
-             WHERE end_ms IS NULL AND NOT EXISTS (SELECT 1 FROM clusters c WHERE c.id = usage_intervals.cluster_id)");
+             WHERE end_ms IS NULL AND NOT EXISTS (SELECT 1 FROM clusters c WHERE c.id = usage_intervals.cluster_id)
+                 AND NOT EXISTS (SELECT 1 FROM retained_volumes v WHERE v.organization_id = usage_intervals.organization_id
+                     AND usage_intervals.resource = ",
+            usage_resource!(),
+            ")"
+        ));
         self.run(end.bind(now)).await?;
+        self.run(retained_volumes::start_metering(None)).await?;
         self.run(sql("DELETE FROM usage_intervals WHERE end_ms < $1").bind(expired_at)).await.map(drop)
     }
 }

@@ -34,7 +34,7 @@ impl ManagerDb {
     }
 
     /// Deletes an organization with its members and tokens, and erases the accounts that belong to no other one.
-    /// Returns false if it does not exist, and [`DbError::Constraint`] if it still has clusters.
+    /// Returns false if it does not exist, and [`DbError::Constraint`] if it still has clusters or retained volumes.
     pub async fn delete_organization(&self, id: OrgId) -> Result<bool, DbError> {
         let mut tx = self.begin().await?;
         let people = super::accounts::people_of(&mut tx, id).await?;
@@ -46,6 +46,13 @@ impl ManagerDb {
             tx.run(sql(statement).bind(id)).await?;
         }
         let deleted = tx.run(sql("DELETE FROM organizations WHERE id = $1").bind(id)).await?;
+
+        // The deletion has waited for the organization's lock, so a purge cannot add a volume after this check.
+        let retained = sql("SELECT COUNT(*) AS n FROM retained_volumes WHERE organization_id = $1");
+        if tx.one::<super::CountRow>(retained.bind(id)).await?.is_some_and(|count| count.0 > 0) {
+            return Err(DbError::Constraint);
+        }
+
         for user in &people {
             super::accounts::erase_if_unused(&mut tx, user).await?;
         }

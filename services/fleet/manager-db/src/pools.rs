@@ -37,6 +37,8 @@ pub struct PoolPlanState {
     pub machines: Vec<Machine>,
     pub message: String,
     pub refused: bool,
+    /// Set from a change of the pool until its leader's next report. The quotas then also count its earlier settings.
+    pub reserved: Option<String>,
 }
 
 impl PoolPlanState {
@@ -105,7 +107,8 @@ macro_rules! select_pools {
     ($rest:literal) => {
         sql(concat!(
             "SELECT p.id, p.name, p.size, p.provider, p.machine_type, p.labels, p.taints, p.deleting, p.settled,
-                 p.machines, p.message, p.refused, p.created_ms, p.config, p.conditions, c.name AS cluster,
+                 p.machines, p.message, p.refused, p.created_ms, p.config, p.conditions, p.reserved,
+                 c.name AS cluster,
                  (SELECT MAX(running.id) FROM operations running
                   WHERE running.cluster_id = c.id AND running.state = 'running'
                       AND running.node_pool_id = p.id) AS operation
@@ -126,6 +129,7 @@ from_row!(PoolPlanState {
     machines as json,
     message,
     refused,
+    reserved,
 });
 
 from_row!(PoolRow { id, pool as flatten });
@@ -327,6 +331,8 @@ impl ManagerDb {
             stored.machines.iter_mut().for_each(|machine| machine.outdated = true);
         }
 
+        super::quotas::reserve_machines(&mut tx, id).await?;
+
         // Clear `refused`, so that a request that the cloud provider rejected is retried after the change.
         let changed = tx
             .run(
@@ -422,8 +428,10 @@ impl ManagerDb {
     pub async fn report_pool(&self, id: NodePoolId, reported: &PoolPlanState) -> Result<bool, DbError> {
         let changed = self
             .run(
-                sql("UPDATE node_pools SET machines = $2, message = $3, refused = $4, settled = $5, conditions = $8
-                     WHERE id = $1 AND size = $6 AND deleting = $7 AND machine_type = $9 AND config = $10")
+                sql("UPDATE node_pools SET machines = $2, message = $3, refused = $4, settled = $5, conditions = $8,
+                         reserved = NULL
+                     WHERE id = $1 AND size = $6 AND deleting = $7 AND machine_type = $9 AND config = $10
+                         AND COALESCE(reserved, '') = $11")
                 .bind(id)
                 .bind(to_json(&reported.machines))
                 .bind(&reported.message)
@@ -433,7 +441,8 @@ impl ManagerDb {
                 .bind(reported.deleting)
                 .bind(to_json(&reported.conditions))
                 .bind(&reported.machine_type)
-                .bind(&reported.config_json),
+                .bind(&reported.config_json)
+                .bind(reported.reserved.as_deref().unwrap_or_default()),
             )
             .await?;
         Ok(changed > 0)

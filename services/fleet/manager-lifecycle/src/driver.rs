@@ -11,15 +11,17 @@
 use std::sync::Arc;
 
 use base_clock::Timestamp;
-use base_ids::{CellId, ClusterId};
+use base_ids::{CellId, ClusterId, Slug};
 use fleet_manager_core::problem::ApiError;
-use fleet_manager_db::{CellRow, ClusterRow, DbError, OperationProgress, RevocationRow};
+use fleet_manager_db::{CellRow, ClusterRow, DbError, OperationProgress, RevocationRow, UsageLevel};
+use fleet_model::cloud::RetainedVolume;
 use fleet_model::plan::ClusterLimits;
 use fleet_model::{ClusterState, OperationKind, ReceiptResource};
 use fleet_rpc::{Assignment, DrainClusterRequest, DrainClusterResponse, Revocation};
 use futures::future::{BoxFuture, join_all};
 use tonic::{Code, Status};
 
+use crate::cloud::accounts;
 use crate::observe::{self, ReplicaOutage};
 use crate::operations::new_operation;
 use crate::plan::{self, ClusterStep};
@@ -30,6 +32,9 @@ use crate::{LifecycleState, backup, cell_calls, cell_resync, receipts, routing};
 /// Maximum number of deletions started concurrently per organization. Each wakes its cluster, and clients do
 /// not wait between requests. A thousand at once used so much CPU that a cell's writes timed out.
 pub const MAX_CONCURRENT_DELETIONS: usize = 16;
+
+/// A cluster has at most 750 volumes and snapshots. Only a cell that was taken over reports more.
+const MAX_RETAINED_VOLUMES: usize = 1000;
 
 /// The note for a cluster that was deleted without its ledger.
 const CLOUD_RESOURCES_REMAIN: &str =
@@ -48,8 +53,6 @@ pub enum DriveError {
     /// A backup error from a cell. The message is safe to show to the tenant.
     #[error("{message}")]
     Backup { message: String, transient: bool },
-    #[error("the organization's cloud account cannot be decrypted with the fleet key")]
-    CloudAccount,
     #[error("failed to create the receipt")]
     Receipt(#[from] receipts::ReceiptError),
 }
@@ -235,14 +238,14 @@ async fn retain(state: &LifecycleState, row: &ClusterRow) -> Result<bool, DriveE
         DrainOutcome::Waiting => Ok(false),
         // The cluster is not recorded as drained, so that its purge drains it again.
         DrainOutcome::StorageRemains => {
-            state.db.finish_retained_deletion(row, "deleted", state.now()).await?;
+            state.db.finish_retained_deletion(row, true, "deleted", state.now()).await?;
             assigned?;
             state.db.confirm_assignment(row.cluster.id, row.generation, state.now()).await?;
             Ok(true)
         }
         DrainOutcome::Drained(resources) => {
             if row.drained.is_some() || state.db.set_retained_drained(row, &resources).await? {
-                state.db.finish_retained_deletion(row, "deleted", state.now()).await?;
+                state.db.finish_retained_deletion(row, true, "deleted", state.now()).await?;
                 assigned?;
                 state.db.confirm_assignment(row.cluster.id, row.generation, state.now()).await?;
             }
@@ -251,7 +254,7 @@ async fn retain(state: &LifecycleState, row: &ClusterRow) -> Result<bool, DriveE
         // The assignment stays unconfirmed, so the cluster is drained if a replica returns. Its backup is retained.
         DrainOutcome::CellsLost | DrainOutcome::BeyondRepair => {
             let message = format!("deleted; {CLOUD_RESOURCES_REMAIN}");
-            state.db.finish_retained_deletion(row, &message, state.now()).await?;
+            state.db.finish_retained_deletion(row, false, &message, state.now()).await?;
             Ok(false)
         }
     }
@@ -335,6 +338,8 @@ async fn request_drain(
         Err(error) => return Err(error),
     };
 
+    Box::pin(record_storage(state, row, &drained)).await?;
+
     if drained.left > 0 {
         let noun = if drained.left == 1 { "resource" } else { "resources" };
         let mut message = format!("{} {noun} left at the cloud provider", drained.left);
@@ -353,11 +358,57 @@ async fn request_drain(
     }
 
     let resources: Vec<ReceiptResource> = drained.resources.into_iter().map(to_receipt_resource).collect();
-    let accounts = crate::cloud::accounts::load(state, row.organization_id).await?;
+    let accounts = accounts::load(state, row.organization_id).await?;
     let mut billed = resources.clone();
     billed.retain(|resource| accounts.is_billed(&resource.provider, resource.created_at));
     state.db.record_drained_resources(row.organization_id, id, &billed, state.now()).await?;
     Ok(if drained.has_storage { DrainOutcome::StorageRemains } else { DrainOutcome::Drained(resources) })
+}
+
+/// Meters the volumes and snapshots that a deleted cluster still has. At the end of the final drain, those that it has
+/// kept in the operator's accounts become retained volumes of its organization. That must precede the removal of the
+/// ledger, which is their only other record.
+async fn record_storage(
+    state: &LifecycleState,
+    row: &ClusterRow,
+    drained: &DrainClusterResponse,
+) -> Result<(), DbError> {
+    let organization = row.organization_id;
+    let id = row.cluster.id;
+    let now = state.now();
+    if drained.left > 0 || drained.has_storage {
+        let levels =
+            [UsageLevel::volumes(drained.volume_bytes), UsageLevel::snapshots(drained.snapshot_bytes)];
+        return state.db.record_remaining_storage(organization, id, levels, now).await;
+    }
+
+    let accounts = accounts::load(state, organization).await?;
+    let is_retained = |resource: &&fleet_rpc::CloudResource| {
+        let created_at = Timestamp::from_millisecond(resource.created_unix_ms).unwrap_or(now);
+        resource.kept
+            && resource.provider.parse::<Slug>().is_ok()
+            && accounts.is_billed(&resource.provider, created_at)
+    };
+    let to_volume = |resource: &fleet_rpc::CloudResource| RetainedVolume {
+        provider: resource.provider.clone(),
+        id: resource.id.clone(),
+        kind: resource.kind.clone(),
+        name: resource.name.clone(),
+        cluster: row.cluster.name.to_string(),
+        cluster_id: id,
+        size_bytes: resource.size_bytes,
+        retained_at: now,
+        operator_may_delete_at: None,
+        deleting: false,
+    };
+    let retained: Vec<RetainedVolume> =
+        drained.resources.iter().filter(is_retained).take(MAX_RETAINED_VOLUMES).map(to_volume).collect();
+    if !retained.is_empty() {
+        state.db.insert_retained_volumes(organization, &retained).await?;
+    }
+
+    let levels = [UsageLevel::volumes(0), UsageLevel::snapshots(0)];
+    state.db.record_remaining_storage(organization, id, levels, now).await
 }
 
 /// Returns true if every replica is damaged or on a `lost` cell. A missing key or an unreachable cell does

@@ -109,6 +109,7 @@ async fn apply_batch(
         routing::reload_some(state, &clusters).await?;
         let rows = state.db.cluster_rows(&clusters).await?;
         crate::meter_queue::notify(state, &clusters);
+        crate::cloud::grants::notify(state, &clusters);
         state.queue.update(clusters, &rows);
         // A removed cell leaves the fleet with its last replica, which does not change its own row.
         if state.observed.has_lost_cell() {

@@ -57,13 +57,6 @@ impl ProviderCatalog {
         types.into_values().collect()
     }
 
-    /// Returns the names of the providers that trusted cells report.
-    pub fn names(&self, is_trusted: impl Fn(CellId) -> bool) -> std::collections::BTreeSet<String> {
-        let by_cell = self.0.read();
-        let reports = by_cell.iter().filter(|(cell, _)| is_trusted(**cell)).flat_map(|(_, reports)| reports);
-        reports.map(|report| report.name.clone()).collect()
-    }
-
     /// Returns the cell's default cloud provider, or `None` if it has none or has not reported yet.
     pub fn default_provider(&self, cell: CellId) -> Option<String> {
         Some(self.0.read().get(&cell)?.first()?.name.clone())
@@ -283,26 +276,23 @@ async fn apply_report(state: &LifecycleState, report: ClusterReport) -> Result<(
         cloud.node_pools.into_iter().map(|pool| (pool.id.clone(), pool)).collect();
     let mut removed = false;
     for pool in pools {
-        let reported = reports.get(&pool.id.to_string());
-        if reported.is_some_and(|reported| reported.stale) && !pool.pool.deleting {
+        // A leader that has not looked at the pool's settings yet, or that runs no controllers, confirms nothing.
+        let Some(reported) = reports.get(&pool.id.to_string()).filter(|reported| !reported.stale) else {
             continue;
-        }
+        };
 
         let mut updated = pool.pool.clone();
-        if let Some(reported) = reported {
-            updated.machines = reported.machines.iter().filter_map(to_machine).collect();
-            updated.message = reported.message.clone();
-            updated.refused = reported.refused;
-            updated.conditions = reported.conditions.iter().map(to_condition).collect();
-        } else if updated.deleting {
-            updated.machines.clear();
-        }
+        updated.machines = reported.machines.iter().filter_map(to_machine).collect();
+        updated.message = reported.message.clone();
+        updated.refused = reported.refused;
+        updated.conditions = reported.conditions.iter().map(to_condition).collect();
         updated.settled |= updated.is_settled();
+        let has_changed = updated != pool.pool || updated.reserved.is_some();
 
         // A leader that knows about the deletion reports no machines left.
         if updated.deleting && updated.machines.is_empty() {
             removed |= state.db.finish_pool_deletion(pool.id, state.now()).await?;
-        } else if updated != pool.pool && state.db.report_pool(pool.id, &updated).await? {
+        } else if has_changed && state.db.report_pool(pool.id, &updated).await? {
             state.changes.notify();
         }
     }

@@ -3,6 +3,9 @@
 //!
 //! A cluster's row exists before its first resource, and is read after the inventories, so a new cluster is never
 //! mistaken for a missing one.
+//!
+//! A resource with the policy `Retain` belongs to its organization. In the organization's own account it is ignored,
+//! and in the operator's it is handed to `retained_volumes`.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -11,32 +14,30 @@ use std::time::Duration;
 
 use base_clock::{SignedDuration, Timestamp};
 use base_ids::{ClusterId, OrgId};
+use cloud_interface::{CloudError, InventoryItem};
 use fleet_manager_core::problem::ApiError;
 use fleet_manager_db::DocumentOwner;
 use fleet_manager_lifecycle::cloud::accounts::OrganizationAccounts;
-use fleet_manager_lifecycle::cloud::{ProviderCalls, REQUEST_TIMEOUT, provider_names};
+use fleet_manager_lifecycle::cloud::{ProviderAccount, ProviderCalls, REQUEST_TIMEOUT, provider_names};
 use fleet_manager_lifecycle::recovery;
 use fleet_manager_lifecycle::recovery::journal::{self, Freshness};
 use fleet_manager_lifecycle::replication::maintenance;
-use fleet_model::cloud::{
-    CloudOrphan, CloudOrphanDeletion, CloudOrphanRef, CloudSweep, DeleteInventoryEntry, InventoryEntry,
-    InventoryQuery, ProviderAccount, ProviderFailure,
-};
+use fleet_model::cloud::{CloudOrphan, CloudOrphanDeletion, CloudOrphanRef, CloudSweep};
 use fleet_model::{CallScope, CloudAccess};
 use fleet_rpc::ListDescriptorsRequest;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
 
-use crate::OperationsState;
+use crate::{OperationsState, retained_volumes};
 
 /// An organization's network is built before the first cluster uses it, which takes seconds.
 const MIN_SHARED_AGE: SignedDuration = SignedDuration::from_mins(10);
 /// A tenant can tag any number of resources in its own account.
 const MAX_ORPHANS_PER_ACCOUNT: usize = 1000;
-/// It leaves most of a provider's concurrent calls to the cell's clusters.
+/// It leaves most of the concurrent calls on a provider's connection to grants and requests.
 const MAX_CONCURRENT_ACCOUNTS: usize = 16;
 
-/// The first sweep waits until the cells have reported their providers.
+/// The first sweep waits until a fleet that is starting has its providers and cells.
 const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(600);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// No client waits for the daily sweep, so it has time for thousands of accounts.
@@ -49,10 +50,17 @@ struct SweptAccount {
     account: ProviderAccount,
 }
 
-/// The orphans of all accounts, each with the query that deletes it.
+/// An orphan, with the values that its provider needs to delete it.
+struct FoundOrphan {
+    orphan: CloudOrphan,
+    account: ProviderAccount,
+    item: InventoryItem,
+}
+
+/// The orphans of all accounts.
 #[derive(Default)]
 struct Findings {
-    orphans: Vec<(CloudOrphan, DeleteInventoryEntry)>,
+    orphans: Vec<FoundOrphan>,
     failures: Vec<String>,
 }
 
@@ -80,7 +88,7 @@ async fn all_accounts(state: &OperationsState) -> Result<Vec<SweptAccount>, ApiE
     Ok(accounts)
 }
 
-fn is_orphaned(entry: &InventoryEntry, clusters: &HashSet<ClusterId>, now: Timestamp) -> bool {
+fn is_orphaned(entry: &InventoryItem, clusters: &HashSet<ClusterId>, now: Timestamp) -> bool {
     match entry.cluster {
         Some(id) => !clusters.contains(&id),
         None => entry.created_at.is_none_or(|at| now.duration_since(at) >= MIN_SHARED_AGE),
@@ -90,8 +98,8 @@ fn is_orphaned(entry: &InventoryEntry, clusters: &HashSet<ClusterId>, now: Times
 async fn list_account(
     calls: &ProviderCalls<'_>,
     swept: SweptAccount,
-) -> (SweptAccount, Result<Vec<InventoryEntry>, ProviderFailure>) {
-    let listed = calls.send(&InventoryQuery(swept.account.clone())).await;
+) -> (SweptAccount, Result<Vec<InventoryItem>, CloudError>) {
+    let listed = calls.inventory(&swept.account).await;
     (swept, listed)
 }
 
@@ -104,18 +112,26 @@ async fn find(
     let listings: Vec<_> = accounts.into_iter().map(|swept| list_account(calls, swept)).collect();
     let listings: Vec<_> = stream::iter(listings).buffered(MAX_CONCURRENT_ACCOUNTS).collect().await;
     protected.extend(calls.state.db.cluster_ids_after(None, u32::MAX).await?);
+    // Read after the clusters, because a purge records its retained volumes before it deletes its cluster's row.
+    let retained = calls.state.db.all_retained_volumes(false).await?.into_iter();
+    let retained: HashSet<(String, String)> =
+        retained.map(|row| (row.volume.provider, row.volume.id)).collect();
 
     let mut findings = Findings::default();
     let now = calls.state.now();
     for (SweptAccount { organization, account }, listed) in listings {
         let label =
             format!("{}, account of {}", account.provider, organization.as_deref().unwrap_or("the operator"));
-        let mut entries = listed.unwrap_or_else(|failure| {
-            findings.failures.extend((!failure.unsupported).then(|| format!("{label}: {}", failure.message)));
+        let mut entries = listed.unwrap_or_else(|error| {
+            findings.failures.push(format!("{label}: {error}"));
             Vec::new()
         });
 
-        entries.retain(|entry| is_orphaned(entry, &protected, now));
+        let has_owner = |entry: &InventoryItem| match organization {
+            Some(_) => entry.retained,
+            None => retained.contains(&(account.provider.clone(), entry.id.clone())),
+        };
+        entries.retain(|entry| is_orphaned(entry, &protected, now) && !has_owner(entry));
         if entries.len() > MAX_ORPHANS_PER_ACCOUNT {
             findings
                 .failures
@@ -123,11 +139,11 @@ async fn find(
         }
 
         for entry in entries.into_iter().take(MAX_ORPHANS_PER_ACCOUNT) {
-            let InventoryEntry { kind, id, cluster, retained, created_at, .. } = entry.clone();
+            let InventoryItem { kind, id, cluster, retained, created_at, .. } = entry.clone();
             let provider = account.provider.clone();
             let organization = organization.clone();
             let orphan = CloudOrphan { provider, organization, kind, id, cluster, retained, created_at };
-            findings.orphans.push((orphan, DeleteInventoryEntry { account: account.clone(), entry }));
+            findings.orphans.push(FoundOrphan { orphan, account: account.clone(), item: entry });
         }
     }
 
@@ -142,7 +158,7 @@ pub async fn list(state: &OperationsState) -> Result<CloudSweep, ApiError> {
 async fn list_within(state: &OperationsState, timeout: Duration) -> Result<CloudSweep, ApiError> {
     let calls = ProviderCalls::new(state, timeout);
     let Findings { orphans, failures } = find(&calls, all_accounts(state).await?, HashSet::new()).await?;
-    let items: Vec<CloudOrphan> = orphans.into_iter().map(|(orphan, _)| orphan).collect();
+    let items: Vec<CloudOrphan> = orphans.into_iter().map(|found| found.orphan).collect();
     state
         .cloud_metrics
         .orphans
@@ -203,9 +219,9 @@ pub fn delete(
         let findings = find(&calls, accounts, held).await?;
         let mut outcomes = Vec::new();
         for item in named {
-            let found = findings.orphans.iter().find(|(orphan, _)| orphan.to_ref() == item);
+            let found = findings.orphans.iter().find(|found| found.orphan.to_ref() == item);
             let error = match found {
-                Some((_, query)) => calls.send(query).await.err().map(|failure| failure.message),
+                Some(found) => delete_orphan(&calls, found).await.err(),
                 None if findings.failures.is_empty() => {
                     Some("it is gone, or belongs to a cluster".to_owned())
                 }
@@ -217,11 +233,47 @@ pub fn delete(
     })
 }
 
+/// Gives a retained orphan to its organization. Returns false for other orphans, and if the organization is gone.
+async fn return_to_owner(calls: &ProviderCalls<'_>, found: &FoundOrphan) -> Result<bool, ApiError> {
+    match found.item.cluster.filter(|_| found.item.retained) {
+        Some(cluster) => retained_volumes::adopt(calls, &found.account.provider, &found.item, cluster).await,
+        None => Ok(false),
+    }
+}
+
+async fn delete_orphan(calls: &ProviderCalls<'_>, found: &FoundOrphan) -> Result<(), String> {
+    if return_to_owner(calls, found).await.map_err(|error| error.response_parts().2)? {
+        let reason = "its policy is Retain, so it is now a retained volume of its organization; see \
+             `roadstead org retained-volume`";
+        return Err(reason.to_owned());
+    }
+    let provider = calls.provider(&found.account).map_err(|error| error.to_string())?;
+    calls.run(provider.delete_inventory_item(&found.item)).await.map_err(|error| error.to_string())
+}
+
+/// Sweeps all accounts, and gives the retained orphans to their organizations.
+pub fn sweep(state: &OperationsState) -> BoxFuture<'_, Result<(), ApiError>> {
+    Box::pin(async move {
+        if list_within(state, DAILY_SWEEP_TIMEOUT).await?.items.iter().all(|orphan| !orphan.retained) {
+            return Ok(());
+        }
+
+        let calls = ProviderCalls::new(state, DAILY_SWEEP_TIMEOUT);
+        let held = held_clusters(state).await?;
+        let mut accounts = all_accounts(state).await?;
+        accounts.retain(|swept| swept.organization.is_none());
+        for found in find(&calls, accounts, held).await?.orphans {
+            return_to_owner(&calls, &found).await?;
+        }
+        Ok(())
+    })
+}
+
 /// Sweeps once a day. Never returns. Run it under a lease.
 pub(crate) async fn run(state: Arc<OperationsState>) {
     tokio::time::sleep(FIRST_SWEEP_DELAY).await;
     loop {
-        if let Err(error) = list_within(&state, DAILY_SWEEP_TIMEOUT).await {
+        if let Err(error) = sweep(&state).await {
             tracing::warn!(reason = error.response_parts().2.as_str(), "failed to sweep the cloud accounts");
         }
         tokio::time::sleep(SWEEP_INTERVAL).await;

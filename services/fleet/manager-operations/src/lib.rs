@@ -16,6 +16,7 @@ pub mod disaster_recovery;
 pub mod members;
 pub mod node_binary;
 pub mod replicas;
+pub mod retained_volumes;
 pub mod rpc;
 pub mod status;
 pub mod upgrade;
@@ -62,5 +63,6 @@ pub fn spawn_loops(state: &Arc<OperationsState>) {
     spawn_exclusive(core, "audit-sinks", &state.lifecycle, audit_sinks::run);
     spawn_exclusive(core, "webhooks", core, webhooks::run);
     spawn_exclusive(core, "cloud-sweep", state, cloud_sweep::run);
+    spawn_exclusive(core, "retained-volumes", &state.lifecycle, retained_volumes::run);
     spawn_exclusive(core, "agent-release", state, agent_release::run);
 }

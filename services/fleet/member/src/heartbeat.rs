@@ -254,8 +254,7 @@ impl Member {
         send_if_changed(&self.0.link.shared.settings, record.settings.clone());
         self.0.credentials.send_if_modified(|current| {
             let changed = current.certificate.cert_pem != record.certificate_pem
-                || current.removed_members != record.settings.removed_members
-                || current.dedicated_cells != record.settings.dedicated_cells;
+                || current.removed_members != record.settings.removed_members;
             if changed {
                 *current = record.credentials(&self.0.key);
                 self.0.link.identity.set_removed_members(current.removed_members.clone());

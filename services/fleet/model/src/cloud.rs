@@ -1,16 +1,17 @@
-//! Organizations' own cloud accounts, their access to providers, and the sweep for orphaned resources.
-//!
-//! The queries at the end concern no cluster. The manager sends them to any shared cell, which calls the provider.
+//! Organizations' own cloud accounts, their access to providers, retained volumes, and the sweep for orphaned
+//! resources.
 //!
 //! Not here: the values that cells act on (`CloudDirectives`).
 
-use base_ids::{ClusterId, OrgId, Slug};
-use jiff::Timestamp;
+use base_ids::{ClusterId, Slug};
+use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::labels::present;
-use crate::{CallScope, ClusterQuery};
+
+/// The time that an organization's admins have to save a retained volume before the operator may delete it.
+pub const RETAINED_VOLUME_NOTICE: SignedDuration = SignedDuration::from_hours(30 * 24);
 
 /// An organization's own account or subnets at one cloud provider.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -113,7 +114,8 @@ pub struct CloudOrphan {
     /// The cluster that had the resource. Null if an organization's clusters shared it.
     #[schema(value_type = Option<String>, format = "uuid")]
     pub cluster: Option<ClusterId>,
-    /// True if the resource was meant to outlive its cluster. It may hold the only copy of a tenant's data.
+    /// True if the resource was meant to outlive its cluster. It may hold the only copy of a tenant's data, so it
+    /// is deleted only if its organization no longer exists.
     pub retained: bool,
     #[schema(value_type = Option<String>, format = "date-time")]
     pub created_at: Option<Timestamp>,
@@ -165,60 +167,28 @@ pub struct CloudOrphanDeletion {
     pub error: Option<String>,
 }
 
-/// A failed call to a cloud provider.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProviderFailure {
-    /// True if the provider does not have the feature.
-    pub unsupported: bool,
-    /// True if the provider or its cloud did not respond.
-    pub unavailable: bool,
-    pub message: String,
-}
-
-/// A resource that carries the fleet's ID. It mirrors `cloud_interface::InventoryItem`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InventoryEntry {
-    pub kind: String,
-    pub id: String,
-    pub cluster: Option<ClusterId>,
-    pub organization: Option<OrgId>,
-    pub retained: bool,
-    pub created_at: Option<Timestamp>,
-}
-
-/// A provider and one of its accounts.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct ProviderAccount {
+/// A volume or a snapshot in the operator's account that has outlived its cluster, because its policy is `Retain`. It
+/// is metered and counts toward the quota until it is deleted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RetainedVolume {
     pub provider: String,
-    pub scope: CallScope,
-}
-
-/// Checks an account's permissions and subnets.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct CheckAccountQuery(pub ProviderAccount);
-
-impl ClusterQuery for CheckAccountQuery {
-    const NAME: &'static str = "cloud-check-account";
-    type Response = Result<CloudAccountCheck, ProviderFailure>;
-}
-
-/// Lists the resources in an account that carry the fleet's ID.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct InventoryQuery(pub ProviderAccount);
-
-impl ClusterQuery for InventoryQuery {
-    const NAME: &'static str = "cloud-inventory";
-    type Response = Result<Vec<InventoryEntry>, ProviderFailure>;
-}
-
-/// Deletes one resource of an inventory.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct DeleteInventoryEntry {
-    pub account: ProviderAccount,
-    pub entry: InventoryEntry,
-}
-
-impl ClusterQuery for DeleteInventoryEntry {
-    const NAME: &'static str = "cloud-delete-inventory-entry";
-    type Response = Result<(), ProviderFailure>;
+    /// The provider's ID of the resource.
+    pub id: String,
+    /// `volume` or `snapshot`.
+    pub kind: String,
+    /// `namespace/name` of its claim or VolumeSnapshot. Empty if that is not known.
+    pub name: String,
+    /// The name of the purged cluster. Empty if that is not known.
+    pub cluster: String,
+    #[schema(value_type = String, format = "uuid")]
+    pub cluster_id: ClusterId,
+    pub size_bytes: u64,
+    /// The time at which the resource left its cluster.
+    #[schema(value_type = String, format = "date-time")]
+    pub retained_at: Timestamp,
+    /// The time from which the operator may delete the resource. Null until the operator has notified the admins.
+    #[schema(value_type = Option<String>, format = "date-time")]
+    pub operator_may_delete_at: Option<Timestamp>,
+    /// True while the provider is deleting the resource.
+    pub deleting: bool,
 }

@@ -7,7 +7,6 @@ use aws_lc_rs::digest::{SHA256, digest};
 use base_ids::{FleetMemberId, Slug};
 use base_mtls::{Peer, TlsIdentity, member_dns_name};
 use base_net::pki::{Ca, CertificateProfile, PkiError};
-use cloud_interface::DEDICATED_PREFIX;
 use fleet_model::fleet::FleetRole;
 use rcgen::{CertificateParams, KeyPair, PublicKeyData};
 use zeroize::Zeroize;
@@ -25,6 +24,9 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 pub const MANAGER_ROLE: &str = "manager";
 pub const CELL_ROLE: &str = "cell";
 pub const GATEWAY_ROLE: &str = "gateway";
+
+/// Starts the organization in a dedicated cell's certificate.
+const DEDICATED_PREFIX: &str = "dedicated:";
 
 fn common_name(role: FleetRole) -> &'static str {
     match role {

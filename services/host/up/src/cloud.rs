@@ -1,7 +1,7 @@
 //! The cloud providers: the local one, which runs as a child process, and external ones.
 //!
 //! They do not enroll, because the options of each start decide which of them the cells use. `up` issues and
-//! renews their certificates instead.
+//! renews their certificates instead, and tells its manager their addresses.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -23,7 +23,6 @@ use fleet_pki::{MemberSubject, is_renewal_due};
 use host_config::ProviderEntry;
 use host_roles::cloud_local::CloudReady;
 use host_roles::manager::CA_CHECK_INTERVAL;
-use host_roles::member::to_grants;
 
 use super::nodes::NodeNetwork;
 use super::{ANY_LOCAL_PORT, ZONE, gateway_address, progress};
@@ -96,6 +95,7 @@ pub async fn start(
     config.any_port_if_taken = false;
     write_private(&config_file, &serde_json::to_vec_pretty(&config)?)?;
 
+    manager.add_provider(cloud_local::NAME, rpc);
     progress("provider local serving");
     Ok(ProviderEntry {
         name: cloud_local::NAME.to_owned(),
@@ -137,6 +137,7 @@ pub fn register_external(
             machines_only_for: provider.machines_only_for.clone(),
         }
         .maintain(manager, tasks)?;
+        manager.add_provider(&provider.name, provider.address);
         progress(&format!(
             "provider {} is expected at {}; its identity is in {}",
             provider.name,
@@ -199,14 +200,10 @@ impl IdentityFile {
     fn update(&self, manager: &Manager, stored: &mut Option<ProviderIdentity>) -> Result<()> {
         let ca_pem = manager.ca_bundle_pem();
         let removed_members = manager.removed_members();
-        let grants = manager
-            .dedicated_cells()
-            .map(|cells| to_grants(&cells, &self.name, self.machines_only_for.as_deref()))
-            .unwrap_or_default();
 
         let is_current = stored.as_ref().is_some_and(|stored| {
-            (stored.address, &stored.ca_pem, &stored.removed_members, &stored.grants)
-                == (self.address, &ca_pem, &removed_members, &grants)
+            (stored.address, &stored.ca_pem, &stored.removed_members, &stored.machines_only_for)
+                == (self.address, &ca_pem, &removed_members, &self.machines_only_for)
                 && expires_at(&stored.cert_pem)
                     .is_some_and(|expiry| !is_renewal_due(expiry, SystemTime::now()))
         });
@@ -228,7 +225,7 @@ impl IdentityFile {
             cert_pem: issued.cert_pem,
             key_pem: issued.key_pem,
             removed_members,
-            grants,
+            machines_only_for: self.machines_only_for.clone(),
         };
         write_private(&self.path, &serde_json::to_vec_pretty(&identity)?)?;
         *stored = Some(identity);

@@ -12,15 +12,16 @@ name: aws
 # The machine on which the provider runs. Only `join` uses it. Default: the machine's host name.
 #host: rack-4-server-2
 
-# Holds identity.json, from which the provider's program reads its certificate and its listen address.
+# Holds identity.json, from which the provider's program reads its certificate and its listen address, and the
+# directory grants, in which that program stores which cells host each cluster.
 # Default: /var/lib/roadstead-provider.
 dataDir: /var/lib/roadstead-provider
 
-# The gRPC service of the provider's program, which cells call.
+# The gRPC service of the provider's program, which cells and managers call.
 rpc:
   # Default: 0.0.0.0:7443.
   listen: 0.0.0.0:7443
-  # HOST:PORT at which cells reach it. Default: the listen address, or if that is a wildcard, this machine's
+  # HOST:PORT at which they reach it. Default: the listen address, or if that is a wildcard, this machine's
   # address toward the managers.
   advertise: provider-1.internal:7443
 
@@ -31,8 +32,8 @@ admin:
   # Default: the listen address, or if that is a wildcard, the host of rpc.advertise.
   #advertise: provider-1.internal:9443
 
-# The only organizations whose dedicated cells may create machines. Shared cells apply the setting of the same name
-# in cell.yaml, so use the same list. Default: all.
+# The only organizations that may create machines and volumes. The setting of the same name in cell.yaml gives
+# tenants an earlier error, so use the same list. Default: all.
 #machinesOnlyFor: [acme]
 
 # The provider's program and its arguments. It runs in dataDir, and is restarted when it exits. Default: none;

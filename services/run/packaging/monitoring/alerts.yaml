@@ -191,6 +191,13 @@ groups:
         annotations:
           summary: Changes to the managers' database do not reach the bucket.
           runbook: docs/operations/runbook.md#roadsteadjournallagging
+      - alert: RoadsteadProviderGrantsOutdated
+        expr: 'max(roadstead_manager_cloud_providers_outdated) > 0'
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A cloud provider does not learn which cells host each cluster.
+          runbook: docs/operations/runbook.md#roadsteadprovidergrantsoutdated
       - alert: RoadsteadCertificateExpiring
         expr: 'roadstead_certificate_expiry_timestamp_seconds - time() < 14 * 86400'
         for: 30m

@@ -457,6 +457,22 @@ tests:
       - expr: count(ALERTS{alertname="RoadsteadJournalLagging",alertstate="firing"})
         eval_time: 1h
         exp_samples: []
+  - name: RoadsteadProviderGrantsOutdated fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_manager_cloud_providers_outdated', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadProviderGrantsOutdated",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadProviderGrantsOutdated stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_manager_cloud_providers_outdated', values: '0x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadProviderGrantsOutdated",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
   - name: RoadsteadCertificateExpiring fires
     interval: 1m
     input_series:

@@ -34,6 +34,7 @@ pub const TABLE: &[(&str, &str, &str)] = &[
     ("roadstead_clusters", "list_clusters", "An organization's clusters."),
     ("roadstead_deleted_clusters", "list_deleted_clusters", "The deleted clusters that can still be recovered."),
     ("roadstead_receipts", "list_receipts", "The signed receipts of purged clusters."),
+    ("roadstead_retained_volumes", "list_retained_volumes", "The volumes and snapshots that purged clusters have left in the operator's accounts."),
     ("roadstead_cluster_status", "get_cluster_status", "A cluster's conditions, zones and node counts."),
     ("roadstead_cluster_availability", "get_availability", "A cluster's availability in one month."),
     ("roadstead_cluster_storage", "get_storage", "A cluster's storage quotas and their alarms. It wakes a hibernated cluster."),

@@ -264,7 +264,7 @@ impl VolumeController {
 
         // The policy may have changed just before the cluster was deleted.
         let StorageFields { kind, size_bytes, retain } = fields_of(&entry);
-        let retain = retain || self.has_retaining_object(kind, &id).await;
+        let retain = retain || self.has_retaining_object(kind, &id).await?;
         self.update_entry(&mut entry, size_bytes, retain).await?;
 
         let desired = match kind {
@@ -292,15 +292,21 @@ impl VolumeController {
         }
     }
 
-    async fn has_retaining_object(&self, kind: ResourceKind, id: &str) -> bool {
+    /// Returns true if an object gives the resource the policy `Retain`. A failure to read never allows a deletion.
+    async fn has_retaining_object(&self, kind: ResourceKind, id: &str) -> Result<bool, StorageError> {
         if kind == ResourceKind::Snapshot {
-            let contents = self.read_all(&CONTENTS).await.unwrap_or_default();
-            return contents.iter().any(|content| snapshots::retains(content, id));
+            return Ok(match self.read_all(&CONTENTS).await {
+                Ok(contents) => contents.iter().any(|content| snapshots::retains(content, id)),
+                // The result is stored for good, so a transient error must cause a retry.
+                Err(status) if matches!(status.code, 413 | 429 | 503 | 504) => return Err(status.into()),
+                // The tenant may have removed this API, or broken it for good with a conversion webhook.
+                Err(status) => status.code != 404,
+            });
         }
-        self.read_all(&VOLUMES).await.unwrap_or_default().iter().any(|volume| {
+        Ok(self.read_all(&VOLUMES).await?.iter().any(|volume| {
             str_at(volume, "spec.csi.driver") == DRIVER
                 && str_at(volume, "spec.csi.volumeHandle") == id
                 && is_retained(volume)
-        })
+        }))
     }
 }

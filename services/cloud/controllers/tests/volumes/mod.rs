@@ -337,6 +337,57 @@ async fn volumes_stay_until_the_final_drain_and_retained_ones_beyond_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_failed_read_does_not_hide_a_late_change_to_retain() {
+    let mut cluster = with_machine().await;
+    let volume = bound_claim(&cluster, "data").await;
+    cluster.kill().await;
+    edit(&cluster, &VOLUMES, &volume, |volume| {
+        volume["spec"]["persistentVolumeReclaimPolicy"] = json!("Retain")
+    });
+    for _ in 0..3 {
+        cluster.api.fail_next("list", "persistentvolumes", api_machinery::Status::internal("busy"));
+    }
+
+    *cluster.ledger.draining.lock() = true;
+    cluster.start_leader();
+    run_for(&cluster, 400).await;
+    assert_eq!((cluster.status().remaining, storage_ids(&cluster).len()), (0, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transient_read_error_does_not_decide_the_policy_of_a_snapshot() {
+    for (code, policy, expected) in [
+        (413, "Delete", 0),
+        (429, "Delete", 0),
+        (503, "Delete", 0),
+        (504, "Delete", 0),
+        (503, "Retain", 1),
+    ] {
+        let mut cluster = with_machine().await;
+        bound_claim(&cluster, "data").await;
+        let metadata = json!({"name": "copy", "namespace": "default"});
+        let spec = json!({"source": {"persistentVolumeClaimName": "data"}});
+        cluster.api.put(&SNAPSHOTS, json!({"metadata": metadata, "spec": spec}));
+        run_for(&cluster, 5).await;
+        cluster.kill().await;
+        let mut content = cluster.api.all(&CONTENTS).remove(0);
+        content["spec"]["deletionPolicy"] = json!(policy);
+        cluster.api.put(&CONTENTS, content);
+        // The informer consumes some of these.
+        for _ in 0..20 {
+            let mut status = api_machinery::Status::internal("busy");
+            status.code = code;
+            cluster.api.fail_next("list", "volumesnapshotcontents", status);
+        }
+
+        *cluster.ledger.draining.lock() = true;
+        cluster.start_leader();
+        run_for(&cluster, 1800).await;
+        assert_eq!((cluster.status().remaining, storage_ids(&cluster).len()), (0, expected), "{code}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_recovery_adopts_the_volumes_and_snapshots_that_are_newer_than_the_backup() {
     let mut cluster = with_machine().await;
     let volume = bound_claim(&cluster, "data").await;

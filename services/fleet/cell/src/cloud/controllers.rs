@@ -21,7 +21,6 @@ use tokio::sync::watch;
 use crate::assignments::ClusterAssignment;
 use crate::cloud::ledger::{RaftLedger, has_changing_resources};
 use crate::cloud::providers::CloudProviders;
-use crate::cloud::scope;
 
 /// Maximum number of load balancers in a report. A tenant can request any number, but a report must fit into
 /// one message.
@@ -33,32 +32,23 @@ const DRAIN_WAIT: Duration = Duration::from_secs(3);
 /// Delay before another attempt to end the drain of a recovered cluster.
 const END_DRAIN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Delay before another attempt to decrypt the external IDs of a cluster's accounts.
-const DECRYPT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-
 /// State of one cluster's cloud controllers. It exists on every replica, not only on the leader.
 pub(crate) struct CloudControllerState {
     pub(crate) clouds: Arc<CloudProviders>,
     pub(crate) desired: watch::Sender<DesiredCloudState>,
-    /// The directives that select and restrict providers. See `scope`.
-    pub(crate) scope: watch::Sender<cloud_interface::CloudDirectives>,
-    pub(crate) keys: Arc<dyn store_raft::KeyProvider>,
+    /// The revision of the organization's accounts. The controllers restart when it changes.
+    pub(crate) accounts_revision: watch::Sender<u64>,
     /// The generation of the assignment, or 0 while it is hibernated. A deleted cluster is always hibernated.
     awake_generation: watch::Sender<i64>,
     pub(crate) control: CloudControllerHandle,
 }
 
 impl CloudControllerState {
-    pub(crate) fn new(
-        clouds: Arc<CloudProviders>,
-        keys: Arc<dyn store_raft::KeyProvider>,
-        assignment: &ClusterAssignment,
-    ) -> CloudControllerState {
+    pub(crate) fn new(clouds: Arc<CloudProviders>, assignment: &ClusterAssignment) -> CloudControllerState {
         CloudControllerState {
             clouds,
             desired: watch::Sender::new(desired_state(assignment)),
-            scope: watch::Sender::new(scope_of(assignment)),
-            keys,
+            accounts_revision: watch::Sender::new(assignment.directives.cloud.accounts_revision),
             awake_generation: watch::Sender::new(awake_generation(assignment)),
             control: CloudControllerHandle::default(),
         }
@@ -66,9 +56,9 @@ impl CloudControllerState {
 
     /// Passes a changed assignment to the controllers.
     pub(crate) fn reassign(&self, assignment: &ClusterAssignment) {
-        // The scope changes first, so that a new pool is never created in the previous account.
-        let scope = scope_of(assignment);
-        self.scope.send_if_modified(|current| std::mem::replace(current, scope.clone()) != scope);
+        // The revision changes first, so that a new pool is never created in the previous account.
+        let revision = assignment.directives.cloud.accounts_revision;
+        self.accounts_revision.send_if_modified(|current| std::mem::replace(current, revision) != revision);
         let desired = desired_state(assignment);
         self.desired.send_if_modified(|current| {
             let changed = *current != desired;
@@ -76,23 +66,6 @@ impl CloudControllerState {
             changed
         });
         self.awake_generation.send_replace(awake_generation(assignment));
-    }
-
-    /// Waits until the scope can be decrypted. The controllers must not start in another account meanwhile.
-    pub(crate) async fn decrypted_scope(
-        &self,
-        cluster: base_ids::ClusterId,
-    ) -> cloud_interface::CloudDirectives {
-        loop {
-            let scope = self.scope.borrow().clone();
-            match scope::convert_external_ids(&self.keys, cluster, scope, false).await {
-                Ok(scope) => return scope,
-                Err(error) => {
-                    tracing::warn!(error = %base_error::chain(&error), "failed to decrypt an external ID; will retry");
-                }
-            }
-            tokio::time::sleep(DECRYPT_RETRY_INTERVAL).await;
-        }
     }
 
     /// Ends the drain once an assignment shows that the cluster was recovered. The controllers then create its
@@ -165,7 +138,7 @@ impl CloudControllerState {
     }
 
     /// Starts deleting the cluster's cloud resources, or reports the progress. Only the leader of `term` may
-    /// call this. `generation` is that of `DrainClusterRequest`.
+    /// call this. `generation` is that of `DrainClusterRequest`. The sizes in the response are left at 0.
     pub(crate) async fn drain(
         &self,
         group: &RaftGroup,
@@ -203,6 +176,7 @@ impl CloudControllerState {
             has_storage: staying > 0,
             message,
             resources: resources.into_iter().map(to_cloud_resource).collect(),
+            ..DrainClusterResponse::default()
         })
     }
 }
@@ -210,20 +184,16 @@ impl CloudControllerState {
 fn desired_state(assignment: &ClusterAssignment) -> DesiredCloudState {
     let limits = assignment.directives.limits;
     let to_quota = |limit| cloud_controllers::BalancerQuota { granted: limits.granted_load_balancers, limit };
+    let settings = &assignment.spec.settings;
     DesiredCloudState {
+        allowed_resources: settings
+            .restrict_cloud_resources
+            .then(|| settings.allowed_cloud_resources.clone()),
         provider: assignment.provider.clone(),
         pools: assignment.node_pools.clone(),
         balancer_quota: limits.load_balancers.map(to_quota),
         volume_quota_gib: limits.volume_gib,
         machine_prices: assignment.directives.cloud.machine_prices.clone(),
-    }
-}
-
-/// Leaves out the prices, which reach the controllers without a restart.
-fn scope_of(assignment: &ClusterAssignment) -> cloud_interface::CloudDirectives {
-    cloud_interface::CloudDirectives {
-        machine_prices: Default::default(),
-        ..assignment.directives.cloud.clone()
     }
 }
 
@@ -273,5 +243,6 @@ fn to_cloud_resource(line: DeletedResource) -> CloudResource {
         deleted_unix_ms: line.deleted_at.as_millisecond(),
         provider: line.provider,
         kept: line.kept,
+        size_bytes: line.size_bytes,
     }
 }

@@ -183,8 +183,12 @@ impl CloudLedger for RaftLedger {
         }
         let snapshot = self.group.space().snapshot(COLLECTION);
         let line_count = snapshot.range(DELETED_PREFIX, None).count();
-        let surplus =
-            snapshot.range(DELETED_PREFIX, None).take((line_count + 1).saturating_sub(MAX_RECEIPT_LINES));
+        // The line of a kept resource is the only record that it exists.
+        let is_kept = |body: &[u8]| serde_json::from_slice::<DeletedResource>(body).is_ok_and(|old| old.kept);
+        let surplus = snapshot
+            .range(DELETED_PREFIX, None)
+            .filter(|entry| !is_kept(&entry.value.body))
+            .take((line_count + 1).saturating_sub(MAX_RECEIPT_LINES));
         ops.extend(
             surplus.map(|entry| WriteOp::Delete { key: entry.key.clone(), expect: KeyPrecondition::Any }),
         );
@@ -268,7 +272,8 @@ mod tests {
 
         for index in 0..MAX_RECEIPT_LINES as i64 {
             let deleted_at = line.deleted_at + Duration::from_millis(index as u64 + 1);
-            let line = DeletedResource { id: format!("lb-{index}"), deleted_at, ..line.clone() };
+            let line =
+                DeletedResource { id: format!("lb-{index}"), deleted_at, kept: index == 0, ..line.clone() };
             ledger.close(&format!("t{index}").parse().unwrap(), &line).await.unwrap();
         }
         let lines = ledger.receipt_lines();
@@ -277,5 +282,10 @@ mod tests {
             (MAX_RECEIPT_LINES, "lb-0"),
             "the oldest line was dropped"
         );
+
+        let newest = DeletedResource { deleted_at: line.deleted_at + Duration::from_secs(60), ..line };
+        ledger.close(&"newest".parse().unwrap(), &newest).await.unwrap();
+        let lines = ledger.receipt_lines();
+        assert_eq!([&lines[0].id, &lines[1].id], ["lb-0", "lb-2"], "a kept resource stays listed");
     }
 }

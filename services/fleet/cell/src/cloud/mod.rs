@@ -1,9 +1,8 @@
-//! The dependencies of the cloud controllers: `providers` over gRPC, their `scope` for an organization, the `ledger`
-//! in a cluster's Raft group, and the manager's desired state (`controllers`).
+//! The dependencies of the cloud controllers: `providers` over gRPC, the `ledger` in a cluster's Raft group, and the
+//! manager's desired state (`controllers`).
 //!
 //! Not here: the controllers themselves (`cloud-controllers`).
 
 pub(crate) mod controllers;
 pub(crate) mod ledger;
 pub(crate) mod providers;
-pub(crate) mod scope;

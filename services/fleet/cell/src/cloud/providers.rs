@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use base_ids::{FleetMemberId, Slug};
 use cloud_controllers::{CloudMetrics, ProviderRegistry};
-use cloud_interface::{CloudProvider, ProviderDescription, RemoteProvider, SharedCloud, WithoutNewMachines};
+use cloud_interface::{
+    CloudProvider, ClusterClaim, ProviderDescription, RemoteProvider, SharedCloud, WithoutNewMachines,
+};
 use fleet_member::FleetLink;
 use fleet_model::fleet::{EnrolledProvider, FleetRole};
 use fleet_rpc::ProviderReport;
@@ -200,18 +202,11 @@ impl CloudProviders {
         Some(Arc::new(ConnectedProvider { name, server_name, address, client, status }))
     }
 
-    /// Returns a provider without restrictions, for the manager's own calls.
-    pub(crate) fn get(&self, name: &str) -> Option<SharedCloud> {
-        let providers = self.providers.borrow();
-        let client = providers.iter().find(|provider| provider.name == name)?.client.clone();
-        Some(Arc::new(client))
-    }
-
-    /// Returns the providers as the clusters of `organization` may use them.
-    pub(crate) fn providers_for(&self, organization: &Slug) -> ProviderRegistry {
+    /// Returns the providers as a cluster of `organization` may use them.
+    pub(crate) fn providers_for(&self, organization: &Slug, claim: ClusterClaim) -> ProviderRegistry {
         let entry = |provider: &Arc<ConnectedProvider>| {
             let name = provider.name.clone();
-            let mut client: SharedCloud = Arc::new(provider.client.clone());
+            let mut client: SharedCloud = Arc::new(provider.client.for_cluster(claim));
             if self.machine_allow_lists.get(&name).is_some_and(|allowed| !allowed.contains(organization)) {
                 client = Arc::new(WithoutNewMachines(client));
             }
@@ -344,7 +339,8 @@ mod tests {
         let aws = EnrolledProvider { id, name: "aws".parse().unwrap(), address: ([127, 0, 0, 1], 1).into() };
         clouds.apply_settings(std::slice::from_ref(&aws));
         let restarts = clouds.providers.subscribe();
-        let registry = clouds.providers_for(&aws.name);
+        let claim = ClusterClaim { cluster: base_ids::ClusterId::generate(), accounts_revision: 0 };
+        let registry = clouds.providers_for(&aws.name, claim);
 
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         clouds.apply_settings(&[EnrolledProvider { address: listener.local_addr().unwrap(), ..aws.clone() }]);

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use base_clock::SharedClock;
 use cloud_controllers::CloudLedger;
+use cloud_interface::ClusterClaim;
 use store_mvcc::Term;
 use tenant_client::UserInfo;
 use tokio_util::sync::CancellationToken;
 
 use crate::cloud::ledger::{RaftLedger, recovery_time};
-use crate::cloud::scope;
 use crate::cluster::empty_api::EmptyApi;
 use crate::cluster::hosted::HostedCluster;
 use crate::cluster::machine_tokens::JoinTokenIssuer;
@@ -19,7 +19,7 @@ use crate::cluster::machine_tokens::JoinTokenIssuer;
 /// Interval at which a store-only leader checks whether a requested drain has begun.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Runs the cloud controllers for one leader term. They restart when the providers or the scope change.
+/// Runs the cloud controllers for one leader term. They restart when the providers or the accounts change.
 pub(crate) async fn run_for_term(
     hosted: Arc<HostedCluster>,
     clock: SharedClock,
@@ -28,12 +28,12 @@ pub(crate) async fn run_for_term(
 ) {
     while !stop.is_cancelled() {
         let mut providers = hosted.cloud_state().clouds.providers.subscribe();
-        let mut scope = hosted.cloud_state().scope.subscribe();
+        let mut accounts = hosted.cloud_state().accounts_revision.subscribe();
         let restart = stop.child_token();
         let mut controllers = pin!(run_controllers(hosted.clone(), clock.clone(), term, restart.clone()));
         tokio::select! {
             biased;
-            Ok(()) = scope.changed() => restart.cancel(),
+            Ok(()) = accounts.changed() => restart.cancel(),
             () = &mut controllers => return,
             Ok(()) = providers.changed() => restart.cancel(),
         }
@@ -67,17 +67,16 @@ async fn run_controllers(
     let api_for = |user: UserInfo| -> tenant_client::SharedApi {
         if is_store_only { Arc::new(EmptyApi) } else { hosted.plane().client(user, Some(term)) }
     };
-    let Some(scope) = stop.run_until_cancelled(cloud_state.decrypted_scope(hosted.id())).await else {
-        return;
-    };
-    let providers = cloud_state.clouds.providers_for(&hosted.assignment().organization);
+    let accounts_revision = *cloud_state.accounts_revision.borrow();
+    let claim = ClusterClaim { cluster: hosted.id(), accounts_revision };
+    let providers = cloud_state.clouds.providers_for(&hosted.assignment().organization, claim);
 
     let config = cloud_controllers::CloudControllerConfig {
         cluster: hosted.id(),
         api: api_for(cloud_user),
         service_api: api_for(service_controller),
         ledger: ledger.clone(),
-        providers: scope::apply(providers, &scope),
+        providers,
         join_tokens: Arc::new(JoinTokenIssuer { hosted: hosted.clone(), clock: clock.clone() }),
         desired: cloud_state.desired.subscribe(),
         clock,

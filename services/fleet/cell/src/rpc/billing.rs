@@ -44,8 +44,7 @@ pub(crate) async fn report(
             let (resources, existing) = read_ledger(hosted.group().space());
             report.resources = Some(resources);
             report.load_balancers = Some(BalancerDemand { existing, ..demand });
-            let cloud = hosted.assignment().directives.cloud;
-            let (volume_bytes, snapshot_bytes) = storage_bytes(hosted.group().space(), &cloud);
+            let (volume_bytes, snapshot_bytes) = storage_bytes(&hosted);
             report.snapshot_bytes = Some(snapshot_bytes);
             report.volume_bytes = Some(volume_bytes);
         }
@@ -81,18 +80,26 @@ fn read_ledger(space: &KeySpace) -> (Vec<MeteredResource>, u32) {
 
 /// Returns the sizes of the volumes and of the snapshots in the operator's accounts. They come from the ledger,
 /// because tenants can edit PersistentVolumes, and these also describe storage that the operator does not provide.
-fn storage_bytes(space: &KeySpace, directives: &fleet_model::CloudDirectives) -> (u64, u64) {
-    let snapshot = space.snapshot(ledger::COLLECTION);
+pub(crate) fn storage_bytes(hosted: &HostedCluster) -> (u64, u64) {
+    let own_accounts = hosted.assignment().directives.cloud.own_accounts;
+    let snapshot = hosted.group().space().snapshot(ledger::COLLECTION);
+    let entries = snapshot
+        .range(ledger::ENTRY_PREFIX, None)
+        .filter_map(|stored| serde_json::from_slice::<LedgerEntry>(&stored.value.body).ok())
+        .filter(|entry| entry.id().is_some())
+        .map(|entry| entry.to_receipt_line(entry.created_at));
+    // A purge moves retained resources to the receipt, and may then wait for others.
+    let kept = snapshot
+        .range(ledger::DELETED_PREFIX, None)
+        .filter_map(|stored| serde_json::from_slice::<DeletedResource>(&stored.value.body).ok())
+        .filter(|line| line.kept);
+
     let mut volumes = 0u64;
     let mut snapshots = 0u64;
-    for stored in snapshot.range(ledger::ENTRY_PREFIX, None) {
-        let Ok(entry) = serde_json::from_slice::<LedgerEntry>(&stored.value.body) else { continue };
-        if entry.id().is_none() || directives.scope_for(&entry.provider).access.role.is_some() {
-            continue;
-        }
-        match entry.resource {
-            LedgerResource::Volume { size_bytes, .. } => volumes = volumes.saturating_add(size_bytes),
-            LedgerResource::Snapshot { size_bytes, .. } => snapshots = snapshots.saturating_add(size_bytes),
+    for resource in entries.chain(kept).filter(|resource| !own_accounts.contains(&resource.provider)) {
+        match resource.kind.as_str() {
+            "volume" => volumes = volumes.saturating_add(resource.size_bytes),
+            "snapshot" => snapshots = snapshots.saturating_add(resource.size_bytes),
             _ => {}
         }
     }

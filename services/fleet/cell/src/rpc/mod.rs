@@ -1,7 +1,6 @@
 //! The gRPC services for the manager and for other cells. Start at `server` and `requests`.
 
 mod billing;
-mod cloud;
 mod cluster_upgrade;
 mod descriptors;
 mod health;

@@ -12,7 +12,7 @@ use fleet_rpc::QueryClusterRequest;
 use tonic::Status;
 
 use crate::rpc::service::{CellService, parse_cluster_id};
-use crate::rpc::{billing, cloud, cluster_upgrade, key_rotation, management, node_counts};
+use crate::rpc::{billing, cluster_upgrade, key_rotation, management, node_counts};
 
 /// Returns the JSON of the response.
 pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest) -> Result<String, Status> {
@@ -64,15 +64,6 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
         }
         fleet_model::key_rotation::KeysQuery::NAME => {
             respond(json, |query| key_rotation::handle(service, id, query)).await
-        }
-        fleet_model::cloud::CheckAccountQuery::NAME => {
-            respond(json, |query| cloud::check_account(service, query)).await
-        }
-        fleet_model::cloud::InventoryQuery::NAME => {
-            respond(json, |query| cloud::inventory(service, query)).await
-        }
-        fleet_model::cloud::DeleteInventoryEntry::NAME => {
-            respond(json, |query| cloud::delete_entry(service, query)).await
         }
         fleet_model::agent_release::AgentUpdateQuery::NAME => {
             respond(json, |query| management::update_agents(service, id, query)).await

@@ -1,4 +1,5 @@
-//! Command-line definitions for cloud accounts, the access to providers, the sweep and agent releases.
+//! Command-line definitions for cloud accounts, retained volumes, the access to providers, the sweep and agent
+//! releases.
 
 use std::path::PathBuf;
 
@@ -6,7 +7,7 @@ use base_ids::Slug;
 use clap::{Args, Subcommand};
 use fleet_model::ClusterRef;
 
-use super::{OrgArgs, OutputArgs, examples};
+use super::{ConfirmArgs, OrgArgs, OutputArgs, examples};
 
 /// Selects one of an organization's cloud accounts.
 #[derive(Debug, Args)]
@@ -64,6 +65,37 @@ pub enum CloudAccountCommand {
         provider: Slug,
         #[command(flatten)]
         org_args: OrgArgs,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub enum RetainedVolumeCommand {
+    /// List the volumes and snapshots that have outlived their clusters. They are billed until they are deleted
+    #[command(after_help = examples(&["roadstead org retained-volume list"]))]
+    List {
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Delete retained volumes with their data. The operator may do so only 30 days after `notify`
+    #[command(after_help = examples(&["roadstead org retained-volume delete vol-0123456789abcdef0"]))]
+    Delete {
+        /// IDs from `list`
+        #[arg(required = true, value_name = "ID")]
+        ids: Vec<String>,
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        confirm_args: ConfirmArgs,
+    },
+    /// Tell the organization's admins that its retained volumes may be deleted in 30 days (operator only)
+    #[command(after_help = examples(&["roadstead org retained-volume notify --org acme"]))]
+    Notify {
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
     },
 }
 

@@ -639,12 +639,21 @@ pub enum OrgCommand {
         "roadstead org sso --set issuer=null",
     ]))]
     Sso(super::sso::IdentityProviderArgs),
+    /// Show or change what an organization requires of its people and of operators
+    #[command(after_help = examples(&[
+        "roadstead org security --require-sign-in second-factor",
+        "roadstead org security --require-grant-approval true",
+    ]))]
+    Security(super::sso::SecurityPolicyArgs),
     /// Manage the grants with which operators enter an organization's clusters
     #[command(subcommand)]
     Grant(super::GrantCommand),
     /// Use the organization's own account or subnets at a cloud provider
     #[command(subcommand)]
     CloudAccount(super::cloud::CloudAccountCommand),
+    /// Manage the volumes and snapshots that purged clusters have left in the operator's account
+    #[command(subcommand)]
+    RetainedVolume(super::cloud::RetainedVolumeCommand),
     /// Manage the URLs that receive an organization's events
     #[command(subcommand)]
     Webhook(super::webhooks::WebhookCommand),

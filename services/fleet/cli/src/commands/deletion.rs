@@ -60,6 +60,10 @@ pub(super) async fn delete(
     };
     report_deletion(fleet, org, operation, wait, "cluster").await?;
 
+    if purge && wait.wait {
+        super::retained_volumes::print_hint(client, org, cluster.id).await;
+    }
+
     // The deletion has succeeded, so a failure to look up this hint is ignored.
     if !purge
         && let Ok(deleted) = find_deleted(client, org, &cluster.id.into()).await

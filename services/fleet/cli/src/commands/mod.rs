@@ -30,6 +30,7 @@ mod people;
 mod pools;
 mod quorum_recovery;
 mod recovery;
+mod retained_volumes;
 mod settings;
 mod sso;
 mod store;

@@ -15,13 +15,14 @@ const ORGANIZATION_COLUMNS: TableColumns<fleet_model::Organization> =
     TableColumns { names: &["NAME", "AGE"], row: |org| vec![org.name.to_string(), age(org.created_at)] };
 
 const MEMBER_COLUMNS: TableColumns<fleet_model::Member> = TableColumns {
-    names: &["EMAIL", "NAME", "ROLE", "STATE", "AGE"],
+    names: &["EMAIL", "NAME", "ROLE", "STATE", "SECOND FACTOR", "AGE"],
     row: |member| {
         vec![
             member.user.email.to_string(),
             member.user.name.clone(),
             member.role.as_str().to_owned(),
             if member.invited { "invited" } else { "active" }.to_owned(),
+            if member.second_factor { "yes" } else { "no" }.to_owned(),
             age(member.created_at),
         ]
     },
@@ -57,8 +58,12 @@ pub async fn org(connection: &ConnectionArgs, command: OrgCommand) -> Result<()>
     let client = connect(connection)?.client;
     match command {
         OrgCommand::CloudAccount(command) => super::cloud::account(&connect(connection)?, command).await,
+        OrgCommand::RetainedVolume(command) => {
+            super::retained_volumes::run(&connect(connection)?, command).await
+        }
         OrgCommand::Webhook(command) => super::webhooks::run(&connect(connection)?, command).await,
         OrgCommand::Sso(args) => super::sso::identity_provider(&connect(connection)?, args).await,
+        OrgCommand::Security(args) => super::sso::security_policy(&connect(connection)?, args).await,
         OrgCommand::Grant(command) => super::access::grants(&connect(connection)?, command).await,
         OrgCommand::Create { name, output_args } => {
             print_one(output_args.output, &client.create_organization(&name).await?, &ORGANIZATION_COLUMNS)

@@ -75,6 +75,11 @@ pub(super) async fn delete(state: State<Arc<CoreState>>, ctx: OrganizationContex
     match state.db.delete_organization(ctx.organization.id).await {
         Ok(true) => Ok(StatusCode::NO_CONTENT),
         Ok(false) => Err(ApiError::NotFound("organization")),
+        Err(DbError::Constraint) if state.db.retained_volume_count(ctx.organization.id).await? > 0 => {
+            let reason = "the organization still has retained volumes; delete them first (`roadstead org \
+                 retained-volume list` lists them)";
+            Err(ApiError::Conflict(reason.to_owned()))
+        }
         Err(DbError::Constraint) => {
             Err(ApiError::Conflict(match state.db.deleted_cluster_count(ctx.organization.id).await? {
                 0 => "the organization still has clusters; delete them first".to_owned(),

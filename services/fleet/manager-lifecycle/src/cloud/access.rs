@@ -1,12 +1,12 @@
 //! Decides which organizations may create resources at which cloud provider. The manager refuses requests for new
-//! machines, cells refuse all new resources, and providers refuse the machines and volumes of a dedicated cell.
+//! machines, and the grants make providers refuse all new resources.
 //!
 //! Not here: the list in a provider's own configuration (`machinesOnlyFor`), which applies in addition.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use base_ids::{OrgId, Slug};
+use fleet_manager_core::changefeed::{self, Topic};
 use fleet_manager_core::documents;
 use fleet_manager_core::problem::ApiError;
 use fleet_manager_core::provider_rules::StoredAccess;
@@ -20,10 +20,7 @@ use crate::LifecycleState;
 const MAX_ORGANIZATIONS: usize = 1000;
 
 /// Returns the providers at which the organization may create nothing.
-pub(super) async fn denied_providers(
-    state: &LifecycleState,
-    organization: OrgId,
-) -> Result<BTreeSet<String>, DbError> {
+async fn denied_providers(state: &LifecycleState, organization: OrgId) -> Result<BTreeSet<String>, DbError> {
     let rules = state.db.documents_of_all_owners::<StoredAccess>().await?.into_iter();
     Ok(rules.filter(|row| !row.value.admits(organization)).map(|row| row.name).collect())
 }
@@ -61,60 +58,34 @@ async fn resolve(state: &LifecycleState, rule: CloudProviderAccess) -> Result<St
 }
 
 pub async fn create(
-    state: &Arc<LifecycleState>,
+    state: &LifecycleState,
     rule: CloudProviderAccess,
     is_retry: bool,
 ) -> Result<CloudProviderAccess, ApiError> {
     let name = rule.name.to_string();
     let stored = resolve(state, rule).await?;
     let stored = documents::create(state, DocumentOwner::Fleet, &name, stored, is_retry).await?;
-    publish(state, None, Some(stored.clone())).await?;
+    changefeed::announce(state, Topic::Settings).await;
     Ok(stored.rule)
 }
 
 pub async fn update(
-    state: &Arc<LifecycleState>,
+    state: &LifecycleState,
     rule: CloudProviderAccess,
 ) -> Result<CloudProviderAccess, ApiError> {
     let name = rule.name.to_string();
-    let mut before = None;
     let desired = resolve(state, rule).await?;
     let stored = documents::update(state, DocumentOwner::Fleet, &name, |stored: &mut StoredAccess| {
-        before = Some(std::mem::replace(stored, desired.clone()));
+        stored.clone_from(&desired);
         Ok(())
     })
     .await?;
-    publish(state, before, Some(desired)).await?;
+    changefeed::announce(state, Topic::Settings).await;
     Ok(stored.rule)
 }
 
-pub async fn delete(state: &Arc<LifecycleState>, name: &str) -> Result<(), ApiError> {
-    let before = documents::get::<StoredAccess>(state, DocumentOwner::Fleet, name).await?;
+pub async fn delete(state: &LifecycleState, name: &str) -> Result<(), ApiError> {
     documents::delete::<StoredAccess>(state, DocumentOwner::Fleet, name).await?;
-    publish(state, Some(before), None).await
-}
-
-/// Sends new assignments to the organizations whose access has changed. It continues if the client disconnects.
-async fn publish(
-    state: &Arc<LifecycleState>,
-    before: Option<StoredAccess>,
-    after: Option<StoredAccess>,
-) -> Result<(), ApiError> {
-    let state = state.clone();
-    let task = tokio::spawn(async move {
-        for organization in state.db.organizations("", i64::MAX).await? {
-            let [was_admitted, is_admitted] =
-                [&before, &after].map(|rule| rule.as_ref().is_none_or(|rule| rule.admits(organization.id)));
-            if was_admitted == is_admitted {
-                continue;
-            }
-            match state.db.bump_generations(organization.id).await {
-                // The organization may have just been deleted.
-                Ok(()) | Err(DbError::Constraint) => state.changes.notify(),
-                Err(error) => return Err(error),
-            }
-        }
-        Ok::<(), DbError>(())
-    });
-    Ok(task.await.map_err(|error| ApiError::Internal(Box::new(error)))??)
+    changefeed::announce(state, Topic::Settings).await;
+    Ok(())
 }

@@ -1,32 +1,32 @@
 //! The manager's part in the use of cloud providers.
 //!
-//! This file derives what cells need for their calls, and reaches providers through a shared cell. `accounts` stores
-//! organizations' own accounts, and `access` decides who may use which provider.
-//! `docs/design/cloud.md` gives the reasons.
+//! This file derives what cells need for their calls. `providers` reaches the providers, and `grants` tells them which
+//! cells host a cluster. `accounts` stores organizations' own accounts, and `access` decides who may use which
+//! provider. `docs/design/cloud.md` gives the reasons.
 //!
 //! Not here: node pools (`reports`), and the calls that create a cluster's resources (`cloud-controllers`).
 
 pub mod access;
 pub mod accounts;
+pub mod grants;
+mod providers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base_ids::OrgId;
 use base_net::limiter::KeyedLimiter;
+use cloud_interface::RemoteProvider;
 use fleet_manager_core::time::current_month;
 use fleet_manager_db::DbError;
 use fleet_model::billing::meters;
-use fleet_model::cloud::ProviderFailure;
-use fleet_model::{CloudDirectives, ClusterQuery, MachinePrices, NodePoolConfig};
-use fleet_rpc::QueryClusterRequest;
+use fleet_model::{CloudDirectives, MachinePrices, NodePoolConfig};
 use parking_lot::Mutex;
-use tokio::time::Instant;
-use tonic::Code;
+use tokio::sync::watch;
 
+use self::providers::ProviderEndpoint;
+pub use self::providers::{ProviderAccount, ProviderCalls, add_provider, provider_names};
 use crate::LifecycleState;
-use crate::cells::CellClients;
-use crate::driver::DriveError;
 
 /// Time for all provider calls of one request. Clients give up after 30 s.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
@@ -37,30 +37,35 @@ pub struct CloudState {
     requests: KeyedLimiter<OrgId>,
     /// The principal of each provider, and the monotonic time at which it was read.
     principals: Mutex<BTreeMap<String, (String, Duration)>>,
+    /// The providers that do not enroll, by name.
+    added_providers: watch::Sender<BTreeMap<String, ProviderEndpoint>>,
+    clients: Mutex<BTreeMap<String, (ProviderEndpoint, RemoteProvider)>>,
+    grants: grants::GrantState,
 }
 
 impl Default for CloudState {
     fn default() -> CloudState {
-        CloudState { requests: KeyedLimiter::new(1), principals: Mutex::default() }
+        CloudState {
+            requests: KeyedLimiter::new(1),
+            principals: Mutex::default(),
+            added_providers: watch::Sender::default(),
+            clients: Mutex::default(),
+            grants: grants::GrantState::default(),
+        }
     }
 }
 
 /// Returns the directives for a cluster of `organization` that has these pools.
-///
-/// # Errors
-/// Fails if an account cannot be read. The cluster must not fall back to the operator's account.
 pub(crate) async fn directives(
     state: &LifecycleState,
     organization: OrgId,
     pools: &[fleet_rpc::NodePool],
-) -> Result<CloudDirectives, DriveError> {
-    let accounts = accounts::load(state, organization).await?.decrypt(state, organization);
-    let accounts = accounts.map_err(|_| DriveError::CloudAccount)?;
+) -> Result<CloudDirectives, DbError> {
+    let accounts = accounts::load(state, organization).await?;
+    let with_role = accounts.list().into_iter().filter(|account| account.role_arn.is_some());
     Ok(CloudDirectives {
-        fleet: state.db.fleet_id().await?,
-        organization: Some(organization),
-        accounts,
-        denied_providers: access::denied_providers(state, organization).await?,
+        own_accounts: with_role.map(|account| account.name.to_string()).collect(),
+        accounts_revision: accounts.revision(),
         machine_prices: machine_prices(state, pools).await?,
     })
 }
@@ -100,66 +105,4 @@ pub async fn publish_prices(state: &LifecycleState) -> Result<(), DbError> {
     }
     state.changes.notify();
     Ok(())
-}
-
-/// Calls cloud providers on behalf of one request. Only cells may call them, so a shared cell passes each call on.
-pub struct ProviderCalls<'a> {
-    pub state: &'a LifecycleState,
-    /// Separate connections, because a cloud may need longer than the usual timeout of a call.
-    cells: CellClients,
-    pub deadline: Instant,
-}
-
-impl<'a> ProviderCalls<'a> {
-    pub fn new(state: &'a LifecycleState, timeout: Duration) -> ProviderCalls<'a> {
-        let cells = CellClients::with_call_timeout(state.identity.clone(), REQUEST_TIMEOUT);
-        ProviderCalls { state, cells, deadline: Instant::now() + timeout }
-    }
-
-    /// Sends `query` to the first reachable shared cell that has its provider.
-    pub async fn send<T, Q>(&self, query: &Q) -> Result<T, ProviderFailure>
-    where
-        T: serde::Serialize + serde::de::DeserializeOwned + Send,
-        Q: ClusterQuery<Response = Result<T, ProviderFailure>>,
-    {
-        let unavailable = |message: &str| ProviderFailure {
-            unsupported: false,
-            unavailable: true,
-            message: message.to_owned(),
-        };
-
-        let cells = self.state.db.cells().await.map_err(|_| unavailable("the database is not responding"))?;
-        let request = QueryClusterRequest {
-            cluster_id: uuid::Uuid::nil().to_string(),
-            name: Q::NAME.to_owned(),
-            // Serializing cannot fail, because all keys are strings.
-            json: serde_json::to_string(query).unwrap_or_default(),
-        };
-
-        for cell in cells {
-            if cell.dedicated || !self.state.observed.is_reachable(cell.id) {
-                continue;
-            }
-            let Ok(mut client) = self.cells.client(&cell) else { continue };
-            match tokio::time::timeout_at(self.deadline, client.query_cluster(request.clone())).await {
-                Err(_) => return Err(unavailable("the provider did not respond in time")),
-                Ok(Ok(response)) => {
-                    let parsed =
-                        serde_json::from_str::<Result<T, ProviderFailure>>(&response.into_inner().json);
-                    return parsed.map_err(|_| unavailable("the cell's response is malformed"))?;
-                }
-                Ok(Err(status)) if status.code() == Code::NotFound => {}
-                Ok(Err(status)) => {
-                    tracing::warn!(cell = %cell.name, error = %base_error::chain(&status), "failed to call a cloud provider through a cell");
-                }
-            }
-        }
-
-        Err(unavailable("no cell that has the provider is responding"))
-    }
-}
-
-/// Returns the names of the providers that shared cells report.
-pub fn provider_names(state: &LifecycleState) -> BTreeSet<String> {
-    state.providers.names(|cell| !state.observed.is_dedicated(cell))
 }

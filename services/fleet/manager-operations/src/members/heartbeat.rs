@@ -71,7 +71,7 @@ pub(crate) async fn heartbeat(
     if state.settings().removed_members.contains(&id) {
         return Err(base_mtls::removed_status());
     }
-    let update = state.fleet_settings.update(role);
+    let update = state.fleet_settings.update();
     let authority = state.authority.current();
     let resolved = state.members.recorded.lock().get(&id).and_then(|recorded| recorded.row.resolved_address);
     Ok(HeartbeatResponse {

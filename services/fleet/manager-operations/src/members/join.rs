@@ -93,7 +93,7 @@ pub(crate) async fn join(state: &OperationsState, request: JoinRequest) -> Resul
     if role == FleetRole::Provider {
         settings::publish(state).await;
     }
-    let settings = SettingsUpdate::clone(&state.fleet_settings.update(role));
+    let settings = SettingsUpdate::clone(&state.fleet_settings.update());
     Ok(JoinResponse {
         zone: subject.zone,
         dedicated,

@@ -40,6 +40,13 @@ async fn assignment(harness: &Harness, id: ClusterId) -> Assignment {
     prepare_assignment(state, &row).await.unwrap().1
 }
 
+/// Records that the leader of a deleted cluster has drained it.
+async fn confirm_deletion(harness: &Harness, id: ClusterId) {
+    let db = &harness.manager.state.db;
+    let row = db.cluster_row(id).await.unwrap().unwrap();
+    db.finish_retained_deletion(&row, true, "deleted", harness.now()).await.unwrap();
+}
+
 async fn quotas_hold_under_concurrency(harness: &Harness) {
     let state = &harness.manager.state;
     let red = harness.organization("red").await;
@@ -113,6 +120,7 @@ async fn quotas_hold_under_concurrency(harness: &Harness) {
 
     // A deleted cluster keeps its share of the storage.
     harness.send(&admin, "DELETE", &format!("{RED}/clusters/second"), None).await.expect_status(202);
+    confirm_deletion(harness, second).await;
     let refusal = insert(6).await.unwrap_err().to_string();
     assert!(refusal.contains("storage_mib: limit 400, used 400"), "{refusal}");
 }
@@ -211,6 +219,7 @@ async fn statements_count_every_second_once(harness: &Harness) {
     harness.advance(100);
     harness.send(&operator, "DELETE", &format!("{RED}/clusters/demo"), None).await.expect_status(202);
     assert_eq!(state.db.cluster_row(id).await.unwrap().unwrap().cluster.state, ClusterState::Deleted);
+    confirm_deletion(harness, id).await;
 
     // New prices leave the previous month as it was.
     harness.advance(40 * 24 * 3600);

@@ -15,6 +15,7 @@ import { toneOf } from "../ui/tone";
 import { machineCount } from "./cluster/pools";
 import { SLUG, SLUG_HINT } from "./NewCluster";
 import { describeResources } from "./receipts";
+import RetainedVolumes from "./RetainedVolumes";
 
 const labelText = (cluster: Cluster) => Object.entries(cluster.labels ?? {}).map(([key, value]) => `${key}=${value}`).join(", ");
 const activityOf = (cluster: Cluster) => (cluster.hibernation ? "hibernated" : (cluster.activity ?? "unknown"));
@@ -99,6 +100,7 @@ export function Clusters() {
 /** Lists deleted clusters and the receipts of purged ones. They are fetched when the section is expanded. */
 function Deleted({ org }: { org: string }) {
   const [open, setOpen] = useState(false);
+  const { admin } = usePermissions(org);
   // Deletions, purges and recoveries all change this value, so the lists follow them.
   const { clusters, operations } = useLive(org).shown;
   const deletions = [...operations.values()].filter((one) => one.kind === "cluster.delete").map((one) => one.state);
@@ -124,6 +126,7 @@ function Deleted({ org }: { org: string }) {
       </button>
       {open && retained.error && <ProblemNote error={asApiError(retained.error)} />}
       {open && retained.data && retained.data.length > 0 && <Retained org={org} clusters={retained.data} />}
+      {open && admin && <RetainedVolumes org={org} version={version} />}
       {open && receipts.isPending && <Loading label="receipts" />}
       {open && receipts.error && <ProblemNote error={asApiError(receipts.error)} />}
       {open && receipts.data?.length === 0 && retained.data?.length === 0 && (

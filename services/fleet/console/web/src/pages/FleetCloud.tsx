@@ -56,7 +56,7 @@ export default function FleetCloud({ path }: { path: string }) {
                 <td>{orphan.retained ? "Yes" : "No"}</td>
                 <td className="row-actions">
                   <ConfirmDialog title={`Delete ${orphan.id}?`} trigger={<Button variant="quiet" icon="trash">Delete</Button>} confirm="Delete" onConfirm={() => remove(orphan)}>
-                    {orphan.retained ? "A tenant chose to keep this data. " : ""}The deletion cannot be undone.
+                    {orphan.retained ? "A tenant chose to keep this data. If its organization still exists, it is handed to that organization instead. " : ""}The deletion cannot be undone.
                   </ConfirmDialog>
                 </td>
               </tr>

@@ -1,0 +1,146 @@
+//! The grants of a provider: which cells host each cluster, and in which account the cluster's resources are.
+//!
+//! The grants are divided into partitions by cluster ID, each with a digest and a file of its own. A manager compares
+//! the digests with its own and sends the partitions that differ, so one change rewrites a 256th of the list. Grants
+//! do not expire, and a provider that starts while no manager runs reads them from its disk.
+//!
+//! Not here: checking calls (`server`), and deriving the grants (`fleet-manager-lifecycle`).
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use base_ids::{ClusterId, FleetMemberId, Slug};
+use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
+use tokio::io::AsyncWriteExt;
+
+use crate::CallScope;
+
+/// The digest of a partition that is in effect but not on the disk. It makes the manager send the partition again.
+const UNSAVED_DIGEST: &str = "unsaved";
+
+/// Allows the cells that host a cluster to manage its resources at one provider.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterGrant {
+    pub cells: Vec<FleetMemberId>,
+    pub organization_name: Slug,
+    /// The scope of all calls for the cluster.
+    pub scope: CallScope,
+    /// See [`ClusterClaim::accounts_revision`].
+    pub accounts_revision: u64,
+    /// True if the organization may create nothing at this provider. It can still delete what it has.
+    pub is_denied: bool,
+}
+
+/// The grants of all clusters whose [`partition_of`] is `index`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GrantPartition {
+    pub index: u8,
+    /// The manager's name for this content. It is empty if there are no grants.
+    pub digest: String,
+    pub grants: BTreeMap<ClusterId, ClusterGrant>,
+}
+
+/// The digest of each partition that a provider has. A missing partition has no grants.
+pub type GrantDigests = BTreeMap<u8, String>;
+
+/// The cluster for which a cell makes a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterClaim {
+    pub cluster: ClusterId,
+    /// The revision of the organization's accounts in the cell's assignment. A provider whose grant has a lower one
+    /// refuses the call, because it would act in the previous account.
+    pub accounts_revision: u64,
+}
+
+/// Returns the partition of a cluster's grant. The last byte of an ID is random.
+pub fn partition_of(cluster: ClusterId) -> u8 {
+    cluster.as_uuid().as_bytes()[15]
+}
+
+/// A provider's copy of the grants.
+#[derive(Debug, Default)]
+pub(crate) struct GrantStore {
+    /// `None` keeps the grants only in memory.
+    directory: Option<PathBuf>,
+    partitions: RwLock<BTreeMap<u8, GrantPartition>>,
+    /// Held during an update, so that the files change in the same order as the memory. The value is true while
+    /// writes fail.
+    is_failing: tokio::sync::Mutex<bool>,
+}
+
+impl GrantStore {
+    /// Reads the grants in `directory`, which need not exist. A damaged partition is left out until a manager sends it.
+    pub(crate) fn open(directory: PathBuf) -> GrantStore {
+        let mut partitions = BTreeMap::new();
+        for index in 0..=u8::MAX {
+            let path = file_of(&directory, index);
+            let parse = |content: Vec<u8>| serde_json::from_slice(&content).map_err(io::Error::other);
+            match std::fs::read(&path).and_then(parse) {
+                Ok(partition) => drop(partitions.insert(index, partition)),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => {
+                    tracing::warn!(path = %path.display(), error = %base_error::chain(&error), "failed to read grants");
+                }
+            }
+        }
+        GrantStore {
+            directory: Some(directory),
+            partitions: RwLock::new(partitions),
+            ..GrantStore::default()
+        }
+    }
+
+    pub(crate) fn get(&self, cluster: ClusterId) -> Option<ClusterGrant> {
+        self.partitions.read().get(&partition_of(cluster))?.grants.get(&cluster).cloned()
+    }
+
+    pub(crate) fn digests(&self) -> GrantDigests {
+        self.partitions.read().iter().map(|(index, partition)| (*index, partition.digest.clone())).collect()
+    }
+
+    /// Replaces a partition. It takes effect even if the disk is full.
+    pub(crate) async fn replace(&self, mut partition: GrantPartition) {
+        let mut is_failing = self.is_failing.lock().await;
+        let index = partition.index;
+        let content = crate::convert::to_json(&partition);
+        let digest = std::mem::replace(&mut partition.digest, UNSAVED_DIGEST.to_owned());
+        self.partitions.write().insert(index, partition);
+
+        let written = match &self.directory {
+            Some(directory) => write_file(directory, index, content.as_bytes()).await,
+            None => Ok(()),
+        };
+        match &written {
+            Ok(()) => {
+                self.partitions.write().entry(index).and_modify(|partition| partition.digest = digest);
+            }
+            Err(_) if *is_failing => {}
+            Err(error) => {
+                tracing::warn!(error = %base_error::chain(error), "failed to store grants; will retry")
+            }
+        }
+        *is_failing = written.is_err();
+    }
+}
+
+fn file_of(directory: &Path, index: u8) -> PathBuf {
+    directory.join(format!("{index:02x}.json"))
+}
+
+/// Replaces a partition's file atomically. Only the owner may read it, because it has external IDs.
+async fn write_file(directory: &Path, index: u8, content: &[u8]) -> io::Result<()> {
+    tokio::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).await?;
+    let path = file_of(directory, index);
+    let temporary = path.with_extension("new");
+
+    let mut options = tokio::fs::OpenOptions::new();
+    let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&temporary).await?;
+    file.write_all(content).await?;
+    file.flush().await?;
+    file.sync_all().await?;
+
+    tokio::fs::rename(&temporary, &path).await?;
+    tokio::fs::File::open(directory).await?.sync_all().await
+}

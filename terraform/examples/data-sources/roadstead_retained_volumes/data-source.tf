@@ -1,0 +1,1 @@
+data "roadstead_retained_volumes" "example" {}
