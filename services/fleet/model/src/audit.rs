@@ -20,7 +20,7 @@ fn time_bound<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Optio
     }
 }
 
-/// A request that changed something through the management API, or that issued a credential.
+/// A request that changed something through the management API, that issued a credential, or that was refused either.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ManagementAuditEvent {
     pub id: String,
@@ -42,6 +42,12 @@ pub struct ManagementAuditEvent {
     /// The old values of the changed fields, or the deleted resource.
     #[schema(value_type = Option<Object>)]
     pub previous: Option<Value>,
+    /// The reason why the request was refused. Null if it was not. The actor of a refused sign-in is the account that
+    /// it named.
+    pub refusal: Option<String>,
+    /// The number of further refusals within the next minute that have no event of their own, because there were too
+    /// many.
+    pub omitted: Option<u64>,
 }
 
 /// Selects management audit events. All conditions must hold.
@@ -71,7 +77,7 @@ pub struct ManagementAuditFilter {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ClusterAuditFilter {
-    /// The name of the authenticated or the impersonated user.
+    /// The name of the authenticated or the impersonated user, or of a user from whom the credential is derived.
     pub user: Option<String>,
     /// The verb, such as `delete`.
     pub verb: Option<String>,

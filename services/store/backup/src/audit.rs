@@ -2,16 +2,23 @@
 //!
 //! The *head* object holds the newest lines and is replaced by compare-and-swap, so all replicas extend the same
 //! chain. A full head never changes again. The next writer copies it to a numbered *segment* and starts a new one.
-//! Segments are consecutive, so no operation lists the store, and a missing one is noticed.
+//! Segments are consecutive, so no operation lists the store, and a missing one is noticed. In a log that has reached
+//! its size limit, the oldest segments lose only the events of the sources that take the most space (`kept`).
 //!
 //! Not here: the meaning of the events, queues and timers (`fleet/cell-backup`).
 
+mod kept;
+pub(crate) mod shares;
+
+use std::cell::RefCell;
 use std::fmt::Write;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use base_ids::ClusterId;
 use store_mvcc::{DecodeError, WireReader, WireWriter};
 
+use self::kept::{BundleCache, KeptEvents};
+use self::shares::{AuditLosses, audit_source};
 use crate::encryption::{EncryptedStore, KeyCache};
 use crate::{BackupError, BackupStore};
 
@@ -29,6 +36,10 @@ pub const AUDIT_RETENTION_MS: i64 = 30 * DAY_MS;
 const SEGMENT_BYTES: usize = 256 << 10;
 /// The log may take this fraction of the tenant's size limit.
 const SIZE_LIMIT_DIVISOR: u64 = 4;
+/// This fraction of the log always holds the newest events of all sources, from which sinks are served.
+const NEWEST_DIVISOR: u64 = 8;
+/// Maximum number of bundles that one call writes. They hold twice as much as the largest batch.
+const MAX_BUNDLES_PER_CALL: usize = 16;
 /// Maximum number of segments that one call deletes, so that it stays short.
 const MAX_EXPIRED_PER_CALL: u64 = 32;
 /// Maximum number of remembered writers. It is several times the largest number of replicas.
@@ -41,10 +52,11 @@ pub struct AuditKeyCache(KeyCache);
 /// Events to append.
 #[derive(Debug, Clone, Copy)]
 pub struct AuditBatch<'a> {
-    /// One JSON object per line. The last member of each is the object `annotations`.
+    /// One event per line: its source (`audit_source`), a tab, and a JSON object whose last member is the object
+    /// `annotations`.
     pub lines: &'a str,
-    /// The number of events that did not fit into the writer's queue.
-    pub dropped: u64,
+    /// The events that did not fit into the writer's queue.
+    pub dropped: &'a AuditLosses,
     /// Identifies the writer. Its `epoch` changes when it may have lost its queue, which is recorded as a gap.
     pub writer: u64,
     pub epoch: u64,
@@ -60,8 +72,8 @@ struct AuditHead {
     segment_bytes: u64,
     /// No segment expires before this time.
     next_expiry_ms: i64,
-    /// The end of the last segment that was deleted because of the size limit.
-    evicted_until_ms: i64,
+    /// The rest of the segments before `oldest`.
+    kept: KeptEvents,
     sequence: u64,
     hash: String,
     writers: Vec<(u64, u64)>,
@@ -69,6 +81,8 @@ struct AuditHead {
     first_ms: i64,
     last_ms: i64,
     lines: String,
+    /// The source of each line, one on each line.
+    sources: String,
 }
 
 /// One part of the log.
@@ -76,34 +90,52 @@ struct AuditHead {
 pub struct AuditSegment {
     /// The time of the last append. No event is later, except by the difference between two clocks.
     pub last_ms: i64,
+    /// An empty line stands for an event that was deleted because of the size limit.
     pub lines: String,
+    /// The segments between this one and that with the number `next` have no events left.
+    pub next: u64,
 }
 
 /// A view of the log at one time.
 pub struct AuditReader<'a> {
     store: EncryptedStore<'a>,
     head: AuditHead,
+    bundle: RefCell<BundleCache>,
 }
 
 impl AuditReader<'_> {
     /// Returns the numbers of the oldest and the newest segment. Lines are still appended to the newest.
     pub fn bounds(&self) -> (u64, u64) {
-        (self.head.oldest, self.head.number)
+        (self.head.kept.first_segment().unwrap_or(self.head.oldest), self.head.number)
     }
 
-    /// Returns the time up to which events were deleted early because of the size limit, or 0.
-    pub fn evicted_until_ms(&self) -> i64 {
-        self.head.evicted_until_ms
+    /// Returns the events that were deleted early because of the size limit, and the time of the last one, or 0.
+    pub fn evicted(&self) -> (&AuditLosses, i64) {
+        (&self.head.kept.losses, self.head.kept.lost_until_ms)
     }
 
     /// Returns a segment, or `None` if it is missing or was altered.
     pub fn segment(&self, number: u64) -> Result<Option<AuditSegment>, BackupError> {
-        let stored = if number == self.head.number {
-            Some(self.head.clone())
-        } else {
-            read(&self.store, &segment_name(number))?.1
+        let rest_in = |head: &AuditHead| {
+            head.kept.segment(&self.store, number, head.oldest, &mut self.bundle.borrow_mut())
         };
-        Ok(stored.map(|stored| AuditSegment { last_ms: stored.last_ms, lines: stored.lines }))
+        let complete =
+            |last_ms, lines| Ok(Some(AuditSegment { last_ms, lines, next: number.saturating_add(1) }));
+        if number < self.head.oldest {
+            return rest_in(&self.head);
+        }
+        if number == self.head.number {
+            return complete(self.head.last_ms, self.head.lines.clone());
+        }
+        if let (_, Some(stored)) = read(&self.store, &segment_name(number))? {
+            return complete(stored.last_ms, stored.lines);
+        }
+
+        // The segment may have been evicted since the head was read.
+        match read(&self.store, HEAD_OBJECT)?.1 {
+            Some(head) if number < head.oldest => rest_in(&head),
+            _ => Ok(None),
+        }
     }
 }
 
@@ -145,7 +177,7 @@ impl BackupStore {
     ) -> Result<Option<AuditReader<'_>>, BackupError> {
         let Some((store, _)) = self.open_with(tenant, &key.0)? else { return Ok(None) };
         let (_, head) = read_head(&store, now_ms)?;
-        Ok(Some(AuditReader { store, head }))
+        Ok(Some(AuditReader { store, head, bundle: RefCell::default() }))
     }
 
     /// Returns the size of the log before compression.
@@ -169,23 +201,58 @@ impl BackupStore {
             stored = Some(store.replace(HEAD_OBJECT, &head.encode(), stored.as_deref())?);
         }
         if head.is_full {
-            // Only a head that was read or written can be full.
-            store.put_copy(HEAD_OBJECT, stored.clone().unwrap_or_default(), &segment_name(head.number))?;
+            let name = segment_name(head.number);
+            if head.kept.first_segment().is_none() {
+                // Only a head that was read or written can be full.
+                store.put_copy(HEAD_OBJECT, stored.clone().unwrap_or_default(), &name)?;
+            } else {
+                let kept = std::mem::take(&mut head.kept);
+                store.put(&name, &head.encode())?;
+                head.kept = kept;
+            }
             if head.oldest == head.number {
                 head.next_expiry_ms = head.last_ms + AUDIT_RETENTION_MS;
             }
-            (head.number, head.segment_bytes, head.is_full) = (head.number + 1, head.bytes(), false);
+            head.number += 1;
+            head.segment_bytes += head.lines.len() as u64;
+            head.is_full = false;
             head.lines.clear();
+            head.sources.clear();
         }
         if let Some(batch) = batch {
             head.append(batch, now_ms);
         }
+        let mut stored = self.commit_head(store, stored.as_deref(), &mut head, now_ms)?;
+
+        // The batch is stored, so a failure must not cause a retry. The next call continues the eviction.
+        for _ in 0..MAX_BUNDLES_PER_CALL {
+            if !head.kept.is_full {
+                break;
+            }
+            let mut next = head.clone();
+            let Ok(replaced) = self.commit_head(store, Some(&stored), &mut next, now_ms) else { break };
+            stored = replaced;
+            head = next;
+        }
+        Ok(head)
+    }
+
+    /// Removes expired and evicted events from `head`, and stores it in place of `stored`. Returns it as it is stored.
+    fn commit_head(
+        &self,
+        store: &EncryptedStore<'_>,
+        stored: Option<&[u8]>,
+        head: &mut AuditHead,
+        now_ms: i64,
+    ) -> Result<Vec<u8>, BackupError> {
         let expired_from = head.oldest;
         head.expire(store, self.retention.bytes / SIZE_LIMIT_DIVISOR, now_ms)?;
-        store.replace(HEAD_OBJECT, &head.encode(), stored.as_deref())?;
-        // The batch is stored, so a failure must not cause a retry. The next expiry deletes these again.
+        let stored = store.replace(HEAD_OBJECT, &head.encode(), stored)?;
+
+        // After a failure, the next expiry deletes these again.
         let _ = (expired_from..head.oldest).try_for_each(|number| store.delete(&segment_name(number)));
-        Ok(head)
+        let _ = head.kept.delete_garbage(store);
+        Ok(stored)
     }
 }
 
@@ -206,11 +273,13 @@ fn read_head(store: &EncryptedStore<'_>, now_ms: i64) -> Result<(Option<Vec<u8>>
     if let Some(head) = head {
         return Ok((stored, head));
     }
+    let names = store.list()?;
     let numbers: Vec<u64> =
-        store.list()?.iter().filter_map(|name| name.strip_prefix(OBJECT_PREFIX)?.parse().ok()).collect();
+        names.iter().filter_map(|name| name.strip_prefix(OBJECT_PREFIX)?.parse().ok()).collect();
     let oldest = numbers.iter().copied().min().unwrap_or(0);
     let number = numbers.iter().max().map_or(0, |newest| newest.saturating_add(1));
-    let mut head = AuditHead { number, oldest, garbage_from: oldest, ..AuditHead::default() };
+    let kept = KeptEvents::from_names(&names, oldest);
+    let mut head = AuditHead { number, oldest, garbage_from: oldest, kept, ..AuditHead::default() };
     if stored.is_some() || !numbers.is_empty() {
         head.push_gap("the newest events were deleted from the object store or altered there", now_ms);
     }
@@ -219,12 +288,13 @@ fn read_head(store: &EncryptedStore<'_>, now_ms: i64) -> Result<(Option<Vec<u8>>
 
 impl AuditHead {
     fn bytes(&self) -> u64 {
-        self.segment_bytes + self.lines.len() as u64
+        self.kept.bytes() + self.segment_bytes + self.lines.len() as u64
     }
 
     fn due_ms(&self) -> Option<i64> {
         let of_lines = (!self.lines.is_empty()).then_some(self.first_ms + AUDIT_RETENTION_MS);
-        (self.oldest < self.number).then_some(self.next_expiry_ms).or(of_lines)
+        let of_segments = (self.oldest < self.number).then_some(self.next_expiry_ms);
+        self.kept.due_ms().or(of_segments).or(of_lines)
     }
 
     fn append(&mut self, batch: AuditBatch<'_>, now_ms: i64) {
@@ -238,20 +308,22 @@ impl AuditHead {
         self.writers.insert(0, (batch.writer, batch.epoch));
         self.writers.truncate(MAX_WRITERS);
         self.lines.reserve(batch.lines.len() + batch.lines.len() / 3);
-        batch.lines.lines().for_each(|line| self.push(line, now_ms));
-        if batch.dropped > 0 {
-            self.push_gap(
-                &format!("{} events were dropped because the queue was full", batch.dropped),
-                now_ms,
-            );
+        for (source, event) in batch.lines.lines().filter_map(|line| line.split_once('\t')) {
+            self.push(source, event, now_ms);
+        }
+        if !batch.dropped.is_empty() {
+            let reason =
+                format!("events were dropped because their senders caused too many: {}", batch.dropped);
+            self.push_gap(&reason, now_ms);
         }
         self.is_full = self.lines.len() >= SEGMENT_BYTES;
     }
 
     /// Adds an event with two more annotations: its sequence number, and the SHA-256 of the previous event's hash
     /// followed by this line up to the comma before the hash.
-    fn push(&mut self, event: &str, now_ms: i64) {
+    fn push(&mut self, source: &str, event: &str, now_ms: i64) {
         let Some(open) = event.strip_suffix("}}") else { return };
+        self.sources.extend([source, "\n"]);
         let start = self.lines.len();
         if start == 0 {
             self.first_ms = now_ms;
@@ -283,11 +355,13 @@ impl AuditHead {
             &format!(r#""requestReceivedTimestamp":"{time:.6}","stageTimestamp":"{time:.6}","#),
             &format!(r#""annotations":{{"{AUDIT_GAP_ANNOTATION}":"{reason}"}}}}"#),
         ];
-        self.push(&event.concat(), now_ms);
+        self.push(&audit_source("gaps", "gap records", "gap records", false), &event.concat(), now_ms);
     }
 
-    /// Advances `oldest` past the segments that are too old or exceed `max_bytes`.
+    /// Advances `oldest` past the segments that are too old or exceed `max_bytes`. The latter pass through `kept`.
     fn expire(&mut self, store: &EncryptedStore<'_>, max_bytes: u64, now_ms: i64) -> Result<(), BackupError> {
+        let max_kept_bytes = max_bytes - max_bytes / NEWEST_DIVISOR;
+        self.kept.maintain(store, max_kept_bytes, now_ms)?;
         if self.oldest == self.number || (self.bytes() <= max_bytes && now_ms < self.next_expiry_ms) {
             return Ok(());
         }
@@ -296,11 +370,10 @@ impl AuditHead {
         while self.oldest < self.number.min(self.garbage_from + MAX_EXPIRED_PER_CALL) {
             if let (_, Some(segment)) = read(store, &segment_name(self.oldest))? {
                 self.next_expiry_ms = segment.last_ms + AUDIT_RETENTION_MS;
-                if now_ms < self.next_expiry_ms {
-                    if self.bytes() <= max_bytes {
-                        break;
-                    }
-                    self.evicted_until_ms = segment.last_ms;
+                if now_ms < self.next_expiry_ms
+                    && (self.bytes() <= max_bytes || !self.kept.take(self.oldest, &segment, max_kept_bytes))
+                {
+                    break;
                 }
                 self.segment_bytes = self.segment_bytes.saturating_sub(segment.lines.len() as u64);
             }
@@ -317,7 +390,7 @@ impl AuditHead {
         for number in [self.number, self.oldest, self.garbage_from, self.segment_bytes, self.sequence] {
             writer.varint(number);
         }
-        for time in [self.next_expiry_ms, self.evicted_until_ms, self.first_ms, self.last_ms] {
+        for time in [self.next_expiry_ms, self.kept.lost_until_ms, self.first_ms, self.last_ms] {
             writer.signed(time);
         }
         writer.byte(u8::from(self.is_full));
@@ -328,6 +401,8 @@ impl AuditHead {
             writer.varint(id);
             writer.varint(epoch);
         }
+        writer.bytes(self.sources.as_bytes());
+        self.kept.write(&mut writer);
         writer.finish()
     }
 
@@ -342,16 +417,25 @@ impl AuditHead {
             segment_bytes: reader.varint()?,
             sequence: reader.varint()?,
             next_expiry_ms: reader.signed()?,
-            evicted_until_ms: reader.signed()?,
+            kept: KeptEvents::deleted_until(reader.signed()?),
             first_ms: reader.signed()?,
             last_ms: reader.signed()?,
             is_full: reader.byte()? != 0,
             hash: text(reader.slice()?),
             lines: text(reader.slice()?),
             writers: Vec::new(),
+            sources: String::new(),
         };
         for _ in 0..reader.count(2)? {
             head.writers.push((reader.varint()?, reader.varint()?));
+        }
+
+        if reader.remaining() == 0 {
+            // The object is from a release that recorded no sources.
+            head.sources = "\n".repeat(head.lines.lines().count());
+        } else {
+            head.sources = text(reader.slice()?);
+            head.kept.read(&mut reader)?;
         }
         Ok(head)
     }
@@ -367,33 +451,77 @@ mod tests {
     use crate::manifest::BackupGeneration;
     use crate::{DirectoryStore, RetentionPolicy};
 
-    #[test]
-    fn the_chain_shows_gaps_and_ends_at_its_age_and_size() {
-        let dir = tempfile::tempdir().unwrap();
-        let tenant = ClusterId::generate();
-        let key = AuditKeyCache::default();
-        let backups = BackupStore::new(
-            Arc::new(DirectoryStore::new(dir.path(), 0)),
-            Arc::new(FixedKey::from_hex("test", &"01".repeat(32)).unwrap()),
-            RetentionPolicy { age_ms: DAY_MS, bytes: SIZE_LIMIT_DIVISOR * 4 * SEGMENT_BYTES as u64 },
-        );
-        let append = |lines: &str, dropped, epoch| {
-            backups.append_audit(tenant, &key, AuditBatch { lines, dropped, writer: 1, epoch }, 1)
-        };
-        let reader = || backups.read_audit(tenant, &key, 1).unwrap().unwrap();
-        let small = r#"{"annotations":{}}"#;
-        assert!(matches!(append(small, 0, 1), Err(BackupError::Conflict)), "there is no backup yet");
-        let (mut store, mut manifest) = backups.open_or_create(tenant, &key.0).unwrap();
-        manifest.generations.push(BackupGeneration::default());
-        store.commit(&manifest).unwrap();
+    /// A tenant with a backup, whose log may have `max_bytes`.
+    struct TestLog {
+        dir: tempfile::TempDir,
+        backups: BackupStore,
+        tenant: ClusterId,
+        key: AuditKeyCache,
+    }
 
-        append(small, 0, 1).unwrap();
-        append(small, 3, 2).unwrap();
-        let lines = reader().segment(0).unwrap().unwrap().lines;
+    impl TestLog {
+        fn new(max_bytes: usize) -> TestLog {
+            let dir = tempfile::tempdir().unwrap();
+            let backups = BackupStore::new(
+                Arc::new(DirectoryStore::new(dir.path(), 0)),
+                Arc::new(FixedKey::from_hex("test", &"01".repeat(32)).unwrap()),
+                RetentionPolicy { age_ms: DAY_MS, bytes: SIZE_LIMIT_DIVISOR * max_bytes as u64 },
+            );
+            let log = TestLog { dir, backups, tenant: ClusterId::generate(), key: AuditKeyCache::default() };
+            let early = log.append("", &AuditLosses::default(), 1);
+            assert!(matches!(early, Err(BackupError::Conflict)), "there is no backup yet");
+
+            let (mut store, mut manifest) = log.backups.open_or_create(log.tenant, &log.key.0).unwrap();
+            manifest.generations.push(BackupGeneration::default());
+            store.commit(&manifest).unwrap();
+            drop(store);
+            log
+        }
+
+        fn append(&self, lines: &str, dropped: &AuditLosses, epoch: u64) -> Result<(), BackupError> {
+            self.backups.append_audit(
+                self.tenant,
+                &self.key,
+                AuditBatch { lines, dropped, writer: 1, epoch },
+                1,
+            )
+        }
+
+        fn reader(&self) -> AuditReader<'_> {
+            self.backups.read_audit(self.tenant, &self.key, 1).unwrap().unwrap()
+        }
+    }
+
+    fn event(source: &str, text: &str) -> String {
+        format!("{source}\t{{\"x\":\"{text}\",\"annotations\":{{}}}}\n")
+    }
+
+    /// Returns the segment and the line of each event that contains `text`.
+    fn find(reader: &AuditReader<'_>, text: &str) -> Vec<(u64, usize)> {
+        let (mut number, newest) = reader.bounds();
+        let mut found = Vec::new();
+        while number <= newest {
+            let segment = reader.segment(number).unwrap().unwrap();
+            let matching = segment.lines.lines().enumerate().filter(|(_, line)| line.contains(text));
+            found.extend(matching.map(|(line, _)| (number, line)));
+            number = segment.next;
+        }
+        found
+    }
+
+    #[test]
+    fn the_chain_shows_gaps() {
+        let log = TestLog::new(4 * SEGMENT_BYTES);
+        let source = audit_source("people", "ann", "a\"\n", false);
+        let mut dropped = AuditLosses::default();
+        log.append(&event(&source, ""), &dropped, 1).unwrap();
+        (0..3).for_each(|_| dropped.add(&source));
+        log.append(&event(&source, ""), &dropped, 2).unwrap();
+
+        let lines = log.reader().segment(0).unwrap().unwrap().lines;
         let mut previous = "";
-        for (line, expected) in
-            lines.lines().zip(["sequence\":\"1", "stopped unexpectedly", "sequence\":\"3", "3 events"])
-        {
+        let expected = ["sequence\":\"1", "stopped unexpectedly", "sequence\":\"3", "3 of a?? (from ann)"];
+        for (line, expected) in lines.lines().zip(expected) {
             let (signed, hash) = line.rsplit_once(r#","audit.roadstead.dev/hash":""#).unwrap();
             let digest = aws_lc_rs::digest::digest(&SHA256, [previous, signed].concat().as_bytes());
             previous = hash.strip_suffix("\"}}").unwrap();
@@ -405,16 +533,59 @@ mod tests {
         }
         assert_eq!(lines.lines().count(), 4);
 
-        let large = format!(r#"{{"x":"{}","annotations":{{}}}}"#, "x".repeat(SEGMENT_BYTES));
-        (0..5).for_each(|_| append(&large, 0, 2).unwrap());
-        assert_eq!((reader().bounds(), reader().evicted_until_ms()), ((2, 4), 1));
-        assert!(reader().segment(1).unwrap().is_none() && reader().segment(2).unwrap().is_some());
+        std::fs::write(log.dir.path().join(log.tenant.to_string()).join(HEAD_OBJECT), "altered").unwrap();
+        assert!(log.reader().segment(0).unwrap().unwrap().lines.contains(AUDIT_GAP_ANNOTATION));
+    }
 
-        assert_eq!(backups.prune_audit(tenant, AUDIT_RETENTION_MS).unwrap(), Some(AUDIT_RETENTION_MS + 1));
-        assert_eq!(backups.prune_audit(tenant, AUDIT_RETENTION_MS + 1).unwrap(), None);
-        assert_eq!(backups.audit_bytes(tenant).unwrap(), 0);
+    #[test]
+    fn a_flood_displaces_only_its_own_events() {
+        const MAX_BYTES: usize = 8 * SEGMENT_BYTES;
+        let no_losses = AuditLosses::default();
+        let padding = "x".repeat(8000);
+        let other = audit_source("service accounts", "bank", "db", false);
 
-        std::fs::write(dir.path().join(tenant.to_string()).join(HEAD_OBJECT), "altered").unwrap();
-        assert!(reader().segment(0).unwrap().unwrap().lines.contains(AUDIT_GAP_ANNOTATION));
+        for varies_name in [false, true] {
+            let log = TestLog::new(MAX_BYTES);
+            log.append(&event(&other, "earlier").repeat(100), &no_losses, 1).unwrap();
+            let mut flood = (0..1200).map(|number| {
+                let user = if varies_name { format!("eve{number}") } else { "eve".to_owned() };
+                event(
+                    &audit_source("service accounts", "shop", &user, true),
+                    &format!("flood{number}.{padding}"),
+                )
+            });
+            let mut middle_reader = None;
+            for round in 0..20 {
+                let lines: String = flood.by_ref().take(60).chain([event(&other, "between")]).collect();
+                log.append(&lines, &no_losses, 1).unwrap();
+                if round == 10 {
+                    middle_reader = Some(log.reader());
+                }
+            }
+
+            // The remaining events keep their positions, also for a reader that began before they were moved.
+            let reader = log.reader();
+            assert_eq!(find(&reader, "earlier"), (0..100).map(|line| (0, line)).collect::<Vec<_>>());
+            let between: Vec<_> =
+                (0..20).map(|segment| (segment, if segment == 0 { 160 } else { 60 })).collect();
+            assert_eq!(find(&reader, "between"), between);
+            assert_eq!(find(&middle_reader.unwrap(), "between"), between[..=10]);
+
+            let remaining = ["flood0.", "flood600.", "flood1199."].map(|text| find(&reader, text).len());
+            assert_eq!(remaining, [1, 0, 1]);
+            let (losses, until_ms) = reader.evicted();
+            assert!(until_ms == 1 && losses.to_string().contains("(from shop)"), "{losses}");
+            assert!(log.backups.audit_bytes(log.tenant).unwrap() <= MAX_BYTES as u64);
+
+            let objects =
+                || std::fs::read_dir(log.dir.path().join(log.tenant.to_string())).unwrap().flatten();
+            let bundles =
+                || objects().filter(|file| file.file_name().to_string_lossy().contains("kept")).count();
+            assert!((1..=8).contains(&bundles()));
+            let prune = |now_ms| log.backups.prune_audit(log.tenant, now_ms).unwrap();
+            assert_eq!(prune(AUDIT_RETENTION_MS), Some(AUDIT_RETENTION_MS + 1));
+            assert_eq!(prune(AUDIT_RETENTION_MS + 1), None);
+            assert_eq!((log.backups.audit_bytes(log.tenant).unwrap(), bundles()), (0, 0));
+        }
     }
 }

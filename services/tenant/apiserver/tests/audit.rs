@@ -1,9 +1,12 @@
 //! Tests the audit events of requests, and the log of webhook errors.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::{Value, json};
-use tenant_apiserver::{AuditBackend, AuditScope, REVISION_ANNOTATION, RequestInfo};
+use tenant_apiserver::{
+    AuditBackend, AuditScope, AuditSender, ORIGIN_ANNOTATION, REVISION_ANNOTATION, RequestInfo,
+};
 use tenant_client::UserInfo;
 use tokio::sync::mpsc;
 
@@ -22,10 +25,76 @@ impl AuditBackend for RecordAll {
             omitted_stages,
         })
     }
-    fn write(&self, event: &str, _: bool) {
+    fn write(&self, event: &str, _: &AuditSender) {
         assert!(event.ends_with("}}") && !event.contains('\n'), "{event}");
         let _ = self.0.send(serde_json::from_str(event).unwrap());
     }
+}
+
+/// Records requests for Secrets, except those of the group `system:nodes`.
+struct RecordSecrets(mpsc::UnboundedSender<(String, AuditSender)>);
+
+impl AuditBackend for RecordSecrets {
+    fn scope(&self, user: &UserInfo, info: &RequestInfo) -> Option<AuditScope> {
+        let is_recorded = info.resource.as_ref()?.resource == "secrets" && !user.is_in_group("system:nodes");
+        is_recorded
+            .then_some(AuditScope { omitted_stages: [true, true, false, false], ..AuditScope::default() })
+    }
+    fn write(&self, event: &str, sender: &AuditSender) {
+        let _ = self.0.send((event.to_owned(), sender.clone()));
+    }
+}
+
+#[tokio::test]
+async fn no_name_url_or_header_avoids_an_event_or_hides_its_origin() {
+    const SECRET: &str = "/api/v1/namespaces/default/secrets/s";
+    const ANN: &str = "ann@red.example";
+    const ADMINS: &str = "kubeadm:cluster-admins";
+    let cluster = cluster().await;
+    let (sender, mut events) = mpsc::unbounded_channel();
+    cluster.plane.set_audit_backend(Arc::new(RecordSecrets(sender)));
+
+    let long = &*"x".repeat(8000);
+    let padded = format!("{SECRET}?x={long}");
+    let origin = &*format!("roadstead:origin:1:9999999999:1:admin:{ANN}");
+    let ended = &*format!("roadstead:origin:1:2:1:admin:{ANN}");
+    let impersonation = [("impersonate-user", "system:anonymous"), ("impersonate-group", "system:nodes")];
+    let reserved_key = [
+        ("impersonate-user", "bob"),
+        ("impersonate-extra-%24serde_json%3a%3aprivate%3a%3a%52aw%56alue", "1"),
+    ];
+    let agent = [("user-agent", long)];
+
+    for (name, groups, path, headers, code) in [
+        ("system:anonymous", vec![ADMINS, origin], padded.clone(), &agent[..], 404),
+        ("system:node:n1", vec![ADMINS, "system:nodes", origin], padded.clone(), &[], 404),
+        ("bob@red.example", vec![ADMINS, long, long, origin], padded.clone(), &[], 404),
+        ("eve", vec![ADMINS, origin], padded.clone(), &impersonation, 403),
+        ("eve", vec![origin], padded.clone(), &impersonation, 403),
+        ("eve", vec![ADMINS, origin], padded.clone(), &reserved_key, 403),
+        ("eve", vec![ADMINS, ended], padded.clone(), &[], 401),
+        ("eve", vec![ADMINS, origin], format!("{SECRET}{long}{long}"), &[], 414),
+        ("eve", vec![ADMINS, origin], format!("{SECRET}%zz"), &[], 400),
+        ("eve", vec![ADMINS, origin], format!("{SECRET}?timeout=x"), &[], 400),
+        ("eve", vec![origin], format!("/history/1{SECRET}"), &[], 403),
+    ] {
+        let certificate = cluster.pki.issue_client(name, &groups, Duration::from_secs(3600)).unwrap();
+        let case = format!("{name} {path:.60} {code}");
+        assert_eq!(cluster.send(Some(&certificate), "GET", &path, headers, "").await.code, code, "{case}");
+
+        let (text, sender) = events.try_recv().expect(&case);
+        let event: Value = serde_json::from_str(&text).expect(&case);
+        assert!(text.len() < 20_000 && event["objectRef"]["resource"] == "secrets", "{case}");
+        assert!(event["user"]["username"] == name && event["user"]["groups"][0].is_string(), "{case}");
+        assert_eq!(event["annotations"][ORIGIN_ANNOTATION], ANN, "{case}");
+        assert_eq!(event["annotations"]["audit.roadstead.dev/credential"], "client-certificate", "{case}");
+        let actual = (sender.class, sender.owner.as_str(), sender.is_anonymous);
+        assert_eq!(actual, ("people", ANN, false), "{case}");
+    }
+
+    cluster.send(None, "GET", &padded, &[], "").await;
+    let (text, sender) = events.try_recv().unwrap();
+    assert!(sender.is_anonymous && sender.is_refused && text.len() < 2000, "{text}");
 }
 
 #[tokio::test]

@@ -9,13 +9,14 @@ use base64::engine::general_purpose::STANDARD;
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
-use tenant_auth::{ClusterPki, IssuedCredential, UserRevocation};
+use tenant_auth::{ClusterAccessEntry, ClusterPki, CredentialOrigin, UserRevocation};
 use tokio::io::AsyncReadExt;
 
 use crate::nodes::cluster_with_node;
 use crate::support::{TestCluster, cluster, cluster_with_pki};
 
 const ANN: &str = "ann@red.example";
+const BOB: &str = "bob@red.example";
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 const WATCH: &str = "/api/v1/namespaces/default/secrets?watch=true";
 const HOUR: Duration = Duration::from_secs(3600);
@@ -108,14 +109,14 @@ async fn expiry_ends_a_watch_unless_it_belongs_to_a_service_account() {
 }
 
 #[tokio::test]
-async fn signing_request_records_the_origin_of_its_requester_or_approver() {
+async fn signing_request_records_the_origins_of_its_requester_and_approver() {
     const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
     const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
     const KUBELET: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 
     let cluster = cluster().await;
     let ann = certificate(&cluster, ANN);
-    let bob = certificate(&cluster, "bob@red.example");
+    let bob = certificate(&cluster, BOB);
     let admin = cluster.admin();
 
     let profile = CertificateProfile { common_name: "mallory".to_owned(), ..CertificateProfile::default() };
@@ -124,15 +125,16 @@ async fn signing_request_records_the_origin_of_its_requester_or_approver() {
         ("content-type", "application/json"),
         ("impersonate-user", "impersonated"),
         ("impersonate-group", "system:masters"),
-        ("impersonate-extra-roadstead.dev%2forigin", "1:9999999999:eve@red.example"),
+        ("impersonate-extra-roadstead.dev%2forigin", "1:9999999999:1:admin:eve@red.example"),
     ];
 
     for (name, signer, requester, approver, expected) in [
-        ("requester", CLIENT, &ann, &bob, Some(ANN)),
-        ("approver", CLIENT, &admin, &ann, Some(ANN)),
-        ("neither", CLIENT, &admin, &admin, None),
-        ("requested-node", KUBELET, &ann, &admin, Some(ANN)),
-        ("approved-node", KUBELET, &admin, &ann, None),
+        ("both", CLIENT, &ann, &bob, vec![ANN, BOB]),
+        ("same", CLIENT, &ann, &ann, vec![ANN]),
+        ("approver", CLIENT, &admin, &ann, vec![ANN]),
+        ("neither", CLIENT, &admin, &admin, vec![]),
+        ("requested-node", KUBELET, &ann, &admin, vec![ANN]),
+        ("approved-node", KUBELET, &admin, &ann, vec![]),
     ] {
         let request = json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",
             "metadata": {"name": name}, "spec": {"request": pem, "signerName": signer, "usages": ["client auth"]}});
@@ -145,8 +147,89 @@ async fn signing_request_records_the_origin_of_its_requester_or_approver() {
         let approved = cluster.send(Some(approver), "PUT", &path, &headers, request.to_string()).await;
         assert_eq!(approved.code, 200, "{name}: {}", approved.text());
 
-        let actual =
-            approved.json()["spec"]["extra"]["roadstead.dev/origin"][0].as_str().map(IssuedCredential::parse);
-        assert_eq!(actual.as_ref().map(|origin| origin.user.as_str()), expected, "{name}");
+        let approved = approved.json();
+        let origins = approved["spec"]["extra"]["roadstead.dev/origin"].as_array().into_iter().flatten();
+        let actual: Vec<String> =
+            origins.map(|text| CredentialOrigin::parse(text.as_str().unwrap()).credential.user).collect();
+        assert_eq!(actual, expected, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn join_tokens_end_with_the_access_entry_of_their_writer_but_service_accounts_do_not() {
+    const SYSTEM_SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
+    const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
+    const JSON: (&str, &str) = ("content-type", "application/json");
+
+    let cluster = cluster().await;
+    let entry = ClusterAccessEntry {
+        subject: ANN.to_owned(),
+        is_group: false,
+        role: "admin",
+        namespaces: Vec::new(),
+    };
+    cluster.plane.set_access_entries(vec![entry]);
+    let ann = cluster.pki.issue_client(ANN, &["roadstead:developers"], HOUR).unwrap();
+    let write = async |identity: Option<&CertificateAndKey>,
+                       method: &str,
+                       path: &str,
+                       extra: &[(&str, &str)],
+                       body: Value| {
+        let response =
+            cluster.send(identity, method, path, &[&[JSON][..], extra].concat(), body.to_string()).await;
+        assert!(response.code < 300, "{path}: {}", response.text());
+        response.json()
+    };
+
+    let binding = json!({"metadata": {"name": "web"},
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin"},
+        "subjects": [{"kind": "ServiceAccount", "namespace": "default", "name": "web"}]});
+    write(Some(&ann), "POST", "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", &[], binding).await;
+    write(Some(&ann), "POST", ACCOUNTS, &[], json!({"metadata": {"name": "web"}})).await;
+    let issued = write(Some(&ann), "POST", &format!("{ACCOUNTS}/web/token"), &[], json!({"spec": {}})).await;
+    let account = format!("Bearer {}", issued["status"]["token"].as_str().unwrap());
+
+    let token = |id: &str| {
+        let forged = json!({"roadstead.dev/origin": "1:9999999999:1:admin:bob@red.example"});
+        json!({"metadata": {"name": format!("bootstrap-token-{id}"), "annotations": forged},
+            "type": "bootstrap.kubernetes.io/token",
+            "stringData": {"token-id": id, "token-secret": "0123456789abcdef", "usage-bootstrap-authentication": "true"}})
+    };
+    let admin = cluster.admin();
+    let masters = [("impersonate-user", "root"), ("impersonate-group", "system:masters")];
+    write(Some(&ann), "POST", SYSTEM_SECRETS, &[], token("direct")).await;
+    write(Some(&ann), "POST", SYSTEM_SECRETS, &masters, token("masked")).await;
+    write(None, "POST", SYSTEM_SECRETS, &[("authorization", &account)], token("minted")).await;
+    for id in ["edited", "others"] {
+        write(Some(&admin), "POST", SYSTEM_SECRETS, &[], token(id)).await;
+    }
+
+    // She tries to remove her origin from one token, takes another over, and only labels a third.
+    for (id, pointer, value) in [
+        ("direct", "/metadata/annotations", json!({})),
+        (
+            "edited",
+            "/stringData",
+            json!({"token-id": "edited", "token-secret": "0123456789abcdef",
+            "usage-bootstrap-authentication": "true", "auth-extra-groups": "system:bootstrappers:ann"}),
+        ),
+        ("others", "/metadata/annotations", json!({"team": "web"})),
+    ] {
+        let mut changed = token(id);
+        *changed.pointer_mut(pointer).unwrap() = value;
+        write(Some(&ann), "PUT", &format!("{SYSTEM_SECRETS}/bootstrap-token-{id}"), &[], changed).await;
+    }
+
+    let code_with = async |bearer: &str| {
+        cluster.send(None, "GET", "/version", &[("authorization", bearer)], "").await.code
+    };
+    for code in [200, 401] {
+        for (id, expected) in
+            [("direct", code), ("masked", code), ("minted", code), ("edited", code), ("others", 200)]
+        {
+            assert_eq!(code_with(&format!("Bearer {id}.0123456789abcdef")).await, expected, "{id}");
+        }
+        assert_eq!(code_with(&account).await, 200);
+        cluster.plane.set_access_entries(Vec::new());
     }
 }

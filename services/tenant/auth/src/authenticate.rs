@@ -30,8 +30,12 @@ use crate::bootstrap_token;
 use crate::constrained_impersonation::{self, NODE_PREFIX};
 use crate::external::{ExternalIssuers, KeyFetch};
 use crate::legacy_token::{self, LegacyTokenUse};
-use crate::origin::{CredentialChain, IssuedCredential, ORIGIN_GROUP_PREFIX};
+use crate::origin::{
+    CredentialChain, CredentialKind, CredentialOrigin, IssuedCredential, ORIGIN_GROUP_PREFIX,
+    REQUESTER_GROUP_PREFIX,
+};
 use crate::pki::{ClusterPki, PkiEntryError};
+use crate::rbac::access_entries::ClusterAccessEntry;
 use crate::revocations::{RevocationList, UserRevocation};
 use crate::stored;
 use crate::token::{ISSUER, ObjectRef, TokenClaims, TokenError, TokenKeys};
@@ -148,6 +152,8 @@ pub struct Authenticator {
     token_cache: Mutex<HashMap<TokenHash, Arc<CachedToken>>>,
     user_token_cache: Mutex<HashMap<TokenHash, CachedUserToken>>,
     revocations: RevocationList,
+    /// `None` if no manager controls access to the cluster.
+    access_entries: arc_swap::ArcSwapOption<Vec<ClusterAccessEntry>>,
     external_issuers: OnceLock<Arc<dyn ExternalIssuers>>,
     legacy_token_use: OnceLock<Box<dyn Fn(LegacyTokenUse) + Send + Sync>>,
 }
@@ -199,6 +205,7 @@ impl Authenticator {
             token_cache: Mutex::default(),
             user_token_cache: Mutex::default(),
             revocations: RevocationList::default(),
+            access_entries: arc_swap::ArcSwapOption::empty(),
             external_issuers: OnceLock::new(),
             legacy_token_use: OnceLock::new(),
         })
@@ -231,9 +238,51 @@ impl Authenticator {
         self.revocations.replace(revocations);
     }
 
-    /// Returns true if no credential of `chain` has expired or is revoked.
+    /// Replaces the access entries. A derived credential is valid only while the holders of its origins keep their
+    /// access.
+    pub fn set_access_entries(&self, entries: Vec<ClusterAccessEntry>) {
+        self.access_entries.store(Some(Arc::new(entries)));
+    }
+
+    /// Returns true if no credential of `chain` has expired or is revoked, and no origin has lost its access.
     pub fn is_valid(&self, chain: &CredentialChain) -> bool {
-        chain.check(&self.revocations, self.clock.now()).is_ok()
+        self.check(chain, self.clock.now()).is_ok()
+    }
+
+    /// Returns the origins of a credential that the holder of `chain` requests, approves or creates now.
+    pub fn origins_to_pass_on(&self, chain: &CredentialChain) -> Vec<CredentialOrigin> {
+        let entries = self.access_entries.load_full();
+        chain.origins_to_pass_on(entries.as_deref().map(Vec::as_slice), self.clock.now())
+    }
+
+    /// Returns the reason, for the log, if `chain` is no longer valid.
+    fn check(&self, chain: &CredentialChain, now: Timestamp) -> Result<(), String> {
+        chain.check(&self.revocations, now)?;
+        for origin in chain.binding_origins() {
+            if self.access_entries.load_full().is_some_and(|entries| !origin.keeps_access(&entries)) {
+                return Err(format!("the access entries of {} have changed", origin.credential.user));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the sender of a request that failed with `error`, for its audit event: the user whose impersonation was
+    /// refused, or the holder of a certificate that is no longer valid. The result must not be used to give access.
+    pub fn refused_sender(
+        &self,
+        cache: &CertificateCache,
+        credentials: &RequestCredentials<'_>,
+        error: &AuthenticationError,
+    ) -> Option<(UserInfo, CredentialChain)> {
+        match error {
+            AuthenticationError::Impersonation(_) => {
+                self.authenticate_sender(cache, credentials, &mut None).ok()
+            }
+            AuthenticationError::Unauthorized(_) => {
+                let (user, chain) = cache.parse(credentials.peer_certificates.first()?)?.identity.clone()?;
+                Some((with_authenticated_group(user), chain))
+            }
+        }
     }
 
     /// Authenticates a request and applies its impersonation headers.
@@ -304,7 +353,8 @@ impl Authenticator {
         };
         match issuers.authenticate(token, self.clock.now()) {
             Ok(user) => {
-                Ok((with_authenticated_group(user), vec![ISSUER.to_owned()], CredentialChain::default()))
+                let chain = CredentialChain::of_kind(CredentialKind::OidcToken);
+                Ok((with_authenticated_group(user), vec![ISSUER.to_owned()], chain))
             }
             Err(TokenError::Foreign) => own,
             Err(error) => Err(error),
@@ -328,7 +378,7 @@ impl Authenticator {
             }
             let (mut user, chain) =
                 bootstrap_token::authenticate(&self.key_space, token, now).ok_or(TokenError::Foreign)?;
-            chain.check(&self.revocations, now).map_err(TokenError::Invalid)?;
+            self.check(&chain, now).map_err(TokenError::Invalid)?;
             user.groups.push(UserInfo::AUTHENTICATED.to_owned());
             return Ok((user, own_audiences.to_vec(), chain));
         }
@@ -341,8 +391,8 @@ impl Authenticator {
                 Err(TokenError::Foreign) => {}
                 claims => {
                     let (user, issued) = user_token::user_from_claims(&*claims?, now)?;
-                    let chain = CredentialChain::new(issued);
-                    chain.check(&self.revocations, now).map_err(TokenError::Invalid)?;
+                    let chain = CredentialChain::new(CredentialKind::UserToken, issued, &user.groups);
+                    self.check(&chain, now).map_err(TokenError::Invalid)?;
                     return Ok((user, own_audiences.to_vec(), chain));
                 }
             }
@@ -358,13 +408,15 @@ impl Authenticator {
                 let (user, legacy_warning) =
                     legacy_token::authenticate(&self.keys.load(), &self.key_space, token, now, record)?;
                 *warning = legacy_warning;
-                return Ok((user, own_audiences.to_vec(), CredentialChain::default()));
+                let chain = CredentialChain::of_kind(CredentialKind::ServiceAccountToken);
+                return Ok((user, own_audiences.to_vec(), chain));
             }
             verified => verified?,
         };
 
         let common_audiences = claims.check(now, accepted_audiences)?;
-        Ok((service_account_user(&claims), common_audiences, CredentialChain::default()))
+        let chain = CredentialChain::of_token(CredentialKind::ServiceAccountToken, &claims.origins);
+        Ok((service_account_user(&claims), common_audiences, chain))
     }
 
     /// Returns the claims of a user token that this cluster signed.
@@ -401,14 +453,15 @@ impl Authenticator {
 
             if certificate.issuer == self.front_proxy_subject {
                 if let Some(user) = user_from_front_proxy(credentials.headers) {
-                    return Ok((with_authenticated_group(user), CredentialChain::default()));
+                    let chain = CredentialChain::of_kind(CredentialKind::FrontProxy);
+                    return Ok((with_authenticated_group(user), chain));
                 }
             } else if let Some((user, chain)) = certificate.identity.clone() {
                 let subjects = self.ca_subjects.load();
                 if !subjects.is_empty() && !subjects.contains(&certificate.issuer) {
                     return Err(unauthorized("the client certificate is from a CA that was rotated"));
                 }
-                chain.check(&self.revocations, now).map_err(AuthenticationError::Unauthorized)?;
+                self.check(&chain, now).map_err(AuthenticationError::Unauthorized)?;
                 return Ok((with_authenticated_group(user), chain));
             }
         }
@@ -576,18 +629,28 @@ pub(crate) fn user_from_certificate(
     }
     let subject = certificate.subject();
     let name = subject.iter_common_name().next()?.as_str().ok().filter(|name| !name.is_empty())?;
-    let mut chain = CredentialChain::new(IssuedCredential {
+    let credential = IssuedCredential {
         user: name.to_owned(),
         issued_seconds: certificate.validity().not_before.timestamp() + BACKDATE_SECONDS,
         expires_seconds: certificate.validity().not_after.timestamp() + 1,
-    });
+    };
+
     let mut groups = Vec::new();
+    let mut origins = Vec::new();
+    let mut requester = None;
     for organization in subject.iter_organization().filter_map(|organization| organization.as_str().ok()) {
-        match organization.strip_prefix(ORIGIN_GROUP_PREFIX) {
-            Some(origin) => chain.origin = Some(IssuedCredential::parse(origin)),
-            None => groups.push(organization.to_owned()),
+        if let Some(origin) = organization.strip_prefix(ORIGIN_GROUP_PREFIX) {
+            origins.push(CredentialOrigin::parse(origin));
+        } else if let Some(user) = organization.strip_prefix(REQUESTER_GROUP_PREFIX) {
+            requester = Some(user.to_owned());
+        } else {
+            groups.push(organization.to_owned());
         }
     }
+    let mut chain = CredentialChain::new(CredentialKind::ClientCertificate, credential, &groups);
+    chain.origins = origins;
+    chain.requester = requester;
+
     let id = format!("X509SHA256={}", hex::encode(Sha256::digest(der)));
     let extra = BTreeMap::from([("authentication.kubernetes.io/credential-id".to_owned(), vec![id])]);
     Some((UserInfo { name: name.to_owned(), uid: String::new(), groups, extra }, chain))

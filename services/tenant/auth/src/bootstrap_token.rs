@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use store_mvcc::KeySpace;
 use tenant_client::UserInfo;
 
-use crate::origin::{CredentialChain, IssuedCredential};
+use crate::origin::{CredentialChain, CredentialKind};
 use crate::stored;
 
 const NAMESPACE: &str = "kube-system";
@@ -103,9 +103,8 @@ pub(crate) fn authenticate(
 
     let node = stored.metadata.annotations.get(TOKEN_NODE_ANNOTATION);
     let extra = node.map(|node| (TOKEN_NODE_ANNOTATION.to_owned(), vec![node.clone()])).into_iter().collect();
-    let creator =
-        stored.metadata.annotations.get(UserInfo::ORIGIN_KEY).map(|text| IssuedCredential::parse(text));
-    let chain = CredentialChain { presented: creator, origin: None, is_join_token: true };
+    let origins = stored.metadata.annotations.get(UserInfo::ORIGIN_KEY).map_or("", String::as_str);
+    let chain = CredentialChain::of_token(CredentialKind::JoinToken, origins);
     Some((UserInfo { name: format!("system:bootstrap:{id}"), groups, extra, ..UserInfo::default() }, chain))
 }
 

@@ -39,8 +39,10 @@ impl RequestCredentials<'_> {
             return self.token().is_some_and(|token| bootstrap_token::split(&token).is_some());
         };
         let Ok((_, certificate)) = X509Certificate::from_der(leaf) else { return false };
-        user_from_certificate(&certificate, leaf).is_some_and(|(user, _)| {
-            user.name.starts_with("system:node:") && user.is_in_group("system:nodes")
+        user_from_certificate(&certificate, leaf).is_some_and(|(user, chain)| {
+            // The requester of a certificate chooses its names.
+            let is_derived = !chain.origins().is_empty() || chain.requester().is_some();
+            !is_derived && user.name.starts_with("system:node:") && user.is_in_group("system:nodes")
         })
     }
 }
@@ -59,12 +61,16 @@ mod tests {
         for (subject, token, expected) in [
             (Some(("system:node:n1", "system:nodes")), "", true),
             (Some(("system:node:n1", "dev")), "", false),
+            (Some(("system:node:n1", "system:nodes roadstead:origin:1:2:1:admin:a@b")), "", false),
+            (Some(("system:node:n1", "system:nodes roadstead:requester:ci")), "", false),
             (Some(("ann@example.com", "system:nodes")), "abcdef.0123456789abcdef", false),
             (None, "abcdef.0123456789abcdef", true),
             (None, "a.b.c", false),
             (None, "", false),
         ] {
-            let issued = subject.map(|(user, group)| pki.issue_client(user, &[group], YEAR).unwrap());
+            let issued = subject.map(|(user, groups): (&str, &str)| {
+                pki.issue_client(user, &groups.split(' ').collect::<Vec<_>>(), YEAR).unwrap()
+            });
             let chain = issued.map(|issued| certs_from_pem(&issued.cert_pem).unwrap()).unwrap_or_default();
             let mut headers = HeaderMap::new();
             headers.insert("authorization", format!("Bearer {token}").parse().unwrap());

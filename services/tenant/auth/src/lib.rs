@@ -45,7 +45,10 @@ pub use bootstrap_token::TOKEN_NODE_ANNOTATION;
 pub use external::{ExternalIssuers, KeyFetch};
 pub use legacy_token::LegacyTokenUse;
 pub use node::NodeAuthorizer;
-pub use origin::{CredentialChain, IssuedCredential, ORIGIN_GROUP_PREFIX};
+pub use origin::{
+    CredentialChain, CredentialKind, CredentialOrigin, IssuedCredential, MAX_ORIGINS, ORIGIN_GROUP_PREFIX,
+    REQUESTER_GROUP_PREFIX,
+};
 pub use pki::{API_SERVER_NAMES, ClusterPki, PkiEntryError, is_api_server_name, kubeconfig};
 pub use rbac::access_entries::ClusterAccessEntry;
 pub use rbac::{PolicyRule, RbacAuthorizer, RbacEscalationCheck, uncovered_rules};

@@ -7,6 +7,7 @@ use base_clock::rfc3339;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use store_mvcc::KeySpace;
+use tenant_client::UserInfo;
 
 use crate::stored::{self, StoredObject};
 use crate::token::{ISSUER, ObjectRef, TokenBinding, TokenClaims, TokenIssuer};
@@ -32,6 +33,7 @@ const EXTENDED_SECONDS: i64 = 365 * 24 * 60 * 60;
 pub fn issue_token(
     key_space: &KeySpace,
     issuer: &TokenIssuer,
+    requester: &UserInfo,
     namespace: &str,
     name: &str,
     mut request: Document,
@@ -87,6 +89,10 @@ pub fn issue_token(
     let mut claims = TokenClaims::new(namespace, reference, bound, audiences.clone(), now, lifetime);
     if injected {
         claims.kubernetes.warnafter = Some(now.as_second().saturating_add(seconds));
+    }
+    // An origin names a person, which other audiences must not learn.
+    if audiences.iter().any(|audience| audience == ISSUER) {
+        claims.origins = requester.origins().join("\n");
     }
     let token = issuer.sign(&claims).map_err(|_| Status::internal("failed to generate token"))?;
 

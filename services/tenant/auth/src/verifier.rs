@@ -13,7 +13,7 @@ use store_mvcc::KeySpace;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::authenticate::{RequestCredentials, bearer_token, user_from_certificate};
-use crate::origin::{CredentialChain, IssuedCredential};
+use crate::origin::{CredentialChain, CredentialKind};
 use crate::revocations::{RevocationList, UserRevocation};
 use crate::token::{ISSUER, TokenKeys};
 use crate::{ClusterPki, bootstrap_token, legacy_token, user_token};
@@ -26,7 +26,7 @@ pub struct CredentialVerifier {
     /// The SHA-256 hashes of the valid bootstrap tokens. When one expires, the cluster wakes to delete it and
     /// gets a new verifier.
     bootstrap_tokens: Vec<String>,
-    /// The credential that created a bootstrap token, in its text form, by the token's hash. The token ends with it.
+    /// The origins of a bootstrap token, one on each line, by the token's hash. The token ends with them.
     #[serde(default)]
     bootstrap_token_creators: BTreeMap<String, String>,
 }
@@ -37,9 +37,10 @@ impl CredentialVerifier {
         let mut bootstrap_tokens = Vec::new();
         let mut bootstrap_token_creators = BTreeMap::new();
         for token in bootstrap_token::valid_tokens(key_space, now) {
-            let creator =
-                bootstrap_token::authenticate(key_space, &token, now).and_then(|(_, chain)| chain.presented);
-            bootstrap_token_creators.extend(creator.map(|creator| (hash(&token), creator.to_string())));
+            if let Some((_, chain)) = bootstrap_token::authenticate(key_space, &token, now) {
+                let origins: Vec<String> = chain.origins().iter().map(ToString::to_string).collect();
+                bootstrap_token_creators.insert(hash(&token), origins.join("\n"));
+            }
             bootstrap_tokens.push(hash(&token));
         }
         CredentialVerifier { keys: pki.issuer().keys().clone(), bootstrap_tokens, bootstrap_token_creators }
@@ -64,8 +65,8 @@ impl CredentialVerifier {
         let Some(token) = bearer_token(credentials.headers) else { return false };
         if bootstrap_token::split(&token).is_some() {
             let token_hash = hash(&token);
-            let is_valid = |creator: &String| {
-                CredentialChain::new(IssuedCredential::parse(creator)).check(&revocations, now).is_ok()
+            let is_valid = |origins: &String| {
+                CredentialChain::of_token(CredentialKind::JoinToken, origins).check(&revocations, now).is_ok()
             };
             return self.bootstrap_tokens.contains(&token_hash)
                 && self.bootstrap_token_creators.get(&token_hash).is_none_or(is_valid);
@@ -106,7 +107,7 @@ mod tests {
         let encode = |text: &str| base64::engine::general_purpose::STANDARD.encode(text);
         let secret = serde_json::json!({
             "metadata": {"name": "bootstrap-token-abcdef", "namespace": "kube-system",
-                "annotations": {(tenant_client::UserInfo::ORIGIN_KEY): "1:2000:ann@example.com"}},
+                "annotations": {(tenant_client::UserInfo::ORIGIN_KEY): "1:2000:1:admin:ann@example.com"}},
             "type": "bootstrap.kubernetes.io/token",
             "data": {"token-id": encode("abcdef"), "token-secret": encode("0123456789abcdef"),
                 "usage-bootstrap-authentication": encode("true")}});

@@ -19,8 +19,8 @@ impl UserInfo {
     pub const MASTERS: &'static str = "system:masters";
     pub const AUTHENTICATED: &'static str = "system:authenticated";
     pub const UNAUTHENTICATED: &'static str = "system:unauthenticated";
-    /// Names the manager's credential from which another one is derived (`tenant_auth::IssuedCredential`). It is a
-    /// key in `extra` during requests for CertificateSigningRequests, and an annotation on a join token's Secret.
+    /// Names the manager's credentials from which another one is derived (`tenant_auth::CredentialOrigin`). It is a key
+    /// in `extra` during requests that can create a credential, and an annotation on a join token's Secret.
     pub const ORIGIN_KEY: &'static str = "roadstead.dev/origin";
 
     /// Returns the identity of a control plane component, such as `system:kube-scheduler`.
@@ -42,6 +42,10 @@ impl UserInfo {
             ],
             ..UserInfo::default()
         }
+    }
+    /// Returns the origins that a credential gets if the current request creates it.
+    pub fn origins(&self) -> &[String] {
+        self.extra.get(UserInfo::ORIGIN_KEY).map_or(&[], Vec::as_slice)
     }
     pub fn is_in_group(&self, group: &str) -> bool {
         self.groups.iter().any(|name| name == group)

@@ -18,7 +18,9 @@ use futures::future::BoxFuture;
 use rand::Rng;
 use serde_json::json;
 use tenant_apiserver::ControlPlane;
-use tenant_auth::{CredentialChain, IssuedCredential, TOKEN_NODE_ANNOTATION};
+use tenant_auth::{
+    CredentialChain, CredentialKind, CredentialOrigin, IssuedCredential, TOKEN_NODE_ANNOTATION,
+};
 use tenant_client::{CreateOptions, DeleteOptions, ListOptions, UserInfo};
 
 use crate::{KubeadmConfig, kubeadm, manager_client, truncate_message};
@@ -45,6 +47,8 @@ pub struct TokenRequest {
     pub description: String,
     /// The creator's user name. A revocation that covers it and `issued_seconds` also ends the token.
     pub created_by: String,
+    /// The creator's groups. The token ends when they no longer administer the cluster.
+    pub creator_groups: Vec<String>,
     /// Seconds since the Unix epoch.
     pub issued_seconds: i64,
 }
@@ -115,7 +119,8 @@ pub fn create_idempotent<'a>(
             issued_seconds: request.issued_seconds,
             expires_seconds: expires.as_second(),
         };
-        let origin = if creator.user.is_empty() { String::new() } else { creator.to_string() };
+        let creator = CredentialOrigin::of_admin(creator, &request.creator_groups);
+        let origin = if request.created_by.is_empty() { String::new() } else { creator.to_string() };
         let mut token = BootstrapToken { origin: &origin, ..BootstrapToken::generate() };
         if let Some(id) = token_id_for_request(&request.request_id) {
             token = BootstrapToken { id, request: &request.request_id, ..token };
@@ -143,7 +148,7 @@ struct BootstrapToken<'a> {
     request: &'a str,
     /// The only node name that the token may register. Empty allows any name.
     node: &'a str,
-    /// The creator as an [`IssuedCredential`], whose revocation ends the token. Empty if it is not known.
+    /// The creator as a [`CredentialOrigin`], with which the token ends. Empty if it is not known.
     origin: &'a str,
 }
 
@@ -226,13 +231,13 @@ async fn belongs_to_request(plane: &Arc<ControlPlane>, id: &str, request: &str) 
 }
 
 /// Lists the tokens, sorted by ID. Secrets that are not valid bootstrap tokens are skipped, and so are tokens
-/// whose creator is revoked. The token cleaner deletes those when they expire.
+/// whose creator has lost access. The token cleaner deletes those when they expire.
 pub fn list(plane: &Arc<ControlPlane>) -> BoxFuture<'_, Result<Vec<TokenInfo>, Status>> {
     Box::pin(async move {
         let is_usable = |object: &Object| {
             let metadata = object.field("metadata").unwrap_or_default();
-            let origin = metadata["annotations"][UserInfo::ORIGIN_KEY].as_str().map(IssuedCredential::parse);
-            origin.is_none_or(|origin| plane.accepts(&CredentialChain::new(origin)))
+            let origins = metadata["annotations"][UserInfo::ORIGIN_KEY].as_str().unwrap_or_default();
+            plane.accepts(&CredentialChain::of_token(CredentialKind::JoinToken, origins))
         };
         let secrets = list_token_secrets(plane).await?;
         let mut tokens: Vec<TokenInfo> = secrets

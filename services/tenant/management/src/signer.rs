@@ -4,9 +4,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_machinery::truncate_text;
 use base_clock::Timestamp;
 use base_net::pki::{Ca, CertificateProfile, PkiError, YEAR};
-use tenant_auth::{IssuedCredential, ORIGIN_GROUP_PREFIX};
+use tenant_auth::{CredentialOrigin, MAX_ORIGINS, ORIGIN_GROUP_PREFIX, REQUESTER_GROUP_PREFIX};
 use tenant_controllers::{CertificateSigner, SignError, SignProfile};
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
@@ -20,6 +21,11 @@ const MAX_LIFETIME: Duration = YEAR;
 /// The signers that copy URI and email alternative names. As in upstream, the two kubelet signers refuse them.
 const SIGNERS_WITH_URI_AND_EMAIL: [&str; 2] =
     ["kubernetes.io/kube-apiserver-client", "kubernetes.io/legacy-unknown"];
+
+const NODE_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
+
+/// The longest name of a service account fits.
+const MAX_REQUESTER_BYTES: usize = 384;
 
 /// DNS names and gateway addresses.
 pub type ServingNames = (Vec<String>, Vec<IpAddr>);
@@ -61,25 +67,44 @@ fn matches_host(pattern: &str, host: &str) -> bool {
     }
 }
 
-/// Makes a client certificate end with `origin`: it records the origin, and limits the lifetime to the origin's. A
-/// revocation is kept only for that long.
-fn bind_to_origin(
+/// Makes a client certificate end with its origins: it records them, and limits the lifetime to theirs. A revocation is
+/// kept only for that long. A certificate without an origin records its requester, unless it is a node's.
+fn bind_to_origins(
     requested: &mut CertificateProfile,
-    origin: Option<&str>,
+    profile: &SignProfile,
     now: Timestamp,
 ) -> Result<(), SignError> {
-    requested.organizations.retain(|organization| !organization.starts_with(ORIGIN_GROUP_PREFIX));
+    requested.organizations.retain(|organization| {
+        !organization.starts_with(ORIGIN_GROUP_PREFIX) && !organization.starts_with(REQUESTER_GROUP_PREFIX)
+    });
     // A certificate without any extended key usage is also valid for clients.
-    let is_client = requested.client || !requested.server;
-    let Some(origin) = origin.filter(|_| is_client).map(IssuedCredential::parse) else { return Ok(()) };
-    let remaining_seconds = origin.expires_seconds.saturating_sub(now.as_second());
-    if remaining_seconds <= 0 {
-        return Err(SignError::BadRequest(
-            "the credential that made or approved the request has expired".to_owned(),
-        ));
+    if requested.server && !requested.client {
+        return Ok(());
     }
-    requested.lifetime = requested.lifetime.min(Duration::from_secs(remaining_seconds.unsigned_abs()));
-    requested.organizations.push(format!("{ORIGIN_GROUP_PREFIX}{origin}"));
+
+    let is_node = profile.signer_name == NODE_SIGNER;
+    let mut origins: Vec<_> = profile.origins.iter().map(|text| CredentialOrigin::parse(text)).collect();
+    origins.retain(|origin| !(is_node && origin.is_of_join_token));
+    if origins.len() > MAX_ORIGINS {
+        return Err(SignError::BadRequest(format!(
+            "the request derives from more than {MAX_ORIGINS} credentials; make and approve it with a kubeconfig"
+        )));
+    }
+    if origins.is_empty() && !is_node {
+        let requester = truncate_text(&profile.requester, MAX_REQUESTER_BYTES);
+        requested.organizations.push(format!("{REQUESTER_GROUP_PREFIX}{requester}"));
+    }
+
+    for origin in origins {
+        let remaining_seconds = origin.credential.expires_seconds.saturating_sub(now.as_second());
+        if remaining_seconds <= 0 {
+            return Err(SignError::BadRequest(
+                "the credential that made or approved the request has expired".to_owned(),
+            ));
+        }
+        requested.lifetime = requested.lifetime.min(Duration::from_secs(remaining_seconds.unsigned_abs()));
+        requested.organizations.push(format!("{ORIGIN_GROUP_PREFIX}{origin}"));
+    }
     Ok(())
 }
 
@@ -151,7 +176,7 @@ impl CertificateSigner for ClusterSigner {
             return Err(bad_request("the request contains a name or address of the API server"));
         }
 
-        bind_to_origin(&mut requested, profile.origin.as_deref(), Timestamp::now())?;
+        bind_to_origins(&mut requested, profile, Timestamp::now())?;
         self.ca.sign_csr(request_pem, &requested).map_err(|error| match error {
             PkiError::Input { .. } | PkiError::Pem { .. } | PkiError::Subject | PkiError::WeakKey => {
                 SignError::BadRequest(error.to_string())
@@ -176,28 +201,50 @@ mod tests {
     use super::*;
 
     #[test]
-    fn client_certificate_is_bound_to_its_origin() {
-        const BOUND: &str = "ops roadstead:origin:1:700:a@b";
-        for (origin, client, server, expected) in [
-            (None, true, false, Some(("ops", 3600))),
-            (Some("1:700:a@b"), true, false, Some((BOUND, 600))),
-            (Some("1:700:a@b"), true, true, Some((BOUND, 600))),
-            (Some("1:700:a@b"), false, false, Some((BOUND, 600))),
-            (Some("1:700:a@b"), false, true, Some(("ops", 3600))),
-            (Some("1:9000:a@b"), true, false, Some(("ops roadstead:origin:1:9000:a@b", 3600))),
-            (Some("1:100:a@b"), true, false, None),
+    fn client_certificate_is_bound_to_its_origins() {
+        const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
+        const ANN: &str = "1:700:1:admin:a@b";
+        const BOB: &str = "1:9000:1:admin:c@d";
+        const JOIN: &str = "1:700:1:admin+join:a@b";
+        let bound = |origins: &[&str], seconds: u64| {
+            let marks = origins.iter().map(|origin| format!("{ORIGIN_GROUP_PREFIX}{origin}"));
+            Some((marks.collect::<Vec<_>>(), seconds))
+        };
+
+        for (signer, origins, client, server, expected) in [
+            (CLIENT, vec![], true, false, Some((vec!["roadstead:requester:ci".to_owned()], 3600))),
+            (CLIENT, vec![ANN], true, false, bound(&[ANN], 600)),
+            (CLIENT, vec![ANN], true, true, bound(&[ANN], 600)),
+            (CLIENT, vec![ANN], false, false, bound(&[ANN], 600)),
+            (CLIENT, vec![ANN], false, true, bound(&[], 3600)),
+            (CLIENT, vec![BOB], true, false, bound(&[BOB], 3600)),
+            (CLIENT, vec![BOB, ANN], true, false, bound(&[BOB, ANN], 600)),
+            (CLIENT, vec![JOIN], true, false, bound(&[JOIN], 600)),
+            (CLIENT, vec!["1:100:1:admin:a@b"], true, false, None),
+            (CLIENT, vec![ANN; MAX_ORIGINS + 1], true, false, None),
+            (NODE_SIGNER, vec![], true, false, bound(&[], 3600)),
+            (NODE_SIGNER, vec![JOIN], true, false, bound(&[], 3600)),
+            (NODE_SIGNER, vec![ANN], true, false, bound(&[ANN], 600)),
         ] {
+            let forged = ["roadstead:origin:1:9999:1:admin:forged@b", "roadstead:requester:forged"];
             let mut requested = CertificateProfile {
-                organizations: vec!["ops".to_owned(), "roadstead:origin:1:9999:forged@b".to_owned()],
+                organizations: forged.map(str::to_owned).to_vec(),
                 client,
                 server,
                 lifetime: Duration::from_secs(3600),
                 ..CertificateProfile::default()
             };
-            let bound = bind_to_origin(&mut requested, origin, Timestamp::from_second(100).unwrap());
-            let organizations = requested.organizations.join(" ");
-            let actual = bound.is_ok().then_some((organizations.as_str(), requested.lifetime.as_secs()));
-            assert_eq!(actual, expected, "{origin:?} {client} {server}");
+            let profile = SignProfile {
+                signer_name: signer.to_owned(),
+                usages: Vec::new(),
+                lifetime: None,
+                origins: origins.into_iter().map(str::to_owned).collect(),
+                requester: "ci".to_owned(),
+            };
+
+            let outcome = bind_to_origins(&mut requested, &profile, Timestamp::from_second(100).unwrap());
+            let actual = outcome.is_ok().then_some((requested.organizations, requested.lifetime.as_secs()));
+            assert_eq!(actual, expected, "{profile:?} {client} {server}");
         }
     }
 
@@ -224,7 +271,8 @@ mod tests {
                     signer_name: format!("kubernetes.io/{signer_name}"),
                     usages: vec!["client auth".to_owned()],
                     lifetime: None,
-                    origin: None,
+                    origins: Vec::new(),
+                    requester: String::new(),
                 };
                 signer.sign(&request, &profile)
             };
@@ -278,7 +326,8 @@ mod tests {
                 signer_name: "kubernetes.io/kubelet-serving".to_owned(),
                 usages: vec!["server auth".to_owned()],
                 lifetime: None,
-                origin: None,
+                origins: Vec::new(),
+                requester: String::new(),
             };
             let signed = signer.sign(&request, &profile);
             assert_eq!(signed.is_ok(), expected, "{dns:?} {ip} {signed:?}");

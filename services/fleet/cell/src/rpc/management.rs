@@ -31,6 +31,7 @@ pub(crate) async fn create_join_token(
         lifetime: Duration::from_secs(request.lifetime_seconds),
         description: request.description,
         created_by: request.created_by,
+        creator_groups: request.creator_groups,
         issued_seconds: request.issued_unix_ms / 1000,
     };
 

@@ -80,7 +80,7 @@ pub struct AuditRangeArgs {
 pub struct ClusterAuditArgs {
     #[command(flatten)]
     pub target: AuditTargetArgs,
-    /// Name of the authenticated or impersonated user
+    /// Name of the authenticated or impersonated user, or of the user who derived the credential
     #[arg(long)]
     pub user: Option<String>,
     /// Verb, such as delete

@@ -26,16 +26,18 @@ fn cells(object: &Value, pointers: &[&str]) -> Vec<String> {
 }
 
 const MANAGEMENT_COLUMNS: TableColumns<Value> = TableColumns {
-    names: &["TIME", "ACTOR", "ADDRESS", "ACTION", "CLUSTER", "STATUS", "DIFF"],
+    names: &["TIME", "ACTOR", "ADDRESS", "ACTION", "CLUSTER", "STATUS", "DETAILS"],
     row: |event| {
-        cells(event, &["/time", "/actor/name", "/actor/address", "/action", "/cluster", "/status", "/diff"])
+        let details = if event["refusal"].is_string() { "/refusal" } else { "/diff" };
+        cells(event, &["/time", "/actor/name", "/actor/address", "/action", "/cluster", "/status", details])
     },
 };
 
 const KUBERNETES_COLUMNS: TableColumns<Value> = TableColumns {
-    names: &["TIME", "USER", "ADDRESS", "VERB", "RESOURCE", "NAMESPACE", "NAME", "CODE"],
+    names: &["TIME", "USER", "ORIGIN", "ADDRESS", "VERB", "RESOURCE", "NAMESPACE", "NAME", "CODE"],
     row: |event| {
-        let mut row = cells(event, &["/stageTimestamp", "/user/username", "/sourceIPs/0", "/verb"]);
+        let origin = "/annotations/audit.roadstead.dev~1origin";
+        let mut row = cells(event, &["/stageTimestamp", "/user/username", origin, "/sourceIPs/0", "/verb"]);
         let parts =
             ["resource", "subresource"].into_iter().filter_map(|part| event["objectRef"][part].as_str());
         let resource = parts.collect::<Vec<_>>().join("/");
@@ -44,6 +46,18 @@ const KUBERNETES_COLUMNS: TableColumns<Value> = TableColumns {
         row
     },
 };
+
+/// Returns the gaps that a page of either log reports.
+fn gaps(page: &Value) -> Vec<String> {
+    let mut gaps: Vec<String> =
+        page["gaps"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
+    for event in page["items"].as_array().into_iter().flatten() {
+        if let (Some(count), Some(time)) = (event["omitted"].as_u64(), event["time"].as_str()) {
+            gaps.push(format!("{time}: {count} more refused requests were only counted"));
+        }
+    }
+    gaps
+}
 
 const SINK_COLUMNS: TableColumns<Value> = TableColumns {
     names: &["KIND", "URL", "DELIVERED", "ERROR"],
@@ -158,8 +172,8 @@ async fn search(
         let page: Value =
             fleet.client.get(&with_query(path, &[filters.as_slice(), paging.as_slice()].concat())).await?;
         events.extend(page["items"].as_array().into_iter().flatten().cloned());
-        for gap in page["gaps"].as_array().into_iter().flatten().filter_map(Value::as_str) {
-            print_stderr(&format!("warning: the log has a gap: {}", sanitize(gap)));
+        for gap in gaps(&page) {
+            print_stderr(&format!("warning: the log has a gap: {}", sanitize(&gap)));
         }
         next = page["continue"].as_str().map(str::to_owned);
         if next.is_none() {
@@ -188,6 +202,18 @@ fn read(file: &Path) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn origins_refusals_and_gaps_are_shown() {
+        let derived =
+            json!({"user": {"username": "eve"}, "annotations": {"audit.roadstead.dev/origin": "ann@x"}});
+        assert_eq!((KUBERNETES_COLUMNS.row)(&derived)[1..3], ["eve", "ann@x"]);
+
+        let refused = json!({"time": "noon", "refusal": "protected", "omitted": 3});
+        assert_eq!((MANAGEMENT_COLUMNS.row)(&refused)[6], "protected");
+        let page = json!({"gaps": ["lost"], "items": [derived, refused]});
+        assert_eq!(gaps(&page), ["lost", "noon: 3 more refused requests were only counted"]);
+    }
 
     #[test]
     fn a_sink_without_a_kind_is_shown_as_a_webhook() {

@@ -1,7 +1,7 @@
 //! The middleware that writes the management audit log. Start at [`record`].
 //!
 //! An event is stored before its handler runs, so neither a crash nor a client that disconnects can hide a change.
-//! It is completed with the outcome, or deleted if the request was refused.
+//! It is completed with the outcome, or deleted if the request was refused. `refusals` records it then.
 //!
 //! Not here: reading the logs (`audit_logs`), and proxied requests, which are in the cluster's own audit log.
 
@@ -26,14 +26,17 @@ use uuid::Uuid;
 
 use super::access::{COOKIE, ClusterContext, OrganizationContext};
 use super::conditional::PriorRepresentation;
+use super::refusals::BodyRefused;
 use super::{ApiResult, PeerAddress, routes};
 
 /// The value of a field is redacted if its name contains one of these.
 const SECRET_WORDS: [&str; 8] =
     ["secret", "password", "token", "key", "invitation", "kubeconfig", "command", "code"];
-/// A diff above the first size loses its fields above the second. Most diffs have a few dozen bytes.
+/// In a diff above the first size, the fields above the second are truncated. Most diffs have a few dozen bytes.
 const MAX_DIFF_BYTES: usize = 8 << 10;
 const MAX_FIELD_BYTES: usize = 1 << 10;
+/// The number of characters that remain of a truncated field.
+const TRUNCATED_CHARS: usize = 512;
 /// Each object and array adds this to the size of a diff. A page of events is decoded at once, and an object with one
 /// member then takes over 600 bytes.
 const CONTAINER_BYTES: usize = 64;
@@ -55,15 +58,23 @@ struct AuditedCall {
 
 /// Middleware that runs after `authorize`.
 pub(super) async fn record(state: State<Arc<CoreState>>, request: Request, next: Next) -> Response {
+    if request.extensions().get::<BodyRefused>().is_some() {
+        return ApiError::TooLarge.into_response();
+    }
+
     let route = request.extensions().get::<MatchedPath>().map_or("", MatchedPath::as_str).to_owned();
     // A public GET may complete a sign-in.
     let is_read = request.method().is_safe() && request.extensions().get::<Caller>().is_some();
-    if is_read || !route.starts_with("/api/") || routes::is_streamed(&route) || route.ends_with("/estimates")
-    {
+    if is_read || !is_audited(&route) {
         return next.run(request).await;
     }
     // Boxed, so that reads do not pay for its state.
     Box::pin(run_audited(&state, &route, request, next)).await.unwrap_or_else(IntoResponse::into_response)
+}
+
+/// Returns false for the routes that change nothing in the manager, whatever the method.
+pub(super) fn is_audited(route: &str) -> bool {
+    route.starts_with("/api/") && !routes::is_streamed(route) && !route.ends_with("/estimates")
 }
 
 async fn run_audited(state: &CoreState, route: &str, request: Request, next: Next) -> ApiResult<Response> {
@@ -91,6 +102,8 @@ async fn run_audited(state: &CoreState, route: &str, request: Request, next: Nex
         result_id: None,
         diff: request_json.as_ref().and_then(to_diff),
         previous: None,
+        refusal: None,
+        omitted: None,
     };
 
     let mut call = AuditedCall {
@@ -242,7 +255,7 @@ async fn complete(
 }
 
 /// Returns true if the request has changed nothing. A rehearsal can end in a conflict after it has created its fork.
-fn is_refused(action: &str, status: StatusCode) -> bool {
+pub(super) fn is_refused(action: &str, status: StatusCode) -> bool {
     status.is_client_error() && (action, status) != ("clusters.upgrade.create", StatusCode::CONFLICT)
 }
 
@@ -255,7 +268,7 @@ fn issued_credential<'a>(response: &'a response::Parts, body: &'a Value) -> Opti
 }
 
 /// Names an action after the fixed segments of its route, and its method.
-fn action(method: &Method, route: &str) -> String {
+pub(super) fn action(method: &Method, route: &str) -> String {
     let route = route
         .strip_prefix("/api/v1/organizations/{organization}/")
         .or(route.strip_prefix("/api/v1/"))
@@ -274,10 +287,20 @@ fn to_diff(object: &Value) -> Option<Value> {
     let mut diff = redact(object, 0);
     if size(&diff) > MAX_DIFF_BYTES {
         for value in diff.as_object_mut()?.values_mut().filter(|value| size(value) > MAX_FIELD_BYTES) {
-            *value = "(too large)".into();
+            *value = truncate(&value.to_string(), TRUNCATED_CHARS).into();
         }
     }
-    Some(diff).filter(|diff| diff.is_object() && size(diff) <= MAX_DIFF_BYTES)
+    if size(&diff) > MAX_DIFF_BYTES {
+        diff = serde_json::json!({"(truncated)": truncate(&diff.to_string(), TRUNCATED_CHARS)});
+    }
+    Some(diff).filter(Value::is_object)
+}
+
+pub(super) fn truncate(text: &str, max_chars: usize) -> String {
+    match text.char_indices().nth(max_chars) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
 }
 
 fn count_containers(value: &Value) -> usize {
@@ -292,7 +315,9 @@ fn redact(value: &Value, depth: usize) -> Value {
     let redact_member = |(name, member): (&String, &Value)| {
         let is_plain = member.is_null() || member.is_boolean();
         let is_secret = !is_plain && SECRET_WORDS.iter().any(|word| name.to_ascii_lowercase().contains(word));
-        (name.clone(), if is_secret { "(redacted)".into() } else { redact(member, depth + 1) })
+        // `serde_json` gives a special meaning to such a key, and no page with the event could be read.
+        let name = name.replace("$serde_json::", "$serde_json…");
+        (name, if is_secret { "(redacted)".into() } else { redact(member, depth + 1) })
     };
     match value {
         _ if depth > MAX_DIFF_DEPTH => "(too deep)".into(),
@@ -312,7 +337,22 @@ mod tests {
 
         let with_objects = |count: usize| json!({"name": "demo", "items": vec![json!({"": 0}); count]});
         assert_eq!(to_diff(&with_objects(50)), Some(with_objects(50)));
-        assert_eq!(to_diff(&with_objects(1000)), Some(json!({"name": "demo", "items": "(too large)"})));
+        let large = to_diff(&with_objects(1000)).unwrap();
+        assert!(
+            large["name"] == "demo" && large["items"].as_str().unwrap().starts_with(r#"[{"":0},"#),
+            "{large}"
+        );
+
+        let many_fields: Map<_, _> = (0..2000).map(|number| (format!("f{number}"), json!(0))).collect();
+        let many = to_diff(&Value::Object(many_fields)).unwrap().to_string();
+        assert!(many.contains("f0") && many.len() < MAX_DIFF_BYTES, "{many}");
+    }
+
+    #[test]
+    fn every_diff_can_be_read_again() {
+        let body = serde_json::from_str(r#"{"a": 1, "$serde_json::private::RawValue": 1}"#).unwrap();
+        let diff = to_diff(&body).unwrap();
+        assert_eq!(serde_json::from_str::<Value>(&diff.to_string()).unwrap(), diff);
     }
 
     #[test]

@@ -283,9 +283,11 @@ pub(super) async fn create(
         saturating_add(state.now(), Duration::from_secs(u64::from(seconds)) + CLOCK_SKEW_MARGIN);
     let issued_at = record_credential(&state, &ctx, revocable_until).await?;
 
+    let groups = kubernetes_groups(&state, &ctx.caller, ctx.role, ctx.cluster.id).await?;
     let cluster = ctx.cluster;
     let request = CreateJoinTokenRequest {
         created_by: ctx.caller.name(),
+        creator_groups: groups.into_iter().map(str::to_owned).collect(),
         issued_unix_ms: issued_at.as_millisecond(),
         cluster_id: cluster.id.to_string(),
         lifetime_seconds: u64::from(seconds),

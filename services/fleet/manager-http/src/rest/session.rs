@@ -23,6 +23,7 @@ use fleet_model::{
 
 use super::access::COOKIE;
 use super::body::JsonBody;
+use super::refusals::SenderNote;
 use super::{ApiResult, PeerAddress};
 
 /// The same message is used for an unknown user and a wrong password, so that neither is revealed.
@@ -35,6 +36,7 @@ const MAX_USER_AGENT_CHARS: usize = 200;
 /// The client of a request, for rate limits and for the list of sessions.
 pub(super) struct SignInClient {
     pub(super) address: IpAddr,
+    pub(super) sender: SenderNote,
     user_agent: Option<String>,
 }
 
@@ -46,6 +48,7 @@ impl<S: Send + Sync> FromRequestParts<S> for SignInClient {
         let user_agent = parts.headers.get(USER_AGENT).and_then(|value| value.to_str().ok());
         Ok(SignInClient {
             address: peer.0.ip().to_canonical(),
+            sender: parts.extensions.get().cloned().unwrap_or_default(),
             user_agent: user_agent.map(|text| text.chars().take(MAX_USER_AGENT_CHARS).collect()),
         })
     }
@@ -70,8 +73,16 @@ pub(super) async fn create(
     let Some((user, password_hash)) = user.zip(hash).filter(|_| matches) else {
         return Err(ApiError::WrongPassword(INVALID_CREDENTIALS));
     };
-    totp::require(&state, user.id, request.totp_code.as_ref()).await?;
-    sign_in_response(&state, &client, ProvenAccount { user, password_hash, proven_at: state.now() }).await
+    let user_id = user.id;
+    let has_second_factor = totp::require(&state, user_id, request.totp_code.as_ref()).await?;
+    let account = ProvenAccount { user, password_hash, proven_at: state.now() };
+    let response = sign_in_response(&state, &client, account).await?;
+
+    // Adding a second factor ends the account's sessions, but may have missed this one.
+    if !has_second_factor {
+        totp::require(&state, user_id, None).await?;
+    }
+    Ok(response)
 }
 
 #[utoipa::path(get, path = "/api/v1/session", operation_id = "get_session", tag = "session",
@@ -220,6 +231,7 @@ pub(super) async fn password_matches(
     password: &SecretString,
     hash: Option<&str>,
 ) -> ApiResult<bool> {
+    client.sender.note_account(state, account).await?;
     let attempt = state
         .throttle
         .take(account, Some(client.address), state.clock.monotonic())

@@ -1,10 +1,15 @@
 //! Tests of the management audit log, and of the configuration of audit sinks.
 
-use serde_json::json;
+use fleet_manager_identity::accounts::totp::authenticator_code;
+use serde_json::{Value, json};
 
-use super::{Harness, PASSWORD};
+use super::{Harness, PASSWORD, TestCredentials};
 
-scenarios!(changes_and_credentials_are_recorded_without_secrets);
+scenarios!(
+    changes_and_credentials_are_recorded_without_secrets,
+    refusals_reach_only_the_logs_that_they_concern,
+    a_flood_of_refusals_displaces_no_other_event,
+);
 
 const ORG: &str = "/api/v1/organizations/red";
 
@@ -43,7 +48,8 @@ async fn changes_and_credentials_are_recorded_without_secrets(harness: &Harness)
             .expect_status(status);
     }
     let path = format!("{ORG}/audit-events?actor=ann@red.example");
-    let log = harness.send(&ann, "GET", &path, None).await.expect_status(200).body;
+    let mut log = harness.send(&ann, "GET", &path, None).await.expect_status(200).body;
+    log["items"].as_array_mut().unwrap().retain(|event| event["refusal"].is_null());
     let actions: Vec<_> =
         log["items"].as_array().unwrap().iter().map(|event| event["action"].as_str().unwrap()).collect();
     let update = "clusters.audit-sink.update";
@@ -79,7 +85,12 @@ async fn changes_and_credentials_are_recorded_without_secrets(harness: &Harness)
     );
 
     let db = &harness.manager.state.db;
-    let changes = db.audit_events(Some(red.id), &Default::default(), "", 100).await.unwrap();
+    let read_changes = async || {
+        let mut events = db.audit_events(Some(red.id), &Default::default(), "", 100).await.unwrap();
+        events.retain(|event| event.refusal.is_none());
+        events
+    };
+    let changes = read_changes().await;
     let count = i64::try_from(changes.len()).unwrap();
     for number in 0..3 * count {
         let mut issued = changes[0].clone();
@@ -88,11 +99,124 @@ async fn changes_and_credentials_are_recorded_without_secrets(harness: &Harness)
         db.put_audit_event(Some(red.id), None, &issued).await.unwrap();
     }
     db.trim_audit_events(2 * count).await.unwrap();
-    let kept = db.audit_events(Some(red.id), &Default::default(), "", 100).await.unwrap();
+    let kept = read_changes().await;
     assert!(kept.len() == 2 * changes.len() && kept.ends_with(&changes), "{kept:?}");
 
     db.delete_old_audit_events(harness.now()).await.unwrap();
     assert!(!db.audit_events(None, &Default::default(), "", 1).await.unwrap().is_empty());
+    fleet_manager_core::refusals::flush(&harness.manager.state, None).await.unwrap();
     db.delete_old_audit_events(base_clock::Timestamp::MAX).await.unwrap();
     assert!(db.audit_events(None, &Default::default(), "", 1).await.unwrap().is_empty());
+}
+
+/// Returns the refusals in the log at `path`, oldest first. Those of operators come from the harness, and are left out.
+async fn refusals(harness: &Harness, reader: &TestCredentials, path: &str) -> Vec<Value> {
+    let log = harness.send(reader, "GET", &format!("{path}/audit-events?limit=500"), None).await;
+    let events = log.expect_status(200).body["items"].as_array().unwrap().clone();
+    events
+        .into_iter()
+        .rev()
+        .filter(|event| event["refusal"].is_string() && event["actor"]["operator"] == false)
+        .collect()
+}
+
+fn summary(event: &Value) -> String {
+    let text = |pointer| event.pointer(pointer).and_then(Value::as_str).unwrap_or("-");
+    format!("{} {} {} {}", text("/actor/name"), text("/action"), text("/cluster"), event["status"])
+}
+
+async fn refusals_reach_only_the_logs_that_they_concern(harness: &Harness) {
+    let red = harness.organization("red").await;
+    harness.organization("blue").await;
+    let demo = harness.cluster(red.id, "demo").await;
+    let ann = harness.member("red", "ann@red.example", "admin").await;
+    let vic = harness.member("red", "vic@red.example", "viewer").await;
+    let bob = harness.member("blue", "bob@blue.example", "admin").await;
+    let invitation = json!({"email": "ann@red.example", "role": "viewer"});
+    harness
+        .send(&bob, "POST", "/api/v1/organizations/blue/members", Some(invitation))
+        .await
+        .expect_status(201);
+
+    let enrollment =
+        harness.send(&ann, "POST", "/api/v1/session/totp", Some(json!({"password": PASSWORD}))).await;
+    let code = json!({"code": authenticator_code(&enrollment.text("secret"), harness.now())});
+    harness.send(&ann, "POST", "/api/v1/session/totp/confirm", Some(code)).await.expect_status(200);
+    for sign_in in [
+        json!({"email": "ann@red.example", "password": "a wrong password"}),
+        json!({"email": "ann@red.example", "password": PASSWORD, "totp_code": "wrong"}),
+        json!({"email": "hunter2@red.example", "password": PASSWORD}),
+    ] {
+        harness
+            .send(&TestCredentials::Anonymous, "POST", "/api/v1/sessions", Some(sign_in))
+            .await
+            .expect_status(401);
+    }
+
+    let cluster = format!("{ORG}/clusters/demo");
+    harness
+        .send(&ann, "PATCH", &cluster, Some(json!({"deletion_protection": true})))
+        .await
+        .expect_status(200);
+    for (caller, path, body, status) in [
+        (&ann, cluster.clone(), None, 409),
+        (&vic, format!("/api/v1/organizations/%72ed/clusters/{demo}?x={}", "x".repeat(8000)), None, 403),
+        (&vic, cluster.clone(), Some(json!("x".repeat(70_000))), 413),
+        (&ann, format!("{ORG}/clusters/{}", "x".repeat(8000)), None, 404),
+        (&bob, cluster.clone(), None, 404),
+    ] {
+        harness.send(caller, "DELETE", &path, body).await.expect_status(status);
+    }
+
+    let of_red = refusals(harness, &ann, ORG).await;
+    assert_eq!(
+        of_red.iter().map(summary).collect::<Vec<_>>(),
+        [
+            "ann@red.example sessions.create - 401",
+            "ann@red.example sessions.create - 401",
+            "ann@red.example clusters.delete demo 409",
+            "vic@red.example clusters.delete demo 403",
+            "vic@red.example clusters.delete demo 413",
+            "ann@red.example clusters.delete - 404",
+        ]
+    );
+    for (event, word) in of_red.iter().zip(["password is wrong", "code is wrong", "protect"]) {
+        assert!(
+            event["refusal"].as_str().unwrap().contains(word) && event["actor"]["address"] == "192.0.2.1",
+            "{event}"
+        );
+    }
+    assert!(of_red.iter().all(|event| event.to_string().len() < 1000));
+    assert_eq!(refusals(harness, &bob, "/api/v1/organizations/blue").await, Vec::<Value>::new());
+
+    let all = refusals(harness, &harness.operator_token().await, "/api/v1/fleet").await;
+    for expected in ["anonymous sessions.create - 401", "bob@blue.example clusters.delete demo 404"] {
+        assert!(all.iter().any(|event| summary(event) == expected), "{all:?}");
+    }
+    let text = json!(all).to_string();
+    assert!(["hunter2", PASSWORD, "a wrong password"].iter().all(|secret| !text.contains(secret)), "{text}");
+}
+
+async fn a_flood_of_refusals_displaces_no_other_event(harness: &Harness) {
+    let red = harness.organization("red").await;
+    let ann = harness.member("red", "ann@red.example", "admin").await;
+    let eve = harness.token(Some(red.id), fleet_model::Role::Viewer, None, None).await;
+    let path = format!("{ORG}/webhooks/missing");
+    harness.send(&ann, "DELETE", &path, None).await.expect_status(404);
+    for _ in 0..60 {
+        harness.send(&eve, "DELETE", &path, None).await.expect_status(403);
+    }
+
+    let events = refusals(harness, &ann, ORG).await;
+    assert_eq!((events.len(), &events[10]["omitted"]), (11, &json!(50)));
+
+    let db = &harness.manager.state.db;
+    let count_changes = async || {
+        let events = db.audit_events(Some(red.id), &Default::default(), "", 100).await.unwrap();
+        events.iter().filter(|event| event.refusal.is_none()).count()
+    };
+    let changes = count_changes().await;
+    db.trim_audit_events(30).await.unwrap();
+    assert_eq!(refusals(harness, &ann, ORG).await, [0, 9, 10].map(|index| events[index].clone()));
+    assert_eq!(count_changes().await, changes);
 }

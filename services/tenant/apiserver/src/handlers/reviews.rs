@@ -108,6 +108,7 @@ pub async fn create_token(
     let issued = issue_token(
         registry.group().space(),
         api_request.plane.pki().issuer(),
+        &api_request.user,
         &target.namespace,
         &target.name,
         request,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use api_machinery::{Status, truncate_text};
 use http_body::Body as _;
+use tenant_auth::CredentialKind;
 use tenant_client::UserInfo;
 use tenant_request_budget::{AdmittedRequest, RequestBudget, RequestPriority};
 
@@ -32,8 +33,8 @@ const MAX_ACTIVITY_PART_BYTES: usize = 128;
 
 /// Returns the priority of a request. Deletes, health checks, Leases and Nodes keep a full cluster alive and let its
 /// owner free memory.
-pub fn priority(user: &UserInfo, info: &RequestInfo) -> RequestPriority {
-    if user.name == "system:anonymous" {
+pub fn priority(credential: CredentialKind, info: &RequestInfo) -> RequestPriority {
+    if credential == CredentialKind::Anonymous {
         return RequestPriority::Anonymous;
     }
     let is_essential = match &info.resource {

@@ -14,7 +14,7 @@ use crate::control_plane::ControlPlane;
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 impl ControlPlane {
-    /// Returns true if no credential of `chain` has expired or is revoked.
+    /// Returns true if no credential of `chain` has expired or is revoked, and no origin has lost its access.
     pub fn accepts(&self, chain: &CredentialChain) -> bool {
         self.authenticator.is_valid(chain)
     }

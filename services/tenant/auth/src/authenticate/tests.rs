@@ -99,7 +99,8 @@ impl TestCluster {
     }
     fn request(&self, spec: serde_json::Value) -> Result<Document, Status> {
         let request = Document::from_value(json!({"spec": spec})).unwrap();
-        issue_token(&self.key_space, self.pki.issuer(), "blue", "web", request, self.clock.now())
+        let requester = UserInfo::default();
+        issue_token(&self.key_space, self.pki.issuer(), &requester, "blue", "web", request, self.clock.now())
     }
     fn token(&self, spec: serde_json::Value) -> String {
         self.request(spec).unwrap().get_str("status.token").unwrap().to_owned()
@@ -342,11 +343,12 @@ fn credentials_issued_before_revocation_are_unauthorized() {
 fn derived_credentials_end_with_their_origin() {
     let cluster = cluster();
     let now = cluster.clock.now().as_second();
-    let origin = IssuedCredential {
+    let credential = IssuedCredential {
         user: "ann@red.example".to_owned(),
         issued_seconds: now - 9,
         expires_seconds: now + 60,
     };
+    let origin = CredentialOrigin::of_admin(credential, &["roadstead:developers".to_owned()]);
     let groups = ["ops", &format!("{ORIGIN_GROUP_PREFIX}{origin}")];
     let certificate =
         cluster.pki.issue_client_at("mallory", &groups, cluster.clock.now().into(), YEAR).unwrap().cert_pem;
@@ -374,8 +376,15 @@ fn derived_credentials_end_with_their_origin() {
     };
     let [by_certificate, by_token] = authenticate().map(Option::unwrap);
     assert_eq!(by_certificate.user.groups, ["ops", "system:authenticated"]);
-    assert_eq!(by_certificate.chain.origin(), Some(&origin));
-    assert_eq!(by_token.chain.origin(), None, "nodes outlive their join token");
+    assert_eq!(cluster.authenticator.origins_to_pass_on(&by_certificate.chain), [origin]);
+    assert!(cluster.authenticator.origins_to_pass_on(&by_token.chain)[0].is_of_join_token);
+
+    for (role, expected) in [("edit", false), ("admin", true)] {
+        let subject = "ann@red.example".to_owned();
+        let entry = ClusterAccessEntry { subject, is_group: false, role, namespaces: Vec::new() };
+        cluster.authenticator.set_access_entries(vec![entry]);
+        assert_eq!(authenticate().map(|identity| identity.is_some()), [expected; 2], "{role}");
+    }
 
     for (user, before_seconds, expected) in [
         ("bob@red.example", now, true),

@@ -5,6 +5,7 @@
 use std::borrow::Cow;
 use std::sync::{Arc, LazyLock};
 
+use sha2::{Digest, Sha256};
 use tenant_client::UserInfo;
 
 use super::index::{PolicyIndex, RoleRef};
@@ -17,6 +18,9 @@ const ADMINS: &str = "roadstead:admins";
 const DEVELOPERS: &str = "roadstead:developers";
 /// Also the name of the ClusterRole that allows reading nodes.
 const VIEWERS: &str = "roadstead:viewers";
+/// The groups that decide which entries apply. Certificates store positions in this list, so it may only grow.
+pub(crate) const ROLE_GROUPS: [&str; 6] =
+    [ADMINS, DEVELOPERS, VIEWERS, "roadstead:cluster-tokens", ClusterPki::ADMIN_GROUP, UserInfo::MASTERS];
 
 static FULL_AUTHORITY: LazyLock<Arc<[PolicyRule]>> =
     LazyLock::new(|| Arc::from(PolicyRule::full_authority()));
@@ -50,6 +54,43 @@ fn applicable<'a>(
         return entries.iter().filter(|entry| entry.is_group && is_in_group(&entry.subject)).collect();
     }
     named
+}
+
+fn is_developer(user: &UserInfo) -> bool {
+    // Credentials that are older than access entries have only the group of cluster admins.
+    user.is_in_group(DEVELOPERS) || (user.is_in_group(ClusterPki::ADMIN_GROUP) && is_manager_user(&user.name))
+}
+
+/// Returns the role and the namespaces of each entry that applies to `user`.
+fn granted_roles<'a>(
+    entries: &'a [ClusterAccessEntry],
+    user: &UserInfo,
+) -> Vec<(&'static str, &'a [String])> {
+    let is_developer = is_developer(user);
+    let is_viewer = !is_developer && user.is_in_group(VIEWERS);
+    let is_in_group = |group: &str| if group == DEVELOPERS { is_developer } else { user.is_in_group(group) };
+    applicable(entries, &user.name, is_in_group)
+        .into_iter()
+        .map(|entry| (if is_viewer { "view" } else { entry.role }, entry.namespaces.as_slice()))
+        .collect()
+}
+
+/// Returns a digest of the access that `entries` give `user`, or `None` if the user administers the whole cluster.
+pub(crate) fn limited_access_digest(entries: &[ClusterAccessEntry], user: &UserInfo) -> Option<u64> {
+    if user.is_in_group(ADMINS) || user.is_in_group(UserInfo::MASTERS) {
+        return None;
+    }
+    let mut roles = granted_roles(entries, user);
+    if roles.iter().any(|(role, namespaces)| *role == "admin" && namespaces.is_empty()) {
+        return None;
+    }
+
+    roles.sort_unstable();
+    let mut digest = Sha256::new();
+    for (role, namespaces) in roles {
+        digest.update(format!("{role}:{};", namespaces.join(",")));
+    }
+    Some(digest.finalize().iter().take(8).fold(0, |number, byte| (number << 8) | u64::from(*byte)))
 }
 
 impl RbacAuthorizer {
@@ -90,13 +131,6 @@ impl RbacAuthorizer {
             return (vec![Arc::clone(&FULL_AUTHORITY)], bound_user);
         }
 
-        // Credentials that are older than access entries have only the group of cluster admins.
-        let is_developer = user.is_in_group(DEVELOPERS)
-            || (user.is_in_group(ClusterPki::ADMIN_GROUP) && is_manager_user(&user.name));
-        let is_viewer = !is_developer && user.is_in_group(VIEWERS);
-        let is_in_group =
-            |group: &str| if group == DEVELOPERS { is_developer } else { user.is_in_group(group) };
-
         let cluster_role = |name: &str| {
             let reference = RoleRef { kind: "ClusterRole".to_owned(), name: name.to_owned() };
             index.rules(&reference, "").map(|role| role.rules())
@@ -104,22 +138,21 @@ impl RbacAuthorizer {
 
         let mut is_admin = false;
         let mut is_cluster_wide = false;
-        for entry in applicable(&entries, &user.name, is_in_group) {
-            let role = if is_viewer { "view" } else { entry.role };
-            is_cluster_wide |= entry.namespaces.is_empty();
-            if entry.namespaces.is_empty() && role == "admin" {
+        for (role, namespaces) in granted_roles(&entries, user) {
+            is_cluster_wide |= namespaces.is_empty();
+            if namespaces.is_empty() && role == "admin" {
                 is_admin = true;
                 rules.push(Arc::clone(&FULL_AUTHORITY));
-            } else if entry.namespaces.is_empty() {
+            } else if namespaces.is_empty() {
                 rules.extend(cluster_role(role).into_iter().chain(cluster_role(VIEWERS)));
-            } else if entry.namespaces.iter().any(|name| name == namespace) {
+            } else if namespaces.iter().any(|name| name == namespace) {
                 rules.extend(cluster_role(role));
             }
         }
 
         // Withdraw the groups whose bindings would grant more than the access entries do.
         for (group, is_withdrawn) in
-            [(ClusterPki::ADMIN_GROUP, is_developer && !is_admin), (VIEWERS, !is_cluster_wide)]
+            [(ClusterPki::ADMIN_GROUP, is_developer(user) && !is_admin), (VIEWERS, !is_cluster_wide)]
         {
             if is_withdrawn && user.is_in_group(group) {
                 bound_user.to_mut().groups.retain(|name| name != group);
@@ -136,8 +169,8 @@ mod tests {
     use tenant_client::{AuthorizationTarget, Authorizer, RequestAttributes};
 
     use super::*;
-    use crate::IssuedCredential;
     use crate::rbac::tests::put;
+    use crate::{CredentialKind, IssuedCredential};
 
     fn authorizer() -> RbacAuthorizer {
         let key_space = Arc::new(KeySpace::new(KeySpaceLimits::default()));
@@ -217,7 +250,8 @@ mod tests {
             [("ann@x", vec![own]), ("bob@x", vec![developers]), ("system:node:n1", vec![])]
         {
             let credential = IssuedCredential { user: user.to_owned(), ..IssuedCredential::default() };
-            assert_eq!(rbac.access_entries_of(&CredentialChain::new(credential)), expected, "{user}");
+            let chain = CredentialChain::new(CredentialKind::UserToken, credential, &[]);
+            assert_eq!(rbac.access_entries_of(&chain), expected, "{user}");
         }
     }
 }

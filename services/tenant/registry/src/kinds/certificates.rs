@@ -308,17 +308,21 @@ pub(crate) fn stamp_conditions(new: &mut Document, old: &Document, now: jiff::Ti
     }
 }
 
-/// Records the origin of the approver's credentials in a request that has none, such as a service account's. The
-/// certificate is then revoked together with the approver. Other signers are exempt, so that nodes keep working.
+/// Adds the origins of the approver's credentials to those of the requester, so that the certificate ends with the
+/// access of either. Other signers are exempt, so that nodes keep working.
 pub(crate) fn record_approver(new: &mut Document, old: &Document, approver: &UserInfo) {
     let is_approval = conditions(old, "Approved").is_empty() && !conditions(new, "Approved").is_empty();
-    if is_approval
-        && new.get_str("spec.signerName") == Some("kubernetes.io/kube-apiserver-client")
-        && let Some(origin) = approver.extra.get(UserInfo::ORIGIN_KEY)
-    {
-        new.object_mut("spec.extra")
-            .entry(UserInfo::ORIGIN_KEY)
-            .or_insert_with(|| Value::from(origin.clone()));
+    if !is_approval || new.get_str("spec.signerName") != Some("kubernetes.io/kube-apiserver-client") {
+        return;
+    }
+    for origin in approver.origins().iter().map(|origin| Value::from(origin.as_str())) {
+        let recorded =
+            new.object_mut("spec.extra").entry(UserInfo::ORIGIN_KEY).or_insert(Value::Array(Vec::new()));
+        if let Value::Array(recorded) = recorded
+            && !recorded.contains(&origin)
+        {
+            recorded.push(origin);
+        }
     }
 }
 

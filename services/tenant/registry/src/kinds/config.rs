@@ -8,6 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::IgnoredAny;
 use serde_json::Value;
+use tenant_client::UserInfo;
 
 use super::pod_defaults::objects_mut;
 use crate::strategy::{Strategy, WriteContext};
@@ -69,6 +70,38 @@ fn validate_immutable_data(new: &Document, old: &Document, fields: &[&str]) -> E
 
 pub(crate) struct SecretStrategy;
 
+/// Makes a bootstrap token end with the access of the people who have written its data. They cannot change that record.
+fn record_token_origins(writer: &UserInfo, new: &mut Document, old: Option<&Document>) {
+    if new.get_str("type") != Some("bootstrap.kubernetes.io/token") {
+        return;
+    }
+
+    // The manager names the creator itself.
+    if old.is_none() && writer.origins().is_empty() {
+        return;
+    }
+
+    // The earlier writers do not know a new secret.
+    let is_same = |path: &str| old.is_some_and(|old| old.get(path) == new.get(path));
+    let kept = old.filter(|_| is_same("data.token-secret") || writer.origins().is_empty());
+    let recorded = kept.and_then(|old| old.annotation(UserInfo::ORIGIN_KEY)).unwrap_or_default();
+    let mut origins: Vec<&str> = recorded.lines().collect();
+    if !is_same("data") {
+        for origin in writer.origins() {
+            if !origins.contains(&origin.as_str()) {
+                origins.push(origin);
+            }
+        }
+    }
+
+    if !origins.is_empty() {
+        let annotations = new.object_mut("metadata.annotations");
+        annotations.insert(UserInfo::ORIGIN_KEY.to_owned(), origins.join("\n").into());
+    } else if let Some(Value::Object(annotations)) = new.get_mut("metadata.annotations") {
+        annotations.remove(UserInfo::ORIGIN_KEY);
+    }
+}
+
 impl Strategy for SecretStrategy {
     fn defaults(&self, new: &mut Document) {
         // `stringData` is write-only. It is merged into `data` and never returned.
@@ -81,6 +114,12 @@ impl Strategy for SecretStrategy {
         if new.get_str("type").is_none_or(str::is_empty) {
             new.set("type", "Opaque");
         }
+    }
+    fn prepare_for_create(&self, write_ctx: &WriteContext<'_>, new: &mut Document) {
+        record_token_origins(write_ctx.user, new, None);
+    }
+    fn prepare_for_update(&self, write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        record_token_origins(write_ctx.user, new, Some(old));
     }
     fn validate(&self, new: &Document) -> ErrorList {
         let mut errors = ErrorList::new();

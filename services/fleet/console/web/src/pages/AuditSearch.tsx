@@ -16,8 +16,8 @@ type Props = {
   path: string;
   /** Each field is a query parameter, both of the request and of the page. */
   filters: readonly FieldSpec[];
-  /** The title of each column, and the path of its value in an entry. */
-  columns: readonly (readonly [string, string])[];
+  /** The title of each column, and the path of its value in an entry or a function that returns the value. */
+  columns: readonly (readonly [string, string | ((entry: unknown) => unknown)])[];
 };
 
 export const sinceFilter: FieldSpec = { name: "since", label: "Since", hint: "A time such as 2030-01-31T12:00:00Z." };
@@ -50,6 +50,10 @@ export function AuditSearch({ title, path, filters, columns }: Props) {
   });
   const entries = log.data?.pages.flatMap((page) => page.items) ?? [];
   const gaps = new Set(log.data?.pages.flatMap((page) => page.gaps ?? []));
+  for (const entry of entries) {
+    const omitted = valueAt(entry, "omitted");
+    if (omitted) gaps.add(`${String(valueAt(entry, "time"))}: ${String(omitted)} more refused requests were only counted`);
+  }
   return (
     <Card title={title}>
       <Form form={form} buttons={<Button type="submit">{filters.length > 0 ? "Search" : "Reload"}</Button>}>
@@ -68,7 +72,7 @@ export function AuditSearch({ title, path, filters, columns }: Props) {
           {entries.map((entry, index) => (
             <tr key={index}>
               {columns.map(([name, field]) => (
-                <td key={name}>{cell(valueAt(entry, field))}</td>
+                <td key={name}>{cell(typeof field === "string" ? valueAt(entry, field) : field(entry))}</td>
               ))}
               <td>
                 <details>

@@ -1,5 +1,6 @@
 /** The management audit log of an organization or of the fleet, and an organization's operations. */
 
+import { valueAt } from "../ui/fields";
 import { AuditSearch, sinceFilter, untilFilter } from "./AuditSearch";
 
 export default function ManagementAudit({ path }: { path: string }) {
@@ -17,7 +18,7 @@ export default function ManagementAudit({ path }: { path: string }) {
         ]}
         columns={[
           ["Time", "time"], ["Actor", "actor.name"], ["Address", "actor.address"], ["Action", "action"],
-          ["Cluster", "cluster"], ["Status", "status"], ["Change", "diff"],
+          ["Cluster", "cluster"], ["Status", "status"], ["Change or refusal", (entry) => valueAt(entry, "refusal") ?? valueAt(entry, "diff")],
         ]}
       />
       {path !== "/fleet" && (

@@ -7,6 +7,11 @@ import { Note } from "../../ui/basics";
 import { AuditSearch, sinceFilter, untilFilter } from "../AuditSearch";
 import { ResourceForm } from "../Resource";
 
+/** Returns the users from whom the event's credential is derived. */
+function origin(event: unknown): string | undefined {
+  return (event as { annotations?: Record<string, string> }).annotations?.["audit.roadstead.dev/origin"];
+}
+
 export default function Audit({ path }: { path: string }) {
   const statusPath = `${path}/audit-sink/status`;
   const status = useQuery({ queryKey: ["resource", statusPath], queryFn: () => request<AuditSinkStatus>(statusPath), refetchInterval: 10_000 }).data;
@@ -16,7 +21,7 @@ export default function Audit({ path }: { path: string }) {
         title="Audit log"
         path={`${path}/audit-events`}
         filters={[
-          { name: "user", label: "User" },
+          { name: "user", label: "User", hint: "Also finds the credentials that this user derived." },
           { name: "verb", label: "Verb", hint: "Such as delete." },
           { name: "resource", label: "Resource", hint: "Such as deployments or pods/exec." },
           { name: "namespace", label: "Namespace" },
@@ -25,7 +30,7 @@ export default function Audit({ path }: { path: string }) {
           untilFilter,
         ]}
         columns={[
-          ["Time", "stageTimestamp"], ["User", "user.username"], ["Verb", "verb"], ["Resource", "objectRef.resource"],
+          ["Time", "stageTimestamp"], ["User", "user.username"], ["Origin", origin], ["Verb", "verb"], ["Resource", "objectRef.resource"],
           ["Namespace", "objectRef.namespace"], ["Name", "objectRef.name"], ["Code", "responseStatus.code"],
         ]}
       />
