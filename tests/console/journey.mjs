@@ -344,6 +344,7 @@ function journey({ browser, watched, directory, kubectl }) {
       await link(page, "Organization").click();
       await checkTabs("demo", {
         "Single sign-on": "Identity provider",
+        Security: "Security policy",
         Audit: "Operations",
         "Operator grants": "Operator grants",
         Webhooks: "Webhooks",
@@ -395,6 +396,17 @@ function journey({ browser, watched, directory, kubectl }) {
         await button(page, submit).waitFor();
         await checkPage(name);
       }
+    }],
+    ["a link to a single sign-on names the issuer, and waits for a click", async () => {
+      const start = `${url}/api/v1/sso/acme/start`;
+      await page.route(`${start}?*`, (route) => route.fulfill({ status: 202, json: { url: "https://login.example.com/authorize" } }));
+      await page.goto(start);
+      await page.getByText("login.example.com").waitFor();
+      await page.getByText("This replaces your session").waitFor();
+      await button(page, "Continue").waitFor();
+      assert.equal(page.url(), `${url}/sso?organization=acme`);
+      await checkPage("sso-confirmation");
+      await page.unroute(`${start}?*`);
     }],
     ["a cluster is deleted once its name is typed", async () => {
       await page.goto(`${url}/o/demo/clusters/azure`);

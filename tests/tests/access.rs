@@ -19,7 +19,13 @@ fn a_developer_gets_one_namespace_through_the_exec_plugin() -> Result<()> {
     let token_file = fleet.data().join("ci.token");
     let path = fleet.data().join("ci.kubeconfig");
     std::fs::write(&token_file, token["secret"].as_str().context("no secret")?)?;
-    let kubeconfig = run(&format!("cluster kubeconfig demo --token-file {}", token_file.display()))?;
+    let get_kubeconfig = || run(&format!("cluster kubeconfig demo --token-file {}", token_file.display()));
+    let refusal = get_kubeconfig().err().context("a developer without an entry got a kubeconfig")?;
+    ensure!(refusal.to_string().contains("access entry"), "{refusal}");
+
+    let id = token["id"].as_str().context("no ID")?;
+    run(&format!("cluster access create demo ci --principal token:{id} --policy edit --namespace default"))?;
+    let kubeconfig = get_kubeconfig()?;
     ensure!(kubeconfig.contains("exec:") && !kubeconfig.contains("client-key-data"), "{kubeconfig}");
     std::fs::write(&path, kubeconfig)?;
     let kubectl = Kubectl::new(&path);
@@ -28,10 +34,7 @@ fn a_developer_gets_one_namespace_through_the_exec_plugin() -> Result<()> {
         ensure!(format!("{error:#}").contains("forbidden"), "{error:#}");
         Ok(())
     };
-    expect_forbidden("-n default get secrets")?;
 
-    let id = token["id"].as_str().context("no ID")?;
-    run(&format!("cluster access create demo ci --principal token:{id} --policy edit --namespace default"))?;
     // A controller aggregates the rules of `edit` shortly after the cluster is created.
     kubectl.wait_for_output("-n default auth can-i create secrets", "yes", Duration::from_secs(60))?;
     kubectl.ok("-n default create secret generic mine")?;
@@ -39,6 +42,8 @@ fn a_developer_gets_one_namespace_through_the_exec_plugin() -> Result<()> {
 
     kubectl_survives_outages(&fleet, &mut postgres, &kubectl)?;
 
+    // With an entry for another namespace, the plug-in still gets a token.
+    run(&format!("cluster access create demo other --principal token:{id} --policy view --namespace other"))?;
     run("cluster access delete demo ci")?;
     expect_forbidden("-n default get secrets")?;
 

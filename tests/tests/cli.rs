@@ -344,6 +344,7 @@ fn cluster_lifecycle(fleet: &TestFleet) -> Result<()> {
     let binding = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/kubeadm:cluster-admins";
     ensure!(runtime.block_on(api.call(reqwest::Method::DELETE, binding, None))?.0 == 200);
     ann.run("cluster repair-access demo")?.fails(4, "admin")?;
+    operator(fleet)?.run("org grant create demo --reason repair --org acme")?.ok()?;
     let repaired = operator(fleet)?.run("cluster repair-access demo --org acme")?.ok()?;
     ensure!(repaired.contains("ClusterRoleBinding/kubeadm:cluster-admins restored"), "{repaired}");
     runtime.block_on(api.get(binding))?;
@@ -491,6 +492,17 @@ fn kubeconfig_is_revoked_with_its_owner(fleet: &TestFleet) -> Result<()> {
     expect_unauthorized(&first)?;
     expect_unauthorized(&viewing)?;
     allowed(&operator_kubeconfig)?;
+
+    // Requiring approval ends the operator's access, until an admin approves a new grant.
+    cat.run("org security --require-sign-in second-factor")?.fails(5, "lock you out")?;
+    let policy =
+        cat.run("org security --require-sign-in none --require-grant-approval true -o json")?.json()?;
+    ensure!(policy["require_grant_approval"] == true, "{policy}");
+    expect_unauthorized(&operator_kubeconfig)?;
+    let grant = operator.run("org grant create kept --reason again --org acme -o json")?.json()?;
+    operator.run("cluster kubeconfig kept --org acme --certificate")?.fails(4, "approved")?;
+    cat.run(&format!("org grant approve {}", grant["id"].as_str().context("no id")?))?.ok()?;
+    allowed(&operator.run("cluster kubeconfig kept --org acme --certificate")?.ok()?)?;
     operator.run("cluster delete kept --org acme --yes")?.ok().map(drop)
 }
 

@@ -96,7 +96,8 @@ fn next_url(output: &mut impl BufRead) -> Result<String> {
         .context("no URL was printed")
 }
 
-/// Follows redirects with cookies. All servers are on one host, so they share the cookies.
+/// Follows redirects with cookies, and confirms the sign-in as the console does. All servers are on one host, so they
+/// share the cookies.
 async fn browse(start: String, roots_pem: &str) -> Result<()> {
     base_net::tls::install_crypto_provider();
     let client = reqwest::Client::builder()
@@ -108,10 +109,24 @@ async fn browse(start: String, roots_pem: &str) -> Result<()> {
     let mut cookies = BTreeMap::<String, String>::new();
     for _ in 0..10 {
         let header: Vec<String> = cookies.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let response = client.get(url.clone()).header("cookie", header.join("; ")).send().await?;
+        let is_confirmation = url.path() == "/sso";
+        let request = if is_confirmation {
+            let start = url.join(&format!("/api/v1/sso/acme/start?{}", url.query().unwrap_or_default()))?;
+            client.post(start).header("sec-fetch-site", "same-origin")
+        } else {
+            client.get(url.clone())
+        };
+
+        let response = request.header("cookie", header.join("; ")).send().await?;
         for cookie in response.headers().get_all("set-cookie") {
             let pair = cookie.to_str()?.split(';').next().and_then(|pair| pair.split_once('='));
             cookies.extend(pair.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        }
+
+        if is_confirmation {
+            let started: serde_json::Value = serde_json::from_str(&response.text().await?)?;
+            url = started["url"].as_str().with_context(|| format!("no URL in {started}"))?.parse()?;
+            continue;
         }
         let Some(location) = response.headers().get("location").cloned() else {
             ensure!(response.status().is_success(), "{url}: {}", response.text().await?);

@@ -20,7 +20,8 @@ use tokio::runtime::Runtime;
 const PROVIDER: &str = "provider \"roadstead\" {\n  organization = \"demo\"\n}\n";
 const CLUSTERS: &str = "/api/v1/organizations/demo/clusters";
 
-/// The examples that are validated but not applied. They name servers or keys that do not exist, or read large files.
+/// The examples that are validated but not applied. They need servers, keys or people that do not exist, or read large
+/// files.
 const NOT_APPLIED: &[&str] = &[
     "roadstead_addon",
     "roadstead_addon_catalog_entry",
@@ -29,6 +30,7 @@ const NOT_APPLIED: &[&str] = &[
     "roadstead_cloud_account",
     "roadstead_identity_provider",
     "roadstead_node_binary",
+    "roadstead_security_policy",
     "roadstead_webhook",
 ];
 

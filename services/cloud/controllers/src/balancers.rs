@@ -243,6 +243,22 @@ fn next_check(context: &CloudContext, key: &str) -> Duration {
 /// The reason of a failure that the Service's own fields or annotations cause.
 const INVALID_SERVICE: &str = "InvalidService";
 
+/// Refuses a certificate or a static address that is not in `allowed`, because it may be that of another cluster.
+fn require_allowed(spec: LoadBalancerSpec, allowed: Option<&[String]>) -> Result<LoadBalancerSpec, String> {
+    let Some(allowed) = allowed else { return Ok(spec) };
+    let options = &spec.options;
+    let ids = options.certificates.iter().chain(&options.address_allocations).cloned();
+    let addresses = options.private_addresses.iter().chain(&spec.requested_address).map(ToString::to_string);
+    let foreign = ids.chain(addresses).find(|name| !allowed.contains(name));
+    match foreign {
+        None => Ok(spec),
+        Some(name) => Err(format!(
+            "{name:?} is not assigned to this cluster; ask an admin of the organization to add it to the cluster's \
+             setting allowed_cloud_resources"
+        )),
+    }
+}
+
 enum SyncError {
     /// The write conflicted with another one.
     Stale,
@@ -311,6 +327,7 @@ async fn ensure_balancer(
     let Some(targets) = current_targets(context, &provider) else { return Ok(Some(POLL_INTERVAL)) };
     let spec = view
         .spec(context.cluster, token.clone(), targets)
+        .and_then(|spec| require_allowed(spec, desired.allowed_resources.as_deref()))
         .map_err(|message| SyncError::reported(INVALID_SERVICE, message))?;
 
     let (applied, cached_balancer, resync_at) = {

@@ -23,6 +23,8 @@ pub struct DesiredCloudState {
     /// Limits the total size of volumes and snapshots. Those that exist are never deleted because of it.
     pub volume_quota_gib: Option<u32>,
     pub machine_prices: MachinePrices,
+    /// The certificates and static addresses that load balancers may use. `None` allows all.
+    pub allowed_resources: Option<Vec<String>>,
 }
 
 /// Limits new load balancers. Those that exist are never deleted because of it.

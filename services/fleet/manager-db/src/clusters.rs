@@ -521,6 +521,8 @@ impl ManagerDb {
         )
         .await?;
 
+        // A notice from before a recovery of the cluster must not allow a deletion after this purge.
+        tx.run(sql("UPDATE retained_volumes SET notified_ms = NULL WHERE cluster_id = $1").bind(id)).await?;
         tx.run(super::metering::end_all_usage(id, receipt.deleted_at)).await?;
         tx.run(sql("DELETE FROM clusters WHERE id = $1").bind(id)).await?;
         tx.commit().await

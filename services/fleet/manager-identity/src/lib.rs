@@ -8,6 +8,8 @@
 pub mod accounts;
 pub mod auth;
 pub mod cluster_access;
+pub mod invitations;
+pub mod security_policy;
 pub mod sso;
 
 use std::ops::Deref;

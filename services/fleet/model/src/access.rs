@@ -223,7 +223,7 @@ pub struct CreateOperatorGrant {
     /// Why access is needed. The organization's members see this.
     #[schema(max_length = 200, pattern = "^ *[^\\x00-\\x20\\x7f-\\x9f][^\\x00-\\x1f\\x7f-\\x9f]*$")]
     pub reason: String,
-    /// The default is one hour.
+    /// The lifetime counts from now, also if the grant needs an approval. The default is one hour.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
     #[schema(minimum = 1, maximum = 43_200)]
     pub expires_in_seconds: Option<u32>,
@@ -245,6 +245,12 @@ pub struct OperatorGrant {
     pub created_at: Timestamp,
     #[schema(value_type = String, format = "date-time")]
     pub expires_at: Timestamp,
+    /// True while the grant has no effect, because the organization requires the approval of an admin.
+    #[serde(default)]
+    pub pending: bool,
+    /// The admin who approved the grant.
+    #[serde(default)]
+    pub approved_by: Option<String>,
     /// The user who ended the grant before its expiry.
     pub revoked_by: Option<String>,
     /// The IDs of the API tokens that the operator has created with this grant. They end with it.
@@ -254,6 +260,10 @@ pub struct OperatorGrant {
 
 impl OperatorGrant {
     pub fn is_active(&self, now: Timestamp) -> bool {
-        self.revoked_by.is_none() && now < self.expires_at
+        !self.pending && !self.has_ended(now)
+    }
+
+    pub fn has_ended(&self, now: Timestamp) -> bool {
+        self.revoked_by.is_some() || self.expires_at <= now
     }
 }

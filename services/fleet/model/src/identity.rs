@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::security_policy::SignInRequirement;
 use crate::{ApiToken, Role};
 
 /// A user's email address in lowercase, which is also their sign-in name.
@@ -139,6 +140,9 @@ pub struct Membership {
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
     pub organization: Slug,
     pub role: Role,
+    /// Present if the caller has no access, because the organization requires another way of signing in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unmet_requirement: Option<SignInRequirement>,
 }
 
 /// The authenticated caller and their roles.
@@ -212,11 +216,16 @@ pub struct UpdateMember {
 /// A user's membership in an organization.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Member {
+    /// Until the invitation is accepted, the user has no name, and a temporary ID that stays valid in the member's
+    /// path.
     pub user: User,
     pub role: Role,
     /// True if the user has not accepted the invitation yet. They have no access until then.
     #[serde(default)]
     pub invited: bool,
+    /// True if the member has accepted the invitation, and their account has a second factor.
+    #[serde(default)]
+    pub second_factor: bool,
     #[schema(value_type = String, format = "date-time")]
     pub created_at: Timestamp,
     /// The invitation code (`rsi_…`) to send to the user. It is returned only when the invitation is created, and

@@ -16,6 +16,8 @@ const MIN_IDLE_AFTER_SECONDS: u32 = 60;
 const MIN_HIBERNATE_AFTER_SECONDS: u32 = 60;
 /// A shorter time could end before the cluster is ready.
 const MIN_TIME_TO_LIVE_SECONDS: u32 = 60;
+/// Allows the certificates of four full load balancers.
+const MAX_CLOUD_RESOURCES: usize = 100;
 
 /// The settings that can be changed while a cluster serves. Forks inherit them. Every viewer of the cluster can read
 /// them, so they contain no secrets.
@@ -38,10 +40,19 @@ pub struct ControlPlaneSettings {
     #[serde(deserialize_with = "crate::whole_number")]
     #[schema(minimum = 60)]
     pub time_to_live_seconds: Option<u32>,
-    /// The CIDRs or IP addresses from which the Kubernetes API may be used. If empty, all are allowed. Nodes, their pods
-    /// and the console are exempt. The list must include the address of the caller who changes it.
+    /// The CIDRs or IP addresses from which the cluster's objects and credentials may be used, also through the console
+    /// and this API. If empty, all are allowed. Nodes and their pods are exempt. The list must include the address of
+    /// the caller who changes it.
     #[schema(value_type = Option<Vec<String>>, max_items = 100)]
     pub allowed_sources: Vec<String>,
+    /// The images, instance profiles, certificates and static addresses that an admin has assigned to the cluster.
+    /// Developers can give its node pools no other image or instance profile.
+    #[schema(value_type = Option<Vec<String>>, max_items = 100)]
+    pub allowed_cloud_resources: Vec<String>,
+    /// True if load balancers may use only the certificates and static addresses in `allowed_cloud_resources`. A
+    /// cluster that a developer creates or forks starts with true.
+    #[schema(value_type = Option<bool>)]
+    pub restrict_cloud_resources: bool,
     /// The OpenID Connect issuers whose tokens the Kubernetes API accepts.
     #[schema(value_type = Option<Vec<crate::authentication::ClusterOidcIssuer>>, max_items = 8)]
     pub oidc_issuers: Vec<crate::authentication::ClusterOidcIssuer>,
@@ -101,6 +112,10 @@ impl ControlPlaneSettings {
         problems.extend(crate::authentication::validate_sources(&self.allowed_sources));
         problems.extend(crate::authentication::validate_issuers(&self.oidc_issuers));
         problems.extend(crate::admission::validate(self));
+        if self.allowed_cloud_resources.len() > MAX_CLOUD_RESOURCES {
+            let detail = format!("must have at most {MAX_CLOUD_RESOURCES} items");
+            problems.push(FieldProblem::new("/allowed_cloud_resources", detail));
+        }
         if self
             .hibernate_after_seconds
             .is_some_and(|seconds| (1..MIN_HIBERNATE_AFTER_SECONDS).contains(&seconds))

@@ -20,10 +20,21 @@ fn attributes() -> Vec<Attribute> {
         ),
         Attribute::text_list(
             "allowed_sources",
-            "CIDRs or IP addresses from which the Kubernetes API may be used. They must include the address that \
-             Terraform runs at. Nodes, their pods and the console are exempt. By default, all are allowed.",
+            "CIDRs or IP addresses from which the cluster's objects and credentials may be used. They must include the \
+             address that Terraform runs at. Nodes and their pods are exempt. By default, all are allowed.",
         )
         .with_validator(super::checks::sources),
+        Attribute::text_list(
+            "allowed_cloud_resources",
+            "Images, instance profiles, certificates and static addresses that are assigned to the cluster. Developers \
+             can give its node pools no other image or instance profile.",
+        ),
+        Attribute::bool(
+            "restrict_cloud_resources",
+            "Whether load balancers may use only `allowed_cloud_resources`. It starts as true in a cluster that a \
+             developer has created. If unset, it stays as it is until this resource is destroyed.",
+        )
+        .optional_computed(),
         Attribute::set(
             "oidc_issuers",
             "OpenID Connect issuers whose tokens the cluster accepts.",

@@ -50,6 +50,7 @@ pub fn all() -> Vec<Box<dyn Resource>> {
         Box::new(sso::SERVICE_ACCOUNT),
         Box::new(service_account_token::ServiceAccountTokenResource),
         Box::new(sso::IDENTITY_PROVIDER),
+        Box::new(sso::SECURITY_POLICY),
         Box::new(member::MemberResource),
         Box::new(operator::RESOURCE),
         Box::new(kubeconfig::KubeconfigResource),

@@ -1,4 +1,4 @@
-//! `roadstead_identity_provider` and `roadstead_service_account`.
+//! `roadstead_identity_provider`, `roadstead_security_policy` and `roadstead_service_account`.
 
 use super::checks;
 use super::rest::RestResource;
@@ -13,6 +13,15 @@ pub const IDENTITY_PROVIDER: RestResource = RestResource {
      from single sign-on. Import it as `ORGANIZATION`.",
     path: "/api/v1/organizations/{organization}/identity-provider",
     attributes: provider_attributes,
+};
+
+pub const SECURITY_POLICY: RestResource = RestResource {
+    type_name: "roadstead_security_policy",
+    description: "The requirements that an organization sets for its people and for operators. It requires the admin \
+     role, and Terraform's own credential must meet them, as a service account does. A sign-in requirement needs a \
+     member with the admin role and a second factor. Destroying it removes all requirements. Import it as `ORGANIZATION`.",
+    path: "/api/v1/organizations/{organization}/security-policy",
+    attributes: policy_attributes,
 };
 
 pub const SERVICE_ACCOUNT: RestResource = RestResource {
@@ -41,6 +50,22 @@ fn provider_attributes() -> Vec<Attribute> {
             "default_role",
             "Role of people who are in none of the groups. By default, they cannot sign in.",
         ),
+    ]
+}
+
+fn policy_attributes() -> Vec<Attribute> {
+    vec![
+        Attribute::text(
+            "required_sign_in",
+            "`second_factor` or `single_sign_on`. Members who do not meet it have no access. By default, a password \
+             is enough.",
+        ),
+        Attribute::bool(
+            "require_grant_approval",
+            "Whether an operator's grant takes effect only when an admin has approved it. Turning it on deletes the \
+             API tokens that operators have created.",
+        )
+        .default(false),
     ]
 }
 

@@ -32,6 +32,37 @@ async fn an_invalid_annotation_is_a_condition_and_targets_stay_current() {
     assert_eq!(status(&cluster)["loadBalancer"]["ingress"][0]["ipMode"], "Proxy");
 }
 
+#[tokio::test]
+async fn a_restricted_cluster_uses_only_the_resources_assigned_to_it() {
+    for (annotation, name) in [
+        ("ssl-cert", "production"),
+        ("eip-allocations", "eipalloc-1"),
+        ("private-ipv4-addresses", "10.0.0.7"),
+    ] {
+        let cluster = TestCluster::new();
+        let allow = |name: &str| {
+            cluster.desired.send_modify(|desired| desired.allowed_resources = Some(vec![name.to_owned()]));
+        };
+        allow("other");
+        cluster.service("web", "LoadBalancer");
+        cluster.until("an address", |cluster| cluster.address("web").is_some()).await;
+        let options = || cluster.cloud.balancers()[0].0.options.clone();
+        let before = options();
+
+        annotate(&cluster, annotation, name);
+        let is_refused = |cluster: &TestCluster| {
+            status(cluster)["conditions"][0]["message"]
+                .as_str()
+                .is_some_and(|text| text.contains("not assigned"))
+        };
+        cluster.until("the refusal", is_refused).await;
+        assert_eq!(options(), before, "{annotation}");
+
+        allow(name);
+        cluster.until("the new options", |_| options() != before).await;
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_unchanged_load_balancer_is_ensured_every_few_minutes() {
     let mut cluster = TestCluster::new();

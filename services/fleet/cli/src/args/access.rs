@@ -123,7 +123,19 @@ pub enum GrantCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// End a grant now, and revoke the operator's credentials
+    /// Let a grant take effect that waits for the organization's approval
+    #[command(after_help = examples(&[
+        "roadstead org grant approve 01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10 --org acme",
+    ]))]
+    Approve {
+        /// ID of the grant
+        id: String,
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// End or decline a grant, and revoke the operator's credentials
     #[command(after_help = examples(&[
         "roadstead org grant revoke 01938f5e-7c1a-7c3b-9d1f-2b7e5a9c4d10 --org acme",
     ]))]

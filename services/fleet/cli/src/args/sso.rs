@@ -76,6 +76,20 @@ pub struct IdentityProviderArgs {
     pub output_args: OutputArgs,
 }
 
+#[derive(Debug, Args)]
+pub struct SecurityPolicyArgs {
+    /// Refuse the members who do not sign in this way, and revoke their kubeconfigs. Service accounts are exempt
+    #[arg(long, value_parser = ["none", "second-factor", "single-sign-on"], value_name = "METHOD")]
+    pub require_sign_in: Option<String>,
+    /// Let an operator's grant take effect only when an admin has approved it. This ends the present grants
+    #[arg(long, value_name = "BOOL")]
+    pub require_grant_approval: Option<bool>,
+    #[command(flatten)]
+    pub org_args: OrgArgs,
+    #[command(flatten)]
+    pub output_args: OutputArgs,
+}
+
 /// The service account that a command applies to.
 #[derive(Debug, Args)]
 pub struct ServiceAccountTarget {

@@ -25,8 +25,9 @@ const GRANT_COLUMNS: TableColumns<OperatorGrant> = TableColumns {
     row: |grant| {
         let state = match &grant.revoked_by {
             Some(user) => format!("revoked by {user}"),
-            None if grant.is_active(Timestamp::now()) => format!("active until {:.0}", grant.expires_at),
-            None => "expired".to_owned(),
+            None if grant.has_ended(Timestamp::now()) => "expired".to_owned(),
+            None if grant.pending => format!("needs approval, ends {:.0}", grant.expires_at),
+            None => format!("active until {:.0}", grant.expires_at),
         };
         vec![
             grant.id.clone(),
@@ -75,6 +76,7 @@ pub(super) async fn entries(fleet: &FleetSession, command: AccessCommand) -> Res
 pub(super) async fn grants(fleet: &FleetSession, command: GrantCommand) -> Result<()> {
     let client = &fleet.client;
     let path = |org: Slug| format!("/api/v1/organizations/{org}/operator-grants");
+    let action = if matches!(command, GrantCommand::Approve { .. }) { "approve" } else { "revoke" };
     match command {
         GrantCommand::List { org_args, output_args } => {
             let all: Vec<OperatorGrant> = client.all_pages(&path(fleet.org(&org_args).await?)).await?;
@@ -88,9 +90,10 @@ pub(super) async fn grants(fleet: &FleetSession, command: GrantCommand) -> Resul
                 client.post(&path(fleet.org(&org_args).await?), Some(&request)).await?;
             print_one(output_args.output, &grant, &GRANT_COLUMNS)
         }
-        GrantCommand::Revoke { id, org_args, output_args } => {
-            let revoke = format!("{}/{}/revoke", path(fleet.org(&org_args).await?), encode_segment(&id));
-            let grant: OperatorGrant = client.post(&revoke, None::<&()>).await?;
+        GrantCommand::Approve { id, org_args, output_args }
+        | GrantCommand::Revoke { id, org_args, output_args } => {
+            let url = format!("{}/{}/{action}", path(fleet.org(&org_args).await?), encode_segment(&id));
+            let grant: OperatorGrant = client.post(&url, None::<&()>).await?;
             print_one(output_args.output, &grant, &GRANT_COLUMNS)
         }
     }

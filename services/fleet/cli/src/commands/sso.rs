@@ -1,4 +1,4 @@
-//! `roadstead org sso` and `roadstead service-account`.
+//! `roadstead org sso`, `roadstead org security` and `roadstead service-account`.
 
 use anyhow::Result;
 use fleet_model::CreatedToken;
@@ -7,7 +7,9 @@ use serde_json::{Value, json};
 
 use super::settings::{SETTING_COLUMNS, to_patch, to_rows};
 use super::{FleetSession, connect, read_ca, read_connection_file};
-use crate::args::sso::{IdentityProviderArgs, ServiceAccountCommand, ServiceAccountTarget, TrustRuleArgs};
+use crate::args::sso::{
+    IdentityProviderArgs, SecurityPolicyArgs, ServiceAccountCommand, ServiceAccountTarget, TrustRuleArgs,
+};
 use crate::args::{ConnectionArgs, OrgArgs};
 use crate::output::{TableColumns, print, print_line, print_list, print_one, print_stderr, sanitize};
 
@@ -46,6 +48,25 @@ pub(super) async fn identity_provider(fleet: &FleetSession, args: IdentityProvid
     };
     print_stderr(&format!("redirect URI: {}/api/v1/sso/{org}/callback", fleet.client.server()));
     print(args.output_args.output, &provider, &to_rows("", &provider), &SETTING_COLUMNS)
+}
+
+/// Applies the changes, if there are any, and prints the security policy.
+pub(super) async fn security_policy(fleet: &FleetSession, args: SecurityPolicyArgs) -> Result<()> {
+    let path = format!("/api/v1/organizations/{}/security-policy", fleet.org(&args.org_args).await?);
+    let mut patch = Value::Null;
+    if let Some(method) = args.require_sign_in {
+        patch["required_sign_in"] = json!((method != "none").then(|| method.replace('-', "_")));
+    }
+    if let Some(is_required) = args.require_grant_approval {
+        patch["require_grant_approval"] = is_required.into();
+    }
+
+    let policy: Value = if patch.is_null() {
+        fleet.client.get(&path).await?
+    } else {
+        fleet.client.patch(&path, &patch).await?
+    };
+    print(args.output_args.output, &policy, &to_rows("", &policy), &SETTING_COLUMNS)
 }
 
 pub async fn service_account(connection: &ConnectionArgs, command: ServiceAccountCommand) -> Result<()> {

@@ -39,8 +39,8 @@ const signIn = createRoute({
   path: "/sign-in",
   validateSearch: (search: Record<string, unknown>): { to?: string } => {
     const to = search["to"];
-    // Allow only same-origin paths: `//host` would be an open redirect.
-    return typeof to === "string" && /^\/(?!\/|\\)/.test(to) ? { to } : {};
+    // Allow only same-origin paths: `//host` would be an open redirect, also with a tab or a newline, which browsers drop.
+    return typeof to === "string" && /^\/(?![/\\\s])/.test(to) ? { to } : {};
   },
   component: SignIn,
 });

@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, StatusCode};
 use base_ids::ClusterId;
 use fleet_manager_core::problem::ApiError;
 use fleet_manager_db::ForkOrigin;
-use fleet_manager_identity::cluster_access;
+use fleet_manager_identity::cluster_access::ClusterNeed;
 use fleet_manager_lifecycle::driver::DriveError;
 use fleet_manager_lifecycle::restore::{to_restore_point, to_rpc_point};
 use fleet_manager_lifecycle::{LifecycleState, backup, isolation};
@@ -83,8 +83,7 @@ pub(super) async fn fork(
 ) -> ApiResult<(StatusCode, HeaderMap, Json<Fork>)> {
     let source =
         state.db.cluster(ctx.organization.id, &request.source).await?.ok_or(ApiError::NotFound("cluster"))?;
-    cluster_access::require_cluster_admin(&state, &ctx.caller, ctx.role, source.id).await?;
-    cluster_access::require_grant(&state, &ctx.caller, &ctx.organization, source.id).await?;
+    let source = ctx.clone().into_cluster(&state, source, ClusterNeed::Data).await?.cluster;
     super::hibernation::check_not_hibernated_by_operator(&state, &ctx.caller, source.id).await?;
     // The copy would cause the same fault in a shared cell.
     isolation::check_not_quarantined(&source, "be forked")?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use fleet_manager_identity::cluster_access::{AccessScope, access_scope};
+use fleet_manager_identity::cluster_access::AccessScope;
 use fleet_manager_lifecycle::{LifecycleState, cell_calls, observe};
 use fleet_model::cluster_status::{ClusterCondition, ClusterNodeCounts, ClusterStatus, CountNodes};
 use fleet_model::{Cluster, ClusterState};
@@ -25,9 +25,9 @@ pub(super) async fn get(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
 ) -> ApiResult<Json<ClusterStatus>> {
-    let caller_namespaces = match access_scope(&state, &ctx.caller, ctx.role, ctx.cluster.id).await? {
-        AccessScope::Namespaces(names) => names.into_iter().collect(),
-        AccessScope::NoAccess | AccessScope::WholeCluster => Vec::new(),
+    let caller_namespaces = match ctx.scope() {
+        AccessScope::Namespaces(names) => names.iter().cloned().collect(),
+        AccessScope::WholeCluster => Vec::new(),
     };
 
     let cluster = observe::with_status(&state, ctx.cluster);

@@ -85,7 +85,7 @@ async fn fork_for_rehearsal(
     ctx: ClusterContext,
     new_id: NewId,
 ) -> ApiResult<Cluster> {
-    let ClusterContext { caller, organization, role, cluster } = ctx;
+    let ClusterContext { caller, organization, role, cluster, .. } = ctx;
     if caller.only_cluster.is_some() {
         return Err(ApiError::Forbidden("a token that is limited to one cluster cannot create a fork"));
     }

@@ -42,7 +42,9 @@ pub(super) async fn list(
     let only = ctx.only_cluster();
     let fetch =
         |after: String, limit: i64| async move { db.clusters(organization, only, &after, limit).await };
-    let is_selected = |item: &Cluster| filter.matches(item.name.as_str(), &item.labels);
+    let visible = ctx.visible_clusters(&state, None).await?;
+    let is_selected =
+        |item: &Cluster| visible.contains(item.id) && filter.matches(item.name.as_str(), &item.labels);
     let Json(Page { items, next }) =
         filtered_page(&query, |item: &Cluster| item.name.to_string(), is_selected, fetch).await?;
     let items = items.into_iter().map(|cluster| observe::with_status(&state, cluster)).collect();
@@ -68,6 +70,11 @@ pub(super) async fn create(
     if !desired.oidc_issuers.is_empty() {
         cluster_access::admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
     }
+    if ctx.role < Role::Admin && !desired.allowed_cloud_resources.is_empty() {
+        return Err(ApiError::Forbidden(
+            "only an admin of the organization can assign cloud resources to a cluster",
+        ));
+    }
     let change = SettingsChange { organization: ctx.organization.id, actor: &actor, cluster: None, desired };
     settings::admit(&state, &change).await.map_err(|error| error.nested_under("/settings"))?;
     create_from(state, ctx, new_id, request, None).await
@@ -78,9 +85,15 @@ pub(super) async fn create_from(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,
     new_id: NewId,
-    request: CreateCluster,
+    mut request: CreateCluster,
     origin: Option<ForkOrigin>,
 ) -> ApiResult<(StatusCode, HeaderMap, Json<Cluster>)> {
+    // A developer administers the new cluster, and must not reach the resources of other clusters through it.
+    if ctx.role < Role::Admin {
+        request.spec.settings.restrict_cloud_resources = true;
+        request.spec.settings.allowed_cloud_resources.clear();
+    }
+
     let id = ClusterId::from_uuid(new_id.id);
     let organization = &ctx.organization;
     let (cluster, operation) =

@@ -11,7 +11,7 @@ use axum::http::{HeaderMap, StatusCode};
 use fleet_manager_core::CoreState;
 use fleet_manager_core::problem::ApiError;
 use fleet_manager_db::ClusterRow;
-use fleet_manager_identity::cluster_access;
+use fleet_manager_identity::cluster_access::ClusterNeed;
 use fleet_manager_lifecycle::deletion::{self, DeletionRequest};
 use fleet_manager_lifecycle::{LifecycleState, names};
 use fleet_model::{Cluster, Operation, Page, Problem, RecoverCluster};
@@ -40,7 +40,9 @@ pub(super) async fn list(
     let organization = ctx.organization.id;
     let fetch =
         |after: String, limit: i64| async move { db.deleted_clusters(organization, &after, limit).await };
-    let is_selected = |item: &Cluster| filter.matches(item.name.as_str(), &item.labels);
+    let visible = ctx.visible_clusters(&state, None).await?;
+    let is_selected =
+        |item: &Cluster| visible.contains(item.id) && filter.matches(item.name.as_str(), &item.labels);
     let Json(Page { items, next }) =
         filtered_page(&query, |item: &Cluster| item.id.to_string(), is_selected, fetch).await?;
     let items = items.into_iter().map(|cluster| names::with_endpoint(&state, cluster)).collect();
@@ -66,7 +68,7 @@ pub(super) async fn recover(
     JsonBodyOrDefault(request): JsonBodyOrDefault<RecoverCluster>,
 ) -> ApiResult<(StatusCode, Json<Cluster>)> {
     let cluster = find(&state, &ctx, &path.1).await?.cluster;
-    cluster_access::require_cluster_admin(&state, &ctx.caller, ctx.role, cluster.id).await?;
+    let cluster = ctx.clone().into_cluster(&state, cluster, ClusterNeed::Admin).await?.cluster;
     if cluster.retention.is_some() {
         deletion::recover(&state, &cluster, request.name).await?;
         tracing::info!(tenant = %cluster.id, by = ctx.caller.name(), "cluster recovered");

@@ -81,6 +81,7 @@ const STRICT_SCHEMAS: &[&str] = &[
     "PlanLimits",
     "PodSecurityDefaults",
     "PriceList",
+    "SecurityPolicy",
     "Subscription",
     "UpdateAddonCatalogEntry",
     "UpdateBillingPlan",

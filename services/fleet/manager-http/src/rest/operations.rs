@@ -10,7 +10,7 @@ use base_ids::{ClusterId, OperationId};
 use fleet_manager_core::CoreState;
 use fleet_manager_core::problem::ApiError;
 use fleet_manager_db::{OperationProgress, OperationRow};
-use fleet_manager_identity::cluster_access;
+use fleet_manager_identity::cluster_access::ClusterNeed;
 use fleet_manager_lifecycle::LifecycleState;
 use fleet_manager_lifecycle::deletion::{self, DeletionRequest};
 use fleet_manager_lifecycle::plan::{CancelAction, cancel as plan_cancel};
@@ -23,6 +23,7 @@ use serde::Deserialize;
 use super::ApiResult;
 use super::access::{ClusterContext, OrganizationContext};
 use super::extract::{NewId, PageQuery, page};
+use super::filter::filtered_page;
 use super::pools::{delete_pool, new_pool_operation, try_update};
 
 /// Filter for the list of operations.
@@ -52,12 +53,15 @@ pub(super) async fn list(
     filter: StateQuery,
     query: PageQuery,
 ) -> ApiResult<Json<Page<Operation>>> {
-    let limit = query.limit()?;
-    let items = state
-        .db
-        .operations(ctx.organization.id, ctx.only_cluster(), filter.state, query.after(), limit + 1)
-        .await?;
-    Ok(page(items, limit, |item| item.id.to_string()))
+    let db = &state.db;
+    let organization = ctx.organization.id;
+    let only = ctx.only_cluster();
+    let fetch = |before: String, limit: i64| async move {
+        db.operations(organization, only, filter.state, &before, limit).await
+    };
+    let visible = ctx.visible_clusters(&state, None).await?;
+    let is_selected = |item: &Operation| visible.contains_operation(item);
+    filtered_page(&query, |item: &Operation| item.id.to_string(), is_selected, fetch).await
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/operations/{operation}", operation_id = "get_operation",
@@ -94,14 +98,7 @@ pub(super) async fn cancel(
     };
 
     let row = state.db.cluster_row(operation_row.cluster_id).await?.ok_or_else(target_missing)?;
-    let ctx = ClusterContext {
-        caller: ctx.caller,
-        organization: ctx.organization,
-        role: ctx.role,
-        cluster: row.cluster,
-    };
-
-    cluster_access::require_cluster_admin(&state, &ctx.caller, ctx.role, ctx.cluster.id).await?;
+    let ctx = ctx.into_cluster(&state, row.cluster, ClusterNeed::Admin).await?;
     revert(&state, &ctx, &operation_row, action).await?;
 
     // The reversing operation has already ended this one. Replace its generic message with the requester's
@@ -162,8 +159,7 @@ async fn find_operation(state: &CoreState, ctx: &OrganizationContext, id: &str) 
     let missing = || ApiError::NotFound("operation");
     let id: OperationId = id.parse().map_err(|_| missing())?;
     let row = state.db.operation(ctx.organization.id, id).await?.ok_or_else(missing)?;
-    // A token that is limited to one cluster sees only that cluster's operations.
-    if ctx.only_cluster().is_some_and(|allowed_id| allowed_id != row.cluster_id) {
+    if !ctx.visible_clusters(state, Some(row.cluster_id)).await?.contains(row.cluster_id) {
         return Err(missing());
     }
     Ok(row)
@@ -178,9 +174,14 @@ pub(super) async fn receipts(
     ctx: OrganizationContext,
     query: PageQuery,
 ) -> ApiResult<Json<Page<Receipt>>> {
-    let limit = query.limit()?;
-    let items = state.db.receipts(ctx.organization.id, ctx.only_cluster(), query.after(), limit + 1).await?;
-    Ok(page(items, limit, |item| item.cluster.to_string()))
+    let db = &state.db;
+    let organization = ctx.organization.id;
+    let only = ctx.only_cluster();
+    let fetch =
+        |after: String, limit: i64| async move { db.receipts(organization, only, &after, limit).await };
+    let visible = ctx.visible_clusters(&state, None).await?;
+    let is_selected = |item: &Receipt| visible.contains(item.cluster);
+    filtered_page(&query, |item: &Receipt| item.cluster.to_string(), is_selected, fetch).await
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/receipts/{receipt}", operation_id = "get_receipt",
@@ -193,7 +194,7 @@ pub(super) async fn receipt(
 ) -> ApiResult<Json<Receipt>> {
     let missing = || ApiError::NotFound("receipt");
     let id: ClusterId = path.1.parse().map_err(|_| missing())?;
-    if ctx.only_cluster().is_some_and(|allowed_id| allowed_id != id) {
+    if !ctx.visible_clusters(&state, Some(id)).await?.contains(id) {
         return Err(missing());
     }
     let mut matching = state.db.receipts(ctx.organization.id, Some(id), "", 1).await?;

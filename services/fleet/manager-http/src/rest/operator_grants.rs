@@ -8,14 +8,13 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use fleet_manager_core::changefeed::announce_access_change;
 use fleet_manager_core::problem::{ApiError, FieldErrors};
 use fleet_manager_core::time::saturating_add;
 use fleet_manager_core::{CoreState, documents};
-use fleet_manager_db::{DocumentOwner, TokenScope};
+use fleet_manager_db::DocumentOwner;
 use fleet_manager_identity::cluster_access;
-use fleet_model::Page;
 use fleet_model::access::{CreateOperatorGrant, OperatorGrant};
+use fleet_model::{Page, Problem};
 
 use super::ApiResult;
 use super::access::OrganizationContext;
@@ -38,14 +37,18 @@ pub(super) async fn list(
     query: PageQuery,
 ) -> ApiResult<Json<Page<OperatorGrant>>> {
     let limit = query.limit()?;
-    let owner = DocumentOwner::Organization(ctx.organization.id);
-    let items: Vec<OperatorGrant> = documents::list(&state, owner, query.after(), limit + 1).await?;
+    let visible = ctx.visible_clusters(&state, None).await?;
+    let mut items = cluster_access::grants(&state, &ctx.organization).await?;
+    items.retain(|grant| {
+        grant.id.as_str() > query.after() && grant.cluster_id.is_none_or(|id| visible.contains(id))
+    });
     Ok(page(items, limit, |grant| grant.id.clone()))
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/operator-grants", operation_id = "create_operator_grant",
     description = "Lets the calling operator enter one cluster, or the whole organization, for a limited time. The \
-     organization's members see the grant and its reason.",
+     organization's members see the grant and its reason. If its security policy requires approval, the grant is \
+     `pending` until an admin approves it.",
     params(("organization" = String, Path)), request_body = CreateOperatorGrant,
     responses((status = 201, body = OperatorGrant)))]
 pub(super) async fn create(
@@ -91,6 +94,8 @@ pub(super) async fn create(
         reason: request.reason,
         created_at: now,
         expires_at: saturating_add(now, Duration::from_secs(seconds.into())),
+        pending: state.db.security_policy(ctx.organization.id).await?.require_grant_approval,
+        approved_by: None,
         revoked_by: None,
         tokens: Vec::new(),
     };
@@ -100,9 +105,22 @@ pub(super) async fn create(
     Ok((StatusCode::CREATED, Json(grant)))
 }
 
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/operator-grants/{grant}/approve", operation_id = "approve_operator_grant",
+    description = "Lets a pending grant take effect until its expiry. An operator cannot approve a grant.",
+    params(("organization" = String, Path), ("grant" = String, Path)),
+    responses((status = 200, body = OperatorGrant), (status = 409, body = Problem, description = "The grant has ended.")))]
+pub(super) async fn approve(
+    state: State<Arc<CoreState>>,
+    ctx: OrganizationContext,
+    Path((_organization, id)): Path<(String, String)>,
+) -> ApiResult<Json<OperatorGrant>> {
+    cluster_access::approve_grant(&state, &ctx.caller, &ctx.organization, &id).await.map(Json)
+}
+
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/operator-grants/{grant}/revoke", operation_id = "revoke_operator_grant",
     description = "Ends a grant before its expiry, and revokes the operator's credentials for all of the \
-     organization's clusters. The API tokens that were created with the grant are deleted. The grant stays listed.",
+     organization's clusters. The API tokens that were created with the grant are deleted. The grant stays listed. \
+     This also declines a pending grant.",
     params(("organization" = String, Path), ("grant" = String, Path)),
     responses((status = 200, body = OperatorGrant)))]
 pub(super) async fn revoke(
@@ -110,28 +128,5 @@ pub(super) async fn revoke(
     ctx: OrganizationContext,
     Path((_organization, id)): Path<(String, String)>,
 ) -> ApiResult<Json<OperatorGrant>> {
-    let now = state.now();
-    let owner = DocumentOwner::Organization(ctx.organization.id);
-    let grant = documents::update(&state, owner, &id, |grant: &mut OperatorGrant| {
-        if grant.is_active(now) {
-            grant.revoked_by = Some(ctx.caller.name());
-        }
-        Ok(())
-    })
-    .await?;
-
-    // The grant ends first, so a concurrent request for a credential either fails or is covered here. This also runs
-    // for a repeated request, because the earlier one may have failed in between.
-    if now < grant.expires_at {
-        state.db.revoke_holder(ctx.organization.id, &grant.operator, now).await?;
-        for token in &grant.tokens {
-            let creator = state.db.token(token).await?.and_then(|row| row.created_by);
-            state.db.delete_token(TokenScope::default(), token, now).await?;
-            announce_access_change(&state, creator).await;
-        }
-
-        state.wake_driver.notify_one();
-    }
-
-    Ok(Json(grant))
+    cluster_access::revoke_grant(&state, &ctx.caller, &ctx.organization, &id).await.map(Json)
 }

@@ -13,6 +13,7 @@ use fleet_manager_core::problem::ApiError;
 use fleet_manager_db::{LinkPurpose, MemberChangeOutcome};
 use fleet_manager_identity::accounts;
 use fleet_manager_identity::auth::Caller;
+use fleet_manager_identity::security_policy::admit_recovery;
 use fleet_model::accounts::{CreateEmailLink, CreateOperatorAccount, EmailLinkReceipt, OperatorAccount};
 use fleet_model::{EmailAddress, Page, Problem};
 
@@ -94,9 +95,8 @@ pub(super) async fn recover_account(
     JsonBody(request): JsonBody<CreateEmailLink>,
 ) -> ApiResult<(StatusCode, Json<EmailLinkReceipt>)> {
     let email = request.email;
-    if state.db.user_by_email(&email).await?.is_none_or(|row| row.password_hash.is_none()) {
-        return Err(ApiError::NotFound("account"));
-    }
+    let account = state.db.user_by_email(&email).await?.filter(|row| row.password_hash.is_some());
+    admit_recovery(&state, account.ok_or(ApiError::NotFound("account"))?.user.id).await?;
     let secret = accounts::create_link(&state, LinkPurpose::Recovery, &email, Some(&caller)).await?;
     Ok((StatusCode::ACCEPTED, Json(EmailLinkReceipt { email, secret })))
 }

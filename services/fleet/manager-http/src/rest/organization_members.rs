@@ -5,7 +5,6 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use base_ids::UserId;
 use fleet_manager_core::changefeed::announce_access_change;
 use fleet_manager_core::problem::{ApiError, concurrent_modification};
 use fleet_manager_core::time::saturating_add;
@@ -13,6 +12,7 @@ use fleet_manager_core::{CoreState, secret};
 use fleet_manager_db::{DbError, InviteOutcome, MAX_MEMBERS, MemberChangeOutcome, NewInvitation};
 use fleet_manager_identity::accounts::{INVITATION_LIFETIME, send_invitation};
 use fleet_manager_identity::cluster_access::{admit_lasting_access, find_grant};
+use fleet_manager_identity::invitations::{conceal_account, find_member};
 use fleet_model::{CreateMember, Member, Page, Problem, Role, UpdateMember};
 
 use super::ApiResult;
@@ -32,6 +32,8 @@ pub(super) async fn list(
 ) -> ApiResult<Json<Page<Member>>> {
     let limit = query.limit()?;
     let items = state.db.members(ctx.organization.id, query.after(), limit + 1).await?;
+    let items: Vec<Member> =
+        items.into_iter().map(|member| conceal_account(ctx.organization.id, member)).collect();
     Ok(page(items, limit, |item| item.user.email.to_string()))
 }
 
@@ -75,7 +77,10 @@ pub(super) async fn create(
         Ok(InviteOutcome::Done(member)) => {
             // An admin who knew the code could accept it, and so take someone else's address.
             let code = state.mail.reveals_codes(ctx.caller.is_operator()).then_some(new_secret.plaintext);
-            Ok((StatusCode::CREATED, Json(Member { invitation: code, ..*member })))
+            Ok((
+                StatusCode::CREATED,
+                Json(Member { invitation: code, ..conceal_account(organization.id, *member) }),
+            ))
         }
         Ok(InviteOutcome::IsMember) => {
             conflict(format!("{} is already a member of {}", request.email, organization.name))
@@ -93,7 +98,7 @@ pub(super) async fn create(
     operation_id = "update_member", tag = "members",
     params(("organization" = String, Path), ("user" = String, Path, format = "uuid")),
     responses((status = 200, body = Member),
-        (status = 409, body = Problem, description = "The last admin cannot be demoted.")))]
+        (status = 409, body = Problem, description = "The last admin cannot be demoted, nor the last one that the security policy needs.")))]
 pub(super) async fn update(
     state: State<Arc<CoreState>>,
     ctx: OrganizationContext,
@@ -101,9 +106,9 @@ pub(super) async fn update(
     JsonBody(request): JsonBody<UpdateMember>,
 ) -> ApiResult<Json<Member>> {
     check_member_role(request.role)?;
-    let user = parse_user_id(&user)?;
-    let before = state.db.member(ctx.organization.id, user).await?;
-    if before.is_some_and(|member| !member.role.includes(request.role)) {
+    let before = find_member(&state, ctx.organization.id, &user).await?;
+    let user = before.user.id;
+    if !before.role.includes(request.role) {
         admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
     } else {
         find_grant(&state, &ctx.caller, &ctx.organization, None).await?;
@@ -113,7 +118,9 @@ pub(super) async fn update(
     state.wake_driver.notify_one();
     announce_access_change(&state, Some(user)).await;
     let member = state.db.member(ctx.organization.id, user).await?;
-    member.map(Json).ok_or(ApiError::NotFound("member"))
+    member
+        .map(|member| Json(conceal_account(ctx.organization.id, member)))
+        .ok_or(ApiError::NotFound("member"))
 }
 
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/members/{user}",
@@ -121,14 +128,13 @@ pub(super) async fn update(
     params(("organization" = String, Path), ("user" = String, Path, format = "uuid")),
     responses((status = 204, description = "The member is removed, and the tokens that they created in this organization are deleted. \
      Kubeconfigs issued to the member or to those tokens are revoked."),
-        (status = 409, body = Problem, description = "The last admin cannot be removed.")))]
+        (status = 409, body = Problem, description = "The last admin cannot be removed, nor the last one that the security policy needs.")))]
 pub(super) async fn delete(
     state: State<Arc<CoreState>>,
     ctx: OrganizationContext,
     Path((_organization, user)): Path<(String, String)>,
 ) -> ApiResult<StatusCode> {
-    let user = parse_user_id(&user)?;
-    state.db.member(ctx.organization.id, user).await?.ok_or(ApiError::NotFound("member"))?;
+    let user = find_member(&state, ctx.organization.id, &user).await?.user.id;
     // Otherwise an operator could empty the organization, which then needs no grants.
     find_grant(&state, &ctx.caller, &ctx.organization, None).await?;
     to_result(state.db.remove_member(ctx.organization.id, user, state.now()).await?)?;
@@ -146,10 +152,6 @@ fn check_member_role(role: Role) -> ApiResult<()> {
             Err(ApiError::field("/role", detail))
         }
     }
-}
-
-fn parse_user_id(text: &str) -> ApiResult<UserId> {
-    text.parse().map_err(|_| ApiError::NotFound("member"))
 }
 
 fn to_result(outcome: MemberChangeOutcome) -> ApiResult<()> {

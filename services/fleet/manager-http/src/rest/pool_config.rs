@@ -5,12 +5,12 @@
 
 use std::collections::BTreeSet;
 
-use fleet_manager_core::problem::FieldErrors;
+use fleet_manager_core::problem::{ApiError, FieldErrors};
 use fleet_manager_core::validation::check_identifier;
 use fleet_manager_identity::cluster_access;
 use fleet_manager_lifecycle::LifecycleState;
 use fleet_model::cluster_upgrade::KubernetesVersion;
-use fleet_model::{Cluster, FieldProblem, MAX_POOL_SIZE, NodePoolConfig, RegistryMirror, merge_patch};
+use fleet_model::{Cluster, FieldProblem, MAX_POOL_SIZE, NodePoolConfig, RegistryMirror, Role, merge_patch};
 use serde_json::Value;
 use x509_parser::pem::Pem;
 
@@ -66,7 +66,22 @@ pub(super) async fn admit(
         || is_set(&before.node.registry_ca_pem, &after.node.registry_ca_pem)
         || after.node.registry_mirrors.iter().any(|mirror| !before.node.registry_mirrors.contains(mirror))
     {
-        cluster_access::require_grant(state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
+        cluster_access::require_data_access(state, &ctx.caller, &ctx.organization, &ctx.cluster).await?;
+    }
+
+    // An image or an instance profile may be that of a cluster to which the caller has no access.
+    let assigned = &ctx.cluster.spec.settings.allowed_cloud_resources;
+    let is_foreign = |old: &Option<String>, new: &Option<String>| {
+        old != new && new.as_ref().is_some_and(|name| !assigned.contains(name))
+    };
+    if ctx.role < Role::Admin
+        && (is_foreign(&before.machine.image, &after.machine.image)
+            || is_foreign(&before.machine.instance_profile, &after.machine.instance_profile))
+    {
+        return Err(ApiError::Forbidden(
+            "this image or instance profile is not assigned to the cluster; ask an admin of the organization to add it \
+             to the cluster's setting allowed_cloud_resources",
+        ));
     }
     Ok(())
 }

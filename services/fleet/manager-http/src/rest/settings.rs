@@ -32,10 +32,15 @@ pub(super) async fn update(
 ) -> ApiResult<Json<ControlPlaneSettings>> {
     let audit_policy = ctx.cluster.spec.settings.audit.policy.as_deref();
     let changes_audit = patch.get("audit").is_some_and(|audit| audit["policy"].as_str() != audit_policy);
-    // An issuer gives access to the cluster, and an audit policy can hide an operator's access.
-    if patch["oidc_issuers"].as_array().is_some_and(|issuers| !issuers.is_empty()) {
+    let current = serde_json::json!(ctx.cluster.spec.settings);
+    let changes = |name: &str| patch.get(name).is_some_and(|value| *value != current[name]);
+
+    // An issuer gives access to the cluster, and a cloud resource gives the cluster's users access to it. An audit
+    // policy can hide an operator's access, and the allowed sources limit it.
+    let has_issuers = patch["oidc_issuers"].as_array().is_some_and(|issuers| !issuers.is_empty());
+    if has_issuers || changes("allowed_cloud_resources") || changes("restrict_cloud_resources") {
         admit_lasting_access(&state, &ctx.caller, &ctx.organization, Some(ctx.cluster.id)).await?;
-    } else if changes_audit {
+    } else if changes_audit || changes("allowed_sources") {
         require_grant(&state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
     }
     Ok(Json(settings::patch(&state, ctx.cluster.id, &ctx.caller.actor(), &patch).await?))

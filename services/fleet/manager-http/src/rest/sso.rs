@@ -1,6 +1,8 @@
 //! Handlers for single sign-on, and for passing a sign-in from the browser to the CLI.
 //!
-//! [`start`] and [`callback`] are pages for browsers, which the OpenAPI document does not describe.
+//! [`open_confirmation`], [`start`] and [`callback`] are for browsers, and the OpenAPI document does not describe them.
+//! Any tenant chooses its issuer, so no response redirects to one. The console names the issuer, and the person
+//! decides whether to go there.
 
 use std::sync::Arc;
 
@@ -9,6 +11,7 @@ use axum::extract::{Extension, Path, State};
 use axum::http::header::{CACHE_CONTROL, COOKIE, HOST, LOCATION, REFERRER_POLICY, SET_COOKIE};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{AppendHeaders, IntoResponse, Response};
+use base_ids::Slug;
 use fleet_manager_core::CoreState;
 use fleet_manager_core::problem::ApiError;
 use fleet_manager_identity::auth::{self, Caller};
@@ -17,7 +20,7 @@ use fleet_manager_identity::sso::provider::{self, FLOW_LIFETIME, SESSION_LIFETIM
 use fleet_manager_identity::{IdentityState, cluster_access};
 use fleet_model::sso::{CliCode, CliCredential, CreateCliCode, IdentityProvider, RedeemCliCode};
 use fleet_model::{Problem, SecretString};
-use serde_json::Value;
+use serde_json::{Value, json};
 use url::form_urlencoded;
 
 use super::access::{self, OrganizationContext};
@@ -52,7 +55,15 @@ pub(super) async fn update_provider(
     provider::update(&state, ctx.organization.id, &patch).await.map(Json)
 }
 
-/// Sends the browser to the issuer. The CLI adds the parameters `port` and `challenge`.
+/// Sends the browser to the console's page that confirms a sign-in. The CLI adds the parameters `port` and `challenge`.
+pub(super) async fn open_confirmation(Path(organization): Path<String>, uri: Uri) -> ApiResult<Response> {
+    let organization: Slug = organization.parse().map_err(|_| ApiError::NotFound("organization"))?;
+    let cli = waiting_cli(&uri)?.map(|cli| format!("&port={}&challenge={}", cli.port, cli.challenge));
+    Ok(redirect(&format!("/sso?organization={organization}{}", cli.unwrap_or_default()), Vec::new()))
+}
+
+/// Starts a sign-in for the console's page, and returns the issuer's `url`. The callback needs the state in that URL,
+/// so the issuer can sign the browser in only after the person has gone there.
 pub(super) async fn start(
     state: State<Arc<IdentityState>>,
     Extension(peer): Extension<PeerAddress>,
@@ -60,32 +71,28 @@ pub(super) async fn start(
     uri: Uri,
     headers: HeaderMap,
 ) -> ApiResult<Response> {
-    sso::admit(&state, peer.0.ip())?;
-    // Otherwise, any page could replace its visitor's session with one in a hostile organization.
-    if headers.get("sec-fetch-site").is_some_and(|site| !matches!(site.as_bytes(), b"same-origin" | b"none"))
-    {
-        return Ok(redirect("/sso", Vec::new()));
+    if !access::is_same_origin(&uri, &headers) {
+        return Err(ApiError::Forbidden("only the console can start a single sign-on"));
     }
-
-    let cli = match (parameter(&uri, "port").map(|port| port.parse::<u16>()), parameter(&uri, "challenge")) {
-        (None, None) => None,
-        (Some(Ok(port)), Some(challenge)) if sso::is_challenge(&challenge) => {
-            Some(WaitingCli { port, challenge })
-        }
-        _ => return Err(ApiError::Invalid("the link is incomplete; run `roadstead login` again".to_owned())),
-    };
+    sso::admit(&state, peer.0.ip())?;
 
     // The cookie is bound to this host. A forged one gains nothing, because the issuer checks the redirect URI.
     let host =
         uri.authority().map(|authority| authority.as_str()).or_else(|| headers.get(HOST)?.to_str().ok());
-    match provider::start(&state, &organization, host.unwrap_or_default(), cli.clone()).await {
-        Ok((url, flow)) => {
-            Ok(redirect(url.as_str(), vec![cookie(FLOW_COOKIE, &flow, "Lax", FLOW_LIFETIME.as_secs())]))
+    let (url, flow) =
+        provider::start(&state, &organization, host.unwrap_or_default(), waiting_cli(&uri)?).await?;
+    let flow_cookie = [(SET_COOKIE, cookie(FLOW_COOKIE, &flow, "Lax", FLOW_LIFETIME.as_secs()))];
+    let body = Json(json!({"url": url.as_str()}));
+    Ok((StatusCode::ACCEPTED, flow_cookie, [(CACHE_CONTROL, "no-store")], body).into_response())
+}
+
+fn waiting_cli(uri: &Uri) -> ApiResult<Option<WaitingCli>> {
+    match (parameter(uri, "port").map(|port| port.parse::<u16>()), parameter(uri, "challenge")) {
+        (None, None) => Ok(None),
+        (Some(Ok(port)), Some(challenge)) if sso::is_challenge(&challenge) => {
+            Ok(Some(WaitingCli { port, challenge }))
         }
-        Err(error) => match &cli {
-            Some(cli) => Ok(redirect(&cli_url(cli, Err(error)).await, Vec::new())),
-            None => Err(error),
-        },
+        _ => Err(ApiError::Invalid("the link is incomplete; run `roadstead login` again".to_owned())),
     }
 }
 
@@ -118,7 +125,11 @@ pub(super) async fn callback(
 
     let end_flow = cookie(FLOW_COOKIE, "", "Lax", 0);
     let Some(cli) = &flow.cli else {
-        let session = cookie(access::COOKIE, &session?.secret, "Strict", SESSION_LIFETIME.as_secs());
+        let session = match session {
+            Ok(session) => cookie(access::COOKIE, &session.secret, "Strict", SESSION_LIFETIME.as_secs()),
+            // The issuer must not be able to complete a failed sign-in later.
+            Err(error) => return Ok(([(SET_COOKIE, end_flow)], error).into_response()),
+        };
         // The fragment tells the console that this browser now has a session.
         return Ok(redirect("/#signed-in", vec![session, end_flow]));
     };

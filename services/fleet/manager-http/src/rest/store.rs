@@ -7,7 +7,6 @@ use axum::Json;
 use axum::extract::{Path, State};
 use fleet_manager_core::problem::{ApiError, FieldErrors};
 use fleet_manager_db::CellRow;
-use fleet_manager_identity::cluster_access::require_access;
 use fleet_manager_lifecycle::driver::DriveError;
 use fleet_manager_lifecycle::{LifecycleState, cell_calls};
 use fleet_model::store::{
@@ -29,7 +28,6 @@ pub(super) async fn get(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
 ) -> ApiResult<Json<StorageStatus>> {
-    require_access(&state, &ctx.caller, ctx.role, ctx.cluster.id).await?;
     call_store(&state, &ctx.cluster, UpdateStorage::default()).await
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use fleet_manager_core::problem::ApiError;
-use fleet_manager_identity::cluster_access::{AccessScope, require_access};
+use fleet_manager_identity::cluster_access::AccessScope;
 use fleet_manager_lifecycle::{LifecycleState, cell_calls};
 use fleet_model::Problem;
 use fleet_model::usage::ClusterUsage;
@@ -21,10 +21,9 @@ pub(super) async fn get(
     state: State<Arc<LifecycleState>>,
     ctx: ClusterContext,
 ) -> ApiResult<Json<ClusterUsage>> {
-    let scope = require_access(&state, &ctx.caller, ctx.role, ctx.cluster.id).await?;
     cell_calls::require_cells(&ctx.cluster)?;
     let mut replicas = cell_calls::usage(&state, &ctx.cluster).await?;
-    if scope != AccessScope::WholeCluster {
+    if *ctx.scope() != AccessScope::WholeCluster {
         // The other clients' names would reveal the users and service accounts of other namespaces.
         let user = ctx.caller.name();
         for replica in replicas.iter_mut().flatten() {

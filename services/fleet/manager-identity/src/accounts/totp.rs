@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use aws_lc_rs::hmac;
 use base_ids::UserId;
+use fleet_manager_core::changefeed::announce_access_change;
 use fleet_manager_core::encrypted_secret::EncryptedSecret;
 use fleet_manager_core::problem::ApiError;
 use fleet_manager_core::{CoreState, documents, secret};
@@ -24,7 +25,7 @@ const RECOVERY_CODES: usize = 10;
 const MAX_FAILURES: u32 = 5;
 const RETRY_SECONDS: u64 = 300;
 
-/// A user's second factor.
+/// A user's second factor. The statements in `security_policy` of `fleet-manager-db` know its kind and `enabled`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct SecondFactor {
     /// The key in hexadecimal.
@@ -115,19 +116,20 @@ pub async fn recovery_codes_left(state: &CoreState, user: UserId) -> Result<Opti
     Ok(row.filter(|row| row.value.enabled).map(|row| row.value.recovery_code_hashes.len()))
 }
 
-/// Checks and uses up `code` if the user has a second factor. The caller has checked the first one.
+/// Checks and uses up `code` if the user has a second factor, and returns false if they have none. The caller has
+/// checked the first factor.
 ///
 /// # Errors
 /// `SecondFactor` if the code is missing or wrong, or `RateLimited`.
-pub async fn require(state: &CoreState, user: UserId, code: Option<&SecretString>) -> Result<(), ApiError> {
+pub async fn require(state: &CoreState, user: UserId, code: Option<&SecretString>) -> Result<bool, ApiError> {
     if recovery_codes_left(state, user).await?.is_none() {
-        return Ok(());
+        return Ok(false);
     }
     let Some(code) = code else {
         return Err(ApiError::SecondFactor("enter a code from your authenticator app, or a recovery code"));
     };
     if redeem(state, user, code, None).await? {
-        return Ok(());
+        return Ok(true);
     }
     Err(ApiError::SecondFactor("the code is wrong, or has already been used"))
 }
@@ -169,9 +171,15 @@ pub async fn confirm(state: &CoreState, user: UserId, code: &SecretString) -> Re
     Err(ApiError::Forbidden("the code is wrong; check the key and the clock of your authenticator app"))
 }
 
-/// Removes the second factor, if there is one.
+/// Removes the second factor, if there is one. That ends the user's access to the organizations that require one.
+///
+/// # Errors
+/// `LockOut` if such an organization has no other admin with a second factor.
 pub async fn remove(state: &CoreState, user: UserId) -> Result<(), DbError> {
-    state.db.delete_document::<SecondFactor>(DocumentOwner::User(user), NAME).await.map(drop)
+    state.db.remove_second_factor(user, state.now()).await?;
+    state.wake_driver.notify_one();
+    announce_access_change(state, Some(user)).await;
+    Ok(())
 }
 
 /// Returns whether `code` is right, but only after the attempt is stored, so that concurrent guesses all count.

@@ -16,12 +16,15 @@ use fleet_manager_core::problem::ApiError;
 use fleet_manager_core::time::saturating_add;
 use fleet_manager_core::{CoreState, secret};
 use fleet_manager_db::{DbError, NewToken, TokenRow};
+use fleet_model::security_policy::SignInRequirement;
 use fleet_model::{
     Actor, ActorKind, ApiToken, CreateToken, CreatedToken, Identity, Membership, Organization, Role,
     SecretString, Session, User,
 };
 use futures::future::BoxFuture;
 use sha2::{Digest, Sha256};
+
+use crate::cluster_access::require_allowed_source;
 
 /// A session expires after this long without use.
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
@@ -41,6 +44,10 @@ pub struct Caller {
     /// The caller's organizations, sorted by name. Empty for the operator, who has full access to all of
     /// them.
     organizations: Vec<(Organization, Role)>,
+    /// The sign-in requirements of those organizations that the caller does not meet. The caller has no role in them.
+    unmet_requirements: Vec<(OrgId, SignInRequirement)>,
+    /// True for the session of an account with a second factor. It is read only if an organization has a requirement.
+    has_second_factor: bool,
     /// The cluster to which a token is limited, if any.
     pub only_cluster: Option<ClusterId>,
     /// The client's IP address. `None` outside of a request.
@@ -84,8 +91,10 @@ impl Caller {
     }
 
     pub fn is_admin_anywhere(&self) -> bool {
-        self.only_cluster.is_none()
-            && (self.operator || self.organizations.iter().any(|(_, role)| *role >= Role::Admin))
+        let is_admin = |(organization, role): &(Organization, Role)| {
+            *role >= Role::Admin && self.unmet_requirement(organization.id).is_none()
+        };
+        self.only_cluster.is_none() && (self.operator || self.organizations.iter().any(is_admin))
     }
 
     /// Returns the caller's role in `organization`. `None` means that the organization is hidden from this
@@ -97,12 +106,52 @@ impl Caller {
         self.membership(organization).map(|(_, role)| *role)
     }
 
-    /// Returns the organization and role if the caller is a member of it.
+    /// Returns the organization and role if the caller is a member of it, and meets its sign-in requirement.
     pub fn membership(&self, organization: &Slug) -> Option<&(Organization, Role)> {
+        self.listed_membership(organization).filter(|(listed, _)| self.unmet_requirement(listed.id).is_none())
+    }
+
+    /// Returns the organization if it requires single sign-on, and the caller is one of its emergency admins. Such a
+    /// caller may still change the security policy, so that a broken issuer does not lock the organization out.
+    pub fn emergency_membership(&self, organization: &Slug) -> Option<&Organization> {
+        let (listed, role) = self.listed_membership(organization)?;
+        let needs_single_sign_on = self.unmet_requirement(listed.id) == Some(SignInRequirement::SingleSignOn);
+        (needs_single_sign_on && *role == Role::Admin && self.has_second_factor).then_some(listed)
+    }
+
+    /// Fails with `Forbidden` if the caller is a member of `organization`, but does not meet its sign-in requirement.
+    pub fn require_sign_in(&self, organization: &Slug) -> Result<(), ApiError> {
+        match self.listed_membership(organization).and_then(|(listed, _)| self.unmet_requirement(listed.id)) {
+            None => Ok(()),
+            Some(SignInRequirement::SecondFactor) => Err(ApiError::Forbidden(
+                "this organization requires a second factor; add one to your account, in the console or with \
+                 `roadstead account totp enroll`",
+            )),
+            Some(SignInRequirement::SingleSignOn) => Err(ApiError::Forbidden(
+                "this organization requires single sign-on; use `roadstead login URL --sso ORGANIZATION`, or a service \
+                 account",
+            )),
+        }
+    }
+
+    /// Returns the organizations whose sign-in requirement the caller does not meet.
+    pub fn blocked_organizations(&self) -> Vec<OrgId> {
+        self.unmet_requirements.iter().map(|(organization, _)| *organization).collect()
+    }
+
+    fn listed_membership(&self, organization: &Slug) -> Option<&(Organization, Role)> {
         self.organizations.iter().find(|(candidate, _)| candidate.name == *organization)
     }
 
-    /// Returns the caller's organizations, sorted by name.
+    fn unmet_requirement(&self, organization: OrgId) -> Option<SignInRequirement> {
+        self.unmet_requirements
+            .iter()
+            .find(|(id, _)| *id == organization)
+            .map(|(_, requirement)| *requirement)
+    }
+
+    /// Returns the caller's organizations, sorted by name. This includes the blocked ones, so it must not decide
+    /// access.
     pub fn organizations(&self) -> &[(Organization, Role)] {
         &self.organizations
     }
@@ -188,6 +237,7 @@ impl Caller {
         let membership = |(organization, role): &(Organization, Role)| Membership {
             organization: organization.name.clone(),
             role: *role,
+            unmet_requirement: self.unmet_requirement(organization.id),
         };
         let (user, token) = match &self.principal {
             CallerPrincipal::Person { user, .. } => (Some(user.clone()), None),
@@ -228,13 +278,14 @@ pub fn authenticate<'a>(
 const MIN_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Resolves when the caller's credential has ended, or its role in `organization` is below `min_role`. While the
-/// database fails, it resolves only on expiry.
+/// Resolves when the caller's credential has ended, its role in `organization` is below `min_role`, or `cluster` no
+/// longer allows its address. While the database fails, it resolves only on expiry.
 pub fn access_ended<'a>(
     state: &'a CoreState,
     caller: &'a Caller,
     organization: &'a Slug,
     min_role: Role,
+    cluster: Option<ClusterId>,
 ) -> BoxFuture<'a, ()> {
     Box::pin(async move {
         let user = caller.responsible_user();
@@ -247,14 +298,29 @@ pub fn access_ended<'a>(
             if caller.remaining_lifetime(state.now()).is_zero() {
                 return;
             }
-            interval = match current_role(state, caller, organization).await {
-                Ok(role) if role.is_none_or(|role| !role.includes(min_role)) => return,
-                Ok(_) => MAX_RECHECK_INTERVAL,
+            interval = match has_access(state, caller, organization, min_role, cluster).await {
+                Ok(false) => return,
+                Ok(true) => MAX_RECHECK_INTERVAL,
                 Err(_) => MIN_RECHECK_INTERVAL,
             };
             tokio::time::sleep(MIN_RECHECK_INTERVAL).await;
         }
     })
+}
+
+async fn has_access(
+    state: &CoreState,
+    caller: &Caller,
+    organization: &Slug,
+    min_role: Role,
+    cluster: Option<ClusterId>,
+) -> Result<bool, DbError> {
+    if current_role(state, caller, organization).await?.is_none_or(|role| !role.includes(min_role)) {
+        return Ok(false);
+    }
+    let Some(cluster) = cluster else { return Ok(true) };
+    let row = state.db.cluster_row(cluster).await?;
+    Ok(row.is_none_or(|row| require_allowed_source(caller, &row.cluster).is_ok()))
 }
 
 /// Returns the caller's current role in an organization, or `None` if the membership or the credential has
@@ -288,10 +354,21 @@ async fn find_session(
             Err(error) => return Err(error),
         }
     }
-    let organizations = state.db.organizations_of(row.user.id).await?;
+
+    let memberships =
+        if row.operator { Vec::new() } else { state.db.policy_memberships(row.user.id).await? };
+    let mut unmet_requirements: Vec<(OrgId, SignInRequirement)> = memberships
+        .iter()
+        .filter_map(|membership| Some((membership.organization.id, membership.policy.required_sign_in?)))
+        .collect();
+    let has_second_factor = !unmet_requirements.is_empty() && state.db.has_second_factor(row.user.id).await?;
+    unmet_requirements.retain(|(_, requirement)| !requirement.admits_account(has_second_factor));
+
     Ok(Some(Caller {
         operator: row.operator,
-        organizations: if row.operator { Vec::new() } else { organizations },
+        organizations: memberships.into_iter().map(|member| (member.organization, member.role)).collect(),
+        unmet_requirements,
+        has_second_factor,
         only_cluster: None,
         address: None,
         principal: CallerPrincipal::Person { user: row.user, session: id.to_owned(), session_ends_at },
@@ -311,6 +388,16 @@ async fn find_token(
         return Ok(None);
     }
     let Some(role) = row.effective_role() else { return Ok(None) };
+
+    // A member's token works only while the member's account meets the organization's requirement.
+    let mut unmet_requirements = Vec::new();
+    if let (Some(creator), Some(organization)) = (row.creating_member(), &row.organization)
+        && let Some(requirement) = state.db.security_policy(organization.id).await?.required_sign_in
+        && !requirement.admits_account(state.db.has_second_factor(creator).await?)
+    {
+        unmet_requirements.push((organization.id, requirement));
+    }
+
     let TokenRow { token, organization, created_by: made_by, .. } = row;
     let organizations = match (role, organization) {
         (Role::Operator | Role::Metrics, _) => Vec::new(),
@@ -320,6 +407,8 @@ async fn find_token(
     Ok(Some(Caller {
         operator: role == Role::Operator,
         organizations,
+        unmet_requirements,
+        has_second_factor: false,
         only_cluster: token.cluster,
         address: None,
         principal: CallerPrincipal::Token { token: Box::new(token), created_by: made_by },

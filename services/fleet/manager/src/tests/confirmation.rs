@@ -77,6 +77,7 @@ async fn every_revocation_names_the_replica_that_misses_it(harness: &Harness) {
         (&admin, "DELETE", format!("{entries}/bob"), Value::Null),
         (&admin, "PATCH", format!("{RED}/clusters/shop/settings"), sources),
         (&admin, "POST", format!("{RED}/clusters/shop/hibernate"), Value::Null),
+        (&admin, "PATCH", format!("{RED}/security-policy"), json!({"require_grant_approval": true})),
         (&operator, "DELETE", operator_token, Value::Null),
         (&operator, "DELETE", format!("/api/v1/fleet/operators/{OPERATOR}"), Value::Null),
     ];
@@ -102,7 +103,7 @@ async fn every_revocation_names_the_replica_that_misses_it(harness: &Harness) {
     harness.send(&admin, "PATCH", &provider, Some(json!({}))).await.expect_status(200);
 
     // A new route of this kind belongs in the list above.
-    assert_eq!(routes::all().iter().filter(|route| route.revokes_access).count(), 13);
+    assert_eq!(routes::all().iter().filter(|route| route.revokes_access).count(), 14);
 }
 
 /// Deletes a token that has a kubeconfig. Also returns the time that this took.

@@ -41,9 +41,11 @@ async fn cluster(harness: &Harness) -> (TestCredentials, ClusterId) {
 async fn spec_survives_updates_and_inserts(harness: &Harness) {
     let (ann, id) = cluster(harness).await;
     let state = &harness.manager.state;
+    let operator = harness.operator_token().await;
     let dual_stack = async |name: &str| {
         let path = format!("/api/v1/organizations/red/clusters/{name}");
-        send(harness, &ann, "GET", &path, Value::Null).await.expect_status(200).body["dual_stack"].clone()
+        send(harness, &operator, "GET", &path, Value::Null).await.expect_status(200).body["dual_stack"]
+            .clone()
     };
     assert_eq!(dual_stack("demo").await, false);
     state.db.run(sql(r#"UPDATE clusters SET spec = '{"dual_stack":true}'"#)).await.unwrap();
@@ -201,10 +203,11 @@ async fn a_cluster_is_changed_in_place_and_ends_in_a_receipt(harness: &Harness) 
     state.db.finish_cluster_deletion(&row, &receipt).await.unwrap();
     send(harness, &ann, "GET", &path, Value::Null).await.expect_status(404);
     let stored =
-        send(harness, &ann, "GET", &format!("/api/v1/organizations/red/receipts/{id}"), Value::Null).await;
+        send(harness, &operator, "GET", &format!("/api/v1/organizations/red/receipts/{id}"), Value::Null)
+            .await;
     assert_eq!(stored.expect_status(200).text("signature"), receipt.signature);
     let finished =
-        send(harness, &ann, "GET", &format!("{OPERATIONS}/{}", deletion.text("id")), Value::Null).await;
+        send(harness, &operator, "GET", &format!("{OPERATIONS}/{}", deletion.text("id")), Value::Null).await;
     assert_eq!((finished.text("state").as_str(), &finished.body["progress"]), ("succeeded", &json!(100)));
 
     // A member of another organization sees none of this.

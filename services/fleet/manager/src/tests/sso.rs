@@ -21,6 +21,7 @@ scenarios!(
     a_code_for_the_cli_needs_its_verifier,
 );
 
+const START: &str = "/api/v1/sso/red/start";
 const PROVIDER: &str = "/api/v1/organizations/red/identity-provider";
 const ACCOUNTS: &str = "/api/v1/organizations/red/service-accounts";
 
@@ -28,7 +29,7 @@ async fn whoami(harness: &Harness, credentials: &TestCredentials) -> TestRespons
     harness.send(credentials, "GET", "/api/v1/session", None).await
 }
 
-async fn revoked_names(harness: &Harness, organization: base_ids::OrgId) -> Vec<String> {
+pub(super) async fn revoked_names(harness: &Harness, organization: base_ids::OrgId) -> Vec<String> {
     harness
         .manager
         .state
@@ -42,15 +43,25 @@ async fn revoked_names(harness: &Harness, organization: base_ids::OrgId) -> Vec<
 }
 
 /// Returns `NAME=VALUE` of the first cookie that the response sets.
-fn first_cookie(response: &TestResponse) -> &str {
+pub(super) fn first_cookie(response: &TestResponse) -> &str {
     response.header("set-cookie").unwrap().split(';').next().unwrap()
+}
+
+/// Starts a sign-in for `red` from a page of `site`.
+async fn start(harness: &Harness, site: &str) -> TestResponse {
+    harness.send_with(&Anonymous, "POST", START, None, &[("sec-fetch-site", site)]).await
 }
 
 /// Starts a sign-in for `red`, and returns the response at the callback of `returns_to`. `changes` is a merge patch for
 /// the valid claims.
-async fn sign_in(harness: &Harness, issuer: &FakeIssuer, changes: &Value, returns_to: &str) -> TestResponse {
-    let started = harness.send(&Anonymous, "GET", "/api/v1/sso/red/start", None).await.expect_status(303);
-    let location = url::Url::parse(started.header("location").unwrap()).unwrap();
+pub(super) async fn sign_in(
+    harness: &Harness,
+    issuer: &FakeIssuer,
+    changes: &Value,
+    returns_to: &str,
+) -> TestResponse {
+    let started = start(harness, "same-origin").await.expect_status(202);
+    let location = url::Url::parse(&started.text("url")).unwrap();
     let query: HashMap<String, String> = location.query_pairs().into_owned().collect();
     assert_eq!(query["redirect_uri"], "https://roadstead.test:8443/api/v1/sso/red/callback");
     let mut claims = json!({"iss": issuer.url, "aud": "app", "exp": harness.now().as_second() + 60, "sub": "1",
@@ -71,7 +82,7 @@ async fn groups_give_a_role_in_one_organization(harness: &Harness) {
     let configure = |patch: Value| harness.send(&admin, "PATCH", PROVIDER, Some(patch));
     configure(json!({"issuer": "https://127.0.0.1:1", "client_id": "app"})).await.expect_status(409);
     configure(json!({"group_roles": {"shop": "operator"}})).await.expect_status(400);
-    harness.send(&Anonymous, "GET", "/api/v1/sso/red/start", None).await.expect_status(404);
+    start(harness, "same-origin").await.expect_status(404);
     let provider = json!({"issuer": issuer.url, "client_id": "app", "secret": "hunter2", "ca_pem": issuer.server.ca_pem,
         "group_roles": {"shop": "developer"}});
     assert!(!configure(provider).await.expect_status(200).body.to_string().contains("hunter2"));
@@ -79,15 +90,27 @@ async fn groups_give_a_role_in_one_organization(harness: &Harness) {
     for (seconds, expected_requests) in [(0, 2), (9, 0), (1, 2)] {
         harness.advance(seconds);
         let before = issuer.server.requests();
-        harness.send(&Anonymous, "GET", "/api/v1/sso/red/start", None).await.expect_status(303);
+        start(harness, "same-origin").await.expect_status(202);
         assert_eq!(issuer.server.requests() - before, expected_requests, "after {seconds} s");
     }
-    for (site, starts) in [("none", true), ("same-origin", true), ("same-site", false), ("cross-site", false)]
-    {
-        let headers = [("sec-fetch-site", site)];
-        let response = harness.send_with(&Anonymous, "GET", "/api/v1/sso/red/start", None, &headers).await;
-        assert_eq!(response.expect_status(303).header("set-cookie").is_some(), starts, "{site}");
+
+    // A link leads only to the console, and only the console starts a sign-in.
+    for site in ["none", "same-origin", "same-site", "cross-site"] {
+        let opened = harness.send_with(&Anonymous, "GET", START, None, &[("sec-fetch-site", site)]).await;
+        assert_eq!(
+            (opened.header("location"), opened.header("set-cookie")),
+            (Some("/sso?organization=red"), None)
+        );
+        assert_eq!(
+            start(harness, site).await.header("set-cookie").is_some(),
+            site == "same-origin",
+            "{site}"
+        );
     }
+    harness.send(&Anonymous, "POST", START, None).await.expect_status(403);
+    let failed = sign_in(harness, &issuer, &json!({"nonce": "other"}), "red").await;
+    assert_eq!(first_cookie(&failed), "__Host-sso-flow=", "a failure ends the flow");
+
     for (changes, returns_to, status) in [
         (json!({}), "blue", 403),
         (json!({"groups": ["other"]}), "red", 403),

@@ -78,6 +78,7 @@ function MemberList({ org }: { org: string }) {
               <th scope="row">
                 {member.user.name || <span className="quiet-text">no name yet</span>}
                 {member.invited && <Badge tone="busy">invited</Badge>}
+                {member.second_factor && <Badge tone="good">second factor</Badge>}
                 {member.user.id === me && <span className="quiet-text"> (you)</span>}
               </th>
               <td>{member.user.email}</td>

@@ -15,17 +15,20 @@ const fields: readonly FieldSpec[] = [
 ];
 
 const localTime = (time: string) => new Date(time).toLocaleString();
-const isActive = (grant: OperatorGrant) => !grant.revoked_by && Date.parse(grant.expires_at) > Date.now();
+const isOpen = (grant: OperatorGrant) => !grant.revoked_by && Date.parse(grant.expires_at) > Date.now();
 
 function stateOf(grant: OperatorGrant): string {
   if (grant.revoked_by) return `Revoked by ${grant.revoked_by}`;
-  return `${isActive(grant) ? "Active until" : "Expired"} ${localTime(grant.expires_at)}`;
+  const end = localTime(grant.expires_at);
+  if (!isOpen(grant)) return `Expired ${end}`;
+  if (grant.pending) return `Needs approval, ends ${end}`;
+  return grant.approved_by ? `Approved by ${grant.approved_by}, active until ${end}` : `Active until ${end}`;
 }
 
 export default function OperatorGrants({ path }: { path: string }) {
   const { operator } = useIdentity();
-  const revoke = async (grant: OperatorGrant) => {
-    await request(`${path}/operator-grants/${grant.id}/revoke`, { method: "POST" });
+  const decide = async (grant: OperatorGrant, action: "approve" | "revoke") => {
+    await request(`${path}/operator-grants/${grant.id}/${action}`, { method: "POST" });
     await refreshResources();
   };
   return (
@@ -43,15 +46,28 @@ export default function OperatorGrants({ path }: { path: string }) {
       ]}
       fields={operator ? fields : undefined}
       actions={(grant) =>
-        isActive(grant) && (
-          <ConfirmDialog
-            title={`Revoke the grant of ${grant.operator}?`}
-            trigger={<Button variant="quiet">Revoke</Button>}
-            confirm="Revoke"
-            onConfirm={() => revoke(grant)}
-          >
-            The operator's credentials for this organization's clusters stop working.
-          </ConfirmDialog>
+        isOpen(grant) && (
+          <>
+            {grant.pending && !operator && (
+              <ConfirmDialog
+                title={`Approve the grant of ${grant.operator}?`}
+                trigger={<Button variant="quiet">Approve</Button>}
+                confirm="Approve"
+                onConfirm={() => decide(grant, "approve")}
+              >
+                The operator can read and change everything in {grant.cluster ? `the cluster ${grant.cluster}` : "all clusters"} until{" "}
+                {localTime(grant.expires_at)}.
+              </ConfirmDialog>
+            )}
+            <ConfirmDialog
+              title={`Revoke the grant of ${grant.operator}?`}
+              trigger={<Button variant="quiet">Revoke</Button>}
+              confirm="Revoke"
+              onConfirm={() => decide(grant, "revoke")}
+            >
+              {grant.pending ? "The grant can no longer be approved." : "The operator's credentials for this organization's clusters stop working."}
+            </ConfirmDialog>
+          </>
         )
       }
     />

@@ -8,7 +8,7 @@ import * as calls from "../api/calls";
 import { clearLive, useLive } from "../live";
 import { organizationsQuery, queryClient } from "../router";
 import { roleIn, sessionQuery, useIdentity } from "../session";
-import { Button, Loading, Note, ProblemNote } from "../ui/basics";
+import { Button, Empty, Loading, Note, ProblemNote } from "../ui/basics";
 import { Icon } from "../ui/icons";
 import { DropMenu, type MenuEntry, showErrorToast, Toasts } from "../ui/overlays";
 import { applyTheme, savedTheme, type Theme } from "../ui/theme";
@@ -171,9 +171,38 @@ function UserMenu() {
   );
 }
 
-/** Subscribes to the organization's live state while one of its pages is open. */
+/** Shows an organization's pages, or else the sign-in requirement that the user does not meet. */
 export function OrganizationLayout() {
   const { org } = useParams({ from: "/app/o/$org" });
+  const membership = useIdentity().memberships.find((one) => one.organization === org);
+  if (!membership?.unmet_requirement) return <LivePages org={org} />;
+  // The links load the page again, because the identity is read only once.
+  return (
+    <main id="content" className="narrow">
+      {membership.unmet_requirement === "second_factor" ? (
+        <Empty title={`${org} requires a second factor`}>
+          <p>
+            <a href="/account/security">Add one to your account</a>, then <a href={`/o/${org}`}>open {org} again</a>.
+          </p>
+        </Empty>
+      ) : (
+        <Empty title={`${org} requires single sign-on`}>
+          <a href={`/sso?organization=${org}`} className="button">
+            Use single sign-on
+          </a>
+          {membership.role === "admin" && (
+            <p>
+              If it does not work, an admin with a second factor can <a href={`/organizations/${org}/security`}>change the security policy</a>.
+            </p>
+          )}
+        </Empty>
+      )}
+    </main>
+  );
+}
+
+/** Subscribes to the organization's live state while one of its pages is open. */
+function LivePages({ org }: { org: string }) {
   const live = useLive(org);
   if (live.phase === "loading") {
     return (

@@ -61,11 +61,11 @@ export function SignIn() {
           <Link to="/sign-up">Sign up for a new organization</Link>
         </p>
       )}
-      <p className="hint">
-        On a fleet started with{" "}
-        <code>roadstead up</code>, the first account is <code>admin@roadstead.local</code> and its password is in
-        the file <code>admin.password</code>.
-      </p>
+      {["127.0.0.1", "localhost", "[::1]"].includes(location.hostname) && (
+        <p className="hint">
+          When <code>roadstead up</code> starts, it prints the first account and where to find its password.
+        </p>
+      )}
     </AuthLayout>
   );
 }

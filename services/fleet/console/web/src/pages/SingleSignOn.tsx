@@ -1,9 +1,9 @@
 /** The pages that start a single sign-on, and that pass a sign-in on to `roadstead login --browser`. */
 
 import { useQuery } from "@tanstack/react-query";
-import { request } from "../api/http";
+import { asApiError, request } from "../api/http";
 import { sessionQuery } from "../session";
-import { Button, Form, Loading, TextField } from "../ui/basics";
+import { Button, Form, Loading, Note, ProblemNote, TextField } from "../ui/basics";
 import { useSubmit } from "../ui/submit";
 import { AuthLayout } from "./AuthLayout";
 
@@ -24,10 +24,48 @@ function OrganizationForm({ query }: { query: string }) {
   );
 }
 
+/** Any tenant can link here and chooses its own issuer, so the person sees where they are going, and must click. */
+function Confirmation({ organization }: { organization: string }) {
+  const session = useQuery(sessionQuery);
+  const flow = useQuery({
+    queryKey: ["single-sign-on", location.search],
+    queryFn: () => request<{ url: string }>(`/sso/${encodeURIComponent(organization)}/start${location.search}`, { method: "POST" }),
+    staleTime: Number.POSITIVE_INFINITY,
+    gcTime: 0,
+  });
+  if (flow.error) return <ProblemNote error={asApiError(flow.error)} action={<a href="/sso">Enter another organization</a>} />;
+  if (!flow.data) return <Loading label="the identity provider" />;
+
+  const { url } = flow.data;
+  const { host } = new URL(url);
+  const isForCli = new URLSearchParams(location.search).has("port");
+  const signedIn = session.data?.user?.email ?? session.data?.token?.principal;
+  return (
+    <>
+      <p>
+        The organization <strong>{organization}</strong> signs its people in at <strong style={{ overflowWrap: "anywhere" }}>{host}</strong>.
+        That site is not part of Roadstead.
+      </p>
+      <Note>Continue only if you belong to {organization} and know the site. Never enter your Roadstead password there.</Note>
+      {isForCli && <Note>This signs in the command line on this machine.</Note>}
+      {!isForCli && signedIn && <Note>This replaces your session as {signedIn}.</Note>}
+      <div className="form-buttons">
+        <Button variant="primary" onClick={() => location.assign(url)}>
+          Continue
+        </Button>
+        <a href="/" className="button">
+          Cancel
+        </a>
+      </div>
+    </>
+  );
+}
+
 export function SingleSignOn() {
+  const organization = new URLSearchParams(location.search).get("organization");
   return (
     <AuthLayout title="Single sign-on">
-      <OrganizationForm query="" />
+      {organization ? <Confirmation organization={organization} /> : <OrganizationForm query="" />}
     </AuthLayout>
   );
 }

@@ -40,6 +40,7 @@ export const clusterTabs: readonly Tab[] = [
 
 export const organizationTabs: readonly Tab[] = [
   { slug: "single-sign-on", title: "Single sign-on", roles: ["admin"], Page: lazy(() => import("./IdentityProvider")) },
+  { slug: "security", title: "Security", roles: ["admin"], Page: lazy(() => import("./SecurityPolicy")) },
   { slug: "service-accounts", title: "Service accounts", roles: ["admin"], Page: lazy(() => import("./ServiceAccounts")) },
   { slug: "audit", title: "Audit", roles: ["admin"], Page: lazy(() => import("./ManagementAudit")) },
   { slug: "operator-grants", title: "Operator grants", roles: ["admin"], Page: lazy(() => import("./OperatorGrants")) },

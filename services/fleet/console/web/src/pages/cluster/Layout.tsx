@@ -51,7 +51,7 @@ export function ClusterLayout() {
     return (
       <main id="content" className="narrow">
         <Empty title={lastId.current ? `Cluster ${name} was deleted` : `Cluster ${name} not found`}>
-          <p>{lastId.current ? "It no longer exists." : `It may have been deleted or renamed, or it is not in ${org}.`}</p>
+          <p>{lastId.current ? "It no longer exists." : `It may have been deleted or renamed, or you have no access entry for it in ${org}.`}</p>
           <Link to="/o/$org/clusters" params={{ org }} className="button">
             All clusters
           </Link>

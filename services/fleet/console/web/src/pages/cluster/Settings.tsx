@@ -12,7 +12,7 @@ const sections: readonly (readonly [string, readonly FieldSpec[]])[] = [
       {
         name: "allowed_sources",
         label: "Allowed sources",
-        hint: "One CIDR per line, including your own address. If empty, all are allowed. Nodes and this console are exempt.",
+        hint: "One CIDR per line, including your own address. If empty, all are allowed. Nodes and this page are exempt.",
         type: "list",
       },
       {
@@ -21,6 +21,18 @@ const sections: readonly (readonly [string, readonly FieldSpec[]])[] = [
         hint: 'For example: [{"url": "https://id.example.com", "audiences": ["kubernetes"], "prefix": "corp:", "groups_claim": "groups"}]',
         type: "json",
       },
+    ],
+  ],
+  [
+    "Cloud resources",
+    [
+      {
+        name: "allowed_cloud_resources",
+        label: "Resources assigned to this cluster",
+        hint: "One image, instance profile, certificate or static address per line. Developers can give node pools no others.",
+        type: "list",
+      },
+      { name: "restrict_cloud_resources", label: "Load balancers may use only these resources", type: "boolean" },
     ],
   ],
   [

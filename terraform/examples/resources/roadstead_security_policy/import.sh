@@ -1,0 +1,1 @@
+terraform import roadstead_security_policy.own demo
