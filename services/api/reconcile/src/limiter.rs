@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use base_backoff::ExponentialBackoff;
 
-/// The CPU time after which a plan fails. A cell ends its process at 5 s by default. The plans of a cluster with 5,000
-/// nodes and 150,000 pods need a fraction of it.
+/// The CPU time after which a plan fails. A cell ends its process at 5 s by default. We estimate that the plans of a
+/// cluster with 5,000 nodes and 150,000 pods need a fraction of it.
 pub const MAX_PLAN_CPU_TIME: Duration = Duration::from_secs(2);
 
 /// The CPU time of a key that is not known to be slow, after another key has failed.

@@ -356,13 +356,9 @@ async fn a_failed_read_does_not_hide_a_late_change_to_retain() {
 
 #[tokio::test(start_paused = true)]
 async fn a_transient_read_error_does_not_decide_the_policy_of_a_snapshot() {
-    for (code, policy, expected) in [
-        (413, "Delete", 0),
-        (429, "Delete", 0),
-        (503, "Delete", 0),
-        (504, "Delete", 0),
-        (503, "Retain", 1),
-    ] {
+    for (code, policy, expected) in
+        [(413, "Delete", 0), (429, "Delete", 0), (503, "Delete", 0), (504, "Delete", 0), (503, "Retain", 1)]
+    {
         let mut cluster = with_machine().await;
         bound_claim(&cluster, "data").await;
         let metadata = json!({"name": "copy", "namespace": "default"});
