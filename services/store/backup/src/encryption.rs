@@ -1,6 +1,6 @@
 //! Compresses, encrypts and authenticates one tenant's backup objects.
 //!
-//! The tenant's backup key is stored as a separate object, wrapped by the fleet's key-encryption key. It is
+//! The tenant's backup key is stored as a separate object, wrapped by a key of the whole fleet. It is
 //! independent of the replicas' data keys, which are lost together with their disks. The cipher is
 //! AES-256-GCM-SIV with random nonces. The tenant, format and object name are authenticated with each object,
 //! so that one object cannot be substituted for another.
@@ -10,9 +10,8 @@ use std::io;
 use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use base_ids::ClusterId;
 use parking_lot::Mutex;
-use store_raft::UnwrappedKey;
-use zeroize::Zeroizing;
 
+use crate::keys::{BackupKey, KEY_GENERATION_BYTES};
 use crate::manifest::BackupManifest;
 use crate::{BackupError, BackupStore, ObjectStore, PutCondition};
 
@@ -25,31 +24,29 @@ pub(crate) const FORMAT: u8 = 2;
 pub(crate) struct EncryptedStore<'a> {
     objects: &'a dyn ObjectStore,
     tenant: ClusterId,
-    key: RandomizedNonceKey,
+    /// The key generations, newest first. There is at least one.
+    keys: Vec<RandomizedNonceKey>,
     /// The encrypted manifest as it was read. A commit replaces it by compare-and-swap.
     encrypted_manifest: Option<Vec<u8>>,
 }
 
-/// Caches a writer's backup key, wrapped and in plaintext, so that a flush needs no KMS call and works during
-/// a KMS outage.
+/// Caches a writer's backup key, wrapped and in plaintext, so that a flush needs no call to the source of the
+/// key, and works during its outage.
 #[derive(Default)]
-pub(crate) struct KeyCache(Mutex<Option<(Vec<u8>, PlaintextKey)>>);
-
-type PlaintextKey = Zeroizing<Vec<u8>>;
+pub(crate) struct KeyCache(Mutex<Option<(Vec<u8>, BackupKey)>>);
 
 impl BackupStore {
     /// Checks which key-encryption key is currently the newest. Call it before [`BackupStore::rewrap`].
     pub fn refresh_keys(&self) -> Result<(), BackupError> {
-        self.key_provider.refresh().map_err(BackupError::KeyService)
+        self.keys.refresh().map_err(BackupError::KeyService)
     }
 
     /// Ensures that the tenant's backup key, if there is one, is wrapped by the newest key-encryption key.
     pub fn rewrap(&self, tenant: ClusterId) -> Result<(), BackupError> {
         while let Some(wrapped) =
             self.objects.get(tenant, KEY_OBJECT).map_err(BackupError::from_object_store)?
-            && let UnwrappedKey { key, stale: true } = self.unwrap_key(tenant, &wrapped)?
+            && let Some(rewrapped) = self.keys.rewrap(tenant, &wrapped).map_err(key_error)?
         {
-            let rewrapped = self.key_provider.wrap(tenant, &key).map_err(BackupError::KeyService)?;
             if self
                 .objects
                 .put(tenant, KEY_OBJECT, &rewrapped, PutCondition::Matches(&wrapped))
@@ -59,6 +56,14 @@ impl BackupStore {
             }
         }
         Ok(())
+    }
+
+    /// Unwraps the tenant's backup key, so that its source can save it. Returns false if the tenant has none.
+    pub fn load_key(&self, tenant: ClusterId) -> Result<bool, BackupError> {
+        match self.objects.get(tenant, KEY_OBJECT).map_err(BackupError::from_object_store)? {
+            Some(wrapped) => self.keys.unwrap(tenant, &wrapped).map(|_| true).map_err(key_error),
+            None => Ok(false),
+        }
     }
 
     /// Opens a tenant's backup. Returns `None` if the tenant has none.
@@ -84,15 +89,36 @@ impl BackupStore {
         };
 
         let cached = cache.0.lock().clone().filter(|(cached, _)| *cached == wrapped);
-        let key = match cached {
-            Some((_, key)) => key,
-            None => self.unwrap_key(tenant, &wrapped)?.key,
-        };
-        *cache.0.lock() = Some((wrapped, key.clone()));
+        let unwrapped = cached.map_or_else(|| self.keys.unwrap(tenant, &wrapped), |(_, key)| Ok(key));
+        match unwrapped.map_err(key_error) {
+            Ok(key) => {
+                *cache.0.lock() = Some((wrapped, key.clone()));
+                self.open_with_key(tenant, &key, encrypted_manifest).map(Some)
+            }
+            // A saved key may belong to an earlier backup. Only a manifest that it decrypts proves otherwise.
+            Err(error @ BackupError::KeyService(_)) if encrypted_manifest.is_some() => {
+                let saved = self.keys.saved(tenant);
+                let opened = saved.and_then(|key| self.open_with_key(tenant, &key, encrypted_manifest).ok());
+                opened.map(Some).ok_or(error)
+            }
+            Err(error) => Err(error),
+        }
+    }
 
-        let key = RandomizedNonceKey::new(&AES_256_GCM_SIV, &key)
-            .map_err(|_| BackupError::damaged(KEY_OBJECT, "is not a valid key"))?;
-        let store = EncryptedStore { objects: &*self.objects, tenant, key, encrypted_manifest };
+    fn open_with_key(
+        &self,
+        tenant: ClusterId,
+        key: &[u8],
+        encrypted_manifest: Option<Vec<u8>>,
+    ) -> Result<(EncryptedStore<'_>, BackupManifest), BackupError> {
+        let keys: Option<Vec<RandomizedNonceKey>> = key
+            .chunks(KEY_GENERATION_BYTES)
+            .map(|generation| RandomizedNonceKey::new(&AES_256_GCM_SIV, generation).ok())
+            .collect();
+        let keys = keys
+            .filter(|keys| !keys.is_empty())
+            .ok_or_else(|| BackupError::damaged(KEY_OBJECT, "is not a valid key"))?;
+        let store = EncryptedStore { objects: &*self.objects, tenant, keys, encrypted_manifest };
 
         let manifest = match &store.encrypted_manifest {
             Some(bytes) => BackupManifest::decode(&store.decrypt(MANIFEST_OBJECT, bytes.clone())?)
@@ -104,7 +130,7 @@ impl BackupStore {
             }
             None => return Err(BackupError::damaged(MANIFEST_OBJECT, "is missing")),
         };
-        Ok(Some((store, manifest)))
+        Ok((store, manifest))
     }
 
     /// Opens a tenant's backup, creating the key and an empty manifest if they do not exist.
@@ -116,9 +142,7 @@ impl BackupStore {
         let (mut store, manifest) = match self.open_with(tenant, cache)? {
             Some(opened) => opened,
             None => {
-                let mut key = Zeroizing::new(vec![0; 32]);
-                aws_lc_rs::rand::fill(&mut key).map_err(random_error)?;
-                let wrapped = self.key_provider.wrap(tenant, &key).map_err(BackupError::KeyService)?;
+                let wrapped = self.keys.create(tenant).map_err(BackupError::KeyService)?;
                 // If another replica created a key first, use that key.
                 self.objects
                     .put(tenant, KEY_OBJECT, &wrapped, PutCondition::Absent)
@@ -130,13 +154,6 @@ impl BackupStore {
             store.commit(&manifest)?;
         }
         Ok((store, manifest))
-    }
-
-    fn unwrap_key(&self, tenant: ClusterId, wrapped: &[u8]) -> Result<UnwrappedKey, BackupError> {
-        self.key_provider.unwrap(tenant, wrapped).map_err(|error| match error.kind() {
-            io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidData => BackupError::UnknownKey(error),
-            _ => BackupError::KeyService(error),
-        })
     }
 }
 
@@ -216,8 +233,7 @@ impl EncryptedStore<'_> {
     }
 
     fn encrypt_compressed(&self, name: &str, mut bytes: Vec<u8>) -> Result<Vec<u8>, BackupError> {
-        let nonce = self
-            .key
+        let nonce = self.keys[0]
             .seal_in_place_append_tag(self.associated_data(name), &mut bytes)
             .map_err(random_error)?;
         Ok([&[FORMAT][..], &nonce.as_ref()[..], &bytes[..]].concat())
@@ -235,12 +251,30 @@ impl EncryptedStore<'_> {
         if head[0] != FORMAT {
             return Err(BackupError::Format { object: name.to_owned(), found: head[0] });
         }
-        let nonce = Nonce::try_assume_unique_for_key(&head[1..]).map_err(|_| altered_error(name))?;
-        self.key.open_in_place(nonce, self.associated_data(name), bytes).map_err(|_| altered_error(name))
+        let nonce = || Nonce::try_assume_unique_for_key(&head[1..]).map_err(|_| altered_error(name));
+        let (oldest, newer) = self.keys.split_last().ok_or_else(|| altered_error(name))?;
+
+        // An object does not name its key generation, and a failed attempt overwrites the ciphertext.
+        for key in newer {
+            let mut copy = bytes.to_vec();
+            if let Ok(plaintext) = key.open_in_place(nonce()?, self.associated_data(name), &mut copy) {
+                let length = plaintext.len();
+                bytes[..length].copy_from_slice(plaintext);
+                return Ok(&mut bytes[..length]);
+            }
+        }
+        oldest.open_in_place(nonce()?, self.associated_data(name), bytes).map_err(|_| altered_error(name))
     }
 
     fn associated_data(&self, name: &str) -> Aad<String> {
         Aad::from(format!("{FORMAT}/{}/{name}", self.tenant))
+    }
+}
+
+fn key_error(error: io::Error) -> BackupError {
+    match error.kind() {
+        io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidData => BackupError::UnknownKey(error),
+        _ => BackupError::KeyService(error),
     }
 }
 

@@ -4,7 +4,7 @@
 //! A tenant's backup is a list of *generations*. A generation is a snapshot plus the log of every later
 //! change. One object per tenant, the manifest, lists the generations and is replaced by compare-and-swap.
 //! That swap is the commit point of every write, and the only coordination that two replicas need. All
-//! objects are encrypted with a per-tenant key (`encryption`).
+//! objects are encrypted with a per-tenant key (`encryption`), which comes from a [`BackupKeySource`].
 //!
 //! Start at [`BackupStore::flush`] (`write`), which stores the changes that a [`BackupBacklog`] has collected
 //! from the applied state, and at [`BackupStore::read`] (`read`). All calls block, and the current time is an
@@ -21,6 +21,7 @@ mod bucket;
 mod directory;
 mod encryption;
 mod error;
+mod keys;
 mod manifest;
 mod object_store;
 mod read;
@@ -39,6 +40,7 @@ pub use backlog::BackupBacklog;
 pub use bucket::{Bucket, BucketStore};
 pub use directory::DirectoryStore;
 pub use error::BackupError;
+pub use keys::{BackupKey, BackupKeySource, LocalKeys};
 pub use manifest::{RestorePoint, RestoreWindow, RetentionPolicy, TimedRevision};
 pub use read::{BackupLog, RestoredState};
 pub use recovery::is_from_later_recovery;
@@ -51,7 +53,7 @@ pub use recovery::is_from_later_recovery;
 #[derive(Debug)]
 pub struct BackupStore {
     objects: Arc<dyn ObjectStore>,
-    key_provider: Arc<dyn KeyProvider>,
+    keys: Arc<dyn BackupKeySource>,
     retention: RetentionPolicy,
     /// See [`BackupStore::keeping`].
     kept_generations: Vec<u64>,
@@ -65,7 +67,16 @@ impl BackupStore {
         key_provider: Arc<dyn KeyProvider>,
         retention: RetentionPolicy,
     ) -> BackupStore {
-        BackupStore { objects, key_provider, retention, kept_generations: Vec::new() }
+        BackupStore::with_keys(objects, Arc::new(LocalKeys(key_provider)), retention)
+    }
+
+    /// Like [`BackupStore::new`], for a process that may not have the wrapping key.
+    pub fn with_keys(
+        objects: Arc<dyn ObjectStore>,
+        keys: Arc<dyn BackupKeySource>,
+        retention: RetentionPolicy,
+    ) -> BackupStore {
+        BackupStore { objects, keys, retention, kept_generations: Vec::new() }
     }
 
     /// Returns a handle that retains at most `max_bytes` per tenant, if that is less than this one does.
@@ -76,7 +87,7 @@ impl BackupStore {
 
     /// Returns a handle that does not delete `generations` when they expire, because restores still need them.
     pub fn keeping(&self, generations: &[u64]) -> BackupStore {
-        let store = BackupStore::new(self.objects.clone(), self.key_provider.clone(), self.retention);
+        let store = BackupStore::with_keys(self.objects.clone(), self.keys.clone(), self.retention);
         BackupStore { kept_generations: generations.to_vec(), ..store }
     }
 }

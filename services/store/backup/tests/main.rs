@@ -11,14 +11,14 @@ use dev_testkit::S3Server;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use store_backup::{
-    BackupBacklog, BackupError, BackupStore, Bucket, DirectoryStore, ObjectStore, PutCondition, RestorePoint,
-    RetentionPolicy,
+    BackupBacklog, BackupError, BackupKey, BackupKeySource, BackupStore, Bucket, DirectoryStore, ObjectStore,
+    PutCondition, RestorePoint, RetentionPolicy,
 };
 use store_mvcc::{
     EntryMap, KeyPrecondition, KeySpace, KeySpaceLimits, Revision, StoreKey, StoredValue, Term, WriteCommand,
     WriteOp,
 };
-use store_raft::KeyFile;
+use store_raft::{KeyFile, KeyProvider};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
@@ -38,6 +38,8 @@ const SUITE: &[fn(&Backend)] = &[
     uncollected_history_becomes_a_gap_not_a_wrong_state,
     lost_revisions_start_a_new_generation_and_stay_readable,
     key_encryption_key_is_required_and_can_be_rotated,
+    a_new_key_generation_keeps_old_points_and_locks_out_the_old_key,
+    a_saved_key_is_used_only_if_it_decrypts_the_manifest,
     history_expires_by_age_and_size_but_latest_state_is_retained,
     the_last_state_with_a_key_is_found_across_generations,
     a_put_happens_only_if_its_condition_holds,
@@ -469,6 +471,76 @@ fn key_encryption_key_is_required_and_can_be_rotated(backend: &Backend) {
             !readable
         );
     }
+}
+
+/// A source of keys that is down, and has saved one key.
+#[derive(Debug)]
+struct OfflineKeys(Vec<u8>);
+
+impl BackupKeySource for OfflineKeys {
+    fn create(&self, _: ClusterId) -> io::Result<Vec<u8>> {
+        Err(io::ErrorKind::TimedOut.into())
+    }
+    fn unwrap(&self, _: ClusterId, _: &[u8]) -> io::Result<BackupKey> {
+        Err(io::ErrorKind::TimedOut.into())
+    }
+    fn rewrap(&self, _: ClusterId, _: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        Err(io::ErrorKind::TimedOut.into())
+    }
+    fn saved(&self, _: ClusterId) -> Option<BackupKey> {
+        Some(self.0.clone().into())
+    }
+}
+
+impl TestFixture {
+    fn backup_key(&self) -> Vec<u8> {
+        let wrapped = self.bucket(0).get(self.tenant, "key").unwrap().unwrap();
+        KeyFile::read(&self.path("fleet.key")).unwrap().unwrap(self.tenant, &wrapped).unwrap().key.to_vec()
+    }
+
+    fn set_backup_key(&self, key: &[u8]) {
+        let wrapped = KeyFile::read(&self.path("fleet.key")).unwrap().wrap(self.tenant, key).unwrap();
+        assert!(self.bucket(0).put(self.tenant, "key", &wrapped, PutCondition::Any).unwrap());
+    }
+
+    /// Restarts the writer with only a saved key.
+    fn go_offline(&mut self, saved_key: &[u8]) {
+        let keys = Arc::new(OfflineKeys(saved_key.to_vec()));
+        self.backups = BackupStore::with_keys(self.bucket(0), keys, FOREVER);
+        self.backlog = BackupBacklog::new(is_backed_up);
+    }
+}
+
+fn a_new_key_generation_keeps_old_points_and_locks_out_the_old_key(backend: &Backend) {
+    let mut fixture = TestFixture::filled(backend);
+    let old_key = fixture.backup_key();
+    fixture.set_backup_key(&[vec![7; 32], old_key.clone()].concat());
+    fixture.put("a", "after the new generation");
+    fixture.flush().unwrap();
+    assert_eq!(fixture.windows(), [(1, 5)]);
+    assert!((1..=5).all(|revision| fixture.read(RestorePoint::Revision(Revision(revision))).is_ok()));
+
+    fixture.go_offline(&old_key);
+    assert!(fixture.read(RestorePoint::Latest).is_err());
+}
+
+fn a_saved_key_is_used_only_if_it_decrypts_the_manifest(backend: &Backend) {
+    let mut fixture = TestFixture::filled(backend);
+    let key = fixture.backup_key();
+    fixture.put("a", "during the outage");
+    fixture.go_offline(&[7; 32]);
+    assert!(matches!(fixture.flush(), Err(BackupError::KeyService(_))));
+    fixture.go_offline(&key);
+    fixture.flush().unwrap();
+    fixture.reopen(fixture.bucket(0), FOREVER);
+    assert!(fixture.read(RestorePoint::Revision(Revision(5))).is_ok());
+
+    // Another replica has begun a new backup. A manifest under the saved key could never be read.
+    fixture.backups.destroy(fixture.tenant).unwrap();
+    fixture.set_backup_key(&[7; 32]);
+    fixture.go_offline(&key);
+    assert!(matches!(fixture.flush(), Err(BackupError::KeyService(_))));
+    assert_eq!(fixture.bucket(0).list(fixture.tenant).unwrap(), ["key"]);
 }
 
 fn history_expires_by_age_and_size_but_latest_state_is_retained(backend: &Backend) {
