@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use fleet_member::FleetLink;
 use fleet_model::fleet::{BackupSettings, FleetSecrets};
-use store_backup::{BackupStore, Bucket, DirectoryStore, ObjectStore, RetentionPolicy};
-use store_raft::{FixedKey, KeyProvider};
+use store_backup::{BackupKeySource, BackupStore, Bucket, DirectoryStore, ObjectStore, RetentionPolicy};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -41,7 +40,7 @@ pub(crate) enum DestinationState {
 pub(crate) struct Destination {
     pub(crate) id: DestinationId,
     backend: Backend,
-    pub(crate) key_provider: Arc<dyn KeyProvider>,
+    pub(crate) keys: Arc<dyn BackupKeySource>,
     retention: RetentionPolicy,
 }
 
@@ -52,22 +51,21 @@ enum Backend {
 }
 
 impl Destination {
-    pub(crate) fn local(config: &BackupConfig, key_provider: Arc<dyn KeyProvider>) -> Destination {
+    pub(crate) fn local(config: &BackupConfig, keys: Arc<dyn BackupKeySource>) -> Destination {
         Destination {
             id: destination_id(&config.directory.to_string_lossy()),
             backend: Backend::Directory(Arc::new(DirectoryStore::new(&config.directory, RESERVE_BYTES))),
-            key_provider,
+            keys,
             retention: retention_policy(config.retention_seconds, None),
         }
     }
 
     /// Opens the fleet's store. It sends no request, but blocks to load the system's root certificates.
-    /// `delegated_keys` take the place of the backup key in `secrets`. With `relay`, its managers take the
-    /// place of the credentials.
+    /// With `relay`, its managers take the place of the credentials.
     pub(crate) fn of_fleet(
         settings: &BackupSettings,
         secrets: &FleetSecrets,
-        delegated_keys: Option<Arc<dyn KeyProvider>>,
+        keys: Arc<dyn BackupKeySource>,
         relay: Option<FleetLink>,
     ) -> io::Result<Destination> {
         // The same URL names another bucket on another server or account.
@@ -92,25 +90,17 @@ impl Destination {
             }
         };
 
-        let key_provider: Arc<dyn KeyProvider> = match delegated_keys {
-            Some(keys) => keys,
-            None => Arc::new(FixedKey::from_hex("the fleet's backup secrets", &secrets.backup_key)?),
-        };
         Ok(Destination {
             id,
             backend,
-            key_provider,
+            keys,
             retention: retention_policy(settings.retention_seconds, settings.max_bytes_per_cluster),
         })
     }
 
     /// Returns the backups for one operation. Its requests to a bucket end when `cancel` is canceled.
     pub(crate) fn store(&self, cancel: CancellationToken) -> BackupStore {
-        BackupStore::new(
-            Arc::new(PacedStore(self.objects(cancel))),
-            self.key_provider.clone(),
-            self.retention,
-        )
+        BackupStore::with_keys(Arc::new(PacedStore(self.objects(cancel))), self.keys.clone(), self.retention)
     }
 
     /// Like [`Destination::store`], but returns the encrypted objects.
@@ -138,19 +128,16 @@ pub(crate) async fn follow(backups: Arc<BackupService>, mut link: FleetLink, fil
     let mut last_problem = None;
     loop {
         let settings = link.settings.borrow_and_update().backup.clone();
-        let delegated_keys = backups.delegated_keys.clone();
         let received = link.secrets.borrow_and_update().clone();
-        let received = received.filter(|secrets| delegated_keys.is_some() || !secrets.backup_key.is_empty());
         let desired = Some((settings.clone(), received.clone()));
 
         if applied != desired || last_problem.is_some() {
             let file = file.clone();
+            let keys = backups.keys.clone();
             let is_relayed = settings.as_ref().is_some_and(|settings| settings.relay_dedicated_cells);
             let relay = (is_relayed && link.is_dedicated()).then(|| link.clone());
             #[expect(clippy::disallowed_methods, reason = "the settings belong to the fleet")]
-            let task = tokio::task::spawn_blocking(move || {
-                resolve(settings, received, &file, delegated_keys, relay)
-            });
+            let task = tokio::task::spawn_blocking(move || resolve(settings, received, &file, keys, relay));
             let Ok((state, problem)) = task.await else { return };
 
             if let Some(error) = problem.as_ref().filter(|_| problem != last_problem) {
@@ -174,7 +161,7 @@ fn resolve(
     settings: Option<BackupSettings>,
     received: Option<FleetSecrets>,
     file: &SecretsFile,
-    delegated_keys: Option<Arc<dyn KeyProvider>>,
+    keys: Arc<dyn BackupKeySource>,
     relay: Option<FleetLink>,
 ) -> (DestinationState, Option<String>) {
     let Some(settings) = settings else { return (DestinationState::Disabled, None) };
@@ -183,10 +170,12 @@ fn resolve(
     let save_problem = received.as_ref().and_then(|secrets| file.save(secrets).err()).map(describe);
     let Some(secrets) = received.map(Ok).or_else(|| file.load().transpose()) else {
         // This is normal until a new cell's first heartbeat, which brings the secrets.
-        return (DestinationState::Unavailable("no manager has sent the backup key yet".to_owned()), None);
+        return (
+            DestinationState::Unavailable("no manager has sent the store's credentials yet".to_owned()),
+            None,
+        );
     };
-    let opened =
-        secrets.and_then(|secrets| Destination::of_fleet(&settings, &secrets, delegated_keys, relay));
+    let opened = secrets.and_then(|secrets| Destination::of_fleet(&settings, &secrets, keys, relay));
     match opened.map_err(describe) {
         Ok(destination) => (DestinationState::Ready(Arc::new(destination)), save_problem),
         Err(reason) => (DestinationState::Unavailable(reason.clone()), Some(reason)),
@@ -202,13 +191,17 @@ async fn changed<T>(receiver: &mut watch::Receiver<T>) {
 
 #[cfg(test)]
 mod tests {
+    use store_backup::LocalKeys;
+    use store_raft::FixedKey;
+
     use super::*;
 
     #[test]
     fn missing_secrets_are_no_problem_but_damaged_ones_are() {
         let dir = tempfile::tempdir().unwrap();
-        let key = FixedKey::from_hex("test", &"01".repeat(32)).unwrap();
-        let file = SecretsFile::new(dir.path(), base_ids::CellId::generate(), Arc::new(key));
+        let key = Arc::new(FixedKey::from_hex("test", &"01".repeat(32)).unwrap());
+        let file = SecretsFile::new(dir.path(), base_ids::CellId::generate(), key.clone());
+        let keys = Arc::new(LocalKeys(key));
         let settings = BackupSettings {
             url: "file:///backups".to_owned(),
             options: Default::default(),
@@ -217,12 +210,12 @@ mod tests {
             relay_dedicated_cells: false,
         };
         assert!(matches!(
-            resolve(Some(settings.clone()), None, &file, None, None),
+            resolve(Some(settings.clone()), None, &file, keys.clone(), None),
             (DestinationState::Unavailable(_), None)
         ));
         std::fs::write(dir.path().join("backup-secrets.json"), "damaged").unwrap();
         assert!(matches!(
-            resolve(Some(settings), None, &file, None, None),
+            resolve(Some(settings), None, &file, keys, None),
             (DestinationState::Unavailable(_), Some(_))
         ));
     }

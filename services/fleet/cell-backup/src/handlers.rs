@@ -1,4 +1,5 @@
-//! Handlers for the manager's backup requests. Any cell can handle them for any cluster, except for restores.
+//! Handlers for the manager's backup requests. Except for restores, they need no replica, but a manager gives
+//! the cell the backup key only by placement.
 
 use std::collections::HashMap;
 use std::sync::Arc;

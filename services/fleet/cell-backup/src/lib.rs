@@ -5,7 +5,7 @@
 //! costs nothing. `restore` writes a past state into a cluster, `recover` creates a lost cluster again, `view` serves
 //! a past state read-only, `changes` lists the timeline, and [`handlers`] implements the manager's requests.
 //! `destination` selects the object store, `maintenance` handles inactive clusters, and [`audit`] stores audit logs.
-//! `jobs` runs all of this under the clusters' shares.
+//! `keys` gets the backup keys from the managers. `jobs` runs all of this under the clusters' shares.
 //!
 //! Not here: the backup format (`store-backup`), the restore rules for each kind (`tenant-restore`), and opening and
 //! closing clusters (`fleet-cell`).
@@ -13,10 +13,10 @@
 pub mod audit;
 mod changes;
 mod cluster;
-mod delegated;
 mod destination;
 pub mod handlers;
 mod jobs;
+mod keys;
 mod maintenance;
 mod recover;
 mod rehearsal;
@@ -43,7 +43,8 @@ use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use store_backup::{
-    BackupBacklog, BackupError, BackupStore, RestorePoint, RestoredState, is_from_later_recovery,
+    BackupBacklog, BackupError, BackupKeySource, BackupStore, LocalKeys, RestorePoint, RestoredState,
+    is_from_later_recovery,
 };
 use store_mvcc::Revision;
 use store_raft::{KeyFile, KeyProvider, WriteError};
@@ -53,12 +54,13 @@ use tokio_util::sync::CancellationToken;
 
 use self::destination::{Destination, DestinationState};
 use self::jobs::{Job, JobRunner};
+use self::keys::ManagerKeys;
 use self::secrets::SecretsFile;
 
 pub use cluster::{CellReplicas, ClusterGuard, OpenCluster};
-pub use delegated::{BackupKeyService, DelegatedKeys, SAVED_KEY_FILE};
 pub use destination::DestinationId;
 pub use jobs::ShareLookup;
+pub use keys::SAVED_KEYS_DIR;
 pub use recover::{backed_up_keys, recovered_state};
 pub use rehearsal::{BackupReader, RecoveryPoint};
 pub use relay::BackupObjectService;
@@ -99,8 +101,8 @@ pub struct BackupConfig {
     /// Backup directory. A cell never creates it: if it is missing, the object store counts as unreachable.
     pub directory: PathBuf,
     /// The [`KeyFile`] that wraps the clusters' backup keys, unless the cell has a KMS plug-in. It is
-    /// separate from the key-encryption key file, which may differ between cells.
-    pub key: PathBuf,
+    /// separate from the key-encryption key file, which may differ between cells. `None` if only the managers have it.
+    pub key: Option<PathBuf>,
     pub retention_seconds: u64,
 }
 
@@ -119,12 +121,13 @@ impl BackupConfig {
     /// Returns `NotFound` if the key is missing but backups exist, or the I/O error from reading or creating
     /// the file.
     pub fn ensure_key(&self) -> std::io::Result<()> {
+        let Some(key) = &self.key else { return Ok(()) };
         let mut entries = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
         let has_backups =
             entries.any(|entry| entry.file_name().to_string_lossy().parse::<ClusterId>().is_ok());
-        match KeyFile::read(&self.key) {
+        match KeyFile::read(key) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound && !has_backups => {
-                KeyFile::create(&self.key)
+                KeyFile::create(key)
             }
             result => result,
         }
@@ -218,15 +221,17 @@ pub struct BackupOptions {
     pub link: FleetLink,
     pub clock: SharedClock,
     pub shares: ShareLookup,
-    /// Encrypts the fleet's secrets on the cell's disk.
+    /// Encrypts the fleet's secrets and the clusters' backup keys on the cell's disk.
     pub key_encryption_key: Arc<dyn KeyProvider>,
-    /// The [`DelegatedKeys`] of a dedicated cell.
-    pub delegated_keys: Option<Arc<dyn KeyProvider>>,
-    /// The cell's own configuration, and the key that wraps the backup keys there. `None` follows the fleet's settings.
-    pub local: Option<(BackupConfig, Arc<dyn KeyProvider>)>,
+    /// The clusters that are assigned to the cell at its start.
+    pub hosted: Vec<ClusterId>,
+    /// The cell's own configuration. `None` follows the fleet's settings.
+    pub local: Option<BackupConfig>,
+    /// The key that wraps the backup keys, if that configuration gives it to the cell. Otherwise the managers have it.
+    pub local_key: Option<Arc<dyn KeyProvider>>,
 }
 
-/// Gives a cell access to the backups of all clusters in the fleet.
+/// Gives a cell access to the backups of its clusters.
 pub struct BackupService(Opaque<BackupServiceFields>);
 
 deref_to_fields!(BackupService => BackupServiceFields);
@@ -236,8 +241,10 @@ pub struct BackupServiceFields {
     destination: RwLock<DestinationState>,
     /// The source of the fleet's settings, and the saved secrets. `None` if the cell has its own configuration.
     fleet: Option<(FleetLink, Arc<SecretsFile>)>,
-    /// Set in a dedicated cell, which does not have the key that wraps the backup keys.
-    delegated_keys: Option<Arc<dyn KeyProvider>>,
+    keys: Arc<dyn BackupKeySource>,
+    /// The same as `keys`, unless the cell has the wrapping key itself.
+    manager_keys: Option<Arc<ManagerKeys>>,
+    is_dedicated: bool,
     clock: SharedClock,
     /// Shared by cluster. `None` is the key of work for the whole cell.
     flushes: KeyedLimiter<Option<ClusterId>>,
@@ -315,13 +322,33 @@ impl ClusterBackupState {
 }
 
 impl BackupService {
-    /// Creates the service. The fleet's settings take effect in [`run`].
+    /// Creates the service, inside a tokio runtime. The fleet's settings take effect in [`run`].
     pub fn new(options: BackupOptions) -> Arc<BackupService> {
-        let BackupOptions { cell, data_dir, link, clock, shares, key_encryption_key, delegated_keys, local } =
-            options;
+        let BackupOptions {
+            cell,
+            data_dir,
+            link,
+            clock,
+            shares,
+            key_encryption_key,
+            hosted,
+            local,
+            local_key,
+        } = options;
+        let is_dedicated = link.is_dedicated();
+        let (keys, manager_keys) = match local_key {
+            Some(key) => (Arc::new(LocalKeys(key)) as Arc<dyn BackupKeySource>, None),
+            None => {
+                let own_key = key_encryption_key.clone();
+                let keys =
+                    Arc::new(ManagerKeys::open(&data_dir, link.clone(), own_key, local.is_some(), hosted));
+                (keys.clone() as Arc<dyn BackupKeySource>, Some(keys))
+            }
+        };
+
         let (destination, fleet, max_flushes) = match local {
-            Some((config, backup_keys)) => {
-                let destination = Arc::new(Destination::local(&config, backup_keys));
+            Some(config) => {
+                let destination = Arc::new(Destination::local(&config, keys.clone()));
                 (DestinationState::Ready(destination), None, MAX_CONCURRENT_LOCAL_FLUSHES)
             }
             None => {
@@ -337,7 +364,9 @@ impl BackupService {
         Arc::new(BackupService(Opaque::new(BackupServiceFields {
             destination: RwLock::new(destination),
             fleet,
-            delegated_keys,
+            keys,
+            manager_keys,
+            is_dedicated,
             clock,
             flushes: KeyedLimiter::new(MAX_CONCURRENT_FLUSHES_PER_CLUSTER).with_total(max_flushes),
             jobs: JobRunner::new(shares),
@@ -451,14 +480,42 @@ impl BackupService {
         })
     }
 
-    /// Rewraps the backup keys of `clusters` with the newest key. Returns one message for each failure.
+    /// Records that the cell has stored a new assignment of the cluster, and so should have its current backup key.
+    pub fn expect_key(&self, id: ClusterId) {
+        if let Some(keys) = self.manager_keys.as_ref().filter(|_| !id.is_canary()) {
+            keys.host(id);
+        }
+    }
+
+    /// Erases the backup key of a cluster that has left the cell.
+    pub fn erase_key(&self, id: ClusterId) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let Some(keys) = self.manager_keys.clone() else { return };
+            let _ =
+                self.jobs.share(None).spawn_essential("erasing a backup key", move || keys.erase(id)).await;
+        })
+    }
+
+    /// Rewraps the backup keys of `clusters` with the newest key: the cell's saved copies, and the keys in its own
+    /// backup directory. Returns one message for each failure.
     pub fn rewrap<'a>(&'a self, clusters: &'a [ClusterId]) -> BoxFuture<'a, Vec<String>> {
         Box::pin(async move {
             let mut problems = Vec::new();
-            // The fleet's backup key does not depend on any cell's key-encryption key, but a dedicated cell's saved
-            // copy of its cluster's key does.
-            let is_needed = self.fleet.is_none() || (self.delegated_keys.is_some() && self.is_enabled());
-            for &id in clusters.iter().filter(|_| is_needed) {
+            for &id in clusters.iter().filter(|id| !id.is_canary()) {
+                if let Some(keys) = self.manager_keys.clone() {
+                    let rewrap = move || keys.rewrap_saved(id);
+                    let outcome =
+                        self.jobs.share(None).spawn_essential("rewrapping a backup key", rewrap).await;
+                    if let Err(error) = outcome.map_err(std::io::Error::other).flatten() {
+                        problems
+                            .push(format!("failed to rewrap the saved backup key of cluster {id}: {error}"));
+                    }
+                }
+
+                // The keys in the fleet's bucket are wrapped by the fleet key, which has a rotation of its own.
+                if self.fleet.is_some() {
+                    continue;
+                }
                 let rewrap = move |store: &BackupStore| store.rewrap(id);
                 let mut outcome = self.run_blocking(&self.flushes, None, rewrap).await;
                 if matches!(outcome, Err(RestoreError::Backup(BackupError::Conflict))) {
@@ -583,6 +640,9 @@ pub fn run(
     Box::pin(async move {
         if let Some((link, secrets)) = backups.fleet.clone() {
             tasks.spawn(destination::follow(backups.clone(), link, secrets));
+        }
+        if let Some(manager_keys) = backups.manager_keys.clone() {
+            tasks.spawn(keys::fetch_keys(backups.clone(), manager_keys));
         }
         tasks.spawn(maintenance::prune(backups.clone(), cell.clone()));
         tasks.spawn(audit::run(backups.clone(), tasks.clone()));

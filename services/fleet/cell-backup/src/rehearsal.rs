@@ -3,15 +3,17 @@
 //! Not here: the list of clusters, which comes from the manager's dump (`host-setup`).
 
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 
 use base_clock::Timestamp;
 use base_ids::ClusterId;
 use fleet_model::fleet::{BackupSettings, FleetSecrets};
+use fleet_pki::BackupKeyWrapper;
 use futures::future::BoxFuture;
-use store_backup::{BackupError, BackupStore, ObjectStore, PutCondition, RestorePoint, RetentionPolicy};
-use store_raft::{KeyFile, KeyProvider};
+use store_backup::{
+    BackupError, BackupKey, BackupKeySource, BackupStore, ObjectStore, PutCondition, RestorePoint,
+    RetentionPolicy,
+};
 use tokio_util::sync::CancellationToken;
 
 use crate::destination::Destination;
@@ -30,22 +32,20 @@ pub struct RecoveryPoint {
 pub struct BackupReader(Arc<BackupStore>);
 
 impl BackupReader {
-    /// Opens the fleet's store without sending a request. `key_file` replaces the backup key in `secrets`, for cells
-    /// that have a backup configuration of their own. Call it within a tokio runtime.
+    /// Opens the fleet's store without sending a request. Call it within a tokio runtime.
     ///
     /// # Errors
-    /// Fails if the settings are invalid or a key cannot be read.
+    /// Fails if the settings are invalid.
     pub fn open(
         settings: &BackupSettings,
         secrets: &FleetSecrets,
-        key_file: Option<&Path>,
+        wrapper: Arc<dyn BackupKeyWrapper>,
     ) -> io::Result<BackupReader> {
-        let keys =
-            key_file.map(KeyFile::read).transpose()?.map(|keys| Arc::new(keys) as Arc<dyn KeyProvider>);
+        let keys = Arc::new(ReadOnlyKeys(wrapper));
         let destination = Destination::of_fleet(settings, secrets, keys, None)?;
         let objects = Arc::new(ReadOnlyStore(destination.objects(CancellationToken::new())));
         let keep_all = RetentionPolicy { age_ms: i64::MAX, bytes: u64::MAX };
-        Ok(BackupReader(Arc::new(BackupStore::new(objects, destination.key_provider, keep_all))))
+        Ok(BackupReader(Arc::new(BackupStore::with_keys(objects, destination.keys, keep_all))))
     }
 
     /// Builds a cluster's newest state in memory, and checks that it has the cluster's keys.
@@ -68,6 +68,23 @@ impl BackupReader {
         Box::pin(
             async move { tokio::task::spawn_blocking(read).await.map_err(|_| RestoreError::Interrupted)? },
         )
+    }
+}
+
+#[derive(Debug)]
+struct ReadOnlyKeys(Arc<dyn BackupKeyWrapper>);
+
+impl BackupKeySource for ReadOnlyKeys {
+    fn create(&self, _: ClusterId) -> io::Result<Vec<u8>> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    fn unwrap(&self, tenant: ClusterId, wrapped: &[u8]) -> io::Result<BackupKey> {
+        Ok(self.0.unwrap(tenant, wrapped)?.key)
+    }
+
+    fn rewrap(&self, _: ClusterId, _: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
     }
 }
 

@@ -3,7 +3,7 @@
 //! The dedicated cell ([`RelayedStore`]) sends each operation to a manager, which authorizes it and passes it on to a
 //! shared cell ([`BackupObjectService`]). The objects are encrypted before they leave the dedicated cell.
 //!
-//! Not here: the backup key, which takes the same path (`delegated`).
+//! Not here: the backup key (`keys`).
 
 use std::io;
 use std::sync::Arc;
@@ -166,9 +166,7 @@ impl BackupObjects for BackupObjectService {
 
         let destination = backups.destination().ok();
         let destination = destination
-            .filter(|destination| {
-                backups.delegated_keys.is_none() && destination.id == request.destination_id
-            })
+            .filter(|destination| !backups.is_dedicated && destination.id == request.destination_id)
             .ok_or_else(|| Status::unavailable("this cell does not use that backup store"))?;
 
         let permit = backups.flushes.acquire(Some(id)).await;

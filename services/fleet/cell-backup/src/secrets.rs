@@ -1,4 +1,4 @@
-//! Keeps the fleet's backup secrets on this cell's disk, so that backups continue after a restart while no
+//! Keeps the credentials of the backup store on this cell's disk, so that backups continue after a restart while no
 //! manager runs.
 //!
 //! The secrets are encrypted with a random key, which the cell's key-encryption key wraps. They are not
@@ -107,13 +107,12 @@ mod tests {
                 .unwrap();
             SecretsFile::new(dir.path(), cell, Arc::new(KeyFile::read(&path).unwrap()))
         };
-        let secrets = FleetSecrets { backup_key: "cd".repeat(32), backup_credentials: Default::default() };
+        let password = "cd".repeat(32);
+        let secrets = FleetSecrets { backup_credentials: [("password".to_owned(), password.clone())].into() };
         assert_eq!(with_keys(&["01"]).load().unwrap(), None);
         with_keys(&["01"]).save(&secrets).unwrap();
         let content = std::fs::read_to_string(dir.path().join(FILE_NAME)).unwrap();
-        assert!(
-            !content.contains(&secrets.backup_key) && !content.contains(&hex::encode(&secrets.backup_key))
-        );
+        assert!(!content.contains(&password) && !content.contains(&hex::encode(&password)));
         assert!(with_keys(&["02"]).load().is_err());
         with_keys(&["02", "01"]).rewrap().unwrap();
         assert_eq!(with_keys(&["02"]).load().unwrap(), Some(secrets));

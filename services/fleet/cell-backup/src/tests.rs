@@ -116,8 +116,7 @@ fn start() -> (Arc<BackupService>, TestCluster, tempfile::TempDir) {
     let ca = Ca::generate("fleet").unwrap();
     let identity = fleet_pki::test_identity(&ca, FleetRole::Cell, base_ids::FleetMemberId::generate());
     let key: Arc<dyn KeyProvider> = Arc::new(FixedKey::from_hex("test", &"01".repeat(32)).unwrap());
-    let config =
-        BackupConfig { directory: directory.path().to_owned(), key: PathBuf::new(), retention_seconds: 3600 };
+    let config = BackupConfig { directory: directory.path().to_owned(), key: None, retention_seconds: 3600 };
     let backups = BackupService::new(BackupOptions {
         cell: CellId::generate(),
         data_dir: directory.path().to_owned(),
@@ -125,8 +124,9 @@ fn start() -> (Arc<BackupService>, TestCluster, tempfile::TempDir) {
         clock: SystemClock::shared(),
         shares: Box::new(move |cluster| (cluster == id).then(|| share.clone())),
         key_encryption_key: key.clone(),
-        delegated_keys: None,
-        local: Some((config, key)),
+        hosted: Vec::new(),
+        local: Some(config),
+        local_key: Some(key),
     });
     (backups, cluster, directory)
 }
@@ -300,4 +300,15 @@ async fn closing_interrupts_a_restore_and_deleting_abandons_it() {
         assert!(matches!(resumed, Err(RestoreError::Interrupted)));
         assert_eq!((is_pending(space), is_incomplete(space)), (!is_deleted, is_deleted));
     }
+}
+
+#[test]
+fn a_manager_unwraps_the_keys_that_cells_have_wrapped_themselves() {
+    use fleet_pki::{BackupKeyWrapper, FleetKey};
+
+    let fleet_key = FleetKey::generate();
+    let former_secret = FixedKey::from_hex("test", &hex::encode(fleet_key.derive("backup"))).unwrap();
+    let id = ClusterId::generate();
+    let wrapped = former_secret.wrap(id, &[7; 32]).unwrap();
+    assert_eq!(*fleet_key.unwrap(id, &wrapped).unwrap().key, [7; 32]);
 }

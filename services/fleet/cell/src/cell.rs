@@ -9,7 +9,7 @@ use base_clock::SharedClock;
 use base_handover::HandoverListener;
 use base_net::tasks::TaskGroup;
 use base_opaque::Opaque;
-use fleet_cell_backup::{BackupOptions, BackupService, DelegatedKeys};
+use fleet_cell_backup::{BackupOptions, BackupService};
 use fleet_member::FleetLink;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
@@ -111,7 +111,7 @@ impl Cell {
         let faults = FaultRecords::open(&config.data_dir)
             .map_err(|source| CellError::FaultRecords { path: config.data_dir.clone(), source })?;
         let clouds = Arc::new(CloudProviders::new(&config.providers, link.clone()));
-        let backups = backup_service(&config, &link, &key_provider, &occupancy, &memory, &clock)?;
+        let backups = backup_service(&config, &link, &key_provider, &replicas, &memory, &clock)?;
         let shared = Arc::new(CellState(Opaque::new(CellFields {
             id: config.id,
             dedicated: link.is_dedicated(),
@@ -259,27 +259,16 @@ fn backup_service(
     config: &CellConfig,
     link: &FleetLink,
     key_provider: &Arc<dyn KeyProvider>,
-    occupancy: &Occupancy,
+    replicas: &ReplicaMap,
     memory: &Arc<MemoryMonitor>,
     clock: &SharedClock,
 ) -> Result<Arc<BackupService>, CellError> {
-    let delegated_keys = link.is_dedicated().then(|| -> Arc<dyn KeyProvider> {
-        Arc::new(DelegatedKeys::new(
-            &config.data_dir,
-            link.clone(),
-            occupancy.occupant(),
-            key_provider.clone(),
-        ))
-    });
-    let local = match (config.backup.clone(), delegated_keys.clone()) {
-        (None, _) => None,
-        (Some(backup), Some(delegated)) => Some((backup, delegated)),
-        (Some(backup), None) => {
-            let backup_keys =
-                crate::key_provider::load_key_provider(&backup.key, config.kms_plugin.as_deref())?;
-            Some((backup, backup_keys))
-        }
-    };
+    // A dedicated cell never gets the key of all backups.
+    let key_file = config.backup.as_ref().and_then(|backup| backup.key.as_deref());
+    let local_key = key_file
+        .filter(|_| !link.is_dedicated())
+        .map(|file| crate::key_provider::load_key_provider(file, config.kms_plugin.as_deref()))
+        .transpose()?;
 
     let memory = memory.clone();
     Ok(BackupService::new(BackupOptions {
@@ -289,7 +278,8 @@ fn backup_service(
         clock: clock.clone(),
         shares: Box::new(move |id| memory.existing_share(id)),
         key_encryption_key: key_provider.clone(),
-        delegated_keys,
-        local,
+        hosted: replicas.assignments().iter().map(|assignment| assignment.cluster).collect(),
+        local: config.backup.clone(),
+        local_key,
     }))
 }

@@ -7,10 +7,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 
 use base_ids::ClusterId;
-use fleet_cell_backup::{SAVED_KEY_FILE, SECRETS_FILE};
+use fleet_cell_backup::{SAVED_KEYS_DIR, SECRETS_FILE};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -22,7 +22,7 @@ const MARKER_FILE: &str = "vacated";
 /// The only cluster of a dedicated cell's process. It stays empty in a shared cell.
 #[derive(Debug)]
 pub(crate) struct Occupancy {
-    cluster: Arc<OnceLock<ClusterId>>,
+    cluster: OnceLock<ClusterId>,
     pub(crate) vacated: CancellationToken,
     marker: PathBuf,
 }
@@ -31,15 +31,10 @@ impl Occupancy {
     /// `cluster` is the cluster that is assigned to the cell at its start.
     pub(crate) fn new(data_dir: &Path, cluster: Option<ClusterId>) -> Occupancy {
         Occupancy {
-            cluster: Arc::new(cluster.map(OnceLock::from).unwrap_or_default()),
+            cluster: cluster.map(OnceLock::from).unwrap_or_default(),
             vacated: CancellationToken::new(),
             marker: data_dir.join(MARKER_FILE),
         }
-    }
-
-    /// Returns the cell's cluster, which is set once it has one.
-    pub(crate) fn occupant(&self) -> Arc<OnceLock<ClusterId>> {
-        self.cluster.clone()
     }
 
     fn is_for(&self, id: ClusterId) -> bool {
@@ -86,7 +81,7 @@ pub(crate) fn wipe_if_vacated(data_dir: &Path) -> io::Result<()> {
     }
     // An assignment can overtake the marker. Its data must be kept.
     if std::fs::read_dir(data_dir.join("assignments"))?.next().is_none() {
-        for name in ["store", SAVED_KEY_FILE, SECRETS_FILE, KEY_FILE] {
+        for name in ["store", SAVED_KEYS_DIR, SECRETS_FILE, KEY_FILE] {
             let path = data_dir.join(name);
             if path.is_dir() {
                 std::fs::remove_dir_all(path)?;

@@ -1,4 +1,4 @@
-//! Loads the cell's key-encryption key.
+//! Loads the cell's key-encryption key, and the operator's key for a backup directory.
 //!
 //! Not here: clusters that wait for a key (`lifecycle::keys`), and the KMS plug-in protocol (`store-kms`).
 
@@ -6,6 +6,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use base_ids::ClusterId;
+use fleet_pki::{BackupKeyWrapper, UnwrappedBackupKey};
+use parking_lot::Mutex;
 use store_kms::KmsKeyProvider;
 use store_raft::{KeyFile, KeyProvider, RaftHost};
 
@@ -52,4 +55,47 @@ pub(crate) fn load_key_provider(
         (_, Err(error)) => return Err(key_error(file, error)),
     };
     Ok(Arc::new(KmsKeyProvider::new(socket, fallback_keys).map_err(|error| key_error(socket, error))?))
+}
+
+/// The key file or KMS plug-in that wraps the backup keys in the cells' own backup directory. A manager uses it.
+///
+/// It is loaded at its first use, so that the commands that do not need it work without it.
+#[derive(Debug)]
+pub struct DirectoryBackupKey {
+    file: PathBuf,
+    plugin: Option<PathBuf>,
+    loaded: Mutex<Option<Arc<dyn KeyProvider>>>,
+}
+
+impl DirectoryBackupKey {
+    /// With a `plugin`, the file is optional, and only unwraps the keys from before the plug-in.
+    pub fn new(file: PathBuf, plugin: Option<PathBuf>) -> DirectoryBackupKey {
+        DirectoryBackupKey { file, plugin, loaded: Mutex::default() }
+    }
+
+    fn provider(&self) -> io::Result<Arc<dyn KeyProvider>> {
+        let mut loaded = self.loaded.lock();
+        if let Some(provider) = loaded.as_ref() {
+            return Ok(provider.clone());
+        }
+        let provider = load_key_provider(&self.file, self.plugin.as_deref())
+            .map_err(|error| io::Error::other(base_error::chain(&error).to_string()))?;
+        Ok(loaded.insert(provider).clone())
+    }
+}
+
+impl BackupKeyWrapper for DirectoryBackupKey {
+    fn wrap(&self, cluster: ClusterId, key: &[u8]) -> io::Result<Vec<u8>> {
+        self.provider()?.wrap(cluster, key)
+    }
+
+    fn unwrap(&self, cluster: ClusterId, wrapped: &[u8]) -> io::Result<UnwrappedBackupKey> {
+        let unwrapped = self.provider()?.unwrap(cluster, wrapped)?;
+        Ok(UnwrappedBackupKey { key: unwrapped.key, stale: unwrapped.stale })
+    }
+
+    fn refresh(&self) -> io::Result<()> {
+        // The kind of an unreadable file would mean that a backup key is unknown.
+        self.provider()?.refresh().map_err(io::Error::other)
+    }
 }

@@ -44,6 +44,6 @@ pub use config::{ActivityConfig, CellConfig, DEFAULT_STALL_TIMEOUT};
 pub use error::{CellError, ReplicaError};
 pub use fleet_cell_backup::{BackupConfig, BackupReader};
 pub use format::{FormatError, check as check_format};
-pub use key_provider::create_missing_key_file;
+pub use key_provider::{DirectoryBackupKey, create_missing_key_file};
 pub use recover::{RecoveredCluster, force_new_groups};
 pub use tenant_outbound::EgressConfig;

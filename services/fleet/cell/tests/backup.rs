@@ -11,7 +11,7 @@ use dev_testkit::{ApiClient, Kubeconfig, S3Server};
 use fleet_cell::Cell;
 use fleet_member::FleetLink;
 use fleet_model::fleet::{BackupSettings, FleetRole, FleetSecrets, FleetSettings};
-use fleet_rpc::backup_keys_client::BackupKeysClient;
+use fleet_pki::{BackupKeyWrapper, FleetKey};
 use fleet_rpc::backup_keys_server::{BackupKeys, BackupKeysServer};
 use fleet_rpc::backup_objects_client::BackupObjectsClient;
 use fleet_rpc::backup_objects_server::{BackupObjects, BackupObjectsServer};
@@ -34,13 +34,16 @@ use crate::{cell_config, identity, member_id};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-/// The part of a fleet that outlives its cells: the CA, the settings, the secrets and the bucket.
+/// The part of a fleet that outlives its cells: the CA, the settings, the secrets, the bucket and a manager for the
+/// backup keys.
 struct BackupFleet {
     ca: Ca,
     s3: S3Server,
     settings: watch::Sender<FleetSettings>,
     secrets: watch::Sender<Option<FleetSecrets>>,
     cluster: ClusterId,
+    fleet_key: FleetKey,
+    managers: TaskGroup,
 }
 
 struct RunningCell {
@@ -56,13 +59,40 @@ impl BackupFleet {
         base_net::tls::install_crypto_provider();
         let settings = watch::Sender::default();
         let secrets = watch::Sender::default();
-        BackupFleet {
+        let fleet = BackupFleet {
             ca: Ca::generate("fleet").unwrap(),
             s3,
             settings,
             secrets,
             cluster: ClusterId::generate(),
-        }
+            fleet_key: FleetKey::generate(),
+            managers: TaskGroup::new(),
+        };
+        fleet.start_manager(None);
+        fleet
+    }
+
+    /// Replaces the manager in the settings with a new one. It passes requests for objects on to `shared`.
+    fn start_manager(&self, shared: Option<&RunningCell>) {
+        let manager = identity(&self.ca, FleetRole::Manager, CellId::generate());
+        let relay = shared.map(|shared| {
+            let server_name = fleet_pki::server_name(FleetRole::Cell, member_id(shared.id));
+            let channel =
+                manager.channel(&shared.cell.rpc_address.to_string(), &server_name, |endpoint| endpoint);
+            BackupObjectsServer::new(Relay(channel.unwrap()))
+        });
+        let listener = base_net::listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
+        self.settings.send_modify(|settings| settings.managers = vec![listener.local_addr().unwrap().into()]);
+        let incoming = manager.incoming(listener, base_mtls::ClientAuth::Required);
+        let server = tonic::transport::Server::builder()
+            .add_service(BackupKeysServer::new(KeyService(self.fleet_key.clone())))
+            .add_optional_service(relay);
+        self.managers.spawn(async move { server.serve_with_incoming(incoming).await.unwrap() });
+    }
+
+    /// Leaves the cells with only the address of a manager that is down.
+    fn lose_managers(&self) {
+        self.settings.send_modify(|settings| settings.managers = vec!["127.0.0.1:1".parse().unwrap()]);
     }
 
     fn enable_backups(&self, url: String) {
@@ -74,7 +104,7 @@ impl BackupFleet {
             relay_dedicated_cells: false,
         };
         self.settings.send_modify(|settings| settings.backup = Some(backup));
-        let secrets = FleetSecrets { backup_key: "ab".repeat(32), backup_credentials: self.s3.credentials() };
+        let secrets = FleetSecrets { backup_credentials: self.s3.credentials() };
         self.secrets.send_replace(Some(secrets));
     }
 
@@ -84,31 +114,15 @@ impl BackupFleet {
         self.start_with_link(id, parent_dir, link).await
     }
 
-    /// Starts a dedicated cell, which gets no backup key. It gets the bucket's credentials unless it is relayed.
+    /// Starts a dedicated cell. It gets the bucket's credentials unless it is relayed.
     async fn start_dedicated_cell(&self, id: CellId, parent_dir: &Path) -> RunningCell {
         let mut link =
             FleetLink::fixed_dedicated(identity(&self.ca, FleetRole::Cell, id), FleetSettings::default());
         let is_relayed = self.settings.borrow().backup.as_ref().unwrap().relay_dedicated_cells;
         let backup_credentials = if is_relayed { Default::default() } else { self.s3.credentials() };
-        let secrets = FleetSecrets { backup_key: String::new(), backup_credentials };
+        let secrets = FleetSecrets { backup_credentials };
         (link.settings, link.secrets) = (self.settings.subscribe(), watch::channel(Some(secrets)).1);
         self.start_with_link(id, parent_dir, link).await
-    }
-
-    /// Starts a manager that passes all requests for backups on to `shared`, and runs as long as that cell.
-    async fn start_relay(&self, shared: &RunningCell) {
-        let manager = identity(&self.ca, FleetRole::Manager, CellId::generate());
-        let server_name = fleet_pki::server_name(FleetRole::Cell, member_id(shared.id));
-        let channel =
-            manager.channel(&shared.cell.rpc_address.to_string(), &server_name, |endpoint| endpoint);
-        let relay = Relay(channel.unwrap());
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        self.settings.send_modify(|settings| settings.managers = vec![listener.local_addr().unwrap().into()]);
-        let incoming = manager.incoming(listener, base_mtls::ClientAuth::Required);
-        let server = tonic::transport::Server::builder()
-            .add_service(BackupKeysServer::new(relay.clone()))
-            .add_service(BackupObjectsServer::new(relay));
-        shared.tasks.spawn(async move { server.serve_with_incoming(incoming).await.unwrap() });
     }
 
     async fn start_with_link(&self, id: CellId, parent_dir: &Path, link: FleetLink) -> RunningCell {
@@ -222,19 +236,28 @@ impl RunningCell {
     }
 }
 
-#[derive(Clone)]
-struct Relay(Channel);
+/// Gives every cell every key. The real manager's rules have tests of their own.
+struct KeyService(FleetKey);
 
 #[tonic::async_trait]
-impl BackupKeys for Relay {
+impl BackupKeys for KeyService {
     async fn convert_backup_key(
         &self,
         request: tonic::Request<ConvertBackupKeyRequest>,
     ) -> Result<tonic::Response<ConvertBackupKeyResponse>, Status> {
-        let response = BackupKeysClient::new(self.0.clone()).convert_backup_key(request.into_inner()).await?;
-        Ok(tonic::Response::new(response.into_inner()))
+        let request = request.into_inner();
+        let id: ClusterId = request.cluster_id.parse().unwrap();
+        let mut response = ConvertBackupKeyResponse::default();
+        if request.key.is_empty() {
+            response.wrapped = self.0.wrap_with_new_generation(id, &[]).unwrap().into();
+        } else {
+            response.key = self.0.unwrap(id, &request.key).unwrap().key.to_vec().into();
+        }
+        Ok(tonic::Response::new(response))
     }
 }
+
+struct Relay(Channel);
 
 #[tonic::async_trait]
 impl BackupObjects for Relay {
@@ -245,6 +268,12 @@ impl BackupObjects for Relay {
         let response = BackupObjectsClient::new(self.0.clone()).access_object(request.into_inner()).await?;
         Ok(tonic::Response::new(response.into_inner()))
     }
+}
+
+/// Returns the clusters whose backup keys a cell has on its disk.
+fn saved_keys(parent_dir: &Path, cell: CellId) -> Vec<ClusterId> {
+    let files = std::fs::read_dir(parent_dir.join(cell.to_string()).join("backup-keys"));
+    files.into_iter().flatten().flatten().filter_map(|file| file.file_name().to_str()?.parse().ok()).collect()
 }
 
 fn start_s3() -> S3Server {
@@ -324,8 +353,11 @@ async fn a_lost_cluster_returns_with_its_identity() {
     // The recovered replica survives a restart, and backs up without a manager to send the secrets again.
     let id = cells[0].id;
     let cell = cells.remove(0);
+    eventually("the saved key", async || saved_keys(dir.path(), id).contains(&fleet.cluster).then_some(()))
+        .await;
     cell.stop().await;
     fleet.secrets.send_replace(None);
+    fleet.lose_managers();
     let cell = fleet.start_cell(id, dir.path()).await;
     let api = cell.api(&kubeconfig);
     assert_eq!(api.get(&format!("{CONFIG_MAPS}/on-1")).await.unwrap(), objects[2]);
@@ -519,7 +551,7 @@ async fn a_relayed_cell_backs_up_and_reads_without_credentials() {
     fleet.enable_backups(fleet.s3.url());
     fleet.settings.send_modify(|settings| settings.backup.as_mut().unwrap().relay_dedicated_cells = true);
     let shared = fleet.start_cell(CellId::generate(), dir.path()).await;
-    fleet.start_relay(&shared).await;
+    fleet.start_manager(Some(&shared));
     let dedicated = [fleet.start_dedicated_cell(CellId::generate(), dir.path()).await];
     dedicated[0].assign(fleet.assignment(&dedicated)).await.unwrap();
     let api = dedicated[0].api(&fleet.kubeconfig(&dedicated[0]).await);
@@ -550,7 +582,6 @@ async fn a_dedicated_cell_backs_up_one_cluster_without_the_fleets_key() {
     let dir = tempfile::tempdir().unwrap();
     fleet.enable_backups(fleet.s3.url());
     let shared = [fleet.start_cell(CellId::generate(), dir.path()).await];
-    fleet.start_relay(&shared[0]).await;
     let source = fleet.cluster;
     shared[0].assign(fleet.assignment(&shared)).await.unwrap();
     create(&shared[0].api(&fleet.kubeconfig(&shared[0]).await), "original").await;
@@ -570,6 +601,8 @@ async fn a_dedicated_cell_backs_up_one_cluster_without_the_fleets_key() {
     assert!(fleet.verify(&shared[0]).await.unwrap() >= backed_up);
 
     // After a restart, backups continue without a manager, and the cell is still taken.
+    assert_eq!(saved_keys(dir.path(), id), [fleet.cluster], "the key of the fork's source is not kept");
+    fleet.lose_managers();
     join_all(shared.into_iter().chain(dedicated).map(RunningCell::stop)).await;
     let cell = fleet.start_dedicated_cell(id, dir.path()).await;
     let last_revision = revision(&create(&cell.api(&kubeconfig), "last").await);
@@ -590,7 +623,37 @@ async fn a_dedicated_cell_backs_up_one_cluster_without_the_fleets_key() {
     cell.stop().await;
     let cell = fleet.start_dedicated_cell(id, dir.path()).await;
     assert_ne!(read_file("key-encryption.key").unwrap(), old_key);
-    assert_eq!(read_file("backup-key"), None);
+    assert!(saved_keys(dir.path(), id).is_empty());
     cell.assign(second_cluster).await.unwrap();
     cell.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_keeps_the_backup_key_until_the_cluster_leaves() {
+    let fleet = BackupFleet::new(start_s3());
+    let dir = tempfile::tempdir().unwrap();
+    fleet.enable_backups(fleet.s3.url());
+    let mut cells = join_all((0..3).map(|_| fleet.start_cell(CellId::generate(), dir.path()))).await;
+    let assignment = fleet.assignment(&cells);
+    for assigned in join_all(cells.iter().map(|cell| cell.assign(assignment.clone()))).await {
+        assigned.unwrap();
+    }
+    let kubeconfig = fleet.kubeconfig(&cells[0]).await;
+    let has_key = |cell: &RunningCell| saved_keys(dir.path(), cell.id) == [fleet.cluster];
+    eventually("the keys", async || cells.iter().all(has_key).then_some(())).await;
+
+    // The restart leaves a former follower nothing but its disk.
+    fleet.lose_managers();
+    let follower = cells.pop().unwrap();
+    let id = follower.id;
+    follower.stop().await;
+    let restarted = fleet.start_cell(id, dir.path()).await;
+    let last_revision = revision(&create(&cells[0].api(&kubeconfig), "last").await);
+    fleet.wait_for_backup(&restarted, last_revision).await;
+
+    let request = RemoveClusterRequest { cluster_id: fleet.cluster.to_string() };
+    restarted.rpc.clone().remove_cluster(request).await.unwrap();
+    assert!(saved_keys(dir.path(), id).is_empty());
+    assert_eq!(fleet.windows(&restarted).await.unwrap_err().code(), Code::Aborted);
+    join_all(cells.into_iter().chain([restarted]).map(RunningCell::stop)).await;
 }

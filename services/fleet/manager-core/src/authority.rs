@@ -22,6 +22,7 @@ use parking_lot::RwLock;
 use crate::CoreState;
 use crate::config::ManagerConfig;
 use crate::error::ManagerError;
+use crate::reencrypt::reencrypt_text;
 use crate::secret::random_hex;
 
 /// The purpose for which the fleet key wraps CA keys.
@@ -93,6 +94,13 @@ pub fn generate_ca() -> Result<Ca, PkiError> {
 pub fn wrap(key: &FleetKey, ca: &Ca) -> StoredCa {
     let wrapped_key = STANDARD.encode(key.encrypt(WRAP_PURPOSE, ca.key_pem().as_bytes()));
     StoredCa { cert_pem: ca.cert_pem().to_owned(), wrapped_key }
+}
+
+/// Returns `ca` with its key wrapped by the active fleet key.
+pub fn rewrap(key: &FleetKey, ca: &StoredCa) -> StoredCa {
+    let wrapped_key =
+        reencrypt_text(key, WRAP_PURPOSE, &ca.wrapped_key).unwrap_or_else(|| ca.wrapped_key.clone());
+    StoredCa { cert_pem: ca.cert_pem.clone(), wrapped_key }
 }
 
 /// The fleet's CAs in one epoch.

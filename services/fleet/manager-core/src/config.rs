@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use base_ids::{FleetMemberId, Slug};
 use fleet_manager_db::DatabaseUrl;
 use fleet_model::HostPort;
 use fleet_model::fleet::{BackupSettings, ClusterSettings};
 use fleet_model::sign_up::SignUpRules;
-use fleet_pki::FleetKey;
+use fleet_pki::{BackupKeyWrapper, FleetKey};
 use tenant_outbound::EgressConfig;
 
 use crate::mail::MailConfig;
@@ -36,8 +37,10 @@ pub struct ManagerConfig {
     /// The public `https://` URL of the REST API. `None` means the bound address.
     pub url: Option<String>,
     pub database: DatabaseUrl,
-    /// The key with which the database was initialized.
+    /// The key with which the database was initialized, or its successors.
     pub fleet_key: FleetKey,
+    /// Takes the place of the fleet key for the clusters' backups in the cells' own backup directory.
+    pub directory_backup_key: Option<Arc<dyn BackupKeyWrapper>>,
     /// The source of the REST listener's certificate.
     pub https: HttpsConfig,
     /// Gateway addresses of a fleet without a cluster domain. The first one is written into kubeconfigs.

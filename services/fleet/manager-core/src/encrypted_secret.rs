@@ -10,17 +10,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::problem::ApiError;
 
-/// A secret under the fleet key, as base64 text for a column or a document.
+/// The first part of every context. A rotation of the fleet key finds only the secrets of these kinds.
+pub const SECRET_KINDS: [&str; 5] =
+    ["audit-sink", "cloud-external-id", "identity-provider", "totp", "webhook"];
+
+pub(crate) fn purpose(context: &str) -> String {
+    format!("secret:{context}")
+}
+
+/// A secret under the fleet key, as base64 text for a document.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncryptedSecret(pub String);
 
 impl EncryptedSecret {
-    /// Encrypts `secret`. `context` names its purpose and its owner, such as `totp/USER_ID`, so that the result is
-    /// useless in another row.
+    /// Encrypts `secret`. `context` names one of [`SECRET_KINDS`] and the document's owner, such as `totp/USER_ID`, so
+    /// that the result is useless in another row.
     pub fn new(key: &FleetKey, context: &str, secret: &SecretString) -> EncryptedSecret {
-        EncryptedSecret(
-            STANDARD.encode(key.encrypt(&format!("secret:{context}"), secret.expose().as_bytes())),
-        )
+        debug_assert!(
+            context.split_once('/').is_some_and(|(kind, _)| SECRET_KINDS.contains(&kind)),
+            "{context}"
+        );
+        EncryptedSecret(STANDARD.encode(key.encrypt(&purpose(context), secret.expose().as_bytes())))
     }
 
     /// Returns the secret.
@@ -29,7 +39,7 @@ impl EncryptedSecret {
     /// `Internal` if the key or the context differs, or if the text is damaged.
     pub fn decrypt(&self, key: &FleetKey, context: &str) -> Result<SecretString, ApiError> {
         let ciphertext = STANDARD.decode(&self.0).unwrap_or_default();
-        let plaintext = key.decrypt(&format!("secret:{context}"), &ciphertext);
+        let plaintext = key.decrypt(&purpose(context), &ciphertext);
         let plaintext = plaintext.map_err(|error| ApiError::Internal(Box::new(error)))?;
         Ok(SecretString::new(String::from_utf8_lossy(&plaintext)))
     }

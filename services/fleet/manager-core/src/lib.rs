@@ -13,12 +13,14 @@ pub mod documents;
 pub mod egress;
 pub mod encrypted_secret;
 pub mod error;
+pub mod fleet_key;
 pub mod leases;
 pub mod mail;
 pub mod parties;
 pub mod problem;
 pub mod provider_rules;
 pub mod rate_limit;
+pub mod reencrypt;
 pub mod refusals;
 pub mod secret;
 pub mod settings;
@@ -84,6 +86,7 @@ impl CoreState {
     ) -> BoxFuture<'static, Result<Arc<CoreState>, ManagerError>> {
         Box::pin(async move {
             let authority = authority::FleetAuthority::open(&db, &config).await?;
+            fleet_key::follow(&db, &config.fleet_key).await?;
             let fleet_settings = settings::SettingsCache::open(&db, &config.fleet_key).await?;
             let format = fleet_settings.settings().format;
             BuildVersion::current().check_format(format).map_err(ManagerError::UnsupportedFormat)?;

@@ -17,7 +17,7 @@ use parking_lot::RwLock;
 use crate::changefeed::{self, Topic};
 use crate::config::ManagerConfig;
 use crate::error::ManagerError;
-use crate::{CoreState, secret};
+use crate::{CoreState, fleet_key, secret};
 
 /// The settings as this manager last read them.
 pub struct SettingsCache {
@@ -82,17 +82,21 @@ async fn read(db: &ManagerDb, key: &FleetKey) -> Result<LoadedSettings, DbError>
 fn to_update(settings: &FleetSettings, decisions: Vec<String>) -> Arc<SettingsUpdate> {
     // This cannot fail, because all map keys are strings.
     let settings_json = serde_json::to_string(settings).unwrap_or_default();
-    Arc::new(SettingsUpdate { digest: secret::hash(&settings_json), settings_json, decisions })
+    // The decisions change with the fleet key.
+    let digest = secret::hash(&format!("{settings_json}{}", decisions.concat()));
+    Arc::new(SettingsUpdate { digest, settings_json, decisions })
 }
 
-/// Reads the settings and the CAs again, and applies them to this manager.
+/// Reads the active fleet key's ID, the settings and the CAs again, and applies them to this manager.
 pub fn reload(state: &CoreState) -> BoxFuture<'_, Result<(), ManagerError>> {
     Box::pin(async move {
         let _guard = state.fleet_settings.reload_lock.lock().await;
+        // A manager that lacks the active key must still learn of removals.
+        let followed = fleet_key::follow(&state.db, &state.config.fleet_key).await;
         let loaded = read(&state.db, &state.config.fleet_key).await?;
         state.identity.set_removed_members(loaded.settings.removed_members.clone());
         *state.fleet_settings.current.write() = loaded;
-        state.authority.reload(&state.db, &state.config.fleet_key).await
+        state.authority.reload(&state.db, &state.config.fleet_key).await.and(followed)
     })
 }
 
@@ -107,12 +111,11 @@ pub fn publish(state: &CoreState) -> BoxFuture<'_, ()> {
     })
 }
 
-/// Returns the secrets that cells receive. A `dedicated` cell does not get the backup key, and gets the
-/// bucket's credentials only if `settings` tell it to use them.
+/// Returns the secrets that cells receive. A `dedicated` cell gets the bucket's credentials only if
+/// `settings` tell it to use them.
 pub fn secrets(config: &ManagerConfig, settings: &FleetSettings, dedicated: bool) -> FleetSecrets {
     let is_relayed = dedicated && settings.backup.as_ref().is_none_or(|backup| backup.relay_dedicated_cells);
     FleetSecrets {
-        backup_key: if dedicated { String::new() } else { hex::encode(config.fleet_key.derive("backup")) },
         backup_credentials: if is_relayed { Default::default() } else { config.backup_credentials.clone() },
     }
 }
@@ -156,11 +159,15 @@ enum Decision {
 impl Decision {
     /// Returns `KIND:VALUE:HMAC`.
     fn sign(self, key: &FleetKey) -> String {
-        let statement = match self {
+        let statement = self.statement();
+        format!("{statement}:{}", hex::encode(key.derive(&format!("decision:{statement}"))))
+    }
+
+    fn statement(self) -> String {
+        match self {
             Decision::Removed(id) => format!("removed:{id}"),
             Decision::Format(format) => format!("format:{format}"),
-        };
-        format!("{statement}:{}", hex::encode(key.derive(&format!("decision:{statement}"))))
+        }
     }
 
     fn verify(key: &FleetKey, text: &str) -> Option<Decision> {
@@ -170,8 +177,13 @@ impl Decision {
             ("format", format) => Decision::Format(format.parse().ok()?),
             _ => return None,
         };
+
         // Comparing hashes reveals nothing about the expected signature through timing.
-        (secret::hash(&decision.sign(key)) == secret::hash(text)).then_some(decision)
+        let statement = decision.statement();
+        let is_signed = |signature: [u8; 32]| {
+            secret::hash(&format!("{statement}:{}", hex::encode(signature))) == secret::hash(text)
+        };
+        key.derive_all(&format!("decision:{statement}")).into_iter().any(is_signed).then_some(decision)
     }
 }
 

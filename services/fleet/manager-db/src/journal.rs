@@ -441,6 +441,7 @@ mod tests {
         let may_be_outdated = [
             "audit_deliveries",
             "audit_events",
+            "backup_readers",
             "changes",
             "email_links",
             "fleet",
@@ -451,6 +452,7 @@ mod tests {
             "journal_state",
             "leases",
             "load_balancer_grants",
+            "manager_fleet_keys",
             "manager_reports",
             "operations",
             "placement_checks",

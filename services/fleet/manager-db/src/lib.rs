@@ -8,6 +8,7 @@
 
 mod accounts;
 mod audit;
+mod backup_access;
 mod backup_verification;
 mod cells;
 mod changes;
@@ -21,6 +22,7 @@ mod descriptors;
 mod documents;
 pub mod dump;
 mod fleet;
+mod fleet_keys;
 mod forks;
 mod idempotency;
 mod isolation;
@@ -69,6 +71,7 @@ use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions, S
 
 pub use accounts::{EmailLink, LinkPurpose, ProvenAccount};
 pub use audit::AccountMembership;
+pub use backup_access::BackupAccess;
 pub use backup_verification::VerificationSummary;
 pub use cells::{CellRegistration, CellRow, RouteRow};
 pub use changes::ChangeRow;
@@ -78,6 +81,7 @@ pub use clusters::ClusterRow;
 pub use confirmation::{ConfirmationScope, PendingReplicaRow};
 pub use descriptors::{Adoption, ClusterDescriptor};
 pub use documents::{Document, DocumentOwner};
+pub use fleet_keys::{ManagerFleetKeys, RawDocument};
 pub use forks::ForkOrigin;
 pub use idempotency::IdempotencyRowKey;
 pub use leases::LeaseRow;

@@ -43,13 +43,6 @@ impl ManagerDb {
         Ok(rows.into_iter().map(|row| row.0).collect())
     }
 
-    /// Replaces the stored form of the manager's key `name`.
-    pub async fn replace_key(&self, name: &str, stored: &str) -> Result<(), DbError> {
-        self.run(sql("UPDATE manager_keys SET pem = $2 WHERE name = $1").bind(name).bind(stored))
-            .await
-            .map(drop)
-    }
-
     /// Returns the manager's key `name` in PEM format, storing `candidate_pem` first if there is none.
     pub async fn get_or_insert_key(&self, name: &str, candidate_pem: &str) -> Result<String, DbError> {
         self.run(

@@ -1,18 +1,39 @@
 //! The role of backups in a cluster's lifecycle: a fork is filled from one before it becomes ready, and
-//! purging a cluster deletes its backup.
+//! purging a cluster deletes its backup. Also chooses the cell that reads a backup, which then has its key.
+
+use std::time::Duration;
 
 use base_ids::CellId;
-use fleet_manager_db::{CellRow, ClusterRow};
+use fleet_manager_core::time;
+use fleet_manager_db::{CellRow, ClusterRow, DbError};
 use fleet_model::Cluster;
 use fleet_rpc::cell_client::CellClient;
 use fleet_rpc::restore_cluster_request::Action;
 use fleet_rpc::restore_point_selector::Which;
 use fleet_rpc::{DestroyBackupRequest, RestoreClusterRequest, RestoreClusterResponse, RestorePointSelector};
+use futures::future::BoxFuture;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use crate::driver::DriveError;
+use crate::replication::maintenance;
 use crate::{LifecycleState, cell_calls};
+
+/// Time for which a stand-in may ask for the backup key. It covers the longest verification.
+const STAND_IN_LIFETIME: Duration = Duration::from_secs(900);
+
+/// The cases in which a shared cell without a replica handles a request about a cluster's backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StandIn {
+    /// Whenever the cluster's cells are unavailable, and without the backup key.
+    WithoutKey,
+    /// The same with the key. It is only for a fork or a rebuild, which a person has asked for.
+    IfUnavailable,
+    /// With the key, but only if the operator has marked all of the cluster's cells as lost. An outage is not enough,
+    /// because a hostile cell could cause one.
+    IfLost,
+    Never,
+}
 
 /// If the cluster is a fork, fills it from its source's backup and returns true. Idempotent.
 pub(crate) async fn fill_fork(state: &LifecycleState, row: &ClusterRow) -> Result<bool, DriveError> {
@@ -40,7 +61,7 @@ pub(crate) async fn destroy(state: &LifecycleState, cluster: &Cluster) -> Result
     // A dedicated cell has forgotten the cluster by now, and is not trusted to confirm a deletion.
     let mut on_shared_cells = cluster.clone();
     on_shared_cells.cells.retain(|cell| !state.observed.is_dedicated(*cell));
-    let response = call_any_cell(state, &on_shared_cells, |mut cell| async move {
+    let response = call_any_cell(state, &on_shared_cells, StandIn::WithoutKey, |mut cell| async move {
         cell.destroy_backup(DestroyBackupRequest { cluster_id: cluster.id.to_string() }).await
     });
     Ok(response.await?.destroyed)
@@ -59,10 +80,11 @@ pub(crate) async fn restore(
 }
 
 /// Calls the cluster's own cells, which have its latest changes, and falls back to a shared cell if they are
-/// unavailable.
+/// unavailable and `stand_in` allows it.
 pub async fn call_any_cell<T, F>(
     state: &LifecycleState,
     cluster: &Cluster,
+    stand_in: StandIn,
     call: impl Fn(CellClient<Channel>) -> F,
 ) -> Result<T, DriveError>
 where
@@ -72,10 +94,38 @@ where
         Err(failure @ (DriveError::Cell(_) | DriveError::NoCell)) => failure,
         response => return response,
     };
-    let cells = state.db.cells().await?;
-    let fallback_cell = any_shared_cell(state, &cells, &cluster.cells);
-    let response = call(state.cells.client(fallback_cell.ok_or(failure)?)?).await;
+    let fallback_cell = choose_stand_in(state, cluster, stand_in).await?.ok_or(failure)?;
+    let response = call(state.cells.client(&fallback_cell)?).await;
     response.map(Response::into_inner).map_err(|status| classify_error(DriveError::Cell(status)))
+}
+
+/// Returns the cell that stands in for those of `cluster`, after giving it access to the backup key if it needs that.
+fn choose_stand_in<'a>(
+    state: &'a LifecycleState,
+    cluster: &'a Cluster,
+    stand_in: StandIn,
+) -> BoxFuture<'a, Result<Option<CellRow>, DbError>> {
+    Box::pin(async move {
+        let mut cells = state.db.cells().await?;
+        let lost = maintenance::lost_cells(state, &cells);
+        let is_lost = cluster.cells.iter().all(|cell| lost.contains(cell));
+        match stand_in {
+            StandIn::WithoutKey => return Ok(any_shared_cell(state, &cells, &cluster.cells).cloned()),
+            StandIn::IfUnavailable => {}
+            StandIn::IfLost if is_lost => {}
+            StandIn::IfLost | StandIn::Never => return Ok(None),
+        }
+
+        // As few cells as possible should learn the key.
+        let previous = state.db.last_backup_reader(cluster.id).await?;
+        cells.sort_by_key(|cell| Some(cell.id) != previous);
+        let Some(cell) = any_shared_cell(state, &cells, &cluster.cells) else { return Ok(None) };
+
+        let expires_at = time::saturating_add(state.now(), STAND_IN_LIFETIME);
+        state.db.put_backup_reader(cluster.id, cell.id, expires_at).await?;
+        tracing::info!(tenant = %cluster.id, cell = %cell.name, "a cell without a replica may read the backup");
+        Ok(Some(cell.clone()))
+    })
 }
 
 /// Returns a reachable cell other than `excluded` that may be told about any cluster. A dedicated cell may not.

@@ -50,6 +50,8 @@ const UNREACHABLE_LIST_TIMEOUT: Duration = Duration::from_millis(200);
 /// Delay before a failed comparison is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
+const SIGNING_PURPOSE: &str = "cluster-descriptor";
+
 /// A cluster that one of its cells cannot serve.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnservedCluster {
@@ -63,12 +65,16 @@ pub struct UnservedCluster {
 /// Descriptors are signed so that a compromised cell cannot rewrite the rows, and so that the clusters of another
 /// fleet are not adopted.
 fn signing_key(key: &FleetKey) -> hmac::Key {
-    hmac::Key::new(hmac::HMAC_SHA256, &key.derive("cluster-descriptor"))
+    hmac::Key::new(hmac::HMAC_SHA256, &key.derive(SIGNING_PURPOSE))
 }
 
 fn verify(key: &FleetKey, held: &HeldDescriptor) -> Option<ClusterDescriptor> {
-    hmac::verify(&signing_key(key), held.json.as_bytes(), &hex::decode(&held.signature).ok()?).ok()?;
-    serde_json::from_str(&held.json).ok()
+    let signature = hex::decode(&held.signature).ok()?;
+    let has_signed = |derived: [u8; 32]| {
+        hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, &derived), held.json.as_bytes(), &signature).is_ok()
+    };
+    let is_signed = key.derive_all(SIGNING_PURPOSE).into_iter().any(has_signed);
+    is_signed.then(|| serde_json::from_str(&held.json).ok()).flatten()
 }
 
 /// Adds the cluster's descriptor to an assignment, and records that it is about to be sent. Returns the descriptor's

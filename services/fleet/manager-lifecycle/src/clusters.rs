@@ -131,6 +131,8 @@ async fn insert(
     let cells = if is_placed_later {
         // This cell only stands in for the dedicated cells in the choice of a cloud provider.
         any_shared_cell(state, &state.db.cells().await?, &[]).map(|cell| cell.id).into_iter().collect()
+    } else if let Some(origin) = origin {
+        crate::placement::place_fork(state, origin.source, replicas).await?
     } else {
         place_cluster(state, replicas).await?
     };

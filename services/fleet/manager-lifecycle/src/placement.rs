@@ -67,6 +67,39 @@ pub fn place_cluster(state: &LifecycleState, replicas: u8) -> BoxFuture<'_, Resu
     })
 }
 
+/// Chooses the cells for a fork, each of which gets the backup key of `source`. They are therefore cells that have it
+/// already, even if those are fewer than `replicas`. Only if none of them can take a replica are they other cells.
+///
+/// # Errors
+/// Like [`place_cluster`].
+pub(crate) fn place_fork(
+    state: &LifecycleState,
+    source: ClusterId,
+    replicas: u8,
+) -> BoxFuture<'_, Result<Vec<CellId>, ApiError>> {
+    Box::pin(async move {
+        // This also checks that the fleet has room for all replicas.
+        let anywhere = place_cluster(state, replicas).await?;
+
+        let source_row = state.db.cluster_row(source).await?;
+        let mut holders = source_row.map(|row| row.cluster.cells).unwrap_or_default();
+        holders.extend(state.db.last_backup_reader(source).await?);
+        holders.retain(|cell| state.observed.can_write(*cell) && !state.observed.is_dedicated(*cell));
+
+        let cells = state.db.cells().await?;
+        let responded = join_all(holders.iter().map(|cell| responds(state, &cells, *cell))).await;
+        let candidates: Vec<CellId> = holders
+            .iter()
+            .zip(responded)
+            .filter(|(_, responded)| *responded)
+            .map(|(cell, _)| *cell)
+            .collect();
+        let chosen =
+            placement::place_among(&replication::observed_cells(state, &cells), replicas, &candidates);
+        Ok(if chosen.is_empty() { anywhere } else { chosen })
+    })
+}
+
 /// Chooses among the cells other than `silent`, and records the choice for concurrent creations.
 fn choose(
     state: &LifecycleState,

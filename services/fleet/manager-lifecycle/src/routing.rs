@@ -370,7 +370,7 @@ impl Routing for RoutingService {
 /// the result must not appear in anything that they can read.
 pub fn canary_id(key: &FleetKey, cell: CellId) -> ClusterId {
     let mut bytes = [0; 16];
-    bytes.copy_from_slice(&key.derive(&format!("canary:{cell}"))[..16]);
+    bytes.copy_from_slice(&key.derive_stable(&format!("canary:{cell}"))[..16]);
     ClusterId::canary_of(CellId::from_uuid(uuid::Uuid::from_bytes(bytes)))
 }
 

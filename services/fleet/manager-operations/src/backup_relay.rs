@@ -1,6 +1,6 @@
 //! Authorizes a dedicated cell's requests for its cluster's backup, and passes them on to a shared cell.
 //!
-//! Not here: the keys and the objects themselves, and why a shared cell handles them (`fleet-cell-backup`).
+//! Not here: the objects themselves (`fleet-cell-backup`), and the backup key (`backup_keys`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,21 +11,16 @@ use fleet_manager_db::{CellRow, DbError};
 use fleet_manager_lifecycle::LifecycleState;
 use fleet_manager_lifecycle::cells::CellClients;
 use fleet_pki::MemberSubject;
-use fleet_rpc::backup_keys_client::BackupKeysClient;
-use fleet_rpc::backup_keys_server::BackupKeys;
 use fleet_rpc::backup_objects_client::BackupObjectsClient;
 use fleet_rpc::backup_objects_server::BackupObjects;
-use fleet_rpc::{
-    AccessObjectRequest, AccessObjectResponse, ConvertBackupKeyRequest, ConvertBackupKeyResponse,
-    MAX_BACKUP_MESSAGE_BYTES,
-};
-use tonic::{Code, Request, Response, Status};
+use fleet_rpc::{AccessObjectRequest, AccessObjectResponse, MAX_BACKUP_MESSAGE_BYTES};
+use tonic::{Request, Response, Status};
 
 /// Enough for a flush, a restore, a rewrap and a few lists of restore points. Each call occupies a thread of a shared
 /// cell.
 const MAX_CALLS_PER_CELL: usize = 6;
 
-/// Number of shared cells that are asked before a call fails. They all have the same key and bucket.
+/// Number of shared cells that are asked before a call fails. They all have the same bucket.
 const MAX_ATTEMPTS: usize = 3;
 
 /// Listing the largest backup takes a few hundred requests to the bucket.
@@ -80,30 +75,6 @@ pub(crate) fn dedicated_caller<T>(request: &Request<T>) -> Result<CellId, Status
 }
 
 #[tonic::async_trait]
-impl BackupKeys for BackupRelay {
-    async fn convert_backup_key(
-        &self,
-        request: Request<ConvertBackupKeyRequest>,
-    ) -> Result<Response<ConvertBackupKeyResponse>, Status> {
-        let caller = dedicated_caller(&request)?;
-        let request = request.into_inner();
-        let (_permit, cells) = self.authorize(caller, &request.cluster_id).await?;
-        let mut failure = Status::unavailable("no shared cell is reachable");
-        for cell in cells {
-            let Ok(channel) = self.state.cells.channel(&cell) else { continue };
-            match BackupKeysClient::new(channel).convert_backup_key(request.clone()).await {
-                Ok(response) => return Ok(Response::new(response.into_inner())),
-                Err(status) if status.code() == Code::DataLoss => {
-                    failure = Status::data_loss(status.message())
-                }
-                Err(status) => failure = cell_error(&cell, &status),
-            }
-        }
-        Err(failure)
-    }
-}
-
-#[tonic::async_trait]
 impl BackupObjects for BackupRelay {
     async fn access_object(
         &self,
@@ -130,7 +101,7 @@ fn cell_error(cell: &CellRow, status: &Status) -> Status {
     Status::unavailable(format!("cell {}: {}", cell.name, status.message()))
 }
 
-fn database_error(error: DbError) -> Status {
+pub(crate) fn database_error(error: DbError) -> Status {
     tracing::warn!(error = %base_error::chain(&error), "failed to authorize a request for a backup");
     Status::unavailable("the manager's database is unreachable")
 }

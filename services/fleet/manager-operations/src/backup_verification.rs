@@ -1,7 +1,9 @@
 //! Restores a sample of the clusters' backups on a schedule, to find damage before a backup is needed.
 //!
-//! A cell rebuilds the latest state in memory and checks that a recovery could use it. No cluster is woken or
-//! changed. Samples rotate through all clusters, and each run also repeats earlier failures, so that an alert
+//! One of the cluster's own cells rebuilds the latest state in memory and checks that a recovery could use it. No
+//! cluster is woken or changed.
+//!
+//! Samples rotate through all clusters, and each run also repeats earlier failures, so that an alert
 //! ends with the repair. An outage of the store or of the cells is no failure: the cluster stays first in line.
 //!
 //! Not here: the backups of the manager's own database.
@@ -12,6 +14,7 @@ use std::time::Duration;
 use base_clock::Timestamp;
 use base_ids::ClusterId;
 use fleet_manager_db::DbError;
+use fleet_manager_lifecycle::backup::StandIn;
 use fleet_manager_lifecycle::driver::DriveError;
 use fleet_manager_lifecycle::{LifecycleState, backup};
 use fleet_model::Cluster;
@@ -147,7 +150,7 @@ enum Attempt {
 }
 
 async fn verify(state: &LifecycleState, cluster: &Cluster) -> Result<Attempt, DriveError> {
-    let response = backup::call_any_cell(state, cluster, |mut cell| async move {
+    let response = backup::call_any_cell(state, cluster, StandIn::Never, |mut cell| async move {
         let request = VerifyRestorePointRequest {
             cluster_id: cluster.id.to_string(),
             for_recovery: true,
@@ -175,6 +178,7 @@ async fn verify(state: &LifecycleState, cluster: &Cluster) -> Result<Attempt, Dr
         Err(DriveError::Cell(status)) if status.code() == Code::Unavailable && !has_reachable_cell() => {
             Ok(Attempt::Postponed("none of the cluster's cells is reachable".to_owned()))
         }
+        Err(DriveError::NoCell) => Ok(Attempt::Postponed("the cluster has no cell".to_owned())),
         outcome => outcome,
     }
 }

@@ -7,7 +7,7 @@
 //! Not here: storing and loading the CAs (`authority` in `fleet-manager-core`).
 
 use base_clock::Timestamp;
-use fleet_manager_core::authority::{LoadedAuthority, generate_ca, wrap};
+use fleet_manager_core::authority::{LoadedAuthority, generate_ca, rewrap, wrap};
 use fleet_manager_core::problem::ApiError;
 use fleet_manager_core::{CoreState, settings};
 use fleet_manager_db::{AuthorityRow, DbError, MemberRow, StoredCa};
@@ -38,7 +38,8 @@ pub async fn start_rotation(state: &CoreState, ca_hash: &str) -> Result<(), ApiE
     if current.phase() == RotationPhase::Idle {
         let new_ca = generate_ca().map_err(|error| ApiError::Internal(error.into()))?;
         let other = wrap(&state.config.fleet_key, &new_ca);
-        let next = AuthorityRow { epoch: current.row.epoch + 1, signing: current.row.signing.clone(), other };
+        let signing = rewrap(&state.config.fleet_key, &current.row.signing);
+        let next = AuthorityRow { epoch: current.row.epoch + 1, signing, other };
         state.db.advance_authority(&next).await?;
         settings::publish(state).await;
     }
@@ -55,6 +56,9 @@ pub async fn advance_rotation(state: &CoreState) -> Result<(), DbError> {
         RotationPhase::Reissuing => (signing, StoredCa::default()),
     };
     if unconfirmed_members(state, &current).await?.is_empty() {
+        // This manager may have read the row before a rotation of the fleet key.
+        let signing = rewrap(&state.config.fleet_key, &signing);
+        let other = rewrap(&state.config.fleet_key, &other);
         if state.db.advance_authority(&AuthorityRow { epoch: epoch + 1, signing, other }).await? {
             tracing::info!(completed = ?current.phase(), "the rotation of the fleet CA has advanced");
         }

@@ -7,12 +7,14 @@
 
 pub mod agent_release;
 pub mod audit_sinks;
+mod backup_keys;
 mod backup_relay;
 pub mod backup_verification;
 pub mod ca_rotation;
 pub mod cloud_metrics;
 pub mod cloud_sweep;
 pub mod disaster_recovery;
+pub mod fleet_key;
 pub mod members;
 pub mod node_binary;
 pub mod replicas;
@@ -60,6 +62,7 @@ pub fn spawn_loops(state: &Arc<OperationsState>) {
     spawn_exclusive(core, "recovery", &state.lifecycle, disaster_recovery::run);
     spawn_exclusive(core, "replication", state, replicas::run);
     spawn_exclusive(core, "backup-verification", &state.lifecycle, backup_verification::run);
+    spawn_exclusive(core, "fleet-key", &state.lifecycle, fleet_key::run);
     spawn_exclusive(core, "audit-sinks", &state.lifecycle, audit_sinks::run);
     spawn_exclusive(core, "webhooks", core, webhooks::run);
     spawn_exclusive(core, "cloud-sweep", state, cloud_sweep::run);

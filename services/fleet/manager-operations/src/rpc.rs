@@ -3,7 +3,7 @@
 //! Clients without a certificate can connect, because joining machines have none. Every call except `Discover`
 //! and `Join` therefore checks its caller.
 //!
-//! Not here: what the calls do (`members`, `backup_relay`, `routing`).
+//! Not here: what the calls do (`members`, `backup_keys`, `backup_relay`, `routing`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +25,7 @@ use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
 use crate::OperationsState;
+use crate::backup_keys::BackupKeyService;
 use crate::backup_relay::{BackupRelay, dedicated_caller};
 use crate::members::{heartbeat, join};
 
@@ -41,10 +42,10 @@ const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// Serves on `listener` until the manager's tasks stop.
 pub fn serve(state: &Arc<OperationsState>, listener: TcpListener) {
     let enrollment = EnrollmentServer::new(EnrollmentService(state.clone()));
-    let relay = Arc::new(BackupRelay::new(state.lifecycle.clone()));
-    let backup_keys = BackupKeysServer::from_arc(relay.clone());
+    let backup_keys = BackupKeysServer::new(BackupKeyService::new(state.lifecycle.clone()));
+    let relay = BackupRelay::new(state.lifecycle.clone());
     let backup_objects =
-        BackupObjectsServer::from_arc(relay).max_decoding_message_size(fleet_rpc::MAX_BACKUP_MESSAGE_BYTES);
+        BackupObjectsServer::new(relay).max_decoding_message_size(fleet_rpc::MAX_BACKUP_MESSAGE_BYTES);
     // These messages are large, so the caller is checked before they are read.
     let dedicated_only = |request: Request<()>| dedicated_caller(&request).map(|_| request);
     let gateways_only = require_role(fleet_pki::GATEWAY_ROLE);

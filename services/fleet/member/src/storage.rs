@@ -34,7 +34,7 @@ pub(crate) struct MemberRecord {
     pub(crate) ca_bundle_pem: String,
     pub(crate) ca_epoch: i64,
     pub(crate) settings: FleetSettings,
-    /// Every signed decision that any manager has sent.
+    /// Every decision that any manager has sent, each as `STATEMENT:SIGNATURE` with its latest signature.
     pub(crate) decisions: BTreeSet<String>,
 }
 
@@ -54,6 +54,11 @@ impl MemberRecord {
         settings.removed_members.extend(&self.settings.removed_members);
         settings.format = settings.format.max(self.settings.format);
         self.settings = settings;
+
+        // A rotation of the fleet key signs all decisions again.
+        let statement = |decision: &str| decision.rsplit_once(':').map(|(statement, _)| statement.to_owned());
+        let received: BTreeSet<String> = update.decisions.iter().filter_map(|text| statement(text)).collect();
+        self.decisions.retain(|text| statement(text).is_none_or(|stored| !received.contains(&stored)));
         self.decisions.extend(update.decisions.iter().cloned());
         Ok(())
     }

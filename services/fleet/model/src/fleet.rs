@@ -193,9 +193,6 @@ pub struct BackupSettings {
 /// Secrets that managers send to cells only.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FleetSecrets {
-    /// The key that wraps each cluster's backup key: 32 bytes in hexadecimal. Empty for a dedicated cell.
-    #[serde(default)]
-    pub backup_key: String,
     /// Secret options of the `object_store` crate, such as `aws_secret_access_key`.
     #[serde(default)]
     pub backup_credentials: BTreeMap<String, String>,
@@ -203,7 +200,6 @@ pub struct FleetSecrets {
 
 impl Drop for FleetSecrets {
     fn drop(&mut self) {
-        self.backup_key.zeroize();
         self.backup_credentials.values_mut().for_each(Zeroize::zeroize);
     }
 }

@@ -27,6 +27,7 @@ mod create_request;
 pub mod directives;
 pub mod enrollment;
 pub mod fleet;
+pub mod fleet_key;
 pub mod health;
 pub mod history;
 mod host_port;

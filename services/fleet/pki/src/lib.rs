@@ -1,7 +1,8 @@
 //! The fleet's keys and the certificates of its members.
 //!
 //! [`MemberSubject`] defines what a member's certificate attests, and [`MemberKey`] is the key that never leaves
-//! the member's machine. [`FleetKey`] protects the fleet's secrets at rest.
+//! the member's machine. [`FleetKey`] protects the fleet's secrets at rest, and is the usual
+//! [`BackupKeyWrapper`] of the clusters' backup keys.
 //!
 //! ```
 //! use fleet_model::fleet::FleetRole;
@@ -22,10 +23,14 @@
 //! Not here: X.509 encoding and signing (`base-net`), a cluster's own CAs (`tenant-auth`), the storage and rotation
 //! of the fleet CA (`fleet-manager`), and a member's files (`fleet-member`).
 
+mod backup_key;
 mod fleet_key;
+mod key_file;
 mod member;
 
+pub use backup_key::{BackupKeyWrapper, UnwrappedBackupKey};
 pub use fleet_key::{DecryptError, FleetKey};
+pub use key_file::{add_fleet_key, remove_old_fleet_keys};
 pub use member::{
     CELL_ROLE, CERTIFICATE_LIFETIME, GATEWAY_ROLE, MANAGER_ROLE, MemberKey, MemberSubject, bundle_digest,
     check_clock_skew, derived_member_id, is_renewal_due, key_hash, server_name, test_identity,

@@ -3,18 +3,20 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow};
 use base_files::{ensure_private_dir, read_text, write_private};
 use base_ids::{FleetMemberId, Slug};
 use base_object_store::OpenError;
+use fleet_cell::DirectoryBackupKey;
 use fleet_cli::exit::CliError;
 use fleet_cli::layout::DataDirLayout;
 use fleet_manager::{DatabaseUrl, EgressConfig, HttpsConfig, MailConfig, MailDestination, ManagerConfig};
 use fleet_model::fleet::{BackupSettings, ClusterSettings, FleetRole};
 use fleet_model::sign_up::SignUpRules;
 use fleet_model::{AddressRange, HostPort, SecretString};
-use fleet_pki::FleetKey;
+use fleet_pki::{BackupKeyWrapper, FleetKey};
 use serde::{Deserialize, Serialize};
 
 use super::member::EgressSection;
@@ -139,6 +141,10 @@ pub struct BackupSection {
     pub max_size_per_cluster: Option<ByteSize>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trust_dedicated_cells: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_file: Option<PathBuf>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kms_plugin: Option<PathBuf>,
 }
 
 impl BackupSection {
@@ -151,6 +157,8 @@ impl BackupSection {
             retention,
             max_size_per_cluster: None,
             trust_dedicated_cells: false,
+            key_file: None,
+            kms_plugin: None,
         }
     }
 
@@ -170,6 +178,10 @@ impl BackupSection {
             None => format!("see docs/operations/backups.md for the options of {scheme}:// stores"),
         };
         Err(CliError::Usage(format!("{}: backup.options: unknown key `{key}`; {advice}", path.display())))
+    }
+
+    fn directory_key(&self) -> Option<Arc<dyn BackupKeyWrapper>> {
+        Some(Arc::new(DirectoryBackupKey::new(self.key_file.clone()?, self.kms_plugin.clone())))
     }
 
     /// Reads the secret options.
@@ -204,6 +216,9 @@ impl ManagerFile {
             file.backup.as_mut().and_then(|backup| backup.credentials_file.as_mut()),
         ];
         resolve_paths(&directory, paths);
+        if let Some(backup) = &mut file.backup {
+            resolve_paths(&directory, [backup.key_file.as_mut(), backup.kms_plugin.as_mut()]);
+        }
         if let Some(mail) = &mut file.mail {
             resolve_paths(&directory, [mail.url_file.as_mut(), mail.directory.as_mut()]);
         }
@@ -270,6 +285,12 @@ impl ManagerFile {
                 !option_names.any(|name| is_secret_option(name)),
                 "backup.options must not contain secrets, because every member receives them; move them to \
                  backup.credentialsFile",
+            ),
+            (
+                self.backup
+                    .as_ref()
+                    .is_none_or(|backup| backup.kms_plugin.is_none() || backup.key_file.is_some()),
+                "backup.kmsPlugin needs backup.keyFile, which need not exist",
             ),
         ];
 
@@ -377,6 +398,7 @@ impl ManagerFile {
                 .transpose()?,
             database: self.database_url()?,
             fleet_key,
+            directory_backup_key: self.backup.as_ref().and_then(BackupSection::directory_key),
             https: match (self.api.tls.clone(), self.api.acme.clone()) {
                 (Some(TlsSection { cert_file, key_file }), _) => HttpsConfig::Files { cert_file, key_file },
                 (None, Some(AcmeSection { directory_url, email, ca_file })) => {

@@ -209,7 +209,8 @@ pub struct ProviderEntry {
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct LocalBackupSection {
     pub directory: PathBuf,
-    pub key_file: PathBuf,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_file: Option<PathBuf>,
     #[serde(default = "BackupSection::default_retention")]
     pub retention: TimeSpan,
 }
@@ -234,11 +235,11 @@ impl CellFile {
         ];
         check_rules(path, &rules)?;
         let (backups, backup_key) =
-            file.backup.as_mut().map(|backup| (&mut backup.directory, &mut backup.key_file)).unzip();
+            file.backup.as_mut().map(|backup| (&mut backup.directory, backup.key_file.as_mut())).unzip();
         let EncryptionSection { key_file, kms_plugin } = &mut file.encryption;
         resolve_paths(
             &directory,
-            [file.data_dir.as_mut(), key_file.as_mut(), kms_plugin.as_mut(), backups, backup_key],
+            [file.data_dir.as_mut(), key_file.as_mut(), kms_plugin.as_mut(), backups, backup_key.flatten()],
         );
         file.allow_paths.resolve(&directory);
         Ok(file)

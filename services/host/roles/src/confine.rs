@@ -45,8 +45,8 @@ fn prepare_cell(config: &Path) -> Result<AllowedPaths> {
 
     let mut read = file.allow_paths.read.clone();
     read.extend(file.encryption.key_file.clone());
-    // A dedicated cell gets its cluster's backup key from a shared cell.
+    // A dedicated cell always gets its cluster's backup key from a manager.
     let backup = file.backup.as_ref().filter(|_| !member.link().is_dedicated());
-    read.extend(backup.map(|backup| backup.key_file.clone()));
+    read.extend(backup.and_then(|backup| backup.key_file.clone()));
     Ok(AllowedPaths { read, write: file.writable_paths() })
 }

@@ -6,13 +6,15 @@
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
+use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use base_clock::rfc3339;
-use fleet_cell::BackupReader;
+use fleet_cell::{BackupReader, DirectoryBackupKey};
 use fleet_cli::args::{OutputFormat, RecoverArgs};
 use fleet_cli::output::{TableColumns, print_line, print_list};
 use fleet_manager::DatabaseUrl;
+use fleet_pki::BackupKeyWrapper;
 use futures::stream::{self, StreamExt};
 use host_config::ManagerFile;
 
@@ -48,8 +50,13 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
 
     let settings = config.backup.as_ref().context("the manager has no `backup` section")?;
     let secrets = fleet_manager::cell_secrets(&config, &Default::default(), false);
-    let reader = BackupReader::open(settings, &secrets, args.backup_key.as_deref())
-        .context("failed to open the clusters' backups")?;
+    let wrapper: Arc<dyn BackupKeyWrapper> = match (&args.backup_key, &config.directory_backup_key) {
+        (Some(file), _) => Arc::new(DirectoryBackupKey::new(file.clone(), None)),
+        (None, Some(key)) => key.clone(),
+        (None, None) => Arc::new(config.fleet_key.clone()),
+    };
+    let reader =
+        BackupReader::open(settings, &secrets, wrapper).context("failed to open the clusters' backups")?;
     clusters.sort_by(|a, b| (&a.organization, &a.name).cmp(&(&b.organization, &b.name)));
     let reads = stream::iter(&clusters).map(|cluster| reader.read_latest(cluster.id));
     let outcomes: Vec<_> = reads.buffered(MAX_CONCURRENT_READS).collect().await;

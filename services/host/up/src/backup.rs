@@ -10,6 +10,7 @@ use fleet_cell::BackupConfig;
 use fleet_cli::args::BackupArgs;
 use fleet_cli::layout::DataDirLayout;
 use fleet_cli::output::print_stderr;
+use fleet_pki::FleetKey;
 use host_config::remove_if_present;
 use host_config::{BackupSection, LocalBackupSection, TimeSpan};
 use host_setup::init::check_backup_store;
@@ -18,7 +19,7 @@ use host_setup::init::check_backup_store;
 pub(super) struct BackupPlan {
     /// The manager's setting.
     pub fleet: Option<BackupSection>,
-    /// The cells' own setting. A directory has one, because its key can be kept apart from the data directory.
+    /// The cells' own setting. A directory has one, because another key than the fleet key protects it.
     pub cells: Option<LocalBackupSection>,
 }
 
@@ -28,7 +29,7 @@ pub(super) async fn resolve(
     options: &BackupArgs,
     layout: &DataDirLayout,
     key_encryption_key: Option<&Path>,
-    has_kms: bool,
+    kms_plugin: Option<&Path>,
 ) -> Result<BackupPlan> {
     if options.no_backup {
         return Ok(BackupPlan::default());
@@ -38,15 +39,20 @@ pub(super) async fn resolve(
         return Ok(BackupPlan { fleet: Some(store), cells: None });
     }
     let BackupConfig { directory, key, retention_seconds } =
-        resolve_directory(options, layout, key_encryption_key, has_kms)?;
+        resolve_directory(options, layout, key_encryption_key, kms_plugin.is_some())?;
     let retention = TimeSpan { seconds: retention_seconds };
     let url = url::Url::from_file_path(&directory).ok().context("the backup directory has no file:// URL")?;
     if directory != layout.root().join("backups") {
         claim_location(layout, url.as_str())?;
     }
     Ok(BackupPlan {
-        fleet: Some(BackupSection { retention, ..BackupSection::new(url.into()) }),
-        cells: Some(LocalBackupSection { directory, key_file: key, retention }),
+        fleet: Some(BackupSection {
+            retention,
+            key_file: key,
+            kms_plugin: kms_plugin.map(Path::to_owned),
+            ..BackupSection::new(url.into())
+        }),
+        cells: Some(LocalBackupSection { directory, key_file: None, retention }),
     })
 }
 
@@ -71,7 +77,7 @@ fn claim_location(layout: &DataDirLayout, url: &str) -> Result<()> {
 /// Returns true if `original` is another directory that still holds the same fleet.
 fn is_copy_of(layout: &DataDirLayout, original: &DataDirLayout) -> bool {
     let inode = |dir: &DataDirLayout| fs::metadata(dir.root()).ok().map(|found| (found.dev(), found.ino()));
-    let key = |dir: &DataDirLayout| fs::read(dir.fleet_key()).ok();
+    let key = |dir: &DataDirLayout| FleetKey::load(&dir.fleet_key()).ok().map(|key| key.seed_id());
     inode(layout) != inode(original) && key(original).is_some() && key(original) == key(layout)
 }
 
@@ -124,20 +130,22 @@ fn resolve_directory(
         None => BackupConfig {
             directory: "backups".into(),
             // If the key-encryption key is stored apart from the data, store the backup key there too.
-            key: key_encryption_key
-                .map_or_else(|| "backup.key".into(), |key| key.with_added_extension("backup")),
+            key: key_encryption_key.map(|key| key.with_added_extension("backup")),
             retention_seconds: BackupSection::default_retention().seconds,
         },
     };
 
     config.directory = options.backup_dir.as_ref().map_or(Ok(config.directory), absolute)?;
-    config.key = options.backup_key.as_ref().map_or(Ok(config.key), absolute)?;
+    let key = options.backup_key.as_ref().map(absolute).transpose()?.or(config.key);
+    let key = key.unwrap_or_else(|| "backup.key".into());
+    config.key = Some(key.clone());
     config.retention_seconds =
         options.backup_retention.map_or(config.retention_seconds, |time| time.as_secs());
 
     let saved_json = serde_json::to_vec_pretty(&config)?;
     config.directory = layout.root().join(config.directory);
-    config.key = layout.root().join(config.key);
+    let key = layout.root().join(key);
+    config.key = Some(key.clone());
     if config.directory == default_directory {
         ensure_private_dir(&default_directory)?;
     } else if !config.directory.is_dir() {
@@ -156,19 +164,16 @@ fn resolve_directory(
     }
 
     let is_in_data_dir = |key: &Path| key.starts_with(layout.root());
-    if !has_kms && is_in_data_dir(&config.key) && key_encryption_key.is_some_and(|key| !is_in_data_dir(key)) {
+    if !has_kms && is_in_data_dir(&key) && key_encryption_key.is_some_and(|key| !is_in_data_dir(key)) {
         print_stderr(&format!(
             "{} can decrypt all backups; move it out of the data directory too, and pass --backup-key",
-            config.key.display()
+            key.display()
         ));
     }
 
     let key_check = if has_kms { Ok(()) } else { config.ensure_key() };
     key_check.with_context(|| {
-        format!(
-            "failed to load the backup key from {}; restore it, or pass --no-backup",
-            config.key.display()
-        )
+        format!("failed to load the backup key from {}; restore it, or pass --no-backup", key.display())
     })?;
 
     write_private(&file, &saved_json)?;
@@ -189,10 +194,11 @@ mod tests {
                 fs::copy(original.root().join(name), copy.root().join(name)).unwrap();
             }
         };
-        fs::write(original.fleet_key(), "key").unwrap();
+        FleetKey::create(&original.fleet_key()).unwrap();
         claim_location(&original, "s3://shared").unwrap();
         claim_location(&original, "s3://shared").unwrap();
         copy_files();
+        fleet_pki::add_fleet_key(&original.fleet_key()).unwrap();
         assert!(claim_location(&copy, "s3://shared").is_err());
         claim_location(&copy, "s3://other").unwrap();
 

@@ -162,7 +162,7 @@ async fn bring_up(
         &options.backup,
         layout,
         encryption.key_file.as_deref(),
-        encryption.kms_plugin.is_some(),
+        encryption.kms_plugin.as_deref(),
     )
     .await?;
     let gateways =

@@ -94,6 +94,7 @@ stallTimeout: 5s
 # must be the same on all cells. Default: the managers' setting.
 #backup:
 #  directory: /mnt/backups
+#  # Gives this cell the key of all backups. Default: only the managers have it, as `backup.keyFile`.
 #  keyFile: /etc/roadstead/backup.key
 #  retention: 7d
 

@@ -132,3 +132,7 @@ backup:
   # Send the credentials to dedicated cells too. Their backups then continue while no manager runs, but a tenant who
   # takes over such a cell can delete all backups. Default: false.
   #trustDedicatedCells: true
+  # Only for cells with a `backup` section of their own: the file, and the KMS plug-in that takes its place, which
+  # wrap the clusters' backup keys in that directory. `roadstead up` uses them. The fleet key wraps those in `url`.
+  #keyFile: /etc/roadstead/backup.key
+  #kmsPlugin: /run/kms/plugin.sock

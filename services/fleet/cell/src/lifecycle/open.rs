@@ -39,6 +39,7 @@ impl CellState {
         if self.replicas.assignment(assignment.cluster).as_ref() != Some(assignment) {
             Box::pin(self.assignment_store.put(assignment)).await?;
             self.replicas.set_assignment(assignment.clone());
+            self.backups.expect_key(assignment.cluster);
             self.faults.forget_before(assignment.cluster, assignment.released_generation).await;
         }
         Ok(())

@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use base_mtls::{ClientAuth, TlsIdentity, require_role};
 use base_net::tasks::TaskGroup;
-use fleet_cell_backup::{BackupKeyService, BackupObjectService};
-use fleet_rpc::backup_keys_server::BackupKeysServer;
+use fleet_cell_backup::BackupObjectService;
 use fleet_rpc::backup_objects_server::BackupObjectsServer;
 use fleet_rpc::cell_server::CellServer;
 use fleet_rpc::membership_server::MembershipServer;
@@ -38,10 +37,6 @@ pub(crate) fn serve(
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .add_service(PeerService::server(shared.clone()))
-        .add_service(BackupKeysServer::with_interceptor(
-            BackupKeyService(shared.backups.clone()),
-            managers_only,
-        ))
         .add_service(InterceptedService::new(backup_objects, managers_only))
         .add_service(MembershipServer::with_interceptor(MembershipService(shared.clone()), managers_only))
         .add_service(RecoveryServer::with_interceptor(RecoveryService(shared.clone()), managers_only))

@@ -36,11 +36,12 @@ pub(super) async fn points(
 ) -> ApiResult<Json<RestorePoints>> {
     require_ready(&ctx.cluster)?;
     let id = ctx.cluster.id;
-    let response = backup::call_any_cell(&state, &ctx.cluster, |mut cell| async move {
-        cell.list_restore_points(ListRestorePointsRequest { cluster_id: id.to_string() }).await
-    })
-    .await
-    .map_err(backup_error)?;
+    let response =
+        backup::call_any_cell(&state, &ctx.cluster, backup::StandIn::IfLost, |mut cell| async move {
+            cell.list_restore_points(ListRestorePointsRequest { cluster_id: id.to_string() }).await
+        })
+        .await
+        .map_err(backup_error)?;
     let to_window = |window: BackupWindow| {
         Some(RestoreWindow { first: to_restore_point(window.first?), last: to_restore_point(window.last?) })
     };
@@ -66,7 +67,7 @@ pub(super) async fn point(
     Path(path): Path<(String, String, String)>,
 ) -> ApiResult<Json<RestorePoint>> {
     let point = path.2.parse().map_err(|_| ApiError::NotFound("point"))?;
-    Ok(Json(to_restore_point(verify(&state, &ctx.cluster, point, false).await?)))
+    Ok(Json(to_restore_point(verify(&state, &ctx.cluster, point, false, backup::StandIn::IfLost).await?)))
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/forks", operation_id = "fork_cluster",
@@ -93,7 +94,8 @@ pub(super) async fn fork(
         Some(stored_origin) => stored_origin,
         None => {
             let by_operator = ctx.caller.is_operator();
-            let verified_point = verify(&state, &source, request.point, !by_operator).await?;
+            let stand_in = backup::StandIn::IfUnavailable;
+            let verified_point = verify(&state, &source, request.point, !by_operator, stand_in).await?;
             ForkOrigin { source: source.id, state: verified_point, by_operator }
         }
     };
@@ -130,9 +132,10 @@ async fn verify(
     cluster: &Cluster,
     point: RestoreTarget,
     must_fit: bool,
+    stand_in: backup::StandIn,
 ) -> ApiResult<BackupPoint> {
     require_ready(cluster)?;
-    let response = backup::call_any_cell(state, cluster, |mut cell| async move {
+    let response = backup::call_any_cell(state, cluster, stand_in, |mut cell| async move {
         let request = VerifyRestorePointRequest {
             cluster_id: cluster.id.to_string(),
             point: Some(to_rpc_point(point)),

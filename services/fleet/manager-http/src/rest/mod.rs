@@ -30,6 +30,7 @@ mod events;
 mod extract;
 mod filter;
 mod fleet;
+mod fleet_key;
 mod fleet_members;
 mod hibernation;
 pub mod idempotency;

@@ -172,12 +172,13 @@ fn encrypt(
     Ok(URL_SAFE_NO_PAD.encode(state.config.fleet_key.encrypt(&format!("sso:{purpose}"), &json)))
 }
 
-/// Reverses [`encrypt`]. Returns `None` if `text` is forged, expired, or for another purpose.
+/// Reverses [`encrypt`]. Returns `None` if `text` is forged, expired, for another purpose, or from before a
+/// rotation of the fleet key.
 fn decrypt<T: DeserializeOwned>(state: &CoreState, purpose: &str, text: &str) -> Option<T> {
     let json = state
         .config
         .fleet_key
-        .decrypt(&format!("sso:{purpose}"), &URL_SAFE_NO_PAD.decode(text).ok()?)
+        .decrypt_recent(&format!("sso:{purpose}"), &URL_SAFE_NO_PAD.decode(text).ok()?)
         .ok()?;
     let (expires_at, value): (i64, T) = serde_json::from_slice(&json).ok()?;
     (state.now().as_second() < expires_at).then_some(value)

@@ -94,7 +94,7 @@ fn secret_context(organization: OrgId) -> String {
 }
 
 fn external_id(state: &LifecycleState, organization: OrgId) -> String {
-    let secret = state.config.fleet_key.derive(&secret_context(organization));
+    let secret = state.config.fleet_key.derive_stable(&secret_context(organization));
     format!("{organization}-{}", hex::encode(&secret[..16]))
 }
 

@@ -3,6 +3,8 @@
 //! Dumps are `manager/dumps/<fleet>/<segment>-<unix ms>`, and journal segments are
 //! `manager/journal/<fleet>/<segment>`. The fleet's ID is part of the path, so a fleet that is initialized by mistake
 //! on a lost database neither hides nor expires the backups of the real one.
+//!
+//! Of the clusters' objects, a manager touches only the wrapped backup keys, `<cluster>/key`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io;
@@ -10,15 +12,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_clock::Timestamp;
-use base_ids::FleetId;
+use base_ids::{ClusterId, FleetId};
 use fleet_manager_core::config::ManagerConfig;
 use fleet_manager_db::dump::Dump;
 use fleet_manager_db::journal::JournalEntry;
-use fleet_pki::FleetKey;
+use fleet_pki::{BackupKeyWrapper, FleetKey};
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt, PutMode};
+use object_store::{ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};
 
 use super::RecoveryError;
 
@@ -28,6 +30,11 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Segments are small, so reading and deleting them is limited by latency.
 const MAX_CONCURRENT_REQUESTS: usize = 32;
+
+/// Cells can write the objects with backup keys. A real one has 60 bytes, and 32 more for each further generation.
+const MAX_BACKUP_KEY_BYTES: u64 = 64 << 10;
+/// A backup key is replaced only by a rewrap or a purge, so a second conflict is not normal.
+const MAX_REWRAP_ATTEMPTS: usize = 3;
 
 /// The newest dumps are kept whatever their age: a day of hourly ones. Of the older ones, one per day is kept.
 const RECENT_DUMPS: usize = 24;
@@ -155,6 +162,17 @@ impl ManagerBucket {
     /// Deletes expired dumps, and the segments that even the oldest remaining dump contains.
     pub async fn delete_expired(&self, fleet: FleetId, now: Timestamp) -> Result<(), RecoveryError> {
         let (kept, expired) = partition_by_retention(self.dumps(Some(fleet)).await?, self.retention, now);
+        self.delete(fleet, &kept, &expired).await
+    }
+
+    /// Deletes the dumps in `expired`, and the segments that even the last one in `kept` contains. `kept` has all
+    /// other dumps, newest first.
+    pub async fn delete(
+        &self,
+        fleet: FleetId,
+        kept: &[DumpName],
+        expired: &[DumpName],
+    ) -> Result<(), RecoveryError> {
         let oldest_segment = kept.last().map_or(0, |dump| dump.segment);
         let segments =
             self.segments_after(fleet, 0).await?.into_iter().filter(|segment| *segment <= oldest_segment);
@@ -167,6 +185,45 @@ impl ManagerBucket {
             }
         };
         stream::iter(paths).map(Ok).try_for_each_concurrent(MAX_CONCURRENT_REQUESTS, delete).await
+    }
+
+    /// Moves every backup key that an older fleet key has wrapped to the active one. It lists the bucket, because the
+    /// database may not know every cluster after a restore.
+    pub fn rewrap_backup_keys(&self) -> BoxFuture<'_, Result<(), RecoveryError>> {
+        Box::pin(async move {
+            let prefixes = self.store.list_with_delimiter(None).await?.common_prefixes;
+            let clusters: Vec<ClusterId> =
+                prefixes.iter().filter_map(|prefix| prefix.filename()?.parse().ok()).collect();
+
+            let rewrap = |id: ClusterId| async move {
+                self.rewrap_backup_key(id).await.map_err(|error| RecoveryError::Rewrap(id, error))
+            };
+            stream::iter(clusters).map(Ok).try_for_each_concurrent(MAX_CONCURRENT_REQUESTS, rewrap).await
+        })
+    }
+
+    /// Leaves an object alone that no fleet key unwraps, because it does not need any of them.
+    async fn rewrap_backup_key(&self, id: ClusterId) -> io::Result<()> {
+        let path: Path = format!("{id}/key").into();
+        for _ in 0..MAX_REWRAP_ATTEMPTS {
+            let response = match self.store.get(&path).await {
+                Ok(response) if response.meta.size <= MAX_BACKUP_KEY_BYTES => response,
+                Ok(_) | Err(object_store::Error::NotFound { .. }) => return Ok(()),
+                Err(error) => return Err(io::Error::other(error)),
+            };
+            let version =
+                UpdateVersion { e_tag: response.meta.e_tag.clone(), version: response.meta.version.clone() };
+            let wrapped = response.bytes().await.map_err(io::Error::other)?;
+
+            let unwrapped = self.key.unwrap(id, &wrapped).ok().filter(|unwrapped| unwrapped.stale);
+            let Some(unwrapped) = unwrapped else { return Ok(()) };
+            let rewrapped = self.key.wrap(id, &unwrapped.key)?;
+            match self.store.put_opts(&path, rewrapped.into(), PutMode::Update(version).into()).await {
+                Err(object_store::Error::Precondition { .. }) => {}
+                written => return written.map(drop).map_err(io::Error::other),
+            }
+        }
+        Err(io::Error::other("the object keeps changing"))
     }
 
     /// The path is part of the key's purpose, so an object cannot be passed off as a newer one.

@@ -173,6 +173,7 @@ async fn upload_segment(
     } else if !entries.is_empty()
         && let Some(segment) = db.reserve_segment(journal.segment).await?
     {
+        super::use_active_key(state).await?;
         bucket.put_segment(fleet, segment, &entries).await?;
         db.mark_uploaded(&entries, segment).await?;
         return Ok(journal::is_full_batch(&entries));

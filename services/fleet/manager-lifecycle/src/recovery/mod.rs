@@ -16,9 +16,10 @@ use std::time::Duration;
 
 use self::bucket::ManagerBucket;
 use base_clock::Timestamp;
-use base_ids::FleetId;
+use base_ids::{ClusterId, FleetId};
 use fleet_manager_core::config::ManagerConfig;
 use fleet_manager_core::error::ManagerError;
+use fleet_manager_core::fleet_key;
 use fleet_manager_db::{DatabaseUrl, DbError, ManagerDb};
 use fleet_model::recovery::RecoveryStatus;
 use futures::future::BoxFuture;
@@ -42,10 +43,14 @@ pub enum RecoveryError {
     #[error("the bucket is full; free up space or raise its quota. Changes wait in the database until then")]
     BucketFull(#[source] object_store::Error),
     #[error(
-        "{path} in the bucket is damaged or was encrypted with another fleet key; check the key, or delete that \
-         object to continue without its changes"
+        "{path} in the bucket is damaged or was encrypted with another fleet key; check the key file, which must \
+         have the newest key, or delete that object to continue without its changes"
     )]
     Unreadable { path: String },
+    #[error("this manager's key file lacks the active fleet key; copy the file from another manager")]
+    MissingKey,
+    #[error("failed to rewrap the backup key of cluster {0}")]
+    Rewrap(ClusterId, #[source] std::io::Error),
     #[error("database access failed")]
     Db(#[from] DbError),
     #[error(
@@ -131,6 +136,13 @@ impl RecoveryState {
             })
         })
     }
+}
+
+/// Makes this manager use the active fleet key. Call it between reading the content of an object and writing it to the
+/// bucket. No object that follows a rotation's record then needs an older key.
+pub async fn use_active_key(state: &LifecycleState) -> Result<(), RecoveryError> {
+    let is_active = fleet_key::activate_recorded(&state.db, &state.config.fleet_key).await?;
+    if is_active { Ok(()) } else { Err(RecoveryError::MissingKey) }
 }
 
 /// Returns the time of the last dump that reached the bucket.

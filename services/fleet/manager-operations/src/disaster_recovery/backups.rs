@@ -5,7 +5,7 @@ use std::time::Duration;
 use base_ids::FleetId;
 use fleet_manager_lifecycle::LifecycleState;
 use fleet_manager_lifecycle::recovery::bucket::ManagerBucket;
-use fleet_manager_lifecycle::recovery::{RecoveryError, journal, last_backup_at};
+use fleet_manager_lifecycle::recovery::{RecoveryError, journal, last_backup_at, use_active_key};
 use fleet_model::recovery::ManagerBackup;
 use futures::future::BoxFuture;
 
@@ -61,6 +61,7 @@ async fn write_dump(
     journal::sync(state).await?;
     let created_at = state.now();
     let dump = state.db.dump().await?;
+    use_active_key(state).await?;
     let name = bucket.put_dump(fleet, &dump, created_at).await?;
     state.db.record_backup(created_at).await?;
     let backup =

@@ -11,6 +11,7 @@ use base_ids::{CellId, ClusterId};
 use fleet_manager_core::changefeed::{self, Topic};
 use fleet_manager_core::problem::{ApiError, concurrent_modification};
 use fleet_manager_db::{CellRow, ClusterRow, DbError};
+use fleet_manager_lifecycle::backup::StandIn;
 use fleet_manager_lifecycle::replication::maintenance;
 use fleet_manager_lifecycle::{LifecycleState, backup, placement, routing};
 use fleet_rpc::{SetAsideReplicaRequest, VerifyRestorePointRequest};
@@ -84,7 +85,7 @@ pub fn recover_cluster(state: &Arc<LifecycleState>, id: ClusterId) -> BoxFuture<
         }
 
         // The old replicas are deleted if their cells return, so they must not be the only copies.
-        backup::call_any_cell(state, &row.cluster, |mut cell| async move {
+        backup::call_any_cell(state, &row.cluster, StandIn::IfUnavailable, |mut cell| async move {
             cell.verify_restore_point(VerifyRestorePointRequest {
                 cluster_id: id.to_string(),
                 for_recovery: true,

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::description::MemberRegistration;
 use super::heartbeat::{is_recorded, put_member};
 use super::is_online;
-use crate::{OperationsState, ca_rotation};
+use crate::{OperationsState, ca_rotation, fleet_key};
 
 /// Interval between checks of this manager's row, like a member's heartbeat. The shorter one applies during a
 /// rotation of the CA.
@@ -71,6 +71,7 @@ pub fn start(state: &Arc<OperationsState>, bound: SocketAddr) -> BoxFuture<'_, R
             if state.db.put_fleet_settings(&config.clusters, config.backup.as_ref()).await? {
                 settings::publish(state).await;
             }
+            fleet_key::report(state).await?;
             Ok(record(state, &member).await?)
         };
         match register.await {
@@ -135,6 +136,7 @@ async fn run(state: Arc<OperationsState>, own: FleetMember, mut changes: tokio::
                 next_reload = Instant::now() + RELOAD_INTERVAL;
             }
             record(&state, &own).await?;
+            fleet_key::report(&state).await?;
             Ok::<(), ManagerError>(ca_rotation::advance_rotation(&state).await?)
         };
         if let Err(error) = round.await {

@@ -345,6 +345,45 @@ async fn a_dedicated_cluster_is_resized_and_forked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_cells_read_a_backup_only_for_a_fork_that_its_own_cells_cannot_serve() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = DatabaseUrl::Sqlite(dir.path().join("manager.db"));
+    let fleet = FakeFleet::start(database, Ca::generate("fleet").unwrap()).await;
+    let db = &fleet.harness.manager.state.db;
+    fleet.harness.organization("red").await;
+    let (own_row, own) = fleet.add_cell("own", false).await;
+    let source = fleet.create("source").await;
+    let (other_row, other) = fleet.add_cell("other", false).await;
+    for method in ["ListRestorePoints", "VerifyRestorePoint", "RestoreCluster"] {
+        own.set_response(method, FakeResponse::Empty);
+        other.set_response(method, FakeResponse::Empty);
+    }
+    let fork = async |name: &str| {
+        let request = json!({"name": name, "source": "source", "point": "latest"});
+        fleet.send("POST", "/forks", Some(request)).await.expect_status(201)
+    };
+
+    // The other cell is empty, so any other new cluster would be placed there.
+    fork("copy").await;
+    fleet.wait_for("copy", "/cells", json!([own_row.id])).await;
+
+    for method in ["ListRestorePoints", "VerifyRestorePoint"] {
+        own.set_response(method, FakeResponse::Error(Code::Unavailable));
+    }
+    fleet.send("GET", "/clusters/source/restore-points", None).await.expect_status(503);
+    fleet.send("GET", "/clusters/source/restore-points/latest", None).await.expect_status(503);
+    fleet
+        .harness
+        .send(&fleet.operator, "POST", "/api/v1/fleet/verify-backups", None)
+        .await
+        .expect_status(200);
+    assert_eq!(db.last_backup_reader(source).await.unwrap(), None);
+
+    fork("rescued").await;
+    assert_eq!(db.last_backup_reader(source).await.unwrap(), Some(other_row.id));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fork_that_is_quarantined_before_it_is_filled_fails() {
     let dir = tempfile::tempdir().unwrap();
     let database = DatabaseUrl::Sqlite(dir.path().join("manager.db"));

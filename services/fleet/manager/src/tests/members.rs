@@ -4,24 +4,30 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use base_clock::Timestamp;
-use base_ids::{CellId, FleetMemberId};
+use base_ids::{CellId, ClusterId, FleetMemberId};
 use base_mtls::TlsIdentity;
 use dev_matrix::{TlsServer, grpc};
 use fleet_manager_core::config::ManagerConfig;
 use fleet_manager_core::error::ManagerError;
 use fleet_manager_core::{authority, settings};
-use fleet_manager_db::{DatabaseUrl, sql};
+use fleet_manager_db::{Adoption, DatabaseUrl, sql};
 use fleet_manager_lifecycle::observe;
 use fleet_manager_operations::{ca_rotation, members};
 use fleet_member::{JoinOptions, Member, MemberError, MemberReport};
 use fleet_model::enrollment::EnrollmentToken;
 use fleet_model::fleet::{BackupSettings, FleetMember, FleetRole, FleetSettings};
-use fleet_pki::{CERTIFICATE_LIFETIME, FleetKey, MANAGER_ROLE, MemberKey, MemberSubject, derived_member_id};
+use fleet_pki::{
+    BackupKeyWrapper, CERTIFICATE_LIFETIME, FleetKey, MANAGER_ROLE, MemberKey, MemberSubject,
+    derived_member_id,
+};
 use fleet_rpc::backup_keys_client::BackupKeysClient;
 use fleet_rpc::backup_objects_client::BackupObjectsClient;
 use fleet_rpc::enrollment_client::EnrollmentClient;
 use fleet_rpc::routing_client::RoutingClient;
-use fleet_rpc::{HeartbeatRequest, JoinRequest, MemberDescription, RenewRequest, WatchRoutesRequest};
+use fleet_rpc::{
+    ConvertBackupKeyRequest, HeartbeatRequest, JoinRequest, MemberDescription, RenewRequest,
+    WatchRoutesRequest,
+};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -35,6 +41,7 @@ scenarios!(
     a_token_enrolls_one_machine,
     refused_join_changes_nothing,
     a_dedicated_cell_is_trusted_only_with_its_cluster,
+    backup_keys_follow_placement,
     an_id_belongs_to_its_key,
     only_a_new_token_changes_the_host,
     removal_waits_for_replicas_and_reaches_open_connections,
@@ -232,44 +239,39 @@ async fn a_dedicated_cell_is_trusted_only_with_its_cluster(harness: &Harness) {
     let cell = state.db.cell(CellId::from_uuid(*member.id().as_uuid())).await.unwrap().unwrap();
     assert_eq!((cell.dedicated, cell.capacity), (true, 1));
     let (_machine, shared) = Machine::running(harness, FleetRole::Cell, "shared").await;
-    let has_backup_key =
-        |member: &Member| !member.link().secrets.borrow().as_ref().unwrap().backup_key.is_empty();
-    assert_eq!((has_backup_key(&member), has_backup_key(&shared)), (false, true));
 
     let organization = harness.organization("acme").await.id;
     let own = harness.cluster(organization, "own").await;
     let source = harness.cluster(organization, "source").await;
     let foreign = harness.cluster(organization, "foreign").await;
-    state.db.run(sql("DELETE FROM cluster_replicas WHERE cell_id = $1").bind(cell.id)).await.unwrap();
+    state.db.run(sql("DELETE FROM cluster_replicas")).await.unwrap();
     let place = sql("INSERT INTO cluster_replicas (cluster_id, number, cell_id) VALUES ($1, 99, $2)");
     state.db.run(place.bind(own).bind(cell.id)).await.unwrap();
 
     let fork = sql("INSERT INTO cluster_origins (cluster_id, source_id, generation, revision, changed_ms)
          VALUES ($1, $2, 1, 1, 1)");
     state.db.run(fork.bind(own).bind(source)).await.unwrap();
-    // No shared cell is running, so an authorized call fails with UNAVAILABLE.
-    for (caller, own_state, cluster, wrap, expected) in [
-        (&member, "creating", own, true, Code::Unavailable),
-        (&member, "creating", source, false, Code::PermissionDenied),
-        (&member, "creating", source, true, Code::PermissionDenied),
-        (&member, "creating", foreign, false, Code::PermissionDenied),
-        (&member, "ready", source, false, Code::PermissionDenied),
-        (&member, "ready", own, false, Code::Unavailable),
-        (&shared, "ready", own, false, Code::PermissionDenied),
+    // No shared cell is running, so an authorized call for an object fails with UNAVAILABLE.
+    for (caller, own_state, cluster, is_allowed) in [
+        (&member, "creating", own, true),
+        (&member, "creating", source, false),
+        (&member, "creating", foreign, false),
+        (&member, "ready", source, false),
+        (&member, "ready", own, true),
+        (&shared, "ready", own, false),
     ] {
         state
             .db
             .run(sql("UPDATE clusters SET state = $2 WHERE id = $1").bind(own).bind(own_state))
             .await
             .unwrap();
-        let request = fleet_rpc::ConvertBackupKeyRequest {
-            cluster_id: cluster.to_string(),
-            wrap,
-            ..Default::default()
-        };
+        let key = state.config.fleet_key.wrap_with_new_generation(cluster, &[]).unwrap().into();
+        let request = ConvertBackupKeyRequest { cluster_id: cluster.to_string(), key, ..Default::default() };
         let mut client = BackupKeysClient::new(channel(harness, &caller.link().identity));
-        let status = client.convert_backup_key(request).await.unwrap_err();
-        assert_eq!(status.code(), expected, "{own_state}, wrap: {wrap}: {status}");
+        let refusal = client.convert_backup_key(request).await.err().map(|status| status.code());
+        assert_eq!(refusal, (!is_allowed).then_some(Code::PermissionDenied), "{own_state}, key");
+
+        let expected = if is_allowed { Code::Unavailable } else { Code::PermissionDenied };
         let request =
             fleet_rpc::AccessObjectRequest { cluster_id: cluster.to_string(), ..Default::default() };
         let mut client = BackupObjectsClient::new(channel(harness, &caller.link().identity));
@@ -277,7 +279,7 @@ async fn a_dedicated_cell_is_trusted_only_with_its_cluster(harness: &Harness) {
         assert_eq!(status.code(), expected, "{own_state}, object: {status}");
     }
 
-    let claim = |cluster: base_ids::ClusterId| fleet_rpc::ReplicaHealth {
+    let claim = |cluster: ClusterId| fleet_rpc::ReplicaHealth {
         cluster_id: cluster.as_uuid().as_bytes().to_vec().into(),
         leader_term: 9,
         ..Default::default()
@@ -286,6 +288,72 @@ async fn a_dedicated_cell_is_trusted_only_with_its_cluster(harness: &Harness) {
         fleet_rpc::HealthUpdate { replicas: vec![claim(foreign), claim(own)], ..Default::default() };
     observe::drop_foreign_replicas(state, cell.id, &mut Vec::new(), &mut update).await;
     assert_eq!(update.replicas, [claim(own)]);
+}
+
+async fn backup_keys_follow_placement(harness: &Harness) {
+    let state = &harness.manager.state;
+    let db = &state.db;
+    let organization = harness.organization("acme").await.id;
+    let own = harness.cluster(organization, "own").await;
+    let foreign = harness.cluster(organization, "foreign").await;
+    let (_machine, member) = Machine::running(harness, FleetRole::Cell, "hostile").await;
+    let cell = CellId::from_uuid(*member.id().as_uuid());
+    let place = sql("INSERT INTO cluster_replicas (cluster_id, number, cell_id) VALUES ($1, 99, $2)");
+    db.run(place.bind(own).bind(cell)).await.unwrap();
+
+    let request = |cluster: ClusterId, key: &[u8]| ConvertBackupKeyRequest {
+        cluster_id: cluster.to_string(),
+        key: key.to_vec().into(),
+        ..Default::default()
+    };
+    let call = async |request: ConvertBackupKeyRequest| {
+        let mut client = BackupKeysClient::new(channel(harness, &member.link().identity));
+        client
+            .convert_backup_key(request)
+            .await
+            .map(tonic::Response::into_inner)
+            .map_err(|status| status.code())
+    };
+    let own_key = call(request(own, &[])).await.unwrap().wrapped;
+    assert_eq!(call(request(own, &own_key)).await.unwrap().key.len(), 32);
+
+    let foreign_key = state.config.fleet_key.wrap_with_new_generation(foreign, &[]).unwrap();
+    let read_foreign = async || call(request(foreign, &foreign_key)).await.map(drop);
+    for (attack, expected) in [
+        (request(foreign, &foreign_key), Code::PermissionDenied),
+        (request(foreign, &[]), Code::PermissionDenied),
+        (request(own, &foreign_key), Code::DataLoss),
+        (ConvertBackupKeyRequest { wrap: true, ..request(own, &[7; 32]) }, Code::InvalidArgument),
+        (ConvertBackupKeyRequest { own_directory: true, ..request(own, &[]) }, Code::FailedPrecondition),
+    ] {
+        assert_eq!(call(attack.clone()).await.unwrap_err(), expected, "{attack:?}");
+    }
+
+    // An adoption takes the replicas from the signed descriptor, whichever cell presents it.
+    let descriptor = db.descriptor(foreign).await.unwrap().unwrap().descriptor;
+    let unconfirm = sql("UPDATE clusters SET assigned_generation = 0 WHERE id = $1");
+    db.run(unconfirm.bind(foreign)).await.unwrap();
+    let adoption = db.adopt_from_cell(cell, &descriptor, "unknown", false, harness.now()).await.unwrap();
+    assert_eq!((adoption, read_foreign().await), (Adoption::Adopted, Err(Code::PermissionDenied)));
+
+    // A stand-in can only read, and only for a while.
+    db.put_backup_reader(foreign, cell, harness.now() + Duration::from_secs(10)).await.unwrap();
+    assert_eq!(read_foreign().await, Ok(()));
+    assert_eq!(call(request(foreign, &[])).await.unwrap_err(), Code::PermissionDenied);
+    harness.advance(10);
+    assert_eq!(read_foreign().await, Err(Code::PermissionDenied));
+
+    // The same holds for the cell of a fork, until the fork is filled.
+    let fork = sql("INSERT INTO cluster_origins (cluster_id, source_id, generation, revision, changed_ms)
+         VALUES ($1, $2, 1, 1, 1)");
+    db.run(fork.bind(own).bind(foreign)).await.unwrap();
+    for (fork_state, expected) in [("creating", Ok(())), ("ready", Err(Code::PermissionDenied))] {
+        db.run(sql("UPDATE clusters SET state = $2 WHERE id = $1").bind(own).bind(fork_state)).await.unwrap();
+        assert_eq!(read_foreign().await, expected, "{fork_state}");
+    }
+
+    db.run(sql("DELETE FROM cluster_replicas WHERE cell_id = $1").bind(cell)).await.unwrap();
+    assert_eq!(call(request(own, &own_key)).await.unwrap_err(), Code::PermissionDenied);
 }
 
 async fn a_token_enrolls_one_machine(harness: &Harness) {
@@ -316,10 +384,8 @@ async fn a_token_enrolls_one_machine(harness: &Harness) {
     let cell = state.db.cells().await.unwrap().remove(0);
     assert_eq!((cell.zone.as_str(), cell.host.as_str(), cell.rpc_address), ("b", "host-of-one", rpc));
     assert_eq!(*member.link().rpc_address.borrow(), Some(rpc));
-    let backup_key = member.link().secrets.borrow().clone().unwrap().backup_key.clone();
-    assert_eq!(backup_key, hex::encode(state.config.fleet_key.derive("backup")));
-    let stored = std::fs::read_to_string(machine.dir.path().join("member/member.json")).unwrap();
-    assert!(!stored.contains(&backup_key));
+    let secrets = serde_json::to_value(member.link().secrets.borrow().clone()).unwrap();
+    assert_eq!(secrets, json!({"backup_credentials": {}}), "a cell gets no other secret");
 
     // An unchanged heartbeat is written once a minute.
     let first_seen = harness.now();

@@ -24,6 +24,7 @@ mod cluster_upgrade;
 mod confirmation;
 mod conventions;
 mod deletion;
+mod fleet_key;
 mod full_storage;
 mod health;
 mod https;
@@ -136,6 +137,7 @@ impl Harness {
             url: None,
             database,
             fleet_key: FLEET_KEY.clone(),
+            directory_backup_key: None,
             https: config::HttpsConfig::FleetCa,
             gateway_addresses: vec![any_port],
             clusters: Default::default(),

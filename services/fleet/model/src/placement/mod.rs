@@ -380,3 +380,11 @@ pub fn place(fleet: &ObservedCells, replicas: u8) -> Result<Vec<CellId>, Placeme
     chosen.rotate_left(offset);
     Ok(chosen)
 }
+
+/// Chooses up to `replicas` shared cells for a new cluster from `candidates`. The result may be empty.
+pub fn place_among(fleet: &ObservedCells, replicas: u8, candidates: &[CellId]) -> Vec<CellId> {
+    let mut chosen = Vec::new();
+    let rule = PlacementRule::new(fleet, replicas);
+    rule.fill(&mut chosen, usize::from(replicas), |cell| candidates.contains(&cell));
+    chosen
+}
