@@ -22,6 +22,7 @@ mod density;
 mod durability;
 mod fail_static;
 mod faults;
+mod fleet_key;
 mod join;
 mod key_rotation;
 mod lifecycle;

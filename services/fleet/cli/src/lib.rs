@@ -15,4 +15,4 @@ pub mod exit;
 pub mod layout;
 pub mod output;
 
-pub use commands::{LocalAdminAddress, run, run_cell};
+pub use commands::{LocalAdminAddress, manager_client, run, run_cell};

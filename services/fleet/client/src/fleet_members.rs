@@ -1,10 +1,12 @@
-//! Endpoints for the fleet's members, their enrollment tokens and the fleet CA. All are for the operator only.
+//! Endpoints for the fleet's members, their enrollment tokens, the fleet CA and the fleet key. All are for the
+//! operator only.
 
 use base_ids::FleetMemberId;
 use fleet_model::enrollment::{
     CreateEnrollmentToken, EnrollmentToken, EnrollmentTokenInfo, FleetCa, RotateFleetCa,
 };
 use fleet_model::fleet::FleetMember;
+use fleet_model::fleet_key::{FleetKeyStatus, RetireFleetKeys, RotateFleetKey};
 
 use crate::{ClientError, ManagerClient, encode_segment};
 
@@ -46,5 +48,20 @@ impl ManagerClient {
     /// Starts to replace the CA that has this hash. Fails with 409 if another CA signs by now.
     pub async fn rotate_fleet_ca(&self, ca_hash: &str) -> Result<FleetCa, ClientError> {
         self.post("/api/v1/fleet/ca/rotate", Some(&RotateFleetCa { ca_hash: ca_hash.to_owned() })).await
+    }
+
+    /// Returns the IDs of the fleet's keys, and the progress of their rotation.
+    pub async fn fleet_key(&self) -> Result<FleetKeyStatus, ClientError> {
+        self.get("/api/v1/fleet/key").await
+    }
+
+    /// Makes a new key the active one. Fails with 409 unless every manager has it.
+    pub async fn rotate_fleet_key(&self, key_id: &str) -> Result<FleetKeyStatus, ClientError> {
+        self.post("/api/v1/fleet/key/rotate", Some(&RotateFleetKey { key_id: key_id.to_owned() })).await
+    }
+
+    /// Confirms that nothing needs the keys before the returned active key. Fails with 409 otherwise.
+    pub async fn retire_fleet_keys(&self, delete_old_dumps: bool) -> Result<FleetKeyStatus, ClientError> {
+        self.post("/api/v1/fleet/key/retire", Some(&RetireFleetKeys { delete_old_dumps })).await
     }
 }

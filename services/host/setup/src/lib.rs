@@ -1,7 +1,8 @@
 //! The commands that work on this machine's files while its service is stopped.
 //!
 //! [`init`] creates a fleet and [`join`] enrolls a member; both may install a systemd service. [`recover`] restores
-//! the manager's database, and [`cell_store`] inspects or repairs the store of a cell.
+//! the manager's database, and [`cell_store`] inspects or repairs the store of a cell. [`fleet_key`] edits the fleet
+//! key's file, which a running manager reads again.
 //!
 //! Not here: running a role (`host-roles`), the systemd units (`host-installer`), and nodes (`host-node`).
 
@@ -9,6 +10,7 @@
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod cell_store;
+pub mod fleet_key;
 pub mod init;
 pub mod join;
 pub mod recover;

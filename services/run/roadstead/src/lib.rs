@@ -15,8 +15,8 @@ use anyhow::{Context, Result, anyhow};
 use clap::FromArgMatches;
 use fleet_cell::{CellError, FormatError};
 use fleet_cli::args::{
-    CellArgs, CellCommand, ClientArgs, ClientCommand, FleetCommand, FleetRecoveryCommand, GatewayCommand,
-    ManagerCommand, ProviderCommand, RunArgs,
+    CellArgs, CellCommand, ClientArgs, ClientCommand, FleetCommand, FleetKeyCommand, FleetRecoveryCommand,
+    GatewayCommand, ManagerCommand, ProviderCommand, RunArgs,
 };
 use fleet_cli::exit;
 use fleet_cli::output::{print_raw, print_stderr};
@@ -173,6 +173,14 @@ async fn run(cli: Cli, version: &'static str, confinement: Confinement) -> Resul
             verb: FleetCommand::Recovery(FleetRecoveryCommand::Recover(args)),
             ..
         })) => recover::run(args).await,
+        CliCommand::Client(ClientCommand::Fleet(ClientArgs {
+            verb: FleetCommand::Key(FleetKeyCommand::Add(args)),
+            ..
+        })) => host_setup::fleet_key::add(&args.key_file),
+        CliCommand::Client(ClientCommand::Fleet(ClientArgs {
+            verb: FleetCommand::Key(FleetKeyCommand::Retire { file_args, delete_old_dumps }),
+            connection,
+        })) => host_setup::fleet_key::retire(connection, file_args.key_file, delete_old_dumps).await,
         CliCommand::Client(command) => fleet_cli::run(command, host_config::local_admin_address).await,
         CliCommand::Completion { shell } => Ok(print_raw(&cli::completion(shell, version))?),
     }

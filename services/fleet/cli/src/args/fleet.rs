@@ -19,6 +19,9 @@ pub enum FleetCommand {
     Maintenance(super::FleetMaintenanceCommand),
     #[command(flatten)]
     Recovery(super::FleetRecoveryCommand),
+    /// Replace the fleet key while the fleet keeps running
+    #[command(subcommand)]
+    Key(super::FleetKeyCommand),
     /// Invite, list and remove the people who operate the fleet
     #[command(subcommand)]
     Operator(super::accounts::OperatorCommand),

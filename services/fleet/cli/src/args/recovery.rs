@@ -66,7 +66,7 @@ pub struct RecoverArgs {
     /// fleet would restore
     #[arg(long, conflicts_with_all = ["install", "cells_lost"])]
     pub rehearse: bool,
-    /// For a rehearsal: the key file of the clusters' backups, if the cells have one of their own, as in `roadstead up`
+    /// For a rehearsal: the key file of the clusters' backups in a directory, in place of `backup.keyFile`
     #[arg(long, value_name = "FILE", requires = "rehearse")]
     pub backup_key: Option<PathBuf>,
 }

@@ -20,6 +20,7 @@ mod confirm;
 mod contexts;
 mod deletion;
 mod federated_login;
+mod fleet_key;
 mod fleet_members;
 mod history;
 mod key_rotation;
@@ -68,8 +69,8 @@ pub type LocalAdminAddress = fn(FleetRole) -> SocketAddr;
 /// Runs a client command and prints its result.
 ///
 /// # Errors
-/// [`crate::exit::code`] maps the error to an exit code. `fleet init` and `fleet recover` always fail, because they
-/// need the manager's code.
+/// [`crate::exit::code`] maps the error to an exit code. `fleet init`, `fleet recover` and the commands that edit the
+/// fleet key's file always fail, because they need the manager's code.
 pub fn run(command: ClientCommand, admin_address: LocalAdminAddress) -> LocalBoxFuture<'static, Result<()>> {
     Box::pin(async move {
         match command {
@@ -99,6 +100,14 @@ pub fn run(command: ClientCommand, admin_address: LocalAdminAddress) -> LocalBox
 /// Like [`run`]. `join`, `run`, `inspect` and `recover` always fail, because they need the cell's code.
 pub fn run_cell(args: CellArgs) -> LocalBoxFuture<'static, Result<()>> {
     Box::pin(cells::cell(args))
+}
+
+/// Returns a client for the fleet that `connection` selects, for a command of the `host` plane.
+///
+/// # Errors
+/// Fails if the address, the CA certificate or the credential cannot be read.
+pub fn manager_client(connection: &ConnectionArgs) -> Result<ManagerClient> {
+    Ok(connect(connection)?.client)
 }
 
 /// Returns the error for a command that the caller should have passed to the `host` plane.

@@ -63,6 +63,7 @@ pub async fn fleet(
 ) -> Result<()> {
     match verb {
         FleetCommand::Member(verb) => super::fleet_members::run(connection, verb).await,
+        FleetCommand::Key(verb) => super::fleet_key::run(connection, verb).await,
         FleetCommand::Init(_) => Err(needs_server()),
         FleetCommand::VerifyBackups(output_args) => {
             super::backup::verify_backups(&connect(connection)?.client, output_args.output).await

@@ -17,6 +17,7 @@ import type {
   EnrollmentTokenInfo,
   FleetCa,
   FleetFormat,
+  FleetKeyStatus,
   FleetStatus,
   Fork,
   Identity,
@@ -201,6 +202,7 @@ export const enrollmentTokens = () => all<EnrollmentTokenInfo>("/fleet/tokens");
 export const createEnrollmentToken = (body: CreateEnrollmentToken) =>
   request<EnrollmentToken>("/fleet/tokens", { method: "POST", body });
 export const deleteEnrollmentToken = (id: string) => request<void>(`/fleet/tokens/${seg(id)}`, { method: "DELETE" });
+export const fleetKey = () => request<FleetKeyStatus>("/fleet/key");
 export const fleetCa = () => request<FleetCa>("/fleet/ca");
 export const rotateFleetCa = (currentHash: string) =>
   request<FleetCa>("/fleet/ca/rotate", { method: "POST", body: { ca_hash: currentHash } });

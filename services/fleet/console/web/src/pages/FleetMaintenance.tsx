@@ -1,7 +1,7 @@
-/** The operator's occasional tasks: rebalancing, upgrades, rotation of the fleet CA, and recovery. */
+/** The operator's occasional tasks: rebalancing, upgrades, rotation of the fleet CA and the fleet key, and recovery. */
 
 import * as calls from "../api/calls";
-import type { FleetCa, FleetMember, FleetStatus, RebalanceStatus, RecoveryStatus, RotationPhase } from "../api/types";
+import type { FleetCa, FleetKeyStatus, FleetMember, FleetStatus, RebalanceStatus, RecoveryStatus, RotationPhase } from "../api/types";
 import { Badge, Button, Card, Definitions, download, Form, Note, Progress, Table } from "../ui/basics";
 import { ConfirmDialog, showToast } from "../ui/overlays";
 import { useSubmit } from "../ui/submit";
@@ -18,6 +18,9 @@ export function MaintenanceCards() {
       </Polled>
       <Polled label="the fleet CA" load={calls.fleetCa}>
         {(ca) => <Authority ca={ca} />}
+      </Polled>
+      <Polled label="the fleet key" load={calls.fleetKey}>
+        {(status) => <FleetKey status={status} />}
       </Polled>
       <Polled label="the recovery state" load={calls.recoveryStatus}>
         {(status) => <Recovery status={status} />}
@@ -155,6 +158,47 @@ function Authority({ ca }: { ca: FleetCa }) {
           ["Rotation", PHASES[ca.phase]],
         ]}
       />
+    </Card>
+  );
+}
+
+/** Each step of a rotation involves the key file, so the card shows the progress and names the next command. */
+function FleetKey({ status }: { status: FleetKeyStatus }) {
+  const hasOld = status.keys.some(({ state }) => state === "old");
+  const hasNew = status.keys.some(({ state }) => state === "new");
+  const needs = status.old_keys_needed_by;
+  return (
+    <Card title="Fleet key">
+      {needs.length > 0 && <Note tone="busy">The old keys are still needed by: {needs.join("; ")}.</Note>}
+      {hasOld && needs.length === 0 && (
+        <Note tone="good">
+          Nothing needs the old keys. Remove them with <code>roadstead fleet key retire</code>.
+        </Note>
+      )}
+      {hasNew && (
+        <Note tone="busy">
+          Copy the key file to every manager and to a place outside the fleet. Then run <code>roadstead fleet key rotate</code>.
+        </Note>
+      )}
+      <Table label="Fleet keys" head={["Key", "State", "Managers", "Missing on"]}>
+        {status.keys.map(({ id, state, managers, missing_on }) => (
+          <tr key={id}>
+            <th scope="row">
+              <code>{id}</code>
+            </th>
+            <td>
+              <Badge tone={state === "active" ? "good" : "idle"}>{state}</Badge>
+            </td>
+            <td>{managers.join(", ")}</td>
+            <td>{missing_on.join(", ") || "none"}</td>
+          </tr>
+        ))}
+      </Table>
+      {!hasOld && !hasNew && (
+        <p>
+          To replace the key, start with <code>roadstead fleet key add</code>.
+        </p>
+      )}
     </Card>
   );
 }
