@@ -20,6 +20,7 @@ use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
+use crate::object_store::{MAX_LISTED_OBJECTS, MAX_OBJECT_BYTES};
 use crate::{ObjectStore, PutCondition};
 
 /// Number of objects whose version is remembered. A flush reads the manifest and the key, and then replaces
@@ -76,7 +77,9 @@ impl BucketStore {
         };
         let version =
             UpdateVersion { e_tag: response.meta.e_tag.clone(), version: response.meta.version.clone() };
-        let content = response.bytes().await.map_err(to_io_error)?;
+        let is_too_large = response.meta.size > MAX_OBJECT_BYTES;
+        let content =
+            if is_too_large { Bytes::new() } else { response.bytes().await.map_err(to_io_error)? };
         let mut known_versions = self.known_versions.lock();
         known_versions.truncate(MAX_KNOWN_VERSIONS - 1);
         known_versions.push_front((path.clone(), content.clone(), version.clone()));
@@ -108,7 +111,12 @@ impl BucketStore {
 
     async fn list_paths(&self, tenant: ClusterId) -> io::Result<Vec<Path>> {
         let objects = self.bucket.client.list(Some(&Path::from(tenant.to_string())));
-        objects.map_ok(|object| object.location).try_collect().await.map_err(to_io_error)
+        let paths = objects.map_ok(|object| object.location).take(MAX_LISTED_OBJECTS + 1);
+        let paths: Vec<Path> = paths.try_collect().await.map_err(to_io_error)?;
+        if paths.len() > MAX_LISTED_OBJECTS {
+            return Err(io::Error::other(format!("the prefix {tenant}/ has more objects than any backup")));
+        }
+        Ok(paths)
     }
 }
 
@@ -161,14 +169,12 @@ impl ObjectStore for BucketStore {
     fn destroy(&self, tenant: ClusterId, secret_name: &str) -> io::Result<()> {
         self.block_on(async {
             self.remove(&object_path(tenant, secret_name)).await?;
-            let paths = futures::stream::iter(self.list_paths(tenant).await?).map(Ok).boxed();
-            self.bucket
-                .client
-                .delete_stream(paths)
-                .try_collect::<Vec<_>>()
-                .await
-                .map(drop)
-                .map_err(to_io_error)
+            let client = &self.bucket.client;
+            let paths =
+                client.list(Some(&Path::from(tenant.to_string()))).map_ok(|object| object.location).boxed();
+            let mut deleted = client.delete_stream(paths);
+            while deleted.try_next().await.map_err(to_io_error)?.is_some() {}
+            Ok(())
         })
     }
 }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use base_ids::ClusterId;
 
+use crate::object_store::MAX_OBJECT_BYTES;
 use crate::{ObjectStore, PutCondition};
 
 /// Name of the temporary file for the object being written. One name is enough because the directory is
@@ -64,9 +65,13 @@ impl DirectoryStore {
     }
 }
 
+fn read_object(path: &Path) -> io::Result<Vec<u8>> {
+    if fs::metadata(path)?.len() > MAX_OBJECT_BYTES { Ok(Vec::new()) } else { fs::read(path) }
+}
+
 impl ObjectStore for DirectoryStore {
     fn get(&self, tenant: ClusterId, name: &str) -> io::Result<Option<Vec<u8>>> {
-        self.with_tenant_dir(tenant, |directory| self.ignore_not_found(fs::read(directory.join(name))))
+        self.with_tenant_dir(tenant, |directory| self.ignore_not_found(read_object(&directory.join(name))))
     }
 
     fn put(
@@ -104,7 +109,7 @@ impl ObjectStore for DirectoryStore {
                 PutCondition::Any => true,
                 PutCondition::Absent => !path.try_exists()?,
                 PutCondition::Matches(expected) => {
-                    self.ignore_not_found(fs::read(&path))?.as_deref() == Some(expected)
+                    self.ignore_not_found(read_object(&path))?.as_deref() == Some(expected)
                 }
             };
 

@@ -20,6 +20,9 @@ const MANIFEST_OBJECT: &str = "manifest";
 /// The first byte of every encrypted object. An object with another value is never read or replaced.
 pub(crate) const FORMAT: u8 = 2;
 
+/// Far more than the content of any real object.
+const MAX_PLAINTEXT_BYTES: u32 = 256 << 20;
+
 /// A tenant's part of the object store, together with its backup key.
 pub(crate) struct EncryptedStore<'a> {
     objects: &'a dyn ObjectStore,
@@ -241,6 +244,10 @@ impl EncryptedStore<'_> {
 
     pub(crate) fn decrypt(&self, name: &str, mut encrypted: Vec<u8>) -> Result<Vec<u8>, BackupError> {
         let compressed = self.decrypt_in_place(name, &mut encrypted)?;
+        // The decompressor allocates the size that the writer claims, and a cell that had the key may have lied.
+        if compressed.first_chunk::<4>().is_some_and(|size| u32::from_le_bytes(*size) > MAX_PLAINTEXT_BYTES) {
+            return Err(altered_error(name));
+        }
         lz4_flex::decompress_size_prepended(compressed).map_err(|_| altered_error(name))
     }
 

@@ -4,6 +4,11 @@ use std::{fmt, io};
 
 use base_ids::ClusterId;
 
+/// Any cell of a shard can write to its store, and must not exhaust a reader's memory that way. A real object has up to
+/// about 8 MiB, and the largest backup about 300,000 objects.
+pub(crate) const MAX_OBJECT_BYTES: u64 = 64 << 20;
+pub(crate) const MAX_LISTED_OBJECTS: usize = 1 << 20;
+
 /// The precondition of a put on the current content of the object.
 #[derive(Clone, Copy, Debug)]
 pub enum PutCondition<'a> {
@@ -20,7 +25,8 @@ pub enum PutCondition<'a> {
 /// A full store fails with [`io::ErrorKind::StorageFull`]. An unreachable store must fail, and must never
 /// report that an object is absent.
 pub trait ObjectStore: fmt::Debug + Send + Sync {
-    /// Returns the content of an object, or `None` if it does not exist.
+    /// Returns the content of an object, or `None` if it does not exist. An object of an impossible size is
+    /// returned as empty, and so counts as damaged.
     fn get(&self, tenant: ClusterId, name: &str) -> io::Result<Option<Vec<u8>>>;
     /// Writes an object atomically. The write is durable when the call returns. Returns false if `condition`
     /// did not hold.

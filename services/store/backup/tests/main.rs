@@ -60,6 +60,18 @@ fn suite_on_s3() {
     SUITE.iter().for_each(|behavior| behavior(&backend));
 }
 
+#[test]
+fn an_object_of_an_impossible_size_is_not_loaded() {
+    let dir = TempDir::new().unwrap();
+    let store = DirectoryStore::new(dir.path(), 0);
+    let tenant = ClusterId::generate();
+    assert!(store.put(tenant, "manifest", b"real", PutCondition::Absent).unwrap());
+
+    let path = dir.path().join(tenant.to_string()).join("manifest");
+    fs::File::create(path).unwrap().set_len(1 << 30).unwrap();
+    assert_eq!(store.get(tenant, "manifest").unwrap(), Some(Vec::new()));
+}
+
 fn start_s3() -> S3Server {
     S3Server::start([127, 0, 0, 1].into(), &[]).unwrap()
 }
