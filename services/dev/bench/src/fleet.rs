@@ -382,6 +382,7 @@ async fn enrollment_token(client: &ManagerClient, role: FleetRole, zone: &str) -
         host: None,
         dedicated: false,
         expires_in_seconds: None,
+        shard: None,
     };
     Ok(client.create_enrollment_token(&request).await?)
 }

@@ -74,8 +74,14 @@ pub async fn fleet_matrix(
 ) -> Matrix {
     let member = |name: &'static str, ca: &Ca, role: FleetRole, id: FleetMemberId| {
         let dedicated = name == "dedicated";
-        let subject =
-            MemberSubject { id, role, name: name.parse().unwrap(), zone: "a".to_owned(), dedicated };
+        let subject = MemberSubject {
+            id,
+            role,
+            name: name.parse().unwrap(),
+            zone: "a".to_owned(),
+            dedicated,
+            shard: Default::default(),
+        };
         Caller::certificate(name, ca.issue(&subject.profile()).unwrap())
     };
 

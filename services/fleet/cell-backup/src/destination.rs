@@ -127,7 +127,8 @@ pub(crate) async fn follow(backups: Arc<BackupService>, mut link: FleetLink, fil
     let mut applied = None;
     let mut last_problem = None;
     loop {
-        let settings = link.settings.borrow_and_update().backup.clone();
+        let settings =
+            link.settings.borrow_and_update().backup.as_ref().map(|backup| backup.for_shard(&link.shard));
         let received = link.secrets.borrow_and_update().clone();
         let desired = Some((settings.clone(), received.clone()));
 

@@ -255,7 +255,9 @@ impl From<RestoreError> for Status {
         let mut status = Status::new(code, error.to_string());
         if matches!(
             error,
-            RestoreError::Backup(BackupError::Unreachable(_)) | RestoreError::BackupStoreFull(_)
+            RestoreError::Backup(BackupError::Unreachable(_))
+                | RestoreError::BackupStoreFull(_)
+                | RestoreError::Moving
         ) {
             status.metadata_mut().insert(fleet_rpc::BACKUP_STORE_UNAVAILABLE, 1.into());
         }

@@ -196,7 +196,7 @@ impl BackupService {
         let permit = permit.ok_or(RestoreError::Interrupted)?;
 
         let cancel = CancellationToken::new();
-        let store = self.destination()?.store(cancel.clone());
+        let store = self.destination_for(Some(job.cluster))?.store(cancel.clone());
         let _cancel_on_drop = cancel.drop_guard();
         let work = move || {
             let _permit = permit;
@@ -215,7 +215,7 @@ impl BackupService {
     ) -> Result<T, RestoreError> {
         let permit = permits.acquire(cluster).await;
         let cancel = CancellationToken::new();
-        let store = self.destination()?.store(cancel.clone());
+        let store = self.destination_for(cluster)?.store(cancel.clone());
         let _cancel_on_drop = cancel.drop_guard();
         let task =
             self.jobs.share(cluster).spawn_essential("writing the backup or the audit log", move || {

@@ -27,7 +27,7 @@ mod secrets;
 mod tests;
 mod view;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,6 +39,7 @@ use base_net::limiter::KeyedLimiter;
 use base_net::tasks::TaskGroup;
 use base_opaque::{Opaque, deref_to_fields};
 use fleet_member::FleetLink;
+use fleet_model::shard::ShardName;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
@@ -162,6 +163,8 @@ pub enum RestoreError {
     Unfinished,
     #[error("the cluster is hibernated; wake it first")]
     Hibernated,
+    #[error("the cluster's backup is being moved; try again in a minute")]
+    Moving,
     #[error("this replica is not the cluster's leader")]
     NotLeader,
     #[error(transparent)]
@@ -207,6 +210,7 @@ impl RestoreError {
             | Self::Hibernated => false,
             Self::BackupStoreFull(_)
             | Self::Unfinished
+            | Self::Moving
             | Self::NotLeader
             | Self::Store(_)
             | Self::Interrupted => true,
@@ -245,6 +249,9 @@ pub struct BackupServiceFields {
     /// The same as `keys`, unless the cell has the wrapping key itself.
     manager_keys: Option<Arc<ManagerKeys>>,
     is_dedicated: bool,
+    shard: ShardName,
+    /// The clusters whose backup is in another shard. An object written for one could take the place of its copy.
+    in_other_shard: Mutex<HashSet<ClusterId>>,
     clock: SharedClock,
     /// Shared by cluster. `None` is the key of work for the whole cell.
     flushes: KeyedLimiter<Option<ClusterId>>,
@@ -336,6 +343,7 @@ impl BackupService {
             local_key,
         } = options;
         let is_dedicated = link.is_dedicated();
+        let shard = link.shard.clone();
         let (keys, manager_keys) = match local_key {
             Some(key) => (Arc::new(LocalKeys(key)) as Arc<dyn BackupKeySource>, None),
             None => {
@@ -367,6 +375,8 @@ impl BackupService {
             keys,
             manager_keys,
             is_dedicated,
+            shard,
+            in_other_shard: Mutex::default(),
             clock,
             flushes: KeyedLimiter::new(MAX_CONCURRENT_FLUSHES_PER_CLUSTER).with_total(max_flushes),
             jobs: JobRunner::new(shares),
@@ -411,6 +421,29 @@ impl BackupService {
             DestinationState::Unavailable(reason) => {
                 Err(BackupError::Unreachable(std::io::Error::other(reason)).into())
             }
+        }
+    }
+
+    /// Like [`BackupService::destination`], but fails for a cluster whose backup is in another shard.
+    fn destination_for(&self, cluster: Option<ClusterId>) -> Result<Arc<Destination>, RestoreError> {
+        let destination = self.destination()?;
+        match cluster.is_some_and(|id| self.is_in_other_shard(id)) {
+            true => Err(RestoreError::Moving),
+            false => Ok(destination),
+        }
+    }
+
+    fn is_in_other_shard(&self, id: ClusterId) -> bool {
+        self.in_other_shard.lock().contains(&id)
+    }
+
+    /// Records which shard has the cluster's backup, according to its assignment. Call it before the cluster opens.
+    pub fn set_backup_shard(&self, id: ClusterId, shard: &ShardName) {
+        let mut in_other_shard = self.in_other_shard.lock();
+        if *shard == self.shard || id.is_canary() {
+            in_other_shard.remove(&id);
+        } else {
+            in_other_shard.insert(id);
         }
     }
 
@@ -490,6 +523,7 @@ impl BackupService {
     /// Erases the backup key of a cluster that has left the cell.
     pub fn erase_key(&self, id: ClusterId) -> BoxFuture<'_, ()> {
         Box::pin(async move {
+            self.in_other_shard.lock().remove(&id);
             let Some(keys) = self.manager_keys.clone() else { return };
             let _ =
                 self.jobs.share(None).spawn_essential("erasing a backup key", move || keys.erase(id)).await;
@@ -664,9 +698,10 @@ pub fn run(
             }
 
             let destination = backups.destination_id();
-            for hosted in
-                open_clusters.into_iter().filter(|hosted| claim_if_due(hosted.as_ref(), destination, now))
-            {
+            let claim = |hosted: &Arc<dyn OpenCluster>| {
+                claim_if_due(hosted.as_ref(), destination, backups.is_in_other_shard(hosted.id()), now)
+            };
+            for hosted in open_clusters.into_iter().filter(claim) {
                 let share = hosted.share().clone();
                 tasks.spawn(share.schedule(flush_claimed(backups.clone(), hosted)));
             }
@@ -681,8 +716,13 @@ async fn resume_restore(backups: Arc<BackupService>, hosted: Arc<dyn OpenCluster
 }
 
 /// Returns true if this replica should flush the cluster's backup now. In that case it marks the schedule as
-/// busy, and the caller must run `flush_claimed`.
-fn claim_if_due(hosted: &dyn OpenCluster, destination: Option<DestinationId>, now: Instant) -> bool {
+/// busy, and the caller must run `flush_claimed`. The changes of a backup that `is_moving` are only collected.
+fn claim_if_due(
+    hosted: &dyn OpenCluster,
+    destination: Option<DestinationId>,
+    is_moving: bool,
+    now: Instant,
+) -> bool {
     let backup_state = hosted.backup();
     let space = hosted.group().space();
     let mut schedule = backup_state.schedule.lock();
@@ -709,7 +749,7 @@ fn claim_if_due(hosted: &dyn OpenCluster, destination: Option<DestinationId>, no
     let must_fence = is_moved && is_from_later_recovery(space.revision(), Revision(0));
     let is_urgent = !schedule.failing && (must_fence || pending_bytes >= Some(FLUSH_THRESHOLD_BYTES));
     let is_due = now - *schedule.pending_since.get_or_insert(now) >= FLUSH_DELAY || is_urgent;
-    if schedule.busy || !is_due {
+    if schedule.busy || is_moving || !is_due {
         return false;
     }
 

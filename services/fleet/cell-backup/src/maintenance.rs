@@ -85,6 +85,7 @@ pub(crate) async fn wake_clusters_without_backup(backups: Arc<BackupService>, ce
             match backups.run_blocking(&backups.flushes, Some(id), move |store| store.windows(id)).await {
                 // `get_or_wake` logs its own failures.
                 Ok(_) => drop(cell.get_or_wake(id).await),
+                Err(RestoreError::Moving) => {}
                 Err(error) if error.is_transient() => break,
                 // The backup is damaged, and a wake would not repair it.
                 Err(_) => {}

@@ -171,6 +171,22 @@ async fn start_endless_job(
 }
 
 #[tokio::test]
+async fn a_backup_in_another_shard_is_left_alone_and_misses_no_write() {
+    let (backups, cluster, directory) = start();
+    backups.set_backup_shard(cluster.id, &"other".parse().unwrap());
+    let written = cluster.write([put_op(&object_key(0), vec![1])]).await;
+
+    assert!(matches!(backups.flush(&cluster).await, Err(RestoreError::Moving)));
+    let job = cluster.job(JobKind::Verification);
+    assert!(matches!(backups.run_job(&job, |_| Ok(())).await, Err(RestoreError::Moving)));
+    assert!(!directory.path().join(cluster.id.to_string()).exists());
+
+    backups.set_backup_shard(cluster.id, &ShardName::default());
+    backups.flush(&cluster).await.unwrap();
+    assert!(backups.read(&job, cluster.id, None, RestorePoint::Revision(written)).await.is_ok());
+}
+
+#[tokio::test]
 async fn every_kind_of_job_is_charged_and_ends_with_its_cluster() {
     let (backups, cluster, _directory) = start();
     for (kind, charged_bytes) in [

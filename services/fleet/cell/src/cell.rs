@@ -115,6 +115,7 @@ impl Cell {
         let shared = Arc::new(CellState(Opaque::new(CellFields {
             id: config.id,
             dedicated: link.is_dedicated(),
+            shard: link.shard.clone(),
             host,
             store: store_dir,
             memory_limit_bytes: config.memory_limit_bytes,
@@ -271,15 +272,20 @@ fn backup_service(
         .transpose()?;
 
     let memory = memory.clone();
-    Ok(BackupService::new(BackupOptions {
+    let assignments = replicas.assignments();
+    let backups = BackupService::new(BackupOptions {
         cell: config.id,
         data_dir: config.data_dir.clone(),
         link: link.clone(),
         clock: clock.clone(),
         shares: Box::new(move |id| memory.existing_share(id)),
         key_encryption_key: key_provider.clone(),
-        hosted: replicas.assignments().iter().map(|assignment| assignment.cluster).collect(),
+        hosted: assignments.iter().map(|assignment| assignment.cluster).collect(),
         local: config.backup.clone(),
         local_key,
-    }))
+    });
+    for assignment in &assignments {
+        backups.set_backup_shard(assignment.cluster, &assignment.directives.backup_shard);
+    }
+    Ok(backups)
 }

@@ -14,6 +14,7 @@ use base_net::eviction::EvictingPool;
 use base_net::tasks::TaskGroup;
 use base_opaque::{Opaque, deref_to_fields};
 use fleet_cell_backup::BackupService;
+use fleet_model::shard::ShardName;
 use fleet_rpc::ClusterFault;
 use store_raft::{KeyProvider, RaftHost};
 use tenant_outbound::EgressDialer;
@@ -62,6 +63,7 @@ pub(crate) struct CellFields {
     pub(crate) id: CellId,
     /// True if this cell has enrolled as a dedicated cell, which hosts one cluster at a time.
     pub(crate) dedicated: bool,
+    pub(crate) shard: ShardName,
     pub(crate) occupancy: Arc<Occupancy>,
     pub(crate) host: Arc<RaftHost>,
     /// Directory of the write-ahead log and the checkpoints.

@@ -168,6 +168,7 @@ async fn peer_certificate_must_match_announced_cell_id() {
         name: "a".parse().unwrap(),
         zone: "a".into(),
         dedicated: false,
+        shard: Default::default(),
     };
     let foreign = TlsIdentity::new(fixture.ca.cert_pem(), &foreign_ca.issue(&subject.profile()).unwrap());
     let mut client = PeerClient::new(fixture.channel(&foreign.unwrap()));

@@ -1,5 +1,5 @@
-//! Tests of store-only replicas and of the notice between cells. The watchdog ends its process, so the end-to-end
-//! tests cover it.
+//! Tests of store-only replicas, of the notice between cells, and of peers in other shards. The watchdog ends its
+//! process, so the end-to-end tests cover it.
 
 use std::time::Duration;
 
@@ -150,6 +150,7 @@ async fn only_a_shared_replica_can_report_a_fault_and_a_release_forgets_it() {
         name: "a".parse().unwrap(),
         zone: "a".into(),
         dedicated: true,
+        shard: Default::default(),
     };
     let dedicated = TlsIdentity::new(fixture.ca.cert_pem(), &fixture.ca.issue(&subject.profile()).unwrap());
     for (case, caller) in [
@@ -172,5 +173,41 @@ async fn only_a_shared_replica_can_report_a_fault_and_a_release_forgets_it() {
     cluster.assign(4, Assignment { released_generation: 4, ..assignment }).await;
     assert_eq!(report(&shared).await, Code::Ok, "a late notice is ignored");
     assert_eq!((cluster.reported_fault().await, cluster.state().await), (None, "served"));
+    cluster.fixture.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cell_of_another_shard_is_served_only_while_it_shares_a_cluster() {
+    let cluster = TestCluster::start().await;
+    let fixture = &cluster.fixture;
+    let peer = CellId::generate();
+    let subject = MemberSubject {
+        id: member_id(peer),
+        role: FleetRole::Cell,
+        name: "a".parse().unwrap(),
+        zone: "a".into(),
+        dedicated: false,
+        shard: "other".parse().unwrap(),
+    };
+    let foreign =
+        TlsIdentity::new(fixture.ca.cert_pem(), &fixture.ca.issue(&subject.profile()).unwrap()).unwrap();
+    let refusals = async || {
+        let mut client = PeerClient::new(fixture.channel(&foreign));
+        let exchange = crate::first_response(&mut client, crate::hello(&peer.to_string())).await.err();
+        let shared = client.share_access(fleet_rpc::ShareAccessRequest::default()).await;
+        (exchange, shared.err().map(|status| status.code()))
+    };
+    let refused = (Some(Code::PermissionDenied), Some(Code::PermissionDenied));
+    assert_eq!(refusals().await, refused);
+
+    let replica = |cell: CellId, role: Role| Replica {
+        cell_id: cell.to_string(),
+        cell_address: "127.0.0.1:1".to_owned(),
+        role: role.into(),
+        ..Replica::default()
+    };
+    let replicas = vec![replica(fixture.id, Role::Member), replica(peer, Role::Joining)];
+    cluster.assign(2, Assignment { replicas, ..crate::empty_assignment() }).await;
+    assert_eq!(refusals().await, (None, None));
     cluster.fixture.stop().await;
 }

@@ -46,7 +46,7 @@ pub fn get<'a>(state: &'a BillingState, name: &'a Slug) -> BoxFuture<'a, Result<
 /// Stores a new plan, or the first changes to `sign-up`.
 ///
 /// # Errors
-/// `Conflict` if the name is taken, and `Fields` for a limit that is out of range.
+/// `Conflict` if the name is taken or the shard does not exist, and `Fields` for a limit that is out of range.
 pub fn create(
     state: &BillingState,
     plan: BillingPlan,
@@ -54,7 +54,7 @@ pub fn create(
 ) -> BoxFuture<'_, Result<BillingPlan, ApiError>> {
     Box::pin(async move {
         let name = plan.name.clone();
-        check_limits(&plan.limits)?;
+        check_plan(state, &plan)?;
         check_changeable(&name)?;
         documents::create(state, DocumentOwner::Fleet, name.as_str(), plan, is_retry).await?;
         publish(state, &name).await?;
@@ -74,14 +74,16 @@ pub fn update<'a>(
     Box::pin(async move {
         check_changeable(name)?;
         if name.as_str() == SIGN_UP_PLAN {
-            let unchanged = BillingPlan { name: name.clone(), limits: PlanLimits::default() };
+            let unchanged = BillingPlan { name: name.clone(), limits: PlanLimits::default(), shard: None };
             documents::create(state, DocumentOwner::Fleet, SIGN_UP_PLAN, unchanged, true).await?;
         }
 
         let apply = |plan: &mut BillingPlan| -> Result<(), ApiError> {
-            let patched = merge_patch::patched(&UpdateBillingPlan { limits: Some(plan.limits) }, patch)?;
+            let current = UpdateBillingPlan { limits: Some(plan.limits), shard: plan.shard.clone() };
+            let patched = merge_patch::patched(&current, patch)?;
             plan.limits = patched.limits.unwrap_or_default();
-            check_limits(&plan.limits)
+            plan.shard = patched.shard;
+            check_plan(state, plan)
         };
         documents::update(state, DocumentOwner::Fleet, name.as_str(), apply).await?;
         publish(state, name).await?;
@@ -107,10 +109,11 @@ pub fn delete<'a>(state: &'a BillingState, name: &'a Slug) -> BoxFuture<'a, Resu
     })
 }
 
-fn check_limits(limits: &PlanLimits) -> Result<(), ApiError> {
+fn check_plan(state: &BillingState, plan: &BillingPlan) -> Result<(), ApiError> {
     let mut errors = FieldErrors::default();
-    errors.add_nested("", limits.validate());
-    errors.into_result()
+    errors.add_nested("", plan.limits.validate());
+    errors.into_result()?;
+    plan.shard.as_ref().map_or(Ok(()), |shard| state.config.check_shard(shard))
 }
 
 fn check_changeable(name: &Slug) -> Result<(), ApiError> {

@@ -153,8 +153,15 @@ impl FleetAuthority {
         let loaded = LoadedAuthority::read(db, &config.fleet_key).await?;
         let name = config.name.clone();
         let zone = config.zone.clone();
-        let profile =
-            MemberSubject { id: config.id, role: FleetRole::Manager, name, zone, dedicated: false }.profile();
+        let profile = MemberSubject {
+            id: config.id,
+            role: FleetRole::Manager,
+            name,
+            zone,
+            dedicated: false,
+            shard: Default::default(),
+        }
+        .profile();
         let identity = TlsIdentity::new(&loaded.bundle_pem, &loaded.signing_ca.issue(&profile)?)?;
         Ok(FleetAuthority { current: RwLock::new(Arc::new(loaded)), profile, identity })
     }

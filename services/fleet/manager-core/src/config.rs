@@ -9,11 +9,13 @@ use base_ids::{FleetMemberId, Slug};
 use fleet_manager_db::DatabaseUrl;
 use fleet_model::HostPort;
 use fleet_model::fleet::{BackupSettings, ClusterSettings};
+use fleet_model::shard::ShardName;
 use fleet_model::sign_up::SignUpRules;
 use fleet_pki::{BackupKeyWrapper, FleetKey};
 use tenant_outbound::EgressConfig;
 
 use crate::mail::MailConfig;
+use crate::problem::ApiError;
 
 /// Configuration of a manager: its identity, addresses and database, and the fleet's settings.
 #[derive(Clone)]
@@ -48,8 +50,12 @@ pub struct ManagerConfig {
     /// `clusters` and `backup` apply to the whole fleet. The manager that started last decides them.
     pub clusters: ClusterSettings,
     pub backup: Option<BackupSettings>,
-    /// Secret options of the backup store. They are sent to cells and never stored.
+    /// Secret options of the backup store. They are sent to the cells of the default shard, and never stored.
     pub backup_credentials: BTreeMap<String, String>,
+    /// The same for the manager itself, which needs the whole store. If `None`, it uses `backup_credentials`.
+    pub manager_backup_credentials: Option<BTreeMap<String, String>>,
+    /// The shards besides the default one, each with the secret options for its prefix.
+    pub shards: BTreeMap<ShardName, BTreeMap<String, String>>,
     /// The addresses that URLs from tenants may lead to, such as those of issuers and webhooks.
     pub egress: EgressConfig,
     /// Without mail, addresses are not verified, and invitation codes are returned to the caller.
@@ -57,6 +63,30 @@ pub struct ManagerConfig {
     /// Lets anyone with an email address create an organization. It requires `mail`.
     pub sign_up: bool,
     pub sign_up_rules: SignUpRules,
+}
+
+impl ManagerConfig {
+    /// Returns the secret options for the cells of `shard`, or `None` if there is no such shard.
+    pub fn shard_credentials(&self, shard: &ShardName) -> Option<&BTreeMap<String, String>> {
+        if shard.is_default() { Some(&self.backup_credentials) } else { self.shards.get(shard) }
+    }
+
+    /// Returns all shards, starting with the default one.
+    pub fn shard_names(&self) -> Vec<ShardName> {
+        std::iter::once(ShardName::default()).chain(self.shards.keys().cloned()).collect()
+    }
+
+    /// Checks that a shard from a request exists.
+    ///
+    /// # Errors
+    /// Returns `Conflict` if it does not.
+    pub fn check_shard(&self, shard: &ShardName) -> Result<(), ApiError> {
+        self.shard_credentials(shard).map(drop).ok_or_else(|| {
+            ApiError::Conflict(format!(
+                "the fleet has no shard named {shard}; add it to `shards` in the managers' configuration"
+            ))
+        })
+    }
 }
 
 /// Omits the fields that contain secrets.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use base_ids::FleetMemberId;
 use fleet_manager_db::{DbError, ManagerDb};
 use fleet_model::fleet::{EnrolledProvider, FleetRole, FleetSecrets, FleetSettings};
+use fleet_model::shard::ShardName;
 use fleet_pki::FleetKey;
 use fleet_rpc::SettingsUpdate;
 use futures::future::BoxFuture;
@@ -111,13 +112,19 @@ pub fn publish(state: &CoreState) -> BoxFuture<'_, ()> {
     })
 }
 
-/// Returns the secrets that cells receive. A `dedicated` cell gets the bucket's credentials only if
-/// `settings` tell it to use them.
-pub fn secrets(config: &ManagerConfig, settings: &FleetSettings, dedicated: bool) -> FleetSecrets {
+/// Returns the secrets that the cells of `shard` receive, or `None` if this manager does not know the shard. A
+/// `dedicated` cell gets the bucket's credentials only if `settings` tell it to use them.
+pub fn secrets(
+    config: &ManagerConfig,
+    settings: &FleetSettings,
+    shard: &ShardName,
+    dedicated: bool,
+) -> Option<FleetSecrets> {
+    let credentials = config.shard_credentials(shard)?;
     let is_relayed = dedicated && settings.backup.as_ref().is_none_or(|backup| backup.relay_dedicated_cells);
-    FleetSecrets {
-        backup_credentials: if is_relayed { Default::default() } else { config.backup_credentials.clone() },
-    }
+    Some(FleetSecrets {
+        backup_credentials: if is_relayed { Default::default() } else { credentials.clone() },
+    })
 }
 
 /// Applies the decisions that a member has returned. Forged and known ones are ignored.

@@ -23,6 +23,7 @@ struct ReaderRow(CellId);
 from_row!(ReaderRow("cell_id"));
 
 impl ManagerDb {
+    /// A cell outside the shard that has the backup gets no access, even if it has a replica.
     pub async fn backup_access(
         &self,
         cluster: ClusterId,
@@ -34,7 +35,9 @@ impl ManagerDb {
              (SELECT COUNT(*) FROM backup_readers WHERE cluster_id = $1 AND cell_id = $2 AND expires_ms > $3)
                  + (SELECT COUNT(*) FROM cluster_origins o JOIN clusters c ON c.id = o.cluster_id
                      JOIN cluster_replicas r ON r.cluster_id = o.cluster_id
-                     WHERE o.source_id = $1 AND c.state = 'creating' AND r.cell_id = $2) AS is_reader");
+                     WHERE o.source_id = $1 AND c.state = 'creating' AND r.cell_id = $2) AS is_reader
+             FROM clusters backed_up JOIN cells ON cells.shard = backed_up.shard
+             WHERE backed_up.id = $1 AND cells.id = $2");
         Ok(self.one(select.bind(cluster).bind(cell).bind(now)).await?.unwrap_or_default())
     }
 

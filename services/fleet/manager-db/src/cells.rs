@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use base_ids::{CellId, ClusterId, OrgId, Slug};
 use fleet_model::replication::CellState;
+use fleet_model::shard::ShardName;
 
 use super::{DbError, ManagerDb, from_row, sql};
 
@@ -16,6 +17,7 @@ pub struct CellRow {
     /// The zone and the host are empty for a cell that has never enrolled.
     pub zone: String,
     pub host: String,
+    pub shard: ShardName,
     pub dedicated: bool,
     pub rpc_address: SocketAddr,
     pub capacity: u32,
@@ -31,6 +33,7 @@ from_row!(CellRow {
     name,
     zone,
     host,
+    shard,
     dedicated,
     rpc_address,
     capacity,
@@ -46,6 +49,7 @@ pub struct CellRegistration {
     pub name: Slug,
     pub zone: String,
     pub host: String,
+    pub shard: ShardName,
     pub rpc_address: SocketAddr,
     pub api_address: SocketAddr,
     pub capacity: u32,
@@ -101,10 +105,11 @@ impl ManagerDb {
     }
 
     /// Inserts or updates a cell, and returns true if that changed anything. An unchanged row is not written, so
-    /// this also works on a full disk.
+    /// this also works on a full disk. The shard of an existing cell never changes.
     pub async fn put_cell(&self, cell: &CellRegistration) -> Result<bool, DbError> {
-        let upsert = sql("INSERT INTO cells (id, name, zone, host, rpc_address, api_address, capacity, dedicated)
-             VALUES ($1, $2, $3, $4, $5, $6, $7, $8)
+        let upsert = sql("INSERT INTO cells (id, name, zone, host, rpc_address, api_address, capacity, dedicated,
+                 shard)
+             VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9)
              ON CONFLICT (id) DO UPDATE SET name = excluded.name, zone = excluded.zone, host = excluded.host,
                  rpc_address = excluded.rpc_address, api_address = excluded.api_address, capacity = excluded.capacity,
                  dedicated = excluded.dedicated
@@ -118,7 +123,8 @@ impl ManagerDb {
         .bind(cell.rpc_address.to_string())
         .bind(cell.api_address.to_string())
         .bind(cell.capacity)
-        .bind(cell.dedicated);
+        .bind(cell.dedicated)
+        .bind(cell.shard.as_str());
         Ok(self.run(upsert).await? > 0)
     }
 
@@ -136,6 +142,7 @@ impl ManagerDb {
             name: name.clone(),
             zone: String::new(),
             host: name.to_string(),
+            shard: ShardName::default(),
             rpc_address,
             api_address,
             capacity,
@@ -150,7 +157,7 @@ impl ManagerDb {
     pub async fn cells(&self) -> Result<Vec<CellRow>, DbError> {
         let counts = self.replica_counts().await?;
         let mut cells: Vec<CellRow> = self
-            .all(sql("SELECT id, name, zone, host, dedicated, rpc_address, capacity, state,
+            .all(sql("SELECT id, name, zone, host, shard, dedicated, rpc_address, capacity, state,
                  CASE WHEN dedicated = 1 THEN (SELECT COUNT(*) FROM stale_replicas s WHERE s.cell_id = cells.id)
                      ELSE 0 END AS stale
                  FROM cells WHERE id NOT IN (SELECT id FROM removed_members)

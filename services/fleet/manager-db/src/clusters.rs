@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use base_clock::Timestamp;
 use base_ids::{ClusterId, OrgId};
+use fleet_model::shard::ShardName;
 use fleet_model::{
     ActivityState, Cluster, ClusterDirectives, ClusterRef, ClusterSpec, ClusterState, Hibernation, Isolation,
     OperationKind, OperationState, Quarantine, QuarantineCause, Receipt, ReceiptResource, Retention,
@@ -33,6 +34,19 @@ pub struct ClusterRow {
     /// True while shared cells must refuse the cluster because of its organization. The isolation loop makes it follow
     /// `cluster.quarantine`.
     pub quarantined_with_organization: bool,
+    /// The shard whose prefix has the cluster's backup.
+    pub shard: ShardName,
+    /// Set while the replicas move to another shard.
+    pub target_shard: Option<ShardName>,
+    /// Set after a move, until the backup in that shard is deleted.
+    pub previous_shard: Option<ShardName>,
+}
+
+impl ClusterRow {
+    /// Returns the shard that the cluster's replicas belong in.
+    pub fn replica_shard(&self) -> &ShardName {
+        self.target_shard.as_ref().unwrap_or(&self.shard)
+    }
 }
 
 /// Selects clusters with their organization's name and their running operation. `$rest` must be a literal.
@@ -41,7 +55,7 @@ macro_rules! select_clusters {
         sql(concat!(
             "SELECT c.id, c.state, c.kubernetes_version, c.created_ms, c.labels, c.provider, c.hibernation_reason,
                  c.generation, c.assigned_generation, c.drained, c.organization_id, o.name AS organization,
-                 c.spec, c.directives, c.replicas, c.recovery_generation,
+                 c.spec, c.directives, c.replicas, c.recovery_generation, c.shard, c.target_shard, c.previous_shard,
                  COALESCE(c.deleted_name, c.name) AS name, c.deleted_ms, c.purge_ms, c.deletion_protection,
                  c.isolation, c.isolated, c.quarantine, c.released_generation, c.quarantined_with_organization,
                  (SELECT q.since_ms FROM quarantines q WHERE q.organization_id = c.organization_id
@@ -127,6 +141,9 @@ impl FromDbRow for ClusterRow {
             isolated: row.get("isolated")?,
             released_generation: row.get("released_generation")?,
             quarantined_with_organization: row.get("quarantined_with_organization")?,
+            shard: row.get("shard")?,
+            target_shard: row.get("target_shard")?,
+            previous_shard: row.get("previous_shard")?,
         })
     }
 }
@@ -146,16 +163,21 @@ impl ManagerDb {
         Ok(self.one::<IdRow>(sql("SELECT id FROM clusters LIMIT 1")).await?.is_some())
     }
 
-    /// Inserts a cluster together with its creation operation.
+    /// Inserts a cluster together with its creation operation. Its cells must be in `shard`.
     pub async fn insert_cluster(
         &self,
         organization: OrgId,
+        shard: &ShardName,
         cluster: &Cluster,
         operation: &OperationRow,
         origin: Option<ForkOrigin>,
     ) -> Result<(), DbError> {
         let mut tx = self.begin().await?;
         let guard = self.guard_quotas(&mut tx, organization).await?;
+
+        if let Some(origin) = origin {
+            super::shards::lock_fork_source(&mut tx, origin.source, shard).await?;
+        }
 
         // A fork has its source's data, so it must not be open to more users than the source.
         let source: Option<ClusterRow> = match origin {
@@ -167,8 +189,8 @@ impl ManagerDb {
         tx.run(
             sql("INSERT INTO clusters
                      (id, organization_id, name, state, kubernetes_version, created_ms, labels,
-                      provider, replicas, spec, deletion_protection, isolation, directives)
-                 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13)")
+                      provider, replicas, spec, deletion_protection, isolation, directives, shard)
+                 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)")
             .bind(cluster.id)
             .bind(organization)
             .bind(&cluster.name)
@@ -181,7 +203,8 @@ impl ManagerDb {
             .bind(cluster.spec.to_json())
             .bind(cluster.deletion_protection)
             .bind(cluster.isolation.as_str())
-            .bind(serde_json::json!({"access_entries": access_entries}).to_string()),
+            .bind(serde_json::json!({"access_entries": access_entries}).to_string())
+            .bind(shard.as_str()),
         )
         .await?;
         self.check_quotas(&mut tx, guard).await?;

@@ -8,6 +8,7 @@
 
 use base_clock::Timestamp;
 use base_ids::{CellId, ClusterId, OrgId};
+use fleet_model::shard::ShardName;
 use serde::{Deserialize, Serialize};
 
 use super::members::retire_removed_cells;
@@ -16,8 +17,8 @@ use super::schema::{Record, Schema, Table, number, text};
 use super::{CountRow, DbError, DbTransaction, ManagerDb, from_row, sql, undecodable};
 
 /// Columns that record what cells have reported, or that are derived again at adoption.
-const OMITTED_CLUSTER_COLUMNS: [&str; 4] =
-    ["assigned_generation", "backup_problem", "backup_verified_ms", "recovery_error"];
+const OMITTED_CLUSTER_COLUMNS: [&str; 5] =
+    ["assigned_generation", "backup_problem", "backup_verified_ms", "move_problem", "recovery_error"];
 const OMITTED_POOL_COLUMNS: [&str; 6] =
     ["conditions", "machines", "message", "refused", "reserved", "settled"];
 
@@ -51,6 +52,17 @@ impl ClusterDescriptor {
 
     pub fn has_replica_on(&self, cell: CellId) -> bool {
         self.replicas.iter().any(|replica| text(replica, "cell_id") == cell.to_string())
+    }
+
+    /// Returns true if the cluster was in `shard`, or was moving to it or away from it.
+    pub fn involves_shard(&self, shard: &ShardName) -> bool {
+        // A descriptor from before shards has none of these columns.
+        if !self.cluster.contains_key("shard") {
+            return shard.is_default();
+        }
+        ["shard", "target_shard", "previous_shard"]
+            .into_iter()
+            .any(|column| text(&self.cluster, column) == shard.as_str())
     }
 
     /// Returns true while the cluster must be restored from its backup.
@@ -294,6 +306,13 @@ pub(crate) async fn adopt(
     }
 
     insert_if_missing(tx, schema.table("organizations")?, &descriptor.organization).await?;
+    // An outdated row would move the organization's clusters back to the shard that they have left.
+    let follow_move = sql("UPDATE organizations SET shard = $2, shard_generation = $3
+         WHERE id = $1 AND shard_generation < $3")
+    .bind(organization)
+    .bind(text(&descriptor.organization, "shard"))
+    .bind(number(&descriptor.organization, "shard_generation"));
+    tx.run(follow_move).await?;
     for cell in &descriptor.cells {
         insert_if_missing(tx, schema.table("cells")?, cell).await?;
     }

@@ -44,8 +44,8 @@ const JOURNALED_TABLES: &[(&str, &[&str])] = &[
     ("kubeconfigs", &["INSERT", "UPDATE"]),
     ("manager_keys", ALL_CHANGES),
     ("members", ALL_CHANGES),
-    // Updates of an organization only take its lock.
-    ("organizations", &["INSERT", "DELETE"]),
+    // All other updates of an organization only take its lock.
+    ("organizations", &["INSERT", "UPDATE OF shard", "DELETE"]),
     ("quarantines", ALL_CHANGES),
     ("receipts", &["INSERT"]),
     ("removed_members", &["INSERT"]),
@@ -129,7 +129,7 @@ async fn missing_triggers(tx: &mut DbTransaction, schema: &Schema) -> Result<Vec
     for (table, events) in JOURNALED_TABLES {
         let key = if SUMMARIZED_TABLES.contains(table) { Vec::new() } else { schema.table(table)?.key() };
         for event in *events {
-            let operation = event.to_ascii_lowercase();
+            let operation = event.to_ascii_lowercase().replace(' ', "_");
             let name = format!("journal_{table}_{operation}");
             if existing.iter().any(|trigger| trigger.0 == name) {
                 continue;

@@ -69,6 +69,7 @@ impl FromDbRow for EnrollmentTokenRow {
                 id: row.get("id")?,
                 role: row.get("role")?,
                 zone: row.get("zone")?,
+                shard: row.get("shard")?,
                 expires_at: row.get("expires_ms")?,
                 used: !used_by_key_hash.is_empty(),
                 dedicated: row.get("dedicated")?,
@@ -103,7 +104,7 @@ macro_rules! select_members {
 macro_rules! select_tokens {
     ($rest:literal) => {
         sql(concat!(
-            "SELECT id, secret_hash, role, zone, may_adopt, host, expires_ms, used_by_key_hash, dedicated
+            "SELECT id, secret_hash, role, zone, may_adopt, host, expires_ms, used_by_key_hash, dedicated, shard
              FROM enrollment_tokens ",
             $rest
         ))
@@ -192,8 +193,8 @@ impl ManagerDb {
         self.run(sql("DELETE FROM enrollment_tokens WHERE expires_ms < $1").bind(expired_before)).await?;
         let insert = sql(
             "INSERT INTO enrollment_tokens (id, secret_hash, role, zone, may_adopt, expires_ms, used_by_key_hash,
-                 host, created_by_token, dedicated)
-             VALUES ($1, $2, $3, $4, $5, $6, '', $7, $8, $9)
+                 host, created_by_token, dedicated, shard)
+             VALUES ($1, $2, $3, $4, $5, $6, '', $7, $8, $9, $10)
              ON CONFLICT (id) DO UPDATE SET secret_hash = excluded.secret_hash, expires_ms = excluded.expires_ms
              WHERE enrollment_tokens.used_by_key_hash = ''",
         )
@@ -205,7 +206,8 @@ impl ManagerDb {
         .bind(row.info.expires_at)
         .bind(row.host.clone())
         .bind(created_by_token)
-        .bind(row.info.dedicated);
+        .bind(row.info.dedicated)
+        .bind(row.info.shard.as_str());
         let mut tx = self.begin().await?;
         lock_creating_token(&mut tx, created_by_token).await?;
         let is_stored = tx.run(insert).await? > 0;

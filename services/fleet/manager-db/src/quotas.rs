@@ -215,8 +215,8 @@ impl ManagerDb {
         Ok(limits_of(self.plan(subscription.plan.as_str()).await?))
     }
 
-    /// Stores a subscription, and has the assignments of the organization's clusters sent again. Returns false if the
-    /// stored one is no longer `before`.
+    /// Stores a subscription, and has the assignments of the organization's clusters sent again. If a new plan
+    /// chooses a shard, the organization moves there. Returns false if the stored one is no longer `before`.
     pub async fn replace_subscription(
         &self,
         organization: OrgId,
@@ -236,6 +236,12 @@ impl ManagerDb {
              ON CONFLICT (kind, owner, title) DO UPDATE SET content = excluded.content",
         );
         tx.run(upsert.bind(Subscription::KIND).bind(organization).bind(content)).await?;
+
+        if after.plan != before.plan
+            && let Some(shard) = super::shards::plan_shard(&mut tx, &after.plan).await?
+        {
+            tx.run(super::shards::change_shard(organization, &shard)).await?;
+        }
         let bump = sql("UPDATE clusters SET generation = generation + 1
              WHERE organization_id = $1 AND state <> 'deleting' AND deleted_ms IS NULL");
         tx.run(bump.bind(organization)).await?;

@@ -6,6 +6,7 @@
 use base_clock::Timestamp;
 use base_ids::{CellId, ClusterId};
 use fleet_model::recovery::RecoveringCluster;
+use fleet_model::shard::ShardName;
 
 use super::isolation::claim_cells;
 use super::members::retire_cell;
@@ -88,11 +89,11 @@ pub async fn cluster_count(tx: &mut DbTransaction) -> Result<i64, DbError> {
     Ok(count.map_or(0, |count| count.0))
 }
 
-struct UnplacedRow(ClusterId, u8);
+struct UnplacedRow(ClusterId, ShardName, u8);
 
-from_row!(UnplacedRow("id", "replicas"));
+from_row!(UnplacedRow("id", "shard", "replicas"));
 
-from_row!(RecoveringCluster { id, organization, name, placed, error: "recovery_error" });
+from_row!(RecoveringCluster { id, organization, name, shard, placed, error: "recovery_error" });
 
 impl ManagerDb {
     /// Starts the recovery of one cluster. It is restored in place on `kept_cells`, which must no longer have its data,
@@ -122,18 +123,17 @@ impl ManagerDb {
         tx.commit().await.map(|()| true)
     }
 
-    /// Returns the recovering clusters that wait for shared cells, each with its desired number of replicas.
-    pub async fn unplaced_clusters(&self) -> Result<Vec<(ClusterId, u8)>, DbError> {
-        let select = sql(
-            "SELECT id, replicas FROM clusters c WHERE recovery_generation IS NOT NULL AND state = 'ready'
-             AND isolated = 0 AND NOT EXISTS (SELECT 1 FROM cluster_replicas r WHERE r.cluster_id = c.id)",
-        );
+    /// Returns the recovering clusters that wait for shared cells, with their shards and numbers of replicas.
+    pub async fn unplaced_clusters(&self) -> Result<Vec<(ClusterId, ShardName, u8)>, DbError> {
+        let select = sql("SELECT id, COALESCE(target_shard, shard) AS shard, replicas
+             FROM clusters c WHERE recovery_generation IS NOT NULL AND state = 'ready'
+             AND isolated = 0 AND NOT EXISTS (SELECT 1 FROM cluster_replicas r WHERE r.cluster_id = c.id)");
         let rows: Vec<UnplacedRow> = self.all(select).await?;
-        Ok(rows.into_iter().map(|UnplacedRow(id, replicas)| (id, replicas)).collect())
+        Ok(rows.into_iter().map(|UnplacedRow(id, shard, replicas)| (id, shard, replicas)).collect())
     }
 
-    /// Gives a recovering or new cluster its replicas. Does nothing if it has some already, or if a dedicated cell
-    /// was taken.
+    /// Gives a recovering or new cluster its replicas. Does nothing if it has some already, if it now belongs in
+    /// another shard than the cells, or if a dedicated cell was taken.
     pub async fn insert_first_replicas(&self, id: ClusterId, cells: &[CellId]) -> Result<(), DbError> {
         let mut tx = self.begin().await?;
         let claim = sql(
@@ -146,7 +146,9 @@ impl ManagerDb {
         // A cell that was lost and has returned must first delete its old replica.
         for cell in cells {
             let obstacles = sql("SELECT (SELECT COUNT(*) FROM cluster_replicas WHERE cluster_id = $1)
-                 + (SELECT COUNT(*) FROM stale_replicas WHERE cluster_id = $1 AND cell_id = $2) AS n");
+                 + (SELECT COUNT(*) FROM stale_replicas WHERE cluster_id = $1 AND cell_id = $2)
+                 + (SELECT COUNT(*) FROM clusters c JOIN cells ON cells.shard <> COALESCE(c.target_shard, c.shard)
+                    WHERE c.id = $1 AND cells.id = $2) AS n");
             if tx.one::<CountRow>(obstacles.bind(id).bind(*cell)).await?.is_some_and(|count| count.0 > 0) {
                 return Ok(());
             }
@@ -177,7 +179,8 @@ impl ManagerDb {
         let count = sql("SELECT COUNT(*) AS n FROM clusters WHERE recovery_generation IS NOT NULL");
         let count = self.one::<CountRow>(count).await?.map_or(0, |count| count.0);
         let select = sql("SELECT c.id, o.name AS organization, COALESCE(c.deleted_name, c.name) AS name,
-                 c.recovery_error, (SELECT COUNT(*) FROM cluster_replicas r WHERE r.cluster_id = c.id) AS placed
+                 c.shard, c.recovery_error,
+                 (SELECT COUNT(*) FROM cluster_replicas r WHERE r.cluster_id = c.id) AS placed
              FROM clusters c JOIN organizations o ON o.id = c.organization_id
              WHERE c.recovery_generation IS NOT NULL ORDER BY c.recovery_error IS NULL, c.id LIMIT $1");
         Ok((count, self.all(select.bind(limit)).await?))

@@ -39,6 +39,7 @@ macro_rules! select_placements {
     ($rest:literal) => {
         sql(concat!(
             "SELECT c.id, c.generation, c.epoch, c.changing, c.rebalance_ms, c.provider, c.replicas, c.isolated,
+                 COALESCE(c.target_shard, c.shard) AS shard,
                  (SELECT string_agg(cell_id, ' ') FROM cluster_replicas WHERE cluster_id = c.id AND role = 'member') AS members,
                  (SELECT string_agg(cell_id, ' ') FROM cluster_replicas WHERE cluster_id = c.id AND role = 'joining') AS joining,
                  (SELECT string_agg(cell_id, ' ') FROM cluster_replicas WHERE cluster_id = c.id AND role = 'leaving') AS leaving,
@@ -60,6 +61,7 @@ impl FromDbRow for ReplicaPlacement {
             provider: row.get("provider")?,
             replicas: ClusterReplicas {
                 desired: row.get("replicas")?,
+                shard: row.get("shard")?,
                 isolation: Isolation::dedicated_if(row.get("isolated")?),
                 members: row.get("members")?,
                 joining: row.get("joining")?,

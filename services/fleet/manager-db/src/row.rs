@@ -13,6 +13,7 @@ use base_ids::{CellId, ClusterId, FleetId, FleetMemberId, NodePoolId, OperationI
 use fleet_model::fleet::FleetRole;
 use fleet_model::isolation::Isolation;
 use fleet_model::replication::CellState;
+use fleet_model::shard::ShardName;
 use fleet_model::{ClusterState, EmailAddress, OperationKind, OperationState, Role};
 use serde::de::DeserializeOwned;
 use sqlx::postgres::PgRow;
@@ -140,7 +141,7 @@ macro_rules! converted {
 converted!(u8, u32, u64 => |number: i64| Self::try_from(number));
 converted!(Timestamp => |number: i64| Timestamp::from_millisecond(number));
 converted!(CellId, ClusterId, FleetId, FleetMemberId, NodePoolId, OperationId, OrgId, UserId => |text: String| text.parse::<Self>());
-converted!(EmailAddress, Isolation, Slug, SocketAddr => |text: String| text.parse::<Self>());
+converted!(EmailAddress, Isolation, ShardName, Slug, SocketAddr => |text: String| text.parse::<Self>());
 converted!(CellState, ClusterState, FleetRole, OperationState, Role => |text: String| Self::parse(&text).ok_or(&text));
 // The result of `string_agg(cell_id, ' ')`, which is NULL if there are no rows.
 converted!(Vec<CellId> => |text: Option<String>| {

@@ -224,16 +224,21 @@ async fn take_pending(tx: &mut DbTransaction, name: &Slug) -> Result<Option<Pend
     Ok(row)
 }
 
-/// Creates an organization with the plan `sign-up` and its first admin. Returns false if its name is taken.
+/// Creates an organization with the plan `sign-up`, in that plan's shard, and its first admin. Returns false if
+/// its name is taken.
 async fn create_organization(
     tx: &mut DbTransaction,
     organization: &Organization,
     admin: UserId,
 ) -> Result<bool, DbError> {
-    let insert =
-        sql("INSERT INTO organizations (id, name, created_ms) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING");
-    if tx.run(insert.bind(organization.id).bind(&organization.name).bind(organization.created_at)).await? == 0
-    {
+    let shard = super::shards::plan_shard(tx, &Subscription::sign_up().plan).await?.unwrap_or_default();
+    let insert = sql("INSERT INTO organizations (id, name, created_ms, shard) VALUES ($1, $2, $3, $4)
+         ON CONFLICT DO NOTHING")
+    .bind(organization.id)
+    .bind(&organization.name)
+    .bind(organization.created_at)
+    .bind(shard.as_str());
+    if tx.run(insert).await? == 0 {
         return Ok(false);
     }
 

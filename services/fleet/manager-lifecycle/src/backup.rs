@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
-use base_ids::CellId;
+use base_ids::{CellId, ClusterId};
 use fleet_manager_core::time;
 use fleet_manager_db::{CellRow, ClusterRow, DbError};
 use fleet_model::Cluster;
+use fleet_model::shard::ShardName;
 use fleet_rpc::cell_client::CellClient;
 use fleet_rpc::restore_cluster_request::Action;
 use fleet_rpc::restore_point_selector::Which;
@@ -16,13 +17,16 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use crate::driver::DriveError;
+use crate::recovery::RecoveryError;
+use crate::recovery::bucket::ManagerBucket;
 use crate::replication::maintenance;
 use crate::{LifecycleState, cell_calls};
 
 /// Time for which a stand-in may ask for the backup key. It covers the longest verification.
 const STAND_IN_LIFETIME: Duration = Duration::from_secs(900);
 
-/// The cases in which a shared cell without a replica handles a request about a cluster's backup.
+/// The cases in which a shared cell without a replica handles a request about a cluster's backup. It is always in the
+/// shard that has the backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StandIn {
     /// Whenever the cluster's cells are unavailable, and without the backup key.
@@ -57,7 +61,33 @@ pub(crate) async fn fill_fork(state: &LifecycleState, row: &ClusterRow) -> Resul
 
 /// Deletes the cluster's backup. Call it only when no replica is left that could write to it. Returns false
 /// if backups are disabled.
-pub(crate) async fn destroy(state: &LifecycleState, cluster: &Cluster) -> Result<bool, DriveError> {
+pub(crate) async fn destroy(state: &LifecycleState, row: &ClusterRow) -> Result<bool, DriveError> {
+    let by_cell = destroy_on_cell(state, &row.cluster).await;
+    let has_moved = state.db.organization_shard(row.organization_id).await?.has_moved;
+    let has_shards = has_moved || !row.shard.is_default() || !state.config.shards.is_empty();
+    let Some((bucket, _)) = state.recovery.bucket.as_ref().filter(|_| has_shards) else { return by_cell };
+
+    // A cell reaches only the prefix of its own shard. That shard may also have no cell left, or only hostile ones.
+    let deleted = match has_moved {
+        true => delete_in_all_shards(bucket, row.cluster.id).await,
+        false => bucket.delete_backup(row.cluster.id, &row.shard).await,
+    };
+    deleted.map(|()| true).map_err(|error| {
+        tracing::warn!(tenant = %row.cluster.id, error = %base_error::chain(&error), "failed to delete the backup");
+        DriveError::Backup { message: "the backup store is unavailable".to_owned(), transient: true }
+    })
+}
+
+/// Also covers the partial copies of a move that was reversed. An error in one shard does not spare the others.
+async fn delete_in_all_shards(bucket: &ManagerBucket, id: ClusterId) -> Result<(), RecoveryError> {
+    let mut outcome = Ok(());
+    for shard in bucket.stored_shards().await? {
+        outcome = outcome.and(bucket.delete_backup(id, &shard).await);
+    }
+    outcome
+}
+
+async fn destroy_on_cell(state: &LifecycleState, cluster: &Cluster) -> Result<bool, DriveError> {
     // A dedicated cell has forgotten the cluster by now, and is not trusted to confirm a deletion.
     let mut on_shared_cells = cluster.clone();
     on_shared_cells.cells.retain(|cell| !state.observed.is_dedicated(*cell));
@@ -106,11 +136,12 @@ fn choose_stand_in<'a>(
     stand_in: StandIn,
 ) -> BoxFuture<'a, Result<Option<CellRow>, DbError>> {
     Box::pin(async move {
+        let Some(ClusterRow { shard, .. }) = state.db.cluster_row(cluster.id).await? else { return Ok(None) };
         let mut cells = state.db.cells().await?;
         let lost = maintenance::lost_cells(state, &cells);
         let is_lost = cluster.cells.iter().all(|cell| lost.contains(cell));
         match stand_in {
-            StandIn::WithoutKey => return Ok(any_shared_cell(state, &cells, &cluster.cells).cloned()),
+            StandIn::WithoutKey => return Ok(any_shared_cell(state, &cells, &shard, &cluster.cells).cloned()),
             StandIn::IfUnavailable => {}
             StandIn::IfLost if is_lost => {}
             StandIn::IfLost | StandIn::Never => return Ok(None),
@@ -119,7 +150,7 @@ fn choose_stand_in<'a>(
         // As few cells as possible should learn the key.
         let previous = state.db.last_backup_reader(cluster.id).await?;
         cells.sort_by_key(|cell| Some(cell.id) != previous);
-        let Some(cell) = any_shared_cell(state, &cells, &cluster.cells) else { return Ok(None) };
+        let Some(cell) = any_shared_cell(state, &cells, &shard, &cluster.cells) else { return Ok(None) };
 
         let expires_at = time::saturating_add(state.now(), STAND_IN_LIFETIME);
         state.db.put_backup_reader(cluster.id, cell.id, expires_at).await?;
@@ -128,15 +159,18 @@ fn choose_stand_in<'a>(
     })
 }
 
-/// Returns a reachable cell other than `excluded` that may be told about any cluster. A dedicated cell may not.
+/// Returns a reachable cell other than `excluded` that may be told about any cluster of `shard`. A dedicated cell may
+/// not.
 pub(crate) fn any_shared_cell<'a>(
     state: &LifecycleState,
     cells: &'a [CellRow],
+    shard: &ShardName,
     excluded: &[CellId],
 ) -> Option<&'a CellRow> {
     cells
         .iter()
-        .find(|cell| !cell.dedicated && !excluded.contains(&cell.id) && state.observed.can_write(cell.id))
+        .filter(|cell| !cell.dedicated && cell.shard == *shard)
+        .find(|cell| !excluded.contains(&cell.id) && state.observed.can_write(cell.id))
 }
 
 /// Converts the status codes whose messages are meant for the tenant (`backup.proto`).

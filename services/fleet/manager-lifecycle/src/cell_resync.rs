@@ -207,15 +207,15 @@ async fn list_descriptors(
     Ok(response.map_err(DriveError::Cell)?.into_inner().descriptors)
 }
 
-/// Returns `None` if this fleet has not signed the descriptor, or if a dedicated cell presents that of a cluster that
-/// was not assigned to it.
+/// Returns `None` if this fleet has not signed the descriptor, if a dedicated cell presents that of a cluster that was
+/// not assigned to it, or if a shared cell presents that of another shard's cluster.
 async fn adopt(
     state: &LifecycleState,
     cell: &CellRow,
     held: &HeldDescriptor,
 ) -> Result<Option<Adoption>, DbError> {
     let Some(descriptor) = verify(&state.config.fleet_key, held) else { return Ok(None) };
-    if cell.dedicated && !descriptor.has_replica_on(cell.id) {
+    if !descriptor.has_replica_on(cell.id) && (cell.dedicated || !descriptor.involves_shard(&cell.shard)) {
         return Ok(None);
     }
     let is_first = !journal::has_noticed_restore(state);

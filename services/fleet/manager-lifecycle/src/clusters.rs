@@ -14,6 +14,7 @@ use fleet_manager_db::{DbError, ForkOrigin};
 use fleet_model::cluster_upgrade::{KubernetesVersion, ReleaseChannel};
 use fleet_model::labels::check_labels;
 use fleet_model::replication::check_replicas;
+use fleet_model::shard::ShardName;
 use fleet_model::{
     Cluster, ClusterState, CreateCluster, DEFAULT_VERSION, Isolation, OperationKind, OperationState,
     Organization, UpdateCluster, server_name,
@@ -122,19 +123,23 @@ async fn insert(
     let kubernetes_version = initial_version(&request).map_err(ApiError::Invalid)?;
     isolation::check_organization(state, organization.id).await?;
 
+    let shard = initial_shard(state, organization, origin).await?;
     let replicas = match request.replicas {
         Some(replicas) => replicas,
-        None => default_replicas(state).await?,
+        None => default_replicas(state, &shard).await?,
     };
 
     let is_placed_later = is_placed_later(&request, origin);
     let cells = if is_placed_later {
         // This cell only stands in for the dedicated cells in the choice of a cloud provider.
-        any_shared_cell(state, &state.db.cells().await?, &[]).map(|cell| cell.id).into_iter().collect()
+        any_shared_cell(state, &state.db.cells().await?, &shard, &[])
+            .map(|cell| cell.id)
+            .into_iter()
+            .collect()
     } else if let Some(origin) = origin {
-        crate::placement::place_fork(state, origin.source, replicas).await?
+        crate::placement::place_fork(state, &shard, origin.source, replicas).await?
     } else {
-        place_cluster(state, replicas).await?
+        place_cluster(state, &shard, replicas).await?
     };
 
     if let Some(name) = &request.provider {
@@ -184,15 +189,38 @@ async fn insert(
     }
 
     let operation = new_operation(state, organization.id, OperationKind::ClusterCreate, &cluster);
-    match state.db.insert_cluster(organization.id, &cluster, &operation, origin).await {
+    match state.db.insert_cluster(organization.id, &shard, &cluster, &operation, origin).await {
         Ok(()) => {
             state.changes.notify();
             Ok(Some(operation.operation.id))
         }
         // An earlier attempt that lost the idempotency key's lease may have inserted it concurrently.
         Err(DbError::Constraint) if state.db.cluster_row(id).await?.is_some() => Ok(None),
+        // The source of a fork may have begun to move.
+        Err(DbError::Constraint) if initial_shard(state, organization, origin).await? != shard => {
+            Err(concurrent_modification())
+        }
         Err(DbError::Constraint) => Err(name_in_use(&cluster.organization, &cluster.name)),
         Err(error) => Err(error.into()),
+    }
+}
+
+/// Returns the shard in which a new cluster starts. A fork starts where its source's backup is, and follows it later.
+async fn initial_shard(
+    state: &LifecycleState,
+    organization: &Organization,
+    origin: Option<ForkOrigin>,
+) -> Result<ShardName, ApiError> {
+    let source = match origin {
+        Some(origin) => state.db.cluster_row(origin.source).await?,
+        None => None,
+    };
+    match source {
+        Some(source) if source.target_shard.is_some() => Err(ApiError::Conflict(
+            "the source is being moved to other cells; fork it when the move has finished".to_owned(),
+        )),
+        Some(source) => Ok(source.shard),
+        None => Ok(state.db.organization_shard(organization.id).await?.shard),
     }
 }
 

@@ -165,6 +165,7 @@ pub fn prepare_assignment<'a>(
         directives.issuer_url = crate::key_rotation::issuer_url(state, cluster);
         let (limits, suspension) = cluster_terms(state, row).await?;
         directives.limits = limits;
+        directives.backup_shard = row.shard.clone();
         directives.cloud = Box::pin(crate::cloud::directives(state, row.organization_id, &pools)).await?;
 
         let assignment = Assignment {
@@ -448,7 +449,7 @@ async fn remove(state: &LifecycleState, row: &ClusterRow) -> Result<bool, DriveE
     if !cluster.cells.is_empty() {
         cell_calls::remove(state, cluster).await?;
     }
-    let had_backup = backup::destroy(state, cluster).await?;
+    let had_backup = Box::pin(backup::destroy(state, row)).await?;
 
     let now = state.now();
     let mut resources = row.drained.clone().unwrap_or_default();

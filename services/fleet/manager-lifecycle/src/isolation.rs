@@ -51,7 +51,8 @@ pub(crate) async fn check_dedicated(
     replicas: u8,
 ) -> Result<(), ApiError> {
     check_dedicated_limit(state, organization, cluster, replicas).await?;
-    let fleet = replication::observed_cells(state, &state.db.cells().await?);
+    let shard = state.db.organization_shard(organization).await?.shard;
+    let fleet = replication::observed_cells(state, &crate::placement::shard_cells(state, &shard).await?);
     let polled_at = *state.replication.demand_polled_at.lock();
     let on_demand = polled_at.is_some_and(|at| state.clock.monotonic() < at + ON_DEMAND_PERIOD);
     match possible_dedicated_replicas(&fleet, replicas, &cluster.cells, on_demand) {

@@ -17,6 +17,7 @@ use std::time::Duration;
 use base_ids::{CellId, ClusterId};
 use fleet_manager_db::CellRow;
 use fleet_model::fleet::CellResources;
+use fleet_model::shard::ShardName;
 use fleet_model::{ActivityState, Cluster, ClusterState};
 use fleet_rpc::replica_health::{Condition, Obstacle};
 use fleet_rpc::{ClusterFault, HealthUpdate, WatchHealthRequest};
@@ -51,6 +52,12 @@ const EVENT_CAPACITY: usize = 4096;
 /// Links that are kept of one cell's report. It exceeds the cells of a large fleet, and bounds a dedicated cell.
 const MAX_LINKS_PER_CELL: usize = 1024;
 
+/// Entries that are kept of one cell's reports about its replicas. Only a cell that was taken over has more.
+const MAX_REPLICA_ENTRIES_PER_CELL: usize = 200_000;
+
+/// The limit of `ClusterFault.activity`.
+const MAX_ACTIVITY_CHARS: usize = 512;
+
 /// A change in a cell's reachability.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CellEvent {
@@ -84,7 +91,8 @@ struct CellLink {
 struct FleetSnapshot {
     /// `None` for an unreachable cell. A cell is missing until the first attempt to reach it has ended.
     cells: HashMap<CellId, Option<CellStatus>>,
-    /// The cells that claim to lead each cluster, with their terms. A deposed leader may not know it yet.
+    /// The cells that claim to lead each cluster, with their terms. A deposed leader may not know it yet, and a cell
+    /// that was taken over can claim any cluster.
     leader_claims: HashMap<ClusterId, Vec<(u64, CellId)>>,
     /// The cells that another manager or a peer reaches, each with true if its disk is known to be stalled.
     reached_by_others: HashMap<CellId, bool>,
@@ -178,8 +186,14 @@ impl FleetSnapshot {
         Some(self.cell(cell)?.replicas.get(&cluster).map_or(Condition::Active, |replica| replica.condition))
     }
 
-    fn leader(&self, cluster: ClusterId) -> Option<CellId> {
-        self.leader_claims.get(&cluster)?.iter().max().map(|(_, cell)| *cell)
+    /// Returns the cell with the highest term among those whose claim `counts`.
+    fn leader(&self, cluster: ClusterId, counts: impl Fn(CellId) -> bool) -> Option<CellId> {
+        self.leader_claims
+            .get(&cluster)?
+            .iter()
+            .filter(|(_, cell)| counts(*cell))
+            .max()
+            .map(|(_, cell)| *cell)
     }
 
     /// Records that `cell` leads `cluster` in `term`, or does not lead it if `term` is 0.
@@ -211,6 +225,11 @@ impl FleetSnapshot {
             let Ok(cluster) = uuid::Uuid::from_slice(&health.cluster_id).map(ClusterId::from_uuid) else {
                 continue;
             };
+            let entries = status.replicas.len() + status.faults.len() + status.not_serving.len();
+            if entries >= MAX_REPLICA_ENTRIES_PER_CELL {
+                break;
+            }
+
             let replica = ReplicaStatus {
                 condition: health.condition(),
                 leader_term: health.leader_term,
@@ -223,7 +242,10 @@ impl FleetSnapshot {
                 false => status.replicas.insert(cluster, replica),
             };
             match &health.fault {
-                Some(fault) => status.faults.insert(cluster, fault.clone()),
+                Some(fault) => {
+                    let activity = fault.activity.chars().take(MAX_ACTIVITY_CHARS).collect();
+                    status.faults.insert(cluster, ClusterFault { activity, ..*fault })
+                }
                 None => status.faults.remove(&cluster),
             };
             // Compare the number, so that an obstacle of a newer version counts too.
@@ -289,11 +311,11 @@ impl ObservedFleet {
         self.snapshot.read().is_disk_stalled(cell)
     }
 
-    /// Returns true if the disks of at least half of the connected shared cells are stalled. They then have a common
-    /// cause, such as their storage service.
-    pub(crate) fn are_most_disks_stalled(&self) -> bool {
+    /// Returns true if the disks of at least half of the connected shared cells in the shard of `neighbor` are stalled.
+    /// They then have a common cause, such as their storage service.
+    pub(crate) fn are_most_disks_stalled(&self, neighbor: CellId) -> bool {
         let mut cells = self.connected();
-        cells.retain(|cell| !self.is_dedicated(*cell));
+        cells.retain(|cell| !self.is_dedicated(*cell) && self.is_same_shard(neighbor, *cell));
         cells.iter().filter(|cell| self.is_disk_stalled(**cell)).count() * 2 >= cells.len()
     }
 
@@ -362,6 +384,15 @@ impl ObservedFleet {
 
     pub fn is_dedicated(&self, cell: CellId) -> bool {
         self.link(cell).is_some_and(|link| link.row.lock().dedicated)
+    }
+
+    /// Returns `None` for a cell that is not registered.
+    pub(crate) fn shard_of(&self, cell: CellId) -> Option<ShardName> {
+        self.link(cell).map(|link| link.row.lock().shard.clone())
+    }
+
+    pub(crate) fn is_same_shard(&self, first: CellId, second: CellId) -> bool {
+        first == second || self.shard_of(first) == self.shard_of(second)
     }
 
     /// Returns the faults that reachable cells report.
@@ -440,16 +471,18 @@ impl ObservedFleet {
         cluster.quarantine.is_some() && !cluster.cells.iter().any(|cell| self.is_dedicated(*cell))
     }
 
-    pub fn leader(&self, cluster: ClusterId) -> Option<CellId> {
-        self.snapshot.read().leader(cluster)
+    /// Returns the one of the cluster's `cells` that leads it.
+    pub fn leader(&self, cluster: ClusterId, cells: &[CellId]) -> Option<CellId> {
+        self.snapshot.read().leader(cluster, |cell| cells.contains(&cell))
     }
 
     /// Returns the number of multi-replica clusters that the cell leads.
     pub fn leaders_on(&self, cell: CellId) -> u32 {
         let snapshot = self.snapshot.read();
         let replicas = snapshot.cell(cell).into_iter().flat_map(|status| &status.replicas);
-        let led =
-            replicas.filter(|(id, replica)| replica.leader_term > 0 && snapshot.leader(**id) == Some(cell));
+        let is_leader =
+            |id: ClusterId| snapshot.leader(id, |rival| self.is_same_shard(cell, rival)) == Some(cell);
+        let led = replicas.filter(|(id, replica)| replica.leader_term > 0 && is_leader(**id));
         u32::try_from(led.count()).unwrap_or(u32::MAX)
     }
 
@@ -457,7 +490,7 @@ impl ObservedFleet {
     /// the unreachable ones.
     pub fn by_preference(&self, cluster: ClusterId, cells: &[CellId]) -> Vec<CellId> {
         let snapshot = self.snapshot.read();
-        let leader = snapshot.leader(cluster);
+        let leader = snapshot.leader(cluster, |cell| cells.contains(&cell));
         let mut cells = cells.to_vec();
         cells.sort_by_key(|cell| {
             (!snapshot.is_reachable(*cell), snapshot.outage(cluster, *cell).is_some(), Some(*cell) != leader)
@@ -727,8 +760,7 @@ async fn receive_health(
 
         if let Some(providers) = update.providers {
             state.providers.update(cell.id, providers.reports);
-            let types = state.providers.machine_types(|id| !state.observed.is_dedicated(id));
-            state.db.set_machine_types(types);
+            state.db.set_machine_types(crate::reports::offered_machine_types(state));
         }
         if update.replicas.iter().any(|replica| replica.pools_digest != 0) {
             link.pools_changed.send_replace(());
@@ -781,8 +813,20 @@ mod tests {
 
         observed.snapshot.write().apply(cells[2], &leading(led, 0));
         observed.snapshot.write().disconnect(cells[1]);
-        assert_eq!(observed.leader(led), None);
+        assert_eq!(observed.leader(led, &cells), None);
         assert!(observed.snapshot.read().leader_claims.is_empty());
+    }
+
+    #[test]
+    fn a_cell_cannot_claim_to_lead_a_cluster_that_it_does_not_host() {
+        let cells = [CellId::generate(), CellId::generate()];
+        let cluster = ClusterId::generate();
+        let observed = ObservedFleet::default();
+        observed.snapshot.write().apply(cells[1], &leading(cluster, 1));
+        observed.snapshot.write().apply(CellId::generate(), &leading(cluster, u64::MAX));
+
+        assert_eq!(observed.leader(cluster, &cells), Some(cells[1]));
+        assert_eq!(observed.by_preference(cluster, &cells), [cells[1], cells[0]]);
     }
 
     /// Applies a letter to each cell: `s` serves, `n` not serving, `f` frozen disk, `d` down, and `u` unreachable only

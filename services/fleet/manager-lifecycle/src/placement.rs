@@ -8,6 +8,7 @@ use base_ids::{CellId, ClusterId};
 use fleet_manager_core::problem::ApiError;
 use fleet_manager_db::{CellRow, DbError};
 use fleet_model::placement::{self, ObservedCells, PlacementError, place};
+use fleet_model::shard::ShardName;
 use fleet_rpc::GetMembershipRequest;
 use futures::future::{BoxFuture, join_all};
 use tonic::Code;
@@ -22,22 +23,33 @@ const MAX_PROBES: usize = 2;
 /// Time that a creation waits for cells that were unreachable, in case they have just returned.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Returns the cells of one shard. A new cluster's placement must see no others.
+pub async fn shard_cells(state: &LifecycleState, shard: &ShardName) -> Result<Vec<CellRow>, DbError> {
+    let mut cells = state.db.cells().await?;
+    cells.retain(|cell| cell.shard == *shard);
+    Ok(cells)
+}
+
 /// Returns the number of replicas for a cluster that requests none.
-pub(crate) async fn default_replicas(state: &LifecycleState) -> Result<u8, DbError> {
+pub(crate) async fn default_replicas(state: &LifecycleState, shard: &ShardName) -> Result<u8, DbError> {
     if let Some(replicas) = state.settings().clusters.default_replicas {
         return Ok(replicas);
     }
-    Ok(placement::default_replicas(&replication::observed_cells(state, &state.db.cells().await?)))
+    Ok(placement::default_replicas(&replication::observed_cells(state, &shard_cells(state, shard).await?)))
 }
 
 /// Chooses the cells for a new cluster. While cells are unavailable, it may return fewer than `replicas`, but
 /// always a majority. `replicas` adds the others once the cluster is ready.
 ///
 /// # Errors
-/// `Conflict` if the fleet is too small or full, and `Unavailable` if too few cells are reachable.
-pub fn place_cluster(state: &LifecycleState, replicas: u8) -> BoxFuture<'_, Result<Vec<CellId>, ApiError>> {
+/// `Conflict` if the shard is too small or full, and `Unavailable` if too few cells are reachable.
+pub fn place_cluster<'a>(
+    state: &'a LifecycleState,
+    shard: &'a ShardName,
+    replicas: u8,
+) -> BoxFuture<'a, Result<Vec<CellId>, ApiError>> {
     Box::pin(async move {
-        let cells = state.db.cells().await?;
+        let cells = shard_cells(state, shard).await?;
         let fleet = replication::observed_cells(state, &cells);
         if !place(&fleet, replicas).is_ok_and(|chosen| chosen.len() == usize::from(replicas)) {
             let _ = tokio::time::timeout(REFRESH_TIMEOUT, observe::refresh(state)).await;
@@ -72,21 +84,22 @@ pub fn place_cluster(state: &LifecycleState, replicas: u8) -> BoxFuture<'_, Resu
 ///
 /// # Errors
 /// Like [`place_cluster`].
-pub(crate) fn place_fork(
-    state: &LifecycleState,
+pub(crate) fn place_fork<'a>(
+    state: &'a LifecycleState,
+    shard: &'a ShardName,
     source: ClusterId,
     replicas: u8,
-) -> BoxFuture<'_, Result<Vec<CellId>, ApiError>> {
+) -> BoxFuture<'a, Result<Vec<CellId>, ApiError>> {
     Box::pin(async move {
         // This also checks that the fleet has room for all replicas.
-        let anywhere = place_cluster(state, replicas).await?;
+        let anywhere = place_cluster(state, shard, replicas).await?;
 
         let source_row = state.db.cluster_row(source).await?;
         let mut holders = source_row.map(|row| row.cluster.cells).unwrap_or_default();
         holders.extend(state.db.last_backup_reader(source).await?);
         holders.retain(|cell| state.observed.can_write(*cell) && !state.observed.is_dedicated(*cell));
 
-        let cells = state.db.cells().await?;
+        let cells = shard_cells(state, shard).await?;
         let responded = join_all(holders.iter().map(|cell| responds(state, &cells, *cell))).await;
         let candidates: Vec<CellId> = holders
             .iter()

@@ -184,6 +184,9 @@ mod tests {
             isolated: false,
             released_generation: 0,
             quarantined_with_organization: false,
+            shard: Default::default(),
+            target_shard: None,
+            previous_shard: None,
         }
     }
 

@@ -132,6 +132,20 @@ impl ProviderCatalog {
     }
 }
 
+/// Returns the machine types that the shared cells report. Quotas depend on their sizes, so the other shards count only
+/// for the providers that the default shard does not know.
+pub fn offered_machine_types(state: &LifecycleState) -> Vec<MachineType> {
+    let is_shared = |cell: CellId| !state.observed.is_dedicated(cell);
+    let is_default = |cell: CellId| state.observed.shard_of(cell).is_some_and(|shard| shard.is_default());
+    let mut types = state.providers.machine_types(|cell| is_shared(cell) && is_default(cell));
+
+    let mut others = state.providers.machine_types(|cell| is_shared(cell) && !is_default(cell));
+    others.retain(|other| types.iter().all(|known| known.provider != other.provider));
+    types.extend(others);
+    types.sort_by(|left, right| (&left.provider, &left.name).cmp(&(&right.provider, &right.name)));
+    types
+}
+
 /// Minimum interval between requests to one cell, and between updates of the operations. It batches bursts.
 const MIN_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -231,14 +245,14 @@ async fn store_reports(
         };
 
         for report in reports {
-            // A dedicated cell may have been taken over, so it reports only what it was asked about.
-            if cell.dedicated && !report.cluster_id.parse::<ClusterId>().is_ok_and(|id| batch.contains(&id)) {
+            // A cell may have been taken over, so it reports only what it was asked about.
+            if !report.cluster_id.parse::<ClusterId>().is_ok_and(|id| batch.contains(&id)) {
                 continue;
             }
 
             let entry = report.cluster_id.parse().ok().map(|cluster| (cluster, report.pools_digest));
             let _permit = stores.acquire().await;
-            apply_report(state, report).await?;
+            apply_report(state, cell.id, report).await?;
             stored.extend(entry.filter(|(_, digest)| *digest != 0));
         }
     }
@@ -260,15 +274,15 @@ async fn advance_operations(state: &LifecycleState) {
     }
 }
 
-/// Stores the leader's report about a cluster's pools.
-async fn apply_report(state: &LifecycleState, report: ClusterReport) -> Result<(), DbError> {
+/// Stores the leader's report about a cluster's pools, if `cell` has a replica of the cluster.
+async fn apply_report(state: &LifecycleState, cell: CellId, report: ClusterReport) -> Result<(), DbError> {
     let (Ok(id), Some(cloud)) = (report.cluster_id.parse::<ClusterId>(), report.cloud) else { return Ok(()) };
     // Read the pools before the generation, so that a report of that generation reflects every change to
     // them. In the other order, a pool created and deleted in between would look as if the leader had
     // reported it empty.
     let pools = state.db.pool_rows(id).await?;
     let Some(row) = state.db.cluster_row(id).await? else { return Ok(()) };
-    if report.generation < row.generation {
+    if report.generation < row.generation || !row.cluster.cells.contains(&cell) {
         return Ok(());
     }
 

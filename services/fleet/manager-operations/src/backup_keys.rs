@@ -2,6 +2,7 @@
 //!
 //! A replica may have a key created, unwrapped and rewrapped. A shared cell that fills a fork, or that stands in for a
 //! cluster's cells, may only have it unwrapped. The manager generates every key, so a cell never chooses what is wrapped.
+//! A cell outside the shard that has the backup gets nothing, so the cells that a cluster leaves never get its new key.
 //!
 //! Not here: the cell's side (`fleet-cell-backup`), and the choice of a stand-in (`backup` in `fleet-manager-lifecycle`).
 

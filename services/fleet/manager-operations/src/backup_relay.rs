@@ -1,4 +1,4 @@
-//! Authorizes a dedicated cell's requests for its cluster's backup, and passes them on to a shared cell.
+//! Authorizes a dedicated cell's requests for its cluster's backup, and passes them on to a shared cell of its shard.
 //!
 //! Not here: the objects themselves (`fleet-cell-backup`), and the backup key (`backup_keys`).
 
@@ -56,7 +56,10 @@ impl BackupRelay {
             )));
         }
         let mut cells = state.db.cells().await.map_err(database_error)?;
-        cells.retain(|cell| !cell.dedicated && state.observed.can_write(cell.id));
+        let shard = cells.iter().find(|cell| cell.id == caller).map(|cell| cell.shard.clone());
+        cells.retain(|cell| {
+            Some(&cell.shard) == shard.as_ref() && !cell.dedicated && state.observed.can_write(cell.id)
+        });
         // Spread the clusters over the shared cells.
         let first = cluster.as_uuid().as_u128().checked_rem(cells.len() as u128).unwrap_or(0);
         cells.rotate_left(first as usize);

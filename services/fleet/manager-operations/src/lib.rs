@@ -20,6 +20,7 @@ pub mod node_binary;
 pub mod replicas;
 pub mod retained_volumes;
 pub mod rpc;
+pub mod shards;
 pub mod status;
 pub mod upgrade;
 pub mod webhooks;
@@ -61,6 +62,7 @@ pub fn spawn_loops(state: &Arc<OperationsState>) {
     let core = &state.core;
     spawn_exclusive(core, "recovery", &state.lifecycle, disaster_recovery::run);
     spawn_exclusive(core, "replication", state, replicas::run);
+    spawn_exclusive(core, "shards", &state.lifecycle, shards::run);
     spawn_exclusive(core, "backup-verification", &state.lifecycle, backup_verification::run);
     spawn_exclusive(core, "fleet-key", &state.lifecycle, fleet_key::run);
     spawn_exclusive(core, "audit-sinks", &state.lifecycle, audit_sinks::run);

@@ -192,7 +192,8 @@ impl Prober {
     /// Returns no replicas for a canary, or for a cluster without a route.
     fn reported_replicas(&self, cluster: ClusterId, now: Instant) -> Vec<ReportedReplica> {
         let observed = &self.state.observed;
-        let leader = observed.leader(cluster);
+        let cells = self.state.routes.cells(cluster);
+        let leader = observed.leader(cluster, &cells);
         let replica = |cell: CellId| {
             // A cell whose canary responds is alive, even if no manager and no peer reaches it.
             let canary = self.canary_id(cell);
@@ -203,7 +204,7 @@ impl Prober {
                 .filter(|outage| *outage != ReplicaOutage::Unreachable || !responds());
             ReportedReplica { canary, is_leader: leader == Some(cell), outage }
         };
-        self.state.routes.cells(cluster).into_iter().map(replica).collect()
+        cells.into_iter().map(replica).collect()
     }
 
     /// Passes the unavailable clusters on to the status and the meter.

@@ -54,7 +54,6 @@ pub use fleet_manager_core::authority::{FleetInit, is_initialized};
 pub use fleet_manager_core::config::{HttpsConfig, ManagerConfig};
 pub use fleet_manager_core::error::ManagerError;
 pub use fleet_manager_core::mail::{MailConfig, MailDestination};
-pub use fleet_manager_core::settings::secrets as cell_secrets;
 pub use fleet_manager_db::{DatabaseUrl, DbError, ParseDatabaseUrlError};
 pub use fleet_manager_http::https::HttpsError;
 pub use fleet_manager_identity::auth::password::PasswordError;
@@ -135,6 +134,7 @@ impl Manager {
                 host: None,
                 dedicated,
                 expires_in_seconds: None,
+                shard: None,
             };
             Ok(members::create_token(&self.state, secret::random_hex::<16>(), &request, true, None).await?)
         })
@@ -163,6 +163,7 @@ impl Manager {
                 api_address,
                 capacity,
                 dedicated: false,
+                shard: Default::default(),
             };
             members::heartbeat::register_cell(&self.state, &cell, true).await
         })

@@ -12,6 +12,7 @@ use base_ids::{FleetMemberId, Slug};
 use base_net::pki::{certs_from_pem, public_key_hash};
 use fleet_model::HostPort;
 use fleet_model::fleet::{FleetRole, FleetSettings};
+use fleet_model::shard::ShardName;
 use fleet_pki::{MANAGER_ROLE, check_clock_skew, derived_member_id};
 use fleet_rpc::enrollment_client::EnrollmentClient;
 use fleet_rpc::{DiscoverRequest, JoinRequest, JoinResponse};
@@ -105,17 +106,23 @@ async fn enroll(
     let response = join_any_manager(options, &request).await;
     // The caller binds the ports again as soon as this function returns.
     responders.shutdown().await;
-    let JoinResponse { zone, dedicated, certificate: Some(certificate), settings: Some(settings) } =
+    let JoinResponse { zone, dedicated, shard, certificate: Some(certificate), settings: Some(settings) } =
         response?
     else {
         return Err(MemberError::Malformed("the certificate or the settings are missing".to_owned()));
     };
+    let shard: ShardName = match shard.is_empty() {
+        true => ShardName::default(),
+        false => shard.parse().map_err(|_| MemberError::Malformed("invalid shard".to_owned()))?,
+    };
+
     let mut record = MemberRecord {
         id,
         role: options.role,
         name: options.name.clone(),
         zone,
         dedicated,
+        shard,
         joined_through: options.managers.clone(),
         certificate_pem: certificate.certificate_pem,
         ca_bundle_pem: certificate.ca_bundle_pem,

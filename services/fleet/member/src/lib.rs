@@ -164,12 +164,14 @@ impl Member {
                 name: record.name.clone(),
                 zone: record.zone.clone(),
                 dedicated,
+                shard: record.shard.clone(),
             },
             key,
             directory,
             started_at: Timestamp::now(),
             link: FleetLink {
                 name: Some(record.name.clone()),
+                shard: record.shard.clone(),
                 ..FleetLink::new(identity, record.settings.clone(), managers, dedicated)
             },
             credentials: watch::Sender::new(credentials),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use base_mtls::TlsIdentity;
 use fleet_model::HostPort;
 use fleet_model::fleet::{FleetSecrets, FleetSettings};
+use fleet_model::shard::ShardName;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::transport::Channel;
@@ -31,6 +32,8 @@ pub struct FleetLink {
     pub rpc_address: watch::Receiver<Option<SocketAddr>>,
     /// The member's name. `None` for a [fixed](FleetLink::fixed) link.
     pub name: Option<base_ids::Slug>,
+    /// The shard of a cell. All other members have the default one.
+    pub shard: ShardName,
     pub(crate) shared: Arc<LinkState>,
 }
 
@@ -79,6 +82,7 @@ impl FleetLink {
             secrets: shared.secrets.subscribe(),
             rpc_address: shared.rpc_address.subscribe(),
             name: None,
+            shard: ShardName::default(),
             shared,
         }
     }

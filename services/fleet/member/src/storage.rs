@@ -9,6 +9,7 @@ use base_ids::{FleetMemberId, Slug};
 use base_net::pki::CertificateAndKey;
 use fleet_model::HostPort;
 use fleet_model::fleet::{FleetRole, FleetSettings};
+use fleet_model::shard::ShardName;
 use fleet_pki::MemberKey;
 use fleet_rpc::SettingsUpdate;
 use serde::{Deserialize, Serialize};
@@ -28,6 +29,8 @@ pub(crate) struct MemberRecord {
     pub(crate) zone: String,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) dedicated: bool,
+    #[serde(default, skip_serializing_if = "ShardName::is_default")]
+    pub(crate) shard: ShardName,
     /// The managers in the join command.
     pub(crate) joined_through: Vec<HostPort>,
     pub(crate) certificate_pem: String,

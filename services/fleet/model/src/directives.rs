@@ -26,6 +26,9 @@ pub struct ClusterDirectives {
     /// The accounts and prices for the cluster's cloud controllers.
     #[serde(skip_serializing_if = "cloud_model::is_default")]
     pub cloud: cloud_model::CloudDirectives,
+    /// The shard whose prefix has the cluster's backup. A replica in another shard must leave the backup alone.
+    #[serde(skip_serializing_if = "crate::shard::ShardName::is_default")]
+    pub backup_shard: crate::shard::ShardName,
 }
 
 impl ClusterDirectives {

@@ -8,6 +8,7 @@ use utoipa::ToSchema;
 
 use crate::HostPort;
 use crate::fleet::FleetRole;
+use crate::shard::ShardName;
 
 /// The longest lifetime of a token: a week, for machines that are ordered ahead.
 pub const MAX_TOKEN_LIFETIME_SECONDS: u32 = 7 * 24 * 3600;
@@ -59,6 +60,10 @@ pub struct CreateEnrollmentToken {
     /// For the role `cell`: the member will be a dedicated cell, which hosts one cluster at a time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dedicated: bool,
+    /// For the role `cell`: the shard that the member will belong to for good. Default: `default`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
+    pub shard: Option<ShardName>,
     /// Default: one hour.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
     #[schema(minimum = 1, maximum = 604800)]
@@ -73,6 +78,10 @@ pub struct EnrollmentTokenInfo {
     pub zone: String,
     #[schema(value_type = String, format = "date-time")]
     pub expires_at: Timestamp,
+    /// The shard of the cell that joins with it. It has no meaning for other roles.
+    #[serde(default)]
+    #[schema(value_type = String)]
+    pub shard: ShardName,
     /// True once a member has joined with it.
     pub used: bool,
     /// True if the token is for a dedicated cell.

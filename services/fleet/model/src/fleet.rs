@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use zeroize::Zeroize;
 
+use crate::shard::ShardName;
 use crate::version::BuildVersion;
 use crate::{AddressRange, HostPort};
 
@@ -190,7 +191,18 @@ pub struct BackupSettings {
     pub relay_dedicated_cells: bool,
 }
 
-/// Secrets that managers send to cells only.
+impl BackupSettings {
+    /// Returns the fleet's settings with the location of one shard's backups.
+    pub fn for_shard(&self, shard: &ShardName) -> BackupSettings {
+        let url = match shard.backup_prefix() {
+            Some(prefix) => format!("{}/{prefix}", self.url.strip_suffix('/').unwrap_or(&self.url)),
+            None => self.url.clone(),
+        };
+        BackupSettings { url, ..self.clone() }
+    }
+}
+
+/// Secrets that managers send only to the cells of one shard.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FleetSecrets {
     /// Secret options of the `object_store` crate, such as `aws_secret_access_key`.

@@ -52,6 +52,7 @@ pub mod release_check;
 pub mod replication;
 pub mod security_policy;
 pub mod settings;
+pub mod shard;
 pub mod sign_up;
 mod spec;
 pub mod sso;
@@ -319,6 +320,10 @@ pub struct CellInfo {
     pub zone: String,
     #[serde(default)]
     pub host: String,
+    /// The shard whose organizations the cell hosts.
+    #[serde(default)]
+    #[schema(value_type = String)]
+    pub shard: shard::ShardName,
     /// True for a dedicated cell, which hosts one cluster at a time.
     #[serde(default)]
     pub dedicated: bool,

@@ -6,6 +6,7 @@ use base_ids::Slug;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::shard::ShardName;
 use crate::store::UpdateStorage;
 use crate::{FieldProblem, MachineType};
 
@@ -33,6 +34,11 @@ pub struct BillingPlan {
     pub name: Slug,
     #[serde(default)]
     pub limits: PlanLimits,
+    /// The shard to which an organization moves when it gets this plan. With null, it stays where it is. A change does
+    /// not move the organizations that have the plan already.
+    #[serde(default)]
+    #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
+    pub shard: Option<ShardName>,
 }
 
 /// Changes to a plan, as a JSON merge patch (RFC 7396).
@@ -40,6 +46,8 @@ pub struct BillingPlan {
 #[serde(default)]
 pub struct UpdateBillingPlan {
     pub limits: Option<PlanLimits>,
+    #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$")]
+    pub shard: Option<ShardName>,
 }
 
 /// The limits of one organization. Null means no limit.
@@ -152,12 +160,15 @@ impl BillingPlan {
     /// Returns the plan `name` as it applies, given the operator's `stored` plan of that name. A built-in plan exists
     /// without a stored one. The operator can change the limits of `sign-up`, but cannot remove any.
     pub fn effective(name: &str, stored: Option<BillingPlan>) -> Option<BillingPlan> {
-        let limits = match name {
-            UNLIMITED_PLAN => PlanLimits::default(),
-            SIGN_UP_PLAN => stored.map(|plan| plan.limits).unwrap_or_default().or_sign_up_limits(),
+        let (limits, shard) = match name {
+            UNLIMITED_PLAN => (PlanLimits::default(), None),
+            SIGN_UP_PLAN => {
+                let (limits, shard) = stored.map(|plan| (plan.limits, plan.shard)).unwrap_or_default();
+                (limits.or_sign_up_limits(), shard)
+            }
             _ => return stored,
         };
-        Some(BillingPlan { name: built_in_name(name), limits })
+        Some(BillingPlan { name: built_in_name(name), limits, shard })
     }
 }
 

@@ -42,6 +42,10 @@ pub struct RecoveringCluster {
     pub organization: Slug,
     #[schema(value_type = String)]
     pub name: Slug,
+    /// The shard whose prefix has the cluster's backup.
+    #[serde(default)]
+    #[schema(value_type = String)]
+    pub shard: crate::shard::ShardName,
     /// False while the cluster waits for enough cells to join.
     pub placed: bool,
     /// The reason why its backup could not be read. The manager keeps trying.

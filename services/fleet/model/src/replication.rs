@@ -15,6 +15,7 @@ use utoipa::ToSchema;
 
 use crate::Isolation;
 use crate::placement::{ObservedCells, PlacementRule, Rejection, without};
+use crate::shard::ShardName;
 
 /// Allowed difference between two cells' leader counts, or a tenth if that is more. A transfer restarts a
 /// cluster's controllers, which is too costly for a smaller imbalance.
@@ -89,6 +90,8 @@ pub struct MoveReplica {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterReplicas {
     pub desired: u8,
+    /// The shard that the replicas belong in.
+    pub shard: ShardName,
     /// The kind of cell that the replicas belong on.
     pub isolation: Isolation,
     pub members: Vec<CellId>,
@@ -129,12 +132,22 @@ impl ClusterReplicas {
         staying.len() < usize::from(self.desired) || staying.iter().any(|cell| self.must_leave(*cell, fleet))
     }
 
-    /// Returns true if `cell` is evacuating, or is of the wrong kind for the cluster's isolation. A replica that is
-    /// still joining also leaves a stalled disk, because the change would wait for it.
+    /// Returns true if a replica that is not leaving is outside the cluster's shard.
+    pub fn has_other_shard(&self, fleet: &ObservedCells) -> bool {
+        self.staying().into_iter().any(|cell| self.is_in_other_shard(cell, fleet))
+    }
+
+    fn is_in_other_shard(&self, cell: CellId, fleet: &ObservedCells) -> bool {
+        fleet.get(&cell).is_some_and(|cell| cell.shard != self.shard)
+    }
+
+    /// Returns true if `cell` is evacuating, is in another shard, or is of the wrong kind for the cluster's isolation.
+    /// A replica that is still joining also leaves a stalled disk, because the change would wait for it.
     fn must_leave(&self, cell: CellId, fleet: &ObservedCells) -> bool {
         let is_joining = self.joining.contains(&cell);
         fleet.get(&cell).is_some_and(|cell| {
             cell.is_evacuating()
+                || cell.shard != self.shard
                 || cell.check_kind(self.isolation).is_err()
                 || (is_joining && cell.disk_stalled)
         })
@@ -208,7 +221,7 @@ pub fn plan(replicas: &ClusterReplicas, fleet: &ObservedCells) -> Result<Members
     if change.is_empty() && replicas.isolation.is_dedicated() && cells.iter().any(is_shared) {
         let is_evacuating = |cell: CellId| fleet.get(&cell).is_some_and(|cell| cell.is_evacuating());
         change =
-            plan_with_rule(replicas, fleet, PlacementRule::new(fleet, replicas.desired), is_evacuating).0;
+            plan_with_rule(replicas, fleet, PlacementRule::on_shared_cells(fleet, replicas), is_evacuating).0;
     }
     let missing = usize::from(replicas.desired).saturating_sub(cells.len());
     let needed = missing + cells.iter().filter(|cell| replicas.must_leave(**cell, fleet)).count();
@@ -241,7 +254,7 @@ pub fn reserve_cells(replicas: &ClusterReplicas, fleet: &mut ObservedCells) -> (
     if replicas.isolation.is_shared() {
         return (change.join, Vec::new());
     }
-    PlacementRule::new(fleet, replicas.desired).fill(&mut cells, usize::from(replicas.desired), |_| true);
+    PlacementRule::on_shared_cells(fleet, replicas).fill(&mut cells, usize::from(replicas.desired), |_| true);
     cells.retain(|cell| replicas.must_leave(*cell, fleet));
     (change.join, cells.iter().map(|cell| fleet[cell].host.clone()).collect())
 }
@@ -259,6 +272,10 @@ fn plan_with_rule(
     rule: PlacementRule<'_>,
     must_leave: impl Fn(CellId) -> bool,
 ) -> (MembershipChange, Vec<CellId>) {
+    if replicas.has_other_shard(fleet) {
+        return plan_shard_change(replicas, fleet, rule);
+    }
+
     let desired = usize::from(replicas.desired);
     let mut staying = replicas.staying();
     // Sort the replicas that are most worth keeping first.
@@ -288,6 +305,28 @@ fn plan_with_rule(
         {
             cells[index] = target;
         }
+    }
+
+    let join = cells.iter().copied().filter(|cell| !staying.contains(cell)).collect();
+    staying.retain(|cell| !cells.contains(cell));
+    (MembershipChange { join, leave: staying }, cells)
+}
+
+/// Like [`plan_with_rule`], for a cluster with replicas in another shard. All of them move at once, or none does. Its
+/// backup pauses while a cell of the new shard leads it, so the cluster must not stay in both shards.
+fn plan_shard_change(
+    replicas: &ClusterReplicas,
+    fleet: &ObservedCells,
+    rule: PlacementRule<'_>,
+) -> (MembershipChange, Vec<CellId>) {
+    let desired = usize::from(replicas.desired);
+    let mut staying = replicas.staying();
+    let mut cells = staying.clone();
+    cells.retain(|cell| !replicas.must_leave(*cell, fleet));
+    cells.truncate(desired);
+    rule.fill(&mut cells, desired, |cell| replicas.check_unused(cell).is_ok());
+    if cells.len() < desired {
+        return (MembershipChange::default(), staying);
     }
 
     let join = cells.iter().copied().filter(|cell| !staying.contains(cell)).collect();
@@ -382,6 +421,7 @@ mod tests {
         let leader = cells.find('M').map(id);
         ClusterReplicas {
             desired,
+            shard: ShardName::default(),
             isolation: Isolation::Shared,
             members: cells_with("mMu"),
             unreadable: cells_with("u"),
@@ -405,6 +445,24 @@ mod tests {
             |error| format!("{error:?}"),
             |change| (0..5).map(|index| sign(&change, id(index))).collect(),
         )
+    }
+
+    #[test]
+    fn replicas_stay_in_their_shard_and_enter_it_all_at_once() {
+        const NO_ROOM: &str = "NoRoom";
+        for (cells, layout, desired, expected) in [
+            ("D . . O .", "Mmm..", 3, "-...+"),
+            ("D . . O O", "Mmm..", 3, NO_ROOM),
+            ("X . . O O", "mMm..", 3, NO_ROOM),
+            (". O O . O", "M....", 3, "...+."),
+            ("O O . O O", "M....", 1, "-.+.."),
+            ("O O . . .", "Mm...", 3, "--+++"),
+            ("O O O . .", "Mmm..", 3, NO_ROOM),
+            ("O . . . O", "lMmj.", 3, "....."),
+        ] {
+            let change = render(plan(&replicas(layout, desired), &fleet(cells)));
+            assert!(change.starts_with(expected), "{cells} {layout} {desired}: {change}");
+        }
     }
 
     #[test]

@@ -12,7 +12,7 @@
 //! let key = MemberKey::generate()?;
 //! let id = derived_member_id(&key.hash());
 //! let (name, zone) = ("cell-1".parse()?, "a".to_owned());
-//! let subject = MemberSubject { id, role: FleetRole::Cell, name, zone, dedicated: false };
+//! let subject = MemberSubject { id, role: FleetRole::Cell, name, zone, dedicated: false, shard: Default::default() };
 //! let ca = base_net::pki::Ca::generate("fleet")?;
 //! let certificate_pem = ca.sign_csr(&key.csr_pem()?, &subject.profile())?;
 //! assert_eq!(base_net::pki::public_key_hash(&certificate_pem)?, key.hash());

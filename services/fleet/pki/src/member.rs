@@ -8,6 +8,7 @@ use base_ids::{FleetMemberId, Slug};
 use base_mtls::{Peer, TlsIdentity, member_dns_name};
 use base_net::pki::{Ca, CertificateProfile, PkiError};
 use fleet_model::fleet::FleetRole;
+use fleet_model::shard::ShardName;
 use rcgen::{CertificateParams, KeyPair, PublicKeyData};
 use zeroize::Zeroize;
 
@@ -51,6 +52,8 @@ pub struct MemberSubject {
     pub zone: String,
     /// True for a cell that hosts a single cluster and is not trusted with any other.
     pub dedicated: bool,
+    /// The shard of a cell. All other members have the default one.
+    pub shard: ShardName,
 }
 
 impl MemberSubject {
@@ -59,9 +62,10 @@ impl MemberSubject {
     pub fn profile(&self) -> CertificateProfile {
         let role = common_name(self.role);
         let prefix = if self.dedicated { DEDICATED_PREFIX } else { "" };
+        let suffix = if self.shard.is_default() { String::new() } else { format!("/{}", self.shard) };
         CertificateProfile {
             common_name: role.to_owned(),
-            organizations: vec![format!("{prefix}{}/{}", self.name, self.zone)],
+            organizations: vec![format!("{prefix}{}/{}{suffix}", self.name, self.zone)],
             dns_names: vec![role.to_owned(), server_name(self.role, self.id)],
             server: self.role != FleetRole::Gateway,
             client: true,
@@ -76,7 +80,18 @@ impl MemberSubject {
         let (name, zone) = peer.organization.split_once('/')?;
         let (name, dedicated) =
             name.strip_prefix(DEDICATED_PREFIX).map_or((name, false), |name| (name, true));
-        Some(MemberSubject { id: peer.id?, role, name: name.parse().ok()?, zone: zone.to_owned(), dedicated })
+        let (zone, shard) = match zone.split_once('/') {
+            Some((zone, shard)) => (zone, shard.parse().ok()?),
+            None => (zone, ShardName::default()),
+        };
+        Some(MemberSubject {
+            id: peer.id?,
+            role,
+            name: name.parse().ok()?,
+            zone: zone.to_owned(),
+            dedicated,
+            shard,
+        })
     }
 }
 
@@ -162,8 +177,14 @@ pub fn check_clock_skew(member_ms: i64, manager_ms: i64) -> Result<(), String> {
 /// # Errors
 /// Fails if the CA cannot sign.
 pub fn test_identity(ca: &Ca, role: FleetRole, id: FleetMemberId) -> Result<TlsIdentity> {
-    let subject =
-        MemberSubject { id, role, name: role.as_str().parse()?, zone: "test".to_owned(), dedicated: false };
+    let subject = MemberSubject {
+        id,
+        role,
+        name: role.as_str().parse()?,
+        zone: "test".to_owned(),
+        dedicated: false,
+        shard: ShardName::default(),
+    };
     Ok(TlsIdentity::new(ca.cert_pem(), &ca.issue(&subject.profile())?)?)
 }
 

@@ -14,6 +14,7 @@ use fleet_cli::exit::CliError;
 use fleet_cli::layout::DataDirLayout;
 use fleet_manager::{DatabaseUrl, EgressConfig, HttpsConfig, MailConfig, MailDestination, ManagerConfig};
 use fleet_model::fleet::{BackupSettings, ClusterSettings, FleetRole};
+use fleet_model::shard::ShardName;
 use fleet_model::sign_up::SignUpRules;
 use fleet_model::{AddressRange, HostPort, SecretString};
 use fleet_pki::{BackupKeyWrapper, FleetKey};
@@ -48,6 +49,8 @@ pub struct ManagerFile {
     pub admin: PortSection,
     pub clusters: ClustersSection,
     pub backup: Option<BackupSection>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub shards: BTreeMap<ShardName, ShardSection>,
     pub egress: EgressSection,
     pub mail: Option<MailSection>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -136,6 +139,8 @@ pub struct BackupSection {
     #[serde(default)]
     pub options: BTreeMap<String, String>,
     pub credentials_file: Option<PathBuf>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub manager_credentials_file: Option<PathBuf>,
     #[serde(default = "BackupSection::default_retention")]
     pub retention: TimeSpan,
     pub max_size_per_cluster: Option<ByteSize>,
@@ -154,6 +159,7 @@ impl BackupSection {
             url,
             options: BTreeMap::new(),
             credentials_file: None,
+            manager_credentials_file: None,
             retention,
             max_size_per_cluster: None,
             trust_dedicated_cells: false,
@@ -184,15 +190,29 @@ impl BackupSection {
         Some(Arc::new(DirectoryBackupKey::new(self.key_file.clone()?, self.kms_plugin.clone())))
     }
 
-    /// Reads the secret options.
+    /// Reads the secret options for the cells of the default shard.
     pub fn credentials(&self) -> Result<BTreeMap<String, String>> {
-        let Some(file) = &self.credentials_file else { return Ok(BTreeMap::new()) };
-        let text =
-            std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-        // Drop the parser's message, which may quote a secret.
-        serde_yaml::from_str(&text)
-            .map_err(|_| anyhow!("{} must have one `NAME: VALUE` per line", file.display()))
+        read_credentials(self.credentials_file.as_deref())
     }
+
+    /// Reads the secret options that the manager itself uses.
+    pub fn manager_credentials(&self) -> Result<BTreeMap<String, String>> {
+        read_credentials(self.manager_credentials_file.as_deref().or(self.credentials_file.as_deref()))
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct ShardSection {
+    pub credentials_file: Option<PathBuf>,
+}
+
+fn read_credentials(file: Option<&Path>) -> Result<BTreeMap<String, String>> {
+    let Some(file) = file else { return Ok(BTreeMap::new()) };
+    let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+    // Drop the parser's message, which may quote a secret.
+    serde_yaml::from_str(&text)
+        .map_err(|_| anyhow!("{} must have one `NAME: VALUE` per line", file.display()))
 }
 
 impl ManagerFile {
@@ -217,7 +237,17 @@ impl ManagerFile {
         ];
         resolve_paths(&directory, paths);
         if let Some(backup) = &mut file.backup {
-            resolve_paths(&directory, [backup.key_file.as_mut(), backup.kms_plugin.as_mut()]);
+            resolve_paths(
+                &directory,
+                [
+                    backup.manager_credentials_file.as_mut(),
+                    backup.key_file.as_mut(),
+                    backup.kms_plugin.as_mut(),
+                ],
+            );
+        }
+        for shard in file.shards.values_mut() {
+            resolve_paths(&directory, [shard.credentials_file.as_mut()]);
         }
         if let Some(mail) = &mut file.mail {
             resolve_paths(&directory, [mail.url_file.as_mut(), mail.directory.as_mut()]);
@@ -234,6 +264,7 @@ impl ManagerFile {
         let api = &self.api;
         let clusters = &self.clusters;
         let database = &self.database;
+        let backup_with_shards = self.backup.as_ref().filter(|_| !self.shards.is_empty());
         let mut option_names = self.backup.iter().flat_map(|backup| backup.options.keys());
 
         let rules = [
@@ -291,6 +322,20 @@ impl ManagerFile {
                     .as_ref()
                     .is_none_or(|backup| backup.kms_plugin.is_none() || backup.key_file.is_some()),
                 "backup.kmsPlugin needs backup.keyFile, which need not exist",
+            ),
+            (
+                !self.shards.keys().any(ShardName::is_default),
+                "the shard `default` always exists; remove it from shards",
+            ),
+            (
+                backup_with_shards.is_none_or(|backup| {
+                    backup.credentials_file.is_none() || backup.manager_credentials_file.is_some()
+                }),
+                "shards need backup.managerCredentialsFile, because cells get backup.credentialsFile",
+            ),
+            (
+                backup_with_shards.is_none_or(|backup| backup.key_file.is_none()),
+                "shards need the fleet's backup store; remove backup.keyFile and the cells' own `backup` sections",
             ),
         ];
 
@@ -382,6 +427,13 @@ impl ManagerFile {
         let advertised = |port: Port| {
             (port.advertise.is_some() || port.listen.port() != 0).then(|| port.address_on(&host)).transpose()
         };
+        let manager_credentials_file =
+            self.backup.as_ref().and_then(|backup| backup.manager_credentials_file.as_deref());
+        let mut shards = BTreeMap::new();
+        for (name, shard) in &self.shards {
+            shards.insert(name.clone(), read_credentials(shard.credentials_file.as_deref())?);
+        }
+
         let clusters = &self.clusters;
         let endpoint = clusters.domain.as_ref().map(|domain| host_port(domain, clusters.port.unwrap_or(443)));
 
@@ -432,6 +484,10 @@ impl ManagerFile {
                 .map(BackupSection::credentials)
                 .transpose()?
                 .unwrap_or_default(),
+            manager_backup_credentials: manager_credentials_file
+                .map(|file| read_credentials(Some(file)))
+                .transpose()?,
+            shards,
             mail: self.mail.as_ref().map(MailSection::to_mail_config).transpose()?,
             sign_up: self.sign_up,
             sign_up_rules: self.sign_up_rules,

@@ -96,6 +96,12 @@ fn mistakes_are_explained() {
         (Manager, "mail: {from: a@b, url: 'smtps://u:hunter2@b'}", "set mail.urlFile"),
         (Manager, "api: {url: 'http://a.example'}", "https://HOST"),
         (Manager, "api: {acme: {directoryUrl: x}}", "need api.url"),
+        (Manager, "clusters: {domain: a.example}\nshards: {default: {}}", "always exists"),
+        (
+            Manager,
+            "clusters: {domain: a.example}\nshards: {a: {}}\nbackup: {url: 's3://b', credentialsFile: c}",
+            "need backup.managerCredentialsFile",
+        ),
         (
             Manager,
             "clusters: {domain: a.example}\nbackup: {url: 's3://b', options: {aws_secret_access_key: hunter2}}",

@@ -111,10 +111,10 @@ async fn check_no_fleet_to_recover(backup: &BackupSection, key: &FleetKey, confi
     Ok(())
 }
 
-/// Returns the store's options, including its credentials.
+/// Returns the store's options, including the manager's credentials.
 fn store_options(backup: &BackupSection) -> Result<BTreeMap<String, String>> {
     let mut options = backup.options.clone();
-    options.extend(backup.credentials()?);
+    options.extend(backup.manager_credentials()?);
     Ok(options)
 }
 

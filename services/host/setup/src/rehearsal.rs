@@ -4,6 +4,8 @@
 //! The database is restored into a temporary file, and no manager is started on it. Nothing can therefore act on its
 //! members, mail server, webhooks or audit sinks.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
@@ -13,7 +15,9 @@ use base_clock::rfc3339;
 use fleet_cell::{BackupReader, DirectoryBackupKey};
 use fleet_cli::args::{OutputFormat, RecoverArgs};
 use fleet_cli::output::{TableColumns, print_line, print_list};
-use fleet_manager::DatabaseUrl;
+use fleet_manager::{DatabaseUrl, ManagerConfig};
+use fleet_model::fleet::FleetSecrets;
+use fleet_model::shard::ShardName;
 use fleet_pki::BackupKeyWrapper;
 use futures::stream::{self, StreamExt};
 use host_config::ManagerFile;
@@ -49,16 +53,22 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
     }
 
     let settings = config.backup.as_ref().context("the manager has no `backup` section")?;
-    let secrets = fleet_manager::cell_secrets(&config, &Default::default(), false);
+
     let wrapper: Arc<dyn BackupKeyWrapper> = match (&args.backup_key, &config.directory_backup_key) {
         (Some(file), _) => Arc::new(DirectoryBackupKey::new(file.clone(), None)),
         (None, Some(key)) => key.clone(),
         (None, None) => Arc::new(config.fleet_key.clone()),
     };
-    let reader =
-        BackupReader::open(settings, &secrets, wrapper).context("failed to open the clusters' backups")?;
+    let mut readers = BTreeMap::new();
+    for cluster in &clusters {
+        let Entry::Vacant(entry) = readers.entry(cluster.shard.clone()) else { continue };
+        let secrets = rehearsal_secrets(&config, &cluster.shard);
+        let reader = BackupReader::open(&settings.for_shard(&cluster.shard), &secrets, wrapper.clone());
+        entry.insert(reader.context("failed to open the clusters' backups")?);
+    }
+
     clusters.sort_by(|a, b| (&a.organization, &a.name).cmp(&(&b.organization, &b.name)));
-    let reads = stream::iter(&clusters).map(|cluster| reader.read_latest(cluster.id));
+    let reads = stream::iter(&clusters).map(|cluster| readers[&cluster.shard].read_latest(cluster.id));
     let outcomes: Vec<_> = reads.buffered(MAX_CONCURRENT_READS).collect().await;
 
     let mut rows = Vec::new();
@@ -76,4 +86,13 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
     print_line(&format!("{} of {total} clusters would be recovered; nothing was changed", total - failed))?;
     ensure!(failed == 0, "{failed} of {total} clusters cannot be recovered from their backups");
     Ok(())
+}
+
+/// Returns the credentials that the shard's cells get, so that the rehearsal tests them. Without any, returns the
+/// manager's.
+fn rehearsal_secrets(config: &ManagerConfig, shard: &ShardName) -> FleetSecrets {
+    let of_cells = config.shard_credentials(shard).filter(|credentials| !credentials.is_empty());
+    let credentials =
+        of_cells.or(config.manager_backup_credentials.as_ref()).unwrap_or(&config.backup_credentials);
+    FleetSecrets { backup_credentials: credentials.clone() }
 }

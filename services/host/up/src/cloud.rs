@@ -213,8 +213,14 @@ impl IdentityFile {
 
         let id = FleetMemberId::generate();
         let role = FleetRole::Provider;
-        let subject =
-            MemberSubject { id, role, name: self.name.parse()?, zone: ZONE.to_owned(), dedicated: false };
+        let subject = MemberSubject {
+            id,
+            role,
+            name: self.name.parse()?,
+            zone: ZONE.to_owned(),
+            dedicated: false,
+            shard: Default::default(),
+        };
         // A server certificate is enough, because these providers never call the fleet.
         let issued = manager.issue_certificate(&CertificateProfile { client: false, ..subject.profile() })?;
 

@@ -123,8 +123,12 @@ backup:
     #aws_endpoint: https://minio.internal:9000
     # An endpoint with http:// also needs aws_allow_http: "true".
   # A YAML file with the secret options, one `NAME: VALUE` per line, such as aws_access_key_id and
-  # aws_secret_access_key. Managers send them to the cells. Default: each machine's own cloud credentials.
+  # aws_secret_access_key. Managers send them to the cells of the default shard. Default: each machine's own cloud
+  # credentials.
   credentialsFile: /etc/roadstead/backup-credentials.yaml
+  # The same for the managers alone, with access to all of `url`. The cells' credentials can then be kept out of
+  # `manager/` and `shards/`. Default: credentialsFile.
+  #managerCredentialsFile: /etc/roadstead/manager-backup-credentials.yaml
   # How far back a cluster can be restored. Default: 7d.
   retention: 7d
   # The space that one cluster's backup may use. Default: 8Gi.
@@ -136,3 +140,10 @@ backup:
   # wrap the clusters' backup keys in that directory. `roadstead up` uses them. The fleet key wraps those in `url`.
   #keyFile: /etc/roadstead/backup.key
   #kmsPlugin: /run/kms/plugin.sock
+
+# The shards besides `default`. Each is a set of cells whose backups are in `shards/NAME/` below backup.url. See
+# docs/operations/shards.md.
+#shards:
+#  public:
+#    # Like backup.credentialsFile, for the cells of this shard. Default: each machine's own cloud credentials.
+#    credentialsFile: /etc/roadstead/shard-public-credentials.yaml

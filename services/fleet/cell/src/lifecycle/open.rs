@@ -38,6 +38,7 @@ impl CellState {
     ) -> Result<(), AssignmentError> {
         if self.replicas.assignment(assignment.cluster).as_ref() != Some(assignment) {
             Box::pin(self.assignment_store.put(assignment)).await?;
+            self.backups.set_backup_shard(assignment.cluster, &assignment.directives.backup_shard);
             self.replicas.set_assignment(assignment.clone());
             self.backups.expect_key(assignment.cluster);
             self.faults.forget_before(assignment.cluster, assignment.released_generation).await;

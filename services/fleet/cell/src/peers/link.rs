@@ -15,7 +15,7 @@ use fleet_rpc::peer_link_report::State as LinkState;
 use fleet_rpc::{PeerCall, PeerFrame, PeerHealth};
 use parking_lot::{Mutex, RwLock};
 use store_raft::{RaftHost, TransportError};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -33,6 +33,13 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts to reach an unavailable cell. It is short because a Raft group may need that cell
 /// for its quorum.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+
+pub(crate) const OTHER_SHARD_REFUSAL: &str = "the cells are in different shards, and share no cluster";
+
+/// The shortest and the longest delay after a cell of another shard has refused this one. The link outlives its
+/// move, and is tried early only if it is needed again.
+const MIN_REFUSAL_DELAY: Duration = Duration::from_millis(250);
+const MAX_REFUSAL_DELAY: Duration = Duration::from_secs(60);
 
 /// Maximum number of calls queued for the connection. Further callers wait.
 const CALL_QUEUE_CAPACITY: usize = 1024;
@@ -69,6 +76,8 @@ pub(crate) struct PeerLink {
     address: watch::Sender<SocketAddr>,
     /// Set while connected.
     session: RwLock<Option<LinkSession>>,
+    /// Notified when a call finds no session, and when the cell's address is set.
+    needed: Notify,
     pending_calls: Mutex<HashMap<u64, PendingCall>>,
     next_call: AtomicU64,
     /// A heartbeat's number is the time of its sending, in microseconds after this instant.
@@ -106,6 +115,7 @@ impl PeerLink {
             name: Mutex::new(cell.to_string()),
             address: watch::Sender::new(address),
             session: RwLock::default(),
+            needed: Notify::new(),
             pending_calls: Mutex::default(),
             next_call: AtomicU64::new(1),
             created_at: now,
@@ -187,6 +197,7 @@ impl PeerLink {
     /// Updates the cell's address. Unless the address is `authoritative`, it is ignored while the current
     /// connection works.
     pub(crate) fn set_address(&self, address: SocketAddr, authoritative: bool) {
+        self.needed.notify_one();
         if authoritative || self.live_boot_id().is_none() {
             self.address.send_if_modified(|current| std::mem::replace(current, address) != address);
         }
@@ -212,7 +223,10 @@ impl PeerLink {
             Some(session) if !session.health.disk_stalled || RaftHost::is_epoch_check(&message) => {
                 session.calls.clone()
             }
-            _ => return Err(unreachable()),
+            _ => {
+                self.needed.notify_one();
+                return Err(unreachable());
+            }
         };
         let permit = calls.reserve().await.map_err(|_| unreachable())?;
         let id = self.next_call.fetch_add(1, Ordering::Relaxed);
@@ -337,6 +351,10 @@ async fn run_session(
     let opened = tokio::time::timeout(CONNECT_TIMEOUT + HEARTBEAT_TIMEOUT * 2, opening)
         .await
         .map_err(|_| "timed out opening the stream")?;
+    if opened.as_ref().is_err_and(|status| status.message() == OTHER_SHARD_REFUSAL) {
+        tokio::time::sleep(MIN_REFUSAL_DELAY).await;
+        let _ = tokio::time::timeout(MAX_REFUSAL_DELAY, link.needed.notified()).await;
+    }
     let mut inbound = opened.map_err(|status| root_cause(&status))?.into_inner();
 
     let hello = tokio::time::timeout(HEARTBEAT_TIMEOUT * 2, inbound.message()).await;

@@ -1,9 +1,12 @@
 //! Handles requests from other cells.
+//!
+//! A cell of another shard is served only while it shares a cluster with this one, and only for that cluster.
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
-use base_ids::CellId;
+use base_ids::{CellId, ClusterId};
 use fleet_pki::MemberSubject;
 use fleet_rpc::peer_server::{Peer, PeerServer};
 use fleet_rpc::relay_chunk::Message;
@@ -13,11 +16,14 @@ use fleet_rpc::{
 };
 use futures::Stream;
 use tokio::sync::{Semaphore, mpsc};
+use tokio::time::Instant;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::assignments::ClusterAssignment;
 use crate::containment::notice;
+use crate::peers::link::OTHER_SHARD_REFUSAL;
 use crate::peers::relay::{CHUNK_QUEUE_CAPACITY, chunk, relay_kind, splice};
 use crate::peers::{MAX_BATCH_BYTES, MAX_BATCH_CALLS, MAX_FRAME_BYTES, parse_cluster_id, root_cause};
 use crate::replicas::access::AccessRules;
@@ -28,6 +34,9 @@ const MAX_CONCURRENT_CALLS: usize = 1024;
 
 /// Maximum number of response frames queued for sending.
 const FRAME_QUEUE_CAPACITY: usize = 16;
+
+/// Interval between checks that a connected cell of another shard still shares a cluster with this one.
+const SHARD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct PeerService(Arc<CellState>);
 
@@ -48,7 +57,8 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<PeerFrame>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
-        let caller = calling_cell(&request)?;
+        let caller = calling_cell(&self.0, &request)?;
+        let is_foreign = is_in_other_shard(&self.0, &request);
         let subject = MemberSubject::from_peer(&*base_mtls::peer(&request)?);
         let is_dedicated = subject.as_ref().is_some_and(|subject| subject.dedicated);
 
@@ -77,7 +87,8 @@ impl Peer for PeerService {
         let shared = self.0.clone();
         self.0.tasks.spawn(async move {
             let exchange = shared.peers.begin_exchange();
-            handle_frames(&shared, cell, is_dedicated, exchange, inbound, frames).await;
+            handle_frames(&shared, Caller { cell, is_dedicated, is_foreign }, exchange, inbound, frames)
+                .await;
             shared.peers.end_exchange(cell, exchange);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(outbound))))
@@ -87,8 +98,8 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<RelayChunk>>,
     ) -> Result<Response<Self::RelayStream>, Status> {
-        // Any cell may call this. Access depends on whether it has a replica of the cluster.
-        let caller = calling_cell(&request)?;
+        // Access depends on whether the caller has a replica of the cluster.
+        let caller = calling_cell(&self.0, &request)?;
         let outbound = serve_relay(&self.0, caller, request.into_inner()).await?;
         Ok(Response::new(Box::pin(ReceiverStream::new(outbound).map(Ok))))
     }
@@ -97,7 +108,7 @@ impl Peer for PeerService {
         &self,
         request: Request<ReportFaultRequest>,
     ) -> Result<Response<ReportFaultResponse>, Status> {
-        let caller = calling_cell(&request)?;
+        let caller = calling_cell(&self.0, &request)?;
         let peer = base_mtls::peer(&request)?;
         // A fault in a dedicated cell harms no other cluster, and such a cell is less trusted.
         if fleet_pki::MemberSubject::from_peer(&peer).is_none_or(|subject| subject.dedicated) {
@@ -115,8 +126,8 @@ impl Peer for PeerService {
         &self,
         request: Request<ShareAccessRequest>,
     ) -> Result<Response<ShareAccessResponse>, Status> {
-        // Any cell may call this. Only the entries of its own clusters have an effect.
-        let caller = calling_cell(&request)?;
+        // Only the entries of the caller's own clusters have an effect.
+        let caller = calling_cell(&self.0, &request)?;
         for message in request.into_inner().clusters {
             if let Some(id) = parse_cluster_id(&message.cluster_id)
                 && let Some(rules) = AccessRules::from_message(message, caller)
@@ -129,20 +140,54 @@ impl Peer for PeerService {
     }
 }
 
-/// Returns the cell that the client's certificate names, and refuses all other roles.
-fn calling_cell<T>(request: &Request<T>) -> Result<CellId, Status> {
+/// The other side of an exchange.
+struct Caller {
+    cell: CellId,
+    is_dedicated: bool,
+    /// True if the cell is in another shard.
+    is_foreign: bool,
+}
+
+/// Returns the cell that the client's certificate names. Refuses all other roles, and a cell of another shard that
+/// shares no cluster with this one.
+fn calling_cell<T>(shared: &CellState, request: &Request<T>) -> Result<CellId, Status> {
     let peer = base_mtls::peer(request)?;
     let id = peer.id.filter(|_| peer.role == fleet_pki::CELL_ROLE);
-    id.map(|id| CellId::from_uuid(*id.as_uuid()))
-        .ok_or_else(|| Status::permission_denied("only a cell may call this service"))
+    let id = id.ok_or_else(|| Status::permission_denied("only a cell may call this service"))?;
+    let cell = CellId::from_uuid(*id.as_uuid());
+    if is_in_other_shard(shared, request) && !shares_any_cluster(shared, cell) {
+        return Err(Status::permission_denied(OTHER_SHARD_REFUSAL));
+    }
+    Ok(cell)
+}
+
+fn is_in_other_shard<T>(shared: &CellState, request: &Request<T>) -> bool {
+    let subject = base_mtls::peer(request).ok().and_then(|peer| MemberSubject::from_peer(&peer));
+    subject.map(|subject| subject.shard).unwrap_or_default() != shared.shard
+}
+
+fn has_replica_on(assignment: &ClusterAssignment, cell: CellId) -> bool {
+    assignment.replicas.iter().any(|replica| replica.cell == cell)
+}
+
+/// The group counts too, because it can be ahead of the assignment or behind it.
+fn shares_cluster(shared: &CellState, id: ClusterId, cell: CellId) -> bool {
+    shared.cluster(id).is_some_and(|hosted| hosted.group().cells().contains(&cell))
+        || shared.replicas.assignment(id).is_some_and(|assignment| has_replica_on(&assignment, cell))
+}
+
+fn shares_any_cluster(shared: &CellState, cell: CellId) -> bool {
+    let assigned =
+        shared.replicas.select(|id, replica| has_replica_on(&replica.assignment, cell).then_some(id));
+    !assigned.is_empty()
+        || shared.replicas.open_clusters().iter().any(|hosted| hosted.group().cells().contains(&cell))
 }
 
 /// Reads frames until the connection ends. Handles their calls concurrently and sends each response as soon
 /// as it is ready.
 async fn handle_frames(
     shared: &Arc<CellState>,
-    from: CellId,
-    is_dedicated: bool,
+    Caller { cell: from, is_dedicated, is_foreign }: Caller,
     exchange: u64,
     mut inbound: Streaming<PeerFrame>,
     frames: mpsc::Sender<Result<PeerFrame, Status>>,
@@ -156,9 +201,18 @@ async fn handle_frames(
         let cell = shared.peers.name_of(from);
         tracing::info!(%cell, reason = %root_cause(status), "connection from peer cell failed");
     };
-    let mut reported_health = None;
+    let is_permitted = |cluster: &ClusterId| !is_foreign || shares_cluster(shared, *cluster, from);
 
+    let mut reported_health = None;
+    let mut checked_at = Instant::now();
     while let Ok(Some(frame)) = inbound.message().await.inspect_err(log_failure) {
+        if is_foreign && checked_at.elapsed() > SHARD_CHECK_INTERVAL {
+            if !shares_any_cluster(shared, from) {
+                break;
+            }
+            checked_at = Instant::now();
+        }
+
         if let Some(address) = frame.hello.and_then(|hello| hello.address.parse().ok()) {
             shared.peers.update_address(from, address);
         }
@@ -166,7 +220,7 @@ async fn handle_frames(
         for announcement in frame.tunnels {
             // Record clusters that are not open yet too, because tunnels are announced only once. Whether
             // that cell has a replica is checked at lookup time.
-            if let Some(cluster) = parse_cluster_id(&announcement.cluster_id) {
+            if let Some(cluster) = parse_cluster_id(&announcement.cluster_id).filter(is_permitted) {
                 if is_dedicated {
                     // It has one cluster, and must not fill this cell's memory with announcements for others.
                     shared.peers.forget_tunnels_of(from);
@@ -189,10 +243,11 @@ async fn handle_frames(
         for call in frame.calls {
             // The semaphore is local to this function and is never closed.
             let Ok(slot) = slots.clone().acquire_owned().await else { break };
+            let cluster = parse_cluster_id(&call.cluster_id).filter(is_permitted);
             let shared = shared.clone();
             let responses = responses.clone();
             tokio::spawn(async move {
-                let response = handle_call(&shared, from, call).await;
+                let response = handle_call(&shared, from, cluster, call).await;
                 // If the connection has closed, the other side detects that itself.
                 let _ = responses.send(response).await;
                 drop(slot);
@@ -200,13 +255,18 @@ async fn handle_frames(
         }
     }
 
-    writer_tasks.stop(std::time::Duration::ZERO).await;
+    writer_tasks.stop(Duration::ZERO).await;
 }
 
-async fn handle_call(shared: &Arc<CellState>, from: CellId, call: PeerCall) -> PeerResponse {
-    let message = match parse_cluster_id(&call.cluster_id) {
+async fn handle_call(
+    shared: &Arc<CellState>,
+    from: CellId,
+    cluster: Option<ClusterId>,
+    call: PeerCall,
+) -> PeerResponse {
+    let message = match cluster {
         Some(cluster) => shared.receive_raft_message(cluster, from, &call.message).await,
-        // The cluster ID is invalid. Send an empty response, which the caller fails to decode.
+        // The cluster ID is invalid or not permitted. Send an empty response, which the caller fails to decode.
         None => bytes::Bytes::new(),
     };
     PeerResponse { id: call.id, message }

@@ -86,7 +86,7 @@ pub enum PlanCommand {
     /// List the plans with their limits
     #[command(after_help = examples(&["roadstead billing plan list"]))]
     List(OutputArgs),
-    /// Create a plan, or change its limits
+    /// Create a plan, or change its limits or its shard
     ///
     /// The limits are clusters, replicas, memory_mib, storage_mib, backup_mib, machines, vcpus, load_balancers,
     /// volume_gib, requests_per_minute, changes_per_hour, deleted_clusters, dedicated_cells, members, api_tokens and
@@ -97,6 +97,12 @@ pub enum PlanCommand {
         name: Slug,
         #[command(flatten)]
         changes: SettingsPatchArgs,
+        /// Shard to which an organization moves when it gets the plan. Those that have the plan already stay
+        #[arg(long, value_name = "NAME")]
+        shard: Option<fleet_model::shard::ShardName>,
+        /// Let an organization that gets the plan stay in its shard
+        #[arg(long, conflicts_with = "shard")]
+        no_shard: bool,
         #[command(flatten)]
         output_args: OutputArgs,
     },

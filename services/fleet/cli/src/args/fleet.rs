@@ -22,6 +22,9 @@ pub enum FleetCommand {
     /// Replace the fleet key while the fleet keeps running
     #[command(subcommand)]
     Key(super::FleetKeyCommand),
+    /// List the shards: the sets of cells that have a backup prefix and credentials of their own
+    #[command(after_help = examples(&["roadstead fleet shards"]))]
+    Shards(super::OutputArgs),
     /// Invite, list and remove the people who operate the fleet
     #[command(subcommand)]
     Operator(super::accounts::OperatorCommand),

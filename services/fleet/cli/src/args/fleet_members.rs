@@ -65,6 +65,9 @@ pub enum EnrollmentTokenCommand {
         /// Make the cell a dedicated cell, which hosts one cluster at a time
         #[arg(long)]
         dedicated: bool,
+        /// Shard that the cell will belong to for good, from the managers' configuration. Default: default
+        #[arg(long, value_name = "NAME")]
+        shard: Option<fleet_model::shard::ShardName>,
         /// Time after which the token expires, up to 168h
         #[arg(long, default_value = "1h", value_parser = parse_duration, value_name = "TIME")]
         expires_in: Duration,

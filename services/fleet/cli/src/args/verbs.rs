@@ -682,6 +682,27 @@ pub enum OrgCommand {
     /// Show who changed something in an organization or got a credential, newest first
     #[command(after_help = examples(&["roadstead org audit --since 7d", "roadstead org audit --cluster prod -o json"]))]
     Audit(super::audit::OrgAuditArgs),
+    /// Show an organization's shard, and the progress of its move there (operator only)
+    #[command(after_help = examples(&["roadstead org shard acme"]))]
+    Shard {
+        /// Name of the organization
+        name: Slug,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Move an organization to another shard while its clusters serve (operator only)
+    ///
+    /// The clusters keep their restore points, and get new backup keys. The managers finish the move on their own.
+    #[command(after_help = examples(&["roadstead org move acme --shard enterprise"]))]
+    Move {
+        /// Name of the organization
+        name: Slug,
+        /// Name of the shard, from `roadstead fleet shards`
+        #[arg(long, value_name = "NAME")]
+        shard: fleet_model::shard::ShardName,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
     /// Stop counting the quarantines of an organization's deleted clusters against it (operator only)
     #[command(after_help = examples(&["roadstead org release acme"]))]
     Release {

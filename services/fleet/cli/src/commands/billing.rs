@@ -24,12 +24,12 @@ const QUOTA_COLUMNS: TableColumns<OrganizationQuota> = TableColumns {
 };
 
 const PLAN_COLUMNS: TableColumns<BillingPlan> = TableColumns {
-    names: &["NAME", "LIMITS"],
+    names: &["NAME", "SHARD", "LIMITS"],
     row: |plan| {
         let quotas = plan.limits.quotas(Default::default()).into_iter();
         let limits: Vec<String> =
             quotas.filter_map(|quota| Some(format!("{}={}", quota.name, quota.limit?))).collect();
-        vec![plan.name.to_string(), limits.join(" ")]
+        vec![plan.name.to_string(), or_dash(plan.shard.as_ref()), limits.join(" ")]
     },
 };
 
@@ -143,13 +143,16 @@ async fn plan(fleet: &FleetSession, command: PlanCommand) -> Result<()> {
             let plans: Vec<BillingPlan> = client.all_pages(PLANS).await?;
             print_list(output_args.output, &plans, &PLAN_COLUMNS)
         }
-        PlanCommand::Set { name, changes, output_args } => {
-            let limits = to_patch(changes)?;
-            let patched =
-                client.patch::<BillingPlan>(&format!("{PLANS}/{name}"), &json!({"limits": limits})).await;
+        PlanCommand::Set { name, changes, shard, no_shard, output_args } => {
+            let mut body = json!({"limits": to_patch(changes)?});
+            if shard.is_some() || no_shard {
+                body["shard"] = json!(shard);
+            }
+            let patched = client.patch::<BillingPlan>(&format!("{PLANS}/{name}"), &body).await;
             let plan: BillingPlan = match patched {
                 Err(error) if error.is_not_found() => {
-                    client.post(PLANS, Some(&json!({"name": name, "limits": limits}))).await?
+                    body["name"] = json!(name);
+                    client.post(PLANS, Some(&body)).await?
                 }
                 patched => patched?,
             };

@@ -30,6 +30,7 @@ const CELL_COLUMNS: TableColumns<CellInfo> = TableColumns {
         "REPLICAS",
         "LEADERS",
         "DEDICATED",
+        "SHARD",
         "ID",
     ],
     row: |cell| {
@@ -54,6 +55,7 @@ const CELL_COLUMNS: TableColumns<CellInfo> = TableColumns {
             cell.clusters.to_string(),
             cell.leaders.to_string(),
             if cell.dedicated { "yes" } else { "no" }.to_owned(),
+            cell.shard.to_string(),
             cell.id.to_string(),
         ]
     },

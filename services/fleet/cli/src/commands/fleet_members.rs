@@ -50,7 +50,7 @@ const MEMBER_COLUMNS: TableColumns<FleetMember> = TableColumns {
 };
 
 const TOKEN_COLUMNS: TableColumns<EnrollmentTokenInfo> = TableColumns {
-    names: &["ID", "ROLE", "ZONE", "STATE", "EXPIRES", "DEDICATED"],
+    names: &["ID", "ROLE", "ZONE", "STATE", "EXPIRES", "DEDICATED", "SHARD"],
     row: |token| {
         let state = match (token.used, token.expires_at <= Timestamp::now()) {
             (true, _) => "used",
@@ -64,6 +64,7 @@ const TOKEN_COLUMNS: TableColumns<EnrollmentTokenInfo> = TableColumns {
             state.to_owned(),
             rfc3339(token.expires_at),
             if token.dedicated { "yes" } else { "no" }.to_owned(),
+            if token.role == FleetRole::Cell { token.shard.to_string() } else { "-".to_owned() },
         ]
     },
 };
@@ -82,12 +83,13 @@ pub(super) async fn run(connection: &ConnectionArgs, verb: FleetMemberCommand) -
 
 async fn token(client: &ManagerClient, verb: EnrollmentTokenCommand) -> Result<()> {
     match verb {
-        EnrollmentTokenCommand::Create { role, zone, host, dedicated, expires_in, output_args } => {
+        EnrollmentTokenCommand::Create { role, zone, host, dedicated, shard, expires_in, output_args } => {
             let request = CreateEnrollmentToken {
                 role,
                 zone: zone.unwrap_or_else(|| DEFAULT_ZONE.to_owned()),
                 host,
                 dedicated,
+                shard,
                 expires_in_seconds: Some(expires_in.as_secs().try_into().unwrap_or(u32::MAX)),
             };
             let token = client.create_enrollment_token(&request).await?;

@@ -33,6 +33,7 @@ mod quorum_recovery;
 mod recovery;
 mod retained_volumes;
 mod settings;
+mod shards;
 mod sso;
 mod store;
 mod token_cache;

@@ -75,6 +75,12 @@ pub async fn org(connection: &ConnectionArgs, command: OrgCommand) -> Result<()>
             print_one(output_args.output, &client.organization(&name).await?, &ORGANIZATION_COLUMNS)
         }
         OrgCommand::Audit(args) => super::audit::organization(&connect(connection)?, args).await,
+        OrgCommand::Shard { name, output_args } => {
+            super::shards::show(&client, &name, output_args.output).await
+        }
+        OrgCommand::Move { name, shard, wait } => {
+            super::shards::move_organization(&client, &name, shard, &wait).await
+        }
         OrgCommand::Release { name } => {
             client.release_organization(&name).await?;
             Ok(print_line(&format!(

@@ -64,6 +64,9 @@ pub async fn fleet(
     match verb {
         FleetCommand::Member(verb) => super::fleet_members::run(connection, verb).await,
         FleetCommand::Key(verb) => super::fleet_key::run(connection, verb).await,
+        FleetCommand::Shards(output_args) => {
+            super::shards::list(&connect(connection)?.client, output_args.output).await
+        }
         FleetCommand::Init(_) => Err(needs_server()),
         FleetCommand::VerifyBackups(output_args) => {
             super::backup::verify_backups(&connect(connection)?.client, output_args.output).await

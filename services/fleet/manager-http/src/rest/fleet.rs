@@ -60,6 +60,7 @@ pub(super) async fn info(state: &OperationsState, cell: CellRow) -> ApiResult<Ce
         name: cell.name,
         zone: cell.zone,
         host: cell.host,
+        shard: cell.shard,
         dedicated: cell.dedicated,
         capacity: cell.capacity,
         clusters: cell.clusters.saturating_add(undeleted),

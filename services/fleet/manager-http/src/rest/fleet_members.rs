@@ -87,6 +87,16 @@ pub(super) async fn create_token(
     if request.dedicated && request.role != FleetRole::Cell {
         return Err(ApiError::Contradiction { field: "/dedicated", reason: "only a cell can be dedicated" });
     }
+    if let Some(shard) = &request.shard {
+        if request.role != FleetRole::Cell && !shard.is_default() {
+            return Err(ApiError::Contradiction {
+                field: "/shard",
+                reason: "only a cell belongs to a shard",
+            });
+        }
+        state.config.check_shard(shard)?;
+    }
+
     match members::create_token(&state, new_id.id.simple().to_string(), &request, false, caller.token_id())
         .await
     {

@@ -55,6 +55,7 @@ mod security_policy;
 mod service_accounts;
 mod session;
 mod settings;
+mod shards;
 mod shares;
 mod sign_up;
 mod sso;

@@ -237,7 +237,7 @@ pub(super) async fn machine_types(
 ) -> ApiResult<Json<Page<MachineType>>> {
     let limit = query.limit()?;
     let key = |offer: &MachineType| format!("{}/{}", offer.provider, offer.name);
-    let types = state.providers.machine_types(|cell| !state.observed.is_dedicated(cell)).into_iter();
+    let types = fleet_manager_lifecycle::reports::offered_machine_types(&state).into_iter();
     let items = types
         .filter(|offer| key(offer).as_str() > query.after())
         .take(usize::try_from(limit + 1).unwrap_or(usize::MAX))

@@ -143,6 +143,12 @@ pub(super) async fn placement(
         // The cluster is being created or purged.
         None => ClusterReplicas {
             desired: ctx.cluster.replicas,
+            shard: state
+                .db
+                .cluster_row(ctx.cluster.id)
+                .await?
+                .map(|row| row.replica_shard().clone())
+                .unwrap_or_default(),
             isolation: ctx.cluster.isolation,
             members: ctx.cluster.cells.clone(),
             ..Default::default()

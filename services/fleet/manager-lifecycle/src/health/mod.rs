@@ -288,12 +288,17 @@ fn drop_explained_links(state: &LifecycleState, cells: &[CellRow], members: &mut
         health.links.retain(|(cell, _)| !health.isolated && running.contains(cell));
         let Some(source) = by_member.get(&health.id) else { continue };
 
-        // Cells treat a peer with a stalled disk as down. A dedicated cell is believed only about its own peers.
+        // Cells treat a peer with a stalled disk as down. A shared cell is believed about its own shard, and every cell
+        // about its own peers.
+        let is_believed = |cell: CellId| {
+            (!source.dedicated && state.observed.is_same_shard(source.id, cell))
+                || state.routes.any_peer(source.id, &|peer| peer == cell)
+        };
         health.links.retain(|(cell, _)| {
             running.contains(&source.id)
                 && !state.observed.is_disk_stalled(source.id)
                 && !state.observed.is_disk_stalled(*cell)
-                && (!source.dedicated || state.routes.any_peer(source.id, &|peer| peer == *cell))
+                && is_believed(*cell)
         });
     }
 }

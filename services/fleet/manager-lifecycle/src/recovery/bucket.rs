@@ -4,7 +4,8 @@
 //! `manager/journal/<fleet>/<segment>`. The fleet's ID is part of the path, so a fleet that is initialized by mistake
 //! on a lost database neither hides nor expires the backups of the real one.
 //!
-//! Of the clusters' objects, a manager touches only the wrapped backup keys, `<cluster>/key`.
+//! A cluster's objects are `<cluster>/…` in the default shard, and `shards/<shard>/<cluster>/…` in the others. This
+//! module touches only their wrapped backup keys. Moves and purges are in `shard_prefixes`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io;
@@ -16,6 +17,7 @@ use base_ids::{ClusterId, FleetId};
 use fleet_manager_core::config::ManagerConfig;
 use fleet_manager_db::dump::Dump;
 use fleet_manager_db::journal::JournalEntry;
+use fleet_model::shard::ShardName;
 use fleet_pki::{BackupKeyWrapper, FleetKey};
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -23,6 +25,7 @@ use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};
 
 use super::RecoveryError;
+use super::shard_prefixes::{KEY_OBJECT, cluster_prefix, object_path};
 
 /// Time limit for listing the dumps, which is the first call of every exchange. A manager starts this much later
 /// while the bucket is unreachable.
@@ -35,6 +38,11 @@ const MAX_CONCURRENT_REQUESTS: usize = 32;
 const MAX_BACKUP_KEY_BYTES: u64 = 64 << 10;
 /// A backup key is replaced only by a rewrap or a purge, so a second conflict is not normal.
 const MAX_REWRAP_ATTEMPTS: usize = 3;
+
+/// A backup is copied to another shard only if it has at most four times the fleet's limit for one cluster, or of the
+/// default limit. Its audit log and its newest state can exceed the limit.
+const COPY_LIMIT_FACTOR: u64 = 4;
+const DEFAULT_MAX_BYTES_PER_CLUSTER: u64 = 8 << 30;
 
 /// The newest dumps are kept whatever their age: a day of hourly ones. Of the older ones, one per day is kept.
 const RECENT_DUMPS: usize = 24;
@@ -67,22 +75,59 @@ fn segment_path(fleet: FleetId, segment: i64) -> Path {
 }
 
 pub struct ManagerBucket {
-    store: Arc<dyn ObjectStore>,
-    key: FleetKey,
+    /// The whole prefix of the fleet, with the manager's credentials.
+    pub(super) store: Arc<dyn ObjectStore>,
+    /// The prefix of each shard that has credentials of its own, as its cells see it.
+    shard_stores: Vec<(ShardName, Arc<dyn ObjectStore>)>,
+    pub(super) key: FleetKey,
     retention: Duration,
+    pub(super) max_copy_bytes: u64,
 }
 
 impl ManagerBucket {
     /// Returns `None` if backups are not configured. It does not contact the store.
     pub fn open(config: &ManagerConfig) -> Result<Option<ManagerBucket>, RecoveryError> {
         let Some(settings) = &config.backup else { return Ok(None) };
-        let mut options = settings.options.clone();
-        options.extend(config.backup_credentials.clone());
+        let open = |url: &str, credentials: &BTreeMap<String, String>| {
+            let mut options = settings.options.clone();
+            options.extend(credentials.clone());
+            base_object_store::open(url, &options)
+        };
+        let own_credentials =
+            config.manager_backup_credentials.as_ref().unwrap_or(&config.backup_credentials);
+
+        let mut shard_stores = Vec::new();
+        for shard in config.shard_names() {
+            // Cells without credentials use those of their machines, which a manager does not have.
+            let credentials = config.shard_credentials(&shard).filter(|credentials| !credentials.is_empty());
+            let credentials = credentials.unwrap_or(own_credentials);
+            if !shard.is_default() || credentials != own_credentials {
+                let store = open(&settings.for_shard(&shard).url, credentials)?;
+                shard_stores.push((shard, store));
+            }
+        }
+
+        let max_bytes = settings.max_bytes_per_cluster.unwrap_or(0).max(DEFAULT_MAX_BYTES_PER_CLUSTER);
         Ok(Some(ManagerBucket {
-            store: base_object_store::open(&settings.url, &options)?,
+            store: open(&settings.url, own_credentials)?,
+            shard_stores,
+            max_copy_bytes: max_bytes.saturating_mul(COPY_LIMIT_FACTOR),
             key: config.fleet_key.clone(),
             retention: Duration::from_secs(settings.retention_seconds),
         }))
+    }
+
+    /// Checks that the credentials of each shard can list its prefix.
+    pub(super) async fn check_shards(&self) -> Result<(), RecoveryError> {
+        // Cells list such names when they test the store, so their policy allows it.
+        let unused = Path::from("write-check-0");
+        for (shard, store) in &self.shard_stores {
+            let mut objects = store.list(Some(&unused));
+            let listed = tokio::time::timeout(LIST_TIMEOUT, objects.try_next()).await;
+            let listed = listed.map_err(|elapsed| RecoveryError::Shard(shard.clone(), elapsed.into()))?;
+            listed.map_err(|error| RecoveryError::Shard(shard.clone(), error.into()))?;
+        }
+        Ok(())
     }
 
     /// Lists the dumps of one fleet or of all, newest first.
@@ -188,23 +233,36 @@ impl ManagerBucket {
     }
 
     /// Moves every backup key that an older fleet key has wrapped to the active one. It lists the bucket, because the
-    /// database may not know every cluster after a restore.
+    /// database may not know every cluster after a restore, and the configuration may no longer name every shard.
+    ///
+    /// # Errors
+    /// Returns the first error. One in the prefix of a shard does not keep the other shards from being finished.
     pub fn rewrap_backup_keys(&self) -> BoxFuture<'_, Result<(), RecoveryError>> {
         Box::pin(async move {
-            let prefixes = self.store.list_with_delimiter(None).await?.common_prefixes;
-            let clusters: Vec<ClusterId> =
-                prefixes.iter().filter_map(|prefix| prefix.filename()?.parse().ok()).collect();
-
-            let rewrap = |id: ClusterId| async move {
-                self.rewrap_backup_key(id).await.map_err(|error| RecoveryError::Rewrap(id, error))
-            };
-            stream::iter(clusters).map(Ok).try_for_each_concurrent(MAX_CONCURRENT_REQUESTS, rewrap).await
+            let mut outcome = Ok(());
+            for shard in self.stored_shards().await? {
+                outcome = outcome.and(self.rewrap_shard(&shard).await);
+            }
+            outcome
         })
     }
 
+    async fn rewrap_shard(&self, shard: &ShardName) -> Result<(), RecoveryError> {
+        let listed = self.store.list_with_delimiter(shard.backup_prefix().map(Path::from).as_ref()).await;
+        let prefixes =
+            listed.map_err(|error| RecoveryError::Shard(shard.clone(), error.into()))?.common_prefixes;
+        let clusters: Vec<ClusterId> =
+            prefixes.iter().filter_map(|prefix| prefix.filename()?.parse().ok()).collect();
+
+        let rewrap = |id: ClusterId| async move {
+            self.rewrap_backup_key(shard, id).await.map_err(|error| RecoveryError::Rewrap(id, error))
+        };
+        stream::iter(clusters).map(Ok).try_for_each_concurrent(MAX_CONCURRENT_REQUESTS, rewrap).await
+    }
+
     /// Leaves an object alone that no fleet key unwraps, because it does not need any of them.
-    async fn rewrap_backup_key(&self, id: ClusterId) -> io::Result<()> {
-        let path: Path = format!("{id}/key").into();
+    async fn rewrap_backup_key(&self, shard: &ShardName, id: ClusterId) -> io::Result<()> {
+        let path = object_path(&cluster_prefix(shard, id), KEY_OBJECT);
         for _ in 0..MAX_REWRAP_ATTEMPTS {
             let response = match self.store.get(&path).await {
                 Ok(response) if response.meta.size <= MAX_BACKUP_KEY_BYTES => response,
@@ -256,7 +314,13 @@ pub fn has_readable_dump<'a>(
 ) -> BoxFuture<'a, Result<bool, RecoveryError>> {
     Box::pin(async move {
         let store = base_object_store::open(url, options)?;
-        let bucket = ManagerBucket { store, key: key.clone(), retention: Duration::MAX };
+        let bucket = ManagerBucket {
+            store,
+            shard_stores: Vec::new(),
+            key: key.clone(),
+            retention: Duration::MAX,
+            max_copy_bytes: 0,
+        };
         let dumps = bucket.dumps(None).await?;
         Ok(bucket.first_readable(&dumps).await?.is_some())
     })

@@ -9,6 +9,7 @@
 
 pub mod bucket;
 pub mod journal;
+pub mod shard_prefixes;
 pub mod store_check;
 
 use std::sync::atomic::{AtomicBool, AtomicI64};
@@ -22,6 +23,7 @@ use fleet_manager_core::error::ManagerError;
 use fleet_manager_core::fleet_key;
 use fleet_manager_db::{DatabaseUrl, DbError, ManagerDb};
 use fleet_model::recovery::RecoveryStatus;
+use fleet_model::shard::ShardName;
 use futures::future::BoxFuture;
 
 use crate::LifecycleState;
@@ -51,6 +53,12 @@ pub enum RecoveryError {
     MissingKey,
     #[error("failed to rewrap the backup key of cluster {0}")]
     Rewrap(ClusterId, #[source] std::io::Error),
+    #[error(
+        "the backup in {prefix}/ {problem}; repair it, or delete that prefix to continue without its restore points"
+    )]
+    UnusableBackup { prefix: String, problem: &'static str },
+    #[error("failed to list the prefix of shard {0}")]
+    Shard(ShardName, #[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("database access failed")]
     Db(#[from] DbError),
     #[error(

@@ -9,7 +9,8 @@ use fleet_model::status::BackupStoreStatus;
 
 use crate::LifecycleState;
 
-/// Interval between checks of a working store. Each check is one request that the store's provider bills.
+/// Interval between checks of a working store. Each check is one request for each shard, which the store's provider
+/// bills.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Interval between checks after a failure, so that the start and the end of an outage are noticed soon.
@@ -40,7 +41,10 @@ pub async fn check(state: &LifecycleState) -> bool {
     let (Some((bucket, fleet)), Some(settings)) = (&state.recovery.bucket, &state.config.backup) else {
         return true;
     };
-    let outcome = bucket.dumps(Some(*fleet)).await;
+    let outcome = match bucket.dumps(Some(*fleet)).await {
+        Ok(_) => bucket.check_shards().await,
+        Err(error) => Err(error),
+    };
 
     let mut health = state.recovery.store_health.lock();
     let Err(error) = outcome else {

@@ -135,7 +135,7 @@ async fn remove_stale_replica(
     // A replica that outlived its cluster's deletion may have started a new backup when its cell returned.
     if state.db.cluster_row(stale.cluster).await?.is_none() {
         if cell.dedicated {
-            cell = backup::any_shared_cell(state, cells, &[]).ok_or(DriveError::NoCell)?;
+            cell = backup::any_shared_cell(state, cells, &cell.shard, &[]).ok_or(DriveError::NoCell)?;
         }
         let request = DestroyBackupRequest { cluster_id: stale.cluster.to_string() };
         state.cells.client(cell)?.destroy_backup(request).await.map_err(DriveError::Cell)?;

@@ -55,7 +55,7 @@ pub fn record_placed(state: &LifecycleState, cells: &[CellId]) {
 pub fn unreachable_for(state: &LifecycleState, cell: CellId) -> Option<Duration> {
     let observed = &state.observed;
     let has_failed =
-        observed.is_down(cell) || (observed.is_disk_stalled(cell) && !observed.are_most_disks_stalled());
+        observed.is_down(cell) || (observed.is_disk_stalled(cell) && !observed.are_most_disks_stalled(cell));
     let now = state.clock.monotonic();
     let mut unreachable_since = state.replication.unreachable_since.lock();
     if !has_failed {
@@ -73,6 +73,7 @@ pub fn observed_cells(state: &LifecycleState, cells: &[CellRow]) -> ObservedCell
             name: row.name.clone(),
             zone: row.zone.clone(),
             host: row.host.clone(),
+            shard: row.shard.clone(),
             dedicated: row.dedicated,
             state: row.state,
             reachable: state.observed.can_write(row.id),
@@ -106,7 +107,8 @@ pub fn observed_replicas(
     fleet: &ObservedCells,
 ) -> ClusterReplicas {
     let mut replicas = placement.replicas.clone();
-    replicas.leader = state.observed.leader(placement.cluster);
+    let cells = [&replicas.members[..], &replicas.joining[..], &replicas.leaving[..]].concat();
+    replicas.leader = state.observed.leader(placement.cluster, &cells);
     let is_unreadable = |cell: &CellId| {
         matches!(
             state.observed.outage(placement.cluster, *cell),

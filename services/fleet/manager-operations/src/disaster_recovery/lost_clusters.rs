@@ -14,6 +14,7 @@ use fleet_manager_db::{CellRow, ClusterRow, DbError};
 use fleet_manager_lifecycle::backup::StandIn;
 use fleet_manager_lifecycle::replication::maintenance;
 use fleet_manager_lifecycle::{LifecycleState, backup, placement, routing};
+use fleet_model::shard::ShardName;
 use fleet_rpc::{SetAsideReplicaRequest, VerifyRestorePointRequest};
 use futures::future::BoxFuture;
 use tonic::Code;
@@ -44,16 +45,19 @@ async fn run_round(state: &LifecycleState, cell_count: &mut usize) -> Result<(),
     if previous_count == *cell_count { place(state, unplaced).await } else { Ok(()) }
 }
 
-/// Places each cluster for which there are enough cells.
-pub(crate) async fn place(state: &LifecycleState, unplaced: Vec<(ClusterId, u8)>) -> Result<(), DbError> {
+/// Places each cluster for which its shard has enough cells.
+pub(crate) async fn place(
+    state: &LifecycleState,
+    unplaced: Vec<(ClusterId, ShardName, u8)>,
+) -> Result<(), DbError> {
     let mut impossible_sizes = HashSet::new();
     let mut has_placed = false;
-    for (id, replicas) in unplaced {
-        if impossible_sizes.contains(&replicas) {
+    for (id, shard, replicas) in unplaced {
+        if impossible_sizes.contains(&(shard.clone(), replicas)) {
             continue;
         }
-        let Ok(cells) = placement::place_cluster(state, replicas).await else {
-            impossible_sizes.insert(replicas);
+        let Ok(cells) = placement::place_cluster(state, &shard, replicas).await else {
+            impossible_sizes.insert((shard.clone(), replicas));
             continue;
         };
         state.db.insert_first_replicas(id, &cells).await?;
@@ -100,6 +104,8 @@ pub fn recover_cluster(state: &Arc<LifecycleState>, id: ClusterId) -> BoxFuture<
             set_aside(state, &row, cell, false).await?;
         }
 
+        // A cell in another shard cannot read the backup.
+        remaining.retain(|cell| cell.shard == row.shard);
         let kept_cells: Vec<CellId> = remaining.iter().map(|cell| cell.id).collect();
         if !state.db.start_cluster_recovery(id, row.generation, &kept_cells, state.now()).await? {
             return Err(concurrent_modification());
@@ -109,7 +115,7 @@ pub fn recover_cluster(state: &Arc<LifecycleState>, id: ClusterId) -> BoxFuture<
         if row.isolated || !kept_cells.is_empty() {
             return Ok(());
         }
-        Ok(place(state, vec![(id, row.cluster.replicas)]).await?)
+        Ok(place(state, vec![(id, row.replica_shard().clone(), row.cluster.replicas)]).await?)
     })
 }
 

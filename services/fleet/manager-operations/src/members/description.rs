@@ -119,6 +119,7 @@ impl ValidDescription {
             name: subject.name.clone(),
             zone: subject.zone.clone(),
             host: self.host.clone(),
+            shard: subject.shard.clone(),
             rpc_address,
             api_address,
             capacity: if subject.dedicated { 1 } else { self.max_replicas },

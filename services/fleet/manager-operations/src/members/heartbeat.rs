@@ -39,6 +39,7 @@ pub(crate) async fn heartbeat(
     let id = subject.id;
     let role = subject.role;
     let dedicated = subject.dedicated;
+    let shard = subject.shard.clone();
     let starting = request.starting;
     let description = ValidDescription::parse(request.description)?;
     description.build.check_format(state.settings().format).map_err(Status::failed_precondition)?;
@@ -78,8 +79,9 @@ pub(crate) async fn heartbeat(
         settings: (update.digest != request.settings_digest).then(|| SettingsUpdate::clone(&update)),
         secrets_json: match role {
             FleetRole::Cell => {
-                let secrets = settings::secrets(&state.config, &state.settings(), dedicated);
-                serde_json::to_string(&secrets).unwrap_or_default()
+                // If this manager does not know the shard, the cell keeps the secrets that it has.
+                let secrets = settings::secrets(&state.config, &state.settings(), &shard, dedicated);
+                secrets.and_then(|secrets| serde_json::to_string(&secrets).ok()).unwrap_or_default()
             }
             _ => String::new(),
         },

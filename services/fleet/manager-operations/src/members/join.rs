@@ -56,7 +56,8 @@ pub(crate) async fn join(state: &OperationsState, request: JoinRequest) -> Resul
             false => "the token is not for a dedicated cell; create one with --dedicated",
         }));
     }
-    let subject = MemberSubject { id, role, name, zone: token.info.zone.clone(), dedicated };
+    let shard = token.info.shard.clone();
+    let subject = MemberSubject { id, role, name, zone: token.info.zone.clone(), dedicated, shard };
     let (certificate, certificate_state) = issue(state, &subject, &request.csr_pem)?;
     if token.info.used && token.used_by_key_hash != certificate_state.key_hash {
         return Err(token_used());
@@ -97,6 +98,7 @@ pub(crate) async fn join(state: &OperationsState, request: JoinRequest) -> Resul
     Ok(JoinResponse {
         zone: subject.zone,
         dedicated,
+        shard: subject.shard.to_string(),
         certificate: Some(certificate),
         settings: Some(settings),
     })
@@ -206,6 +208,12 @@ async fn check_claim(
         let cells = state.db.cells().await.map_err(database_error)?;
         if cells.iter().any(|cell| cell.name == subject.name && cell.id.as_uuid() != id.as_uuid()) {
             return Err(Status::already_exists(name_conflict(subject)));
+        }
+        // It has had the credentials of its shard, and the keys of that shard's clusters.
+        if cells.iter().any(|cell| cell.id.as_uuid() == id.as_uuid() && cell.shard != subject.shard) {
+            return Err(Status::permission_denied(
+                "a cell cannot change its shard; join with an empty data directory",
+            ));
         }
     }
     Ok(())

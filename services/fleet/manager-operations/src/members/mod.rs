@@ -154,6 +154,7 @@ pub fn create_token<'a>(
                 id: new_secret.id,
                 role,
                 zone: zone.clone(),
+                shard: request.shard.clone().unwrap_or_default(),
                 expires_at,
                 used: false,
                 dedicated: request.dedicated,

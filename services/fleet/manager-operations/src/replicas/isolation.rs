@@ -7,8 +7,8 @@
 //! Not here: checking requests (`lifecycle::isolation`), the order of admission (`fleet_model::isolation`), and the
 //! steps of a move (`change`).
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,6 +78,7 @@ impl Candidate {
             provider: cluster.provider.clone(),
             replicas: ClusterReplicas {
                 desired: cluster.replicas,
+                shard: self.row.replica_shard().clone(),
                 isolation: Isolation::dedicated_if(self.admitted),
                 members: cluster.cells.clone(),
                 ..ClusterReplicas::default()
@@ -179,8 +180,15 @@ pub(super) async fn run(state: &Arc<OperationsState>) {
 pub fn run_round(state: &Arc<OperationsState>) -> BoxFuture<'_, Result<(), DbError>> {
     Box::pin(async move {
         let mut outcome = Ok(());
+        // A cell that was taken over can blame any number of clusters, which must not cost a query each.
+        let mut hosted: HashMap<CellId, HashSet<ClusterId>> = HashMap::new();
         for (cell, id, fault) in state.observed.faults() {
-            outcome = outcome.and(record_fault(state, cell, id, &fault).await);
+            if let Entry::Vacant(entry) = hosted.entry(cell) {
+                entry.insert(state.db.clusters_on_cell(cell).await?.into_iter().collect());
+            }
+            if hosted[&cell].contains(&id) {
+                outcome = outcome.and(record_fault(state, cell, id, &fault).await);
+            }
         }
 
         let candidates = candidates(state).await?;
@@ -351,7 +359,8 @@ pub(super) async fn leader_transfers(state: &OperationsState) -> Result<Vec<Lead
     for ClusterRow { cluster, .. } in state.db.isolation_candidates().await? {
         if cluster.quarantine.is_some()
             && cluster.cells.iter().any(is_dedicated)
-            && let Some(from) = state.observed.leader(cluster.id).filter(|leader| !is_dedicated(leader))
+            && let Some(from) =
+                state.observed.leader(cluster.id, &cluster.cells).filter(|leader| !is_dedicated(leader))
             && let Some(placement) = state.db.placement(cluster.id).await?
             && !placement.changing
         {

@@ -72,7 +72,10 @@ async fn run_round(
     let mut transfers = isolation::leader_transfers(state).await?;
     for source in sources.into_iter().take(MAX_CELLS_PER_ROUND) {
         let mut placements = state.db.placements_on(source).await?;
-        placements.retain(|placement| state.observed.leader(placement.cluster) == Some(source));
+        placements.retain(|placement| {
+            let cells = [&placement.replicas.staying()[..], &placement.replicas.leaving[..]].concat();
+            state.observed.leader(placement.cluster, &cells) == Some(source)
+        });
         let has_changes = placements.iter().any(|placement| placement.changing);
         let settled = placements.into_iter().filter(|placement| !placement.changing);
         let clusters: Vec<_> = settled

@@ -61,7 +61,7 @@ async fn quotas_hold_under_concurrency(harness: &Harness) {
         let mut cluster = template.clone();
         (cluster.id, cluster.name) = (ClusterId::generate(), format!("new-{number}").parse().unwrap());
         let operation = new_operation(state, red.id, OperationKind::ClusterCreate, &cluster);
-        async move { state.db.insert_cluster(red.id, &cluster, &operation, None).await }
+        async move { state.db.insert_cluster(red.id, &Default::default(), &cluster, &operation, None).await }
     };
     let refusals: Vec<DbError> =
         join_all((0..6).map(insert)).await.into_iter().filter_map(Result::err).collect();

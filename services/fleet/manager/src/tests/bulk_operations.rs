@@ -55,6 +55,7 @@ impl FakeFleet {
             api_address: address,
             capacity: 100,
             dedicated: false,
+            shard: Default::default(),
         };
         state.db.put_cell(&registration).await.unwrap();
         feed_reader::catch_up(state).await.unwrap();

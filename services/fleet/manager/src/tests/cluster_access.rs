@@ -94,7 +94,7 @@ async fn an_entry_limits_a_developer(harness: &Harness) {
     for (name, origin, expected) in [("fork", Some(origin), 0), ("new", None, 2)] {
         let new = Cluster { id: ClusterId::generate(), name: name.parse().unwrap(), ..row.cluster.clone() };
         let operation = new_operation(state, red.id, OperationKind::ClusterCreate, &new);
-        state.db.insert_cluster(red.id, &new, &operation, origin).await.unwrap();
+        state.db.insert_cluster(red.id, &Default::default(), &new, &operation, origin).await.unwrap();
         let stored = state.db.cluster_row(new.id).await.unwrap().unwrap();
         assert_eq!(stored.directives.access_entries.0.len(), expected, "{name}");
     }

@@ -127,6 +127,7 @@ impl HealthFleet {
             api_address: cell.api_address,
             capacity: 100,
             dedicated: false,
+            shard: Default::default(),
         };
         self.add_member(member, FleetRole::Cell, name, zone).await;
         self.state(0).db.put_cell(&registration).await.unwrap();

@@ -14,6 +14,7 @@ use fleet_manager_lifecycle::cell_resync;
 use fleet_manager_operations::replicas;
 use fleet_model::fleet::FleetRole;
 use fleet_model::replication::{CellState, MembershipChange};
+use fleet_model::shard::ShardName;
 use fleet_rpc::ClusterFault;
 use fleet_rpc::cluster_fault::Cause;
 use serde_json::{Value, json};
@@ -25,7 +26,7 @@ use super::{Harness, TestCredentials, TestResponse};
 
 const RED: &str = "/api/v1/organizations/red";
 
-async fn eventually(what: &str, condition: impl AsyncFn() -> bool) {
+pub(super) async fn eventually(what: &str, condition: impl AsyncFn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while !condition().await {
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
@@ -34,11 +35,11 @@ async fn eventually(what: &str, condition: impl AsyncFn() -> bool) {
 }
 
 /// A manager, to which tests add cells and the organization `red`.
-struct FakeFleet {
-    harness: Harness,
-    operator: TestCredentials,
-    ca: Ca,
-    tasks: TaskGroup,
+pub(super) struct FakeFleet {
+    pub(super) harness: Harness,
+    pub(super) operator: TestCredentials,
+    pub(super) ca: Ca,
+    pub(super) tasks: TaskGroup,
 }
 
 impl FakeFleet {
@@ -62,6 +63,16 @@ impl FakeFleet {
     }
 
     async fn add_cell_on(&self, host: &str, name: &str, dedicated: bool) -> (CellRegistration, FakeCell) {
+        Box::pin(self.add_cell_in(ShardName::default(), host, name, dedicated)).await
+    }
+
+    pub(super) async fn add_cell_in(
+        &self,
+        shard: ShardName,
+        host: &str,
+        name: &str,
+        dedicated: bool,
+    ) -> (CellRegistration, FakeCell) {
         let id = CellId::generate();
         let member = FleetMemberId::from_uuid(*id.as_uuid());
         let identity = fleet_pki::test_identity(&self.ca, FleetRole::Cell, member).unwrap();
@@ -77,6 +88,7 @@ impl FakeFleet {
             api_address: cell.api_address,
             capacity: if dedicated { 1 } else { 100 },
             dedicated,
+            shard,
         };
         let state = &self.harness.manager.state;
         state.db.put_cell(&registration).await.unwrap();
@@ -85,11 +97,11 @@ impl FakeFleet {
         (registration, cell)
     }
 
-    async fn send(&self, method: &str, path: &str, body: Option<Value>) -> TestResponse {
+    pub(super) async fn send(&self, method: &str, path: &str, body: Option<Value>) -> TestResponse {
         self.harness.send(&self.operator, method, &format!("{RED}{path}"), body).await
     }
 
-    async fn create(&self, name: &str) -> ClusterId {
+    pub(super) async fn create(&self, name: &str) -> ClusterId {
         let created = self.send("POST", "/clusters", Some(json!({"name": name}))).await.expect_status(201);
         self.wait_for(name, "/state", json!("ready")).await;
         created.text("id").parse().unwrap()
@@ -100,7 +112,7 @@ impl FakeFleet {
     }
 
     /// Waits until a cluster has `expected` at the JSON `pointer`. Null stands for an absent field.
-    async fn wait_for(&self, name: &str, pointer: &str, expected: Value) {
+    pub(super) async fn wait_for(&self, name: &str, pointer: &str, expected: Value) {
         eventually(&format!("{pointer} of {name} is {expected}"), async || {
             let cluster = self.send("GET", &format!("/clusters/{name}"), None).await.body;
             cluster.pointer(pointer).unwrap_or(&Value::Null) == &expected

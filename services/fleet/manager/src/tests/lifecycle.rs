@@ -63,7 +63,7 @@ async fn spec_survives_updates_and_inserts(harness: &Harness) {
     let old = state.db.cluster_row(id).await.unwrap().unwrap();
     let new = Cluster { id: ClusterId::generate(), name: "copy".parse().unwrap(), ..old.cluster };
     let operation = new_operation(state, old.organization_id, OperationKind::ClusterCreate, &new);
-    state.db.insert_cluster(old.organization_id, &new, &operation, None).await.unwrap();
+    state.db.insert_cluster(old.organization_id, &Default::default(), &new, &operation, None).await.unwrap();
     assert_eq!(dual_stack("copy").await, true);
 }
 
@@ -232,7 +232,7 @@ async fn failed_creation_records_reason_and_spares_ready_cluster(harness: &Harne
     let name = "fork".parse().unwrap();
     let fork = Cluster { id, name, state: ClusterState::Creating, ..ready.clone() };
     let creation = new_operation(state, organization, OperationKind::ClusterCreate, &fork);
-    state.db.insert_cluster(organization, &fork, &creation, None).await.unwrap();
+    state.db.insert_cluster(organization, &Default::default(), &fork, &creation, None).await.unwrap();
     for (cluster, expected) in [(&ready, ClusterState::Ready), (&fork, ClusterState::Deleting)] {
         let deletion = new_operation(state, organization, OperationKind::ClusterDelete, cluster);
         state.db.fail_creation(&deletion, "too large", harness.now()).await.unwrap();

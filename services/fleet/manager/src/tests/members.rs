@@ -1,5 +1,6 @@
 //! Tests enrollment, heartbeats, removal and CA rotation with real members over loopback.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
@@ -117,6 +118,7 @@ impl Machine {
             name: member.name(),
             zone: member.zone(),
             dedicated: member.link().is_dedicated(),
+            shard: Default::default(),
         };
         let files = ["key.pem", "member.json"].map(|name| self.dir.path().join("member").join(name));
         let key = rcgen::KeyPair::from_pem(&std::fs::read_to_string(&files[0]).unwrap()).unwrap();
@@ -216,7 +218,42 @@ fn a_dedicated_cell_gets_the_credentials_only_without_the_relay() {
             relay_dedicated_cells,
         });
         let fleet = FleetSettings { backup, ..FleetSettings::default() };
-        assert_eq!(settings::secrets(&config, &fleet, dedicated).backup_credentials.len(), expected);
+        let secrets = settings::secrets(&config, &fleet, &Default::default(), dedicated).unwrap();
+        assert_eq!(secrets.backup_credentials.len(), expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_token_sets_a_cells_shard_and_its_credentials() {
+    let dir = tempfile::tempdir().unwrap();
+    let credentials = |secret: &str| BTreeMap::from([("secret".to_owned(), secret.to_owned())]);
+    let config = ManagerConfig {
+        backup_credentials: credentials("default"),
+        manager_backup_credentials: Some(credentials("manager")),
+        shards: [("far".parse().unwrap(), credentials("far"))].into(),
+        ..Harness::config(sqlite(&dir, "manager.db"))
+    };
+    let harness = Box::pin(Harness::start_with(config)).await;
+    let token = |shard: &str| json!({"role": "cell", "zone": "b", "shard": shard});
+    harness
+        .send(&harness.operator_token().await, "POST", TOKENS, Some(token("typo")))
+        .await
+        .expect_status(409);
+
+    for (shard, other) in [("default", "far"), ("far", "default")] {
+        let machine = Machine::with_token(&harness, FleetRole::Cell, shard, token(shard)).await;
+        let member = machine.join().await.unwrap();
+        machine.heartbeat(&member).await;
+        assert_eq!(machine.restart(&harness).link().shard.as_str(), shard);
+        let secrets = member.link().secrets.borrow().clone().unwrap();
+        assert_eq!(secrets.backup_credentials, credentials(shard));
+        let row = harness.manager.state.db.cell(CellId::from_uuid(*member.id().as_uuid())).await.unwrap();
+        assert_eq!(row.unwrap().shard.as_str(), shard);
+
+        let rejoin = Machine::with_token(&harness, FleetRole::Cell, shard, token(other)).await;
+        std::fs::remove_file(machine.dir.path().join("member/member.json")).unwrap();
+        let joined = fleet_member::join(machine.dir.path(), &rejoin.options, Vec::new()).await;
+        assert_refused(joined, "cannot change its shard");
     }
 }
 

@@ -1,8 +1,8 @@
 //! Tests the REST API without a network, by calling a complete manager's router.
 //!
 //! Each behavior is written once and runs on SQLite and on a real PostgreSQL ([`scenario`]). Cells exist only as
-//! rows and never respond, except for the fakes in `adoption`, `health`, `isolation` and `scaling`. Behaviors that need a
-//! cell are covered by the end-to-end tests (`tests/`).
+//! rows and never respond, except for the fakes in `adoption`, `health`, `isolation`, `scaling` and `shards`. Behaviors
+//! that need a cell are covered by the end-to-end tests (`tests/`).
 
 #[macro_use]
 mod scenario;
@@ -45,6 +45,7 @@ mod retained_volumes;
 mod revocations;
 mod scaling;
 mod security_policy;
+mod shards;
 mod shared_parts;
 mod shares;
 mod sign_up;
@@ -148,6 +149,8 @@ impl Harness {
             sign_up_rules: Default::default(),
             // For the issuers and webhooks that tests start.
             egress: crate::EgressConfig { allow: vec!["127.0.0.1/32".to_owned()], ..Default::default() },
+            manager_backup_credentials: None,
+            shards: Default::default(),
         }
     }
 

@@ -128,6 +128,7 @@ impl TestFleet {
                 api_address: cell.api_address,
                 capacity: 10_000,
                 dedicated: false,
+                shard: Default::default(),
             };
             first.manager.state.db.put_cell(&registration).await.unwrap();
             cells.push((id, cell));

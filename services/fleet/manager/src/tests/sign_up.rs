@@ -266,7 +266,12 @@ async fn the_built_in_plan_bounds_an_organization(harness: &Harness) {
     cluster.id = ClusterId::generate();
     cluster.name = "fourth".parse().unwrap();
     let operation = new_operation(state, red.id, OperationKind::ClusterCreate, &cluster);
-    let refusal = state.db.insert_cluster(red.id, &cluster, &operation, None).await.unwrap_err().to_string();
+    let refusal = state
+        .db
+        .insert_cluster(red.id, &Default::default(), &cluster, &operation, None)
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(refusal.contains("purge a deleted cluster"), "{refusal}");
 
     // Each change leaves a record, so changes have a rate of their own. Reads and deletions go on.

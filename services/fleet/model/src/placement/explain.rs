@@ -53,6 +53,7 @@ pub fn explain(replicas: &ClusterReplicas, fleet: &ObservedCells) -> ClusterPlac
                     problem @ (Rejection::NotActive(_) | Rejection::Unreachable | Rejection::DiskStalled),
                 ) => Some(problem),
                 _ if !staying.contains(id) => None,
+                _ if cell.shard != replicas.shard => Some(Rejection::OtherShard),
                 _ => cell.check_kind(replicas.isolation).err().or_else(|| rule.violation(*id, &staying)),
             };
             (None, problem.map(|problem| problem.to_string()).unwrap_or_default())

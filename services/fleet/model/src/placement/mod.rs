@@ -2,7 +2,8 @@
 //!
 //! Start reading at [`PlacementRule`]. Creation ([`place`]), resizing, moving, draining (`replication`) and
 //! [`rebalance`] all use it, and [`explain`] shows its verdicts. The functions take the last observed state
-//! of the fleet. They read no clock and do no I/O, so a decision can be reproduced from a bug report.
+//! of the fleet. They read no clock and do no I/O, so a decision can be reproduced from a bug report. The functions
+//! for a new cluster take only the cells of its shard.
 //!
 //! Not here: which replicas of a running cluster must change (`replication`).
 
@@ -18,6 +19,7 @@ use base_ids::{CellId, Slug};
 use crate::Isolation;
 use crate::fleet::CellResources;
 use crate::replication::{CellState, ClusterReplicas};
+use crate::shard::ShardName;
 
 /// With fewer zones, the loss of one zone can always take a quorum, so zones are only a preference.
 const MIN_ZONES_FOR_LIMIT: usize = 3;
@@ -40,6 +42,7 @@ pub struct ObservedCell {
     /// Empty if unknown. Unknown zones and hosts count as distinct from all others.
     pub zone: String,
     pub host: String,
+    pub shard: ShardName,
     /// True if the cell takes only one replica, of a cluster that must be isolated.
     pub dedicated: bool,
     pub state: CellState,
@@ -128,6 +131,8 @@ pub enum Rejection {
     HasReplica,
     #[error("the cell lacks the cluster's cloud provider, or has not deleted an earlier replica yet")]
     Excluded,
+    #[error("the cell is in another shard")]
+    OtherShard,
     #[error("the cell is dedicated, and the cluster is not isolated")]
     DedicatedCell,
     #[error("the cell is shared, and the cluster must be isolated")]
@@ -167,35 +172,57 @@ pub(crate) struct Rank {
 /// No two replicas share a host. If the fleet has three zones, no zone has a majority of the replicas. A zone
 /// counts until all of its cells are marked as lost, so neither an outage nor a drain weakens the rule.
 ///
-/// A cluster that must be isolated uses only dedicated cells, and every other cluster only shared cells.
+/// A cluster that must be isolated uses only dedicated cells, and every other cluster only shared cells. Only the cells
+/// of the cluster's shard count, also for the number of zones.
 #[derive(Debug, Clone, Copy)]
 pub struct PlacementRule<'a> {
     fleet: &'a ObservedCells,
     max_per_zone: Option<usize>,
     isolation: Isolation,
+    /// `None` if `fleet` has only the cells of the cluster's shard.
+    shard: Option<&'a ShardName>,
 }
 
 impl<'a> PlacementRule<'a> {
-    /// Returns the rule for a cluster on shared cells.
+    /// Returns the rule for a new cluster on shared cells. `fleet` must have only the cells of its shard.
     pub fn new(fleet: &'a ObservedCells, replicas: u8) -> PlacementRule<'a> {
-        PlacementRule::with_isolation(fleet, replicas, Isolation::Shared)
+        PlacementRule::with_isolation(fleet, None, replicas, Isolation::Shared)
     }
 
-    pub fn for_cluster(fleet: &'a ObservedCells, cluster: &ClusterReplicas) -> PlacementRule<'a> {
-        PlacementRule::with_isolation(fleet, cluster.desired, cluster.isolation)
+    pub fn for_cluster(fleet: &'a ObservedCells, cluster: &'a ClusterReplicas) -> PlacementRule<'a> {
+        PlacementRule::with_isolation(fleet, Some(&cluster.shard), cluster.desired, cluster.isolation)
     }
 
-    fn with_isolation(fleet: &'a ObservedCells, replicas: u8, isolation: Isolation) -> PlacementRule<'a> {
+    /// Like [`PlacementRule::for_cluster`], but as if the cluster were not isolated.
+    pub(crate) fn on_shared_cells(
+        fleet: &'a ObservedCells,
+        cluster: &'a ClusterReplicas,
+    ) -> PlacementRule<'a> {
+        PlacementRule::with_isolation(fleet, Some(&cluster.shard), cluster.desired, Isolation::Shared)
+    }
+
+    fn with_isolation(
+        fleet: &'a ObservedCells,
+        shard: Option<&'a ShardName>,
+        replicas: u8,
+        isolation: Isolation,
+    ) -> PlacementRule<'a> {
         let mut zones = BTreeSet::new();
         // A zone with only dedicated cells is of no use to a cluster on shared cells.
         let mut counted = fleet.values().filter(|cell| {
             cell.state != CellState::Lost
+                && shard.is_none_or(|shard| cell.shard == *shard)
                 && !cell.zone.is_empty()
                 && (!cell.dedicated || isolation.is_dedicated())
         });
         let has_limit = replicas > 1
             && counted.any(|cell| zones.insert(cell.zone.as_str()) && zones.len() >= MIN_ZONES_FOR_LIMIT);
-        PlacementRule { fleet, max_per_zone: has_limit.then_some(usize::from(replicas / 2)), isolation }
+        PlacementRule {
+            fleet,
+            max_per_zone: has_limit.then_some(usize::from(replicas / 2)),
+            isolation,
+            shard,
+        }
     }
 
     /// Checks that a replica on `cell` is far enough from the replicas on `others`. Returns the number of
@@ -221,6 +248,9 @@ impl<'a> PlacementRule<'a> {
         let cell = self.fleet.get(&id).ok_or(Rejection::Unknown)?;
         if others.contains(&id) {
             return Err(Rejection::HasReplica);
+        }
+        if self.shard.is_some_and(|shard| cell.shard != *shard) {
+            return Err(Rejection::OtherShard);
         }
         cell.check_kind(self.isolation)?;
         cell.check_available()?;
@@ -292,7 +322,7 @@ pub(crate) fn without(cells: &[CellId], removed: CellId) -> Vec<CellId> {
 /// The reason why a new cluster cannot be placed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlacementError {
-    #[error("the fleet has no cells; start one")]
+    #[error("the fleet has no cells for this organization; start one")]
     NoCells,
     /// Retrying does not help until cells are added.
     #[error("{replicas} replicas need {replicas} cells, and the fleet has {cells}")]
@@ -337,7 +367,7 @@ pub fn possible_dedicated_replicas(
         let is_unused = cell.replicas == 0 || cells.contains(id);
         !cell.is_evacuating() && if cell.dedicated { is_unused } else { on_demand }
     });
-    let rule = PlacementRule::with_isolation(fleet, replicas, Isolation::Dedicated);
+    let rule = PlacementRule::with_isolation(fleet, None, replicas, Isolation::Dedicated);
     rule.spread(usable.map(|(id, _)| *id), usize::from(replicas)).len()
 }
 

@@ -48,7 +48,8 @@ fn is_worth_moving(source: &ObservedCell, target: &ObservedCell) -> bool {
     let kept = source.replicas.saturating_sub(MIN_SLACK.max(source.replicas / 10));
     let is_fuller = u64::from(kept) * u64::from(target.capacity)
         > (u64::from(target.replicas) + 1) * u64::from(source.capacity);
-    target.free_percent() >= MIN_TARGET_FREE_PERCENT
+    target.shard == source.shard
+        && target.free_percent() >= MIN_TARGET_FREE_PERCENT
         && (is_fuller || source.free_percent() < PRESSURE_PERCENT)
 }
 
@@ -77,10 +78,10 @@ pub fn plan_rebalance(
 ) -> Option<MembershipChange> {
     let is_healthy = replicas.members.iter().all(|cell| replicas.is_available(*cell, fleet));
     let may_move = is_healthy && replicas.is_settled() && replicas.isolation.is_shared();
-    if !may_move || !replicas.members.contains(&from) {
+    if !may_move || !replicas.members.contains(&from) || replicas.has_other_shard(fleet) {
         return None;
     }
-    let rule = PlacementRule::new(fleet, replicas.desired);
+    let rule = PlacementRule::for_cluster(fleet, replicas);
     let others = without(&replicas.members, from);
     let max_in_zone = rule.check_spread(from, &others).unwrap_or(usize::MAX);
     let target = rule.best(&others, |target| {
@@ -101,7 +102,7 @@ pub fn plan_repair(replicas: &ClusterReplicas, fleet: &ObservedCells) -> Result<
     let rule = PlacementRule::for_cluster(fleet, replicas);
     let mut misplaced = replicas.members.clone();
     misplaced.retain(|cell| rule.violation(*cell, &replicas.members).is_some());
-    if misplaced.is_empty() {
+    if misplaced.is_empty() || replicas.has_other_shard(fleet) {
         return Ok(MembershipChange::default());
     }
     check_quorum(replicas, fleet)?;

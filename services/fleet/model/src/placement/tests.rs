@@ -24,7 +24,7 @@ fn resources(memory_free_percent: u64, disk_free_percent: u64) -> Option<CellRes
 
 /// One word per cell. A lowercase letter is its zone and a digit its host. Flags: `U` unreachable, `D`
 /// draining, `X` lost, `F` at capacity, `M` no memory, `S` no disk space, `P` under pressure, `H` half free,
-/// `L` loaded with ten replicas, `I` dedicated, `Z` stalled disk.
+/// `L` loaded with ten replicas, `I` dedicated, `Z` stalled disk, `O` in another shard.
 pub(crate) fn fleet(cells: &str) -> ObservedCells {
     let cell = |(index, word): (usize, &str)| {
         let has = |flag: char| word.contains(flag);
@@ -52,6 +52,7 @@ pub(crate) fn fleet(cells: &str) -> ObservedCells {
                 Some(_) => resources(45, 90),
                 None => resources(90, 90),
             },
+            shard: if has('O') { "other".parse().unwrap() } else { ShardName::default() },
         };
         (id(index), cell)
     };
