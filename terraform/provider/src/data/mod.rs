@@ -56,6 +56,8 @@ pub const TABLE: &[(&str, &str, &str)] = &[
     ("roadstead_cloud_provider_access_rules", "list_cloud_provider_access", "The organizations that each cloud provider admits. It requires the operator role."),
     ("roadstead_cloud_orphans", "list_cloud_orphans", "The cloud resources that belong to no cluster. It requires the operator role."),
     ("roadstead_cells", "list_cells", "The fleet's cells. It requires the operator role."),
+    ("roadstead_shards", "list_shards", "The fleet's shards. It requires the operator role."),
+    ("roadstead_organization_shard", "get_organization_shard", "An organization's shard, and its move there. It requires the operator role."),
     ("roadstead_cell_stop_check", "check_cell_stop", "The effect of stopping one cell. It requires the operator role."),
     ("roadstead_fleet_status", "get_fleet_status", "The health of the fleet. It requires the operator role."),
     ("roadstead_fleet_ca", "get_fleet_ca", "The fleet's CA and its rotation. It requires the operator role."),

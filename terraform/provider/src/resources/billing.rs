@@ -53,6 +53,8 @@ fn plan_attributes() -> Vec<Attribute> {
             .requires_replace()
             .with_validator(checks::name),
         Attribute::single("limits", "The limits of each organization. An unset one does not apply.", limits),
+        Attribute::text("shard", "The shard to which an organization moves when it gets this plan.")
+            .with_validator(checks::name),
     ]
 }
 

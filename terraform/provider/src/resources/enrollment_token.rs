@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use fleet_client::{ClientError, ManagerClient};
 use fleet_model::enrollment::{CreateEnrollmentToken, EnrollmentToken, check_host, check_zone};
 use fleet_model::fleet::FleetRole;
+use fleet_model::shard::ShardName;
 
 use crate::diagnostic::Diagnostic;
 use crate::resource::{ApplyError, CreateError, RequestContext, Resource, operator_diagnostic};
@@ -47,7 +48,10 @@ impl Resource for EnrollmentTokenResource {
                 .unreadable()
                 .with_validator(validate_host),
                 Attribute::bool("dedicated", "Whether the new cell is a dedicated cell, which hosts one cluster at a time.")
-.requires_replace(),
+                    .requires_replace(),
+                Attribute::text("shard", "Shard that the new cell belongs to for good. Defaults to `default`.")
+                    .requires_replace()
+                    .with_validator(checks::name),
                 Attribute::number(
                     "expires_in_seconds",
                     "Lifetime of the token in seconds. Defaults to one hour. The maximum is 7 days.",
@@ -72,12 +76,16 @@ impl Resource for EnrollmentTokenResource {
     }
 
     async fn create(&self, ctx: &RequestContext, planned: &AttributeMap) -> Result<AttributeMap, ApplyError> {
+        let shard = planned.text("shard").map(str::parse::<ShardName>).transpose();
+        let shard = shard
+            .map_err(|error| Diagnostic::error("Invalid shard", error.to_string()).for_attribute("shard"))?;
         let request = CreateEnrollmentToken {
             role: parse_role(planned.text("role").unwrap_or_default())
                 .map_err(|reason| Diagnostic::error("Invalid role", reason).for_attribute("role"))?,
             zone: planned.text("zone").unwrap_or_default().to_owned(),
             host: planned.text("host").map(str::to_owned),
             dedicated: planned.bool("dedicated").unwrap_or_default(),
+            shard,
             expires_in_seconds: planned.unsigned("expires_in_seconds"),
         };
 
@@ -151,6 +159,7 @@ impl Resource for EnrollmentTokenResource {
             .with("role", token.role.as_str())
             .with("zone", token.zone)
             .with("dedicated", token.dedicated.then_some(true))
+            .with("shard", (!token.shard.is_default()).then(|| token.shard.to_string()))
             .with("id", id)
             .with("expires_at", token.expires_at.to_string()))
     }
