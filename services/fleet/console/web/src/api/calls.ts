@@ -29,6 +29,7 @@ import type {
   NodePool,
   Operation,
   Organization,
+  OrganizationShard,
   Page,
   RebalanceStatus,
   Receipt,
@@ -38,6 +39,7 @@ import type {
   RestoreResult,
   Role,
   Session,
+  ShardInfo,
   StorageStatus,
   Undelete,
   UpdateCluster,
@@ -202,6 +204,9 @@ export const enrollmentTokens = () => all<EnrollmentTokenInfo>("/fleet/tokens");
 export const createEnrollmentToken = (body: CreateEnrollmentToken) =>
   request<EnrollmentToken>("/fleet/tokens", { method: "POST", body });
 export const deleteEnrollmentToken = (id: string) => request<void>(`/fleet/tokens/${seg(id)}`, { method: "DELETE" });
+export const shards = () => all<ShardInfo>("/fleet/shards");
+export const organizationShard = (o: string) => request<OrganizationShard>(`${org(o)}/shard`);
+export const moveOrganization = (o: string, shard: string) => request<OrganizationShard>(`${org(o)}/move`, { method: "POST", body: { shard } });
 export const fleetKey = () => request<FleetKeyStatus>("/fleet/key");
 export const fleetCa = () => request<FleetCa>("/fleet/ca");
 export const rotateFleetCa = (currentHash: string) =>

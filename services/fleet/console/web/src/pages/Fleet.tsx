@@ -10,6 +10,7 @@ import { FormDialog, showToast } from "../ui/overlays";
 import { NotAllowed } from "./Failed";
 import { FleetHealth } from "./FleetHealth";
 import { MaintenanceCards } from "./FleetMaintenance";
+import { FleetShards } from "./FleetShards";
 import { FleetTokens } from "./FleetTokens";
 import { SLUG, SLUG_HINT } from "./NewCluster";
 
@@ -30,6 +31,7 @@ export function Fleet() {
     <FleetLayout>
       <FleetHealth />
       <FleetTokens />
+      <FleetShards />
       <Organizations />
     </FleetLayout>
   );

@@ -108,7 +108,7 @@ function CellTile({ cell }: { cell: CellInfo }) {
           </Button>
         )}
       </header>
-      <p className="hint">{[cell.host && `Host ${cell.host}`, cell.dedicated && "dedicated"].filter(Boolean).join(", ")}</p>
+      <p className="hint">{[cell.host && `Host ${cell.host}`, cell.dedicated && "dedicated", cell.shard && cell.shard !== "default" && `shard ${cell.shard}`].filter(Boolean).join(", ")}</p>
       {meter("Replicas", cell.clusters, cell.capacity, (count) => count.toLocaleString())}
       {resources && meter("Memory", resources.memory_total_bytes - resources.memory_free_bytes, resources.memory_total_bytes, bytes)}
       {resources && meter("Disk", resources.disk_total_bytes - resources.disk_free_bytes, resources.disk_total_bytes, bytes)}

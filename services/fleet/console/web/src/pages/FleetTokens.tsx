@@ -33,12 +33,14 @@ export function FleetTokens() {
       submit="Create"
       onSubmit={async (form) => {
         const host = String(form.get("host")).trim();
+        const shard = String(form.get("shard")).trim();
         const role = String(form.get("role")) as FleetRole | "dedicated";
         setCreated(
           await calls.createEnrollmentToken({
             ...(role === "dedicated" ? { role: "cell" as const, dedicated: true } : { role }),
             zone: String(form.get("zone")).trim(),
             ...(host && { host }),
+            ...(shard && { shard }),
             expires_in_seconds: Number(form.get("expires_in_seconds")),
           }),
         );
@@ -48,6 +50,7 @@ export function FleetTokens() {
       <SelectField label="Role" name="role" options={ROLES} autoFocus />
       <TextField label="Zone" name="zone" required maxLength={63} hint="The failure domain that the machine is in." />
       <TextField label="Host" name="host" maxLength={253} hint="Optional. By default, the member states its host when it joins." />
+      <TextField label="Shard" name="shard" maxLength={40} hint="Optional, for a cell. It cannot be changed later." />
       <SelectField label="Expiration" name="expires_in_seconds" options={LIFETIMES} />
     </FormDialog>
   );
@@ -65,7 +68,7 @@ export function FleetTokens() {
             <Empty title="No enrollment tokens" />
           ) : (
             <Table label="Enrollment tokens" head={["ID", "Role", "Zone", "State", "Expires", ""]}>
-              {tokens.map(({ id, role, dedicated, zone, used, expires_at }) => {
+              {tokens.map(({ id, role, dedicated, zone, shard, used, expires_at }) => {
                 const state = used ? "used" : Date.parse(expires_at) <= now ? "expired" : "unused";
                 return (
                   <tr key={id}>
@@ -73,7 +76,7 @@ export function FleetTokens() {
                       <code>{id}</code>
                     </th>
                     <td>{dedicated ? "dedicated cell" : role}</td>
-                    <td>{zone}</td>
+                    <td>{shard && shard !== "default" ? `${zone}, shard ${shard}` : zone}</td>
                     <td>
                       <Badge tone={state === "unused" ? "good" : "idle"}>{state}</Badge>
                     </td>

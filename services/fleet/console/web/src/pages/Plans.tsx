@@ -11,6 +11,7 @@ const price = (name: string, label: string): FieldSpec => ({ name, label, type: 
 
 const planFields: readonly FieldSpec[] = [
   { name: "name", label: "Name", hint: "An empty limit does not apply.", required: true, fixed: true },
+  { name: "shard", label: "Shard", hint: "Optional. An organization moves there when it gets this plan." },
   number("limits.clusters", "Clusters"),
   number("limits.replicas", "Replicas"),
   number("limits.memory_mib", "Memory in MiB"),
