@@ -173,7 +173,9 @@ impl ManagerBucket {
         let prefix: Path = format!("manager/journal/{fleet}").into();
         let objects = self.store.list_with_offset(Some(&prefix), &segment_path(fleet, segment));
         let numbers = objects.try_filter_map(|object| {
-            std::future::ready(Ok(object.location.filename().and_then(|name| name.parse::<i64>().ok())))
+            // Some servers also list the object at the offset.
+            let number = object.location.filename().and_then(|name| name.parse::<i64>().ok());
+            std::future::ready(Ok(number.filter(|number| *number > segment)))
         });
         numbers.try_collect().await.map_err(|error| RecoveryError::Unreachable(error.into()))
     }
