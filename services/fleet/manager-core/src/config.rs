@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base_ids::{FleetMemberId, Slug};
 use fleet_manager_db::DatabaseUrl;
@@ -54,6 +55,8 @@ pub struct ManagerConfig {
     pub backup_credentials: BTreeMap<String, String>,
     /// The same for the manager itself, which needs the whole store. If `None`, it uses `backup_credentials`.
     pub manager_backup_credentials: Option<BTreeMap<String, String>>,
+    /// The time for which the backup store keeps old versions of objects, if it does. Only receipts use it.
+    pub backup_version_retention: Option<Duration>,
     /// The shards besides the default one, each with the secret options for its prefix.
     pub shards: BTreeMap<ShardName, BTreeMap<String, String>>,
     /// The addresses that URLs from tenants may lead to, such as those of issuers and webhooks.

@@ -437,6 +437,7 @@ fn to_receipt_resource(deleted: fleet_rpc::CloudResource) -> ReceiptResource {
         provider: deleted.provider,
         created_at: to_timestamp(deleted.created_unix_ms),
         deleted_at: to_timestamp(deleted.deleted_unix_ms),
+        versions_expire_at: None,
     }
 }
 
@@ -463,9 +464,11 @@ async fn remove(state: &LifecycleState, row: &ClusterRow) -> Result<bool, DriveE
             provider: String::new(),
             created_at: cluster.created_at,
             deleted_at: now,
+            versions_expire_at: None,
         });
     }
 
+    let version_retention = state.config.backup_version_retention;
     resources.extend(had_backup.then(|| ReceiptResource {
         kind: "backup".to_owned(),
         kept: false,
@@ -474,6 +477,7 @@ async fn remove(state: &LifecycleState, row: &ClusterRow) -> Result<bool, DriveE
         provider: String::new(),
         created_at: cluster.created_at,
         deleted_at: now,
+        versions_expire_at: version_retention.map(|retention| receipts::version_expiry(now, retention)),
     }));
 
     let receipt = state.receipts.sign(cluster, resources, unconfirmed_deletions(state, row).await?, now)?;

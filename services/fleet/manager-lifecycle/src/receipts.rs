@@ -6,6 +6,8 @@
 //!
 //! Not here: deciding that a deletion is complete.
 
+use std::time::Duration;
+
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 use base_clock::Timestamp;
@@ -99,6 +101,15 @@ impl ReceiptSigner {
     }
 }
 
+/// Returns the time at which a bucket's lifecycle rule expires the versions of a backup that was deleted at `deleted_at`.
+/// S3 rounds it up to the next midnight in UTC.
+pub(crate) fn version_expiry(deleted_at: Timestamp, retention: Duration) -> Timestamp {
+    const DAY_SECONDS: i64 = 24 * 3600;
+    let due_at = deleted_at.saturating_add(retention).unwrap_or(Timestamp::MAX);
+    let midnight = (due_at.as_second().div_euclid(DAY_SECONDS) + 1) * DAY_SECONDS;
+    Timestamp::from_second(midnight).unwrap_or(Timestamp::MAX)
+}
+
 /// Returns the signed bytes: the canonical JSON of everything except the signature.
 fn signed_part(receipt: &Receipt) -> String {
     let mut value = serde_json::to_value(receipt).unwrap_or_default();
@@ -153,6 +164,21 @@ mod tests {
     }
 
     #[test]
+    fn versions_expire_at_the_midnight_after_their_retention() {
+        for (deleted_at, seconds, expected) in [
+            ("2026-12-01T10:30:00Z", 3 * 86_400, at("2026-12-05T00:00:00Z")),
+            ("2026-12-01T23:59:59.9Z", 86_400, at("2026-12-03T00:00:00Z")),
+            ("2026-12-01T00:00:00Z", u64::MAX, Timestamp::MAX),
+        ] {
+            assert_eq!(
+                version_expiry(at(deleted_at), Duration::from_secs(seconds)),
+                expected,
+                "{deleted_at}"
+            );
+        }
+    }
+
+    #[test]
     fn signature_covers_canonical_receipt() {
         let der =
             EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new()).unwrap();
@@ -172,6 +198,7 @@ mod tests {
             kept: false,
             created_at: at("2026-12-01T00:00:00Z"),
             deleted_at: at("2026-12-01T01:00:00Z"),
+            versions_expire_at: None,
         };
 
         let receipt =

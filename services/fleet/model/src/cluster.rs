@@ -360,4 +360,9 @@ pub struct ReceiptResource {
     pub created_at: Timestamp,
     #[schema(value_type = String, format = "date-time")]
     pub deleted_at: Timestamp,
+    /// For a backup in a versioned bucket: the time at which its last old version expires. Until then, the operator can
+    /// still read it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = "date-time")]
+    pub versions_expire_at: Option<Timestamp>,
 }

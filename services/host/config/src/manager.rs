@@ -143,6 +143,8 @@ pub struct BackupSection {
     pub manager_credentials_file: Option<PathBuf>,
     #[serde(default = "BackupSection::default_retention")]
     pub retention: TimeSpan,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version_retention: Option<TimeSpan>,
     pub max_size_per_cluster: Option<ByteSize>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trust_dedicated_cells: bool,
@@ -161,6 +163,7 @@ impl BackupSection {
             credentials_file: None,
             manager_credentials_file: None,
             retention,
+            version_retention: None,
             max_size_per_cluster: None,
             trust_dedicated_cells: false,
             key_file: None,
@@ -487,6 +490,11 @@ impl ManagerFile {
             manager_backup_credentials: manager_credentials_file
                 .map(|file| read_credentials(Some(file)))
                 .transpose()?,
+            backup_version_retention: self
+                .backup
+                .as_ref()
+                .and_then(|backup| backup.version_retention)
+                .map(TimeSpan::duration),
             shards,
             mail: self.mail.as_ref().map(MailSection::to_mail_config).transpose()?,
             sign_up: self.sign_up,

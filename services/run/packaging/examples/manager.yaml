@@ -131,6 +131,9 @@ backup:
   #managerCredentialsFile: /etc/roadstead/manager-backup-credentials.yaml
   # How far back a cluster can be restored. Default: 7d.
   retention: 7d
+  # For a versioned bucket: the time after which its lifecycle rule expires old versions. The receipt of a purge
+  # then says when that happens. See docs/operations/versioning.md. Default: the bucket keeps no versions.
+  #versionRetention: 3d
   # The space that one cluster's backup may use. Default: 8Gi.
   #maxSizePerCluster: 8Gi
   # Send the credentials to dedicated cells too. Their backups then continue while no manager runs, but a tenant who

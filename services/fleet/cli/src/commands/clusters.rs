@@ -87,6 +87,9 @@ const RECEIPT_COLUMNS: TableColumns<fleet_model::Receipt> = TableColumns {
         if !kept.is_empty() {
             resources += &format!(" (kept: {})", kept.join(" "));
         }
+        if let Some(time) = receipt.resources.iter().find_map(|resource| resource.versions_expire_at) {
+            resources += &format!(" (old versions of the backup expire at {time})");
+        }
         vec![
             receipt.cluster.to_string(),
             receipt.name.to_string(),

@@ -150,6 +150,7 @@ impl Harness {
             // For the issuers and webhooks that tests start.
             egress: crate::EgressConfig { allow: vec!["127.0.0.1/32".to_owned()], ..Default::default() },
             manager_backup_credentials: None,
+            backup_version_retention: None,
             shards: Default::default(),
         }
     }
