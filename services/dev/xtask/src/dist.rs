@@ -90,6 +90,7 @@ fn debian_package(root: &Path, binaries: &Path, tree: &Path, file: &Path) -> Res
         ("systemd", "lib/systemd/system", "644"),
         ("examples", "usr/share/roadstead/examples", "644"),
         ("monitoring", "usr/share/roadstead/monitoring", "644"),
+        ("scripts", "usr/share/roadstead/scripts", "755"),
         ("debian", "DEBIAN", "755"),
     ] {
         for name in file_names(&packaging.join(source))? {
@@ -227,6 +228,7 @@ mod tests {
             "./lib/systemd/system/roadstead-provider.service",
             "./usr/share/roadstead/examples/manager.yaml",
             "./usr/share/roadstead/monitoring/alerts.yaml",
+            "./usr/share/roadstead/scripts/roll-back-backups.py",
         ] {
             assert!(contents.contains(expected), "{expected} is missing from {contents}");
         }

@@ -25,7 +25,7 @@ pub(crate) fn require_fleet_key(key_file: &Path) -> Result<()> {
 }
 
 async fn execute(args: RecoverArgs) -> Result<()> {
-    if args.rehearse {
+    if args.rehearse || args.list_backups.is_some() {
         return crate::rehearsal::run(&args).await;
     }
 

@@ -1,5 +1,5 @@
 //! `roadstead fleet recover --rehearse`: reads everything that a recovery of the whole fleet needs, and reports the
-//! result.
+//! result. `--list-backups` stops before it reads the clusters' backups, and prints their prefixes.
 //!
 //! The database is restored into a temporary file, and no manager is started on it. Nothing can therefore act on its
 //! members, mail server, webhooks or audit sinks.
@@ -14,9 +14,10 @@ use anyhow::{Context, Result, ensure};
 use base_clock::rfc3339;
 use fleet_cell::{BackupReader, DirectoryBackupKey};
 use fleet_cli::args::{OutputFormat, RecoverArgs};
-use fleet_cli::output::{TableColumns, print_line, print_list};
+use fleet_cli::output::{TableColumns, print_line, print_list, print_stderr};
 use fleet_manager::{DatabaseUrl, ManagerConfig};
 use fleet_model::fleet::FleetSecrets;
+use fleet_model::recovery::RecoveringCluster;
 use fleet_model::shard::ShardName;
 use fleet_pki::BackupKeyWrapper;
 use futures::stream::{self, StreamExt};
@@ -39,6 +40,11 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
     let now = jiff::Timestamp::now();
     let (fleet, mut clusters) =
         fleet_manager::rehearse_recovery(&config, args.fleet_id, &database, now).await?;
+    if let Some(shard) = &args.list_backups {
+        fleet.warnings.iter().for_each(|warning| print_stderr(&format!("warning: {warning}")));
+        return print_prefixes(&config, shard, &clusters);
+    }
+
     // This decrypts the fleet CA, as the recovery does.
     fleet_manager::init_fleet(&DatabaseUrl::Sqlite(database), &config.fleet_key).await?;
     print_line(&format!(
@@ -85,6 +91,16 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
     let total = clusters.len();
     print_line(&format!("{} of {total} clusters would be recovered; nothing was changed", total - failed))?;
     ensure!(failed == 0, "{failed} of {total} clusters cannot be recovered from their backups");
+    Ok(())
+}
+
+/// Prints the prefix of each backup in `shard`, relative to the fleet's.
+fn print_prefixes(config: &ManagerConfig, shard: &ShardName, clusters: &[RecoveringCluster]) -> Result<()> {
+    ensure!(config.shard_credentials(shard).is_some(), "the configuration has no shard named {shard}");
+    let parent = shard.backup_prefix().map(|prefix| prefix + "/").unwrap_or_default();
+    for cluster in clusters.iter().filter(|cluster| cluster.shard == *shard) {
+        print_line(&format!("{parent}{}", cluster.id))?;
+    }
     Ok(())
 }
 

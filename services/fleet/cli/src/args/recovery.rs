@@ -23,6 +23,7 @@ pub enum FleetRecoveryCommand {
         "roadstead fleet recover --config /etc/roadstead/manager.yaml",
         "roadstead fleet recover --config /etc/roadstead/manager.yaml --cells-lost --install",
         "roadstead fleet recover --config /etc/roadstead/manager.yaml --rehearse",
+        "roadstead fleet recover --config /etc/roadstead/manager.yaml --list-backups default",
     ]))]
     Recover(RecoverArgs),
     /// Show the last backup of the database, and the clusters that are being restored from theirs
@@ -69,6 +70,10 @@ pub struct RecoverArgs {
     /// For a rehearsal: the key file of the clusters' backups in a directory, in place of `backup.keyFile`
     #[arg(long, value_name = "FILE", requires = "rehearse")]
     pub backup_key: Option<PathBuf>,
+    /// Change nothing: print the prefix of each backup that a recovery would need from this shard, for a rollback of a
+    /// versioned bucket
+    #[arg(long, value_name = "SHARD", conflicts_with_all = ["install", "cells_lost", "rehearse"])]
+    pub list_backups: Option<fleet_model::shard::ShardName>,
 }
 
 /// The options of a command that shows its effects and then asks.
