@@ -35,6 +35,7 @@ mod production;
 mod recovery;
 mod replicas;
 mod rest_api;
+mod shards;
 mod sso;
 mod store;
 mod streams;

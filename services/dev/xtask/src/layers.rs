@@ -33,6 +33,8 @@ const BRIDGE_PACKAGES: &[(&str, &[&str])] = &[
 const EXCEPTIONS: &[(&str, &str)] = &[
     // Only for the API trait. The cloud loops watch and write through it, as other controllers do.
     ("cloud-controllers", "tenant-client"),
+    // A test calls a provider as a compromised cell would.
+    ("end-to-end", "cloud-interface"),
     // The URLs that tenants give to the manager obey the same egress rules as their webhooks.
     ("fleet-manager", "tenant-outbound"),
     ("fleet-manager-core", "tenant-outbound"),

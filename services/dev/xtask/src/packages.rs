@@ -1,11 +1,11 @@
-//! Debian packages that nodes and tests need, installed when missing.
+//! Packages from Debian and conda-forge that nodes and tests need, installed when missing.
 
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 
-use crate::command::run;
+use crate::command::{find_program, run};
 
 /// A file whose existence shows that a package is installed, and the name of the package.
 type RequiredPackage = (&'static str, &'static str);
@@ -53,6 +53,9 @@ const WIREFILTER: RequiredPackage = ("/usr/bin/wirefilter", "vde-wirefilter");
 /// Compiles and runs the test of the fabric8 client.
 const JAVA: RequiredPackage = ("/usr/bin/javac", "default-jdk-headless");
 
+/// The guide's additions for this server are for this version (`docs/operations/versioning.md`).
+const SEAWEEDFS: &str = "seaweedfs=4.18";
+
 /// Puts `prometheus` and `promtool` in `target/tools/prometheus/bin`. Their package is unpacked and not installed,
 /// because installing it would start a Prometheus server.
 pub fn extract_prometheus(target: &Path) -> Result<()> {
@@ -68,6 +71,34 @@ pub fn extract_prometheus(target: &Path) -> Result<()> {
     }
     let script = "dpkg-deb --extract *.deb package && mv package/usr/bin/prom* bin && rm -r package *.deb";
     run(Command::new("sh").args(["-c", script]).current_dir(&dir))
+}
+
+/// Puts `weed` in `target/tools/seaweedfs/bin`. Unlike moto, this S3 server enforces permissions.
+pub fn install_seaweedfs(target: &Path) -> Result<()> {
+    let prefix = target.join("tools/seaweedfs");
+    if prefix.join("bin/weed").exists() {
+        return Ok(());
+    }
+    install_from_conda(&prefix, &[SEAWEEDFS])
+}
+
+/// Installs packages from conda-forge below `prefix`. Without micromamba, it only says so, because most tests can still
+/// run.
+pub fn install_from_conda(prefix: &Path, packages: &[&str]) -> Result<()> {
+    let names = packages.join(" and ");
+    let Some(micromamba) = find_program("micromamba") else {
+        eprintln!("xtask: cannot install {names} from conda-forge; put micromamba on PATH");
+        return Ok(());
+    };
+    // Remove any partial installation from an interrupted run.
+    if prefix.exists() {
+        std::fs::remove_dir_all(prefix).with_context(|| format!("failed to remove {}", prefix.display()))?;
+    }
+    run(Command::new(micromamba)
+        .args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"])
+        .arg(prefix)
+        .args(packages))
+    .with_context(|| format!("failed to install {names}; is conda-forge reachable?"))
 }
 
 pub fn install_for_nodes() -> Result<()> {

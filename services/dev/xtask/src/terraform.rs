@@ -10,12 +10,11 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::command::{find_program, run};
-use crate::python;
+use crate::command::find_program;
+use crate::{packages, python};
 
 /// The provider's source address in Terraform configurations.
 const SOURCE: &str = "roadstead.local/roadstead/roadstead";
@@ -38,32 +37,14 @@ pub fn install_from_conda(target: &Path) -> Result<()> {
     let opentofu = target.join("tools/opentofu");
     let providers = target.join("tools/terraform-providers");
     if find_program("tofu").is_none() && !opentofu.join("bin/tofu").exists() {
-        install_packages(&opentofu, &[OPENTOFU_PACKAGE])?;
+        packages::install_from_conda(&opentofu, &[OPENTOFU_PACKAGE])?;
     }
     let is_installed =
         |name: &str| providers.join("plugins/registry.terraform.io/hashicorp").join(name).exists();
     if !is_installed("kubernetes") || !is_installed("helm") {
-        install_packages(&providers, &PROVIDER_PACKAGES)?;
+        packages::install_from_conda(&providers, &PROVIDER_PACKAGES)?;
     }
     Ok(())
-}
-
-/// Does nothing if micromamba is missing.
-fn install_packages(prefix: &Path, packages: &[&str]) -> Result<()> {
-    let names = packages.join(" and ");
-    let Some(micromamba) = find_program("micromamba") else {
-        eprintln!("xtask: not testing with {names}; put micromamba on PATH");
-        return Ok(());
-    };
-    // Remove any partial installation from an interrupted run.
-    if prefix.exists() {
-        std::fs::remove_dir_all(prefix).with_context(|| format!("failed to remove {}", prefix.display()))?;
-    }
-    run(Command::new(micromamba)
-        .args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"])
-        .arg(prefix)
-        .args(packages))
-    .with_context(|| format!("failed to install {names}; is conda-forge reachable?"))
 }
 
 /// Returns the Terraform binary on `PATH`, or downloads one on first use.

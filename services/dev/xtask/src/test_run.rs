@@ -169,6 +169,7 @@ pub fn install_tools(node: &console::Node) -> Result<()> {
     let target = target_dir()?;
     packages::install_for_tests()?;
     packages::extract_prometheus(&target)?;
+    packages::install_seaweedfs(&target)?;
     python::moto(&target)?;
     python::aiosmtpd(&target)?;
     python::schemathesis(&target)?;
