@@ -193,10 +193,10 @@ impl ManagerDb {
         self.run(finish.bind(id).bind(previous.as_str())).await.map(drop)
     }
 
-    /// Records why the cluster's move does not advance. An unchanged reason is not written.
-    pub async fn set_move_problem(&self, id: ClusterId, problem: Option<&str>) -> Result<(), DbError> {
+    /// Records why the cluster's move does not advance. Returns false if the reason is unchanged.
+    pub async fn set_move_problem(&self, id: ClusterId, problem: Option<&str>) -> Result<bool, DbError> {
         let update = sql("UPDATE clusters SET move_problem = $2
              WHERE id = $1 AND COALESCE(move_problem, '') <> COALESCE($2, '')");
-        self.run(update.bind(id).bind(problem)).await.map(drop)
+        Ok(self.run(update.bind(id).bind(problem)).await? > 0)
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base_admin::{AdminServer, Histogram, MetricSet};
 use fleet_manager_lifecycle::recovery;
-use fleet_manager_operations::status;
+use fleet_manager_operations::status::{self, MaintenanceProgress};
 use fleet_manager_shares::metrics as shares;
 use fleet_model::fleet::FleetRole;
 use fleet_model::health::HealthReport;
@@ -121,13 +121,16 @@ pub fn collect(api: ApiState) -> BoxFuture<'static, MetricSet> {
         let status = async {
             let status = status::without_cell_stats(&api.operations, &state.db.cells().await?).await?;
             let pending_sign_ups = state.db.pending_sign_up_count().await?;
-            recovery::journal_lag(state).await.map(|journal_lag| (status, journal_lag, pending_sign_ups))
+            let progress = status::maintenance_progress(&api.operations).await?;
+            let journal_lag = recovery::journal_lag(state).await;
+            journal_lag.map(|journal_lag| (status, journal_lag, pending_sign_ups, progress))
         };
         let status = tokio::time::timeout(DATABASE_TIMEOUT, status).await.ok().and_then(Result::ok);
         metrics.gauge("roadstead_manager_database_up", "1 if the database responds", status.is_some());
 
-        if let Some((status, journal_lag, pending_sign_ups)) = status {
+        if let Some((status, journal_lag, pending_sign_ups, progress)) = status {
             add_fleet_metrics(&mut metrics, &status);
+            add_maintenance_metrics(&mut metrics, progress);
             if let Ok(Ok(counts)) =
                 tokio::time::timeout(VERSION_COUNT_TIMEOUT, state.db.cluster_counts_by_version()).await
             {
@@ -141,6 +144,15 @@ pub fn collect(api: ApiState) -> BoxFuture<'static, MetricSet> {
         }
         metrics
     })
+}
+
+fn add_maintenance_metrics(metrics: &mut MetricSet, progress: MaintenanceProgress) {
+    let help = "Clusters that have not finished moving to their organization's shard";
+    metrics.gauge("roadstead_fleet_shard_moves", help, progress.moving_clusters);
+    let help = "Clusters whose move to another shard does not advance";
+    metrics.gauge("roadstead_fleet_shard_moves_stuck", help, progress.stuck_clusters);
+    let help = "1 while the managers move stored data to a new fleet key";
+    metrics.gauge("roadstead_fleet_key_rotation_running", help, progress.is_rotating_fleet_key);
 }
 
 /// Adds the use of this manager by tenants, and their waiting.
@@ -227,6 +239,10 @@ fn add_fleet_metrics(metrics: &mut MetricSet, status: &FleetStatus) {
     });
 
     metrics.gauge_family(&name("member_online"), "1 if the member sends heartbeats", members);
+    let unconfined = status.members.iter().filter(|member| member.unconfined).count();
+    let help = "Cells and gateways whose kernel lacks Landlock or seccomp";
+    metrics.gauge(&name("members_unconfined"), help, unconfined);
+
     let cells = status.cells.iter().map(|CellStatus { name, zone, reachable, .. }| {
         (vec![("name", name.to_string()), ("zone", zone.clone())], *reachable)
     });

@@ -218,7 +218,14 @@ pub fn advance(state: &Arc<LifecycleState>, id: ClusterId) -> BoxFuture<'_, Resu
         let problem: Option<String> = take_step(state, id).await.err().map(|MoveProblem(message)| {
             message.chars().filter(|character| !character.is_control()).take(MAX_PROBLEM_CHARS).collect()
         });
-        state.db.set_move_problem(id, problem.as_deref()).await
+        if state.db.set_move_problem(id, problem.as_deref()).await?
+            && let Some(error) = problem
+            && let Some(row) = state.db.cluster_row(id).await?
+        {
+            let organization = &row.cluster.organization;
+            tracing::warn!(tenant = %id, %organization, %error, "failed to move a cluster to another shard");
+        }
+        Ok(())
     })
 }
 

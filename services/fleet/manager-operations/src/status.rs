@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base_ids::{CellId, ClusterId};
-use fleet_manager_db::{CellRow, DbError};
+use fleet_manager_core::fleet_key::{KeyRotation, ROTATION_NAME, RotationStep};
+use fleet_manager_db::{CellRow, DbError, DocumentOwner};
 use fleet_manager_lifecycle::observe::{self, ReplicaOutage};
 use fleet_manager_lifecycle::{health, recovery};
 use fleet_model::status::{CellStats, CellStatus, ClusterCounts, ClusterLoad, FleetStatus, HeavyCluster};
@@ -68,6 +69,29 @@ pub fn without_cell_stats<'a>(
             manager_backup_age_seconds: settings.backup.is_some().then_some(backup_age),
             backup_verification_failures: backup_verification::summary(state).await?.failed,
             heaviest_clusters: Vec::new(),
+        })
+    })
+}
+
+/// The progress of the changes that an operator starts and that the managers finish in the background.
+#[derive(Debug, Clone, Copy)]
+pub struct MaintenanceProgress {
+    /// Clusters that have not finished moving to their organization's shard.
+    pub moving_clusters: usize,
+    /// Those of them whose last step has failed.
+    pub stuck_clusters: usize,
+    pub is_rotating_fleet_key: bool,
+}
+
+/// Returns the progress of the moves between shards and of the fleet key's rotation. It reads only the database.
+pub fn maintenance_progress(state: &OperationsState) -> BoxFuture<'_, Result<MaintenanceProgress, DbError>> {
+    Box::pin(async move {
+        let moving = state.db.moving_clusters(None).await?;
+        let rotation = state.db.document::<KeyRotation>(DocumentOwner::Fleet, ROTATION_NAME).await?;
+        Ok(MaintenanceProgress {
+            moving_clusters: moving.len(),
+            stuck_clusters: moving.iter().filter(|cluster| cluster.problem.is_some()).count(),
+            is_rotating_fleet_key: rotation.is_some_and(|row| row.value.step != RotationStep::Done),
         })
     })
 }

@@ -198,6 +198,20 @@ groups:
         annotations:
           summary: A cloud provider does not learn which cells host each cluster.
           runbook: docs/operations/runbook.md#roadsteadprovidergrantsoutdated
+      - alert: RoadsteadShardMoveStuck
+        expr: 'max(roadstead_fleet_shard_moves_stuck) > 0'
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: A cluster does not finish moving to its organization's shard.
+          runbook: docs/operations/runbook.md#roadsteadshardmovestuck
+      - alert: RoadsteadFleetKeyRotationStuck
+        expr: 'max(roadstead_fleet_key_rotation_running) > 0'
+        for: 2h
+        labels: { severity: warning }
+        annotations:
+          summary: A rotation of the fleet key has run for two hours.
+          runbook: docs/operations/runbook.md#roadsteadfleetkeyrotationstuck
       - alert: RoadsteadCertificateExpiring
         expr: 'roadstead_certificate_expiry_timestamp_seconds - time() < 14 * 86400'
         for: 30m

@@ -473,6 +473,38 @@ tests:
       - expr: count(ALERTS{alertname="RoadsteadProviderGrantsOutdated",alertstate="firing"})
         eval_time: 1h
         exp_samples: []
+  - name: RoadsteadShardMoveStuck fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_shard_moves_stuck', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadShardMoveStuck",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadShardMoveStuck stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_shard_moves_stuck', values: '1x10 0x60' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadShardMoveStuck",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadFleetKeyRotationStuck fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_key_rotation_running', values: '1x190' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadFleetKeyRotationStuck",alertstate="firing"})
+        eval_time: 3h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadFleetKeyRotationStuck stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_key_rotation_running', values: '1x10 0x180' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadFleetKeyRotationStuck",alertstate="firing"})
+        eval_time: 3h
+        exp_samples: []
   - name: RoadsteadCertificateExpiring fires
     interval: 1m
     input_series:

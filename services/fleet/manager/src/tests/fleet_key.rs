@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use base_ids::{CellId, ClusterId, OrgId};
 use fleet_manager_core::config::ManagerConfig;
@@ -42,7 +43,11 @@ impl RotatingFleet {
     async fn start(site: &mut Site) -> RotatingFleet {
         let dir = tempfile::tempdir().unwrap();
         let files = ["first.key", "second.key"].map(|name| dir.path().join(name));
-        let first = ManagerConfig { fleet_key: FleetKey::create(&files[0]).unwrap(), ..site.config(None) };
+        let first = ManagerConfig {
+            fleet_key: FleetKey::create(&files[0]).unwrap(),
+            backup_version_retention: Some(Duration::from_secs(30 * 86_400)),
+            ..site.config(None)
+        };
         fs::copy(&files[0], &files[1]).unwrap();
         let second = ManagerConfig {
             fleet_key: FleetKey::load(&files[1]).unwrap(),
@@ -147,6 +152,7 @@ async fn the_bucket_can_be_recovered_after_each_step_of_a_rotation(site: &mut Si
             break;
         }
     }
+    assert_eq!(fleet.managers[0].metric("roadstead_fleet_key_rotation_running").await.to_string(), "0");
     assert!(recover(&outdated_copy).await.is_err(), "an outdated key must not recover an outdated state");
     let outdated = FleetKey::load(&outdated_copy).unwrap();
     let followed = fleet_manager_core::fleet_key::follow(&state.db, &outdated).await;
@@ -154,6 +160,7 @@ async fn the_bucket_can_be_recovered_after_each_step_of_a_rotation(site: &mut Si
 
     let refusal = fleet.post("retire", json!({})).await.expect_status(409).text("detail");
     assert!(refusal.contains("dumps of the database") && refusal.contains("signed record: 1"), "{refusal}");
+    assert!(refusal.contains("old versions in the bucket"), "{refusal}");
     let generation = state.db.cluster_row(fleet.cluster).await.unwrap().unwrap().generation;
     state.db.confirm_assignment(fleet.cluster, generation, state.now()).await.unwrap();
 

@@ -149,6 +149,9 @@ async fn an_organization_moves_with_its_backups(site: &mut Site) {
     fleet.wait_for("shop", "/cells", json!([far_id])).await;
     assert_eq!(object_names(&new), ["1.part", "audit.head", "key", "manifest"]);
     assert_eq!(object_names(&old), object_names(&new));
+    let metric = async |name: &str| fleet.harness.metric(name).await.to_string();
+    assert_eq!(metric("roadstead_fleet_shard_moves").await, "1");
+    assert_eq!(metric("roadstead_fleet_shard_moves_stuck").await, "1");
 
     let key = backup_key(config, shop, &new);
     assert!(key.len() == 2 * OLD_KEY.len() && key.ends_with(&OLD_KEY), "the key has a new generation");
@@ -166,6 +169,7 @@ async fn an_organization_moves_with_its_backups(site: &mut Site) {
     shards::advance(&state.lifecycle, shop).await.unwrap();
     assert_eq!(fleet.send("GET", "/shard", None).await.body["remaining"], 0);
     assert!(object_names(&old).is_empty());
+    assert_eq!(metric("roadstead_fleet_shard_moves").await, "0");
 
     // A cell of the old shard that was away may have written again.
     write_backup(config, shop, &old);
