@@ -237,11 +237,11 @@ async fn take_step(state: &Arc<LifecycleState>, id: ClusterId) -> Result<(), Mov
         ClusterState::Deleting | ClusterState::Unknown => return Ok(()),
     }
 
-    let wanted = state.db.organization_shard(row.organization_id).await?.shard;
+    let desired = state.db.organization_shard(row.organization_id).await?.shard;
     match (&row.previous_shard, &row.target_shard) {
         (Some(previous), _) => Box::pin(finish(state, &row, previous)).await,
-        (None, Some(target)) => Box::pin(follow_replicas(state, &row, target, &wanted)).await,
-        (None, None) if row.shard != wanted => Box::pin(start(state, &row, &wanted)).await,
+        (None, Some(target)) => Box::pin(follow_replicas(state, &row, target, &desired)).await,
+        (None, None) if row.shard != desired => Box::pin(start(state, &row, &desired)).await,
         (None, None) => Ok(()),
     }
 }
@@ -327,13 +327,13 @@ async fn check_movable(
     }
 }
 
-/// Hands the backup over once the replicas have moved. Reverses a move that has not begun and is no longer wanted or
+/// Hands the backup over once the replicas have moved. Reverses a move that has not begun and is no longer desired or
 /// possible, because the cluster's replicas are repaired only in the shard that they belong in.
 async fn follow_replicas(
     state: &Arc<LifecycleState>,
     row: &ClusterRow,
     target: &ShardName,
-    wanted: &ShardName,
+    desired: &ShardName,
 ) -> Result<(), MoveProblem> {
     let mut cells = state.db.cells().await?;
     cells.retain(|cell| row.cluster.cells.contains(&cell.id));
@@ -356,7 +356,7 @@ async fn follow_replicas(
         return Ok(());
     }
 
-    if *wanted == row.shard {
+    if *desired == row.shard {
         set_target(state, row, None).await?;
         return Ok(());
     }

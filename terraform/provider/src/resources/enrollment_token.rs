@@ -49,7 +49,7 @@ impl Resource for EnrollmentTokenResource {
                 .with_validator(validate_host),
                 Attribute::bool("dedicated", "Whether the new cell is a dedicated cell, which hosts one cluster at a time.")
                     .requires_replace(),
-                Attribute::text("shard", "Shard that the new cell belongs to for good. Defaults to `default`.")
+                Attribute::text("shard", "Shard of the new cell, which can never change. Defaults to `default`.")
                     .requires_replace()
                     .with_validator(checks::name),
                 Attribute::number(

@@ -65,7 +65,7 @@ pub enum EnrollmentTokenCommand {
         /// Make the cell a dedicated cell, which hosts one cluster at a time
         #[arg(long)]
         dedicated: bool,
-        /// Shard that the cell will belong to for good, from the managers' configuration. Default: default
+        /// Shard of the new cell, from `roadstead fleet shards`. It cannot be changed later. Default: the shard `default`
         #[arg(long, value_name = "NAME")]
         shard: Option<fleet_model::shard::ShardName>,
         /// Time after which the token expires, up to 168h

@@ -103,7 +103,7 @@ fn summary(organization: &Slug, status: &OrganizationShard) -> String {
     match status.remaining {
         0 => format!("organization {organization} is in shard {shard}"),
         remaining => {
-            format!("organization {organization} is moving to shard {shard}: {remaining} clusters left")
+            format!("organization {organization} is moving to shard {shard}; clusters left: {remaining}")
         }
     }
 }
