@@ -5,10 +5,17 @@ import { Button, Card, Note, SelectField, Table, TextField } from "../ui/basics"
 import { FormDialog } from "../ui/overlays";
 import { Polled, refreshFleet } from "./Polled";
 
+/** Returns the shards as the options of a select field, starting with `default`. It is empty until they are loaded. */
+export function useShardOptions() {
+  const shards = useQuery({ queryKey: ["fleet", "shard names"], queryFn: calls.shards }).data ?? [];
+  const options = shards.map(({ name }) => ({ value: name, text: name }));
+  return options.sort((a, b) => Number(b.value === "default") - Number(a.value === "default"));
+}
+
 /** Lists the shards, and moves organizations between them. A fleet with one shard shows nothing. */
 export function FleetShards() {
   const [moved, setMoved] = useState<string>();
-  const shards = useQuery({ queryKey: ["fleet", "shard names"], queryFn: calls.shards }).data ?? [];
+  const shards = useShardOptions();
   if (shards.length < 2) return null;
   const move = (
     <FormDialog
@@ -23,7 +30,7 @@ export function FleetShards() {
       }}
     >
       <TextField label="Organization" name="organization" required autoFocus hint="Its clusters keep serving while they move." />
-      <SelectField label="Shard" name="shard" options={shards.map(({ name }) => ({ value: name, text: name }))} />
+      <SelectField label="Shard" name="shard" options={shards} />
     </FormDialog>
   );
   return (

@@ -4,6 +4,7 @@ import type { EnrollmentToken, FleetRole } from "../api/types";
 import { Badge, Button, Card, CopyBlock, Empty, Note, SelectField, Table, TextField } from "../ui/basics";
 import { useNow } from "../ui/clock";
 import { ConfirmDialog, FormDialog } from "../ui/overlays";
+import { useShardOptions } from "./FleetShards";
 import { joinCommand } from "./joinCommand";
 import { Polled, refreshFleet } from "./Polled";
 
@@ -26,6 +27,7 @@ const LIFETIMES = [
 export function FleetTokens() {
   const [created, setCreated] = useState<EnrollmentToken>();
   const now = useNow();
+  const shards = useShardOptions();
   const create = (
     <FormDialog
       title="Create an enrollment token"
@@ -33,14 +35,14 @@ export function FleetTokens() {
       submit="Create"
       onSubmit={async (form) => {
         const host = String(form.get("host")).trim();
-        const shard = String(form.get("shard")).trim();
+        const shard = String(form.get("shard") ?? "default");
         const role = String(form.get("role")) as FleetRole | "dedicated";
         setCreated(
           await calls.createEnrollmentToken({
             ...(role === "dedicated" ? { role: "cell" as const, dedicated: true } : { role }),
             zone: String(form.get("zone")).trim(),
             ...(host && { host }),
-            ...(shard && { shard }),
+            ...(shard !== "default" && { shard }),
             expires_in_seconds: Number(form.get("expires_in_seconds")),
           }),
         );
@@ -50,7 +52,7 @@ export function FleetTokens() {
       <SelectField label="Role" name="role" options={ROLES} autoFocus />
       <TextField label="Zone" name="zone" required maxLength={63} hint="The failure domain that the machine is in." />
       <TextField label="Host" name="host" maxLength={253} hint="Optional. By default, the member states its host when it joins." />
-      <TextField label="Shard" name="shard" maxLength={40} hint="Optional, for a cell. It cannot be changed later." />
+      {shards.length > 1 && <SelectField label="Shard" name="shard" options={shards} hint="Only for a cell. It cannot be changed later." />}
       <SelectField label="Expiration" name="expires_in_seconds" options={LIFETIMES} />
     </FormDialog>
   );
