@@ -4,6 +4,7 @@
 //!
 //! Not here: the steps of a rotation (`fleet-manager-operations`).
 
+use base_clock::Timestamp;
 use fleet_manager_db::{DbError, Document, DocumentOwner, ManagerDb};
 use fleet_pki::FleetKey;
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,9 @@ pub struct KeyRotation {
     /// The last journal segment that may need an older key, as may the dumps up to it. It is known after
     /// [`RotationStep::Database`].
     pub last_old_segment: i64,
+    /// The end of [`RotationStep::BackupKeys`]. A rollback of the bucket to an earlier time needs an older key.
+    #[serde(default)]
+    pub rewrapped_at: Option<Timestamp>,
 }
 
 impl Document for KeyRotation {

@@ -103,7 +103,7 @@ impl ReceiptSigner {
 
 /// Returns the time at which a bucket's lifecycle rule expires the versions of a backup that was deleted at `deleted_at`.
 /// S3 rounds it up to the next midnight in UTC.
-pub(crate) fn version_expiry(deleted_at: Timestamp, retention: Duration) -> Timestamp {
+pub fn version_expiry(deleted_at: Timestamp, retention: Duration) -> Timestamp {
     const DAY_SECONDS: i64 = 24 * 3600;
     let due_at = deleted_at.saturating_add(retention).unwrap_or(Timestamp::MAX);
     let midnight = (due_at.as_second().div_euclid(DAY_SECONDS) + 1) * DAY_SECONDS;

@@ -16,6 +16,7 @@ use fleet_manager_core::reencrypt::reencrypt_database;
 use fleet_manager_core::{CoreState, documents, settings};
 use fleet_manager_db::{DbError, DocumentOwner, ManagerFleetKeys};
 use fleet_manager_lifecycle::LifecycleState;
+use fleet_manager_lifecycle::receipts::version_expiry;
 use fleet_manager_lifecycle::recovery::bucket::DumpName;
 use fleet_manager_lifecycle::recovery::{RecoveryError, journal, use_active_key};
 use fleet_model::fleet_key::{FleetKeyInfo, FleetKeyState, FleetKeyStatus};
@@ -58,7 +59,9 @@ pub fn status(state: &LifecycleState) -> BoxFuture<'_, Result<FleetKeyStatus, Db
         let keys = list_keys(&active_key, &managers);
         let old_keys_needed_by = match rotation {
             Some(rotation) if keys.iter().any(|key| key.state == FleetKeyState::Old) => {
-                find_needs(state, &rotation, &managers).await?
+                let mut needs = find_needs(state, &rotation, &managers).await?;
+                needs.extend(find_old_versions(state, &rotation));
+                needs
             }
             _ => Vec::new(),
         };
@@ -96,7 +99,7 @@ fn names_where(managers: &[ManagerFleetKeys], condition: impl Fn(&ManagerFleetKe
     managers.iter().filter(|manager| condition(manager)).map(|manager| manager.name.clone()).collect()
 }
 
-/// Describes everything that is known to need a key from before `rotation`.
+/// Describes everything that is known to need a key from before `rotation`, except for old versions in the bucket.
 async fn find_needs(
     state: &LifecycleState,
     rotation: &KeyRotation,
@@ -136,6 +139,13 @@ async fn find_needs(
         Err(error) => needs.push(format!("possibly dumps of the database: {}", base_error::chain(&error))),
     }
     Ok(needs)
+}
+
+/// Describes the versions from before `rotation` that a versioned bucket still has. A rollback would bring them back.
+fn find_old_versions(state: &LifecycleState, rotation: &KeyRotation) -> Option<String> {
+    let expires_at = version_expiry(rotation.rewrapped_at?, state.config.backup_version_retention?);
+    let time = base_clock::rfc3339(expires_at);
+    (state.now() < expires_at).then(|| format!("old versions in the bucket, which expire at {time}"))
 }
 
 /// Returns the dumps that need only the active key, and the others. Both are sorted newest first.
@@ -181,6 +191,7 @@ pub fn rotate<'a>(state: &'a Arc<LifecycleState>, key_id: &'a str) -> BoxFuture<
             seed: key.seed_id(),
             step: RotationStep::Database,
             last_old_segment: i64::MAX,
+            rewrapped_at: None,
         };
         documents::create(state, DocumentOwner::Fleet, ROTATION_NAME, rotation.clone(), true).await?;
         documents::update(state, DocumentOwner::Fleet, ROTATION_NAME, |stored: &mut KeyRotation| {
@@ -240,6 +251,7 @@ pub fn advance(state: &LifecycleState) -> BoxFuture<'_, Result<bool, RecoveryErr
                 if let Some((bucket, _)) = &state.recovery.bucket {
                     backups::back_up(state).await?;
                     bucket.rewrap_backup_keys().await?;
+                    rotation.rewrapped_at = Some(state.now());
                 }
                 RotationStep::Descriptors
             }
@@ -305,7 +317,11 @@ pub fn retire(
             release_bucket(state, &rotation, delete_old_dumps).await.map_err(to_api_error)?;
         }
 
-        let needs = find_needs(state, &rotation, &state.db.manager_fleet_keys().await?).await?;
+        let mut needs = find_needs(state, &rotation, &state.db.manager_fleet_keys().await?).await?;
+        // The managers cannot delete versions, and a stolen key must not wait for them.
+        if !delete_old_dumps {
+            needs.extend(find_old_versions(state, &rotation));
+        }
         if !needs.is_empty() {
             return Err(still_needed(&needs));
         }

@@ -51,7 +51,8 @@ pub struct RotateFleetKey {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RetireFleetKeys {
-    /// Deletes the database's dumps from before the rotation, instead of waiting until they expire.
+    /// Deletes the database's dumps from before the rotation, instead of waiting until they and the bucket's old
+    /// versions expire.
     #[serde(default)]
     pub delete_old_dumps: bool,
 }

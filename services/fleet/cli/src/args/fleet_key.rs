@@ -30,8 +30,8 @@ pub enum FleetKeyCommand {
     Retire {
         #[command(flatten)]
         file_args: KeyFileArgs,
-        /// Delete the database's dumps from before the rotation, instead of waiting until they expire. The clusters'
-        /// restore points stay
+        /// Delete the database's dumps from before the rotation, instead of waiting until they and the bucket's old
+        /// versions expire. The clusters' restore points stay
         #[arg(long)]
         delete_old_dumps: bool,
     },
