@@ -18,10 +18,6 @@ pub struct BackupAccess {
 
 from_row!(BackupAccess { is_replica, is_reader });
 
-struct ReaderRow(CellId);
-
-from_row!(ReaderRow("cell_id"));
-
 impl ManagerDb {
     /// A cell outside the shard that has the backup gets no access, even if it has a replica.
     pub async fn backup_access(
@@ -39,13 +35,6 @@ impl ManagerDb {
              FROM clusters backed_up JOIN cells ON cells.shard = backed_up.shard
              WHERE backed_up.id = $1 AND cells.id = $2");
         Ok(self.one(select.bind(cluster).bind(cell).bind(now)).await?.unwrap_or_default())
-    }
-
-    /// Returns the cell that last stood in for the cluster's cells, and so may know its backup key.
-    pub async fn last_backup_reader(&self, cluster: ClusterId) -> Result<Option<CellId>, DbError> {
-        let select = sql("SELECT cell_id FROM backup_readers WHERE cluster_id = $1");
-        let row: Option<ReaderRow> = self.one(select.bind(cluster)).await?;
-        Ok(row.map(|row| row.0))
     }
 
     /// Lets `cell` stand in for the cluster's cells until `expires_at`, in place of any other cell.

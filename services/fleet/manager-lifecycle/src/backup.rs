@@ -7,6 +7,7 @@ use base_ids::{CellId, ClusterId};
 use fleet_manager_core::time;
 use fleet_manager_db::{CellRow, ClusterRow, DbError};
 use fleet_model::Cluster;
+use fleet_model::replication::CellState;
 use fleet_model::shard::ShardName;
 use fleet_rpc::cell_client::CellClient;
 use fleet_rpc::restore_cluster_request::Action;
@@ -31,7 +32,7 @@ const STAND_IN_LIFETIME: Duration = Duration::from_secs(900);
 pub enum StandIn {
     /// Whenever the cluster's cells are unavailable, and without the backup key.
     WithoutKey,
-    /// The same with the key. It is only for a fork or a rebuild, which a person has asked for.
+    /// The same with the key. It is only for a rebuild, which the operator has asked for.
     IfUnavailable,
     /// With the key, but only if the operator has marked all of the cluster's cells as lost. An outage is not enough,
     /// because a hostile cell could cause one.
@@ -137,7 +138,7 @@ fn choose_stand_in<'a>(
 ) -> BoxFuture<'a, Result<Option<CellRow>, DbError>> {
     Box::pin(async move {
         let Some(ClusterRow { shard, .. }) = state.db.cluster_row(cluster.id).await? else { return Ok(None) };
-        let mut cells = state.db.cells().await?;
+        let cells = state.db.cells().await?;
         let lost = maintenance::lost_cells(state, &cells);
         let is_lost = cluster.cells.iter().all(|cell| lost.contains(cell));
         match stand_in {
@@ -147,15 +148,26 @@ fn choose_stand_in<'a>(
             StandIn::IfLost | StandIn::Never => return Ok(None),
         }
 
-        // As few cells as possible should learn the key.
-        let previous = state.db.last_backup_reader(cluster.id).await?;
-        cells.sort_by_key(|cell| Some(cell.id) != previous);
-        let Some(cell) = any_shared_cell(state, &cells, &shard, &cluster.cells) else { return Ok(None) };
-
+        let Some(cell) = stand_in_cell(&cells, &shard, &cluster.cells) else { return Ok(None) };
         let expires_at = time::saturating_add(state.now(), STAND_IN_LIFETIME);
         state.db.put_backup_reader(cluster.id, cell.id, expires_at).await?;
         tracing::info!(tenant = %cluster.id, cell = %cell.name, "a cell without a replica may read the backup");
         Ok(Some(cell.clone()))
+    })
+}
+
+/// Returns the only cell besides `replicas` that may get a cluster's backup key: the first active shared cell of `shard`
+/// by name. The choice ignores all that cells report, and whether they respond, so that no cell can attract it.
+pub(crate) fn stand_in_cell<'a>(
+    cells: &'a [CellRow],
+    shard: &ShardName,
+    replicas: &[CellId],
+) -> Option<&'a CellRow> {
+    cells.iter().find(|cell| {
+        cell.shard == *shard
+            && !cell.dedicated
+            && cell.state == CellState::Active
+            && !replicas.contains(&cell.id)
     })
 }
 

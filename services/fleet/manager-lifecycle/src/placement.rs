@@ -8,13 +8,14 @@ use base_ids::{CellId, ClusterId};
 use fleet_manager_core::problem::ApiError;
 use fleet_manager_db::{CellRow, DbError};
 use fleet_model::placement::{self, ObservedCells, PlacementError, place};
+use fleet_model::replication::CellState;
 use fleet_model::shard::ShardName;
 use fleet_rpc::GetMembershipRequest;
 use futures::future::{BoxFuture, join_all};
 use tonic::Code;
 
 use crate::replication::{self, membership_client};
-use crate::{LifecycleState, observe};
+use crate::{LifecycleState, backup, observe};
 
 /// A chosen cell that responds more slowly is passed over if other cells can take its place.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -80,10 +81,11 @@ pub fn place_cluster<'a>(
 }
 
 /// Chooses the cells for a fork, each of which gets the backup key of `source`. They are therefore cells that have it
-/// already, even if those are fewer than `replicas`. Only if none of them can take a replica are they other cells.
+/// already, even if those are fewer than `replicas`. The shard's stand-in takes their place only if they are all
+/// dedicated, or if the operator has taken them out of service. A hostile cell can make them unavailable or full.
 ///
 /// # Errors
-/// Like [`place_cluster`].
+/// Like [`place_cluster`], and `Conflict` if none of those cells can take a replica.
 pub(crate) fn place_fork<'a>(
     state: &'a LifecycleState,
     shard: &'a ShardName,
@@ -91,25 +93,35 @@ pub(crate) fn place_fork<'a>(
     replicas: u8,
 ) -> BoxFuture<'a, Result<Vec<CellId>, ApiError>> {
     Box::pin(async move {
-        // This also checks that the fleet has room for all replicas.
-        let anywhere = place_cluster(state, shard, replicas).await?;
-
-        let source_row = state.db.cluster_row(source).await?;
-        let mut holders = source_row.map(|row| row.cluster.cells).unwrap_or_default();
-        holders.extend(state.db.last_backup_reader(source).await?);
-        holders.retain(|cell| state.observed.can_write(*cell) && !state.observed.is_dedicated(*cell));
+        // The fork will grow, so the shard must have room for all replicas.
+        place_cluster(state, shard, replicas).await?;
 
         let cells = shard_cells(state, shard).await?;
+        let source_row = state.db.cluster_row(source).await?;
+        let source_cells = source_row.map(|row| row.cluster.cells).unwrap_or_default();
+        let in_service = cells.iter().filter(|cell| !cell.dedicated && cell.state == CellState::Active);
+        let mut holders: Vec<CellId> =
+            in_service.map(|cell| cell.id).filter(|cell| source_cells.contains(cell)).collect();
+        if holders.is_empty() {
+            holders.extend(backup::stand_in_cell(&cells, shard, &source_cells).map(|cell| cell.id));
+        }
+
         let responded = join_all(holders.iter().map(|cell| responds(state, &cells, *cell))).await;
-        let candidates: Vec<CellId> = holders
+        let responsive: Vec<CellId> = holders
             .iter()
             .zip(responded)
             .filter(|(_, responded)| *responded)
             .map(|(cell, _)| *cell)
             .collect();
+        let candidates = if responsive.is_empty() { holders } else { responsive };
         let chosen =
             placement::place_among(&replication::observed_cells(state, &cells), replicas, &candidates);
-        Ok(if chosen.is_empty() { anywhere } else { chosen })
+        if chosen.is_empty() {
+            let message = "the cells that may read the source's backup are full or unavailable; try again \
+                 later, or ask the operator to make room";
+            return Err(ApiError::Conflict(message.to_owned()));
+        }
+        Ok(chosen)
     })
 }
 

@@ -94,7 +94,7 @@ pub(super) async fn fork(
         Some(stored_origin) => stored_origin,
         None => {
             let by_operator = ctx.caller.is_operator();
-            let stand_in = backup::StandIn::IfUnavailable;
+            let stand_in = backup::StandIn::IfLost;
             let verified_point = verify(&state, &source, request.point, !by_operator, stand_in).await?;
             ForkOrigin { source: source.id, state: verified_point, by_operator }
         }

@@ -357,7 +357,7 @@ async fn a_dedicated_cluster_is_resized_and_forked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_cells_read_a_backup_only_for_a_fork_that_its_own_cells_cannot_serve() {
+async fn other_cells_get_no_backup_key_while_a_clusters_cells_are_full_or_unavailable() {
     let dir = tempfile::tempdir().unwrap();
     let database = DatabaseUrl::Sqlite(dir.path().join("manager.db"));
     let fleet = FakeFleet::start(database, Ca::generate("fleet").unwrap()).await;
@@ -372,12 +372,17 @@ async fn other_cells_read_a_backup_only_for_a_fork_that_its_own_cells_cannot_ser
     }
     let fork = async |name: &str| {
         let request = json!({"name": name, "source": "source", "point": "latest"});
-        fleet.send("POST", "/forks", Some(request)).await.expect_status(201)
+        fleet.send("POST", "/forks", Some(request)).await
     };
 
     // The other cell is empty, so any other new cluster would be placed there.
-    fork("copy").await;
+    fork("copy").await.expect_status(201);
     fleet.wait_for("copy", "/cells", json!([own_row.id])).await;
+
+    db.put_cell(&CellRegistration { capacity: 1, ..own_row.clone() }).await.unwrap();
+    let refused = fork("crowded").await.expect_status(409);
+    assert!(refused.text("detail").contains("full or unavailable"), "{refused:?}");
+    db.put_cell(&own_row).await.unwrap();
 
     for method in ["ListRestorePoints", "VerifyRestorePoint"] {
         own.set_response(method, FakeResponse::Error(Code::Unavailable));
@@ -389,10 +394,10 @@ async fn other_cells_read_a_backup_only_for_a_fork_that_its_own_cells_cannot_ser
         .send(&fleet.operator, "POST", "/api/v1/fleet/verify-backups", None)
         .await
         .expect_status(200);
-    assert_eq!(db.last_backup_reader(source).await.unwrap(), None);
+    fork("rescued").await.expect_status(503);
 
-    fork("rescued").await;
-    assert_eq!(db.last_backup_reader(source).await.unwrap(), Some(other_row.id));
+    let access = db.backup_access(source, other_row.id, fleet.harness.now()).await.unwrap();
+    assert!(!access.is_reader && !access.is_replica, "{access:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
