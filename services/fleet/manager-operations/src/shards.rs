@@ -350,6 +350,9 @@ async fn follow_replicas(
         if is_changing && is_settled && !running.is_empty() {
             return Ok(());
         }
+        if running.is_empty() || row.recover_from_backup {
+            check_has_backup(state, row, target).await?;
+        }
         return hand_over(state, row, target, &cells).await;
     }
     if is_changing {
@@ -365,6 +368,21 @@ async fn follow_replicas(
         set_target(state, row, None).await?;
     }
     movable
+}
+
+/// A cluster without replicas has only its backup. If that was destroyed, a handover would take the cluster out of
+/// the reach of its shard's rollback, and [`finish`] would delete the remaining objects.
+async fn check_has_backup(
+    state: &LifecycleState,
+    row: &ClusterRow,
+    target: &ShardName,
+) -> Result<(), MoveProblem> {
+    let Some((bucket, _)) = &state.recovery.bucket else { return Ok(()) };
+    let id = row.cluster.id;
+    if bucket.has_backup(id, &row.shard).await? || bucket.has_backup(id, target).await? {
+        return Ok(());
+    }
+    problem("the cluster has neither a replica nor a backup; roll its backup back, or purge it")
 }
 
 /// Completes the copy of the backup with a new key, and lets the cluster's new `cells` use it.

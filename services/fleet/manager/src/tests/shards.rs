@@ -25,6 +25,7 @@ scenarios!(
     with_site:
     clusters_stay_in_the_shard_of_their_organization,
     an_organization_moves_with_its_backups,
+    a_lost_cluster_moves_only_with_a_backup,
 );
 
 const OLD_KEY: [u8; 32] = [7; 32];
@@ -176,6 +177,36 @@ async fn an_organization_moves_with_its_backups(site: &mut Site) {
     fleet.send("DELETE", "/clusters/shop?purge=true", None).await.expect_status(202);
     eventually("it is purged", async || state.db.cluster_row(shop).await.unwrap().is_none()).await;
     assert!(object_names(&old).is_empty() && object_names(&new).is_empty());
+}
+
+async fn a_lost_cluster_moves_only_with_a_backup(site: &mut Site) {
+    let fleet = Box::pin(start(site)).await;
+    let state = &fleet.harness.manager.state;
+    let (_, _near) = add_cell(&fleet, "near", ShardName::default()).await;
+    let (far_id, far_cell) = add_cell(&fleet, "far", far()).await;
+    let shop = fleet.create("shop").await;
+    let row = async || state.db.cluster_row(shop).await.unwrap().unwrap();
+
+    // A recovery during a move uses the new shard, whose cells cannot read the backup before the handover.
+    far_cell.set_response("AssignCluster", FakeResponse::Error(Code::Unavailable));
+    eventually("the recovery has started", async || {
+        let generation = row().await.generation;
+        state.db.start_cluster_recovery(shop, generation, &[far_id], fleet.harness.now()).await.unwrap()
+    })
+    .await;
+    assert!(state.db.set_target_shard(&row().await, Some(&far())).await.unwrap());
+
+    let [old, new] = prefixes(&state.config, shop);
+    write_backup(&state.config, shop, &old);
+    fs::remove_file(old.join("manifest")).unwrap();
+    shards::advance(&state.lifecycle, shop).await.unwrap();
+    assert_eq!(row().await.shard, ShardName::default());
+
+    // The operator rolls the prefix back.
+    write_backup(&state.config, shop, &old);
+    shards::advance(&state.lifecycle, shop).await.unwrap();
+    assert_eq!(row().await.shard, far());
+    assert_eq!(object_names(&new), ["1.part", "audit.head", "key", "manifest"]);
 }
 
 #[tokio::test]
