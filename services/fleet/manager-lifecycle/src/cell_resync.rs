@@ -69,7 +69,8 @@ fn signing_key(key: &FleetKey) -> hmac::Key {
 }
 
 fn verify(key: &FleetKey, held: &HeldDescriptor) -> Option<ClusterDescriptor> {
-    let signature = hex::decode(&held.signature).ok()?;
+    // The database recognizes a sent descriptor by this text. Another spelling would pass for the sign of a restore.
+    let signature = hex::decode(&held.signature).ok().filter(|bytes| hex::encode(bytes) == held.signature)?;
     let has_signed = |derived: [u8; 32]| {
         hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, &derived), held.json.as_bytes(), &signature).is_ok()
     };
@@ -465,6 +466,8 @@ mod tests {
         assert_eq!(verify(&key, &held).unwrap().generation(), 7);
         assert!(verify(&FleetKey::generate(), &held).is_none());
         assert!(verify(&key, &HeldDescriptor { json: json.replace('7', "8"), ..held.clone() }).is_none());
+        let signature = held.signature.to_uppercase();
+        assert!(verify(&key, &HeldDescriptor { signature, ..held.clone() }).is_none());
         assert!(verify(&key, &HeldDescriptor { signature: String::new(), ..held }).is_none());
     }
 }
