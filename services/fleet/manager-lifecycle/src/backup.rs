@@ -14,9 +14,9 @@ use fleet_rpc::restore_cluster_request::Action;
 use fleet_rpc::restore_point_selector::Which;
 use fleet_rpc::{DestroyBackupRequest, RestoreClusterRequest, RestoreClusterResponse, RestorePointSelector};
 use futures::future::BoxFuture;
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
+use crate::cells::CellChannel;
 use crate::driver::DriveError;
 use crate::recovery::RecoveryError;
 use crate::recovery::bucket::ManagerBucket;
@@ -116,7 +116,7 @@ pub async fn call_any_cell<T, F>(
     state: &LifecycleState,
     cluster: &Cluster,
     stand_in: StandIn,
-    call: impl Fn(CellClient<Channel>) -> F,
+    call: impl Fn(CellClient<CellChannel>) -> F,
 ) -> Result<T, DriveError>
 where
     F: Future<Output = Result<Response<T>, Status>>,

@@ -15,10 +15,10 @@ use fleet_rpc::cell_client::CellClient;
 use fleet_rpc::replica::Role;
 use fleet_rpc::{AssignClusterRequest, Assignment, QueryClusterRequest, RemoveClusterRequest, Replica};
 use futures::future::join_all;
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use crate::LifecycleState;
+use crate::cells::CellChannel;
 use crate::driver::DriveError;
 use crate::queue::Lane;
 
@@ -42,7 +42,7 @@ async fn call_cell<T, F>(
     state: &LifecycleState,
     cell: &CellRow,
     may_abandon: bool,
-    call: impl FnOnce(CellClient<Channel>) -> F,
+    call: impl FnOnce(CellClient<CellChannel>) -> F,
 ) -> Result<T, Status>
 where
     F: Future<Output = Result<Response<T>, Status>>,
@@ -107,7 +107,7 @@ pub async fn assign_one(
     lane: Lane,
     assignment: &Assignment,
 ) -> Result<(), Status> {
-    let call = |mut client: CellClient<Channel>| {
+    let call = |mut client: CellClient<CellChannel>| {
         state.queue.calls.run((cell.id, lane), async move {
             client.assign_cluster(AssignClusterRequest { assignment: Some(assignment.clone()) }).await
         })
@@ -122,7 +122,7 @@ pub async fn assign_one(
 /// Removes the cluster from all of its cells. `Ok` means that all of them have deleted its data.
 pub(crate) async fn remove(state: &LifecycleState, cluster: &Cluster) -> Result<(), DriveError> {
     let cells = cells(state, cluster).await?;
-    let call = |mut client: CellClient<Channel>| async move {
+    let call = |mut client: CellClient<CellChannel>| async move {
         client.remove_cluster(RemoveClusterRequest { cluster_id: cluster.id.to_string() }).await
     };
     let results = join_all(cells.iter().map(|cell| call_cell(state, cell, true, call))).await;
@@ -140,12 +140,12 @@ pub async fn usage(
     /// Shorter than the 5 s between two of the console's requests.
     const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(4);
     let cells = cells(state, cluster).await?;
-    let call = |mut client: CellClient<Channel>| async move {
+    let call = |mut client: CellClient<CellChannel>| async move {
         client.get_usage(fleet_rpc::GetUsageRequest { cluster_id: cluster.id.to_string() }).await
     };
     let calls = cells.iter().map(|cell| async move {
         let response = tokio::time::timeout(TIMEOUT, call_cell(state, cell, true, call)).await.ok()?.ok()?;
-        serde_json::from_str::<ClusterUsage>(&response.json).ok()
+        base_json::from_str::<ClusterUsage>(&response.json).ok()
     });
     Ok(join_all(calls).await)
 }
@@ -191,7 +191,7 @@ fn parse_query_response<Q: ClusterQuery>(
 ) -> Result<Q::Response, ApiError> {
     let status = match response {
         Ok(response) => {
-            return serde_json::from_str(&response.json).map_err(|error| ApiError::Internal(Box::new(error)));
+            return base_json::from_str(&response.json).map_err(|error| ApiError::Internal(Box::new(error)));
         }
         Err(DriveError::Cell(status)) => status,
         Err(other) => return Err(other.into()),
@@ -226,7 +226,7 @@ pub(crate) fn only_minority_unreachable(results: &[Result<(), Status>]) -> bool 
 pub async fn call_one<T, F>(
     state: &LifecycleState,
     cluster: &Cluster,
-    call: impl Fn(CellClient<Channel>) -> F,
+    call: impl Fn(CellClient<CellChannel>) -> F,
 ) -> Result<T, DriveError>
 where
     F: Future<Output = Result<Response<T>, Status>>,
@@ -270,4 +270,27 @@ pub fn require_cells(cluster: &Cluster) -> Result<(), ApiError> {
         return Err(ApiError::Conflict("the cluster has no cell yet; wait until it is ready".to_owned()));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+
+    #[derive(Serialize, Deserialize)]
+    struct AnyQuery {}
+
+    impl ClusterQuery for AnyQuery {
+        const NAME: &'static str = "any";
+        type Response = serde_json::Value;
+    }
+
+    #[test]
+    fn a_response_cannot_reset_the_depth_limit() {
+        for (key, is_accepted) in [("a", true), (base_json::RESERVED_KEY, false)] {
+            let response = fleet_rpc::QueryClusterResponse { json: format!(r#"{{"{key}": "1"}}"#) };
+            assert_eq!(parse_query_response::<AnyQuery>(Ok(response)).is_ok(), is_accepted, "{key}");
+        }
+    }
 }

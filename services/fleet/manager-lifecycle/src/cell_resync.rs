@@ -39,13 +39,17 @@ const MAX_IMMEDIATE_RESENDS: usize = 200;
 const MAX_CONCURRENT_CELLS: usize = 4;
 
 /// Descriptors per call. One has about 2 KB, and up to 100 KB with the most pools and revocations.
-const DESCRIPTORS_PER_CALL: usize = 100;
+const DESCRIPTORS_PER_CALL: usize = 50;
 
 /// Time limits for listing descriptors, which a cell does from memory: in the background, where a request or the
 /// manager's start waits, and for a cell that was unreachable a moment ago.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 const WAITING_LIST_TIMEOUT: Duration = Duration::from_millis(2500);
 const UNREACHABLE_LIST_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Total time that one comparison waits for descriptors. A manager's start and the end of a restore wait for all cells,
+/// and a hostile one can claim any number of clusters.
+const MAX_COMPARISON_WAIT: Duration = Duration::from_secs(20);
 
 /// Delay before a failed comparison is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -262,10 +266,24 @@ async fn compare(
         }
     }
 
+    let mut time_left = MAX_COMPARISON_WAIT;
+    let mut checked_signatures: HashSet<String> = HashSet::new();
     for ids in suspects.chunks(DESCRIPTORS_PER_CALL) {
-        for held in list_descriptors(state, cell, ids.to_vec(), LIST_TIMEOUT).await? {
+        let started = tokio::time::Instant::now();
+        let listed = list_descriptors(state, cell, ids.to_vec(), LIST_TIMEOUT.min(time_left)).await?;
+        time_left = time_left.saturating_sub(started.elapsed());
+
+        for held in listed.into_iter().take(ids.len()) {
             let Ok(id) = held.cluster_id.parse::<ClusterId>() else { continue };
-            match adopt(state, cell, &held).await? {
+            if checked_signatures.contains(&held.signature) {
+                continue;
+            }
+            let adoption = adopt(state, cell, &held).await?;
+            if adoption.is_some() {
+                checked_signatures.insert(held.signature.clone());
+            }
+
+            match adoption {
                 None => drop(unrecognized.insert(held.cluster_id)),
                 Some(Adoption::Known) if is_unlisted(state, cell.id, id, held.generation).await? => {
                     differences.unlisted.push(id);

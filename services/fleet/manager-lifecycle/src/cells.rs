@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use base_ids::{CellId, FleetMemberId};
@@ -11,7 +12,12 @@ use base_mtls::{MtlsError, TlsIdentity};
 use fleet_manager_db::CellRow;
 use fleet_model::fleet::FleetRole;
 use fleet_rpc::cell_client::CellClient;
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use http_body_util::{BodyStream, StreamBody};
 use parking_lot::Mutex;
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
 use tonic::transport::Channel;
 
 /// A cell that does not respond within this time is treated as unavailable, and the driver retries.
@@ -24,11 +30,46 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct CellClients {
     identity: TlsIdentity,
     call_timeout: Duration,
-    channels: Mutex<HashMap<CellId, (SocketAddr, Channel)>>,
+    channels: Mutex<HashMap<CellId, (SocketAddr, CellChannel)>>,
 }
 
-/// Maximum response size. A report can cover all clusters of a cell, including their machines.
-const MAX_RESPONSE_BYTES: usize = 64 << 20;
+/// Maximum response size. It fits the inventory of 70,000 replicas. A hostile message takes a hundred times its size
+/// once it is decoded.
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
+
+/// A connection to a cell that also limits the time of a response's body. The timeout of a [`Channel`] ends with the
+/// headers, after which a hostile cell could hold up a loop that serves all shards.
+#[derive(Debug, Clone)]
+pub struct CellChannel {
+    channel: Channel,
+    timeout: Duration,
+}
+
+impl Service<http::Request<Body>> for CellChannel {
+    type Response = http::Response<Body>;
+    type Error = tonic::transport::Error;
+    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.channel.poll_ready(context)
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        // This is the only stream, and `observe` limits the time of each of its messages.
+        let is_stream = request.uri().path().ends_with("/WatchHealth");
+        let timeout = self.timeout;
+        let sending = self.channel.call(request);
+        Box::pin(async move {
+            let response = sending.await?;
+            Ok(if is_stream { response } else { response.map(|body| end_after(body, timeout)) })
+        })
+    }
+}
+
+/// Cuts `body` off after `timeout`. A call whose message is incomplete then fails.
+fn end_after(body: Body, timeout: Duration) -> Body {
+    Body::new(StreamBody::new(BodyStream::new(body).take_until(tokio::time::sleep(timeout))))
+}
 
 impl CellClients {
     pub fn new(identity: TlsIdentity) -> CellClients {
@@ -41,13 +82,13 @@ impl CellClients {
     }
 
     /// Returns a client for `cell`. It connects lazily, on its first call.
-    pub fn client(&self, cell: &CellRow) -> Result<CellClient<Channel>, MtlsError> {
+    pub fn client(&self, cell: &CellRow) -> Result<CellClient<CellChannel>, MtlsError> {
         self.channel(cell)
             .map(|channel| CellClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES))
     }
 
     /// Returns the underlying channel, for the cell's other services. It accepts only this cell's certificate.
-    pub fn channel(&self, cell: &CellRow) -> Result<Channel, MtlsError> {
+    pub fn channel(&self, cell: &CellRow) -> Result<CellChannel, MtlsError> {
         if let Some((address, channel)) = self.channels.lock().get(&cell.id)
             && *address == cell.rpc_address
         {
@@ -58,6 +99,7 @@ impl CellClients {
         let channel = self.identity.channel(&cell.rpc_address.to_string(), &server_name, |endpoint| {
             endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(self.call_timeout)
         })?;
+        let channel = CellChannel { channel, timeout: self.call_timeout };
         self.channels.lock().insert(cell.id, (cell.rpc_address, channel.clone()));
         Ok(channel)
     }
@@ -65,5 +107,21 @@ impl CellClients {
     /// Drops the cached connection after the cell has restarted or was removed.
     pub fn invalidate(&self, id: CellId) {
         self.channels.lock().remove(&id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::stream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_response_that_never_ends_is_cut_off() {
+        let frames = BodyStream::new(Body::new("start".to_owned())).chain(stream::pending());
+        let body = end_after(Body::new(StreamBody::new(frames)), Duration::from_millis(10));
+
+        let drained = tokio::time::timeout(Duration::from_secs(60), BodyStream::new(body).count()).await;
+        assert!(drained.is_ok());
     }
 }

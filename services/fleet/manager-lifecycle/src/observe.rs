@@ -586,7 +586,12 @@ pub fn with_status(state: &LifecycleState, mut cluster: Cluster) -> Cluster {
 
 /// Sets the cells to follow. Only the change feed calls this, so that older rows never replace newer ones.
 pub(crate) fn set_cells(state: &LifecycleState, rows: Vec<CellRow>) {
-    rows.iter().for_each(|row| state.egress.refuse(row.rpc_address.ip()));
+    // A cell could advertise the address of another tenant's webhook or identity provider. A changed address is
+    // therefore refused only once the cell has responded there.
+    for row in rows.iter().filter(|row| state.observed.link(row.id).is_none()) {
+        state.egress.refuse(row.rpc_address.ip());
+    }
+
     state.observed.links.send_modify(|links| {
         let mut previous = std::mem::take(links);
         for row in rows {
@@ -742,6 +747,7 @@ async fn receive_health(
     let mut client = state.cells.client(cell).map_err(|error| Status::unavailable(error.to_string()))?;
     let response = tokio::time::timeout(HEALTH_TIMEOUT, client.watch_health(WatchHealthRequest {})).await;
     let mut updates = response.map_err(timed_out)??.into_inner();
+    state.egress.refuse(cell.rpc_address.ip());
 
     let mut own_clusters = Vec::new();
     let mut is_stalled = false;
@@ -753,7 +759,7 @@ async fn receive_health(
         }
 
         let changed = state.observed.snapshot.write().apply(cell.id, &update);
-        crate::meter_queue::notify(state, &changed);
+        crate::meter_queue::notify_reported(state, cell.id, &changed);
         if !cell.dedicated && update.replicas.iter().any(|replica| replica.fault.is_some()) {
             state.replication.wake_isolation.notify_one();
         }

@@ -24,12 +24,26 @@ use crate::{LifecycleState, plan};
 /// Maximum number of clusters in one report request.
 const CLUSTERS_PER_CALL: usize = 500;
 
+/// Limits on one cell's report of its providers, whose names are copied for each machine type. AWS has about 1,000 types.
+const MAX_PROVIDERS: usize = 32;
+const MAX_MACHINE_TYPES: usize = 2048;
+const MAX_NAME_BYTES: usize = 253;
+
 /// The cloud providers that each cell last reported.
 #[derive(Debug, Default)]
 pub struct ProviderCatalog(RwLock<BTreeMap<CellId, Vec<ProviderReport>>>);
 
 impl ProviderCatalog {
-    pub fn update(&self, cell: CellId, reports: Vec<ProviderReport>) {
+    pub fn update(&self, cell: CellId, mut reports: Vec<ProviderReport>) {
+        reports.retain(|provider| provider.name.len() <= MAX_NAME_BYTES);
+        reports.truncate(MAX_PROVIDERS);
+        reports.shrink_to_fit();
+        for provider in &mut reports {
+            provider.machine_types.retain(|offered| offered.name.len() <= MAX_NAME_BYTES);
+            provider.machine_types.truncate(MAX_MACHINE_TYPES);
+            provider.machine_types.shrink_to_fit();
+        }
+
         self.0.write().insert(cell, reports);
     }
 
@@ -363,6 +377,16 @@ mod tests {
             .map(|name| fleet_rpc::MachineType { name: (*name).to_owned(), ..Default::default() })
             .collect();
         ProviderReport { name: name.to_owned(), machine_types, ..ProviderReport::default() }
+    }
+
+    #[test]
+    fn a_huge_report_of_providers_is_truncated() {
+        let names: Vec<String> = (0..2 * MAX_MACHINE_TYPES).map(|number| number.to_string()).collect();
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        let providers = ProviderCatalog::default();
+        let long_name = "x".repeat(MAX_NAME_BYTES + 1);
+        providers.update(CellId::generate(), vec![provider(&long_name, &names), provider("aws", &names)]);
+        assert_eq!(providers.machine_types(|_| true).len(), MAX_MACHINE_TYPES);
     }
 
     #[test]

@@ -31,6 +31,10 @@ use super::shard_prefixes::{KEY_OBJECT, cluster_prefix, object_path};
 /// while the bucket is unreachable.
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// Time limit for listing a shard's clusters, which takes a request for each thousand. The result is held in memory, and
+/// a hostile cell can add any number of names.
+const SHARD_LIST_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// Segments are small, so reading and deleting them is limited by latency.
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 
@@ -250,7 +254,10 @@ impl ManagerBucket {
     }
 
     async fn rewrap_shard(&self, shard: &ShardName) -> Result<(), RecoveryError> {
-        let listed = self.store.list_with_delimiter(shard.backup_prefix().map(Path::from).as_ref()).await;
+        let prefix = shard.backup_prefix().map(Path::from);
+        let listing = self.store.list_with_delimiter(prefix.as_ref());
+        let listed = tokio::time::timeout(SHARD_LIST_TIMEOUT, listing).await;
+        let listed = listed.map_err(|elapsed| RecoveryError::Shard(shard.clone(), elapsed.into()))?;
         let prefixes =
             listed.map_err(|error| RecoveryError::Shard(shard.clone(), error.into()))?.common_prefixes;
         let clusters: Vec<ClusterId> =

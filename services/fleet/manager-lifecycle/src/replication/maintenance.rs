@@ -201,9 +201,16 @@ pub fn record_recoveries<'a>(
             Ok(response) => response,
             Err(status) => return Ok(status.code() == tonic::Code::Unimplemented),
         };
-        for (cluster, epoch) in response.into_inner().epochs {
-            let Ok(cluster) = cluster.parse::<ClusterId>() else { continue };
-            record_recovery(state, cluster, cell, epoch).await?;
+        let epochs = response.into_inner().epochs;
+        if epochs.is_empty() {
+            return Ok(true);
+        }
+
+        // A hostile cell can name any number of clusters, which must not cost a query each.
+        for cluster in state.db.clusters_on_cell(cell).await? {
+            if let Some(epoch) = epochs.get(&cluster.to_string()) {
+                record_recovery(state, cluster, cell, *epoch).await?;
+            }
         }
         Ok(true)
     })

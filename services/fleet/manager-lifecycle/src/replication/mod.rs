@@ -15,9 +15,9 @@ use fleet_model::replication::ClusterReplicas;
 use fleet_rpc::membership_client::MembershipClient;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tonic::transport::Channel;
 
 use crate::LifecycleState;
+use crate::cells::CellChannel;
 use crate::driver::DriveError;
 use crate::observe::ReplicaOutage;
 
@@ -128,7 +128,7 @@ pub fn membership_client(
     state: &LifecycleState,
     cells: &[CellRow],
     id: CellId,
-) -> Result<MembershipClient<Channel>, DriveError> {
+) -> Result<MembershipClient<CellChannel>, DriveError> {
     let cell = cells.iter().find(|cell| cell.id == id).ok_or(DriveError::NoCell)?;
     Ok(MembershipClient::new(state.cells.channel(cell)?))
 }

@@ -15,9 +15,9 @@ use std::sync::Arc;
 
 use fleet_manager_db::CellRow;
 use fleet_manager_lifecycle::LifecycleState;
+use fleet_manager_lifecycle::cells::CellChannel;
 use fleet_rpc::recovery_client::RecoveryClient;
 use tonic::Status;
-use tonic::transport::Channel;
 
 /// Runs the loops of this module. Never returns. Run it under the lease.
 pub(crate) async fn run(state: Arc<LifecycleState>) {
@@ -25,7 +25,7 @@ pub(crate) async fn run(state: Arc<LifecycleState>) {
 }
 
 /// Returns a client for a cell that can write now. Otherwise it fails as the cell does when it refuses a request.
-fn recovery_client(state: &LifecycleState, cell: &CellRow) -> Result<RecoveryClient<Channel>, Status> {
+fn recovery_client(state: &LifecycleState, cell: &CellRow) -> Result<RecoveryClient<CellChannel>, Status> {
     if !state.observed.can_write(cell.id) {
         return Err(Status::failed_precondition(
             "it is unreachable or its disk is stalled, but it is not lost; bring it back, or stop it and run \

@@ -11,6 +11,7 @@ use std::time::Duration;
 use base_backoff::ExponentialBackoff;
 use base_ids::ClusterId;
 use fleet_manager_db::{CellRow, DbError, OperationProgress, ReplicaPlacement};
+use fleet_manager_lifecycle::cells::CellChannel;
 use fleet_manager_lifecycle::driver::{DriveError, drive_soon};
 use fleet_manager_lifecycle::replication::{self, maintenance, membership_client};
 use fleet_manager_lifecycle::{cell_resync, routing};
@@ -18,7 +19,6 @@ use fleet_model::OperationKind;
 use fleet_model::replication::plan;
 use fleet_rpc::membership_client::MembershipClient;
 use fleet_rpc::{ChangeMembershipRequest, GetMembershipRequest};
-use tonic::transport::Channel;
 
 use super::rebalance;
 use crate::OperationsState;
@@ -144,7 +144,7 @@ async fn prepare_leader_request(
     state: &OperationsState,
     cells: &[CellRow],
     placement: &ReplicaPlacement,
-) -> Result<(MembershipClient<Channel>, ChangeMembershipRequest), DriveError> {
+) -> Result<(MembershipClient<CellChannel>, ChangeMembershipRequest), DriveError> {
     let cluster_id = placement.cluster.to_string();
     let staying = placement.replicas.staying();
     let all_cells = [&staying[..], &placement.replicas.leaving[..]].concat();
