@@ -14,6 +14,9 @@ use crate::value::Value;
 const UNUSED: &str = "#unused";
 const SORT_INPUT: &str = "@__sortBy_input__";
 
+/// Internal name of the target in a chain of `optMap` calls.
+const OPTIONAL_INPUT: &str = "@__optMap_input__";
+
 /// Returns the expansion if the call is a macro, and the call itself otherwise. Invalid use of a macro is
 /// reported and produces an `Invalid` node.
 pub(crate) fn expand(
@@ -57,6 +60,12 @@ pub(crate) fn expand(
             expander.parser.node(id, ExprKind::Call { function: function.clone(), target, args })
         }
     }
+}
+
+fn contains_binding(expr: &Expr) -> bool {
+    let mut found = false;
+    expr.walk(&mut |node| found |= matches!(&node.kind, ExprKind::Comprehension(fold) if fold.is_bind()));
+    found
 }
 
 #[derive(Clone, Copy)]
@@ -319,6 +328,24 @@ impl MacroExpander<'_, '_> {
                 &format!("{macro_name}() variable name must be a simple identifier"),
             );
         };
+
+        // Like cel-go, the expansion contains its target twice. A chain would double with each call, so a target that
+        // may itself be such an expansion is bound to a name instead.
+        if !contains_binding(&target) {
+            return self.build_opt_map(target, name, body, wraps);
+        }
+        let input = self.ident(OPTIONAL_INPUT)?;
+        let mapped = self.build_opt_map(input, name, body, wraps)?;
+        self.build_binding(OPTIONAL_INPUT.into(), target, mapped)
+    }
+
+    fn build_opt_map(
+        &mut self,
+        target: Expr,
+        name: Arc<str>,
+        body: Expr,
+        wraps: bool,
+    ) -> Result<Expr, ParseAborted> {
         let copy = self.copy(&target)?;
         let present = self.member_call("hasValue", target, Vec::new())?;
         let value = self.member_call("value", copy, Vec::new())?;

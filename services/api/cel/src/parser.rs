@@ -20,7 +20,7 @@ pub const MAX_SOURCE_CHARS: usize = 100_000;
 const MAX_RECURSION: u16 = 250;
 /// Maximum depth of the tree after macro expansion. Real expressions have a few dozen levels.
 pub(crate) const MAX_DEPTH: u16 = 500;
-/// Maximum number of nodes. `optMap` duplicates its target, so a chain of such calls grows exponentially.
+/// Maximum number of nodes after macro expansion: two for each character of the longest expression.
 const MAX_NODES: usize = 200_000;
 
 const EXPR_START_TOKENS: &str = "'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER";

@@ -83,6 +83,19 @@ fn depth_is_bounded() {
     }
 }
 
+/// If each call doubled the tree, these would exceed the limit on its nodes.
+#[test]
+fn chains_of_optional_macros_grow_linearly() {
+    for (source, expected) in [
+        ("optional.of(1)".to_owned() + &".optMap(y, y + 1)".repeat(40), "41"),
+        ("optional.of(1)".to_owned() + &".optFlatMap(y, optional.of(y + 1))".repeat(40), "41"),
+        (nested("[", "optional.of(1)", "][0].optMap(y, y + 1)", 40), "41"),
+        ("x.?missing".to_owned() + &".optMap(y, 1)".repeat(40), "0"),
+    ] {
+        assert_eq!(run(&format!("{source}.orValue(0)")), expected, "{source}");
+    }
+}
+
 #[test]
 fn limits_match_upstream() {
     for (source, message) in [
