@@ -44,7 +44,11 @@ async fn execute(args: RecoverArgs) -> Result<()> {
         .install
         .then(|| SystemdService::install(FleetRole::Manager, &path, layout.root()))
         .transpose()?;
-    let options = RecoverOptions { cells_lost: args.cells_lost, fleet: args.fleet_id };
+    let options = RecoverOptions {
+        cells_lost: args.cells_lost,
+        ignore_running_cells: args.ignore_running_cells,
+        fleet: args.fleet_id,
+    };
     let recovered = fleet_manager::recover_fleet(&config, options, jiff::Timestamp::now()).await?;
     write_private(&layout.admin_token(), format!("{}\n", recovered.operator_token).as_bytes())?;
     let fleet = fleet_manager::init_fleet(&config.database, &config.fleet_key).await?;

@@ -57,6 +57,10 @@ pub struct RecoverArgs {
     /// when new cells join
     #[arg(long)]
     pub cells_lost: bool,
+    /// Remove the cells even if one's address still accepts connections, as that of a compromised cell may. Writes that
+    /// are not in the backups are lost
+    #[arg(long, requires = "cells_lost")]
+    pub ignore_running_cells: bool,
     /// The fleet to recover, if the bucket has backups of several
     #[arg(long, value_name = "ID")]
     pub fleet_id: Option<FleetId>,

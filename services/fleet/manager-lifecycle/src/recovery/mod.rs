@@ -79,7 +79,7 @@ pub enum RecoveryError {
     SeveralFleets(String),
     #[error(
         "the cell {name} still accepts connections at {address}; recover without --cells-lost, or stop all old \
-         cells first"
+         cells first; if that cell was compromised, add --ignore-running-cells"
     )]
     CellRunning { name: String, address: String },
 }

@@ -26,6 +26,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct RecoverOptions {
     /// Removes all cells from the fleet for good. Every cluster is restored from its backup once new cells join.
     pub cells_lost: bool,
+    /// Skips the check that the lost cells are stopped. A hostile cell can advertise any address that accepts connections.
+    pub ignore_running_cells: bool,
     /// The fleet to recover. Needed only if the bucket has dumps of several.
     pub fleet: Option<FleetId>,
 }
@@ -90,7 +92,10 @@ pub fn recover_fleet(
             warnings
                 .extend(conflicts.map(|subject| format!("a change to {subject} conflicts with other rows")));
             if options.cells_lost {
-                check_stopped(recovery::lose_all_cells(&mut tx, now).await?).await?;
+                let cells = recovery::lose_all_cells(&mut tx, now).await?;
+                if !options.ignore_running_cells {
+                    check_stopped(cells).await?;
+                }
             }
             let clusters = recovery::cluster_count(&mut tx).await?.unsigned_abs();
             tx.commit().await?;
@@ -144,7 +149,8 @@ pub fn rehearse_recovery<'a>(
     Box::pin(async move {
         let config = ManagerConfig { database: DatabaseUrl::Sqlite(scratch.to_owned()), ..config.clone() };
         // With `cells_lost`, it would connect to the cells to check that they are stopped.
-        let recovered = recover_fleet(&config, RecoverOptions { cells_lost: false, fleet }, now).await?;
+        let recovered =
+            recover_fleet(&config, RecoverOptions { fleet, ..RecoverOptions::default() }, now).await?;
 
         let db = ManagerDb::open(&config.database).await?;
         let list_clusters = async {

@@ -384,7 +384,7 @@ async fn recovery_refuses_what_it_cannot_restore(site: &mut Site) {
     backups::back_up(&mistake.manager.state).await.unwrap();
     mistake.stop().await;
     assert!(matches!(recover(&target).await, Err(RecoveryError::SeveralFleets(_))));
-    recover_fleet(&target, RecoverOptions { fleet, cells_lost: false }, now).await.unwrap();
+    recover_fleet(&target, RecoverOptions { fleet, ..RecoverOptions::default() }, now).await.unwrap();
     let db = ManagerDb::open(&target.database).await.unwrap();
     assert_eq!(db.organizations("", 10).await.unwrap().len(), 2);
     db.close().await;
@@ -404,10 +404,11 @@ async fn lost_cells_are_removed_and_their_clusters_wait(site: &mut Site) {
     harness.stop().await;
 
     let target = site.config(Some(&config));
-    let options = RecoverOptions { cells_lost: true, fleet: None };
+    let options = RecoverOptions { cells_lost: true, ..RecoverOptions::default() };
     assert!(matches!(recover_fleet(&target, options, now).await, Err(RecoveryError::CellRunning { .. })));
-    drop(listener);
-    // The failed attempt has left the database empty.
+
+    // The failed attempt has left the database empty. A compromised cell would not stop listening.
+    let options = RecoverOptions { ignore_running_cells: true, ..options };
     let operator =
         TestCredentials::Bearer(recover_fleet(&target, options, now).await.unwrap().operator_token);
     let harness = Harness::start_with(target).await;
