@@ -709,6 +709,11 @@ pub fn run(
     })
 }
 
+/// Returns the number of clusters that `cell` leads and whose restore has begun to write, but has not ended.
+pub fn unfinished_restores(cell: &dyn CellReplicas) -> usize {
+    cell.open_clusters().iter().filter(|hosted| restore::must_finish(hosted.as_ref())).count()
+}
+
 async fn resume_restore(backups: Arc<BackupService>, hosted: Arc<dyn OpenCluster>) {
     if let Err(error) = restore::resume(&backups, &*hosted).await {
         tracing::warn!(tenant = %hosted.id(), error = %base_error::chain(&error), "failed to finish restore; retrying");

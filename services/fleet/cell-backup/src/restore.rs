@@ -277,10 +277,15 @@ async fn execute(
     apply(backups, hosted, term, job, past_state).await
 }
 
+/// Returns true if a restore has begun to write, and this replica is the one to finish it.
+pub(crate) fn must_finish(hosted: &dyn OpenCluster) -> bool {
+    // A restore interprets the cluster's objects, so it waits for the end of a quarantine.
+    is_leader(hosted) && is_pending(hosted.group().space()) && !hosted.is_store_only()
+}
+
 /// Returns true if this replica should call [`resume`] now.
 pub(crate) fn claim_resume(hosted: &dyn OpenCluster, now: Instant) -> bool {
-    // A restore interprets the cluster's objects, so it waits for the end of a quarantine.
-    if !is_leader(hosted) || !is_pending(hosted.group().space()) || hosted.is_store_only() {
+    if !must_finish(hosted) {
         return false;
     }
 

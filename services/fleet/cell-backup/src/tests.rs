@@ -286,7 +286,9 @@ async fn restore_that_has_begun_ends_after_a_restart_whatever_the_limits() {
     }
 
     cluster.write([StorageQuota { bytes: 1 << 30, keys: 100 }.to_op()]).await;
+    assert!(restore::must_finish(&cluster));
     restore::resume(&backups, &cluster).await.unwrap();
+    assert!(!restore::must_finish(&cluster));
     let space = cluster.group.space();
     assert_eq!((cluster.objects(), is_pending(space), is_incomplete(space)), (10, false, false));
 }

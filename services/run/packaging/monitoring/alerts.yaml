@@ -177,6 +177,13 @@ groups:
         annotations:
           summary: A backup could not be restored in a test.
           runbook: docs/operations/runbook.md#roadsteadbackupverificationfailed
+      - alert: RoadsteadRestoreStuck
+        expr: 'roadstead_cell_unfinished_restores > 0'
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: A restore has changed a part of a cluster, and does not finish.
+          runbook: docs/operations/runbook.md#roadsteadrestorestuck
       - alert: RoadsteadManagerBackupOld
         expr: 'min(roadstead_fleet_manager_backup_age_seconds) > 3 * 3600'
         for: 10m
@@ -199,7 +206,7 @@ groups:
           summary: A cloud provider does not learn which cells host each cluster.
           runbook: docs/operations/runbook.md#roadsteadprovidergrantsoutdated
       - alert: RoadsteadShardMoveStuck
-        expr: 'max(roadstead_fleet_shard_moves_stuck) > 0'
+        expr: 'max(roadstead_fleet_shard_moves_stuck) > 0 or (max(roadstead_fleet_shard_moves) > 0 and max(changes(roadstead_fleet_shard_moves[30m])) == 0)'
         for: 30m
         labels: { severity: warning }
         annotations:

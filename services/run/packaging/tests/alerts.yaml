@@ -425,6 +425,22 @@ tests:
       - expr: count(ALERTS{alertname="RoadsteadBackupVerificationFailed",alertstate="firing"})
         eval_time: 1h
         exp_samples: []
+  - name: RoadsteadRestoreStuck fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_unfinished_restores', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadRestoreStuck",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadRestoreStuck stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_cell_unfinished_restores', values: '0x50 1x20' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadRestoreStuck",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
   - name: RoadsteadManagerBackupOld fires
     interval: 1m
     input_series:
@@ -485,6 +501,22 @@ tests:
     interval: 1m
     input_series:
       - { series: 'roadstead_fleet_shard_moves_stuck', values: '1x10 0x60' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadShardMoveStuck",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
+  - name: RoadsteadShardMoveStuck fires for replicas that never arrive
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_shard_moves', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadShardMoveStuck",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadShardMoveStuck stays quiet while clusters arrive
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_fleet_shard_moves', values: '100-1x70' }
     promql_expr_test:
       - expr: count(ALERTS{alertname="RoadsteadShardMoveStuck",alertstate="firing"})
         eval_time: 1h

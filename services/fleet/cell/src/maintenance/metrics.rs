@@ -185,6 +185,9 @@ pub(crate) fn collect(cell: &Arc<CellState>) -> MetricSet {
         cell.replicas.open_clusters().iter().filter(|hosted| hosted.is_store_only()).count() as u64;
     let help = "Replicas of quarantined clusters that wait for a dedicated cell";
     metrics.gauge(&name("store_only_replicas"), help, store_only);
+    let restores = fleet_cell_backup::unfinished_restores(&BackupReplicas(cell.clone()));
+    let help = "Restores that have begun to write and have not ended";
+    metrics.gauge(&name("unfinished_restores"), help, restores);
     let responses = STATUS_CLASSES.into_iter().zip(cell.metrics.response_counts());
     metrics.labeled_counter(&name("requests"), "Kubernetes API requests by status", "class", responses);
     let help = "Time until the headers of a Kubernetes API response";
