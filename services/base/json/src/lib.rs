@@ -33,6 +33,20 @@ pub fn from_str<'a, T: Deserialize<'a>>(json: &'a str) -> serde_json::Result<T> 
     serde_json::from_str(json)
 }
 
+/// Like [`from_str`], but refuses the name only at the end of a key. Use it for a text that quotes a tenant's strings,
+/// which must not make the whole text unreadable.
+pub fn from_str_checking_keys<'a, T: Deserialize<'a>>(text: &'a str) -> serde_json::Result<T> {
+    let json = text.as_bytes();
+    let is_key = |start: usize| {
+        let rest = RESERVED_KEY.bytes().try_fold(&json[start..], strip_character);
+        matches!(rest, Some([b'"', after @ ..]) if after.trim_ascii_start().starts_with(b":"))
+    };
+    if memchr::memchr2_iter(b'$', b'\\', json).any(is_key) {
+        return Err(serde_json::Error::custom(RESERVED_KEY_MESSAGE));
+    }
+    serde_json::from_str(text)
+}
+
 /// Searches a JSON text for [`RESERVED_KEY`], in linear time.
 ///
 /// # Errors
@@ -79,6 +93,10 @@ mod tests {
             let is_parsed_again = serde_json::from_str::<Value>(&json).unwrap().is_number();
             assert_eq!(is_parsed_again, is_reserved, "{json}");
             assert_eq!(from_str::<Value>(&json).is_err(), is_reserved, "{json}");
+            assert_eq!(from_str_checking_keys::<Value>(&json).is_err(), is_reserved, "{json}");
+
+            let quoted = serde_json::json!({"name": RESERVED_KEY, "line": json}).to_string();
+            assert!(from_str_checking_keys::<Value>(&quoted).is_ok(), "{quoted}");
         }
     }
 }

@@ -145,7 +145,7 @@ pub async fn usage(
     };
     let calls = cells.iter().map(|cell| async move {
         let response = tokio::time::timeout(TIMEOUT, call_cell(state, cell, true, call)).await.ok()?.ok()?;
-        base_json::from_str::<ClusterUsage>(&response.json).ok()
+        base_json::from_str_checking_keys::<ClusterUsage>(&response.json).ok()
     });
     Ok(join_all(calls).await)
 }
@@ -191,7 +191,8 @@ fn parse_query_response<Q: ClusterQuery>(
 ) -> Result<Q::Response, ApiError> {
     let status = match response {
         Ok(response) => {
-            return base_json::from_str(&response.json).map_err(|error| ApiError::Internal(Box::new(error)));
+            return base_json::from_str_checking_keys(&response.json)
+                .map_err(|error| ApiError::Internal(Box::new(error)));
         }
         Err(DriveError::Cell(status)) => status,
         Err(other) => return Err(other.into()),

@@ -86,7 +86,7 @@ pub(super) async fn of_cluster(
         audit_sinks::flush(&state, &ctx.cluster).await?;
     }
     let found = cell_calls::query(&state, &ctx.cluster, &search).await?;
-    let items = found.lines.iter().filter_map(|line| base_json::from_str(line).ok()).collect();
+    let items = found.lines.iter().filter_map(|line| base_json::from_str_checking_keys(line).ok()).collect();
     Ok(Json(ClusterAuditPage { items, gaps: found.gaps, next: found.next.map(|next| next.to_string()) }))
 }
 
