@@ -67,6 +67,9 @@ pub const MAX_PATH_BYTES: usize = 8 * 1024;
 /// The CPU time for checking a request's impersonation headers. Each of them is compared with all roles of the sender.
 const MAX_IMPERSONATION_CPU_TIME: Duration = Duration::from_secs(1);
 
+/// The CPU time for authorizing a request. A node's access depends on the pods of that node and on their volumes.
+const MAX_AUTHORIZATION_CPU_TIME: Duration = Duration::from_secs(1);
+
 /// Time in which a streamed response, such as a large list, must be sent. It holds an old snapshot meanwhile. This
 /// is enough for the largest cluster's data at 30 Mbit/s.
 pub const STREAMED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -385,7 +388,8 @@ async fn serve(
     if can_create_credential(&info) {
         set_origins(&plane, &mut user, &chain);
     }
-    plane.authorizer.require(&user, &access).inspect_err(|_| annotations.add(audit::DECISION, "forbid"))?;
+    limit_authorization(|| plane.authorizer.require(&user, &access))
+        .inspect_err(|_| annotations.add(audit::DECISION, "forbid"))?;
     // Reads run in one poll, so that a burst of them needs only one seat.
     if !request.method().is_safe() {
         end_stage().await;
@@ -580,6 +584,17 @@ pub(crate) fn limit_impersonation<T>(
             let message =
                 "checking the impersonation needs too much CPU time: use fewer groups or smaller roles";
             Err(AuthenticationError::Impersonation(Box::new(Status::too_large(message))))
+        },
+    )
+}
+
+/// Runs a request's authorization, which precedes the limit of its handler, and refuses it if it takes too long.
+fn limit_authorization(authorize: impl FnOnce() -> Result<(), Status>) -> Result<(), Status> {
+    steps::run_until(work_limit(MAX_AUTHORIZATION_CPU_TIME), authorize).unwrap_or_else(
+        |steps::Interrupted| {
+            let message =
+                "authorizing the request needs too much CPU time: use fewer or smaller roles and volumes";
+            Err(Status::too_large(message))
         },
     )
 }

@@ -12,7 +12,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use api_machinery::JsonCursor;
+use api_machinery::{JsonCursor, steps};
 use parking_lot::Mutex;
 use serde_json::Value;
 use store_mvcc::{CollectionWatch, EventKind, KeySpace, Revision, StoreKey, StoredEntry};
@@ -294,7 +294,8 @@ impl NodeAuthorizer {
     }
 
     fn body(&self, key: &StoreKey) -> Option<Value> {
-        stored::body(&*self.key_space.get(key)?)
+        steps::charge(steps::LARGE_STEP);
+        parse_body(&*self.key_space.get(key)?)
     }
 
     /// Updates the index and runs `predicate` on it. Returns false if there is no index because the key space
@@ -453,9 +454,16 @@ fn array_at<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
     value.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
+/// Parses an object, and charges the steps for it. Any number of pods can refer to one large claim, and any number of
+/// claims to one large volume.
+fn parse_body(entry: &StoredEntry) -> Option<Value> {
+    steps::charge(entry.value.body.len() / 64);
+    stored::body(entry)
+}
+
 /// Returns the pod's node and the objects that the pod refers to.
 fn bound_pod(entry: &StoredEntry) -> Option<(Box<str>, PodReferences)> {
-    let body: Value = stored::body(entry)?;
+    let body = parse_body(entry)?;
     let node = string_at(&body, "/spec/nodeName")?;
     let mut references: BTreeSet<(ReferenceKind, Box<str>)> = BTreeSet::new();
 
@@ -656,6 +664,25 @@ mod tests {
             groups: vec!["system:nodes".to_owned()],
             ..UserInfo::default()
         }
+    }
+
+    #[test]
+    fn search_through_many_pods_of_one_large_claim_can_be_interrupted() {
+        let key_space = cluster();
+        let claim =
+            json!({"metadata": {"name": "large", "namespace": "blue"}, "padding": "x".repeat(64_000)});
+        put(&key_space, "persistentvolumeclaims", claim);
+        for number in 0..20 {
+            let spec = json!({"volumes": [{"name": "a", "persistentVolumeClaim": {"claimName": "large"}}]});
+            put(&key_space, "pods", pod(&format!("user-{number}"), "n1", spec));
+        }
+
+        let authorizer = NodeAuthorizer::new(key_space);
+        let is_allowed = |request: &str| authorizer.authorize(&node("n1"), &access(request)).is_allowed();
+        let max_steps = steps::total() + 10_000;
+        let search = || is_allowed("get secrets blue/theirs");
+        assert_eq!(steps::run_until(move || steps::total() > max_steps, search), Err(steps::Interrupted));
+        assert!(is_allowed("get secrets storage/stage"));
     }
 
     #[test]
