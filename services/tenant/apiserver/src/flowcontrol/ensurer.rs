@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tenant_client::{CreateOptions, DeleteOptions, ListOptions, SharedApi, UserInfo};
 use tenant_registry::bootstrap::{MANDATORY_FLOWS, flow_control};
 
-use super::rules::{LEVELS, SCHEMAS};
+use super::rules::{LEVELS, SCHEMAS, used_objects};
 use crate::control_plane::ControlPlane;
 
 const GROUP: &str = "flowcontrol.apiserver.k8s.io";
@@ -86,7 +86,8 @@ pub fn plan_stored(mut existing: [Vec<Document>; 2]) -> Vec<ReconcileAction> {
 async fn reconcile_once(api: &SharedApi, now: &str) -> Result<bool, Status> {
     let mut existing: [Vec<Document>; 2] = Default::default();
     for (resource, documents) in RESOURCES.iter().zip(&mut existing) {
-        for object in api.list(resource, ListOptions::default()).await?.items {
+        let objects = api.list(resource, ListOptions::default()).await?.items;
+        for object in used_objects(objects, |object| object.body().len()) {
             documents.push(object.to_document().map_err(|cause| Status::internal(cause.to_string()))?);
         }
     }

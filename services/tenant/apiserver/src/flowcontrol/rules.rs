@@ -32,6 +32,10 @@ const MAX_WIDTH_FRACTION: f64 = 0.15;
 /// all schemas, and a typical cluster has a dozen.
 const MAX_OBJECTS: usize = 1000;
 
+/// Maximum total size of the schemas, and of the levels, that are used. After each change they are all parsed in one
+/// poll, which reserves no memory and cannot be interrupted. The default schemas take about 10 KB.
+const MAX_TOTAL_BYTES: usize = 2 << 20;
+
 pub const SCHEMAS: &str = "flowschemas";
 pub const LEVELS: &str = "prioritylevelconfigurations";
 
@@ -102,7 +106,7 @@ impl FlowRules {
     pub fn shared(schemas: &CollectionSnapshot, levels: &CollectionSnapshot) -> Arc<FlowRules> {
         static SHARED: LazyLock<Mutex<HashMap<u64, Weak<FlowRules>>>> = LazyLock::new(Mutex::default);
         let source = [schemas, levels].map(|snapshot| {
-            let entries = snapshot.entries.values().take(MAX_OBJECTS);
+            let entries = used_objects(snapshot.entries.values(), |entry| entry.value.body.len()).into_iter();
             entries.map(|entry| (entry.key.name.clone(), entry.value.body.clone())).collect::<Vec<_>>()
         });
         let mut hasher = DefaultHasher::new();
@@ -163,7 +167,11 @@ impl FlowRules {
     }
 
     pub fn classify<'a>(&'a self, user: &'a UserInfo, info: &'a RequestInfo) -> Option<RequestClass<'a>> {
-        let matching = self.schemas.iter().find(|schema| schema.matches(user, info));
+        // A certificate can name thousands of groups, and a schema as many subjects.
+        let mut sorted_groups: Vec<&str> = user.groups.iter().map(String::as_str).collect();
+        sorted_groups.sort_unstable();
+
+        let matching = self.schemas.iter().find(|schema| schema.matches(&user.name, &sorted_groups, info));
         // The last schema is the catch-all. It also applies to users without a group, who match nothing.
         let schema = matching.or(self.schemas.last())?;
         let flow = match schema.distinguisher {
@@ -177,6 +185,19 @@ impl FlowRules {
     pub fn levels(&self) -> &[PriorityLevel] {
         &self.levels
     }
+}
+
+/// Returns those of a collection's `objects` that are within [`MAX_OBJECTS`] and [`MAX_TOTAL_BYTES`].
+pub(super) fn used_objects<T>(objects: impl IntoIterator<Item = T>, bytes: impl Fn(&T) -> usize) -> Vec<T> {
+    let mut remaining_bytes = MAX_TOTAL_BYTES;
+    let mut used = Vec::new();
+    for object in objects.into_iter().take(MAX_OBJECTS) {
+        if let Some(rest) = remaining_bytes.checked_sub(bytes(&object)) {
+            remaining_bytes = rest;
+            used.push(object);
+        }
+    }
+    used
 }
 
 /// Parses the spec of each object, skipping invalid ones.
@@ -285,9 +306,9 @@ fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> 
 }
 
 impl FlowSchema {
-    fn matches(&self, user: &UserInfo, info: &RequestInfo) -> bool {
+    fn matches(&self, user_name: &str, sorted_groups: &[&str], info: &RequestInfo) -> bool {
         self.rules.iter().any(|rule| {
-            rule.subjects.iter().any(|subject| subject.matches(user))
+            rule.subjects.iter().any(|subject| subject.matches(user_name, sorted_groups))
                 && match &info.resource {
                     Some(target) => rule.resource_rules.iter().any(|rule| rule.matches(&info.verb, target)),
                     None => rule.non_resource_rules.iter().any(|rule| rule.matches(&info.verb, &info.path)),
@@ -297,12 +318,14 @@ impl FlowSchema {
 }
 
 impl Subject {
-    fn matches(&self, user: &UserInfo) -> bool {
+    fn matches(&self, user_name: &str, sorted_groups: &[&str]) -> bool {
         match self {
-            Subject::User { user: subject } => subject.name == "*" || subject.name == user.name,
-            Subject::Group { group } => group.name == "*" || user.is_in_group(&group.name),
+            Subject::User { user: subject } => subject.name == "*" || subject.name == user_name,
+            Subject::Group { group } => {
+                group.name == "*" || sorted_groups.binary_search(&group.name.as_str()).is_ok()
+            }
             Subject::ServiceAccount { service_account: subject } => {
-                let account = user.name.strip_prefix("system:serviceaccount:");
+                let account = user_name.strip_prefix("system:serviceaccount:");
                 account.and_then(|account| account.split_once(':')).is_some_and(|(namespace, name)| {
                     namespace == subject.namespace && (subject.name == "*" || subject.name == name)
                 })
@@ -483,6 +506,18 @@ mod tests {
         );
         let class = rules.classify(user, &info).unwrap();
         format!("{} {} {}", class.schema.name, class.level.name, class.flow).trim_end().to_owned()
+    }
+
+    #[test]
+    fn objects_beyond_the_total_size_are_not_used() {
+        let half = MAX_TOTAL_BYTES / 2;
+        for (sizes, expected) in [
+            (vec![half, half, 1], vec![half, half]),
+            (vec![half, half + 1, 1], vec![half, 1]),
+            (vec![1; MAX_OBJECTS + 1], vec![1; MAX_OBJECTS]),
+        ] {
+            assert_eq!(used_objects(sizes, |bytes| *bytes), expected);
+        }
     }
 
     #[test]
