@@ -190,7 +190,7 @@ async fn authorization_of_every_method_and_every_caller() {
     assert_eq!(matrix.admitted("anonymous"), public);
     for (caller, service) in [
         ("manager", "Enrollment/"),
-        ("cell", "Enrollment/"),
+        ("cell", "BackupKeys/"),
         ("provider", "Enrollment/"),
         ("dedicated", "Backup"),
         ("gateway", "Routing/"),
