@@ -7,8 +7,9 @@
 //! Not here: the decision whether a saved key fits a backup (`store-backup`).
 
 use std::collections::{HashMap, HashSet};
-use std::fs::{self, OpenOptions};
+use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Read};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -183,7 +184,8 @@ impl ManagerKeys {
         if !self.is_hosted(id) {
             return Ok(());
         }
-        base_files::ensure_private_dir(&self.directory).map_err(io::Error::other)?;
+        // A confined cell cannot change the mode of an existing directory.
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
         base_files::write_private(&self.path(id), &content).map_err(io::Error::other)
     }
 
