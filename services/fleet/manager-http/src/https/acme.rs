@@ -197,6 +197,7 @@ async fn account(store: &AcmeStore<'_>) -> Result<Account, HttpsError> {
 
 /// Publishes the challenge of the order's only authorization, and waits until the server has checked it.
 async fn validate(store: &AcmeStore<'_>, order: &mut Order) -> Result<(), HttpsError> {
+    const NO_REASON: &str = "it gave no reason";
     let failed =
         |reason: &str| HttpsError::Validation { host: store.host.clone(), reason: reason.to_owned() };
 
@@ -209,7 +210,13 @@ async fn validate(store: &AcmeStore<'_>, order: &mut Order) -> Result<(), HttpsE
         let mut challenge = challenge.ok_or_else(|| failed("it does not offer the TLS-ALPN-01 challenge"))?;
         let digest = challenge.key_authorization().digest().as_ref().to_vec();
         store.put(CHALLENGE, digest).await?;
-        challenge.set_ready().await?;
+        match challenge.set_ready().await {
+            // A fast server has already failed the challenge when it responds.
+            Err(instant_acme::Error::Api(problem)) => {
+                return Err(failed(problem.detail.as_deref().unwrap_or(NO_REASON)));
+            }
+            outcome => outcome?,
+        }
     }
 
     let order_error = match order.poll_ready(&POLL_POLICY).await {
@@ -226,5 +233,5 @@ async fn validate(store: &AcmeStore<'_>, order: &mut Order) -> Result<(), HttpsE
         challenge_error = challenges.iter().find_map(|challenge| challenge.error.clone());
     }
     let reason = challenge_error.or(order_error).and_then(|problem| problem.detail);
-    Err(failed(reason.as_deref().unwrap_or("it gave no reason")))
+    Err(failed(reason.as_deref().unwrap_or(NO_REASON)))
 }
