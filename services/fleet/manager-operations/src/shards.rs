@@ -219,11 +219,11 @@ pub fn advance(state: &Arc<LifecycleState>, id: ClusterId) -> BoxFuture<'_, Resu
             message.chars().filter(|character| !character.is_control()).take(MAX_PROBLEM_CHARS).collect()
         });
         if state.db.set_move_problem(id, problem.as_deref()).await?
-            && let Some(error) = problem
+            && let Some(message) = problem
             && let Some(row) = state.db.cluster_row(id).await?
         {
             let organization = &row.cluster.organization;
-            tracing::warn!(tenant = %id, %organization, %error, "failed to move a cluster to another shard");
+            tracing::warn!(tenant = %id, %organization, error = message, "failed to move a cluster to another shard");
         }
         Ok(())
     })

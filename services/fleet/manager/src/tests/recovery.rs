@@ -417,7 +417,7 @@ async fn lost_cells_are_removed_and_their_clusters_wait(site: &mut Site) {
     let status = harness.send(&operator, "GET", "/api/v1/fleet/recovery", None).await.body;
     assert_eq!(
         status["clusters"],
-        json!([{"id": id, "organization": "red", "name": "shop", "placed": false, "error": null}])
+        json!([{"id": id, "organization": "red", "name": "shop", "shard": "default", "placed": false, "error": null}])
     );
     let counts = status::without_cell_stats(state, &[]).await.unwrap().clusters;
     assert_eq!((counts.by_state["ready"], counts.by_state["recovering"], counts.unavailable), (0, 1, 1));

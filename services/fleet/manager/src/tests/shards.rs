@@ -99,7 +99,7 @@ async fn clusters_stay_in_the_shard_of_their_organization(site: &mut Site) {
     plan("far").await.expect_status(201);
     fleet.send("PATCH", "/subscription", Some(json!({"plan": "apart"}))).await.expect_status(200);
     assert_eq!(fleet.send("GET", "/shard", None).await.text("shard"), "far");
-    fleet.send("POST", "/clusters", Some(json!({"name": "shop"}))).await.expect_status(409);
+    fleet.send("POST", "/clusters", Some(json!({"name": "shop"}))).await.expect_status(503);
 
     let (far_id, far_cell) = add_cell(&fleet, "far", far()).await;
     let shop = fleet.create("shop").await;
