@@ -442,6 +442,15 @@ async fn delete_copy_if_purged(
     Ok(())
 }
 
+/// Returns the operator's next step for a cluster that has a replica on a lost cell of its previous shard.
+fn lost_replica_remedy(state: ClusterState) -> &'static str {
+    match state {
+        // `fleet rebuild-cluster` does not find a deleted cluster.
+        ClusterState::Deleted => "it is deleted, so purge it, or recover and then rebuild it",
+        _ => "rebuild it",
+    }
+}
+
 /// Deletes the backup in the shard that the cluster has left, after one of its new cells has restored the copy.
 async fn finish(state: &LifecycleState, row: &ClusterRow, previous: &ShardName) -> Result<(), MoveProblem> {
     let id = row.cluster.id;
@@ -449,10 +458,8 @@ async fn finish(state: &LifecycleState, row: &ClusterRow, previous: &ShardName) 
     if let Some(cell) =
         cells.iter().find(|cell| row.cluster.cells.contains(&cell.id) && cell.shard != row.shard)
     {
-        return problem(format!(
-            "the cluster still has a replica on the lost cell {}; rebuild it",
-            cell.name
-        ));
+        let remedy = lost_replica_remedy(row.cluster.state);
+        return problem(format!("the cluster still has a replica on the lost cell {}; {remedy}", cell.name));
     }
 
     if let Some((bucket, _)) = state.recovery.bucket.as_ref().filter(|_| *previous != row.shard) {
@@ -484,4 +491,15 @@ async fn finish(state: &LifecycleState, row: &ClusterRow, previous: &ShardName) 
         bucket.delete_backup(id, previous).await?;
     }
     Ok(state.db.finish_shard_move(id, previous).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deleted_cluster_must_be_recovered_before_its_rebuild() {
+        assert_eq!(lost_replica_remedy(ClusterState::Ready), "rebuild it");
+        assert!(lost_replica_remedy(ClusterState::Deleted).contains("recover and then rebuild"));
+    }
 }
