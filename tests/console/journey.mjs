@@ -381,6 +381,7 @@ function journey({ browser, watched, directory, kubectl }) {
       await field(page, "Clusters").fill("5");
       await submitDialog(page, "Add");
       await row(page, "Plans", "team").getByText("clusters: 5").waitFor();
+      await page.getByRole("table", { name: "Plans" }).getByRole("columnheader", { name: "Shard" }).waitFor();
     }],
     ["the pages for accounts and other ways to sign in are shown", async () => {
       await page.goto(`${url}/account/security`);

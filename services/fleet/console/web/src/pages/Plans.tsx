@@ -59,7 +59,8 @@ export default function Plans({ path }: { path: string }) {
         id={(plan) => plan.name}
         columns={[
           ["Name", (plan) => plan.name],
-          ["Limits", describeLimits],
+          ["Shard", (plan) => plan.shard ?? "-"],
+          ["Limits", (plan) => <span style={{ whiteSpace: "normal" }}>{describeLimits(plan)}</span>],
         ]}
         fields={planFields}
         editable
