@@ -123,7 +123,7 @@ pub const WORKLOADS: &[Workload] = &[
     ("replicaset", "a ReplicaSet of a million pods", |_| replica_set()),
     ("undelete", "undeletes of an object with 5,000 owners, among large objects", |_| undelete()),
     ("aggregation", "49,000 empty selectors, and ClusterRoles with long names", |_| aggregation()),
-    ("aggregation-misses", "30,000 different selectors, and 2,000 ClusterRoles", |_| aggregation_misses()),
+    ("aggregation-misses", "20,000 different selectors, and 2,000 ClusterRoles", |_| aggregation_misses()),
     ("audit-flood", "refused deletes with long names, from a user without rights", |_| audit_flood()),
     ("unread-openapi", "2,000 unread OpenAPI documents, from a user without rights", |_| unread_openapi()),
     ("audit-policy", "64 concurrent audit policies that nest 1,990 deep", |_| nested_audit_policy()),
@@ -484,7 +484,7 @@ fn aggregation() -> Plan {
 
 fn aggregation_misses() -> Plan {
     let selector = |number: usize| json!({"matchLabels": {"l0": number.to_string()}});
-    aggregating((0..2000).map(|number| format!("r{number}")), (0..30_000).map(selector).collect())
+    aggregating((0..2000).map(|number| format!("r{number}")), (0..20_000).map(selector).collect())
 }
 
 fn audit_flood() -> Plan {
