@@ -87,6 +87,11 @@ fn drop_capabilities() -> io::Result<()> {
     // The data directory may be below another user's home, and its disk may have blocks that are reserved for root.
     let kept = CapabilitySet::NET_BIND_SERVICE | CapabilitySet::DAC_OVERRIDE | CapabilitySet::SYS_RESOURCE;
     let mut sets = capabilities(None)?;
+    // The unit of a dedicated cell gives it no capabilities, and forbids `capset` as a privileged system call.
+    if kept.contains(sets.permitted | sets.inheritable) {
+        return Ok(());
+    }
+
     sets.effective &= kept;
     sets.permitted &= kept;
     sets.inheritable &= kept;

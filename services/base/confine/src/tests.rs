@@ -7,6 +7,7 @@ use std::process::Command;
 
 use nix::libc::{self, c_long};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
+use rustix::thread::CapabilitySets;
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 
 use super::*;
@@ -14,6 +15,14 @@ use super::*;
 #[expect(clippy::disallowed_methods, reason = "a test")]
 fn on_new_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| scope.spawn(work).join().unwrap())
+}
+
+/// Makes a system call of this thread fail with `errno`.
+fn refuse(call: c_long, errno: i32) {
+    let failure = SeccompAction::Errno(errno.cast_unsigned());
+    let architecture = std::env::consts::ARCH.try_into().unwrap();
+    let filter = SeccompFilter::new([(call, Vec::new())].into(), SeccompAction::Allow, failure, architecture);
+    seccompiler::apply_filter(&BpfProgram::try_from(filter.unwrap()).unwrap()).unwrap();
 }
 
 #[test]
@@ -87,15 +96,26 @@ fn only_a_kernel_without_a_feature_leaves_the_process_unconfined() {
     ];
     for (call, errno, expected) in cases {
         let result = on_new_thread(|| {
-            let failure = SeccompAction::Errno(errno.cast_unsigned());
-            let architecture = std::env::consts::ARCH.try_into().unwrap();
-            let filter =
-                SeccompFilter::new([(call, Vec::new())].into(), SeccompAction::Allow, failure, architecture);
-            seccompiler::apply_filter(&BpfProgram::try_from(filter.unwrap()).unwrap()).unwrap();
+            refuse(call, errno);
             confine_this_thread(&AllowedPaths::default())
         });
         let missing = result.as_ref().ok().map(|confinement| confinement.missing_features.as_slice());
         assert_eq!(missing, expected, "call {call} with error {errno}: {result:?}");
+    }
+}
+
+#[test]
+fn capset_is_needed_only_to_drop_a_capability() {
+    let own = capabilities(None).unwrap();
+    for held in [CapabilitySet::empty(), own.permitted & CapabilitySet::SYS_PTRACE] {
+        let result = on_new_thread(|| {
+            let sets =
+                CapabilitySets { effective: held, permitted: held, inheritable: CapabilitySet::empty() };
+            set_capabilities(None, sets).unwrap();
+            refuse(libc::SYS_capset, libc::EPERM);
+            confine_this_thread(&AllowedPaths::default())
+        });
+        assert_eq!(result.is_ok(), held.is_empty(), "{held:?}: {result:?}");
     }
 }
 
