@@ -1,6 +1,6 @@
 //! Copies a cluster's backup from the prefix of one shard to that of another, and deletes it.
 //!
-//! Only the three objects in [`REPLACED_OBJECTS`] ever change, so all others can be copied while the backup is in use.
+//! Only the three objects in `REPLACED_OBJECTS` ever change, so all others can be copied while the backup is in use.
 //! The manager decrypts none of them. It only adds a generation to the backup key. A shard's cells can write anything
 //! below their prefix, so names, sizes and the number of objects are limited.
 //!
