@@ -38,9 +38,9 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     // The URLs that tenants give to the manager obey the same egress rules as their webhooks.
     ("fleet-manager", "tenant-outbound"),
     ("fleet-manager-core", "tenant-outbound"),
+    ("fleet-manager-events", "tenant-outbound"),
     ("fleet-manager-identity", "tenant-outbound"),
     ("fleet-manager-lifecycle", "tenant-outbound"),
-    ("fleet-manager-operations", "tenant-outbound"),
 ];
 
 /// The library of the CLI, which must also compile for macOS and stay small.

@@ -6,7 +6,6 @@
 //! Not here: creating, changing and deleting one cluster (`fleet-manager-lifecycle`).
 
 pub mod agent_release;
-pub mod audit_sinks;
 mod backup_keys;
 mod backup_relay;
 pub mod backup_verification;
@@ -23,7 +22,6 @@ pub mod rpc;
 pub mod shards;
 pub mod status;
 pub mod upgrade;
-pub mod webhooks;
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -65,8 +63,6 @@ pub fn spawn_loops(state: &Arc<OperationsState>) {
     spawn_exclusive(core, "shards", &state.lifecycle, shards::run);
     spawn_exclusive(core, "backup-verification", &state.lifecycle, backup_verification::run);
     spawn_exclusive(core, "fleet-key", &state.lifecycle, fleet_key::run);
-    spawn_exclusive(core, "audit-sinks", &state.lifecycle, audit_sinks::run);
-    spawn_exclusive(core, "webhooks", core, webhooks::run);
     spawn_exclusive(core, "cloud-sweep", state, cloud_sweep::run);
     spawn_exclusive(core, "retained-volumes", &state.lifecycle, retained_volumes::run);
     spawn_exclusive(core, "agent-release", state, agent_release::run);

@@ -288,6 +288,7 @@ async fn start_manager(
     fleet_manager_lifecycle::spawn_loops(&lifecycle);
     fleet_manager_billing::spawn_loops(&api.billing);
     fleet_manager_operations::spawn_loops(&operations);
+    fleet_manager_events::spawn_loops(&lifecycle);
     fleet_manager_prober::spawn_loops(&lifecycle);
     tasks.spawn(fleet_manager_core::refusals::run(core.clone()));
     leases::spawn_exclusive(&core, "expiry", &core, delete_expired_rows);

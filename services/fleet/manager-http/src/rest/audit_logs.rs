@@ -10,9 +10,9 @@ use axum::http::Uri;
 use base_ids::OrgId;
 use fleet_manager_core::CoreState;
 use fleet_manager_core::problem::ApiError;
+use fleet_manager_events::audit_sinks;
 use fleet_manager_identity::cluster_access;
 use fleet_manager_lifecycle::{LifecycleState, cell_calls};
-use fleet_manager_operations::audit_sinks;
 use fleet_model::audit::{
     AuditPosition, AuditSink, AuditSinkStatus, ClusterAuditFilter, ClusterAuditPage, ControlPlaneLogEntry,
     ControlPlaneLogFilter, ManagementAuditEvent, ManagementAuditFilter, SearchAudit,

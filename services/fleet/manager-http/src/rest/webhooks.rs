@@ -11,8 +11,8 @@ use fleet_manager_core::encrypted_secret::EncryptedSecret;
 use fleet_manager_core::problem::{ApiError, FieldErrors};
 use fleet_manager_core::{CoreState, documents};
 use fleet_manager_db::DocumentOwner;
+use fleet_manager_events::webhooks::{StoredWebhook, check_egress, generate_secret, secret_context};
 use fleet_manager_identity::cluster_access::{admit_lasting_access, find_grant};
-use fleet_manager_operations::webhooks::{StoredWebhook, check_egress, generate_secret, secret_context};
 use fleet_model::webhook::{CreateWebhook, UpdateWebhook, Webhook};
 use fleet_model::{Page, Problem, SecretString};
 

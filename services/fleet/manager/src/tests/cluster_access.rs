@@ -2,11 +2,11 @@
 
 use base_ids::ClusterId;
 use fleet_manager_db::ForkOrigin;
+use fleet_manager_events::audit_sinks;
 use fleet_manager_identity::cluster_access;
 use fleet_manager_lifecycle::driver::prepare_assignment;
 use fleet_manager_lifecycle::operations::new_operation;
 use fleet_manager_lifecycle::settings::update_directives;
-use fleet_manager_operations::audit_sinks;
 use fleet_model::access::{AccessEntry, AccessPolicy};
 use fleet_model::{Cluster, ClusterDirectives, OperationKind, Role};
 use serde_json::json;

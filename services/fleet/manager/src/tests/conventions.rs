@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use fleet_manager_db::OperationProgress;
+use fleet_manager_events::webhooks;
 use fleet_manager_lifecycle::workflows;
-use fleet_manager_operations::webhooks;
 use fleet_model::OperationKind;
 use futures::future::join_all;
 use serde_json::{Value, json};
