@@ -13,8 +13,11 @@
 //! assert!(base_json::from_str::<Value>(r#"{"$serde_json::private::RawValue": "1"}"#).is_err());
 //! ```
 
+mod tokens;
+
 use serde::Deserialize;
 use serde::de::Error as _;
+pub use tokens::{estimate_parsed_bytes, normalize_integers};
 
 pub const RESERVED_KEY: &str = "$serde_json::private::RawValue";
 

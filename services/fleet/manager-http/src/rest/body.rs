@@ -44,7 +44,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
             return Err(ApiError::UnsupportedMediaType);
         }
         let bytes = Bytes::from_request(request, state).await.map_err(|_| ApiError::TooLarge)?;
-        parse(&bytes).map(JsonBody)
+        parse(&base_json::normalize_integers(&bytes)).map(JsonBody)
     }
 }
 
@@ -207,7 +207,7 @@ mod tests {
     use fleet_model::{CreateCluster, CreateJoinToken, CreateNodePool, UpdateNodePool};
 
     fn parse_result<T: DeserializeOwned>(body: &str) -> String {
-        match parse::<T>(body.as_bytes()) {
+        match parse::<T>(&base_json::normalize_integers(body.as_bytes())) {
             Ok(_) => "fine".to_owned(),
             Err(ApiError::Fields(errors)) => {
                 errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(" | ")
@@ -223,6 +223,7 @@ mod tests {
 
         for (actual, expected) in [
             (pool(r#"{"name":"w","size":1}"#), "fine"),
+            (pool(r#"{"name":"w","size":1.0}"#), "fine"),
             (pool(r#"{"name":"w"}"#), "/size: this field is required"),
             (
                 pool(r#"{"name":"w","size":-1}"#),
