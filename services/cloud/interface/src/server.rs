@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base_ids::{ClusterId, FleetMemberId};
 use base_mtls::ClientAuth;
@@ -10,6 +11,7 @@ use base_net::tasks::TaskGroup;
 use serde::de::DeserializeOwned;
 use tokio::net::TcpListener;
 use tonic::metadata::MetadataMap;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
@@ -24,6 +26,12 @@ use crate::{
 /// apply rate limits far below this.
 const MAX_CONCURRENT_CALLS: usize = 64;
 
+/// It fits a load balancer with 10,000 targets. A hostile request takes a hundred times its size once it is decoded.
+const MAX_REQUEST_BYTES: usize = 1 << 20;
+
+/// HTTP/2 keep-alive interval and timeout. They close the connections of a member whose machine went down.
+const KEEP_ALIVE: Duration = Duration::from_secs(20);
+
 /// The common names that the fleet's CA issues only to cells and to managers.
 const CELL_COMMON_NAME: &str = "cell";
 const MANAGER_COMMON_NAME: &str = "manager";
@@ -31,9 +39,12 @@ const MANAGER_COMMON_NAME: &str = "manager";
 /// Serves `cloud` over gRPC in a background task until `tasks` is stopped. Only cells and managers are accepted.
 pub fn serve(listener: TcpListener, identity: &ServerIdentity, cloud: SharedCloud, tasks: &TaskGroup) {
     let service = ProviderService { cloud, identity: identity.clone() };
+    let service = ProviderServer::new(service).max_decoding_message_size(MAX_REQUEST_BYTES);
     let server = Server::builder()
+        .http2_keepalive_interval(Some(KEEP_ALIVE))
+        .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .concurrency_limit_per_connection(MAX_CONCURRENT_CALLS)
-        .add_service(ProviderServer::with_interceptor(service, cells_and_managers_only));
+        .add_service(InterceptedService::new(service, cells_and_managers_only));
     let incoming = identity.tls.incoming(listener, ClientAuth::Required);
     let stop = tasks.stopping();
     tasks.spawn_graceful(async move {

@@ -4,6 +4,8 @@
 
 #![allow(clippy::all)]
 
+mod codec;
+
 tonic::include_proto!("roadstead.fleet.v1");
 
 /// Maximum size of a message of `BackupObjects`. An object has up to about 8 MiB, and the names of the largest backup
