@@ -40,7 +40,7 @@ impl TlsIdentity {
             let peer = Peer::from_chain(tls.get_ref().1.peer_certificates().unwrap_or_default())?;
             identity.check(&peer).map_err(io::Error::other)?;
             let admission = Admission::Authenticated { identity: identity.clone(), peer: Arc::new(peer) };
-            Ok(MtlsStream { tls: tls.into(), admission })
+            Ok(MtlsStream { tls: tls.into(), admission, _permit: None })
         })
     }
 }

@@ -4,7 +4,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base_ids::FleetMemberId;
 use base_net::eviction::{EvictingPool, EvictionTicket};
+use base_net::limiter::KeyedLimiter;
 use futures::{Stream, StreamExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -21,6 +23,10 @@ pub(crate) const UNAUTHENTICATED_LIFETIME: Duration = Duration::from_secs(30);
 /// Limit on handshakes in progress and connections without an accepted certificate, together. All members of a large
 /// fleet can reconnect at once. A further connection evicts one, so that idle connections cannot lock anybody out.
 const MAX_UNAUTHENTICATED: usize = 1024;
+
+/// A member needs a few connections to a listener, and keep-alive pings close those that it has lost. The limit bounds
+/// the memory that a member can take with connections that it does not read.
+pub(crate) const MAX_CONNECTIONS_PER_MEMBER: usize = 32;
 
 /// Delay after a failed `accept`, which usually means that the process has no file descriptors left.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -47,6 +53,7 @@ impl TlsIdentity {
     ) -> impl Stream<Item = io::Result<MtlsStream>> + Send + use<> {
         let identity = self.clone();
         let pool = EvictingPool::new(max_unauthenticated);
+        let members = KeyedLimiter::new(MAX_CONNECTIONS_PER_MEMBER);
 
         let accepted = futures::stream::unfold(listener, |listener| async move {
             loop {
@@ -62,9 +69,10 @@ impl TlsIdentity {
 
         let handshakes = accepted.map(move |(tcp, address)| {
             let identity = identity.clone();
+            let members = members.clone();
             let ticket = EvictionTicket::new(&pool, address.ip());
             async move {
-                let handshake = identity.accept(tcp, client_auth, ticket.clone());
+                let handshake = identity.accept(tcp, client_auth, ticket.clone(), &members);
                 let outcome = ticket.unless_evicted(tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)).await?;
                 let log = |error: &io::Error| {
                     tracing::debug!(%address, error = %base_error::chain(error), "failed to accept a TLS client");
@@ -84,6 +92,7 @@ impl TlsIdentity {
         tcp: TcpStream,
         client_auth: ClientAuth,
         ticket: EvictionTicket,
+        members: &KeyedLimiter<FleetMemberId>,
     ) -> io::Result<MtlsStream> {
         tcp.set_nodelay(true)?;
         let config = match client_auth {
@@ -107,6 +116,13 @@ impl TlsIdentity {
                 Err(rejection) => return Err(io::Error::other(rejection)),
             },
         };
-        Ok(MtlsStream { tls: tls.into(), admission })
+
+        let member = match &admission {
+            Admission::Authenticated { peer, .. } => peer.id,
+            Admission::Unauthenticated { .. } => None,
+        };
+        let too_many = || io::Error::other("the member has too many connections");
+        let permit = member.map(|id| members.try_acquire(id).ok_or_else(too_many)).transpose()?;
+        Ok(MtlsStream { tls: tls.into(), admission, _permit: permit })
     }
 }

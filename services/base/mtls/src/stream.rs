@@ -5,7 +5,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use base_ids::FleetMemberId;
 use base_net::eviction::{EvictionFuture, EvictionTicket};
+use base_net::limiter::KeyedPermit;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Sleep;
@@ -18,6 +20,8 @@ use crate::{Caller, Peer, TlsIdentity};
 pub struct MtlsStream {
     pub(crate) tls: TlsStream<TcpStream>,
     pub(crate) admission: Admission,
+    /// Counts an accepted connection toward its member's limit.
+    pub(crate) _permit: Option<KeyedPermit<FleetMemberId>>,
 }
 
 /// The condition under which a connection stays open.

@@ -71,6 +71,22 @@ impl TestServer {
 }
 
 #[tokio::test]
+async fn one_member_cannot_open_connections_without_limit() {
+    let ca = Ca::generate("fleet").unwrap();
+    let mut server = TestServer::start(&ca, ClientAuth::Required).await;
+    let greedy = client_config(&ca, &issue(&ca));
+    let mut connections = Vec::new();
+    for _ in 0..crate::server::MAX_CONNECTIONS_PER_MEMBER {
+        connections.push(server.connect(greedy.clone()).await.unwrap());
+    }
+
+    assert!(server.connect(greedy.clone()).await.is_none());
+    assert!(server.connect(client_config(&ca, &issue(&ca))).await.is_some());
+    connections.pop();
+    assert!(server.connect(greedy).await.is_some());
+}
+
+#[tokio::test]
 async fn handshake_refuses_expired_foreign_and_removed_clients() {
     let ca = Ca::generate("fleet").unwrap();
     let id = FleetMemberId::generate();
