@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -62,6 +62,10 @@ pub enum FakeResponse {
     BackupStoreUnreachable,
     /// Never responds.
     Hang,
+    /// Responds with this many empty elements in field 1, as a cell that was taken over might.
+    EmptyElements(usize),
+    /// Streams health reports of 8 KiB as fast as the caller reads them. See [`FakeCell::flooded_messages`].
+    Flood,
 }
 
 struct FakeState {
@@ -84,6 +88,7 @@ struct FakeState {
     cut_off_manager: Mutex<Option<FleetMemberId>>,
     links: Mutex<Vec<fleet_rpc::PeerLinkReport>>,
     health_changes: broadcast::Sender<ReplicaHealth>,
+    flooded_messages: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -119,6 +124,7 @@ impl FakeCell {
             cut_off_manager: Mutex::default(),
             links: Mutex::default(),
             health_changes: broadcast::Sender::new(64),
+            flooded_messages: AtomicUsize::new(0),
         });
         let cell =
             FakeCell { rpc_address: rpc.local_addr()?, api_address: api.local_addr()?, state: state.clone() };
@@ -235,6 +241,11 @@ impl FakeCell {
     /// Fixes the response to a method of any service, such as `DrainCluster`. The calls then have no effect.
     pub fn set_response(&self, method: &'static str, response: FakeResponse) {
         self.state.responses.lock().insert(method, response);
+    }
+
+    /// Returns the number of messages that [`FakeResponse::Flood`] has sent.
+    pub fn flooded_messages(&self) -> usize {
+        self.state.flooded_messages.load(Ordering::Relaxed)
     }
 
     /// Fixes the response to `DrainCluster`, for any cluster. It takes precedence over [`FakeCell::set_response`].
@@ -404,6 +415,11 @@ async fn handle(
             return Ok(status.into_http());
         }
         Some(FakeResponse::Hang) => return std::future::pending().await,
+        Some(FakeResponse::EmptyElements(count)) => {
+            let list = || fleet_rpc::CheckReplicasResponse { ready: vec![String::new(); count] };
+            return Ok(unary(request, |(): ()| std::future::ready(list())).await);
+        }
+        Some(FakeResponse::Flood) => return Ok(flood(state, request).await),
         None => {}
     }
 
@@ -464,6 +480,18 @@ async fn handle(
         }
         _ => Status::unimplemented("a fake cell has no clusters").into_http(),
     })
+}
+
+async fn flood(state: Arc<FakeState>, request: http::Request<Body>) -> http::Response<Body> {
+    let service = tower::service_fn(|_: tonic::Request<()>| {
+        let state = state.clone();
+        let messages = stream::repeat_with(move || {
+            state.flooded_messages.fetch_add(1, Ordering::Relaxed);
+            Ok(HealthUpdate { links: vec![Default::default(); 4096], ..HealthUpdate::default() })
+        });
+        std::future::ready(Ok::<_, Status>(Response::new(messages)))
+    });
+    Grpc::new(ProstCodec::default()).server_streaming(service, request).await
 }
 
 async fn unary<Call, Reply, F>(

@@ -15,6 +15,7 @@ use fleet_rpc::cell_client::CellClient;
 use fleet_rpc::replica::Role;
 use fleet_rpc::{AssignClusterRequest, Assignment, QueryClusterRequest, RemoveClusterRequest, Replica};
 use futures::future::join_all;
+use serde::de::{DeserializeOwned, Error as _};
 use tonic::{Code, Response, Status};
 
 use crate::LifecycleState;
@@ -24,6 +25,9 @@ use crate::queue::Lane;
 
 /// Metadata key on the status of a call that failed because its cell is unreachable or its disk is stalled.
 const CELL_UNREACHABLE: &str = "roadstead-cell-unreachable";
+
+/// Maximum estimated memory of a parsed response. It fits several versions of the largest CRDs.
+const MAX_PARSED_BYTES: usize = 128 << 20;
 
 fn unreachable(cell: &CellRow) -> Status {
     let mut status = Status::unavailable(format!("cell {} is unreachable", cell.name));
@@ -145,7 +149,7 @@ pub async fn usage(
     };
     let calls = cells.iter().map(|cell| async move {
         let response = tokio::time::timeout(TIMEOUT, call_cell(state, cell, true, call)).await.ok()?.ok()?;
-        base_json::from_str_checking_keys::<ClusterUsage>(&response.json).ok()
+        parse_json::<ClusterUsage>(&response.json).ok()
     });
     Ok(join_all(calls).await)
 }
@@ -180,6 +184,14 @@ pub async fn query_all<Q: ClusterQuery>(
     Ok(responses.map(|response| parse_query_response::<Q>(response.map_err(DriveError::Cell))).collect())
 }
 
+/// Parses the JSON in a cell's response, unless the result could exceed [`MAX_PARSED_BYTES`].
+pub fn parse_json<T: DeserializeOwned>(json: &str) -> serde_json::Result<T> {
+    if base_json::estimate_parsed_bytes(json.as_bytes()) > MAX_PARSED_BYTES {
+        return Err(serde_json::Error::custom("the cell's response has too many elements"));
+    }
+    base_json::from_str_checking_keys(json)
+}
+
 fn query_request<Q: ClusterQuery>(cluster: &Cluster, query: &Q) -> Result<QueryClusterRequest, ApiError> {
     require_cells(cluster)?;
     let json = serde_json::to_string(query).map_err(|error| ApiError::Internal(Box::new(error)))?;
@@ -191,8 +203,7 @@ fn parse_query_response<Q: ClusterQuery>(
 ) -> Result<Q::Response, ApiError> {
     let status = match response {
         Ok(response) => {
-            return base_json::from_str_checking_keys(&response.json)
-                .map_err(|error| ApiError::Internal(Box::new(error)));
+            return parse_json(&response.json).map_err(|error| ApiError::Internal(Box::new(error)));
         }
         Err(DriveError::Cell(status)) => status,
         Err(other) => return Err(other.into()),
@@ -285,6 +296,15 @@ mod tests {
     impl ClusterQuery for AnyQuery {
         const NAME: &'static str = "any";
         type Response = serde_json::Value;
+    }
+
+    #[test]
+    fn a_response_cannot_grow_without_bound() {
+        for (objects, is_accepted) in [(10_000, true), (1_000_000, false)] {
+            let json = format!("[{}0]", r#"{"":0},"#.repeat(objects));
+            let response = fleet_rpc::QueryClusterResponse { json };
+            assert_eq!(parse_query_response::<AnyQuery>(Ok(response)).is_ok(), is_accepted, "{objects}");
+        }
     }
 
     #[test]

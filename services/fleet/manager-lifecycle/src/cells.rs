@@ -33,8 +33,8 @@ pub struct CellClients {
     channels: Mutex<HashMap<CellId, (SocketAddr, CellChannel)>>,
 }
 
-/// Maximum response size. It fits the inventory of 70,000 replicas. A hostile message takes a hundred times its size
-/// once it is decoded.
+/// Maximum response size. It fits the inventory of 70,000 replicas. The codec of `fleet_rpc` limits the memory of the
+/// decoded message.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
 /// A connection to a cell that also limits the time of a response's body. The timeout of a [`Channel`] ends with the

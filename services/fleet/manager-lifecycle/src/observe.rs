@@ -46,6 +46,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Time in which a dedicated cell stops after its replica was deleted. It waits half a second before it does.
 const RESTART_TIMEOUT: Duration = Duration::from_millis(1500);
 
+/// Bounds of the pause between two messages of one cell. The maximum keeps the reports fresh on an overloaded manager.
+const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(1);
+const MAX_UPDATE_PAUSE: Duration = Duration::from_millis(500);
+
 /// Events that a subscriber may fall behind by: every cell of a large fleet, lost and found.
 const EVENT_CAPACITY: usize = 4096;
 
@@ -758,6 +762,8 @@ async fn receive_health(
             drop_foreign_replicas(state, cell.id, &mut own_clusters, &mut update).await;
         }
 
+        let started = Instant::now();
+        let entries = update.replicas.len() + update.links.len();
         let changed = state.observed.snapshot.write().apply(cell.id, &update);
         crate::meter_queue::notify_reported(state, cell.id, &changed);
         if !cell.dedicated && update.replicas.iter().any(|replica| replica.fault.is_some()) {
@@ -785,7 +791,16 @@ async fn receive_health(
             routing::reorder(state, changed);
         }
         link.contact.send_replace(());
+
+        tokio::time::sleep(pause_after_update(entries, started.elapsed())).await;
     }
+}
+
+/// Returns the time to wait before a cell's next message is read. A cell that sends as fast as it can then takes about
+/// a fifth of a core. `entries` stands for the time that the message took to decode.
+fn pause_after_update(entries: usize, apply_time: Duration) -> Duration {
+    let decode_time = Duration::from_nanos(250) * u32::try_from(entries).unwrap_or(u32::MAX);
+    (4 * (decode_time + apply_time)).clamp(MIN_UPDATE_INTERVAL, MAX_UPDATE_PAUSE)
 }
 
 #[cfg(test)]

@@ -116,7 +116,8 @@ async fn fetch_stats(state: &OperationsState, cell: &CellRow) -> Option<CellStat
     let mut client = state.cells.client(cell).ok().filter(|_| state.observed.is_reachable(cell.id))?;
     let response =
         tokio::time::timeout(STATS_TIMEOUT, client.get_stats(GetStatsRequest {})).await.ok()?.ok()?;
-    let mut stats: CellStats = serde_json::from_str(&response.into_inner().json).ok()?;
+    let mut stats: CellStats =
+        fleet_manager_lifecycle::cell_calls::parse_json(&response.into_inner().json).ok()?;
     // A cell that was taken over could blame any cluster.
     stats.heaviest_clusters.retain(|load| state.routes.cells(load.id).contains(&cell.id));
     Some(stats)

@@ -18,14 +18,25 @@ use fleet_model::audit::{
     ControlPlaneLogFilter, ManagementAuditEvent, ManagementAuditFilter, SearchAudit,
 };
 use fleet_model::{Page, Problem};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 use super::ApiResult;
 use super::access::{ClusterContext, OrganizationContext};
 use super::body::JsonBody;
 use super::extract::{PageQuery, page};
 use crate::HttpState;
+
+/// A [`ClusterAuditPage`] whose events stay text. Parsed, a tenant's events could take a hundred times their size.
+#[derive(Serialize)]
+pub(super) struct UnparsedAuditPage {
+    items: Vec<Box<RawValue>>,
+    gaps: Vec<String>,
+    #[serde(rename = "continue", skip_serializing_if = "Option::is_none")]
+    next: Option<String>,
+}
 
 fn parse_filter<T: DeserializeOwned>(uri: &Uri) -> ApiResult<T> {
     Query::<T>::try_from_uri(uri).map(|query| query.0).map_err(|error| ApiError::Invalid(error.body_text()))
@@ -78,7 +89,7 @@ pub(super) async fn of_cluster(
     ctx: ClusterContext,
     query: PageQuery,
     uri: Uri,
-) -> ApiResult<Json<ClusterAuditPage>> {
+) -> ApiResult<Json<UnparsedAuditPage>> {
     let before = Some(query.after()).filter(|text| !text.is_empty()).map(AuditPosition::from_text);
     let limit = usize::try_from(query.limit()?).unwrap_or(1);
     let search = SearchAudit { filter: parse_filter(&uri)?, before, limit };
@@ -87,7 +98,7 @@ pub(super) async fn of_cluster(
     }
     let found = cell_calls::query(&state, &ctx.cluster, &search).await?;
     let items = found.lines.iter().filter_map(|line| base_json::from_str_checking_keys(line).ok()).collect();
-    Ok(Json(ClusterAuditPage { items, gaps: found.gaps, next: found.next.map(|next| next.to_string()) }))
+    Ok(Json(UnparsedAuditPage { items, gaps: found.gaps, next: found.next.map(|next| next.to_string()) }))
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/audit-sink", operation_id = "get_audit_sink",

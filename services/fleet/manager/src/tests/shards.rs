@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use base_ids::{CellId, ClusterId};
 use base_net::pki::Ca;
@@ -26,6 +27,7 @@ scenarios!(
     clusters_stay_in_the_shard_of_their_organization,
     an_organization_moves_with_its_backups,
     a_lost_cluster_moves_only_with_a_backup,
+    a_hostile_cell_takes_a_bounded_part_of_a_manager,
 );
 
 const OLD_KEY: [u8; 32] = [7; 32];
@@ -123,6 +125,37 @@ async fn clusters_stay_in_the_shard_of_their_organization(site: &mut Site) {
         |shard: &Value| json!([shard["name"], shard["cells"], shard["organizations"], shard["clusters"]]);
     let counts: Vec<Value> = listed["items"].as_array().unwrap().iter().map(counts).collect();
     assert_eq!(counts, [json!(["default", 1, 0, 0]), json!(["far", 1, 1, 1])]);
+}
+
+async fn a_hostile_cell_takes_a_bounded_part_of_a_manager(site: &mut Site) {
+    let fleet = Box::pin(start(site)).await;
+    let state = &fleet.harness.manager.state;
+    let (_, _near) = add_cell(&fleet, "near", ShardName::default()).await;
+    let (hostile_id, hostile) = add_cell(&fleet, "far", far()).await;
+
+    // The second response has less than 1 MiB, and the third is longer than any that a manager reads.
+    let row = state.db.cells().await.unwrap().into_iter().find(|cell| cell.id == hostile_id).unwrap();
+    for (elements, expected) in
+        [(1_000, Code::Ok), (400_000, Code::ResourceExhausted), (4_200_000, Code::OutOfRange)]
+    {
+        hostile.set_response("Report", FakeResponse::EmptyElements(elements));
+        let response = state.cells.client(&row).unwrap().report(fleet_rpc::ReportRequest::default()).await;
+        assert_eq!(response.map_or_else(|status| status.code(), |_| Code::Ok), expected, "{elements}");
+    }
+    hostile.set_response("Report", FakeResponse::EmptyElements(400_000));
+
+    // The flood starts when the manager opens its next health stream.
+    hostile.set_frozen(true);
+    eventually("the stream has ended", async || !state.observed.is_reachable(hostile_id)).await;
+    hostile.set_response("WatchHealth", FakeResponse::Flood);
+    let started = Instant::now();
+    hostile.set_frozen(false);
+    eventually("the manager reads the flood", async || hostile.flooded_messages() > 1_000).await;
+    fleet.create("shop").await;
+
+    // Each message is followed by a pause of at least 4 ms. The buffers of the connection hold the rest.
+    let read = u32::try_from(hostile.flooded_messages().saturating_sub(600)).unwrap();
+    assert!(Duration::from_millis(4) * read < started.elapsed(), "{read} in {:?}", started.elapsed());
 }
 
 async fn an_organization_moves_with_its_backups(site: &mut Site) {
