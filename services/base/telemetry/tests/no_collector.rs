@@ -40,12 +40,13 @@ async fn unavailable_collector_is_logged_once() {
     let (subscriber, guard) = base_telemetry::subscriber(&options, move || writer.clone()).unwrap();
     subscriber.init();
 
-    let started = Instant::now();
+    // Each span is timed, because their sum depends on the machine's load. An export blocks for two seconds.
     for number in 0..SPANS {
+        let started = Instant::now();
         tracing::info_span!("request", number).in_scope(|| ());
+        let elapsed = started.elapsed();
+        assert!(elapsed < Duration::from_secs(1), "a span waited for the collector: {elapsed:?}");
     }
-    let elapsed = started.elapsed();
-    assert!(elapsed < Duration::from_secs(1), "spans waited for the collector: {elapsed:?}");
 
     // From here on, connections are refused. This second kind of outage must not be logged again.
     tokio::time::sleep(Duration::from_millis(2500)).await;
