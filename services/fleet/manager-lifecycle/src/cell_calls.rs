@@ -184,7 +184,7 @@ pub async fn query_all<Q: ClusterQuery>(
     Ok(responses.map(|response| parse_query_response::<Q>(response.map_err(DriveError::Cell))).collect())
 }
 
-/// Parses the JSON in a cell's response, unless the result could exceed [`MAX_PARSED_BYTES`].
+/// Parses the JSON in a cell's response, unless the result could take more than 128 MiB.
 pub fn parse_json<T: DeserializeOwned>(json: &str) -> serde_json::Result<T> {
     if base_json::estimate_parsed_bytes(json.as_bytes()) > MAX_PARSED_BYTES {
         return Err(serde_json::Error::custom("the cell's response has too many elements"));

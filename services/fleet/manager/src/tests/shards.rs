@@ -133,16 +133,19 @@ async fn a_hostile_cell_takes_a_bounded_part_of_a_manager(site: &mut Site) {
     let (_, _near) = add_cell(&fleet, "near", ShardName::default()).await;
     let (hostile_id, hostile) = add_cell(&fleet, "far", far()).await;
 
-    // The second response has less than 1 MiB, and the third is longer than any that a manager reads.
+    // The second response has less than 1 MiB on the wire.
     let row = state.db.cells().await.unwrap().into_iter().find(|cell| cell.id == hostile_id).unwrap();
-    for (elements, expected) in
-        [(1_000, Code::Ok), (400_000, Code::ResourceExhausted), (4_200_000, Code::OutOfRange)]
-    {
+    let mut client = state.cells.client(&row).unwrap();
+    for (elements, expected) in [(1_000, Code::Ok), (400_000, Code::ResourceExhausted)] {
         hostile.set_response("Report", FakeResponse::EmptyElements(elements));
-        let response = state.cells.client(&row).unwrap().report(fleet_rpc::ReportRequest::default()).await;
+        let response = client.report(fleet_rpc::ReportRequest::default()).await;
         assert_eq!(response.map_or_else(|status| status.code(), |_| Code::Ok), expected, "{elements}");
     }
-    hostile.set_response("Report", FakeResponse::EmptyElements(400_000));
+    hostile.set_response("Report", FakeResponse::Empty);
+
+    hostile.set_query_response("long", " ".repeat(9 << 20));
+    let query = fleet_rpc::QueryClusterRequest { name: "long".to_owned(), ..Default::default() };
+    assert_eq!(client.query_cluster(query).await.err().map(|status| status.code()), Some(Code::OutOfRange));
 
     // The flood starts when the manager opens its next health stream.
     hostile.set_frozen(true);
