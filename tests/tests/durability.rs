@@ -14,32 +14,47 @@ use nix::unistd::Pid;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-const ROUNDS: usize = 20;
+/// The kills are spread over this time after the first request.
+const MAX_KILL_DELAY: Duration = Duration::from_millis(350);
 /// Number of concurrent creates. It is high so that the kill finds some in every stage of a write.
 const CONCURRENT_CREATES: usize = 1000;
 
 #[test]
 fn acknowledged_objects_survive_kill_9() -> Result<()> {
+    kill_during_creates(5)
+}
+
+#[test]
+fn acknowledged_objects_survive_kill_9_long() -> Result<()> {
+    kill_during_creates(20)
+}
+
+fn kill_during_creates(rounds: u32) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let fleet = TestFleet::start(FleetOptions::default())?;
     runtime.block_on(async {
         let api = ApiClient::new(&fleet.kubeconfig()?)?;
         let mut acknowledged = BTreeSet::new();
-        for round in 0..ROUNDS {
-            acknowledged.append(&mut round_of_creates(&fleet, &api, round).await?);
+        for round in 0..rounds {
+            acknowledged.append(&mut round_of_creates(&fleet, &api, round, rounds).await?);
             wait_until_serving(&api).await?;
             let stored = names(&api).await?;
             let lost: Vec<_> = acknowledged.difference(&stored).collect();
             ensure!(lost.is_empty(), "round {round}: {} acknowledged objects are lost: {lost:?}", lost.len());
         }
         ensure!(!acknowledged.is_empty(), "nothing was ever acknowledged");
-        println!("{ROUNDS} rounds, {} objects acknowledged, none lost", acknowledged.len());
+        println!("{rounds} rounds, {} objects acknowledged, none lost", acknowledged.len());
         Ok(())
     })
 }
 
 /// Starts the creates, kills the cell while they run, and returns the names that were acknowledged.
-async fn round_of_creates(fleet: &TestFleet, api: &ApiClient, round: usize) -> Result<BTreeSet<String>> {
+async fn round_of_creates(
+    fleet: &TestFleet,
+    api: &ApiClient,
+    round: u32,
+    rounds: u32,
+) -> Result<BTreeSet<String>> {
     let cells = fleet.children("cell")?;
     let cell = *cells.first().context("no cell is running")?;
 
@@ -49,9 +64,9 @@ async fn round_of_creates(fleet: &TestFleet, api: &ApiClient, round: usize) -> R
         let killed = killed.clone();
         let acknowledgement = acknowledgement.clone();
         // Vary the delay between rounds. Early kills hit the first batch, and late ones a full pipeline.
-        let delay = Duration::from_millis(20 + 17 * round as u64);
+        let delay = MAX_KILL_DELAY * (round + 1) / rounds;
         tokio::spawn(async move {
-            if round + 1 == ROUNDS {
+            if round + 1 == rounds {
                 // On a busy machine, all earlier kills may have come before the first response.
                 let _ = tokio::time::timeout(Duration::from_secs(10), acknowledgement.notified()).await;
             }

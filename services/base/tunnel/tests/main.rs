@@ -448,6 +448,16 @@ fn usage() -> [usize; 3] {
 
 #[tokio::test]
 async fn failed_dials_and_copies_do_not_leak() {
+    check_for_leaks(100).await;
+}
+
+#[tokio::test]
+async fn failed_dials_and_copies_do_not_leak_long() {
+    check_for_leaks(1000).await;
+}
+
+/// Each round makes 100 dials. With 1,000 rounds, a leak of 40 bytes per dial is noticed.
+async fn check_for_leaks(measured_rounds: usize) {
     let fixture = TunnelFixture::new();
     let mut state = fixture.node("n1", "a", NoDials).await.state();
     state.mark_unchanged();
@@ -475,7 +485,7 @@ async fn failed_dials_and_copies_do_not_leak() {
     let [descriptors, tasks, _] = usage();
     rounds(100).await; // buffers and the allocator reach their working size
     let [.., warm_kib] = usage();
-    rounds(1000).await;
+    rounds(measured_rounds).await;
     within("descriptors and tasks to be released", async {
         while usage()[0] > descriptors || usage()[1] > tasks {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -484,8 +494,7 @@ async fn failed_dials_and_copies_do_not_leak() {
     .await;
 
     let grown_kib = usage()[2].saturating_sub(warm_kib);
-    println!("memory grew by {grown_kib} KiB");
-    assert!(grown_kib < 4096, "memory grew by more than 40 bytes per dial");
+    assert!(grown_kib < 4096, "memory grew by {grown_kib} KiB");
     assert!(!state.has_changed().unwrap(), "the connection was lost, which would hide a leak");
 }
 

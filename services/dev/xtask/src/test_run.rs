@@ -77,6 +77,8 @@ pub fn run_tests(options: &TestOptions) -> Result<()> {
         .env("ROADSTEAD_TERRAFORM_PROVIDER", target.join("debug/terraform-provider-roadstead"))
         // A backtrace of each returned error would bury its message. Panics still follow `RUST_BACKTRACE`.
         .env("RUST_LIB_BACKTRACE", "0")
+        // kubectl, Helm and Terraform run for a moment each, and spend a tenth of it on collecting garbage.
+        .env("GOGC", "400")
         // The browser tests and the JavaScript client run on this Node.
         .env("PATH", node.path());
 
