@@ -796,8 +796,8 @@ async fn receive_health(
     }
 }
 
-/// Returns the time to wait before a cell's next message is read. A cell that sends as fast as it can then takes about
-/// a fifth of a core. `entries` stands for the time that the message took to decode.
+/// Returns the time to wait before a cell's next message is read, which is four times the work that the last one
+/// caused. The time to decode it is estimated from its `entries`, so long strings and unknown fields do not count.
 fn pause_after_update(entries: usize, apply_time: Duration) -> Duration {
     let decode_time = Duration::from_nanos(250) * u32::try_from(entries).unwrap_or(u32::MAX);
     (4 * (decode_time + apply_time)).clamp(MIN_UPDATE_INTERVAL, MAX_UPDATE_PAUSE)
