@@ -408,7 +408,7 @@ impl KeySpaceState {
     }
 
     /// Checks every precondition against the state before the command. The operations of one command have
-    /// distinct keys.
+    /// distinct keys, except that a put of an existing entry may be followed by its deletion.
     fn check_preconditions(&self, command: &WriteCommand) -> Result<(), ApplyError> {
         for (index, op) in command.ops.iter().enumerate() {
             let (key, expect) = match op {

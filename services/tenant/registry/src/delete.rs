@@ -2,7 +2,8 @@
 //!
 //! An object is removed at once unless something delays it: a grace period (pods), finalizers (any kind) or
 //! remaining content (namespaces). In that case it is marked with `deletionTimestamp`, and the update that
-//! clears the last of these removes it (`update`).
+//! clears the last of these removes it (`update`). A pod whose grace period is zero is marked and removed by one
+//! command, so that its kubelet learns the grace period from the watch.
 //!
 //! Upstream: `apiserver/pkg/registry/rest/delete.go`.
 
@@ -107,6 +108,7 @@ impl Registry {
             self.read_barrier().await?;
             current_entry = self.entry(resource, namespace, name);
         }
+        let mut has_disk_space = true;
         for (attempt, ()) in attempts(ctx).enumerate() {
             let entry = current_entry.take().ok_or_else(|| Status::not_found(&resource.gvr, name))?;
             reserve_to_delete(&entry.value.body).await;
@@ -145,7 +147,10 @@ impl Registry {
 
             let now = self.now();
             let mut action = plan_delete(strategy, &old, options, now);
-            if let DeleteAction::Mark(marked) = &mut action {
+            if !has_disk_space && matches!(action, DeleteAction::MarkAndRemove(_)) {
+                action = DeleteAction::Remove;
+            }
+            if let DeleteAction::Mark(marked) | DeleteAction::MarkAndRemove(marked) = &mut action {
                 nulls::fill(self.storage_message(resource), &mut marked.0);
             }
             let key = key(resource, namespace, name);
@@ -154,53 +159,54 @@ impl Registry {
                 DeleteAction::Unchanged => {
                     return Ok(DeleteOutcome::Pending(self.served_object(resource, &entry).await?));
                 }
-                DeleteAction::Mark(marked) => {
+                DeleteAction::Mark(marked) | DeleteAction::MarkAndRemove(marked) => {
                     let stored = self.to_storage_version(resource, marked).await?;
-                    put(resource, key, &stored, expect, now.as_millisecond())
+                    put(resource, key.clone(), &stored, expect, now.as_millisecond())
                 }
-                DeleteAction::Remove => {
-                    let write_ctx = WriteContext {
-                        now,
-                        verb: "delete",
-                        user: &ctx.user,
-                        requested: &resource.gvr,
-                        resource,
-                        lookup: self,
-                        space: self.group.space(),
-                        emulation_version: self.emulation_version(),
-                    };
-                    ops.extend(strategy.allocate(&write_ctx, None, Some(&old))?);
-                    WriteOp::Delete { key, expect }
-                }
+                DeleteAction::Remove => WriteOp::Delete { key: key.clone(), expect },
+            };
+            ops.insert(0, op);
+            if matches!(action, DeleteAction::MarkAndRemove(_)) {
+                ops.insert(1, WriteOp::Delete { key, expect: KeyPrecondition::Any });
+            }
+
+            let is_removed = !matches!(action, DeleteAction::Mark(_));
+            if is_removed {
+                let write_ctx = WriteContext {
+                    now,
+                    verb: "delete",
+                    user: &ctx.user,
+                    requested: &resource.gvr,
+                    resource,
+                    lookup: self,
+                    space: self.group.space(),
+                    emulation_version: self.emulation_version(),
+                };
+                ops.extend(strategy.allocate(&write_ctx, None, Some(&old))?);
+            }
+
+            let outcome = |object| match is_removed {
+                true => DeleteOutcome::Removed(self.deletion_response(resource, strategy, &old, object)),
+                false => DeleteOutcome::Pending(object),
             };
             if ctx.dry_run {
-                return match action {
-                    DeleteAction::Mark(marked) => {
-                        Ok(DeleteOutcome::Pending(self.dry_run_object(resource, &marked).await?))
+                return Ok(outcome(match &action {
+                    DeleteAction::Mark(marked) | DeleteAction::MarkAndRemove(marked) => {
+                        self.dry_run_object(resource, marked).await?
                     }
-                    _ => Ok(DeleteOutcome::Removed(self.deletion_response(
-                        resource,
-                        strategy,
-                        &old,
-                        self.served_object(resource, &entry).await?,
-                    ))),
-                };
+                    _ => self.served_object(resource, &entry).await?,
+                }));
             }
-            ops.insert(0, op);
+
             match self.commit(ctx, WriteCommand { leads_to_delete: true, ..self.command(ctx, ops) }).await {
                 Ok(applied) => {
-                    let first = applied.into_iter().next().and_then(|first| first.entry);
-                    return match first {
-                        Some(entry) => {
-                            Ok(DeleteOutcome::Pending(self.served_object(resource, &entry).await?))
-                        }
-                        None => Ok(DeleteOutcome::Removed(self.deletion_response(
-                            resource,
-                            strategy,
-                            &old,
-                            self.served_object(resource, &entry).await?,
-                        ))),
-                    };
+                    let last = applied.into_iter().next().and_then(|first| first.entry).unwrap_or(entry);
+                    return Ok(outcome(self.served_object(resource, &last).await?));
+                }
+                // A disk that is completely full accepts only commands that store nothing.
+                Err(WriteError::NoSpace) if matches!(action, DeleteAction::MarkAndRemove(_)) => {
+                    has_disk_space = false;
+                    current_entry = Some(entry);
                 }
                 Err(WriteError::Rejected(ApplyError::Conflict { op: 0, found: now, .. })) => {
                     current_entry = now
@@ -240,6 +246,8 @@ enum DeleteAction {
     /// The object is already being deleted, and this request changes nothing.
     Unchanged,
     Mark(Document),
+    /// The grace period is zero. Watches get the marked object as `MODIFIED`, and then as `DELETED`.
+    MarkAndRemove(Document),
     Remove,
 }
 
@@ -254,20 +262,23 @@ fn plan_delete(
     let mut graceful = false;
     if let Some(grace) = strategy.grace_period_seconds(old, options.grace_period_seconds) {
         if old.is_deleting() {
-            // The object is already being deleted. Only a shorter grace period has an effect.
-            if let Some(current_grace) = old.get_i64("metadata.deletionGracePeriodSeconds") {
-                match options.grace_period_seconds {
-                    Some(requested) if requested.max(0) < current_grace => {
-                        let requested = requested.max(0);
-                        let deletion_time = metadata::deletion_time(old).unwrap_or(now);
-                        let deletion_time = deletion_time
-                            .saturating_add(SignedDuration::from_secs(requested - current_grace))
-                            .unwrap_or(now);
-                        metadata::mark_deleting(&mut new, deletion_time, requested);
-                        graceful = true;
-                    }
-                    _ => return DeleteAction::Unchanged,
-                }
+            // The object is already being deleted. Only a shorter grace period has an effect, unless none is left.
+            let current_grace = old.get_i64("metadata.deletionGracePeriodSeconds").unwrap_or(0);
+            if current_grace > 0 {
+                let requested =
+                    options.grace_period_seconds.map(|seconds| if seconds < 0 { 1 } else { seconds });
+                let Some(requested) = requested.filter(|seconds| *seconds < current_grace) else {
+                    return DeleteAction::Unchanged;
+                };
+
+                let deletion_time = metadata::deletion_time(old)
+                    .unwrap_or(now)
+                    .saturating_add(SignedDuration::from_secs(requested - current_grace))
+                    .unwrap_or(now);
+                // If the shorter period is already over, one second remains, so that the deletion stays graceful.
+                let grace = if deletion_time < now { requested.min(1) } else { requested };
+                metadata::mark_deleting(&mut new, deletion_time.max(now), grace);
+                graceful = true;
             }
         } else {
             let deletion_time = now.saturating_add(SignedDuration::from_secs(grace)).unwrap_or(now);
@@ -294,7 +305,7 @@ fn plan_delete(
     }
     let waits_for_grace = graceful && new.get_i64("metadata.deletionGracePeriodSeconds").unwrap_or(0) > 0;
     if !is_blocked && !waits_for_grace {
-        return DeleteAction::Remove;
+        return if graceful { DeleteAction::MarkAndRemove(new) } else { DeleteAction::Remove };
     }
 
     strategy.mark_for_deletion(&mut new, now);

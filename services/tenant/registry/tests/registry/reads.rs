@@ -163,13 +163,53 @@ async fn watchers_see_objects_enter_and_leave_their_selection() {
 }
 
 #[tokio::test]
+async fn watchers_see_the_final_grace_period_of_a_pod() {
+    // Each delete has the seconds that pass before it, and its grace period. Each event has its type, the grace period
+    // and the second of the deletion timestamp.
+    for (node, deletes, expected) in [
+        ("n1", &[(0, Some(0))][..], "MODIFIED 0 00, DELETED 0 00"),
+        ("", &[(0, None)], "MODIFIED 0 00, DELETED 0 00"),
+        ("n1", &[(0, None), (10, Some(0))], "MODIFIED 30 30, MODIFIED 0 10, DELETED 0 10"),
+        ("n1", &[(0, None), (10, Some(20))], "MODIFIED 30 30, MODIFIED 20 20"),
+        ("n1", &[(0, None), (10, Some(5))], "MODIFIED 30 30, MODIFIED 1 10"),
+        ("n1", &[(0, None), (0, Some(-1))], "MODIFIED 30 30, MODIFIED 1 01"),
+        ("n1", &[(0, None), (0, Some(40)), (0, Some(2))], "MODIFIED 30 30, MODIFIED 2 02"),
+    ] {
+        let cluster = cluster().await;
+        let usage = cluster.registry.group().space().usage();
+        let spec = json!({"nodeName": node, "containers": [{"name": "c", "image": "i"}]});
+        cluster.create("pods", json!({"metadata": {"name": "p"}, "spec": spec})).await.unwrap();
+        let options = WatchOptions::default();
+        let mut watch = cluster.registry.watch(&cluster.ctx, &gvr("pods"), None, &options).await.unwrap();
+        assert_eq!(describe(watch.next().await), "ADDED p");
+
+        for (pause_s, grace_period_seconds) in deletes.iter().copied() {
+            cluster.clock.advance(std::time::Duration::from_secs(pause_s));
+            let options = DeleteOptions { grace_period_seconds, ..DeleteOptions::default() };
+            cluster.delete("pods", "default/p", options).await.unwrap();
+        }
+
+        for expected in expected.split(", ") {
+            let Some(Ok(WatchItem::Change { change, object, .. })) = watch.next().await else {
+                panic!("no event {expected}");
+            };
+            let grace = object.field("metadata.deletionGracePeriodSeconds").unwrap_or_default();
+            let second = object.header.deleting_since.unwrap().as_second() % 60;
+            assert_eq!(format!("{} {grace} {second:02}", change.as_str()), expected, "{deletes:?}");
+        }
+        let is_removed = cluster.registry.group().space().usage() == usage;
+        assert_eq!(is_removed, expected.contains("DELETED"), "{deletes:?}");
+    }
+}
+
+#[tokio::test]
 async fn lists_and_watches_select_pods_by_node_and_by_name() {
     let cluster = cluster().await;
     let selected = |text| FieldSelector::parse(text).unwrap();
 
     let mut watches = Vec::new();
     for (selector, expected) in [
-        ("spec.nodeName=n1", &["ADDED a", "ADDED c", "DELETED a"][..]),
+        ("spec.nodeName=n1", &["ADDED a", "ADDED c", "MODIFIED a", "DELETED a"][..]),
         ("spec.nodeName=", &["ADDED c", "DELETED c"]),
         ("spec.nodeName!=n1", &["ADDED b", "ADDED c", "DELETED c"]),
         ("metadata.name=c", &["ADDED c", "MODIFIED c"]),
@@ -208,8 +248,6 @@ async fn lists_and_watches_select_pods_by_node_and_by_name() {
         let mut actual = Vec::new();
         while actual.len() < expected.len() {
             actual.push(describe(watch.next().await));
-            // A deletion may first set the deletion timestamp.
-            actual.retain(|event| event != "MODIFIED a");
         }
         assert_eq!(actual, expected);
     }
