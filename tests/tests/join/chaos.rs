@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{Kubectl, TestFleet, TestMachine};
+use dev_testkit::{Kubectl, TestFleet, TestMachine, children_of, command_line_of};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
@@ -80,8 +80,8 @@ pub fn agent_survives_kills(
     Ok(())
 }
 
-/// Checks that `kubectl cp` leaks no memory or file descriptors in the agent or the cell, the two ends of the
-/// tunnel.
+/// Checks that `kubectl cp` leaks no memory or file descriptors in the agent, or in the dataplane or the cell, the
+/// two ends of the tunnel.
 pub fn copies_do_not_leak(fleet: &TestFleet, machine: &TestMachine, agent: &AgentProcess) -> Result<()> {
     /// Allowed memory growth. It is less than the data of the shortest run, and 16 KiB per copy in a run of
     /// 1,000.
@@ -104,8 +104,12 @@ pub fn copies_do_not_leak(fleet: &TestFleet, machine: &TestMachine, agent: &Agen
     };
 
     let cell = Pid::from_raw(*fleet.children("cell")?.first().context("no cell")?);
+    let is_dataplane = |pid: &i32| command_line_of(*pid).iter().any(|argument| argument == "dataplane");
+    let dataplane = children_of(agent.pid()?.as_raw())?.into_iter().find(is_dataplane);
+    let dataplane = Pid::from_raw(dataplane.context("the agent has started no dataplane")?);
     copy(6)?;
-    let ends = [("agent", agent.pid()?), ("cell", cell)].map(|(name, pid)| (name, pid, usage(pid)));
+    let ends = [("agent", agent.pid()?), ("dataplane", dataplane), ("cell", cell)]
+        .map(|(name, pid)| (name, pid, usage(pid)));
     copy(env_or_default("ROADSTEAD_COPIES", 20)?)?;
 
     for (name, pid, before) in ends {
@@ -176,7 +180,8 @@ fn pod_resources(machine: &TestMachine) -> Result<String> {
     let script = r#"
         grep -hE '\((pause|sleep|containerd|containerd-shim|runc.*)\) [^Z]' /proc/[0-9]*/stat | cut -d' ' -f2 | sort
         ip -o link | cut -d' ' -f2
-        cut -d' ' -f2 /proc/mounts | grep -e "$0" -e ^/run/
+        # The namespaces of other tests are inherited from the host, and vanish when those tests end.
+        cut -d' ' -f2 /proc/mounts | grep -e "$0" -e ^/run/ | grep -v ^/run/netns/rs
         ls "$0/kubelet/pods" "$0/cni/state/roadstead"
     "#;
     Ok(String::from_utf8(
@@ -191,7 +196,7 @@ fn usage(pid: Pid) -> Result<(usize, u64)> {
     Ok((std::fs::read_dir(format!("/proc/{pid}/fd"))?.count(), memory.context("no RssAnon")?.parse()?))
 }
 
-fn eventually(check: impl Fn() -> Result<()>) -> Result<()> {
+pub fn eventually(check: impl Fn() -> Result<()>) -> Result<()> {
     let started = Instant::now();
     loop {
         match check() {

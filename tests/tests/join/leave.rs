@@ -116,7 +116,10 @@ fn check_traces(machine: &TestMachine, present: bool) -> Result<()> {
     let data = machine.dir_path("data").display().to_string();
     for (script, trace) in [
         ("cat /proc/[0-9]*/cmdline", "containerd"),
+        ("cat /proc/[0-9]*/cmdline", "dataplane"),
         ("cat /proc/[0-9]*/cmdline", "httpd"),
+        ("ls /run/containerd", "containerd.sock"),
+        ("ls $0", "dataplane"),
         ("cat /proc/mounts", data.as_str()),
         ("nft list tables", "roadstead"),
         ("nft list ruleset; iptables-save", "18080"),

@@ -4,6 +4,7 @@
 //! (`dev_testkit::TestMachine`). It runs the command that `roadstead cluster join-command` prints.
 
 mod chaos;
+mod continuity;
 mod http_proxy;
 mod leave;
 mod stock;
@@ -54,6 +55,9 @@ fn second_machine_joins_or_gets_a_clear_error() -> Result<()> {
         scenarios.run_required("restart", || agent_restarts(&fleet, &kubectl, &machine, &command))?;
     scenarios.run("copies", || chaos::copies_do_not_leak(&fleet, &machine, &agent));
     scenarios.run("greedy_client", || chaos::one_client_cannot_exhaust_the_tunnel(&kubectl, &machine));
+    scenarios.run("continuity", || {
+        continuity::pods_do_not_notice_the_agent(&fleet, &machine, &command, &mut agent)
+    });
     scenarios.run("kills", || chaos::agent_survives_kills(&fleet, &machine, &command, &mut agent));
     scenarios.run("leave", || {
         leave::drains_and_cleans(&fleet, &machine, agent)?;

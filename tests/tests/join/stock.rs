@@ -4,6 +4,8 @@ use anyhow::{Context, Result, ensure};
 use dev_testkit::{Kubectl, TestFleet, TestMachine};
 use serde_json::{Value, json};
 
+use crate::join::chaos::eventually;
+use crate::join::continuity::{kill_processes, processes};
 use crate::join::{AgentProcess, JoinCommand, WAIT_TIMEOUT};
 
 pub fn kubeadm_config_is_published(fleet: &TestFleet, machine: &TestMachine) -> Result<()> {
@@ -52,7 +54,12 @@ pub fn companion_provides_the_tunnel(
     });
     std::fs::write(machine.dir_path("kubelet.conf"), kubeconfig.to_string())?;
 
-    ensure!(kubectl.ok(pod).is_err(), "the pod is reachable without a tunnel");
+    // A stock kubelet has no dataplane.
+    kill_processes(machine, "dataplane")?;
+    eventually(|| {
+        ensure!(kubectl.ok(pod).is_err(), "the pod is reachable without a tunnel");
+        Ok(())
+    })?;
 
     let start = || {
         let mut command = machine.command(fleet.binary());
@@ -74,6 +81,7 @@ pub fn companion_provides_the_tunnel(
     }
 
     companion.stop()?;
+    kubectl.ok(pod).context("the tunnel has stopped with the companion")?;
     companion_leaves(fleet, machine, start()?)
 }
 
@@ -90,6 +98,7 @@ fn companion_leaves(fleet: &TestFleet, machine: &TestMachine, companion: AgentPr
         ensure!(output.contains(expected), "{option}: {output}");
     }
     companion.wait_for_exit()?;
+    ensure!(processes(machine, "dataplane")?.is_empty(), "the companion has left its dataplane behind");
     let script = "nft list tables; ip link; ip route show protocol 82; ls $0";
     let listing = machine.command("sh").args(["-ec", script]).arg(machine.dir_path("net.d")).output()?.stdout;
     let listing = String::from_utf8(listing)?;

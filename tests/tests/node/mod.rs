@@ -47,6 +47,7 @@ fn run_scenarios(fleet: &mut TestFleet) -> Result<()> {
     });
 
     scenarios.run("api_server_restart", || node_survives_api_server_restart(fleet, kubectl));
+    scenarios.run("agent_restart", || pods_outlive_the_agent(fleet, kubectl));
     scenarios.run("fleet_restart", || pods_survive_a_restart(fleet));
     scenarios.finish()
 }
@@ -410,6 +411,24 @@ fn tag_image(fleet: &TestFleet, from: &str, to: &str) -> Result<()> {
     Ok(())
 }
 
+fn pods_outlive_the_agent(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
+    let agent = || -> Result<i32> {
+        Ok(std::fs::read_to_string(fleet.data().join("nodes/node-1/agent.pid"))?.trim().parse()?)
+    };
+    // The time at which the container's first process started.
+    let started = "exec deploy/web -- awk {print$22} /proc/1/stat";
+    let before = kubectl.wait_for_output(started, "\n", WAIT_TIMEOUT)?;
+
+    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+        let old = agent()?;
+        kill(Pid::from_raw(old), signal)?;
+        wait_until(WAIT_TIMEOUT, "no new agent", || Ok(agent()? != old))?;
+        let after = kubectl.wait_for_output(started, "\n", WAIT_TIMEOUT)?;
+        ensure!(after == before, "{signal} has restarted the container");
+    }
+    Ok(())
+}
+
 fn pods_survive_a_restart(fleet: &mut TestFleet) -> Result<()> {
     let kubectl = fleet.kubectl();
     kubectl.ok(
@@ -432,7 +451,12 @@ fn pods_survive_a_restart(fleet: &mut TestFleet) -> Result<()> {
     let node_namespace = String::from_utf8_lossy(&identified.stdout).trim().to_owned();
     ensure!(!node_namespace.is_empty(), "the node's network namespace has no name");
 
+    let processes = std::process::Command::new("ip").args(["netns", "pids", &node_namespace]).output()?;
     fleet.stop()?;
+    for pid in String::from_utf8(processes.stdout)?.lines() {
+        let command = dev_testkit::command_line_of(pid.parse()?).concat();
+        ensure!(command.is_empty(), "a process is left behind after Ctrl-C: {command}");
+    }
     let namespaces = std::process::Command::new("ip").args(["netns", "list"]).output()?;
     let namespaces = String::from_utf8_lossy(&namespaces.stdout).into_owned();
     fleet.restart()?;

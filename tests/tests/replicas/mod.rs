@@ -165,7 +165,7 @@ fn removed_replica_redirects_its_node(fleet: &TestFleet, kubectl: &Kubectl) -> R
     let move_from = |cell| fleet.roadstead(&["cluster", "move", "demo", "--from", &format!("cell-{cell}")]);
     (1..=CELLS).find_map(|cell| move_from(cell).ok()).context("the replica was not moved")?;
     is_reached()?;
-    let log = std::fs::read_to_string(fleet.data().join("logs/node-1.log"))?;
+    let log = std::fs::read_to_string(fleet.data().join("nodes/node-1/dataplane.log"))?;
     ensure!(log.contains("requested a reconnect"), "the tunnel was closed without a redirect");
     Ok(())
 }

@@ -290,7 +290,8 @@ impl ChildSpec {
     }
 }
 
-async fn keep_rotating(log: PathBuf) {
+/// Rotates a log that another process appends to, to `log` with the suffix `.1`. Never returns.
+pub async fn keep_rotating(log: PathBuf) {
     loop {
         tokio::time::sleep(LOG_CHECK_INTERVAL).await;
         if let Err(error) = rotate(&log, MAX_LOG_BYTES).await

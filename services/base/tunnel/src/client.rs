@@ -126,6 +126,7 @@ struct ClientInner {
     state: watch::Sender<TunnelState>,
     current: watch::Sender<Option<GrpcClient>>,
     reconnect: tokio::sync::Notify,
+    retired: CancellationToken,
 }
 
 type GrpcClient = tunnel_client::TunnelClient<Http2Connection>;
@@ -158,11 +159,13 @@ impl TunnelClient {
                 state: watch::Sender::new(TunnelState::Starting),
                 current: watch::Sender::new(None),
                 reconnect: tokio::sync::Notify::new(),
+                retired: CancellationToken::new(),
             }),
         }
     }
 
-    /// Keeps the tunnel connected, reconnecting with backoff, until `stop` is canceled.
+    /// Keeps the tunnel connected, reconnecting with backoff, until `stop` is canceled. After
+    /// [`TunnelClient::retire`], returns when the streams that the server has opened have ended.
     pub fn run(&self, stop: CancellationToken) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let mut backoff = RECONNECT_BACKOFF.delays();
@@ -172,7 +175,9 @@ impl TunnelClient {
                 while lingering.try_join_next().is_some() {}
 
                 let attempt = tokio::select! {
+                    biased;
                     () = stop.cancelled() => break,
+                    () = self.shared.retired.cancelled() => break,
                     attempt = self.connect_session() => attempt,
                 };
 
@@ -184,7 +189,12 @@ impl TunnelClient {
                         let connected_at = tokio::time::Instant::now();
 
                         let session_end = tokio::select! {
+                            biased;
                             () = stop.cancelled() => break,
+                            () = self.shared.retired.cancelled() => {
+                                lingering.spawn(session.hand_over(self.shared.clone()));
+                                break;
+                            }
                             session_end = self.serve_and_replace(&mut session, &mut lingering) => session_end,
                         };
                         if connected_at.elapsed() >= BACKOFF_RESET_AFTER {
@@ -226,9 +236,16 @@ impl TunnelClient {
                 }
             }
 
+            stop.run_until_cancelled(async { while lingering.join_next().await.is_some() {} }).await;
             self.shared.current.send_replace(None);
             self.shared.state.send_replace(TunnelState::Down { reason: "stopped".to_owned() });
         })
+    }
+
+    /// Leaves the node's name to another process, which connects next. This client serves until then, and does not
+    /// connect again. Open streams continue, those that the server has opened for up to 12 hours.
+    pub fn retire(&self) {
+        self.shared.retired.cancel();
     }
 
     /// Replaces the connection without a gap, for example to present a new certificate. Open streams continue on the
@@ -421,6 +438,13 @@ impl TunnelSession {
                 Some(to_node::Message::Welcome(_)) | None => {}
             }
         }
+    }
+
+    /// Serves until another process has connected. That one may reach another server, so the wait has a limit.
+    async fn hand_over(mut self, shared: Arc<ClientInner>) {
+        let _ = tokio::time::timeout(CONNECT_TIMEOUT, self.serve(&shared)).await;
+        self.end_control.cancel();
+        self.linger(REPLACED_LINGER_TIMEOUT).await;
     }
 
     /// Gives the streams that the server has opened up to `timeout` to finish. Those from [`TunnelClient::dial`] belong

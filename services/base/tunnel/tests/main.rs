@@ -437,6 +437,28 @@ async fn streams_outlast_the_replacement_of_their_connection() {
     exchange(&mut api, "ping").await;
 }
 
+#[tokio::test]
+async fn retired_client_keeps_its_streams_and_leaves_the_name_to_its_successor() {
+    let fixture = TunnelFixture::new();
+    let old = fixture.node("n1", "a", EchoDialHandler).await;
+    let address = echo().await;
+    let mut api = within("dial", old.dial("apiserver")).await.unwrap();
+    api.read_exact(&mut [0; "n1 to apiserver\n".len()]).await.unwrap();
+
+    old.retire();
+    let webhook = fixture.open(address).await;
+    let successor = fixture.node("n1", "b", EchoDialHandler).await;
+    tokio::time::pause();
+    tokio::time::sleep(Duration::from_secs(300)).await;
+    tokio::time::resume();
+    assert_eq!(fixture.connections.lock().len(), 2, "the retired client has connected again");
+    assert_eq!(*successor.state().borrow(), TunnelState::Up);
+
+    round_trip(webhook, pattern(1, 1000)).await;
+    within("the end of the client", old.state().wait_for(|state| *state != TunnelState::Up)).await.unwrap();
+    round_trip(api, pattern(2, 1000)).await;
+}
+
 /// Returns the file descriptors, tasks and KiB of memory used by both sides. nextest runs each test in its
 /// own process.
 fn usage() -> [usize; 3] {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{ApiClient, FleetOptions, TestFleet};
+use dev_testkit::{ApiClient, FleetOptions, TestFleet, children_of, command_line_of};
 use futures::StreamExt;
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
@@ -15,6 +15,7 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 
 use crate::load::micros;
 use crate::rows::millis;
+use crate::subject::proc_status_bytes;
 use crate::table::ResultRow;
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -64,18 +65,23 @@ impl NodeBench {
     }
 
     async fn idle(&self, fleet: &TestFleet) -> Result<[ResultRow; 2]> {
-        let agent = *fleet.children("node")?.first().context("the node process is not running")?;
+        let machine = *fleet.children("node")?.first().context("the node process is not running")?;
+        let agent = child_with_argument(machine, "run")?;
+        let dataplane = child_with_argument(agent, "dataplane")?;
+        let ticks = || -> Result<u64> { Ok(cpu_ticks(agent)? + cpu_ticks(dataplane)?) };
+
         tokio::time::sleep(SETTLE_TIME).await;
-        let before = cpu_ticks(agent)?;
+        let before = ticks()?;
         tokio::time::sleep(Duration::from_secs(self.node_idle as u64)).await;
-        let percent = (cpu_ticks(agent)? - before) as f64 / self.node_idle as f64;
-        let status = std::fs::read_to_string(format!("/proc/{agent}/status"))?;
-        let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
-        let mib = kib.context("no VmRSS")?.parse::<f64>()? / 1024.0;
+        let percent = (ticks()? - before) as f64 / self.node_idle as f64;
+
+        // The two processes share the pages of the binary.
+        let bytes = proc_status_bytes(agent, "VmRSS:")? + proc_status_bytes(dataplane, "RssAnon:")?;
+        let mib = bytes as f64 / f64::from(1 << 20);
         let pods = self.node_steady + self.node_burst;
         Ok([
             ResultRow::new(
-                format!("node agent with {pods} pods, resident"),
+                format!("node agent and dataplane with {pods} pods, resident"),
                 format!("{mib:.1} MiB"),
                 "under 60 MiB",
             ),
@@ -205,4 +211,12 @@ fn cpu_ticks(pid: i32) -> Result<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let fields = stat.rsplit_once(')').context("no name in stat")?.1.split_whitespace();
     Ok(fields.skip(11).take(4).map(str::parse::<u64>).sum::<Result<_, _>>()?)
+}
+
+fn child_with_argument(parent: i32, argument: &str) -> Result<i32> {
+    let has_argument = |pid: &i32| command_line_of(*pid).iter().any(|actual| actual == argument);
+    children_of(parent)?
+        .into_iter()
+        .find(has_argument)
+        .with_context(|| format!("no `node {argument}` is running"))
 }

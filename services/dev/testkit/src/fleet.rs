@@ -324,7 +324,9 @@ impl TestFleet {
             std::fs::read_dir(self.data().join(dir)).into_iter().flatten().flatten().map(|entry| entry.path())
         };
         let machine_logs = files_in("cloud-local/machines").map(|machine| machine.join("node.log"));
-        for file in files_in("logs").chain(machine_logs) {
+        let machine_nodes = files_in("cloud-local/machines").map(|machine| machine.join("node"));
+        let dataplane_logs = files_in("nodes").chain(machine_nodes).map(|node| node.join("dataplane.log"));
+        for file in files_in("logs").chain(machine_logs).chain(dataplane_logs) {
             let log = std::fs::read_to_string(&file).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
             let tail = &lines[lines.len().saturating_sub(30)..];

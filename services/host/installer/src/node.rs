@@ -106,7 +106,7 @@ Type=exec
 ExecStart={binary} node run --config {}
 Restart=on-failure
 RestartSec=5
-# Pods keep running while the agent restarts.
+# Pods, containerd and the dataplane keep running while the agent restarts. `roadstead node leave` stops them.
 KillMode=process
 Delegate=yes
 TasksMax=infinity

@@ -14,6 +14,9 @@ pub enum NodeCommand {
         #[arg(long)]
         config: PathBuf,
     },
+    /// Serve DNS and the tunnel; started by the node agent
+    #[command(hide = true)]
+    Dataplane,
     /// Join this machine to a cluster and run it as a node
     ///
     /// `roadstead cluster join-command` prints this command with all values filled in.

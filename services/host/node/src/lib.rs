@@ -81,6 +81,7 @@ async fn node(command: NodeCommand) -> Result<()> {
             let path = config.data_dir.join(node_agent::CONFIG_FILE);
             (config, path, true)
         }
+        NodeCommand::Dataplane => return Ok(node_agent::run_dataplane().await?),
         NodeCommand::Leave(args) => return leave(args).await,
         NodeCommand::Companion(args) => return companion(args).await,
     };

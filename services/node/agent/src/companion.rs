@@ -28,7 +28,7 @@ use crate::connect::{ApiConnector, RotatingIdentity, ServerTarget};
 use crate::http_proxy::HttpProxy;
 use crate::lock::DataDirLock;
 use crate::network::settings::NetworkSettings;
-use crate::{join, network, run, tunnel};
+use crate::{join, network, run};
 
 /// Files in the data directory for `node leave`: the companion's last configuration, and a symlink to the
 /// kubelet's kubeconfig.
@@ -57,7 +57,7 @@ pub struct CompanionOptions {
     pub proxy: Option<HttpProxy>,
 }
 
-/// Runs the companion until `stop` is canceled. Rules and routes are left in place for the pods. `on_ready`
+/// Runs the companion until `stop` is canceled. Rules, routes and the dataplane stay for the pods. `on_ready`
 /// is called with the node's name once the tunnel and network have started.
 ///
 /// # Errors
@@ -83,6 +83,7 @@ pub async fn companion(
     let _lock = DataDirLock::acquire(&config.data_dir)?;
     write_companion_files(&config, &join::absolute(&options.kubeconfig)?)?;
     node_network::node::prepare().await?;
+    node_network::node::raise_conntrack_limit();
 
     let identity = Arc::new(RotatingIdentity::default());
     identity.set(&kubelet.client)?;
@@ -97,9 +98,8 @@ pub async fn companion(
         config.cluster = network::addresses::read(&config, &connector, address).await;
         config.node_ipv6 = network::dual_stack::ipv6_node_address(&config, &connector, address).await?;
         let settings = NetworkSettings::start(&config, &connector, &tasks).await?;
-        let api_listener = tunnel::start(&config, &connector, &client, &settings, address, &tasks).await?;
         let resolvers = run::resolvers(&config);
-        network::start(&config, &connector, &settings, address, api_listener, &resolvers, &tasks).await?;
+        network::start(&config, &connector, &settings, address, &resolvers, &tasks).await?;
         on_ready(&config.name);
         std::future::pending().await
     };

@@ -46,13 +46,14 @@ pub struct NodeConfig {
     #[serde(default)]
     pub cluster: ClusterAddresses,
     /// True if the process was started in its own namespaces (`node_network::launch`), which it then sets up.
+    /// It runs the agent as its child.
     #[serde(default)]
     pub own_namespaces: bool,
     /// Stops the node when standard input is closed, which means that the parent process has exited.
     #[serde(default)]
     pub stop_with_parent: bool,
-    /// Stops pods and removes network rules when the node stops. Otherwise pods keep running for the next
-    /// start.
+    /// Stops pods, containerd and the dataplane, and removes network rules, when the node stops. Otherwise they keep
+    /// running for the next start.
     #[serde(default)]
     pub stop_containers_on_exit: bool,
     /// Whether the agent updates itself to the releases that the operator signs. Default: true.
@@ -419,6 +420,8 @@ pub enum AgentError {
     Command(#[from] node_network::CommandError),
     #[error("failed to start the container runtime")]
     Containerd(#[from] node_runtime::ContainerdError),
+    #[error("the node's dataplane has failed")]
+    Dataplane(#[source] io::Error),
     #[error("failed to start the kubelet")]
     Kubelet(#[from] node_kubelet::KubeletError),
     #[error("{subject} cannot listen on {address}")]

@@ -23,6 +23,7 @@ use rustls::SignatureScheme;
 use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::pki_types::ServerName;
 use rustls::sign::CertifiedKey;
+use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
@@ -130,7 +131,7 @@ async fn source_address_for(host: &str) -> io::Result<IpAddr> {
 #[derive(Debug, Default)]
 pub struct RotatingIdentity {
     current: RwLock<Option<Arc<CertifiedKey>>>,
-    cert_pem: RwLock<Option<String>>,
+    issued: RwLock<Option<CertificateAndKey>>,
     /// Incremented when the certificate changes.
     generation: watch::Sender<u64>,
 }
@@ -144,17 +145,17 @@ impl RotatingIdentity {
         })?;
         let new = Arc::new(CertifiedKey::new(chain, signer));
         node_kubelet::metrics::record_client_certificate(&issued.cert_pem);
+        *self.issued.write() = Some(issued.clone());
         let previous = self.current.write().replace(new.clone());
         if previous.is_none_or(|previous| previous.cert != new.cert) {
             self.generation.send_modify(|generation| *generation += 1);
         }
-        *self.cert_pem.write() = Some(issued.cert_pem.clone());
         Ok(())
     }
 
     /// Returns the certificate that new requests use.
     pub(crate) fn cert_pem(&self) -> Option<String> {
-        self.cert_pem.read().clone()
+        self.issued.read().as_ref().map(|issued| issued.cert_pem.clone())
     }
 }
 
@@ -167,11 +168,20 @@ impl ResolvesClientCert for RotatingIdentity {
     }
 }
 
+/// The trusted CAs and the client certificate of an [`ApiConnector`], as the agent passes them to the dataplane.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientCredentials {
+    ca_pem: String,
+    cert_pem: String,
+    key_pem: String,
+}
+
 /// Opens connections and creates clients for one API server.
 #[derive(Clone)]
 pub struct ApiConnector {
     target: ServerTarget,
     tls: Arc<RwLock<TlsConnector>>,
+    ca_pem: Arc<RwLock<String>>,
     identity: Arc<RotatingIdentity>,
 }
 
@@ -183,12 +193,41 @@ impl ApiConnector {
         identity: Option<Arc<RotatingIdentity>>,
     ) -> Result<ApiConnector, AgentError> {
         let tls = Arc::new(RwLock::new(ApiConnector::tls_connector(ca_pem, identity.clone())?));
-        Ok(ApiConnector { target, tls, identity: identity.unwrap_or_default() })
+        let ca_pem = Arc::new(RwLock::new(ca_pem.to_owned()));
+        Ok(ApiConnector { target, tls, ca_pem, identity: identity.unwrap_or_default() })
+    }
+
+    pub(crate) fn with_credentials(
+        target: ServerTarget,
+        credentials: &ClientCredentials,
+    ) -> Result<ApiConnector, AgentError> {
+        let connector = ApiConnector::with_ca(target, &credentials.ca_pem, Some(Arc::default()))?;
+        connector.set_credentials(credentials)?;
+        Ok(connector)
+    }
+
+    /// Returns the credentials that new connections use. The certificate and key are empty if there are none.
+    pub(crate) fn credentials(&self) -> ClientCredentials {
+        // A renewed certificate is read before the CAs, so that it never comes with an older bundle.
+        let issued = self.identity.issued.read().clone();
+        let (cert_pem, key_pem) = issued.map(|issued| (issued.cert_pem, issued.key_pem)).unwrap_or_default();
+        ClientCredentials { ca_pem: self.ca_pem.read().clone(), cert_pem, key_pem }
+    }
+
+    /// Replaces the credentials of this connector and of its clones, if they differ.
+    pub(crate) fn set_credentials(&self, credentials: &ClientCredentials) -> Result<(), AgentError> {
+        if self.credentials() == *credentials {
+            return Ok(());
+        }
+        let ClientCredentials { ca_pem, cert_pem, key_pem } = credentials.clone();
+        self.set_ca(&ca_pem)?;
+        self.identity.set(&CertificateAndKey { cert_pem, key_pem })
     }
 
     /// Replaces the trusted CAs for the new connections of this connector and of its clones.
     pub(crate) fn set_ca(&self, ca_pem: &str) -> Result<(), AgentError> {
         *self.tls.write() = ApiConnector::tls_connector(ca_pem, Some(self.identity.clone()))?;
+        *self.ca_pem.write() = ca_pem.to_owned();
         Ok(())
     }
 
@@ -210,7 +249,7 @@ impl ApiConnector {
     pub fn insecure(target: ServerTarget) -> Result<ApiConnector, AgentError> {
         let config = base_net::tls::unverified_client(&["h2", "http/1.1"]);
         let tls = Arc::new(RwLock::new(TlsConnector::from(Arc::new(config))));
-        Ok(ApiConnector { target, tls, identity: Arc::default() })
+        Ok(ApiConnector { target, tls, ca_pem: Arc::default(), identity: Arc::default() })
     }
 
     pub fn target(&self) -> &ServerTarget {
@@ -320,8 +359,8 @@ impl ApiConnector {
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(Duration::from_secs(90))
             // Without keepalives, watches on a silently dropped connection would hang for about 15 minutes.
-            // The node is no longer Ready 40 s after it last renewed its Lease, which may have been 10 s before
-            // the connection died. Interval and timeout together must therefore stay well below 30 s.
+            // The node is no longer Ready 50 s after it last renewed its Lease, which may have been 10 s before
+            // the connection died. Interval and timeout together must therefore stay well below 40 s.
             .http2_keep_alive_interval(Some(Duration::from_secs(15)))
             .http2_keep_alive_timeout(Duration::from_secs(8))
             .http2_keep_alive_while_idle(true)

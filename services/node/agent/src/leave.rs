@@ -15,19 +15,14 @@ use std::time::Duration;
 use base_net::tasks::TaskGroup;
 use futures::future::BoxFuture;
 use futures::future::try_join_all;
-use node_network::{cgroups, cni, requirements, stock_paths};
+use node_network::{cni, requirements, stock_paths};
 use node_runtime::{CriClient, CriError};
-use rustix::process::{Signal, kill_process};
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{AgentError, CONFIG_FILE, NodeConfig};
 use crate::connect::{ApiConnector, RotatingIdentity, ServerTarget};
 use crate::lock::DataDirLock;
-use crate::{companion, drain, join, network, run};
-
-/// Maximum time for the agent to stop. Longer than the agent's own timeouts for all its components together.
-const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::{companion, dataplane, drain, join, network, run};
 
 /// Grace period of containers that were not drained. Matches a pod's default.
 const GRACE_S: i64 = 30;
@@ -35,12 +30,13 @@ const GRACE_S: i64 = 30;
 /// The entries of the data directory that are removed. Anything else in it is left alone.
 const DIRS_TO_REMOVE: [&str; 6] =
     ["kubelet/pods", "kubelet/logs", "containerd", "cni", "pki", crate::update::UPDATE_DIR];
-const FILES_TO_REMOVE: [&str; 10] = [
+const FILES_TO_REMOVE: [&str; 11] = [
     network::addresses::CACHE_FILE,
     network::dual_stack::CACHE_FILE,
     network::settings::CACHE_FILE,
     "containerd.toml",
     "containerd.log",
+    "containerd.log.1",
     "resolv.conf",
     "kubelet/hardware.json",
     "kubelet/device-resources.json",
@@ -64,14 +60,13 @@ pub fn leave(data_dir: &Path, drain_within: Option<Duration>) -> BoxFuture<'_, R
         if let Some(timeout) = drain_within {
             drain_with_agent(&config, timeout).await?;
         }
-        let _lock = stop_agent(&config).await?;
+        let _lock = DataDirLock::stop_holder(&config.data_dir).await?;
         let tasks = TaskGroup::new();
         let containerd = run::start_containerd(&config, &tasks).await?;
         let removed = remove_pods(containerd.socket()).await;
         containerd.stop().await;
         removed?;
-        run::clean_up_previous_run(&config).await;
-        cgroups::cleanup(&config.cgroup_root()).await;
+        run::stop_node_processes(&config).await?;
         network::clean_up().await?;
         if let Ok(former) = read_joined_config(data_dir, companion::COMPANION_CONFIG_FILE) {
             remove_companions_files(&former)?;
@@ -87,8 +82,10 @@ async fn leave_as_companion(data_dir: &Path, drain_within: Option<Duration>) -> 
     if let Some(timeout) = drain_within {
         drain::drain(&companion::client_from_kubelet_credentials(&config)?, &config.name, timeout).await?;
     }
-    let _lock = stop_agent(&config).await?;
+    let _lock = DataDirLock::stop_holder(&config.data_dir).await?;
+    dataplane::stop(&config).await?;
     network::clean_up().await?;
+    remove_dataplane_files(&config)?;
     remove_companions_files(&config)?;
     Ok(config.name)
 }
@@ -111,6 +108,13 @@ async fn drain_with_agent(config: &NodeConfig, timeout: Duration) -> Result<(), 
     let identity = Arc::new(RotatingIdentity::default());
     identity.set(&credentials.client)?;
     let client = ApiConnector::with_ca(target, &credentials.ca_pem, Some(identity))?.client(None)?;
+
+    // A deleted Node needs no drain, and the agent would register it again.
+    let nodes = kube::Api::<k8s_openapi::api::core::v1::Node>::all(client.clone());
+    if matches!(nodes.get_opt(&config.name).await, Ok(None)) {
+        return Ok(());
+    }
+
     let stop = CancellationToken::new();
     let agent = async {
         match Box::pin(run::run(config.clone(), stop.clone(), |_| {})).await {
@@ -124,22 +128,6 @@ async fn drain_with_agent(config: &NodeConfig, timeout: Duration) -> Result<(), 
         Ok(drain::drain(&client, &config.name, timeout).await)
     };
     tokio::try_join!(agent, drained)?.1
-}
-
-/// Stops the running agent with SIGTERM and takes its lock.
-async fn stop_agent(config: &NodeConfig) -> Result<DataDirLock, AgentError> {
-    let started = Instant::now();
-    loop {
-        match DataDirLock::acquire(&config.data_dir) {
-            Err(AgentError::Running { pid, .. }) if started.elapsed() < AGENT_STOP_TIMEOUT => {
-                if let Some(pid) = pid {
-                    let _ = kill_process(pid, Signal::TERM); // it may have exited already
-                }
-                tokio::time::sleep(Duration::from_millis(200)).await;
-            }
-            result => return result,
-        }
-    }
 }
 
 /// Removes pods through the runtime instead of with signals, so that CNI plug-ins remove their links and
@@ -161,12 +149,23 @@ fn remove_files(config: &NodeConfig) -> Result<(), AgentError> {
     for (own, stock) in run::cni_dirs(config) {
         check_removal(stock, stock_paths::unmount_dir(&own, stock))?;
     }
-    let dirs = DIRS_TO_REMOVE.map(|name| config.data_dir.join(name));
-    for dir in [run::containerd_state(config)].iter().chain(&dirs) {
+    remove_dataplane_files(config)?;
+    for dir in DIRS_TO_REMOVE.map(|name| config.data_dir.join(name)) {
         // Stops at a mount: a volume that would not unmount keeps its data.
-        check_removal(dir, node_volumes::remove_tree(dir))?;
+        check_removal(&dir, node_volumes::remove_tree(&dir))?;
     }
     for file in FILES_TO_REMOVE.map(|name| config.data_dir.join(name)) {
+        check_removal(&file, std::fs::remove_file(&file))?;
+    }
+    Ok(())
+}
+
+/// Removes the dataplane's files, and the state directory that it shares with containerd.
+fn remove_dataplane_files(config: &NodeConfig) -> Result<(), AgentError> {
+    let state_dir = run::state_dir(config);
+    check_removal(&state_dir, node_volumes::remove_tree(&state_dir))?;
+    for name in [dataplane::LOCK_FILE, dataplane::LOG_FILE, &format!("{}.1", dataplane::LOG_FILE)] {
+        let file = config.data_dir.join(name);
         check_removal(&file, std::fs::remove_file(&file))?;
     }
     Ok(())

@@ -6,7 +6,8 @@
 //!
 //! `run` starts the components in order and stops them in reverse. `join` does token discovery and TLS
 //! bootstrap. `certificates` rotates certificates. `connect` makes all connections to the API server.
-//! `network` starts Services, DNS, network policies and the pod network, and updates them from the API.
+//! `network` starts Services, network policies and the pod network, and updates them from the API. DNS and the
+//! tunnel run in a second process, which outlives the agent (`dataplane`).
 //!
 //! Not here: the components themselves. This crate makes no decisions about pods, packets or names.
 
@@ -14,11 +15,13 @@ mod certificates;
 mod companion;
 mod config;
 mod connect;
+mod dataplane;
 mod drain;
 mod http_proxy;
 mod join;
 mod leave;
 mod listeners;
+mod local_machine;
 mod lock;
 mod network;
 mod node_settings;
@@ -33,6 +36,7 @@ pub use config::{
     AgentError, BootstrapConfig, CONFIG_FILE, CapacityConfig, ClusterAddresses, NetworkConfig, NodeConfig,
     TaintConfig, default_cni_bin_dir,
 };
+pub use dataplane::run_dataplane;
 pub use http_proxy::HttpProxy;
 pub use join::{JoinOptions, join};
 pub use leave::leave;

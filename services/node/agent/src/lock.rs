@@ -1,16 +1,21 @@
-//! Allows one agent per data directory, because a second would kill the first one's containerd.
+//! Allows one agent per data directory, because two would manage the same pods.
 //!
 //! This uses a POSIX record lock, because the kernel reports its holder. A PID in a file could belong to
 //! another process by the time `leave` signals it.
 
 use std::fs::File;
 use std::path::Path;
+use std::time::Duration;
 
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
-use rustix::process::{Flock, FlockType, fcntl_getlk};
+use rustix::process::{Flock, FlockType, Signal, fcntl_getlk, kill_process};
+use tokio::time::Instant;
 
 use crate::config::AgentError;
+
+/// Maximum time for the agent to stop. Longer than the agent's own timeouts for all its components together.
+const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The lock on a data directory. It is held until it is dropped or the process exits.
 pub struct DataDirLock {
@@ -31,6 +36,22 @@ impl DataDirLock {
                 Err(AgentError::Running { dir: dir.to_owned(), pid: holder.and_then(|lock| lock.pid) })
             }
             Err(errno) => Err(failed(errno.into())),
+        }
+    }
+
+    /// Stops the running agent with SIGTERM, if there is one, and takes its lock.
+    pub async fn stop_holder(dir: &Path) -> Result<DataDirLock, AgentError> {
+        let started = Instant::now();
+        loop {
+            match DataDirLock::acquire(dir) {
+                Err(AgentError::Running { pid, .. }) if started.elapsed() < AGENT_STOP_TIMEOUT => {
+                    if let Some(pid) = pid {
+                        let _ = kill_process(pid, Signal::TERM); // it may have exited already
+                    }
+                    tokio::time::sleep(Duration::from_millis(200)).await;
+                }
+                result => return result,
+            }
         }
     }
 }

@@ -1,6 +1,5 @@
 //! Starts, runs and stops all components of a node.
 
-use std::future::Future;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -24,21 +23,24 @@ use tracing::{info, warn};
 use crate::certificates;
 use crate::config::{AgentError, NodeConfig};
 use crate::connect::{ApiConnector, RotatingIdentity, ServerTarget};
+use crate::dataplane;
 use crate::join;
+use crate::local_machine;
 use crate::lock::DataDirLock;
 use crate::network;
 use crate::network::settings::NetworkSettings;
 use crate::resolvers::ResolvConf;
-use crate::tunnel;
 use crate::update::{self, AgentLaunch, AgentUpdater};
 
 /// Grace period of containers that are stopped with the node.
 const CONTAINER_GRACE: Duration = Duration::from_secs(5);
 /// Timeout for stopping each other component.
 pub(crate) const COMPONENT_STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between checks that the stock path still leads to containerd, which has a new socket after each start.
+const STOCK_SOCKET_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs a node until `stop` is canceled, then stops its components. Pods keep running unless
-/// `stop_containers_on_exit` is set. `on_ready` is called with the node's address once the node has been
+/// Runs a node until `stop` is canceled, then stops its components. Pods, containerd and the dataplane keep running
+/// unless `stop_containers_on_exit` is set. `on_ready` is called with the node's address once the node has been
 /// reported as Ready. With a custom pod network it is called earlier, because the node is then not Ready until
 /// the cluster's owner has installed one.
 ///
@@ -76,16 +78,37 @@ fn run_boxed(
     on_ready: ReadyCallback<'_>,
 ) -> BoxFuture<'_, Result<(), AgentError>> {
     Box::pin(async move {
-        let updater = launch.map(|launch| AgentUpdater::new(&config, launch));
-        if let Some(updater) = updater.as_ref().filter(|updater| updater.must_supervise()) {
-            return updater.supervise(&stop).await;
+        let is_first_process = !update::is_supervised();
+        if config.own_namespaces && is_first_process {
+            local_machine::boot(&config).await?;
         }
 
-        let has_update = run_agent(config, updater.as_ref(), &stop, on_ready).await?;
-        match updater {
-            Some(updater) if has_update && !stop.is_cancelled() => Err(updater.restart()),
-            _ => Ok(()),
+        let updater = launch.map(|launch| AgentUpdater::new(&config, launch));
+        let result = match &updater {
+            Some(updater) if updater.must_supervise() => updater.supervise(&stop).await,
+            _ => match (run_agent(config.clone(), updater.as_ref(), &stop, on_ready).await, &updater) {
+                (Ok(true), Some(updater)) if !stop.is_cancelled() => Err(updater.restart()),
+                (result, _) => result.map(drop),
+            },
+        };
+
+        let is_second_agent = matches!(result, Err(AgentError::Running { .. }));
+        if config.stop_containers_on_exit && is_first_process && !is_second_agent {
+            if let Err(error) = stop_node_processes(&config).await {
+                warn!(error = %base_error::chain(&error), "failed to stop some of the node's processes");
+            }
+            if result.is_ok()
+                && let Err(error) = network::clean_up().await
+            {
+                warn!(error = %base_error::chain(&error), "failed to remove some network rules");
+            }
         }
+
+        if config.own_namespaces && matches!(result, Err(AgentError::Supervised { .. })) {
+            // The parent reports the last line of the log, which must remain the agent's own error.
+            std::process::exit(1);
+        }
+        result
     })
 }
 
@@ -100,8 +123,7 @@ async fn run_agent(
     requirements::check()?;
     base_net::tls::install_crypto_provider();
 
-    // For a local node, the parent process locks the directory and stops any previous instance.
-    let _lock = if config.own_namespaces { None } else { Some(DataDirLock::acquire(&config.data_dir)?) };
+    let _lock = DataDirLock::acquire(&config.data_dir)?;
 
     let tasks = TaskGroup::new();
     let started = tokio::select! {
@@ -142,8 +164,9 @@ async fn run_agent(
             }
 
             info!(node = %config.name, "stopping node");
-            agent.config.stop_containers_on_exit &= !has_update;
-            agent.stop(&tasks).await;
+            let is_restart = has_update || (config.own_namespaces && !local_machine::is_shutting_down());
+            agent.config.stop_containers_on_exit &= !is_restart;
+            agent.stop().await;
             Ok(())
         }
     };
@@ -203,26 +226,14 @@ struct NodeAgent {
 
 impl NodeAgent {
     async fn start(mut config: NodeConfig, tasks: &TaskGroup) -> Result<NodeAgent, AgentError> {
-        // Read this before `/run` is replaced, because systemd keeps the real server list there.
         let mut resolvers = resolvers(&config);
-        // After an update, a local node is still in its namespaces, and its pods are still running.
-        let is_new_local_node = config.own_namespaces && !update::is_restarted();
-        if config.own_namespaces
-            && !is_new_local_node
-            && let Ok(text) = std::fs::read_to_string(config.data_dir.join("resolv.conf"))
-        {
-            resolvers = ResolvConf::parse(&text);
-        }
-        if is_new_local_node {
-            ground::isolate(&config.name, &config.data_dir.join("cni/cache"))?;
-        }
         ground::prepare().await?;
+        if !config.own_namespaces {
+            ground::raise_conntrack_limit();
+        }
         cni::check_plugins(&config.cni_bin_dir)?;
         cni::check_conf_dir(&network::conf_dir(&config))?;
         cgroups::prepare(&config.cgroup_root())?;
-        if is_new_local_node {
-            clean_up_previous_run(&config).await;
-        }
 
         let target = ServerTarget::from_config(&config)?;
         let (credentials, containerd) =
@@ -247,12 +258,10 @@ impl NodeAgent {
         resolvers.servers.retain(|server| *server != config.cluster.dns_service);
 
         let network_settings = NetworkSettings::start(&config, &connector, tasks).await?;
-        let api_listener =
-            tunnel::start(&config, &connector, &client, &network_settings, address, tasks).await?;
         let network =
-            network::start(&config, &connector, &network_settings, address, api_listener, &resolvers, tasks)
-                .await?;
-        tasks.spawn(serve_stock_socket(containerd.socket().to_path_buf()));
+            network::start(&config, &connector, &network_settings, address, &resolvers, tasks).await?;
+        tasks.spawn(link_stock_socket(containerd.socket().to_path_buf()));
+        tasks.spawn(base_child::keep_rotating(containerd_config(&config).log_file));
 
         let (serving_tx, serving) = watch::channel(None);
         let (bundle_tx, bundle) = watch::channel(None);
@@ -286,12 +295,7 @@ impl NodeAgent {
             bundle,
         ));
 
-        let resolv_conf = config.data_dir.join("resolv.conf");
-        std::fs::write(&resolv_conf, resolvers.render()).map_err(|cause| AgentError::File {
-            subject: "the pods' resolver configuration",
-            path: resolv_conf.clone(),
-            cause,
-        })?;
+        let resolv_conf = write_resolv_conf(&config, &resolvers)?;
         let settings = kubelet_config(&config, client_ca, client, &containerd, address, resolv_conf, serving);
         let settings =
             node_kubelet::KubeletConfig { pod_address_hook: network.pod_address_hook(), ..settings };
@@ -299,13 +303,12 @@ impl NodeAgent {
         Ok(NodeAgent { client: own_client, config, address, kubelet, containerd, network: network_settings })
     }
 
-    async fn stop(self, tasks: &TaskGroup) {
+    async fn stop(self) {
         if self.config.machine.is_some() && is_shutting_down().await {
             self.kubelet.shut_down().await;
         }
         if !self.config.stop_containers_on_exit {
             self.kubelet.stop(COMPONENT_STOP_TIMEOUT).await;
-            self.containerd.stop().await;
             return;
         }
         let timeout = CONTAINER_GRACE + COMPONENT_STOP_TIMEOUT;
@@ -315,17 +318,15 @@ impl NodeAgent {
             Err(_) => warn!("timed out waiting for pods to stop"),
         }
         self.containerd.stop().await;
-        tasks.stop(COMPONENT_STOP_TIMEOUT).await;
-        clean_up_previous_run(&self.config).await;
-        cgroups::cleanup(&self.config.cgroup_root()).await;
-        if let Err(error) = network::clean_up().await {
-            warn!(error = %base_error::chain(&error), "failed to remove some network rules");
-        }
     }
 }
 
 pub(crate) fn resolvers(config: &NodeConfig) -> ResolvConf {
-    let mut resolvers = ResolvConf::from_host(!config.own_namespaces);
+    // The agent of a local node cannot see the machine's `/run`, so its supervisor has stored the resolvers.
+    let mut resolvers = match config.own_namespaces && update::is_supervised() {
+        true => ResolvConf::parse(&std::fs::read_to_string(resolv_conf_path(config)).unwrap_or_default()),
+        false => ResolvConf::from_host(!config.own_namespaces),
+    };
     if let Some(servers) = &config.resolvers {
         resolvers.servers = servers.clone();
     }
@@ -339,14 +340,37 @@ pub(crate) fn resolvers(config: &NodeConfig) -> ResolvConf {
     resolvers
 }
 
-/// Returns containerd's state directory. It is short because socket paths are limited to 107 bytes, and
-/// derived from the data directory so that shims of different nodes can be distinguished.
-pub(crate) fn containerd_state(config: &NodeConfig) -> PathBuf {
+fn resolv_conf_path(config: &NodeConfig) -> PathBuf {
+    config.data_dir.join("resolv.conf")
+}
+
+/// Stores the resolvers for pods, and returns the file. An unchanged file is not written, because the disk may be full.
+pub(crate) fn write_resolv_conf(config: &NodeConfig, resolvers: &ResolvConf) -> Result<PathBuf, AgentError> {
+    let path = resolv_conf_path(config);
+    let text = resolvers.render();
+    if std::fs::read_to_string(&path).is_ok_and(|stored| stored == text) {
+        return Ok(path);
+    }
+    match crate::config::write_private(&path, &text) {
+        Ok(()) => {}
+        Err(error) if path.exists() => {
+            warn!(error = %base_error::chain(&error), "failed to update the pods' resolver configuration");
+        }
+        Err(cause) => {
+            return Err(AgentError::File { subject: "the pods' resolver configuration", path, cause });
+        }
+    }
+    Ok(path)
+}
+
+/// Returns the directory for the sockets of containerd and the dataplane. It is short because socket paths are limited
+/// to 107 bytes, and derived from the data directory so that shims of different nodes can be distinguished.
+pub(crate) fn state_dir(config: &NodeConfig) -> PathBuf {
     PathBuf::from(format!("/run/roadstead-{}", RunId::from_data_dir(&config.data_dir)))
 }
 
 pub(crate) fn containerd_config(config: &NodeConfig) -> ContainerdConfig {
-    let state = containerd_state(config);
+    let state = state_dir(config);
     ContainerdConfig {
         root: config.data_dir.join("containerd"),
         socket: state.join("containerd.sock"),
@@ -415,34 +439,50 @@ fn mount_cni_dirs(config: &NodeConfig) -> PathBuf {
     }
 }
 
-async fn serve_stock_socket(socket: PathBuf) {
+/// Keeps containerd's socket available at its stock path. Returns if the path cannot be used.
+async fn link_stock_socket(socket: PathBuf) {
     let stock = Path::new(stock_paths::CONTAINERD_SOCKET);
-    if let Err(error) = stock_paths::relay_socket(socket, stock).await {
-        warn!(
-            error = %base_error::chain(&error),
-            "failed to serve {}; the machine may have a containerd of its own",
-            stock.display()
-        );
+    loop {
+        match stock_paths::link_socket(&socket, stock).await {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return warn!(
+                    error = %base_error::chain(&error),
+                    "failed to provide {}; the machine may have a containerd of its own",
+                    stock.display()
+                );
+            }
+            _ => tokio::time::sleep(STOCK_SOCKET_INTERVAL).await,
+        }
     }
 }
 
-/// Cleans up after a killed run of this node. Its shims are in namespaces that can no longer be entered, so
-/// they cannot be adopted.
-pub(crate) async fn clean_up_previous_run(config: &NodeConfig) {
+/// Kills the processes that outlive the agent: the dataplane, containerd, the shims and the containers.
+pub(crate) async fn stop_node_processes(config: &NodeConfig) -> Result<(), AgentError> {
+    let stopped = dataplane::stop(config).await;
+    clean_up_runtime(config).await;
+    cgroups::cleanup(&config.cgroup_root()).await;
+    if let Err(error) = stock_paths::remove_dead_socket(Path::new(stock_paths::CONTAINERD_SOCKET)).await {
+        warn!(error = %base_error::chain(&error), "failed to remove {}", stock_paths::CONTAINERD_SOCKET);
+    }
+    stopped
+}
+
+/// Kills containerd and its containers, and releases their mounts and addresses. Returns the number of processes.
+pub(crate) async fn clean_up_runtime(config: &NodeConfig) -> usize {
     let runtime = containerd_config(config);
     // Do not unmount everything in the kubelet's directory, because a disk for local-path volumes may be
     // mounted there.
     let [pods, staged] = ["kubelet/pods", "kubelet/plugins"].map(|name| config.data_dir.join(name));
     let dirs = [pods, staged, runtime.state.clone(), runtime.root.clone()];
     let dirs: Vec<&Path> = dirs.iter().map(PathBuf::as_path).collect();
-    match node_runtime::clean_up_runtime(&runtime.socket, &dirs).await {
-        Ok(0) => {}
-        Ok(killed) => info!(killed, "killed processes left by an earlier run"),
-        Err(error) => warn!(error = %base_error::chain(&error), "failed to clean up after an earlier run"),
-    }
+    let killed = node_runtime::clean_up_runtime(&runtime.socket, &dirs).await.unwrap_or_else(|error| {
+        warn!(error = %base_error::chain(&error), "failed to clean up after the container runtime");
+        0
+    });
     if let Err(error) = cni::clear_address_allocations(&config.data_dir.join("cni/state")) {
         warn!(error = %base_error::chain(&error), "failed to release the addresses of removed pods");
     }
+    killed
 }
 
 /// Logs clock skew. It is not fatal for a node that has already joined, whose pods should run until the clock
@@ -455,25 +495,6 @@ async fn warn_of_skew(client: &kube::Client, target: &ServerTarget) {
             "clock check failed"
         ),
         Err(error) => info!(error = %base_error::chain(&error), "the API server is not reachable yet"),
-    }
-}
-
-pub(crate) async fn listen<T, Fut>(
-    subject: &'static str,
-    address: IpAddr,
-    port: u16,
-    bind: impl Fn(SocketAddr) -> Fut,
-) -> Result<T, AgentError>
-where
-    Fut: Future<Output = io::Result<T>>,
-{
-    match bind(SocketAddr::new(address, port)).await {
-        Ok(bound) => Ok(bound),
-        Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            let any = SocketAddr::new(address, 0);
-            bind(any).await.map_err(|cause| AgentError::Listen { subject, address: any, cause })
-        }
-        Err(cause) => Err(AgentError::Listen { subject, address: (address, port).into(), cause }),
     }
 }
 

@@ -1,6 +1,7 @@
 //! The node's end of the tunnel. It limits the destinations that the API server may reach, and carries pods'
-//! connections to the `kubernetes` Service. The streams are implemented in `base-tunnel`.
+//! connections to the `kubernetes` Service. It runs in the dataplane. The streams are implemented in `base-tunnel`.
 
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
@@ -8,28 +9,25 @@ use std::time::Duration;
 
 use base_net::tasks::TaskGroup;
 use base_tunnel::{ClientConfig, TunnelClient};
-use futures::StreamExt;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
-use kube::runtime::{WatchStreamExt, reflector, watcher};
 use node_network::shares::FairSlotPool;
+use parking_lot::Mutex;
 use rustix::net::sockopt;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
 
 use crate::config::{AgentError, NodeConfig};
 use crate::connect::ApiConnector;
 use crate::listeners::is_pod_port;
-use crate::network::settings::NetworkSettings;
-use crate::run::listen;
+use crate::network::watch::{EventHandler, ObjectEvent, ObjectKey, run_watch, track_first_list};
 
 /// The tunnel destination name of the API server's own port.
 const APISERVER: &str = "apiserver";
-
-/// Preferred port of the `kubernetes` Service on this node; a random one is used if it is taken. A fixed port
-/// keeps conntrack entries valid across restarts.
-const API_PORT: u16 = 10443;
 
 /// Maximum number of concurrent pod connections to the `kubernetes` Service. Each uses one tunnel stream.
 const MAX_API_CONNECTIONS: usize = 400;
@@ -38,20 +36,27 @@ const KEEPALIVE: Duration = Duration::from_secs(30);
 /// Minimum interval between warnings, so that a rejected pod cannot flood the log.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Keeps the tunnel connected until `tasks` is stopped. Returns the local address that accepts connections to
-/// the `kubernetes` Service.
-pub async fn start(
+/// A value for each of some pods.
+type PodTable<T> = Arc<Mutex<HashMap<ObjectKey, T>>>;
+
+/// Creates the tunnel without connecting it, and starts the watches that tell its destinations. `first_lists` counts
+/// those that have not listed their pods yet.
+pub fn create(
     config: &NodeConfig,
     connector: &ApiConnector,
-    client: &kube::Client,
-    network: &NetworkSettings,
-    address: IpAddr,
+    custom_pod_network: watch::Receiver<bool>,
+    first_lists: &TaskTracker,
     tasks: &TaskGroup,
-) -> Result<SocketAddr, AgentError> {
-    let (host_pods, writer) = reflector::store();
+) -> Result<TunnelClient, AgentError> {
+    let pods = Api::<Pod>::all(connector.client(None)?);
+    let host_pods: PodTable<Arc<Pod>> = PodTable::default();
     let fields = format!("spec.nodeName={},spec.hostNetwork=true", config.name);
-    let changes = watcher(Api::<Pod>::all(client.clone()), watcher::Config::default().fields(&fields));
-    tasks.spawn(changes.default_backoff().reflect(writer).for_each(|_| std::future::ready(())));
+    let on_event = update_table(host_pods.clone(), first_lists, |pod| Arc::new(pod.clone()));
+    tasks.spawn(run_watch(vec![pods.clone()], Some(fields), on_event));
+
+    let custom_addresses: PodTable<Vec<IpAddr>> = PodTable::default();
+    let on_event = update_table(custom_addresses.clone(), first_lists, addresses_of);
+    tasks.spawn(watch_custom_addresses(pods, config.name.clone(), custom_pod_network, on_event));
 
     let settings = ClientConfig {
         authority: connector.target().authority(),
@@ -65,16 +70,16 @@ pub async fn start(
         let connector = connector.clone();
         async move { connector.connect_h2().await }
     };
-    let network = network.clone();
     let allow = move |destination: SocketAddr| {
+        let Some(address) = config.node_ip else { return false };
         let ip = destination.ip();
-        is_allowed(destination, address, &config, &host_pods.state())
-            || (ip != address && Some(ip) != config.node_ipv6 && network.is_custom_pod_address(ip))
+        let host_pods: Vec<Arc<Pod>> = host_pods.lock().values().cloned().collect();
+        let is_custom_address = || custom_addresses.lock().values().any(|addresses| addresses.contains(&ip));
+        is_allowed(destination, address, &config, &host_pods)
+            || (ip != address && Some(ip) != config.node_ipv6 && is_custom_address())
     };
     let tunnel = TunnelClient::new(settings, connect, allow);
-    let running = tunnel.clone();
-    let stopping = tasks.stopping();
-    tasks.spawn_graceful(async move { running.run(stopping).await });
+
     let reconnecting = tunnel.clone();
     tasks.spawn(async move {
         // A connection keeps the certificate that it was opened with, and new streams fail once that has
@@ -83,12 +88,57 @@ pub async fn start(
             reconnecting.reconnect();
         }
     });
+    Ok(tunnel)
+}
 
-    let subject = "the Service kubernetes";
-    let api = listen(subject, address, API_PORT, TcpListener::bind).await?;
-    let api_listener = api.local_addr();
-    tasks.spawn(serve_api(api, tunnel));
-    api_listener.map_err(|cause| AgentError::Listen { subject, address: (address, 0).into(), cause })
+/// Returns the handler that keeps `reduce` of each watched pod in `table`.
+fn update_table<T: Send + 'static>(
+    table: PodTable<T>,
+    first_lists: &TaskTracker,
+    reduce: fn(&Pod) -> T,
+) -> EventHandler<Pod> {
+    track_first_list::<Pod>(first_lists, move |event| match event {
+        ObjectEvent::Applied(key, pod) => drop(table.lock().insert(key, reduce(pod))),
+        ObjectEvent::Deleted(key, _) => drop(table.lock().remove(&key)),
+        ObjectEvent::Synced(present) => table.lock().retain(|key, _| present.contains(key)),
+    })
+}
+
+/// Watches the node's pods while the pod network is custom. Such a network may use addresses outside the cluster's
+/// pod range.
+async fn watch_custom_addresses(
+    pods: Api<Pod>,
+    node: String,
+    mut is_custom: watch::Receiver<bool>,
+    mut on_event: EventHandler<Pod>,
+) {
+    let fields = format!("spec.nodeName={node},spec.hostNetwork=false");
+    loop {
+        let should_watch = *is_custom.borrow_and_update();
+        if !should_watch {
+            on_event(ObjectEvent::Synced(&HashSet::new()));
+        }
+        tokio::select! {
+            () = run_watch(vec![pods.clone()], Some(fields.clone()), &mut on_event), if should_watch => {}
+            changed = is_custom.changed() => if changed.is_err() {
+                return;
+            },
+        }
+    }
+}
+
+/// Returns a pod's addresses, without those that a forged status could use to reach the machine itself or a
+/// cloud's metadata service.
+fn addresses_of(pod: &Pod) -> Vec<IpAddr> {
+    let is_plausible = |address: &IpAddr| {
+        let is_link_local = match address {
+            IpAddr::V4(address) => address.is_link_local(),
+            IpAddr::V6(address) => address.is_unicast_link_local() || address.to_ipv4_mapped().is_some(),
+        };
+        !is_link_local && !address.is_loopback() && !address.is_unspecified()
+    };
+    let entries = pod.status.iter().flat_map(|status| status.pod_ips.iter().flatten());
+    entries.filter_map(|entry| entry.ip.parse::<IpAddr>().ok()).filter(is_plausible).collect()
 }
 
 /// Returns true if the API server may connect to `destination`. Only the kubelet, pods and Services are
@@ -117,11 +167,13 @@ fn declares_tcp_port(pod: &Pod, port: u16) -> bool {
 }
 
 /// Relays pods' connections to the `kubernetes` Service unchanged. TLS is terminated by the API server.
-async fn serve_api(listener: TcpListener, tunnel: TunnelClient) {
+/// After `stop`, accepts no more connections, and returns when the open ones have ended.
+pub async fn serve_api(listener: TcpListener, tunnel: TunnelClient, stop: CancellationToken) {
+    let connections = TaskTracker::new();
     let slots = FairSlotPool::new(MAX_API_CONNECTIONS);
     let mut last_warning: Option<Instant> = None;
-    loop {
-        let (stream, peer) = match listener.accept().await {
+    while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
+        let (stream, peer) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
                 warn!(
@@ -142,8 +194,7 @@ async fn serve_api(listener: TcpListener, tunnel: TunnelClient) {
         };
 
         let tunnel = tunnel.clone();
-        // The task ends with its connection. When the node stops, the tunnel and all its streams are closed.
-        tokio::spawn(async move {
+        connections.spawn(async move {
             let _slot = slot;
             let _ = stream.set_nodelay(true);
             let _ = sockopt::set_tcp_keepidle(&stream, KEEPALIVE)
@@ -165,6 +216,10 @@ async fn serve_api(listener: TcpListener, tunnel: TunnelClient) {
             }
         });
     }
+
+    drop(listener);
+    connections.close();
+    connections.wait().await;
 }
 
 #[cfg(test)]
@@ -172,6 +227,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn only_plausible_pod_addresses_are_reachable() {
+        let ips =
+            ["192.168.3.4", "fd00::4", "127.0.0.1", "0.0.0.0", "169.254.169.254", "::ffff:127.0.0.1", "x"];
+        let pod = json!({"status": {"podIPs": ips.map(|ip| json!({"ip": ip}))}});
+        let actual = addresses_of(&serde_json::from_value(pod).unwrap());
+        assert_eq!(actual.iter().map(IpAddr::to_string).collect::<Vec<_>>(), ips[..2]);
+    }
 
     #[test]
     fn the_tunnel_reaches_the_kubelet_pods_and_services_only() {

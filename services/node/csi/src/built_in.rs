@@ -25,7 +25,7 @@ use crate::proto::volume_usage::Unit;
 use crate::proto::*;
 use crate::registration::REGISTRY_DIR;
 
-const DRIVER: &str = "disk.roadstead.dev";
+pub(crate) const DRIVER: &str = "disk.roadstead.dev";
 const SOCKET: &str = "disk.roadstead.dev.sock";
 const POOL_LABEL: &str = "roadstead.dev/node-pool";
 /// The key of the device's path in a VolumeAttachment's `attachmentMetadata`.

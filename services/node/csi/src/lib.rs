@@ -34,7 +34,7 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use node_volumes::{CsiMounter, CsiSource, PublishError, PublishedVolume, VolumeSources};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::driver::CsiDriver;
 pub use crate::driver::PluginConnection;
@@ -83,6 +83,8 @@ pub struct CsiManager {
     /// The last `status.volumesInUse` that the API server accepted. The lock is held during a write, to keep
     /// writes in order.
     reported_in_use: tokio::sync::Mutex<Option<Vec<String>>>,
+    /// Triggers an early report of `status.volumesInUse`, because another node may be waiting for the volume.
+    unpublished: Notify,
 }
 
 impl CsiManager {
@@ -113,6 +115,7 @@ impl CsiManager {
             known_sizes: Mutex::default(),
             announced_to: tokio::sync::Mutex::default(),
             reported_in_use: tokio::sync::Mutex::default(),
+            unpublished: Notify::new(),
         })
     }
 

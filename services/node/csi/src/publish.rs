@@ -33,14 +33,15 @@ use crate::records::{
 };
 use crate::volume::CsiVolume;
 use crate::volume_limit::update_period;
-use crate::{CsiError, CsiManager};
+use crate::{CsiError, CsiManager, built_in};
 
 /// Maximum wait for an attachment in one attempt. Long enough for most clouds, but short because it also
 /// delays the pod's deletion.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Attachments are polled because a node may read them but not watch them.
-const ATTACH_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Attachments are polled because a node may read them but not watch them. The interval adds to the downtime of a pod
+/// that moves.
+const ATTACH_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The maximum is short, because another node may be waiting for the volume.
 const UNSTAGE_BACKOFF: ExponentialBackoff =
@@ -64,6 +65,7 @@ struct VolumePublication<'a> {
 impl CsiManager {
     pub(crate) async fn set_up(&self, pod: &Pod, source: CsiSource<'_>) -> Result<PublishedVolume, CsiError> {
         let publication = VolumePublication::read(self, pod, source).await?;
+        publication.wait_for_offline_expansion(source).await?;
         let _lock = self.records.lock(&publication.record).await;
         self.records.add(&publication.dir, &publication.record)?;
         let context = publication.wait_for_attachment().await?;
@@ -126,6 +128,11 @@ impl CsiManager {
         })
     }
 
+    /// Records that the pod is terminating, so that its replacement can wait for its volumes to be unmounted.
+    pub fn mark_terminating(&self, pod_uid: &str) {
+        self.records.mark_terminating(&self.pod_csi_dir(pod_uid));
+    }
+
     /// Unpublishes all of a pod's volumes. A failure does not block the other volumes. [`CsiManager::run`]
     /// updates `volumesInUse` afterwards.
     pub(crate) async fn tear_down(&self, pod_uid: &str) -> Result<(), CsiError> {
@@ -133,6 +140,7 @@ impl CsiManager {
         let mut outcome = Ok(());
         for dir in list_dir(&csi_dir).map_err(CsiError::for_file(&csi_dir))? {
             outcome = outcome.and(self.unpublish_volume(&dir).await);
+            self.unpublished.notify_one();
         }
         outcome
     }
@@ -233,6 +241,27 @@ impl<'a> VolumePublication<'a> {
         let record = volume.record(&spec, &csi.node_name).map_err(CsiError::FailedPrecondition)?;
         let dir = csi.pod_csi_dir(&pod.uid().unwrap_or_default()).join(&volume.name);
         Ok(VolumePublication { csi, pod, volume, driver, spec, record, dir })
+    }
+
+    /// After an online expansion has failed, waits until terminating pods have unmounted the volume. The built-in driver
+    /// then expands it offline. A ReplicaSet's new pod would otherwise mount it while the old pod still has it.
+    async fn wait_for_offline_expansion(&self, source: CsiSource<'_>) -> Result<(), CsiError> {
+        let has_failed = matches!(source, CsiSource::Claim(bound) if bound.has_failed_expansion());
+        let is_published = self.csi.records.get(&self.dir).is_some();
+        if !has_failed || is_published || self.driver.name != built_in::DRIVER {
+            return Ok(());
+        }
+
+        let deadline = Instant::now() + ATTACH_TIMEOUT;
+        while self.csi.records.has_terminating_user(&self.record) {
+            if Instant::now() >= deadline {
+                let reason =
+                    "waiting for a terminating pod to unmount the volume, so that it can be expanded";
+                return Err(CsiError::FailedPrecondition(reason.to_owned()));
+            }
+            tokio::time::sleep(ATTACH_POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Waits until the volume is attached, and returns the publish context from the driver's controller.

@@ -44,6 +44,8 @@ pub(crate) enum LifecycleMode {
 
 pub(crate) struct PublicationRecords {
     by_dir: Mutex<BTreeMap<PathBuf, PublicationRecord>>,
+    /// The keys of `by_dir` that belong to terminating pods. Locked after `by_dir`.
+    terminating: Mutex<BTreeSet<PathBuf>>,
     locks: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
 }
 
@@ -81,7 +83,11 @@ impl PublicationRecords {
                 }
             }
         }
-        Ok(PublicationRecords { by_dir: Mutex::new(by_dir), locks: Mutex::default() })
+        Ok(PublicationRecords {
+            by_dir: Mutex::new(by_dir),
+            terminating: Mutex::default(),
+            locks: Mutex::default(),
+        })
     }
 
     /// Locks the volume. The CSI specification allows one operation per volume at a time.
@@ -130,7 +136,24 @@ impl PublicationRecords {
             fs::remove_file(&file).map_err(CsiError::for_file(&file))?;
         }
         self.by_dir.lock().remove(dir);
+        self.terminating.lock().remove(dir);
         remove_mount_point(dir)
+    }
+
+    /// Marks the publications below `pod_dir` as belonging to a terminating pod.
+    pub fn mark_terminating(&self, pod_dir: &Path) {
+        let records = self.by_dir.lock();
+        self.terminating.lock().extend(records.keys().filter(|dir| dir.starts_with(pod_dir)).cloned());
+    }
+
+    /// Returns true if this volume is still published for a terminating pod.
+    pub fn has_terminating_user(&self, record: &PublicationRecord) -> bool {
+        let records = self.by_dir.lock();
+        let terminating = self.terminating.lock();
+        terminating
+            .iter()
+            .filter_map(|dir| records.get(dir))
+            .any(|other| other.unique_name() == record.unique_name())
     }
 
     /// Returns the records that keep volumes listed until they are unstaged. `root` is the kubelet's directory.

@@ -88,7 +88,7 @@ impl CsiManager {
                     "failed to report CSI drivers and volumes; will retry"
                 );
             }
-            tokio::time::sleep(SCAN_INTERVAL).await;
+            let _ = tokio::time::timeout(SCAN_INTERVAL, self.unpublished.notified()).await;
         }
     }
 
@@ -133,6 +133,11 @@ impl CsiManager {
             announced_to.clone_from(&node.metadata.uid);
         }
         drop(announced_to);
+
+        // Another client may have overwritten the list.
+        let listed =
+            node.status.as_ref().and_then(|status| status.volumes_in_use.as_deref()).unwrap_or_default();
+        self.reported_in_use.lock().await.take_if(|reported| reported.as_slice() != listed);
         self.report_in_use().await
     }
 

@@ -1,8 +1,14 @@
 //! Forwards queries for names outside the cluster to upstream resolvers.
+//!
+//! Equal questions share one upstream query. That spares the resolver, and gives a forged response only one
+//! query to match (RFC 5452, section 5).
+//!
+//! Upstream: the `forward` plug-in of CoreDNS.
 
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
@@ -10,17 +16,25 @@ use node_network::shares::FairSlotPool;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
+use tokio::sync::watch;
+use tokio::time::timeout;
 
 use crate::cache::{QueryKey, ResponseCache};
 use crate::server::EDNS_UDP_BYTES;
 use crate::settings::DnsSettings;
 
-/// Maximum number of concurrent forwarded queries. Each holds a socket, so a node full of pods with a dead
-/// resolver could otherwise run out of file descriptors.
-const MAX_CONCURRENT_FORWARDS: usize = 256;
+/// Maximum number of concurrent upstream queries, each of which holds a socket. One pod gets half of them, which
+/// is the `max_concurrent` of kubeadm's CoreDNS.
+const MAX_CONCURRENT_FORWARDS: usize = 2000;
 
-/// Timeout per resolver. Clients time out after five seconds by default.
+/// Timeout of one query to one resolver. Matches CoreDNS.
 const RESOLVER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Number of queries to a resolver that does not respond, so that one lost packet does no harm. Matches CoreDNS.
+const MAX_ATTEMPTS_PER_RESOLVER: usize = 2;
+
+/// No further query is sent after this time, which is the default timeout of clients. Matches CoreDNS.
+const LOOKUP_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Maximum size of a response received over UDP.
 const MAX_UDP_RESPONSE_BYTES: usize = 4096;
@@ -30,6 +44,9 @@ const HEADER_BYTES: usize = 12;
 /// After a resolver fails to respond, it is tried last for this long.
 const FAILED_RESOLVER_BACKOFF: Duration = Duration::from_secs(30);
 
+/// Changes once, when a lookup ends. The value is `None` if no resolver has responded.
+type PendingLookup = watch::Receiver<Option<Message>>;
+
 /// Forwards queries under one version of the settings. When the settings change it is replaced, which also
 /// discards the cache.
 pub(crate) struct QueryForwarder {
@@ -38,6 +55,7 @@ pub(crate) struct QueryForwarder {
     pub resolvers: Vec<SocketAddr>,
     slots: FairSlotPool,
     cache: Mutex<ResponseCache>,
+    pending: Mutex<HashMap<QueryKey, PendingLookup>>,
     last_failure: Mutex<HashMap<SocketAddr, Instant>>,
 }
 
@@ -48,19 +66,52 @@ impl QueryForwarder {
             resolvers,
             slots: FairSlotPool::new(MAX_CONCURRENT_FORWARDS),
             cache: Mutex::default(),
+            pending: Mutex::default(),
             last_failure: Mutex::default(),
         }
     }
 
-    /// Returns the cached or upstream response. Returns `None` if no resolver responds, or if `client` has
-    /// used up its share of concurrent queries.
-    pub async fn forward(&self, client: IpAddr, question: QueryKey) -> Option<Message> {
+    /// Returns the cached or upstream response, or `None` if no resolver responds. As in CoreDNS, the response
+    /// is REFUSED if `client` has used up its share of concurrent queries.
+    pub async fn forward(self: &Arc<Self>, client: IpAddr, question: QueryKey) -> Option<Message> {
         if let Some(response) = self.cache.lock().get(&question, Instant::now()) {
             return Some(response);
         }
 
-        let _slot = self.slots.try_acquire(client)?;
-        let query = build_query(&question).to_vec().ok()?;
+        let Some(mut lookup) = self.join_or_start_lookup(client, question) else {
+            return Some(Message::error_msg(0, OpCode::Query, ResponseCode::Refused));
+        };
+        lookup.changed().await.ok()?;
+        lookup.borrow().clone()
+    }
+
+    /// Returns `None` if a new lookup is needed and `client` gets no slot for it.
+    fn join_or_start_lookup(self: &Arc<Self>, client: IpAddr, question: QueryKey) -> Option<PendingLookup> {
+        let mut pending = self.pending.lock();
+        if let Some(lookup) = pending.get(&question) {
+            return Some(lookup.clone());
+        }
+
+        let slot = self.slots.try_acquire(client)?;
+        let (sender, lookup) = watch::channel(None);
+        pending.insert(question.clone(), lookup.clone());
+        drop(pending);
+
+        // The lookup has its own task, because other clients still wait for it if the first one is dropped.
+        let forwarder = self.clone();
+        tokio::spawn(async move {
+            let response = forwarder.look_up(&question).await;
+            forwarder.pending.lock().remove(&question);
+            drop(slot);
+            sender.send_replace(response);
+        });
+        Some(lookup)
+    }
+
+    /// Asks the resolvers in turn, and caches the first response that is not an error.
+    async fn look_up(&self, question: &QueryKey) -> Option<Message> {
+        let started = Instant::now();
+        let query = build_query(question).to_vec().ok()?;
 
         let mut resolvers = self.settings.resolvers_for(&question.name).unwrap_or(&self.resolvers).to_vec();
         resolvers.sort_by_cached_key(|resolver| {
@@ -72,14 +123,22 @@ impl QueryForwarder {
         });
 
         let mut failure = None;
-        for resolver in resolvers {
-            let Ok(Ok(response)) = tokio::time::timeout(RESOLVER_TIMEOUT, exchange(resolver, &query)).await
-            else {
+        for (attempt, resolver) in resolvers.repeat(MAX_ATTEMPTS_PER_RESOLVER).into_iter().enumerate() {
+            let is_retry = attempt >= resolvers.len();
+            if started.elapsed() >= LOOKUP_DEADLINE || (is_retry && failure.is_some()) {
+                break;
+            }
+            let Ok(response) = exchange(resolver, &query).await else {
                 self.last_failure.lock().insert(resolver, Instant::now());
                 continue;
             };
             if matches!(response.metadata.response_code, ResponseCode::NoError | ResponseCode::NXDomain) {
-                self.cache.lock().put(question, &response, self.settings.cache_seconds, Instant::now());
+                self.cache.lock().put(
+                    question.clone(),
+                    &response,
+                    self.settings.cache_seconds,
+                    Instant::now(),
+                );
                 return Some(response);
             }
             failure = Some(response);
@@ -103,10 +162,10 @@ fn build_query(question: &QueryKey) -> Message {
 }
 
 async fn exchange(resolver: SocketAddr, query: &[u8]) -> io::Result<Message> {
-    let mut response = query_udp(resolver, query).await?;
+    let mut response = timeout(RESOLVER_TIMEOUT, query_udp(resolver, query)).await??;
     let is_truncated = response[2] & 0x02 != 0;
-    if is_truncated {
-        response = query_tcp(resolver, query).await.unwrap_or(response);
+    if is_truncated && let Ok(Ok(complete)) = timeout(RESOLVER_TIMEOUT, query_tcp(resolver, query)).await {
+        response = complete;
     }
     Message::from_vec(&response).map_err(io::Error::other)
 }

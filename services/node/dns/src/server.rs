@@ -36,12 +36,24 @@ pub(crate) const EDNS_UDP_BYTES: u16 = 1232;
 /// Size of an A record with a compressed name. Few records are smaller.
 const ADDRESS_RECORD_BYTES: usize = 16;
 
-/// Maximum number of UDP queries handled concurrently. Further queries are dropped, and clients retry them.
-const MAX_CONCURRENT_QUERIES: usize = 1024;
+/// Maximum size of a query. Real queries have less than 512 bytes.
+const MAX_QUERY_BYTES: usize = 4096;
 
-/// Maximum number of open TCP connections.
-const MAX_TCP_CONNECTIONS: usize = 128;
+/// Size of the UDP socket's buffer. It holds about as many queries as can be handled concurrently.
+const RECEIVE_BUFFER_BYTES: usize = 2 << 20;
+
+/// Maximum number of UDP queries handled concurrently. Further queries are dropped, and clients retry them. A
+/// pod's share is twice its share of upstream queries, so a slow resolver leaves it room for cluster names.
+const MAX_CONCURRENT_QUERIES: usize = 4096;
+
+/// Maximum number of open TCP connections. A pod that uses TCP for all lookups can then use its whole share of
+/// upstream queries.
+const MAX_TCP_CONNECTIONS: usize = 2048;
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time for open queries and connections to end when the server stops. It covers an idle connection, and a query that
+/// is forwarded to slow resolvers.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Maximum length of a CNAME chain, which also stops loops.
 const MAX_CNAME_DEPTH: usize = 8;
@@ -145,8 +157,23 @@ impl DnsServer {
             let udp = UdpSocket::bind(address).await?;
             // Use the same port for TCP, even if the caller requested port 0.
             let tcp = TcpListener::bind(udp.local_addr()?).await?;
-            Ok(BoundDnsServer { dns: self.clone(), udp: Arc::new(udp), tcp })
+            self.with_sockets(udp.into_std()?, tcp.into_std()?)
         })
+    }
+
+    /// Uses sockets that are already bound, and that another process may have served so far. Call it in a Tokio
+    /// runtime.
+    pub fn with_sockets(
+        &self,
+        udp: std::net::UdpSocket,
+        tcp: std::net::TcpListener,
+    ) -> io::Result<BoundDnsServer> {
+        // This needs root. With the default size, large bursts lose packets, and clients retry.
+        let _ = rustix::net::sockopt::set_socket_recv_buffer_size_force(&udp, RECEIVE_BUFFER_BYTES);
+        udp.set_nonblocking(true)?;
+        tcp.set_nonblocking(true)?;
+        let udp = Arc::new(UdpSocket::from_std(udp)?);
+        Ok(BoundDnsServer { dns: self.clone(), udp, tcp: TcpListener::from_std(tcp)? })
     }
 
     fn is_synced(&self) -> bool {
@@ -282,7 +309,8 @@ impl BoundDnsServer {
         self.udp.local_addr()
     }
 
-    /// Serves queries until `stop` is canceled.
+    /// Serves queries until `stop` is canceled, and then finishes those that it has received. Later ones stay in the
+    /// sockets for their next server.
     pub fn run(self, stop: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let tasks = TaskTracker::new();
@@ -292,17 +320,16 @@ impl BoundDnsServer {
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = serve_udp(&self.dns, &self.udp, &tasks) => {}
-                () = serve_tcp(&self.dns, &self.tcp, &tasks, &stop) => {}
+                () = serve_tcp(&self.dns, &self.tcp, &tasks) => {}
             }
             tasks.close();
-            // Wait only briefly. Queries that are still waiting for an upstream resolver are abandoned.
-            let _ = tokio::time::timeout(Duration::from_millis(100), tasks.wait()).await;
+            let _ = tokio::time::timeout(DRAIN_TIMEOUT, tasks.wait()).await;
         })
     }
 }
 
 async fn serve_udp(dns: &DnsServer, socket: &Arc<UdpSocket>, tasks: &TaskTracker) {
-    let mut buffer = vec![0; 4096];
+    let mut buffer = vec![0; MAX_QUERY_BYTES];
     loop {
         let (len, from) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
@@ -328,7 +355,7 @@ async fn serve_udp(dns: &DnsServer, socket: &Arc<UdpSocket>, tasks: &TaskTracker
     }
 }
 
-async fn serve_tcp(dns: &DnsServer, listener: &TcpListener, tasks: &TaskTracker, stop: &CancellationToken) {
+async fn serve_tcp(dns: &DnsServer, listener: &TcpListener, tasks: &TaskTracker) {
     let connections = FairSlotPool::new(MAX_TCP_CONNECTIONS);
     loop {
         let (stream, from) = match listener.accept().await {
@@ -341,12 +368,9 @@ async fn serve_tcp(dns: &DnsServer, listener: &TcpListener, tasks: &TaskTracker,
         };
         let Some(slot) = connections.try_acquire(from.ip()) else { continue };
         let dns = dns.clone();
-        let stop = stop.clone();
         tasks.spawn(async move {
-            tokio::select! {
-                () = stop.cancelled() => {}
-                _ = serve_connection(&dns, from.ip(), stream) => {}
-            }
+            // Every connection ends with an error, because the client closes it or stays idle.
+            let _ = serve_connection(&dns, from.ip(), stream).await;
             drop(slot);
         });
     }
@@ -357,6 +381,9 @@ async fn serve_connection(dns: &DnsServer, client: IpAddr, mut stream: TcpStream
     loop {
         let read = async {
             let len = stream.read_u16().await?;
+            if usize::from(len) > MAX_QUERY_BYTES {
+                return Err(io::ErrorKind::InvalidData.into());
+            }
             let mut question = vec![0; usize::from(len)];
             stream.read_exact(&mut question).await.map(|_| question)
         };

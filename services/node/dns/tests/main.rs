@@ -1,5 +1,7 @@
 //! Tests the DNS server with real queries over real sockets.
 
+mod forwarding;
+
 use std::net::SocketAddr;
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
@@ -118,6 +120,41 @@ fn summarize(response: &Message) -> String {
         other => return format!("{other:?}"),
     };
     [vec![code.to_owned()], data(&response.answers)].concat().join(" | ")
+}
+
+#[tokio::test]
+async fn a_stopping_server_finishes_its_queries_and_leaves_later_ones_to_its_successor() {
+    let upstream = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let resolvers = vec![upstream.local_addr().unwrap()];
+    let dns = DnsServer::new(DnsConfig { domain: "cluster.local".to_owned(), ranges: Vec::new(), resolvers });
+    add_test_records(&dns);
+    let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let tcp = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = udp.local_addr().unwrap();
+    let stop = CancellationToken::new();
+    let old = dns.with_sockets(udp.try_clone().unwrap(), tcp.try_clone().unwrap()).unwrap();
+    let mut old = tokio::spawn(old.run(stop.clone()));
+
+    // The upstream resolver responds only after the stop.
+    let open = tokio::spawn(async move { over_udp(address, &query("example.org.", RecordType::A)).await });
+    let mut buffer = vec![0; 4096];
+    let (len, from) = upstream.recv_from(&mut buffer).await.unwrap();
+    stop.cancel();
+    let stopped = tokio::time::timeout(std::time::Duration::from_millis(300), &mut old).await;
+    assert!(stopped.is_err(), "the server has abandoned its query");
+    let mut response = Message::from_vec(&buffer[..len]).unwrap();
+    response.metadata.message_type = MessageType::Response;
+    upstream.send_to(&response.to_vec().unwrap(), from).await.unwrap();
+    old.await.unwrap();
+    assert_eq!(summarize(&open.await.unwrap()), "NOERROR");
+
+    let question = query("web.shop.svc.cluster.local.", RecordType::A);
+    let successor = async {
+        tokio::task::yield_now().await;
+        tokio::spawn(dns.with_sockets(udp, tcp).unwrap().run(CancellationToken::new()));
+    };
+    let (response, ()) = tokio::join!(over_udp(address, &question), successor);
+    assert_eq!(summarize(&response), "NOERROR | 10.96.0.5");
 }
 
 #[tokio::test]
@@ -439,30 +476,6 @@ fn invalid_settings_are_reported_by_key() {
     ] {
         assert_eq!(settings(json!({key: text})), Err(format!("{key}: {reason}")));
     }
-}
-
-#[tokio::test]
-async fn one_client_cannot_use_all_query_slots() {
-    let dead = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    let (dns, server) = start(vec![fake_upstream().await]).await;
-    add_test_records(&dns);
-    let stubs = json!({"slow.test": [dead.local_addr().unwrap()]}).to_string();
-    dns.configure(
-        DnsSettings::parse(&[("stubDomains".to_owned(), stubs)].into(), [10, 96, 0, 10].into()).unwrap(),
-    );
-    let greedy = UdpSocket::bind("127.0.0.2:0").await.unwrap();
-    let mut connections = Vec::new();
-    for index in 0..300 {
-        let socket = tokio::net::TcpSocket::new_v4().unwrap();
-        socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
-        connections.push(socket.connect(server).await.unwrap());
-        let question = query(&format!("n{index}.slow.test."), RecordType::A);
-        greedy.send_to(&question.to_vec().unwrap(), server).await.unwrap();
-    }
-    assert_eq!(
-        summarize(&over_tcp(server, &query("www.example.org.", RecordType::A)).await),
-        "NOERROR | 192.0.2.80"
-    );
 }
 
 #[tokio::test]

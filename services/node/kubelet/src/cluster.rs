@@ -26,7 +26,7 @@ use kube::runtime::{WatchStreamExt, reflector, watcher};
 use kube::{Api, Client};
 use node_volumes::{ServiceAccountToken, TokenParams, VolumeSources};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::WithoutConditions;
 
@@ -34,9 +34,17 @@ pub struct ClusterCache {
     client: Client,
     clock: SharedClock,
     allocatable: BTreeMap<String, Quantity>,
-    tokens: Mutex<HashMap<TokenParams, ServiceAccountToken>>,
+    tokens: Mutex<HashMap<TokenParams, CachedToken>>,
     services: reflector::Store<Service>,
     node: watch::Sender<Option<Arc<Node>>>,
+    node_deleted: Notify,
+}
+
+#[derive(Clone)]
+struct CachedToken {
+    token: ServiceAccountToken,
+    /// The UID of the token's ServiceAccount. `None` if the API server did not report it.
+    account_uid: Option<String>,
 }
 
 impl ClusterCache {
@@ -69,22 +77,35 @@ impl ClusterCache {
             tokens: Mutex::default(),
             services,
             node: watch::Sender::default(),
+            node_deleted: Notify::new(),
         })
     }
 
-    /// Returns this node's Node object, once [`ClusterCache::watch_node`] has received it.
+    /// Returns this node's Node object, once [`ClusterCache::watch_node`] has received it. After a deletion, it is
+    /// the last version.
     pub fn node(&self) -> watch::Receiver<Option<Arc<Node>>> {
         self.node.subscribe()
+    }
+
+    /// Waits until the Node has been deleted. It serves only one task.
+    pub async fn node_deleted(&self) {
+        self.node_deleted.notified().await;
     }
 
     /// Watches the Node with this name. Never returns.
     pub async fn watch_node(self: Arc<ClusterCache>, name: String) {
         let config = watcher::Config::default().fields(&format!("metadata.name={name}"));
-        let updates = watcher(Api::<Node>::all(self.client.clone()), config).default_backoff();
-        let mut updates = updates.applied_objects().boxed();
-        while let Some(update) = updates.next().await {
-            match update {
-                Ok(node) => drop(self.node.send_replace(Some(Arc::new(node)))),
+        let mut events = watcher(Api::<Node>::all(self.client.clone()), config).default_backoff().boxed();
+        let mut is_listed = false;
+        while let Some(event) = events.next().await {
+            match event {
+                Ok(watcher::Event::Init) => is_listed = false,
+                Ok(watcher::Event::InitApply(node) | watcher::Event::Apply(node)) => {
+                    is_listed = true;
+                    self.node.send_replace(Some(Arc::new(node)));
+                }
+                Ok(watcher::Event::InitDone) if is_listed => {}
+                Ok(watcher::Event::InitDone | watcher::Event::Delete(_)) => self.node_deleted.notify_one(),
                 Err(error) => tracing::debug!(
                     error = %base_error::chain(&error),
                     "failed to watch the Node; restarting the watch"
@@ -146,19 +167,21 @@ impl VolumeSources for ClusterCache {
     async fn token(&self, params: &TokenParams) -> Result<ServiceAccountToken, String> {
         let now = self.clock.now();
         let cached = self.tokens.lock().get(params).cloned();
-        if let Some(token) = cached.as_ref().filter(|token| !token.is_stale(now)) {
-            return Ok(token.clone());
+        if let Some(cached) = &cached
+            && !cached.token.is_stale(now)
+            && !self.is_account_recreated(params, cached).await
+        {
+            return Ok(cached.token.clone());
         }
         match self.request_token(params, now).await {
-            Ok(token) => {
-                self.tokens.lock().insert(params.clone(), token.clone());
-                Ok(token)
+            Ok(issued) => {
+                self.tokens.lock().insert(params.clone(), issued.clone());
+                Ok(issued.token)
             }
-            // Keep using an old token that is still valid instead of failing the pod.
-            Err(_) if cached.as_ref().is_some_and(|token| now < token.expires) => {
-                cached.ok_or_else(String::new)
+            // Keep using an old token that has not expired instead of failing the pod.
+            Err(reason) => {
+                cached.map(|cached| cached.token).filter(|token| now < token.expires).ok_or(reason)
             }
-            Err(reason) => Err(reason),
         }
     }
 
@@ -189,11 +212,17 @@ impl VolumeSources for ClusterCache {
 }
 
 impl ClusterCache {
-    async fn request_token(
-        &self,
-        params: &TokenParams,
-        now: Timestamp,
-    ) -> Result<ServiceAccountToken, String> {
+    /// Returns true if the token's account is known to have another UID now, which makes the token invalid.
+    async fn is_account_recreated(&self, params: &TokenParams, cached: &CachedToken) -> bool {
+        let accounts = Api::<ServiceAccount>::namespaced(self.client.clone(), &params.namespace);
+        cached.account_uid.is_some()
+            && accounts
+                .get(&params.service_account)
+                .await
+                .is_ok_and(|account| account.metadata.uid != cached.account_uid)
+    }
+
+    async fn request_token(&self, params: &TokenParams, now: Timestamp) -> Result<CachedToken, String> {
         let request = TokenRequest {
             spec: Some(TokenRequestSpec {
                 audiences: Some(params.audience.iter().cloned().collect()),
@@ -217,7 +246,8 @@ impl ClusterCache {
         let (Some(token), Some(expires)) = (token, status.expiration_timestamp) else {
             return Err("failed to fetch token: the response has no token".to_owned());
         };
-        Ok(ServiceAccountToken { token, issued: now, expires: expires.0 })
+        let token = ServiceAccountToken { token, issued: now, expires: expires.0 };
+        Ok(CachedToken { token, account_uid: response.metadata.uid })
     }
 }
 

@@ -22,6 +22,7 @@ use crate::lifecycle::observed::ObservedPod;
 use crate::pod::PodExt;
 use crate::resources::cgroups::CgroupManager;
 use crate::resources::qos::HostResources;
+use crate::runtime_health::RuntimeHealth;
 use crate::source_watches::SourceWatches;
 use crate::stats::StatsState;
 use crate::translate::sandbox::SandboxSettings;
@@ -42,6 +43,7 @@ pub struct KubeletContext {
     pub sandbox_settings: SandboxSettings,
     pub tasks: TaskGroup,
     pub runtime_features: RuntimeFeatures,
+    pub runtime_health: RuntimeHealth,
     pub ledger: AllocationLedger,
     pub image_access: ImageAccess,
     pub credential_providers: Vec<CredentialProvider>,

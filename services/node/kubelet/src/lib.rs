@@ -3,8 +3,8 @@
 //! Start at [`Kubelet::run`]. `pods` tracks the node's pods, and `admission` decides which may run. Each pod
 //! has a worker (`lifecycle`) that observes the runtime, plans with a pure function, executes the plan and
 //! reports status. `images`, `translate` and `resources` turn the pod's spec into runtime and cgroup
-//! configuration. `node` maintains the Node object and its Lease, and `server` serves the kubelet API on
-//! port 10250. `eviction`, `gc`, `storage` and `shutdown` manage the machine, using `stats` and
+//! configuration. `registration` and `node` maintain the Node object and its Lease, and `server` serves the kubelet API
+//! on port 10250. `eviction`, `gc`, `storage` and `shutdown` manage the machine, using `stats` and
 //! [`MachineConfig`]. `hardware` allocates exclusive CPUs, memory and devices.
 //!
 //! All paths and names come from [`KubeletConfig`], so that several nodes can share a machine. The kubelet
@@ -32,7 +32,9 @@ mod node;
 mod pod;
 mod pod_file;
 mod pods;
+mod registration;
 mod resources;
+mod runtime_health;
 mod server;
 mod shutdown;
 mod source_watches;
@@ -191,6 +193,7 @@ impl Kubelet {
                 },
                 tasks: tasks.clone(),
                 runtime_features: runtime,
+                runtime_health: runtime_health::RuntimeHealth::new(tokio::time::Instant::now()),
                 ledger: Default::default(),
                 image_access,
                 credential_providers,
@@ -200,9 +203,10 @@ impl Kubelet {
             });
 
             let pods = pods::PodManager::start(kubelet.clone());
-            let uid = node::register(&kubelet).await;
+            let uid = registration::register(&kubelet, None).await;
             let address = server::start(kubelet.clone(), pods.clone()).await?;
             tasks.spawn(kubelet.cluster.clone().watch_node(kubelet.config.node_name.clone()));
+            tasks.spawn(registration::keep_registered(kubelet.clone()));
             tasks.spawn(kubelet.csi.clone().run(kubelet.hardware.clone()));
             tasks.spawn(hardware::run(kubelet.clone(), pods.clone()));
             hardware::pod_resources::start(&kubelet, pods.clone());

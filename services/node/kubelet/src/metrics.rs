@@ -1,7 +1,7 @@
 //! Counters and histograms of the node's work, with upstream's names and labels.
 //!
 //! A process runs one node, so the registries are static. The node agent records its API requests,
-//! certificates, DNS queries and Service rules here too. `stats::prometheus` adds the values that are read at
+//! certificates and Service rules here too, and the DNS queries of its dataplane. `stats::prometheus` adds the values that are read at
 //! each request.
 //!
 //! Upstream: `pkg/kubelet/metrics`.
@@ -18,6 +18,10 @@ use crate::pod::{PodExt, container_statuses};
 pub(crate) static KUBELET: MetricRegistry = MetricRegistry::new();
 pub(crate) static PROBES: MetricRegistry = MetricRegistry::new();
 pub(crate) static HEALTH_CHECKS: MetricRegistry = MetricRegistry::new();
+
+/// The series of the DNS server: in the dataplane's process, and as text in the agent's.
+static DNS: MetricRegistry = MetricRegistry::new();
+pub(crate) static DNS_TEXT: Mutex<String> = Mutex::new(String::new());
 
 /// The expiry time of the node's client certificate.
 pub(crate) static CLIENT_CERTIFICATE_EXPIRY: Mutex<Option<SystemTime>> = Mutex::new(None);
@@ -175,9 +179,19 @@ pub fn record_dns_query(protocol: &'static str, kind: &'static str, code: &'stat
     // The labels of a CoreDNS with one server block, by which its dashboards and alerts group.
     let server = ("server", "dns://:53");
     let zone = ("zone", ".");
-    KUBELET.add("coredns_dns_requests_total", &[("proto", protocol), server, ("type", kind), zone], 1);
-    KUBELET.add("coredns_dns_responses_total", &[("rcode", code), server, zone], 1);
-    KUBELET.observe(DNS_QUERY_DURATION, &[server, zone], duration);
+    DNS.add("coredns_dns_requests_total", &[("proto", protocol), server, ("type", kind), zone], 1);
+    DNS.add("coredns_dns_responses_total", &[("rcode", code), server, zone], 1);
+    DNS.observe(DNS_QUERY_DURATION, &[server, zone], duration);
+}
+
+/// Returns the series that [`record_dns_query`] has recorded in this process, in the Prometheus text format.
+pub fn render_dns_metrics() -> String {
+    DNS.render()
+}
+
+/// Makes `/metrics` include `text`, the result of [`render_dns_metrics`] in the process that serves DNS.
+pub fn set_dns_metrics(text: String) {
+    *DNS_TEXT.lock() = text;
 }
 
 /// Records an update of the Service rules in the kernel, with kube-proxy's names.

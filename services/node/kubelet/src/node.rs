@@ -1,4 +1,4 @@
-//! Registers the Node object, updates its status, and renews its Lease.
+//! Updates the status of the Node object, and renews its Lease.
 //!
 //! The status is computed every ten seconds (twice a second until the node is ready), and reported when it
 //! changes or every five minutes. The Lease is renewed every ten seconds by an independent task.
@@ -11,14 +11,14 @@ use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::{
     ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
-    NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeSpec, NodeStatus, NodeSwapStatus, NodeSystemInfo,
+    NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeStatus, NodeSwapStatus, NodeSystemInfo,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference, Time};
 use kube::Api;
 use kube::api::{Patch, PatchParams, PostParams};
 use node_pinning::HugePages;
-use node_runtime::cri::{Image, RuntimeCondition};
+use node_runtime::cri::Image;
 use serde_json::json;
 use tokio::sync::watch;
 
@@ -35,86 +35,22 @@ const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(10);
 const LEASE_DURATION_S: i32 = 40;
 
-/// A failed renewal is retried quickly, because after 40 seconds without one the node counts as unreachable
+/// A failed renewal is retried quickly, because after 50 seconds without one the node counts as unreachable
 /// and its pods can be evicted.
 const LEASE_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Timeout of a request for the Lease or the status, so that one lost request does not make the node unreachable.
+/// Matches upstream.
+pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A failed status update is tried this often before the next interval. Matches upstream.
+const MAX_STATUS_ATTEMPTS: u32 = 5;
 
 /// Maximum number of images in the status, largest first. Matches upstream.
 const MAX_STATUS_IMAGES: usize = 50;
 
 /// Maximum number of names per image in the status.
 const MAX_NAMES_PER_IMAGE: usize = 5;
-
-/// The annotation that makes the attach/detach controller, not the kubelet, attach this node's volumes.
-const MANAGED_ATTACH: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
-
-/// The annotation of a Node whose labels its node pool keeps up to date.
-const SET_BY_NODE_POOL: &str = "roadstead.dev/set-by-node-pool";
-
-/// Creates or updates the Node, retrying until it succeeds. Returns the Node's UID.
-pub async fn register(kubelet: &KubeletContext) -> String {
-    let nodes = Api::<Node>::all(kubelet.config.client.clone());
-    loop {
-        match try_register(&nodes, &kubelet.config).await {
-            Ok(uid) => return uid,
-            Err(error) => {
-                tracing::warn!(error = %base_error::chain(&error), "failed to register node; retrying");
-                tokio::time::sleep(Duration::from_secs(1)).await;
-            }
-        }
-    }
-}
-
-async fn try_register(nodes: &Api<Node>, config: &KubeletConfig) -> Result<String, kube::Error> {
-    let name = &config.node_name;
-    let mut labels = labels(config);
-    let follows_cluster = config.machine.kubernetes_version.is_none();
-    let keys = [MANAGED_ATTACH, crate::version::FOLLOWS_CLUSTER_VERSION];
-    let annotations = BTreeMap::from([
-        (MANAGED_ATTACH.to_owned(), "true".to_owned()),
-        (crate::version::FOLLOWS_CLUSTER_VERSION.to_owned(), follows_cluster.to_string()),
-    ]);
-
-    if let Some(existing) = nodes.get_opt(name).await? {
-        if existing.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(SET_BY_NODE_POOL)) {
-            // The pool may have changed or removed these labels since the machine was created.
-            labels.retain(|key, _| !config.labels.contains_key(key));
-        }
-
-        let current = existing.metadata.labels.clone().unwrap_or_default();
-        let is_annotated = existing.metadata.annotations.is_some_and(|existing_annotations| {
-            keys.iter().all(|key| existing_annotations.contains_key(*key))
-        });
-        if !is_annotated || labels.iter().any(|(key, value)| current.get(key) != Some(value)) {
-            let patch = json!({ "metadata": { "labels": labels, "annotations": annotations } });
-            nodes.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
-        }
-        return Ok(existing.metadata.uid.unwrap_or_default());
-    }
-
-    let node = Node {
-        metadata: ObjectMeta {
-            name: Some(name.clone()),
-            labels: Some(labels),
-            annotations: Some(annotations),
-            ..ObjectMeta::default()
-        },
-        spec: Some(NodeSpec {
-            taints: Some(config.taints.clone()).filter(|taints| !taints.is_empty()),
-            ..NodeSpec::default()
-        }),
-        ..Node::default()
-    };
-
-    match nodes.create(&PostParams::default(), &node).await {
-        Ok(created) => Ok(created.metadata.uid.unwrap_or_default()),
-        // The Node was created concurrently, which can only have been by this kubelet before a restart.
-        Err(kube::Error::Api(response)) if response.code == 409 => {
-            Ok(nodes.get(name).await?.metadata.uid.unwrap_or_default())
-        }
-        Err(error) => Err(error),
-    }
-}
 
 /// Returns the status patch. Addresses are merged by type, which both addresses of a dual-stack node share.
 /// The `present` list is therefore replaced as a whole, keeping the types that other components report.
@@ -151,12 +87,11 @@ pub async fn run_status_updates(kubelet: Arc<KubeletContext>, kubelet_port: u16,
     let mut devices = kubelet.hardware.plugins.changes();
     let mut pressure = kubelet.pressure.subscribe();
     let mut node = kubelet.cluster.node();
+    let mut failed_attempts = 0;
 
     loop {
-        // The node controller overwrote the status while this node was unreachable.
-        if node.borrow().as_ref().and_then(|node| condition_status(node.status.as_ref()?, "Ready"))
-            == Some("Unknown")
-        {
+        let earlier_failures = std::mem::take(&mut failed_attempts);
+        if node.borrow().as_deref().is_some_and(has_lost_status) {
             reported = None;
         }
 
@@ -177,7 +112,7 @@ pub async fn run_status_updates(kubelet: Arc<KubeletContext>, kubelet_port: u16,
                 node.borrow().as_ref().and_then(|node| node.status.as_ref()?.addresses.clone());
             if reported.is_none() || addresses.is_none() {
                 // A restarted kubelet must not move the times of conditions that did not change.
-                if let Ok(existing) = nodes.get(&kubelet.config.node_name).await {
+                if let Ok(existing) = with_timeout(nodes.get(&kubelet.config.node_name)).await {
                     keep_transition_times(&mut status, existing.status.as_ref());
                     addresses = existing.status.and_then(|existing| existing.addresses);
                 }
@@ -191,7 +126,9 @@ pub async fn run_status_updates(kubelet: Arc<KubeletContext>, kubelet_port: u16,
             }
             let patch = Patch::Strategic(patch);
 
-            match nodes.patch_status(&kubelet.config.node_name, &PatchParams::default(), &patch).await {
+            match with_timeout(nodes.patch_status(&kubelet.config.node_name, &PatchParams::default(), &patch))
+                .await
+            {
                 Ok(_) => {
                     let previous_ready = reported
                         .as_ref()
@@ -205,32 +142,42 @@ pub async fn run_status_updates(kubelet: Arc<KubeletContext>, kubelet_port: u16,
                     reported = Some((status.clone(), monotonic_now));
                 }
                 Err(kube::Error::Api(response)) if response.code == 404 => {
-                    tracing::warn!("the Node object was deleted; registering again");
-                    register(&kubelet).await;
+                    // The next change of the Node is its new registration.
+                    let _ = node.changed().await;
                     reported = None;
                 }
                 Err(error) => {
-                    tracing::warn!(error = %base_error::chain(&error), "failed to update node status; retrying")
+                    tracing::warn!(error = %base_error::chain(&error), "failed to update node status; retrying");
+                    failed_attempts = (earlier_failures + 1) % MAX_STATUS_ATTEMPTS;
                 }
             }
         }
 
-        let delay =
-            if is_ready && reported.is_some() { STATUS_UPDATE_INTERVAL } else { FAST_STATUS_UPDATE_INTERVAL };
-        let capacity_changed = async {
+        let is_settled = is_ready && reported.is_some() && failed_attempts == 0;
+        let delay = if is_settled { STATUS_UPDATE_INTERVAL } else { FAST_STATUS_UPDATE_INTERVAL };
+        let node_changed = async {
             while node.changed().await.is_ok() {
-                if !extended_resource_patch(node.borrow().as_deref(), &status).is_empty() {
+                let current = node.borrow().clone();
+                if current.as_deref().is_some_and(has_lost_status)
+                    || !extended_resource_patch(current.as_deref(), &status).is_empty()
+                {
                     break;
                 }
             }
         };
         tokio::select! {
             _ = tokio::time::timeout(delay, pressure.changed()) => {}
-            () = capacity_changed => tokio::time::sleep(FAST_STATUS_UPDATE_INTERVAL).await,
+            () = node_changed => tokio::time::sleep(FAST_STATUS_UPDATE_INTERVAL).await,
             // Debounce, because a plug-in can send device lists at any rate.
             Ok(()) = devices.changed() => tokio::time::sleep(FAST_STATUS_UPDATE_INTERVAL).await,
         }
     }
+}
+
+/// Returns true if the Node is new, or the node controller overwrote its status while it was unreachable.
+fn has_lost_status(node: &Node) -> bool {
+    let ready = node.status.as_ref().and_then(|status| condition_status(status, "Ready"));
+    ready.is_none_or(|ready| ready == "Unknown")
 }
 
 /// Renews the node's Lease. Never returns.
@@ -244,8 +191,11 @@ pub async fn run_lease_renewal(kubelet: Arc<KubeletContext>, node_uid: String) {
         let renew_time = Timestamp::from_microsecond(now.as_microsecond()).unwrap_or(now);
         let result = if exists {
             let patch = json!({ "spec": { "holderIdentity": name, "leaseDurationSeconds": LEASE_DURATION_S, "renewTime": base_clock::rfc3339_micro(renew_time) } });
-            leases.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)
+            with_timeout(leases.patch(&name, &PatchParams::default(), &Patch::Merge(patch))).await.map(drop)
         } else {
+            // The Lease is deleted with its Node, which has a new UID after it has registered again.
+            let current_uid =
+                kubelet.cluster.node().borrow().as_ref().and_then(|node| node.metadata.uid.clone());
             let lease = Lease {
                 metadata: ObjectMeta {
                     name: Some(name.clone()),
@@ -254,7 +204,7 @@ pub async fn run_lease_renewal(kubelet: Arc<KubeletContext>, node_uid: String) {
                         api_version: "v1".to_owned(),
                         kind: "Node".to_owned(),
                         name: name.clone(),
-                        uid: node_uid.clone(),
+                        uid: current_uid.unwrap_or_else(|| node_uid.clone()),
                         ..OwnerReference::default()
                     }]),
                     ..ObjectMeta::default()
@@ -266,7 +216,7 @@ pub async fn run_lease_renewal(kubelet: Arc<KubeletContext>, node_uid: String) {
                     ..LeaseSpec::default()
                 }),
             };
-            leases.create(&PostParams::default(), &lease).await.map(drop)
+            with_timeout(leases.create(&PostParams::default(), &lease)).await.map(drop)
         };
 
         let delay = match result {
@@ -291,22 +241,18 @@ pub async fn run_lease_renewal(kubelet: Arc<KubeletContext>, node_uid: String) {
     }
 }
 
+async fn with_timeout<T>(request: impl Future<Output = Result<T, kube::Error>>) -> Result<T, kube::Error> {
+    let response = tokio::time::timeout(HEARTBEAT_TIMEOUT, request).await;
+    response.map_err(|elapsed| kube::Error::Service(elapsed.into()))?
+}
+
 /// Computes the node's current status.
 async fn current_status(kubelet: &KubeletContext, kubelet_port: u16, now: Timestamp) -> NodeStatus {
     let config = &kubelet.config;
-    let (version, conditions, images) =
-        tokio::join!(kubelet.cri.version(), kubelet.cri.status(), kubelet.cri.list_images());
-    let runtime = version.map_or_else(
-        |_| "containerd://unknown".to_owned(),
-        |version| format!("{}://{}", version.runtime_name, version.runtime_version.trim_start_matches('v')),
-    );
-
+    let runtime = kubelet.runtime_health.check(&kubelet.cri).await;
     let pressure = kubelet.pressure.borrow().clone();
-    let readiness = match conditions {
-        _ if pressure.shutting_down => Err("node is shutting down".to_owned()),
-        Ok(conditions) => readiness(&conditions),
-        Err(error) => Err(format!("container runtime is down: {error}")),
-    };
+    let readiness =
+        if pressure.shutting_down { Err("node is shutting down".to_owned()) } else { runtime.readiness };
 
     let machine = MachineInfo::read(config);
     let mut addresses: Vec<NodeAddress> = config
@@ -332,11 +278,11 @@ async fn current_status(kubelet: &KubeletContext, kubelet_port: u16, now: Timest
         daemon_endpoints: Some(NodeDaemonEndpoints {
             kubelet_endpoint: Some(DaemonEndpoint { port: i32::from(kubelet_port) }),
         }),
-        images: Some(image_list(images.unwrap_or_default())),
+        images: Some(image_list(runtime.images)),
         node_info: Some(NodeSystemInfo {
             architecture: node_runtime::images::architecture().to_owned(),
             boot_id: machine.boot_id.clone(),
-            container_runtime_version: runtime,
+            container_runtime_version: runtime.version,
             kernel_version: machine.kernel.clone(),
             kube_proxy_version: String::new(),
             kubelet_version: KUBELET_VERSION.to_owned(),
@@ -402,31 +348,16 @@ impl MachineInfo {
                 format!("{}/{}", read_trimmed("/etc/machine-id"), config.node_name).as_bytes(),
             )
             .to_string(),
-            boot_id: read_trimmed("/proc/sys/kernel/random/boot_id"),
+            // A local node has the first file, because it reboots without the kernel.
+            boot_id: ["/run/roadstead-boot-id", "/proc/sys/kernel/random/boot_id"]
+                .into_iter()
+                .map(read_trimmed)
+                .find(|id| !id.is_empty())
+                .unwrap_or_default(),
             kernel: read_trimmed("/proc/sys/kernel/osrelease"),
             os_image: os_image.trim_matches('"').to_owned(),
         }
     }
-}
-
-/// Returns `Ok` if the runtime is ready, or else a message that lists the failed conditions.
-fn readiness(conditions: &[RuntimeCondition]) -> Result<(), String> {
-    let missing: Vec<String> = conditions
-        .iter()
-        .filter(|condition| !condition.status)
-        .map(|condition| {
-            let summary = if condition.r#type == "NetworkReady" {
-                "container runtime network not ready"
-            } else {
-                "container runtime not ready"
-            };
-            format!(
-                "{summary}: {}=false reason:{} message:{}",
-                condition.r#type, condition.reason, condition.message
-            )
-        })
-        .collect();
-    if missing.is_empty() { Ok(()) } else { Err(missing.join(", ")) }
 }
 
 fn node_conditions(
@@ -541,44 +472,9 @@ fn image_list(mut images: Vec<Image>) -> Vec<ContainerImage> {
     named.take(MAX_STATUS_IMAGES).collect()
 }
 
-fn labels(config: &KubeletConfig) -> BTreeMap<String, String> {
-    let arch = node_runtime::images::architecture();
-    let built_in = [
-        ("kubernetes.io/hostname", config.node_name.as_str()),
-        ("kubernetes.io/os", "linux"),
-        ("kubernetes.io/arch", arch),
-        ("beta.kubernetes.io/os", "linux"),
-        ("beta.kubernetes.io/arch", arch),
-    ];
-    let mut labels = config.labels.clone();
-    labels.extend(built_in.map(|(key, value)| (key.to_owned(), value.to_owned())));
-    labels
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_node_is_ready_when_its_runtime_is() {
-        let condition = |kind: &str, status| RuntimeCondition {
-            r#type: kind.into(),
-            status,
-            reason: "NetworkPluginNotReady".into(),
-            message: "cni plugin not initialized".into(),
-        };
-        for (conditions, expected) in [
-            (vec![condition("RuntimeReady", true), condition("NetworkReady", true)], Ok(())),
-            (
-                vec![condition("RuntimeReady", true), condition("NetworkReady", false)],
-                Err("container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady \
-                     message:cni plugin not initialized"
-                    .to_owned()),
-            ),
-        ] {
-            assert_eq!(readiness(&conditions), expected);
-        }
-    }
 
     #[test]
     fn allocatable_follows_the_capacity_that_others_write() {

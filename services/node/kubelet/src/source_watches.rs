@@ -1,4 +1,5 @@
-//! Watches the ConfigMaps and Secrets that pods mount, so that their volumes follow changes.
+//! Watches the ConfigMaps and Secrets that pods mount, and the ServiceAccounts of their tokens, so that their volumes
+//! follow changes.
 //!
 //! A watch only signals a change. The pod's worker then reads the objects from the API server, so there is
 //! no cache that could be stale. A node may not list these kinds, so each object has its own watch, which
@@ -13,7 +14,7 @@ use std::time::Duration;
 use base_net::tasks::TaskGroup;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, ServiceAccount};
 use kube::core::PartialObjectMeta;
 use kube::runtime::watcher::Event;
 use kube::runtime::{WatchStreamExt, watcher};
@@ -35,6 +36,7 @@ const MIN_SIGNAL_INTERVAL: Duration = Duration::from_secs(2);
 enum SourceKind {
     ConfigMap,
     Secret,
+    ServiceAccount,
 }
 
 /// The kind, namespace and name of an object.
@@ -99,6 +101,9 @@ impl SourceWatches {
             SourceKind::Secret => {
                 changes(Api::<PartialObjectMeta<Secret>>::namespaced(client, namespace), name)
             }
+            SourceKind::ServiceAccount => {
+                changes(Api::<PartialObjectMeta<ServiceAccount>>::namespaced(client, namespace), name)
+            }
         };
 
         let mut has_changed = false;
@@ -143,6 +148,7 @@ where
 }
 
 fn mounted_sources(pod: &Pod) -> BTreeSet<(SourceKind, &str)> {
+    let account = pod.spec().and_then(|spec| spec.service_account_name.as_deref());
     let mut sources = BTreeSet::new();
     for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
         sources
@@ -157,6 +163,9 @@ fn mounted_sources(pod: &Pod) -> BTreeSet<(SourceKind, &str)> {
             sources
                 .extend(part.config_map.as_ref().map(|source| (SourceKind::ConfigMap, source.name.as_str())));
             sources.extend(part.secret.as_ref().map(|source| (SourceKind::Secret, source.name.as_str())));
+            if part.service_account_token.is_some() {
+                sources.extend(account.map(|name| (SourceKind::ServiceAccount, name)));
+            }
         }
     }
     sources

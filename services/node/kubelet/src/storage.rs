@@ -73,12 +73,16 @@ async fn delete(kubelet: &KubeletContext, name: String) -> bool {
 pub async fn maintain_volumes(kubelet: Arc<KubeletContext>, pods: PodManager) {
     loop {
         tokio::time::sleep(kubelet.config.machine.interval() * INTERVALS_PER_CSI_CHECK).await;
-        for (pod, _) in pods.all() {
-            let Some(mounted) = kubelet.volumes.mounted(pod.uid()) else { continue };
+        for (pod, snapshot) in pods.all() {
+            let mounted = kubelet.volumes.mounted(pod.uid());
+            // A restarted kubelet does not set up the volumes of a terminating pod, but drivers still need its tokens.
+            let is_adopted = mounted.is_none() && snapshot.observed.running().next().is_some();
             for volume in pod.spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default() {
-                if let Ok(ready) = mounted.volume(&volume.name)
-                    && !matches!(ready.kind, VolumeKind::Nfs | VolumeKind::Other)
-                {
+                let ready = mounted.as_ref().and_then(|mounted| mounted.volume(&volume.name).ok());
+                let is_maintained = ready.map_or(is_adopted, |ready| {
+                    matches!(ready.kind, VolumeKind::Csi | VolumeKind::Local | VolumeKind::LocalDevice(_))
+                });
+                if is_maintained {
                     maintain(&kubelet, &pod, volume, ready).await;
                 }
             }
@@ -86,7 +90,7 @@ pub async fn maintain_volumes(kubelet: Arc<KubeletContext>, pods: PodManager) {
     }
 }
 
-async fn maintain(kubelet: &KubeletContext, pod: &Pod, volume: &Volume, ready: &ReadyVolume) {
+async fn maintain(kubelet: &KubeletContext, pod: &Pod, volume: &Volume, ready: Option<&ReadyVolume>) {
     let name = &volume.name;
     let bound = BoundClaim::read(pod, volume, &*kubelet.cluster).await;
     let source = match (&bound, &volume.csi) {
@@ -95,8 +99,12 @@ async fn maintain(kubelet: &KubeletContext, pod: &Pod, volume: &Volume, ready: &
         // The volume keeps working while its claim cannot be read.
         _ => return,
     };
+    let is_csi = |bound: &BoundClaim| bound.volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
     let expanded = match source {
-        CsiSource::Claim(bound) if ready.kind != VolumeKind::Csi => expand_local(kubelet, bound, ready).await,
+        CsiSource::Claim(bound) if !is_csi(bound) => {
+            let Some(ready) = ready else { return };
+            expand_local(kubelet, bound, ready).await
+        }
         _ => kubelet.csi.maintain(pod, source).await.map_err(|error| error.to_string()),
     };
     match expanded {

@@ -39,7 +39,8 @@ pub async fn fetch(kubelet: &KubeletContext) -> String {
         let pinned = kubelet.config.machine.kubernetes_version.as_deref();
         kubelet.config.client.request::<ServerVersion>(request).await.ok()?.for_kubelet(pinned)
     };
-    fetched.await.unwrap_or_else(|| reported(kubelet))
+    let version = tokio::time::timeout(crate::node::HEARTBEAT_TIMEOUT, fetched).await;
+    version.ok().flatten().unwrap_or_else(|| reported(kubelet))
 }
 
 /// Returns the version in the Node's status.

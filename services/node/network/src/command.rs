@@ -1,9 +1,10 @@
 //! Runs an external command and reports its failure as a one-line error.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Seek, Write};
 use std::process::Stdio;
 
-use tokio::io::AsyncWriteExt;
+use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::process::Command;
 
 #[derive(Debug, thiserror::Error)]
@@ -45,7 +46,6 @@ pub async fn run(program: &str, arguments: &[&str], input: Option<&str>) -> Resu
         // The inherited `PATH` may be minimal and lack `/usr/sbin`.
         .env("PATH", search_path())
         .env("LC_ALL", "C")
-        .stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() })
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true);
@@ -56,20 +56,8 @@ pub async fn run(program: &str, arguments: &[&str], input: Option<&str>) -> Resu
         }
         _ => CommandError::Start { program: program.to_owned(), cause },
     };
-    let mut child = command.spawn().map_err(start_error)?;
-
-    let stdin = child.stdin.take();
-    let write_stdin = async {
-        if let (Some(mut stdin), Some(text)) = (stdin, input) {
-            // If the command stops reading, its standard error explains the failure better than this write
-            // error.
-            let _ = stdin.write_all(text.as_bytes()).await;
-        }
-    };
-
-    // Write and read concurrently. A command that prints an error for every line would otherwise fill its
-    // output pipe before it has read all input.
-    let output = tokio::join!(write_stdin, child.wait_with_output()).1.map_err(start_error)?;
+    let stdin = input.map_or(Ok(Stdio::null()), |text| memory_file(text).map(Stdio::from));
+    let output = command.stdin(stdin.map_err(start_error)?).output().await.map_err(start_error)?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
@@ -79,6 +67,15 @@ pub async fn run(program: &str, arguments: &[&str], input: Option<&str>) -> Resu
         message.lines().map(str::trim).filter(|line| !line.is_empty()).take(4).collect::<Vec<_>>().join("; ");
     let message = if message.is_empty() { output.status.to_string() } else { message };
     Err(CommandError::Failed { command: format!("{program} {}", arguments.join(" ")), message })
+}
+
+/// Returns a file with `text`. With a pipe, a command would read only a part of its input if this process were
+/// killed, and `nft` would replace a table with that part.
+fn memory_file(text: &str) -> io::Result<File> {
+    let mut file = File::from(memfd_create("input", MemfdFlags::CLOEXEC)?);
+    file.write_all(text.as_bytes())?;
+    file.rewind()?;
+    Ok(file)
 }
 
 /// Returns the search path for programs: the current `PATH`, followed by the `sbin` directories.
@@ -101,6 +98,13 @@ fn package_of(program: &str) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn input_is_complete_before_the_command_starts() {
+        let input = "x".repeat(1 << 20);
+        let size = run("stat", &["-L", "-c", "%s", "/dev/stdin"], Some(&input)).await.unwrap();
+        assert_eq!(size.trim(), input.len().to_string());
+    }
 
     #[tokio::test]
     async fn reports_missing_and_failed_commands() {

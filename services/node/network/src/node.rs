@@ -29,6 +29,13 @@ const CONNTRACK_SETTINGS: [(&str, &str); 3] = [
     ("nf_conntrack_tcp_be_liberal", "1"),
 ];
 
+/// kube-proxy's limits for the number of tracked connections: per CPU, at least, and at most.
+const CONNTRACK_PER_CPU: usize = 32_768;
+const MIN_CONNTRACK: usize = 131_072;
+const MAX_CONNTRACK: usize = 1_048_576;
+/// Tracked connections per bucket of the hash table, as with kube-proxy.
+const CONNTRACK_PER_BUCKET: usize = 4;
+
 #[derive(Debug, thiserror::Error)]
 pub enum NodeNetworkError {
     #[error("failed to {operation}")]
@@ -78,6 +85,12 @@ pub fn isolate(name: &str, cache_dir: &Path) -> Result<(), NodeNetworkError> {
     std::fs::create_dir_all("/run/lock").map_err(system_error("create /run/lock"))?;
     std::fs::create_dir_all("/run/netns").map_err(system_error("create /run/netns"))?;
 
+    // Local nodes share the kernel's boot ID, so the kubelet reports this one instead. A mount over the kernel's file
+    // would keep pods in user namespaces from mounting `/proc`.
+    std::fs::read("/proc/sys/kernel/random/uuid")
+        .and_then(|id| std::fs::write("/run/roadstead-boot-id", id))
+        .map_err(system_error("write the node's boot ID"))?;
+
     std::fs::create_dir_all("/var/lib/cni").map_err(system_error("create /var/lib/cni"))?;
     std::fs::create_dir_all(cache_dir).map_err(system_error(format!("create {}", cache_dir.display())))?;
     mount(Some(cache_dir), "/var/lib/cni", none, MsFlags::MS_BIND, none)
@@ -119,6 +132,36 @@ pub fn prepare() -> BoxFuture<'static, Result<(), NodeNetworkError>> {
     })
 }
 
+/// Raises the number of connections that the kernel tracks, as kube-proxy does. Call it after [`prepare`]. A higher
+/// limit is kept, and a failure is only logged.
+///
+/// The limit is the whole machine's, so this does nothing outside the initial network namespace.
+pub fn raise_conntrack_limit() {
+    let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    if let Err(error) = raise_conntrack_limit_in(Path::new("/proc/sys/net"), cpus) {
+        tracing::warn!(error = %base_error::chain(&error), "failed to raise nf_conntrack_max");
+    }
+}
+
+fn raise_conntrack_limit_in(sysctls: &Path, cpus: usize) -> io::Result<()> {
+    // Only the initial namespace has this setting.
+    if !sysctls.join("core/netdev_max_backlog").exists() {
+        return Ok(());
+    }
+
+    let limit = (cpus * CONNTRACK_PER_CPU).clamp(MIN_CONNTRACK, MAX_CONNTRACK);
+    for (key, value) in [("nf_conntrack_max", limit), ("nf_conntrack_buckets", limit / CONNTRACK_PER_BUCKET)]
+    {
+        let path = sysctls.join("netfilter").join(key);
+        let current: usize = std::fs::read_to_string(&path)?.trim().parse().map_err(io::Error::other)?;
+        // A limit of zero means that there is none.
+        if (1..value).contains(&current) {
+            std::fs::write(path, value.to_string())?;
+        }
+    }
+    Ok(())
+}
+
 /// Checks all features with one command. If that fails, adds them one at a time to find the first missing
 /// feature.
 async fn require_features(features: &[(&'static str, &str)]) -> Result<(), NodeNetworkError> {
@@ -144,6 +187,36 @@ mod tests {
     #[test]
     fn a_process_that_was_just_started_has_no_namespace_of_its_own() {
         assert!(!has_own_namespaces());
+    }
+
+    #[test]
+    fn conntrack_limit_is_only_raised_and_only_for_a_whole_machine() {
+        for (is_machine, cpus, before, expected) in [
+            (true, 2, ["7680", "7680"], ["131072", "32768"]),
+            (true, 16, ["262144", "262144"], ["524288", "262144"]),
+            (true, 96, ["262144", "65536"], ["1048576", "262144"]),
+            (true, 2, ["2000000", "500000"], ["2000000", "500000"]),
+            (false, 16, ["7680", "7680"], ["7680", "7680"]),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let write = |path: &Path, text: &str| {
+                std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+                std::fs::write(path, text).unwrap();
+            };
+            let files =
+                ["max", "buckets"].map(|key| dir.path().join(format!("netfilter/nf_conntrack_{key}")));
+            files.iter().zip(before).for_each(|(path, text)| write(path, text));
+            if is_machine {
+                write(&dir.path().join("core/netdev_max_backlog"), "1000");
+            }
+
+            raise_conntrack_limit_in(dir.path(), cpus).unwrap();
+            assert_eq!(
+                files.map(|path| std::fs::read_to_string(path).unwrap()),
+                expected,
+                "{cpus} {before:?}"
+            );
+        }
     }
 
     #[test]

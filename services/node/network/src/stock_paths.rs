@@ -4,14 +4,11 @@
 //! by these paths. Files and sockets of the machine's other software are never hidden or replaced.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::Path;
 use std::{fs, io};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use tokio::net::{UnixListener, UnixStream};
-use tokio::task::JoinSet;
-use tracing::debug;
+use tokio::net::UnixStream;
 
 pub const CNI_CONF_DIR: &str = "/etc/cni/net.d";
 pub const CNI_BIN_DIR: &str = "/opt/cni/bin";
@@ -22,15 +19,13 @@ const SCRIPT_HEADER: &str =
     "#!/bin/sh\n# Written by the node agent. Replace this file to use another version.\n";
 /// A larger file is not one of those scripts, and is not read.
 const MAX_SCRIPT_BYTES: u64 = 8192;
-/// Delay after a failed `accept`, so that a lack of file descriptors does not cause a busy loop.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Bind-mounts the directory `own` on `stock`, and creates both if necessary. Returns false and mounts nothing
 /// if `stock` has files of the machine, unless `is_isolated` says that the machine does not see the mount.
 pub fn mount_dir(own: &Path, stock: &Path, is_isolated: bool) -> io::Result<bool> {
     fs::create_dir_all(own)?;
     fs::create_dir_all(stock)?;
-    if is_same_dir(own, stock) {
+    if is_same_file(own, stock) {
         return Ok(true);
     }
     if !is_isolated && fs::read_dir(stock)?.next().is_some() {
@@ -42,13 +37,13 @@ pub fn mount_dir(own: &Path, stock: &Path, is_isolated: bool) -> io::Result<bool
 
 /// Undoes [`mount_dir`]. Does nothing if `stock` shows another directory.
 pub fn unmount_dir(own: &Path, stock: &Path) -> io::Result<()> {
-    if own != stock && is_same_dir(own, stock) {
+    if own != stock && is_same_file(own, stock) {
         umount2(stock, MntFlags::MNT_DETACH)?;
     }
     Ok(())
 }
 
-fn is_same_dir(left: &Path, right: &Path) -> bool {
+fn is_same_file(left: &Path, right: &Path) -> bool {
     let id = |path: &Path| fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()));
     id(left).is_some_and(|left| Some(left) == id(right))
 }
@@ -72,7 +67,7 @@ pub fn remove_plugins(dir: &Path) -> io::Result<()> {
 /// Installers copy their own versions over these files. From inside a container, that would fail for a
 /// symbolic link, and would damage the machine's package for a hard link. Copies would not follow its updates.
 pub fn add_plugins(installed_dir: &Path, dir: &Path) -> io::Result<()> {
-    if is_same_dir(installed_dir, dir) {
+    if is_same_file(installed_dir, dir) {
         return Ok(());
     }
     for entry in fs::read_dir(installed_dir)? {
@@ -97,75 +92,33 @@ pub fn add_plugins(installed_dir: &Path, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes a socket file when it is dropped, unless another program has replaced it. Docker and kubeadm take
-/// the file for a running containerd.
-struct SocketFile<'a> {
-    path: &'a Path,
-    inode: u64,
-}
-
-impl Drop for SocketFile<'_> {
-    fn drop(&mut self) {
-        if fs::symlink_metadata(self.path).is_ok_and(|file| file.ino() == self.inode) {
-            // The next start replaces a socket that could not be removed.
-            let _ = fs::remove_file(self.path);
-        }
-    }
-}
-
-/// Listens on the socket `stock`, for root only, and relays its connections to the socket `own`. Returns only
-/// if it cannot listen.
+/// Makes `stock` a hard link to the socket `own`. Clients then depend on no other process, and a symbolic link would
+/// dangle in a pod that mounts the socket's directory.
 ///
-/// containerd cannot listen there itself, because its socket's path tells the processes of a machine's nodes
-/// apart. A symbolic link would dangle in a pod that mounts the socket's directory.
+/// containerd cannot listen there itself, because its socket's path tells the processes of a machine's nodes apart.
 ///
 /// # Errors
-/// Returns `AlreadyExists` if another program serves `stock`.
-pub async fn relay_socket(own: PathBuf, stock: &Path) -> io::Result<()> {
-    match UnixStream::connect(stock).await {
-        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => fs::remove_file(stock)?,
-        _ => fs::create_dir_all(stock.parent().unwrap_or(stock))?,
+/// Returns `NotFound` if `own` does not exist, and `AlreadyExists` if another program serves `stock`.
+pub async fn link_socket(own: &Path, stock: &Path) -> io::Result<()> {
+    if is_same_file(own, stock) {
+        return Ok(());
     }
+    remove_dead_socket(stock).await?;
+    fs::create_dir_all(stock.parent().unwrap_or(stock))?;
+    fs::hard_link(own, stock)
+}
 
-    // The socket is in a private directory until its permissions are set, so other users cannot connect.
-    let private_dir = stock.with_file_name(".roadstead");
-    fs::create_dir_all(&private_dir)?;
-    fs::set_permissions(&private_dir, fs::Permissions::from_mode(0o700))?;
-    let draft = private_dir.join("socket");
-    // If the removal of a leftover fails, binding reports the error.
-    let _ = fs::remove_file(&draft);
-
-    let listener = UnixListener::bind(&draft)?;
-    fs::set_permissions(&draft, fs::Permissions::from_mode(0o600))?;
-    let linked = fs::hard_link(&draft, stock);
-    fs::remove_dir_all(&private_dir)?;
-    linked?;
-    let _file = SocketFile { path: stock, inode: fs::symlink_metadata(stock)?.ino() };
-
-    let mut connections = JoinSet::new();
-    loop {
-        let Ok((mut client, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-            continue;
-        };
-
-        while connections.try_join_next().is_some() {}
-        let own = own.clone();
-        connections.spawn(async move {
-            let relayed = match UnixStream::connect(own).await {
-                Ok(mut server) => tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop),
-                Err(error) => Err(error),
-            };
-            if let Err(error) = relayed {
-                debug!(error = %base_error::chain(&error), "failed to relay a connection to containerd");
-            }
-        });
+/// Removes a socket on which nothing listens. Docker and kubeadm take the file for a running containerd.
+pub async fn remove_dead_socket(path: &Path) -> io::Result<()> {
+    match UnixStream::connect(path).await {
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => fs::remove_file(path),
+        _ => Ok(()),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::UnixListener;
 
     use super::*;
 
@@ -194,29 +147,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn relay_replaces_only_a_dead_socket() {
+    async fn link_replaces_only_a_dead_socket() {
         let dir = tempfile::tempdir().unwrap();
         let own = dir.path().join("own");
         let stock = dir.path().join("stock");
-        let server = UnixListener::bind(&own).unwrap();
         let other = UnixListener::bind(&stock).unwrap();
-        let error = relay_socket(own.clone(), &stock).await.unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
-        drop(other);
-        let exchange = async {
-            let mut client = loop {
-                match UnixStream::connect(&stock).await {
-                    Ok(client) => break client,
-                    Err(_) => tokio::task::yield_now().await,
-                }
-            };
-            client.write_u8(7).await.unwrap();
-            server.accept().await.unwrap().0.read_u8().await.unwrap()
-        };
-        tokio::select! {
-            result = relay_socket(own, &stock) => panic!("{result:?}"),
-            byte = exchange => assert_eq!(byte, 7),
+        let server = UnixListener::bind(&own).unwrap();
+        assert_eq!(link_socket(&own, &stock).await.unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+        drop((other, server));
+
+        // Each round is one run of containerd.
+        for _ in 0..2 {
+            fs::remove_file(&own).unwrap();
+            let server = UnixListener::bind(&own).unwrap();
+            link_socket(&own, &stock).await.unwrap();
+            UnixStream::connect(&stock).await.unwrap();
+            server.accept().await.unwrap();
         }
+
+        remove_dead_socket(&stock).await.unwrap();
         assert!(!stock.exists());
     }
 }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_clock::{SystemClock, Timestamp};
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
@@ -24,9 +25,12 @@ const MAX_CONCURRENT_REQUESTS: usize = 64;
 /// Time limit for reading a request and responding to it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The status that a health check port reports.
-#[derive(Debug, Clone)]
-pub(crate) enum HealthStatus {
+/// The status of each health check port.
+pub type HealthPorts = BTreeMap<u16, HealthStatus>;
+
+/// The status that a health check port reports. Processes of different releases exchange it as JSON.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum HealthStatus {
     Service {
         service: ServiceKey,
         endpoints: usize,
@@ -43,7 +47,7 @@ pub(crate) enum HealthStatus {
 
 /// The open health check ports. Each listener runs until its sender is dropped.
 #[derive(Default)]
-pub(crate) struct HealthServers {
+pub struct HealthServers {
     ports: HashMap<u16, watch::Sender<HealthStatus>>,
     /// Ports that could not be bound. Each failure is logged only once.
     failed_ports: Vec<u16>,
@@ -52,7 +56,7 @@ pub(crate) struct HealthServers {
 impl HealthServers {
     /// Serves exactly the `desired` ports. Returns false if a port could not be bound, in which case the
     /// caller retries.
-    pub(crate) async fn sync(&mut self, desired: BTreeMap<u16, HealthStatus>) -> bool {
+    pub async fn sync(&mut self, desired: HealthPorts) -> bool {
         self.ports.retain(|port, _| desired.contains_key(port));
         let already_logged = std::mem::take(&mut self.failed_ports);
         for (port, health) in desired {

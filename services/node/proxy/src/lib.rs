@@ -4,14 +4,15 @@
 //! Service into chains and map elements. [`rules`] turns the difference between two compilations into one nft
 //! transaction. An endpoint change touches only its own elements, and the number of lookups per packet does
 //! not depend on the number of Services. These three modules do no I/O. [`ServiceProxy`] is the loop that
-//! receives changes and applies them with `nft` or over netlink (`kernel`). `health` serves the health checks
-//! of load balancers.
+//! receives changes and applies them with `nft` or over netlink (`kernel`). [`HealthServers`] serves the health
+//! checks of load balancers, and may run in another process.
 //!
 //! The behavior follows <https://kubernetes.io/docs/reference/networking/virtual-ips/>.
 //!
 //! Not here: watching the API (the node agent feeds [`ServiceProxy`]), DNS (`node-dns`), routes and the
 //! masquerading of pod traffic that leaves the cluster (`node-network`).
 
+mod affinity;
 pub mod compile;
 mod health;
 mod kernel;
@@ -20,4 +21,5 @@ mod proxy;
 pub mod rules;
 
 pub use compile::{LocalService, ProxyNodeConfig};
+pub use health::{HealthPorts, HealthServers, HealthStatus};
 pub use proxy::ServiceProxy;

@@ -15,7 +15,7 @@ const PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
 /// The label of EndpointSlices that are only for DNS. It has no meaning on a Service.
 const HEADLESS: &str = "service.kubernetes.io/headless";
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct ServiceKey {
     pub namespace: String,
     pub name: String,

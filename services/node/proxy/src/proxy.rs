@@ -13,10 +13,11 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tracing::warn;
 
+use crate::affinity;
 use crate::compile::{
     LocalService, ProxyNodeConfig, ServiceRules, UdpTarget, UdpTargets, compile, compile_local,
 };
-use crate::health::{HealthServers, HealthStatus};
+use crate::health::{HealthPorts, HealthStatus};
 use crate::kernel::{NetlinkSocket, elements, flows};
 use crate::model::{Protocol, ServiceKey, ServiceModel, SliceModel};
 use crate::rules::{RuleTable, TableChange};
@@ -29,6 +30,10 @@ const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Delay after a failed transaction. The next attempt rebuilds the whole table.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Time for which updates may fail before the health checks do. The previous rules still work meanwhile. Matches
+/// kube-proxy.
+const UNHEALTHY_AFTER: Duration = Duration::from_secs(60);
 
 /// The Service proxy of one node.
 ///
@@ -47,6 +52,7 @@ struct ProxyState {
     wake: Notify,
     /// The generation of the model that has been applied to the kernel.
     applied: watch::Sender<Option<u64>>,
+    health_ports: watch::Sender<Option<HealthPorts>>,
     /// UDP destinations whose conntrack entries still need to be checked.
     pending_udp_targets: Mutex<UdpTargets>,
     wake_flows: Notify,
@@ -90,6 +96,7 @@ impl ServiceProxy {
                 model: Mutex::new(ProxyModel { config, local_services, ..ProxyModel::default() }),
                 wake: Notify::new(),
                 applied: watch::Sender::new(None),
+                health_ports: watch::Sender::new(None),
                 pending_udp_targets: Mutex::default(),
                 wake_flows: Notify::new(),
             }),
@@ -219,6 +226,11 @@ impl ServiceProxy {
         self.notify_changed(guard);
     }
 
+    /// Returns the responses for [`crate::HealthServers`]. They are `None` until both lists are synced.
+    pub fn health_ports(&self) -> watch::Receiver<Option<HealthPorts>> {
+        self.shared.health_ports.subscribe()
+    }
+
     /// Waits until all changes received so far have been applied to the kernel.
     pub async fn synced(&self) {
         let generation = Some(self.shared.model.lock().generation);
@@ -255,8 +267,8 @@ impl ServiceProxy {
             TABLE_CHECK_INTERVAL,
         );
         table_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut health_servers = HealthServers::default();
         let mut netlink = None;
+        let mut updates = UpdateHistory::NeverApplied;
 
         loop {
             tokio::select! {
@@ -286,9 +298,9 @@ impl ServiceProxy {
             (self.observer)(started.elapsed(), in_kernel);
             self.queue_conntrack_cleanup(change.udp_targets);
 
-            let health = self.shared.model.lock().health(in_kernel);
-            // A port that fails to bind is retried on the next change or check.
-            health_servers.sync(health).await;
+            let healthy = updates.record(in_kernel, started);
+            let health = self.shared.model.lock().health(healthy);
+            self.shared.health_ports.send_replace(Some(health));
             if in_kernel {
                 self.shared.applied.send_replace(Some(generation));
             } else {
@@ -322,7 +334,8 @@ impl ServiceProxy {
     }
 
     async fn rebuild(&self, rules: &RuleTable) -> bool {
-        let result = nft::apply(&rules.full_script()).await;
+        let affinities = affinity::copy_commands(&self.shared.table, rules).await;
+        let result = nft::apply(&(rules.full_script() + &affinities)).await;
         match &result {
             Ok(()) => self.queue_conntrack_cleanup(rules.udp_targets()),
             Err(error) => warn!(error = %base_error::chain(&error), "failed to apply the Service rules"),
@@ -415,8 +428,7 @@ impl ProxyModel {
         Some((self.generation, compiled))
     }
 
-    /// Returns the health check status for each port. The proxy is `healthy` while the kernel accepts its
-    /// rules.
+    /// Returns the health check status for each port. See [`UpdateHistory::record`] for `healthy`.
     fn health(&self, healthy: bool) -> BTreeMap<u16, HealthStatus> {
         let services = self.health_checks.iter().map(|(service, &(port, endpoints))| {
             (port, HealthStatus::Service { service: service.clone(), endpoints, healthy })
@@ -429,6 +441,53 @@ impl ProxyModel {
     }
 }
 
+/// The outcome of the latest updates of the kernel's rules.
+#[derive(Debug, Clone, Copy)]
+enum UpdateHistory {
+    NeverApplied,
+    Applied,
+    FailingSince(Instant),
+}
+
+impl UpdateHistory {
+    /// Records an update, and returns true if load balancers should send traffic to this node.
+    fn record(&mut self, is_applied: bool, now: Instant) -> bool {
+        *self = match *self {
+            _ if is_applied => UpdateHistory::Applied,
+            UpdateHistory::Applied => UpdateHistory::FailingSince(now),
+            unchanged => unchanged,
+        };
+        match *self {
+            UpdateHistory::NeverApplied => false,
+            UpdateHistory::Applied => true,
+            UpdateHistory::FailingSince(since) => now - since < UNHEALTHY_AFTER,
+        }
+    }
+}
+
 fn key_of(service: &Service) -> Option<ServiceKey> {
     Some(ServiceKey::new(service.metadata.namespace.clone()?, service.metadata.name.clone()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn health_checks_fail_after_a_minute_of_failed_updates() {
+        let start = Instant::now();
+        let mut updates = UpdateHistory::NeverApplied;
+        for (second, is_applied, expected) in [
+            (0, false, false),
+            (1, true, true),
+            (100, false, true),
+            (159, false, true),
+            (160, false, false),
+            (161, true, true),
+            (162, false, true),
+        ] {
+            let now = start + Duration::from_secs(second);
+            assert_eq!(updates.record(is_applied, now), expected, "at {second}");
+        }
+    }
 }

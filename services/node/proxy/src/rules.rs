@@ -155,6 +155,12 @@ impl RuleTable {
         base_script(&self.table, &self.service_cidrs) + &script.finish(&self.table, elements)
     }
 
+    /// Returns the names of the sets in which the kernel records the clients of Services with session affinity.
+    pub(crate) fn affinity_sets(&self) -> impl Iterator<Item = &str> {
+        let names = self.services.values().flat_map(|compiled| compiled.sets.keys());
+        names.map(String::as_str).filter(|name| name.starts_with("aff-"))
+    }
+
     /// Returns all UDP destinations. After a rebuild, any flow may have started while the table was out of
     /// date.
     pub fn udp_targets(&self) -> UdpTargets {

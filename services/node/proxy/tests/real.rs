@@ -46,7 +46,17 @@ impl ProxyLab {
         self.running = None;
         self.proxy = proxy();
         let proxy = self.proxy.clone();
-        self.running = Some(self.node.spawn(async move { proxy.run().await }));
+        let mut health_ports = proxy.health_ports();
+        let serve_health = async move {
+            let mut servers = node_proxy::HealthServers::default();
+            while health_ports.changed().await.is_ok() {
+                let desired = health_ports.borrow().clone();
+                servers.sync(desired.unwrap_or_default()).await;
+            }
+        };
+        self.running = Some(self.node.spawn(async move {
+            tokio::join!(proxy.run(), serve_health);
+        }));
     }
 
     fn wait_synced(&self) {
@@ -185,10 +195,10 @@ fn traffic_policies_ranges_and_hints_choose_the_endpoints() {
     assert_eq!(reached_endpoints(outside, "192.0.2.1:30080"), "a");
     assert_eq!(reached_endpoints(a, "203.0.113.9:80"), "a b");
     outside.expect("203.0.113.9:80", "a 192.0.2.9");
-    outside.expect("192.0.2.1:30999", "HTTP/1.1 200");
+    outside.expect_eventually("192.0.2.1:30999", "HTTP/1.1 200");
     // The health check fails so that the load balancer moves away, but traffic is served until it does.
     lab.apply_web(local(), &[terminating(), remote_endpoint(B)]);
-    outside.expect("192.0.2.1:30999", "HTTP/1.1 503");
+    outside.expect_eventually("192.0.2.1:30999", "HTTP/1.1 503");
     outside.expect("203.0.113.9:80", "a");
     assert_eq!(reached_endpoints(outside, WEB), "b");
     lab.apply_web(local(), &[remote_endpoint(B)]);
@@ -223,10 +233,10 @@ fn traffic_policies_ranges_and_hints_choose_the_endpoints() {
         lab.wait_synced();
         assert_eq!(reached_endpoints(outside, WEB), names);
     }
-    outside.expect("192.0.2.1:10256", "HTTP/1.1 200");
+    outside.expect_eventually("192.0.2.1:10256", "HTTP/1.1 200");
     lab.proxy.update_node(None, true);
     lab.wait_synced();
-    outside.expect("192.0.2.1:10256", "HTTP/1.1 503");
+    outside.expect_eventually("192.0.2.1:10256", "HTTP/1.1 503");
 }
 
 #[test]
@@ -242,6 +252,24 @@ fn session_affinity_holds_while_the_endpoint_exists() {
     }
     lab.apply_web(json!({}), &both);
     assert_eq!(reached_endpoints(&lab.outside, WEB), "a b");
+}
+
+#[test]
+fn session_affinity_survives_restarts() {
+    let Some(mut lab) = ProxyLab::start() else { return };
+    let spec = json!({"sessionAffinity": "ClientIP"});
+    lab.apply_web(spec.clone(), &[local_endpoint(B)]);
+    assert_eq!(reached_endpoints(&lab.outside, WEB), "b");
+
+    lab.restart();
+    lab.proxy.update_service(&service(spec));
+    lab.proxy.update_slice(&slice(&[local_endpoint(A), local_endpoint(B)]));
+    lab.proxy.mark_services_synced(&[("ns".to_owned(), "web".to_owned())].into());
+    lab.proxy.mark_slices_synced(&[("ns".to_owned(), "web-1".to_owned())].into());
+    lab.wait_synced();
+    let sets = lab.node.sh("nft list sets");
+    assert!(sets.contains("192.0.2.9"), "the client is forgotten: {sets}");
+    assert_eq!(reached_endpoints(&lab.outside, WEB), "b");
 }
 
 #[test]

@@ -1,6 +1,6 @@
-//! Cleans up after a node agent that was killed.
+//! Finds and ends the processes that outlive a node agent.
 //!
-//! containerd, shims and containers keep running when the agent is killed. [`clean_up_runtime`] finds them by
+//! containerd, shims and containers keep running when the agent ends. [`clean_up_runtime`] finds them by
 //! the socket they serve or report to, kills them by PID, and unmounts everything under the node's
 //! directories. While the node runs, [`kill_stray_shims`] kills shims that containerd has lost track of.
 
@@ -19,6 +19,9 @@ use crate::CriClient;
 /// the CRI also does not list a sandbox that is still being created.
 const STRAY_SCAN_INTERVAL: Duration = Duration::from_secs(15);
 
+/// Time between SIGTERM and SIGKILL.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Maximum time to wait for a killed containerd to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -31,7 +34,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 pub fn clean_up_runtime<'a>(socket: &'a Path, dirs: &'a [&'a Path]) -> BoxFuture<'a, io::Result<usize>> {
     Box::pin(async move {
         // Kill containerd first, or it would clean up after the shims concurrently.
-        let mut killed = kill_daemons(socket).await?;
+        let mut killed = signal_daemons(socket, Signal::SIGKILL, EXIT_TIMEOUT).await?;
         // A container's processes are children of its shim. Kill them first, because they cannot be found once
         // the shim has exited.
         for (shim, _) in find_shims(socket)? {
@@ -75,12 +78,21 @@ fn stray_shims(socket: &Path, is_sandbox: impl Fn(&str) -> bool) -> io::Result<V
     Ok(shims)
 }
 
-/// Kills the containerd processes that serve `socket` and returns their number. Containers keep running.
-/// Waits for the processes to exit, because they hold the database lock.
-pub(crate) async fn kill_daemons(socket: &Path) -> io::Result<usize> {
+/// Stops the containerd that serves `socket`, if there is one, with SIGTERM and then SIGKILL. Containers keep running.
+pub(crate) async fn stop_daemon(socket: &Path) {
+    for (signal, timeout) in [(Signal::SIGTERM, STOP_TIMEOUT), (Signal::SIGKILL, EXIT_TIMEOUT)] {
+        if let Err(error) = signal_daemons(socket, signal, timeout).await {
+            tracing::warn!(error = %base_error::chain(&error), "failed to look for containerd's process");
+        }
+    }
+}
+
+/// Sends `signal` to the containerd processes that serve `socket` and returns their number. Waits up to `timeout` for
+/// them to exit, because they hold the database lock.
+async fn signal_daemons(socket: &Path, signal: Signal, timeout: Duration) -> io::Result<usize> {
     let daemons = find_daemons(socket)?;
     for daemon in &daemons {
-        if let Err(cause) = kill(*daemon, Signal::SIGKILL) {
+        if let Err(cause) = kill(*daemon, signal) {
             tracing::debug!(
                 pid = %daemon,
                 error = %base_error::chain(&cause),
@@ -88,8 +100,8 @@ pub(crate) async fn kill_daemons(socket: &Path) -> io::Result<usize> {
             );
         }
     }
-    let deadline = tokio::time::Instant::now() + EXIT_TIMEOUT;
-    while !find_daemons(socket)?.is_empty() && tokio::time::Instant::now() < deadline {
+    let deadline = tokio::time::Instant::now() + timeout;
+    while daemons.iter().any(|daemon| is_containerd(*daemon)) && tokio::time::Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     Ok(daemons.len())
@@ -130,7 +142,7 @@ fn unescape(field: &str) -> String {
 
 /// Finds containerd processes whose configuration file names `socket`. Zombies are skipped because they have
 /// no command line.
-fn find_daemons(socket: &Path) -> io::Result<Vec<Pid>> {
+pub(crate) fn find_daemons(socket: &Path) -> io::Result<Vec<Pid>> {
     let mut daemons = Vec::new();
     for pid in processes()? {
         let command = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -141,6 +153,11 @@ fn find_daemons(socket: &Path) -> io::Result<Vec<Pid>> {
         }
     }
     Ok(daemons)
+}
+
+/// Returns true if `pid` is a containerd with a configuration file, and has not exited.
+pub(crate) fn is_containerd(pid: Pid) -> bool {
+    config_path(&std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default()).is_some()
 }
 
 /// Returns the configuration file named on a containerd command line.

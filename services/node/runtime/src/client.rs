@@ -369,13 +369,6 @@ impl CriClient {
         Box::pin(async move { Ok(call!(self.runtime, port_forward, request, CALL_TIMEOUT)?.url) })
     }
 
-    pub fn list_container_stats(&self) -> BoxFuture<'_, Result<Vec<ContainerStats>, CriError>> {
-        Box::pin(async move {
-            let message = ListContainerStatsRequest { filter: None };
-            Ok(call!(self.runtime, list_container_stats, message, CALL_TIMEOUT)?.stats)
-        })
-    }
-
     pub fn list_images(&self) -> BoxFuture<'_, Result<Vec<Image>, CriError>> {
         Box::pin(async move {
             Ok(call!(self.images, list_images, ListImagesRequest { filter: None }, CALL_TIMEOUT)?.images)

@@ -1,22 +1,24 @@
 //! Configures, starts, restarts and stops the node's private containerd.
 //!
-//! Containers outlive the daemon because their shims are separate processes, so restarting containerd or the
-//! agent does not disturb pods. To remove the pods as well, stop them first and then call
-//! [`crate::clean_up_runtime()`].
+//! containerd outlives the agent, and the next agent adopts it. It copies the containers' output to their logs, so
+//! without it a container blocks once its pipe is full. Containers also outlive containerd, because their shims are
+//! separate processes. To remove the pods as well, stop them first and then call [`crate::clean_up_runtime()`].
 
 use std::collections::HashMap;
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use base_net::tasks::TaskGroup;
 use futures::future::BoxFuture;
+use nix::unistd::Pid;
+use tempfile::NamedTempFile;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::cleanup;
 use crate::cri::ContainerState;
 use crate::import::ImageImporter;
 use crate::{CriClient, CriError, PAUSE_IMAGE};
@@ -24,8 +26,8 @@ use crate::{CriClient, CriError, PAUSE_IMAGE};
 /// Maximum time for a new containerd to start responding. Ten seconds have been observed with a cold disk.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time between SIGTERM and SIGKILL.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between checks that an adopted containerd still runs. Only its parent could wait for it.
+const ADOPTED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum time to wait for a containerd left by a killed agent to roll back that agent's unfinished calls.
 /// The full timeout elapses if a container was created but never started.
@@ -84,12 +86,12 @@ pub enum ContainerdError {
     NotReady { socket: PathBuf },
 }
 
-/// A running containerd. It runs until [`Containerd::stop`] is called or its task group is stopped.
+/// A running containerd. It runs until [`Containerd::stop`] is called, also after this process has exited.
 #[derive(Debug)]
 pub struct Containerd {
     socket: PathBuf,
     stop: CancellationToken,
-    /// Closed when the process has exited.
+    /// Closed when the process is no longer restarted.
     exited: watch::Receiver<()>,
 }
 
@@ -97,8 +99,8 @@ impl Containerd {
     /// Starts containerd, waits until it responds, and imports the images directory. The pause image is added
     /// to that directory first, because no registry has it.
     ///
-    /// A containerd left on the same socket by an earlier run is killed. The new one is restarted whenever it
-    /// exits, until `tasks` or the handle is stopped.
+    /// A containerd that runs on the same socket is adopted if its configuration and its program are unchanged, and
+    /// replaced otherwise. It is restarted whenever it exits, until `tasks` or the handle is stopped.
     ///
     /// # Errors
     /// Fails if a configured path is not writable, or if containerd cannot be spawned, exits during startup,
@@ -114,13 +116,11 @@ impl Containerd {
             for file in [&config.socket, &config.config_file, &config.log_file] {
                 create_dir(file.parent().unwrap_or(Path::new("/")))?;
             }
-            let capabilities = HostCapabilities::detect(&config.root);
+            let capabilities = HostCapabilities::detect(&config);
             let text = render_config(&config, capabilities);
             crate::images::pause()
                 .and_then(|archive| archive.write_to(&config.images_dir))
                 .map_err(|cause| ContainerdError::Path { path: config.images_dir.clone(), cause })?;
-            std::fs::write(&config.config_file, text)
-                .map_err(|cause| ContainerdError::Path { path: config.config_file.clone(), cause })?;
             if capabilities.restrict_oom_score_adj {
                 tracing::info!("no CAP_SYS_RESOURCE: containers keep the agent's oom_score_adj");
             }
@@ -128,23 +128,10 @@ impl Containerd {
                 tracing::info!(root = %config.root.display(), "overlayfs is unavailable: image layers will be copied");
             }
 
-            // A killed agent leaves its containerd running, which holds the database lock.
-            let _ = tokio::time::timeout(SETTLE_TIMEOUT, wait_until_settled(&config.socket)).await;
-            match crate::cleanup::kill_daemons(&config.socket).await {
-                Ok(0) => {}
-                Ok(_) => {
-                    tracing::info!(socket = %config.socket.display(), "killed containerd left by an earlier run")
-                }
-                Err(cause) => tracing::warn!(
-                    error = %base_error::chain(&cause),
-                    "failed to look for a containerd left by an earlier run"
-                ),
-            }
-            let mut child = spawn(&config)?;
-            wait_ready(&config, &mut child).await?;
+            let daemon = adopt_or_spawn(&config, &text).await?;
             let stop = tasks.stopping().child_token();
             let (exited_tx, exited_rx) = watch::channel(());
-            let supervised = supervise(child, config.clone(), stop.clone());
+            let supervised = stop.clone().run_until_cancelled_owned(supervise(daemon, config.clone()));
             tasks.spawn_graceful(async move {
                 supervised.await;
                 drop(exited_tx);
@@ -154,9 +141,8 @@ impl Containerd {
             importer.import_new().await;
             let import_task = stop.clone().run_until_cancelled_owned(importer.run());
             tasks.spawn(async move { import_task.await.unwrap_or_default() });
-            let shim_cleanup_task = stop
-                .clone()
-                .run_until_cancelled_owned(crate::cleanup::kill_stray_shims(config.socket.clone()));
+            let shim_cleanup_task =
+                stop.clone().run_until_cancelled_owned(cleanup::kill_stray_shims(config.socket.clone()));
             tasks.spawn(async move { shim_cleanup_task.await.unwrap_or_default() });
             Ok(Containerd { socket: config.socket, stop, exited: exited_rx })
         })
@@ -172,8 +158,87 @@ impl Containerd {
             self.stop.cancel();
             let mut exited = self.exited.clone();
             while exited.changed().await.is_ok() {}
+            cleanup::stop_daemon(&self.socket).await;
         })
     }
+}
+
+/// The process of a containerd.
+enum DaemonProcess {
+    Child(Child),
+    Adopted(Pid),
+}
+
+impl DaemonProcess {
+    /// Waits until the process has exited, and describes how. This method is cancel safe.
+    async fn wait(&mut self) -> String {
+        match self {
+            DaemonProcess::Child(child) => {
+                child.wait().await.map_or_else(|cause| cause.to_string(), |status| status.to_string())
+            }
+            DaemonProcess::Adopted(pid) => {
+                while cleanup::is_containerd(*pid) {
+                    tokio::time::sleep(ADOPTED_POLL_INTERVAL).await;
+                }
+                "unknown status".to_owned()
+            }
+        }
+    }
+}
+
+/// Returns a containerd that responds, and has the configuration `text` unless the disk is full.
+async fn adopt_or_spawn(config: &ContainerdConfig, text: &str) -> Result<DaemonProcess, ContainerdError> {
+    let path_error = |cause| ContainerdError::Path { path: config.config_file.clone(), cause };
+    let is_unchanged = std::fs::read_to_string(&config.config_file).is_ok_and(|stored| stored == text);
+    let running = cleanup::find_daemons(&config.socket).unwrap_or_default().first().copied();
+    let is_current = is_unchanged && running.is_some_and(has_installed_program);
+
+    // The file describes the running containerd, so it is replaced only after that has stopped.
+    let draft = match is_current {
+        true => None,
+        false => write_draft(&config.config_file, text).map(Some).or_else(|cause| {
+            if !config.config_file.exists() {
+                return Err(path_error(cause));
+            }
+            tracing::warn!(error = %base_error::chain(&cause), "failed to write containerd's configuration; keeping it");
+            Ok(None)
+        })?,
+    };
+
+    if let Some(pid) = running {
+        let _ = tokio::time::timeout(SETTLE_TIMEOUT, wait_until_settled(&config.socket)).await;
+        // On a full disk, a restarted containerd would drop the containers whose status it cannot write.
+        let mut daemon = DaemonProcess::Adopted(pid);
+        if draft.is_none() && wait_ready(config, &mut daemon).await.is_ok() {
+            tracing::info!(%pid, "adopted the running containerd");
+            return Ok(daemon);
+        }
+        tracing::info!(%pid, "restarting containerd, which has changed or does not respond");
+        cleanup::stop_daemon(&config.socket).await;
+    }
+
+    if let Some(draft) = draft {
+        draft.persist(&config.config_file).map_err(|error| path_error(error.error))?;
+    }
+    let mut daemon = spawn(config)?;
+    if let Err(error) = wait_ready(config, &mut daemon).await {
+        cleanup::stop_daemon(&config.socket).await;
+        return Err(error);
+    }
+    Ok(daemon)
+}
+
+/// Returns false if a package upgrade has replaced the program that `pid` runs.
+fn has_installed_program(pid: Pid) -> bool {
+    std::fs::read_link(format!("/proc/{pid}/exe")).ok().is_none_or(|program| program.exists())
+}
+
+/// Writes `text` to a temporary file next to `path`.
+fn write_draft(path: &Path, text: &str) -> io::Result<NamedTempFile> {
+    let mut draft = NamedTempFile::new_in(path.parent().unwrap_or(Path::new("/")))?;
+    draft.write_all(text.as_bytes())?;
+    draft.as_file().sync_all()?;
+    Ok(draft)
 }
 
 /// Capabilities of this machine, detected at startup.
@@ -188,12 +253,20 @@ impl HostCapabilities {
         if self.overlayfs { "overlayfs" } else { "native" }
     }
 
-    fn detect(root: &Path) -> HostCapabilities {
+    fn detect(config: &ContainerdConfig) -> HostCapabilities {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        HostCapabilities {
-            restrict_oom_score_adj: !has_sys_resource(&status),
-            overlayfs: try_overlay(root).is_ok(),
-        }
+        let overlayfs = match try_overlay(&config.root) {
+            Ok(()) => true,
+            // A full disk must not change the snapshotter, which has the layers of all containers.
+            Err(error)
+                if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) =>
+            {
+                let stored = std::fs::read_to_string(&config.config_file).unwrap_or_default();
+                !stored.contains(r#"snapshotter = "native""#)
+            }
+            Err(_) => false,
+        };
+        HostCapabilities { restrict_oom_score_adj: !has_sys_resource(&status), overlayfs }
     }
 }
 
@@ -314,7 +387,7 @@ fn render_handler_sections(search_path: &str) -> String {
     text
 }
 
-fn spawn(config: &ContainerdConfig) -> Result<Child, ContainerdError> {
+fn spawn(config: &ContainerdConfig) -> Result<DaemonProcess, ContainerdError> {
     let log = std::fs::OpenOptions::new().create(true).append(true).open(&config.log_file);
     let log = log.map_err(|cause| ContainerdError::Path { path: config.log_file.clone(), cause })?;
     let stderr_log =
@@ -323,12 +396,12 @@ fn spawn(config: &ContainerdConfig) -> Result<Child, ContainerdError> {
     // The shims look for runc in `PATH`, and the user's own `PATH` may not include it.
     command.arg("--config").arg(&config.config_file).env("PATH", &config.search_path);
     command.stdin(Stdio::null()).stdout(log).stderr(stderr_log);
-    // Use a separate process group, so that Ctrl-C reaches only the agent, which shuts down in order.
+    // Use a separate process group, so that Ctrl-C reaches only the agent.
     command.process_group(0);
-    command.spawn().map_err(ContainerdError::Spawn)
+    command.spawn().map(DaemonProcess::Child).map_err(ContainerdError::Spawn)
 }
 
-/// Waits until the containerd at `socket` is not starting any container. If containerd is killed during a
+/// Waits until the containerd at `socket` is not starting any container. If containerd is stopped during a
 /// start, or while rolling back a canceled start, it cannot tell afterwards whether the container ran, and
 /// the container counts as restarted.
 async fn wait_until_settled(socket: &Path) -> Result<(), CriError> {
@@ -344,66 +417,40 @@ async fn wait_until_settled(socket: &Path) -> Result<(), CriError> {
     }
 }
 
-async fn wait_ready(config: &ContainerdConfig, child: &mut Child) -> Result<(), ContainerdError> {
+async fn wait_ready(config: &ContainerdConfig, daemon: &mut DaemonProcess) -> Result<(), ContainerdError> {
     let not_ready = || ContainerdError::NotReady { socket: config.socket.clone() };
-    let deadline = Instant::now() + READY_TIMEOUT;
     let cri = CriClient::connect(&config.socket).map_err(|_| not_ready())?;
-    loop {
-        if let Ok(Some(status)) = child.try_wait() {
+    let responds = async {
+        while !config.socket.exists() || cri.version().await.is_err() {
+            tokio::time::sleep(Duration::from_millis(25)).await;
+        }
+    };
+
+    tokio::select! {
+        responded = tokio::time::timeout(READY_TIMEOUT, responds) => responded.map_err(|_| not_ready()),
+        status = daemon.wait() => {
             let log = std::fs::read_to_string(&config.log_file).unwrap_or_default();
             let last_line = log.lines().last().unwrap_or("(empty)").to_owned();
-            let log = config.log_file.clone();
-            return Err(ContainerdError::Exited { status: status.to_string(), log, last_line });
+            Err(ContainerdError::Exited { status, log: config.log_file.clone(), last_line })
         }
-        if config.socket.exists() && cri.version().await.is_ok() {
-            return Ok(());
-        }
-        if Instant::now() > deadline {
-            terminate(child).await;
-            return Err(not_ready());
-        }
-        tokio::time::sleep(Duration::from_millis(25)).await;
     }
 }
 
-/// Restarts containerd whenever it exits, until `stopping` is canceled.
-async fn supervise(mut child: Child, config: ContainerdConfig, stopping: CancellationToken) {
+/// Restarts containerd whenever it exits. Never returns.
+async fn supervise(mut daemon: DaemonProcess, config: ContainerdConfig) {
     loop {
-        tokio::select! {
-            () = stopping.cancelled() => return terminate(&mut child).await,
-            status = child.wait() => {
-                let status = status.map_or_else(|cause| cause.to_string(), |status| status.to_string());
-                tracing::warn!(status, log = %config.log_file.display(), "containerd exited; restarting it");
-            }
-        }
-        loop {
-            tokio::select! {
-                () = stopping.cancelled() => return,
-                () = tokio::time::sleep(RESTART_DELAY) => {}
-            }
+        let status = daemon.wait().await;
+        tracing::warn!(status, log = %config.log_file.display(), "containerd exited; restarting it");
+        daemon = loop {
+            tokio::time::sleep(RESTART_DELAY).await;
             match spawn(&config) {
-                Ok(new_child) => break child = new_child,
+                Ok(daemon) => break daemon,
                 Err(error) => tracing::warn!(
                     error = %base_error::chain(&error),
                     "failed to start containerd; retrying"
                 ),
             }
-        }
-    }
-}
-
-/// Sends SIGTERM, then SIGKILL after `STOP_TIMEOUT`.
-async fn terminate(child: &mut Child) {
-    if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
-        let pid = nix::unistd::Pid::from_raw(pid);
-        if let Err(cause) = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM) {
-            tracing::debug!(%pid, error = %base_error::chain(&cause), "containerd has already exited");
-        }
-    }
-    if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err()
-        && let Err(cause) = child.kill().await
-    {
-        tracing::warn!(error = %base_error::chain(&cause), "failed to kill containerd");
+        };
     }
 }
 

@@ -2,7 +2,7 @@
 //! registry.
 //!
 //! Start at [`CriClient`], which the kubelet uses. [`Containerd`] writes the configuration of a private
-//! containerd, starts it, and restarts it when it exits. [`images`] builds the pause and demo images in
+//! containerd, starts or adopts it, and restarts it when it exits. [`images`] builds the pause and demo images in
 //! memory. `import` loads every tar file in the node's images directory. `native` uses containerd's own API
 //! for features that the CRI of older versions lacks.
 //!

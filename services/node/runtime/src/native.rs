@@ -1,11 +1,11 @@
 //! Features missing from the CRI of containerd 1.6, implemented with containerd's own API on the same socket:
-//! container exit events, images as read-only mounts (KEP-4639), and killing tasks that the CRI has lost
-//! track of.
+//! container exit events, images as read-only mounts (KEP-4639), the directories of writable layers, and
+//! killing tasks that the CRI has lost track of.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -28,6 +28,9 @@ const NAMESPACE: &str = "k8s.io";
 
 /// Maximum time to wait for a killed task to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Timeout for finding a writable layer. It is short, because an eviction waits for it.
+const LAYER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The kernel silently truncates mount options at one page, which would drop an image's lowest layers.
 const MAX_MOUNT_DATA_BYTES: usize = 4095;
@@ -103,6 +106,28 @@ impl CriClient {
         })
     }
 
+    /// Returns the directory that receives what a container writes to its root file system, or `None` if the
+    /// container has been removed. containerd only reads for this, so it works on a full disk.
+    ///
+    /// `snapshotter` is [`crate::RuntimeFeatures::snapshotter`].
+    pub fn writable_layer<'a>(
+        &'a self,
+        snapshotter: &'a str,
+        container_id: &'a str,
+    ) -> BoxFuture<'a, Result<Option<PathBuf>, CriError>> {
+        Box::pin(async move {
+            let mut snapshots = wire::snapshots_client::SnapshotsClient::new(self.channel.clone());
+            let message = wire::MountsRequest { snapshotter: snapshotter.into(), key: container_id.into() };
+            let call =
+                tokio::time::timeout(LAYER_LOOKUP_TIMEOUT, snapshots.mounts(namespaced_request(message)));
+            match call.await.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("no response"))) {
+                Ok(response) => Ok(response.get_ref().mounts.iter().find_map(writable_dir)),
+                Err(status) if status.code() == Code::NotFound => Ok(None),
+                Err(status) => Err(CriError::from_status("mounts", &status)),
+            }
+        })
+    }
+
     /// If `removal` failed because of a running task, kills that task so that the next attempt succeeds.
     ///
     /// If the caller of a start dies at the wrong moment, it leaves a task that the CRI does not know and
@@ -139,6 +164,17 @@ impl CriClient {
     }
 }
 
+/// Returns the directory that a snapshot's mount writes to. Read-only layers are shared, and are never returned.
+fn writable_dir(mount: &wire::Mount) -> Option<PathBuf> {
+    match mount.r#type.as_str() {
+        "overlay" => {
+            mount.options.iter().find_map(|option| option.strip_prefix("upperdir=")).map(PathBuf::from)
+        }
+        "bind" if mount.options.iter().any(|option| option == "rw") => Some(PathBuf::from(&mount.source)),
+        _ => None,
+    }
+}
+
 /// Joins mount options. If they are too long, the layers are named by file descriptors, which must stay open
 /// until the mount is done. That leaves room for about 180 layers; image builders stop at 127.
 fn mount_data(mut options: Vec<String>) -> io::Result<(String, Vec<File>)> {
@@ -170,6 +206,21 @@ fn namespaced_request<T>(message: T) -> Request<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_writable_mount_has_a_writable_directory() {
+        for (kind, options, expected) in [
+            ("overlay", "index=off,workdir=/9/work,upperdir=/9/fs,lowerdir=/1/fs", Some("/9/fs")),
+            ("overlay", "lowerdir=/2/fs:/1/fs", None),
+            ("bind", "rbind,rw", Some("/source")),
+            ("bind", "ro,rbind", None),
+            ("ext4", "rw", None),
+        ] {
+            let options = options.split(',').map(str::to_owned).collect();
+            let mount = wire::Mount { r#type: kind.into(), source: "/source".into(), options };
+            assert_eq!(writable_dir(&mount), expected.map(PathBuf::from), "{mount:?}");
+        }
+    }
 
     #[test]
     fn the_layers_of_a_deep_image_fit_into_the_mount_options() {

@@ -98,11 +98,21 @@ async fn on_containerd() {
     images::demo_from_host_busybox(1).await.unwrap().write_to(&dir.join("images")).unwrap();
     std::fs::write(dir.join("images/broken.tar"), b"this is no tar").unwrap();
 
-    let tasks = TaskGroup::new();
-    let containerd = Containerd::start(config(dir), &tasks).await.unwrap();
+    let mut tasks = TaskGroup::new();
+    let mut containerd = Containerd::start(config(dir), &tasks).await.unwrap();
     let cri = CriClient::connect(containerd.socket()).unwrap();
     let pulled = mirror::pull_with_pool_settings(&cri, dir).await;
     let outcome = run_container_lifecycle(&cri, dir).await;
+
+    // Each round is a new agent: with the same settings, and then with another directory for CNI plug-ins.
+    let mut pids = vec![daemon_pid(containerd.socket()).await];
+    for config in [config(dir), ContainerdConfig { cni_bin_dir: dir.join("plugins"), ..config(dir) }] {
+        assert!(tasks.stop(Duration::from_secs(5)).await);
+        tasks = TaskGroup::new();
+        containerd = Containerd::start(config, &tasks).await.unwrap();
+        pids.push(daemon_pid(containerd.socket()).await);
+    }
+
     containerd.stop().await;
     // Clean up as after a killed agent: the second sandbox's shim outlives its containerd.
     let killed =
@@ -110,10 +120,15 @@ async fn on_containerd() {
     remove_cgroups();
     pulled.unwrap();
     outcome.unwrap();
+    assert!(pids[1] == pids[0] && pids[2] != pids[0], "only new settings restart containerd: {pids:?}");
     assert!(killed.unwrap() >= 2, "the shim and the sandbox's pause process");
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
     assert!(!mounts.contains(&dir.display().to_string()), "no mount is left behind");
     assert!(tasks.stop(Duration::from_secs(5)).await);
+}
+
+async fn daemon_pid(socket: &Path) -> i32 {
+    tokio::net::UnixStream::connect(socket).await.unwrap().peer_cred().unwrap().pid().unwrap()
 }
 
 fn remove_cgroups() {

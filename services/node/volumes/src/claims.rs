@@ -23,7 +23,7 @@ pub struct BoundClaim {
 /// The storage behind a PersistentVolume.
 #[derive(Debug, PartialEq)]
 pub(crate) enum VolumeBacking<'a> {
-    /// A directory of the built-in provisioner. The volume's hostPath is only used by stock kubelets.
+    /// A directory of the built-in provisioner. The path in its `hostPath` is only used by stock kubelets.
     LocalPath,
     HostPath(&'a HostPathVolumeSource),
     Local(&'a LocalVolumeSource),
@@ -95,6 +95,12 @@ impl BoundClaim {
             (.., Some(_)) => VolumeBacking::Csi,
             (None, None, None) => spec.nfs.as_ref().map_or(VolumeBacking::Unsupported, VolumeBacking::Nfs),
         }
+    }
+
+    /// Returns true if a missing directory must not be created. A restore says so for a volume that was deleted.
+    pub(crate) fn requires_directory(&self) -> bool {
+        let source = self.volume.spec.as_ref().and_then(|spec| spec.host_path.as_ref());
+        source.is_some_and(|source| source.type_.as_deref() == Some("Directory"))
     }
 }
 

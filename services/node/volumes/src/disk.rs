@@ -13,6 +13,10 @@ const EXT_MAGIC: rustix::fs::FsWord = 0xEF53;
 /// The start of an EBS volume's path. AWS documents that a new one has zeros or pseudorandom data.
 const EBS_PREFIX: &str = "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_";
 
+/// [`mount`] expands the file system offline if no other pod has it mounted.
+const OFFLINE_EXPANSION_ADVICE: &str = "to finish the expansion, delete the pods that use this claim \
+    (a rolling restart is not enough, because it keeps the volume mounted)";
+
 /// Mounts the device at `path` on the directory `target`, and grows its file system to the device's size. A blank device
 /// is formatted first, unless `read_only`.
 pub fn mount(
@@ -65,7 +69,17 @@ pub fn bind(path: &str, target: &Path) -> io::Result<()> {
 
 /// Undoes [`mount`] or [`bind`], and leaves `target` in place.
 pub fn unmount(target: &Path) -> io::Result<()> {
-    if mounts::is_mounted(target)? { mounts::unmount(target) } else { Ok(()) }
+    if !mounts::is_mounted(target)? {
+        return Ok(());
+    }
+
+    // The device is detached next. The unmount is lazy, so it writes nothing while any process has a file open there.
+    if target.is_dir()
+        && let Err(error) = File::open(target).and_then(|dir| Ok(rustix::fs::syncfs(dir)?))
+    {
+        tracing::warn!(path = %target.display(), error = %base_error::chain(&error), "failed to sync file system");
+    }
+    mounts::unmount(target)
 }
 
 /// Grows the file system at `target` to the size of its device. A raw device needs no change.
@@ -79,8 +93,10 @@ pub fn expand(target: &Path) -> io::Result<()> {
     // Btrfs has no such link, and its program needs no device.
     let link = fs::read_link(link).unwrap_or_default();
     let path = Path::new("/dev").join(link.file_name().unwrap_or_default());
-    device::expand(&path.to_string_lossy(), target)
-        .map_err(|error| io::Error::other(format!("{error}; restart the pod to finish the expansion")))
+    let is_ext = rustix::fs::statfs(target)?.f_type == EXT_MAGIC;
+    device::expand(&path.to_string_lossy(), target).map_err(|error| {
+        if is_ext { io::Error::other(format!("{error}; {OFFLINE_EXPANSION_ADVICE}")) } else { error }
+    })
 }
 
 /// Follows the links from `path` to a block device.

@@ -47,6 +47,12 @@ impl BoundClaim {
         (awaits_node_resize && quantity::value(size) > quantity::value(current_size)).then_some(size)
     }
 
+    /// Returns true if a node has failed to expand the file system, and the expansion is still due.
+    pub fn has_failed_expansion(&self) -> bool {
+        let mut conditions = self.claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        self.pending_size().is_some() && conditions.any(|entry| entry.type_ == "NodeResizeError")
+    }
+
     /// Returns the merge patch for the claim's status that records a finished expansion to `size`.
     pub fn expanded_patch(&self, size: &Quantity) -> Value {
         let conditions = self.conditions_except(&RESIZE_CONDITIONS);

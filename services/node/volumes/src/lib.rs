@@ -46,7 +46,7 @@ pub use sources::{
     CsiMounter, CsiSource, PublishError, PublishedVolume, ServiceAccountToken, TokenParams, VolumeSources,
 };
 pub use timeout::access_with_timeout;
-pub use tree::{DiskUsage, disk_usage, remove_tree};
+pub use tree::{DiskUsage, clear_tree, disk_usage, remove_tree};
 
 /// The directory, relative to a pod's directory, where CSI drivers publish volumes. This crate never unmounts
 /// or removes anything in it.
@@ -157,6 +157,30 @@ impl VolumeManager {
             }
             self.by_pod.lock().insert(uid.to_owned(), mounted.clone());
             if errors.is_empty() { Ok(mounted) } else { Err(VolumeErrors(errors)) }
+        })
+    }
+
+    /// Updates the content of the pod's existing configMap, secret, downwardAPI and projected volumes, including those
+    /// of an earlier process. It creates no volume and calls no driver, so the future may be dropped at any time.
+    ///
+    /// # Errors
+    /// Returns one error for each volume that failed. The other volumes are still updated.
+    pub fn refresh_content<'a>(
+        &'a self,
+        pod: &'a Pod,
+        sources: &'a dyn VolumeSources,
+        now: Timestamp,
+    ) -> BoxFuture<'a, Result<(), VolumeErrors>> {
+        Box::pin(async move {
+            let dir = self.pod_dir(pod.metadata.uid.as_deref().unwrap_or_default());
+            let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
+            let mut errors = Vec::new();
+            for volume in volumes {
+                let usage = set_up::VolumeUse::default();
+                let step = set_up::VolumeSetUp { volumes: self, pod_dir: &dir, pod, volume, usage, sources };
+                errors.extend(step.refresh_content(now).await.err());
+            }
+            if errors.is_empty() { Ok(()) } else { Err(VolumeErrors(errors)) }
         })
     }
 

@@ -40,6 +40,7 @@ pub struct ReadyVolume {
 pub enum VolumeKind {
     /// A CSI driver published it.
     Csi,
+    HostPath,
     Nfs,
     /// A `local` volume that is a directory, or a device in Block mode.
     Local,
@@ -134,7 +135,7 @@ impl PodVolumes {
     /// Fails if the volume is unknown, the `subPath` escapes the volume, or a mount fails.
     pub fn path(&self, request: MountRequest<'_>) -> Result<PathBuf, VolumeError> {
         let MountRequest { volume, sub_path, container, index, .. } = request;
-        let volume_path = &self.volume(volume)?.path;
+        let ReadyVolume { path: volume_path, kind, .. } = self.volume(volume)?;
         if sub_path.is_empty() && !request.recursive_read_only {
             return Ok(volume_path.clone());
         }
@@ -144,6 +145,12 @@ impl PodVolumes {
         let (base_dir, relative_path) =
             host_path::translate_stock_sub_path(&self.root, volume_path, sub_path)
                 .unwrap_or_else(|| (volume_path.clone(), sub_path.to_owned()));
+        let relative_path = match kind {
+            VolumeKind::HostPath | VolumeKind::Local => {
+                subpath::resolve_links(&base_dir, &relative_path).unwrap_or(relative_path)
+            }
+            _ => relative_path,
+        };
         subpath::bind(&base_dir, &relative_path, &target).map_err(mount_error())?;
         if !request.bidirectional {
             mounts::make_rslave(&target).map_err(mount_error())?;

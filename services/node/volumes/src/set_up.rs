@@ -86,7 +86,7 @@ impl VolumeSetUp<'_> {
         let marker = self.pod_dir.join(PREPARED_DIR).join(&volume.name);
         if let Some(source) = &volume.host_path {
             return host_path::resolve_and_check(&self.volumes.root, &volume.name, source)
-                .map(writable_volume);
+                .map(host_path_volume);
         }
         if let Some(source) = &volume.empty_dir {
             return self.set_up_empty_dir(source, marker).await;
@@ -105,16 +105,34 @@ impl VolumeSetUp<'_> {
         }
     }
 
-    /// Writes a volume with content from the API. It is always read-only, because the kubelet writes here as
-    /// root and must not follow a symlink created by a container.
-    fn write_content(&self, files: &atomic::FileProjections, now: Timestamp) -> io::Result<ReadyVolume> {
-        let kind = match self.volume {
+    /// Updates the volume if it has content from the API and its directory exists.
+    pub async fn refresh_content(&self, now: Timestamp) -> Result<(), VolumeError> {
+        let VolumeSetUp { pod, volume, sources, .. } = *self;
+        let path = self.content_path();
+        if !path.exists() {
+            return Ok(());
+        }
+
+        let files =
+            content::volume_files(pod, volume, sources).await.map_err(|reason| self.source_error(reason))?;
+        let Some(files) = files else { return Ok(()) };
+        let written = atomic::write(&path, &files, self.fs_group(), now);
+        written.map(drop).map_err(file_error(&volume.name, "failed to write files"))
+    }
+
+    fn content_path(&self) -> PathBuf {
+        self.path(match self.volume {
             Volume { config_map: Some(_), .. } => "configmap",
             Volume { secret: Some(_), .. } => "secret",
             Volume { downward_api: Some(_), .. } => "downward-api",
             _ => "projected",
-        };
-        let path = self.path(kind);
+        })
+    }
+
+    /// Writes a volume with content from the API. It is always read-only, because the kubelet writes here as
+    /// root and must not follow a symlink created by a container.
+    fn write_content(&self, files: &atomic::FileProjections, now: Timestamp) -> io::Result<ReadyVolume> {
+        let path = self.content_path();
         fs::create_dir_all(&path)?;
         // Volumes that may contain secrets are never written to disk.
         if self.volume.config_map.is_none() && !mounts::is_mounted(&path)? {
@@ -192,11 +210,16 @@ impl VolumeSetUp<'_> {
             }
             VolumeBacking::LocalPath => {
                 let path = self.volumes.local_path(bound.name());
+                if bound.requires_directory() && path.as_ref().is_ok_and(|path| !path.is_dir()) {
+                    let reason = "its data was deleted from this node; to start on an empty volume, delete the claim \
+                         and create it again";
+                    return Err(self.source_error(reason.to_owned()));
+                }
                 let created = path.and_then(|path| create_world_writable_dir(&path).map(|()| path));
                 (writable_volume(created.map_err(file_error(name, "failed to create directory"))?), true)
             }
             VolumeBacking::HostPath(source) => {
-                (writable_volume(host_path::resolve_and_check(&self.volumes.root, name, source)?), false)
+                (host_path_volume(host_path::resolve_and_check(&self.volumes.root, name, source)?), false)
             }
             VolumeBacking::Local(source) => (self.set_up_local(bound, source).await?, !bound.is_block()),
             VolumeBacking::Nfs(source) => {
@@ -334,6 +357,10 @@ impl VolumeSetUp<'_> {
 
 fn writable_volume(path: PathBuf) -> ReadyVolume {
     ReadyVolume { path, ..ReadyVolume::default() }
+}
+
+fn host_path_volume(path: PathBuf) -> ReadyVolume {
+    ReadyVolume { kind: VolumeKind::HostPath, ..writable_volume(path) }
 }
 
 /// Creates a world-writable directory. An existing directory keeps the mode that its pod set, so a new one

@@ -9,7 +9,7 @@ use std::fs;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, fstat, mkdirat, openat, openat2};
 
@@ -35,6 +35,26 @@ pub fn bind(volume: &Path, sub_path: &str, target: &Path) -> io::Result<()> {
     }
     let source = format!("/proc/self/fd/{}", source_fd.as_raw_fd());
     mounts::bind(Path::new(&source), target)
+}
+
+/// Follows the symlinks in `sub_path` as the host does, and returns the result relative to the volume. Returns `None` if
+/// it is outside the volume.
+///
+/// `RESOLVE_BENEATH` refuses every absolute link, even one that ends in the volume. This function only finds another
+/// name for [`bind`] to check. Call it only for a directory of the host, because the result reveals which paths
+/// exist outside the volume.
+pub fn resolve_links(volume: &Path, sub_path: &str) -> Option<String> {
+    let sub_path = Path::new(sub_path);
+    if !sub_path.components().all(|component| matches!(component, Component::Normal(_) | Component::CurDir)) {
+        return None;
+    }
+
+    let volume = volume.canonicalize().ok()?;
+    let (resolved, missing) = sub_path.ancestors().find_map(|existing| {
+        Some((volume.join(existing).canonicalize().ok()?, sub_path.strip_prefix(existing).ok()?))
+    })?;
+    let relative: PathBuf = resolved.strip_prefix(&volume).ok()?.iter().chain(missing).collect();
+    relative.into_os_string().into_string().ok()
 }
 
 fn open_or_create(root: &OwnedFd, sub_path: &str) -> io::Result<OwnedFd> {
@@ -129,5 +149,52 @@ mod tests {
                 assert_eq!(actual, mode, "{created}");
             }
         }
+    }
+
+    #[test]
+    fn links_of_a_host_directory_are_followed_only_into_the_volume() {
+        let host = tempfile::tempdir().unwrap();
+        let volume = host.path().join("volume");
+        let alias = host.path().join("alias");
+        fs::create_dir_all(volume.join("in")).unwrap();
+        fs::create_dir(host.path().join("volume2")).unwrap();
+        fs::write(volume.join("in/file"), "x").unwrap();
+        symlink(&volume, &alias).unwrap();
+        for (name, target) in [
+            ("absolute", volume.join("in")),
+            ("file", volume.join("absolute/file")),
+            ("aliased", alias.join("in")),
+            ("itself", volume.clone()),
+            ("returning", "../volume/in".into()),
+            ("sibling", host.path().join("volume2")),
+            ("upwards", volume.join("..")),
+            ("dangling", host.path().join("missing")),
+            ("cycle", volume.join("cycle")),
+            ("magic", "/proc/self/root/etc".into()),
+        ] {
+            symlink(target, volume.join(name)).unwrap();
+        }
+
+        let root = openat(CWD, &alias, OFlags::PATH, Mode::empty()).unwrap();
+        for (sub_path, expected) in [
+            ("absolute", Some("in")),
+            ("./absolute/new/folder", Some("in/new/folder")),
+            ("file", Some("in/file")),
+            ("aliased/file", Some("in/file")),
+            ("itself", Some("")),
+            ("returning", Some("in")),
+            ("sibling", None),
+            ("sibling/new", None),
+            ("upwards", None),
+            ("dangling", None),
+            ("cycle", None),
+            ("magic", None),
+            ("../volume/in", None),
+        ] {
+            let resolved = resolve_links(&alias, sub_path).unwrap_or(sub_path.to_owned());
+            let actual = open_or_create(&root, &resolved).is_ok().then_some(resolved.as_str());
+            assert_eq!(actual, expected, "{sub_path}");
+        }
+        assert!(!host.path().join("missing").exists() && !host.path().join("volume2/new").exists());
     }
 }

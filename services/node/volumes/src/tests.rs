@@ -35,7 +35,10 @@ impl VolumeSources for FakeCluster {
     }
     async fn persistent_volume(&self, name: &str) -> Result<PersistentVolume, String> {
         let annotations = json!({ "pv.kubernetes.io/provisioned-by": "roadstead.dev/local-path" });
-        let spec = json!({ "claimRef": { "uid": "data" }, "hostPath": { "path": "/nowhere" } });
+        let path_type = if name == "restored" { "Directory" } else { "DirectoryOrCreate" };
+        let uid = if name == "restored" { name } else { "data" };
+        let spec =
+            json!({ "claimRef": { "uid": uid }, "hostPath": { "path": "/nowhere", "type": path_type } });
         let volume = json!({ "metadata": { "name": name, "annotations": annotations }, "spec": spec });
         Ok(serde_json::from_value(volume).unwrap())
     }
@@ -237,6 +240,24 @@ async fn content_is_updated_and_sub_path_is_remounted() {
     volumes.remove("u1").unwrap();
 }
 
+#[tokio::test]
+async fn refresh_updates_existing_volumes_and_creates_none() {
+    let root = tempfile::tempdir().unwrap();
+    let pod = pod(json!({ "configMap": { "name": "words" } }), json!({}));
+    let earlier = VolumeManager::new(root.path());
+    let mounted = earlier.set_up(&pod, &FakeCluster { greeting: "hi" }, Timestamp::UNIX_EPOCH).await.unwrap();
+    let path = mounted.path(request("v", "")).unwrap();
+
+    let volumes = VolumeManager::new(root.path());
+    let now = Timestamp::from_second(1).unwrap();
+    volumes.refresh_content(&pod, &FakeCluster { greeting: "hello" }, now).await.unwrap();
+    assert_eq!(fs::read_to_string(path.join("greeting")).unwrap(), "hello");
+
+    volumes.tear_down("u1").unwrap();
+    volumes.refresh_content(&pod, &FakeCluster { greeting: "bye" }, now).await.unwrap();
+    assert!(!path.exists());
+}
+
 #[test]
 fn tokens_become_stale_before_they_expire() {
     let timestamp = |s: i64| Timestamp::from_second(s).unwrap();
@@ -275,6 +296,19 @@ async fn local_path_data_outlives_pod_and_is_deleted_only_when_unused() {
     }
     assert_eq!(listing(dir), ["table:600="]);
     assert!(restarted.delete_local_path("data").unwrap() && !dir.exists());
+}
+
+#[tokio::test]
+async fn restored_local_path_is_mounted_only_if_its_data_exists() {
+    let root = tempfile::tempdir().unwrap();
+    let volumes = VolumeManager::new(root.path());
+    let pod = pod(json!({ "persistentVolumeClaim": { "claimName": "restored" } }), json!({}));
+    let cluster = FakeCluster { greeting: "" };
+
+    let error = volumes.set_up(&pod, &cluster, Timestamp::UNIX_EPOCH).await.err().unwrap();
+    assert!(error.to_string().contains("its data was deleted"), "{error}");
+    fs::create_dir_all(root.path().join("local-path/restored")).unwrap();
+    volumes.set_up(&pod, &cluster, Timestamp::UNIX_EPOCH).await.unwrap();
 }
 
 #[tokio::test]

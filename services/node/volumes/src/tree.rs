@@ -47,6 +47,12 @@ pub(crate) enum FsGroupChangePolicy {
 /// # Errors
 /// Returns `ResourceBusy` if the tree contains a mount. Nothing is removed through a mount.
 pub fn remove_tree(path: &Path) -> io::Result<()> {
+    clear_tree(path)?;
+    ignore_missing(rustix::fs::rmdir(path))
+}
+
+/// Like [`remove_tree`], but keeps the directory itself. Several calls may clear one directory at the same time.
+pub fn clear_tree(path: &Path) -> io::Result<()> {
     let busy_error =
         || io::Error::new(io::ErrorKind::ResourceBusy, format!("{} contains a mount point", path.display()));
     let root = match open(path, OPEN_DIR_FLAGS | OFlags::NOFOLLOW, Mode::empty()) {
@@ -62,15 +68,22 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
             WalkEntry::Mount => Err(busy_error()),
             WalkEntry::TooDeep(stat) => {
                 needs_another_pass = true;
-                Ok(renameat(parent, name, &root, format!(".removing-{}", stat.st_ino))?)
+                ignore_missing(renameat(parent, name, &root, format!(".removing-{}", stat.st_ino)))
             }
             WalkEntry::Open(_, stat) => {
                 let flags = if is_dir(stat) { AtFlags::REMOVEDIR } else { AtFlags::empty() };
-                Ok(unlinkat(parent, name, flags)?)
+                ignore_missing(unlinkat(parent, name, flags))
             }
         })?;
     }
-    fs::remove_dir(path)
+    Ok(())
+}
+
+fn ignore_missing(result: Result<(), Errno>) -> io::Result<()> {
+    match result {
+        Err(Errno::NOENT) => Ok(()),
+        other => Ok(other?),
+    }
 }
 
 /// Measures a tree like `du -x`: counts allocated blocks, counts hard-linked files once, and skips mounts.
@@ -267,6 +280,21 @@ mod tests {
     }
 
     #[test]
+    fn clearing_keeps_the_directory_and_follows_no_symlinks() {
+        let dir = tempfile::tempdir().unwrap();
+        let [layer, outside, link] = ["layer", "outside", "link"].map(|name| dir.path().join(name));
+        fs::create_dir_all(layer.join("a/b")).unwrap();
+        fs::create_dir_all(outside.join("data")).unwrap();
+        symlink(&outside, layer.join("a/link")).unwrap();
+        symlink(&outside, &link).unwrap();
+
+        clear_tree(&layer).unwrap();
+        assert!(clear_tree(&link).is_err());
+        assert_eq!(fs::read_dir(&layer).unwrap().count(), 0);
+        assert!(outside.join("data").exists());
+    }
+
+    #[test]
     fn nothing_is_removed_or_counted_through_a_mount() {
         if !nix::unistd::geteuid().is_root() {
             println!("skipped: mounting needs root");
@@ -279,9 +307,11 @@ mod tests {
         // Use the same file system, so that the mount cannot be detected by its device number.
         mounts::bind(&disk, &point).unwrap();
         let refused = [&pod, &point].map(|path| remove_tree(path).map_err(|error| error.kind()));
+        let not_cleared = [&pod, &point].map(|path| clear_tree(path).map_err(|error| error.kind()));
         let counted = disk_usage(&pod);
         mounts::unmount(&point).unwrap();
         assert_eq!(refused, [Err(io::ErrorKind::ResourceBusy); 2]);
+        assert_eq!(not_cleared, refused);
         assert_eq!(counted.unwrap().inodes, 0);
         assert!(disk.join("data").exists());
     }

@@ -202,8 +202,9 @@ impl NodeAuthorizer {
         })
     }
 
+    /// Upstream allows no list or watch. Our kubelet watches an account to replace its tokens when it is recreated.
     fn authorize_service_account(&self, request: &NodeRequest<'_>) -> AuthorizationDecision {
-        if request.verb == "get" && request.subresource.is_empty() {
+        if matches!(request.verb, "get" | "list" | "watch") && request.subresource.is_empty() {
             return self.authorize_read(request, ReferenceKind::ServiceAccount);
         }
         if request.verb != "create" || request.name.is_empty() {
@@ -711,6 +712,10 @@ mod tests {
             ("get persistentvolumes pv1", true),
             ("get persistentvolumes pv2", false),
             ("get volumeattachments.storage.k8s.io va1", true),
+            ("watch serviceaccounts blue/web", true),
+            ("watch serviceaccounts blue/default", false),
+            ("list serviceaccounts blue/", false),
+            ("update serviceaccounts blue/web", false),
             ("create serviceaccounts/token blue/web", true),
             ("create serviceaccounts/token blue/default", false),
             ("get pods blue/web", true),

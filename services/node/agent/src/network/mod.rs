@@ -1,26 +1,26 @@
 //! Starts a node's network components and keeps them updated from the API.
 //!
-//! `services` updates the proxy and DNS, `policies` updates the policy enforcer, and `nodes` maintains the
-//! routes to other nodes' pods. All three use `watch`. Rules and routes stay in place for running pods when
+//! `services` updates the proxy, `policies` updates the policy enforcer, and `nodes` maintains the routes to other
+//! nodes' pods. `dns` runs in the dataplane, and updates its DNS server. All of them use `watch`. Rules and routes stay in place for running pods when
 //! the agent stops, until [`clean_up`] removes them. `settings` tells which components the cluster has replaced
 //! with its own.
 
 pub mod addresses;
 mod admin_policies;
+pub mod dns;
 pub mod dual_stack;
 mod keys;
 mod nodes;
 mod policies;
 mod services;
 pub mod settings;
-mod watch;
+pub mod watch;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use base_net::tasks::TaskGroup;
-use node_dns::{DnsConfig, DnsServer};
 use node_network::CommandError;
 use node_network::underlay::Underlay;
 use node_policy::PolicyEnforcer;
@@ -29,21 +29,18 @@ use node_proxy::{LocalService, ProxyNodeConfig, ServiceProxy};
 use tracing::warn;
 
 use self::settings::{CustomComponents, NetworkSettings};
-use self::watch::{KUBE_PROXY, WatchClients};
+use self::watch::WatchClients;
 use crate::config::{AgentError, NodeConfig};
 use crate::connect::ApiConnector;
+use crate::dataplane::{self, ServiceListeners};
 use crate::resolvers::ResolvConf;
-use crate::run::listen;
 
-/// Preferred DNS port; a random one is used if it is taken. A fixed port keeps conntrack entries valid across
-/// restarts.
-const DNS_PORT: u16 = 10053;
 /// The port on which load balancers expect kube-proxy's health check.
 const HEALTHZ_PORT: u16 = 10256;
 /// The port on which tools ask kube-proxy for its mode.
 const STATUS_PORT: u16 = 10249;
 /// The address in the EndpointSlices of the `kubernetes` and DNS Services. On each node it leads to that node's
-/// agent, so it works for clients that dial endpoints, and for any Service proxy.
+/// dataplane, so it works for clients that dial endpoints, and for any Service proxy.
 const AGENT_ENDPOINT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 249));
 const API_ENDPOINT_PORT: u16 = 6443;
 /// Delay before another attempt to set up or remove the built-in pod network.
@@ -58,47 +55,32 @@ pub struct NetworkComponents {
     settings: NetworkSettings,
     watch_clients: WatchClients,
     proxy: ServiceProxy,
-    dns: DnsServer,
     enforcer: PolicyEnforcer,
 }
 
-/// Starts all network components for the node at `address`. `api_listener` is the local address that accepts
-/// connections to the `kubernetes` Service.
+/// Starts all network components for the node at `address`, and the dataplane unless it is running.
 pub async fn start(
     config: &NodeConfig,
     connector: &ApiConnector,
     settings: &NetworkSettings,
     address: IpAddr,
-    api_listener: SocketAddr,
     resolvers: &ResolvConf,
     tasks: &TaskGroup,
 ) -> Result<NetworkComponents, AgentError> {
     let underlay =
         if settings.custom().pod_network { None } else { Some(nodes::new_underlay(config, address).await?) };
-    let dns = DnsServer::new(DnsConfig {
-        domain: config.cluster.domain.clone(),
-        ranges: config.cluster.ranges().into(),
-        resolvers: resolvers.servers.iter().map(|server| SocketAddr::new(*server, 53)).collect(),
-    })
-    .with_observer(node_kubelet::metrics::record_dns_query);
-    let subject = "cluster DNS";
-    let bound = listen(subject, address, DNS_PORT, |bind_address| dns.bind(bind_address)).await?;
-    let dns_listener = bound.local_addr().map_err(|cause| AgentError::Listen {
-        subject,
-        address: (address, 0).into(),
-        cause,
-    })?;
-    tasks.spawn_graceful(bound.run(tasks.stopping()));
 
-    let proxy = start_service_proxy(config, settings, api_listener, dns_listener, tasks);
-    let watch_clients =
-        WatchClients { as_proxy: connector.client_as(KUBE_PROXY), as_node: connector.client(None)? };
+    let proxy = new_service_proxy(config);
+    let ServiceListeners { api: api_listener, dns: dns_listener } =
+        dataplane::start(config, connector, settings, address, resolvers, proxy.health_ports(), tasks)
+            .await?;
+    start_service_proxy(&proxy, config, settings, api_listener, dns_listener, tasks);
+
     let network = NetworkComponents {
         config: config.clone(),
         settings: settings.clone(),
-        watch_clients,
+        watch_clients: WatchClients::new(connector)?,
         proxy,
-        dns,
         enforcer: PolicyEnforcer::default(),
     };
     if config.network.policies {
@@ -108,7 +90,6 @@ pub async fn start(
     }
     tasks.spawn(services::watch_services(network.clone()));
     tasks.spawn(services::watch_slices(network.clone()));
-    tasks.spawn(services::watch_dns_settings(network.clone()));
     nodes::start(&network, address, underlay, tasks);
     Ok(network)
 }
@@ -143,14 +124,7 @@ pub fn conf_dir(config: &NodeConfig) -> PathBuf {
     config.network.cni_conf_dir.clone().unwrap_or_else(|| config.data_dir.join("cni/net.d"))
 }
 
-/// Starts the proxy, and a task that changes its scope with the cluster's settings.
-fn start_service_proxy(
-    config: &NodeConfig,
-    settings: &NetworkSettings,
-    api_listener: SocketAddr,
-    dns_listener: SocketAddr,
-    tasks: &TaskGroup,
-) -> ServiceProxy {
+fn new_service_proxy(config: &NodeConfig) -> ServiceProxy {
     let node_config = ProxyNodeConfig {
         pod_cidrs: vec![config.cluster.pod_cidr, config.cluster.ipv6.pod_cidr],
         service_cidrs: vec![config.cluster.service_cidr, config.cluster.ipv6.service_cidr],
@@ -158,9 +132,19 @@ fn start_service_proxy(
         healthz_port: Some(HEALTHZ_PORT),
         status_port: Some(STATUS_PORT),
     };
-    let proxy = ServiceProxy::new(SERVICES_TABLE, &config.name, node_config, Vec::new())
-        .with_observer(node_kubelet::metrics::record_proxy_sync);
+    ServiceProxy::new(SERVICES_TABLE, &config.name, node_config, Vec::new())
+        .with_observer(node_kubelet::metrics::record_proxy_sync)
+}
 
+/// Starts the proxy, and a task that changes its scope with the cluster's settings.
+fn start_service_proxy(
+    proxy: &ServiceProxy,
+    config: &NodeConfig,
+    settings: &NetworkSettings,
+    api_listener: SocketAddr,
+    dns_listener: SocketAddr,
+    tasks: &TaskGroup,
+) {
     let config = config.clone();
     let settings = settings.clone();
     let scoped = proxy.clone();
@@ -181,10 +165,9 @@ fn start_service_proxy(
 
     let running = proxy.clone();
     tasks.spawn(async move { running.run().await });
-    proxy
 }
 
-/// Returns the addresses that lead to the agent's own listeners.
+/// Returns the addresses that lead to the dataplane's listeners.
 ///
 /// The API server's are included whatever the cluster has replaced, because kube-proxy and CNI daemons must
 /// reach it before they can make anything else work. The DNS endpoint is too, because its rules also keep

@@ -80,15 +80,17 @@ impl NodesState {
 
                 self.condition = condition(node, CONDITION).cloned();
                 self.encryption_condition = condition(node, ENCRYPTION_CONDITION).cloned();
-                self.published = peer_from_node(node);
+                let previous = std::mem::replace(&mut self.published, peer_from_node(node));
+                // A Node that has registered again lacks its keys.
+                let has_lost_keys = previous.relay_key.is_some() && self.published.relay_key.is_none();
                 let pod_cidrs = self.published.pod_cidrs.clone();
                 if pod_cidrs.is_empty() {
-                    return false;
+                    return has_lost_keys;
                 }
                 network.enforcer.update(|inputs| {
                     std::mem::replace(&mut inputs.pod_cidrs, pod_cidrs.clone()) != pod_cidrs
                 });
-                std::mem::replace(&mut self.pod_cidrs, pod_cidrs) != self.pod_cidrs
+                std::mem::replace(&mut self.pod_cidrs, pod_cidrs) != self.pod_cidrs || has_lost_keys
             }
             ObjectEvent::Applied((_, name), node) => {
                 let peer = peer_from_node(node);

@@ -17,7 +17,11 @@ use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt, watcher as watch_objects};
 use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
+use tokio_util::task::TaskTracker;
 use tracing::warn;
+
+use crate::config::AgentError;
+use crate::connect::ApiConnector;
 
 /// The user that has the roles these watches need: upstream's `system:node-proxier`, and
 /// `roadstead:network-policy`.
@@ -37,6 +41,10 @@ pub struct WatchClients {
 }
 
 impl WatchClients {
+    pub fn new(connector: &ApiConnector) -> Result<WatchClients, AgentError> {
+        Ok(WatchClients { as_proxy: connector.client_as(KUBE_PROXY), as_node: connector.client(None)? })
+    }
+
     /// Returns the APIs to try in order: as kube-proxy, then as the node itself.
     pub fn apis<K>(&self, api: impl Fn(Client) -> Api<K>) -> Vec<Api<K>> {
         vec![api(self.as_proxy.clone()), api(self.as_node.clone())]
@@ -52,6 +60,22 @@ pub enum ObjectEvent<'a, K> {
     Deleted(ObjectKey, &'a K),
     /// A list has completed, and only these objects exist.
     Synced(&'a HashSet<ObjectKey>),
+}
+
+/// The handler of a watch's events.
+pub type EventHandler<K> = Box<dyn FnMut(ObjectEvent<'_, K>) + Send>;
+
+/// Wraps `on_event`, so that `first_lists` counts its watch until the first list has been handled.
+pub fn track_first_list<K: 'static>(
+    first_lists: &TaskTracker,
+    mut on_event: impl FnMut(ObjectEvent<'_, K>) + Send + 'static,
+) -> EventHandler<K> {
+    let mut pending = Some(first_lists.token());
+    Box::new(move |event| {
+        let is_synced = matches!(event, ObjectEvent::Synced(_));
+        on_event(event);
+        pending.take_if(|_| is_synced);
+    })
 }
 
 /// Watches the objects that match `fields`, through the first of `apis` that is authorized. Failures are

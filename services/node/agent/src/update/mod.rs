@@ -26,8 +26,8 @@ use tracing::{debug, info, warn};
 use self::release::{AgentOffer, InstalledRelease, UpdateState};
 use crate::config::{AgentError, CONFIG_FILE, NodeConfig, write_private};
 
-pub(crate) use self::supervisor::is_restarted;
 pub use self::supervisor::is_supervised;
+pub(crate) use self::supervisor::{own_binary, release_version};
 
 /// The cell writes an [`AgentOffer`] here, and reads the agent's report from the other annotation.
 const OFFER_ANNOTATION: &str = "roadstead.dev/agent-release";
@@ -98,7 +98,7 @@ impl AgentUpdater {
             config: config.clone(),
             config_path: launch.config_path,
             dir: config.data_dir.join(UPDATE_DIR),
-            version: supervisor::signed_version().unwrap_or(launch.version),
+            version: release_version().unwrap_or(launch.version),
         }
     }
 

@@ -2,6 +2,8 @@
 //!
 //! A release that crashes cannot roll itself back, and a node in the foreground has no service manager. The child is
 //! `BINARY node run --config FILE`. It exits with [`RESTART_CODE`] after it has put a newer release on trial.
+//!
+//! A local node always has a supervisor, which also takes the place of systemd: it restarts an agent that has ended.
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -17,12 +19,11 @@ use tracing::warn;
 use super::AgentUpdater;
 use super::release::{UpdateState, parse_version};
 use crate::config::AgentError;
+use crate::local_machine;
 use crate::lock::DataDirLock;
 
-/// Set for the supervisor's child. It holds the version that the operator has signed.
+/// Set for the supervisor's child. It holds the version that the operator has signed, or else the installed one.
 const VERSION_VARIABLE: &str = "ROADSTEAD_AGENT_VERSION";
-/// Set for every process after an update. The node's namespaces and pods exist already.
-const RESTARTED_VARIABLE: &str = "ROADSTEAD_AGENT_RESTARTED";
 
 /// `EX_TEMPFAIL`
 const RESTART_CODE: i32 = 75;
@@ -37,22 +38,20 @@ const MAX_CRASHES: u32 = 3;
 const CRASH_WINDOW: Duration = Duration::from_secs(600);
 /// The same delay as in the node's systemd unit.
 const CRASH_DELAY: Duration = Duration::from_secs(5);
+/// The delay after a signal has ended the agent of a local node. It only prevents a busy loop.
+const LOCAL_RESTART_DELAY: Duration = Duration::from_millis(200);
 
 /// Returns true if this process is a supervisor's child. It should then end with its parent.
 pub fn is_supervised() -> bool {
-    signed_version().is_some()
+    release_version().is_some()
 }
 
-pub(super) fn signed_version() -> Option<String> {
+pub(crate) fn release_version() -> Option<String> {
     std::env::var(VERSION_VARIABLE).ok()
 }
 
-pub(crate) fn is_restarted() -> bool {
-    std::env::var_os(RESTARTED_VARIABLE).is_some()
-}
-
 /// Returns a path of the running binary, even after a package upgrade has replaced its file.
-fn own_binary() -> PathBuf {
+pub(crate) fn own_binary() -> PathBuf {
     std::env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into())
 }
 
@@ -61,13 +60,15 @@ fn own_binary() -> PathBuf {
 enum ChildExit {
     Stopped,
     Restart,
+    /// A signal has ended it.
+    Killed(String),
     Failed(String),
 }
 
 impl AgentUpdater {
     fn command(&self, binary: PathBuf) -> std::process::Command {
         let mut command = std::process::Command::new(binary);
-        command.args(["node", "run", "--config"]).arg(&self.config_path).env(RESTARTED_VARIABLE, "1");
+        command.args(["node", "run", "--config"]).arg(&self.config_path);
         command
     }
 
@@ -89,55 +90,60 @@ impl AgentUpdater {
         if is_supervised() {
             return false;
         }
-        let Some(current) = UpdateState::load(&self.dir).current else { return false };
-        // Only the first process of a local node can set up its namespaces. It is offered the release again.
-        let is_new_local_node = self.config.own_namespaces && !is_restarted();
-        if is_new_local_node || parse_version(&current.version) <= parse_version(&self.version) {
+        let Some(current) = UpdateState::load(&self.dir).current else { return self.config.own_namespaces };
+        if parse_version(&current.version) <= parse_version(&self.version) {
             UpdateState::default().save_or_log(&self.dir);
-            return false;
+            return self.config.own_namespaces;
         }
         true
     }
 
-    /// Runs the current release until `stop` is canceled, or until the release stops by itself.
+    /// Runs the current release until `stop` is canceled or, except on a local node, until it stops by itself.
     pub(crate) async fn supervise(&self, stop: &CancellationToken) -> Result<(), AgentError> {
-        if !self.config.own_namespaces {
-            // A second agent must not blame the release for the first one's lock.
-            drop(DataDirLock::acquire(&self.config.data_dir)?);
-        }
+        // A second agent must not blame the release for the first one's lock.
+        drop(DataDirLock::acquire(&self.config.data_dir)?);
 
+        let is_local = self.config.own_namespaces;
+        let mut is_first_child = true;
         let mut crashes = 0;
-        let mut state = UpdateState::load(&self.dir);
-        loop {
+        while !stop.is_cancelled() {
+            let state = UpdateState::load(&self.dir);
             let started = Instant::now();
             let exit = self.run_child(&state, stop).await.unwrap_or_else(|error| {
                 ChildExit::Failed(format!("it cannot be started: {}", base_error::chain(&error)))
             });
 
-            let reason = match exit {
-                _ if stop.is_cancelled() => return Ok(()),
-                ChildExit::Stopped => return Ok(()),
-                ChildExit::Restart => {
-                    (crashes, state) = (0, UpdateState::load(&self.dir));
-                    continue;
-                }
-                ChildExit::Failed(reason) if state.current.is_none() => {
-                    return Err(AgentError::Supervised { reason });
-                }
-                ChildExit::Failed(reason) => reason,
-            };
+            // A local node that cannot start must fail, so that its parent can report that.
+            let has_failed = matches!(exit, ChildExit::Failed(_));
+            let restarts_installed_binary = is_local && !(is_first_child && has_failed);
+            let mut delay = if is_local && !has_failed { LOCAL_RESTART_DELAY } else { CRASH_DELAY };
+            is_first_child = false;
 
-            warn!(reason = reason.as_str(), "failed to run the agent's release");
-            crashes = if started.elapsed() < CRASH_WINDOW { crashes + 1 } else { 1 };
-            state = UpdateState::load(&self.dir);
-            if state.on_trial || crashes >= MAX_CRASHES {
-                state.roll_back(&reason);
-                state.save(&self.dir).map_err(|cause| self.file_error(cause))?;
-                crashes = 0;
-            } else {
-                tokio::time::sleep(CRASH_DELAY).await;
+            match exit {
+                _ if stop.is_cancelled() => break,
+                ChildExit::Stopped if !is_local => break,
+                ChildExit::Stopped => {}
+                ChildExit::Restart => (crashes, delay) = (0, Duration::ZERO),
+                ChildExit::Killed(reason) | ChildExit::Failed(reason) if state.current.is_none() => {
+                    if !restarts_installed_binary {
+                        return Err(AgentError::Supervised { reason });
+                    }
+                    warn!(reason = reason.as_str(), "restarting the agent");
+                }
+                ChildExit::Killed(reason) | ChildExit::Failed(reason) => {
+                    warn!(reason = reason.as_str(), "failed to run the agent's release");
+                    crashes = if started.elapsed() < CRASH_WINDOW { crashes + 1 } else { 1 };
+                    let mut state = UpdateState::load(&self.dir);
+                    if state.on_trial || crashes >= MAX_CRASHES {
+                        state.roll_back(&reason);
+                        state.save(&self.dir).map_err(|cause| self.file_error(cause))?;
+                        (crashes, delay) = (0, Duration::ZERO);
+                    }
+                }
             }
+            stop.run_until_cancelled(tokio::time::sleep(delay)).await;
         }
+        Ok(())
     }
 
     async fn run_child(&self, state: &UpdateState, stop: &CancellationToken) -> io::Result<ChildExit> {
@@ -146,6 +152,9 @@ impl AgentUpdater {
             None => (own_binary(), &self.version),
         };
         let mut child = Command::from(self.command(binary)).env(VERSION_VARIABLE, version).spawn()?;
+        if let Some(pid) = child.id().filter(|_| self.config.own_namespaces) {
+            local_machine::record_agent(&self.config, pid);
+        }
 
         let deadline = Instant::now() + TRIAL_TIMEOUT;
         // The child may have put its successor on trial meanwhile.
@@ -163,13 +172,16 @@ impl AgentUpdater {
                     std::future::pending::<()>().await;
                 }
             } => {
-                // With SIGTERM, a local node would stop its pods.
+                // The release may not respond to SIGTERM.
                 child.kill().await?;
                 return Ok(ChildExit::Failed("the node did not become Ready in time".to_owned()));
             }
         };
 
         let Some(status) = status else {
+            if self.config.own_namespaces {
+                local_machine::announce_shutdown();
+            }
             if let Some(pid) = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)) {
                 kill_process(pid, Signal::TERM)?;
             }
@@ -179,7 +191,8 @@ impl AgentUpdater {
         Ok(match status.code() {
             Some(0) if !is_on_trial() => ChildExit::Stopped,
             Some(RESTART_CODE) if UpdateState::load(&self.dir).current != state.current => ChildExit::Restart,
-            _ => ChildExit::Failed(format!("the agent ended with {status}")),
+            None => ChildExit::Killed(format!("the agent ended with {status}")),
+            Some(_) => ChildExit::Failed(format!("the agent ended with {status}")),
         })
     }
 }

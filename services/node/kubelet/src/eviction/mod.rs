@@ -5,6 +5,9 @@
 //! measurements, and `ranking` chooses one pod at a time to evict. Under disk pressure, garbage collection
 //! runs first. The Node's status and admission read [`NodePressure`].
 //!
+//! The runtime needs disk space and process IDs to stop a pod. If it does not succeed, `evict` kills the pod's
+//! processes and deletes its files directly.
+//!
 //! Upstream: `pkg/kubelet/eviction`.
 //!
 //! Not here: kernel memory notifications between two checks. Faster memory growth is stopped by the limit of
@@ -29,6 +32,7 @@ use crate::gc;
 use crate::lifecycle::worker_state::PodTermination;
 use crate::pod::PodExt;
 use crate::pods::PodManager;
+use crate::resources::resize::ResourceAllocation;
 use crate::resources::{amounts, qos};
 use crate::stats::node::ResourceLevel;
 use crate::stats::{self, cgroup, disk};
@@ -39,9 +43,20 @@ pub const EVICTED: &str = "Evicted";
 /// Grace period of an immediate eviction, in seconds. Matches upstream.
 const IMMEDIATE_GRACE_PERIOD_S: i64 = 1;
 
-/// Maximum wait, after the grace period, for an evicted pod's resources to be released before the next pod is
-/// chosen.
+/// Time after an evicted pod's grace period at which the kubelet itself kills its processes. After hooks that use
+/// up the grace period, main containers and then sidecars get two more seconds each.
+const KILL_DELAY: Duration = Duration::from_secs(5);
+
+/// Maximum further wait for an evicted pod's resources to be released before the next pod is chosen. Matches
+/// upstream.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Interval between checks of a pod that is being killed.
+const CLEANUP_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The share of the machine's process IDs that pods cannot use. containerd and its shims crash if they cannot
+/// start a thread. With the kernel's lowest default of 32,768 IDs, this leaves twice what 110 shims need.
+const RESERVED_PIDS_PERCENT: u64 = 10;
 
 /// Node conditions that restrict the admission of new pods.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -88,11 +103,22 @@ fn tolerates_memory_pressure(pod: &Pod) -> bool {
 /// Runs the eviction loop. Never returns.
 pub async fn run(kubelet: Arc<KubeletContext>, pods: PodManager) {
     let mut history = ThresholdHistory::default();
+    let mut machine_pids = None;
     loop {
+        // Pods that tune the machine can change its limit at any time.
+        let previous = std::mem::replace(&mut machine_pids, stats::node::pids().map(|pids| pids.capacity));
+        if let Some(capacity) = machine_pids.filter(|_| machine_pids != previous)
+            && let Err(error) = kubelet.cgroups.limit_pids(capacity - capacity * RESERVED_PIDS_PERCENT / 100)
+        {
+            tracing::warn!(error = %base_error::chain(&error), "failed to limit the process IDs of all pods");
+        }
+
         let shortage = observe_signals(&kubelet, &mut history).await;
+        // Measuring the pods' storage needs a thread, and thus a process ID.
+        let lacks_pids = shortage.is_some_and(|shortage| shortage.signal == EvictionSignal::Pids);
         // Before the first list of pods, every image would look unused.
         if pods.is_synced()
-            && !enforce_storage_limits(&kubelet, &pods).await
+            && (lacks_pids || !enforce_storage_limits(&kubelet, &pods).await)
             && let Some(shortage) = shortage
         {
             relieve_pressure(&kubelet, &pods, &mut history, shortage).await;
@@ -113,7 +139,7 @@ async fn observe_signals(
         (EvictionSignal::NodeFsInodes, node_fs.map(|fs| fs.inodes)),
         (EvictionSignal::ImageFs, image_fs.map(|fs| fs.bytes)),
         (EvictionSignal::ImageFsInodes, image_fs.map(|fs| fs.inodes)),
-        (EvictionSignal::Pids, stats::node::pids()),
+        (EvictionSignal::Pids, stats::node::pids_for_pods(kubelet)),
     ];
     // A signal that cannot be measured causes no eviction. Some file systems do not count inodes.
     let if_measured = |(signal, level): (EvictionSignal, Option<ResourceLevel>)| {
@@ -129,9 +155,9 @@ async fn observe_signals(
 
 /// Evicts pods that exceed their storage limits. Returns true if a pod was evicted.
 async fn enforce_storage_limits(kubelet: &Arc<KubeletContext>, pods: &PodManager) -> bool {
-    let mut limited = evictable_pods(pods);
+    let mut limited = evictable_pods(kubelet, pods);
     limited.retain(|pod| ranking::has_storage_limit(pod));
-    let disks = disk::measure(kubelet, &limited).await;
+    let disks = disk::measure(kubelet, pods, &limited).await;
     let mut evictions = Vec::new();
     for (pod, disk) in limited.iter().zip(&disks) {
         if let Some(message) = ranking::exceeded_limit(pod, disk) {
@@ -164,11 +190,12 @@ async fn relieve_pressure(
         shortage = remaining_shortage;
     }
     let ThresholdBreach { signal, threshold, available } = shortage;
-    let candidates = evictable_pods(pods);
-    let usages = measure_pod_usage(kubelet, &candidates, signal).await;
-    let Some((pod, usage)) = candidates.iter().zip(usages).min_by_key(|(_, usage)| usage.rank()) else {
-        return;
-    };
+    let candidates = evictable_pods(kubelet, pods);
+    let usages = measure_pod_usage(kubelet, pods, &candidates, signal).await;
+    let shortfall = threshold.min_available.saturating_sub(available);
+    let Some(index) = ranking::choose(&usages, shortfall) else { return };
+    let pod = &candidates[index];
+    let usage = usages[index];
 
     let resource = signal.resource();
     let min_available = format_binary(threshold.min_available);
@@ -200,38 +227,43 @@ async fn relieve_pressure(
 
 async fn measure_pod_usage(
     kubelet: &Arc<KubeletContext>,
-    pods: &[Arc<Pod>],
+    pods: &PodManager,
+    candidates: &[Arc<Pod>],
     signal: EvictionSignal,
 ) -> Vec<PodUsage> {
-    let disks = disk::measure(kubelet, if signal.condition() == DISK_PRESSURE { pods } else { &[] }).await;
+    let on_disk = if signal.condition() == DISK_PRESSURE { candidates } else { &[] };
+    let disks = disk::measure(kubelet, pods, on_disk).await;
+    let has_separate_image_fs = stats::node::has_separate_image_fs(kubelet);
+
     let measure = |(index, pod): (usize, &Arc<Pod>)| {
         let usage = cgroup::read(&kubelet.cgroups, &kubelet.cgroups.pod_path(pod)).unwrap_or_default();
-        let disk = disks.get(index).map(disk::PodDisk::total).unwrap_or_default();
-        let requested = Some(
-            amounts::pod_requests(pod)
-                .get(signal.resource())
-                .map_or(0, |amount| amount.value().unsigned_abs()),
-        );
+        let disk = disks.get(index).cloned().unwrap_or_default();
+        let files = ranking::files_under_pressure(&disk, signal, has_separate_image_fs);
+        // A resize that is still pending must not protect the pod.
+        let requests = amounts::pod_requests(&ResourceAllocation::reported(pod).applied_to(pod));
+        let requested =
+            Some(requests.get(signal.resource()).map_or(0, |amount| amount.value().unsigned_abs()));
         let (used, requested) = match signal {
             EvictionSignal::Memory => (usage.working_set_bytes, requested),
-            EvictionSignal::NodeFs | EvictionSignal::ImageFs => (disk.bytes, requested),
-            EvictionSignal::NodeFsInodes | EvictionSignal::ImageFsInodes => (disk.inodes, None),
+            EvictionSignal::NodeFs | EvictionSignal::ImageFs => (files.bytes, requested),
+            EvictionSignal::NodeFsInodes | EvictionSignal::ImageFsInodes => (files.inodes, None),
             EvictionSignal::Pids => (usage.tasks, None),
         };
-        PodUsage { priority: pod.spec().and_then(|spec| spec.priority).unwrap_or(0), used, requested }
+        let priority = pod.spec().and_then(|spec| spec.priority).unwrap_or(0);
+        PodUsage { priority, used, requested, is_partial: disk.is_partial }
     };
-    pods.iter().enumerate().map(measure).collect()
+    candidates.iter().enumerate().map(measure).collect()
 }
 
-fn evictable_pods(pods: &PodManager) -> Vec<Arc<Pod>> {
-    let not_evicted =
-        pods.all().into_iter().filter(|(_, snapshot)| snapshot.status.reason.as_deref() != Some(EVICTED));
-    not_evicted.map(|(pod, _)| pod).filter(|pod| !pod.is_terminal() && !pod.is_critical()).collect()
+/// As upstream, a pod that is already terminating can be chosen, so that no other pod is evicted in its place.
+fn evictable_pods(kubelet: &KubeletContext, pods: &PodManager) -> Vec<Arc<Pod>> {
+    let all_pods = pods.all().into_iter().map(|(pod, _)| pod);
+    all_pods.filter(|pod| !pod.is_critical() && !gc::files::has_ended(kubelet, pods, pod)).collect()
 }
 
-/// Evicts a pod and waits until its processes and volumes are released, so that the next check does not evict
-/// another pod for them.
-async fn evict(kubelet: &KubeletContext, pods: &PodManager, pod: &Pod, termination: PodTermination) {
+/// Evicts a pod and waits until its processes and files are gone, so that the next check does not evict another
+/// pod for them.
+async fn evict(kubelet: &Arc<KubeletContext>, pods: &PodManager, pod: &Pod, termination: PodTermination) {
     tracing::warn!(
         pod = pod.name(),
         namespace = pod.namespace(),
@@ -240,10 +272,23 @@ async fn evict(kubelet: &KubeletContext, pods: &PodManager, pod: &Pod, terminati
     );
     kubelet.events.pod(pod, None, EventType::Warning, EVICTED, termination.message.clone());
     let grace = Duration::from_secs(termination.grace_s.map_or(0, i64::unsigned_abs));
-    if tokio::time::timeout(grace + CLEANUP_TIMEOUT, terminate_and_wait(kubelet, pods, pod, termination))
-        .await
-        .is_err()
-    {
+    let _ =
+        tokio::time::timeout(grace + KILL_DELAY, terminate_and_wait(kubelet, pods, pod, termination)).await;
+
+    // If the pod has terminated, only its containers' files are left to delete.
+    let clean_up = async {
+        while kubelet.cgroups.kill(pod) {
+            tokio::time::sleep(CLEANUP_POLL_INTERVAL).await;
+        }
+        gc::files::delete_unused(kubelet, pods, pod).await;
+
+        // The runtime sends no event when it records an exit at a later attempt.
+        while has_cgroup(kubelet, pod) {
+            pods.wake(pod.uid());
+            tokio::time::sleep(CLEANUP_POLL_INTERVAL).await;
+        }
+    };
+    if tokio::time::timeout(CLEANUP_TIMEOUT, clean_up).await.is_err() {
         tracing::warn!(
             pod = pod.name(),
             namespace = pod.namespace(),
@@ -260,9 +305,13 @@ pub async fn terminate_and_wait(
     termination: PodTermination,
 ) {
     pods.terminate(pod.uid(), termination).await;
-    while cgroup::read(&kubelet.cgroups, &kubelet.cgroups.pod_path(pod)).is_some() {
+    while has_cgroup(kubelet, pod) {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+}
+
+fn has_cgroup(kubelet: &KubeletContext, pod: &Pod) -> bool {
+    cgroup::read(&kubelet.cgroups, &kubelet.cgroups.pod_path(pod)).is_some()
 }
 
 #[cfg(test)]

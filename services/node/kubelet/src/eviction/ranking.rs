@@ -4,8 +4,9 @@ use std::cmp::Reverse;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use node_volumes::quantity;
+use node_volumes::{DiskUsage, quantity};
 
+use super::thresholds::EvictionSignal;
 use crate::pod::PodExt;
 use crate::resources::amounts;
 use crate::stats::disk::PodDisk;
@@ -17,18 +18,39 @@ pub struct PodUsage {
     pub used: u64,
     /// `None` for resources that cannot be requested: inodes and processes.
     pub requested: Option<u64>,
+    /// True if the pod may use more than `used`, because a part could not be measured.
+    pub is_partial: bool,
 }
 
 impl PodUsage {
     /// Returns a sort key; the lowest is evicted first. Orders by whether usage exceeds the request, then by
     /// priority, then by the largest excess.
-    pub fn rank(self) -> impl Ord {
-        let within_request = self.requested.is_some_and(|requested| self.used <= requested);
-        (
-            within_request,
-            self.priority,
-            Reverse(i128::from(self.used) - i128::from(self.requested.unwrap_or(0))),
-        )
+    fn rank(self) -> impl Ord {
+        let excess = i128::from(self.used) - i128::from(self.requested.unwrap_or(0));
+        (excess <= 0, self.priority, Reverse(excess))
+    }
+}
+
+/// Returns the index of the pod to evict. `shortfall` is the amount that the node lacks.
+///
+/// If a measurement is partial, the pod at fault may look harmless. Only a pod whose eviction is known to end the
+/// shortage is then chosen.
+pub fn choose(usages: &[PodUsage], shortfall: u64) -> Option<usize> {
+    let is_complete = usages.iter().all(|usage| !usage.is_partial);
+    let candidates = usages.iter().enumerate().filter(|(_, usage)| is_complete || usage.used > shortfall);
+    candidates.min_by_key(|(_, usage)| usage.rank()).map(|(index, _)| index)
+}
+
+/// Returns the part of a pod's disk usage that is on the file system of `signal`.
+pub fn files_under_pressure(
+    disk: &PodDisk,
+    signal: EvictionSignal,
+    has_separate_image_fs: bool,
+) -> DiskUsage {
+    match signal {
+        _ if !has_separate_image_fs => disk.total(),
+        EvictionSignal::ImageFs | EvictionSignal::ImageFsInodes => disk.on_image_fs(),
+        _ => disk.on_node_fs(),
     }
 }
 
@@ -90,7 +112,6 @@ fn limit_bytes(limit: &Quantity) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use node_volumes::DiskUsage;
     use serde_json::json;
 
     use super::*;
@@ -98,16 +119,52 @@ mod tests {
 
     #[test]
     fn pods_are_ranked_by_request_priority_and_excess() {
-        let rank = |(priority, used, requested)| PodUsage { priority, used, requested }.rank();
+        let rank =
+            |(priority, used, requested)| PodUsage { priority, used, requested, is_partial: false }.rank();
         for (reason, first, second) in [
             ("over its request", (100, 11, Some(10)), (0, 900, Some(900))),
             ("lower priority", (0, 11, Some(10)), (100, 900, Some(10))),
             ("further over its request", (0, 50, Some(0)), (0, 900, Some(890))),
             ("nearer to its request", (0, 9, Some(10)), (0, 100, Some(900))),
-            ("lower priority, of processes", (0, 0, None), (1, 900, None)),
+            ("lower priority, of processes", (0, 1, None), (1, 900, None)),
+            ("the other has none", (1, 1, None), (0, 0, None)),
             ("more processes", (0, 900, None), (0, 2, None)),
         ] {
             assert!(rank(first) < rank(second), "{reason}");
+        }
+    }
+
+    #[test]
+    fn a_partial_measurement_evicts_only_a_pod_that_ends_the_shortage() {
+        for (pods, expected) in [
+            (&[(0, 1, false), (5, 900, false)][..], Some(0)),
+            (&[(0, 1, true), (5, 900, true)], Some(1)),
+            (&[(0, 1, false), (0, 0, true)], None),
+            (&[], None),
+        ] {
+            let usage =
+                |&(priority, used, is_partial)| PodUsage { priority, used, requested: Some(0), is_partial };
+            let usages: Vec<PodUsage> = pods.iter().map(usage).collect();
+            assert_eq!(choose(&usages, 100), expected, "{pods:?}");
+        }
+    }
+
+    #[test]
+    fn only_files_on_the_full_file_system_count() {
+        let [rootfs, logs, volume] = [1, 10, 100].map(|bytes| DiskUsage { bytes, inodes: 1 });
+        let containers = [("a".to_owned(), ContainerDisk { rootfs, logs })].into();
+        let disk =
+            PodDisk { containers, empty_dirs: [("v".to_owned(), volume)].into(), ..PodDisk::default() };
+        for (signal, is_separate, expected) in [
+            (EvictionSignal::NodeFs, false, (111, 3)),
+            (EvictionSignal::ImageFs, false, (111, 3)),
+            (EvictionSignal::NodeFs, true, (110, 2)),
+            (EvictionSignal::NodeFsInodes, true, (110, 2)),
+            (EvictionSignal::ImageFs, true, (1, 1)),
+            (EvictionSignal::ImageFsInodes, true, (1, 1)),
+        ] {
+            let actual = files_under_pressure(&disk, signal, is_separate);
+            assert_eq!((actual.bytes, actual.inodes), expected, "{signal:?} {is_separate}");
         }
     }
 

@@ -3,6 +3,7 @@
 //!
 //! Not here: older dead containers of a running pod, which the pod's worker removes.
 
+pub mod files;
 pub mod images;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -74,7 +75,13 @@ pub async fn run(kubelet: Arc<KubeletContext>, pods: PodManager) {
 }
 
 /// Frees all disk space that can be freed without evicting a pod.
-pub async fn reclaim(kubelet: &KubeletContext, pods: &PodManager) {
+pub async fn reclaim(kubelet: &Arc<KubeletContext>, pods: &PodManager) {
+    // This comes first, because the runtime needs some space to remove anything.
+    let all_pods = pods.all();
+    let deletions: Vec<_> =
+        all_pods.iter().map(|(pod, _)| files::delete_unused(kubelet, pods, pod)).collect();
+    futures::future::join_all(deletions).await;
+
     remove_dead_containers(kubelet, pods, true).await;
     if let Err(error) = remove_images(kubelet, pods, u64::MAX).await {
         tracing::warn!(error = %base_error::chain(&error), "failed to garbage collect images");

@@ -201,6 +201,23 @@ impl PodWorker {
         self.background_tasks.spawn(task)
     }
 
+    /// Waits until the pod begins to terminate, or something changes while it does. The worker is then woken.
+    pub async fn termination_needs_sync(&self) {
+        let mut desired = self.desired.clone();
+        loop {
+            tokio::select! {
+                Ok(()) = desired.changed() => {}
+                () = self.wake.notified() => {}
+            }
+            let DesiredPod { pod, removed, .. } = desired.borrow().clone();
+            let state = self.state.lock();
+            if removed || pod.is_deleted() || state.termination.is_some() || state.terminating_since.is_some()
+            {
+                return self.wake.notify_one();
+            }
+        }
+    }
+
     async fn sync(&mut self, pods: &PodManager) -> SyncOutcome {
         let desired = self.desired.borrow_and_update().clone();
         let kubelet = self.kubelet.clone();

@@ -97,6 +97,14 @@ impl WorkerState {
         }
     }
 
+    /// Records that the node terminates the pod. A later request keeps the first reason, but can shorten the grace
+    /// period.
+    pub fn terminate(&mut self, termination: PodTermination) {
+        let requested_s = termination.grace_s;
+        let current = self.termination.get_or_insert(termination);
+        current.grace_s = current.grace_s.into_iter().chain(requested_s).min();
+    }
+
     /// Makes the next sync refresh the volumes.
     pub fn refresh_volumes(&mut self) {
         match &mut self.volumes {

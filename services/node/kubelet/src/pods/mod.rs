@@ -107,7 +107,7 @@ impl PodManager {
         termination: PodTermination,
     ) -> impl Future<Output = ()> + Send + use<> {
         let snapshot = self.table.lock().workers.get(uid).map(|worker| {
-            worker.state.lock().termination.get_or_insert(termination);
+            worker.state.lock().terminate(termination);
             worker.wake.notify_one();
             worker.snapshot.clone()
         });
@@ -140,6 +140,16 @@ impl PodManager {
             matches!(snapshot.status.phase.as_deref(), Some("Succeeded" | "Failed"))
                 && snapshot.observed.running().next().is_none()
         })
+    }
+
+    /// Returns true if the node has rejected the pod or has begun to terminate it.
+    pub fn has_termination(&self, uid: &str) -> bool {
+        self.table.lock().workers.get(uid).is_some_and(|worker| worker.state.lock().termination.is_some())
+    }
+
+    /// Returns the result of the pod's last sync. It is empty before the first one, and for an unknown pod.
+    pub fn snapshot(&self, uid: &str) -> PodSnapshot {
+        self.table.lock().workers.get(uid).map(|worker| worker.snapshot.borrow().clone()).unwrap_or_default()
     }
 
     /// Makes the pod's worker sync, if it has one.
@@ -233,6 +243,9 @@ impl PodManager {
         let uid = pod.uid().to_owned();
         if pod.is_terminal() {
             self.kubelet.ledger.release(&uid);
+        }
+        if pod.is_terminal() || pod.is_deleted() {
+            self.kubelet.csi.mark_terminating(&uid);
         }
         let mut table = self.table.lock();
         if let Some(worker) = table.workers.get(&uid) {

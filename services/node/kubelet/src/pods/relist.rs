@@ -14,8 +14,8 @@ use tokio::time::Instant;
 
 use super::PodManager;
 use crate::lifecycle::observed::label;
+use crate::lifecycle::plan::MIN_GRACE_PERIOD_S;
 use crate::metrics;
-use crate::pod::DEFAULT_GRACE_S;
 
 /// Interval between lists while events are being received.
 const RELIST_INTERVAL: Duration = Duration::from_secs(10);
@@ -77,6 +77,7 @@ impl PodManager {
                 tokio::time::sleep(RESUBSCRIBE_INTERVAL).await;
                 continue;
             };
+            self.kubelet.runtime_health.record_relist(Instant::now());
             self.handle_runtime_changes(&previous, &observed);
             previous = observed;
             // Wait for the interval or an early trigger.
@@ -123,21 +124,24 @@ impl PodManager {
         }
     }
 
-    /// Removes a pod from the runtime whose Pod object was deleted while the kubelet was down.
+    /// Removes a pod from the runtime whose Pod object was deleted while the kubelet was down. As upstream, it gets
+    /// only the minimum grace period, because its deletion was forced and its replacement may be running.
     async fn remove_orphan(&self, uid: &str) -> Result<(), CriError> {
         tracing::info!(uid, "removing orphaned pod");
         let cri = &self.kubelet.cri;
         let labels = HashMap::from([(label::POD_UID.to_owned(), uid.to_owned())]);
         let (sandboxes, containers) =
             tokio::try_join!(cri.list_pod_sandboxes(labels.clone()), cri.list_containers(labels))?;
-        let stops = containers.iter().map(|container| {
-            let grace_s = container.annotations.get(label::GRACE).and_then(|grace| grace.parse().ok());
-            cri.stop_container(&container.id, grace_s.unwrap_or(DEFAULT_GRACE_S))
-        });
+        let stops = containers.iter().map(|container| cri.stop_container(&container.id, MIN_GRACE_PERIOD_S));
         futures::future::try_join_all(stops).await?;
         for sandbox in sandboxes {
             cri.stop_pod_sandbox(&sandbox.id).await?;
             cri.remove_pod_sandbox(&sandbox.id).await?;
+        }
+        // Another node may be waiting for the volumes. The garbage collector retries. A restore can bring the pod back.
+        let has_returned = self.table.lock().workers.contains_key(uid);
+        if !has_returned && let Err(error) = self.kubelet.volumes.release(uid).await {
+            tracing::warn!(uid, error = %base_error::chain(&error), "failed to release the volumes of an orphaned pod");
         }
         if let Err(error) = self.kubelet.cgroups.remove_orphan(uid) {
             tracing::warn!(

@@ -5,6 +5,7 @@
 //! exist in every hierarchy, and a cpuset cgroup is unusable until `cpuset.cpus` and `cpuset.mems` are copied
 //! from its parent.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -79,6 +80,11 @@ impl CgroupManager {
             if self.is_v2() { "memory.max" } else { "memory.limit_in_bytes" },
             limits.memory_bytes,
         )
+    }
+
+    /// Limits the number of processes and threads of all pods together.
+    pub(crate) fn limit_pids(&self, pids: u64) -> io::Result<()> {
+        self.set(&self.pods_path(), "pids.max", pids)
     }
 
     /// Creates the pod's cgroup, and applies the pod's limits and a limit of `pids` processes. Idempotent.
@@ -159,6 +165,20 @@ impl CgroupManager {
         self.control_file(&self.pod_path(pod), file).is_some()
     }
 
+    /// Returns true if the cgroup at `path`, or one below it, has a process.
+    pub(crate) fn has_processes(&self, path: &str) -> bool {
+        !self.processes(path).is_empty()
+    }
+
+    /// Sends SIGKILL to all processes of a pod, and prevents new ones. Returns false if it had none. This needs
+    /// neither the runtime nor a process ID.
+    pub(crate) fn kill(&self, pod: &Pod) -> bool {
+        let path = self.pod_path(pod);
+        // Otherwise a fork bomb would replace each killed process. This fails if the cgroup was just removed.
+        let _ = self.set(&path, "pids.max", 0);
+        self.kill_processes(&path)
+    }
+
     /// Removes the pod's cgroup.
     pub fn remove(&self, pod: &Pod) -> io::Result<()> {
         self.remove_or_kill(&self.pod_path(pod))
@@ -204,7 +224,7 @@ impl CgroupManager {
     }
 
     /// Reads the first number of a control file. Returns `None` for no limit.
-    fn read_number(&self, path: &str, name: &str) -> Option<i64> {
+    pub(crate) fn read_number(&self, path: &str, name: &str) -> Option<i64> {
         let text = read(&self.control_file(path, name)?).ok()?;
         text.split_whitespace().next()?.parse().ok().filter(|number| *number >= 0)
     }
@@ -226,10 +246,34 @@ impl CgroupManager {
     /// interrupted start or a `hostPID` container can leave some.
     fn remove_or_kill(&self, path: &str) -> io::Result<()> {
         self.remove_path(path).inspect_err(|_| {
-            for mount in self.mounts() {
-                kill_below(&mount.join(path.trim_start_matches('/')));
-            }
+            self.kill_processes(path);
         })
+    }
+
+    /// Kills the processes in and below the cgroup at `path`. Returns false if there were none.
+    fn kill_processes(&self, path: &str) -> bool {
+        let processes = self.processes(path);
+        if processes.is_empty() {
+            return false;
+        }
+
+        tracing::info!(count = processes.len(), cgroup = path, "killing the processes left in a cgroup");
+        // Processes of another PID namespace are listed as 0, and killing 0 would signal our own process group.
+        for pid in processes.into_iter().filter(|pid| *pid > 1) {
+            // When process IDs are scarce, the ID of a process that has exited is reused at once.
+            if fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|cgroups| cgroups.contains(path)) {
+                let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL);
+            }
+        }
+        true
+    }
+
+    fn processes(&self, path: &str) -> BTreeSet<i32> {
+        let mut processes = BTreeSet::new();
+        for mount in self.mounts() {
+            collect_processes(&mount.join(path.trim_start_matches('/')), &mut processes);
+        }
+        processes
     }
 
     fn remove_path(&self, path: &str) -> io::Result<()> {
@@ -311,15 +355,14 @@ fn create_v2(mount: &Path, path: &str) -> io::Result<PathBuf> {
     Ok(dir)
 }
 
-fn kill_below(dir: &Path) {
-    let processes = read(&dir.join("cgroup.procs")).unwrap_or_default();
-    // Processes of another PID namespace are listed as 0, and killing 0 would signal our own process group.
-    for pid in processes.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 1) {
-        let killed = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL);
-        tracing::info!(pid, ?killed, cgroup = %dir.display(), "killing a process left in a pod's cgroup");
+fn collect_processes(dir: &Path, processes: &mut BTreeSet<i32>) {
+    let listed = read(&dir.join("cgroup.procs")).unwrap_or_default();
+    processes.extend(listed.lines().filter_map(|line| line.parse::<i32>().ok()));
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            collect_processes(&entry.path(), processes);
+        }
     }
-    let children = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    children.filter(|path| path.is_dir()).for_each(|path| kill_below(&path));
 }
 
 /// Removes a cgroup and those below it; they must have no processes.

@@ -4,6 +4,7 @@
 //! it is not low on disk while the free space covers its capacity, however full the rest of the disk is.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::cgroup::{self, CgroupUsage, field};
@@ -66,6 +67,12 @@ pub async fn image_fs(kubelet: &KubeletContext) -> Option<FilesystemStats> {
     FilesystemStats::read(dir, kubelet.config.capacity.ephemeral_storage_bytes)
 }
 
+/// Returns true if images and writable layers are known to be on another file system than volumes and logs.
+pub fn has_separate_image_fs(kubelet: &KubeletContext) -> bool {
+    let device = |dir: &Path| dir.metadata().ok().map(|metadata| metadata.dev());
+    kubelet.stats.image_dir.get().is_some_and(|dir| device(dir) != device(&kubelet.config.root_dir))
+}
+
 /// Returns the memory available to pods: the smaller of the machine's available memory and the headroom of
 /// the pods cgroup.
 pub fn memory(kubelet: &KubeletContext) -> Option<ResourceLevel> {
@@ -82,6 +89,19 @@ pub fn memory(kubelet: &KubeletContext) -> Option<ResourceLevel> {
     })
 }
 
+/// Returns the limit on process IDs that pods will reach first: that of the machine, of the pods cgroup, or of a
+/// cgroup above it.
+pub fn pids_for_pods(kubelet: &KubeletContext) -> Option<ResourceLevel> {
+    let level = |cgroup: &Path| {
+        let number = |name: &str| kubelet.cgroups.read_number(cgroup.to_str()?, name).map(i64::unsigned_abs);
+        let capacity = number("pids.max")?;
+        Some(ResourceLevel { available: capacity.saturating_sub(number("pids.current")?), capacity })
+    };
+    let pods_cgroup = kubelet.cgroups.pods_path();
+    Path::new(&pods_cgroup).ancestors().filter_map(level).chain(pids()).min_by_key(|level| level.available)
+}
+
+/// Returns the process IDs of the machine.
 pub fn pids() -> Option<ResourceLevel> {
     let limits = ["pid_max", "threads-max"].map(|name| read(&format!("/proc/sys/kernel/{name}")));
     let capacity: u64 = limits.iter().filter_map(|limit| limit.trim().parse().ok()).min()?;

@@ -139,7 +139,8 @@ pub async fn kubelet(kubelet: &KubeletContext, pods: &PodManager) -> String {
         }
     }
 
-    page.into_text() + &metrics::KUBELET.render() + &start_time()
+    let dns = metrics::DNS_TEXT.lock().clone();
+    page.into_text() + &metrics::KUBELET.render() + &dns + &start_time()
 }
 
 /// Renders `process_start_time_seconds`, by which scrapers detect that counters have started again.

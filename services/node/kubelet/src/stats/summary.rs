@@ -55,7 +55,8 @@ pub async fn summary(kubelet: &Arc<KubeletContext>, pods: &PodManager, only_cpu_
     node_stats["rlimit"] = json!({ "time": writer.time, "maxpid": pids.capacity, "curproc": pids.used() });
     node_stats["network"] = writer.network(&node::interfaces(std::process::id()));
     let measured_pods: Vec<_> = snapshot.pods.iter().map(|item| item.pod.clone()).collect();
-    let (disks, claims) = tokio::join!(disk::measure(kubelet, &measured_pods), snapshot.claims(kubelet));
+    let (disks, claims) =
+        tokio::join!(disk::measure(kubelet, pods, &measured_pods), snapshot.claims(kubelet));
     for ((pod, stats), (disk, claims)) in
         snapshot.pods.iter().zip(&mut pod_stats).zip(disks.iter().zip(&claims))
     {

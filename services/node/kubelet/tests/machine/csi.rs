@@ -64,6 +64,8 @@ async fn mounts_once_attached(rig: &NodeRig, driver: &FakeCsiDriver) -> String {
     assert!(driver.call_count("stage d1 at sdb with sesame") > 0);
     let line = "kubelet_volume_stats_used_bytes{namespace=\"default\",persistentvolumeclaim=\"csi\"} 30\n";
     rig.eventually(line, async || get(rig, API_SERVER, "/metrics").await.1.matches(line).count() == 1).await;
+    rig.patch(&format!("{NODE}/status"), json!({ "status": { "volumesInUse": null } })).await;
+    rig.wait_for_field(NODE, "/status/volumesInUse/0", format!("kubernetes.io/csi/{NAME}^d1")).await;
     rig.delete_pod("second").await;
     assert_eq!(
         (driver.call_count("unpublish d1"), driver.call_count("unstage")),

@@ -6,9 +6,11 @@
 
 mod authorization;
 mod csi;
+mod deletion;
 mod driver;
 mod hardware;
 mod pressure;
+mod recovery;
 mod rig;
 mod server;
 mod vendor;
@@ -23,6 +25,21 @@ use crate::machine::rig::NodeRig;
 
 #[test]
 fn a_node_looks_after_its_volumes_and_its_machine() {
+    on_a_rig(run_scenarios);
+}
+
+#[test]
+fn a_node_recovers_from_exhaustion_long() {
+    on_a_rig(async |scenarios, rig| {
+        scenario!(scenarios, recovery::a_disk_that_a_container_fills_is_freed(rig)).await;
+        scenario!(scenarios, recovery::exhausted_inodes_are_freed(rig)).await;
+        scenario!(scenarios, recovery::a_dead_container_is_emptied_instead_of_evicting_a_pod(rig)).await;
+        scenario!(scenarios, recovery::process_ids_are_freed_without_containerd(rig)).await;
+    });
+}
+
+/// Re-executes the calling test in its own namespaces, and runs `test` there on a new node.
+fn on_a_rig(test: impl AsyncFnOnce(&Scenarios, &mut NodeRig)) {
     assert!(is_root(), "namespaces and containerd need root");
     let setup_script = "ip link set lo up && mount --make-rshared / && mount -t tmpfs tmpfs /run && \
                  mount -t tmpfs tmpfs /var/log && ";
@@ -35,7 +52,7 @@ fn a_node_looks_after_its_volumes_and_its_machine() {
     let scenarios = Scenarios::from_env();
     runtime.block_on(async {
         let mut rig = NodeRig::start(&fleet).await;
-        let outcome = AssertUnwindSafe(Box::pin(run_scenarios(&scenarios, &mut rig))).catch_unwind().await;
+        let outcome = AssertUnwindSafe(Box::pin(test(&scenarios, &mut rig))).catch_unwind().await;
         rig.stop().await;
         outcome.unwrap();
     });
@@ -45,7 +62,11 @@ fn a_node_looks_after_its_volumes_and_its_machine() {
 async fn run_scenarios(scenarios: &Scenarios, rig: &mut NodeRig) {
     let scrapers_token = server::scrapers_token(rig).await;
     scenario!(scenarios, authorization::every_route_and_every_caller(rig, &scrapers_token)).await;
+    scenario!(scenarios, deletion::terminations_continue_after_a_restart(rig)).await;
+    scenario!(scenarios, deletion::a_deleted_node_returns_unless_it_was_cordoned(rig)).await;
     tokio::join!(
+        scenario!(scenarios, deletion::a_forced_deletion_kills_the_pod(rig)),
+        scenario!(scenarios, deletion::a_recreated_account_gives_its_pods_new_tokens(rig)),
         scenario!(scenarios, volumes::claim_data_is_kept_until_the_claim_is_deleted(rig)),
         scenario!(scenarios, volumes::mounts_respect_read_only_sub_path_and_propagation(rig)),
         scenario!(scenarios, server::metrics_are_served_to_authorized_callers(rig, &scrapers_token)),
@@ -56,11 +77,17 @@ async fn run_scenarios(scenarios: &Scenarios, rig: &mut NodeRig) {
     );
 
     scenario!(scenarios, server::a_large_log_is_rotated(rig)).await;
+    scenario!(scenarios, deletion::the_lease_belongs_to_the_current_node(rig)).await;
     scenario!(scenarios, csi::csi_driver_publishes_and_unpublishes_volumes(rig)).await;
     scenario!(scenarios, hardware::guaranteed_container_gets_exclusive_cpu(rig)).await;
     scenario!(scenarios, hardware::plugin_device_is_allocated_to_one_container(rig)).await;
     scenario!(scenarios, hardware::claim_stays_prepared_until_its_last_pod_is_deleted(rig)).await;
     scenario!(scenarios, hardware::empty_dir_supports_huge_pages(rig)).await;
+    scenario!(scenarios, recovery::the_node_stays_ready_while_containerd_is_away(rig)).await;
+    scenario!(scenarios, recovery::a_disk_at_95_percent_evicts_only_the_writer(rig)).await;
+    scenario!(scenarios, recovery::a_disk_that_an_empty_dir_fills_is_freed(rig)).await;
+    scenario!(scenarios, recovery::a_fork_bomb_is_evicted(rig)).await;
+    recovery::clean_up(rig).await;
     scenario!(scenarios, pressure::a_pod_over_its_storage_limit_is_evicted(rig)).await;
     scenario!(scenarios, pressure::pod_that_causes_pressure_is_evicted(rig)).await;
     scenario!(scenarios, pressure::critical_pods_terminate_last_at_shutdown(rig)).await;

@@ -114,7 +114,7 @@ async fn start_pod_that_records_termination(rig: &NodeRig, name: &str, class: &s
     rig.eventually("the signal handler is installed", async || dir.join(name).exists()).await;
 }
 
-async fn expect_failed(rig: &NodeRig, name: &str, reason: &str, message: &str) -> Value {
+pub async fn expect_failed(rig: &NodeRig, name: &str, reason: &str, message: &str) -> Value {
     rig.wait_for_field(&pod(name), "/status/phase", "Failed").await;
     let status = rig.field(&pod(name), "/status").await;
     assert!(

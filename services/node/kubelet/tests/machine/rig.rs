@@ -10,6 +10,7 @@ use base_net::tasks::TaskGroup;
 use dev_testkit::{ApiClient, TestFleet};
 use http::Method;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sys::statvfs::statvfs;
 use node_kubelet::{CgroupManager, Kubelet, KubeletConfig, NodeCapacity, ServingConfig};
 use node_runtime::{Containerd, ContainerdConfig, CriClient, clean_up_runtime, images};
 use serde_json::{Value, json};
@@ -19,6 +20,8 @@ pub const DEFAULT: &str = "/api/v1/namespaces/default";
 pub const VOLUMES: &str = "/api/v1/persistentvolumes";
 
 const TIMEOUT: Duration = Duration::from_secs(90);
+
+const CONTAINERD_ROOT: &str = "disk/containerd";
 
 pub struct NodeRig {
     pub api: ApiClient,
@@ -34,11 +37,11 @@ impl NodeRig {
     pub async fn start(fleet: &TestFleet) -> NodeRig {
         let api = ApiClient::new(&fleet.kubeconfig().unwrap()).unwrap();
         let dir = tempfile::Builder::new().prefix("machine").tempdir().unwrap();
+        let disk = mount_disk(dir.path());
         let containerd = containerd(dir.path()).await;
+        shrink_disk(&disk);
         let ca = Ca::generate("test-ca").unwrap();
         let config = config(fleet, dir.path(), &ca).await;
-        // A small disk that a pod can fill.
-        mount_tmpfs(&config.root_dir);
         let kubelet = Kubelet::run(config.clone(), &TaskGroup::new()).await.unwrap();
         let rig = NodeRig {
             api,
@@ -59,6 +62,19 @@ impl NodeRig {
         self.kubelet.stop(TIMEOUT).await;
         self.config.machine = machine(settings);
         self.kubelet = Kubelet::run(self.config.clone(), &TaskGroup::new()).await.unwrap();
+    }
+
+    /// Stops containerd. Containers keep running.
+    pub async fn stop_containerd(&self) {
+        self.containerd.stop().await;
+    }
+
+    pub async fn start_containerd(&mut self) {
+        self.containerd = start_containerd(self.dir.path()).await;
+    }
+
+    pub fn containerd_root(&self) -> PathBuf {
+        self.dir.path().join(CONTAINERD_ROOT)
     }
 
     pub async fn stop(self) {
@@ -206,6 +222,29 @@ pub fn mount_tmpfs(path: &Path) {
     mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some("size=64m")).unwrap();
 }
 
+/// Mounts the node's disk, which holds the directories of both containerd and the kubelet, and returns its path.
+fn mount_disk(dir: &Path) -> PathBuf {
+    let disk = dir.join("disk");
+    mount_tmpfs(&disk);
+    let [source, target] = [disk.join("kubelet"), dir.join("kubelet")];
+    fs::create_dir(&source).unwrap();
+    fs::create_dir(&target).unwrap();
+    mount(Some(&source), &target, None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
+    // Otherwise the mounts of pods would also appear below the source.
+    mount(None::<&str>, &target, None::<&str>, MsFlags::MS_PRIVATE, None::<&str>).unwrap();
+    mount(None::<&str>, &target, None::<&str>, MsFlags::MS_SHARED, None::<&str>).unwrap();
+    disk
+}
+
+/// Leaves 64 MiB and 10,000 inodes besides the images, so that a pod can fill the disk.
+fn shrink_disk(disk: &Path) {
+    let stats = statvfs(disk).unwrap();
+    let bytes = (stats.blocks() - stats.blocks_free()) * stats.fragment_size() + (64 << 20);
+    let inodes = stats.files() - stats.files_free() + 10_000;
+    let options = format!("size={bytes},nr_inodes={inodes}");
+    mount(None::<&str>, disk, None::<&str>, MsFlags::MS_REMOUNT, Some(options.as_str())).unwrap();
+}
+
 /// Returns false if nothing was mounted there.
 pub fn unmount(path: &Path) -> bool {
     umount2(path, MntFlags::MNT_DETACH).is_ok()
@@ -232,8 +271,12 @@ async fn containerd(dir: &Path) -> Containerd {
         json!({ "cniVersion": "0.4.0", "name": "pods", "plugins": [{ "type": "ptp", "ipam": ipam }] });
     fs::create_dir(dir.join("cni")).unwrap();
     fs::write(dir.join("cni/10-pods.conflist"), network.to_string()).unwrap();
+    start_containerd(dir).await
+}
+
+async fn start_containerd(dir: &Path) -> Containerd {
     let config = ContainerdConfig {
-        root: dir.join("root"),
+        root: dir.join(CONTAINERD_ROOT),
         state: dir.join("state"),
         socket: dir.join("containerd.sock"),
         config_file: dir.join("config.toml"),

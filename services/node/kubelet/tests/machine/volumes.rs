@@ -62,6 +62,7 @@ pub async fn mounts_respect_read_only_sub_path_and_propagation(rig: &NodeRig) {
     let host = rig.host_dir("host");
     mount_tmpfs(&host.join("part/inner"));
     std::os::unix::fs::symlink("/etc", host.join("out")).unwrap();
+    std::os::unix::fs::symlink(host.join("part"), host.join("link")).unwrap();
     let volumes = json!({ "volumes": [
         { "name": "host", "hostPath": { "path": host, "type": "Directory" } },
         { "name": "root", "hostPath": { "path": "/var/lib/kubelet/plugins_registry", "type": "Directory" } },
@@ -72,6 +73,7 @@ pub async fn mounts_respect_read_only_sub_path_and_propagation(rig: &NodeRig) {
         { "name": "host", "mountPath": "/ro", "readOnly": true },
         { "name": "host", "mountPath": "/rro", "readOnly": true, "recursiveReadOnly": "Enabled" },
         { "name": "host", "mountPath": "/part", "subPathExpr": "$(PART)" },
+        { "name": "host", "mountPath": "/linked", "subPath": "link" },
         { "name": "host", "mountPath": "/follows", "mountPropagation": "HostToContainer" },
         { "name": "host", "mountPath": "/both", "mountPropagation": "Bidirectional" },
         { "name": "root", "mountPath": "/registry" },
@@ -91,6 +93,7 @@ pub async fn mounts_respect_read_only_sub_path_and_propagation(rig: &NodeRig) {
     fs::write(host.join("late/x"), "").unwrap();
     for (script, expected) in [
         ("touch /ro/part/inner/kept; ls /part/inner", "kept"),
+        ("ls /linked", "inner"),
         ("touch /rro/part/inner/x", "touch: /rro/part/inner/x: Read-only file system"),
         ("touch /words/x", "touch: /words/x: Read-only file system"),
         ("stat -c %a /memory", "1777"),

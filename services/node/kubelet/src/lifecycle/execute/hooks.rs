@@ -97,7 +97,8 @@ pub fn pre_stop(
     finished_rx
 }
 
-/// Runs the preStop hook, sends the stop signal and then SIGKILL, all within `grace_s`.
+/// Runs the preStop hook, sends the stop signal and then SIGKILL, all within `grace_s`. With no time left, the container
+/// still gets the stop signal and a second or two.
 pub fn stop(
     worker: &mut PodWorker,
     pod: &Arc<Pod>,
@@ -130,9 +131,8 @@ pub fn stop(
         }
 
         let used_s = i64::try_from((kubelet.config.clock.monotonic() - started).as_secs()).unwrap_or(grace_s);
-        if let Err(error) =
-            kubelet.cri.stop_container(&id, (grace_s - used_s).max(MIN_GRACE_PERIOD_S.min(grace_s))).await
-        {
+        let timeout_s = (grace_s - used_s).max(grace_s.clamp(1, MIN_GRACE_PERIOD_S));
+        if let Err(error) = kubelet.cri.stop_container(&id, timeout_s).await {
             tracing::warn!(id, error = %base_error::chain(&error), "failed to stop container; retrying");
             tokio::time::sleep(STOP_RETRY_DELAY).await;
             worker_state.lock().stopping.remove(&id);

@@ -53,6 +53,7 @@ pub async fn execute(
 
     match action {
         PodSyncAction::MountVolumes => mount_volumes(worker, pod).await,
+        PodSyncAction::RefreshVolumes => refresh_volumes(worker, pod).await,
         PodSyncAction::CreateSandbox { attempt } => sandbox::create(worker, pod, observed, *attempt).await,
         PodSyncAction::StopSandbox { id } => sandbox::stop(worker, pod, id).await,
         PodSyncAction::RemoveSandbox { id } => {
@@ -148,7 +149,10 @@ async fn mount_volumes(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {
     let started = tokio::time::Instant::now();
     let set_up = async { kubelet.volumes.set_up(pod, &*kubelet.cluster, now).await.map(drop) };
     let result = match was_ready {
-        true => tokio::time::timeout(VOLUME_REFRESH_TIMEOUT, set_up).await.unwrap_or(Ok(())),
+        true => {
+            let Some(result) = run_refresh(worker, set_up).await else { return false };
+            result
+        }
         false => set_up.await,
     };
 
@@ -158,8 +162,7 @@ async fn mount_volumes(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {
         metrics::KUBELET.observe("storage_operation_duration_seconds", &labels, started.elapsed());
     }
 
-    let refresh_at =
-        has_refreshable_volume(pod).then(|| now + SignedDuration::from_secs(VOLUME_REFRESH_INTERVAL_S));
+    let refresh_at = next_refresh(pod, now);
     let mut worker_state = worker.state.lock();
     match result {
         Ok(_) => {
@@ -203,6 +206,38 @@ async fn mount_volumes(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {
     }
 }
 
+async fn refresh_volumes(worker: &mut PodWorker, pod: &Pod) -> bool {
+    let kubelet = worker.kubelet.clone();
+    let now = kubelet.config.clock.now();
+    worker.sources = kubelet.source_watches.subscribe(pod);
+
+    let refresh = kubelet.volumes.refresh_content(pod, &*kubelet.cluster, now);
+    let Some(result) = run_refresh(worker, refresh).await else { return false };
+    // There is no Event, because ConfigMaps and Secrets are often deleted together with their pods.
+    if let Err(error) = result {
+        tracing::info!(
+            pod = pod.name(),
+            namespace = pod.namespace(),
+            error = %base_error::chain(&error),
+            "failed to refresh the volumes of a terminating pod"
+        );
+    }
+    worker.state.lock().volumes = VolumesState::Ready { refresh_at: next_refresh(pod, now) };
+    true
+}
+
+/// Runs a refresh of volumes within its timeout. Returns `None` if it was interrupted, so that it does not delay the
+/// pod's termination.
+async fn run_refresh(
+    worker: &PodWorker,
+    refresh: impl Future<Output = Result<(), VolumeErrors>>,
+) -> Option<Result<(), VolumeErrors>> {
+    tokio::select! {
+        result = tokio::time::timeout(VOLUME_REFRESH_TIMEOUT, refresh) => Some(result.unwrap_or(Ok(()))),
+        () = worker.termination_needs_sync() => None,
+    }
+}
+
 /// Fails a pod whose volume cannot be attached because the node is full, so that its controller can replace it
 /// on another node. As upstream, other volumes get about two minutes to detach, which is how long the mount
 /// backoff takes to reach its maximum.
@@ -212,10 +247,11 @@ fn attachment_limit_termination(errors: &VolumeErrors, backoff: &RetryBackoff) -
         .then(|| PodTermination::new("VolumeAttachmentLimitExceeded", format!("Pod was rejected: {errors}")))
 }
 
-/// Returns true if the pod has a volume whose content can change.
-fn has_refreshable_volume(pod: &Pod) -> bool {
+/// Returns the time of the refresh after one at `now`, or `None` if the pod has no volume whose content can change.
+fn next_refresh(pod: &Pod, now: Timestamp) -> Option<Timestamp> {
     let can_change = |volume: &Volume| volume.empty_dir.is_none() && volume.host_path.is_none();
-    pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(can_change)
+    let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    volumes.any(can_change).then(|| now + SignedDuration::from_secs(VOLUME_REFRESH_INTERVAL_S))
 }
 
 async fn release(worker: &mut PodWorker, pod: &Arc<Pod>) -> bool {

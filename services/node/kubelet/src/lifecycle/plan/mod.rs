@@ -24,6 +24,8 @@ use crate::pod::{ContainerRole, PodExt};
 pub enum PodSyncAction {
     /// Creates the volumes or updates their content.
     MountVolumes,
+    /// Updates the tokens and other content of a terminating pod's volumes.
+    RefreshVolumes,
     CreateSandbox {
         attempt: u32,
     },
@@ -90,7 +92,7 @@ pub fn plan(pod: &Pod, observed: &ObservedPod, worker_state: &WorkerState, now: 
         return planner.plan;
     }
     planner.plan.resync_at = active_deadline(pod);
-    if plan_volumes(&mut planner.plan, worker_state, now)
+    if plan_volumes(&mut planner.plan, PodSyncAction::MountVolumes, worker_state, now)
         && let Some(sandbox) = planner.plan_sandbox()
     {
         planner.plan_containers(sandbox);
@@ -138,6 +140,8 @@ impl<'a> PodPlanner<'a> {
         let PodPlanner { pod, observed, worker_state, .. } = *self;
         if observed.running().next().is_some() {
             self.stop_in_order();
+            // The grace period may be longer than the life of a token or a certificate.
+            plan_volumes(&mut self.plan, PodSyncAction::RefreshVolumes, worker_state, self.now);
         } else if let Some(sandbox) = observed.sandboxes.iter().find(|sandbox| sandbox.ready) {
             self.plan.actions.push(PodSyncAction::StopSandbox { id: sandbox.id.clone() });
         } else if !worker_state.released {
@@ -174,6 +178,7 @@ impl<'a> PodPlanner<'a> {
         let remaining_s = grace_s
             .saturating_sub(now.duration_since(worker_state.terminating_since.unwrap_or(now)).as_secs());
         let (to_stop, grace_s) = match sidecars.last() {
+            _ if grace_s == 0 => ([others, sidecars].concat(), 0),
             Some(last) if others.is_empty() && remaining_s > 0 => {
                 (vec![*last], remaining_s.max(MIN_GRACE_PERIOD_S))
             }
@@ -262,20 +267,25 @@ impl<'a> PodPlanner<'a> {
     }
 }
 
-/// Plans volume set-up. Returns true if the volumes are ready.
-fn plan_volumes(plan: &mut PodSyncPlan, worker_state: &WorkerState, now: Timestamp) -> bool {
+/// Plans `action` if the volumes must be set up or refreshed. Returns true if they are ready.
+fn plan_volumes(
+    plan: &mut PodSyncPlan,
+    action: PodSyncAction,
+    worker_state: &WorkerState,
+    now: Timestamp,
+) -> bool {
     match &worker_state.volumes {
-        VolumesState::Missing => plan.actions.push(PodSyncAction::MountVolumes),
+        VolumesState::Missing => plan.actions.push(action),
         VolumesState::Failed { failure, .. } if now < failure.retry_at => {
             plan.resync_by(failure.retry_at);
             return false;
         }
         VolumesState::Failed { .. } => {
-            plan.actions.push(PodSyncAction::MountVolumes);
+            plan.actions.push(action);
             return false;
         }
         VolumesState::Ready { refresh_at: Some(refresh_time) } if *refresh_time <= now => {
-            plan.actions.push(PodSyncAction::MountVolumes)
+            plan.actions.push(action)
         }
         VolumesState::Ready { refresh_at: Some(refresh_time) } => plan.resync_by(*refresh_time),
         VolumesState::Ready { refresh_at: None } => {}

@@ -135,6 +135,7 @@ impl PlanFixture {
             .iter()
             .map(|action| match action {
                 PodSyncAction::MountVolumes => "mount".into(),
+                PodSyncAction::RefreshVolumes => "refresh".into(),
                 PodSyncAction::CreateSandbox { attempt } => format!("sandbox#{attempt}"),
                 PodSyncAction::StopSandbox { id } => format!("stop-sandbox {id}"),
                 PodSyncAction::RemoveSandbox { id } => format!("remove-sandbox {id}"),
@@ -616,7 +617,7 @@ fn hooks_run_in_order() {
     base().check("start main#0");
     base().runs("main", 0).check("start other#0");
     base().runs("main", 0).deleted(20).check("hook side-0, stop main-0 20s");
-    base().runs("main", 0).deleted(0).check("stop main-0 0s");
+    base().runs("main", 0).deleted(0).check("stop main-0 0s, stop side-0 0s");
     base()
         .deleted(20)
         .with_state(|worker_state| worker_state.terminating_since = Some(at(70)))
@@ -647,4 +648,48 @@ fn backoff_message_includes_failed_hook() {
     let (reason, message) =
         &plan(&inputs.pod, &inputs.observed, &inputs.worker_state, at(100)).waiting["main"];
     assert!(reason == "CrashLoopBackOff" && message.ends_with("PostStartHookError: no"), "{message}");
+}
+
+#[test]
+fn a_shorter_grace_period_replaces_a_stop_in_progress() {
+    for (grace_s, expected) in [(60, ""), (5, "stop main-0 5s"), (0, "stop main-0 0s")] {
+        let mut inputs = fixture(single_container("Always")).runs("main", 0).deleted(grace_s);
+        inputs.worker_state.stopping.insert("main-0".into(), at(150));
+        inputs.check(expected);
+    }
+}
+
+#[test]
+fn volumes_are_refreshed_until_the_last_container_has_exited() {
+    let ready = |second: i64| VolumesState::Ready { refresh_at: Some(at(second)) };
+    for (volumes, expected) in [
+        (ready(160), "stop main-0 900s, @160"),
+        (ready(100), "stop main-0 900s, refresh"),
+        // The kubelet has restarted.
+        (VolumesState::Missing, "stop main-0 900s, refresh"),
+    ] {
+        let base = || {
+            fixture(single_container("Always"))
+                .deleted(900)
+                .with_state(|worker_state| worker_state.volumes = volumes.clone())
+        };
+        base().runs("main", 0).check(expected);
+        base().exited("main", 0, 0, 95).check("stop-sandbox s0");
+    }
+}
+
+#[test]
+fn a_second_termination_can_only_shorten_the_grace_period() {
+    for (first_s, second_s, expected) in [
+        (None, Some(1), "stop main-0 1s"),
+        (Some(20), Some(1), "stop main-0 1s"),
+        (Some(1), Some(20), "stop main-0 1s"),
+        (Some(20), None, "stop main-0 20s"),
+    ] {
+        let mut inputs = fixture(single_container("Always")).runs("main", 0);
+        for grace_s in [first_s, second_s] {
+            inputs.worker_state.terminate(PodTermination { grace_s, ..PodTermination::new("Evicted", "") });
+        }
+        inputs.check(expected);
+    }
 }

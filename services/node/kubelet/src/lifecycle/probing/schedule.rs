@@ -17,6 +17,9 @@ use crate::pod::PodExt;
 /// Initial interval of the extra probes of a starting container. It doubles after each attempt.
 const INITIAL_FAST_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A probe that cannot be run is tried this often before its period is skipped. Matches upstream.
+const MAX_PROBE_ATTEMPTS: u32 = 3;
+
 /// A success with an optional warning, or a failure.
 type ProbeOutcome = Result<Option<String>, ProbeError>;
 
@@ -187,8 +190,14 @@ async fn run_timed(
     timeout: Duration,
 ) -> (ProbeOutcome, Duration) {
     let started = tokio::time::Instant::now();
-    let outcome = Box::pin(run_handler(target, handler, timeout)).await;
-    (outcome, started.elapsed())
+    let mut attempt = 1;
+    loop {
+        let outcome = Box::pin(run_handler(target, handler, timeout)).await;
+        if attempt == MAX_PROBE_ATTEMPTS || !matches!(outcome, Err(ProbeError::Unknown(_))) {
+            return (outcome, started.elapsed());
+        }
+        attempt += 1;
+    }
 }
 
 /// Counts consecutive probe results.

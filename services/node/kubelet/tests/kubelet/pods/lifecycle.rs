@@ -47,6 +47,20 @@ pub async fn containers_start_and_stop_in_order(node: &TestNode) {
     );
 }
 
+pub async fn a_shorter_grace_period_interrupts_a_hook(node: &TestNode) {
+    let hooks = json!({ "preStop": { "exec": { "command": command("note hook; exec sleep 1000") } } });
+    let script = "trap 'note term' TERM; note up; while true; do sleep 1000 & wait; done";
+    node.run("hurried", json!({ "containers": [container("main", script, json!({ "lifecycle": hooks }))] }))
+        .await;
+    node.wait_for_journal("hurried", "up").await;
+
+    node.begin_deletion("hurried", 1000).await;
+    node.wait_for_journal("hurried", "up hook").await;
+    node.begin_deletion("hurried", 0).await;
+    node.wait_deleted("hurried").await;
+    assert_eq!(node.journal("hurried"), "up hook term");
+}
+
 pub async fn a_crash_loop_backs_off(node: &TestNode) {
     let main = container("main", "printf why > /dev/termination-log; exit 3", json!({}));
     node.create("crash", json!({ "containers": [main] })).await;

@@ -22,6 +22,7 @@ fn pod_specs_are_applied() {
         let scenarios = Scenarios::from_env();
         join_all([
             scenario!(scenarios, lifecycle::containers_start_and_stop_in_order(node)).boxed_local(),
+            scenario!(scenarios, lifecycle::a_shorter_grace_period_interrupts_a_hook(node)).boxed_local(),
             scenario!(scenarios, lifecycle::a_crash_loop_backs_off(node)).boxed_local(),
             scenario!(scenarios, lifecycle::rules_restart_one_container_or_all(node)).boxed_local(),
             scenario!(scenarios, lifecycle::a_running_pod_follows_its_spec(node)).boxed_local(),

@@ -30,8 +30,8 @@ use super::taints;
 use zones::{NodeHealth, ZoneEvictionLimiter};
 
 /// Time without a heartbeat after which a node is unreachable. This is upstream's
-/// `node-monitor-grace-period`, rounded to the documented value.
-const NODE_GRACE_PERIOD: Duration = Duration::from_secs(40);
+/// `node-monitor-grace-period`.
+const NODE_GRACE_PERIOD: Duration = Duration::from_secs(50);
 /// Interval between checks of an unhealthy node, whose handling depends on the health of the other nodes.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A check that runs this much too late indicates that the process was paused or overloaded.

@@ -41,15 +41,15 @@ fn run_for(fixture: &mut ControllerFixture<NodeLifecycleController>, seconds: u6
 fn taints_nodes_at_the_eviction_rate_of_their_zone() {
     let large = |bad: &str| bad.repeat(30) + &"r".repeat(21);
     for (zones, seconds, expected, reason) in [
-        ("rrrsss", 30, 0, "within the grace period"),
-        ("rrrsss", 40, 1, "one at a time"),
-        ("rrrsss", 50, 2, "the next after ten seconds"),
-        ("rrs rrs", 40, 2, "each zone has its own rate limit"),
-        ("rrrr sss", 60, 3, "a zone that is fully down is evicted at the normal rate"),
-        ("rrrr rsss", 60, 0, "a small zone that is mostly unhealthy"),
+        ("rrrsss", 40, 0, "within the grace period"),
+        ("rrrsss", 50, 1, "one at a time"),
+        ("rrrsss", 60, 2, "the next after ten seconds"),
+        ("rrs rrs", 50, 2, "each zone has its own rate limit"),
+        ("rrrr sss", 70, 3, "a zone that is fully down is evicted at the normal rate"),
+        ("rrrr rsss", 70, 0, "a small zone that is mostly unhealthy"),
         (&large("n"), 100, 1, "a large one"),
         (&large("n"), 110, 2, "a large one, after 100 seconds"),
-        (&large("s"), 60, 0, "most nodes are unreachable"),
+        (&large("s"), 70, 0, "most nodes are unreachable"),
         ("nn n", 60, 0, "no node is ready"),
         ("nss", 30, 0, "no node is ready any more, so the taint is removed"),
     ] {
@@ -70,7 +70,7 @@ fn a_change_of_taints_adds_a_missing_ttl_annotation() {
 
 #[test]
 fn grace_period_is_exact_and_restarts_after_stall() {
-    for (seconds, expected) in [(39, "again in 1s"), (40, "patch nodes/status s01"), (46, "again in 40s")] {
+    for (seconds, expected) in [(49, "again in 1s"), (50, "patch nodes/status s01"), (56, "again in 50s")] {
         let mut fixture = setup("rs");
         fixture.advance(seconds);
         assert_eq!(fixture.reconcile(NODES, "s01"), expected);
@@ -80,16 +80,16 @@ fn grace_period_is_exact_and_restarts_after_stall() {
 #[test]
 fn neither_a_lost_quorum_nor_a_stale_cache_makes_a_node_unknown() {
     let mut fixture = setup("rs");
-    fixture.advance(40);
+    fixture.advance(50);
     fixture.api.fail_next("patch", "nodes", Status::unavailable("no quorum"));
     assert_eq!(fixture.reconcile(NODES, "s01"), "patch nodes/status s01, failed 503");
-    assert_eq!(fixture.reconcile(NODES, "r00"), "again in 40s");
-    fixture.advance(40);
+    assert_eq!(fixture.reconcile(NODES, "r00"), "again in 50s");
+    fixture.advance(50);
     // The node's clock is wrong by years.
     let beat = json!({"type": "Ready", "status": "True", "lastHeartbeatTime": "2001-01-01T00:00:00Z"});
     fixture.edit_without_sync(NODES, "s01", json!({"status": {"conditions": [beat]}}));
     assert_eq!(fixture.reconcile(NODES, "s01"), "patch nodes/status s01, failed 409");
-    assert_eq!(fixture.reconcile(NODES, "s01"), "again in 40s");
+    assert_eq!(fixture.reconcile(NODES, "s01"), "again in 50s");
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn pods_are_marked_unready_even_if_the_first_try_fails() {
     let mut fixture = setup("rs");
     fixture.put(PODS, "p", json!({"spec": {"nodeName": "s01"}, "status": ready("True")}));
     fixture.reject_next("patch", PODS);
-    run_for(&mut fixture, 50);
+    run_for(&mut fixture, 60);
     assert!(fixture.condition_of(PODS, "p", "Ready").starts_with("False"));
     assert_eq!(
         fixture.condition_of(NODES, "s01", "Ready"),

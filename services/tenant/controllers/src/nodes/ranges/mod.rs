@@ -3,7 +3,7 @@
 //!
 //! Upstream: `pkg/controller/nodeipam`.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use api_machinery::Object;
@@ -16,11 +16,16 @@ use crate::catalog::{ResourceId, res};
 use crate::controller::{ChangeKind, ClockReading, Controller, ObjectChange, ObjectKey};
 use crate::convert;
 
+/// Maximum number of deleted nodes whose CIDRs are remembered. It is the number of nodes in the default pod range.
+const MAX_RELEASED: usize = 256;
+
 pub struct NodeIpamController {
     cidrs: Vec<(IpNet, u8)>,
     /// The CIDRs assigned to each node. Attempted assignments are included, because a write that reported
     /// failure may have been applied.
     allocated: HashMap<Arc<str>, Vec<IpNet>>,
+    /// The names and CIDRs of deleted nodes, newest first. The CIDRs are not reserved.
+    released: VecDeque<(Arc<str>, Vec<IpNet>)>,
     /// Nodes for which no CIDR was available.
     waiting: BTreeSet<ObjectKey>,
 }
@@ -29,7 +34,27 @@ impl NodeIpamController {
     /// `cidrs` holds each family's range and the prefix length of a node's CIDR. If that CIDR is larger than
     /// the range, nothing can be allocated.
     pub fn new(cidrs: Vec<(IpNet, u8)>) -> NodeIpamController {
-        NodeIpamController { cidrs, allocated: HashMap::new(), waiting: BTreeSet::new() }
+        NodeIpamController {
+            cidrs,
+            allocated: HashMap::new(),
+            released: VecDeque::new(),
+            waiting: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the CIDRs that this node had before it was deleted, if they are still free. A node that registers again
+    /// has running pods with addresses from them.
+    fn previous_ranges(&self, name: &str) -> Option<Vec<IpNet>> {
+        let (_, ranges) = self.released.iter().find(|(released, _)| **released == *name)?;
+        let is_available = |(range, (cidr, bits)): (&IpNet, &(IpNet, u8))| {
+            let overlaps = |used: &IpNet| used.contains(range) || range.contains(used);
+            cidr.contains(range)
+                && range.prefix_len() == *bits
+                && !self.allocated.values().flatten().any(overlaps)
+        };
+        let is_reusable =
+            ranges.len() == self.cidrs.len() && ranges.iter().zip(&self.cidrs).all(is_available);
+        is_reusable.then(|| ranges.clone())
     }
 
     /// Returns the first free CIDR of each range. Nodes may register with their own CIDRs of any size.
@@ -68,7 +93,9 @@ impl Controller for NodeIpamController {
         let key = ObjectKey::for_object(res::NODES, change.object);
         if change.kind == ChangeKind::Deleted {
             self.waiting.remove(&key);
-            if self.allocated.remove(&key.name).is_some() {
+            if let Some(ranges) = self.allocated.remove(&key.name) {
+                self.released.push_front((key.name, ranges));
+                self.released.truncate(MAX_RELEASED);
                 std::mem::take(&mut self.waiting).into_iter().for_each(enqueue);
             }
         } else if let Some(ranges) = ranges_of(change.object) {
@@ -85,7 +112,8 @@ impl Controller for NodeIpamController {
         }
 
         let resource = cache.catalog().get(res::NODES);
-        let Some(ranges) = self.allocated.get(&key.name).cloned().or_else(|| self.next_free()) else {
+        let known = self.allocated.get(&key.name).cloned().or_else(|| self.previous_ranges(&key.name));
+        let Some(ranges) = known.or_else(|| self.next_free()) else {
             self.waiting.insert(key.clone());
             let text = EventText::normal(
                 "CIDRNotAvailable",

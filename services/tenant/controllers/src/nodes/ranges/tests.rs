@@ -18,6 +18,27 @@ fn never_allocates_a_cidr_twice_or_leaks_one() {
 }
 
 #[test]
+fn a_node_that_registers_again_gets_its_previous_cidr_if_it_is_free() {
+    for (previous, taken, expected) in [
+        ("10.0.2.0/24", "10.0.3.0/24", "10.0.2.0/24"),
+        ("10.0.2.0/24", "10.0.2.0/23", "10.0.0.0/24"),
+        ("10.0.2.0/24", "10.0.2.128/25", "10.0.0.0/24"),
+        ("192.168.0.0/24", "10.0.3.0/24", "10.0.0.0/24"),
+    ] {
+        let mut fixture = ControllerFixture::new(ranges(&[("10.0.0.0/22", 24)]));
+        fixture.put(NODES, "a", json!({"spec": {"podCIDR": previous}}));
+        fixture.reconcile_until_idle();
+        fixture.remove(NODES, "a");
+        fixture.put(NODES, "other", json!({"spec": {"podCIDR": taken}}));
+        fixture.reconcile_until_idle();
+
+        fixture.put(NODES, "a", json!({}));
+        fixture.reconcile_until_idle();
+        assert_eq!(fixture.read(NODES, "a")["spec"]["podCIDR"], expected, "{previous} {taken}");
+    }
+}
+
+#[test]
 fn allocates_nothing_if_node_cidr_is_larger_than_range() {
     assert_eq!(ranges(&[("10.0.0.0/24", 16)]).next_free(), None);
 }

@@ -1,0 +1,52 @@
+//! The first process of a local node. It stands for the machine: it holds the namespaces and supervises the agent, as
+//! systemd would. The agent can therefore be restarted or killed while its pods keep running.
+//!
+//! SIGTERM to this process shuts the machine down, and SIGKILL stands for a loss of power.
+//!
+//! Not here: the loop that restarts the agent (`update`).
+
+use tracing::{info, warn};
+
+use crate::config::{AgentError, NodeConfig, write_private};
+use crate::lock::DataDirLock;
+use crate::{dataplane, run};
+
+/// The file in the data directory with the agent's process ID, for people and tests that send it a signal.
+const AGENT_PID_FILE: &str = "agent.pid";
+
+/// Exists once the machine is shutting down. Each local node has its own `/run`.
+const SHUTDOWN_FILE: &str = "/run/roadstead-shutdown";
+
+/// Sets up the namespaces, and removes the processes of an earlier run, whose namespaces can no longer be entered.
+pub async fn boot(config: &NodeConfig) -> Result<(), AgentError> {
+    node_network::requirements::check()?;
+    let _lock = DataDirLock::stop_holder(&config.data_dir).await?;
+    dataplane::stop(config).await?;
+
+    // Read the resolvers before `/run` is replaced, because systemd keeps the real server list there.
+    run::write_resolv_conf(config, &run::resolvers(config))?;
+    node_network::node::isolate(&config.name, &config.data_dir.join("cni/cache"))?;
+
+    let killed = run::clean_up_runtime(config).await;
+    if killed > 0 {
+        info!(killed, "killed processes left by an earlier run");
+    }
+    Ok(())
+}
+
+pub fn record_agent(config: &NodeConfig, pid: u32) {
+    if let Err(error) = write_private(&config.data_dir.join(AGENT_PID_FILE), &format!("{pid}\n")) {
+        warn!(error = %base_error::chain(&error), "failed to store the agent's process ID");
+    }
+}
+
+/// Makes the agent stop its pods when it stops.
+pub fn announce_shutdown() {
+    if let Err(error) = std::fs::write(SHUTDOWN_FILE, "") {
+        warn!(error = %base_error::chain(&error), "failed to announce the shutdown; pods get no grace period");
+    }
+}
+
+pub fn is_shutting_down() -> bool {
+    std::path::Path::new(SHUTDOWN_FILE).exists()
+}

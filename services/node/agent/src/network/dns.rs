@@ -1,0 +1,76 @@
+//! Keeps the dataplane's DNS server updated from the API.
+
+use std::net::SocketAddr;
+
+use base_net::tasks::TaskGroup;
+use k8s_openapi::api::core::v1::{ConfigMap, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::Api;
+use node_dns::{DnsConfig, DnsServer, DnsSettings};
+use node_kubelet::WithoutConditions;
+use tokio_util::task::TaskTracker;
+use tracing::warn;
+
+use super::services::SliceOwners;
+use super::watch::{ObjectEvent, WatchClients, run_watch, track_first_list};
+use crate::config::{AgentError, NodeConfig};
+use crate::connect::ApiConnector;
+
+/// Creates the server and starts its watches. `first_lists` counts those that have not listed their objects yet.
+pub fn start(
+    config: &NodeConfig,
+    connector: &ApiConnector,
+    first_lists: &TaskTracker,
+    tasks: &TaskGroup,
+) -> Result<DnsServer, AgentError> {
+    let clients = WatchClients::new(connector)?;
+    let server = DnsServer::new(DnsConfig {
+        domain: config.cluster.domain.clone(),
+        ranges: config.cluster.ranges().into(),
+        resolvers: config.resolvers.iter().flatten().map(|server| SocketAddr::new(*server, 53)).collect(),
+    })
+    .with_observer(node_kubelet::metrics::record_dns_query);
+
+    let dns = server.clone();
+    let on_service = track_first_list::<WithoutConditions<Service>>(first_lists, move |event| match event {
+        ObjectEvent::Applied(_, WithoutConditions(service)) => dns.update_service(service),
+        ObjectEvent::Deleted((namespace, name), _) => dns.remove_service(&namespace, &name),
+        ObjectEvent::Synced(present) => dns.services_synced(present),
+    });
+    tasks.spawn(run_watch(clients.apis(Api::all), None, on_service));
+
+    let dns = server.clone();
+    let mut owners = SliceOwners::default();
+    let on_slice = track_first_list::<EndpointSlice>(first_lists, move |event| {
+        if let Some(former) = owners.apply(&event) {
+            dns.remove_slice(&former);
+        }
+        match event {
+            ObjectEvent::Applied(_, slice) => dns.update_slice(slice),
+            ObjectEvent::Deleted(..) => {}
+            ObjectEvent::Synced(present) => dns.slices_synced(present),
+        }
+    });
+    tasks.spawn(run_watch(clients.apis(Api::all), None, on_slice));
+
+    let dns = server.clone();
+    let dns_service = config.cluster.dns_service;
+    let on_settings = track_first_list::<ConfigMap>(first_lists, move |event| match event {
+        ObjectEvent::Applied(_, map) => {
+            match DnsSettings::parse(&map.data.clone().unwrap_or_default(), dns_service) {
+                Ok(settings) => dns.configure(settings),
+                Err(reason) => {
+                    warn!(
+                        "ignoring invalid ConfigMap kube-system/kube-dns; DNS settings are unchanged: {reason}"
+                    )
+                }
+            }
+        }
+        ObjectEvent::Synced(present) if !present.is_empty() => {}
+        ObjectEvent::Synced(_) | ObjectEvent::Deleted(..) => dns.configure(DnsSettings::default()),
+    });
+    let apis = clients.apis(|client| Api::namespaced(client, "kube-system"));
+    tasks.spawn(run_watch(apis, Some("metadata.name=kube-dns".to_owned()), on_settings));
+
+    Ok(server)
+}
