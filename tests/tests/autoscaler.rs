@@ -1,4 +1,4 @@
-//! Tests the node autoscaler with real pods on `local` machines. Requires root.
+//! Tests the node autoscaler's prediction with real admission and a `local` machine. Requires root.
 
 use std::time::Duration;
 
@@ -8,50 +8,67 @@ use dev_testkit::{FleetOptions, TestFleet, is_root};
 /// A new machine imports images first.
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// A `small` machine has one core, so each of these pods needs its own.
-const DEPLOYMENT: &str = r#"
-apiVersion: apps/v1
-kind: Deployment
-metadata: {name: load}
+/// Only admission shows that the daemon requests 500m, so that the pod does not fit on a `small` machine.
+const LIMITED_DAEMON: &str = r#"
+apiVersion: v1
+kind: Namespace
+metadata: {name: agents}
+---
+apiVersion: v1
+kind: LimitRange
+metadata: {name: defaults, namespace: agents}
 spec:
-  replicas: 3
-  selector: {matchLabels: {app: load}}
+  limits: [{type: Container, defaultRequest: {cpu: 500m}}]
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: agent, namespace: agents}
+spec:
+  selector: {matchLabels: {app: agent}}
   template:
-    metadata: {labels: {app: load}}
+    metadata: {labels: {app: agent}}
     spec:
+      nodeSelector: {roadstead.dev/node-pool: mixed}
       terminationGracePeriodSeconds: 1
-      containers: [{name: demo, image: "roadstead.local/demo:1", resources: {requests: {cpu: 600m}}}]
+      tolerations: [{operator: Exists}]
+      containers: [{name: demo, image: "roadstead.local/demo:1"}]
+"#;
+
+const LARGE_POD: &str = r#"
+apiVersion: v1
+kind: Pod
+metadata: {name: large}
+spec:
+  nodeSelector: {roadstead.dev/node-pool: mixed}
+  terminationGracePeriodSeconds: 1
+  containers: [{name: demo, image: "roadstead.local/demo:1", resources: {requests: {cpu: 700m}}}]
 "#;
 
 #[test]
-fn a_pool_grows_from_zero_with_its_load_and_shrinks_to_zero() -> Result<()> {
+fn one_machine_fits_an_admitted_daemon_despite_a_startup_taint() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let fleet = TestFleet::start(FleetOptions::default())?;
-    fleet.with_diagnostics(scale_up_and_down(&fleet))
+    fleet.with_diagnostics(grow_from_zero(&fleet))
 }
 
-fn scale_up_and_down(fleet: &TestFleet) -> Result<()> {
+fn grow_from_zero(fleet: &TestFleet) -> Result<()> {
     let kubectl = fleet.kubectl();
     let run = |line: &str| fleet.roadstead(&line.split(' ').collect::<Vec<_>>());
-    run("nodepool create auto --cluster demo --org demo --machine-type small --max 5")?;
-    kubectl.ok_with(&["apply", "-f", "-"], DEPLOYMENT)?;
-    kubectl.wait_for_output("get deployment load", "3/3", TIMEOUT)?;
-    let nodes = kubectl.ok("get nodes -o name")?;
-    ensure!(nodes.lines().count() == 3, "{nodes}");
-    kubectl.wait_for_output("get events", "TriggeredScaleUp", TIMEOUT)?;
+    kubectl.ok_with(&["apply", "-f", "-"], LIMITED_DAEMON)?;
+    run("nodepool create mixed --cluster demo --org demo --machine-type small --max 4 \
+         --set additional_machine_types=[\"medium\"] --taint node.cilium.io/agent-not-ready=true:NoExecute")?;
+    kubectl.wait_for_output("-n agents get serviceaccount", "default", TIMEOUT)?;
+    kubectl.ok_with(&["apply", "-f", "-"], LARGE_POD)?;
 
-    kubectl.ok("scale deployment load --replicas=0")?;
-    run("nodepool update auto --cluster demo --org demo --set autoscaling.scale_down_after_seconds=0")?;
-    // Unlike a list of nodes, the pool is empty only when the provider has deleted the machines.
-    let started = std::time::Instant::now();
-    loop {
-        let pool: serde_json::Value =
-            serde_json::from_str(&run("nodepool get auto --cluster demo --org demo -o json")?)?;
-        if pool["machines"] == serde_json::json!([]) {
-            break;
-        }
-        ensure!(started.elapsed() < TIMEOUT, "the pool keeps machines: {pool}");
-        std::thread::sleep(Duration::from_millis(200));
-    }
-    kubectl.wait_for_output("get events", "it has been empty", TIMEOUT).map(drop)
+    // The test removes the taint in place of Cilium.
+    kubectl.wait_for_output("-n agents get pods", "Running", TIMEOUT)?;
+    kubectl.ok("taint nodes --all node.cilium.io/agent-not-ready-")?;
+    kubectl.wait_for_output("get pod large", "Running", TIMEOUT)?;
+
+    let pool: serde_json::Value =
+        serde_json::from_str(&run("nodepool get mixed --cluster demo --org demo -o json")?)?;
+    let machines = pool["machines"].as_array().into_iter().flatten();
+    let types: Vec<&str> = machines.filter_map(|machine| machine["machine_type"].as_str()).collect();
+    ensure!(types == ["medium"], "{pool}");
+    Ok(())
 }

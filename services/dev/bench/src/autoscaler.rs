@@ -106,6 +106,12 @@ impl CloudLedger for NoStorage {
     async fn put(&self, _: &LedgerEntry) -> Result<(), LedgerError> {
         Ok(())
     }
+    async fn load_scale_ups(&self) -> Result<Vec<u8>, LedgerError> {
+        Ok(Vec::new())
+    }
+    async fn put_scale_ups(&self, _: &[u8]) -> Result<(), LedgerError> {
+        Ok(())
+    }
     async fn discard(&self, _: &ClientToken) -> Result<(), LedgerError> {
         Ok(())
     }

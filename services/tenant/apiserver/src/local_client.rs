@@ -306,6 +306,21 @@ impl ApiClient for LocalClient {
         self.output_to_object(gvr, output)
     }
 
+    async fn create_dry_run(
+        &self,
+        gvr: &Gvr,
+        namespace: Option<&str>,
+        object: Document,
+    ) -> Result<Arc<Object>, Status> {
+        let target = RequestTarget { namespace, ..RequestTarget::default() };
+        self.authorize("create", gvr, target, &FieldSelector::default()).await?;
+
+        let context = RequestContext { dry_run: true, ..self.context() };
+        let creation = self.plane.registry().create(&context, gvr, namespace, object).boxed();
+        let written = self.write(RequestPriority::Normal, creation).await?;
+        Ok(written.object)
+    }
+
     async fn update(
         &self,
         gvr: &Gvr,

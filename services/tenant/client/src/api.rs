@@ -26,6 +26,15 @@ pub trait ApiClient: Send + Sync + 'static {
         object: Document,
         options: CreateOptions,
     ) -> Result<Arc<Object>, Status>;
+    /// Returns the object as [`ApiClient::create`] would store it after defaulting and admission, but stores nothing.
+    async fn create_dry_run(
+        &self,
+        _gvr: &Gvr,
+        _namespace: Option<&str>,
+        _object: Document,
+    ) -> Result<Arc<Object>, Status> {
+        Err(Status::method_not_allowed())
+    }
     /// Replaces an object. The name, namespace and `resourceVersion` are taken from the document.
     async fn update(
         &self,

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{FieldSelector, Gvr, Object, Status};
-use api_scheduling::{DeviceKind, StorageKind};
+use api_scheduling::{DeviceKind, SchedulerConfiguration, StorageKind};
 use base_backoff::ExponentialBackoff;
 use futures::stream::{BoxStream, SelectAll, StreamExt};
 use tenant_client::{ListOptions, SharedApi, WatchEvent, WatchOptions, WatchStream};
 
 /// Namespace and name of the ConfigMap with a KubeSchedulerConfiguration.
-pub(crate) const CONFIGURATION: (&str, &str) = ("kube-system", "kube-scheduler");
+pub(crate) const CONFIGURATION: (&str, &str) = SchedulerConfiguration::CONFIG_MAP;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum WatchedResource {

@@ -15,7 +15,6 @@
 //! Not here: the filter and score logic (`api-scheduling`).
 
 mod claims;
-mod configuration;
 mod decode;
 mod informers;
 mod queue;

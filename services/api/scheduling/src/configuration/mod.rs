@@ -9,7 +9,7 @@ mod arguments;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use api_machinery::{FieldError, FieldPath};
+use api_machinery::{FieldError, FieldPath, Object};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -20,6 +20,9 @@ use crate::profile::SchedulerProfile;
 
 /// Maximum number of profiles. They are searched linearly for every pending pod on every event.
 const MAX_PROFILES: usize = 64;
+/// Maximum configuration size, because its lists are scanned for every node. A configuration that spells out
+/// all defaults is 3 KiB.
+const MAX_BYTES: usize = 64 * 1024;
 /// Longer backoffs and timeouts are clamped to this value, so that time arithmetic cannot overflow.
 const MAX_WAIT: Duration = Duration::from_secs(86_400);
 
@@ -37,6 +40,36 @@ impl Default for SchedulerConfiguration {
 }
 
 impl SchedulerConfiguration {
+    /// The namespace and name of the ConfigMap that holds a cluster's configuration.
+    pub const CONFIG_MAP: (&'static str, &'static str) = ("kube-system", "kube-scheduler");
+
+    /// Reads the ConfigMap's only entry with `parse_yaml`. Any key is accepted, because
+    /// `kubectl create configmap --from-file` uses the file name.
+    ///
+    /// # Errors
+    /// Returns a message that lists all errors.
+    pub fn from_config_map<E: std::fmt::Display>(
+        map: &Object,
+        parse_yaml: impl FnOnce(&[u8]) -> Result<Value, E>,
+    ) -> Result<SchedulerConfiguration, String> {
+        let data = map.field("data").unwrap_or_default();
+        let data: BTreeMap<String, String> = serde_json::from_value(data).unwrap_or_default();
+        let (Some(text), 1) = (data.values().next(), data.len()) else {
+            return Err(format!(
+                "expected one entry with a KubeSchedulerConfiguration, found {}",
+                data.len()
+            ));
+        };
+        if text.len() > MAX_BYTES {
+            return Err(format!(
+                "the configuration is {} bytes, which exceeds the limit of {MAX_BYTES} bytes",
+                text.len()
+            ));
+        }
+        let document = parse_yaml(text.as_bytes()).map_err(|error| error.to_string())?;
+        SchedulerConfiguration::read(&document).map_err(|errors| errors.join("; "))
+    }
+
     /// Parses and validates a KubeSchedulerConfiguration document.
     ///
     /// # Errors

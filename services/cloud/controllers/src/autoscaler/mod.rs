@@ -1,43 +1,50 @@
 //! The node autoscaler: adds machines for unschedulable pods, and removes those that are no longer needed.
 //!
-//! [`run`] watches the cluster (`objects`) and, after each change, executes the result of the pure function in `plan`.
-//! That function runs the scheduler's filters (`simulation`) on predicted nodes (`templates`). The ledger is the only
-//! record of a pool's size.
+//! [`run`] watches the cluster (`objects`). After each change, it collects the state of the pools (`observation`), calls
+//! the pure function in `plan`, and executes the result (`actions`). The plan runs the scheduler's filters (`simulation`)
+//! on predicted nodes (`templates`) with their DaemonSet pods (`daemons`), and `trials` notices when a prediction was
+//! wrong. The ledger is the only record of a pool's size.
 //!
 //! Without an autoscaled pool, nothing is watched. With an empty one, only pods are. A timer runs only while a pod waits
 //! for a machine or a node waits for its removal.
 //!
 //! Not here: keeping a pool within its limits, and draining and replacing machines (`pools`, `machines`).
 
+mod actions;
+mod daemons;
 mod objects;
+mod observation;
 mod plan;
 mod simulation;
 mod templates;
 #[cfg(test)]
 mod tests;
+mod trials;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{FieldSelector, Object, steps};
-use api_reconcile::{EventText, InvolvedObject};
-use api_scheduling::PodInfo;
+use api_machinery::{Gvr, Object, steps};
+use api_reconcile::EventText;
+use api_scheduling::SchedulerConfiguration;
+use base_clock::Timestamp;
 use base_ids::NodePoolId;
-use cloud_interface::{CapacityType, ClientToken, MachinePrices, ProviderDescription};
+use cloud_interface::{MachinePrices, ProviderDescription};
 use futures::StreamExt;
 use futures::stream::{BoxStream, SelectAll};
-use tenant_client::ListOptions;
 
-use self::objects::{ClusterObjects, ObservedPod, PODS, PodState, SECONDARY_WATCHES, WatchedKind, key_of};
-use self::plan::{
-    AutoscalerInputs, AutoscalerPlan, MachineStage, NodeTemplate, PoolMachine, ScaledPool, plan, with_name,
-};
+use self::daemons::DaemonDryRuns;
+use self::objects::{ClusterObjects, ObservedPod, PODS, SECONDARY_WATCHES, WatchedKind};
+use self::observation::{PoolSnapshot, to_templates};
+use self::plan::{AutoscalerInputs, AutoscalerPlan, MachineStage, PoolMachine, ScaledPool, plan};
 use self::templates::SampleNodes;
-use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource};
+use self::trials::ScaleUpHistory;
+use crate::ledger::LedgerError;
 use crate::list_watch::{WatchUpdate, list_and_watch};
 use crate::machines::{self, MachineChoice};
 use crate::model::{DesiredCloudState, NodePoolSpec};
+use crate::pools::pool_id;
 use crate::runner::CloudContext;
 
 /// Upstream's component name, by which tools find these Events.
@@ -58,19 +65,6 @@ const FAILED_PLAN_PAUSE: Duration = Duration::from_secs(60);
 
 /// Interval between plans while something waits that no watch reports, such as the end of a backoff.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Time for which a pod in the scheduler's queue postpones removals. Its node may be waiting for a volume.
-const QUEUED_POD_GRACE: Duration = Duration::from_secs(60);
-
-/// Maximum machines of one pool whose creation is in flight, so that an exceeded quota shows after a few.
-const MAX_CONCURRENT_CREATES: usize = 20;
-
-/// Maximum machines that one plan removes. Each removal lists the node's pods.
-const MAX_REMOVALS: usize = 10;
-
-/// Maximum Events about refusals per plan, and about pods per machine. Together they fit into the runner's inbox.
-const MAX_REFUSAL_EVENTS: usize = 100;
-const MAX_POD_EVENTS_PER_MACHINE: usize = 5;
 
 /// Runs the autoscaler whenever the cluster has an autoscaled pool. Never returns.
 pub(crate) async fn run(context: Arc<CloudContext>) {
@@ -153,32 +147,31 @@ async fn watch_and_scale(context: &CloudContext) {
     }
 }
 
-/// The autoscaler's memory. Losing it only restarts the timers of unneeded nodes.
+/// The autoscaler's memory. Only `history` outlives a leadership term.
 #[derive(Default)]
 struct Autoscaler {
     objects: ClusterObjects,
     samples: SampleNodes,
+    dry_runs: DaemonDryRuns,
+    schedulers: SchedulerConfiguration,
+    /// The revision of the ConfigMap from which `schedulers` was last read.
+    schedulers_revision: u64,
+    history: ScaleUpHistory,
+    /// The history as it is stored, or `None` if it has not been loaded.
+    stored_history: Option<ScaleUpHistory>,
     unneeded_since: BTreeMap<String, Duration>,
+    /// The time at which the scale-down of a node was given up.
+    spared_at: BTreeMap<String, Timestamp>,
     /// The current refusal for each pod UID and node name. It is recorded again only when it changes.
     reported: BTreeMap<String, Arc<str>>,
     paused_until: Duration,
 }
 
-/// The providers' descriptions by pool, or the reasons why they are missing.
-type PoolDescriptions = BTreeMap<NodePoolId, Result<Arc<ProviderDescription>, String>>;
-
-fn pool_of(entry: &LedgerEntry) -> Option<NodePoolId> {
-    match &entry.resource {
-        LedgerResource::Machine { pool, .. } => Some(*pool),
-        _ => None,
-    }
-}
-
-fn replaced_by(entry: &LedgerEntry) -> Option<&ClientToken> {
-    match &entry.resource {
-        LedgerResource::Machine { placement, .. } if !entry.is_deleting() => placement.replaces.as_ref(),
-        _ => None,
-    }
+/// A plan, and the pools and machines to which it refers.
+struct Decision {
+    plan: AutoscalerPlan,
+    pools: Vec<ScaledPool>,
+    machines: Vec<PoolMachine>,
 }
 
 impl Autoscaler {
@@ -193,410 +186,158 @@ impl Autoscaler {
             .collect();
         let state = context.state.lock();
         !state.draining
-            && (state.entries.values().filter_map(pool_of).any(|pool| pools.contains(&pool))
-                || self.objects.has_unschedulable_pods())
+            && (state.entries.values().filter_map(pool_id).any(|pool| pools.contains(&pool))
+                || self.objects.has_unschedulable_pods()
+                || self.objects.pods.values().any(ObservedPod::is_held_back))
     }
 
     /// Plans and executes once. Returns the time of the next plan, if one is needed without a change.
     async fn reconcile(&mut self, context: &CloudContext) -> Option<Duration> {
-        let desired = context.desired();
-        let has_pending = self.objects.has_unschedulable_pods();
-        let mut descriptions = PoolDescriptions::new();
-        if has_pending {
-            for pool in &desired.pools {
-                descriptions.insert(pool.id, describe(context, &desired, pool).await);
-            }
+        let after = |delay: Duration| context.clock.monotonic() + delay;
+        if !self.sync_history(context).await {
+            return Some(after(RETRY_INTERVAL));
         }
-        let local_volumes = Self::read_local_volumes(context).await;
+        let has_pending = self.objects.has_unschedulable_pods();
+        if has_pending && !self.dry_runs.refresh(&context.api, &context.clock, &self.objects).await {
+            return Some(after(BATCH_DELAY));
+        }
+        self.read_schedulers(context).await;
+        let snapshot = PoolSnapshot::take(context, has_pending).await;
 
-        let specs: Vec<&NodePoolSpec> = desired.pools.iter().filter(|pool| is_autoscaled(pool)).collect();
-        let mut entries: Vec<LedgerEntry> =
-            context.state.lock().entries.values().filter(|entry| pool_of(entry).is_some()).cloned().collect();
-        entries.sort_by_key(|entry| entry.created_at);
-        let machines = self.observe_machines(context, &desired, &specs, &entries, &descriptions);
-        let pools: Vec<ScaledPool> = specs
-            .iter()
-            .map(|spec| {
-                self.observe_pool(
-                    context,
-                    spec,
-                    &entries,
-                    descriptions.get(&spec.id),
-                    &desired.machine_prices,
-                )
-            })
-            .collect();
-
-        let inputs = AutoscalerInputs {
-            objects: &self.objects,
-            pools: &pools,
-            machines: &machines,
-            local_volumes: local_volumes.as_ref(),
-            unneeded_since: &self.unneeded_since,
-            now: context.clock.monotonic(),
-        };
-        let (plan, duration) = base_fair_cpu::offload(|| {
+        let (decision, duration) = base_fair_cpu::offload(|| {
             let started = context.clock.monotonic();
-            let plan = steps::run_until(base_fair_cpu::work_limit(MAX_PLAN_CPU_TIME), || plan(&inputs));
-            (plan, context.clock.monotonic().saturating_sub(started))
+            let limit = base_fair_cpu::work_limit(MAX_PLAN_CPU_TIME);
+            let decision = steps::run_until(limit, || self.decide(context, &snapshot));
+            (decision, context.clock.monotonic().saturating_sub(started))
         })
         .await;
 
-        let Ok(plan) = plan else {
+        let Ok(decision) = decision else {
             let message = "failed to plan the size of this pool: it needs too much CPU time or memory; use fewer or \
                            smaller affinity terms in pods and DaemonSets, and smaller selectors in disruption budgets";
-            for spec in &specs {
+            for spec in snapshot.autoscaled() {
                 let text = EventText::warning("PlanTooExpensive", message);
                 context.record_event(COMPONENT, machines::pool_reference(spec), text);
             }
 
             // A node may have been needed in the meantime.
             self.unneeded_since.clear();
-            self.paused_until = context.clock.monotonic() + FAILED_PLAN_PAUSE;
+            self.paused_until = after(FAILED_PLAN_PAUSE);
             return Some(self.paused_until);
         };
-        self.paused_until = context.clock.monotonic() + duration * PAUSE_FACTOR;
+        self.paused_until = after(duration * PAUSE_FACTOR);
+        let Decision { plan, pools, machines } = &decision;
 
-        if local_volumes.is_some() {
-            self.unneeded_since.clone_from(&plan.unneeded_since);
+        // A miss must be stored before its machine is removed, or the next leader would add the same one.
+        actions::report_misses(context, plan, &snapshot);
+        if !self.sync_history(context).await {
+            return Some(after(RETRY_INTERVAL));
+        }
+        if !plan.misses.is_empty() {
+            return Some(after(BATCH_DELAY).max(self.paused_until));
         }
 
-        let are_added = add_machines(context, &plan, &specs, &pools, &entries).await;
-        let are_removed = self.remove_machines(context, &plan, &specs, &entries).await;
-        let are_reported = self.report_refusals(context, &plan);
+        if snapshot.local_volumes.is_some() {
+            self.unneeded_since.clone_from(&plan.unneeded_since);
+        }
+        let are_canceled = self.cancel_scale_downs(context, plan, &snapshot).await;
+        let are_added = self.add_machines(context, &decision, &snapshot).await;
+        let is_stored = self.sync_history(context).await;
+        let are_removed = self.remove_machines(context, plan, &snapshot).await;
+        let are_reported = self.report_refusals(context, plan);
 
         let is_starting = machines.iter().any(|machine| matches!(machine.stage, MachineStage::Starting(_)));
         let is_waiting = has_pending && (!are_added || pools.iter().any(|pool| pool.obstacle.is_some()));
-        set_waiting(context, is_waiting);
-        let must_retry = is_waiting
-            || (has_pending && is_starting)
-            || !are_removed
-            || !are_reported
-            || local_volumes.is_none();
-        let retry_at =
-            must_retry.then(|| (context.clock.monotonic() + RETRY_INTERVAL).max(self.paused_until));
-        retry_at.into_iter().chain(plan.next_removal).min()
+        let next_attempt = self.history.next_retry(snapshot.now).filter(|_| has_pending);
+        set_waiting(context, is_waiting || next_attempt.is_some());
+
+        let is_done =
+            are_canceled && is_stored && are_removed && are_reported && snapshot.local_volumes.is_some();
+        let must_retry = is_waiting || (has_pending && is_starting) || !is_done;
+        let retry_at = must_retry.then(|| after(RETRY_INTERVAL).max(self.paused_until));
+        let deadlines = [next_attempt, plan.next_refusal, self.next_scale_down_deadline(&snapshot)];
+        let deadline = deadlines.into_iter().flatten().min().map(|time| {
+            after(Duration::try_from(time.duration_since(context.now())).unwrap_or_default().max(BATCH_DELAY))
+        });
+        [retry_at, deadline, plan.next_removal].into_iter().flatten().min()
     }
 
-    /// Returns `None` if the volumes are unknown.
-    async fn read_local_volumes(context: &CloudContext) -> Option<BTreeMap<String, String>> {
-        let nodes_synced = context.state.lock().nodes_synced;
-        if !nodes_synced {
-            return None;
-        }
-        let log = |error: &api_machinery::Status| {
-            tracing::debug!(tenant = %context.cluster, error = %base_error::chain(error), "failed to list volumes; will retry");
-        };
-        machines::local_volumes(context).await.inspect_err(log).ok()
-    }
-
-    /// Classifies the machines of all pools, and samples their nodes.
-    fn observe_machines(
-        &mut self,
-        context: &CloudContext,
-        desired: &DesiredCloudState,
-        specs: &[&NodePoolSpec],
-        entries: &[LedgerEntry],
-        descriptions: &PoolDescriptions,
-    ) -> Vec<PoolMachine> {
-        let hashes: BTreeMap<NodePoolId, String> =
-            desired.pools.iter().map(|pool| (pool.id, pool.config.template_hash())).collect();
-        self.samples.retain(&hashes);
-
-        let tokens: BTreeSet<&ClientToken> = entries.iter().map(|entry| &entry.token).collect();
-        let replaced: BTreeSet<&ClientToken> = entries.iter().filter_map(replaced_by).collect();
-        let mut machines = Vec::new();
-        for entry in entries {
-            let LedgerResource::Machine { pool, name, machine_type, placement } = &entry.resource else {
-                continue;
-            };
-            let Some(spec) = desired.pools.iter().find(|spec| spec.id == *pool) else { continue };
-            let node = self.objects.node(name);
-            let description = descriptions.get(pool).and_then(|result| result.as_ref().ok());
-            let description: Option<&ProviderDescription> = description.map(|shared| &**shared);
-
-            let stage = match node {
-                _ if entry.is_deleting() || spec.deleting || replaced.contains(&entry.token) => {
-                    MachineStage::Leaving
-                }
-                Some(node)
-                    if !self.samples.is_starting(*pool, machine_type, description, node, context.now()) =>
-                {
-                    let is_complete = node.is_ready && node.properties.allocatable.pods > 0;
-                    if is_complete && hashes.get(pool) == Some(&placement.template_hash) {
-                        self.samples.record(*pool, machine_type, &placement.template_hash, node);
-                    }
-                    MachineStage::Running
-                }
-                _ => {
-                    let machine_type = machine_type.clone();
-                    let zone = placement.zone.clone();
-                    let choice = MachineChoice { machine_type, zone, spot: placement.spot };
-                    let expected =
-                        description.and_then(|description| self.samples.predict(spec, &choice, description));
-                    MachineStage::Starting(expected.map(|node| Box::new(with_name(&node, name.clone()))))
-                }
-            };
-
-            machines.push(PoolMachine {
-                name: name.clone(),
-                pool: specs.iter().position(|spec| spec.id == *pool),
-                zone: placement.zone.clone(),
-                stage,
-                is_replacement: replaced_by(entry).is_some_and(|token| tokens.contains(token)),
-            });
+    /// Updates the history and the samples, and plans. It does no I/O, and may be interrupted anywhere.
+    fn decide(&mut self, context: &CloudContext, snapshot: &PoolSnapshot) -> Decision {
+        let specs = snapshot.autoscaled();
+        let mut daemons = Vec::new();
+        if self.objects.has_unschedulable_pods() {
+            daemons = self.dry_runs.predict(&self.objects);
+            self.history.forget_outdated_misses(&specs, &daemons);
         }
 
-        machines
-    }
+        let machines = self.observe_machines(snapshot);
+        let pools: Vec<ScaledPool> =
+            specs.iter().map(|spec| self.observe_pool(context, spec, snapshot)).collect();
+        let plan = plan(&AutoscalerInputs {
+            objects: &self.objects,
+            schedulers: &self.schedulers,
+            daemons: &daemons,
+            pools: &pools,
+            machines: &machines,
+            local_volumes: snapshot.local_volumes.as_ref(),
+            unneeded_since: &self.unneeded_since,
+            now: context.clock.monotonic(),
+            wall_time: snapshot.now,
+        });
 
-    /// `description` is `None` if no pod is pending, so that no templates are needed.
-    fn observe_pool(
-        &self,
-        context: &CloudContext,
-        spec: &NodePoolSpec,
-        entries: &[LedgerEntry],
-        description: Option<&Result<Arc<ProviderDescription>, String>>,
-        prices: &MachinePrices,
-    ) -> ScaledPool {
-        let replaced: BTreeSet<&ClientToken> = entries.iter().filter_map(replaced_by).collect();
-        let counted = || {
-            entries.iter().filter(|entry| pool_of(entry) == Some(spec.id) && !replaced.contains(&entry.token))
-        };
-        let live = counted().filter(|entry| !entry.is_deleting()).count();
-
-        let (min, max) = spec.config.size_limits(spec.size);
-        let autoscaling = spec.config.autoscaling.clone().unwrap_or_default();
-        let mut pool = ScaledPool {
-            name: spec.name.clone(),
-            // Machines that are being deleted count, because a blocked drain must not raise the limit.
-            room: (max as usize).saturating_sub(counted().count()),
-            surplus: live.saturating_sub(min as usize),
-            consolidate: autoscaling.consolidate.unwrap_or(false),
-            scale_down_after: autoscaling.scale_down_after(),
-            allow_local_volume_loss: spec.config.allow_local_volume_loss.unwrap_or(false),
-            ..ScaledPool::default()
-        };
-
-        match description {
-            None => {}
-            Some(Err(reason)) => pool.obstacle = Some(reason.clone()),
-            Some(Ok(_)) if live < min as usize => {
-                pool.obstacle = Some("it is still growing to its minimum size".to_owned())
+        for miss in &plan.misses {
+            if let Some((spec, machine_type)) = snapshot.pool_and_type(&miss.machine) {
+                self.history.record_miss(miss, spec, machine_type, &daemons, snapshot.now);
             }
-            Some(Ok(description)) => {
-                let choices = machines::choices(context, spec, description);
-                pool.templates = to_templates(&self.samples, spec, choices, description, prices);
-                if pool.templates.len() < count_choices(spec, description) {
-                    let reason = "no available machine type and zone fits; see the pool's conditions for recent failures";
-                    pool.obstacle = Some(reason.to_owned());
+        }
+        for machine in &machines {
+            if machine.trial.as_ref().is_some_and(|trial| trial.is_overdue) {
+                self.history.end_trial(&machine.name);
+            }
+        }
+        Decision { plan, pools, machines }
+    }
+
+    /// Loads the history at first, and later stores its changes. Returns false after a failure.
+    async fn sync_history(&mut self, context: &CloudContext) -> bool {
+        let result = match &self.stored_history {
+            Some(stored) if *stored == self.history => return true,
+            Some(_) => match serde_json::to_vec(&self.history) {
+                Ok(record) => context.ledger.put_scale_ups(&record).await,
+                Err(error) => Err(LedgerError(error.to_string())),
+            },
+            // A record that another release cannot read costs at most one more attempt per pod.
+            None => context.ledger.load_scale_ups().await.map(|record| {
+                self.history = serde_json::from_slice(&record).unwrap_or_default();
+            }),
+        };
+
+        match &result {
+            Ok(()) => self.stored_history = Some(self.history.clone()),
+            Err(error) => tracing::info!(
+                tenant = %context.cluster,
+                error = %base_error::chain(error),
+                "failed to load or store the history of scale-ups; will retry"
+            ),
+        }
+        result.is_ok()
+    }
+
+    /// Reads the scheduler's profiles. Like the scheduler, it keeps the previous ones if the new ones are invalid.
+    async fn read_schedulers(&mut self, context: &CloudContext) {
+        let (namespace, name) = SchedulerConfiguration::CONFIG_MAP;
+        match context.api.get(&Gvr::core("configmaps"), Some(namespace), name).await {
+            Ok(map) if map.header.revision != self.schedulers_revision => {
+                self.schedulers_revision = map.header.revision;
+                let parse = |text: &[u8]| api_wire::yaml::read(text).map(|parsed| parsed.value);
+                if let Ok(schedulers) = SchedulerConfiguration::from_config_map(&map, parse) {
+                    self.schedulers = schedulers;
                 }
             }
+            Err(status) if status.is_not_found() => self.schedulers = SchedulerConfiguration::default(),
+            _ => {}
         }
-        pool
-    }
-
-    /// Returns false if a removal remains to be done.
-    async fn remove_machines(
-        &self,
-        context: &CloudContext,
-        plan: &AutoscalerPlan,
-        specs: &[&NodePoolSpec],
-        entries: &[LedgerEntry],
-    ) -> bool {
-        let is_in_queue = |pod: &ObservedPod| {
-            pod.state == PodState::Queued
-                && pod.info.scheduler == "default-scheduler"
-                && pod.created + QUEUED_POD_GRACE > context.now()
-        };
-        if !plan.remove.is_empty() && self.objects.pods.values().any(is_in_queue) {
-            return false;
-        }
-
-        for removal in plan.remove.iter().take(MAX_REMOVALS) {
-            let Some(entry) = entries.iter().find(|entry| entry.name() == removal.node) else { continue };
-            if !self.knows_all_pods(context, &removal.node).await {
-                return false;
-            }
-            if let Err(reason) = machines::remove_machine(context, &entry.token).await {
-                tracing::info!(tenant = %context.cluster, reason, "failed to remove a machine; will retry");
-                return false;
-            }
-
-            context.metrics.operations.increment("scale_down");
-            let message = format!("removing node {}: {}", removal.node, removal.reason);
-            for regarding in
-                [machines::pool_reference(specs[removal.pool]), self.node_reference(&removal.node)]
-            {
-                context.record_event(COMPONENT, regarding, EventText::normal("ScaleDown", message.clone()));
-            }
-        }
-
-        plan.remove.len() <= MAX_REMOVALS
-    }
-
-    /// Returns true if the plan has seen all pods of the node as they are now. A watch may lag behind.
-    async fn knows_all_pods(&self, context: &CloudContext, node: &str) -> bool {
-        let Ok(fields) = FieldSelector::parse(&format!("spec.nodeName={node}")) else { return false };
-        let Ok(list) = context.api.list(&PODS, ListOptions { fields, ..ListOptions::default() }).await else {
-            return false;
-        };
-        list.items
-            .iter()
-            .all(|pod| ObservedPod::from_object(pod).as_ref() == self.objects.pods.get(&key_of(pod)))
-    }
-
-    /// Records an Event for each new refusal. Returns false if some must wait for the next plan.
-    fn report_refusals(&mut self, context: &CloudContext, plan: &AutoscalerPlan) -> bool {
-        let mut previous = std::mem::take(&mut self.reported);
-        let mut reported = BTreeMap::new();
-        let mut changed = 0;
-
-        let mut should_record = |key: &str, reason: &Arc<str>| {
-            let is_new = previous.remove(key).as_ref() != Some(reason);
-            changed += usize::from(is_new);
-            if !is_new || changed <= MAX_REFUSAL_EVENTS {
-                reported.insert(key.to_owned(), reason.clone());
-            }
-            is_new && changed <= MAX_REFUSAL_EVENTS
-        };
-
-        for blocked in &plan.blocked {
-            let message: Arc<str> =
-                format!("node {} is not removed: {}", blocked.node, blocked.reason).into();
-            if should_record(&blocked.node, &message) {
-                let text = EventText::normal("ScaleDownBlocked", &*message);
-                context.record_event(COMPONENT, self.node_reference(&blocked.node), text);
-            }
-        }
-
-        for (pod, reason) in &plan.refused {
-            if should_record(&pod.uid, reason) {
-                let text =
-                    EventText::normal("NotTriggerScaleUp", format!("pod didn't trigger scale-up: {reason}"));
-                context.record_event(COMPONENT, pod_reference(pod), text);
-            }
-        }
-
-        self.reported = reported;
-        changed <= MAX_REFUSAL_EVENTS
-    }
-
-    fn node_reference(&self, name: &str) -> InvolvedObject {
-        let uid = self.objects.node(name).map_or(name, |node| node.uid.as_str());
-        core_reference("Node", None, name, uid)
-    }
-}
-
-/// Returns the description of a pool's provider. An old one is used while the provider fails, because the machines that
-/// are starting must still be counted.
-async fn describe(
-    context: &CloudContext,
-    desired: &DesiredCloudState,
-    pool: &NodePoolSpec,
-) -> Result<Arc<ProviderDescription>, String> {
-    let (provider, _) = context.providers.choose(&pool.provider, &desired.provider)?;
-    context.description(provider).await.or_else(|error| {
-        let cached = context.state.lock().descriptions.get(provider).cloned();
-        cached.map(|(description, _)| description).ok_or_else(|| error.with_remedy())
-    })
-}
-
-/// Returns the number of combinations of type, zone and capacity type that a pool has if none has failed.
-fn count_choices(pool: &NodePoolSpec, description: &ProviderDescription) -> usize {
-    let config = &pool.config;
-    let names = std::iter::once(&pool.machine_type).chain(&config.additional_machine_types);
-    let types: BTreeSet<&str> =
-        names.filter_map(|name| Some(description.machine_type(name)?.name.as_str())).collect();
-    let zones = if config.zones.is_empty() { &description.zones } else { &config.zones };
-    let has_fallback =
-        config.capacity_type == Some(CapacityType::SpotOrOnDemand) && description.capabilities.spot;
-    types.len().max(1) * zones.len().max(1) * (1 + usize::from(has_fallback))
-}
-
-fn to_templates(
-    samples: &SampleNodes,
-    pool: &NodePoolSpec,
-    choices: Vec<MachineChoice>,
-    description: &ProviderDescription,
-    prices: &MachinePrices,
-) -> Vec<NodeTemplate> {
-    let to_template = |choice: MachineChoice| {
-        let spot_price = prices.spot.get(&choice.machine_type).filter(|_| choice.spot);
-        let price = spot_price.or(prices.on_demand.get(&choice.machine_type)).copied();
-        Some(NodeTemplate { node: samples.predict(pool, &choice, description)?, price, choice })
-    };
-    choices.into_iter().filter_map(to_template).collect()
-}
-
-/// Returns false if a machine remains to be added.
-async fn add_machines(
-    context: &CloudContext,
-    plan: &AutoscalerPlan,
-    specs: &[&NodePoolSpec],
-    pools: &[ScaledPool],
-    entries: &[LedgerEntry],
-) -> bool {
-    let count_in_flight = |spec: &&NodePoolSpec| {
-        entries
-            .iter()
-            .filter(|entry| pool_of(entry) == Some(spec.id) && entry.phase == LedgerPhase::Intended)
-            .count()
-    };
-    let mut in_flight: Vec<usize> = specs.iter().map(count_in_flight).collect();
-
-    let mut is_complete = true;
-    for addition in &plan.add {
-        if in_flight[addition.pool] >= MAX_CONCURRENT_CREATES {
-            is_complete = false;
-            continue;
-        }
-        in_flight[addition.pool] += 1;
-
-        let spec = specs[addition.pool];
-        let template = &pools[addition.pool].templates[addition.template];
-        let name = match machines::add_machine(context, spec, &template.choice).await {
-            Ok(name) => name,
-            Err(reason) => {
-                tracing::info!(tenant = %context.cluster, reason, "failed to add a machine; will retry");
-                return false;
-            }
-        };
-
-        let MachineChoice { machine_type, zone, spot } = &template.choice;
-        let message = format!(
-            "adding {} machine {name} to node pool {}{} for {} unschedulable pod(s); {machine_type} is the {} type that fits",
-            if *spot { "spot" } else { "on-demand" },
-            spec.name,
-            if zone.is_empty() { String::new() } else { format!(" in zone {zone}") },
-            addition.pods.len(),
-            if template.price.is_some() { "cheapest" } else { "smallest" },
-        );
-        let pods = addition.pods.iter().take(MAX_POD_EVENTS_PER_MACHINE).map(|pod| pod_reference(pod));
-        for regarding in pods.chain([machines::pool_reference(spec)]) {
-            context.record_event(
-                COMPONENT,
-                regarding,
-                EventText::normal("TriggeredScaleUp", message.clone()),
-            );
-        }
-    }
-
-    is_complete
-}
-
-fn pod_reference(pod: &PodInfo) -> InvolvedObject {
-    core_reference("Pod", Some(pod.namespace.clone()), &pod.name, &pod.uid)
-}
-
-fn core_reference(kind: &str, namespace: Option<String>, name: &str, uid: &str) -> InvolvedObject {
-    InvolvedObject {
-        api_version: "v1".to_owned(),
-        kind: kind.to_owned(),
-        namespace,
-        name: name.to_owned(),
-        uid: uid.to_owned(),
-        resource_version: String::new(),
     }
 }
 
@@ -631,11 +372,14 @@ pub fn count_planned_machines(
     let room = pool.config.size_limits(pool.size).1 as usize;
     let inputs = AutoscalerInputs {
         objects: &objects,
+        schedulers: &SchedulerConfiguration::default(),
+        daemons: &[],
         pools: &[ScaledPool { room, templates, ..ScaledPool::default() }],
         machines: &[],
         local_volumes: None,
         unneeded_since: &BTreeMap::new(),
         now: Duration::ZERO,
+        wall_time: Timestamp::UNIX_EPOCH,
     };
     plan(&inputs).add.len()
 }

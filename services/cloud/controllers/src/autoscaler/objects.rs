@@ -1,26 +1,29 @@
 //! The autoscaler's view of a cluster's objects.
 
 use std::collections::BTreeMap;
+use std::fmt::{Debug, Write};
+use std::hash::{DefaultHasher, Hasher};
 use std::sync::Arc;
 
 use api_machinery::{Gvk, Gvr, LabelSelector, Object, steps};
-use api_scheduling::{NodeProperties, OwnerSelectors, PodInfo, SchedulerCache};
+use api_scheduling::{NodeProperties, OwnerSelectors, PodInfo, SchedulerCache, SchedulerConfiguration};
 use base_clock::Timestamp;
-use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
+use k8s_openapi::api::storage::v1::{
+    CSIDriver, CSINode, CSINodeDriver, CSIStorageCapacity, StorageClass, VolumeAttachment,
+};
 use serde::de::DeserializeOwned;
 use tenant_client::WatchEvent;
 
 use crate::list_watch::WatchUpdate;
 use crate::machines::needs_eviction;
+use crate::model::{SAFE_TO_EVICT, SCALE_DOWN_DISABLED};
+use crate::node_marks;
 
 pub(super) const PODS: Gvr = Gvr::core("pods");
 
-/// The annotations of upstream's cluster-autoscaler, which charts already set.
-pub(super) const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict";
-pub(super) const SCALE_DOWN_DISABLED: &str = "cluster-autoscaler.kubernetes.io/scale-down-disabled";
+pub(super) const DEFAULT_SCHEDULER: &str = "default-scheduler";
 
 /// The number of listed objects that are parsed before yielding. It takes about a millisecond.
 const LIST_BATCH_SIZE: usize = 32;
@@ -36,10 +39,19 @@ pub(super) enum WatchedKind {
     Volumes,
     Classes,
     CsiNodes,
+    CsiDrivers,
+    Capacities,
+    Attachments,
+    /// A resource with which admission changes pods. Its objects are not kept.
+    Admission(&'static str),
+}
+
+const fn admission(group: &'static str, resource: &'static str) -> (WatchedKind, Gvr) {
+    (WatchedKind::Admission(resource), Gvr::new(group, "v1", resource))
 }
 
 /// The resources besides pods. They are watched only while there is a pending pod or an autoscaled machine.
-pub(super) const SECONDARY_WATCHES: [(WatchedKind, Gvr); 8] = [
+pub(super) const SECONDARY_WATCHES: [(WatchedKind, Gvr); 16] = [
     (WatchedKind::Nodes, Gvr::core("nodes")),
     (WatchedKind::Namespaces, Gvr::core("namespaces")),
     (WatchedKind::DaemonSets, Gvr::new("apps", "v1", "daemonsets")),
@@ -48,6 +60,14 @@ pub(super) const SECONDARY_WATCHES: [(WatchedKind, Gvr); 8] = [
     (WatchedKind::Volumes, Gvr::core("persistentvolumes")),
     (WatchedKind::Classes, Gvr::new("storage.k8s.io", "v1", "storageclasses")),
     (WatchedKind::CsiNodes, Gvr::new("storage.k8s.io", "v1", "csinodes")),
+    (WatchedKind::CsiDrivers, Gvr::new("storage.k8s.io", "v1", "csidrivers")),
+    (WatchedKind::Capacities, Gvr::new("storage.k8s.io", "v1", "csistoragecapacities")),
+    (WatchedKind::Attachments, Gvr::new("storage.k8s.io", "v1", "volumeattachments")),
+    admission("", "limitranges"),
+    admission("node.k8s.io", "runtimeclasses"),
+    admission("admissionregistration.k8s.io", "mutatingwebhookconfigurations"),
+    admission("admissionregistration.k8s.io", "mutatingadmissionpolicies"),
+    admission("admissionregistration.k8s.io", "mutatingadmissionpolicybindings"),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +75,7 @@ pub(super) enum PodState {
     /// The pod is bound to a node, or waits there for the victims of its preemption.
     Assigned,
     Unschedulable,
-    /// The scheduler has not decided yet.
+    /// The scheduler has not decided yet, or the pod has scheduling gates.
     Queued,
 }
 
@@ -67,6 +87,9 @@ pub(super) struct ObservedPod {
     /// True if the pod would need another node after its own is removed.
     pub must_move: bool,
     pub safe_to_evict: Option<bool>,
+    /// A digest of everything that decides on which nodes the pod fits. Its name, images and owner do not count, so its
+    /// successors and the pods of a CronJob's next Job have the same shape.
+    pub shape: u64,
     pub created: Timestamp,
 }
 
@@ -82,7 +105,7 @@ impl ObservedPod {
         let mut info = PodInfo::from_pod(&pod);
         let must_move = !info.is_deleting && needs_eviction(object);
         if info.node.is_empty() {
-            if !must_move || info.gated {
+            if !must_move {
                 return None;
             }
             info.node = std::mem::take(&mut info.nominated);
@@ -103,6 +126,7 @@ impl ObservedPod {
         let annotation = pod.metadata.annotations.as_ref().and_then(|all| all.get(SAFE_TO_EVICT));
         let safe_to_evict = annotation.and_then(|value| value.parse().ok());
         Some(ObservedPod {
+            shape: shape_of(&info),
             info: Arc::new(info),
             state,
             must_move,
@@ -110,6 +134,53 @@ impl ObservedPod {
             created: object.header.created,
         })
     }
+
+    /// Returns the reason why the simulation cannot tell where the pod would run, if there is one.
+    pub(super) fn unpredictable_because(&self, schedulers: &SchedulerConfiguration) -> Option<String> {
+        let info = &self.info;
+        if info.gated {
+            Some("has scheduling gates".to_owned())
+        } else if schedulers.profile(&info.scheduler).is_none() {
+            Some(format!(
+                "uses the scheduler {}, whose decisions the autoscaler cannot predict",
+                info.scheduler
+            ))
+        } else if !info.device_claims.is_empty() {
+            Some("has ResourceClaims, and the autoscaler cannot predict the devices of a node".to_owned())
+        } else {
+            None
+        }
+    }
+
+    /// Returns true if the pod has no node, and the default scheduler is not about to look for one.
+    pub(super) fn is_held_back(&self) -> bool {
+        let info = &self.info;
+        self.state == PodState::Queued
+            && (info.gated || info.scheduler != DEFAULT_SCHEDULER || !info.device_claims.is_empty())
+    }
+}
+
+fn shape_of(pod: &PodInfo) -> u64 {
+    let mut requirements = (*pod.requirements).clone();
+    requirements.images.clear();
+    // The claim of an ephemeral volume is named after its pod.
+    requirements.claims.iter_mut().filter(|claim| claim.ephemeral).for_each(|claim| claim.name.clear());
+    digest(&(&pod.namespace, &pod.scheduler, requirements, &pod.inter_pod))
+}
+
+/// Returns a digest that is the same in all processes of one release. `value` must contain no hash maps.
+pub(super) fn digest(value: &dyn Debug) -> u64 {
+    struct HashWriter(DefaultHasher);
+
+    impl Write for HashWriter {
+        fn write_str(&mut self, text: &str) -> std::fmt::Result {
+            self.0.write(text.as_bytes());
+            Ok(())
+        }
+    }
+
+    let mut writer = HashWriter(DefaultHasher::new());
+    write!(writer, "{value:?}").map_or(0, |()| writer.0.finish())
 }
 
 /// Compares only the fields that can change and that affect a plan.
@@ -117,8 +188,8 @@ impl PartialEq for ObservedPod {
     fn eq(&self, other: &ObservedPod) -> bool {
         let left = &self.info;
         let right = &other.info;
-        (self.state, self.must_move, self.safe_to_evict)
-            == (other.state, other.must_move, other.safe_to_evict)
+        (self.state, self.must_move, self.safe_to_evict, left.gated)
+            == (other.state, other.must_move, other.safe_to_evict, right.gated)
             && (&left.uid, &left.node, &left.labels) == (&right.uid, &right.node, &right.labels)
             && left.requirements == right.requirements
     }
@@ -131,6 +202,8 @@ pub(super) struct ObservedNode {
     pub is_ready: bool,
     /// True once the cloud controllers have set the provider ID, together with the pool's labels.
     pub is_initialized: bool,
+    /// The annotation that says which labels and taints of its pool the node has been given.
+    pub pool_marks: Option<String>,
     pub is_scale_down_disabled: bool,
     pub created: Timestamp,
 }
@@ -139,16 +212,22 @@ impl ObservedNode {
     pub(super) fn from_object(object: &Object) -> Option<ObservedNode> {
         let node: Node = parse(object)?;
         let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-        let annotation = node.metadata.annotations.as_ref().and_then(|all| all.get(SCALE_DOWN_DISABLED));
+        let annotation = |key: &str| node.metadata.annotations.as_ref().and_then(|all| all.get(key));
         Some(ObservedNode {
             // Images only affect scores.
             properties: NodeProperties { images: Default::default(), ..NodeProperties::from_node(&node) },
             uid: object.header.uid.to_string(),
             is_ready: conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True"),
             is_initialized: node.spec.as_ref().is_some_and(|spec| spec.provider_id.is_some()),
-            is_scale_down_disabled: annotation.is_some_and(|value| value == "true"),
+            pool_marks: annotation(node_marks::ANNOTATION).cloned(),
+            is_scale_down_disabled: annotation(SCALE_DOWN_DISABLED).is_some_and(|value| value == "true"),
             created: object.header.created,
         })
+    }
+
+    /// Returns true if the kubelet has reported the node's resources.
+    pub(super) fn is_complete(&self) -> bool {
+        self.is_ready && self.properties.allocatable.pods > 0
     }
 }
 
@@ -169,6 +248,8 @@ type ObjectKey = (String, String);
 pub(super) struct ClusterObjects {
     pub pods: BTreeMap<ObjectKey, ObservedPod>,
     pub nodes: BTreeMap<ObjectKey, ObservedNode>,
+    /// Grows whenever a setting of admission may have changed.
+    pub admission_changes: u64,
     /// A kind has an entry once it has been listed.
     others: BTreeMap<WatchedKind, BTreeMap<ObjectKey, Arc<Object>>>,
 }
@@ -182,6 +263,7 @@ impl ClusterObjects {
                 match kind {
                     WatchedKind::Pods => self.pods.clear(),
                     WatchedKind::Nodes => self.nodes.clear(),
+                    WatchedKind::Admission(_) => self.admission_changes += 1,
                     _ => {}
                 }
                 for batch in items.chunks(LIST_BATCH_SIZE) {
@@ -211,6 +293,10 @@ impl ClusterObjects {
             }
             WatchedKind::Nodes => {
                 replace(&mut self.nodes, key, object.and_then(|node| ObservedNode::from_object(node)))
+            }
+            WatchedKind::Admission(_) => {
+                self.admission_changes += 1;
+                true
             }
             _ => {
                 let stored = self.others.entry(kind).or_default();
@@ -258,6 +344,11 @@ impl ClusterObjects {
             .for_each(|volume| storage.update_volume(&volume));
         self.parsed::<StorageClass>(WatchedKind::Classes).for_each(|class| storage.update_class(&class));
         self.parsed::<CSINode>(WatchedKind::CsiNodes).for_each(|node| storage.update_csi_node(&node));
+        self.parsed::<CSIDriver>(WatchedKind::CsiDrivers).for_each(|driver| storage.update_driver(&driver));
+        self.parsed::<CSIStorageCapacity>(WatchedKind::Capacities)
+            .for_each(|capacity| storage.update_capacity(&capacity));
+        self.parsed::<VolumeAttachment>(WatchedKind::Attachments)
+            .for_each(|attachment| storage.update_attachment(&attachment));
         for pod in self.pods.values().filter(|pod| pod.state == PodState::Assigned) {
             steps::charge(1);
             cache.add_pod(pod.info.clone());
@@ -272,27 +363,25 @@ impl ClusterObjects {
         self.all(kind).filter_map(|object| parse::<T>(object))
     }
 
-    /// Returns the pod that each DaemonSet would create.
-    pub(super) fn daemon_pods(&self) -> Vec<PodInfo> {
-        let to_pod = |set: DaemonSet| {
-            let template = set.spec?.template;
-            let mut pod =
-                Pod { metadata: template.metadata.unwrap_or_default(), spec: template.spec, status: None };
-            // Requests default to limits in pods, but not in templates.
-            for resources in
-                pod.spec.as_mut()?.containers.iter_mut().filter_map(|item| item.resources.as_mut())
-            {
-                let mut requests = resources.limits.clone().unwrap_or_default();
-                requests.extend(resources.requests.take().unwrap_or_default());
-                resources.requests = Some(requests);
-            }
-            (pod.metadata.namespace, pod.metadata.uid) = (set.metadata.namespace, set.metadata.uid);
-            Some(PodInfo {
-                owner: Some(("DaemonSet".to_owned(), set.metadata.name?)),
-                ..PodInfo::from_pod(&pod)
-            })
-        };
-        self.parsed::<DaemonSet>(WatchedKind::DaemonSets).filter_map(to_pod).collect()
+    /// Returns the DaemonSets that still create pods.
+    pub(super) fn daemon_sets(&self) -> impl Iterator<Item = &Arc<Object>> {
+        self.all(WatchedKind::DaemonSets).filter(|set| set.header.deleting_since.is_none())
+    }
+
+    /// Returns the mirrors of static pods, by node.
+    pub(super) fn static_pods(&self) -> BTreeMap<&str, Vec<Arc<PodInfo>>> {
+        let mut by_node: BTreeMap<&str, Vec<Arc<PodInfo>>> = BTreeMap::new();
+        for pod in self.pods.values().filter(|pod| !pod.must_move && is_static(&pod.info)) {
+            by_node.entry(&pod.info.node).or_default().push(pod.info.clone());
+        }
+        by_node
+    }
+
+    /// Returns the entries of a node's CSINode.
+    pub(super) fn csi_drivers(&self, node: &str) -> Vec<CSINodeDriver> {
+        let csi_nodes = self.others.get(&WatchedKind::CsiNodes);
+        let object = csi_nodes.and_then(|all| all.get(&(String::new(), node.to_owned())));
+        object.and_then(|object| parse::<CSINode>(object)).map(|node| node.spec.drivers).unwrap_or_default()
     }
 
     pub(super) fn budgets(&self) -> Vec<ObservedBudget> {
@@ -308,11 +397,16 @@ impl ClusterObjects {
     }
 }
 
+/// Returns true for the mirror of a static pod, whose owner is its Node.
+pub(super) fn is_static(pod: &PodInfo) -> bool {
+    pod.owner.as_ref().is_some_and(|(kind, _)| kind == "Node")
+}
+
 pub(super) fn key_of(object: &Object) -> ObjectKey {
     (object.header.namespace.as_deref().unwrap_or_default().to_owned(), object.header.name.to_string())
 }
 
-fn parse<T: k8s_openapi::Resource + DeserializeOwned>(object: &Object) -> Option<T> {
+pub(super) fn parse<T: k8s_openapi::Resource + DeserializeOwned>(object: &Object) -> Option<T> {
     object.view(&Gvk::new(T::GROUP, T::VERSION, T::KIND)).ok()
 }
 

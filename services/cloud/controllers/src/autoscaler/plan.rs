@@ -1,21 +1,24 @@
 //! Decides which machines to add and which to remove, as a pure function.
 //!
-//! Pending pods go to the existing nodes first, then to the machines that are starting, and then to new machines.
-//! Starting machines are filled in the order of their creation, exactly as when they were planned. A plan therefore
-//! needs no memory to avoid a second machine for the same pod.
+//! Pending pods go to the existing nodes first, then to the machines that are starting, then to those that a scale-down
+//! is draining, and then to new machines. Starting machines are filled in the order of their creation, exactly as when
+//! they were planned. A repeated plan therefore adds no second machine for the same pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::steps;
-use api_scheduling::{NodeProperties, PodInfo, ResourceAmounts};
+use api_scheduling::{NodeProperties, PodInfo, ResourceAmounts, SchedulerConfiguration};
+use base_clock::Timestamp;
 
-use super::objects::{
-    ClusterObjects, ObservedBudget, ObservedPod, PodState, SAFE_TO_EVICT, SCALE_DOWN_DISABLED,
-};
-use super::simulation::{Simulation, weight};
+use super::daemons::Daemon;
+use super::objects::{ClusterObjects, ObservedBudget, ObservedNode, ObservedPod, PodState};
+use super::simulation::{Simulation, TRIED_NODE, weight};
+use super::templates::PredictedNode;
+use super::trials::{FoundMiss, MachineTrial, describe};
 use crate::machines::MachineChoice;
+use crate::model::{SAFE_TO_EVICT, SCALE_DOWN_DISABLED};
 
 /// A node is underused if its pods request at most this share of both its CPU and its memory. It is the default of
 /// upstream's cluster-autoscaler.
@@ -24,12 +27,16 @@ const UNDERUSED_PERCENT: i64 = 50;
 /// Maximum nodes whose pods one plan tries to move. Each attempt schedules up to a node's worth of pods.
 const MAX_CONSOLIDATION_ATTEMPTS: usize = 32;
 
+/// Time after which a pod that no scheduler has marked unschedulable is told why it gets no machine. Most such pods are
+/// scheduled sooner, and need no Event.
+const HELD_BACK_DELAY: Duration = Duration::from_secs(10);
+
 /// A node that a pool could add.
 #[derive(Debug, Clone)]
 pub(super) struct NodeTemplate {
     pub choice: MachineChoice,
     pub price: Option<u64>,
-    pub node: NodeProperties,
+    pub node: PredictedNode,
 }
 
 /// An autoscaled pool.
@@ -49,16 +56,23 @@ pub(super) struct ScaledPool {
     pub obstacle: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, Default)]
 pub(super) enum MachineStage {
     /// The machine is not a usable node yet. It is expected to look like this, if its type is known.
-    Starting(Option<Box<NodeProperties>>),
+    Starting(Option<Box<PredictedNode>>),
     Running,
-    /// The machine is being deleted or replaced.
+    /// A scale-down is evicting the node's pods, and can still be given up. It is stuck if that has failed for too long.
+    Draining {
+        is_stuck: bool,
+    },
+    /// A scale-down has just been given up. The node may still be cordoned.
+    Returning,
+    /// The machine is being deleted, replaced or rebooted.
+    #[default]
     Leaving,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct PoolMachine {
     pub name: String,
     /// An index into the pools, or `None` if the pool has a fixed size.
@@ -67,10 +81,29 @@ pub(super) struct PoolMachine {
     pub stage: MachineStage,
     /// True while the machine that this one replaces still exists.
     pub is_replacement: bool,
+    pub trial: Option<MachineTrial>,
+    /// True if the machine has had its time to start, and has not helped a pod for which it was added.
+    pub has_missed: bool,
+    /// True if a scale-down of this machine was given up recently.
+    pub was_spared: bool,
+    /// True if the node would stay cordoned after its scale-down is given up.
+    pub was_cordoned: bool,
 }
+
+impl PoolMachine {
+    /// Returns true if the scheduler avoids the node, perhaps for a reason that the simulation does not know.
+    fn is_avoided(&self, pods: &PodsByNode<'_>) -> bool {
+        let mut pods = pods.get(self.name.as_str()).into_iter().flatten();
+        self.has_missed && !pods.any(|pod| pod.must_move)
+    }
+}
+
+type PodsByNode<'a> = BTreeMap<&'a str, Vec<&'a ObservedPod>>;
 
 pub(super) struct AutoscalerInputs<'a> {
     pub objects: &'a ClusterObjects,
+    pub schedulers: &'a SchedulerConfiguration,
+    pub daemons: &'a [Daemon],
     pub pools: &'a [ScaledPool],
     /// The machines of all pools, oldest first.
     pub machines: &'a [PoolMachine],
@@ -80,6 +113,7 @@ pub(super) struct AutoscalerInputs<'a> {
     pub unneeded_since: &'a BTreeMap<String, Duration>,
     /// Monotonic time.
     pub now: Duration,
+    pub wall_time: Timestamp,
 }
 
 #[derive(Debug)]
@@ -87,6 +121,8 @@ pub(super) struct ScaleUp {
     pub pool: usize,
     pub template: usize,
     pub pods: Vec<Arc<PodInfo>>,
+    /// The shapes of the pods, largest first.
+    pub shapes: Vec<u64>,
 }
 
 #[derive(Debug)]
@@ -98,7 +134,11 @@ pub(super) struct ScaleDown {
 
 #[derive(Debug, Default)]
 pub(super) struct AutoscalerPlan {
+    /// If there are any, the plan has nothing else. They must be recorded, and the plan must be repeated.
+    pub misses: Vec<FoundMiss>,
     pub add: Vec<ScaleUp>,
+    /// The scale-downs to give up.
+    pub cancel: Vec<ScaleDown>,
     /// The pods for which no machine can be added, with the reason.
     pub refused: Vec<(Arc<PodInfo>, Arc<str>)>,
     pub remove: Vec<ScaleDown>,
@@ -107,36 +147,54 @@ pub(super) struct AutoscalerPlan {
     pub unneeded_since: BTreeMap<String, Duration>,
     /// The time at which the next unneeded node may be removed.
     pub next_removal: Option<Duration>,
+    /// The time at which the next pod is refused that no scheduler has marked.
+    pub next_refusal: Option<Timestamp>,
 }
 
 pub(super) fn plan(inputs: &AutoscalerInputs<'_>) -> AutoscalerPlan {
     let objects = inputs.objects;
-    let mut by_node: BTreeMap<&str, Vec<&ObservedPod>> = BTreeMap::new();
+    let mut by_node = PodsByNode::new();
     for pod in objects.pods.values().filter(|pod| pod.state == PodState::Assigned) {
         by_node.entry(&pod.info.node).or_default().push(pod);
     }
 
-    let pending = objects.pods.values().filter(|pod| pod.state == PodState::Unschedulable);
-    let pending: Vec<&PodInfo> = pending.map(|pod| &*pod.info).collect();
+    let mut plan = AutoscalerPlan::default();
+    let pending = predictable_pods(inputs, &mut plan);
     let has_pending = !pending.is_empty();
     let needs_cache = has_pending || inputs.pools.iter().any(|pool| pool.consolidate);
     let mut cache = if needs_cache { objects.to_scheduler_cache() } else { Default::default() };
+    let pods_of = |node: &str| by_node.get(node).map(Vec::as_slice).unwrap_or_default();
 
-    let stages: BTreeMap<&str, &MachineStage> =
-        inputs.machines.iter().map(|machine| (machine.name.as_str(), &machine.stage)).collect();
+    let machines: BTreeMap<&str, &PoolMachine> =
+        inputs.machines.iter().map(|machine| (machine.name.as_str(), machine)).collect();
     for node in objects.nodes.values().filter(|_| needs_cache) {
         steps::charge(steps::LARGE_STEP);
-        let mut properties = node.properties.clone();
-        match stages.get(properties.name.as_str()) {
+        let name = node.properties.name.as_str();
+        let machine = machines.get(name);
+        let mut properties = match machine.map(|machine| &machine.stage) {
             Some(MachineStage::Starting(_)) => continue,
-            Some(MachineStage::Leaving) => properties.unschedulable = true,
-            _ => properties.unschedulable |= !node.is_ready,
-        }
+            Some(MachineStage::Returning) => uncordoned(node),
+            Some(MachineStage::Leaving | MachineStage::Draining { .. }) => cordoned(node),
+            Some(MachineStage::Running) | None => node.properties.clone(),
+        };
+        let is_avoided = machine.is_some_and(|machine| machine.is_avoided(&by_node));
+        properties.unschedulable |= !node.is_ready || is_avoided;
         cache.update_node(properties);
     }
 
-    let mut simulation = Simulation::new(cache, objects.daemon_pods(), pending);
+    let mut simulation = Simulation::new(cache, inputs.schedulers, inputs.daemons, pending);
     let mut needed: BTreeSet<String> = simulation.place_on_known_nodes(false).into_iter().collect();
+
+    let mut misses = Vec::new();
+    for machine in inputs.machines.iter().filter(|_| has_pending) {
+        if let (Some(trial), Some(node)) = (&machine.trial, objects.node(&machine.name)) {
+            misses.extend(trial.find_misses(node, pods_of(&machine.name), &mut simulation));
+        }
+    }
+    if !misses.is_empty() {
+        return AutoscalerPlan { misses, ..AutoscalerPlan::default() };
+    }
+
     for machine in inputs.machines.iter().filter(|_| has_pending) {
         // An exhausted plan neither adds nor removes a machine.
         if simulation.is_exhausted() {
@@ -148,20 +206,80 @@ pub(super) fn plan(inputs: &AutoscalerInputs<'_>) -> AutoscalerPlan {
             continue;
         };
 
-        let assigned = by_node.get(machine.name.as_str()).into_iter().flatten();
-        let assigned: Vec<Arc<PodInfo>> = assigned.map(|pod| pod.info.clone()).collect();
-        let filled = simulation.fill((**expected).clone(), &assigned, None);
+        let assigned: Vec<Arc<PodInfo>> = pods_of(&machine.name).iter().map(|pod| pod.info.clone()).collect();
+        let filled = simulation.fill(expected, &machine.name, &assigned, None);
         needed.extend((!filled.pods.is_empty()).then(|| machine.name.clone()));
         needed.extend(simulation.keep(&filled));
     }
 
-    let mut plan = AutoscalerPlan::default();
+    cancel_scale_downs(inputs, &by_node, &mut simulation, &mut needed, &mut plan);
     scale_up(inputs, &mut simulation, &mut needed, &mut plan);
     if let Some(local_volumes) = inputs.local_volumes.filter(|_| !simulation.is_exhausted()) {
         let finder = RemovalFinder { inputs, by_node, local_volumes, budgets: objects.budgets() };
         finder.scale_down(&mut simulation, &needed, &mut plan);
     }
     plan
+}
+
+/// Returns the unschedulable pods whose fit can be predicted, and refuses the other pods that have no node.
+fn predictable_pods<'a>(inputs: &AutoscalerInputs<'a>, plan: &mut AutoscalerPlan) -> Vec<&'a ObservedPod> {
+    let mut predictable = Vec::new();
+    for pod in inputs.objects.pods.values().filter(|pod| pod.state != PodState::Assigned) {
+        steps::charge(1);
+        let due = pod.created + HELD_BACK_DELAY;
+        match (pod.unpredictable_because(inputs.schedulers), pod.state) {
+            (None, PodState::Unschedulable) => predictable.push(pod),
+            (None, _) => {}
+            (Some(_), PodState::Queued) if due > inputs.wall_time => {
+                plan.next_refusal = plan.next_refusal.into_iter().chain([due]).min();
+            }
+            (Some(reason), _) => plan.refused.push((pod.info.clone(), format!("it {reason}").into())),
+        }
+    }
+    predictable
+}
+
+fn cordoned(node: &ObservedNode) -> NodeProperties {
+    NodeProperties { unschedulable: true, ..node.properties.clone() }
+}
+
+fn uncordoned(node: &ObservedNode) -> NodeProperties {
+    let mut properties = NodeProperties { unschedulable: false, ..node.properties.clone() };
+    properties.taints.retain(|taint| taint.key != "node.kubernetes.io/unschedulable");
+    properties
+}
+
+/// Gives up the scale-downs that are stuck, and those whose nodes would take a pending pod.
+fn cancel_scale_downs(
+    inputs: &AutoscalerInputs<'_>,
+    by_node: &PodsByNode<'_>,
+    simulation: &mut Simulation<'_>,
+    needed: &mut BTreeSet<String>,
+    plan: &mut AutoscalerPlan,
+) {
+    for machine in inputs.machines {
+        let (MachineStage::Draining { is_stuck }, Some(pool)) = (&machine.stage, machine.pool) else {
+            continue;
+        };
+        let Some(node) = inputs.objects.node(&machine.name).filter(|node| node.is_ready) else { continue };
+
+        if !machine.was_cordoned && !machine.is_avoided(by_node) {
+            simulation.cache.update_node(uncordoned(node));
+        }
+        let used_nodes = simulation.place_on_known_nodes(false);
+        let is_needed = used_nodes.contains(&machine.name);
+        needed.extend(used_nodes);
+
+        let reason = match (is_needed, is_stuck) {
+            (true, _) => "a pending pod needs its room",
+            (false, true) => "its pods cannot be evicted",
+            (false, false) => {
+                simulation.cache.update_node(cordoned(node));
+                continue;
+            }
+        };
+        plan.cancel.push(ScaleDown { pool, node: machine.name.clone(), reason: reason.to_owned() });
+    }
 }
 
 /// Orders templates: those with a price first, then by the cost per placed resources, by size, and spot first.
@@ -175,8 +293,9 @@ fn scale_up(
 ) {
     let mut rooms: Vec<usize> = inputs.pools.iter().map(|pool| pool.room).collect();
     let mut zone_counts: Vec<BTreeMap<&str, usize>> = vec![BTreeMap::new(); rooms.len()];
-    for machine in inputs.machines.iter().filter(|machine| machine.stage != MachineStage::Leaving) {
-        if let Some(pool) = machine.pool {
+    for machine in inputs.machines {
+        let is_leaving = matches!(machine.stage, MachineStage::Leaving | MachineStage::Draining { .. });
+        if let Some(pool) = machine.pool.filter(|_| !is_leaving) {
             *zone_counts[pool].entry(&machine.zone).or_default() += 1;
         }
     }
@@ -197,7 +316,7 @@ fn scale_up(
             let Some((_, pool, template)) = best else { break };
             let chosen = &inputs.pools[pool].templates[template];
 
-            let filled = simulation.fill(with_name(&chosen.node, name), &[], Some(group));
+            let filled = simulation.fill(&chosen.node, &name, &[], Some(group));
             if filled.pods.is_empty() {
                 simulation.undo(&filled);
                 break;
@@ -206,8 +325,11 @@ fn scale_up(
             needed.extend(simulation.keep(&filled));
             rooms[pool] -= 1;
             *zone_counts[pool].entry(&chosen.choice.zone).or_default() += 1;
+            let mut shapes: Vec<u64> =
+                filled.pods.iter().map(|(group, _)| simulation.groups[*group].shape).collect();
+            shapes.dedup();
             let pods = filled.pods.into_iter().map(|(_, assumed)| assumed.pod).collect();
-            plan.add.push(ScaleUp { pool, template, pods });
+            plan.add.push(ScaleUp { pool, template, pods, shapes });
         }
     }
 
@@ -218,12 +340,21 @@ fn scale_up(
             return;
         }
 
+        let shape = simulation.groups[group].shape;
         let reasons = inputs.pools.iter().zip(&rooms).map(|(pool, room)| {
-            let largest = pool.templates.iter().max_by_key(|template| weight(&template.node.allocatable));
-            let reason = match (&pool.obstacle, largest) {
+            let nodes = || pool.templates.iter().map(|template| &template.node);
+            let largest = nodes().max_by_key(|node| weight(&node.properties.allocatable));
+            let miss = nodes().find_map(|node| node.missed_shapes.get(&shape));
+            let reason = match (miss, &pool.obstacle, largest) {
                 _ if *room == 0 => "it has reached its maximum size".to_owned(),
-                (None, Some(template)) => simulation.explain(pod, &template.node),
-                (obstacle, _) => obstacle.clone().unwrap_or_default(),
+                (Some(explanation), ..) => explanation.to_string(),
+                (None, None, Some(node)) => match simulation.try_alone(pod, node, &[]) {
+                    Ok(()) => {
+                        "node(s) didn't match the pod's affinity or topology spread constraints".to_owned()
+                    }
+                    Err(error) => describe(error),
+                },
+                (None, obstacle, _) => obstacle.clone().unwrap_or_default(),
             };
             format!("node pool {}: {reason}", pool.name)
         });
@@ -264,7 +395,7 @@ fn best_template(
             continue;
         }
 
-        let filled = simulation.fill(with_name(&template.node, "new".to_owned()), &[], Some(group));
+        let filled = simulation.fill(&template.node, TRIED_NODE, &[], Some(group));
         simulation.undo(&filled);
         let placed: u128 =
             filled.pods.iter().map(|(_, assumed)| weight(&assumed.pod.requirements.requests)).sum();
@@ -273,7 +404,7 @@ fn best_template(
         }
 
         fitting_types.insert(&template.choice.machine_type);
-        let size = weight(&template.node.allocatable);
+        let size = weight(&template.node.properties.allocatable);
         let cost = template.price.map_or(size, u128::from);
         let rank = (template.price.is_none(), (cost << 32) / placed, size, !template.choice.spot);
         // Small machines must not use up `max_size` if larger ones would take more pods.
@@ -284,13 +415,6 @@ fn best_template(
     offers.into_iter().min().map(|(_, rank, index)| (rank, index))
 }
 
-pub(super) fn with_name(template: &NodeProperties, name: String) -> NodeProperties {
-    let mut node = template.clone();
-    node.labels.insert("kubernetes.io/hostname".to_owned(), name.clone());
-    node.name = name;
-    node
-}
-
 /// An empty or underused node.
 struct RemovalCandidate<'a> {
     name: &'a str,
@@ -298,11 +422,12 @@ struct RemovalCandidate<'a> {
     /// The pods that would have to move.
     pods: Vec<&'a ObservedPod>,
     percent_used: i64,
+    was_spared: bool,
 }
 
 struct RemovalFinder<'a> {
     inputs: &'a AutoscalerInputs<'a>,
-    by_node: BTreeMap<&'a str, Vec<&'a ObservedPod>>,
+    by_node: PodsByNode<'a>,
     local_volumes: &'a BTreeMap<String, String>,
     budgets: Vec<ObservedBudget>,
 }
@@ -327,7 +452,7 @@ impl<'a> RemovalFinder<'a> {
         let is_steady = plan.add.is_empty()
             && machines
                 .iter()
-                .all(|machine| machine.pool.is_none() || machine.stage == MachineStage::Running);
+                .all(|machine| machine.pool.is_none() || matches!(machine.stage, MachineStage::Running));
         let mut attempts = if is_steady { MAX_CONSOLIDATION_ATTEMPTS } else { 0 };
         let mut surplus: Vec<usize> = pools.iter().map(|pool| pool.surplus).collect();
 
@@ -380,7 +505,7 @@ impl<'a> RemovalFinder<'a> {
         let pods: Vec<&ObservedPod> = assigned.copied().filter(|pod| pod.must_move).collect();
         let percent_used = match machine.stage {
             MachineStage::Starting(_) if pods.is_empty() => 0,
-            MachineStage::Starting(_) | MachineStage::Leaving => return None,
+            MachineStage::Running if pods.is_empty() && machine.has_missed => 0,
             // A node that is not Ready may be empty because of an outage, so it is left to repair.
             MachineStage::Running => {
                 let total = &node.filter(|node| node.is_ready)?.properties.allocatable;
@@ -389,6 +514,7 @@ impl<'a> RemovalFinder<'a> {
                 let percent = |used: i64, total: i64| used.saturating_mul(100) / total.max(1);
                 percent(used.milli_cpu, total.milli_cpu).max(percent(used.memory, total.memory))
             }
+            _ => return None,
         };
         let is_underused = self.inputs.pools[pool].consolidate && percent_used <= UNDERUSED_PERCENT;
         (pods.is_empty() || is_underused).then_some(RemovalCandidate {
@@ -396,6 +522,7 @@ impl<'a> RemovalFinder<'a> {
             pool,
             pods,
             percent_used,
+            was_spared: machine.was_spared,
         })
     }
 
@@ -410,6 +537,10 @@ impl<'a> RemovalFinder<'a> {
             return Some(format!(
                 "it holds the bound local volume {volume}; delete its claim, or set allow_local_volume_loss on the pool"
             ));
+        }
+
+        if candidate.was_spared && !candidate.pods.is_empty() {
+            return Some("an earlier attempt was given up, and the next one waits for a while".to_owned());
         }
 
         candidate.pods.iter().find_map(|pod| {
@@ -428,7 +559,7 @@ impl<'a> RemovalFinder<'a> {
                     format!("is protected by the PodDisruptionBudget {}", budget.name)
                 }
                 (_, Some(_), Some(_)) => "cannot be evicted, because it has several PodDisruptionBudgets".to_owned(),
-                _ => return None,
+                _ => pod.unpredictable_because(self.inputs.schedulers)?,
             };
             Some(format!("pod {}/{} {reason}", info.namespace, info.name))
         })

@@ -5,9 +5,17 @@ use std::sync::Arc;
 
 use api_machinery::steps;
 use api_scheduling::{
-    NodeInfo, NodeProperties, PodInfo, ResourceAmounts, SchedulerCache, SchedulerProfile, VolumeWrite,
-    check_daemon_eligibility, schedule_pod,
+    FitError, NodeInfo, NodeProperties, PodInfo, ResourceAmounts, ScheduleResult, SchedulerCache,
+    SchedulerConfiguration, VolumeWrite, check_daemon_eligibility, schedule_pod,
 };
+use k8s_openapi::api::storage::v1::CSINode;
+
+use super::daemons::Daemon;
+use super::objects::{ObservedPod, is_static};
+use super::templates::PredictedNode;
+
+/// The name of a node that is only tried. No real node can have it.
+pub(super) const TRIED_NODE: &str = "new node";
 
 /// Maximum groups in one plan. The others wait until these have nodes.
 const MAX_GROUPS: usize = 5_000;
@@ -24,6 +32,7 @@ const STEPS_PER_COPIED_BYTE: usize = 4;
 pub(super) struct PodGroup<'a> {
     /// The pods without a node. The last one is placed next.
     pub pods: Vec<&'a PodInfo>,
+    pub shape: u64,
     /// True if placing other pods can make these fit.
     has_inter_pod_rules: bool,
 }
@@ -37,7 +46,8 @@ pub(super) struct AssumedPod {
 /// A node that the simulation has added, with its pods.
 pub(super) struct FilledNode {
     name: String,
-    daemons: Vec<Arc<PodInfo>>,
+    /// The DaemonSet pods and static pods that were added with it.
+    residents: Vec<Arc<PodInfo>>,
     /// Each with the index of its group.
     pub pods: Vec<(usize, AssumedPod)>,
 }
@@ -46,8 +56,8 @@ pub(super) struct Simulation<'a> {
     pub cache: SchedulerCache,
     /// The most important and largest pods come first.
     pub groups: Vec<PodGroup<'a>>,
-    profile: SchedulerProfile,
-    daemons: Vec<PodInfo>,
+    schedulers: &'a SchedulerConfiguration,
+    daemons: &'a [Daemon],
     steps: usize,
 }
 
@@ -60,28 +70,22 @@ impl<'a> Simulation<'a> {
     /// `pending` must be sorted by namespace and name, so that pods of one controller are neighbors.
     pub(super) fn new(
         cache: SchedulerCache,
-        daemons: Vec<PodInfo>,
-        mut pending: Vec<&'a PodInfo>,
+        schedulers: &'a SchedulerConfiguration,
+        daemons: &'a [Daemon],
+        mut pending: Vec<&'a ObservedPod>,
     ) -> Simulation<'a> {
-        pending.sort_by_key(|pod| std::cmp::Reverse((pod.priority(), weight(&pod.requirements.requests))));
-        let are_alike = |left: &&PodInfo, right: &&PodInfo| {
-            left.namespace == right.namespace
-                && left.requirements == right.requirements
-                && left.inter_pod == right.inter_pod
-                && left.device_claims.is_empty()
-                && right.device_claims.is_empty()
+        pending.sort_by_key(|pod| {
+            std::cmp::Reverse((pod.info.priority(), weight(&pod.info.requirements.requests)))
+        });
+        let are_alike = |left: &&ObservedPod, right: &&ObservedPod| {
+            left.shape == right.shape && left.info.requirements == right.info.requirements
         };
         let groups = pending.chunk_by(are_alike).take(MAX_GROUPS).map(|pods| PodGroup {
-            has_inter_pod_rules: pods[0].inter_pod != Arc::default(),
-            pods: pods.iter().rev().copied().collect(),
+            shape: pods[0].shape,
+            has_inter_pod_rules: pods[0].info.inter_pod != Arc::default(),
+            pods: pods.iter().rev().copied().map(|pod| &*pod.info).collect(),
         });
-        Simulation {
-            cache,
-            groups: groups.collect(),
-            profile: SchedulerProfile::default(),
-            daemons,
-            steps: 0,
-        }
+        Simulation { cache, groups: groups.collect(), schedulers, daemons, steps: 0 }
     }
 
     /// Returns true if the plan must stop. Its results so far remain valid.
@@ -96,7 +100,7 @@ impl<'a> Simulation<'a> {
 
         let nominated = only_node.unwrap_or_default().to_owned();
         let mut pod = PodInfo { node: String::new(), nominated, ..pod.clone() };
-        let result = schedule_pod(&pod, &mut self.cache, &self.profile, 0);
+        let result = schedule(&pod, &mut self.cache, self.schedulers);
         self.steps +=
             PLACEMENT_STEPS + result.as_ref().map_or_else(|error| error.nodes * FILTER_STEPS, |_| 0);
         let result = result.ok().filter(|result| only_node.is_none_or(|name| name == result.node))?;
@@ -130,25 +134,29 @@ impl<'a> Simulation<'a> {
         nodes
     }
 
-    /// Adds a node with its DaemonSet pods, and fills it with pending pods. `assigned` are the pods that it has already.
+    /// Adds a node with the pods that belong to it, and fills it with pending pods. `assigned` are those it has already.
     /// With `first_group`, earlier groups are skipped, and the node stays empty unless a pod of that group fits.
     ///
     /// Pass the result to [`Simulation::keep`] or [`Simulation::undo`].
     pub(super) fn fill(
         &mut self,
-        properties: NodeProperties,
+        predicted: &PredictedNode,
+        name: &str,
         assigned: &[Arc<PodInfo>],
         first_group: Option<usize>,
     ) -> FilledNode {
-        let (mut node, daemons) = self.with_daemons(properties.clone(), assigned);
-        let mut filled = FilledNode { name: properties.name.clone(), daemons, pods: Vec::new() };
-        self.cache.update_node(properties);
-        for daemon in &filled.daemons {
-            self.cache.add_pod(daemon.clone());
+        let (mut node, residents) = self.build_node(predicted, name, assigned);
+        let mut filled = FilledNode { name: name.to_owned(), residents, pods: Vec::new() };
+        self.cache.update_node((*node.properties).clone());
+        for resident in &filled.residents {
+            self.cache.add_pod(resident.clone());
         }
+
         for index in first_group.unwrap_or(0)..self.groups.len() {
             self.steps += 1;
-            for position in (0..self.groups[index].pods.len()).rev() {
+            let group = &self.groups[index];
+            let count = if predicted.missed_shapes.contains_key(&group.shape) { 0 } else { group.pods.len() };
+            for position in (0..count).rev() {
                 let pod = self.groups[index].pods[position];
                 // A failed attempt evaluates all nodes, so the usual causes are excluded first.
                 if !has_room(&node, &pod.requirements.requests) || !is_eligible(pod, &node) {
@@ -171,7 +179,7 @@ impl<'a> Simulation<'a> {
         for (index, _) in &filled.pods {
             self.groups[*index].pods.pop();
         }
-        let labels = filled.daemons.iter().flat_map(|daemon| daemon.labels.iter());
+        let labels = filled.residents.iter().flat_map(|resident| resident.labels.iter());
         let label_bytes: usize = labels.map(|(key, value)| key.len() + value.len()).sum();
         self.steps += STEPS_PER_COPIED_BYTE * label_bytes;
         self.place_on_known_nodes(true)
@@ -181,50 +189,80 @@ impl<'a> Simulation<'a> {
         for (_, assumed) in &filled.pods {
             self.forget(assumed);
         }
-        for daemon in &filled.daemons {
-            self.cache.remove_pod(daemon);
+        for resident in &filled.residents {
+            self.cache.remove_pod(resident);
         }
         self.cache.remove_node(&filled.name);
     }
 
-    /// Returns the node with its pods, and the DaemonSet pods that were missing among `assigned`.
-    fn with_daemons(
-        &self,
-        properties: NodeProperties,
+    /// Returns the node with its pods, and the DaemonSet pods and static pods that were missing among `assigned`. Adds
+    /// its CSINode to the cache.
+    fn build_node(
+        &mut self,
+        predicted: &PredictedNode,
+        name: &str,
         assigned: &[Arc<PodInfo>],
     ) -> (NodeInfo, Vec<Arc<PodInfo>>) {
+        let mut properties = NodeProperties { name: name.to_owned(), ..predicted.properties.clone() };
+        properties.labels.insert("kubernetes.io/hostname".to_owned(), name.to_owned());
+        steps::charge(properties.labels.len() + predicted.csi_drivers.len() + predicted.static_pods.len());
         let mut node = NodeInfo { properties: Arc::new(properties), ..NodeInfo::default() };
+
+        let mut csi_node = CSINode::default();
+        csi_node.metadata.name = Some(name.to_owned());
+        csi_node.spec.drivers.clone_from(&predicted.csi_drivers);
+        self.cache.storage.update_csi_node(&csi_node);
+
         let exists = |daemon: &PodInfo| {
             steps::charge(steps::LARGE_STEP + assigned.len());
             assigned.iter().any(|pod| pod.namespace == daemon.namespace && pod.owner == daemon.owner)
         };
-        let missing = self.daemons.iter().filter(|daemon| is_eligible(daemon, &node) && !exists(daemon));
-        let daemons: Vec<Arc<PodInfo>> =
-            missing.map(|daemon| Arc::new(PodInfo { node: node.name.clone(), ..daemon.clone() })).collect();
-        assigned.iter().chain(&daemons).for_each(|pod| node.add(pod.clone()));
-        (node, daemons)
+        let daemons = self.daemons.iter().filter(|daemon| daemon.runs_on(&node) && !exists(&daemon.template));
+        let has_static_pods = assigned.iter().any(|pod| is_static(pod));
+        let static_pods = predicted.static_pods.iter().filter(|_| !has_static_pods);
+        let missing = daemons.map(|daemon| &daemon.pod).chain(static_pods.map(|pod| &**pod));
+        let residents: Vec<Arc<PodInfo>> =
+            missing.map(|pod| Arc::new(PodInfo { node: name.to_owned(), ..pod.clone() })).collect();
+
+        assigned.iter().chain(&residents).for_each(|pod| node.add(pod.clone()));
+        (node, residents)
     }
 
-    /// Returns the scheduler's reasons why `pod` does not fit on a new node.
-    pub(super) fn explain(&mut self, pod: &PodInfo, properties: &NodeProperties) -> String {
+    /// Runs the filters for `pod` in a cluster that has only this node, on which only the pods that belong to it run.
+    /// `residents` are those of them that exist already.
+    pub(super) fn try_alone(
+        &mut self,
+        pod: &PodInfo,
+        predicted: &PredictedNode,
+        residents: &[Arc<PodInfo>],
+    ) -> Result<(), FitError> {
+        let (node, _) = self.build_node(predicted, TRIED_NODE, residents);
         let mut cache = SchedulerCache::default();
-        cache.update_node(properties.clone());
-        self.with_daemons(properties.clone(), &[]).1.into_iter().for_each(|daemon| cache.add_pod(daemon));
+        cache.update_node((*node.properties).clone());
+        for resident in &node.pods {
+            cache.add_pod(Arc::new(PodInfo { node: TRIED_NODE.to_owned(), ..(**resident).clone() }));
+        }
+
         std::mem::swap(&mut cache.storage, &mut self.cache.storage);
-        let result = schedule_pod(pod, &mut cache, &self.profile, 0);
+        let result = schedule(pod, &mut cache, self.schedulers);
         std::mem::swap(&mut cache.storage, &mut self.cache.storage);
         self.steps += PLACEMENT_STEPS + self.daemons.len() * FILTER_STEPS;
-        match result {
-            Ok(_) => "node(s) didn't match the pod's affinity or topology spread constraints".to_owned(),
-            Err(error) => error.error.or(error.pre_filter_reason).unwrap_or_else(|| {
-                error.reasons.keys().map(|reason| &**reason).collect::<Vec<&str>>().join(", ")
-            }),
-        }
+        result.map(drop)
     }
 }
 
+/// Schedules a pod with its own profile. A pod of another scheduler fits nowhere.
+fn schedule(
+    pod: &PodInfo,
+    cache: &mut SchedulerCache,
+    schedulers: &SchedulerConfiguration,
+) -> Result<ScheduleResult, FitError> {
+    let profile = schedulers.profile(&pod.scheduler).ok_or_else(FitError::default)?;
+    schedule_pod(pod, cache, profile, 0)
+}
+
 /// Returns true if the pod selects the node and tolerates its taints.
-fn is_eligible(pod: &PodInfo, node: &NodeInfo) -> bool {
+pub(super) fn is_eligible(pod: &PodInfo, node: &NodeInfo) -> bool {
     let eligibility = check_daemon_eligibility(pod, node);
     eligibility.selected && eligibility.may_start
 }

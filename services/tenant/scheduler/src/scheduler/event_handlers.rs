@@ -19,7 +19,7 @@ use tenant_client::WatchEvent;
 use super::{Scheduler, WATCH_TIME_SLICE};
 use crate::informers::{CONFIGURATION, InformerEvent, WatchedResource};
 use crate::queue::ObjectKey;
-use crate::{configuration, state};
+use crate::state;
 
 const BUDGET: Gvk = Gvk::new("policy", "v1", "PodDisruptionBudget");
 
@@ -130,7 +130,8 @@ impl Scheduler {
     }
 
     fn on_configuration_update(&mut self, object: &Object) {
-        match configuration::read(object) {
+        let parse = |text: &[u8]| api_wire::yaml::read(text).map(|parsed| parsed.value);
+        match SchedulerConfiguration::from_config_map(object, parse) {
             Ok(configuration) => self.configure(configuration),
             Err(errors) => {
                 let message = format!(
