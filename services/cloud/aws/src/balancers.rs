@@ -10,6 +10,7 @@
 //! addresses are the tenant's claim, and could be those of another tenant in the VPC.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use aws_sdk_elasticloadbalancingv2::config::Builder;
 use aws_sdk_elasticloadbalancingv2::config::retry::RetryConfig;
@@ -261,12 +262,13 @@ impl AwsProvider {
         Box::pin(self.sync_attributes(arn, options)).await?;
         let name = &security_group.name;
         let mut listeners = Vec::new();
+        let mut draining = BTreeSet::new();
         for (nlb_listener, protocol) in nlb_listeners.iter().zip(protocols) {
             let group =
                 self.ensure_target_group(name, &network.vpc_id, nlb_listener, &spec.health_check, &tags);
             let target_group = Box::pin(group).await?;
             Box::pin(self.sync_proxy_protocol(&target_group, options.proxy_protocol)).await?;
-            Box::pin(self.sync_targets(&target_group, nlb_listener, &spec.targets)).await?;
+            draining.extend(Box::pin(self.sync_targets(&target_group, nlb_listener, &spec.targets)).await?);
             listeners.push(DesiredListener { port: i32::from(nlb_listener.port), protocol, target_group });
         }
         // This lists the whole account, so it runs only when a target group may have lost its listener.
@@ -275,7 +277,8 @@ impl AwsProvider {
                 listeners.iter().map(|listener| listener.target_group.as_str()).collect();
             Box::pin(self.delete_target_groups(name, &arns_in_use)).await?;
         }
-        Ok(to_cloud_balancer(&security_group, Some(&nlb)))
+        let draining_targets = draining.into_iter().collect();
+        Ok(CloudLoadBalancer { draining_targets, ..to_cloud_balancer(&security_group, Some(&nlb)) })
     }
 
     /// Lists the load balancers of all clusters in the account.
@@ -573,13 +576,13 @@ impl AwsProvider {
 
     /// Registers new targets before deregistering old ones. Some implementations identify a target by its
     /// address alone, so after a port change, removing the old target also removes the new one. The list is
-    /// therefore read again after every removal.
+    /// therefore read again after every removal. Returns the removed targets that are still draining.
     async fn sync_targets(
         &self,
         group: &str,
         nlb_listener: &NlbListener,
         targets: &[LoadBalancerTarget],
-    ) -> Result<(), CloudError> {
+    ) -> Result<Vec<IpAddr>, CloudError> {
         let desired: BTreeSet<(String, i32)> = targets
             .iter()
             .filter(|target| target.machine_id.is_some())
@@ -589,7 +592,7 @@ impl AwsProvider {
         let describe =
             |(address, port): &(String, i32)| TargetDescription::builder().id(address).port(*port).build();
         for _ in 0..MAX_TARGET_SYNC_PASSES {
-            let registered = self.registered_targets(group).await?;
+            let (registered, draining) = self.registered_targets(group).await?;
             let missing: Vec<_> = desired.difference(&registered).map(describe).collect();
             for chunk in missing.chunks(MAX_TARGETS_PER_CALL) {
                 let request =
@@ -605,14 +608,18 @@ impl AwsProvider {
             }
 
             if surplus.is_empty() {
-                return Ok(());
+                return Ok(draining);
             }
         }
 
         Err(CloudError::Unavailable("the load balancer's targets are still changing".to_owned()))
     }
 
-    async fn registered_targets(&self, group: &str) -> Result<BTreeSet<(String, i32)>, CloudError> {
+    /// Returns the addresses and ports of the targets, and the addresses of those that are being deregistered.
+    async fn registered_targets(
+        &self,
+        group: &str,
+    ) -> Result<(BTreeSet<(String, i32)>, Vec<IpAddr>), CloudError> {
         let health = self
             .elb
             .describe_target_health()
@@ -624,14 +631,19 @@ impl AwsProvider {
             description.target_health().and_then(|health| health.state())
                 == Some(&TargetHealthStateEnum::Draining)
         };
-        Ok(health
-            .target_health_descriptions()
-            .iter()
-            .filter(|description| !is_draining(description))
-            .filter_map(|description| {
-                Some((description.target()?.id()?.to_owned(), description.target()?.port()?))
-            })
-            .collect())
+
+        let mut registered = BTreeSet::new();
+        let mut draining = Vec::new();
+        for description in health.target_health_descriptions() {
+            let Some(target) = description.target() else { continue };
+            let (Some(address), Some(port)) = (target.id(), target.port()) else { continue };
+            if is_draining(description) {
+                draining.extend(address.parse::<IpAddr>().ok());
+            } else {
+                registered.insert((address.to_owned(), port));
+            }
+        }
+        Ok((registered, draining))
     }
 
     /// Deletes the load balancer's target groups whose ARN is not in `arns_to_keep`, whether or not they are
@@ -744,6 +756,7 @@ fn to_cloud_balancer(security_group: &SecurityGroup, nlb: Option<&LoadBalancer>)
         state,
         addresses: Vec::new(),
         hostname: nlb.and_then(|nlb| nlb.dns_name()).map(ToOwned::to_owned),
+        draining_targets: Vec::new(),
         message: reason.to_owned(),
         created_at: names::created_at(&security_group.tags).unwrap_or(Timestamp::UNIX_EPOCH),
         tags: names::caller_tags(&security_group.tags),

@@ -250,6 +250,9 @@ impl CloudProvider for AwsProvider {
     async fn delete_machine(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         charged_to(self.scope.organization, true, self.terminate_instance(cluster, id)).await
     }
+    async fn reboot_machine(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
+        charged_to(self.scope.organization, false, self.reboot_instance(cluster, id)).await
+    }
 
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
         let _guard = self.locks.lock(spec.cluster, spec.client_token.as_str()).await;

@@ -278,6 +278,25 @@ impl AwsProvider {
         Ok(())
     }
 
+    pub(crate) async fn reboot_instance(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
+        // Any other ID is not an instance, and EC2 would reject it as malformed.
+        if !id.starts_with("i-") {
+            return Err(CloudError::no_running_machine(id));
+        }
+
+        let filters = [
+            tag_filter(names::CLUSTER, &cluster.to_string()),
+            Filter::builder().name("instance-id").values(id).build(),
+        ];
+        let found = self.find_machines(filters.into()).await?;
+        if !found.iter().any(|machine| machine.id == id && machine.state == MachineState::Running) {
+            return Err(CloudError::no_running_machine(id));
+        }
+
+        let result = self.ec2.reboot_instances().instance_ids(id).send().await;
+        result.or_cloud_error(&format!("failed to reboot {id}")).map(drop)
+    }
+
     pub(crate) async fn terminate(&self, id: &str) -> Result<(), CloudError> {
         match self.ec2.terminate_instances().instance_ids(id).send().await {
             Err(error) if error_code(&error) == "InvalidInstanceID.NotFound" => Ok(()),
@@ -408,8 +427,9 @@ fn state_of(state: Option<&InstanceStateName>) -> MachineState {
     match state {
         Some(InstanceStateName::Running) => MachineState::Running,
         Some(InstanceStateName::ShuttingDown | InstanceStateName::Terminated) => MachineState::Deleting,
-        // This provider never stops instances, so a stop was deliberate. The pool replaces the machine.
-        Some(InstanceStateName::Stopping | InstanceStateName::Stopped) => MachineState::Failed,
+        // This provider never stops instances, so a stop was deliberate. The pool replaces the machine. An
+        // instance that is still stopping may write to its volumes, so it has not failed yet.
+        Some(InstanceStateName::Stopped) => MachineState::Failed,
         _ => MachineState::Pending,
     }
 }
@@ -471,6 +491,7 @@ mod tests {
             (Some(InstanceStateName::Pending), MachineState::Pending),
             (Some(InstanceStateName::Running), MachineState::Running),
             (Some(InstanceStateName::ShuttingDown), MachineState::Deleting),
+            (Some(InstanceStateName::Stopping), MachineState::Pending),
             (Some(InstanceStateName::Stopped), MachineState::Failed),
             (None, MachineState::Pending),
         ] {

@@ -49,6 +49,7 @@ const EC2_ACTIONS: &[Probe] = &[
     ("DescribeVpcs", "VpcId.1=vpc-#"),
     ("DetachVolume", "VolumeId=vol-#"),
     ("ModifyVolume", "VolumeId=vol-#&Size=2"),
+    ("RebootInstances", "InstanceId.1=i-#"),
     ("RevokeSecurityGroupIngress", "GroupId=sg-#&IpProtocol=-1&CidrIp=192.0.2.0/24"),
     ("RunInstances", "ImageId={image}&InstanceType={type}&MinCount=1&MaxCount=1"),
     ("TerminateInstances", "InstanceId.1=i-#"),

@@ -2,6 +2,7 @@
 //! load balancer.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use api_machinery::Status;
@@ -16,7 +17,7 @@ use tenant_client::PatchRequest;
 
 use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource};
 use crate::pools::CALL_SETTLE_TIME;
-use crate::runner::{CloudContext, CloudState, JobOutcome, SERVICES, WorkKey};
+use crate::runner::{CloudContext, CloudState, JobOutcome, SERVICES};
 use crate::services::{BalancerNeed, FAILURE_CONDITION, FINALIZER, ServiceView, balancer_status, targets};
 
 /// Polling interval while the provider is creating or deleting a load balancer.
@@ -25,8 +26,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const STALE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Longest time after which a load balancer is ensured again, to undo changes made by hand.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
-/// Time that a machine keeps running after it has stopped being a target, so that its requests finish.
+/// Minimum time that a machine keeps running after it has stopped being a target, so that its requests finish.
 const DEREGISTRATION_DELAY: Duration = Duration::from_secs(3);
+/// Maximum time for which it keeps running while the provider reports open connections. Idle ones may never close.
+const CONNECTION_DRAINING_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest time for which transient failures of a load balancer delay the deletion of machines.
 const MAX_FAILURE_WAIT: Duration = Duration::from_secs(120);
 /// Minimum time between two updates of a failure condition. Each update causes a retry, and a cloud's error
@@ -47,72 +50,46 @@ pub(crate) struct BalancerSync {
     failing_since: Option<Duration>,
     /// True if the last failure needs a person. The load balancer then delays no machine's deletion.
     is_stalled: bool,
-    /// The nodes that were recently removed from the targets, and the end of their deregistration delay.
-    removed_targets: BTreeSet<String>,
-    removed_until: Duration,
+    /// The time at which a target was last removed. The term's first call counts as a removal, because the previous
+    /// targets are unknown. `None` until that call.
+    removed_at: Option<Duration>,
+    /// The removed targets that still had connections at the last call.
+    draining_targets: Vec<IpAddr>,
 }
 
 fn sync_of<'a>(state: &'a mut CloudState, key: &str) -> &'a mut BalancerSync {
     state.balancer_syncs.entry(key.to_owned()).or_default()
 }
 
-/// Returns the nodes to which the load balancer of the Service `key` may still send traffic.
-fn nodes_in_use<'a>(state: &'a CloudState, key: &str) -> BTreeSet<&'a str> {
-    let Some(sync) = state.balancer_syncs.get(key).filter(|sync| !sync.is_stalled) else {
-        return BTreeSet::new();
-    };
-    let targets = state.applied_specs.get(key).into_iter().flat_map(|spec| &spec.targets);
-    targets.map(|target| &target.name).chain(&sync.removed_targets).map(String::as_str).collect()
-}
-
-/// Returns true while a load balancer may send traffic to `node`, whose machine is being deleted. The machine's key
-/// is enqueued when that ends. Locks the state.
-pub(crate) fn is_still_target(context: &CloudContext, node: &str) -> bool {
+/// Returns a Service whose load balancer may send traffic to `node`, which has `address`. Locks the state.
+pub(crate) fn service_using(context: &CloudContext, node: &str, address: Option<IpAddr>) -> Option<String> {
+    let now = context.clock.monotonic();
     let state = context.state.lock();
-    let is_user = |key: &&String| !state.draining && nodes_in_use(&state, key).contains(node);
-    let users: Vec<&String> = state.services.keys().filter(is_user).collect();
-    // If the node was cordoned before, no change of it has told these Services about the deletion.
-    let is_unaware = |key: &str| {
-        !state.balancer_errors.contains_key(key)
-            && state.balancer_syncs.get(key).is_some_and(|sync| !sync.removed_targets.contains(node))
+    let has_balancer = |view: &ServiceView| {
+        view.need() == BalancerNeed::Balancer
+            && view.token().is_some_and(|token| state.entries.contains_key(&token))
     };
-    let unaware: Vec<WorkKey> =
-        users.iter().filter(|key| is_unaware(key)).map(|key| WorkKey::Service(key.to_string())).collect();
-    let is_target = !users.is_empty();
-    drop(state);
-    if !unaware.is_empty() {
-        context.enqueue(unaware);
-    }
-    is_target
-}
-
-/// Returns the machines that are being deleted and wait for the load balancer of the Service `key`.
-fn waiting_machines(state: &CloudState, key: &str) -> BTreeSet<ClientToken> {
-    let nodes = nodes_in_use(state, key);
-    let is_waiting = |entry: &&LedgerEntry| {
-        matches!(entry.resource, LedgerResource::Machine { .. })
-            && entry.is_deleting()
-            && nodes.contains(entry.name())
+    let uses_node = |key: &str| {
+        let Some(sync) = state.balancer_syncs.get(key) else { return true };
+        let Some(removed_at) = sync.removed_at.filter(|_| !sync.is_stalled) else { return !sync.is_stalled };
+        let mut targets = state.applied_specs.get(key).into_iter().flat_map(|spec| &spec.targets);
+        let has_connections = address.is_some_and(|address| sync.draining_targets.contains(&address));
+        let delay = if has_connections { CONNECTION_DRAINING_TIMEOUT } else { DEREGISTRATION_DELAY };
+        now < removed_at + delay || targets.any(|target| target.name == node)
     };
-    state.entries.values().filter(is_waiting).map(|entry| entry.token.clone()).collect()
+    state.services.iter().find(|(key, view)| has_balancer(view) && uses_node(key)).map(|(key, _)| key.clone())
 }
 
 /// Creates, updates or deletes a Service's load balancer to match the Service.
 pub(crate) async fn reconcile_service(context: &CloudContext, key: &str) -> JobOutcome {
-    let (view, waiting) = {
+    let view = {
         let state = &mut *context.state.lock();
         if state.balancer_syncs.len() > state.services.len() {
             state.balancer_syncs.retain(|key, _| state.services.contains_key(key));
         }
-        let view = state.services.get(key).filter(|_| !state.draining).cloned();
-        let Some(view) = view else { return JobOutcome::done() };
-        let waiting = waiting_machines(state, key);
-        let sync = sync_of(state, key);
-        if sync.removed_until <= context.clock.monotonic() {
-            sync.removed_targets.clear();
-        }
-        (view, waiting)
+        state.services.get(key).filter(|_| !state.draining).cloned()
     };
+    let Some(view) = view else { return JobOutcome::done() };
 
     let mut events = Vec::new();
     let result = match view.need() {
@@ -139,9 +116,7 @@ pub(crate) async fn reconcile_service(context: &CloudContext, key: &str) -> JobO
     };
 
     let events = events.into_iter().map(|text| (regarding.clone(), text)).collect();
-    let still_waiting = waiting_machines(&context.state.lock(), key);
-    let enqueue = waiting.difference(&still_waiting).cloned().map(WorkKey::Machine).collect();
-    JobOutcome { requeue_after, events, failure, enqueue }
+    JobOutcome { requeue_after, events, failure, enqueue: Vec::new() }
 }
 
 /// A failure that the Service's owner sees in a condition and an Event.
@@ -204,40 +179,45 @@ async fn update_only_targets(context: &CloudContext, view: &ServiceView) -> Opti
         let entry = state.entries.get(&applied.client_token).filter(|entry| !entry.is_deleting())?;
         (applied, entry.provider.clone())
     };
-    let targets = current_targets(context, &provider)?;
+    let targets = current_targets(context, &provider, view)?;
     if targets != applied.targets {
         let spec = LoadBalancerSpec { targets, ..applied };
-        ensure_at_provider(&context.cloud(&provider).ok()?, &spec).await.ok()?;
-        record_applied(context, &view.key(), &spec);
+        let balancer = ensure_at_provider(&context.cloud(&provider).ok()?, &spec).await.ok()?;
+        record_applied(context, &view.key(), &spec, &balancer);
     }
     Some(())
 }
 
 /// Records that the provider has accepted `spec`, and starts the deregistration delay of the targets that it lacks.
-fn record_applied(context: &CloudContext, key: &str, spec: &LoadBalancerSpec) {
+fn record_applied(context: &CloudContext, key: &str, spec: &LoadBalancerSpec, balancer: &CloudLoadBalancer) {
     let now = context.clock.monotonic();
     let state = &mut *context.state.lock();
     let previous = state.applied_specs.insert(key.to_owned(), spec.clone());
     let sync = sync_of(state, key);
     sync.is_stalled = false;
     sync.failing_since = None;
-    // The jitter spreads the calls of load balancers that were all ensured at the start of a term.
-    sync.resync_at = now + RESYNC_INTERVAL.mul_f64(context.random.lock().random_range(0.8..1.0));
+    sync.draining_targets.clone_from(&balancer.draining_targets);
+
     let names: BTreeSet<&String> = spec.targets.iter().map(|target| &target.name).collect();
-    for target in previous.into_iter().flat_map(|previous| previous.targets) {
-        if !names.contains(&target.name) {
-            sync.removed_targets.insert(target.name);
-            sync.removed_until = now + DEREGISTRATION_DELAY;
-        }
-    }
+    let has_removed =
+        previous.iter().flat_map(|spec| &spec.targets).any(|target| !names.contains(&target.name));
+    let removed_at = sync.removed_at.filter(|_| !has_removed).unwrap_or(now);
+    sync.removed_at = Some(removed_at);
+
+    let draining_time = now.saturating_sub(removed_at);
+    sync.resync_at = if !sync.draining_targets.is_empty() && draining_time < CONNECTION_DRAINING_TIMEOUT {
+        // Only a call shows that the connections have ended. Most end soon, so the interval grows.
+        now + (draining_time / 2).max(DEREGISTRATION_DELAY)
+    } else {
+        // The jitter spreads the calls of load balancers that were all ensured at the start of a term.
+        now + RESYNC_INTERVAL.mul_f64(context.random.lock().random_range(0.8..1.0))
+    };
 }
 
-/// Returns the time until the next timer of a reconciled Service.
+/// Returns the time until the provider is called again for a reconciled Service.
 fn next_check(context: &CloudContext, key: &str) -> Duration {
-    let state = &mut *context.state.lock();
-    let sync = sync_of(state, key);
-    let due = if sync.removed_targets.is_empty() { sync.resync_at } else { sync.removed_until };
-    due.saturating_sub(context.clock.monotonic()).max(STALE_RETRY_DELAY)
+    let resync_at = sync_of(&mut context.state.lock(), key).resync_at;
+    resync_at.saturating_sub(context.clock.monotonic()).max(STALE_RETRY_DELAY)
 }
 
 /// The reason of a failure that the Service's own fields or annotations cause.
@@ -324,7 +304,7 @@ async fn ensure_balancer(
     };
     let cloud = context.cloud(&provider).map_err(SyncError::no_provider)?;
 
-    let Some(targets) = current_targets(context, &provider) else { return Ok(Some(POLL_INTERVAL)) };
+    let Some(targets) = current_targets(context, &provider, view) else { return Ok(Some(POLL_INTERVAL)) };
     let spec = view
         .spec(context.cluster, token.clone(), targets)
         .and_then(|spec| require_allowed(spec, desired.allowed_resources.as_deref()))
@@ -385,7 +365,7 @@ async fn ensure_balancer(
     if entry.id() != Some(&balancer.id) {
         context.put(entry.as_created(&balancer.id, context.now())).await?;
     }
-    record_applied(context, &view.key(), &spec);
+    record_applied(context, &view.key(), &spec, &balancer);
     context.state.lock().balancers.insert(balancer.client_token.clone(), balancer.clone());
 
     if balancer.state != LoadBalancerState::Active {
@@ -438,22 +418,47 @@ async fn ensure_at_provider(
 
 /// Returns the targets for a load balancer at `provider`. Returns `None` until the cluster's machines there have
 /// been listed, because a new leader would otherwise remove all targets.
-fn current_targets(context: &CloudContext, provider: &str) -> Option<Vec<LoadBalancerTarget>> {
-    let state = context.state.lock();
-    let is_being_deleted =
-        |name: &str| state.entries.values().any(|entry| entry.is_deleting() && entry.name() == name);
+fn current_targets(
+    context: &CloudContext,
+    provider: &str,
+    view: &ServiceView,
+) -> Option<Vec<LoadBalancerTarget>> {
     // After a recovery, an older load balancer may have targets that the ledger does not know.
     let implies_machines = |entry: &LedgerEntry| {
         entry.provider == provider
             && (matches!(entry.resource, LedgerResource::Machine { .. })
                 || context.recovered_at.is_some_and(|recovered_at| entry.created_at <= recovered_at))
     };
-    let machines = match state.listings.get(provider) {
-        Some(listing) => listing.machines.as_slice(),
-        None if state.entries.values().any(implies_machines) => return None,
-        None => &[],
-    };
-    Some(targets(&state.nodes, &is_being_deleted, machines, provider == LOCAL_PROVIDER))
+
+    context.with_inputs(|observed, state| {
+        let machines = match state.listings.get(provider) {
+            Some(listing) => listing.machines.as_slice(),
+            None if state.entries.values().any(implies_machines) => return None,
+            None => &[],
+        };
+        let entries = state.entries.values().filter(|entry| entry.maintenance().is_some());
+        let leaving: BTreeSet<&str> =
+            entries.filter(|entry| observed.is_deregistered(entry)).map(LedgerEntry::name).collect();
+        let all = targets(&state.nodes, &|name| leaving.contains(name), machines, provider == LOCAL_PROVIDER);
+
+        // The cloud may take an interrupted machine before its drain ends. It leaves at once if other targets can pass
+        // the traffic to its pods.
+        let interrupted: BTreeSet<&str> = machines
+            .iter()
+            .filter(|machine| machine.interrupted)
+            .map(|machine| machine.name.as_str())
+            .collect();
+        let lasting: Vec<LoadBalancerTarget> =
+            all.iter().filter(|target| !interrupted.contains(target.name.as_str())).cloned().collect();
+        let warm: BTreeSet<&str> = observed
+            .staying_machines()
+            .filter(|entry| observed.is_warm(entry))
+            .map(LedgerEntry::name)
+            .collect();
+        let has_other_path =
+            !view.has_local_policy() && lasting.iter().any(|target| warm.contains(target.name.as_str()));
+        Some(if has_other_path { lasting } else { all })
+    })
 }
 
 /// Writes the load balancer's addresses to the Service's status if they differ, and removes the failure condition.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base_ids::NodePoolId;
-use cloud_interface::{ClientToken, CloudError};
+use cloud_interface::{ClientToken, CloudError, Machine, MachineState};
 
 use crate::ledger::LedgerEntry;
 use crate::model::{NodeView, PoolCondition};
@@ -22,7 +22,8 @@ pub(crate) struct PoolHistory {
     pub is_outage: bool,
     /// The start of each repair within [`REPAIR_LIMIT_PERIOD`].
     pub repairs: Vec<(NodePoolId, Duration)>,
-    pub repair_blockers: BTreeMap<NodePoolId, PoolCondition>,
+    /// The reason why a pool keeps a broken machine, or why its nodes cannot become Ready.
+    pub pool_blockers: BTreeMap<NodePoolId, PoolCondition>,
     /// The choices that had no capacity or quota, and the time at which each is tried again.
     pub unavailable: BTreeMap<(NodePoolId, MachineChoice), Duration>,
     /// The providers whose last listing failed.
@@ -37,7 +38,15 @@ pub(crate) struct MachineHistory {
     pub is_uncreated: bool,
     /// True if a listing has shown the machine, so that its absence from a later one is not a stale read.
     pub was_listed: bool,
+    /// True if the machine had failed in the last listing before its deletion.
+    pub was_failed: bool,
+    pub ready_since: Option<Duration>,
+    /// The time at which a Ready node last became NotReady or was deleted.
+    pub ready_until: Option<Duration>,
     pub not_ready_since: Option<Duration>,
+    pub node_missing_since: Option<Duration>,
+    /// Says what the node's drain is waiting for.
+    pub drain_progress: String,
     pub delete_sent_at: Option<Duration>,
     /// The UID of the Node and the value of its annotation, once they are known to be up to date.
     pub marked: Option<(String, String)>,
@@ -73,7 +82,12 @@ impl PoolHistory {
         static EMPTY: MachineHistory = MachineHistory {
             is_uncreated: false,
             was_listed: false,
+            was_failed: false,
+            ready_since: None,
+            ready_until: None,
             not_ready_since: None,
+            node_missing_since: None,
+            drain_progress: String::new(),
             delete_sent_at: None,
             marked: None,
         };
@@ -84,7 +98,22 @@ impl PoolHistory {
         self.machines.entry(token.clone()).or_default()
     }
 
-    /// Updates the timers of NotReady nodes, and drops everything that has expired. Returns the providers of the machines
+    /// Records that a listing has shown `machine`.
+    pub(crate) fn observe_listed(&mut self, machine: &Machine) {
+        let history = self.machine_mut(&machine.client_token);
+        history.was_listed = true;
+        if machine.state != MachineState::Deleting {
+            history.was_failed = machine.state == MachineState::Failed;
+        }
+    }
+
+    /// Returns true if the provider has confirmed that nothing runs on a listed machine. One that is being deleted may
+    /// still be shutting down.
+    pub(crate) fn is_off(&self, machine: &Machine) -> bool {
+        machine.state == MachineState::Failed || self.machine(&machine.client_token).was_failed
+    }
+
+    /// Updates the timers of the nodes, and drops everything that has expired. Returns the providers of the machines
     /// whose nodes have just become NotReady.
     pub(crate) fn observe(
         &mut self,
@@ -102,11 +131,19 @@ impl PoolHistory {
         self.is_outage = is_outage;
         let mut providers = Vec::new();
         for entry in entries.values().filter(|entry| crate::pools::pool_id(entry).is_some()) {
-            let since = &mut self.machine_mut(&entry.token).not_ready_since;
-            if nodes.get(entry.name()).is_none_or(|node| node.ready) {
-                *since = None;
-            } else if since.is_none() || has_outage_ended {
-                *since = Some(now);
+            let node = nodes.get(entry.name());
+            let history = self.machine_mut(&entry.token);
+            history.node_missing_since = node.is_none().then_some(history.node_missing_since.unwrap_or(now));
+            if node.is_some_and(|node| node.ready) {
+                history.ready_since = history.ready_since.or(Some(now));
+            } else if history.ready_since.take().is_some() {
+                history.ready_until = Some(now);
+            }
+
+            if node.is_none_or(|node| node.ready) {
+                history.not_ready_since = None;
+            } else if history.not_ready_since.is_none() || has_outage_ended {
+                history.not_ready_since = Some(now);
                 providers.push(entry.provider.clone());
             }
         }

@@ -37,6 +37,8 @@ pub enum LedgerResource {
         machine_type: String,
         #[serde(default, skip_serializing_if = "is_default")]
         placement: MachinePlacement,
+        #[serde(default, skip_serializing_if = "is_default")]
+        maintenance: MachineMaintenance,
     },
     Balancer {
         /// The UID of the Service.
@@ -82,6 +84,63 @@ pub struct MachinePlacement {
     pub is_repair: bool,
 }
 
+/// The state of a machine's removal or reboot.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct MachineMaintenance {
+    /// Set from before the node is cordoned until the machine is gone or the node is uncordoned.
+    pub drain: Option<Box<NodeDrain>>,
+    /// True if the autoscaler is removing the machine, and may give that up.
+    pub is_scale_down: bool,
+    /// The ID of the last reboot request that was completed.
+    pub last_reboot: String,
+}
+
+/// The progress of a node's drain.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NodeDrain {
+    pub stage: DrainStage,
+    pub started_at: Timestamp,
+    pub stage_since: Timestamp,
+    /// True if the node was cordoned before the drain.
+    pub was_cordoned: bool,
+    /// The ID of the request, if the drain is for a reboot.
+    pub reboot_request: Option<String>,
+    /// The node's boot ID before the reboot. It is set in the stage `Rebooting`.
+    pub boot_id: String,
+}
+
+impl NodeDrain {
+    pub(crate) fn start(now: Timestamp, was_cordoned: bool, reboot_request: Option<String>) -> NodeDrain {
+        NodeDrain {
+            stage: DrainStage::Evicting,
+            started_at: now,
+            stage_since: now,
+            was_cordoned,
+            reboot_request,
+            boot_id: String::new(),
+        }
+    }
+}
+
+/// The stages of a drain, in their order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum DrainStage {
+    /// The pods are evicted. The node stays a target of load balancers, because its pods serve until they stop.
+    Evicting,
+    /// Another node is getting ready for the traffic of load balancers.
+    HandingOver,
+    /// The node is no longer a target. Its connections finish, and the volumes of the evicted pods are detached.
+    Deregistering,
+    StoppingDaemons,
+    /// The machine can be deleted or rebooted.
+    Drained,
+    /// The provider has accepted the reboot.
+    Rebooting,
+}
+
 /// The lifecycle phase of a [`LedgerEntry`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
@@ -115,6 +174,23 @@ impl LedgerEntry {
     }
     pub fn is_deleting(&self) -> bool {
         matches!(self.phase, LedgerPhase::Deleting { .. })
+    }
+    /// Returns `None` for other resources than machines.
+    pub(crate) fn maintenance(&self) -> Option<&MachineMaintenance> {
+        let LedgerResource::Machine { maintenance, .. } = &self.resource else { return None };
+        Some(maintenance)
+    }
+    /// Returns the drain of a machine's node, if one has started.
+    pub fn drain(&self) -> Option<&NodeDrain> {
+        self.maintenance()?.drain.as_deref()
+    }
+    /// Returns a copy of a machine's entry, with `change` applied.
+    pub(crate) fn with_maintenance(&self, change: impl FnOnce(&mut MachineMaintenance)) -> LedgerEntry {
+        let mut entry = self.clone();
+        if let LedgerResource::Machine { maintenance, .. } = &mut entry.resource {
+            change(maintenance);
+        }
+        entry
     }
     /// Returns a copy in the `Deleting` phase. An entry that is already deleting keeps its start time.
     pub fn as_deleting(&self, now: Timestamp) -> LedgerEntry {
@@ -231,4 +307,8 @@ pub trait CloudLedger: Send + Sync + 'static {
     async fn discard(&self, token: &ClientToken) -> Result<(), LedgerError>;
     /// Replaces an entry with a line of the receipt.
     async fn close(&self, token: &ClientToken, line: &DeletedResource) -> Result<(), LedgerError>;
+    /// Returns the autoscaler's record of its recent scale-ups, which is empty if none has been stored.
+    async fn load_scale_ups(&self) -> Result<Vec<u8>, LedgerError>;
+    /// Replaces the autoscaler's record. It is durable on a quorum when this returns.
+    async fn put_scale_ups(&self, record: &[u8]) -> Result<(), LedgerError>;
 }

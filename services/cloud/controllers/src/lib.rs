@@ -5,7 +5,7 @@
 //! it loses leadership. Every resource is recorded in the [`CloudLedger`] before it is created, so a crash
 //! can leave a ledger entry but never an untracked resource. `ledger` describes the order of writes, `pools`
 //! and `services` make the decisions as pure functions, `machines` and `balancers` execute them, and `runner`
-//! is the event loop.
+//! is the event loop. `drain` is the procedure that empties a node before its machine is deleted or rebooted.
 //!
 //! A cluster without pools and LoadBalancer Services uses one task that waits on one watch.
 //!
@@ -14,6 +14,7 @@
 mod annotations;
 mod autoscaler;
 mod balancers;
+mod drain;
 mod history;
 mod ledger;
 mod list_watch;
@@ -23,6 +24,7 @@ mod model;
 mod networks;
 mod node_marks;
 mod placement;
+mod pool_status;
 mod pools;
 mod provider_poll;
 mod runner;
@@ -32,7 +34,8 @@ mod volumes;
 
 pub use autoscaler::count_planned_machines;
 pub use ledger::{
-    CloudLedger, DeletedResource, LedgerEntry, LedgerError, LedgerPhase, LedgerResource, MachinePlacement,
+    CloudLedger, DeletedResource, DrainStage, LedgerEntry, LedgerError, LedgerPhase, LedgerResource,
+    MachineMaintenance, MachinePlacement, NodeDrain,
 };
 pub use metrics::{CloudMetrics, LabeledCounter};
 pub use model::{

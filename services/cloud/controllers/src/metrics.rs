@@ -112,6 +112,10 @@ impl CloudProvider for MeasuredProvider {
         self.count(self.inner.delete_machine(cluster, id).await)
     }
 
+    async fn reboot_machine(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
+        self.count(self.inner.reboot_machine(cluster, id).await)
+    }
+
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
         self.count(self.inner.ensure_balancer(spec).await)
     }

@@ -7,9 +7,15 @@ use api_machinery::Object;
 use async_trait::async_trait;
 use base_clock::Timestamp;
 use base_ids::NodePoolId;
-use cloud_interface::{JoinParameters, MachinePrices, NodePoolConfig, SharedCloud, Taint, is_default};
+use cloud_interface::{
+    JoinParameters, MachinePrices, MachineRequest, NodePoolConfig, SharedCloud, Taint, is_default,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+/// The annotations of upstream's cluster-autoscaler, which charts already set.
+pub(crate) const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict";
+pub(crate) const SCALE_DOWN_DISABLED: &str = "cluster-autoscaler.kubernetes.io/scale-down-disabled";
 
 /// The cloud resources that the manager has requested for a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -51,6 +57,9 @@ pub struct NodePoolSpec {
     pub provider: String,
     #[serde(default, skip_serializing_if = "is_default")]
     pub config: NodePoolConfig,
+    /// The users' unfinished requests, at most one per machine. `size` already accounts for the removals.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub machine_requests: Vec<MachineRequest>,
 }
 
 /// The cloud providers that this cell knows, by name. The first is the default.
@@ -130,12 +139,15 @@ pub struct MachineStatus {
     pub name: String,
     pub phase: MachinePhase,
     pub address: Option<IpAddr>,
+    /// Says what the machine is waiting for, or why it has failed.
     pub message: String,
     pub machine_type: String,
     pub zone: String,
     pub spot: bool,
-    /// True if the machine differs from its pool's spec, and will be replaced.
+    /// True if the machine differs from its pool's spec, or a user wants it replaced.
     pub outdated: bool,
+    /// The ID of the last reboot request that was completed. Empty if there is none.
+    pub last_reboot: String,
 }
 
 /// The lifecycle phase of a machine.
@@ -147,6 +159,8 @@ pub enum MachinePhase {
     /// The machine is running but is not a Ready node yet.
     Running,
     Joined,
+    /// The node is being drained for a reboot, or has not returned from it yet.
+    Rebooting,
     Deleting,
     Failed,
 }
@@ -158,6 +172,7 @@ impl MachinePhase {
             MachinePhase::Creating => "creating",
             MachinePhase::Running => "running",
             MachinePhase::Joined => "joined",
+            MachinePhase::Rebooting => "rebooting",
             MachinePhase::Deleting => "deleting",
             MachinePhase::Failed => "failed",
         }
@@ -187,12 +202,16 @@ pub(crate) struct NodeView {
     pub labels: BTreeMap<String, String>,
     pub taints: Vec<Taint>,
     pub created: Timestamp,
+    pub has_pod_cidr: bool,
+    pub boot_id: String,
+    pub is_scale_down_disabled: bool,
 }
 
 impl NodeView {
     pub(crate) fn from_object(object: &Object) -> NodeView {
         let spec = object.field("spec").unwrap_or_default();
         let status = object.field("status").unwrap_or_default();
+        let annotations = object.field("metadata.annotations").unwrap_or_default();
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let items = |value: &Value| value.as_array().cloned().unwrap_or_default();
 
@@ -220,6 +239,9 @@ impl NodeView {
             labels: object.header.labels.to_map(),
             taints: items(&spec["taints"]).iter().map(taint).collect(),
             created: object.header.created,
+            has_pod_cidr: !text(&spec["podCIDR"]).is_empty(),
+            boot_id: text(&status["nodeInfo"]["bootID"]),
+            is_scale_down_disabled: annotations[SCALE_DOWN_DISABLED] == "true",
         }
     }
 }

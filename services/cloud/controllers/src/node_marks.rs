@@ -17,6 +17,10 @@ use crate::pools::LABEL_POOL;
 /// The kubelet also knows this annotation, and does not put back its initial labels on a Node that has it.
 pub(crate) const ANNOTATION: &str = "roadstead.dev/set-by-node-pool";
 
+/// Keeps evicted pods off the nodes that are replaced next, so that each pod moves only once. The effect is
+/// `PreferNoSchedule`, because a pool whose new machines fail must still run new pods.
+const OUTDATED_TAINT: &str = "roadstead.dev/outdated";
+
 const LABEL_ZONE: &str = "topology.kubernetes.io/zone";
 const LABEL_REGION: &str = "topology.kubernetes.io/region";
 const LABEL_TYPE: &str = "node.kubernetes.io/instance-type";
@@ -57,9 +61,19 @@ pub(crate) fn can_register_with(key: &str) -> bool {
     [LABEL_ZONE, LABEL_REGION, LABEL_TYPE].contains(&key) || !key.split_once('/').is_some_and(is_reserved)
 }
 
-pub(crate) fn annotation(pool: &NodePoolSpec) -> String {
-    json!(PoolMarks { labels: pool.labels.keys().cloned().collect(), taints: pool.taints.clone() })
-        .to_string()
+fn desired_taints(pool: &NodePoolSpec, is_outdated: bool) -> Vec<Taint> {
+    let outdated = is_outdated.then(|| Taint {
+        key: OUTDATED_TAINT.to_owned(),
+        value: String::new(),
+        effect: "PreferNoSchedule".to_owned(),
+    });
+    pool.taints.iter().cloned().chain(outdated).collect()
+}
+
+/// Returns the value of [`ANNOTATION`] on a node that is up to date.
+pub(crate) fn annotation(pool: &NodePoolSpec, is_outdated: bool) -> String {
+    let labels = pool.labels.keys().cloned().collect();
+    json!(PoolMarks { labels, taints: desired_taints(pool, is_outdated) }).to_string()
 }
 
 /// Returns the labels that the node lacks, or has with another value.
@@ -86,13 +100,14 @@ fn machine_labels(pool: &NodePoolSpec, machine: &Machine) -> BTreeMap<String, St
 /// `recorded` is the value of [`ANNOTATION`], and `taints` is `spec.taints`.
 pub(crate) fn node_patch(
     pool: &NodePoolSpec,
+    is_outdated: bool,
     machine: &Machine,
     node: &NodeView,
     recorded: Option<&str>,
     taints: &[Value],
 ) -> Option<Value> {
     let labels = missing_labels(pool, machine, node);
-    let desired = annotation(pool);
+    let desired = annotation(pool, is_outdated);
     let is_new = node.provider_id.is_none();
     if labels.is_empty() && !is_new && recorded == Some(desired.as_str()) {
         return None;
@@ -111,8 +126,9 @@ pub(crate) fn node_patch(
         change["spec"]["providerID"] = json!(machine.provider_id);
     }
 
-    let added: Vec<&Taint> = pool.taints.iter().filter(|taint| !previous.taints.contains(taint)).collect();
-    let removed = previous.taints.iter().filter(|taint| !pool.taints.contains(taint));
+    let pool_taints = desired_taints(pool, is_outdated);
+    let added: Vec<&Taint> = pool_taints.iter().filter(|taint| !previous.taints.contains(taint)).collect();
+    let removed = previous.taints.iter().filter(|taint| !pool_taints.contains(taint));
     let changed: Vec<&Taint> = removed.chain(added.iter().copied()).collect();
     if !changed.is_empty() {
         let is_kept = |item: &&Value| {

@@ -8,19 +8,29 @@ use std::time::Duration;
 
 use base_clock::Timestamp;
 use base_ids::NodePoolId;
-use cloud_interface::{CapacityType, ClientToken, Machine, MachineState};
+use cloud_interface::{CapacityType, ClientToken, Machine, MachineAction, MachineRequest, MachineState};
 
 use crate::history::{PoolError, PoolHistory};
-use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource, MachinePlacement};
-use crate::model::{MachinePhase, MachineStatus, NodePoolSpec, NodeView, PoolCondition, PoolStatus};
-use crate::node_marks;
+use crate::ledger::{DrainStage, LedgerEntry, LedgerPhase, LedgerResource, MachinePlacement, NodeDrain};
+use crate::model::{NodePoolSpec, NodeView, PoolCondition};
+use crate::scaling::NodeContents;
+use crate::{drain, node_marks};
 
 /// A machine that has not registered a Node within this time is replaced. Cloud machines boot within a few
 /// minutes.
 pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Time after which the status reports that a running machine is not a Ready node.
-const SLOW_JOIN_THRESHOLD: Duration = Duration::from_secs(60);
+/// Time that a kubelet gets to register its Node again after someone has deleted it.
+const REGISTRATION_GRACE: Duration = Duration::from_secs(60);
+
+/// Time for which a drain keeps waiting for a node that has stopped being Ready. It may be registering again.
+const UNREADY_GRACE: Duration = Duration::from_secs(15);
+
+/// Time after which a Ready node has its Service rules, and has passed the health checks of load balancers.
+const WARM_UP_TIME: Duration = Duration::from_secs(5);
+
+/// Time after which a Node without a pod CIDR shows that the range is full. It normally gets one in milliseconds.
+const POD_CIDR_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time after a machine's creation during which a provider's list may not include it yet.
 const LIST_GRACE: Duration = Duration::from_secs(10);
@@ -34,9 +44,6 @@ pub(crate) const CALL_SETTLE_TIME: Duration = Duration::from_secs(60);
 
 /// Time after which a delete call is repeated, if the listings do not show that it had an effect.
 const DELETE_RETRY_INTERVAL: Duration = Duration::from_secs(20);
-
-/// The start of a drain blocker that is an error of the provider's delete call.
-pub(crate) const DELETION_FAILED: &str = "cannot delete the machine";
 
 /// Tags that identify a machine's cluster and pool if its ledger entry is lost.
 pub(crate) const TAG_CLUSTER: &str = "roadstead-cluster";
@@ -88,8 +95,8 @@ pub(crate) enum PoolAction {
     RemoveMachine { token: ClientToken, cause: RemovalCause },
     /// Add a machine that takes this one's place. `cause` decides when the old one is deleted.
     ReplaceMachine { token: ClientToken, cause: RemovalCause },
-    /// Report why a broken machine is kept.
-    ReportBlockedRepair { pool: NodePoolId, condition: PoolCondition },
+    /// Report why a broken machine is kept, or why a node cannot become Ready.
+    ReportBlocker { pool: NodePoolId, condition: PoolCondition },
     /// Record a listed machine that is not in the ledger. It joins the pool `keep`, or is deleted if that is
     /// `None`.
     Adopt { machine: Box<Machine>, provider: String, keep: Option<NodePoolId> },
@@ -100,8 +107,14 @@ pub(crate) enum PoolAction {
 /// The reason why a machine leaves its pool.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RemovalCause {
-    /// The pool is too large, or is being deleted.
+    /// The pool is being deleted.
     Unneeded,
+    /// The pool is too large.
+    Surplus,
+    /// A user has chosen this machine.
+    Requested,
+    /// Its replacement cannot become Ready without its pod CIDR, and the pool allows an unavailable machine.
+    PodRangeFull,
     /// Its replacement has taken over.
     Replaced,
     /// It differs from the pool's spec. A replacement must be Ready before it is drained.
@@ -122,6 +135,11 @@ pub(crate) fn pool_id(entry: &LedgerEntry) -> Option<NodePoolId> {
 pub(crate) fn placement_of(entry: &LedgerEntry) -> Option<&MachinePlacement> {
     let LedgerResource::Machine { placement, .. } = &entry.resource else { return None };
     Some(placement)
+}
+
+/// Returns true if `entry` takes the place of `replaced`.
+pub(crate) fn is_successor(entry: &LedgerEntry, replaced: &LedgerEntry) -> bool {
+    placement_of(entry).is_some_and(|placement| placement.replaces.as_ref() == Some(&replaced.token))
 }
 
 impl PlanInputs<'_> {
@@ -185,8 +203,28 @@ impl PlanInputs<'_> {
             && self.predecessor(entry).is_some_and(LedgerEntry::is_deleting)
     }
 
-    /// Returns true if the pool would not create this machine today. A pool without a type accepts every type, so that
-    /// the operator can change the provider's default without replacing the machines of all tenants.
+    fn pool_spec(&self, entry: &LedgerEntry) -> Option<&NodePoolSpec> {
+        self.pools.iter().find(|pool| pool_id(entry) == Some(pool.id))
+    }
+
+    fn request(&self, entry: &LedgerEntry, action: MachineAction) -> Option<&MachineRequest> {
+        let requests = &self.pool_spec(entry)?.machine_requests;
+        requests.iter().find(|request| request.action == action && request.machine == entry.name())
+    }
+
+    pub(crate) fn is_requested(&self, entry: &LedgerEntry, action: MachineAction) -> bool {
+        self.request(entry, action).is_some()
+    }
+
+    /// Returns the ID of the machine's reboot request, unless it has been completed.
+    fn pending_reboot(&self, entry: &LedgerEntry) -> Option<&String> {
+        let last_reboot = &entry.maintenance()?.last_reboot;
+        self.request(entry, MachineAction::Reboot).map(|request| &request.id).filter(|id| *id != last_reboot)
+    }
+
+    /// Returns true if the pool would not create this machine today, or if a user wants it replaced. A pool without a
+    /// type accepts every type, so that the operator can change the provider's default without replacing the machines
+    /// of all tenants.
     pub(crate) fn is_outdated(&self, pool: &NodePoolSpec, entry: &LedgerEntry) -> bool {
         let Some(placement) = placement_of(entry) else { return false };
         let config = &pool.config;
@@ -205,6 +243,7 @@ impl PlanInputs<'_> {
         };
         let has_current_template = self.template_hashes.get(&pool.id) == Some(&placement.template_hash);
         !(is_type_allowed && is_zone_allowed && is_capacity_type_allowed && has_current_template)
+            || self.is_requested(entry, MachineAction::Replace)
     }
 
     /// Returns true if the machine certainly does not exist.
@@ -228,6 +267,47 @@ impl PlanInputs<'_> {
         self.nodes.get(entry.name()).is_some_and(|node| node.ready)
     }
 
+    /// Returns true if the machine's node is Ready, or was a moment ago.
+    pub(crate) fn is_responsive(&self, entry: &LedgerEntry) -> bool {
+        let history = self.history.machine(&entry.token);
+        self.is_joined(entry)
+            || history.ready_since.is_some()
+            || history.ready_until.is_some_and(|until| self.monotonic < until + UNREADY_GRACE)
+    }
+
+    /// Returns true if the machine's node has been Ready for long enough to serve load balancers.
+    pub(crate) fn is_warm(&self, entry: &LedgerEntry) -> bool {
+        let ready_since = self.history.machine(&entry.token).ready_since;
+        ready_since.is_some_and(|since| since + WARM_UP_TIME <= self.monotonic)
+    }
+
+    /// Returns the machines whose nodes are Ready, and are not being drained.
+    pub(crate) fn staying_machines(&self) -> impl Iterator<Item = &LedgerEntry> {
+        self.entries.values().filter(move |entry| {
+            pool_id(entry).is_some()
+                && !entry.is_deleting()
+                && entry.drain().is_none()
+                && self.is_joined(entry)
+        })
+    }
+
+    /// Returns true if the machine has a Node, or has had one in this term.
+    pub(crate) fn has_registered(&self, entry: &LedgerEntry) -> bool {
+        self.nodes.contains_key(entry.name()) || self.history.machine(&entry.token).marked.is_some()
+    }
+
+    /// Returns the monotonic time by which the machine's NotReady node must get a pod CIDR, if it has none.
+    pub(crate) fn pod_cidr_deadline(&self, entry: &LedgerEntry) -> Option<Duration> {
+        let has_none = !self.nodes.get(entry.name())?.has_pod_cidr;
+        let since = self.history.machine(&entry.token).not_ready_since.filter(|_| has_none)?;
+        Some(since + POD_CIDR_TIMEOUT)
+    }
+
+    /// Returns true if the machine's node is NotReady because the cluster's pod range is full.
+    pub(crate) fn lacks_pod_cidr(&self, entry: &LedgerEntry) -> bool {
+        self.pod_cidr_deadline(entry).is_some_and(|deadline| deadline <= self.monotonic)
+    }
+
     /// Returns the reason why a created machine must be replaced at once, if there is one.
     pub(crate) fn fault(&self, entry: &LedgerEntry) -> Option<RemovalCause> {
         let LedgerPhase::Created { at: created_at, .. } = &entry.phase else { return None };
@@ -246,7 +326,9 @@ impl PlanInputs<'_> {
             MachineState::Pending | MachineState::Running => {}
         }
 
-        let has_no_node = !self.nodes.contains_key(entry.name());
+        let missing_since = self.history.machine(&entry.token).node_missing_since;
+        let has_no_node = !self.nodes.contains_key(entry.name())
+            && missing_since.is_some_and(|since| since + REGISTRATION_GRACE <= self.monotonic);
         // A recovered cluster may lack the Node, so the machine gets the full time to register again.
         let waiting_since =
             self.recovered_at.map_or(*created_at, |recovered_at| recovered_at.max(*created_at));
@@ -268,36 +350,48 @@ impl PlanInputs<'_> {
         match entry.phase {
             LedgerPhase::Intended => false,
             LedgerPhase::Created { .. } => !has_node || !is_running,
-            LedgerPhase::Deleting { .. } => {
-                !has_node || !is_running || self.history.machine(&entry.token).delete_sent_at.is_some()
-            }
+            LedgerPhase::Deleting { .. } => !has_node || !is_running || !self.needs_drain(entry),
         }
     }
 
-    /// Returns true if the machine's pods can be evicted, and the time for that has not run out.
-    fn can_drain(&self, entry: &LedgerEntry, since: Timestamp) -> bool {
+    /// Returns the time from which the drain of the machine's node ignores disruption budgets.
+    pub(crate) fn drain_deadline(&self, entry: &LedgerEntry) -> Option<Timestamp> {
+        let seconds = self.pool_spec(entry)?.config.drain_timeout_seconds?;
+        Some(entry.drain()?.started_at + Duration::from_secs(seconds.into()))
+    }
+
+    /// Returns true if the machine may have pods that can be stopped, and the time for that has not run out.
+    pub(crate) fn needs_drain(&self, entry: &LedgerEntry) -> bool {
+        let history = self.history.machine(&entry.token);
         let is_dead = match self.machine(entry) {
             Some(machine) => matches!(machine.state, MachineState::Failed | MachineState::Deleting),
-            None => self.history.machine(&entry.token).was_listed,
+            None => history.was_listed,
         };
         let is_repaired = || {
             let mut placements = self.entries.values().filter_map(placement_of);
             placements.any(|other| other.is_repair && other.replaces.as_ref() == Some(&entry.token))
         };
-        let pool = self.pools.iter().find(|pool| pool_id(entry) == Some(pool.id));
-        let timeout = pool.and_then(|pool| pool.config.drain_timeout_seconds);
-        let has_timed_out =
-            timeout.is_some_and(|seconds| self.now >= since + Duration::from_secs(seconds.into()));
-        !(self.draining || is_dead || has_timed_out) && (self.is_joined(entry) || !is_repaired())
+        let has_timed_out = self
+            .drain_deadline(entry)
+            .is_some_and(|deadline| self.now >= deadline + drain::FINAL_GRACE_PERIOD);
+
+        !(self.draining || is_dead || history.delete_sent_at.is_some() || has_timed_out)
+            && (self.has_registered(entry) || entry.drain().is_some())
+            && (self.is_joined(entry) || !is_repaired())
+    }
+
+    /// Returns true if load balancers must no longer send new connections to the machine.
+    pub(crate) fn is_deregistered(&self, entry: &LedgerEntry) -> bool {
+        entry.drain().is_some_and(|drain| drain.stage >= DrainStage::Deregistering)
+            || (entry.is_deleting() && !self.needs_drain(entry))
     }
 }
 
-/// Returns the next actions for all pools, and those that clean up untracked machines and Nodes. `local_volumes` has the
-/// name of a bound local volume by node.
-pub(crate) fn plan(observed: &PlanInputs<'_>, local_volumes: &BTreeMap<String, String>) -> Vec<PoolAction> {
+/// Returns the next actions for all pools, and those that clean up untracked machines and Nodes.
+pub(crate) fn plan(observed: &PlanInputs<'_>, contents: &NodeContents) -> Vec<PoolAction> {
     let mut actions = Vec::new();
     for pool in observed.pools.iter().filter(|pool| !pool.deleting && !observed.draining) {
-        actions.extend(crate::scaling::plan_pool(observed, pool, local_volumes));
+        actions.extend(crate::scaling::plan_pool(observed, pool, contents));
     }
 
     for entry in observed.entries.values().filter(|entry| !entry.is_deleting()) {
@@ -351,7 +445,7 @@ pub(crate) fn plan(observed: &PlanInputs<'_>, local_volumes: &BTreeMap<String, S
 /// recovery and no pool accounts for them.
 pub(crate) fn unrecognized_machines<'a>(observed: &'a PlanInputs<'_>, provider: &str) -> Vec<&'a Machine> {
     let Some(listing) = observed.listings.get(provider) else { return Vec::new() };
-    let actions = plan(observed, &BTreeMap::new());
+    let actions = plan(observed, &NodeContents::default());
     let is_adopted = |item: &Machine| {
         actions
             .iter()
@@ -378,190 +472,131 @@ pub(crate) enum MachineStep {
     Wait,
     /// The machine is in its desired state.
     Rest,
-    Cordon,
-    /// Evict the node's pods.
-    Drain,
-    DeleteNode,
+    /// Write this new drain to the ledger.
+    StartDrain(NodeDrain),
+    Cordon(NodeDrain),
+    /// Perform the drain's next action.
+    Drain(NodeDrain),
+    /// Send the reboot call to the provider.
+    Reboot(NodeDrain),
+    /// Uncordon the node, because the machine has rebooted or is kept after all.
+    EndDrain(NodeDrain),
     /// Send the delete call to the provider.
     Delete {
         id: String,
     },
+    /// The machine is off, so delete its pods and its Node.
+    DeleteNode,
     /// The machine is fully deleted, so close its ledger entry.
     Close,
 }
 
-/// The progress of a machine's removal during the current leadership term.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum DrainProgress {
-    #[default]
-    Started,
-    /// All pods that need eviction have left the node.
-    Drained,
-    /// The Node has been deleted. A running kubelet may recreate it, which must not block the machine's
-    /// deletion.
-    NodeDeleted,
-}
-
-pub(crate) fn next_step(
-    observed: &PlanInputs<'_>,
-    entry: &LedgerEntry,
-    progress: DrainProgress,
-) -> MachineStep {
-    let node = observed.nodes.get(entry.name());
-    let history = observed.history.machine(&entry.token);
+pub(crate) fn next_step(observed: &PlanInputs<'_>, entry: &LedgerEntry) -> MachineStep {
     let pool = pool_id(entry).and_then(|id| observed.active_pool(id));
-
-    match &entry.phase {
+    match (&entry.phase, pool) {
         _ if observed.is_in_lost_pool(entry) => MachineStep::Rest,
-        LedgerPhase::Intended if observed.waits_for_predecessor(entry) => MachineStep::Wait,
+        (LedgerPhase::Deleting { .. }, _) => removal_step(observed, entry),
         // A repeated call must not differ from the first. The plan removes an outdated entry.
-        LedgerPhase::Intended if pool.is_some_and(|pool| !observed.is_outdated(pool, entry)) => {
+        (LedgerPhase::Intended, Some(pool))
+            if !observed.waits_for_predecessor(entry) && !observed.is_outdated(pool, entry) =>
+        {
             MachineStep::Create
         }
-        LedgerPhase::Intended => MachineStep::Wait,
-        LedgerPhase::Created { .. } => {
-            let (Some(pool), Some(node)) = (pool, node) else { return MachineStep::Wait };
-            if let Some(machine) = observed.machine(entry)
-                && (node.provider_id.is_none()
-                    || history.marked != Some((node.uid.clone(), node_marks::annotation(pool)))
-                    || !node_marks::missing_labels(pool, machine, node).is_empty())
-            {
-                return MachineStep::Mark;
-            }
-            if node.ready { MachineStep::Rest } else { MachineStep::Wait }
+        (LedgerPhase::Created { .. }, Some(pool)) => {
+            reboot_step(observed, entry).unwrap_or_else(|| marking_step(observed, pool, entry))
         }
-        LedgerPhase::Deleting { id, since } => {
-            if observed.is_absent(entry) {
-                // The kubelet may have recreated the Node during the deletion.
-                return match node {
-                    Some(_) => MachineStep::DeleteNode,
-                    None => MachineStep::Close,
-                };
-            }
-            if !observed.listings.contains_key(&entry.provider) {
-                return MachineStep::Wait;
-            }
-
-            if let Some(node) = node
-                && progress < DrainProgress::Drained
-                && observed.can_drain(entry, *since)
-            {
-                return if node.unschedulable { MachineStep::Drain } else { MachineStep::Cordon };
-            }
-            if node.is_some() && progress < DrainProgress::NodeDeleted {
-                return MachineStep::DeleteNode;
-            }
-
-            if history
-                .delete_sent_at
-                .is_some_and(|sent_at| observed.monotonic < sent_at + DELETE_RETRY_INTERVAL)
-            {
-                return MachineStep::Wait;
-            }
-            match (id, observed.machine(entry)) {
-                (Some(_), Some(machine)) if machine.state == MachineState::Deleting => MachineStep::Wait,
-                (_, Some(machine)) => MachineStep::Delete { id: machine.id.clone() },
-                // The listing may be stale.
-                (Some(id), None) if !history.was_listed => MachineStep::Delete { id: id.clone() },
-                (_, None) => MachineStep::Wait,
-            }
-        }
+        (LedgerPhase::Intended | LedgerPhase::Created { .. }, _) => MachineStep::Wait,
     }
 }
 
-/// Returns a pool's status.
-pub(crate) fn status(observed: &PlanInputs<'_>, pool: &NodePoolSpec) -> PoolStatus {
-    let mut machines: Vec<MachineStatus> = Vec::new();
-    let mut drain_blocker = None;
-    for entry in observed.machines_of(pool.id) {
-        let name = entry.name();
-        let machine = observed.machine(entry);
-        let phase = match (&entry.phase, machine.map(|item| item.state)) {
-            (LedgerPhase::Deleting { .. }, _) | (_, Some(MachineState::Deleting)) => MachinePhase::Deleting,
-            (_, Some(MachineState::Failed)) => MachinePhase::Failed,
-            (LedgerPhase::Created { .. }, _) if observed.is_joined(entry) => MachinePhase::Joined,
-            (LedgerPhase::Created { .. }, Some(MachineState::Running)) => MachinePhase::Running,
-            (LedgerPhase::Created { .. }, _) => MachinePhase::Creating,
-            (LedgerPhase::Intended, _) => MachinePhase::Pending,
-        };
-
-        let mut message = machine.map(|item| item.message.clone()).unwrap_or_default();
-        if let (MachinePhase::Running, "", LedgerPhase::Created { at: created_at, .. }) =
-            (phase, message.as_str(), &entry.phase)
-            && *created_at + SLOW_JOIN_THRESHOLD < observed.now
-        {
-            message = match observed.nodes.contains_key(name) {
-                true => "the machine has joined, but its node is not Ready".to_owned(),
-                false => format!(
-                    "the machine is running but has not joined; it is replaced after {} min",
-                    JOIN_TIMEOUT.as_secs() / 60
-                ),
-            };
-        }
-        if let Some(reason) = observed.drain_blockers.get(&entry.token) {
-            message.clone_from(reason);
-            drain_blocker = Some(drain_condition(name, reason));
-        }
-
-        machines.push(MachineStatus {
-            id: entry.id().unwrap_or_default().to_owned(),
-            name: name.to_owned(),
-            phase,
-            address: machine.and_then(|item| item.addresses.first().copied()),
-            message: if phase == MachinePhase::Joined { String::new() } else { message },
-            machine_type: observed.machine_type(entry).to_owned(),
-            zone: observed.zone(entry).to_owned(),
-            spot: placement_of(entry).is_some_and(|placement| placement.spot),
-            outdated: observed.is_outdated(pool, entry),
-        });
+fn marking_step(observed: &PlanInputs<'_>, pool: &NodePoolSpec, entry: &LedgerEntry) -> MachineStep {
+    let Some(node) = observed.nodes.get(entry.name()) else { return MachineStep::Wait };
+    let annotation = node_marks::annotation(pool, observed.is_outdated(pool, entry));
+    if let Some(machine) = observed.machine(entry)
+        && (node.provider_id.is_none()
+            || observed.history.machine(&entry.token).marked != Some((node.uid.clone(), annotation))
+            || !node_marks::missing_labels(pool, machine, node).is_empty())
+    {
+        return MachineStep::Mark;
     }
-
-    machines.sort_by(|item, other| item.name.cmp(&other.name));
-
-    let error = observed.errors.get(&pool.id);
-    let provider_error =
-        (observed.provider_of)(pool).and_then(|provider| observed.history.failing_providers.get(&provider));
-    let mut conditions: Vec<PoolCondition> = Vec::new();
-    conditions.extend(error.map(|error| PoolCondition {
-        kind: "ProvisioningFailed",
-        reason: error.reason,
-        message: error.message.clone(),
-    }));
-    conditions.extend(provider_error.cloned());
-    conditions.extend(drain_blocker);
-    conditions.extend(observed.history.repair_blockers.get(&pool.id).cloned());
-    let message = conditions.first().map(|condition| condition.message.clone()).unwrap_or_default();
-
-    let outdated = machines.iter().filter(|machine| machine.outdated).count();
-    if outdated > 0 && !pool.deleting {
-        let message =
-            format!("{outdated} of {} machines are outdated, and are being replaced", machines.len());
-        conditions.push(PoolCondition { kind: "RollingUpdate", reason: "SpecChanged", message });
-    }
-
-    PoolStatus {
-        id: pool.id,
-        machines,
-        message,
-        refused: error.is_some_and(|error| error.refused),
-        conditions,
-    }
+    if node.ready { MachineStep::Rest } else { MachineStep::Wait }
 }
 
-/// Describes a drain that cannot continue because of `blocker`.
-pub(crate) fn drain_condition(node: &str, blocker: &str) -> PoolCondition {
-    let (reason, remedy) = if blocker.starts_with(DELETION_FAILED) {
-        ("DeletionFailed", "")
-    } else if blocker.contains("disruption budget") {
-        (
-            "DisruptionBudget",
-            "; add replicas, relax the PodDisruptionBudget, or set the pool's drain_timeout_seconds",
-        )
-    } else {
-        ("DrainFailed", "; check the cluster's admission webhooks")
+/// Returns `None` for a machine that is in service, and stays so.
+fn reboot_step(observed: &PlanInputs<'_>, entry: &LedgerEntry) -> Option<MachineStep> {
+    let request = observed.pending_reboot(entry);
+    let Some(drain) = entry.drain() else { return request.map(|id| start_drain(observed, entry, Some(id))) };
+    let node = observed.nodes.get(entry.name());
+    let has_returned = node.is_some_and(|node| node.ready && node.boot_id != drain.boot_id);
+
+    Some(match (drain.stage, request) {
+        (DrainStage::Rebooting, _) if has_returned => MachineStep::EndDrain(drain.clone()),
+        (_, Some(id)) if drain.reboot_request.as_ref() != Some(id) => start_drain(observed, entry, Some(id)),
+        (DrainStage::Rebooting, _) => MachineStep::Wait,
+        // The request was withdrawn, or the autoscaler has given up a removal.
+        (_, None) => MachineStep::EndDrain(drain.clone()),
+        (_, Some(_)) => {
+            drain_step(observed, entry, drain).unwrap_or_else(|| MachineStep::Reboot(drain.clone()))
+        }
+    })
+}
+
+fn start_drain(
+    observed: &PlanInputs<'_>,
+    entry: &LedgerEntry,
+    reboot_request: Option<&String>,
+) -> MachineStep {
+    let is_cordoned = observed.nodes.get(entry.name()).is_some_and(|node| node.unschedulable);
+    let was_cordoned = entry.drain().map_or(is_cordoned, |drain| drain.was_cordoned);
+    MachineStep::StartDrain(NodeDrain::start(observed.now, was_cordoned, reboot_request.cloned()))
+}
+
+/// Returns `None` once the drain has ended.
+fn drain_step(observed: &PlanInputs<'_>, entry: &LedgerEntry, drain: &NodeDrain) -> Option<MachineStep> {
+    if drain.stage >= DrainStage::Drained || !observed.needs_drain(entry) {
+        return None;
+    }
+    Some(match observed.nodes.get(entry.name()) {
+        Some(node) if !drain::is_cordoned(node, drain) => MachineStep::Cordon(drain.clone()),
+        _ => MachineStep::Drain(drain.clone()),
+    })
+}
+
+fn removal_step(observed: &PlanInputs<'_>, entry: &LedgerEntry) -> MachineStep {
+    let machine = observed.machine(entry);
+    let history = observed.history.machine(&entry.token);
+
+    // Without its Node, a machine's pods are replaced and its volumes detached. It must not be running then.
+    let is_absent = observed.is_absent(entry);
+    let is_off = is_absent || machine.is_some_and(|machine| observed.history.is_off(machine));
+    if is_off && observed.nodes.contains_key(entry.name()) {
+        return MachineStep::DeleteNode;
+    }
+    if is_absent {
+        return MachineStep::Close;
+    }
+    if !observed.listings.contains_key(&entry.provider) {
+        return MachineStep::Wait;
+    }
+
+    let step = match entry.drain() {
+        Some(drain) => drain_step(observed, entry, drain),
+        None => observed.needs_drain(entry).then(|| start_drain(observed, entry, None)),
     };
-    let message = format!("node {node}: {blocker}{remedy}");
-    PoolCondition { kind: "DrainBlocked", reason, message }
+    if let Some(step) = step {
+        return step;
+    }
+
+    if history.delete_sent_at.is_some_and(|sent_at| observed.monotonic < sent_at + DELETE_RETRY_INTERVAL) {
+        return MachineStep::Wait;
+    }
+    match (entry.id(), machine) {
+        (Some(_), Some(machine)) if machine.state == MachineState::Deleting => MachineStep::Wait,
+        (_, Some(machine)) => MachineStep::Delete { id: machine.id.clone() },
+        // The listing may be stale.
+        (Some(id), None) if !history.was_listed => MachineStep::Delete { id: id.to_owned() },
+        (_, None) => MachineStep::Wait,
+    }
 }
 
 #[cfg(test)]

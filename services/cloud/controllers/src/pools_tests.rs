@@ -7,6 +7,8 @@ use cloud_interface::{ClientToken, Machine, MachineState, Taint};
 
 use super::*;
 use crate::ledger::{LedgerEntry, LedgerPhase, LedgerResource};
+use crate::pool_status::status;
+use crate::scaling::NodeLoad;
 use serde_json::{Value, json};
 
 const NOW: i64 = 1_800_000_000;
@@ -30,7 +32,7 @@ struct PoolFixture {
     recovered_at: Option<Timestamp>,
     history: PoolHistory,
     errors: BTreeMap<NodePoolId, PoolError>,
-    local_volumes: BTreeMap<String, String>,
+    contents: NodeContents,
 }
 
 fn pool_fixture(size: u32) -> PoolFixture {
@@ -44,6 +46,7 @@ fn pool_fixture(size: u32) -> PoolFixture {
         deleting: false,
         provider: String::new(),
         config: Default::default(),
+        machine_requests: Vec::new(),
     };
 
     PoolFixture {
@@ -58,7 +61,7 @@ fn pool_fixture(size: u32) -> PoolFixture {
         recovered_at: None,
         history: PoolHistory::default(),
         errors: BTreeMap::new(),
-        local_volumes: BTreeMap::new(),
+        contents: NodeContents::default(),
     }
 }
 
@@ -74,6 +77,9 @@ fn node(name: &str) -> NodeView {
         labels: BTreeMap::new(),
         taints: Vec::new(),
         created: at(1000),
+        has_pod_cidr: true,
+        boot_id: String::new(),
+        is_scale_down_disabled: false,
     }
 }
 
@@ -87,11 +93,14 @@ impl PoolFixture {
                 name: name.to_owned(),
                 machine_type: String::new(),
                 placement: Default::default(),
+                maintenance: Default::default(),
             },
             phase,
             created_at: at(1000 - self.entries.len() as i64),
         };
-        self.history.machine_mut(&entry.token).was_listed = entry.id().is_some();
+        let history = self.history.machine_mut(&entry.token);
+        history.was_listed = entry.id().is_some();
+        history.node_missing_since = Some(Duration::ZERO);
         self.entries.insert(entry.token.clone(), entry);
         self
     }
@@ -150,7 +159,25 @@ impl PoolFixture {
         self
     }
     fn holding_data(mut self, name: &str) -> PoolFixture {
-        self.local_volumes.insert(name.to_owned(), "data".to_owned());
+        self.contents.local_volumes.insert(name.to_owned(), "data".to_owned());
+        self
+    }
+    fn running(mut self, name: &str, pods: usize, pods_with_claims: usize) -> PoolFixture {
+        self.contents.loads.insert(name.to_owned(), NodeLoad { pods, pods_with_claims, is_protected: false });
+        self
+    }
+    fn requested(mut self, name: &str, action: MachineAction) -> PoolFixture {
+        self.pool.machine_requests.push(MachineRequest {
+            id: "1".to_owned(),
+            machine: name.to_owned(),
+            action,
+        });
+        self
+    }
+    fn drained_to(mut self, name: &str, stage: DrainStage, seconds_ago: i64) -> PoolFixture {
+        let drain = NodeDrain { stage, ..NodeDrain::start(at(seconds_ago), false, None) };
+        let entry = self.entries.get_mut(&name.parse::<ClientToken>().unwrap()).unwrap();
+        *entry = entry.with_maintenance(|state| state.drain = Some(Box::new(drain)));
         self
     }
     /// Makes `name` the replacement of `old`, with the pool's current settings.
@@ -197,7 +224,7 @@ impl PoolFixture {
         })
     }
     fn plan(&self) -> String {
-        let actions = self.with_inputs(|observed| plan(observed, &self.local_volumes));
+        let actions = self.with_inputs(|observed| plan(observed, &self.contents));
         let actions = actions.into_iter().map(|action| match action {
             PoolAction::AddMachine { .. } => "begin".to_owned(),
             PoolAction::RemoveMachine { token, .. } => format!("leave {token}"),
@@ -205,7 +232,7 @@ impl PoolFixture {
                 format!("replace {token} ({reason})")
             }
             PoolAction::ReplaceMachine { token, cause } => format!("replace {token} ({cause:?})"),
-            PoolAction::ReportBlockedRepair { condition, .. } => format!("blocked ({})", condition.reason),
+            PoolAction::ReportBlocker { condition, .. } => format!("blocked ({})", condition.reason),
             PoolAction::Adopt { machine, keep, .. } => {
                 format!("{} {}", if keep.is_some() { "adopt" } else { "delete" }, machine.name)
             }
@@ -213,9 +240,11 @@ impl PoolFixture {
         });
         actions.collect::<Vec<_>>().join(", ")
     }
-    fn next(&self, name: &str, progress: DrainProgress) -> String {
+    /// Returns the next step, without the drain that it may contain.
+    fn next(&self, name: &str) -> String {
         let entry = &self.entries[&name.parse::<ClientToken>().unwrap()];
-        format!("{:?}", self.with_inputs(|observed| next_step(observed, entry, progress))).to_lowercase()
+        let step = format!("{:?}", self.with_inputs(|observed| next_step(observed, entry)));
+        step.split('(').next().unwrap().to_lowercase()
     }
 }
 
@@ -353,6 +382,31 @@ fn keeps_an_autoscaled_pool_within_its_limits_and_zones_balanced() {
 }
 
 #[test]
+fn a_smaller_pool_loses_the_machine_that_disturbs_least() {
+    let idle = || pool_fixture(2).joined("a").joined("b").joined("c");
+    let busy = || idle().running("a", 2, 0).running("b", 3, 0).running("c", 4, 0);
+    let alone = |fixture: PoolFixture| fixture.with(|w| w.listing.machines[0].zone = "z2".into());
+    for (case, fixture, expected) in [
+        ("all are empty", idle(), "leave c"),
+        ("the fewest pods", busy(), "leave a"),
+        ("a pod has a volume", busy().running("a", 2, 1), "leave b"),
+        ("cordoned", busy().node("b", |node| node.unschedulable = true), "leave b"),
+        (
+            "cordoned, with data",
+            busy().node("b", |node| node.unschedulable = true).holding_data("b"),
+            "leave a",
+        ),
+        ("annotated", idle().node("c", |node| node.is_scale_down_disabled = true), "leave b"),
+        ("alone in its zone", alone(busy()), "leave b"),
+        ("alone in its zone, but empty", alone(busy().running("a", 0, 0)), "leave a"),
+        ("chosen by a user", busy().holding_data("c").requested("c", MachineAction::Remove), "leave c"),
+        ("an unknown one is chosen", busy().requested("x", MachineAction::Remove), "leave a"),
+    ] {
+        assert_eq!(fixture.plan(), expected, "{case}");
+    }
+}
+
+#[test]
 fn replaces_outdated_machines_within_the_rollout_limits() {
     let pool = |config: Value| {
         pool_fixture(3)
@@ -397,11 +451,21 @@ fn replaces_outdated_machines_within_the_rollout_limits() {
             "",
         ),
         ("an outage", pool(json!({})).with(|w| w.history.is_outage = true), ""),
+        (
+            "a user's request, even in an outage",
+            same_type(json!({})).requested("b", MachineAction::Replace).with(|w| w.history.is_outage = true),
+            "replace b (Outdated)",
+        ),
+        (
+            "a cordoned node goes first",
+            pool(json!({})).node("c", |node| node.unschedulable = true),
+            "replace c (Outdated)",
+        ),
     ] {
         assert_eq!(fixture.plan(), expected, "{case}");
     }
 
-    assert_eq!(waiting().next("n", DrainProgress::Started), "wait");
+    assert_eq!(waiting().next("n"), "wait");
 }
 
 #[test]
@@ -454,7 +518,7 @@ fn chooses_the_next_step_for_a_machine() {
             node.provider_id = Some("fake:///m-a".into());
             node.labels = node_marks::missing_labels(&w.pool, &w.listing.machines[0], node);
             w.history.machine_mut(&"a".parse().unwrap()).marked =
-                Some(("u".into(), node_marks::annotation(&w.pool)));
+                Some(("u".into(), node_marks::annotation(&w.pool, false)));
         })
     };
 
@@ -463,107 +527,79 @@ fn chooses_the_next_step_for_a_machine() {
             .deleting("a", Some("m-a"), 9000)
             .listed("a", running)
             .node("a", |n| n.unschedulable = true)
+            .drained_to("a", DrainStage::Evicting, 9000)
     };
+    let delete = r#"delete { id: "m-a" }"#;
     let leaving = || pool_fixture(0).deleting("a", Some("m-a"), 5).listed("a", running);
 
-    for (description, fixture, progress, expected) in [
-        ("recorded in the ledger", pool_fixture(1).intended("a"), DrainProgress::Started, "create"),
-        ("made", pool_fixture(1).created("a", 5).listed("a", running), DrainProgress::Started, "wait"),
-        ("its Node is there", pool_fixture(1).joined("a"), DrainProgress::Started, "mark"),
-        ("marked", marked(), DrainProgress::Started, "rest"),
+    for (description, fixture, expected) in [
+        ("recorded in the ledger", pool_fixture(1).intended("a"), "create"),
+        ("made", pool_fixture(1).created("a", 5).listed("a", running), "wait"),
+        ("its Node is there", pool_fixture(1).joined("a"), "mark"),
+        ("marked", marked(), "rest"),
+        ("a label was removed", marked().with(|w| w.nodes.get_mut("a").unwrap().labels.clear()), "mark"),
+        ("the pool's taints have changed", marked().with(|w| w.pool.taints.clear()), "mark"),
+        ("leaving: the drain is recorded first", leaving().node("a", |_| {}), "startdrain"),
+        ("leaving: cordon", leaving().node("a", |_| {}).drained_to("a", DrainStage::Evicting, 5), "cordon"),
+        ("leaving: the drain has no time limit", slow(), "drain"),
+        ("leaving: daemons need the taint", slow().drained_to("a", DrainStage::StoppingDaemons, 5), "cordon"),
+        ("leaving: the Node outlives the machine", slow().drained_to("a", DrainStage::Drained, 5), delete),
+        ("leaving: its Node was deleted by hand", slow().with(|w| w.nodes.clear()), "drain"),
         (
-            "a label was removed",
-            marked().with(|w| w.nodes.get_mut("a").unwrap().labels.clear()),
-            DrainProgress::Started,
-            "mark",
-        ),
-        (
-            "the pool's taints have changed",
-            marked().with(|w| w.pool.taints.clear()),
-            DrainProgress::Started,
-            "mark",
-        ),
-        ("leaving: cordon first", leaving().node("a", |_| {}), DrainProgress::Started, "cordon"),
-        (
-            "leaving: evict pods",
-            leaving().node("a", |n| n.unschedulable = true),
-            DrainProgress::Started,
+            "leaving: the last pods are stopping",
+            slow().config(json!({"drain_timeout_seconds": 8941})),
             "drain",
         ),
-        (
-            "leaving: pods are gone",
-            leaving().node("a", |n| n.unschedulable = true),
-            DrainProgress::Drained,
-            "deletenode",
-        ),
-        ("leaving: the drain has no time limit", slow(), DrainProgress::Started, "drain"),
-        (
-            "leaving: the pool's time limit has passed",
-            slow().config(json!({"drain_timeout_seconds": 9000})),
-            DrainProgress::Started,
-            "deletenode",
-        ),
+        ("leaving: the time is up", slow().config(json!({"drain_timeout_seconds": 8940})), delete),
+        ("the removal was given up", marked().drained_to("a", DrainStage::Evicting, 5), "enddrain"),
+        ("a reboot is requested", marked().requested("a", MachineAction::Reboot), "startdrain"),
+        ("its replacement is requested", marked().requested("a", MachineAction::Replace), "mark"),
         (
             "leaving: a repaired node cannot be drained",
             slow().node("a", |n| n.ready = false).intended("n").replaces("n", "a", true),
-            DrainProgress::Started,
-            "deletenode",
+            delete,
         ),
         (
             "leaving: a stale read hides it",
             pool_fixture(0).deleting("a", Some("m-a"), 5).unseen("a").with(|w| {
                 w.entries.values_mut().for_each(|entry| entry.created_at = at(10));
             }),
-            DrainProgress::Started,
             r#"delete { id: "m-a" }"#,
         ),
-        (
-            "leaving: its kubelet has recreated the Node",
-            leaving().node("a", |n| n.unschedulable = true),
-            DrainProgress::NodeDeleted,
-            r#"delete { id: "m-a" }"#,
-        ),
-        ("leaving: no Node", leaving(), DrainProgress::Started, r#"delete { id: "m-a" }"#),
+        ("leaving: no Node", leaving(), r#"delete { id: "m-a" }"#),
         (
             "leaving: the cluster is being deleted, so the drain is skipped",
             leaving().node("a", |_| {}).with(|w| w.draining = true),
-            DrainProgress::Started,
-            "deletenode",
+            delete,
         ),
         (
             "leaving: nothing runs on it",
             pool_fixture(0).deleting("a", Some("m-a"), 5).listed("a", MachineState::Failed).node("a", |_| {}),
-            DrainProgress::Started,
             "deletenode",
         ),
         (
             "leaving: the provider is deleting it",
-            pool_fixture(0).deleting("a", Some("m-a"), 5).listed("a", MachineState::Deleting),
-            DrainProgress::Started,
+            pool_fixture(0)
+                .deleting("a", Some("m-a"), 5)
+                .listed("a", MachineState::Deleting)
+                .node("a", |_| {}),
             "wait",
         ),
-        ("gone", pool_fixture(0).deleting("a", Some("m-a"), 5), DrainProgress::Started, "close"),
+        ("gone", pool_fixture(0).deleting("a", Some("m-a"), 5), "close"),
         (
             "gone, its Node is back",
             pool_fixture(0).deleting("a", Some("m-a"), 5).node("a", |_| {}),
-            DrainProgress::Started,
             "deletenode",
         ),
-        (
-            "unknown whether it was created",
-            pool_fixture(0).deleting("a", None, 299),
-            DrainProgress::Started,
-            "wait",
-        ),
-        ("it was not created", pool_fixture(0).deleting("a", None, 300), DrainProgress::Started, "close"),
+        ("unknown whether it was created", pool_fixture(0).deleting("a", None, 299), "wait"),
+        ("it was not created", pool_fixture(0).deleting("a", None, 300), "close"),
         (
             "it was created",
             pool_fixture(0).deleting("a", None, 5).listed("a", running),
-            DrainProgress::Started,
             r#"delete { id: "m-a" }"#,
         ),
     ] {
-        assert_eq!(fixture.next("a", progress), expected, "{description}");
+        assert_eq!(fixture.next("a"), expected, "{description}");
     }
 }
 
@@ -573,12 +609,9 @@ fn stale_listing_does_not_prove_absence() {
         fixture.listing.listed_at = at(30);
         fixture
     };
-    assert_eq!(old(pool_fixture(0).deleting("a", Some("m-a"), 10)).next("a", DrainProgress::Started), "wait");
+    assert_eq!(old(pool_fixture(0).deleting("a", Some("m-a"), 10)).next("a"), "wait");
     assert_eq!(old(pool_fixture(1).created("a", 20)).plan(), "");
-    assert_eq!(
-        old(pool_fixture(0).deleting("a", Some("m-a"), 40)).next("a", DrainProgress::Started),
-        "close"
-    );
+    assert_eq!(old(pool_fixture(0).deleting("a", Some("m-a"), 40)).next("a"), "close");
 }
 
 #[test]
@@ -618,7 +651,7 @@ fn status_reports_machine_phases() {
             r#"b creating """#,
             r#"c running "why""#,
             r#"d joined """#,
-            r#"e deleting """#,
+            r#"e deleting "waiting for the provider to delete the machine""#,
             r#"f failed "why""#,
             r#"g running "the machine is running but has not joined; it is replaced after 10 min""#,
             r#"h running "the machine has joined, but its node is not Ready""#

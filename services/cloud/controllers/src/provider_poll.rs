@@ -83,7 +83,7 @@ pub(crate) async fn poll_provider(context: &CloudContext, name: &str) -> JobOutc
     let mut enqueue = vec![WorkKey::Pools, WorkKey::Network(name.to_owned())];
     let mut state = context.state.lock();
     for machine in &machines {
-        state.history.machine_mut(&machine.client_token).was_listed = true;
+        state.history.observe_listed(machine);
     }
     state.history.failing_providers.remove(name);
     state.provider_errors.remove(name);

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::Gvr;
+use api_machinery::{Gvr, Object};
 use api_reconcile::{EventText, InvolvedObject, WorkQueue};
 use base_backoff::ExponentialBackoff;
 use base_clock::{SharedClock, Timestamp};
@@ -35,12 +35,14 @@ use crate::model::{
     BalancerStatus, CloudStatus, DesiredCloudState, JoinTokens, NodePoolSpec, NodeView, PoolCondition,
     PoolStatus, ProviderRegistry,
 };
-use crate::pools::{self, DrainProgress, MachineListing, PlanInputs};
+use crate::pools::{MachineListing, PlanInputs};
 use crate::provider_poll::{PROVIDER_UNAVAILABLE, poll_provider};
 use crate::services::{BalancerNeed, ServiceView};
 
 pub(crate) const SERVICES: Gvr = Gvr::core("services");
 pub(crate) const NODES: Gvr = Gvr::core("nodes");
+pub(crate) const PODS: Gvr = Gvr::core("pods");
+pub(crate) const PERSISTENT_VOLUMES: Gvr = Gvr::core("persistentvolumes");
 
 /// Upstream's component name for the controller of LoadBalancer Services.
 const SERVICE_CONTROLLER: &str = "service-controller";
@@ -176,7 +178,6 @@ pub(crate) struct CloudState {
     pub join_parameters: BTreeMap<ClientToken, (JoinParameters, Duration)>,
     /// Machines that are Ready nodes and whose join token has been revoked.
     pub joined: BTreeSet<ClientToken>,
-    pub drain_progress: BTreeMap<ClientToken, DrainProgress>,
     /// The reason why a node's drain is blocked, by machine.
     pub drain_blockers: BTreeMap<ClientToken, String>,
     /// The last spec sent to the provider, by `namespace/name`.
@@ -212,6 +213,8 @@ pub(crate) struct CloudContext {
     pub changes: watch::Sender<()>,
     /// The receiver has last seen the state from which the pools were derived.
     desired_pools: Mutex<(watch::Receiver<DesiredCloudState>, Arc<DesiredPools>)>,
+    /// Held while a machine's entry is changed, because the plan, its own job and the autoscaler all do that.
+    machine_update_lock: tokio::sync::Mutex<()>,
     inbox: Mutex<Inbox>,
     inbox_filled: Notify,
 }
@@ -308,6 +311,37 @@ impl CloudContext {
         self.announce_change();
         Ok(())
     }
+    /// Replaces a machine's entry with the result of `change`, and enqueues the keys that depend on it. Returns false
+    /// if there is no entry, or if `change` returns `None`.
+    pub(crate) async fn update_machine(
+        &self,
+        token: &ClientToken,
+        change: impl FnOnce(&LedgerEntry) -> Option<LedgerEntry>,
+    ) -> Result<bool, LedgerError> {
+        let _guard = self.machine_update_lock.lock().await;
+        let current = self.state.lock().entries.get(token).cloned();
+        let Some(changed) = current.as_ref().and_then(change) else { return Ok(false) };
+        self.put(changed).await?;
+
+        // The entry decides whether the machine is a target of load balancers.
+        let services: Vec<String> = self.state.lock().services.keys().cloned().collect();
+        self.enqueue(services.into_iter().map(WorkKey::Service));
+        self.enqueue([WorkKey::Machine(token.clone()), WorkKey::Pools]);
+        Ok(true)
+    }
+    /// Applies a write response to the state, so that the next step neither waits for the watch nor repeats this
+    /// one. Skips it if the watch is already ahead, because the watch would not deliver the newer changes again.
+    pub(crate) fn record_node_write(&self, node: &Object) {
+        let view = NodeView::from_object(node);
+        let mut state = self.state.lock();
+        if node.header.revision > state.nodes_revision {
+            state.nodes.insert(view.name.clone(), view);
+            drop(state);
+            // The watch will report no change, although the response may include one by someone else.
+            self.changes.send_replace(());
+            self.enqueue([WorkKey::Pools]);
+        }
+    }
     pub(crate) async fn discard(&self, token: &ClientToken) -> Result<(), LedgerError> {
         self.ledger.discard(token).await?;
         self.state.lock().forget(token);
@@ -362,7 +396,6 @@ impl CloudState {
         self.entries.remove(token);
         self.join_parameters.remove(token);
         self.joined.remove(token);
-        self.drain_progress.remove(token);
         self.drain_blockers.remove(token);
         self.balancers.remove(token);
     }
@@ -413,6 +446,7 @@ pub fn run(config: CloudControllerConfig, stop: CancellationToken) -> BoxFuture<
             state: Mutex::default(),
             changes: watch::Sender::new(()),
             desired_pools: Mutex::new((pools_receiver, pools)),
+            machine_update_lock: tokio::sync::Mutex::default(),
             inbox: Mutex::default(),
             inbox_filled: Notify::new(),
         });
@@ -727,7 +761,7 @@ impl CloudRunner {
         let status = self.shared.with_inputs(|observed, state| {
             let mut pools: Vec<PoolStatus> = Vec::new();
             for pool in observed.pools {
-                let mut status = pools::status(observed, pool);
+                let mut status = crate::pool_status::status(observed, pool);
                 if (observed.provider_of)(pool).is_none() {
                     let fallback = &self.shared.desired.borrow().provider;
                     status.message =

@@ -9,9 +9,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cloud_interface::{ClientToken, MachineState};
+use cloud_interface::{ClientToken, MachineAction, MachineState};
 
-use crate::ledger::{LedgerEntry, LedgerPhase};
+use crate::ledger::{DrainStage, LedgerEntry, LedgerPhase};
 use crate::model::{NodePoolSpec, PoolCondition};
 use crate::pools::{PlanInputs, PoolAction, RemovalCause, placement_of, pool_of};
 
@@ -27,6 +27,28 @@ const MIN_REPAIRS_PER_HOUR: usize = 5;
 /// plane can be reached.
 const LONE_NODE_FACTOR: u32 = 6;
 
+/// Minimum time for which a node may be NotReady after a reboot. Large machines take several minutes to boot.
+const REBOOT_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The volumes and pods that the removal of a node would affect, by the node's name.
+#[derive(Default)]
+pub(crate) struct NodeContents {
+    /// The name of a bound local volume.
+    pub local_volumes: BTreeMap<String, String>,
+    /// Empty unless a pool shrinks.
+    pub loads: BTreeMap<String, NodeLoad>,
+}
+
+/// The pods that a drain would evict from a node.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct NodeLoad {
+    pub pods: usize,
+    /// These pods are down until their volumes have moved.
+    pub pods_with_claims: usize,
+    /// True if a pod has no controller, asks not to be evicted, or has a disruption budget that allows no eviction.
+    pub is_protected: bool,
+}
+
 /// A pool's machine that is not being deleted.
 struct PoolMember<'a> {
     entry: &'a LedgerEntry,
@@ -41,6 +63,7 @@ struct PoolMember<'a> {
     fault: Option<RemovalCause>,
     /// The name of a bound local volume on the machine.
     local_volume: Option<&'a String>,
+    load: NodeLoad,
 }
 
 impl PoolMember<'_> {
@@ -63,14 +86,14 @@ struct PoolPlanner<'a> {
     max: usize,
 }
 
-/// Returns the actions for an active pool. `local_volumes` has the name of a bound local volume by node.
+/// Returns the actions for an active pool.
 pub(crate) fn plan_pool(
     observed: &PlanInputs<'_>,
     pool: &NodePoolSpec,
-    local_volumes: &BTreeMap<String, String>,
+    contents: &NodeContents,
 ) -> Vec<PoolAction> {
-    let planner = PoolPlanner::new(observed, pool, local_volumes);
-    let mut blocker = None;
+    let planner = PoolPlanner::new(observed, pool, contents);
+    let mut blocker = planner.pod_range_condition();
     let mut actions = planner.retire(&mut blocker);
     if actions.is_empty() {
         actions = planner.resize();
@@ -83,9 +106,12 @@ pub(crate) fn plan_pool(
         actions = planner.repair(&mut blocker);
     }
     if actions.is_empty() && has_current_listing {
+        actions.extend(planner.free_pod_cidr());
+    }
+    if actions.is_empty() && has_current_listing {
         actions = planner.roll();
     }
-    actions.extend(blocker.map(|condition| PoolAction::ReportBlockedRepair { pool: pool.id, condition }));
+    actions.extend(blocker.map(|condition| PoolAction::ReportBlocker { pool: pool.id, condition }));
     actions
 }
 
@@ -95,8 +121,17 @@ pub(crate) fn repair_time(
     pool: &NodePoolSpec,
     entry: &LedgerEntry,
 ) -> Option<Duration> {
+    // A new machine would not get a pod CIDR either.
+    if observed.pod_cidr_deadline(entry).is_some() {
+        return None;
+    }
+
     let factor = if observed.nodes.len() == 1 { LONE_NODE_FACTOR } else { 1 };
-    Some(observed.history.machine(&entry.token).not_ready_since? + pool.config.repair_after()? * factor)
+    let mut delay = pool.config.repair_after()? * factor;
+    if entry.drain().is_some_and(|drain| drain.stage == DrainStage::Rebooting) {
+        delay = delay.max(REBOOT_TIMEOUT);
+    }
+    Some(observed.history.machine(&entry.token).not_ready_since? + delay)
 }
 
 /// Returns the number of the pool's machines in each zone.
@@ -112,7 +147,7 @@ pub(crate) fn zone_sizes<'a>(observed: &'a PlanInputs<'_>, pool: &NodePoolSpec) 
 }
 
 /// Returns the pool's replacements by the token of the machine that each replaces.
-fn successors<'a>(
+pub(crate) fn successors<'a>(
     observed: &'a PlanInputs<'_>,
     pool: &NodePoolSpec,
 ) -> BTreeMap<&'a ClientToken, &'a LedgerEntry> {
@@ -132,7 +167,7 @@ impl<'a> PoolPlanner<'a> {
     fn new(
         observed: &'a PlanInputs<'a>,
         pool: &'a NodePoolSpec,
-        local_volumes: &'a BTreeMap<String, String>,
+        contents: &'a NodeContents,
     ) -> PoolPlanner<'a> {
         let successors = successors(observed, pool);
         let member = |entry: &'a LedgerEntry| PoolMember {
@@ -143,7 +178,8 @@ impl<'a> PoolPlanner<'a> {
             is_outdated: observed.is_outdated(pool, entry),
             is_sick: repair_time(observed, pool, entry).is_some_and(|due| due <= observed.monotonic),
             fault: observed.fault(entry),
-            local_volume: local_volumes.get(entry.name()),
+            local_volume: contents.local_volumes.get(entry.name()),
+            load: contents.loads.get(entry.name()).copied().unwrap_or_default(),
         };
         let members =
             observed.machines_of(pool.id).filter(|entry| !entry.is_deleting()).map(member).collect();
@@ -158,8 +194,9 @@ impl<'a> PoolPlanner<'a> {
 
     /// Returns the condition that reports why a broken machine is kept, if it holds data.
     fn protection(&self, member: &PoolMember<'_>) -> Option<PoolCondition> {
-        let volume =
-            member.local_volume.filter(|_| self.pool.config.allow_local_volume_loss != Some(true))?;
+        let is_loss_allowed = self.pool.config.allow_local_volume_loss == Some(true)
+            || self.observed.is_requested(member.entry, MachineAction::Replace);
+        let volume = member.local_volume.filter(|_| !is_loss_allowed)?;
         let message = format!(
             "machine {} is broken, but it holds the local volume {volume}; delete the volume's claim, or set \
              allow_local_volume_loss",
@@ -168,7 +205,34 @@ impl<'a> PoolPlanner<'a> {
         Some(repair_blocked("LocalVolume", message))
     }
 
-    /// Removes the machines that are lost, that have been replaced, or that will never be useful.
+    fn pod_range_condition(&self) -> Option<PoolCondition> {
+        let member = self.members.iter().find(|member| self.observed.lacks_pod_cidr(member.entry))?;
+        let remedy = match member.is_surge {
+            true => {
+                "remove another node, or set max_unavailable to 1 so that the old machine is deleted first"
+            }
+            false => "remove another node, or make the pool smaller",
+        };
+        let message = format!(
+            "node {} cannot become Ready, because the cluster's pod range has no room for another node; {remedy}",
+            member.entry.name()
+        );
+        Some(PoolCondition { kind: "ProvisioningFailed", reason: "PodRangeFull", message })
+    }
+
+    /// Removes a machine whose replacement needs its pod CIDR, if the pool may lack one machine and lacks none now.
+    fn free_pod_cidr(&self) -> Option<PoolAction> {
+        let observed = self.observed;
+        let is_awaited =
+            |member: &&PoolMember<'_>| member.successor.is_some_and(|entry| observed.lacks_pod_cidr(entry));
+        let member = self.members.iter().find(is_awaited)?;
+        let may_lack_one = self.pool.config.rollout_limits().1 > 0
+            && self.members.iter().all(|member| member.is_ready || member.is_surge)
+            && !observed.machines_of(self.pool.id).any(LedgerEntry::is_deleting);
+        may_lack_one.then(|| member.remove(RemovalCause::PodRangeFull))
+    }
+
+    /// Removes the machines that a user has chosen, that are lost, that have been replaced, or that will never be useful.
     fn retire(&self, blocker: &mut Option<PoolCondition>) -> Vec<PoolAction> {
         let observed = self.observed;
         let mut actions = Vec::new();
@@ -182,11 +246,13 @@ impl<'a> PoolPlanner<'a> {
         for member in &self.members {
             let entry = member.entry;
             let has_never_joined = member.is_intended()
-                || !(observed.nodes.contains_key(entry.name())
+                || !(observed.has_registered(entry)
                     || member.local_volume.is_some()
                     || observed.predates_recovery(entry.created_at));
 
-            if member.successor.is_some_and(can_take_over) {
+            if observed.is_requested(entry, MachineAction::Remove) {
+                actions.push(member.remove(RemovalCause::Requested));
+            } else if member.successor.is_some_and(can_take_over) {
                 actions.push(member.remove(RemovalCause::Replaced));
             } else if let Some(cause) = member.fault.clone() {
                 let keeps_its_disk = observed
@@ -243,26 +309,44 @@ impl<'a> PoolPlanner<'a> {
         actions
     }
 
-    /// Removes the least useful machines, and keeps the zones balanced.
+    /// Removes the machines whose loss disturbs least, and keeps the zones balanced.
     fn shrink(&self, counted: Vec<&PoolMember<'a>>) -> Vec<PoolAction> {
         let surplus = counted.len() - self.max;
+        // The reasons to keep a machine, strongest first.
         let usefulness = |member: &PoolMember<'_>| {
-            (!member.is_intended(), member.local_volume.is_some(), member.is_ready, !member.is_outdated)
+            let node = self.observed.nodes.get(member.entry.name());
+            [
+                !member.is_intended(),
+                member.local_volume.is_some(),
+                member.is_ready,
+                !self.is_cordoned(member),
+                node.is_some_and(|node| node.is_scale_down_disabled),
+                member.load.pods > 0,
+                member.load.is_protected,
+                !member.is_outdated,
+            ]
         };
+        let cost = |member: &PoolMember<'_>| {
+            (member.load.pods_with_claims, member.load.pods, Reverse(member.entry.created_at))
+        };
+
+        // Number the machines of each zone, best first. The highest numbers are in the largest zones.
         let mut ranked: Vec<(usize, &PoolMember<'a>)> =
             counted.into_iter().map(|member| (0, member)).collect();
-        // Number the machines of each zone, best first. The highest numbers are in the largest zones.
-        ranked.sort_by_key(|(_, member)| (Reverse(usefulness(member)), member.entry.created_at));
+        ranked.sort_by_key(|(_, member)| Reverse((usefulness(member), cost(member))));
         let mut sizes: BTreeMap<&str, usize> = BTreeMap::new();
         for (number, member) in &mut ranked {
             let size = sizes.entry(self.observed.zone(member.entry)).or_insert(0);
             *size += 1;
             *number = *size;
         }
-        ranked.sort_by_key(|(number, member)| {
-            (usefulness(member), Reverse((*number, member.entry.created_at)))
-        });
-        ranked.into_iter().take(surplus).map(|(_, member)| member.remove(RemovalCause::Unneeded)).collect()
+
+        ranked.sort_by_key(|(number, member)| (usefulness(member), Reverse(*number), cost(member)));
+        ranked.into_iter().take(surplus).map(|(_, member)| member.remove(RemovalCause::Surplus)).collect()
+    }
+
+    fn is_cordoned(&self, member: &PoolMember<'_>) -> bool {
+        self.observed.nodes.get(member.entry.name()).is_some_and(|node| node.unschedulable)
     }
 
     /// Replaces machines whose nodes stay NotReady, a few at a time.
@@ -310,7 +394,7 @@ impl<'a> PoolPlanner<'a> {
         let observed = self.observed;
         let pool = self.pool;
         let counted = self.counted();
-        if observed.history.is_outage || (observed.is_in_backoff)(pool.id) {
+        if (observed.is_in_backoff)(pool.id) {
             return Vec::new();
         }
 
@@ -327,9 +411,18 @@ impl<'a> PoolPlanner<'a> {
         let mut unavailable = counted.iter().filter(|member| !member.is_ready && !member.is_surge).count()
             + self.min.saturating_sub(counted.len());
 
+        // During an outage, only the machines that a user has chosen are replaced.
+        let is_requested =
+            |member: &PoolMember<'_>| observed.is_requested(member.entry, MachineAction::Replace);
         let mut outdated = counted;
-        outdated.retain(|member| member.is_outdated && member.fault.is_none());
-        outdated.sort_by_key(|member| (member.is_ready, member.entry.created_at));
+        outdated.retain(|member| {
+            member.is_outdated
+                && member.fault.is_none()
+                && (!observed.history.is_outage || is_requested(member))
+        });
+        outdated.sort_by_key(|member| {
+            (!is_requested(member), member.is_ready, !self.is_cordoned(member), member.entry.created_at)
+        });
 
         let mut actions = Vec::new();
         for member in outdated {

@@ -114,6 +114,11 @@ impl ServiceView {
         self.uid.parse().ok()
     }
 
+    /// Returns true if a node passes external traffic only to its own pods.
+    pub(crate) fn has_local_policy(&self) -> bool {
+        self.spec["externalTrafficPolicy"] == "Local"
+    }
+
     /// Returns the desired load balancer. The error is a message for the Service's owner.
     pub(crate) fn spec(
         &self,
@@ -143,7 +148,7 @@ impl ServiceView {
             return Err("requested load balancer with no ports".to_owned());
         }
 
-        let is_local_policy = self.spec["externalTrafficPolicy"] == "Local";
+        let is_local_policy = self.has_local_policy();
         let health_port = self.spec["healthCheckNodePort"].as_u64().and_then(|item| u16::try_from(item).ok());
         let (port, http_path) = match health_port.filter(|port| is_local_policy && *port > 0) {
             // Every node serves this port, and responds with 200 only if it has an endpoint of the Service.
@@ -175,10 +180,11 @@ impl ServiceView {
             source_ranges: self.source_ranges(),
             health_check: HealthCheck {
                 port,
+                // A node without ready pods says so, and must lose its traffic within their `preStop` sleep.
+                unhealthy_after: if http_path.is_some() { 1 } else { 2 },
                 http_path,
-                interval_ms: 2000,
+                interval_ms: 1000,
                 timeout_ms: 1000,
-                unhealthy_after: 2,
                 healthy_after: 1,
             },
             tags,
@@ -207,15 +213,15 @@ impl ServiceView {
     }
 }
 
-/// Returns the nodes to which a load balancer sends traffic. `is_being_deleted` is true for nodes whose
-/// machines are being deleted.
+/// Returns the nodes to which a load balancer sends traffic. `is_leaving` is true for nodes whose
+/// machines are about to be deleted or rebooted.
 ///
 /// A tenant can write any address into a Node, so a target's address comes from `machines`, the cluster's machines
 /// as the provider lists them. Other nodes are targets only with `include_self_joined`, and then the provider must
 /// verify their addresses.
 pub(crate) fn targets(
     nodes: &BTreeMap<String, NodeView>,
-    is_being_deleted: &dyn Fn(&str) -> bool,
+    is_leaving: &dyn Fn(&str) -> bool,
     machines: &[Machine],
     include_self_joined: bool,
 ) -> Vec<LoadBalancerTarget> {
@@ -225,7 +231,7 @@ pub(crate) fn targets(
         !node.deleting
             && !node.labels.contains_key(EXCLUDE_LABEL)
             && !node.taints.iter().any(|taint| taint.key == TO_BE_DELETED)
-            && !is_being_deleted(&node.name)
+            && !is_leaving(&node.name)
     };
     let target = |node: &NodeView| {
         let (address, machine_id) = match machines.get(node.name.as_str()) {

@@ -179,6 +179,9 @@ fn node(name: &str) -> NodeView {
         internal_ip: Some("127.0.22.1".parse().unwrap()),
         labels: BTreeMap::new(),
         taints: Vec::new(),
+        has_pod_cidr: true,
+        boot_id: String::new(),
+        is_scale_down_disabled: false,
         created: "2026-12-01T00:00:00Z".parse().unwrap(),
     }
 }

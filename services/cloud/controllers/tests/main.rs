@@ -29,6 +29,7 @@ const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 
 mod autoscaler;
 mod balancers;
+mod drain;
 mod pools;
 mod volumes;
 
@@ -37,6 +38,7 @@ mod volumes;
 struct MemoryLedger {
     entries: Mutex<BTreeMap<ClientToken, LedgerEntry>>,
     receipt_lines: Mutex<Vec<DeletedResource>>,
+    scale_ups: Mutex<Vec<u8>>,
     draining: Mutex<bool>,
     is_recoverable: Mutex<bool>,
     /// Only the leader of this term may write.
@@ -65,6 +67,14 @@ impl CloudLedger for TermLedger {
     async fn put(&self, entry: &LedgerEntry) -> Result<(), LedgerError> {
         self.check()?;
         self.0.entries.lock().insert(entry.token.clone(), entry.clone());
+        Ok(())
+    }
+    async fn load_scale_ups(&self) -> Result<Vec<u8>, LedgerError> {
+        Ok(self.0.scale_ups.lock().clone())
+    }
+    async fn put_scale_ups(&self, record: &[u8]) -> Result<(), LedgerError> {
+        self.check()?;
+        *self.0.scale_ups.lock() = record.to_vec();
         Ok(())
     }
     async fn discard(&self, token: &ClientToken) -> Result<(), LedgerError> {
@@ -193,6 +203,7 @@ impl TestCluster {
             deleting: false,
             provider: String::new(),
             config: Default::default(),
+            machine_requests: Vec::new(),
         };
         change(&mut pool);
         self.desired.send_replace(DesiredCloudState { pools: vec![pool], ..DesiredCloudState::default() });
@@ -212,7 +223,7 @@ impl TestCluster {
         self.api.put(
             &NODES,
             json!({
-                "apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "spec": {},
+                "apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "spec": {"podCIDR": "10.244.0.0/24"},
                 "status": {
                     "conditions": [{"type": "Ready", "status": status}],
                     "addresses": [{"type": "InternalIP", "address": "192.0.2.7"}],
@@ -367,7 +378,7 @@ async fn leader_crash_leaks_and_duplicates_no_machine() {
         let mut reached = false;
         tokio::select! {
             () = held_call.reached() => reached = true,
-            // The node must be deleted first.
+            // The node must be drained first.
             () = cluster.until(description, |_| false) => {}
         }
         assert!(reached, "{description}");

@@ -149,6 +149,12 @@ impl CloudProvider for RemoteProvider {
         Ok(())
     }
 
+    async fn reboot_machine(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
+        let request = proto::RebootMachineRequest { cluster_id: cluster.to_string(), id: id.to_owned() };
+        self.client().reboot_machine(self.request(request)).await?;
+        Ok(())
+    }
+
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
         let request = proto::EnsureLoadBalancerRequest::from(spec);
         let response = self.client().ensure_load_balancer(self.request(request)).await?;

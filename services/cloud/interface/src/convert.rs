@@ -403,6 +403,7 @@ impl From<CloudLoadBalancer> for proto::LoadBalancer {
             .into(),
             addresses: value.addresses.iter().map(ToString::to_string).collect(),
             hostname: value.hostname.unwrap_or_default(),
+            draining_targets: value.draining_targets.iter().map(ToString::to_string).collect(),
             message: value.message,
             created_unix_ms: value.created_at.as_millisecond(),
             tags: value.tags.into_iter().collect(),
@@ -422,6 +423,8 @@ impl TryFrom<proto::LoadBalancer> for CloudLoadBalancer {
         };
         let addresses: ParseResult<Vec<_>> =
             value.addresses.iter().map(|item| parse("address", item)).collect();
+        let draining_targets: ParseResult<Vec<_>> =
+            value.draining_targets.iter().map(|item| parse("draining target", item)).collect();
         Ok(CloudLoadBalancer {
             id: value.id,
             cluster: parse_cluster_id(&value.cluster_id)?,
@@ -430,6 +433,7 @@ impl TryFrom<proto::LoadBalancer> for CloudLoadBalancer {
             state,
             addresses: addresses?,
             hostname: Some(value.hostname).filter(|name| !name.is_empty()),
+            draining_targets: draining_targets?,
             message: value.message,
             created_at: parse_timestamp(value.created_unix_ms)?,
             tags: value.tags.into_iter().collect(),

@@ -37,6 +37,10 @@ pub enum CloudError {
 }
 
 impl CloudError {
+    /// Returns the error for the reboot of a machine that the cluster does not have, or that is not running.
+    pub fn no_running_machine(id: &str) -> CloudError {
+        CloudError::Invalid(format!("the cluster has no running machine {id:?}"))
+    }
     /// Returns true if repeating the same request can succeed.
     pub fn is_retryable(&self) -> bool {
         match self {

@@ -25,6 +25,7 @@ pub enum ProviderCall {
     CreateMachine,
     ListMachines,
     DeleteMachine,
+    RebootMachine,
     EnsureBalancer,
     ListBalancers,
     DeleteBalancer,
@@ -48,6 +49,8 @@ struct FakeState {
     machines: BTreeMap<String, Machine>,
     balancers: BTreeMap<String, (LoadBalancerSpec, CloudLoadBalancer)>,
     created_count: u32,
+    /// The number of reboots that took effect, by machine ID.
+    reboots: BTreeMap<String, usize>,
     resources: BTreeMap<String, CloudResource>,
     /// See [`FakeProvider::with_all_features`].
     has_all_features: bool,
@@ -169,6 +172,10 @@ impl FakeProvider {
     pub fn count(&self, call: ProviderCall) -> usize {
         self.state.lock().calls.iter().filter(|(recorded, _)| *recorded == call).count()
     }
+    /// Returns how often the machine `id` has been rebooted.
+    pub fn reboots(&self, id: &str) -> usize {
+        self.state.lock().reboots.get(id).copied().unwrap_or(0)
+    }
     pub fn machines(&self) -> Vec<Machine> {
         self.state.lock().machines.values().cloned().collect()
     }
@@ -186,6 +193,12 @@ impl FakeProvider {
         if let Some(machine) = self.state.lock().machines.get_mut(id) {
             machine.state = state;
             machine.message = message.to_owned();
+        }
+    }
+    /// Makes all load balancers report open connections to these removed targets.
+    pub fn set_draining_targets(&self, addresses: &[IpAddr]) {
+        for (_, balancer) in self.state.lock().balancers.values_mut() {
+            balancer.draining_targets = addresses.to_vec();
         }
     }
     /// Simulates the external deletion of a machine.
@@ -351,6 +364,18 @@ impl CloudProvider for FakeProvider {
         .await
     }
 
+    async fn reboot_machine(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
+        self.run_call(ProviderCall::RebootMachine, id, |state| {
+            let is_running = |item: &Machine| item.cluster == cluster && item.state == MachineState::Running;
+            if !state.machines.get(id).is_some_and(is_running) {
+                return Err(CloudError::no_running_machine(id));
+            }
+            *state.reboots.entry(id.to_owned()).or_default() += 1;
+            Ok(())
+        })
+        .await
+    }
+
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
         self.run_call(ProviderCall::EnsureBalancer, spec.client_token.as_str(), |state| {
             let has_same_token = |(item, _): &&mut (LoadBalancerSpec, CloudLoadBalancer)| {
@@ -374,6 +399,7 @@ impl CloudProvider for FakeProvider {
                 state: LoadBalancerState::Active,
                 addresses: vec![address],
                 hostname: None,
+                draining_targets: Vec::new(),
                 message: String::new(),
                 created_at: Timestamp::now(),
                 tags: spec.tags.clone(),

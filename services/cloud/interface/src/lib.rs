@@ -25,8 +25,8 @@ mod suite_volumes;
 
 pub use client::{CONNECT_TIMEOUT, RemoteProvider, TLS_NAME};
 pub use cloud_model::{
-    AssumedRole, AutoscalingConfig, CallScope, CapacityType, CloudAccess, CloudDirectives, MachinePrices,
-    MachineSettings, NodePoolConfig, NodeSettings, RegistryMirror, is_default,
+    AssumedRole, AutoscalingConfig, CallScope, CapacityType, CloudAccess, CloudDirectives, MachineAction,
+    MachinePrices, MachineRequest, MachineSettings, NodePoolConfig, NodeSettings, RegistryMirror, is_default,
 };
 pub use error::CloudError;
 pub use grants::{ClusterClaim, ClusterGrant, GrantDigests, GrantPartition, partition_of};

@@ -19,8 +19,8 @@ pub type SharedCloud = Arc<dyn CloudProvider>;
 
 /// A cloud provider, which creates machines and load balancers for clusters.
 ///
-/// Every call is idempotent. A resource is identified by its cluster and a [`ClientToken`] that the caller
-/// chooses, so a retry never creates a duplicate. `proto/cloud/v1/cloud.proto` specifies the guarantees of
+/// Every call except a reboot is idempotent. A resource is identified by its cluster and a [`ClientToken`] that the
+/// caller chooses, so a retry never creates a duplicate. `proto/cloud/v1/cloud.proto` specifies the guarantees of
 /// each call.
 ///
 /// # Errors
@@ -41,6 +41,14 @@ pub trait CloudProvider: Send + Sync + 'static {
     async fn list_machines(&self, cluster: ClusterId) -> Result<Vec<Machine>, CloudError>;
     /// Starts deleting a machine. Succeeds without effect if it does not exist or belongs to another cluster.
     async fn delete_machine(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError>;
+    /// Starts rebooting a machine. It keeps its ID, addresses, disk and volumes, and stays listed as running. A repeated
+    /// call reboots it again.
+    ///
+    /// # Errors
+    /// `Invalid` unless the cluster has this machine, and it is running.
+    async fn reboot_machine(&self, _cluster: ClusterId, _id: &str) -> Result<(), CloudError> {
+        Err(CloudError::Unsupported("it cannot reboot machines".to_owned()))
+    }
 
     /// Creates the load balancer with this cluster and client token, or updates it to match `spec`.
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError>;
@@ -296,7 +304,7 @@ pub enum MachineState {
     Pending,
     Running,
     Deleting,
-    /// The machine will never run again and should be deleted.
+    /// The machine is off, will never run again, and should be deleted.
     Failed,
 }
 
@@ -388,6 +396,9 @@ pub struct CloudLoadBalancer {
     pub state: LoadBalancerState,
     pub addresses: Vec<IpAddr>,
     pub hostname: Option<String>,
+    /// The removed targets that may still have connections. Only the response of `ensure_balancer` needs them.
+    #[serde(default)]
+    pub draining_targets: Vec<IpAddr>,
     pub message: String,
     pub created_at: Timestamp,
     pub tags: ResourceTags,

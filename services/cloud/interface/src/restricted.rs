@@ -33,6 +33,10 @@ impl CloudProvider for WithoutNewMachines {
         self.0.delete_machine(cluster, id).await
     }
 
+    async fn reboot_machine(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
+        self.0.reboot_machine(cluster, id).await
+    }
+
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
         let mut spec = spec.clone();
         spec.targets.retain(|target| target.machine_id.is_some());

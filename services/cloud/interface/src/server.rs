@@ -215,6 +215,18 @@ impl Provider for ProviderService {
         Ok(Response::new(proto::DeleteMachineResponse {}))
     }
 
+    async fn reboot_machine(
+        &self,
+        request: Request<proto::RebootMachineRequest>,
+    ) -> Result<Response<proto::RebootMachineResponse>, Status> {
+        let cell = Caller::of(&request)?.cell()?;
+        let request = request.into_inner();
+        let cluster = convert::parse_cluster_id(&request.cluster_id)?;
+        let cloud = self.for_cell(&cell, cluster)?;
+        cloud.reboot_machine(cluster, &request.id).await?;
+        Ok(Response::new(proto::RebootMachineResponse {}))
+    }
+
     async fn ensure_load_balancer(
         &self,
         request: Request<proto::EnsureLoadBalancerRequest>,

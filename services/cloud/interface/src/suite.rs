@@ -196,6 +196,16 @@ pub fn machines(harness: &SuiteHarness) -> LocalBoxFuture<'_, ()> {
             })
             .await;
 
+        // Only the machine's own cluster can reboot it, and the machine stays as it is.
+        for (cluster, id) in [(cluster_b, first.id.as_str()), (cluster_a, "unknown")] {
+            let result = cloud.reboot_machine(cluster, id).await;
+            assert!(matches!(result, Err(CloudError::Invalid(_))), "{result:?}");
+        }
+        let before = cloud.list_machines(cluster_a).await.expect("list").remove(0);
+        cloud.reboot_machine(cluster_a, &first.id).await.expect("reboot");
+        let after = cloud.list_machines(cluster_a).await.expect("list").remove(0);
+        assert_eq!((after.id, after.state, after.addresses), (before.id, before.state, before.addresses));
+
         // Deleting another cluster's machine has no effect. Deleting a machine twice, or one that does not exist,
         // succeeds.
         cloud
@@ -207,6 +217,8 @@ pub fn machines(harness: &SuiteHarness) -> LocalBoxFuture<'_, ()> {
         cloud.delete_machine(cluster_a, &first.id).await.expect("delete again");
         harness.wait_until_machine_deleted(cluster_a, &first.id).await;
         cloud.delete_machine(cluster_a, &first.id).await.expect("delete an already deleted machine");
+        let result = cloud.reboot_machine(cluster_a, &first.id).await;
+        assert!(matches!(result, Err(CloudError::Invalid(_))), "a deleted machine: {result:?}");
         cloud.delete_machine(cluster_b, &other.id).await.expect("delete");
         harness.wait_until_machine_deleted(cluster_b, &other.id).await;
     })

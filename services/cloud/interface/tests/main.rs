@@ -198,6 +198,10 @@ async fn try_every_call(cell: &RemoteProvider, cloud: SharedCloud, cluster: Clus
         cloud.create_machine(&harness.machine(cluster, "one", "one")).await.map(drop),
         cloud.list_machines(cluster).await.map(drop),
         cloud.delete_machine(cluster, "unknown").await,
+        // Only a call that reaches the provider gets this error.
+        cloud.reboot_machine(cluster, "unknown").await.or_else(|error| {
+            if error == CloudError::no_running_machine("unknown") { Ok(()) } else { Err(error) }
+        }),
         cloud.ensure_balancer(&harness.balancer(cluster, "two")).await.map(drop),
         cloud.list_balancers(cluster).await.map(drop),
         cloud.delete_balancer(cluster, "unknown").await,
@@ -230,24 +234,24 @@ async fn a_shared_cell_may_act_only_for_the_clusters_that_it_hosts() {
     let blue = "blue".parse().unwrap();
 
     for (case, grant, expected) in [
-        ("its cluster", Some(hosted()), "yyyyyyyyyymmmm"),
-        ("a cluster of other cells", Some(grant_for(FleetMemberId::generate())), "nnnnnnnnnnmmmm"),
-        ("a cluster that has left the fleet", None, "nnnnnnnnnnmmmm"),
+        ("its cluster", Some(hosted()), "yyyyyyyyyyymmmm"),
+        ("a cluster of other cells", Some(grant_for(FleetMemberId::generate())), "nnnnnnnnnnnmmmm"),
+        ("a cluster that has left the fleet", None, "nnnnnnnnnnnmmmm"),
         (
             "a grant with an older account",
             Some(ClusterGrant { accounts_revision: 0, ..hosted() }),
-            "nnnnnnnnnnmmmm",
+            "nnnnnnnnnnnmmmm",
         ),
         (
             "a grant with a newer account",
             Some(ClusterGrant { accounts_revision: 2, ..hosted() }),
-            "yyyyyyyyyymmmm",
+            "yyyyyyyyyyymmmm",
         ),
-        ("a denied provider", Some(ClusterGrant { is_denied: true, ..hosted() }), "ydyydyydyymmmm"),
+        ("a denied provider", Some(ClusterGrant { is_denied: true, ..hosted() }), "ydyyydyydyymmmm"),
         (
             "an unlisted organization",
             Some(ClusterGrant { organization_name: blue, ..hosted() }),
-            "ydyyyyydyymmmm",
+            "ydyyyyyydyymmmm",
         ),
     ] {
         let cluster = ClusterId::generate();
@@ -280,13 +284,13 @@ async fn a_cell_cannot_choose_the_account_or_borrow_another_grant() {
     let disguises: [SharedCloud; 3] =
         [in_scope(&cell, &foreign_grant.scope), in_scope(&cell, &CallScope::default()), claiming(own)];
     for cloud in disguises {
-        assert_eq!(try_every_call(&served.cell, cloud.clone(), foreign).await, "ynnnnnnnnnmmmm");
+        assert_eq!(try_every_call(&served.cell, cloud.clone(), foreign).await, "ynnnnnnnnnnmmmm");
         assert_ne!(served.fake.last_scope(), foreign_grant.scope);
-        assert_eq!(try_every_call(&served.cell, cloud, own).await, "yyyyyyyyyymmmm");
+        assert_eq!(try_every_call(&served.cell, cloud, own).await, "yyyyyyyyyyymmmm");
         assert_eq!(served.fake.last_scope(), own_grant.scope);
     }
 
-    assert_eq!(try_every_call(&served.cell, claiming(foreign), own).await, "nyyyyyyyyymmmm");
+    assert_eq!(try_every_call(&served.cell, claiming(foreign), own).await, "nyyyyyyyyyymmmm");
     assert_eq!(served.fake.last_scope(), own_grant.scope);
 }
 

@@ -153,6 +153,7 @@ impl BalancerManager {
                     state: LoadBalancerState::Pending,
                     addresses: vec![address],
                     hostname: None,
+                    draining_targets: Vec::new(),
                     message: String::new(),
                     created_at: self.clock.now(),
                     tags: spec.tags.clone(),
@@ -177,8 +178,11 @@ impl BalancerManager {
             entry.record.spec == *spec && entry.record.balancer.state == LoadBalancerState::Active
         });
         // The operator may have renewed a certificate.
-        if is_unchanged && !has_certificates {
-            return Ok(record.balancer);
+        if let Some(entry) = running.get(&id).filter(|_| is_unchanged && !has_certificates) {
+            return Ok(CloudLoadBalancer {
+                draining_targets: entry.proxy.draining_targets(),
+                ..record.balancer
+            });
         }
 
         // Write the record first, because a listener without a record could never be deleted.
@@ -192,6 +196,7 @@ impl BalancerManager {
         };
         set_state(&mut record.balancer, entry.proxy.apply(address, spec).await);
         entry.record = record.clone();
+        record.balancer.draining_targets = entry.proxy.draining_targets();
         running.insert(id, entry);
 
         match record.balancer.state {

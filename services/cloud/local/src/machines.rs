@@ -21,7 +21,7 @@ use node_network::RunId;
 use node_network::host::{HostNetwork, MAX_NODES};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::{FIRST_NODE_NUMBER, NAME, REGION, ZONES, resource_id};
@@ -68,6 +68,13 @@ struct MachineRecord {
 struct MachineSlot {
     record: MachineRecord,
     delete: CancellationToken,
+    reboot: Arc<Notify>,
+}
+
+impl MachineSlot {
+    fn new(record: MachineRecord) -> MachineSlot {
+        MachineSlot { record, delete: CancellationToken::new(), reboot: Arc::default() }
+    }
 }
 
 pub(crate) struct MachineManager {
@@ -94,7 +101,7 @@ impl MachineManager {
             let directory = entry?.path();
             match read_record(&directory) {
                 Ok(Some(record)) => {
-                    let slot = MachineSlot { record, delete: CancellationToken::new() };
+                    let slot = MachineSlot::new(record);
                     slots.insert(slot.record.machine.id.clone(), slot);
                 }
                 // The provider was killed before it wrote the record, so nothing else of this machine exists.
@@ -199,7 +206,7 @@ impl MachineManager {
 
         self.write(&record)?;
         let machine = record.machine.clone();
-        slots.insert(id.clone(), MachineSlot { record, delete: CancellationToken::new() });
+        slots.insert(id.clone(), MachineSlot::new(record));
         drop(slots);
         self.clone().spawn_machine_task(id);
         Ok(machine)
@@ -247,6 +254,15 @@ impl MachineManager {
         Ok(())
     }
 
+    pub(crate) fn reboot(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
+        let slots = self.slots.lock();
+        let is_running =
+            |machine: &Machine| machine.cluster == cluster && machine.state == MachineState::Running;
+        let slot = slots.get(id).filter(|slot| is_running(&slot.record.machine));
+        slot.ok_or_else(|| CloudError::no_running_machine(id))?.reboot.notify_one();
+        Ok(())
+    }
+
     pub(crate) async fn stop(&self) {
         if !self.tasks.stop(SHUTDOWN_TIMEOUT).await {
             tracing::warn!("timed out stopping machines; the next start cleans them up");
@@ -271,17 +287,23 @@ impl MachineManager {
 
     /// Spawns the task that keeps the machine running until it is deleted or the provider stops.
     fn spawn_machine_task(self: Arc<Self>, id: String) {
-        let Some(delete) = self.slots.lock().get(&id).map(|slot| slot.delete.clone()) else { return };
+        let signals = self.slots.lock().get(&id).map(|slot| (slot.delete.clone(), slot.reboot.clone()));
+        let Some((delete, reboot)) = signals else { return };
         let stop = self.tasks.stopping();
         let tasks = self.tasks.clone();
         tasks.spawn_graceful(async move {
-            let machine_tasks = self.tasks.child();
-            tokio::select! {
-                () = delete.cancelled() => {}
-                () = stop.cancelled() => {}
-                () = self.supervise(&id, &machine_tasks) => {}
+            // Each pass is one boot. The next start removes whatever the previous boot has left.
+            while !delete.is_cancelled() && !stop.is_cancelled() {
+                let machine_tasks = self.tasks.child();
+                tokio::select! {
+                    () = delete.cancelled() => {}
+                    () = stop.cancelled() => {}
+                    () = reboot.notified() => {}
+                    () = self.supervise(&id, &machine_tasks) => {}
+                }
+                machine_tasks.stop(NODE_EXIT_TIMEOUT).await;
             }
-            machine_tasks.stop(NODE_EXIT_TIMEOUT).await;
+
             while let Err(error) = self.tear_down(&id, delete.is_cancelled()).await {
                 tracing::warn!(
                     machine = id,

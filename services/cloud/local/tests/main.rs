@@ -320,7 +320,7 @@ async fn unhealthy_target_gets_no_connections() {
     let local = balancers_only(data.path(), "127.78.7.0/24", &tasks).await;
 
     // With `externalTrafficPolicy: Local`, every node listens, but only those with a pod respond with 200.
-    let (first, _one) = server("127.78.7.201:0").await;
+    let (first, first_task) = server("127.78.7.201:0").await;
     let (second, _two) = server(&format!("127.78.7.202:{}", first.port())).await;
     let health = TcpListener::bind("127.78.7.201:0").await.unwrap();
     let health_port = health.local_addr().unwrap().port();
@@ -352,6 +352,67 @@ async fn unhealthy_target_gets_no_connections() {
         in_a_row = if response == format!("{} x", first.ip()) { in_a_row + 1 } else { 0 };
         assert!(Instant::now() < deadline, "the second still gets connections");
     }
+
+    // A new target gets no connections before its first check, which here runs into its timeout.
+    let (third, _three) = server(&format!("127.78.7.203:{}", first.port())).await;
+    let _silent = TcpListener::bind(("127.78.7.203", health_port)).await.unwrap();
+    desired.targets.push(target(third.ip()));
+    desired.health_check.timeout_ms = 5000;
+    local.ensure_balancer(&desired).await.unwrap();
+    for _ in 0..4 {
+        assert_eq!(send_request(web, "x").await.unwrap(), format!("{} x", first.ip()));
+    }
+
+    // The health checks lag behind a pod's move, so the unhealthy targets are the last resort.
+    first_task.abort();
+    let _ = first_task.await;
+    assert!(send_request(web, "x").await.unwrap().ends_with(" x"));
+}
+
+#[tokio::test]
+async fn a_removed_target_drains_until_its_connections_end() {
+    let data = tempfile::tempdir().unwrap();
+    let tasks = TaskGroup::new();
+    let local = balancers_only(data.path(), "127.78.41.0/24", &tasks).await;
+    let node = TcpListener::bind("127.78.41.201:0").await.unwrap();
+    let node_address = node.local_addr().unwrap();
+    let mut desired =
+        spec(ClusterId::generate(), tcp(8080, node_address.port()), vec![target(node_address.ip())]);
+    desired.health_check.port = 1;
+    let web = address(&local.ensure_balancer(&desired).await.unwrap(), 8080);
+    let connection = (TcpStream::connect(web).await.unwrap(), node.accept().await.unwrap());
+
+    desired.targets.clear();
+    for _ in 0..2 {
+        assert_eq!(local.ensure_balancer(&desired).await.unwrap().draining_targets, [node_address.ip()]);
+    }
+
+    drop(connection);
+    let deadline = Instant::now() + TIMEOUT;
+    while !local.ensure_balancer(&desired).await.unwrap().draining_targets.is_empty() {
+        assert!(Instant::now() < deadline, "the target is still draining");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_udp_session_leaves_a_removed_target() {
+    let data = tempfile::tempdir().unwrap();
+    let tasks = TaskGroup::new();
+    let local = balancers_only(data.path(), "127.78.42.0/24", &tasks).await;
+    let first = UdpSocket::bind("127.78.42.201:0").await.unwrap();
+    let node_port = first.local_addr().unwrap().port();
+    let second = UdpSocket::bind(("127.78.42.202", node_port)).await.unwrap();
+    let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let listener = LoadBalancerListener { port: 5353, protocol: Protocol::Udp, node_port };
+    let mut desired = spec(ClusterId::generate(), listener, Vec::new());
+
+    for node in [&first, &second] {
+        desired.targets = vec![target(node.local_addr().unwrap().ip())];
+        let balancer = local.ensure_balancer(&desired).await.unwrap();
+        client.send_to(b"x", address(&balancer, 5353)).await.unwrap();
+        tokio::time::timeout(TIMEOUT, node.recv_from(&mut [0; 8])).await.unwrap().unwrap();
+    }
 }
 
 /// The machines run a script instead of the node agent, but their namespaces and network are real.
@@ -363,7 +424,7 @@ async fn machines_pass_conformance_suite_and_leave_nothing() {
         .await
         .unwrap();
     let script = data.path().join("machine");
-    std::fs::write(&script, "#!/bin/sh\necho '{}'\nsleep 1000 & wait\n").unwrap();
+    std::fs::write(&script, "#!/bin/sh\necho $$ >> \"$4.boots\"\necho '{}'\nsleep 1000 & wait\n").unwrap();
     run("chmod", &["755", script.to_str().unwrap()], None).await.unwrap();
     let mut config = config(&data.path().join("cloud"), "127.78.8.0/24");
     config.bridge_of = Some(data.path().to_owned());
@@ -396,6 +457,15 @@ async fn machines_pass_conformance_suite_and_leave_nothing() {
     let to_delete = local.create_machine(&removed).await.unwrap();
     until_running(&local, cluster, 2).await;
     assert_eq!(namespaces(&name).await, 2);
+
+    // A reboot ends the machine's process, and starts another one with the same files.
+    let boots = config.data_dir.join("machines").join(&before.id).join("node/run.yaml.boots");
+    until_booted(&boots, 1).await;
+    local.reboot_machine(cluster, &before.id).await.unwrap();
+    let pids = until_booted(&boots, 2).await;
+    let is_alive = |pid: &String| std::path::Path::new("/proc").join(pid).exists();
+    assert_eq!(pids.iter().map(is_alive).collect::<Vec<_>>(), [false, true]);
+
     // Simulate `kill -9` in the middle of a deletion: nothing is cleaned up.
     let record = config.data_dir.join("machines").join(&to_delete.id).join("machine.json");
     let text = std::fs::read_to_string(&record).unwrap().replace("\"deleting\":false", "\"deleting\":true");
@@ -436,6 +506,19 @@ fn is_root() -> bool {
 
 async fn namespaces(prefix: &str) -> usize {
     run("ip", &["netns", "list"], None).await.unwrap().lines().filter(|line| line.starts_with(prefix)).count()
+}
+
+/// Waits until a machine has recorded `count` boots in `file`, and returns the process ID of each.
+async fn until_booted(file: &std::path::Path, count: usize) -> Vec<String> {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    loop {
+        let text = std::fs::read_to_string(file).unwrap_or_default();
+        if text.lines().count() == count {
+            return text.lines().map(str::to_owned).collect();
+        }
+        assert!(Instant::now() < deadline, "expected {count} boots: {text:?}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
 }
 
 async fn until_running(local: &LocalProvider, cluster: ClusterId, count: usize) -> Vec<Machine> {

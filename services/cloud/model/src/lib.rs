@@ -6,11 +6,13 @@
 //! Not here: validation of requests (`fleet-model`), and the provider trait (`cloud-interface`).
 
 mod pool;
+mod request;
 mod scope;
 
 pub use pool::{
     AutoscalingConfig, CapacityType, MachineSettings, NodePoolConfig, NodeSettings, RegistryMirror,
 };
+pub use request::{MachineAction, MachineRequest};
 pub use scope::{AssumedRole, CallScope, CloudAccess, CloudDirectives, MachinePrices};
 
 /// Returns true if `value` is the default of its type. Use it with `skip_serializing_if`.

@@ -7,8 +7,9 @@ use serde_json::json;
 
 use super::objects::{ATTACHMENTS, CLAIMS, VOLUMES, bytes_at, conditions_except, format_bytes, str_at};
 use super::resources::{StorageFields, fields_of, is_retained, resting_spec};
-use super::{DrainState, JobProgress, JobResult, StorageError, VolumeController};
+use super::{DRIVER, DrainState, JobProgress, JobResult, StorageError, VolumeController};
 use crate::ledger::LedgerEntry;
+use crate::runner::NODES;
 
 /// The objects that refer to one volume ID. There is normally at most one of each.
 #[derive(Default)]
@@ -112,6 +113,10 @@ impl VolumeController {
             self.update_entry(&mut entry, size_bytes, retain).await?;
         }
 
+        if self.may_be_mounted(&entry, objects).await? {
+            return Ok(JobProgress::Waiting);
+        }
+
         let target = match self.choose_attachment(&entry, objects) {
             Some((attachment, machine_id)) => {
                 Some((self.set_finalizer(&ATTACHMENTS, attachment, true).await?, machine_id))
@@ -172,6 +177,29 @@ impl VolumeController {
             Some((claim, volume)) => self.expand(entry, desired, claim, volume).await,
             None => Ok(JobProgress::Done),
         }
+    }
+
+    /// Returns true if the attach controller has given up on a NotReady node whose machine may still write to the volume.
+    async fn may_be_mounted(
+        &self,
+        entry: &LedgerEntry,
+        objects: &VolumeObjects,
+    ) -> Result<bool, StorageError> {
+        let device = format!("kubernetes.io/csi/{DRIVER}^{}", entry.id().unwrap_or_default());
+        for attachment in &objects.attachments {
+            let name = str_at(attachment, "spec.nodeName");
+            let is_ready = self.context.state.lock().nodes.get(name).is_some_and(|node| node.ready);
+            if attachment.is_deleting()
+                && is_attached(attachment)
+                && !is_ready
+                && self.inventory.machines.contains_key(name)
+                && let Some(node) = self.read(&NODES, "", name).await?
+                && node.get_array("status.volumesInUse").iter().any(|item| *item == device)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns the attachment that gets the volume, and its machine's ID. One that has the volume keeps it.

@@ -23,7 +23,7 @@ use std::time::Duration;
 use api_machinery::{Gvr, Object, Status};
 use api_reconcile::WorkQueue;
 use base_backoff::ExponentialBackoff;
-use cloud_interface::{ClientToken, CloudError, CloudResource, MachineState, VolumeSpec};
+use cloud_interface::{ClientToken, CloudError, CloudResource, VolumeSpec};
 use futures::StreamExt;
 use tenant_client::WatchEvent;
 use tokio::sync::watch;
@@ -34,7 +34,7 @@ use crate::list_watch::{WatchUpdate, list_and_watch};
 use crate::runner::CloudContext;
 
 /// The name of the driver and of the provisioner.
-const DRIVER: &str = "disk.roadstead.dev";
+pub(crate) const DRIVER: &str = "disk.roadstead.dev";
 
 /// Backoff for jobs that have failed or wait for the provider. A watch event runs a job earlier.
 const BACKOFF: ExponentialBackoff =
@@ -118,7 +118,8 @@ enum DrainState {
     Final,
 }
 
-/// A machine of the ledger that has neither failed nor begun to shut down. Its Node may be draining.
+/// A machine of the ledger that may still be running. Its volumes are detached only when its kubelet has unmounted
+/// them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct LiveMachine {
     provider: String,
@@ -277,9 +278,8 @@ impl VolumeController {
         for entry in state.entries.values() {
             let LedgerResource::Machine { name, placement, .. } = &entry.resource else { continue };
             let machine = listed.get(&entry.token);
-            let is_dead = machine
-                .is_some_and(|item| matches!(item.state, MachineState::Failed | MachineState::Deleting));
-            if let Some(id) = entry.id().filter(|_| !is_dead) {
+            let is_off = machine.is_some_and(|item| state.history.is_off(item));
+            if let Some(id) = entry.id().filter(|_| !is_off) {
                 let zone = machine.map_or(&placement.zone, |item| &item.zone).clone();
                 let machine = LiveMachine { provider: entry.provider.clone(), id: id.to_owned(), zone };
                 inventory.machines.insert(name.clone(), machine);

@@ -164,6 +164,33 @@ async fn a_volume_follows_its_pod_grows_and_is_deleted_with_its_claim() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_mounted_volume_stays_attached_until_its_machine_is_off() {
+    let cluster = with_machine().await;
+    let volume = bound_claim(&cluster, "data").await;
+    let machine = cluster.cloud.machines().remove(0);
+    attach(&cluster, &volume, &machine.name);
+    run_for(&cluster, 5).await;
+
+    // The attach controller gives up on a NotReady node after six minutes.
+    edit(&cluster, &NODES, &machine.name, |node| {
+        node["status"]["conditions"][0]["status"] = json!("Unknown");
+        node["status"]["volumesInUse"] =
+            json!([format!("kubernetes.io/csi/{DRIVER}^{}", storage_ids(&cluster)[0])]);
+    });
+    run_for(&cluster, 360).await;
+    cluster.api.delete(&ATTACHMENTS, None, &machine.name, DeleteOptions::default()).await.unwrap();
+    run_for(&cluster, 60).await;
+    assert_eq!(attached_machines(&cluster), [machine.id.as_str()]);
+
+    cluster.cloud.set_machine(&machine.id, MachineState::Deleting, "");
+    run_for(&cluster, 600).await;
+    assert_eq!(attached_machines(&cluster), [machine.id.as_str()]);
+    cluster.cloud.remove_machine_externally(&machine.id);
+    run_for(&cluster, 70).await;
+    assert!(attached_machines(&cluster).is_empty() && cluster.api.all(&ATTACHMENTS).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn metrics_count_each_change_once() {
     let mut cluster = start().await;
     cluster.cloud.lose_response(ProviderCall::CreateMachine);

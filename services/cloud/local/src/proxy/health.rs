@@ -21,6 +21,7 @@ pub(super) async fn run(shared: Arc<ProxyState>) {
     // The number of consecutive results that differ from each target's current state.
     let mut streaks: HashMap<IpAddr, u32> = HashMap::new();
     loop {
+        let started = tokio::time::Instant::now();
         let routing = shared.routing.load_full();
         let check = &routing.check;
         let addresses: Vec<IpAddr> = routing.targets.iter().map(|item| item.target.address).collect();
@@ -39,11 +40,12 @@ pub(super) async fn run(shared: Arc<ProxyState>) {
             let Some((_, passed)) = results.iter().find(|(item, _)| *item == address) else { continue };
             let streak = streaks.entry(address).or_default();
             *streak = apply_check_result(&backend.healthy, *passed, *streak, check);
+            backend.was_healthy.fetch_or(backend.healthy.load(Ordering::Relaxed), Ordering::Relaxed);
         }
 
         let interval = Duration::from_millis(check.interval_ms.into());
         tokio::select! {
-            () = tokio::time::sleep(interval) => {}
+            () = tokio::time::sleep_until(started + interval) => {}
             () = shared.changed.notified() => {}
         }
     }

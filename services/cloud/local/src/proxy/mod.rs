@@ -39,7 +39,17 @@ pub(crate) struct RoutingConfig {
 /// A target and its health.
 pub(crate) struct ProxyBackend {
     target: LoadBalancerTarget,
+    /// False until the target has passed its first check, because a new node has no Service rules yet.
     healthy: AtomicBool,
+    was_healthy: AtomicBool,
+    /// Each TCP connection to the target holds a clone.
+    connections: Arc<()>,
+}
+
+impl ProxyBackend {
+    fn has_connections(&self) -> bool {
+        Arc::strong_count(&self.connections) > 1
+    }
 }
 
 pub(crate) struct ProxyState {
@@ -54,26 +64,36 @@ impl ProxyState {
         let routing = self.routing.load();
         let ranges = &routing.source_ranges;
         // Pods connect from their node's address.
-        let is_node = || routing.targets.iter().any(|backend| backend.target.address == peer);
-        (routing.options.internal != Some(true) || is_node())
+        (routing.options.internal != Some(true) || self.is_target(peer))
             && (ranges.is_empty() || ranges.iter().any(|range| range.contains(peer)))
     }
 
-    /// Returns the targets to try, in round-robin order. These are the healthy ones, or all if none is
-    /// healthy, so that a broken health check does not stop all traffic.
-    fn targets_in_order(&self) -> Vec<IpAddr> {
-        let routing = self.routing.load();
-        let address = |backend: &Arc<ProxyBackend>| backend.target.address;
-        let healthy = routing.targets.iter().filter(|backend| backend.healthy.load(Ordering::Relaxed));
-        let mut addresses: Vec<IpAddr> = healthy.map(address).collect();
-        if addresses.is_empty() {
-            addresses = routing.targets.iter().map(address).collect();
+    /// Returns the targets to try: the healthy ones, then those that once were, then the rest. Each group is in
+    /// round-robin order. A health check that is broken or late therefore does not stop the traffic.
+    fn targets_in_order(&self) -> Vec<Arc<ProxyBackend>> {
+        let mut groups: [Vec<Arc<ProxyBackend>>; 3] = Default::default();
+        for backend in &self.routing.load().targets {
+            let rank = match (
+                backend.healthy.load(Ordering::Relaxed),
+                backend.was_healthy.load(Ordering::Relaxed),
+            ) {
+                (true, _) => 0,
+                (false, true) => 1,
+                (false, false) => 2,
+            };
+            groups[rank].push(backend.clone());
         }
-        if !addresses.is_empty() {
-            let index = self.next_index.fetch_add(1, Ordering::Relaxed) % addresses.len();
-            addresses.rotate_left(index);
+
+        let turn = self.next_index.fetch_add(1, Ordering::Relaxed);
+        for group in groups.iter_mut().filter(|group| !group.is_empty()) {
+            let start = turn % group.len();
+            group.rotate_left(start);
         }
-        addresses
+        groups.concat()
+    }
+
+    fn is_target(&self, address: IpAddr) -> bool {
+        self.routing.load().targets.iter().any(|backend| backend.target.address == address)
     }
 }
 
@@ -87,6 +107,8 @@ pub(crate) struct L4Proxy {
     certificate_dir: PathBuf,
     shared: Arc<ProxyState>,
     listening: HashMap<(u16, Protocol), ActiveListener>,
+    /// The former targets that had connections at the last change.
+    removed: Vec<Arc<ProxyBackend>>,
     tasks: TaskGroup,
 }
 
@@ -114,7 +136,13 @@ impl L4Proxy {
         });
         let tasks = tasks.child();
         tasks.spawn(health::run(shared.clone()));
-        L4Proxy { certificate_dir, shared, listening: HashMap::new(), tasks }
+        L4Proxy { certificate_dir, shared, listening: HashMap::new(), removed: Vec::new(), tasks }
+    }
+
+    /// Returns the former targets that still have TCP connections.
+    pub(crate) fn draining_targets(&self) -> Vec<IpAddr> {
+        let draining = self.removed.iter().filter(|backend| backend.has_connections());
+        draining.map(|backend| backend.target.address).collect()
     }
 
     /// Configures the proxy to match `spec` and listen on `address`. On failure, all other changes are still
@@ -126,9 +154,14 @@ impl L4Proxy {
                 .targets
                 .iter()
                 .find(|item| item.target.address == target.address && item.target.name == target.name);
-            // A new target counts as healthy until its first check, which runs immediately.
-            let healthy = existing.is_none_or(|item| item.healthy.load(Ordering::Relaxed));
-            Arc::new(ProxyBackend { target: target.clone(), healthy: AtomicBool::new(healthy) })
+            existing.cloned().unwrap_or_else(|| {
+                Arc::new(ProxyBackend {
+                    target: target.clone(),
+                    healthy: AtomicBool::new(false),
+                    was_healthy: AtomicBool::new(false),
+                    connections: Arc::default(),
+                })
+            })
         };
         let ranges = spec.source_ranges.iter().map(|range| range.parse().map_err(|_| range));
         let source_ranges = ranges
@@ -142,6 +175,9 @@ impl L4Proxy {
             tls: tls::load_acceptor(&self.certificate_dir, spec).map_err(|error| error.to_string())?,
         }));
         self.shared.changed.notify_one();
+        self.removed.extend(old_routing.targets.iter().cloned());
+        self.removed
+            .retain(|backend| backend.has_connections() && !self.shared.is_target(backend.target.address));
 
         let is_desired =
             |key: &(u16, Protocol)| spec.listeners.iter().any(|item| (item.port, item.protocol) == *key);

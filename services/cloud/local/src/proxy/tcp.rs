@@ -99,8 +99,11 @@ async fn connect_and_copy(
     shared: &ProxyState,
 ) -> std::io::Result<()> {
     let mut failure = std::io::Error::other("no targets");
-    for address in shared.targets_in_order().into_iter().take(MAX_ATTEMPTS) {
-        let connecting = TcpStream::connect(SocketAddr::new(address, port));
+    let mut backends = shared.targets_in_order();
+    backends.truncate(MAX_ATTEMPTS);
+    for backend in backends {
+        let _connection = backend.connections.clone();
+        let connecting = TcpStream::connect(SocketAddr::new(backend.target.address, port));
         match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
             Ok(Ok(mut target)) => {
                 target.set_nodelay(true)?;

@@ -1,4 +1,5 @@
-//! Forwards UDP datagrams. Each client address and port is pinned to one target until the session is idle.
+//! Forwards UDP datagrams. Each client address and port is pinned to one target until the session is idle, or the
+//! target is removed.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -20,6 +21,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_DATAGRAM_BYTES: usize = 65_535;
 
 struct UdpSession {
+    target: IpAddr,
     to_target: Arc<UdpSocket>,
     /// Notified when the client sends a datagram.
     alive: Arc<Notify>,
@@ -56,7 +58,13 @@ pub(super) async fn run(
             continue;
         }
 
-        let existing = sessions.lock().get(&peer).map(|item| (item.to_target.clone(), item.alive.clone()));
+        let existing = {
+            let mut sessions = sessions.lock();
+            if sessions.get(&peer).is_some_and(|session| !shared.is_target(session.target)) {
+                sessions.remove(&peer);
+            }
+            sessions.get(&peer).map(|item| (item.to_target.clone(), item.alive.clone()))
+        };
         let to_target = match existing {
             Some((to_target, alive)) => {
                 alive.notify_one();
@@ -67,8 +75,8 @@ pub(super) async fn run(
                     continue;
                 }
 
-                let Some(target) = shared.targets_in_order().first().copied() else { continue };
-                let target = SocketAddr::new(target, node_port.load(Ordering::Relaxed));
+                let Some(backend) = shared.targets_in_order().into_iter().next() else { continue };
+                let target = SocketAddr::new(backend.target.address, node_port.load(Ordering::Relaxed));
                 let to_target = match open(target).await {
                     Ok(opened) => Arc::new(opened),
                     Err(error) => {
@@ -82,7 +90,8 @@ pub(super) async fn run(
                 };
 
                 let alive = Arc::new(Notify::new());
-                let session = UdpSession { to_target: to_target.clone(), alive: alive.clone() };
+                let session =
+                    UdpSession { target: target.ip(), to_target: to_target.clone(), alive: alive.clone() };
                 sessions.lock().insert(peer, session);
                 let relay = relay_responses(socket.clone(), peer, to_target.clone(), alive, sessions.clone());
                 tasks.spawn(relay);
@@ -126,5 +135,10 @@ async fn relay_responses(
             () = tokio::time::sleep(IDLE_TIMEOUT) => break,
         }
     }
-    sessions.lock().remove(&peer);
+
+    // The client may have a newer session with another target.
+    let mut sessions = sessions.lock();
+    if sessions.get(&peer).is_some_and(|session| Arc::ptr_eq(&session.to_target, &to_target)) {
+        sessions.remove(&peer);
+    }
 }

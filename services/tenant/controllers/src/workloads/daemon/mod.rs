@@ -27,6 +27,9 @@ use super::revisions::{REVISION_HASH_LABEL, RevisionHistory};
 
 const REQUIRED_AFFINITY_PATH: &str =
     "spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution";
+/// The taint of a node whose daemons are being stopped before its machine is deleted or rebooted. A new pod would be
+/// killed without its hooks, so no toleration applies.
+const SHUTTING_DOWN_TAINT: &str = "roadstead.dev/shutting-down";
 /// Backoff between replacements of a terminated pod on one node, whose kubelet may reject every pod. Same
 /// values as upstream.
 const REPLACE_BACKOFF: ExponentialBackoff =
@@ -197,7 +200,8 @@ impl DaemonSetController {
         }
         let admission = check_daemon_eligibility(pod_info, &self.nodes[name]);
         let is_selected = admission.selected && (pod_info.node.is_empty() || *pod_info.node == **name);
-        (is_selected && admission.may_start, is_selected && admission.may_stay)
+        let is_shutting_down = self.nodes[name].taints.iter().any(|taint| taint.key == SHUTTING_DOWN_TAINT);
+        (is_selected && admission.may_start && !is_shutting_down, is_selected && admission.may_stay)
     }
 }
 

@@ -58,6 +58,20 @@ fn taints_block_or_evict_daemon_pods() {
 }
 
 #[test]
+fn a_node_that_shuts_down_gets_no_pod_even_if_it_is_tolerated() {
+    let mut fixture = setup(json!({"template": {"spec": {"tolerations": [{"operator": "Exists"}]}}}));
+    for (node, key) in [("n1", SHUTTING_DOWN_TAINT), ("n2", "x")] {
+        fixture.edit(NODES, node, json!({"spec": {"taints": [{"key": key, "effect": "NoSchedule"}]}}));
+    }
+    fixture.run_pods();
+    assert_eq!(fixture.names(PODS).len(), 3);
+
+    fixture.edit(NODES, "n1", json!({"spec": {"taints": null}}));
+    fixture.run_pods();
+    assert_eq!(fixture.names(PODS).len(), 4);
+}
+
+#[test]
 fn failing_pod_is_replaced_with_backoff() {
     let mut fixture = setup(json!({}));
     for wait in [0, 1, 2, 4] {

@@ -1,0 +1,95 @@
+//! Reads the volumes and pods that a node's removal would affect.
+
+use std::collections::BTreeMap;
+
+use api_machinery::{Gvr, LabelSelector, Object, Status};
+use api_scheduling::OwnerSelectors;
+use serde_json::Value;
+use tenant_client::ListOptions;
+
+use crate::drain::{claim_names, needs_eviction};
+use crate::list_watch::parse_each;
+use crate::model::SAFE_TO_EVICT;
+use crate::runner::{CloudContext, PERSISTENT_VOLUMES, PODS};
+use crate::scaling::{NodeContents, NodeLoad};
+
+const BUDGETS: Gvr = Gvr::new("policy", "v1", "poddisruptionbudgets");
+
+/// Returns the local volumes of all nodes, and also their pods if `with_pods` is true.
+pub(super) async fn read(context: &CloudContext, with_pods: bool) -> Result<NodeContents, Status> {
+    let loads = if with_pods { node_loads(context).await? } else { BTreeMap::new() };
+    Ok(NodeContents { local_volumes: local_volumes(context).await?, loads })
+}
+
+async fn node_loads(context: &CloudContext) -> Result<BTreeMap<String, NodeLoad>, Status> {
+    let budgets = context.api.list(&BUDGETS, ListOptions::default()).await?.items;
+    let budgets = parse_each(&budgets, exhausted_budget).await;
+
+    let mut loads: BTreeMap<String, NodeLoad> = BTreeMap::new();
+    for pod in context.api.list(&PODS, ListOptions::default()).await?.items {
+        tokio::task::consume_budget().await;
+        base_fair_cpu::yield_if_overdue().await;
+        let Some(Value::String(node)) = pod.field("spec.nodeName") else { continue };
+        if pod.header.deleting_since.is_some() || !needs_eviction(&pod) {
+            continue;
+        }
+
+        let load = loads.entry(node).or_default();
+        load.pods += 1;
+        load.pods_with_claims += usize::from(!claim_names(&pod).is_empty());
+        load.is_protected |=
+            match pod.field("metadata.annotations").unwrap_or_default()[SAFE_TO_EVICT].as_str() {
+                Some(value) => value == "false",
+                None => pod.controller().is_none(),
+            };
+        for (namespace, selector) in &budgets {
+            base_fair_cpu::yield_if_overdue().await;
+            load.is_protected = load.is_protected
+                || (pod.header.namespace.as_deref() == Some(namespace.as_str())
+                    && selector.matches(&pod.header.labels));
+        }
+    }
+    Ok(loads)
+}
+
+/// Returns the namespace and the selector of a disruption budget that allows no eviction now.
+fn exhausted_budget(budget: &Object) -> Option<(String, LabelSelector)> {
+    if budget.field("status.disruptionsAllowed").and_then(|count| count.as_i64()) > Some(0) {
+        return None;
+    }
+    let selector = serde_json::from_value(budget.field("spec.selector")?).ok()?;
+    Some((budget.header.namespace.as_deref()?.to_owned(), OwnerSelectors::from_selector(&selector)))
+}
+
+/// Returns, for each node to which a bound hostPath or local PersistentVolume is pinned, the name of one such volume.
+pub(crate) async fn local_volumes(context: &CloudContext) -> Result<BTreeMap<String, String>, Status> {
+    fn items(list: &Value) -> impl Iterator<Item = &Value> {
+        list.as_array().into_iter().flatten()
+    }
+
+    let mut volumes = BTreeMap::new();
+    for volume in context.api.list(&PERSISTENT_VOLUMES, ListOptions::default()).await?.items {
+        tokio::task::consume_budget().await;
+        base_fair_cpu::yield_if_overdue().await;
+        let spec = volume.field("spec").unwrap_or_default();
+        let phase = volume.field("status.phase").unwrap_or_default();
+        let is_bound =
+            phase == "Bound" || (spec["claimRef"].is_object() && phase != "Released" && phase != "Failed");
+        if !is_bound || (spec["hostPath"].is_null() && spec["local"].is_null()) {
+            continue;
+        }
+
+        let terms = items(&spec["nodeAffinity"]["required"]["nodeSelectorTerms"]);
+        for rule in terms.flat_map(|term| items(&term["matchExpressions"]).chain(items(&term["matchFields"])))
+        {
+            if rule["operator"] == "In"
+                && (rule["key"] == "kubernetes.io/hostname" || rule["key"] == "metadata.name")
+            {
+                let nodes = items(&rule["values"]).filter_map(Value::as_str);
+                volumes.extend(nodes.map(|node| (node.to_owned(), volume.header.name.to_string())));
+            }
+        }
+    }
+
+    Ok(volumes)
+}

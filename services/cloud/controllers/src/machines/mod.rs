@@ -1,0 +1,250 @@
+//! Executes machine actions against the ledger and the cloud provider.
+//!
+//! `decisions` writes the plan for all pools to the ledger, and `steps` carries it out, one step of one machine at a
+//! time. `create` has the create call, and `contents` reads what the nodes hold. The autoscaler makes its own decisions
+//! with [`add_machine`] and [`scale_down`].
+//!
+//! Not here: draining a node (`drain`).
+
+mod contents;
+mod create;
+mod decisions;
+mod steps;
+
+use std::time::Duration;
+
+use api_reconcile::{EventText, InvolvedObject};
+use base_backoff::ExponentialBackoff;
+use base_clock::Timestamp;
+use base_ids::NodePoolId;
+use cloud_interface::{ClientToken, CloudError, ProviderDescription};
+use rand::Rng;
+
+pub(crate) use self::contents::local_volumes;
+pub(crate) use self::decisions::reconcile_pools;
+pub(crate) use self::steps::reconcile_machine;
+pub(crate) use crate::drain::needs_eviction;
+use crate::history::PoolError;
+use crate::ledger::{
+    DrainStage, LedgerEntry, LedgerPhase, LedgerResource, MachineMaintenance, MachinePlacement, NodeDrain,
+};
+use crate::model::NodePoolSpec;
+pub(crate) use crate::node_marks::node_labels;
+pub(crate) use crate::placement::MachineChoice;
+use crate::runner::{CloudContext, WorkKey};
+use crate::{placement, scaling};
+
+/// The source of the Events about pools.
+const COMPONENT: &str = "node-pool-controller";
+
+/// Backoff before a pool whose machines fail creates another one.
+const POOL_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_secs(5), max: Duration::from_secs(300) };
+
+fn find_pool(context: &CloudContext, id: NodePoolId) -> Option<NodePoolSpec> {
+    context.desired.borrow().pools.iter().find(|pool| pool.id == id).cloned()
+}
+
+/// Returns the current entry, unless it is being deleted.
+fn live_entry(context: &CloudContext, token: &ClientToken) -> Option<LedgerEntry> {
+    context.state.lock().entries.get(token).filter(|entry| !entry.is_deleting()).cloned()
+}
+
+fn provider_of(context: &CloudContext, pool: &NodePoolSpec) -> Result<String, String> {
+    let fallback = context.desired.borrow().provider.clone();
+    Ok(context.providers.choose(&pool.provider, &fallback)?.0.clone())
+}
+
+/// Returns the pool's choices in order of preference, without those that failed recently. Returns none while the pool is
+/// in backoff. Locks the state.
+pub(crate) fn choices(
+    context: &CloudContext,
+    pool: &NodePoolSpec,
+    description: &ProviderDescription,
+) -> Vec<MachineChoice> {
+    context.with_inputs(|observed, state| {
+        if (observed.is_in_backoff)(pool.id) {
+            return Vec::new();
+        }
+        let offered = placement::offered_choices(pool, description, &scaling::zone_sizes(observed, pool));
+        let is_available = |choice: &MachineChoice| {
+            state
+                .history
+                .unavailable
+                .get(&(pool.id, choice.clone()))
+                .is_none_or(|until| *until <= observed.monotonic)
+        };
+        offered.unwrap_or_default().into_iter().filter(is_available).collect()
+    })
+}
+
+/// Writes the intent for a new machine, enqueues its creation, and returns the name of its Node.
+pub(crate) async fn add_machine(
+    context: &CloudContext,
+    pool: &NodePoolSpec,
+    choice: &MachineChoice,
+) -> Result<String, String> {
+    let name = insert_machine(context, pool, choice, None, false).await?;
+    context.metrics.operations.increment("scale_up");
+    Ok(name)
+}
+
+async fn insert_machine(
+    context: &CloudContext,
+    pool: &NodePoolSpec,
+    choice: &MachineChoice,
+    replaces: Option<ClientToken>,
+    is_repair: bool,
+) -> Result<String, String> {
+    let token: ClientToken =
+        random_name(context, 24).parse().map_err(|error: CloudError| error.to_string())?;
+    let name = format!("{}-{}", pool.name, random_name(context, 5));
+    let MachineChoice { machine_type, zone, spot } = choice.clone();
+    let placement =
+        MachinePlacement { zone, spot, template_hash: pool.config.template_hash(), replaces, is_repair };
+    let entry = LedgerEntry {
+        token: token.clone(),
+        provider: provider_of(context, pool)?,
+        resource: LedgerResource::Machine {
+            pool: pool.id,
+            name: name.clone(),
+            machine_type,
+            placement,
+            maintenance: MachineMaintenance::default(),
+        },
+        phase: LedgerPhase::Intended,
+        created_at: context.now(),
+    };
+    context.put(entry).await.map_err(|error| error.to_string())?;
+    context.state.lock().history.machine_mut(&token).is_uncreated = true;
+    context.enqueue([WorkKey::Machine(token), WorkKey::Pools]);
+    Ok(name)
+}
+
+/// Marks a machine as deleting. The runner then drains and deletes it.
+async fn remove_machine(context: &CloudContext, token: &ClientToken) -> Result<(), String> {
+    start_removal(context, token, false).await
+}
+
+/// Starts removing a machine for the autoscaler, which may give that up with [`cancel_scale_down`].
+pub(crate) async fn scale_down(context: &CloudContext, token: &ClientToken) -> Result<(), String> {
+    start_removal(context, token, true).await
+}
+
+async fn start_removal(
+    context: &CloudContext,
+    token: &ClientToken,
+    is_scale_down: bool,
+) -> Result<(), String> {
+    let Some(entry) = live_entry(context, token) else { return Ok(()) };
+    let now = context.now();
+    let change = |current: &LedgerEntry| {
+        let deleting = current.as_deleting(now).with_maintenance(|state| {
+            state.is_scale_down = is_scale_down;
+            // The drain of a reboot starts again, because the node may have just been uncordoned.
+            if let Some(drain) = &mut state.drain {
+                **drain = NodeDrain::start(now, drain.was_cordoned, None);
+            }
+        });
+        (!current.is_deleting()).then_some(deleting)
+    };
+    context.update_machine(token, change).await.map_err(|error| error.to_string())?;
+    context.enqueue([WorkKey::Provider(entry.provider)]);
+    Ok(())
+}
+
+/// A removal by the autoscaler that has not got beyond evicting pods.
+pub(crate) struct CancellableScaleDown {
+    pub token: ClientToken,
+    pub node: String,
+    pub since: Timestamp,
+    /// The reason why a pod cannot be evicted.
+    pub blocker: Option<String>,
+}
+
+/// Returns the removals that [`cancel_scale_down`] can still give up. Locks the state.
+pub(crate) fn cancellable_scale_downs(context: &CloudContext) -> Vec<CancellableScaleDown> {
+    context.with_inputs(|observed, state| {
+        let describe = |entry: &LedgerEntry| {
+            let LedgerPhase::Deleting { id: Some(_), since } = &entry.phase else { return None };
+            let is_cancellable = entry.maintenance()?.is_scale_down
+                && entry.drain().is_none_or(|drain| drain.stage == DrainStage::Evicting)
+                && observed.needs_drain(entry);
+            is_cancellable.then(|| CancellableScaleDown {
+                token: entry.token.clone(),
+                node: entry.name().to_owned(),
+                since: *since,
+                blocker: state.drain_blockers.get(&entry.token).cloned(),
+            })
+        };
+        state.entries.values().filter_map(describe).collect()
+    })
+}
+
+/// Returns a machine to its pool. The runner then uncordons its node. Returns false if it is too late for that.
+pub(crate) async fn cancel_scale_down(context: &CloudContext, token: &ClientToken) -> Result<bool, String> {
+    let change = |current: &LedgerEntry| {
+        let id = current.id()?;
+        let is_cancellable = cancellable_scale_downs(context).iter().any(|removal| removal.token == *token);
+        let kept = current.as_created(id, current.created_at);
+        is_cancellable.then(|| kept.with_maintenance(|state| state.is_scale_down = false))
+    };
+    context.update_machine(token, change).await.map_err(|error| error.to_string())
+}
+
+/// Returns the object to which the Events of a pool refer. They are in the namespace `default`.
+pub(crate) fn pool_reference(pool: &NodePoolSpec) -> InvolvedObject {
+    InvolvedObject {
+        api_version: "roadstead.dev/v1".to_owned(),
+        kind: "NodePool".to_owned(),
+        namespace: None,
+        name: pool.name.clone(),
+        uid: pool.id.to_string(),
+        resource_version: String::new(),
+    }
+}
+
+/// Records an Event about a pool, unless the whole cluster is being deleted.
+pub(crate) fn record_pool_event(context: &CloudContext, pool: NodePoolId, text: EventText) {
+    let is_draining = context.state.lock().draining;
+    if let Some(pool) = find_pool(context, pool).filter(|_| !is_draining) {
+        context.record_event(COMPONENT, pool_reference(&pool), text);
+    }
+}
+
+/// Records a failure and pauses the pool's machine creation with exponential backoff. Failures during the backoff do not
+/// extend it, because they come from the same batch.
+fn back_off_pool(context: &CloudContext, pool: NodePoolId, error: PoolError) {
+    let now = context.clock.monotonic();
+    {
+        let mut state = context.state.lock();
+        let (until, failures) = state.pool_backoffs.entry(pool).or_default();
+        if *until <= now {
+            *failures = failures.saturating_add(1);
+            *until = now + POOL_BACKOFF.after(*failures);
+        }
+    }
+    record_pool_error(context, pool, error);
+}
+
+/// Sets the pool's condition `ProvisioningFailed`, and records an Event if it has changed.
+fn record_pool_error(context: &CloudContext, pool: NodePoolId, error: PoolError) {
+    let previous = context.state.lock().pool_errors.insert(pool, error.clone());
+    if previous.as_ref() != Some(&error) {
+        record_pool_event(context, pool, EventText::warning(error.reason, error.message));
+    }
+}
+
+/// Returns random letters and digits that start with a letter, which are valid in client tokens and as the
+/// suffix of a DNS label.
+fn random_name(context: &CloudContext, length: usize) -> String {
+    const LETTERS: &[u8] = b"bcdfghjklmnpqrstvwxz";
+    const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
+    let mut random = context.random.lock();
+    (0..length)
+        .map(|index| {
+            let characters = if index == 0 { LETTERS } else { ALPHABET };
+            char::from(characters[random.random_range(0..characters.len())])
+        })
+        .collect()
+}
