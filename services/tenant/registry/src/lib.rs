@@ -50,7 +50,7 @@ pub use convert::stored_object;
 pub use custom::{CRD_COLLECTION, CrdCatalog, CrdSchema, CustomResource, ScaleFieldPaths};
 pub use emulation::EmulationVersion;
 pub use error::is_store_failure;
-pub use kinds::service_allocation::service_allocations;
+pub use kinds::service_allocation::{reassign_service_allocations, service_allocations, service_ranges};
 pub use limit::OBJECT_LIMIT_BYTES;
 pub use normalize::MAX_ITEMS as MAX_LIST_ITEMS_PER_OBJECT;
 pub use read::ListScan;

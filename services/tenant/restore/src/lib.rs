@@ -3,16 +3,19 @@
 //! [`restore`], [`fork`] and [`undelete`] compare past and current entries and return ordinary puts and
 //! deletes. Revisions therefore keep increasing, and watchers see a restore as normal changes. A partly
 //! applied plan is completed by planning again. Start with `rules`, which defines how each kind is treated.
+//! `review` then compares the outcome with the world outside the objects, repairs it, and adds the plan's warnings.
 //!
 //! Planning parses each object only a few times, and never compares every object with every other. It calls [`pace`]
 //! for each object, so inside a job it shares the CPU and can be canceled.
 //!
 //! Not here: I/O. `store/backup` reads the past state, and `fleet/cell-backup` applies a plan.
 
+mod review;
 mod rules;
 #[cfg(test)]
 mod tests;
 mod undelete;
+mod warnings;
 
 use std::sync::Arc;
 
@@ -27,8 +30,20 @@ pub use rules::{is_backed_up, is_viewable};
 pub use undelete::{
     UndeleteError, check_undelete, finish_undelete, is_live, object_key, resource_of, undelete,
 };
+pub use warnings::{PlanWarning, WarningReason};
 
+use review::{PlanKind, Review};
 use rules::RestoreClass;
+use warnings::WarningSet;
+
+/// The user's choices for a restore, fork or undelete.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RestoreOptions {
+    /// Makes [`restore`] include roles and bindings. A fork and an undelete always include theirs.
+    pub with_rbac: bool,
+    /// Lets the claims whose data is gone start on new, empty volumes.
+    pub replace_lost_volumes: bool,
+}
 
 /// The writes of a restore, fork or undelete, and their effect on the cluster's quota.
 #[derive(Debug, Default)]
@@ -41,6 +56,10 @@ pub struct RestorePlan {
     pub growth_keys: i64,
     /// The number of past roles and bindings that differ from the current ones and are not restored.
     pub rbac_withheld: usize,
+    /// The number of claims whose volume is gone and is not replaced.
+    pub lost_volumes: u64,
+    /// At most one for each reason.
+    pub warnings: Vec<PlanWarning>,
 }
 
 /// Plans the writes that return a cluster from its `current` state to its own `past` state.
@@ -48,7 +67,15 @@ pub struct RestorePlan {
 /// Roles and bindings are only restored if `with_rbac` is set, so that restoring a ConfigMap does not bring
 /// back a revoked permission. Nodes, leases, events, keys and token Secrets are not restored. The allocations
 /// of restored Services are rebuilt, with `now` as their creation time.
-pub fn restore(current: &EntryMap, past: &EntryMap, with_rbac: bool, now: Timestamp) -> RestorePlan {
+pub fn restore(current: &EntryMap, past: &EntryMap, options: RestoreOptions, now: Timestamp) -> RestorePlan {
+    let (desired, rbac_withheld) = desired_state(current, past, options.with_rbac, now);
+    let warnings = WarningSet::default();
+    let review = Review { kind: PlanKind::Restore, current, past, desired, warnings, options, now };
+    RestorePlan { rbac_withheld, ..review.into_plan(|desired| plan_difference(current, desired)) }
+}
+
+/// Returns the state after a restore of `past`, and the number of roles and bindings that it leaves out.
+fn desired_state(current: &EntryMap, past: &EntryMap, with_rbac: bool, now: Timestamp) -> (EntryMap, usize) {
     let is_preserved = |entry: &StoredEntry| match rules::classify(entry) {
         RestoreClass::KeepCurrent | RestoreClass::Token => true,
         RestoreClass::Rbac => !with_rbac,
@@ -78,14 +105,17 @@ pub fn restore(current: &EntryMap, past: &EntryMap, with_rbac: bool, now: Timest
         let held = current.get(&allocation.key).filter(|held| held.value.body == allocation.value.body);
         desired.insert(allocation.key.clone(), held.cloned().unwrap_or(allocation));
     }
-    RestorePlan { rbac_withheld, ..plan_difference(current, &desired) }
+    (desired, rbac_withheld)
 }
 
 /// Plans the writes that fill a new cluster from another cluster's `past`, including RBAC. Anything that
 /// would act on the source's webhooks, load balancers or disks is removed or changed.
-pub fn fork(current: &EntryMap, past: &EntryMap, now: Timestamp) -> RestorePlan {
+pub fn fork(current: &EntryMap, past: &EntryMap, options: RestoreOptions, now: Timestamp) -> RestorePlan {
     let detached = past.values().filter_map(rules::entry_for_fork).map(|entry| (entry.key.clone(), entry));
-    restore(current, &detached.collect(), true, now)
+    let (desired, _) = desired_state(current, &detached.collect(), true, now);
+    let warnings = WarningSet::default();
+    let review = Review { kind: PlanKind::Fork, current, past, desired, warnings, options, now };
+    review.into_plan(|desired| plan_difference(current, desired))
 }
 
 /// Returns the writes that turn `current` into `desired`.
@@ -133,7 +163,20 @@ fn plan_difference(current: &EntryMap, desired: &EntryMap) -> RestorePlan {
 }
 
 fn services(entries: &EntryMap) -> Vec<Arc<StoredEntry>> {
-    entries.values().filter(|entry| &*entry.key.collection == "services").cloned().collect()
+    entries_of(entries, "services").cloned().collect()
+}
+
+fn entries_of<'a>(
+    entries: &'a EntryMap,
+    collection: &str,
+) -> impl Iterator<Item = &'a Arc<StoredEntry>> + use<'a> {
+    let first = StoreKey::new(collection, "");
+    let collection = first.collection.clone();
+    entries.range(first..).map(|(_, entry)| entry).take_while(move |entry| entry.key.collection == collection)
+}
+
+fn join_names<'a>(keys: impl IntoIterator<Item = &'a StoreKey>) -> String {
+    keys.into_iter().map(|key| &*key.name).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the address and node port entries of a Service. They are derived instead of copied, because at a Service's
@@ -161,6 +204,11 @@ fn parse_document(entry: &StoredEntry) -> Option<Document> {
     let mut document = object.to_document().ok()?;
     document.set("apiVersion", &*object.header.api_version);
     Some(document)
+}
+
+fn entry_from(key: &StoreKey, object: &Document) -> Arc<StoredEntry> {
+    let (body, stamp) = object.to_stored();
+    new_entry(key.clone(), StoredValue { body, stamp: stamp.encode() })
 }
 
 fn new_entry(key: StoreKey, value: StoredValue) -> Arc<StoredEntry> {

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use api_machinery::Document;
 use serde_json::json;
-use store_mvcc::{StoreKey, StoredEntry, StoredValue};
+use store_mvcc::{StoreKey, StoredEntry};
 use uuid::Uuid;
 
-use crate::{new_entry, parse_document, parse_object};
+use crate::{entry_from, parse_document, parse_object};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RestoreClass {
@@ -172,6 +172,5 @@ fn edited_entry(entry: &Arc<StoredEntry>, edit: impl FnOnce(&mut Document)) -> O
     if after == before {
         return Some(entry.clone());
     }
-    let (body, stamp) = after.to_stored();
-    Some(new_entry(entry.key.clone(), StoredValue { body, stamp: stamp.encode() }))
+    Some(entry_from(&entry.key, &after))
 }

@@ -6,10 +6,12 @@ use uuid::Uuid;
 use super::*;
 
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
+const DEFAULTS: RestoreOptions = RestoreOptions { with_rbac: false, replace_lost_volumes: false };
+const WITH_RBAC: RestoreOptions = RestoreOptions { with_rbac: true, ..DEFAULTS };
 
 /// Builds a state with namespace `a` and the given objects. Each is keyed by `"collection name"`, from which
 /// its UID is derived.
-fn cluster(objects: &[(&str, Json)]) -> EntryMap {
+pub(crate) fn cluster(objects: &[(&str, Json)]) -> EntryMap {
     let entry = |(location, body): &(&str, Json)| {
         let key = key(location);
         let mut document = Document::from_value(body.clone()).unwrap();
@@ -23,33 +25,33 @@ fn cluster(objects: &[(&str, Json)]) -> EntryMap {
     [("namespaces a", json!({}))].iter().chain(objects).map(entry).collect()
 }
 
-fn key(location: &str) -> StoreKey {
+pub(crate) fn key(location: &str) -> StoreKey {
     let (collection, name) = location.split_once(' ').unwrap();
     StoreKey::new(collection, name)
 }
 
-fn uid(location: &str) -> String {
+pub(crate) fn uid(location: &str) -> String {
     Uuid::new_v5(&Uuid::nil(), location.as_bytes()).to_string()
 }
 
-fn owned_by(location: &str) -> Json {
+pub(crate) fn owned_by(location: &str) -> Json {
     let name = location.rsplit('/').next();
     let owner =
         json!({"apiVersion": "v1", "kind": "Owner", "name": name, "uid": uid(location), "controller": true});
     json!({"metadata": {"ownerReferences": [owner]}})
 }
 
-fn service() -> Json {
+pub(crate) fn service() -> Json {
     json!({"spec": {"type": "NodePort", "clusterIP": "10.96.0.9", "clusterIPs": ["10.96.0.9"], "ports": [{"nodePort": 30001}]}})
 }
 
-fn describe(plan: &RestorePlan) -> String {
+pub(crate) fn describe(plan: &RestorePlan) -> String {
     let sign = |op: &WriteOp| if matches!(op, WriteOp::Put { .. }) { '+' } else { '-' };
     let ops = plan.ops.iter().map(|op| format!("{}{} {}", sign(op), op.key().collection, op.key().name));
     ops.collect::<Vec<_>>().join(", ")
 }
 
-fn applied(mut entries: EntryMap, ops: &[WriteOp]) -> EntryMap {
+pub(crate) fn applied(mut entries: EntryMap, ops: &[WriteOp]) -> EntryMap {
     for op in ops {
         match op {
             WriteOp::Put { key, value, .. } => {
@@ -87,12 +89,12 @@ fn each_kind_is_restored_deleted_and_forked_by_its_rule() {
         let without = cluster(&[]);
 
         let plans = [
-            restore(&without, &with, false, NOW),
-            restore(&with, &without, false, NOW),
-            fork(&without, &with, NOW),
+            restore(&without, &with, DEFAULTS, NOW),
+            restore(&with, &without, DEFAULTS, NOW),
+            fork(&without, &with, DEFAULTS, NOW),
         ];
         assert_eq!(plans.map(|plan| !plan.ops.is_empty()), expected, "{location} {body}");
-        assert_eq!(describe(&restore(&with, &with, true, NOW)), "", "{location}");
+        assert_eq!(describe(&restore(&with, &with, WITH_RBAC, NOW)), "", "{location}");
     }
 }
 
@@ -109,7 +111,7 @@ fn token_bound_uids_are_never_restored() {
         ("serviceaccounts a/x", Some(json!({"changed": true})), true),
     ] {
         let current = cluster(current_body.map(|body| (location, body)).as_slice());
-        let plan = restore(&current, &cluster(&[(location, json!({}))]), true, NOW);
+        let plan = restore(&current, &cluster(&[(location, json!({}))]), WITH_RBAC, NOW);
         let restored = parse_document(&applied(current, &plan.ops)[&key(location)]).unwrap();
         assert_eq!(restored.uid() == uid(location), keeps_uid, "{location}");
     }
@@ -132,7 +134,7 @@ fn fork_drops_references_to_source_resources() {
     ] {
         let mut body = Document::default();
         body.set(path, past_value);
-        let plan = fork(&cluster(&[]), &cluster(&[(location, body.into_value())]), NOW);
+        let plan = fork(&cluster(&[]), &cluster(&[(location, body.into_value())]), DEFAULTS, NOW);
         let forked = parse_document(&applied(EntryMap::new(), &plan.ops)[&key(location)]).unwrap();
         assert_eq!(forked.get_str(path), expected, "{location} {path}");
     }
@@ -143,11 +145,11 @@ fn interrupted_restore_is_completed_by_replanning() {
     let past = cluster(&[("services a/x", service()), ("secrets a/x", json!({})), ("roles a/x", json!({}))]);
     let current =
         cluster(&[("namespaces b", json!({})), ("leases b/x", json!({})), ("roles b/x", json!({}))]);
-    let plan = restore(&current, &past, false, NOW);
+    let plan = restore(&current, &past, DEFAULTS, NOW);
     let expected = "-leases b/x, -namespaces b, -roles b/x, +_nodeports 30001, +ipaddresses 10.96.0.9, +secrets a/x, +services a/x";
     assert_eq!((describe(&plan).as_str(), plan.rbac_withheld, plan.growth_keys), (expected, 1, 1));
     for done in 0..=plan.ops.len() {
-        let rest = restore(&applied(current.clone(), &plan.ops[..done]), &past, false, NOW);
+        let rest = restore(&applied(current.clone(), &plan.ops[..done]), &past, DEFAULTS, NOW);
         assert!(
             rest.ops.iter().map(WriteOp::key).eq(plan.ops[done..].iter().map(WriteOp::key)),
             "{done}: {}",
@@ -169,7 +171,7 @@ fn undelete_restores_dependents_or_reports_the_reason() {
         ("example.com/widgets a/x", json!({})),
         ("example.com/widgets b/x", json!({})),
     ]);
-    let current = cluster(&[("_nodeports 30001", json!({}))]);
+    let current = cluster(&[("ipaddresses 10.96.0.9", json!({}))]);
 
     for (resource, namespace, name, expected) in [
         ("ns", "", "b", "+namespaces b, +rolebindings b/x"),
@@ -190,13 +192,13 @@ fn undelete_restores_dependents_or_reports_the_reason() {
         ),
         ("rs", "a", "x", "Owner \"x\", which is deleted as well; undo that first"),
         ("pod", "a", "x", "stay deleted"),
-        ("svc", "a", "x", "nodeports \"30001\" is now held by another Service"),
+        ("svc", "a", "x", "\"10.96.0.9\" is now held by another Service, and no other is free"),
         ("cm", "a", "x", "no deleted configmaps \"a/x\""),
         ("_keys", "", "ca", "PLURAL.GROUP"),
     ] {
         let planned = object_key(resource, Some(namespace), name).and_then(|root| {
             check_undelete(&current, &past, &root)?;
-            undelete(&current, &past, &root, NOW)
+            undelete(&current, &past, &root, DEFAULTS, NOW)
         });
 
         match planned {
@@ -210,15 +212,18 @@ fn undelete_restores_dependents_or_reports_the_reason() {
 fn volume_is_restored_after_its_claim() {
     let volume = |phase: &str| ("persistentvolumes v", json!({"status": {"phase": phase}}));
     let past = cluster(&[("persistentvolumeclaims a/c", json!({})), volume("Bound")]);
-    let plan = restore(&cluster(&[volume("Released")]), &past, false, NOW);
+    let plan = restore(&cluster(&[volume("Released")]), &past, DEFAULTS, NOW);
     assert_eq!(describe(&plan), "+persistentvolumeclaims a/c, +persistentvolumes v");
 }
 
 #[test]
-fn undelete_that_has_begun_leaves_out_a_service_whose_port_is_taken() {
+fn undelete_that_has_begun_leaves_out_a_service_for_which_no_address_is_free() {
     let past = cluster(&[("services a/x", service()), ("configmaps a/x", json!({}))]);
-    let current = cluster(&[("_nodeports 30001", json!({}))]);
-    assert_eq!(describe(&finish_undelete(&current, &past, &key("namespaces a"), NOW)), "+configmaps a/x");
+    let current = cluster(&[("ipaddresses 10.96.0.9", json!({}))]);
+    assert_eq!(
+        describe(&finish_undelete(&current, &past, &key("namespaces a"), DEFAULTS, NOW)),
+        "+configmaps a/x"
+    );
 }
 
 fn with_owners(uids: impl Iterator<Item = String>) -> Json {
@@ -254,7 +259,7 @@ fn undelete_does_not_read_a_long_name_for_each_owner_reference() {
     let references = with_owners(std::iter::repeat_n(uid(&owner), 20_000));
     let past = cluster(&[(owner.as_str(), json!({})), (dependent.as_str(), references)]);
 
-    let plan = check_is_linear(|| undelete(&cluster(&[]), &past, &key(&owner), NOW));
+    let plan = check_is_linear(|| undelete(&cluster(&[]), &past, &key(&owner), DEFAULTS, NOW));
     assert_eq!(plan.unwrap().ops.len(), 2);
 }
 
@@ -262,9 +267,9 @@ fn undelete_does_not_read_a_long_name_for_each_owner_reference() {
 async fn planning_stops_when_its_job_must() {
     type Planner = fn(&EntryMap) -> usize;
     let planners: [Planner; 3] = [
-        |past| restore(past, past, true, NOW).ops.len(),
-        |past| fork(&EntryMap::new(), past, NOW).ops.len(),
-        |past| finish_undelete(&EntryMap::new(), past, &key("namespaces a"), NOW).ops.len(),
+        |past| restore(past, past, WITH_RBAC, NOW).ops.len(),
+        |past| fork(&EntryMap::new(), past, DEFAULTS, NOW).ops.len(),
+        |past| finish_undelete(&EntryMap::new(), past, &key("namespaces a"), DEFAULTS, NOW).ops.len(),
     ];
     for plan in planners {
         let share = base_fair_cpu::TenantShare::new();

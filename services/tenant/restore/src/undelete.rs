@@ -1,4 +1,6 @@
-//! Restores one deleted object and the objects that were deleted with it. Existing objects are not changed.
+//! Restores one deleted object and the objects that were deleted with it.
+//!
+//! The only existing objects that it changes are the released volumes of the claims that come back.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -8,7 +10,12 @@ use base_fair_cpu::pace;
 use jiff::Timestamp;
 use store_mvcc::{EntryMap, StoreKey, StoredEntry};
 
-use crate::{RestorePlan, allocations, namespace_of, parse_object, plan_difference, rules, services};
+use crate::review::{PlanKind, Review};
+use crate::warnings::{WarningReason, WarningSet};
+use crate::{
+    RestoreOptions, RestorePlan, allocations, entries_of, entry_from, join_names, namespace_of,
+    parse_document, parse_object, plan_difference, rules, services,
+};
 
 /// The reason why a deletion cannot be undone. Nothing was written.
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +32,7 @@ pub enum UndeleteError {
     NotRestorable(StoreKey),
     #[error("it belongs to {}, which is deleted as well; undo that first", describe_key(.0))]
     ParentMissing(StoreKey),
-    #[error("{} is now held by another Service", describe_key(.0))]
+    #[error("{} is now held by another Service, and no other is free", describe_key(.0))]
     AllocationConflict(StoreKey),
 }
 
@@ -108,61 +115,143 @@ pub fn check_undelete(current: &EntryMap, past: &EntryMap, root: &StoreKey) -> R
     }
 }
 
-/// Plans the writes that restore `root` and everything it contained or owned. `past` is the state just before
-/// its deletion began. Call [`check_undelete`] first.
+/// Plans the writes that restore `root`, everything it contained or owned, and the claims of its pods. `past` is the
+/// state just before its deletion began. Call [`check_undelete`] first.
 ///
 /// # Errors
-/// `AllocationConflict` if another Service now holds an address or node port of a restored Service.
+/// `AllocationConflict` if another Service now holds an address or node port of a restored Service, and its range is
+/// full.
 pub fn undelete(
     current: &EntryMap,
     past: &EntryMap,
     root: &StoreKey,
+    options: RestoreOptions,
     now: Timestamp,
 ) -> Result<RestorePlan, UndeleteError> {
-    match plan_undelete(current, past, root, now) {
+    match plan_undelete(current, past, root, options, now) {
         (_, Some(conflict)) => Err(UndeleteError::AllocationConflict(conflict)),
         (plan, None) => Ok(plan),
     }
 }
 
-/// Like [`undelete`], for one that has begun and must end. A Service whose address or node port has been taken since
-/// then stays deleted.
-pub fn finish_undelete(current: &EntryMap, past: &EntryMap, root: &StoreKey, now: Timestamp) -> RestorePlan {
-    plan_undelete(current, past, root, now).0
+/// Like [`undelete`], for one that has begun and must end. A Service for which no address or node port is free stays
+/// deleted.
+pub fn finish_undelete(
+    current: &EntryMap,
+    past: &EntryMap,
+    root: &StoreKey,
+    options: RestoreOptions,
+    now: Timestamp,
+) -> RestorePlan {
+    plan_undelete(current, past, root, options, now).0
 }
 
-/// Returns a plan without the Services whose allocations are taken, and the first such allocation.
+/// Returns a plan without the Services for which no allocation is free, and the first allocation that one has lost.
 fn plan_undelete(
     current: &EntryMap,
     past: &EntryMap,
     root: &StoreKey,
+    options: RestoreOptions,
     now: Timestamp,
 ) -> (RestorePlan, Option<StoreKey>) {
-    let root_and_dependents = with_dependents(past, root);
-    let will_exist = |key: StoreKey| root_and_dependents.contains(&key) || current.contains_key(&key);
-    let missing = root_and_dependents.iter().filter(|key| {
+    let mut deleted = with_dependents(past, root);
+    deleted.extend(claims_of_pods(past, &deleted));
+    let will_exist = |key: StoreKey| deleted.contains(&key) || current.contains_key(&key);
+    let missing = deleted.iter().filter(|key| {
         pace();
         !current.contains_key(key) && parent_keys(key).all(will_exist)
     });
     let restored = missing.filter_map(|key| rules::restored_entry(past.get(key)?, None));
     let mut desired: EntryMap = restored.map(|entry| (entry.key.clone(), entry)).collect();
 
-    let mut conflict = None;
-    for service in services(&desired) {
-        let needed = allocations(&service, now);
-        let taken = needed.iter().find(|allocation| {
-            current.get(&allocation.key).is_some_and(|existing| existing.value.body != allocation.value.body)
-        });
-        if let Some(taken) = taken {
-            conflict.get_or_insert_with(|| taken.key.clone());
-            desired.remove(&service.key);
-            continue;
-        }
+    let mut warnings = WarningSet::default();
+    let conflict = allocate_addresses(current, &mut desired, &mut warnings, now);
+    let review =
+        Review { kind: PlanKind::Undelete(&deleted), current, past, desired, warnings, options, now };
+    let plan = review.into_plan(|desired| {
+        let replaced = desired.keys().filter_map(|key| Some((key.clone(), current.get(key)?.clone())));
+        plan_difference(&replaced.collect(), desired)
+    });
+    (plan, conflict)
+}
 
-        let free = needed.into_iter().filter(|allocation| !current.contains_key(&allocation.key));
-        desired.extend(free.map(|allocation| (allocation.key.clone(), allocation)));
+/// Adds the allocations of the `desired` Services, and gives them free ones in place of those that are taken. If none
+/// is free, it removes the Service and returns the taken allocation.
+fn allocate_addresses(
+    current: &EntryMap,
+    desired: &mut EntryMap,
+    warnings: &mut WarningSet,
+    now: Timestamp,
+) -> Option<StoreKey> {
+    // Reserve first, so that no Service gets an address that another one can have back.
+    let mut displaced = Vec::new();
+    for service in services(desired) {
+        let taken = reserve(current, desired, &service, now);
+        if !taken.is_empty() {
+            displaced.push((service, taken));
+        }
     }
-    (plan_difference(&EntryMap::new(), &desired), conflict)
+
+    let service_cidrs: Vec<_> =
+        entries_of(current, "servicecidrs").filter_map(|entry| parse_object(entry)).collect();
+    let ranges = tenant_registry::service_ranges(&service_cidrs);
+    let mut conflict = None;
+    for (entry, taken) in displaced {
+        let is_used = |key: &StoreKey| {
+            pace();
+            current.contains_key(key) || desired.contains_key(key)
+        };
+        let reassigned = parse_document(&entry).and_then(|service| {
+            tenant_registry::reassign_service_allocations(service, &ranges, &taken, &is_used)
+        });
+        let Some(service) = reassigned else {
+            for allocation in allocations(&entry, now) {
+                desired.remove(&allocation.key);
+            }
+            desired.remove(&entry.key);
+            conflict = conflict.or(taken.first().cloned());
+            continue;
+        };
+
+        let entry = entry_from(&entry.key, &service);
+        reserve(current, desired, &entry, now);
+        warnings.add_with_detail(WarningReason::ServiceAddressTaken, &entry.key, &join_names(&taken));
+        desired.insert(entry.key.clone(), entry);
+    }
+    conflict
+}
+
+/// Adds the free allocations of `service` to `desired`, and returns those that another Service holds.
+fn reserve(
+    current: &EntryMap,
+    desired: &mut EntryMap,
+    service: &StoredEntry,
+    now: Timestamp,
+) -> BTreeSet<StoreKey> {
+    let mut taken = BTreeSet::new();
+    for allocation in allocations(service, now) {
+        match current.get(&allocation.key) {
+            None => drop(desired.insert(allocation.key.clone(), allocation)),
+            Some(existing) if existing.value.body == allocation.value.body => {}
+            Some(_) => taken.extend([allocation.key.clone()]),
+        }
+    }
+    taken
+}
+
+/// Returns the claims that the pods among `keys` used. Without them, a StatefulSet would start on new volumes.
+fn claims_of_pods<'a>(past: &'a EntryMap, keys: &BTreeSet<&StoreKey>) -> Vec<&'a StoreKey> {
+    let pods = keys.iter().filter(|key| &*key.collection == "pods");
+    let mut names = BTreeSet::new();
+    for pod in pods.filter_map(|key| parse_document(past.get(key)?)) {
+        let volumes = pod.get_array("spec.volumes").iter();
+        let claims = volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str());
+        names.extend(claims.map(|claim| format!("{}/{claim}", pod.namespace())));
+    }
+
+    let claims =
+        names.into_iter().filter_map(|name| past.get(&StoreKey::new("persistentvolumeclaims", name)));
+    claims.filter(|entry| is_live(entry)).map(|entry| &entry.key).collect()
 }
 
 /// Returns `root` and everything that is deleted with it, except objects that were already being deleted.

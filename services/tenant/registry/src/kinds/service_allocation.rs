@@ -6,11 +6,12 @@
 //!
 //! Upstream: `pkg/registry/core/service/storage/alloc.go`.
 
+use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use api_kinds::kinds;
-use api_machinery::{Document, FieldPath, Gvr, Status};
+use api_machinery::{Document, FieldPath, Gvr, Object, Status};
 use ipnet::{IpAdd, IpNet};
 use rand::Rng;
 use serde_json::{Value, json};
@@ -88,13 +89,52 @@ pub fn service_allocations(
 ) -> Vec<(StoreKey, store_mvcc::StoredValue)> {
     let namespace = service.namespace();
     let name = service.name();
-    let addresses = cluster_ips(service).into_iter().filter_map(|ip| {
-        let key = key(kinds().resource(&IP_ADDRESSES)?, "", &ip.to_string());
-        Some((key, stored_value(&ip_address(ip, namespace, name, now))))
-    });
+    let addresses = cluster_ips(service)
+        .into_iter()
+        .filter_map(|ip| Some((address_key(ip)?, stored_value(&ip_address(ip, namespace, name, now)))));
     let owner =
         store_mvcc::StoredValue { body: format!("{namespace}/{name}").into(), stamp: Default::default() };
     addresses.chain(node_ports(service).into_iter().map(|port| (port_key(port), owner.clone()))).collect()
+}
+
+/// Returns the Service with free addresses and node ports in place of the `taken` ones, or `None` if a range is full.
+/// The keys are those of [`service_allocations`]. `is_used` must also be true for the Service's other allocations.
+pub fn reassign_service_allocations(
+    mut service: Document,
+    ranges: &[IpNet],
+    taken: &BTreeSet<StoreKey>,
+    is_used: &dyn Fn(&StoreKey) -> bool,
+) -> Option<Document> {
+    let is_free = |ip: IpAddr| address_key(ip).is_some_and(|key| !is_used(&key));
+    for (index, address) in service.get_array(CLUSTER_IPS).to_vec().into_iter().enumerate() {
+        let ip = address.as_str().and_then(|text| text.parse::<IpAddr>().ok());
+        let Some(ip) = ip.filter(|ip| address_key(*ip).is_some_and(|key| taken.contains(&key))) else {
+            continue;
+        };
+        let mut of_family = ranges.iter().filter(|range| range.addr().is_ipv6() == ip.is_ipv6());
+        let address = Value::from(of_family.find_map(|range| find_free_address(range, is_free))?.to_string());
+        if index == 0 {
+            service.set("spec.clusterIP", address.clone());
+        }
+        *service.get_mut(CLUSTER_IPS)?.get_mut(index)? = address;
+    }
+
+    let mut chosen = BTreeSet::new();
+    let mut replacements = BTreeMap::new();
+    for port in node_ports(&service).into_iter().filter(|port| taken.contains(&port_key(*port))) {
+        let free = find_free_port(&chosen, &|port| is_used(&port_key(port))).ok()?;
+        chosen.insert(free);
+        replacements.insert(u64::from(port), free);
+    }
+
+    let replace = |port: &mut Value| {
+        if let Some(free) = port.as_u64().and_then(|port| replacements.get(&port)) {
+            *port = Value::from(*free);
+        }
+    };
+    objects_mut(service.get_mut("spec.ports")).filter_map(|port| port.get_mut("nodePort")).for_each(replace);
+    service.get_mut("spec.healthCheckNodePort").into_iter().for_each(replace);
+    Some(service)
 }
 
 fn cluster_ips(service: &Document) -> BTreeSet<IpAddr> {
@@ -115,6 +155,10 @@ fn node_ports(service: &Document) -> BTreeSet<u16> {
     }
     ports.retain(|port| *port != 0);
     ports
+}
+
+fn address_key(ip: IpAddr) -> Option<StoreKey> {
+    Some(key(kinds().resource(&IP_ADDRESSES)?, "", &ip.to_string()))
 }
 
 fn port_key(port: u16) -> StoreKey {
@@ -143,7 +187,7 @@ fn allocate_addresses(
     let existing = old.map_or(0, |old| old.get_array(CLUSTER_IPS).len());
     let mut addresses = new.get_array(CLUSTER_IPS).to_vec();
     for (index, family) in new.get_array(FAMILIES).iter().enumerate().skip(existing) {
-        let mut ranges = service_ranges(write_ctx);
+        let mut ranges = service_ranges(&write_ctx.lookup.list(&SERVICE_CIDRS, None));
         ranges.retain(|range| range.addr().is_ipv6() == (family == "IPv6"));
         if let Some(text) = addresses.get(index).and_then(Value::as_str) {
             check_address(write_ctx, &ranges, text).map_err(|detail| {
@@ -211,10 +255,11 @@ pub(crate) fn ip_address(ip: IpAddr, namespace: &str, name: &str, now: jiff::Tim
     Document::from_value(value).unwrap_or_default()
 }
 
-/// Returns the ranges of all ServiceCIDRs that are not being deleted.
-fn service_ranges(write_ctx: &WriteContext<'_>) -> Vec<IpNet> {
+/// Returns the ranges of the ServiceCIDRs that are not being deleted.
+pub fn service_ranges(service_cidrs: &[impl Borrow<Object>]) -> Vec<IpNet> {
     let mut ranges = Vec::new();
-    for object in write_ctx.lookup.list(&SERVICE_CIDRS, None) {
+    for object in service_cidrs {
+        let object: &Object = object.borrow();
         let cidrs = object.field("spec.cidrs").filter(|_| object.header.deleting_since.is_none());
         let cidrs = cidrs.iter().filter_map(Value::as_array).flatten();
         ranges.extend(cidrs.filter_map(|cidr| cidr.as_str()?.parse::<IpNet>().ok()));

@@ -1,0 +1,345 @@
+//! Finds the claims and snapshots whose data is gone, and gives claims new volumes if the user has agreed.
+//!
+//! The cloud ledger says exactly which cloud volumes exist. For other volumes there is only their reclaim policy, and a
+//! restore removes objects without applying it. Their loss is therefore probable, but not certain, and a claim is never
+//! unbound from such a volume while its object exists.
+
+use std::collections::{BTreeMap, HashSet};
+
+use api_machinery::Document;
+use base_fair_cpu::pace;
+use serde_json::{Value, json};
+use store_mvcc::{EntryMap, StoreKey};
+use uuid::Uuid;
+
+use super::{PlanKind, Review, copy_field, document_at, documents, str_at};
+use crate::entries_of;
+use crate::warnings::WarningReason;
+
+const CLAIMS: &str = "persistentvolumeclaims";
+const VOLUMES: &str = "persistentvolumes";
+const SNAPSHOTS: &str = "snapshot.storage.k8s.io/volumesnapshots";
+const SNAPSHOT_CONTENTS: &str = "snapshot.storage.k8s.io/volumesnapshotcontents";
+/// The collection in which a cell stores the ledger of `cloud-controllers`.
+const LEDGER: &str = "_cloud";
+
+const CLOUD_DRIVER: &str = "disk.roadstead.dev";
+/// Volume annotation: the node that holds the directory of a `local-path` volume.
+const NODE: &str = "roadstead.dev/node";
+const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
+/// The annotations that a claim gets while it is provisioned and bound.
+const BINDING_ANNOTATIONS: [&str; 6] = [
+    BIND_COMPLETED,
+    "pv.kubernetes.io/bound-by-controller",
+    "volume.kubernetes.io/selected-node",
+    "volume.kubernetes.io/storage-provisioner",
+    "volume.beta.kubernetes.io/storage-provisioner",
+    "volume.kubernetes.io/storage-resizer",
+];
+
+const HOST_PATH_TYPE: &str = "spec.hostPath.type";
+/// With this type, a node replaces a missing directory with an empty one.
+const CREATES_DIRECTORY: &str = "DirectoryOrCreate";
+const REQUIRES_DIRECTORY: &str = "Directory";
+
+impl Review<'_> {
+    pub(super) fn check_volumes(&mut self) {
+        let cloud_volumes = LedgerIndex::read(self.current, "volume");
+        let mut claims = self.bound_claims();
+        for (key, volume) in documents(entries_of(self.past, VOLUMES)) {
+            let binding = (key.name.to_string(), str_at(&volume, "spec.claimRef.uid").to_owned());
+            let claim = claims.remove(&binding);
+            let is_recreated = self.desired.contains_key(key) && !self.current.contains_key(key);
+            if claim.is_none() && !is_recreated {
+                continue;
+            }
+
+            match (claim, self.loss_of(key, &volume, &cloud_volumes)) {
+                (Some(claim), Some(WarningReason::VolumeStateUnknown)) => {
+                    self.bind_again(key);
+                    self.warnings.add(WarningReason::VolumeStateUnknown, &claim);
+                }
+                (Some(claim), Some(loss)) => self.handle_loss(&claim, key, loss),
+                (Some(claim), None) if self.is_fork() => {
+                    self.warnings.add(WarningReason::VolumeShared, &claim)
+                }
+                (Some(claim), None) => {
+                    self.bind_again(key);
+                    self.warnings.add(WarningReason::VolumeContentsNotRestored, &claim);
+                }
+                (None, None | Some(WarningReason::VolumeStateUnknown)) => {}
+                (None, Some(_)) => {
+                    self.set_directory_type(key, REQUIRES_DIRECTORY);
+                    if !self.is_fork() {
+                        self.warnings.add(WarningReason::UnclaimedVolumeLost, key);
+                    }
+                }
+            }
+        }
+
+        // These claims had already lost their volume in the past state.
+        for ((volume, _), claim) in claims {
+            let volume = StoreKey::new(VOLUMES, volume);
+            if self.past.contains_key(&volume) {
+                self.handle_loss(&claim, &volume, WarningReason::VolumeTaken);
+            } else if self.current.contains_key(&volume) {
+                self.keep_current(&volume);
+                self.warnings.add(WarningReason::VolumeStateUnknown, &claim);
+            } else {
+                self.handle_loss(&claim, &volume, WarningReason::VolumeDeleted);
+            }
+        }
+
+        if matches!(self.kind, PlanKind::Restore) {
+            self.report_removed_volumes();
+        }
+    }
+
+    /// Returns the keys of the desired claims that are bound, by the name of their volume and their own UID. The
+    /// claim of an ephemeral volume is left out, because it is replaced with its pod.
+    fn bound_claims(&self) -> BTreeMap<(String, String), StoreKey> {
+        let is_bound = |claim: &Document| {
+            claim.annotation(BIND_COMPLETED).is_some()
+                && !claim.is_deleting()
+                && !claim.owners().iter().any(|owner| owner.kind == "Pod")
+        };
+        documents(entries_of(&self.desired, CLAIMS))
+            .filter(|(_, claim)| is_bound(claim))
+            .map(|(key, claim)| {
+                ((str_at(&claim, "spec.volumeName").to_owned(), claim.uid().to_owned()), key.clone())
+            })
+            .collect()
+    }
+
+    /// Returns the reason why the data of the `past` volume may not be available, or `None` if it is.
+    fn loss_of(&self, key: &StoreKey, past: &Document, cloud_volumes: &LedgerIndex) -> Option<WarningReason> {
+        let is_cloud = str_at(past, "spec.csi.driver") == CLOUD_DRIVER;
+        let node = past.annotation(NODE);
+        if self.is_fork() {
+            return (is_cloud || node.is_some()).then_some(WarningReason::VolumeNotForked);
+        }
+
+        let current = document_at(self.current, key);
+        if self.is_undelete() && current.as_ref().is_some_and(|current| has_other_claim(current, past)) {
+            return Some(WarningReason::VolumeTaken);
+        }
+        if is_cloud {
+            return match cloud_volumes
+                .exists(str_at(past, "spec.csi.volumeHandle"), str_at(past, "spec.claimRef.uid"))
+            {
+                Some(true) => None,
+                Some(false) => Some(WarningReason::VolumeDeleted),
+                None => Some(WarningReason::VolumeStateUnknown),
+            };
+        }
+
+        let is_node_gone = node.is_some_and(|node| !self.current.contains_key(&StoreKey::new("nodes", node)));
+        let Some(current) = current else {
+            return match is_node_gone {
+                true => Some(WarningReason::VolumeNodeGone),
+                false => is_deleted_with_claim(past).then_some(WarningReason::VolumeProbablyDeleted),
+            };
+        };
+
+        let is_being_deleted = is_deleted_with_claim(&current)
+            && matches!(str_at(&current, "status.phase"), "Released" | "Failed");
+        // An earlier plan has found the loss, and the user has not agreed to an empty directory since.
+        let was_lost = str_at(&current, HOST_PATH_TYPE) == REQUIRES_DIRECTORY
+            && str_at(past, HOST_PATH_TYPE) == CREATES_DIRECTORY;
+        if was_lost || (is_being_deleted && is_directory(past)) {
+            return Some(WarningReason::VolumeProbablyDeleted);
+        }
+        (is_node_gone || is_being_deleted).then_some(WarningReason::VolumeStateUnknown)
+    }
+
+    fn handle_loss(&mut self, claim: &StoreKey, volume: &StoreKey, loss: WarningReason) {
+        let may_replace = self.options.replace_lost_volumes;
+        let is_certain = loss != WarningReason::VolumeProbablyDeleted;
+        let is_taken = loss == WarningReason::VolumeTaken;
+        if (may_replace || is_certain) && self.keep_recreated_claim(claim) {
+            if !is_taken {
+                self.keep_current(volume);
+            }
+            self.warnings.add(WarningReason::ClaimKept, claim);
+            return;
+        }
+
+        self.warnings.add(loss, claim);
+        if !is_certain {
+            self.bind_again(volume);
+        }
+
+        // A directory stays in use if it exists, so neither answer of the user can lose its data.
+        if !may_replace {
+            if !is_taken {
+                self.set_directory_type(volume, REQUIRES_DIRECTORY);
+            }
+        } else if is_certain || !self.set_directory_type(volume, CREATES_DIRECTORY) {
+            self.unbind(claim);
+            if !is_taken {
+                self.keep_current(volume);
+            }
+        }
+    }
+
+    /// Keeps the claim that has taken the place of the desired one, with its volume. Returns false if there is none.
+    fn keep_recreated_claim(&mut self, key: &StoreKey) -> bool {
+        let (Some(mut current), Some(desired)) =
+            (document_at(self.current, key), document_at(&self.desired, key))
+        else {
+            return false;
+        };
+        let volume = StoreKey::new(VOLUMES, str_at(&current, "spec.volumeName"));
+        if current.uid() == desired.uid() || current.is_deleting() || self.past.contains_key(&volume) {
+            return false;
+        }
+
+        // Its present owner may not survive the restore, and the garbage collector would then delete the data.
+        copy_field(&mut current, &desired, "metadata.ownerReferences");
+        self.write(key, &current);
+        self.keep_current(&volume);
+        true
+    }
+
+    /// Makes an undelete bind a volume to its past claim. The volume's provisioner could otherwise delete a released
+    /// volume before the binder has seen the claim. A restore writes the past volume anyway.
+    fn bind_again(&mut self, key: &StoreKey) {
+        let Some(past) = self.past.get(key).filter(|_| self.is_undelete()) else { return };
+        let Some(mut current) = document_at(self.current, key) else {
+            self.desired.insert(key.clone(), past.clone());
+            return;
+        };
+
+        copy_field(&mut current, &document_at(self.past, key).unwrap_or_default(), "spec.claimRef");
+        current.set("status.phase", "Bound");
+        for path in ["status.message", "metadata.deletionTimestamp", "metadata.deletionGracePeriodSeconds"] {
+            current.remove(path);
+        }
+        self.write(key, &current);
+    }
+
+    /// Sets the `hostPath` type of a desired volume. Returns false if the volume is not a directory.
+    fn set_directory_type(&mut self, key: &StoreKey, path_type: &str) -> bool {
+        let Some(mut volume) = document_at(&self.desired, key).filter(is_directory) else { return false };
+        volume.set(HOST_PATH_TYPE, path_type);
+        self.write(key, &volume);
+        true
+    }
+
+    /// Turns a desired claim into a new one. It gets a new UID, from which provisioners derive the volume's name.
+    fn unbind(&mut self, key: &StoreKey) {
+        let Some(mut claim) = document_at(&self.desired, key) else { return };
+        claim.set("metadata.uid", Uuid::new_v4().to_string());
+        claim
+            .object_mut("metadata.annotations")
+            .retain(|name, _| !BINDING_ANNOTATIONS.contains(&name.as_str()));
+        // The source of its first contents may be gone too, and the claim would wait for it forever.
+        for path in ["spec.volumeName", "spec.dataSource", "spec.dataSourceRef"] {
+            claim.remove(path);
+        }
+        claim.set("status", json!({"phase": "Pending"}));
+        self.write(key, &claim);
+    }
+
+    fn report_removed_volumes(&mut self) {
+        let removed =
+            entries_of(self.current, VOLUMES).filter(|entry| !self.desired.contains_key(&entry.key));
+        for (key, volume) in documents(removed) {
+            let detail = str_at(&volume, "spec.csi.volumeHandle");
+            self.warnings.add_with_detail(WarningReason::VolumeLeftBehind, key, detail);
+        }
+    }
+
+    /// Reports the VolumeSnapshots that come back without their data. An undelete also restores the contents of the
+    /// others, which are not in a namespace.
+    pub(super) fn check_snapshots(&mut self) {
+        let cloud_snapshots = LedgerIndex::read(self.current, "snapshot");
+        let has_data = |key: &StoreKey, content: &Document| match str_at(content, "spec.driver") {
+            CLOUD_DRIVER => {
+                cloud_snapshots.exists(str_at(content, "status.snapshotHandle"), content.uid()) != Some(false)
+            }
+            _ => {
+                self.is_fork()
+                    || self.current.contains_key(key)
+                    || str_at(content, "spec.deletionPolicy") != "Delete"
+            }
+        };
+        let available: HashSet<&StoreKey> = documents(entries_of(self.past, SNAPSHOT_CONTENTS))
+            .filter(|(key, content)| has_data(key, content))
+            .map(|(key, _)| key)
+            .collect();
+
+        for (key, snapshot) in documents(&self.written(SNAPSHOTS)) {
+            if snapshot.get("status.readyToUse") != Some(&Value::Bool(true)) || snapshot.is_deleting() {
+                continue;
+            }
+
+            let content =
+                StoreKey::new(SNAPSHOT_CONTENTS, str_at(&snapshot, "status.boundVolumeSnapshotContentName"));
+            if !available.contains(&content) {
+                self.warnings.add(WarningReason::SnapshotLost, key);
+            } else if self.is_undelete() && !self.current.contains_key(&content) {
+                self.desired.extend(self.past.get(&content).map(|entry| (content.clone(), entry.clone())));
+            }
+        }
+    }
+}
+
+/// The cloud resources of one kind that the ledger has, except those that are being deleted.
+#[derive(Default)]
+struct LedgerIndex {
+    ids: HashSet<String>,
+    /// The tokens of the entries that have no ID yet. Their resources may exist.
+    intents: HashSet<String>,
+    has_unreadable_entry: bool,
+}
+
+impl LedgerIndex {
+    fn read(current: &EntryMap, kind: &str) -> LedgerIndex {
+        let mut index = LedgerIndex::default();
+        for stored in entries_of(current, LEDGER) {
+            pace();
+            let Some(token) = stored.key.name.strip_prefix("entry/") else { continue };
+            let entry: Value = serde_json::from_slice(&stored.value.body).unwrap_or_default();
+            let phase = &entry["phase"];
+            if !entry["resource"].is_object() {
+                index.has_unreadable_entry = true;
+            } else if entry["resource"].get(kind).is_none() || phase.get("deleting").is_some() {
+                continue;
+            } else if let Some(id) = phase["created"]["id"].as_str() {
+                index.ids.insert(id.to_owned());
+            } else if phase == "intended" {
+                index.intents.insert(token.to_owned());
+            } else {
+                index.has_unreadable_entry = true;
+            }
+        }
+        index
+    }
+
+    /// Returns `None` if it is unknown. `token` is the UID of the claim, or of the VolumeSnapshotContent.
+    fn exists(&self, id: &str, token: &str) -> Option<bool> {
+        if self.ids.contains(id) {
+            return Some(true);
+        }
+        (!self.has_unreadable_entry && !self.intents.contains(token)).then_some(false)
+    }
+}
+
+fn is_directory(volume: &Document) -> bool {
+    matches!(str_at(volume, HOST_PATH_TYPE), CREATES_DIRECTORY | REQUIRES_DIRECTORY)
+}
+
+/// Returns true if a provisioner deletes the volume's data when its claim is deleted.
+fn is_deleted_with_claim(volume: &Document) -> bool {
+    str_at(volume, "spec.persistentVolumeReclaimPolicy") == "Delete"
+        && (volume.get("spec.csi").is_some() || volume.annotation(PROVISIONED_BY).is_some())
+}
+
+/// Returns true if the `current` volume is bound to, or reserved for, another claim than the `past` one.
+fn has_other_claim(current: &Document, past: &Document) -> bool {
+    ["spec.claimRef.namespace", "spec.claimRef.name", "spec.claimRef.uid"]
+        .into_iter()
+        .any(|path| !["", str_at(past, path)].contains(&str_at(current, path)))
+}

@@ -1,0 +1,204 @@
+//! The warnings of a plan: their reasons, their messages and their size limit.
+
+use std::collections::BTreeMap;
+
+use api_machinery::truncate_text;
+use store_mvcc::StoreKey;
+
+/// Maximum number of objects that a warning names. More would hide the other warnings on a screen.
+const MAX_OBJECTS: usize = 20;
+/// Maximum length of an object's description. The longest namespace and name together have 317 bytes.
+const MAX_OBJECT_BYTES: usize = 400;
+
+/// One way in which the outcome of a plan differs from the past state, and the objects to which it applies.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PlanWarning {
+    pub reason: WarningReason,
+    pub message: String,
+    /// The number of affected objects. It is 0 if the warning is about the whole cluster.
+    pub count: u64,
+    /// The first of these objects, as `RESOURCE NAMESPACE/NAME`. Some have a detail in parentheses.
+    pub objects: Vec<String>,
+}
+
+/// The reason of a warning. Warnings are listed in this order. The REST API shows these names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WarningReason {
+    VolumeDeleted,
+    VolumeProbablyDeleted,
+    VolumeNodeGone,
+    VolumeTaken,
+    VolumeNotForked,
+    VolumeStateUnknown,
+    ClaimKept,
+    UnclaimedVolumeLost,
+    SnapshotLost,
+    VolumeShared,
+    VolumeContentsNotRestored,
+    VolumeLeftBehind,
+    NewCertificateAuthority,
+    ServiceAccountRecreated,
+    TokenNotRestored,
+    SecretReverted,
+    LoadBalancerAddressChanged,
+    LoadBalancerDeleted,
+    SecondLoadBalancer,
+    ServiceAddressTaken,
+    ServiceAddressReverted,
+    WebhookNotForked,
+    SecondCopy,
+    RunsAgain,
+    CronJobCatchesUp,
+    JobStaysFinished,
+}
+
+impl WarningReason {
+    /// Returns `data`, `credentials`, `addresses` or `work`.
+    pub fn category(self) -> &'static str {
+        match self {
+            _ if self < Self::NewCertificateAuthority => "data",
+            _ if self < Self::LoadBalancerAddressChanged => "credentials",
+            _ if self < Self::SecondCopy => "addresses",
+            _ => "work",
+        }
+    }
+
+    /// Returns true if the warning names claims to which `replace_lost_volumes` applies.
+    fn is_lost_volume(self) -> bool {
+        self <= Self::VolumeNotForked
+    }
+
+    fn message(self) -> &'static str {
+        match self {
+            Self::VolumeDeleted => "The volumes of these claims were deleted, so their data is gone.",
+            Self::VolumeProbablyDeleted => {
+                "The volumes of these claims were deleted by their reclaim policy, so their data is gone, unless an \
+                 earlier restore removed only their objects."
+            }
+            Self::VolumeNodeGone => {
+                "The data of these claims was on nodes that have left the cluster, so it is gone."
+            }
+            Self::VolumeTaken => "The volumes of these claims now belong to other claims.",
+            Self::VolumeNotForked => "A fork does not get the volumes of these claims, or their data.",
+            Self::VolumeStateUnknown => {
+                "It is unknown whether the data of these claims is still available. They keep their volumes, so check \
+                 that their pods start."
+            }
+            Self::ClaimKept => {
+                "The data that these claims had is gone. They have been created again since, and keep their present \
+                 volumes."
+            }
+            Self::UnclaimedVolumeLost => "These volumes come back as objects, but their storage was deleted.",
+            Self::SnapshotLost => {
+                "These snapshots have no data behind them, so no volume can be created from them."
+            }
+            Self::VolumeShared => {
+                "These claims refer to the same storage as in the source. The fork's pods can change the source's data."
+            }
+            Self::VolumeContentsNotRestored => {
+                "The volumes of these claims keep their present contents, which do not go back in time."
+            }
+            Self::VolumeLeftBehind => {
+                "These volumes are newer than the restored state. Their objects are removed, but their storage stays, \
+                 and a cloud volume is still billed."
+            }
+            Self::NewCertificateAuthority => {
+                "The fork has its own CA and signing keys. No kubeconfig, certificate or token of the source works in it."
+            }
+            Self::ServiceAccountRecreated => {
+                "These ServiceAccounts were deleted, so their earlier tokens stay invalid. Pods get new tokens, but \
+                 other clients must ask for one."
+            }
+            Self::TokenNotRestored => {
+                "These token Secrets do not come back. Create new ones for their clients."
+            }
+            Self::SecretReverted => {
+                "These Secrets return to earlier values, which other systems may no longer accept."
+            }
+            Self::LoadBalancerAddressChanged => {
+                "These Services have lost the load balancers with these addresses. A new one has another address, \
+                 unless the Service requests a static one."
+            }
+            Self::LoadBalancerDeleted => {
+                "The load balancers of these Services are deleted. Undoing the restore does not bring their addresses \
+                 back."
+            }
+            Self::SecondLoadBalancer => {
+                "The fork creates its own load balancers for these Services. They have other addresses, and are billed."
+            }
+            Self::ServiceAddressTaken => {
+                "Other Services now have these cluster IPs or node ports, so these Services get new ones."
+            }
+            Self::ServiceAddressReverted => {
+                "These Services give up the cluster IPs or node ports that they have now."
+            }
+            Self::WebhookNotForked => {
+                "A fork does not get these webhooks and aggregated APIs, because they could call the source's addresses."
+            }
+            Self::SecondCopy => {
+                "Once the fork has nodes, it runs a second copy of these workloads. They have the source's Secrets, so \
+                 they can act on the same outside systems."
+            }
+            Self::RunsAgain => {
+                "These Jobs and pods had not finished in that state. They start again, even if their work has been \
+                 done since."
+            }
+            Self::CronJobCatchesUp => {
+                "These CronJobs start a Job at once for the last time that they missed, even if it has run before."
+            }
+            Self::JobStaysFinished => {
+                "These Jobs have finished since, and do not run again. The restore removes any objects that they \
+                 created."
+            }
+        }
+    }
+}
+
+/// Collects warnings by reason. Its size does not depend on the number of objects.
+#[derive(Debug, Default)]
+pub(crate) struct WarningSet(BTreeMap<WarningReason, (u64, Vec<String>)>);
+
+impl WarningSet {
+    pub(crate) fn add_for_cluster(&mut self, reason: WarningReason) {
+        self.0.entry(reason).or_default();
+    }
+
+    pub(crate) fn add(&mut self, reason: WarningReason, key: &StoreKey) {
+        self.add_with_detail(reason, key, "");
+    }
+
+    pub(crate) fn add_with_detail(&mut self, reason: WarningReason, key: &StoreKey, detail: &str) {
+        let (count, objects) = self.0.entry(reason).or_default();
+        *count += 1;
+        if objects.len() == MAX_OBJECTS {
+            return;
+        }
+
+        let resource = key.collection.rsplit('/').next().unwrap_or_default();
+        let object = match detail {
+            "" => format!("{resource} {}", key.name),
+            _ => format!("{resource} {} ({detail})", key.name),
+        };
+        objects.push(truncate_text(&object, MAX_OBJECT_BYTES).into_owned());
+    }
+
+    /// Returns the number of claims whose volume is lost.
+    pub(crate) fn lost_volumes(&self) -> u64 {
+        self.0.iter().filter(|(reason, _)| reason.is_lost_volume()).map(|(_, (count, _))| count).sum()
+    }
+
+    pub(crate) fn into_warnings(self, replaces_lost_volumes: bool) -> Vec<PlanWarning> {
+        let outcome = match replaces_lost_volumes {
+            true => "They get new, empty volumes.",
+            false => "Their pods cannot start, unless you agree to new, empty volumes.",
+        };
+        let to_warning = |(reason, (count, objects)): (WarningReason, (u64, Vec<String>))| {
+            let message = match reason.is_lost_volume() {
+                true => format!("{} {outcome}", reason.message()),
+                false => reason.message().to_owned(),
+            };
+            PlanWarning { reason, message, count, objects }
+        };
+        self.0.into_iter().map(to_warning).collect()
+    }
+}
