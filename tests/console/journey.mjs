@@ -147,17 +147,27 @@ function journey({ browser, watched, directory, kubectl }) {
       await button(page, "Undelete").click();
       await field(page, "Resource").fill("configmap");
       await field(page, "Name").fill("later");
+      await button(page, "Preview").click();
+      await page.getByText("this writes 1 object and deletes 0.").waitFor();
+      assert(!has("later"));
       await submitDialog(page, "Restore object");
       assert(has("later"));
       await button(page, "Restore cluster").click();
       await field(page, "Revision or time").fill(revision);
+      await button(page, "Preview").click();
       await field(page, "Type azure to confirm").fill("azure");
       await submitDialog(page, "Restore");
       await page.getByText(`Restored from revision ${revision}:`).waitFor();
       assert(has("early") && !has("later"));
       await checkPage("history", { fullPage: true });
       await button(page, "Fork cluster").click();
+      await field(page, "Name").fill("tea");
+      await button(page, "Preview").click();
+      await page.getByText("The fork has its own CA").waitFor();
+      await checkPage("fork-preview");
+      // A changed field discards the preview.
       await field(page, "Name").fill("teal");
+      await button(page, "Preview").click();
       await submitDialog(page, "Fork");
       await page.getByRole("heading", { name: "teal", exact: true }).waitFor();
       await page.getByRole("region", { name: "About" }).getByText("IPv4 and IPv6").waitFor();

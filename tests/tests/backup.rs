@@ -115,7 +115,97 @@ async fn view_fork_and_restore_do_not_revive_revoked_access() -> Result<()> {
     // A restore is an ordinary part of history, so it can be undone.
     cli(&fleet, &format!("restore demo --to {}", restore_result["previous_revision"]))?;
     assert_eq!(demo.names().await?, ["new"]);
-    undelete_restores_a_namespace(&fleet, &demo).await
+    undelete_restores_a_namespace(&fleet, &demo).await?;
+    previews_warn_and_changes_repair(&fleet, &demo).await
+}
+
+/// A cloud volume that is not in the ledger counts as deleted, so this needs no machine.
+const ORDERS: &str = r#"
+apiVersion: v1
+kind: Namespace
+metadata: {name: orders}
+---
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: orders}
+spec:
+  accessModes: [ReadWriteOnce]
+  capacity: {storage: 1Gi}
+  csi: {driver: disk.roadstead.dev, volumeHandle: vol-deleted}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: data, namespace: orders}
+spec: {storageClassName: "", volumeName: orders, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: web, namespace: orders}
+spec: {type: NodePort, ports: [{port: 80}]}
+---
+apiVersion: batch/v1
+kind: Job
+metadata: {name: bill, namespace: orders}
+spec: {template: {spec: {restartPolicy: Never, containers: [{name: bill, image: bill}]}}}
+"#;
+
+async fn previews_warn_and_changes_repair(fleet: &TestFleet, demo: &TestCluster) -> Result<()> {
+    const NAMESPACE: &str = "/api/v1/namespaces/orders";
+    const CLAIM: &str = "/api/v1/namespaces/orders/persistentvolumeclaims/data";
+    const JOB: &str = "/apis/batch/v1/namespaces/orders/jobs/bill";
+    let kubectl = fleet.kubectl();
+    let reasons = |args: &str| -> Result<String> {
+        let preview = json(fleet, &format!("{args} --dry-run"))?;
+        let warnings = preview["warnings"].as_array().context("no warnings")?.iter();
+        Ok(warnings.filter_map(|warning| warning["reason"].as_str()).collect::<Vec<_>>().join(" "))
+    };
+    kubectl.ok_with(&["apply", "-f", "-"], ORDERS)?;
+    kubectl.wait_for_output("-n orders get pvc data", "Bound", LONG_TIMEOUT)?;
+    kubectl.wait_for_output("-n orders get pods", "bill-", LONG_TIMEOUT)?;
+    let unfinished = demo.create("unfinished").await?;
+
+    // A fork gets a new claim only on request.
+    assert_eq!(
+        reasons("fork demo trial")?,
+        "VolumeNotForked NewCertificateAuthority WebhookNotForked SecondCopy RunsAgain"
+    );
+    expect_failure(fleet, "get trial", "no such cluster")?;
+    cli(fleet, "fork demo trial --replace-lost-volumes")?;
+    assert_eq!(TestCluster::open(fleet, "trial")?.api.get(CLAIM).await?["spec"]["volumeName"], Value::Null);
+
+    // A Job that has finished since does not run again.
+    let pod = kubectl.ok("-n orders get pods -o name")?;
+    let succeeded = r#"{"status":{"phase":"Succeeded"}}"#;
+    kubectl.ok_with(&["-n", "orders", "patch", pod.trim(), "--subresource=status", "-p", succeeded], "")?;
+    kubectl.wait_for_output("-n orders get job bill", "Complete", LONG_TIMEOUT)?;
+    let restore = format!("restore demo --to {unfinished}");
+    assert_eq!(reasons(&restore)?, "VolumeDeleted JobStaysFinished");
+    assert_eq!(json(fleet, &restore)?["lost_volumes"], 1);
+    assert_eq!(demo.api.get(JOB).await?["status"]["succeeded"], 1);
+    assert_eq!(demo.api.get(CLAIM).await?["spec"]["volumeName"], "orders");
+
+    // Another Service takes the addresses of a deleted one.
+    let service = format!("{NAMESPACE}/services/web");
+    let spec = demo.api.get(&service).await?["spec"].take();
+    demo.delete(NAMESPACE).await?;
+    wait_until("the namespace to be deleted", async || Ok(demo.status_code(NAMESPACE).await? == 404)).await?;
+    let rival = json!({"metadata": {"name": "rival"}, "spec": spec});
+    demo.api.create("/api/v1/namespaces/default/services", &rival).await?;
+
+    assert_eq!(
+        reasons("undelete demo ns orders")?,
+        "VolumeDeleted ServiceAccountRecreated ServiceAddressTaken"
+    );
+    assert_eq!(demo.status_code(NAMESPACE).await?, 404);
+    let output = fleet.command("cluster").args(["undelete", "demo", "ns", "orders", "--yes"]).output()?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success() && stderr.contains("so their data is gone"), "{stderr}");
+    assert_eq!(demo.api.get(CLAIM).await?["spec"]["volumeName"], "orders", "--yes does not replace a volume");
+
+    let restored = demo.api.get(&service).await?["spec"].take();
+    assert_ne!(restored["clusterIP"], spec["clusterIP"]);
+    assert_ne!(restored["ports"][0]["nodePort"], spec["ports"][0]["nodePort"]);
+    Ok(())
 }
 
 /// Checks that the only restore of `demo` is listed as an operation, whose ID leads to the `expected` result.
@@ -161,6 +251,13 @@ async fn undelete_restores_a_namespace(fleet: &TestFleet, demo: &TestCluster) ->
     assert_eq!(demo.names().await?, ["since"]);
     cli(fleet, "undelete demo cm new")?;
     assert_eq!(demo.names().await?, ["new", "since"]);
+
+    // One store command marks and removes this pod.
+    kubectl.ok("run bare --image=web")?;
+    kubectl.ok("delete pod bare --force")?;
+    cli(fleet, "undelete demo pod bare")?;
+    let pod = demo.api.get("/api/v1/namespaces/default/pods/bare").await?;
+    ensure!(pod["metadata"]["deletionTimestamp"].is_null(), "{pod}");
     Ok(())
 }
 
@@ -292,7 +389,7 @@ async fn next_leader_finishes_an_interrupted_restore() -> Result<()> {
         let mut watch = demo.api.request(Method::GET, &first).header("accept", metadata_only).send().await?;
 
         let mut restore =
-            fleet.command("cluster").args(["restore", "demo", "--to", &full.to_string()]).spawn()?;
+            fleet.command("cluster").args(["restore", "demo", "--yes", "--to", &full.to_string()]).spawn()?;
         watch.chunk().await?;
         cells.into_iter().try_for_each(|cell| kill(Pid::from_raw(cell), Signal::SIGKILL))?;
         restore.wait()?;

@@ -521,6 +521,9 @@ fn pools_and_operations(fleet: &TestFleet) -> Result<()> {
     wait_for_machine_types(fleet)?;
     ann.run("nodepool create huge --cluster pools --size 1 --machine-type nosuch")?.fails(2, "nosuch")?;
     ann.run("nodepool get nosuch --cluster pools")?.fails(3, "no such node pool")?;
+    ann.run("nodepool update empty --cluster pools --zone moon")?.fails(2, "local-1, local-2")?;
+    ann.run("nodepool reboot-machine empty nosuch --cluster pools --yes")?
+        .fails(3, "has no machine nosuch")?;
 
     // A canceled change is rolled back, and the operation names the user who canceled it.
     let growing = ann.run("nodepool resize empty --cluster pools --size 3 --wait=false -o json")?.json()?;

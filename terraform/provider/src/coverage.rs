@@ -54,6 +54,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("an operator reviews each sign-up", "list_pending_sign_ups approve_sign_up reject_sign_up"),
     ("the key files are outside Terraform", "get_fleet_key rotate_fleet_key retire_fleet_keys"),
     ("an operator confirms what may be lost", "preview_quorum_recovery recover_quorum"),
+    ("a person reads it before a one-time action", "preview_restore preview_undelete preview_fork"),
     ("`roadstead_cell_state` declares the state of each of a zone's cells", "get_zone update_zone"),
     ("one item of a data source's list", "get_retained_volume get_receipt"),
     (
@@ -65,6 +66,10 @@ const EXEMPT: &[(&str, &str)] = &[
         "start_cluster_key_rotation finish_cluster_key_rotation rotate_data_key",
     ),
     ("a one-time action on a cluster", "recover_cluster purge_deleted_cluster cancel_operation"),
+    (
+        "a one-time action on a machine; `roadstead_node_pool` declares only their number and settings",
+        "remove_machine replace_machine reboot_machine",
+    ),
     ("a one-time action of an operator", "move_replica rebuild_cluster release_cluster release_organization"),
     (
         "a one-time action of an operator",
@@ -78,6 +83,7 @@ const EXEMPT: &[(&str, &str)] = &[
 const MOVED_FIELDS: &[(&str, &str, &str, &str)] = &[
     ("fork_cluster", "source", "roadstead_cluster", "fork_source"),
     ("fork_cluster", "point", "roadstead_cluster", "fork_point"),
+    ("fork_cluster", "replace_lost_volumes", "roadstead_cluster", "fork_replace_lost_volumes"),
     ("upgrade_cluster", "version", "roadstead_cluster", "kubernetes_version"),
     ("roll_back_cluster", "version", "roadstead_cluster", "kubernetes_version"),
     ("update_storage", "quota_memory_mib", "roadstead_memory_budget", "mib"),

@@ -73,6 +73,7 @@ impl BackupBench {
                 name: name.clone(),
                 point: RestoreTarget::Latest,
                 replicas: None,
+                replace_lost_volumes: false,
             };
             manager.fork(&demo, &request).await?;
             let config = Kubeconfig::parse(&manager.kubeconfig(&demo, &name).await?.kubeconfig)?;
@@ -82,8 +83,11 @@ impl BackupBench {
             forks.record(micros(started.elapsed()))?;
         }
 
-        let restore_request =
-            |revision| RestoreCluster { point: RestoreTarget::Revision(revision), with_rbac: false };
+        let restore_request = |revision| RestoreCluster {
+            point: RestoreTarget::Revision(revision),
+            with_rbac: false,
+            replace_lost_volumes: false,
+        };
         let full_revision =
             manager.restore(&demo, &demo, &restore_request(empty_revision)).await?.previous_revision;
         let started = Instant::now();

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_ids::ClusterId;
+use fleet_model::backup::{RestorePreview, RestorePreviewQuery};
 use fleet_rpc::restore_cluster_request::Action;
 use fleet_rpc::restore_point_selector::Which;
 use fleet_rpc::{
@@ -19,7 +20,7 @@ use store_mvcc::{KeySpaceLimits, Revision, StoreKey};
 use tonic::{Code, Status};
 
 use crate::jobs::{Job, JobKind};
-use crate::restore::{self, RestoreKind};
+use crate::restore::{self, RestoreJob, RestoreKind};
 use crate::{BackupService, CellReplicas, OpenCluster, RestoreError, recover};
 
 /// Time after which a slow request checks the store, and the time limit of that check. Together they are shorter than
@@ -68,12 +69,8 @@ pub fn verify<'a>(
         let hosted = cell.get_or_wake(id).await;
         let _awake = hosted.as_ref().map(|hosted| hosted.keep_awake());
         let _reading = hosted.as_ref().map(|hosted| hosted.begin_backup_read());
-        let kind = match &hosted {
-            Some(hosted) => JobKind::PointCheck(hosted.backup().clone()),
-            None => JobKind::Verification,
-        };
 
-        let job = Job { cluster: id, kind };
+        let job = Job { cluster: id, kind: JobKind::for_point_check(hosted.as_deref()) };
         let read = backups.read(&job, id, hosted.as_deref(), to_restore_point(requested));
         let past_state = unless_store_is_down(read, read_windows(backups, id)).await?;
         let resolved_point = to_backup_point(past_state.generation, past_state.at);
@@ -89,6 +86,21 @@ pub fn verify<'a>(
         };
         backups.jobs.compute(&job, check).await??;
         Ok(resolved_point)
+    })
+}
+
+/// Plans a restore, an undelete or a fork without changing anything. Only a fork can do without `hosted`.
+pub fn preview(
+    backups: &BackupService,
+    id: ClusterId,
+    hosted: Option<Arc<dyn OpenCluster>>,
+    query: RestorePreviewQuery,
+) -> BoxFuture<'_, Result<RestorePreview, Status>> {
+    Box::pin(async move {
+        let _awake = hosted.as_ref().map(|hosted| hosted.keep_awake());
+        let _reading = hosted.as_ref().map(|hosted| hosted.begin_backup_read());
+        let preview = crate::preview::preview(backups, id, hosted.as_deref(), query);
+        Ok(unless_store_is_down(preview, read_windows(backups, id)).await?)
     })
 }
 
@@ -151,6 +163,7 @@ pub fn restore(
         };
 
         let is_fork = matches!(kind, RestoreKind::Fork { .. });
+        let job = RestoreJob::new(request.request_id, kind, request.replace_lost_volumes);
         let point = to_restore_point(request.point);
         // Run in a separate task: a large restore outlasts the manager's request timeout.
         let share = hosted.share().clone();
@@ -159,7 +172,7 @@ pub fn restore(
         let job = tokio::spawn(share.schedule(async move {
             let _awake = hosted.keep_awake();
             let _reading = hosted.begin_backup_read();
-            let started = restore::start(&job_backups, &*hosted, request.request_id, kind, point).await;
+            let started = restore::start(&job_backups, &*hosted, job, point).await;
             started.map_err(Status::from)
         }));
         let joined = async { job.await.map_err(|_| RestoreError::Interrupted) };
@@ -179,6 +192,7 @@ pub fn restore(
             written: job.written,
             deleted: job.deleted,
             rbac_withheld: job.rbac_withheld,
+            lost_volumes: job.lost_volumes,
         })
     })
 }

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use store_backup::{BackupError, BackupStore, ObjectStore, PutCondition};
 use tokio_util::sync::CancellationToken;
 
-use crate::{BackupService, ClusterBackupState, RestoreError};
+use crate::{BackupService, ClusterBackupState, OpenCluster, RestoreError};
 
 /// Threads for reading history, and as many for restores. A cluster gets one of each. The CPU scheduler and the memory
 /// budgets limit what they use, so there can be enough of them for a few busy clusters not to delay the others.
@@ -54,7 +54,7 @@ pub(crate) enum JobKind {
     History,
     /// Reads the audit log. It holds one segment at a time, and must also work for a full cluster.
     AuditRead,
-    /// Checks a restore point. It may use as much memory as a restore to that point.
+    /// Checks or previews a restore point. It may use as much memory as a restore to that point.
     PointCheck(Arc<ClusterBackupState>),
     /// A step of a restore that has written nothing, and can therefore still fail.
     Restore(Arc<ClusterBackupState>),
@@ -66,6 +66,11 @@ pub(crate) enum JobKind {
 }
 
 impl JobKind {
+    /// Returns the kind of job that reads a restore point of a cluster, which may not be open on this cell.
+    pub(crate) fn for_point_check(hosted: Option<&dyn OpenCluster>) -> JobKind {
+        hosted.map_or(JobKind::Verification, |hosted| JobKind::PointCheck(hosted.backup().clone()))
+    }
+
     fn activity(&self) -> &'static str {
         match self {
             JobKind::History => "reading history",

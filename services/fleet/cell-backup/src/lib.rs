@@ -5,6 +5,7 @@
 //! costs nothing. `restore` writes a past state into a cluster, `recover` creates a lost cluster again, `view` serves
 //! a past state read-only, `changes` lists the timeline, and [`handlers`] implements the manager's requests.
 //! `destination` selects the object store, `maintenance` handles inactive clusters, and [`audit`] stores audit logs.
+//! `preview` plans a restore without writing it.
 //! `keys` gets the backup keys from the managers. `jobs` runs all of this under the clusters' shares.
 //!
 //! Not here: the backup format (`store-backup`), the restore rules for each kind (`tenant-restore`), and opening and
@@ -18,6 +19,7 @@ pub mod handlers;
 mod jobs;
 mod keys;
 mod maintenance;
+mod preview;
 mod recover;
 mod rehearsal;
 mod relay;

@@ -22,7 +22,7 @@ use store_mvcc::{
     StoredValue, Term, WriteCommand, WriteOp,
 };
 use store_raft::{RaftGroup, WriteError};
-use tenant_restore::{RestorePlan, UndeleteError};
+use tenant_restore::{RestoreOptions, RestorePlan, UndeleteError};
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
@@ -73,6 +73,8 @@ pub(crate) struct RestoreJob {
     /// The manager's request ID. Repeating a request with the same ID has no further effect.
     request: String,
     kind: RestoreKind,
+    #[serde(default)]
+    replace_lost_volumes: bool,
     pub(crate) generation: u64,
     pub(crate) revision: u64,
     pub(crate) at_ms: i64,
@@ -81,6 +83,8 @@ pub(crate) struct RestoreJob {
     pub(crate) written: u64,
     pub(crate) deleted: u64,
     pub(crate) rbac_withheld: u64,
+    #[serde(default)]
+    pub(crate) lost_volumes: u64,
     /// The number of objects that are still to be written or deleted.
     remaining: u64,
 }
@@ -97,6 +101,24 @@ impl RestoreKind {
 }
 
 impl RestoreJob {
+    /// Returns a job that has not read its past state yet.
+    pub(crate) fn new(request: String, kind: RestoreKind, replace_lost_volumes: bool) -> RestoreJob {
+        RestoreJob {
+            request,
+            kind,
+            replace_lost_volumes,
+            generation: 0,
+            revision: 0,
+            at_ms: 0,
+            previous_revision: 0,
+            written: 0,
+            deleted: 0,
+            rbac_withheld: 0,
+            lost_volumes: 0,
+            remaining: 0,
+        }
+    }
+
     fn has_begun(&self) -> bool {
         self.written + self.deleted > 0
     }
@@ -196,11 +218,10 @@ impl Drop for ClosedGateGuard<'_> {
 pub(crate) async fn start(
     backups: &BackupService,
     hosted: &dyn OpenCluster,
-    request: String,
-    kind: RestoreKind,
+    job: RestoreJob,
     point: RestorePoint,
 ) -> Result<RestoreJob, RestoreError> {
-    until_interrupted(backups, hosted, Box::pin(execute(backups, hosted, request, kind, point))).await
+    until_interrupted(backups, hosted, Box::pin(execute(backups, hosted, job, point))).await
 }
 
 /// Runs `work` until the cluster is deleted or closes on this cell. A job that has begun stays recorded.
@@ -221,10 +242,10 @@ async fn until_interrupted<T>(
 async fn execute(
     backups: &BackupService,
     hosted: &dyn OpenCluster,
-    request: String,
-    kind: RestoreKind,
+    new_job: RestoreJob,
     point: RestorePoint,
 ) -> Result<RestoreJob, RestoreError> {
+    let RestoreJob { request, kind, .. } = new_job.clone();
     let _guard = hosted.backup().gate.restore_lock.lock().await;
     let term = confirm_leadership(hosted).await?;
     let id = hosted.id();
@@ -263,16 +284,10 @@ async fn execute(
     };
 
     let job = RestoreJob {
-        request,
-        kind,
         generation: past_state.generation,
         revision: past_state.at.revision.0,
         at_ms: past_state.at.at_ms,
-        previous_revision: 0,
-        written: 0,
-        deleted: 0,
-        rbac_withheld: 0,
-        remaining: 0,
+        ..new_job
     };
     apply(backups, hosted, term, job, past_state).await
 }
@@ -385,7 +400,8 @@ pub(crate) fn check_fork(
     limits: KeySpaceLimits,
     now: Timestamp,
 ) -> Result<(), RestoreError> {
-    let plan = tenant_restore::fork(&EntryMap::default(), &past_state.entries, now);
+    let plan =
+        tenant_restore::fork(&EntryMap::default(), &past_state.entries, RestoreOptions::default(), now);
     let fits_quota = required_quota_increase(&KeySpace::new(limits), &plan).is_none();
     if fits_quota { Ok(()) } else { Err(RestoreError::TooLargeToFork) }
 }
@@ -421,7 +437,7 @@ async fn confirm_leadership(hosted: &dyn OpenCluster) -> Result<Term, RestoreErr
     leader_term.ok().and_then(|term| *term.ok()?).ok_or(RestoreError::NotLeader)
 }
 
-async fn read_state_before_deletion(
+pub(crate) async fn read_state_before_deletion(
     backups: &BackupService,
     step: &Job,
     root: StoreKey,
@@ -451,9 +467,13 @@ async fn apply(
         let space = hosted.group().space().clone();
         let past_state = past_state.clone();
         let step = job.kind.job(hosted, job.has_begun());
-        let plan = backups.jobs.compute(&step, move || plan(&kind, &space, &past_state, now)).await??;
+        let replace_lost_volumes = job.replace_lost_volumes;
+        let plan = move || plan(&kind, replace_lost_volumes, &space, &past_state, now);
+        let plan = backups.jobs.compute(&step, plan).await??;
 
         job.rbac_withheld = plan.rbac_withheld as u64;
+        // A resumed undelete does not see the claims that it has already written.
+        job.lost_volumes = job.lost_volumes.max(plan.lost_volumes);
         ensure_quota(hosted.group(), term, &job.kind, &plan, now).await?;
         match write_in_batches(hosted.group(), &hosted.backup().backlog, term, &mut job, plan.ops, now).await
         {
@@ -467,25 +487,36 @@ async fn apply(
     }
 }
 
-fn plan(
+pub(crate) fn plan(
     kind: &RestoreKind,
+    replace_lost_volumes: bool,
     space: &KeySpace,
     past_state: &RestoredState,
     now: Timestamp,
 ) -> Result<RestorePlan, RestoreError> {
     let current = without_permit(|| space.entries());
+    let options = RestoreOptions { replace_lost_volumes, ..RestoreOptions::default() };
     Ok(match kind {
-        RestoreKind::Restore { with_rbac } => {
-            tenant_restore::restore(&current, &past_state.entries, *with_rbac, now)
-        }
-        RestoreKind::Fork { .. } => tenant_restore::fork(&current, &past_state.entries, now),
+        RestoreKind::Restore { with_rbac } => tenant_restore::restore(
+            &current,
+            &past_state.entries,
+            RestoreOptions { with_rbac: *with_rbac, ..options },
+            now,
+        ),
+        RestoreKind::Fork { .. } => tenant_restore::fork(&current, &past_state.entries, options, now),
         RestoreKind::Undelete { collection, name } => {
             let root = StoreKey::new(collection.clone(), name.clone());
             if is_pending(space) {
-                return Ok(tenant_restore::finish_undelete(&current, &past_state.entries, &root, now));
+                return Ok(tenant_restore::finish_undelete(
+                    &current,
+                    &past_state.entries,
+                    &root,
+                    options,
+                    now,
+                ));
             }
             tenant_restore::check_undelete(&current, &past_state.entries, &root)?;
-            tenant_restore::undelete(&current, &past_state.entries, &root, now)?
+            tenant_restore::undelete(&current, &past_state.entries, &root, options, now)?
         }
     })
 }
@@ -516,7 +547,7 @@ async fn ensure_quota(
 
 /// Returns `None` if `plan` fits the quota. Otherwise returns the required quota plus 25%, so that the
 /// cluster does not start with an alarm.
-fn required_quota_increase(space: &KeySpace, plan: &RestorePlan) -> Option<StorageQuota> {
+pub(crate) fn required_quota_increase(space: &KeySpace, plan: &RestorePlan) -> Option<StorageQuota> {
     let sufficient_limit = |quota: u64, needed: u64| {
         if needed <= quota { quota } else { (needed + needed / 4).min(MAX_QUOTA_BYTES).max(needed) }
     };
@@ -629,18 +660,7 @@ mod tests {
     }
 
     fn job(kind: RestoreKind) -> RestoreJob {
-        RestoreJob {
-            request: String::new(),
-            kind,
-            generation: 0,
-            revision: 0,
-            at_ms: 0,
-            previous_revision: 0,
-            written: 0,
-            deleted: 0,
-            rbac_withheld: 0,
-            remaining: 0,
-        }
+        RestoreJob::new(String::new(), kind, false)
     }
 
     fn object_key(number: usize) -> StoreKey {
@@ -677,7 +697,7 @@ mod tests {
             let default = group.space().quota();
             let [tenant_fork, operator_fork] = [false, true]
                 .map(|may_raise_quota| RestoreKind::Fork { source: ClusterId::generate(), may_raise_quota });
-            let plan = plan(&tenant_fork, space, &past_state, NOW).unwrap();
+            let plan = plan(&tenant_fork, false, space, &past_state, NOW).unwrap();
             let result = ensure_quota(&group, term, &tenant_fork, &plan, NOW).await;
             assert_eq!((matches!(result, Err(RestoreError::OverQuota)), space.quota()), (!fits, default));
 

@@ -22,7 +22,10 @@ use crate::restore::{RestoreKind, delete_op, is_incomplete, is_pending, put_op};
 static ALLOCATOR: AccountingAllocator<System> = AccountingAllocator(System);
 
 const OBJECT_BYTES: usize = 100_000;
-const IN_PLACE: RestoreKind = RestoreKind::Restore { with_rbac: false };
+
+fn in_place_job() -> restore::RestoreJob {
+    restore::RestoreJob::new("request".to_owned(), RestoreKind::Restore { with_rbac: false }, false)
+}
 
 struct TestCluster {
     id: ClusterId,
@@ -143,7 +146,7 @@ async fn lose_objects(backups: &BackupService, cluster: &TestCluster, count: usi
 /// Leaves a restore of `count` objects as a crash after its first command would.
 async fn interrupt_restore(backups: &BackupService, cluster: &TestCluster, count: usize) {
     let point = lose_objects(backups, cluster, count).await;
-    let job = restore::start(backups, cluster, "request".to_owned(), IN_PLACE, point).await.unwrap();
+    let job = restore::start(backups, cluster, in_place_job(), point).await.unwrap();
     let pending = put_op(&StoreKey::new("_restore", "pending"), serde_json::to_vec(&job).unwrap());
     cluster.write([pending, delete_op(&StoreKey::new("_restore", "finished"))]).await;
     cluster.write((1..count).map(|number| delete_op(&object_key(number)))).await;
@@ -231,7 +234,7 @@ async fn clusters_that_keep_reading_history_do_not_delay_a_restore() {
         start_endless_job(&backups, Job { cluster: reader, kind: JobKind::History }).await;
     }
 
-    let restored = restore::start(&backups, &cluster, "request".to_owned(), IN_PLACE, point);
+    let restored = restore::start(&backups, &cluster, in_place_job(), point);
     timeout(Duration::from_secs(50), restored).await.expect("the readers have not ended yet").unwrap();
     assert_eq!(cluster.objects(), 1);
 }
@@ -243,7 +246,7 @@ async fn over_budget_a_cluster_is_backed_up_but_starts_no_restore() {
     let point = lose_objects(&backups, &cluster, 3).await;
     let revision = cluster.group.space().revision();
 
-    let restored = restore::start(&backups, &cluster, "request".to_owned(), IN_PLACE, point).await;
+    let restored = restore::start(&backups, &cluster, in_place_job(), point).await;
     assert!(matches!(restored, Err(RestoreError::OverBudget)), "{restored:?}");
     assert_eq!(cluster.group.space().revision(), revision, "nothing was written");
     let viewed = backups.read(&cluster.job(JobKind::History), cluster.id, None, point).await;

@@ -3,8 +3,8 @@
 use base_ids::Slug;
 use fleet_model::ClusterRef;
 use fleet_model::backup::{
-    BackupVerification, CreateFork, Fork, RestoreCluster, RestorePoint, RestorePoints, RestoreResult,
-    RestoreTarget, Undelete,
+    BackupVerification, CreateFork, Fork, RestoreCluster, RestorePoint, RestorePoints, RestorePreview,
+    RestoreResult, RestoreTarget, Undelete,
 };
 
 use crate::lifecycle::cluster_path;
@@ -36,6 +36,52 @@ impl ManagerClient {
             "{}/restore-points/{}",
             cluster_path(org, cluster),
             encode_segment(&point.to_string())
+        ))
+        .await
+    }
+    /// Shows what [`ManagerClient::restore`] would do, without changing anything.
+    pub async fn preview_restore(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+        request: &RestoreCluster,
+    ) -> Result<RestorePreview> {
+        let RestoreCluster { point, with_rbac, replace_lost_volumes } = request;
+        let query = format!("point={}&with_rbac={with_rbac}", encode_segment(&point.to_string()));
+        self.preview(&cluster_path(org, cluster), "restore", &query, *replace_lost_volumes).await
+    }
+    /// Shows what [`ManagerClient::undelete`] would do, without changing anything.
+    pub async fn preview_undelete(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+        request: &Undelete,
+    ) -> Result<RestorePreview> {
+        let Undelete { resource, namespace, name, replace_lost_volumes } = request;
+        let mut query = format!("resource={}&name={}", encode_segment(resource), encode_segment(name));
+        query.extend(namespace.iter().map(|namespace| format!("&namespace={}", encode_segment(namespace))));
+        self.preview(&cluster_path(org, cluster), "undelete", &query, *replace_lost_volumes).await
+    }
+    /// Shows what a fork of `source` at `point` would lack, and what would run a second time in it.
+    pub async fn preview_fork(
+        &self,
+        org: &Slug,
+        source: impl Into<ClusterRef>,
+        point: RestoreTarget,
+        replace_lost_volumes: bool,
+    ) -> Result<RestorePreview> {
+        let query = format!("point={}", encode_segment(&point.to_string()));
+        self.preview(&cluster_path(org, source), "fork", &query, replace_lost_volumes).await
+    }
+    async fn preview(
+        &self,
+        cluster_path: &str,
+        action: &str,
+        query: &str,
+        replace_lost_volumes: bool,
+    ) -> Result<RestorePreview> {
+        self.get(&format!(
+            "{cluster_path}/{action}-preview?{query}&replace_lost_volumes={replace_lost_volumes}"
         ))
         .await
     }

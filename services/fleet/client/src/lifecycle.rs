@@ -3,8 +3,9 @@
 use base_ids::{ClusterId, OperationId, Slug};
 use fleet_model::{
     AccessRepair, Cluster, ClusterRef, CreateCluster, CreateJoinToken, CreateKubeconfig, CreateNodePool,
-    Hibernation, JoinToken, JoinTokenInfo, Kubeconfig, MachineType, NodePool, NodePoolRef, Operation,
-    OperationState, Receipt, RecoverCluster, UpdateCluster, UpdateNodePool, Version,
+    Hibernation, JoinToken, JoinTokenInfo, Kubeconfig, MachineAction, MachineType, NodePool, NodePoolRef,
+    Operation, OperationState, Receipt, RecoverCluster, RemoveMachine, UpdateCluster, UpdateNodePool,
+    Version,
 };
 
 use crate::{ClientError, ManagerClient, encode_segment};
@@ -161,6 +162,21 @@ impl ManagerClient {
     ) -> Result<Operation> {
         let path = format!("{}/nodepools/{}", cluster_path(org, cluster), pool.into());
         self.send(reqwest::Method::DELETE, &path, None::<&()>).await
+    }
+
+    /// Starts removing, replacing or rebooting a machine. A removal lowers the size of a fixed-size pool.
+    pub async fn act_on_machine(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+        pool: impl Into<NodePoolRef>,
+        machine: &str,
+        action: MachineAction,
+    ) -> Result<Operation> {
+        let pool = format!("{}/nodepools/{}", cluster_path(org, cluster), pool.into());
+        let path = format!("{pool}/machines/{}/{}", encode_segment(machine), action.as_str());
+        let body = (action == MachineAction::Remove).then_some(RemoveMachine { decrement_size: true });
+        self.post(&path, body.as_ref()).await
     }
 
     /// Lists the organization's operations, newest first.

@@ -13,6 +13,7 @@ pub struct RunningOperation {
     pub id: OperationId,
     pub kind: OperationKind,
     pub node_pool: Option<NodePoolId>,
+    pub target: String,
     pub progress: u8,
     pub message: String,
 }
@@ -88,7 +89,7 @@ from_row!(OperationRow {
 
 struct RunningRow(RunningOperation, ClusterId);
 
-from_row!(RunningOperation { id, kind, node_pool: "node_pool_id", progress, message });
+from_row!(RunningOperation { id, kind, node_pool: "node_pool_id", target, progress, message });
 
 impl FromDbRow for RunningRow {
     fn read(row: &DbRow) -> Result<RunningRow, sqlx::Error> {
@@ -176,7 +177,7 @@ impl ManagerDb {
     /// Returns the running node pool operations with their clusters.
     pub async fn running_pool_operations(&self) -> Result<Vec<(RunningOperation, ClusterId)>, DbError> {
         let rows: Vec<RunningRow> = self
-            .all(sql("SELECT id, kind, cluster_id, node_pool_id, progress, message FROM operations
+            .all(sql("SELECT id, kind, cluster_id, node_pool_id, target, progress, message FROM operations
                  WHERE state = 'running' AND node_pool_id IS NOT NULL ORDER BY id"))
             .await?;
         // Only the version that started an operation knows when it has ended.

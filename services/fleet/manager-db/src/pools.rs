@@ -4,8 +4,8 @@ use base_clock::Timestamp;
 use base_ids::{ClusterId, NodePoolId, OrgId};
 use fleet_model::labels::Labels;
 use fleet_model::{
-    Machine, MachineState, NodePool, NodePoolCondition, NodePoolConfig, NodePoolRef, NodePoolState,
-    Operation, OperationKind, Taint, merge_patch,
+    Machine, MachineRequest, MachineState, NodePool, NodePoolCondition, NodePoolConfig, NodePoolRef,
+    NodePoolState, Operation, OperationKind, Taint, merge_patch,
 };
 
 use super::operations::{OperationRow, insert_operation};
@@ -75,7 +75,7 @@ impl PoolPlanState {
         if self.refused || count_in_state(&self.machines, MachineState::Failed) > 0 {
             return NodePoolState::Failed;
         }
-        if self.outdated_count() > 0 {
+        if self.outdated_count() > 0 || count_in_state(&self.machines, MachineState::Rebooting) > 0 {
             return NodePoolState::Updating;
         }
         if self.settled { NodePoolState::Resizing } else { NodePoolState::Provisioning }
@@ -83,8 +83,14 @@ impl PoolPlanState {
 
     /// Returns the most specific reason why the pool is not in its desired state.
     pub fn status_message(&self) -> Option<String> {
-        // Prefer the message of a failed machine to that of a slow one.
-        let priority = [MachineState::Failed, MachineState::Running, MachineState::Deleting];
+        // Prefer the message of a failed machine to that of a slow one, and that to the progress of a drain.
+        let priority = [
+            MachineState::Failed,
+            MachineState::Running,
+            MachineState::Deleting,
+            MachineState::Rebooting,
+            MachineState::Joined,
+        ];
         let machine_message = priority.into_iter().find_map(|state| {
             let machine = self
                 .machines
@@ -158,8 +164,8 @@ impl FromDbRow for NodePool {
     }
 }
 
-/// A node pool in the form that is sent to cells.
-struct DesiredPoolRow(fleet_rpc::NodePool);
+/// A node pool in the form that is sent to cells, and one of its requests, if it has any.
+struct DesiredPoolRow(fleet_rpc::NodePool, Option<MachineRequest>);
 
 impl FromDbRow for DesiredPoolRow {
     fn read(row: &DbRow) -> Result<DesiredPoolRow, sqlx::Error> {
@@ -170,7 +176,7 @@ impl FromDbRow for DesiredPoolRow {
             value: taint.value,
             effect: taint.effect.as_str().to_owned(),
         };
-        Ok(DesiredPoolRow(fleet_rpc::NodePool {
+        let pool = fleet_rpc::NodePool {
             id: row.get("id")?,
             name: row.get("name")?,
             size: row.get("size")?,
@@ -180,7 +186,13 @@ impl FromDbRow for DesiredPoolRow {
             deleting: row.get("deleting")?,
             provider: row.get("provider")?,
             config_json: row.get("config")?,
-        }))
+            machine_requests_json: String::new(),
+        };
+
+        let action = row.get::<Option<OperationKind>>("kind")?.and_then(OperationKind::machine_action);
+        let Some(action) = action else { return Ok(DesiredPoolRow(pool, None)) };
+        let request = MachineRequest { id: row.get("operation")?, machine: row.get("target")?, action };
+        Ok(DesiredPoolRow(pool, Some(request)))
     }
 }
 
@@ -253,9 +265,25 @@ impl ManagerDb {
 
     /// Returns a cluster's node pools as they appear in its assignment.
     pub async fn desired_pools(&self, cluster: ClusterId) -> Result<Vec<fleet_rpc::NodePool>, DbError> {
-        let rows: Vec<DesiredPoolRow> =
-            self.all(select_pools!("WHERE p.cluster_id = $1 ORDER BY p.id").bind(cluster)).await?;
-        Ok(rows.into_iter().map(|row| row.0).collect())
+        // One statement reads both, so that a cell never gets a lowered size without the request to remove a machine.
+        let select =
+            sql("SELECT p.id, p.name, p.size, p.provider, p.machine_type, p.labels, p.taints, p.deleting,
+                 p.config, x.id AS operation, x.kind, x.target
+             FROM node_pools p LEFT JOIN operations x
+                 ON x.cluster_id = p.cluster_id AND x.node_pool_id = p.id AND x.state = 'running'
+                     AND x.kind LIKE 'machine.%'
+             WHERE p.cluster_id = $1 ORDER BY p.id, x.id");
+        let rows: Vec<DesiredPoolRow> = self.all(select.bind(cluster)).await?;
+
+        let to_pool = |rows: &[DesiredPoolRow]| {
+            let mut pool = rows[0].0.clone();
+            let requests: Vec<&MachineRequest> = rows.iter().filter_map(|row| row.1.as_ref()).collect();
+            if !requests.is_empty() {
+                pool.machine_requests_json = to_json(&requests);
+            }
+            pool
+        };
+        Ok(rows.chunk_by(|left, right| left.0.id == right.0.id).map(to_pool).collect())
     }
 
     /// Inserts a node pool with its creation operation. Returns [`DbError::Constraint`] if the name is taken.
@@ -301,7 +329,7 @@ impl ManagerDb {
     }
 
     /// Stores the settings of `after` if the pool still has those of `before`. `operation` is started and supersedes
-    /// the pool's other running operations. Returns [`DbError::Constraint`] if the name is taken.
+    /// the running operations on the whole pool. Returns [`DbError::Constraint`] if the name is taken.
     pub async fn update_pool(
         &self,
         cluster: ClusterId,
@@ -317,8 +345,7 @@ impl ManagerDb {
             return Ok(PoolChange::NoCluster);
         }
 
-        let stored: Option<PoolPlanState> =
-            tx.one(select_pools!("WHERE p.cluster_id = $1 AND p.id = $2").bind(cluster).bind(id)).await?;
+        let stored = read_pool(&mut tx, cluster, id).await?;
         let Some(mut stored) =
             stored.filter(|pool| pool.config == before.config && pool.machine_type == before.machine_type)
         else {
@@ -373,7 +400,7 @@ impl ManagerDb {
                 OperationKind::NodePoolResize => format!("superseded by a resize to {}", after.size),
                 _ => "superseded by a change of the node pool's settings".to_owned(),
             };
-            cancel_running_operations(&mut tx, cluster, id, &reason, now).await?;
+            cancel_running_operations(&mut tx, cluster, id, "nodepool.%", &reason, now).await?;
             insert_operation(&mut tx, operation).await?;
         }
 
@@ -404,7 +431,7 @@ impl ManagerDb {
             drop(tx);
             return self.explain_no_match(cluster, id).await;
         }
-        cancel_running_operations(&mut tx, cluster, id, "the node pool is being deleted", now).await?;
+        cancel_running_operations(&mut tx, cluster, id, "%", "the node pool is being deleted", now).await?;
         insert_operation(&mut tx, operation).await?;
         tx.commit().await?;
         Ok(PoolChange::Done)
@@ -473,10 +500,18 @@ impl ManagerDb {
     }
 }
 
+pub(crate) async fn read_pool(
+    tx: &mut DbTransaction,
+    cluster: ClusterId,
+    id: NodePoolId,
+) -> Result<Option<PoolPlanState>, DbError> {
+    tx.one(select_pools!("WHERE p.cluster_id = $1 AND p.id = $2").bind(cluster).bind(id)).await
+}
+
 /// Bumps the cluster's generation, because pools are part of its assignment. Locking that row first also
 /// serializes changes to the cluster's pools. Returns false if the cluster is being deleted or no longer
 /// exists.
-async fn bump_generation(tx: &mut DbTransaction, cluster: ClusterId) -> Result<bool, DbError> {
+pub(crate) async fn bump_generation(tx: &mut DbTransaction, cluster: ClusterId) -> Result<bool, DbError> {
     let updated = tx
         .run(
             sql("UPDATE clusters SET generation = generation + 1
@@ -487,21 +522,23 @@ async fn bump_generation(tx: &mut DbTransaction, cluster: ClusterId) -> Result<b
     Ok(updated > 0)
 }
 
-/// Cancels a pool's running operations.
+/// Cancels those of a pool's running operations whose kind matches the SQL pattern `kinds`.
 async fn cancel_running_operations(
     tx: &mut DbTransaction,
     cluster: ClusterId,
     pool: NodePoolId,
+    kinds: &str,
     reason: &str,
     now: Timestamp,
 ) -> Result<(), DbError> {
     tx.run(
         sql("UPDATE operations SET state = 'cancelled', message = $3, finished_ms = $4
-             WHERE cluster_id = $1 AND node_pool_id = $2 AND state = 'running'")
+             WHERE cluster_id = $1 AND node_pool_id = $2 AND state = 'running' AND kind LIKE $5")
         .bind(cluster)
         .bind(pool)
         .bind(reason)
-        .bind(now),
+        .bind(now)
+        .bind(kinds),
     )
     .await?;
     Ok(())

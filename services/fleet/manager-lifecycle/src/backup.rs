@@ -4,9 +4,11 @@
 use std::time::Duration;
 
 use base_ids::{CellId, ClusterId};
+use fleet_manager_core::problem::ApiError;
 use fleet_manager_core::time;
 use fleet_manager_db::{CellRow, ClusterRow, DbError};
 use fleet_model::Cluster;
+use fleet_model::backup::{PreviewAction, RestorePreview, RestorePreviewQuery};
 use fleet_model::replication::CellState;
 use fleet_model::shard::ShardName;
 use fleet_rpc::cell_client::CellClient;
@@ -56,6 +58,7 @@ pub(crate) async fn fill_fork(state: &LifecycleState, row: &ClusterRow) -> Resul
         point: Some(RestorePointSelector { which: Some(Which::Exact(origin.state)) }),
         action: Some(Action::ForkOf(origin.source.to_string())),
         may_raise_quota: origin.by_operator,
+        replace_lost_volumes: origin.replace_lost_volumes,
     };
     restore(state, cluster, &request).await.map(|_| true)
 }
@@ -108,6 +111,27 @@ pub(crate) async fn restore(
         cell.restore_cluster(request.clone()).await
     });
     response.await.map_err(classify_error)
+}
+
+/// Asks a cell for the preview of a restore, an undelete or a fork.
+///
+/// # Errors
+/// `Conflict` if the change would fail, and `Unavailable` if no cell responds in time.
+pub fn preview<'a>(
+    state: &'a LifecycleState,
+    cluster: &'a Cluster,
+    query: &'a RestorePreviewQuery,
+) -> BoxFuture<'a, Result<RestorePreview, ApiError>> {
+    Box::pin(async move {
+        let is_fork = matches!(query.action, PreviewAction::Fork { .. });
+        let stand_in = if is_fork { StandIn::IfLost } else { StandIn::Never };
+        let request = cell_calls::query_request(cluster, query)?;
+        let response = call_any_cell(state, cluster, stand_in, |mut cell| {
+            let request = request.clone();
+            async move { cell.query_cluster(request).await }
+        });
+        cell_calls::parse_query_response::<RestorePreviewQuery>(response.await)
+    })
 }
 
 /// Calls the cluster's own cells, which have its latest changes, and falls back to a shared cell if they are

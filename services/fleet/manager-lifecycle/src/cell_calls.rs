@@ -192,13 +192,16 @@ pub fn parse_json<T: DeserializeOwned>(json: &str) -> serde_json::Result<T> {
     base_json::from_str_checking_keys(json)
 }
 
-fn query_request<Q: ClusterQuery>(cluster: &Cluster, query: &Q) -> Result<QueryClusterRequest, ApiError> {
+pub(crate) fn query_request<Q: ClusterQuery>(
+    cluster: &Cluster,
+    query: &Q,
+) -> Result<QueryClusterRequest, ApiError> {
     require_cells(cluster)?;
     let json = serde_json::to_string(query).map_err(|error| ApiError::Internal(Box::new(error)))?;
     Ok(QueryClusterRequest { cluster_id: cluster.id.to_string(), name: Q::NAME.to_owned(), json })
 }
 
-fn parse_query_response<Q: ClusterQuery>(
+pub(crate) fn parse_query_response<Q: ClusterQuery>(
     response: Result<fleet_rpc::QueryClusterResponse, DriveError>,
 ) -> Result<Q::Response, ApiError> {
     let status = match response {

@@ -2,8 +2,8 @@
 //!
 //! Not here: executing the steps.
 
-use fleet_manager_db::{ClusterRow, OperationProgress, PoolPlanState};
-use fleet_model::{ClusterState, OperationKind, OperationState};
+use fleet_manager_db::{ClusterRow, OperationProgress, PoolPlanState, RunningOperation};
+use fleet_model::{ClusterState, MachineAction, MachineState, OperationKind, OperationState};
 
 /// The next step for a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,6 +98,55 @@ pub(crate) fn pool_progress(kind: OperationKind, pool: Option<&PoolPlanState>) -
     progress
 }
 
+/// Computes the progress of `operation`, which carries out `action` on a machine of `pool`.
+pub(crate) fn machine_progress(
+    operation: &RunningOperation,
+    action: MachineAction,
+    pool: &PoolPlanState,
+) -> OperationProgress {
+    let machine = pool.machines.iter().find(|machine| machine.name == operation.target);
+    let state = machine.map(|machine| machine.state);
+    let failed = |message: String| OperationProgress {
+        state: OperationState::Failed,
+        percent: operation.progress,
+        message,
+    };
+
+    let last_reboot = machine.and_then(|machine| machine.last_reboot.as_deref());
+    let (percent, step) = match (action, state) {
+        (MachineAction::Reboot, _) if last_reboot == Some(operation.id.to_string().as_str()) => {
+            return OperationProgress::done("rebooted");
+        }
+        (MachineAction::Reboot, None | Some(MachineState::Deleting)) => {
+            return failed("the machine left its pool before the reboot finished".to_owned());
+        }
+        (MachineAction::Remove, None) => return OperationProgress::done("removed"),
+        (MachineAction::Replace, None) if pool.ready_count() >= pool.desired_count() => {
+            return OperationProgress::done("replaced");
+        }
+        (_, Some(MachineState::Deleting)) => (50, "waiting for the machine to be deleted"),
+        (MachineAction::Replace, _) if pool.refused => {
+            return failed(format!("no new machine can be created: {}", pool.message));
+        }
+        (MachineAction::Replace, None) => (90, "waiting for the pool's machines to become Ready"),
+        (MachineAction::Replace, Some(_)) => (10, "waiting for a new machine to become Ready"),
+        (_, Some(MachineState::Rebooting)) => (50, "waiting for the reboot to finish"),
+        (_, Some(_)) => (10, "waiting for the drain to start"),
+    };
+
+    // The controllers know the step more exactly. A replacement also depends on the pool's ability to create machines.
+    let step = machine.and_then(|machine| machine.message.as_deref()).unwrap_or(step);
+    let obstacle = match (action, state) {
+        (_, None) => pool.status_message(),
+        (MachineAction::Replace, Some(state)) if state != MachineState::Deleting => {
+            Some(pool.message.clone()).filter(|message| !message.is_empty())
+        }
+        _ => None,
+    };
+    let suffix = obstacle.map(|obstacle| format!("; {obstacle}")).unwrap_or_default();
+    OperationProgress::running(percent, format!("{step}{suffix}"))
+}
+
 fn format_machine_count(count: usize) -> String {
     if count == 1 { "1 machine".to_owned() } else { format!("{count} machines") }
 }
@@ -112,6 +161,8 @@ pub enum CancelAction {
     ResizeBack,
     /// Keep the previous replicas.
     KeepReplicas,
+    /// Take the request for a machine out of its pool's desired state.
+    WithdrawRequest,
     /// The operation cannot be canceled, for the given reason.
     Refuse(&'static str),
 }
@@ -135,6 +186,10 @@ pub fn cancel(kind: OperationKind, state: OperationState) -> CancelAction {
         OperationKind::NodePoolResize => CancelAction::ResizeBack,
         OperationKind::NodePoolUpdate => CancelAction::Refuse("change the node pool's settings back instead"),
         OperationKind::ClusterResize | OperationKind::ClusterMove => CancelAction::KeepReplicas,
+        OperationKind::MachineReboot => CancelAction::WithdrawRequest,
+        OperationKind::MachineRemove | OperationKind::MachineReplace => {
+            CancelAction::Refuse("the removal or replacement of a machine cannot be canceled")
+        }
         OperationKind::ClusterDelete | OperationKind::NodePoolDelete => {
             CancelAction::Refuse("a deletion cannot be canceled")
         }
@@ -144,7 +199,7 @@ pub fn cancel(kind: OperationKind, state: OperationState) -> CancelAction {
 #[cfg(test)]
 mod tests {
     use base_ids::OrgId;
-    use fleet_model::{Cluster, Machine, MachineState, NodePoolState};
+    use fleet_model::{Cluster, Machine, NodePoolState};
 
     use super::*;
 
@@ -209,7 +264,7 @@ mod tests {
         }
     }
 
-    /// `j` joined, `o` joined but outdated, `c` creating, `d` deleting, `f` failed.
+    /// `j` joined, `o` joined but outdated, `c` creating, `d` deleting, `f` failed, `r` rebooting.
     fn pool(size: u32, machines: &str) -> PoolPlanState {
         let machine = |letter| Machine {
             id: String::new(),
@@ -218,6 +273,7 @@ mod tests {
                 'j' | 'o' => MachineState::Joined,
                 'd' => MachineState::Deleting,
                 'f' => MachineState::Failed,
+                'r' => MachineState::Rebooting,
                 _ => MachineState::Creating,
             },
             address: None,
@@ -244,6 +300,7 @@ mod tests {
             (pool(2, "jc"), Provisioning),
             (pool(2, "jj"), Ready),
             (pool(2, "jo"), NodePoolState::Updating),
+            (pool(2, "jr"), NodePoolState::Updating),
             (pool(0, ""), Ready),
             (pool(1, "jj"), Provisioning),
             (settled(pool(1, "jd")), Resizing),
@@ -283,6 +340,11 @@ mod tests {
                 Some(stuck(pool(1, "jd"))),
                 "running 50% 1 machine to remove; machine m: pod a/b stays: the budget c",
             ),
+            (
+                OperationKind::NodePoolUpdate,
+                Some(stuck(pool(2, "joc"))),
+                "running 50% 1 machine to replace; machine m: pod a/b stays: the budget c",
+            ),
             (NodePoolResize, Some(pool(0, "d")), "running 0% 1 machine to remove"),
             (NodePoolResize, None, "cancelled 0% the node pool no longer exists"),
             (NodePoolDelete, Some(deleting(pool(2, "dd"))), "running 10% 2 machines left"),
@@ -291,6 +353,62 @@ mod tests {
             let progress = pool_progress(kind, pool.as_ref());
             let actual = format!("{} {}% {}", progress.state.as_str(), progress.percent, progress.message);
             assert_eq!(actual, expected, "{kind:?} {pool:?}");
+        }
+    }
+
+    #[test]
+    fn an_action_on_a_machine_says_what_it_waits_for() {
+        use MachineAction::{Reboot, Remove, Replace};
+        let id = base_ids::OperationId::generate();
+        // The target is the first machine, unless the pool is passed on without this.
+        let target = |mut pool: PoolPlanState, message: Option<&str>, last_reboot: Option<String>| {
+            let machine = &mut pool.machines[0];
+            machine.name = "target".to_owned();
+            machine.message = message.map(str::to_owned);
+            machine.last_reboot = last_reboot;
+            pool
+        };
+        let plain = |machines: &str| target(pool(2, machines), None, None);
+        let failing = |refused| PoolPlanState { refused, message: "no quota".to_owned(), ..plain("oj") };
+
+        for (action, pool, expected) in [
+            (Remove, plain("jj"), "running 10% waiting for the drain to start"),
+            (
+                Remove,
+                target(pool(1, "dj"), Some("waiting for 2 pods"), None),
+                "running 50% waiting for 2 pods",
+            ),
+            (Remove, pool(2, "jc"), "succeeded 100% removed"),
+            (Replace, failing(false), "running 10% waiting for a new machine to become Ready; no quota"),
+            (Replace, failing(true), "failed 0% no new machine can be created: no quota"),
+            (Replace, plain("djj"), "running 50% waiting for the machine to be deleted"),
+            (
+                Replace,
+                pool(2, "jf"),
+                "running 90% waiting for the pool's machines to become Ready; machine m: no quota",
+            ),
+            (Replace, pool(2, "jj"), "succeeded 100% replaced"),
+            (
+                Reboot,
+                target(pool(1, "j"), None, Some("earlier".to_owned())),
+                "running 10% waiting for the drain to start",
+            ),
+            (Reboot, plain("rj"), "running 50% waiting for the reboot to finish"),
+            (Reboot, target(pool(1, "j"), None, Some(id.to_string())), "succeeded 100% rebooted"),
+            (Reboot, plain("dj"), "failed 0% the machine left its pool before the reboot finished"),
+            (Reboot, pool(1, "j"), "failed 0% the machine left its pool before the reboot finished"),
+        ] {
+            let operation = RunningOperation {
+                id,
+                kind: action.into(),
+                node_pool: None,
+                target: "target".to_owned(),
+                progress: 0,
+                message: String::new(),
+            };
+            let progress = machine_progress(&operation, action, &pool);
+            let actual = format!("{} {}% {}", progress.state.as_str(), progress.percent, progress.message);
+            assert_eq!(actual, expected, "{action:?} {pool:?}");
         }
     }
 
@@ -304,6 +422,8 @@ mod tests {
             (NodePoolResize, Running, Some(CancelAction::ResizeBack)),
             (ClusterDelete, Running, None),
             (NodePoolDelete, Running, None),
+            (MachineReboot, Running, Some(CancelAction::WithdrawRequest)),
+            (MachineRemove, Running, None),
             (ClusterCreate, Succeeded, None),
         ] {
             let actual =

@@ -336,11 +336,20 @@ async fn update_operations(state: &LifecycleState) -> Result<(), DbError> {
     for (operation, cluster) in state.db.running_pool_operations().await? {
         let Some(id) = operation.node_pool else { continue };
         let pool: Option<PoolPlanState> = state.db.pool_row(cluster, id).await?.map(|row| row.pool);
-        let progress = plan::pool_progress(operation.kind, pool.as_ref());
-        let is_unchanged = progress.state == fleet_model::OperationState::Running
-            && progress.percent == operation.progress
-            && progress.message == operation.message;
-        if !is_unchanged && state.db.update_operation(operation.id, &progress, state.now()).await? {
+        let action = operation.kind.machine_action();
+        let progress = match (action, &pool) {
+            (Some(action), Some(pool)) => plan::machine_progress(&operation, action, pool),
+            _ => plan::pool_progress(operation.kind, pool.as_ref()),
+        };
+
+        let has_ended = progress.state != fleet_model::OperationState::Running;
+        let has_changed =
+            has_ended || progress.percent != operation.progress || progress.message != operation.message;
+        if has_changed && state.db.update_operation(operation.id, &progress, state.now()).await? {
+            // The request for the machine leaves the assignment with its operation.
+            if has_ended && action.is_some() {
+                state.db.bump_generation(cluster).await?;
+            }
             state.changes.notify();
         }
     }
@@ -359,6 +368,7 @@ fn to_machine(reported: &fleet_rpc::MachineReport) -> Option<Machine> {
         zone: reported.zone.clone(),
         spot: reported.spot,
         outdated: reported.outdated,
+        last_reboot: non_empty(&reported.last_reboot),
     })
 }
 

@@ -32,6 +32,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 pub struct RestoreWorkflow {
     pub point: RestoreTarget,
     pub with_rbac: bool,
+    #[serde(default)]
+    pub replace_lost_volumes: bool,
     /// If set, only this object is restored.
     pub undelete: Option<Undelete>,
     pub result: Option<RestoreResult>,
@@ -55,7 +57,7 @@ pub(crate) async fn step(
     }
 
     let action = match workflow.undelete.clone() {
-        Some(Undelete { resource, namespace, name }) => {
+        Some(Undelete { resource, namespace, name, .. }) => {
             Action::Undelete(DeletedObject { resource, namespace, name })
         }
         None => Action::InPlace(RestoreInPlace { with_rbac: workflow.with_rbac }),
@@ -66,6 +68,7 @@ pub(crate) async fn step(
         point: Some(to_rpc_point(workflow.point)),
         action: Some(action),
         may_raise_quota: false,
+        replace_lost_volumes: workflow.replace_lost_volumes,
     };
 
     let response = tokio::select! {
@@ -90,11 +93,15 @@ pub(crate) async fn step(
         written: response.written,
         deleted: response.deleted,
         rbac_withheld: response.rbac_withheld,
+        lost_volumes: response.lost_volumes,
     };
-    let message = format!(
+    let mut message = format!(
         "restored revision {}: {} objects written, {} deleted; revision {} undoes this",
         result.point.revision, result.written, result.deleted, result.previous_revision
     );
+    if result.lost_volumes > 0 {
+        message += &format!("; claims without their volume: {}", result.lost_volumes);
+    }
 
     workflow.result = Some(result);
     state.db.set_workflow_data(run.operation.id, &workflow).await?;

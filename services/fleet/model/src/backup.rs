@@ -63,6 +63,9 @@ pub struct RestoreCluster {
     /// Also restore RBAC roles and bindings. This can bring back permissions that were removed since.
     #[serde(default)]
     pub with_rbac: bool,
+    /// Give new, empty volumes to the claims whose data is gone. Otherwise their pods cannot start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replace_lost_volumes: bool,
 }
 
 /// Request to restore a deleted object, together with the objects that it contained or owned.
@@ -75,6 +78,9 @@ pub struct Undelete {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
     pub name: String,
+    /// Give new, empty volumes to the claims whose data is gone. Otherwise their pods cannot start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replace_lost_volumes: bool,
 }
 
 /// The result of a restore or an undelete.
@@ -87,6 +93,58 @@ pub struct RestoreResult {
     pub deleted: u64,
     /// Number of RBAC roles and bindings that differ from the restored state but were left unchanged.
     pub rbac_withheld: u64,
+    /// Number of claims whose volume is gone and was not replaced. Their pods cannot start.
+    #[serde(default)]
+    pub lost_volumes: u64,
+}
+
+/// The outcome that a restore, an undelete or a fork would have now.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RestorePreview {
+    pub point: RestorePoint,
+    pub written: u64,
+    pub deleted: u64,
+    /// Number of RBAC roles and bindings that differ from the restored state but would be left unchanged.
+    pub rbac_withheld: u64,
+    /// Number of claims whose volume is gone, and whose pods cannot start without `replace_lost_volumes`.
+    pub lost_volumes: u64,
+    /// At most one for each reason.
+    pub warnings: Vec<RestoreWarning>,
+}
+
+/// Something that does not simply come back, or that happens a second time.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RestoreWarning {
+    /// `data`, `credentials`, `addresses` or `work`.
+    pub category: String,
+    /// Identifies the warning for programs, such as `VolumeDeleted`. Later versions may add reasons.
+    pub reason: String,
+    pub message: String,
+    /// Number of affected objects. It is 0 if the warning is about the whole cluster.
+    pub count: u64,
+    /// Up to 20 of these objects, as `RESOURCE NAMESPACE/NAME`. Some have a detail in parentheses.
+    pub objects: Vec<String>,
+}
+
+/// Asks a cell to plan a change without making it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RestorePreviewQuery {
+    pub action: PreviewAction,
+    pub replace_lost_volumes: bool,
+}
+
+/// The change in a [`RestorePreviewQuery`]. The cluster of a fork's query is its source.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PreviewAction {
+    Restore { point: RestoreTarget, with_rbac: bool },
+    Undelete { resource: String, namespace: Option<String>, name: String },
+    Fork { point: RestoreTarget, may_raise_quota: bool },
+}
+
+impl crate::ClusterQuery for RestorePreviewQuery {
+    const NAME: &'static str = "restore_preview";
+    type Response = RestorePreview;
 }
 
 /// Asks the cluster's leader how far the restore with this ID has come.
@@ -129,6 +187,9 @@ pub struct CreateFork {
     /// fleet with three hosts.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "crate::whole_number")]
     pub replicas: Option<u8>,
+    /// Give new, empty volumes to the claims whose volumes stay with the source. Otherwise their pods cannot start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replace_lost_volumes: bool,
 }
 
 /// A new cluster and the state of the source from which it was created.

@@ -68,8 +68,8 @@ pub use activity::{ActivityState, Hibernation};
 pub use actor::{Actor, ActorKind};
 pub use address_range::AddressRange;
 pub use cloud_model::{
-    AssumedRole, AutoscalingConfig, CallScope, CapacityType, CloudAccess, CloudDirectives, MachinePrices,
-    MachineSettings, NodePoolConfig, NodeSettings, RegistryMirror,
+    AssumedRole, AutoscalingConfig, CallScope, CapacityType, CloudAccess, CloudDirectives, MachineAction,
+    MachinePrices, MachineRequest, MachineSettings, NodePoolConfig, NodeSettings, RegistryMirror,
 };
 pub use cluster::{
     AccessRepair, Cluster, ClusterState, CreateCluster, CreateJoinToken, CreateKubeconfig, JoinToken,
@@ -82,7 +82,7 @@ pub use isolation::{Isolation, Quarantine, QuarantineCause};
 pub use operation::{DeletedResource, Operation, OperationKind, OperationState, OrganizationEvent};
 pub use pool::{
     CreateNodePool, MAX_POOL_SIZE, Machine, MachineState, MachineType, NodePool, NodePoolCondition,
-    NodePoolState, Taint, TaintEffect, UpdateNodePool, check_taints,
+    NodePoolState, RemoveMachine, Taint, TaintEffect, UpdateNodePool, check_taints,
 };
 pub use problem::{FieldProblem, Problem, pointer_step};
 pub use query::ClusterQuery;

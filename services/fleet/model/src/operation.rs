@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{Cluster, NodePool};
+use crate::{Cluster, MachineAction, NodePool};
 
 /// The type of change that an operation makes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -44,6 +44,12 @@ pub enum OperationKind {
     /// Replaces a pool's machines after a change of its settings, or brings it within new limits.
     #[serde(rename = "nodepool.update")]
     NodePoolUpdate,
+    #[serde(rename = "machine.remove")]
+    MachineRemove,
+    #[serde(rename = "machine.replace")]
+    MachineReplace,
+    #[serde(rename = "machine.reboot")]
+    MachineReboot,
     /// A value from a newer version. A manager sends it only if a newer manager has stored such a value.
     #[serde(other, rename = "unknown")]
     Unknown,
@@ -65,6 +71,9 @@ impl OperationKind {
         OperationKind::NodePoolResize,
         OperationKind::NodePoolDelete,
         OperationKind::NodePoolUpdate,
+        OperationKind::MachineRemove,
+        OperationKind::MachineReplace,
+        OperationKind::MachineReboot,
     ];
     pub fn as_str(self) -> &'static str {
         match self {
@@ -82,11 +91,33 @@ impl OperationKind {
             OperationKind::NodePoolResize => "nodepool.resize",
             OperationKind::NodePoolDelete => "nodepool.delete",
             OperationKind::NodePoolUpdate => "nodepool.update",
+            OperationKind::MachineRemove => "machine.remove",
+            OperationKind::MachineReplace => "machine.replace",
+            OperationKind::MachineReboot => "machine.reboot",
             OperationKind::Unknown => "unknown",
         }
     }
     pub fn parse(text: &str) -> Option<OperationKind> {
         OperationKind::ALL.iter().copied().find(|kind| kind.as_str() == text)
+    }
+    /// Returns the action of an operation on one machine, and `None` for all others.
+    pub fn machine_action(self) -> Option<MachineAction> {
+        match self {
+            OperationKind::MachineRemove => Some(MachineAction::Remove),
+            OperationKind::MachineReplace => Some(MachineAction::Replace),
+            OperationKind::MachineReboot => Some(MachineAction::Reboot),
+            _ => None,
+        }
+    }
+}
+
+impl From<MachineAction> for OperationKind {
+    fn from(action: MachineAction) -> OperationKind {
+        match action {
+            MachineAction::Remove => OperationKind::MachineRemove,
+            MachineAction::Replace => OperationKind::MachineReplace,
+            MachineAction::Reboot => OperationKind::MachineReboot,
+        }
     }
 }
 
@@ -120,7 +151,7 @@ impl OperationState {
     }
 }
 
-/// A long-running change to a cluster or node pool.
+/// A long-running change to a cluster, a node pool or a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Operation {
     #[schema(value_type = String, format = "uuid")]
@@ -131,7 +162,7 @@ pub struct Operation {
     /// ID of the affected cluster, which may have been deleted since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
-    /// Name of the cluster or node pool that is changed.
+    /// Name of the cluster, node pool or machine that is changed.
     pub target: String,
     /// The principal that started the operation, without its address.
     #[serde(default, skip_serializing_if = "Option::is_none")]

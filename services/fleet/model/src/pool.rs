@@ -25,7 +25,7 @@ pub enum NodePoolState {
     Ready,
     /// The pool has more or fewer machines than desired.
     Resizing,
-    /// Machines are being replaced, because the pool's settings have changed.
+    /// Machines are being replaced or rebooted.
     Updating,
     Deleting,
     /// A machine could not be created; see `message`. Creation is retried.
@@ -61,6 +61,8 @@ pub enum MachineState {
     Running,
     /// The machine's node is Ready.
     Joined,
+    /// The machine is being drained for a reboot, or has not returned from it yet.
+    Rebooting,
     Deleting,
     Failed,
     /// A value from a newer version. A manager sends it only if a newer manager has stored such a value.
@@ -69,11 +71,12 @@ pub enum MachineState {
 }
 
 impl MachineState {
-    const ALL: [MachineState; 6] = [
+    const ALL: [MachineState; 7] = [
         MachineState::Pending,
         MachineState::Creating,
         MachineState::Running,
         MachineState::Joined,
+        MachineState::Rebooting,
         MachineState::Deleting,
         MachineState::Failed,
     ];
@@ -83,6 +86,7 @@ impl MachineState {
             MachineState::Creating => "creating",
             MachineState::Running => "running",
             MachineState::Joined => "joined",
+            MachineState::Rebooting => "rebooting",
             MachineState::Deleting => "deleting",
             MachineState::Failed => "failed",
             MachineState::Unknown => "unknown",
@@ -103,6 +107,7 @@ pub struct Machine {
     pub state: MachineState,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
+    /// The reason why the machine has failed, or the step that its removal, replacement or reboot is waiting for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
     /// Empty while it is unknown, like `zone`.
@@ -115,6 +120,18 @@ pub struct Machine {
     /// True if the machine differs from its pool's settings, and will be replaced.
     #[serde(default)]
     pub outdated: bool,
+    /// ID of the operation that last rebooted the machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_reboot: Option<String>,
+}
+
+/// Request to remove a machine from its node pool.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RemoveMachine {
+    /// Confirms that the pool's `size` is lowered by one. It is required unless the pool is autoscaled.
+    #[serde(default)]
+    pub decrement_size: bool,
 }
 
 /// A condition of a node pool that is currently true.

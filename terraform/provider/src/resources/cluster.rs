@@ -190,6 +190,13 @@ impl Resource for ClusterResource {
                 )
                 .unreadable()
                 .immutable(FORK_IS_FIXED),
+                Attribute::bool(
+                    "fork_replace_lost_volumes",
+                    "If true, the fork's claims get new, empty volumes in place of the cloud and `local-path` volumes \
+                     of `fork_source`. By default, their pods cannot start.",
+                )
+                .unreadable()
+                .immutable(FORK_IS_FIXED),
                 Attribute::text(
                     "id",
                     "Immutable cluster ID. Use it to refer to the cluster in other resources.",
@@ -207,11 +214,17 @@ impl Resource for ClusterResource {
     }
 
     fn validate(&self, config: &AttributeMap) -> Vec<Diagnostic> {
-        if config.get("fork_source").is_null() && config.known_value("fork_point").is_some() {
-            let detail = "Set `fork_source`, or remove `fork_point`.";
-            return vec![Diagnostic::error("Missing fork_source", detail).for_attribute("fork_point")];
-        }
-        Vec::new()
+        let lacks_source =
+            |name: &&str| config.get("fork_source").is_null() && config.known_value(name).is_some();
+        let to_diagnostic = |name: &'static str| {
+            let detail = format!("Set `fork_source`, or remove `{name}`.");
+            Diagnostic::error("Missing fork_source", detail).for_attribute(name)
+        };
+        ["fork_point", "fork_replace_lost_volumes"]
+            .into_iter()
+            .filter(lacks_source)
+            .map(to_diagnostic)
+            .collect()
     }
 
     /// Checks the network. Only in a new cluster does an absent range mean the default, which the other range must
@@ -572,6 +585,7 @@ fn fork_request(planned: &AttributeMap, cluster: &CreateCluster) -> Result<Optio
         name: cluster.name.clone(),
         point,
         replicas: cluster.replicas,
+        replace_lost_volumes: planned.bool("fork_replace_lost_volumes").unwrap_or_default(),
     }))
 }
 
@@ -650,6 +664,7 @@ fn to_state(cluster: &Cluster, before: &AttributeMap) -> AttributeMap {
         .with("purge_on_destroy", before.bool("purge_on_destroy").unwrap_or_default())
         .with("fork_source", before.get("fork_source").clone())
         .with("fork_point", before.get("fork_point").clone())
+        .with("fork_replace_lost_volumes", before.get("fork_replace_lost_volumes").clone())
         .with("id", cluster.id.to_string())
         .with("endpoint", cluster.endpoint.as_deref())
         .with("server_name", cluster.server_name.as_str())

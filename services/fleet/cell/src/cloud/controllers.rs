@@ -218,6 +218,7 @@ fn pool_report(status: &cloud_controllers::PoolStatus, stale: bool) -> NodePoolR
                 zone: machine.zone.clone(),
                 spot: machine.spot,
                 outdated: machine.outdated,
+                last_reboot: machine.last_reboot.clone(),
             })
             .collect(),
         message: truncate_message(&status.message),

@@ -3,11 +3,16 @@
 //! A handler that needs the open cluster calls `CellService::served`, which wakes it, and does its work in
 //! `ClusterFrontend::run`, which charges it to the cluster. `fleet.proto` describes the status codes.
 
+use std::sync::Arc;
+
 use base_clock::Timestamp;
 use fleet_cell_backup::audit::queries as audit;
+use fleet_cell_backup::{CellReplicas, OpenCluster};
 use fleet_model::ClusterQuery;
 use fleet_model::audit::{ControlPlaneLogEntry, ControlPlaneLogFilter};
-use fleet_model::backup::{RestoreProgress, RestoreProgressQuery};
+use fleet_model::backup::{
+    PreviewAction, RestorePreview, RestorePreviewQuery, RestoreProgress, RestoreProgressQuery,
+};
 use fleet_rpc::QueryClusterRequest;
 use tonic::Status;
 
@@ -62,6 +67,7 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
         fleet_model::backup::RestoreProgressQuery::NAME => {
             respond(json, |query| restore_progress(service, id, query)).await
         }
+        RestorePreviewQuery::NAME => respond(json, |query| restore_preview(service, id, query)).await,
         fleet_model::key_rotation::KeysQuery::NAME => {
             respond(json, |query| key_rotation::handle(service, id, query)).await
         }
@@ -89,6 +95,20 @@ async fn restore_progress(
 ) -> Result<RestoreProgress, Status> {
     let hosted = service.served(id).await?;
     Ok(fleet_cell_backup::handlers::restore_progress(&*hosted, &query.request_id))
+}
+
+/// Handles a [`RestorePreviewQuery`]. A fork needs only the backup, so its source may be damaged or on other cells.
+async fn restore_preview(
+    service: &CellService,
+    id: &str,
+    query: RestorePreviewQuery,
+) -> Result<RestorePreview, Status> {
+    let cluster = parse_cluster_id(id)?;
+    let hosted: Option<Arc<dyn OpenCluster>> = match query.action {
+        PreviewAction::Fork { .. } => service.replicas().get_or_wake(cluster).await,
+        PreviewAction::Restore { .. } | PreviewAction::Undelete { .. } => Some(service.served(id).await?),
+    };
+    fleet_cell_backup::handlers::preview(&service.0.backups, cluster, hosted, query).await
 }
 
 /// Returns this replica's part of the control plane log. A hibernated cluster has none.

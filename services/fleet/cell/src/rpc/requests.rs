@@ -418,8 +418,15 @@ fn parse_node_pool(proto: fleet_rpc::NodePool) -> Result<NodePoolSpec, Status> {
     let config = serde_json::from_str(&proto.config_json).map_err(|error| {
         Status::invalid_argument(format!("invalid configuration of node pool {name}: {error}"))
     })?;
+    let machine_requests = match proto.machine_requests_json.as_str() {
+        "" => Vec::new(),
+        json => serde_json::from_str(json).map_err(|error| {
+            Status::invalid_argument(format!("invalid machine requests of node pool {name}: {error}"))
+        })?,
+    };
     Ok(NodePoolSpec {
         config,
+        machine_requests,
         id: proto.id.parse().map_err(invalid)?,
         name: name.to_string(),
         size: proto.size,

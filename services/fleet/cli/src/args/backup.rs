@@ -8,8 +8,8 @@ use clap::{Args, Subcommand};
 use fleet_model::ClusterRef;
 use fleet_model::backup::RestoreTarget;
 
-use super::examples;
 use super::verbs::{OrgArgs, OutputArgs, WaitArgs, parse_duration, parse_replicas};
+use super::{ConfirmArgs, examples};
 
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
@@ -26,6 +26,7 @@ pub enum BackupCommand {
     /// Restore a cluster to an earlier state. Nodes, tokens and keys are not changed
     #[command(after_help = examples(&[
         "roadstead cluster restore prod --to 2026-01-02T15:04:05Z",
+        "roadstead cluster restore prod --to 4711 --dry-run",
         "roadstead cluster restore prod --to 4711 --with-rbac",
     ]))]
     Restore {
@@ -37,6 +38,8 @@ pub enum BackupCommand {
         /// Also restore RBAC roles and bindings, including permissions that were revoked since
         #[arg(long)]
         with_rbac: bool,
+        #[command(flatten)]
+        preview_args: PreviewArgs,
         #[command(flatten)]
         org_args: OrgArgs,
         #[command(flatten)]
@@ -60,6 +63,8 @@ pub enum BackupCommand {
         #[arg(long, value_parser = parse_replicas)]
         replicas: Option<u8>,
         #[command(flatten)]
+        preview_args: PreviewArgs,
+        #[command(flatten)]
         org_args: OrgArgs,
         #[command(flatten)]
         wait: WaitArgs,
@@ -68,7 +73,8 @@ pub enum BackupCommand {
     },
     /// Restore a deleted namespace or object, with the objects that it contained or owned
     #[command(after_help = examples(&[
-        "roadstead cluster undelete prod namespace shop",
+        "roadstead cluster undelete prod namespace shop --dry-run",
+        "roadstead cluster undelete prod namespace shop --replace-lost-volumes",
         "roadstead cluster undelete prod deployment web -n shop",
     ]))]
     Undelete {
@@ -81,6 +87,8 @@ pub enum BackupCommand {
         /// Namespace of the deleted object
         #[arg(short, long)]
         namespace: Option<String>,
+        #[command(flatten)]
+        preview_args: PreviewArgs,
         #[command(flatten)]
         org_args: OrgArgs,
         #[command(flatten)]
@@ -99,6 +107,17 @@ pub enum BackupCommand {
         #[command(flatten)]
         org_args: OrgArgs,
     },
+}
+
+/// The options of a restore, an undelete or a fork that concern its preview.
+#[derive(Debug, Args)]
+pub struct PreviewArgs {
+    /// Give new, empty volumes to the claims whose data is gone, so that their pods can start. --yes does not
+    /// imply this
+    #[arg(long)]
+    pub replace_lost_volumes: bool,
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
 }
 
 #[derive(Debug, Clone, Args)]

@@ -33,14 +33,14 @@ mod verbs;
 pub mod webhooks;
 
 pub use access::{AccessCommand, GrantCommand, KubeconfigArgs};
-pub use backup::{BackupArgs, BackupCommand};
+pub use backup::{BackupArgs, BackupCommand, PreviewArgs};
 pub use billing::{BillingCommand, EstimateArgs, PlanCommand, StatementArgs};
 pub use cell::{CellArgs, CellCommand};
 pub use fleet::FleetCommand;
 pub use fleet_key::{FleetKeyCommand, KeyFileArgs};
 pub use fleet_members::{EnrollmentTokenCommand, FleetMemberCommand, RotateCaArgs};
 pub use monitoring::MonitoringCommand;
-pub use pools::PoolConfigArgs;
+pub use pools::{MachineArgs, PoolConfigArgs};
 pub use recovery::{ConfirmArgs, FleetRecoveryCommand, RecoverArgs};
 pub use roles::{
     DEFAULT_OPERATOR_EMAIL, EnrollArgs, GatewayCommand, InitArgs, ManagerCommand, ProviderCommand, RunArgs,
@@ -135,7 +135,7 @@ pub enum ClientCommand {
     Account(ClientArgs<accounts::AccountCommand>),
     /// Create, access, restore and delete clusters
     Cluster(ClientArgs<ClusterCommand>),
-    /// Create, list, resize and delete node pools
+    /// Create, list, resize and delete node pools, and maintain their machines
     #[command(name = "nodepool")]
     NodePool(ClientArgs<NodePoolCommand>),
     /// Run maintenance tasks on the whole fleet (operator only)

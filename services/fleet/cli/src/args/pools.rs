@@ -1,10 +1,26 @@
-//! Command-line definitions for the settings of a node pool.
+//! Command-line definitions for the settings of a node pool, and for the actions on its machines.
 
 use clap::{ArgAction, Args};
+use fleet_model::NodePoolRef;
 use serde_json::{Value, json};
 
-use super::SettingsPatchArgs;
-use super::verbs::parse_size;
+use super::verbs::{ClusterRefArgs, parse_size};
+use super::{ConfirmArgs, SettingsPatchArgs, WaitArgs};
+
+/// The arguments of a command that acts on one machine.
+#[derive(Debug, Args)]
+pub struct MachineArgs {
+    /// Node pool name or ID
+    pub pool: NodePoolRef,
+    /// Name of the machine or its node, from `roadstead nodepool get`
+    pub machine: String,
+    #[command(flatten)]
+    pub cluster_args: ClusterRefArgs,
+    #[command(flatten)]
+    pub confirm_args: ConfirmArgs,
+    #[command(flatten)]
+    pub wait: WaitArgs,
+}
 
 /// Options that together form a merge patch for a pool's `config`.
 #[derive(Debug, Args)]

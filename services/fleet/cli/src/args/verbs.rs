@@ -574,6 +574,15 @@ pub enum NodePoolCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
+    /// Drain and delete one machine, and make its pool smaller
+    #[command(after_help = examples(&["roadstead nodepool remove-machine workers workers-x7k2p --cluster prod"]))]
+    RemoveMachine(super::MachineArgs),
+    /// Replace one machine with a new one
+    #[command(after_help = examples(&["roadstead nodepool replace-machine workers workers-x7k2p --cluster prod"]))]
+    ReplaceMachine(super::MachineArgs),
+    /// Drain and reboot one machine
+    #[command(after_help = examples(&["roadstead nodepool reboot-machine workers workers-x7k2p --cluster prod"]))]
+    RebootMachine(super::MachineArgs),
     /// List the machine types that the cloud providers offer
     #[command(after_help = examples(&["roadstead nodepool machine-types"]))]
     MachineTypes {

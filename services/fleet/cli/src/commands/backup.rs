@@ -6,6 +6,7 @@ use fleet_model::backup::{
     CreateFork, Fork, RestoreCluster, RestoreResult, RestoreWindow, Undelete, VerifiedBackup,
 };
 
+use super::restore_preview::{Change, Decision, report_lost_volumes, review};
 use super::{FleetSession, wait};
 use crate::args::{BackupCommand, OutputFormat};
 use crate::output::{TableColumns, print_list, print_one, print_raw, print_stderr};
@@ -91,10 +92,20 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
             }
             print_list(output_args.output, &points.windows, &WINDOW_COLUMNS)
         }
-        BackupCommand::Restore { cluster, to, with_rbac, org_args, output_args } => {
-            let result = client
-                .restore(&fleet.org(&org_args).await?, &cluster, &RestoreCluster { point: to, with_rbac })
-                .await?;
+        BackupCommand::Restore { cluster, to, with_rbac, preview_args, org_args, output_args } => {
+            let org = fleet.org(&org_args).await?;
+            let request = RestoreCluster {
+                point: to,
+                with_rbac,
+                replace_lost_volumes: preview_args.replace_lost_volumes,
+            };
+            let preview = client.preview_restore(&org, &cluster, &request).await;
+            let decision = review(Change::Restore, preview, &preview_args, output_args.output)?;
+            let Decision::Proceed { replace_lost_volumes } = decision else { return Ok(()) };
+
+            let result =
+                client.restore(&org, &cluster, &RestoreCluster { replace_lost_volumes, ..request }).await?;
+            report_lost_volumes(result.lost_volumes);
             if result.rbac_withheld > 0 {
                 print_stderr(&format!(
                     "roles and bindings not restored: {}; use --with-rbac to restore them",
@@ -103,9 +114,14 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
             }
             print_one(output_args.output, &result, &RESTORE_COLUMNS)
         }
-        BackupCommand::Fork { source, name, at, replicas, org_args, wait, output_args } => {
+        BackupCommand::Fork { source, name, at, replicas, preview_args, org_args, wait, output_args } => {
             let org = fleet.org(&org_args).await?;
-            let request = CreateFork { source: source.to_string(), name, point: at, replicas };
+            let preview = client.preview_fork(&org, &source, at, preview_args.replace_lost_volumes).await;
+            let decision = review(Change::Fork, preview, &preview_args, output_args.output)?;
+            let Decision::Proceed { replace_lost_volumes } = decision else { return Ok(()) };
+
+            let request =
+                CreateFork { source: source.to_string(), name, point: at, replicas, replace_lost_volumes };
             let mut fork = client.fork(&org, &request).await?;
             if let Some(id) = fork.cluster.operation.filter(|_| wait.wait) {
                 wait::with_progress(client, &org, id, wait.timeout).await?;
@@ -113,13 +129,30 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
             }
             print_one(output_args.output, &fork, &FORK_COLUMNS)
         }
-        BackupCommand::Undelete { cluster, resource, name, namespace, org_args, output_args } => {
-            let request = Undelete { resource, namespace, name };
-            print_one(
-                output_args.output,
-                &client.undelete(&fleet.org(&org_args).await?, &cluster, &request).await?,
-                &RESTORE_COLUMNS,
-            )
+        BackupCommand::Undelete {
+            cluster,
+            resource,
+            name,
+            namespace,
+            preview_args,
+            org_args,
+            output_args,
+        } => {
+            let org = fleet.org(&org_args).await?;
+            let request = Undelete {
+                resource,
+                namespace,
+                name,
+                replace_lost_volumes: preview_args.replace_lost_volumes,
+            };
+            let preview = client.preview_undelete(&org, &cluster, &request).await;
+            let decision = review(Change::Undelete, preview, &preview_args, output_args.output)?;
+            let Decision::Proceed { replace_lost_volumes } = decision else { return Ok(()) };
+
+            let result =
+                client.undelete(&org, &cluster, &Undelete { replace_lost_volumes, ..request }).await?;
+            report_lost_volumes(result.lost_volumes);
+            print_one(output_args.output, &result, &RESTORE_COLUMNS)
         }
         BackupCommand::View { cluster, at, org_args } => {
             let org = fleet.org(&org_args).await?;

@@ -1,4 +1,4 @@
-//! Asks the operator before a command changes many clusters.
+//! Asks for confirmation before a command makes a disruptive change.
 
 use std::io::IsTerminal;
 

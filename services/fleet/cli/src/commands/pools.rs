@@ -1,12 +1,12 @@
 //! `roadstead nodepool …`.
 
 use anyhow::Result;
-use fleet_model::{CreateNodePool, UpdateNodePool};
+use fleet_model::{CreateNodePool, MachineAction, UpdateNodePool};
 use serde_json::{Value, json};
 
 use super::clusters::{labels_patch, report_deletion};
 use super::settings::{SETTING_COLUMNS, to_patch, to_rows};
-use super::{connect, wait};
+use super::{connect, machines, wait};
 use crate::args::{ConnectionArgs, NodePoolCommand, OutputFormat, PoolConfigArgs};
 use crate::exit::CliError;
 use crate::output::{TableColumns, age, print_line, print_list, print_one, print_stderr};
@@ -185,6 +185,9 @@ pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) ->
             let operation = client.delete_node_pool(&org, &cluster_args.cluster, &pool).await?;
             report_deletion(&fleet, &org, operation, &wait, "node pool").await
         }
+        NodePoolCommand::RemoveMachine(args) => machines::run(&fleet, MachineAction::Remove, args).await,
+        NodePoolCommand::ReplaceMachine(args) => machines::run(&fleet, MachineAction::Replace, args).await,
+        NodePoolCommand::RebootMachine(args) => machines::run(&fleet, MachineAction::Reboot, args).await,
         NodePoolCommand::MachineTypes { output_args } => {
             let types = client.machine_types().await?;
             if types.is_empty() && output_args.output == OutputFormat::Table {

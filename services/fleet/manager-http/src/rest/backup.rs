@@ -96,7 +96,8 @@ pub(super) async fn fork(
             let by_operator = ctx.caller.is_operator();
             let stand_in = backup::StandIn::IfLost;
             let verified_point = verify(&state, &source, request.point, !by_operator, stand_in).await?;
-            ForkOrigin { source: source.id, state: verified_point, by_operator }
+            let replace_lost_volumes = request.replace_lost_volumes;
+            ForkOrigin { source: source.id, state: verified_point, by_operator, replace_lost_volumes }
         }
     };
 

@@ -92,8 +92,13 @@ async fn fork_for_rehearsal(
     let prefix: String = cluster.name.as_str().chars().take(MAX_SOURCE_NAME_CHARS).collect();
     let name = format!("{prefix}-rehearsal-{:05x}", new_id.id.as_u128() & 0xf_ffff);
     let name: Slug = name.parse().map_err(|_| ApiError::Invalid(format!("{name} is not a valid name")))?;
-    let request =
-        CreateFork { source: cluster.id.to_string(), name, point: RestoreTarget::Latest, replicas: Some(1) };
+    let request = CreateFork {
+        source: cluster.id.to_string(),
+        name,
+        point: RestoreTarget::Latest,
+        replicas: Some(1),
+        replace_lost_volumes: false,
+    };
     let ctx = OrganizationContext { caller, organization, role };
     let (_, _, Json(fork)) = super::backup::fork(state, ctx, new_id, JsonBody(request)).await?;
     if fork.cluster.state == ClusterState::Creating {

@@ -24,7 +24,7 @@ use super::ApiResult;
 use super::access::{ClusterContext, OrganizationContext};
 use super::extract::{NewId, PageQuery, page};
 use super::filter::filtered_page;
-use super::pools::{delete_pool, new_pool_operation, try_update};
+use super::pools::{delete_pool, new_pool_operation, notify_changed, try_update};
 
 /// Filter for the list of operations.
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
@@ -77,7 +77,7 @@ pub(super) async fn get(
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/operations/{operation}/cancel", operation_id = "cancel_operation",
     params(("organization" = String, Path), ("operation" = String, Path)),
-    responses((status = 200, description = "The operation is canceled. A resource that it was creating is deleted, and a resize is reverted.", body = Operation),
+    responses((status = 200, description = "The operation is canceled. A resource that it was creating is deleted, a resize is reverted, and a machine that is still being drained is not rebooted.", body = Operation),
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
         (status = 404, body = Problem), (status = 409, description = "The operation has already finished or cannot be canceled.", body = Problem),
         (status = 422, body = Problem), (status = 503, body = Problem)))]
@@ -132,6 +132,16 @@ async fn revert(
         CancelAction::KeepReplicas => super::replication::reverse(state, ctx, operation_row).await?,
         CancelAction::DeleteCluster => {
             drop(deletion::delete(state, ctx.cluster.id, DeletionRequest::CancelCreation).await?)
+        }
+        CancelAction::WithdrawRequest => {
+            let progress = OperationProgress {
+                state: OperationState::Cancelled,
+                percent: operation_row.operation.progress,
+                message: "cancelled".to_owned(),
+            };
+            state.db.update_operation(operation_row.operation.id, &progress, state.now()).await?;
+            state.db.bump_generation(ctx.cluster.id).await?;
+            notify_changed(state, &ctx.cluster);
         }
         CancelAction::DeletePool => {
             let pool = pool().await?;

@@ -1,7 +1,7 @@
 //! Applies and validates changes to a node pool's `config`.
 //!
-//! Not here: checks that depend on the organization's cloud account, such as whether a zone or an image exists. The
-//! pool's conditions report those.
+//! Not here: checks against the provider's description, such as whether a zone exists (`pool_check` in
+//! `fleet-manager-lifecycle`).
 
 use std::collections::BTreeSet;
 

@@ -12,7 +12,7 @@ use fleet_manager_core::problem::{ApiError, FieldErrors, MAX_PATCH_ATTEMPTS, con
 use fleet_manager_core::validation::{check_identifier, check_name};
 use fleet_manager_db::{DbError, MAX_POOLS, OperationRow, PoolChange};
 use fleet_manager_lifecycle::LifecycleState;
-use fleet_manager_lifecycle::cloud::access;
+use fleet_manager_lifecycle::cloud::{access, pool_check};
 use fleet_manager_lifecycle::driver::drive_soon;
 use fleet_manager_lifecycle::operations::new_operation;
 use fleet_model::labels::{Labels, check_labels};
@@ -135,6 +135,7 @@ async fn insert(
         created_at: state.now(),
         operation: None,
     };
+    pool_check::admit(state, ctx.organization.id, None, &pool).await?;
 
     let operation = new_pool_operation(state, ctx, OperationKind::NodePoolCreate, &pool, None);
     match state.db.insert_pool(ctx.cluster.id, &pool, &operation).await {
@@ -194,6 +195,7 @@ pub(super) async fn update(
             access::require(&state, ctx.organization.id, &after.provider).await?;
         }
         pool_config::admit(&state, &ctx, &after.provider, &before.config, &after.config).await?;
+        pool_check::admit(&state, ctx.organization.id, Some(&before), &after).await?;
         if after == before || try_update(&state, &ctx, &before, &after).await? {
             return reload_pool(&state, &ctx.cluster, before.id).await.map(Json);
         }
@@ -333,12 +335,12 @@ pub(super) fn new_pool_operation(
     row
 }
 
-fn notify_changed(state: &Arc<LifecycleState>, cluster: &Cluster) {
+pub(super) fn notify_changed(state: &Arc<LifecycleState>, cluster: &Cluster) {
     state.changes.notify();
     drop(drive_soon(state, cluster.id));
 }
 
-async fn find_pool(state: &CoreState, ctx: &ClusterContext, pool: &str) -> ApiResult<NodePool> {
+pub(super) async fn find_pool(state: &CoreState, ctx: &ClusterContext, pool: &str) -> ApiResult<NodePool> {
     let missing = || ApiError::NotFound("node pool");
     let pool: NodePoolRef = pool.parse().map_err(|_| missing())?;
     state.db.pool(ctx.cluster.id, &pool).await?.ok_or_else(missing)

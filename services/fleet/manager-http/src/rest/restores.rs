@@ -40,8 +40,8 @@ pub(super) async fn restore(
     new_id: NewId,
     JsonBody(request): JsonBody<RestoreCluster>,
 ) -> ApiResult<Response> {
-    let workflow =
-        RestoreWorkflow { point: request.point, with_rbac: request.with_rbac, ..RestoreWorkflow::default() };
+    let RestoreCluster { point, with_rbac, replace_lost_volumes } = request;
+    let workflow = RestoreWorkflow { point, with_rbac, replace_lost_volumes, ..RestoreWorkflow::default() };
     start(&state, &ctx, new_id, &workflow).await
 }
 
@@ -57,8 +57,10 @@ pub(super) async fn undelete(
     new_id: NewId,
     JsonBody(request): JsonBody<Undelete>,
 ) -> ApiResult<Response> {
-    start(&state, &ctx, new_id, &RestoreWorkflow { undelete: Some(request), ..RestoreWorkflow::default() })
-        .await
+    let replace_lost_volumes = request.replace_lost_volumes;
+    let workflow =
+        RestoreWorkflow { undelete: Some(request), replace_lost_volumes, ..RestoreWorkflow::default() };
+    start(&state, &ctx, new_id, &workflow).await
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/restores/{operation}", operation_id = "get_restore",

@@ -109,7 +109,7 @@ pub async fn load(state: &LifecycleState, organization: OrgId) -> Result<Organiz
     Ok(stored.map(|row| row.value).unwrap_or_default())
 }
 
-async fn provider_account(
+pub(super) async fn provider_account(
     state: &LifecycleState,
     organization: OrgId,
     provider: &str,

@@ -2,13 +2,14 @@
 //!
 //! This file derives what cells need for their calls. `providers` reaches the providers, and `grants` tells them which
 //! cells host a cluster. `accounts` stores organizations' own accounts, and `access` decides who may use which
-//! provider. `docs/design/cloud.md` gives the reasons.
+//! provider. `pool_check` refuses pools that a provider cannot create. `docs/design/cloud.md` gives the reasons.
 //!
 //! Not here: node pools (`reports`), and the calls that create a cluster's resources (`cloud-controllers`).
 
 pub mod access;
 pub mod accounts;
 pub mod grants;
+pub mod pool_check;
 mod providers;
 
 use std::collections::{BTreeMap, BTreeSet};

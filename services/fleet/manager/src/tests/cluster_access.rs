@@ -51,6 +51,9 @@ async fn an_entry_limits_a_developer(harness: &Harness) {
     harness.send(&admin, "POST", &entries, Some(entry)).await.expect_status(409);
     for (method, path, body) in [
         ("GET", point, None),
+        ("GET", format!("{SHOP}/restore-preview?point=latest"), None),
+        ("GET", format!("{SHOP}/undelete-preview?resource=ns&name=web"), None),
+        ("GET", format!("{SHOP}/fork-preview"), None),
         ("POST", format!("{SHOP}/restore"), None),
         ("POST", format!("{SHOP}/undelete"), None),
         ("POST", format!("{SHOP}/join-tokens"), None),
@@ -90,7 +93,12 @@ async fn an_entry_limits_a_developer(harness: &Harness) {
     assert_eq!(harness.send(&admin, "GET", &entries, None).await.body["items"], json!([]));
 
     // A fork does not give viewers the access that its source denies them.
-    let origin = ForkOrigin { source: id, state: fleet_rpc::BackupPoint::default(), by_operator: false };
+    let origin = ForkOrigin {
+        source: id,
+        state: fleet_rpc::BackupPoint::default(),
+        by_operator: false,
+        replace_lost_volumes: false,
+    };
     for (name, origin, expected) in [("fork", Some(origin), 0), ("new", None, 2)] {
         let new = Cluster { id: ClusterId::generate(), name: name.parse().unwrap(), ..row.cluster.clone() };
         let operation = new_operation(state, red.id, OperationKind::ClusterCreate, &new);
@@ -116,6 +124,9 @@ async fn the_operator_needs_a_grant(harness: &Harness) {
         ("POST", format!("{SHOP}/join-tokens"), Some(json!({}))),
         ("POST", format!("{SHOP}/restore"), None),
         ("GET", format!("{SHOP}/restore-points/latest"), None),
+        ("GET", format!("{SHOP}/restore-preview?point=latest"), None),
+        ("GET", format!("{SHOP}/undelete-preview?resource=ns&name=web"), None),
+        ("GET", format!("{SHOP}/fork-preview"), None),
         ("GET", format!("{SHOP}/proxy/api"), None),
         ("POST", format!("{RED}/forks"), Some(json!({"source": "shop", "name": "copy"}))),
     ] {

@@ -384,11 +384,12 @@ async fn other_cells_get_no_backup_key_while_a_clusters_cells_are_full_or_unavai
     assert!(refused.text("detail").contains("full or unavailable"), "{refused:?}");
     db.put_cell(&own_row).await.unwrap();
 
-    for method in ["ListRestorePoints", "VerifyRestorePoint"] {
+    for method in ["ListRestorePoints", "VerifyRestorePoint", "QueryCluster"] {
         own.set_response(method, FakeResponse::Error(Code::Unavailable));
     }
     fleet.send("GET", "/clusters/source/restore-points", None).await.expect_status(503);
     fleet.send("GET", "/clusters/source/restore-points/latest", None).await.expect_status(503);
+    fleet.send("GET", "/clusters/source/fork-preview", None).await.expect_status(503);
     fleet
         .harness
         .send(&fleet.operator, "POST", "/api/v1/fleet/verify-backups", None)

@@ -33,6 +33,7 @@ mod identity;
 mod isolation;
 mod lifecycle;
 mod limits;
+mod machines;
 mod members;
 mod names;
 mod openapi;

@@ -36,6 +36,7 @@ import type {
   RecoveryStatus,
   RestoreCluster,
   RestorePoints,
+  RestorePreview,
   RestoreResult,
   Role,
   Session,
@@ -178,6 +179,13 @@ async function requestRestore(at: string, how: "restore" | "undelete", body: unk
 }
 
 export const restorePoints = (o: string, c: string) => request<RestorePoints>(`${cluster(o, c)}/restore-points`);
+const preview = (o: string, c: string, how: "restore" | "undelete" | "fork", fields: Record<string, unknown>) => {
+  const query = new URLSearchParams(Object.entries(fields).map(([name, value]) => [name, String(value)]));
+  return request<RestorePreview>(`${cluster(o, c)}/${how}-preview?${query}`);
+};
+export const previewRestore = (o: string, c: string, body: RestoreCluster) => preview(o, c, "restore", { ...body });
+export const previewUndelete = (o: string, c: string, body: Undelete) => preview(o, c, "undelete", { ...body });
+export const previewFork = (o: string, c: string, point: string) => preview(o, c, "fork", { point });
 export const restore = (o: string, c: string, body: RestoreCluster) =>
   requestRestore(cluster(o, c), "restore", body);
 export const undelete = (o: string, c: string, body: Undelete) =>
@@ -191,6 +199,12 @@ export const resizeNodePool = (o: string, c: string, pool: string, size: number)
   request<NodePool>(`${cluster(o, c)}/nodepools/${seg(pool)}`, { method: "PATCH", body: { size } });
 export const deleteNodePool = (o: string, c: string, pool: string) =>
   request<Operation>(`${cluster(o, c)}/nodepools/${seg(pool)}`, { method: "DELETE" });
+/** A removal lowers the size of a fixed-size pool. */
+export const actOnMachine = (o: string, c: string, pool: string, machine: string, action: "remove" | "replace" | "reboot") =>
+  request<Operation>(`${cluster(o, c)}/nodepools/${seg(pool)}/machines/${seg(machine)}/${action}`, {
+    method: "POST",
+    ...(action === "remove" && { body: { decrement_size: true } }),
+  });
 export const cancelOperation = (o: string, id: string) =>
   request<Operation>(`${org(o)}/operations/${seg(id)}/cancel`, { method: "POST" });
 

@@ -22,15 +22,19 @@ type FormDialogProps = {
   /** The button that opens it. */
   trigger: ReactElement<Record<string, unknown>>;
   submit: string;
-  /** The dialog closes on success. Errors appear in the dialog, or as a toast if it was closed in the meantime. */
-  onSubmit: (form: FormData) => Promise<void>;
+  /**
+   * The dialog closes on success, unless this returns "continue". Errors appear in the dialog, or as a toast if it was
+   * closed in the meantime.
+   */
+  onSubmit: (form: FormData) => Promise<void | "continue">;
+  onOpen?: () => void;
   /** Makes room for a diff or a table. */
   wide?: boolean;
   children: ReactNode;
 };
 
 /** A dialog that contains a form. The fields are reset each time it opens. */
-export function FormDialog({ title, trigger, submit, onSubmit, wide, children }: FormDialogProps) {
+export function FormDialog({ title, trigger, submit, onSubmit, onOpen, wide, children }: FormDialogProps) {
   const [open, setOpen] = useState(false);
   const form = useSubmit(onSubmit, () => setOpen(false), showErrorToast);
   return (
@@ -38,6 +42,7 @@ export function FormDialog({ title, trigger, submit, onSubmit, wide, children }:
       open={open}
       onOpenChange={(next) => {
         form.reset();
+        if (next) onOpen?.();
         setOpen(next);
       }}
     >

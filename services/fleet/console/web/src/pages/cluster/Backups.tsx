@@ -9,10 +9,10 @@ import type { RestorePoint, RestoreResult } from "../../api/types";
 import { liveOf } from "../../live";
 import { usePermissions } from "../../session";
 import { Button, Card, Empty, Loading, Note, ProblemNote, SelectField, Table, TextField } from "../../ui/basics";
-import { FormDialog } from "../../ui/overlays";
 import { SLUG, SLUG_HINT } from "../NewCluster";
 import { useCluster } from "./context";
 import { useLinks } from "./links";
+import { PreviewDialog, volumeConsent } from "./RestorePreview";
 
 /** Polling interval for restore points, which have no event stream. */
 const REFRESH_MS = 5000;
@@ -89,6 +89,7 @@ function Outcome({ of }: { of: RestoreResult }) {
     <Note>
       Restored from revision {of.point.revision}: {of.written} objects written, {of.deleted} deleted.{" "}
       {of.rbac_withheld > 0 && `${of.rbac_withheld} roles and bindings differed and were left unchanged. `}
+      {!!of.lost_volumes && `${of.lost_volumes} claims have no volume, so their pods cannot start. `}
       To undo this, restore the whole cluster to revision {of.previous_revision}. That also discards all other changes
       made since.
     </Note>
@@ -96,6 +97,11 @@ function Outcome({ of }: { of: RestoreResult }) {
 }
 
 type RestoreProps = { onDone: (restored: RestoreResult) => void };
+
+function deletedObject(form: FormData) {
+  const namespace = text(form, "namespace");
+  return { resource: text(form, "resource"), name: text(form, "name"), ...(namespace && { namespace }) };
+}
 
 function Undelete({ onDone }: RestoreProps) {
   const links = useLinks();
@@ -106,15 +112,12 @@ function Undelete({ onDone }: RestoreProps) {
         Restores a deleted namespace or object, including everything it contained or owned. If you do not know its name,{" "}
         <Link {...links.tab("history", { type: "deleted" })}>list the recent deletions</Link>.
       </p>
-      <FormDialog
+      <PreviewDialog
         title="Undo a deletion"
         trigger={<Button>Undelete</Button>}
         submit="Restore object"
-        onSubmit={async (form) => {
-          const namespace = text(form, "namespace");
-          const target = { resource: text(form, "resource"), name: text(form, "name"), ...(namespace && { namespace }) };
-          onDone(await calls.undelete(org, cluster.id, target));
-        }}
+        preview={(form) => calls.previewUndelete(org, cluster.id, deletedObject(form))}
+        onSubmit={async (form) => onDone(await calls.undelete(org, cluster.id, { ...deletedObject(form), ...volumeConsent(form) }))}
       >
         <TextField
           label="Resource"
@@ -125,7 +128,7 @@ function Undelete({ onDone }: RestoreProps) {
         />
         <TextField label="Name" name="name" required />
         <TextField label="Namespace" name="namespace" hint="The namespace of the deleted object, if it had one." />
-      </FormDialog>
+      </PreviewDialog>
     </Card>
   );
 }
@@ -136,19 +139,21 @@ function Fork() {
   return (
     <Card title="Fork">
       <p>Creates a new cluster with a copy of this cluster's objects, except nodes, tokens and webhooks.</p>
-      <FormDialog
+      <PreviewDialog
         title={`Fork ${cluster.name}`}
         trigger={<Button>Fork cluster</Button>}
         submit="Fork"
+        preview={(form) => calls.previewFork(org, cluster.id, text(form, "point"))}
         onSubmit={async (form) => {
-          const forked = await calls.fork(org, { source: cluster.id, name: text(form, "name"), point: text(form, "point") });
+          const body = { source: cluster.id, name: text(form, "name"), point: text(form, "point"), ...volumeConsent(form) };
+          const forked = await calls.fork(org, body);
           liveOf(org).put({ type: "cluster", value: forked.cluster });
           await navigate({ to: "/o/$org/clusters/$cluster", params: { org, cluster: forked.cluster.name } });
         }}
       >
         <TextField label="Name" name="name" required autoFocus pattern={SLUG} maxLength={40} title={SLUG_HINT} />
         <TextField label="Revision or time" name="point" required defaultValue="latest" hint={POINT_HINT} />
-      </FormDialog>
+      </PreviewDialog>
     </Card>
   );
 }
@@ -158,24 +163,24 @@ const rbac = [
   { value: "yes", text: "Restore them, including revoked permissions" },
 ];
 
+const restoreRequest = (form: FormData) => ({ point: text(form, "point"), with_rbac: form.get("with_rbac") === "yes" });
+
 function Restore({ onDone }: RestoreProps) {
   const { org, cluster } = useCluster();
   return (
     <Card title="Restore">
       <p>Rolls back the whole cluster and deletes objects created since. Nodes, tokens and keys are not changed.</p>
-      <FormDialog
+      <PreviewDialog
         title={`Restore ${cluster.name}`}
         trigger={<Button variant="danger">Restore cluster</Button>}
         submit="Restore"
-        onSubmit={async (form) => {
-          const body = { point: text(form, "point"), with_rbac: form.get("with_rbac") === "yes" };
-          onDone(await calls.restore(org, cluster.id, body));
-        }}
+        preview={(form) => calls.previewRestore(org, cluster.id, restoreRequest(form))}
+        onSubmit={async (form) => onDone(await calls.restore(org, cluster.id, { ...restoreRequest(form), ...volumeConsent(form) }))}
+        confirmation={<TextField label={`Type ${cluster.name} to confirm`} required pattern={cluster.name} title={cluster.name} />}
       >
         <TextField label="Revision or time" name="point" required autoFocus hint={POINT_HINT} />
         <SelectField label="Roles and bindings" name="with_rbac" options={rbac} />
-        <TextField label={`Type ${cluster.name} to confirm`} required pattern={cluster.name} title={cluster.name} />
-      </FormDialog>
+      </PreviewDialog>
     </Card>
   );
 }

@@ -115,7 +115,14 @@ const operationLabels: Record<string, string> = {
   "nodepool.resize": "Resizing a node pool",
   "nodepool.update": "Updating a node pool",
   "nodepool.delete": "Deleting a node pool",
+  "machine.remove": "Removing",
+  "machine.replace": "Replacing",
+  "machine.reboot": "Rebooting",
 };
+
+const labelOf = ({ kind, target }: Operation) => `${operationLabels[kind] ?? kind}${kind.startsWith("machine.") ? ` ${target}` : ""}`;
+
+const canCancel = ({ kind }: Operation) => kind === "machine.reboot" || (kind.startsWith("nodepool.") && kind !== "nodepool.delete");
 
 /** Shows the cluster's running operations and its most recent failure. */
 function OperationNotes({ org, operations }: { org: string; operations: Operation[] }) {
@@ -129,11 +136,11 @@ function OperationNotes({ org, operations }: { org: string; operations: Operatio
         <Note key={one.id} tone="busy">
           <div className="operation">
             <span>
-              {operationLabels[one.kind] ?? one.kind}
+              {labelOf(one)}
               {one.message && `: ${one.message}`}
             </span>
-            <Progress value={one.progress} label={operationLabels[one.kind] ?? one.kind} />
-            {developer && one.kind.startsWith("nodepool.") && one.kind !== "nodepool.delete" && (
+            <Progress value={one.progress} label={labelOf(one)} />
+            {developer && canCancel(one) && (
               <Button onClick={() => void calls.cancelOperation(org, one.id).catch(showErrorToast)}>
                 Cancel
               </Button>
@@ -143,7 +150,7 @@ function OperationNotes({ org, operations }: { org: string; operations: Operatio
       ))}
       {failed && (
         <Note tone="bad">
-          {operationLabels[failed.kind] ?? failed.kind} failed: {failed.message}
+          {labelOf(failed)} failed: {failed.message}
         </Note>
       )}
     </>

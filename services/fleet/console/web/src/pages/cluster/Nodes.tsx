@@ -1,19 +1,20 @@
 import { useQuery } from "@tanstack/react-query";
 import { Fragment } from "react";
 import * as calls from "../../api/calls";
-import type { MachineType, NodePool } from "../../api/types";
+import type { Machine, MachineType, NodePool } from "../../api/types";
 import { bytes } from "../../kube/format";
 import { liveOf, poolsOf, useLive } from "../../live";
 import { usePermissions } from "../../session";
-import { Age, Badge, Button, Card, Empty, SelectField, Table, TextField } from "../../ui/basics";
+import { Age, Badge, Button, Card, Empty, Note, SelectField, Table, TextField } from "../../ui/basics";
 import { Heading } from "../../ui/layout";
 import { ConfirmDialog, FormDialog } from "../../ui/overlays";
 import { toneOf } from "../../ui/tone";
 import { SLUG, SLUG_HINT } from "../NewCluster";
+import { DrainEffects } from "../resources/Drain";
 import { NodeList } from "../resources/NodeList";
 import { useCluster } from "./context";
 import { parseLabels } from "./labels";
-import { isAutoscaled, readiness } from "./pools";
+import { isAutoscaled, type MachineAction, machineEffects, readiness } from "./pools";
 
 const MAX_POOL = 1000;
 
@@ -73,7 +74,7 @@ function PoolRows({ pool, developer }: { pool: NodePool; developer: boolean }) {
         )}
       </tr>
       {machines.map((machine) => (
-        <tr key={machine.id} className="sub-row">
+        <tr key={machine.name} className="sub-row">
           <td>{machine.name}</td>
           <td>
             <Badge tone={toneOf(machine.state)} detail={machine.message ?? undefined}>
@@ -81,10 +82,52 @@ function PoolRows({ pool, developer }: { pool: NodePool; developer: boolean }) {
             </Badge>
             {machine.message && <div className="hint">{machine.message}</div>}
           </td>
-          <td colSpan={developer ? 4 : 3}>{machine.address ?? ""}</td>
+          <td colSpan={3}>{machine.address ?? ""}</td>
+          {developer && (
+            <td className="row-actions">
+              {MACHINE_ACTIONS.map((entry) => (
+                <MachineButton key={entry.action} pool={pool} machine={machine} {...entry} />
+              ))}
+            </td>
+          )}
         </tr>
       ))}
     </Fragment>
+  );
+}
+
+const MACHINE_ACTIONS = [
+  { action: "reboot", label: "Reboot" },
+  { action: "replace", label: "Replace" },
+  { action: "remove", label: "Remove" },
+] as const;
+
+function MachineButton({ pool, machine, action, label }: { pool: NodePool; machine: Machine; action: MachineAction; label: string }) {
+  const { org, cluster } = useCluster();
+  const isRunning = machine.state === "joined" || machine.state === "running";
+  const disabled = pool.state === "deleting" || machine.state === "deleting" || (action === "reboot" && !isRunning);
+  const timeout = pool.config?.drain_timeout_seconds;
+  return (
+    <ConfirmDialog
+      title={`${label} the machine ${machine.name}?`}
+      trigger={
+        <Button variant="quiet" disabled={disabled} aria-label={`${label} ${machine.name}`}>
+          {label}
+        </Button>
+      }
+      confirm={label}
+      onConfirm={async () => {
+        const operation = await calls.actOnMachine(org, cluster.id, pool.id, machine.name, action);
+        liveOf(org).put({ type: "operation", value: operation });
+      }}
+    >
+      <div className="stack">
+        <p>{machineEffects(pool, machine.name, action)}</p>
+        <DrainEffects node={machine.name} stopsAllPods />
+        {typeof timeout === "number" && <p>Disruption budgets hold for at most {timeout} s.</p>}
+        {action !== "reboot" && <Note tone="busy">Its disk and its local volumes are deleted. Cloud volumes are kept.</Note>}
+      </div>
+    </ConfirmDialog>
   );
 }
 
@@ -157,7 +200,7 @@ function ResizePool({ pool }: { pool: NodePool }) {
         required
         autoFocus
         defaultValue={pool.size}
-        hint="When scaling down, the newest machines are drained and then deleted."
+        hint="When scaling down, the machines whose loss disrupts the least are drained and then deleted."
       />
     </FormDialog>
   );

@@ -13,6 +13,7 @@ import { Loaded } from "../../ui/layout";
 import { ObjectDiff } from "../../ui/lazy";
 import { FormDialog, showToast } from "../../ui/overlays";
 import { useCluster } from "../cluster/context";
+import { type PreviewOutcome, PreviewWarnings, previewOrError, volumeConsent } from "../cluster/RestorePreview";
 import { type Change, type ChangePage, reversePatch } from "./changes";
 import { findResource, readObject, refreshChanges } from "./past";
 
@@ -20,9 +21,15 @@ import { findResource, readObject, refreshChanges } from "./past";
 type Props = { change: Change; title: string; before: AnyObject | undefined; after: AnyObject | undefined };
 
 /** Without `run`, `text` says why the change cannot be undone. */
-type UndoPlan = { text: string; present?: AnyObject | undefined; result?: AnyObject | undefined; run?: () => Promise<unknown> };
+type UndoPlan = {
+  text: string;
+  present?: AnyObject | undefined;
+  result?: AnyObject | undefined;
+  warnings?: PreviewOutcome;
+  run?: (form: FormData) => Promise<unknown>;
+};
 
-async function planUndo(kube: KubeCluster, { change, before, after }: Props, undelete: () => Promise<unknown>): Promise<UndoPlan> {
+async function planUndo(kube: KubeCluster, { change, before, after }: Props, org: string, cluster: string): Promise<UndoPlan> {
   const [resource, present] = [await findResource(kube, change.resource), await readObject(kube, change)];
   if (!resource) return { text: "Its type no longer exists. Undo the deletion of its CustomResourceDefinition first." };
   if (change.type === "deleted") {
@@ -33,7 +40,13 @@ async function planUndo(kube: KubeCluster, { change, before, after }: Props, und
     if (last && last.revision !== change.revision) return { text: "The object was created and deleted again since. Undo its latest deletion instead." };
     const result = before && structuredClone(before);
     delete result?.metadata.deletionTimestamp;
-    return { text: "This restores the object as it was before its deletion began, with the objects that it contained or owned.", result, run: undelete };
+    const target = { resource: change.resource, name: change.name, ...(change.namespace && { namespace: change.namespace }) };
+    return {
+      text: "This restores the object as it was before its deletion began, with the objects that it contained or owned.",
+      result,
+      warnings: await previewOrError(calls.previewUndelete(org, cluster, target)),
+      run: (form) => calls.undelete(org, cluster, { ...target, ...volumeConsent(form) }),
+    };
   }
   if (!present || !after || present.metadata.uid !== after.metadata.uid) return { text: "The object was deleted since, so this change no longer has an effect." };
   const path = resourcePath(resource, change.namespace ?? undefined, change.name);
@@ -56,10 +69,10 @@ export function Undo(props: Props) {
   const allowed = change.type === "deleted" ? developer : resource && can(change.type === "created" ? "delete" : "patch", resource.group, resource.plural);
   if (!allowed) return null;
   const queryKey = ["undo", kube.proxy, change.revision];
-  const apply = async () => {
+  const apply = async (form: FormData) => {
     const plan = queryClient.getQueryData<UndoPlan>(queryKey);
     if (!plan?.run) throw new ApiError(0, "Nothing was changed", plan ? "This change cannot be undone." : "Wait for the preview.");
-    await plan.run().catch(async (thrown: unknown) => {
+    await plan.run(form).catch(async (thrown: unknown) => {
       // The object may have changed since the preview.
       await queryClient.invalidateQueries({ queryKey });
       throw thrown;
@@ -77,15 +90,14 @@ export function Undo(props: Props) {
 
 function Preview({ queryKey, ...props }: Props & { queryKey: readonly unknown[] }) {
   const [kube, { org, cluster }] = [useKube(), useCluster()];
-  const { resource, namespace, name } = props.change;
-  const undelete = () => calls.undelete(org, cluster.id, { resource, name, ...(namespace && { namespace }) });
-  const plan = useQuery({ queryKey, queryFn: () => planUndo(kube, props, undelete), gcTime: 0, staleTime: 0, retry: false, refetchOnWindowFocus: false, refetchOnReconnect: false });
+  const plan = useQuery({ queryKey, queryFn: () => planUndo(kube, props, org, cluster.id), gcTime: 0, staleTime: 0, retry: false, refetchOnWindowFocus: false, refetchOnReconnect: false });
   return (
     <Loaded query={plan} label="the preview">
-      {({ text, present, result, run }) =>
+      {({ text, present, result, warnings, run }) =>
         run ? (
           <>
             <p>{text}</p>
+            {warnings && <PreviewWarnings of={warnings} />}
             <ObjectDiff label="Preview" before={present} after={result} />
           </>
         ) : (

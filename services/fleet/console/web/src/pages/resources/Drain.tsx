@@ -43,14 +43,18 @@ export function useDrain(node: string): { start: (() => void) | undefined; note:
 }
 
 /** Says what a drain will do, and names the pods for which kubectl would need `--force` or `--delete-emptydir-data`. */
-export function DrainEffects({ node }: { node: string }) {
-  const pods = useCollection<Pod & { spec?: { volumes?: { emptyDir?: object }[] } }>(podsOfNode(node)).items.filter(isEvictable);
+export function DrainEffects({ node, stopsAllPods = false }: { node: string; stopsAllPods?: boolean }) {
+  const { items, phase } = useCollection<Pod & { spec?: { volumes?: { emptyDir?: object }[] } }>(podsOfNode(node));
+  const pods = items.filter(isEvictable);
+  const evicted = phase !== "live" ? "its pods are" : pods.length === 1 ? "1 pod is" : `${pods.length} pods are`;
   const names = (list: readonly Pod[]) => shorten(list.map((pod) => pod.metadata.name).join(", "));
   const unmanaged = names(pods.filter((pod) => !pod.metadata.ownerReferences?.some((owner) => owner.controller)));
   const withData = names(pods.filter((pod) => pod.spec?.volumes?.some((volume) => volume.emptyDir)));
   return (
     <div className="stack">
-      <p>The node is cordoned, and its pods are evicted as their disruption budgets allow. DaemonSet pods and static pods stay.</p>
+      <p>
+        The node is cordoned, and {evicted} evicted as disruption budgets allow. DaemonSet pods and static pods {stopsAllPods ? "stop last" : "stay"}.
+      </p>
       {unmanaged && <Note tone="busy">Nothing will recreate these pods: {unmanaged}</Note>}
       {withData && <Note tone="busy">These pods lose the data in their emptyDir volumes: {withData}</Note>}
     </div>

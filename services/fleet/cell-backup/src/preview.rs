@@ -1,0 +1,105 @@
+//! Plans a restore, an undelete or a fork without writing it. Any replica can do so, while the controllers run.
+
+use std::sync::Arc;
+
+use base_clock::Timestamp;
+use base_ids::ClusterId;
+use fleet_model::backup::{
+    PreviewAction, RestorePreview, RestorePreviewQuery, RestoreTarget, RestoreWarning,
+};
+use store_backup::{RestorePoint, RestoredState};
+use store_mvcc::{KeySpace, KeySpaceLimits, Revision, WriteOp};
+use tenant_restore::{PlanWarning, RestorePlan};
+
+use crate::jobs::{Job, JobKind};
+use crate::restore::{self, RestoreKind};
+use crate::{BackupService, OpenCluster, RestoreError};
+
+/// Returns the preview, or the error with which the request itself would fail. Only a fork can do without `hosted`.
+pub(crate) async fn preview(
+    backups: &BackupService,
+    id: ClusterId,
+    hosted: Option<&dyn OpenCluster>,
+    query: RestorePreviewQuery,
+) -> Result<RestorePreview, RestoreError> {
+    let job = Job { cluster: id, kind: JobKind::for_point_check(hosted) };
+    let writable = || match hosted {
+        Some(hosted) if hosted.is_manually_hibernated() => Err(RestoreError::Hibernated),
+        Some(hosted) => Ok(hosted),
+        None => Err(RestoreError::NotLeader),
+    };
+
+    let (kind, space, past_state) = match query.action {
+        PreviewAction::Restore { point, with_rbac } => {
+            let space = writable()?.group().space().clone();
+            let past_state = backups.read(&job, id, hosted, to_restore_point(point)).await?;
+            (RestoreKind::Restore { with_rbac }, space, past_state)
+        }
+        PreviewAction::Undelete { resource, namespace, name } => {
+            let hosted = writable()?;
+            let root = tenant_restore::object_key(&resource, namespace.as_deref(), &name)?;
+            backups.catch_up(hosted).await?;
+            if restore::is_pending(hosted.group().space()) {
+                return Err(RestoreError::Unfinished);
+            }
+
+            let past_state = restore::read_state_before_deletion(backups, &job, root.clone()).await?;
+            let kind = RestoreKind::Undelete { collection: root.collection, name: root.name };
+            (kind, hosted.group().space().clone(), past_state)
+        }
+        PreviewAction::Fork { point, may_raise_quota } => {
+            let past_state = backups.read(&job, id, hosted, to_restore_point(point)).await?;
+            let empty = Arc::new(KeySpace::new(KeySpaceLimits::DEFAULT));
+            (RestoreKind::Fork { source: id, may_raise_quota }, empty, past_state)
+        }
+    };
+
+    let now = backups.clock.now();
+    let replace_lost_volumes = query.replace_lost_volumes;
+    let plan = move || {
+        let plan = restore::plan(&kind, replace_lost_volumes, &space, &past_state, now)?;
+        let preview = check_quota(&kind, &space, &plan).map(|()| describe(plan, &past_state));
+        base_fair_cpu::without_permit(|| drop(past_state));
+        preview
+    };
+    backups.jobs.compute(&job, plan).await?
+}
+
+fn check_quota(kind: &RestoreKind, space: &KeySpace, plan: &RestorePlan) -> Result<(), RestoreError> {
+    match kind {
+        _ if restore::required_quota_increase(space, plan).is_none() => Ok(()),
+        RestoreKind::Fork { may_raise_quota: true, .. } => Ok(()),
+        RestoreKind::Fork { .. } => Err(RestoreError::TooLargeToFork),
+        RestoreKind::Restore { .. } | RestoreKind::Undelete { .. } => Err(RestoreError::OverQuota),
+    }
+}
+
+fn describe(plan: RestorePlan, past_state: &RestoredState) -> RestorePreview {
+    let written = plan.ops.iter().filter(|op| matches!(op, WriteOp::Put { .. })).count();
+    let to_warning = |PlanWarning { reason, message, count, objects }| RestoreWarning {
+        category: reason.category().to_owned(),
+        reason: format!("{reason:?}"),
+        message,
+        count,
+        objects,
+    };
+    RestorePreview {
+        point: fleet_model::backup::RestorePoint {
+            revision: past_state.at.revision.0,
+            time: Timestamp::from_millisecond(past_state.at.at_ms).unwrap_or_default(),
+        },
+        written: written as u64,
+        deleted: (plan.ops.len() - written) as u64,
+        rbac_withheld: plan.rbac_withheld as u64,
+        lost_volumes: plan.lost_volumes,
+        warnings: plan.warnings.into_iter().map(to_warning).collect(),
+    }
+}
+
+fn to_restore_point(target: RestoreTarget) -> RestorePoint {
+    match target {
+        RestoreTarget::Latest => RestorePoint::Latest,
+        RestoreTarget::Revision(revision) => RestorePoint::Revision(Revision(revision)),
+        RestoreTarget::Time(time) => RestorePoint::Time(time.as_millisecond()),
+    }
+}

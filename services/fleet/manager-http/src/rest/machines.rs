@@ -1,0 +1,129 @@
+//! Handlers that remove, replace or reboot one machine of a node pool. They start an operation, and the cluster's cloud
+//! controllers carry it out.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::{HeaderMap, StatusCode};
+use base_ids::OperationId;
+use fleet_manager_core::problem::ApiError;
+use fleet_manager_db::MachineRefusal;
+use fleet_manager_lifecycle::LifecycleState;
+use fleet_manager_lifecycle::cloud::access;
+use fleet_model::{MachineAction, Operation, Problem, RemoveMachine};
+use serde::Deserialize;
+
+use super::ApiResult;
+use super::access::ClusterContext;
+use super::body::JsonBodyOrDefault;
+use super::clusters::accepted;
+use super::extract::NewId;
+use super::pools::{find_pool, new_pool_operation, notify_changed};
+
+#[derive(Debug, Deserialize)]
+pub(super) struct MachinePath {
+    nodepool: String,
+    machine: String,
+}
+
+/// Drain a machine and delete it, with the data on its disk.
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools/{nodepool}/machines/{machine}/remove", operation_id = "remove_machine",
+    request_body = Option<RemoveMachine>,
+    params(("organization" = String, Path), ("cluster" = String, Path), ("nodepool" = String, Path),
+        ("machine" = String, Path, description = "Name of the machine, which is also that of its node")),
+    responses((status = 202, description = "The removal has started, or was already running. The operation finishes when the machine is deleted.", body = Operation,
+            headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
+        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
+        (status = 404, body = Problem),
+        (status = 409, description = "The machine is already leaving, the pool would fall below its minimum, or its size is fixed and `decrement_size` is not set.", body = Problem),
+        (status = 413, body = Problem), (status = 415, body = Problem),
+        (status = 422, body = Problem), (status = 503, body = Problem)))]
+pub(super) async fn remove(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    new_id: NewId,
+    Path(path): Path<MachinePath>,
+    JsonBodyOrDefault(request): JsonBodyOrDefault<RemoveMachine>,
+) -> ApiResult<(StatusCode, HeaderMap, Json<Operation>)> {
+    start(&state, &ctx, new_id, path, MachineAction::Remove, request.decrement_size).await.map(accepted)
+}
+
+/// Replace a machine with a new one, within `max_surge` and `max_unavailable` of its pool.
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools/{nodepool}/machines/{machine}/replace", operation_id = "replace_machine",
+    params(("organization" = String, Path), ("cluster" = String, Path), ("nodepool" = String, Path),
+        ("machine" = String, Path, description = "Name of the machine, which is also that of its node")),
+    responses((status = 202, description = "The replacement has started, or was already running. The operation finishes when the machine is deleted and the new one is Ready.", body = Operation,
+            headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
+        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
+        (status = 404, body = Problem),
+        (status = 409, description = "The machine is already leaving.", body = Problem),
+        (status = 422, body = Problem), (status = 503, body = Problem)))]
+pub(super) async fn replace(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    new_id: NewId,
+    Path(path): Path<MachinePath>,
+) -> ApiResult<(StatusCode, HeaderMap, Json<Operation>)> {
+    start(&state, &ctx, new_id, path, MachineAction::Replace, false).await.map(accepted)
+}
+
+/// Drain a machine, reboot it, and uncordon its node when it is Ready again.
+#[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools/{nodepool}/machines/{machine}/reboot", operation_id = "reboot_machine",
+    params(("organization" = String, Path), ("cluster" = String, Path), ("nodepool" = String, Path),
+        ("machine" = String, Path, description = "Name of the machine, which is also that of its node")),
+    responses((status = 202, description = "The drain has started, or was already running. The operation finishes when the node is Ready again.", body = Operation,
+            headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
+        (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
+        (status = 404, body = Problem),
+        (status = 409, description = "The machine is leaving, or is not running.", body = Problem),
+        (status = 422, body = Problem), (status = 503, body = Problem)))]
+pub(super) async fn reboot(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    new_id: NewId,
+    Path(path): Path<MachinePath>,
+) -> ApiResult<(StatusCode, HeaderMap, Json<Operation>)> {
+    start(&state, &ctx, new_id, path, MachineAction::Reboot, false).await.map(accepted)
+}
+
+async fn start(
+    state: &Arc<LifecycleState>,
+    ctx: &ClusterContext,
+    new_id: NewId,
+    path: MachinePath,
+    action: MachineAction,
+    may_lower_size: bool,
+) -> ApiResult<Operation> {
+    let organization = ctx.organization.id;
+    let id = OperationId::from_uuid(new_id.id);
+    if new_id.is_retry
+        && let Some(earlier) = state.db.operation(organization, id).await?
+    {
+        return Ok(earlier.operation);
+    }
+
+    let pool = find_pool(state, ctx, &path.nodepool).await?;
+    if ctx.cluster.hibernation.is_some() {
+        return Err(ApiError::Conflict(
+            "a hibernated cluster cannot drain a machine; wake it first".to_owned(),
+        ));
+    }
+    if action == MachineAction::Replace {
+        access::require(state, organization, &pool.provider).await?;
+    }
+
+    let mut row = new_pool_operation(state, ctx, action.into(), &pool, None);
+    row.operation.id = id;
+    row.operation.target = path.machine;
+    let running = match state.db.start_machine_action(pool.id, action, may_lower_size, &row).await? {
+        Ok(running) => running,
+        Err(MachineRefusal::NoPool) => return Err(ApiError::NotFound("node pool")),
+        Err(MachineRefusal::NoMachine) => return Err(ApiError::NotFound("machine in this node pool")),
+        Err(MachineRefusal::Conflict(reason)) => return Err(ApiError::Conflict(reason)),
+    };
+    notify_changed(state, &ctx.cluster);
+
+    let stored = state.db.operation(organization, running).await?;
+    Ok(stored.ok_or(ApiError::NotFound("operation"))?.operation)
+}

@@ -1,0 +1,164 @@
+//! Tests the actions on one machine, and the check of a pool against its provider, with a fake cell and a fake provider.
+
+use base_ids::ClusterId;
+use cloud_interface::CloudError;
+use cloud_interface::fake::ProviderCall;
+use fleet_manager_lifecycle::driver::drive;
+use fleet_model::{MachineRequest, Role};
+use fleet_rpc::{CloudReport, MachineReport, NodePoolReport};
+use serde_json::{Value, json};
+
+use super::cloud::{CloudFleet, eventually};
+use super::recovery::Site;
+use super::{Harness, TestCredentials, TestResponse};
+
+scenarios!(with_site: an_action_is_requested_until_its_result_is_reported);
+
+const RED: &str = "/api/v1/organizations/red";
+const POOLS: &str = "/api/v1/organizations/red/clusters/demo/nodepools";
+
+/// The cluster `demo` with the pool `w` of three machines.
+struct PoolFixture {
+    fleet: CloudFleet,
+    cluster: ClusterId,
+    admin: TestCredentials,
+    pool_id: String,
+}
+
+impl PoolFixture {
+    async fn start(site: &mut Site) -> PoolFixture {
+        let fleet = Box::pin(CloudFleet::start(Harness::config(site.database()))).await;
+        let harness = &fleet.harness;
+        let red = harness.organization("red").await.id;
+        let admin = harness.token(Some(red), Role::Admin, None, None).await;
+        fleet.cell.accept_moves();
+        let cluster = harness.cluster(red, "demo").await;
+        drive(&harness.manager.state, cluster).await.unwrap();
+
+        let pool = json!({"name": "w", "size": 3, "provider": "aws"});
+        let pool_id = harness.send(&admin, "POST", POOLS, Some(pool)).await.expect_status(201).text("id");
+        PoolFixture { fleet, cluster, admin, pool_id }
+    }
+
+    async fn send(&self, method: &str, path: &str, body: Option<Value>) -> TestResponse {
+        self.fleet.harness.send(&self.admin, method, path, body).await
+    }
+
+    async fn act(&self, machine_and_action: &str, body: Option<Value>) -> TestResponse {
+        self.send("POST", &format!("{POOLS}/w/machines/{machine_and_action}"), body).await
+    }
+
+    /// Reports `machines` until the field of the resource at `path` has the expected value. A report is ignored if the
+    /// assignment changes at the same time.
+    async fn report_until(&self, machines: &[MachineReport], path: &str, field: &str, expected: &str) {
+        let pool =
+            NodePoolReport { id: self.pool_id.clone(), machines: machines.to_vec(), ..Default::default() };
+        eventually(&format!("{field} is {expected}"), async || {
+            let cloud = CloudReport { node_pools: vec![pool.clone()], ..Default::default() };
+            self.fleet.cell.lead(self.cluster, 1, Some(cloud));
+            self.send("GET", path, None).await.body[field] == expected
+        })
+        .await;
+    }
+
+    /// Waits until the cell has been given this size and these requests.
+    async fn expect_assigned(&self, expected: &str) {
+        eventually(expected, async || {
+            let assignment = self.fleet.cell.assignment(self.cluster);
+            let Some(pool) = assignment.and_then(|mut assignment| assignment.node_pools.pop()) else {
+                return false;
+            };
+            let requests: Vec<MachineRequest> =
+                serde_json::from_str(&pool.machine_requests_json).unwrap_or_default();
+            let requests =
+                requests.iter().map(|request| format!("{} {}", request.action.as_str(), request.machine));
+            let parts: Vec<String> = std::iter::once(format!("size {}", pool.size)).chain(requests).collect();
+            parts.join(", ") == expected
+        })
+        .await;
+    }
+}
+
+fn joined(name: &str) -> MachineReport {
+    MachineReport { name: name.to_owned(), state: "joined".to_owned(), ..Default::default() }
+}
+
+fn operation_path(response: TestResponse) -> String {
+    format!("{RED}/operations/{}", response.expect_status(202).text("id"))
+}
+
+async fn an_action_is_requested_until_its_result_is_reported(site: &mut Site) {
+    let fixture = PoolFixture::start(site).await;
+    let harness = &fixture.fleet.harness;
+    let pool = format!("{POOLS}/w");
+    fixture.report_until(&["a", "b", "c"].map(joined), &pool, "state", "ready").await;
+
+    let viewer = harness.member("red", "bob@red.example", "viewer").await;
+    harness.send(&viewer, "POST", &format!("{pool}/machines/a/reboot"), None).await.expect_status(403);
+    fixture.act("other/reboot", None).await.expect_status(404);
+    assert!(
+        fixture.act("a/remove", None).await.expect_status(409).text("detail").contains("fixed size of 3")
+    );
+
+    // A repeated request lowers the size only once.
+    let decrement = || Some(json!({"decrement_size": true}));
+    let removal = operation_path(fixture.act("a/remove", decrement()).await);
+    assert_eq!(operation_path(fixture.act("a/remove", decrement()).await), removal);
+    fixture.act("a/replace", None).await.expect_status(409);
+    fixture.send("POST", &format!("{removal}/cancel"), None).await.expect_status(409);
+    fixture.expect_assigned("size 2, remove a").await;
+
+    // A change of the pool does not withdraw the request.
+    fixture.send("PATCH", &pool, Some(json!({"size": 3}))).await.expect_status(200);
+    fixture.expect_assigned("size 3, remove a").await;
+
+    let waiting = "waiting for 2 pods to stop";
+    let leaving = MachineReport { state: "deleting".to_owned(), message: waiting.to_owned(), ..joined("a") };
+    fixture.report_until(&[leaving, joined("b"), joined("c")], &removal, "message", waiting).await;
+    fixture.report_until(&["b", "c", "d"].map(joined), &removal, "state", "succeeded").await;
+    fixture.expect_assigned("size 3").await;
+
+    // A reboot can be canceled, and a replacement supersedes it.
+    let reboot = operation_path(fixture.act("b/reboot", None).await);
+    fixture.expect_assigned("size 3, reboot b").await;
+    fixture.send("POST", &format!("{reboot}/cancel"), None).await.expect_status(200);
+    fixture.expect_assigned("size 3").await;
+    let reboot = operation_path(fixture.act("b/reboot", None).await);
+    let replacement = operation_path(fixture.act("b/replace", None).await);
+    assert_eq!(fixture.send("GET", &reboot, None).await.text("state"), "cancelled");
+
+    let reboot_id = fixture.act("c/reboot", None).await.expect_status(202).text("id");
+    fixture.expect_assigned("size 3, replace b, reboot c").await;
+    let machines =
+        [MachineReport { last_reboot: reboot_id.clone(), ..joined("c") }, joined("d"), joined("e")];
+    for operation in [replacement, format!("{RED}/operations/{reboot_id}")] {
+        fixture.report_until(&machines, &operation, "state", "succeeded").await;
+    }
+    fixture.expect_assigned("size 3").await;
+
+    let events = fixture.send("GET", &format!("{RED}/audit-events"), None).await.expect_status(200).body;
+    let event =
+        events["items"].as_array().unwrap().iter().find(|event| event["result_id"] == reboot_id).unwrap();
+    assert_eq!(event["action"], "clusters.nodepools.machines.reboot.create");
+    assert_eq!(event["path"], format!("{pool}/machines/c/reboot"));
+
+    unknown_zones_are_refused(&fixture).await;
+    fixture.fleet.harness.stop().await;
+}
+
+async fn unknown_zones_are_refused(fixture: &PoolFixture) {
+    let pool = format!("{POOLS}/w");
+    let provider = &fixture.fleet.provider;
+    let change = || Some(json!({"config": {"zones": ["moon"]}}));
+    let new_pool = Some(json!({"name": "x", "size": 0, "provider": "aws", "config": {"zones": ["moon"]}}));
+    for (method, path, body) in [("POST", POOLS, new_pool), ("PATCH", pool.as_str(), change())] {
+        let refused = fixture.send(method, path, body).await.expect_status(422);
+        assert_eq!(refused.body["errors"][0]["field"], "/config/zones/0");
+        assert!(refused.text("detail").contains("nowhere-1, nowhere-2"), "{refused:?}");
+        assert!(provider.last_scope().organization.is_some(), "the zones are those of the organization");
+    }
+
+    // The provider's outage blocks no change.
+    provider.fail(ProviderCall::Describe, CloudError::Unavailable("down".to_owned()));
+    fixture.send("PATCH", &pool, change()).await.expect_status(200);
+}
