@@ -1,8 +1,13 @@
 # Runs in the guest at each boot. /test has the package, kubectl and the demo image.
 set -eu
 export PATH=/test:$PATH HOME=/root ROADSTEAD_DATA=/var/lib/roadstead-manager KUBECONFIG=/root/kubeconfig
-trap '[ $? = 0 ] || { journalctl --no-pager -b -n 120 -u "roadstead-*"; kubectl get pods,events --request-timeout=10s; }' EXIT
+trap '[ $? = 0 ] || diagnose' EXIT
 
+diagnose() {
+  journalctl --no-pager -b -n 120 -u 'roadstead-*' || true
+  tail -n 30 /var/lib/roadstead/*.log /root/up/logs/*.log || true
+  kubectl get pods,events --request-timeout=10s
+}
 step() { echo "STEP $(cut -d. -f1 /proc/uptime) s: $*"; }
 # Repeats a command until its output matches a pattern. The limit suits an emulated CPU.
 expect() {
@@ -44,6 +49,11 @@ POD
 }
 status() { kubectl get pod "$1" -o "jsonpath={.status.$2}"; }
 dedicated() { systemctl show --value -p "$1" roadstead-dedicated@1; }
+agent_pid() { systemctl show --value -p MainPID roadstead-node; }
+# pids PATTERN: the processes whose command line matches. A pattern needs brackets, or it would match grep itself.
+pids() { grep -lasE -- "$1" /proc/[0-9]*/cmdline | cut -d/ -f3; }
+# The node's containerd and its data plane. Debian's package of containerd starts a second one.
+daemons() { pids '/var/lib/roadstead/containerd[.]toml|node.dataplan[e]'; }
 
 # check_confined UNIT: all threads have the same filters as the main one, which reports that it is confined.
 check_confined() {
@@ -51,6 +61,41 @@ check_confined() {
   pid=$(systemctl show --value -p MainPID "$1")
   [ "$(filters /proc/"$pid"/task/*/status)" = "$(filters "/proc/$pid/status")" ]
   expect 'all cells and gateways' sh -c 'roadstead fleet status || true'
+}
+
+# Needs the Service `web`.
+agent_restarts() {
+  step 'a restart, a stop and a kill of the agent disturb neither the lookups nor the log of a pod'
+  lookup='nslookup -retry=1 -timeout=20 -type=a web.default.svc.cluster.local 2>&1 | grep -q ^Name:'
+  pod prober Never '{}' "seq 99999 | while read n; do $lookup && echo \$n || echo failed; sleep 0.2; done"
+  expect '^3$' kubectl logs prober
+  before=$(daemons)
+  [ "$(echo "$before" | wc -l)" = 2 ]
+  # The file is read directly, because `kubectl logs` needs the agent.
+  log=$(find /var/lib/roadstead/kubelet/logs -path '*prober*' -type f -name 0.log)
+  expect_more_lines() { expect " $(($(wc -l <"$log") + 5))\$| failed\$" cat "$log"; }
+
+  systemctl restart roadstead-node
+  expect '^3$' kubectl logs prober
+  expect_more_lines
+
+  systemctl stop roadstead-node
+  expect_more_lines
+  systemctl start roadstead-node
+  expect '^3$' kubectl logs prober
+
+  killed=$(agent_pid)
+  kill -KILL "$killed"
+  expect_more_lines
+  expect '^[1-9]' sh -c "systemctl show --value -p MainPID roadstead-node | grep -vx $killed"
+  expect '^3$' kubectl logs prober
+  expect_more_lines
+
+  kubectl logs prober >/root/prober.log
+  seq "$(wc -l </root/prober.log)" | diff - /root/prober.log
+  [ "$(daemons)" = "$before" ]
+  expect '^Running$' status prober phase
+  kubectl delete pod prober --timeout=300s
 }
 
 nfs_volumes() {
@@ -73,7 +118,8 @@ nfs_volumes() {
   expect 'nfs-waiting.*failed to mount NFS export' kubectl get events
   expect workingSetBytes kubectl get --request-timeout=30s --raw /api/v1/nodes/guest/proxy/stats/summary
   # Suspending the `timeout` process makes a mount hang. The kernel ends it with SIGHUP when the agent exits.
-  expect '^suspended$' sh -c 'kill -STOP $(pidof timeout) && echo suspended'
+  # A refused mount ends at once, so the loop must not pause.
+  timeout 300 sh -c 'until kill -STOP $(pidof -o $PPID timeout) 2>/dev/null; do :; done'
   systemctl stop roadstead-node
   expect '^success$' systemctl show --value -p Result roadstead-node
   systemctl start roadstead-node
@@ -180,6 +226,7 @@ first_boot() {
   kubectl expose pod web --port 80 --target-port 8080
   expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
 
+  agent_restarts
   nfs_volumes
   local_devices
 
@@ -243,9 +290,18 @@ second_boot() {
   expect 'Dedicated cells: +1 of 1 free' roadstead fleet status
   expect hello kubectl exec web -- timeout 5 wget -qO- http://web.default
 
-  step 'the node leaves, and the package is removed'
+  step 'the node leaves, which ends all its processes and removes its rules and mounts'
+  others='node.ru[n]|containerd-shi[m]|^/paus[e]|^http[d]'
+  [ "$(daemons | wc -l)" = 2 ]
+  [ "$(pids "$others" | wc -l)" -ge 4 ]
   roadstead node leave --no-drain
   [ ! -e /etc/systemd/system/roadstead-node.service ]
+  expect '^inactive$' systemctl show --value -p ActiveState roadstead-node
+  expect '^$' daemons
+  expect '^$' pids "$others"
+  expect '^$' sh -c 'nft list tables | grep roadstead; grep " /var/lib/roadstead/" /proc/mounts; true'
+
+  step 'the package is removed'
   cp /usr/bin/roadstead /root/roadstead
   apt-get remove -qq roadstead >/dev/null
   expect '^inactive$' systemctl show --value -p ActiveState roadstead-cell

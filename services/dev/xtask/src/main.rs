@@ -63,6 +63,12 @@ enum XtaskCommand {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
+    /// Run only the VM test, on a Debian package that was built earlier. Needs root and Debian's archive
+    TestVm {
+        /// The package. Default: the one from the last `cargo xtask dist`
+        #[arg(long, value_name = "FILE")]
+        package: Option<PathBuf>,
+    },
     /// Run the provider suite in a real AWS account. This creates resources that cost money
     TestAws {
         /// The configuration file of `roadstead-cloud-aws`
@@ -120,6 +126,7 @@ fn execute(task: XtaskCommand) -> Result<()> {
             script.arg(root()?.join("tests/conformance/run.py")).arg("--target-dir").arg(target);
             Err(replace_self(script.args(arguments).env("PYTHONDONTWRITEBYTECODE", "1")))
         }
+        XtaskCommand::TestVm { package } => test_run::test_in_vm(package),
         XtaskCommand::TestAws { config } => {
             let config =
                 config.canonicalize().with_context(|| format!("failed to find {}", config.display()))?;

@@ -129,7 +129,13 @@ pub fn install_for_tests() -> Result<()> {
 }
 
 pub fn install_for_vm() -> Result<()> {
-    install(&[("/usr/bin/qemu-system-x86_64", "qemu-system-x86"), ("/usr/sbin/debootstrap", "debootstrap")])
+    install(&[
+        ("/usr/bin/qemu-system-x86_64", "qemu-system-x86"),
+        ("/usr/sbin/debootstrap", "debootstrap"),
+        // For the demo image, and for the guest's disks.
+        ("/usr/share/doc/busybox-static", "busybox-static"),
+        ("/sbin/mkfs.ext4", "e2fsprogs"),
+    ])
 }
 
 /// Ensures that Python can create virtual environments, into which tools from PyPI are installed.

@@ -3,7 +3,7 @@
 //! Not here: the static checks (`lint`).
 
 use std::io::BufReader;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -186,22 +186,43 @@ pub fn install_tools(node: &console::Node) -> Result<()> {
 
 /// Builds the release files, and runs the whole-fleet test with the packaged binary, the VM test, or both.
 fn test_release_files(whole_fleet: bool, vm: bool) -> Result<()> {
+    dist::build(&root()?, &target_dir()?)?;
+
+    let mut stages = FailedStages::default();
+    if whole_fleet {
+        stages.run("whole-fleet test", test_packaged_binary);
+    }
+    if vm {
+        stages.run("VM test", || test_in_vm(None));
+    }
+    stages.into_result()
+}
+
+fn test_packaged_binary() -> Result<()> {
     let target = target_dir()?;
-    dist::build(&root()?, &target)?;
     let package = dist::debian_package_path(&dist::output_dir(&target));
     let unpacked = target.join("release-test");
     run(Command::new("dpkg-deb").arg("--extract").arg(&package).arg(&unpacked))?;
-    if vm {
-        packages::install_for_vm()?;
-    }
 
     let mut tests = cargo();
     tests.args(["nextest", "run", "--run-ignored", "all"]).args(TARGETS);
-    for (pattern, _) in
-        [("production::fleet_.*_long$", whole_fleet), ("vm::", vm)].iter().filter(|(_, is_chosen)| *is_chosen)
-    {
-        tests.args(["--filterset", &format!("package(end-to-end) and test(/^{pattern}/)")]);
-    }
-    tests.env("ROADSTEAD_EXACT_LIMITS", "1");
-    run(tests.env("ROADSTEAD_BINARY", unpacked.join("usr/bin/roadstead")).env("ROADSTEAD_PACKAGE", package))
+    tests.args(["--filterset", "package(end-to-end) and test(/^production::fleet_.*_long$/)"]);
+    run(tests.env("ROADSTEAD_EXACT_LIMITS", "1").env("ROADSTEAD_BINARY", unpacked.join("usr/bin/roadstead")))
+}
+
+/// Runs the VM test on `package`, or else on that of the last `cargo xtask dist`. Builds only the end-to-end tests.
+pub fn test_in_vm(package: Option<PathBuf>) -> Result<()> {
+    let target = target_dir()?;
+    let package = package.unwrap_or_else(|| dist::debian_package_path(&dist::output_dir(&target)));
+    let package = package.canonicalize().with_context(|| {
+        format!("failed to find {}; `cargo xtask dist` builds a package", package.display())
+    })?;
+
+    nextest::install(&target)?;
+    packages::install_for_vm()?;
+    kubectl::install(&target)?;
+
+    let mut test = cargo();
+    test.args(["nextest", "run", "--package", "end-to-end", "--run-ignored", "all", "--no-capture"]);
+    run(test.args(["--filterset", "test(/^vm::/)"]).env("ROADSTEAD_PACKAGE", package))
 }
