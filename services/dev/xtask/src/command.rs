@@ -1,10 +1,12 @@
 //! Runs external programs.
 
+use std::io::BufReader;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use cargo_metadata::Message;
 
 /// Returns a command for the cargo binary that runs this task.
 pub fn cargo() -> Command {
@@ -22,6 +24,14 @@ pub fn cargo() -> Command {
     command
 }
 
+/// Returns a `cargo build` command.
+pub fn cargo_build() -> Command {
+    let mut command = cargo();
+    // rustc needs about 5 % less CPU time if its allocator asks for transparent huge pages.
+    command.arg("build").env("MALLOC_CONF", "thp:always,metadata_thp:always");
+    command
+}
+
 /// Returns the path of a program on `PATH`.
 pub fn find_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -36,6 +46,22 @@ pub fn run(command: &mut Command) -> Result<()> {
     if !status.success() {
         bail!("`{command_line}` exited with {status}");
     }
+    Ok(())
+}
+
+/// Like [`run`], for a Cargo command that prints JSON messages. Passes each message to `handle`.
+pub fn run_cargo_with_messages(command: &mut Command, handle: &mut dyn FnMut(Message)) -> Result<()> {
+    let command_line = format_command(command);
+    eprintln!("xtask: {command_line}");
+    let mut child = command.stdout(Stdio::piped()).spawn().context("failed to start cargo")?;
+
+    let messages = BufReader::new(child.stdout.take().context("cargo has no standard output")?);
+    for message in Message::parse_stream(messages) {
+        handle(message.context("failed to read the output of cargo")?);
+    }
+
+    let status = child.wait().context("failed to wait for cargo")?;
+    ensure!(status.success(), "`{command_line}` exited with {status}");
     Ok(())
 }
 

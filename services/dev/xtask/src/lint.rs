@@ -2,13 +2,14 @@
 //!
 //! Not here: the limits on code size, which need a build and are therefore checked by `cargo xtask test`.
 
-use std::process::Command;
+use std::collections::BTreeSet;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
+use cargo_metadata::Message;
 
-use crate::command::{cargo, run};
+use crate::command::{cargo, cargo_build, run, run_cargo_with_messages};
 use crate::stages::FailedStages;
-use crate::{features, layers, licenses};
+use crate::{features, layers, licenses, lint_wrapper};
 
 /// Runs all checks. The cheap ones come first, so that their failures are visible early.
 pub fn check() -> Result<()> {
@@ -17,23 +18,28 @@ pub fn check() -> Result<()> {
     stages.run("licenses", licenses::check);
     stages.run("features", features::check);
     stages.run("formatting", || run(cargo().args(["fmt", "--all", "--", "--check"])));
-    stages
-        .run("clippy", || run(cargo().args(["clippy", "--workspace", "--all-targets", "--", "-Dwarnings"])));
-    stages.run("documentation", || run(&mut rustdoc()));
+    stages.run("clippy and rustdoc", check_crates);
     stages.into_result()
 }
 
-/// Returns the command that checks the documentation.
-///
-/// rustdoc needs the metadata of every library. With the settings that `cargo clippy` passes to Cargo, it uses the
-/// metadata from that stage, and the workspace is not checked a second time.
-fn rustdoc() -> Command {
-    let mut command = cargo();
-    let clippy_driver = std::path::Path::new(command.get_program()).with_file_name("clippy-driver");
-    command
-        .args(["doc", "--workspace", "--lib", "--no-deps", "--keep-going"])
-        .env("RUSTDOCFLAGS", "--deny warnings")
-        .env("RUSTC_WORKSPACE_WRAPPER", clippy_driver)
-        .env("CLIPPY_ARGS", "-Dwarnings__CLIPPY_HACKERY__");
-    command
+/// Runs clippy on every target, and rustdoc on every library. Any warning fails the check, but only at the end, so
+/// that a warning in one crate does not hide those of the crates that depend on it.
+fn check_crates() -> Result<()> {
+    let mut build = cargo_build();
+    build.args(["--workspace", "--all-targets", "--keep-going", "--message-format=json"]);
+    lint_wrapper::enable(&mut build)?;
+
+    // A library is checked with and without its unit tests, so most diagnostics arrive twice.
+    let mut diagnostics = BTreeSet::new();
+    run_cargo_with_messages(&mut build, &mut |message| {
+        if let Message::CompilerMessage(message) = message {
+            let diagnostic = message.to_string();
+            if !diagnostics.contains(&diagnostic) {
+                eprintln!("{diagnostic}");
+                diagnostics.insert(diagnostic);
+            }
+        }
+    })?;
+    ensure!(diagnostics.is_empty(), "clippy and rustdoc reported {} warnings", diagnostics.len());
+    Ok(())
 }

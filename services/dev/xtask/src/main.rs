@@ -4,6 +4,7 @@
 
 mod audit;
 mod changed;
+mod ci;
 mod code_size;
 mod command;
 mod console;
@@ -18,6 +19,7 @@ mod kubectl;
 mod layers;
 mod licenses;
 mod lint;
+mod lint_wrapper;
 mod nextest;
 mod packages;
 mod python;
@@ -56,6 +58,8 @@ enum XtaskCommand {
     Test(test_run::TestOptions),
     /// Run the static checks: dependency rules, licenses, formatting, clippy and rustdoc
     Lint,
+    /// Run the tests, and the static checks beside them at idle priority
+    Ci,
     /// Run upstream's conformance and end-to-end tests, and compare our API server with upstream's
     // The script defines the arguments, so it also prints the help.
     #[command(disable_help_flag = true)]
@@ -101,7 +105,9 @@ enum XtaskCommand {
 }
 
 fn main() -> ExitCode {
-    match execute(XtaskArgs::parse().task) {
+    let result =
+        if lint_wrapper::is_enabled() { lint_wrapper::run() } else { execute(XtaskArgs::parse().task) };
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("xtask: {error:#}");
@@ -117,8 +123,9 @@ fn execute(task: XtaskCommand) -> Result<()> {
             let late_flags = arguments.extract_if(.., |argument| argument == "--release").count();
             up::start(release || late_flags > 0, &arguments)
         }
-        XtaskCommand::Test(options) => test_run::run_tests(&options),
+        XtaskCommand::Test(options) => test_run::run_tests(&options, &mut || ()),
         XtaskCommand::Lint => lint::check(),
+        XtaskCommand::Ci => ci::check(),
         XtaskCommand::Conformance { arguments } => {
             packages::install_for_nodes()?;
             let target = target_dir()?;

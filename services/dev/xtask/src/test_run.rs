@@ -2,22 +2,21 @@
 //!
 //! Not here: the static checks (`lint`).
 
-use std::io::BufReader;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow};
 use cargo_metadata::{Artifact, Message};
 
 use crate::changed::ChangedPackages;
-use crate::command::{cargo, run};
+use crate::command::{cargo, cargo_build, run, run_cargo_with_messages};
 use crate::stages::{FailedStages, timed};
 use crate::{
     code_size, console, dist, fabric8, kubectl, nextest, packages, python, root, target_dir, terraform,
     workspace,
 };
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 pub struct TestOptions {
     /// Run only the tests of crates that differ from a commit, and of the crates that depend on them. The end-to-end
     /// tests run only if their own files or the workspace's settings differ
@@ -49,7 +48,9 @@ const LONG_TESTS: &str =
     "test(/schemathesis_finds_nothing|^faults::soak::|sample_of_fields_has_linear_cost|_long$/)";
 
 /// Runs the tests that `options` select. Once everything is built, the failure of a stage does not stop the others.
-pub fn run_tests(options: &TestOptions) -> Result<()> {
+///
+/// `before_nextest` is called when the earlier stages have finished, unless the build has failed.
+pub fn run_tests(options: &TestOptions, before_nextest: &mut dyn FnMut()) -> Result<()> {
     let Some(filterset) = select_tests(options)? else {
         eprintln!("xtask: no crate has changed; to compare with an earlier commit, use --changed COMMIT");
         return Ok(());
@@ -88,6 +89,7 @@ pub fn run_tests(options: &TestOptions) -> Result<()> {
     if options.changed.is_none() {
         stages.run("doc tests", run_doc_tests);
     }
+    before_nextest();
     stages.run("tests", || run(&mut tests));
     if options.dist || options.vm {
         stages.run("release files", || test_release_files(options.dist, options.vm));
@@ -123,19 +125,15 @@ fn select_tests(options: &TestOptions) -> Result<Option<String>> {
 
 /// Builds the binaries and tests, and returns everything that Cargo built or found up to date.
 fn build() -> Result<Vec<Artifact>> {
-    eprintln!("xtask: cargo build {}", TARGETS.join(" "));
-    let mut command = cargo();
-    command.args(["build", "--message-format=json-render-diagnostics"]).args(TARGETS).stdout(Stdio::piped());
-    let mut child = command.spawn().context("failed to start cargo")?;
+    let mut command = cargo_build();
+    command.arg("--message-format=json-render-diagnostics").args(TARGETS);
 
-    let messages = BufReader::new(child.stdout.take().context("cargo has no standard output")?);
-    let artifacts = Message::parse_stream(messages).filter_map(|message| match message {
-        Ok(Message::CompilerArtifact(artifact)) => Some(artifact),
-        _ => None,
-    });
-    let artifacts = artifacts.collect();
-    let status = child.wait().context("failed to wait for cargo")?;
-    ensure!(status.success(), "`cargo build` exited with {status}");
+    let mut artifacts = Vec::new();
+    run_cargo_with_messages(&mut command, &mut |message| {
+        if let Message::CompilerArtifact(artifact) = message {
+            artifacts.push(artifact);
+        }
+    })?;
     Ok(artifacts)
 }
 
