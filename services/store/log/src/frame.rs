@@ -168,8 +168,13 @@ pub(crate) fn read(bytes: &[u8], seed: u32) -> Result<(FrameHeader, &[u8]), &'st
 
 /// Finds valid frames at any aligned offset in `bytes`. Used to distinguish a torn tail from damage.
 pub(crate) fn scan(bytes: &[u8], seed: u32) -> impl Iterator<Item = (usize, FrameHeader)> + '_ {
+    // Most of the last segment is usually unwritten, and no frame starts among those zeros.
+    const ZERO_BLOCK: &[u8] = &[0; 4096];
+    let zero_blocks = bytes.rchunks_exact(ZERO_BLOCK.len()).take_while(|block| *block == ZERO_BLOCK).count();
+    let end = bytes.len().saturating_sub((zero_blocks * ZERO_BLOCK.len()).max(HEADER_BYTES - 1));
+
     let magic = MAGIC.to_le_bytes();
-    (0..bytes.len().saturating_sub(HEADER_BYTES - 1)).step_by(ALIGN).filter_map(move |offset| {
+    (0..end).step_by(ALIGN).filter_map(move |offset| {
         if bytes[offset + 8..offset + 10] != magic {
             return None;
         }
@@ -189,6 +194,18 @@ mod tests {
             index: 9,
             batch: 5,
             batch_start: 64,
+        }
+    }
+
+    #[test]
+    fn scan_finds_frames_among_zeros() {
+        for (leading_zeros, body_length, trailing_zeros) in
+            [(0, 0, 0), (8, 0, 4096), (8192, 0, 4088), (4096, 10_000, 0), (4088, 10_000, 20_000)]
+        {
+            let mut bytes = vec![0; leading_zeros];
+            write(&mut bytes, 42, &header(), &vec![0; body_length]);
+            bytes.resize(bytes.len() + trailing_zeros, 0);
+            assert_eq!(scan(&bytes, 42).collect::<Vec<_>>(), [(leading_zeros, header())]);
         }
     }
 
