@@ -6,6 +6,15 @@
 # network service, a utility process, opens connections. So the browser process gets an empty network namespace, and
 # utility processes return to the caller's. network-change.mjs tests this.
 
+# Each window would also load the hidden popups of its address bar, which takes over two seconds of CPU time. Chromium
+# reads only the last list of disabled features, so this extends Playwright's list.
+popups=WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup,PreloadTopChromeWebUI
+for argument; do
+  shift
+  case "$argument" in --disable-features=*) argument="$argument,$popups" ;; esac
+  set -- "$@" "$argument"
+done
+
 chromium="${CHROMIUM:-/usr/bin/chromium}"
 # A user who cannot create a network namespace cannot start nodes or pods either.
 unshare --net true 2>/dev/null || exec "$chromium" "$@"

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use base_ids::Slug;
-use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Kubectl, TestFleet};
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Kubectl, TestFleet, poll_interval};
 use fleet_model::backup::RestoreTarget;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -514,12 +514,14 @@ fn revision(object: &Value) -> Result<u64> {
 }
 
 async fn wait_until(description: &str, condition: impl AsyncFn() -> Result<bool>) -> Result<()> {
-    let deadline = Instant::now() + LONG_TIMEOUT;
+    let started = Instant::now();
     loop {
         match condition().await {
             Ok(true) => return Ok(()),
-            last => ensure!(Instant::now() < deadline, "timed out waiting for {description}: {last:?}"),
+            last => {
+                ensure!(started.elapsed() < LONG_TIMEOUT, "timed out waiting for {description}: {last:?}")
+            }
         }
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        tokio::time::sleep(poll_interval(started)).await;
     }
 }

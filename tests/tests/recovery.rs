@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
-use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet, TestPostgres};
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet, TestPostgres, poll_interval};
 use fleet_model::{CreateToken, Role};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -322,12 +322,12 @@ async fn wait_for_status(credential: &Credential, expected: u16) -> Result<()> {
 }
 
 async fn wait_until(description: &str, condition: impl AsyncFn() -> Result<bool>) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
+    let started = Instant::now();
     loop {
         match condition().await {
             Ok(true) => return Ok(()),
-            last => ensure!(Instant::now() < deadline, "timed out waiting for {description}: {last:?}"),
+            last => ensure!(started.elapsed() < TIMEOUT, "timed out waiting for {description}: {last:?}"),
         }
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        tokio::time::sleep(poll_interval(started)).await;
     }
 }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
 use dev_testkit::{FakeIssuer, FleetOptions, Kubectl, TerraformWorkspace, TestFleet, WebhookServer, is_root};
+use fleet_client::ManagerClient;
 use fleet_model::{Cluster, ClusterState, MachineState, NodePool};
 use serde_json::{Value, json};
 
@@ -281,10 +282,11 @@ fn kill_and_reapply(
     std::fs::write(terraform.work_dir().join("main.tf"), configuration()?)?;
     terraform.init()?;
 
+    let client = fleet.client()?;
     let mut apply = terraform.start_apply()?;
     let deadline = Instant::now() + TIMEOUT;
     let (clusters_before, pools_before) = loop {
-        let (clusters, pools) = runtime.block_on(list_resources(fleet))?;
+        let (clusters, pools) = runtime.block_on(list_resources(&client))?;
         let machines: Vec<_> = pools.iter().flat_map(|pool| &pool.machines).collect();
         let reached = match kill_point {
             KillPoint::Cluster => !clusters.is_empty(),
@@ -295,7 +297,7 @@ fn kill_and_reapply(
             break (clusters, pools);
         }
         ensure!(Instant::now() < deadline, "the kill point was never reached: {clusters:?} {pools:?}");
-        std::thread::sleep(Duration::from_millis(2));
+        std::thread::sleep(Duration::from_millis(25));
     };
     match victim {
         KillTarget::Terraform => apply.kill()?,
@@ -311,7 +313,7 @@ fn kill_and_reapply(
     }
     terraform.apply()?;
 
-    let (clusters, pools) = runtime.block_on(list_resources(fleet))?;
+    let (clusters, pools) = runtime.block_on(list_resources(&fleet.client()?))?;
     ensure!(clusters.len() == 1 && pools.len() == 1, "{clusters:?} {pools:?}");
     // Existing resources must have been adopted, not recreated.
     ensure!(
@@ -330,7 +332,7 @@ fn kill_and_reapply(
     ensure!(nodes.lines().count() == 2 && !nodes.contains("NotReady"), "{nodes}");
 
     terraform.ok(&["destroy", "-auto-approve", "-no-color"])?;
-    let (clusters, _) = runtime.block_on(list_resources(fleet))?;
+    let (clusters, _) = runtime.block_on(list_resources(&fleet.client()?))?;
     ensure!(clusters.is_empty(), "{clusters:?}");
     let remaining = std::fs::read_dir(fleet.data().join("cloud-local/machines"))?.count();
     ensure!(remaining == 0, "{remaining} machines are left on disk");
@@ -338,8 +340,7 @@ fn kill_and_reapply(
 }
 
 /// Returns the quickstart's clusters and pools from the manager.
-async fn list_resources(fleet: &TestFleet) -> Result<(Vec<Cluster>, Vec<NodePool>)> {
-    let client = fleet.client()?;
+async fn list_resources(client: &ManagerClient) -> Result<(Vec<Cluster>, Vec<NodePool>)> {
     let demo: Slug = "demo".parse()?;
     let mut clusters = client.clusters(&demo).await?;
     clusters

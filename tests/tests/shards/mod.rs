@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use base_ids::Slug;
-use dev_testkit::Scenarios;
+use dev_testkit::{Scenarios, poll_interval};
 
 use self::bucket::VersionedBucket;
 use self::fleet::{ShardedFleet, TestCluster, stdout_of};
@@ -226,10 +226,10 @@ async fn database_returns_to_an_earlier_time(fleet: &ShardedFleet, cluster: &Tes
 
 /// Repeats `attempt` until it succeeds.
 async fn eventually<T>(description: &str, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + TIMEOUT;
+    let started = Instant::now();
     loop {
         match attempt().await {
-            Err(_) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(250)).await,
+            Err(_) if started.elapsed() < TIMEOUT => tokio::time::sleep(poll_interval(started)).await,
             outcome => return outcome.with_context(|| format!("timed out waiting for {description}")),
         }
     }

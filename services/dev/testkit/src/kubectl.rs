@@ -8,9 +8,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
-const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
-
 /// Runs `kubectl` with one kubeconfig and its own discovery cache.
 #[derive(Debug, Clone)]
 pub struct Kubectl {
@@ -96,8 +93,7 @@ impl Kubectl {
                     output.stderr
                 );
             }
-            // Each run of kubectl costs over 50 ms of CPU time, so a long wait polls less often.
-            std::thread::sleep((started.elapsed() / 8).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL));
+            std::thread::sleep(crate::poll_interval(started));
         }
     }
 }
