@@ -475,8 +475,7 @@ async fn apply(
         // A resumed undelete does not see the claims that it has already written.
         job.lost_volumes = job.lost_volumes.max(plan.lost_volumes);
         ensure_quota(hosted.group(), term, &job.kind, &plan, now).await?;
-        match write_in_batches(hosted.group(), &hosted.backup().backlog, term, &mut job, plan.ops, now).await
-        {
+        match write_in_batches(hosted.group(), &hosted.backup().backlog, term, &mut job, plan, now).await {
             Err(WriteError::Rejected(ApplyError::Conflict { .. })) if attempts < MAX_PLAN_ATTEMPTS => {}
             Err(error) => return Err(error.into()),
             Ok(()) => {
@@ -564,14 +563,14 @@ pub(crate) fn required_quota_increase(space: &KeySpace, plan: &RestorePlan) -> O
     (required != quota).then_some(required)
 }
 
-/// Commits `ops` in batches, each together with the job's progress. All batches have the same timestamp, so
+/// Commits `plan` in batches, each together with the job's progress. All batches have the same timestamp, so
 /// no point in time falls between them.
 async fn write_in_batches(
     group: &RaftGroup,
     backlog: &BackupBacklog,
     term: Term,
     job: &mut RestoreJob,
-    ops: Vec<WriteOp>,
+    plan: RestorePlan,
     now: Timestamp,
 ) -> Result<(), WriteError> {
     // Record the undo point only after planning: clients keep writing, and an undo must bring back everything
@@ -580,12 +579,12 @@ async fn write_in_batches(
         job.previous_revision = group.space().revision().0;
     }
 
-    let mut remaining_ops = ops.into_iter();
+    let mut remaining_ops = plan.ops.into_iter();
     loop {
-        let mut ops = Vec::new();
+        let mut ops: Vec<WriteOp> = Vec::new();
         let mut bytes = 0;
         let mut updated_job = job.clone();
-        while bytes < MAX_COMMAND_BYTES
+        while (bytes < MAX_COMMAND_BYTES || ops.last().is_some_and(|op| plan.inseparable.contains(op.key())))
             && let Some(op) = remaining_ops.next()
         {
             let replaced = group.space().get(op.key());
@@ -663,6 +662,10 @@ mod tests {
         RestoreJob::new(String::new(), kind, false)
     }
 
+    fn plan_of(ops: Vec<WriteOp>) -> RestorePlan {
+        RestorePlan { ops, ..RestorePlan::default() }
+    }
+
     fn object_key(number: usize) -> StoreKey {
         StoreKey::new("things", number.to_string())
     }
@@ -702,7 +705,7 @@ mod tests {
             assert_eq!((matches!(result, Err(RestoreError::OverQuota)), space.quota()), (!fits, default));
 
             ensure_quota(&group, term, &operator_fork, &plan, NOW).await.unwrap();
-            write_in_batches(&group, &backlog, term, &mut job(operator_fork), plan.ops, NOW).await.unwrap();
+            write_in_batches(&group, &backlog, term, &mut job(operator_fork), plan, NOW).await.unwrap();
             assert_eq!(space.snapshot("things").entries.len(), 100);
             assert_eq!((space.quota() == default, space.alarms()), (fits, Default::default()));
         }
@@ -724,16 +727,32 @@ mod tests {
         let mut job = job(RestoreKind::Restore { with_rbac: false });
         let conflict = || WriteOp::Delete { key: object_key(0), expect: KeyPrecondition::At(Revision(1)) };
         create(&group, 0).await;
-        write_in_batches(&group, &backlog, term, &mut job, vec![conflict()], NOW).await.unwrap_err();
+        write_in_batches(&group, &backlog, term, &mut job, plan_of(vec![conflict()]), NOW).await.unwrap_err();
         let latest_revision = create(&group, 1).await;
         let two_commands =
             vec![delete_op(&object_key(1)), put_op(&object_key(2), vec![0; MAX_COMMAND_BYTES]), conflict()];
-        write_in_batches(&group, &backlog, term, &mut job, two_commands, NOW).await.unwrap_err();
+        write_in_batches(&group, &backlog, term, &mut job, plan_of(two_commands), NOW).await.unwrap_err();
         let mut job = load_job(group.space(), &PENDING).unwrap();
-        write_in_batches(&group, &backlog, term, &mut job, vec![delete_op(&object_key(0))], NOW)
+        write_in_batches(&group, &backlog, term, &mut job, plan_of(vec![delete_op(&object_key(0))]), NOW)
             .await
             .unwrap();
         assert_eq!(load_job(group.space(), &FINISHED).unwrap().previous_revision, latest_revision);
+    }
+
+    #[tokio::test]
+    async fn a_command_does_not_end_between_inseparable_writes() {
+        for (inseparable, expected) in [(vec![], 1), (vec![object_key(1)], 2)] {
+            let (group, term, backlog) = cluster(KeySpaceLimits::DEFAULT);
+            let mut job = job(RestoreKind::Restore { with_rbac: false });
+            let large = put_op(&object_key(1), vec![0; MAX_COMMAND_BYTES]);
+            let conflict = WriteOp::Delete { key: object_key(0), expect: KeyPrecondition::At(Revision(1)) };
+            let ops = vec![large, put_op(&object_key(2), Vec::new()), conflict];
+            let plan = RestorePlan { inseparable: inseparable.into_iter().collect(), ..plan_of(ops) };
+
+            create(&group, 0).await;
+            write_in_batches(&group, &backlog, term, &mut job, plan, NOW).await.unwrap_err();
+            assert_eq!(load_job(group.space(), &PENDING).unwrap().written, expected);
+        }
     }
 
     #[tokio::test]

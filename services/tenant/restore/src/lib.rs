@@ -2,7 +2,7 @@
 //!
 //! [`restore`], [`fork`] and [`undelete`] compare past and current entries and return ordinary puts and
 //! deletes. Revisions therefore keep increasing, and watchers see a restore as normal changes. A partly
-//! applied plan is completed by planning again. Start with `rules`, which defines how each kind is treated.
+//! applied plan is completed by planning again, if no [`RestorePlan::inseparable`] writes were split. Start with `rules`, which defines how each kind is treated.
 //! `review` then compares the outcome with the world outside the objects, repairs it, and adds the plan's warnings.
 //!
 //! Planning parses each object only a few times, and never compares every object with every other. It calls [`pace`]
@@ -17,6 +17,7 @@ mod tests;
 mod undelete;
 mod warnings;
 
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use api_machinery::{Document, Object};
@@ -51,6 +52,9 @@ pub struct RestorePlan {
     /// The operations. Those that free space come first, so that a cluster at its quota can apply them in
     /// several commands.
     pub ops: Vec<WriteOp>,
+    /// The keys whose operation must be in the same command as the next one. If only one of them were committed, a new
+    /// plan would not make up for the other.
+    pub inseparable: HashSet<StoreKey>,
     /// The change in quota usage in bytes (and in keys, in `growth_keys`). It can be negative.
     pub growth_bytes: i64,
     pub growth_keys: i64,
@@ -60,6 +64,32 @@ pub struct RestorePlan {
     pub lost_volumes: u64,
     /// At most one for each reason.
     pub warnings: Vec<PlanWarning>,
+}
+
+impl RestorePlan {
+    /// Makes the operations on each group of keys inseparable, by moving them to the place of the last one.
+    fn keep_together(&mut self, groups: &[Vec<StoreKey>]) {
+        let numbered = groups.iter().enumerate();
+        let group_of: HashMap<&StoreKey, usize> =
+            numbered.flat_map(|(group, keys)| keys.iter().map(move |key| (key, group))).collect();
+        let mut last_positions = HashMap::new();
+        for (position, op) in self.ops.iter().enumerate() {
+            pace();
+            last_positions.extend(group_of.get(op.key()).map(|group| (*group, position)));
+        }
+
+        let mut waiting: HashMap<usize, Vec<WriteOp>> = HashMap::new();
+        for (position, op) in std::mem::take(&mut self.ops).into_iter().enumerate() {
+            pace();
+            match group_of.get(op.key()).map(|group| last_positions[group]).filter(|last| *last > position) {
+                Some(last) => {
+                    self.inseparable.insert(op.key().clone());
+                    waiting.entry(last).or_default().push(op);
+                }
+                None => self.ops.extend(waiting.remove(&position).into_iter().flatten().chain([op])),
+            }
+        }
+    }
 }
 
 /// Plans the writes that return a cluster from its `current` state to its own `past` state.

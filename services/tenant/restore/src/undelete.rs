@@ -165,22 +165,28 @@ fn plan_undelete(
     let mut desired: EntryMap = restored.map(|entry| (entry.key.clone(), entry)).collect();
 
     let mut warnings = WarningSet::default();
-    let conflict = allocate_addresses(current, &mut desired, &mut warnings, now);
+    let mut reassigned = Vec::new();
+    let conflict = allocate_addresses(current, &mut desired, &mut warnings, &mut reassigned, now);
     let review =
         Review { kind: PlanKind::Undelete(&deleted), current, past, desired, warnings, options, now };
-    let plan = review.into_plan(|desired| {
+    let mut plan = review.into_plan(|desired| {
         let replaced = desired.keys().filter_map(|key| Some((key.clone(), current.get(key)?.clone())));
         plan_difference(&replaced.collect(), desired)
     });
+
+    // A new plan would choose other addresses, and nothing would release the first ones.
+    plan.keep_together(&reassigned);
     (plan, conflict)
 }
 
 /// Adds the allocations of the `desired` Services, and gives them free ones in place of those that are taken. If none
-/// is free, it removes the Service and returns the taken allocation.
+/// is free, it removes the Service and returns the taken allocation. `reassigned` gets the keys of each changed Service
+/// and its allocations.
 fn allocate_addresses(
     current: &EntryMap,
     desired: &mut EntryMap,
     warnings: &mut WarningSet,
+    reassigned: &mut Vec<Vec<StoreKey>>,
     now: Timestamp,
 ) -> Option<StoreKey> {
     // Reserve first, so that no Service gets an address that another one can have back.
@@ -201,10 +207,10 @@ fn allocate_addresses(
             pace();
             current.contains_key(key) || desired.contains_key(key)
         };
-        let reassigned = parse_document(&entry).and_then(|service| {
+        let changed = parse_document(&entry).and_then(|service| {
             tenant_registry::reassign_service_allocations(service, &ranges, &taken, &is_used)
         });
-        let Some(service) = reassigned else {
+        let Some(service) = changed else {
             for allocation in allocations(&entry, now) {
                 desired.remove(&allocation.key);
             }
@@ -216,6 +222,8 @@ fn allocate_addresses(
         let entry = entry_from(&entry.key, &service);
         reserve(current, desired, &entry, now);
         warnings.add_with_detail(WarningReason::ServiceAddressTaken, &entry.key, &join_names(&taken));
+        let keys = allocations(&entry, now).into_iter().map(|allocation| allocation.key.clone());
+        reassigned.push(keys.chain([entry.key.clone()]).collect());
         desired.insert(entry.key.clone(), entry);
     }
     conflict

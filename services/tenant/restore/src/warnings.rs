@@ -36,6 +36,7 @@ pub enum WarningReason {
     VolumeShared,
     VolumeContentsNotRestored,
     VolumeLeftBehind,
+    VolumeRetained,
     NewCertificateAuthority,
     ServiceAccountRecreated,
     TokenNotRestored,
@@ -101,6 +102,10 @@ impl WarningReason {
             Self::VolumeLeftBehind => {
                 "These volumes are newer than the restored state. Their objects are removed, but their storage stays, \
                  and a cloud volume is still billed."
+            }
+            Self::VolumeRetained => {
+                "These volumes and snapshots keep or get the policy Retain, because their earlier policy could delete \
+                 data that exists now. A claim that was being deleted in that state is still deleted."
             }
             Self::NewCertificateAuthority => {
                 "The fork has its own CA and signing keys. No kubeconfig, certificate or token of the source works in it."

@@ -106,7 +106,8 @@ pub fn reassign_service_allocations(
     is_used: &dyn Fn(&StoreKey) -> bool,
 ) -> Option<Document> {
     let is_free = |ip: IpAddr| address_key(ip).is_some_and(|key| !is_used(&key));
-    for (index, address) in service.get_array(CLUSTER_IPS).to_vec().into_iter().enumerate() {
+    let addresses = service.get_array(CLUSTER_IPS).to_vec();
+    for (index, address) in addresses.iter().enumerate() {
         let ip = address.as_str().and_then(|text| text.parse::<IpAddr>().ok());
         let Some(ip) = ip.filter(|ip| address_key(*ip).is_some_and(|key| taken.contains(&key))) else {
             continue;

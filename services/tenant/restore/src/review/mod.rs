@@ -52,11 +52,14 @@ impl Review<'_> {
         self.check_services();
         self.check_work();
 
+        let mut plan = difference(&self.desired);
+        plan.keep_together(&self.bindings());
+
         let replaces = self.options.replace_lost_volumes;
         RestorePlan {
             lost_volumes: if replaces { 0 } else { self.warnings.lost_volumes() },
             warnings: self.warnings.into_warnings(replaces),
-            ..difference(&self.desired)
+            ..plan
         }
     }
 

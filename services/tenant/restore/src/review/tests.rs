@@ -5,7 +5,7 @@ use store_mvcc::{StoredValue, WriteOp};
 
 use super::*;
 use crate::tests::{applied, cluster, describe, key, owned_by, service, uid};
-use crate::{fork, new_entry, restore, undelete};
+use crate::{finish_undelete, fork, new_entry, restore, undelete};
 
 /// 02:30 on the first day.
 const NOW: Timestamp = Timestamp::constant(9000, 0);
@@ -33,6 +33,28 @@ fn run(action: Action, current: &EntryMap, past: &EntryMap, replace: bool) -> (R
     };
     let after = applied(current, &plan.ops);
     (plan, after)
+}
+
+/// Returns the final states of `plan` if it is interrupted, at each place where a command can end, and planned again.
+fn resumed(
+    action: Action,
+    plan: &RestorePlan,
+    current: &EntryMap,
+    past: &EntryMap,
+    replace: bool,
+) -> Vec<EntryMap> {
+    let options = RestoreOptions { replace_lost_volumes: replace, ..RestoreOptions::default() };
+    let current = if action == Fork { EntryMap::new() } else { current.clone() };
+    let resume = |last: usize| {
+        let partial = applied(current.clone(), &plan.ops[..=last]);
+        let rest = match action {
+            Restore => restore(&partial, past, options, NOW),
+            Undelete => finish_undelete(&partial, past, &key("namespaces a"), options, NOW),
+            Fork => fork(&partial, past, options, NOW),
+        };
+        applied(partial, &rest.ops)
+    };
+    (0..plan.ops.len()).filter(|last| !plan.inseparable.contains(plan.ops[*last].key())).map(resume).collect()
 }
 
 /// Lists the warnings about objects as `Reason: object, object`.
@@ -180,6 +202,9 @@ fn a_lost_volume_is_reported_and_replaced_only_with_consent() {
             let (plan, after) = run(action, &current, &past, replace);
             assert_eq!(warnings(&plan), format!("{reason}: {CLAIM}"), "row {row}");
             assert_eq!(storage(&after), expected, "row {row}, replace: {replace}");
+            for state in resumed(action, &plan, &current, &past, replace) {
+                assert_eq!(storage(&state), expected, "row {row}, replace: {replace}, interrupted");
+            }
 
             let is_lost = outcomes[0] != outcomes[1];
             assert_eq!(plan.lost_volumes, u64::from(is_lost && !replace), "row {row}");
@@ -216,6 +241,35 @@ fn a_claim_that_was_created_again_keeps_its_volume_and_gets_the_restored_owner()
 }
 
 #[test]
+fn each_claim_is_written_together_with_its_volume() {
+    let other_claim = "persistentvolumeclaims a/other";
+    let past = cluster(&[
+        (CLAIM, claim()),
+        (other_claim, with(&claim(), &[("spec.volumeName", json!("u"))])),
+        (VOLUME, local_volume()),
+        ("persistentvolumes u", with(&local_volume(), &[("spec.claimRef.uid", json!(uid(other_claim)))])),
+    ]);
+    let (plan, _) = run(Undelete, &cluster(&[("nodes n", json!({}))]), &past, false);
+
+    assert_eq!(describe(&plan), format!("+{other_claim}, +persistentvolumes u, +{CLAIM}, +{VOLUME}"));
+    assert_eq!(plan.inseparable, [key(CLAIM), key(other_claim)].into());
+}
+
+#[test]
+fn an_interrupted_plan_does_not_forget_that_an_unclaimed_directory_is_lost() {
+    let past = cluster(&[(VOLUME, local_volume())]);
+    let current = cluster(&[("nodes n", json!({}))]);
+    for action in [Restore, Fork] {
+        let (plan, _) = run(action, &current, &past, false);
+        let states = resumed(action, &plan, &current, &past, false);
+        assert!(!states.is_empty());
+        for state in states {
+            assert_eq!(str_at(&object(&state, VOLUME), "spec.hostPath.type"), "Directory", "{action:?}");
+        }
+    }
+}
+
+#[test]
 fn an_undeleted_workload_brings_the_deleted_claims_of_its_pods() {
     let volumes = json!([{"persistentVolumeClaim": {"claimName": "data"}}]);
     let past = cluster(&[
@@ -246,6 +300,40 @@ fn an_undelete_writes_an_existing_volume_with_its_present_policy() {
     assert_eq!(str_at(&object(&after, VOLUME), "spec.persistentVolumeReclaimPolicy"), "Retain");
     assert_eq!(plan.growth_keys, 1);
     assert!(matches!(&plan.ops[1], WriteOp::Put { expect: store_mvcc::KeyPrecondition::Any, .. }));
+}
+
+#[test]
+fn a_restore_deletes_no_data_that_was_protected_or_rescued_since() {
+    const POLICY: &str = "spec.persistentVolumeReclaimPolicy";
+    let deleting = [("metadata.deletionTimestamp", json!("2026-01-01T00:00:00Z"))];
+    let volume_with = |path: &str, value: &str| (VOLUME, with(&cloud_volume(), &[(path, json!(value))]));
+    let bound = || vec![(CLAIM, claim()), (VOLUME, cloud_volume())];
+    let terminating = || vec![(CLAIM, with(&claim(), &deleting)), (VOLUME, cloud_volume())];
+    let released = || vec![volume_with("status.phase", "Released")];
+    let mut in_terminating_namespace = bound();
+    in_terminating_namespace.push(("namespaces a", with(&json!({}), &deleting)));
+    let relabeled = || vec![(CLAIM, claim()), volume_with("metadata.labels.x", "y")];
+
+    for (row, past, current, expected) in [
+        ("protected", bound(), vec![(CLAIM, claim()), volume_with(POLICY, "Retain")], "Retain"),
+        ("protected in time", terminating(), vec![volume_with(POLICY, "Retain")], "Retain"),
+        ("only the disk is left", terminating(), vec![], "Retain"),
+        ("bound again", released(), bound(), "Retain"),
+        ("its namespace was undeleted", in_terminating_namespace, relabeled(), "Retain"),
+        ("still being deleted", terminating(), released(), "Delete"),
+        ("in use throughout", bound(), relabeled(), "Delete"),
+    ] {
+        let current = with_ledger(cluster(&current), "volume", "created");
+        let (plan, after) = run(Restore, &current, &cluster(&past), false);
+        assert_eq!(str_at(&object(&after, VOLUME), POLICY), expected, "{row}");
+        let is_reported = warnings(&plan).contains(&format!("VolumeRetained: {VOLUME}"));
+        assert_eq!(is_reported, expected == "Retain", "{row}");
+    }
+
+    let content = "snapshot.storage.k8s.io/volumesnapshotcontents c";
+    let with_policy = |policy: &str| cluster(&[(content, json!({"spec": {"deletionPolicy": policy}}))]);
+    let (_, after) = run(Restore, &with_policy("Retain"), &with_policy("Delete"), false);
+    assert_eq!(str_at(&object(&after, content), "spec.deletionPolicy"), "Retain");
 }
 
 #[test]
@@ -396,6 +484,9 @@ fn an_undeleted_service_gets_free_addresses_in_place_of_taken_ones() {
     let (plan, after) = run(Undelete, &current, &past, false);
     assert_eq!(warnings(&plan), "ServiceAddressTaken: services a/x (30001, 10.96.0.9)");
     assert!(plan.ops.iter().all(|op| !current.contains_key(op.key())), "{}", describe(&plan));
+    for state in resumed(Undelete, &plan, &current, &past, false) {
+        assert_eq!(state.len(), after.len(), "an interruption leaks no allocation and loses no Service");
+    }
 
     let service = object(&after, "services a/x");
     assert_eq!(service.get("spec.clusterIPs"), Some(&json!(["10.96.0.14"])));

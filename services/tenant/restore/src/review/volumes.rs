@@ -38,6 +38,10 @@ const BINDING_ANNOTATIONS: [&str; 6] = [
     "volume.kubernetes.io/storage-resizer",
 ];
 
+const RECLAIM_POLICY: &str = "spec.persistentVolumeReclaimPolicy";
+const DELETION_POLICY: &str = "spec.deletionPolicy";
+const RETAIN: &str = "Retain";
+
 const HOST_PATH_TYPE: &str = "spec.hostPath.type";
 /// With this type, a node replaces a missing directory with an empty one.
 const CREATES_DIRECTORY: &str = "DirectoryOrCreate";
@@ -51,7 +55,11 @@ impl Review<'_> {
             let binding = (key.name.to_string(), str_at(&volume, "spec.claimRef.uid").to_owned());
             let claim = claims.remove(&binding);
             let is_recreated = self.desired.contains_key(key) && !self.current.contains_key(key);
-            if claim.is_none() && !is_recreated {
+            let is_restored_again = || {
+                self.desired.contains_key(key)
+                    && document_at(self.current, key).is_some_and(|current| was_lost(&current, &volume))
+            };
+            if claim.is_none() && !is_recreated && !is_restored_again() {
                 continue;
             }
 
@@ -93,7 +101,51 @@ impl Review<'_> {
 
         if matches!(self.kind, PlanKind::Restore) {
             self.report_removed_volumes();
+            self.retain_volumes(&cloud_volumes);
         }
+    }
+
+    /// Keeps a restore from deleting data that a user has protected or rescued since. The past state may have a
+    /// weaker policy, and its claim may have been deleted already.
+    fn retain_volumes(&mut self, cloud_volumes: &LedgerIndex) {
+        for (key, volume) in documents(&self.written(VOLUMES)) {
+            let is_released = || is_about_to_be_released(&volume, &self.desired);
+            let is_endangered = match document_at(self.current, key) {
+                Some(current) if str_at(&current, RECLAIM_POLICY) == RETAIN => true,
+                Some(current) => is_released() && !is_about_to_be_released(&current, self.current),
+                None => cloud_volumes.ids.contains(str_at(&volume, "spec.csi.volumeHandle")) && is_released(),
+            };
+            if is_endangered {
+                self.retain(key, volume, RECLAIM_POLICY);
+            }
+        }
+
+        for (key, content) in documents(&self.written(SNAPSHOT_CONTENTS)) {
+            let current = document_at(self.current, key);
+            if current.is_some_and(|current| str_at(&current, DELETION_POLICY) == RETAIN) {
+                self.retain(key, content, DELETION_POLICY);
+            }
+        }
+    }
+
+    fn retain(&mut self, key: &StoreKey, mut object: Document, policy: &str) {
+        if str_at(&object, policy) != RETAIN {
+            object.set(policy, RETAIN);
+            self.write(key, &object);
+            self.warnings.add(WarningReason::VolumeRetained, key);
+        }
+    }
+
+    /// Returns the keys of each written volume and of the claim that is bound to it. A claim without its volume becomes
+    /// Lost, and a volume without its claim is released.
+    pub(super) fn bindings(&self) -> Vec<Vec<StoreKey>> {
+        let mut claims = self.bound_claims();
+        documents(&self.written(VOLUMES))
+            .filter_map(|(key, volume)| {
+                let binding = (key.name.to_string(), str_at(&volume, "spec.claimRef.uid").to_owned());
+                Some(vec![claims.remove(&binding)?, key.clone()])
+            })
+            .collect()
     }
 
     /// Returns the keys of the desired claims that are bound, by the name of their volume and their own UID. The
@@ -144,10 +196,7 @@ impl Review<'_> {
 
         let is_being_deleted = is_deleted_with_claim(&current)
             && matches!(str_at(&current, "status.phase"), "Released" | "Failed");
-        // An earlier plan has found the loss, and the user has not agreed to an empty directory since.
-        let was_lost = str_at(&current, HOST_PATH_TYPE) == REQUIRES_DIRECTORY
-            && str_at(past, HOST_PATH_TYPE) == CREATES_DIRECTORY;
-        if was_lost || (is_being_deleted && is_directory(past)) {
+        if was_lost(&current, past) || (is_being_deleted && is_directory(past)) {
             return Some(WarningReason::VolumeProbablyDeleted);
         }
         (is_node_gone || is_being_deleted).then_some(WarningReason::VolumeStateUnknown)
@@ -262,7 +311,7 @@ impl Review<'_> {
             _ => {
                 self.is_fork()
                     || self.current.contains_key(key)
-                    || str_at(content, "spec.deletionPolicy") != "Delete"
+                    || str_at(content, DELETION_POLICY) != "Delete"
             }
         };
         let available: HashSet<&StoreKey> = documents(entries_of(self.past, SNAPSHOT_CONTENTS))
@@ -327,14 +376,31 @@ impl LedgerIndex {
     }
 }
 
+/// Returns true if an earlier plan has found the loss of a directory, and the user has not agreed to an empty one since.
+fn was_lost(current: &Document, past: &Document) -> bool {
+    str_at(current, HOST_PATH_TYPE) == REQUIRES_DIRECTORY && str_at(past, HOST_PATH_TYPE) == CREATES_DIRECTORY
+}
+
 fn is_directory(volume: &Document) -> bool {
     matches!(str_at(volume, HOST_PATH_TYPE), CREATES_DIRECTORY | REQUIRES_DIRECTORY)
 }
 
 /// Returns true if a provisioner deletes the volume's data when its claim is deleted.
 fn is_deleted_with_claim(volume: &Document) -> bool {
-    str_at(volume, "spec.persistentVolumeReclaimPolicy") == "Delete"
+    str_at(volume, RECLAIM_POLICY) == "Delete"
         && (volume.get("spec.csi").is_some() || volume.annotation(PROVISIONED_BY).is_some())
+}
+
+/// Returns true if the claim to which `volume` is bound is missing from `entries`, or is being deleted there.
+fn is_about_to_be_released(volume: &Document, entries: &EntryMap) -> bool {
+    let Some(uid) = volume.get_str("spec.claimRef.uid") else { return false };
+    let namespace = str_at(volume, "spec.claimRef.namespace");
+    let name = str_at(volume, "spec.claimRef.name");
+
+    let claim = document_at(entries, &StoreKey::new(CLAIMS, format!("{namespace}/{name}")));
+    let namespace = document_at(entries, &StoreKey::new("namespaces", namespace));
+    claim.is_none_or(|claim| claim.uid() != uid || claim.is_deleting())
+        || namespace.is_some_and(|namespace| namespace.is_deleting())
 }
 
 /// Returns true if the `current` volume is bound to, or reserved for, another claim than the `past` one.
