@@ -52,7 +52,7 @@ dedicated() { systemctl show --value -p "$1" roadstead-dedicated@1; }
 agent_pid() { systemctl show --value -p MainPID roadstead-node; }
 # pids PATTERN: the processes whose command line matches. A pattern needs brackets, or it would match grep itself.
 pids() { grep -lasE -- "$1" /proc/[0-9]*/cmdline | cut -d/ -f3; }
-# The node's containerd and its data plane. Debian's package of containerd starts a second one.
+# The node's containerd and its dataplane. Debian's package of containerd starts a second one.
 daemons() { pids '/var/lib/roadstead/containerd[.]toml|node.dataplan[e]'; }
 
 # check_confined UNIT: all threads have the same filters as the main one, which reports that it is confined.
@@ -173,6 +173,14 @@ wireguard() {
     expect 'dev roadstead-wg' ip -n "$netns" route
     expect '^[1-9]' ip netns exec "$netns" cat /sys/class/net/roadstead-wg/statistics/rx_packets
   done
+
+  step "a restarted agent keeps WireGuard's peers"
+  killed=$(cat /root/up/nodes/node-1/agent.pid)
+  kill -KILL "$killed"
+  expect '^[1-9]' grep -vx "$killed" /root/up/nodes/node-1/agent.pid
+  expect peer kubectl exec peer -- hostname
+  expect peer kubectl exec web -- timeout 5 wget -qO- "$url"
+  expect '^0$' sh -c 'grep -c "failed to .* WireGuard" /root/up/logs/node-1.log || true'
   /root/roadstead cluster settings demo --org demo --data /root/up --set node_encryption=none
   expect '^Disabled Disabled$' kubectl get nodes -o "$conditions"
   expect peer kubectl exec web -- timeout 5 wget -qO- "$url"

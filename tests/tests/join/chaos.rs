@@ -196,11 +196,13 @@ fn usage(pid: Pid) -> Result<(usize, u64)> {
     Ok((std::fs::read_dir(format!("/proc/{pid}/fd"))?.count(), memory.context("no RssAnon")?.parse()?))
 }
 
+/// Repeats `check` until it passes. The interval grows, because most checks start a process.
 pub fn eventually(check: impl Fn() -> Result<()>) -> Result<()> {
     let started = Instant::now();
     loop {
+        let interval = (started.elapsed() / 4).clamp(Duration::from_millis(50), Duration::from_millis(500));
         match check() {
-            Err(_) if started.elapsed() < WAIT_TIMEOUT => std::thread::sleep(Duration::from_millis(500)),
+            Err(_) if started.elapsed() < WAIT_TIMEOUT => std::thread::sleep(interval),
             result => return result,
         }
     }

@@ -16,35 +16,40 @@ const THROUGH_THE_TUNNEL: &str = "get --raw /api/v1/namespaces/default/pods/ther
 const ALL_REQUESTS: &str = "dns=ok service=ok api=ok kept=ok";
 const WITHOUT_THE_API: &str = "dns=ok service=ok";
 
+/// The machine must run the pod `there`. The client reaches the pod `server` through a Service.
 pub fn pods_do_not_notice_the_agent(
     fleet: &TestFleet,
     machine: &TestMachine,
     join: &JoinCommand,
     agent: &mut AgentProcess,
+    server: &str,
 ) -> Result<()> {
     let kubectl = fleet.kubectl();
     let start = || {
         let command = join.command_on(machine, fleet.binary(), &machine.dir_path("data"), &[]);
         AgentProcess::start(command, &machine.dir_path("log-continuity"))
     };
-    let client = ClientPod::start(&kubectl, machine)?;
+    let client = ClientPod::start(&kubectl, machine, server)?;
     let containerd = processes(machine, "containerd")?;
     let dataplanes = processes(machine, "dataplane")?;
 
-    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+    let end_and_check = |agent: &mut AgentProcess, signal: Signal| {
         end(agent, signal)?;
         client.check(ALL_REQUESTS).with_context(|| format!("after {signal}"))?;
         kubectl.ok(THROUGH_THE_TUNNEL)?;
-        check_health_port(machine)?;
-        *agent = start()?;
-    }
+        check_health_port(machine)
+    };
+
+    end_and_check(agent, Signal::SIGKILL)?;
+    *agent = start()?;
     let adopted = processes(machine, "dataplane")?;
     ensure!(adopted.iter().all(|pid| dataplanes.contains(pid)), "the dataplane was replaced");
-    kubectl.wait_for_output("get --raw /api/v1/nodes/second/proxy/metrics", "coredns_dns_", WAIT_TIMEOUT)?;
+    let metrics = format!("get --raw /api/v1/nodes/{}/proxy/metrics", machine.name());
+    kubectl.wait_for_output(&metrics, "coredns_dns_", WAIT_TIMEOUT)?;
 
     // A new setting replaces the dataplane, as an update does. The old one keeps the pod's open connection.
-    end(agent, Signal::SIGTERM)?;
-    set_resolver(machine, "192.0.2.53")?;
+    end_and_check(agent, Signal::SIGTERM)?;
+    set_kubelet_port(machine, 10251)?;
     let takeovers = count_takeovers(machine)?;
     *agent = start()?;
     eventually(|| {
@@ -60,7 +65,7 @@ pub fn pods_do_not_notice_the_agent(
     std::fs::write(machine.dir_path("outage"), "")?;
     fleet.roadstead(&["cluster", "hibernate", "demo"])?;
     end(agent, Signal::SIGKILL)?;
-    set_resolver(machine, "192.0.2.54")?;
+    set_kubelet_port(machine, 10252)?;
     let hibernated = std::thread::scope(|scope| -> Result<Result<()>> {
         let starting = scope.spawn(start);
         let checked = wait_for_new(machine, "dataplane", &earlier)
@@ -79,14 +84,7 @@ pub fn pods_do_not_notice_the_agent(
         let left = processes(machine, "dataplane")?;
         ensure!(left.len() == 1 && !earlier.contains(&left[0]), "retired dataplanes remain: {left:?}");
         Ok(())
-    })?;
-
-    for name in ["dataplane", "containerd"] {
-        let killed = kill_processes(machine, name)?;
-        wait_for_new(machine, name, &killed)?;
-    }
-    let lookup = "exec there -- nslookup -type=a kubernetes.default.svc.cluster.local";
-    kubectl.wait_for_output(lookup, "Address: 10.96.0.1", WAIT_TIMEOUT).map(drop)
+    })
 }
 
 /// The pod that runs `continuity.py`. Its log is read from the machine's disk, which needs no agent.
@@ -95,12 +93,14 @@ struct ClientPod {
 }
 
 impl ClientPod {
-    fn start(kubectl: &Kubectl, machine: &TestMachine) -> Result<ClientPod> {
-        kubectl.ok("label pod there app=there")?;
-        kubectl.ok("expose pod there --port=80 --target-port=8080")?;
+    fn start(kubectl: &Kubectl, machine: &TestMachine, server: &str) -> Result<ClientPod> {
+        kubectl.ok(&format!("label pod {server} app=there"))?;
+        kubectl.ok(&format!(
+            "expose pod {server} --name=there --selector=app=there --port=80 --target-port=8080"
+        ))?;
         kubectl.wait_for_output(
             "exec there -- timeout 5 wget -qO- http://there.default",
-            "there",
+            server,
             WAIT_TIMEOUT,
         )?;
         let service_ip = kubectl.ok("get service there -o jsonpath={.spec.clusterIP}")?;
@@ -117,7 +117,7 @@ impl ClientPod {
         let pod = json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "client"},
             "spec": {
-                "nodeName": "second", "restartPolicy": "Never", "terminationGracePeriodSeconds": 1,
+                "nodeName": machine.name(), "restartPolicy": "Never", "terminationGracePeriodSeconds": 1,
                 "containers": [container], "volumes": [{"name": "machine", "hostPath": {"path": "/"}}],
             },
         });
@@ -151,16 +151,17 @@ impl ClientPod {
     }
 }
 
-fn end(agent: &mut AgentProcess, signal: Signal) -> Result<()> {
+pub fn end(agent: &mut AgentProcess, signal: Signal) -> Result<()> {
     kill(agent.pid()?, signal)?;
     agent.child.wait()?;
     Ok(())
 }
 
-fn set_resolver(machine: &TestMachine, address: &str) -> Result<()> {
+/// The port is one of the settings that a running dataplane cannot change.
+fn set_kubelet_port(machine: &TestMachine, port: u16) -> Result<()> {
     let file = machine.dir_path("data/node.yaml");
     let mut config: serde_json::Value = serde_yaml::from_str(&std::fs::read_to_string(&file)?)?;
-    config["resolvers"] = json!([address]);
+    config["kubeletPort"] = json!(port);
     Ok(std::fs::write(file, config.to_string())?)
 }
 
@@ -184,13 +185,17 @@ pub fn processes(machine: &TestMachine, name: &str) -> Result<Vec<String>> {
 
 /// Kills those processes, and returns their IDs.
 pub fn kill_processes(machine: &TestMachine, name: &str) -> Result<Vec<String>> {
+    signal_processes(machine, name, Signal::SIGKILL)
+}
+
+pub fn signal_processes(machine: &TestMachine, name: &str, signal: Signal) -> Result<Vec<String>> {
     let pids = processes(machine, name)?;
     ensure!(!pids.is_empty(), "no {name} is running");
-    machine.command("sh").args(["-c", &format!("kill -KILL {}", pids.join(" "))]).output()?;
+    machine.command("sh").args(["-c", &format!("kill -{} {}", signal as i32, pids.join(" "))]).output()?;
     Ok(pids)
 }
 
-fn wait_for_new(machine: &TestMachine, name: &str, known: &[String]) -> Result<()> {
+pub fn wait_for_new(machine: &TestMachine, name: &str, known: &[String]) -> Result<()> {
     eventually(|| {
         ensure!(
             processes(machine, name)?.iter().any(|pid| !known.contains(pid)),

@@ -7,6 +7,7 @@ mod chaos;
 mod continuity;
 mod http_proxy;
 mod leave;
+mod recovery;
 mod stock;
 mod tokens;
 
@@ -56,7 +57,7 @@ fn second_machine_joins_or_gets_a_clear_error() -> Result<()> {
     scenarios.run("copies", || chaos::copies_do_not_leak(&fleet, &machine, &agent));
     scenarios.run("greedy_client", || chaos::one_client_cannot_exhaust_the_tunnel(&kubectl, &machine));
     scenarios.run("continuity", || {
-        continuity::pods_do_not_notice_the_agent(&fleet, &machine, &command, &mut agent)
+        continuity::pods_do_not_notice_the_agent(&fleet, &machine, &command, &mut agent, "there")
     });
     scenarios.run("kills", || chaos::agent_survives_kills(&fleet, &machine, &command, &mut agent));
     scenarios.run("leave", || {

@@ -7,7 +7,7 @@ mod network;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{FleetOptions, Kubectl, Scenarios, TestFleet, is_root};
+use dev_testkit::{FleetOptions, Kubectl, Scenarios, TestFleet, is_root, poll_interval};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -388,10 +388,10 @@ fn wait_until(
     description: &str,
     mut condition: impl FnMut() -> Result<bool>,
 ) -> Result<()> {
-    let deadline = Instant::now() + timeout;
+    let started = Instant::now();
     while !condition()? {
-        ensure!(Instant::now() < deadline, "{description} after {timeout:?}");
-        std::thread::sleep(Duration::from_millis(200));
+        ensure!(started.elapsed() < timeout, "{description} after {timeout:?}");
+        std::thread::sleep(poll_interval(started));
     }
     Ok(())
 }

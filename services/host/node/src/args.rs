@@ -14,7 +14,7 @@ pub enum NodeCommand {
         #[arg(long)]
         config: PathBuf,
     },
-    /// Serve DNS and the tunnel; started by the node agent
+    /// Serve DNS, the tunnel and the relay; started by the node agent
     #[command(hide = true)]
     Dataplane,
     /// Join this machine to a cluster and run it as a node

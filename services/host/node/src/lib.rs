@@ -9,7 +9,7 @@ mod args;
 
 use std::io::Write;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use base_child::{die_with_parent, report_ready};
 use futures::future::LocalBoxFuture;
 use host_installer::node as node_service;
@@ -81,7 +81,9 @@ async fn node(command: NodeCommand) -> Result<()> {
             let path = config.data_dir.join(node_agent::CONFIG_FILE);
             (config, path, true)
         }
-        NodeCommand::Dataplane => return Ok(node_agent::run_dataplane().await?),
+        NodeCommand::Dataplane => {
+            return node_agent::run_dataplane().await.context("the node's dataplane has failed");
+        }
         NodeCommand::Leave(args) => return leave(args).await,
         NodeCommand::Companion(args) => return companion(args).await,
     };

@@ -9,11 +9,11 @@ use std::time::Duration;
 use base_backoff::ExponentialBackoff;
 use base_net::pki::{CertificateAndKey, CertificateProfile};
 use jiff::Timestamp;
+use node_client::RotatingIdentity;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::config::{AgentError, NodeConfig};
-use crate::connect::RotatingIdentity;
 use crate::join::{self, CLIENT_SIGNER, NodeCredentials, SERVING_SIGNER};
 use crate::trust::{self, RotatedBundle};
 
@@ -230,9 +230,9 @@ mod tests {
     use hyper_util::rt::{TokioExecutor, TokioIo};
     use k8s_openapi::ByteString;
     use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+    use node_client::ApiConnector;
 
     use super::*;
-    use crate::connect::{ApiConnector, ServerTarget};
 
     const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
@@ -311,7 +311,7 @@ mod tests {
         std::fs::write(&stored, join::join_pem(&old)).unwrap();
         let identity = Arc::new(RotatingIdentity::default());
         identity.set(&old).unwrap();
-        let target = ServerTarget::from_config(&config).unwrap();
+        let target = config.server_target().unwrap();
         let client = ApiConnector::with_ca(target, ca.cert_pem(), Some(identity.clone()))
             .unwrap()
             .client(None)

@@ -18,14 +18,13 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
+use node_client::{ApiConnector, HttpProxy, RotatingIdentity};
 use node_network::{cni, requirements};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::config::{AgentError, NodeConfig};
-use crate::connect::{ApiConnector, RotatingIdentity, ServerTarget};
-use crate::http_proxy::HttpProxy;
 use crate::lock::DataDirLock;
 use crate::network::settings::NetworkSettings;
 use crate::{join, network, run};
@@ -87,8 +86,7 @@ pub async fn companion(
 
     let identity = Arc::new(RotatingIdentity::default());
     identity.set(&kubelet.client)?;
-    let connector =
-        ApiConnector::with_ca(ServerTarget::from_config(&config)?, &kubelet.ca_pem, Some(identity.clone()))?;
+    let connector = ApiConnector::with_ca(config.server_target()?, &kubelet.ca_pem, Some(identity.clone()))?;
     let tasks = TaskGroup::new();
     tasks.spawn(reload_certificate(options.kubeconfig, identity));
     let serve = async {
@@ -98,8 +96,8 @@ pub async fn companion(
         config.cluster = network::addresses::read(&config, &connector, address).await;
         config.node_ipv6 = network::dual_stack::ipv6_node_address(&config, &connector, address).await?;
         let settings = NetworkSettings::start(&config, &connector, &tasks).await?;
-        let resolvers = run::resolvers(&config);
-        network::start(&config, &connector, &settings, address, &resolvers, &tasks).await?;
+        let resolvers = run::watch_resolvers(&config, &tasks);
+        network::start(&config, &connector, &settings, address, resolvers, &tasks).await?;
         on_ready(&config.name);
         std::future::pending().await
     };
@@ -126,7 +124,7 @@ pub(crate) fn client_from_kubelet_credentials(config: &NodeConfig) -> Result<kub
     let kubelet = KubeletCredentials::read(&link.read_link().unwrap_or(link))?;
     let identity = Arc::new(RotatingIdentity::default());
     identity.set(&kubelet.client)?;
-    ApiConnector::with_ca(ServerTarget::from_config(config)?, &kubelet.ca_pem, Some(identity))?.client(None)
+    Ok(ApiConnector::with_ca(config.server_target()?, &kubelet.ca_pem, Some(identity))?.client(None)?)
 }
 
 /// Waits for the kubelet to register its address and port. The API server dials these through the tunnel.
@@ -150,7 +148,7 @@ async fn reload_certificate(kubeconfig: PathBuf, identity: Arc<RotatingIdentity>
     loop {
         tokio::time::sleep(CERT_RELOAD_INTERVAL).await;
         if let Err(error) =
-            KubeletCredentials::read(&kubeconfig).and_then(|reloaded| identity.set(&reloaded.client))
+            KubeletCredentials::read(&kubeconfig).and_then(|reloaded| Ok(identity.set(&reloaded.client)?))
         {
             warn!(
                 error = %base_error::chain(&error),

@@ -5,11 +5,10 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
+use node_client::{ClientError, HttpProxy, ServerTarget};
 use node_network::Subnet;
 use node_network::underlay::{Ipv6Ranges, UnderlayError, UnderlayMode};
 use serde::{Deserialize, Serialize};
-
-use crate::http_proxy::HttpProxy;
 
 /// The file in the data directory where a joined node stores its [`NodeConfig`].
 pub const CONFIG_FILE: &str = "node.yaml";
@@ -267,6 +266,10 @@ impl NodeConfig {
         })
     }
 
+    pub(crate) fn server_target(&self) -> Result<ServerTarget, ClientError> {
+        ServerTarget::new(&self.server, self.tls_server_name.as_deref(), self.proxy.clone())
+    }
+
     pub fn cgroup_root(&self) -> String {
         self.cgroup_root.clone().unwrap_or_else(|| format!("/roadstead/{}", self.name))
     }
@@ -275,10 +278,16 @@ impl NodeConfig {
     }
 }
 
-/// Writes a file atomically, readable only by its owner.
+/// Writes a file atomically, readable only by its owner. An unchanged file is not written, because the disk may be full.
 pub(crate) fn write_private(path: &Path, text: &str) -> io::Result<()> {
     use std::io::Write;
-    use std::os::unix::fs::OpenOptionsExt;
+    use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+
+    let is_private = path.metadata().is_ok_and(|file| file.mode() & 0o777 == 0o600);
+    if is_private && std::fs::read_to_string(path).is_ok_and(|stored| stored == text) {
+        return Ok(());
+    }
+
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir)?;
     }
@@ -315,8 +324,8 @@ pub enum AgentError {
     },
     #[error("the agent has failed after a rollback: {reason}")]
     Supervised { reason: String },
-    #[error("{given:?} is not a server address such as https://HOST:PORT")]
-    Server { given: String },
+    #[error(transparent)]
+    Client(#[from] ClientError),
     #[error("{given:?} is not a token such as abcdef.0123456789abcdef")]
     InvalidToken { given: String },
     #[error("this node has no identity in {} and no token to get one", dir.display())]
@@ -378,8 +387,6 @@ pub enum AgentError {
         "the certificate request {name} was not approved within {minutes} min: approve it (kubectl certificate approve {name}) and start again"
     )]
     NotApproved { name: String, minutes: u64 },
-    #[error("the proxy is not an address such as http://[USER:PASSWORD@]HOST:PORT")]
-    InvalidProxy,
     #[error("{} is not a kubelet's kubeconfig: it has no usable {subject}", path.display())]
     Kubeconfig { path: PathBuf, subject: &'static str },
     #[error("an agent is running in {} already", dir.display())]
@@ -404,8 +411,6 @@ pub enum AgentError {
     },
     #[error("certificate operation failed")]
     Pki(#[from] base_net::pki::PkiError),
-    #[error("failed to configure TLS")]
-    Tls(#[from] base_net::tls::TlsError),
     #[error("{subject} is not usable: {reason}")]
     Certificate { subject: &'static str, reason: String },
     #[error("failed to set up the node network")]
@@ -424,13 +429,6 @@ pub enum AgentError {
     Dataplane(#[source] io::Error),
     #[error("failed to start the kubelet")]
     Kubelet(#[from] node_kubelet::KubeletError),
-    #[error("{subject} cannot listen on {address}")]
-    Listen {
-        subject: &'static str,
-        address: std::net::SocketAddr,
-        #[source]
-        cause: io::Error,
-    },
 }
 
 #[cfg(test)]

@@ -15,14 +15,15 @@ use std::time::Duration;
 use base_net::tasks::TaskGroup;
 use futures::future::BoxFuture;
 use futures::future::try_join_all;
+use node_client::{ApiConnector, RotatingIdentity};
+use node_dataplane::{LOCK_FILE, LOG_FILE};
 use node_network::{cni, requirements, stock_paths};
 use node_runtime::{CriClient, CriError};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{AgentError, CONFIG_FILE, NodeConfig};
-use crate::connect::{ApiConnector, RotatingIdentity, ServerTarget};
 use crate::lock::DataDirLock;
-use crate::{companion, dataplane, drain, join, network, run};
+use crate::{companion, drain, join, network, run};
 
 /// Grace period of containers that were not drained. Matches a pod's default.
 const GRACE_S: i64 = 30;
@@ -83,7 +84,7 @@ async fn leave_as_companion(data_dir: &Path, drain_within: Option<Duration>) -> 
         drain::drain(&companion::client_from_kubelet_credentials(&config)?, &config.name, timeout).await?;
     }
     let _lock = DataDirLock::stop_holder(&config.data_dir).await?;
-    dataplane::stop(&config).await?;
+    node_dataplane::stop(&config.data_dir).await.map_err(AgentError::Dataplane)?;
     network::clean_up().await?;
     remove_dataplane_files(&config)?;
     remove_companions_files(&config)?;
@@ -103,7 +104,7 @@ fn read_joined_config(data_dir: &Path, file: &str) -> Result<NodeConfig, AgentEr
 /// Drains the node. Evicted pods only terminate while a kubelet runs, so a stopped agent is run in this
 /// process during the drain.
 async fn drain_with_agent(config: &NodeConfig, timeout: Duration) -> Result<(), AgentError> {
-    let target = ServerTarget::from_config(config)?;
+    let target = config.server_target()?;
     let credentials = join::load_or_bootstrap(config, &target).await?;
     let identity = Arc::new(RotatingIdentity::default());
     identity.set(&credentials.client)?;
@@ -164,7 +165,7 @@ fn remove_files(config: &NodeConfig) -> Result<(), AgentError> {
 fn remove_dataplane_files(config: &NodeConfig) -> Result<(), AgentError> {
     let state_dir = run::state_dir(config);
     check_removal(&state_dir, node_volumes::remove_tree(&state_dir))?;
-    for name in [dataplane::LOCK_FILE, dataplane::LOG_FILE, &format!("{}.1", dataplane::LOG_FILE)] {
+    for name in [LOCK_FILE, LOG_FILE, &format!("{LOG_FILE}.1")] {
         let file = config.data_dir.join(name);
         check_removal(&file, std::fs::remove_file(&file))?;
     }

@@ -5,22 +5,18 @@
 //! everything except the kubelet, next to a stock kubelet.
 //!
 //! `run` starts the components in order and stops them in reverse. `join` does token discovery and TLS
-//! bootstrap. `certificates` rotates certificates. `connect` makes all connections to the API server.
-//! `network` starts Services, network policies and the pod network, and updates them from the API. DNS and the
-//! tunnel run in a second process, which outlives the agent (`dataplane`).
+//! bootstrap. `certificates` rotates certificates. `network` starts Services, network policies and the pod network,
+//! and updates them from the API. DNS, the tunnel and the relay run in a second process, which outlives the agent
+//! (`node-dataplane`).
 //!
 //! Not here: the components themselves. This crate makes no decisions about pods, packets or names.
 
 mod certificates;
 mod companion;
 mod config;
-mod connect;
-mod dataplane;
 mod drain;
-mod http_proxy;
 mod join;
 mod leave;
-mod listeners;
 mod local_machine;
 mod lock;
 mod network;
@@ -28,7 +24,6 @@ mod node_settings;
 mod resolvers;
 mod run;
 mod trust;
-mod tunnel;
 mod update;
 
 pub use companion::{CompanionOptions, companion};
@@ -36,10 +31,10 @@ pub use config::{
     AgentError, BootstrapConfig, CONFIG_FILE, CapacityConfig, ClusterAddresses, NetworkConfig, NodeConfig,
     TaintConfig, default_cni_bin_dir,
 };
-pub use dataplane::run_dataplane;
-pub use http_proxy::HttpProxy;
 pub use join::{JoinOptions, join};
 pub use leave::leave;
+pub use node_client::HttpProxy;
+pub use node_dataplane::run as run_dataplane;
 pub use node_settings::NodeSettings;
 pub use run::{run, run_with_updates, stop_signal};
 pub use update::{AgentLaunch, configure_updates, is_supervised};

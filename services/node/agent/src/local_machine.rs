@@ -9,7 +9,7 @@ use tracing::{info, warn};
 
 use crate::config::{AgentError, NodeConfig, write_private};
 use crate::lock::DataDirLock;
-use crate::{dataplane, run};
+use crate::run;
 
 /// The file in the data directory with the agent's process ID, for people and tests that send it a signal.
 const AGENT_PID_FILE: &str = "agent.pid";
@@ -21,7 +21,7 @@ const SHUTDOWN_FILE: &str = "/run/roadstead-shutdown";
 pub async fn boot(config: &NodeConfig) -> Result<(), AgentError> {
     node_network::requirements::check()?;
     let _lock = DataDirLock::stop_holder(&config.data_dir).await?;
-    dataplane::stop(config).await?;
+    node_dataplane::stop(&config.data_dir).await.map_err(AgentError::Dataplane)?;
 
     // Read the resolvers before `/run` is replaced, because systemd keeps the real server list there.
     run::write_resolv_conf(config, &run::resolvers(config))?;
@@ -35,8 +35,11 @@ pub async fn boot(config: &NodeConfig) -> Result<(), AgentError> {
 }
 
 pub fn record_agent(config: &NodeConfig, pid: u32) {
-    if let Err(error) = write_private(&config.data_dir.join(AGENT_PID_FILE), &format!("{pid}\n")) {
+    let path = config.data_dir.join(AGENT_PID_FILE);
+    if let Err(error) = write_private(&path, &format!("{pid}\n")) {
         warn!(error = %base_error::chain(&error), "failed to store the agent's process ID");
+        // The previous ID may belong to another process by now.
+        let _ = std::fs::remove_file(path);
     }
 }
 

@@ -3,7 +3,8 @@
 //! This uses a POSIX record lock, because the kernel reports its holder. A PID in a file could belong to
 //! another process by the time `leave` signals it.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -29,11 +30,16 @@ impl DataDirLock {
         let failed = |cause| AgentError::File { subject: "the node's lock", path: path.clone(), cause };
         std::fs::create_dir_all(dir).map_err(failed)?;
         let file = File::options().append(true).create(true).open(&path).map_err(failed)?;
+        // Any user who can read the file can lock it, and so keep the agent from starting.
+        file.set_permissions(Permissions::from_mode(0o600)).map_err(failed)?;
+
         match fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(DataDirLock { _file: file }),
             Err(Errno::AGAIN | Errno::ACCESS) => {
                 let holder = fcntl_getlk(&file, &Flock::from(FlockType::WriteLock)).ok().flatten();
-                Err(AgentError::Running { dir: dir.to_owned(), pid: holder.and_then(|lock| lock.pid) })
+                // The kernel reports some kinds of lock with the ID -1, and a signal to that would reach every process.
+                let pid = holder.and_then(|lock| lock.pid).filter(|pid| pid.as_raw_nonzero().is_positive());
+                Err(AgentError::Running { dir: dir.to_owned(), pid })
             }
             Err(errno) => Err(failed(errno.into())),
         }

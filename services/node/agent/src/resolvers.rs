@@ -2,6 +2,13 @@
 
 use std::net::IpAddr;
 use std::path::Path;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tracing::info;
+
+/// Interval between reads of the configuration. After a change, pods use the previous servers for this long.
+const READ_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The relevant parts of a `resolv.conf`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -67,6 +74,19 @@ impl ResolvConf {
     }
 }
 
+/// Publishes each new configuration that `read` returns, and never returns. One without servers is ignored, because the
+/// file may be empty while DHCP renews a lease or rewrites it.
+pub async fn follow(current: watch::Sender<ResolvConf>, mut read: impl FnMut() -> ResolvConf) {
+    loop {
+        tokio::time::sleep(READ_INTERVAL).await;
+        let latest = read();
+        if !latest.servers.is_empty() && latest != *current.borrow() {
+            info!(servers = ?latest.servers, "the machine's resolver configuration has changed");
+            current.send_replace(latest);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -80,6 +100,25 @@ mod tests {
             ("nameserver rubbish\nnonsense", ""),
         ] {
             assert_eq!(ResolvConf::parse(text).render(), rendered, "{text:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn changes_are_followed_unless_no_server_is_left() {
+        let file = watch::Sender::new("");
+        let reader = file.subscribe();
+        let (sender, current) = watch::channel(ResolvConf::default());
+        tokio::spawn(follow(sender, move || ResolvConf::parse(&reader.borrow())));
+
+        for (text, expected) in [
+            ("nameserver 192.0.2.1", "nameserver 192.0.2.1\n"),
+            ("", "nameserver 192.0.2.1\n"),
+            ("nameserver 192.0.2.2", "nameserver 192.0.2.2\n"),
+            ("nameserver 192.0.2.2\nsearch a", "nameserver 192.0.2.2\nsearch a\n"),
+        ] {
+            file.send_replace(text);
+            tokio::time::sleep(READ_INTERVAL * 2).await;
+            assert_eq!(current.borrow().render(), expected, "{text:?}");
         }
     }
 }

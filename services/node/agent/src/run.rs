@@ -10,6 +10,7 @@ use base_clock::SystemClock;
 use base_net::tasks::TaskGroup;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Taint;
+use node_client::{ApiConnector, RotatingIdentity, ServerTarget};
 use node_kubelet::{Kubelet, NodeCapacity, ServingConfig};
 use node_network::cni;
 use node_network::node as ground;
@@ -22,8 +23,6 @@ use tracing::{info, warn};
 
 use crate::certificates;
 use crate::config::{AgentError, NodeConfig};
-use crate::connect::{ApiConnector, RotatingIdentity, ServerTarget};
-use crate::dataplane;
 use crate::join;
 use crate::local_machine;
 use crate::lock::DataDirLock;
@@ -226,16 +225,18 @@ struct NodeAgent {
 
 impl NodeAgent {
     async fn start(mut config: NodeConfig, tasks: &TaskGroup) -> Result<NodeAgent, AgentError> {
-        let mut resolvers = resolvers(&config);
         ground::prepare().await?;
         if !config.own_namespaces {
             ground::raise_conntrack_limit();
         }
         cni::check_plugins(&config.cni_bin_dir)?;
-        cni::check_conf_dir(&network::conf_dir(&config))?;
+        // The pod that has written a damaged file can repair it only if the kubelet runs.
+        if let Err(error) = cni::check_conf_dir(&network::conf_dir(&config)) {
+            warn!(error = %base_error::chain(&error), "only pods in the host network can start");
+        }
         cgroups::prepare(&config.cgroup_root())?;
 
-        let target = ServerTarget::from_config(&config)?;
+        let target = config.server_target()?;
         let (credentials, containerd) =
             tokio::try_join!(join::load_or_bootstrap(&config, &target), start_containerd(&config, tasks))?;
         let identity = Arc::new(RotatingIdentity::default());
@@ -255,11 +256,11 @@ impl NodeAgent {
         let (cluster, ipv6_address, ()) = tokio::join!(cluster, ipv6_address, warn_of_skew(&client, &target));
         config.node_ipv6 = ipv6_address?;
         config.cluster = cluster;
-        resolvers.servers.retain(|server| *server != config.cluster.dns_service);
+        let resolvers = watch_resolvers(&config, tasks);
 
         let network_settings = NetworkSettings::start(&config, &connector, tasks).await?;
         let network =
-            network::start(&config, &connector, &network_settings, address, &resolvers, tasks).await?;
+            network::start(&config, &connector, &network_settings, address, resolvers.clone(), tasks).await?;
         tasks.spawn(link_stock_socket(containerd.socket().to_path_buf()));
         tasks.spawn(base_child::keep_rotating(containerd_config(&config).log_file));
 
@@ -295,7 +296,8 @@ impl NodeAgent {
             bundle,
         ));
 
-        let resolv_conf = write_resolv_conf(&config, &resolvers)?;
+        let resolv_conf = write_resolv_conf(&config, &resolvers.borrow())?;
+        tasks.spawn(update_resolv_conf(config.clone(), resolvers));
         let settings = kubelet_config(&config, client_ca, client, &containerd, address, resolv_conf, serving);
         let settings =
             node_kubelet::KubeletConfig { pod_address_hook: network.pod_address_hook(), ..settings };
@@ -334,24 +336,37 @@ pub(crate) fn resolvers(config: &NodeConfig) -> ResolvConf {
     resolvers
         .servers
         .retain(|server| *server != config.cluster.dns_service && Some(*server) != config.node_ip);
-    if resolvers.servers.is_empty() {
+    resolvers
+}
+
+/// Returns the machine's resolvers, and follows their changes until `tasks` is stopped.
+pub(crate) fn watch_resolvers(config: &NodeConfig, tasks: &TaskGroup) -> watch::Receiver<ResolvConf> {
+    let (sender, receiver) = watch::channel(resolvers(config));
+    if receiver.borrow().servers.is_empty() {
         warn!("no resolver for names outside the cluster: pods resolve the cluster's names only");
     }
-    resolvers
+
+    let config = config.clone();
+    tasks.spawn(crate::resolvers::follow(sender, move || resolvers(&config)));
+    receiver
+}
+
+async fn update_resolv_conf(config: NodeConfig, mut resolvers: watch::Receiver<ResolvConf>) {
+    while resolvers.changed().await.is_ok() {
+        if let Err(error) = write_resolv_conf(&config, &resolvers.borrow()) {
+            warn!(error = %base_error::chain(&error), "failed to update the pods' resolver configuration");
+        }
+    }
 }
 
 fn resolv_conf_path(config: &NodeConfig) -> PathBuf {
     config.data_dir.join("resolv.conf")
 }
 
-/// Stores the resolvers for pods, and returns the file. An unchanged file is not written, because the disk may be full.
+/// Stores the resolvers for pods, and returns the file. On a full disk, an outdated file is kept.
 pub(crate) fn write_resolv_conf(config: &NodeConfig, resolvers: &ResolvConf) -> Result<PathBuf, AgentError> {
     let path = resolv_conf_path(config);
-    let text = resolvers.render();
-    if std::fs::read_to_string(&path).is_ok_and(|stored| stored == text) {
-        return Ok(path);
-    }
-    match crate::config::write_private(&path, &text) {
+    match crate::config::write_private(&path, &resolvers.render()) {
         Ok(()) => {}
         Err(error) if path.exists() => {
             warn!(error = %base_error::chain(&error), "failed to update the pods' resolver configuration");
@@ -458,7 +473,7 @@ async fn link_stock_socket(socket: PathBuf) {
 
 /// Kills the processes that outlive the agent: the dataplane, containerd, the shims and the containers.
 pub(crate) async fn stop_node_processes(config: &NodeConfig) -> Result<(), AgentError> {
-    let stopped = dataplane::stop(config).await;
+    let stopped = node_dataplane::stop(&config.data_dir).await.map_err(AgentError::Dataplane);
     clean_up_runtime(config).await;
     cgroups::cleanup(&config.cgroup_root()).await;
     if let Err(error) = stock_paths::remove_dead_socket(Path::new(stock_paths::CONTAINERD_SOCKET)).await {

@@ -12,13 +12,13 @@ use base_backoff::ExponentialBackoff;
 use base_net::pki::{CertificateAndKey, public_key_hash};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Api, Patch, PatchParams};
+use node_client::{ApiConnector, RotatingIdentity};
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
 use crate::config::{AgentError, NodeConfig};
-use crate::connect::{ApiConnector, RotatingIdentity};
 use crate::join::{self, NodeCredentials};
 
 /// The cell waits for this annotation before it drops the old CA.

@@ -107,6 +107,11 @@ impl DraManager {
         Ok(manager)
     }
 
+    /// Returns true if the checkpoint was damaged, so that the devices of existing pods are unknown.
+    pub fn has_lost_claims(&self) -> bool {
+        self.uses.was_lost()
+    }
+
     /// Adds a driver that registered on the socket `registration`.
     ///
     /// # Errors

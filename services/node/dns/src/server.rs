@@ -58,7 +58,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum length of a CNAME chain, which also stops loops.
 const MAX_CNAME_DEPTH: usize = 8;
 
-/// The fixed configuration of a [`DnsServer`].
+/// The initial configuration of a [`DnsServer`].
 #[derive(Debug, Clone)]
 pub struct DnsConfig {
     /// The cluster domain, such as `cluster.local`.
@@ -119,6 +119,14 @@ impl DnsServer {
         let mut forwarder = self.shared.forwarder.write();
         if forwarder.settings != settings {
             *forwarder = Arc::new(QueryForwarder::new(forwarder.resolvers.clone(), settings));
+        }
+    }
+
+    /// Replaces the host's resolvers. If they differ from the current ones, the response cache is cleared.
+    pub fn set_resolvers(&self, resolvers: Vec<SocketAddr>) {
+        let mut forwarder = self.shared.forwarder.write();
+        if forwarder.resolvers != resolvers {
+            *forwarder = Arc::new(QueryForwarder::new(resolvers, forwarder.settings.clone()));
         }
     }
 

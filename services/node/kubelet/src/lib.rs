@@ -135,9 +135,10 @@ impl Kubelet {
                 .with_observer(metrics::record_runtime_call);
             let runtime = cri.features().await.map_err(runtime_error)?;
             let path = config.root_dir.join("image-pulls.json");
-            let image_access = images::access::ImageAccess::open(path.clone())
+            let present = cri.list_images().await.map_err(runtime_error)?;
+            let image_access = images::access::ImageAccess::open(path.clone(), &present)
                 .map_err(|cause| KubeletError::Path { path, cause })?;
-            image_access.keep_only(&cri.list_images().await.map_err(runtime_error)?);
+            image_access.keep_only(&present);
             let cgroups = CgroupManager::detect(&config.cgroup_root).map_err(KubeletError::Cgroups)?;
             // This fails while pods of an earlier run use more than the limit. Eviction handles those.
             if let Err(error) = cgroups.limit_all_pods(&config.machine.capacity_for_pods(&config.capacity)) {

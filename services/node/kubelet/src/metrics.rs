@@ -1,8 +1,8 @@
 //! Counters and histograms of the node's work, with upstream's names and labels.
 //!
 //! A process runs one node, so the registries are static. The node agent records its API requests,
-//! certificates and Service rules here too, and the DNS queries of its dataplane. `stats::prometheus` adds the values that are read at
-//! each request.
+//! certificates and Service rules here too, and the DNS queries of its dataplane. `stats::prometheus` adds the
+//! values that are read at each request.
 //!
 //! Upstream: `pkg/kubelet/metrics`.
 

@@ -16,6 +16,10 @@ use crate::Subnet;
 /// can take precedence.
 const FILE: &str = "10-roadstead.conflist";
 
+/// The network's name, and the version of the CNI specification that its plug-ins use.
+pub(crate) const NETWORK_NAME: &str = "roadstead";
+pub(crate) const CNI_VERSION: &str = "0.4.0";
+
 const PLUGINS: [&str; 5] = ["ptp", "host-local", "portmap", "bandwidth", "loopback"];
 
 #[derive(Debug, thiserror::Error)]
@@ -67,6 +71,7 @@ pub fn write(config: &CniConfig) -> Result<(), CniError> {
     std::fs::create_dir_all(&config.state_dir).map_err(write_error)?;
     let temp_path = config.conf_dir.join(".roadstead.draft");
     std::fs::write(&temp_path, text).map_err(write_error)?;
+    std::fs::File::open(&temp_path).and_then(|file| file.sync_all()).map_err(write_error)?;
     std::fs::rename(&temp_path, &path).map_err(write_error)
 }
 
@@ -94,9 +99,10 @@ pub fn active_file(conf_dir: &Path) -> Option<PathBuf> {
 }
 
 /// Checks that the first configuration file in `conf_dir` is valid. containerd uses the file that sorts
-/// first, so this reports a bad file before pods fail because of it.
+/// first, so this reports a bad file before pods fail because of it. The built-in file is exempt, because
+/// [`write()`] repairs it.
 pub fn check_conf_dir(conf_dir: &Path) -> Result<(), CniError> {
-    let Some(first_file) = active_file(conf_dir) else { return Ok(()) };
+    let Some(first_file) = active_file(conf_dir).filter(|file| !file.ends_with(FILE)) else { return Ok(()) };
     let invalid_error = |reason: String| CniError::Invalid { path: first_file.clone(), reason };
     let text = std::fs::read_to_string(&first_file).map_err(|error| invalid_error(error.to_string()))?;
     let parsed: serde_json::Value =
@@ -111,7 +117,7 @@ pub fn check_conf_dir(conf_dir: &Path) -> Result<(), CniError> {
 
 /// Deletes the address allocations of `host-local`. Call this only while no pod is running.
 pub fn clear_address_allocations(state_dir: &Path) -> io::Result<()> {
-    match std::fs::remove_dir_all(state_dir.join("roadstead")) {
+    match std::fs::remove_dir_all(state_dir.join(NETWORK_NAME)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
@@ -127,8 +133,8 @@ fn render(config: &CniConfig) -> String {
         .collect();
 
     let mut conf = json!({
-        "cniVersion": "0.4.0",
-        "name": "roadstead",
+        "cniVersion": CNI_VERSION,
+        "name": NETWORK_NAME,
         "plugins": [
             {
                 "type": "ptp",
@@ -172,6 +178,7 @@ mod tests {
             ("10-a.conflist", "{", Some("EOF while parsing an object at line 1 column 1")),
             ("10-a.conflist", "{}", Some("it lists no plug-ins")),
             ("README", "anything", None),
+            (FILE, "{", None),
         ] {
             let dir = tempfile::tempdir().unwrap();
             std::fs::write(dir.path().join(file), text).unwrap();

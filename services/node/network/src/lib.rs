@@ -16,6 +16,7 @@ pub mod cgroups;
 pub mod cni;
 mod command;
 pub mod host;
+pub mod host_ports;
 pub mod isolation;
 pub mod launch;
 mod net;

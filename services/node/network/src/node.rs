@@ -118,9 +118,7 @@ fn has_own_namespaces() -> bool {
 /// missing feature is reported at startup and not with the first Service.
 pub fn prepare() -> BoxFuture<'static, Result<(), NodeNetworkError>> {
     Box::pin(async move {
-        for (key, value) in [("net/ipv4/ip_forward", "1"), ("net/ipv4/conf/all/rp_filter", "2")] {
-            std::fs::write(format!("/proc/sys/{key}"), value).map_err(system_error(format!("set {key}")))?;
-        }
+        enable_forwarding()?;
         require_features(&FEATURES).await?;
         // These files exist only now that the check has loaded connection tracking. A node works without them.
         for (key, value) in CONNTRACK_SETTINGS {
@@ -130,6 +128,19 @@ pub fn prepare() -> BoxFuture<'static, Result<(), NodeNetworkError>> {
         }
         Ok(())
     })
+}
+
+/// Enables IPv4 forwarding and the loose reverse path filter. Returns false if both were set already.
+pub(crate) fn enable_forwarding() -> Result<bool, NodeNetworkError> {
+    let mut changed = false;
+    for (key, value) in [("net/ipv4/ip_forward", "1"), ("net/ipv4/conf/all/rp_filter", "2")] {
+        let path = format!("/proc/sys/{key}");
+        if !std::fs::read_to_string(&path).is_ok_and(|current| current.trim() == value) {
+            std::fs::write(path, value).map_err(system_error(format!("set {key}")))?;
+            changed = true;
+        }
+    }
+    Ok(changed)
 }
 
 /// Raises the number of connections that the kernel tracks, as kube-proxy does. Call it after [`prepare`]. A higher

@@ -54,6 +54,18 @@ pub fn clean_up_runtime<'a>(socket: &'a Path, dirs: &'a [&'a Path]) -> BoxFuture
     })
 }
 
+/// Kills the shim of a sandbox of the containerd at `socket`. Returns false if the sandbox has none.
+///
+/// # Errors
+/// Fails if `/proc` cannot be read.
+pub fn kill_shim(socket: &Path, sandbox: &str) -> io::Result<bool> {
+    let mut killed = false;
+    for (shim, _) in find_shims(socket)?.into_iter().filter(|(_, id)| id == sandbox) {
+        killed |= kill(shim, Signal::SIGKILL).is_ok();
+    }
+    Ok(killed)
+}
+
 /// Periodically kills shims that have neither a sandbox nor a child process. containerd 1.6 leaks one when
 /// the creation of a sandbox is interrupted just after its shim has started.
 pub(crate) async fn kill_stray_shims(socket: PathBuf) {
@@ -146,13 +158,25 @@ pub(crate) fn find_daemons(socket: &Path) -> io::Result<Vec<Pid>> {
     let mut daemons = Vec::new();
     for pid in processes()? {
         let command = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        let Some(file) = config_path(&command) else { continue };
+        // Any process can choose its command line, and so be adopted or make the agent read a FIFO or `/dev/zero`.
+        let Some(file) = config_path(&command).filter(|_| is_trusted(pid)) else { continue };
         let text = std::fs::read_to_string(file).unwrap_or_default();
         if config_names_socket(&text, socket) {
             daemons.push(pid);
         }
     }
     Ok(daemons)
+}
+
+/// Returns true if `pid` has this process's real user and PID namespace, so that it belongs neither to another user nor
+/// to an unprivileged pod.
+fn is_trusted(pid: Pid) -> bool {
+    let identity = |process: &str| {
+        let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
+        let uid = status.lines().find_map(|line| line.strip_prefix("Uid:"))?.split_whitespace().next()?;
+        Some((uid.to_owned(), std::fs::read_link(format!("/proc/{process}/ns/pid")).ok()?))
+    };
+    identity("self").is_some_and(|own| identity(&pid.to_string()) == Some(own))
 }
 
 /// Returns true if `pid` is a containerd with a configuration file, and has not exited.
@@ -231,6 +255,32 @@ mod tests {
         assert!(config_names_socket(text, Path::new("/run/n1/c.sock")));
         assert!(!config_names_socket(text, Path::new("/run/n1/c")));
         assert!(!config_names_socket("", Path::new("/run/n1/c.sock")));
+    }
+
+    #[test]
+    fn processes_of_other_users_and_of_pods_cannot_pose_as_containerd() {
+        use std::io::Read;
+        use std::process::{Command, Stdio};
+
+        if !nix::unistd::geteuid().is_root() {
+            println!("skipped: changing the user needs root");
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("containerd.sock");
+        let config = dir.path().join("config.toml");
+        std::fs::write(&config, format!("address = \"{}\"", socket.display())).unwrap();
+
+        let script = r#"exec -a containerd sh -c 'echo; read end' sh --config "$0""#;
+        for (wrapper, expected) in [("", 1), ("setpriv --reuid=65534", 0), ("unshare --pid --fork", 0)] {
+            let mut command = Command::new("env");
+            command.args(wrapper.split_whitespace()).args(["bash", "-c", script]).arg(&config);
+            let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+            process.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+            let daemons = find_daemons(&socket).unwrap();
+            process.wait().unwrap();
+            assert_eq!(daemons.len(), expected, "{wrapper}");
+        }
     }
 
     #[test]

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use base_backoff::ExponentialBackoff;
 use base_net::tasks::TaskGroup;
 use futures::future::BoxFuture;
 use nix::unistd::Pid;
@@ -35,6 +36,20 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Delay before containerd is restarted, so that a broken installation does not cause a busy loop.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+/// Delay before the check for containers that containerd has failed to load. It grows with each restart that does not
+/// bring them back.
+const RELOAD_BACKOFF: ExponentialBackoff =
+    ExponentialBackoff { initial: Duration::from_secs(2), max: Duration::from_secs(600) };
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Free space with which containerd can load its containers. It replaces one small file for each, one at a time.
+const MIN_RELOAD_BYTES: u64 = 4 << 20;
+const MIN_RELOAD_INODES: u64 = 100;
+
+/// The directories with an entry for each task, in the state directory, and for each of the CRI's containers, in the root.
+const TASKS_DIR: &str = "io.containerd.runtime.v2.task/k8s.io";
+const CONTAINERS_DIR: &str = "io.containerd.grpc.v1.cri/containers";
 
 /// Runtimes other than runc that a RuntimeClass may name if they are installed, as (handler, program, shim
 /// type).
@@ -436,11 +451,21 @@ async fn wait_ready(config: &ContainerdConfig, daemon: &mut DaemonProcess) -> Re
     }
 }
 
-/// Restarts containerd whenever it exits. Never returns.
+/// Restarts containerd whenever it exits, and when it can load containers that it has lost. Never returns.
 async fn supervise(mut daemon: DaemonProcess, config: ContainerdConfig) {
+    let mut reload_delays = RELOAD_BACKOFF.delays();
     loop {
-        let status = daemon.wait().await;
-        tracing::warn!(status, log = %config.log_file.display(), "containerd exited; restarting it");
+        tokio::select! {
+            status = daemon.wait() => {
+                tracing::warn!(status, log = %config.log_file.display(), "containerd exited; restarting it");
+                reload_delays.reset();
+            }
+            () = wait_until_reload_helps(&config, reload_delays.next_delay()) => {
+                tracing::warn!("containerd has lost running containers, as it does on a full disk; restarting it");
+                cleanup::stop_daemon(&config.socket).await;
+            }
+        }
+
         daemon = loop {
             tokio::time::sleep(RESTART_DELAY).await;
             match spawn(&config) {
@@ -452,6 +477,42 @@ async fn supervise(mut daemon: DaemonProcess, config: ContainerdConfig) {
             }
         };
     }
+}
+
+/// Returns once containerd lacks some containers and the disk has room for them. Never returns if it has all of them.
+///
+/// At its start, containerd writes the status of each container, and leaves out those for which that fails.
+async fn wait_until_reload_helps(config: &ContainerdConfig, delay: Duration) {
+    tokio::time::sleep(delay).await;
+    loop {
+        match has_lost_containers(config).await {
+            Ok(false) => return std::future::pending().await,
+            Ok(true) if has_room(&config.root) => return,
+            Ok(true) | Err(_) => tokio::time::sleep(RELOAD_CHECK_INTERVAL).await,
+        }
+    }
+}
+
+/// Returns true if a container has a task, but the CRI does not list it.
+async fn has_lost_containers(config: &ContainerdConfig) -> Result<bool, CriError> {
+    // Reading the tasks first ignores a container that is created meanwhile, and checking them again one that is removed.
+    let tasks: Vec<_> =
+        std::fs::read_dir(config.state.join(TASKS_DIR)).into_iter().flatten().flatten().collect();
+    let listed = CriClient::connect(&config.socket)?.list_containers(HashMap::new()).await?;
+    Ok(tasks.iter().any(|task| {
+        let id = task.file_name();
+        listed.iter().all(|container| id != container.id.as_str())
+            && config.root.join(CONTAINERS_DIR).join(&id).exists()
+            && task.path().exists()
+    }))
+}
+
+fn has_room(dir: &Path) -> bool {
+    nix::sys::statvfs::statvfs(dir).is_ok_and(|disk| {
+        // Some file systems do not count inodes.
+        disk.blocks_free() * disk.fragment_size() >= MIN_RELOAD_BYTES
+            && (disk.files() == 0 || disk.files_free() >= MIN_RELOAD_INODES)
+    })
 }
 
 fn create_dir(path: &Path) -> Result<(), ContainerdError> {

@@ -22,7 +22,7 @@ pub mod cri {
     tonic::include_proto!("runtime.v1");
 }
 
-pub use cleanup::clean_up_runtime;
+pub use cleanup::{clean_up_runtime, kill_shim};
 pub use client::{CallObserver, CriClient, CriError, RuntimeFeatures};
 pub use containerd::{Containerd, ContainerdConfig, ContainerdError};
 pub use native::{ExitEvents, ImageView};

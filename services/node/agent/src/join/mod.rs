@@ -19,6 +19,7 @@ use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateS
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use kube::api::{Api, ObjectMeta, PostParams};
 use kube::client::Body;
+use node_client::{ApiConnector, HttpProxy, ServerTarget};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 use tracing::{info, warn};
@@ -26,8 +27,6 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
 use crate::config::{AgentError, BootstrapConfig, CONFIG_FILE, NodeConfig};
-use crate::connect::{ApiConnector, ServerTarget};
-use crate::http_proxy::HttpProxy;
 
 /// Maximum clock skew. With more, new certificates could appear not yet valid or expired. They are backdated
 /// by five minutes; allowing half of that leaves room for further drift.
@@ -101,7 +100,7 @@ pub fn join(options: JoinOptions) -> BoxFuture<'static, Result<NodeConfig, Agent
             ca_cert_hashes: options.ca_cert_hashes,
         });
 
-        let target = ServerTarget::from_config(&config)?;
+        let target = config.server_target()?;
         node_network::cni::check_plugins(&config.cni_bin_dir)?;
         node_network::cni::check_conf_dir(&crate::network::conf_dir(&config))?;
         load_or_bootstrap(&config, &target).await?;

@@ -127,10 +127,8 @@ async fn clock_skew_is_reported_even_if_tls_fails() {
     for ca_file in [None, Some(dir.path().join("ca"))] {
         let ca_cert_hashes = vec![pki::public_key_hash(ca.cert_pem()).unwrap()];
         config.bootstrap = Some(BootstrapConfig { token: TOKEN.to_owned(), ca_file, ca_cert_hashes });
-        let message = load_or_bootstrap(&config, &ServerTarget::from_config(&config).unwrap())
-            .await
-            .unwrap_err()
-            .to_string();
+        let message =
+            load_or_bootstrap(&config, &config.server_target().unwrap()).await.unwrap_err().to_string();
         assert!(message.contains("s behind the server's"), "{message}");
     }
 }

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
+use node_client::ApiConnector;
+use node_client::watch::KUBE_PROXY;
 use node_network::Subnet;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::settings;
-use super::watch::KUBE_PROXY;
 use crate::config::{ClusterAddresses, NodeConfig, write_private};
-use crate::connect::ApiConnector;
 
 /// The file in the data directory that caches the published values. It exists only if there are any.
 pub const CACHE_FILE: &str = "cluster-addresses.json";

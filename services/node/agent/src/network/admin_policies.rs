@@ -8,11 +8,11 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use kube::{Api, ResourceExt};
+use node_client::watch::{ObjectEvent, ObjectKey, POLICY_GROUP, run_watch};
 use node_policy::admin::{AdminPolicy, NodeInfo, PolicyTier};
 use node_policy::model::{PolicyInputs, WatchedObjects};
 
 use super::policies::apply_event;
-use super::watch::{ObjectEvent, ObjectKey, POLICY_GROUP, run_watch};
 use super::{NetworkComponents, nodes};
 
 struct AdminPolicyKind {

@@ -10,13 +10,13 @@ use std::time::Duration;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::Api;
 use kube::api::ListParams;
+use node_client::ApiConnector;
+use node_client::watch::KUBE_PROXY;
 use node_kubelet::WithoutConditions;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use super::watch::KUBE_PROXY;
 use crate::config::{AgentError, NodeConfig};
-use crate::connect::ApiConnector;
 
 /// The file in the data directory that caches the result: empty if the cluster is dual-stack, otherwise
 /// `SINGLE_STACK`.
@@ -68,7 +68,7 @@ async fn is_dual_stack<F: Future<Output = Option<bool>>>(file: &Path, mut query:
         sleep(RETRY_DELAY).await;
     };
     if cached != Some(dual_stack)
-        && let Err(error) = std::fs::write(file, if dual_stack { "" } else { SINGLE_STACK })
+        && let Err(error) = crate::config::write_private(file, if dual_stack { "" } else { SINGLE_STACK })
     {
         warn!(
             error = %base_error::chain(&error),

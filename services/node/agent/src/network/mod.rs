@@ -1,39 +1,39 @@
 //! Starts a node's network components and keeps them updated from the API.
 //!
 //! `services` updates the proxy, `policies` updates the policy enforcer, and `nodes` maintains the routes to other
-//! nodes' pods. `dns` runs in the dataplane, and updates its DNS server. All of them use `watch`. Rules and routes stay in place for running pods when
-//! the agent stops, until [`clean_up`] removes them. `settings` tells which components the cluster has replaced
-//! with its own.
+//! nodes' pods. Rules and routes stay in place for running pods when the agent stops, until [`clean_up`] removes them.
+//! `settings` tells which components the cluster has replaced with its own.
 
 pub mod addresses;
 mod admin_policies;
-pub mod dns;
 pub mod dual_stack;
 mod keys;
 mod nodes;
 mod policies;
 mod services;
 pub mod settings;
-pub mod watch;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use base_net::tasks::TaskGroup;
+use node_client::ApiConnector;
+use node_client::watch::WatchClients;
+use node_dataplane::{DataplaneConfig, DataplaneInputs, ServiceListeners};
 use node_network::CommandError;
-use node_network::underlay::Underlay;
+use node_network::host_ports::{self, HostPortRestorer};
+use node_network::underlay::{RelayControl, Underlay};
 use node_policy::PolicyEnforcer;
 use node_proxy::model::Protocol;
 use node_proxy::{LocalService, ProxyNodeConfig, ServiceProxy};
+use tokio::sync::watch;
 use tracing::warn;
 
 use self::settings::{CustomComponents, NetworkSettings};
-use self::watch::WatchClients;
 use crate::config::{AgentError, NodeConfig};
-use crate::connect::ApiConnector;
-use crate::dataplane::{self, ServiceListeners};
 use crate::resolvers::ResolvConf;
+use crate::{run, update};
 
 /// The port on which load balancers expect kube-proxy's health check.
 const HEALTHZ_PORT: u16 = 10256;
@@ -45,6 +45,8 @@ const AGENT_ENDPOINT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 249));
 const API_ENDPOINT_PORT: u16 = 6443;
 /// Delay before another attempt to set up or remove the built-in pod network.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Interval between checks of the host ports. Lost rules are back after two checks, as soon as those of Services.
+const HOST_PORT_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// The nftables table of Services.
 const SERVICES_TABLE: &str = "roadstead-services";
 
@@ -56,6 +58,7 @@ pub struct NetworkComponents {
     watch_clients: WatchClients,
     proxy: ServiceProxy,
     enforcer: PolicyEnforcer,
+    relay: RelayControl,
 }
 
 /// Starts all network components for the node at `address`, and the dataplane unless it is running.
@@ -64,16 +67,26 @@ pub async fn start(
     connector: &ApiConnector,
     settings: &NetworkSettings,
     address: IpAddr,
-    resolvers: &ResolvConf,
+    resolvers: watch::Receiver<ResolvConf>,
     tasks: &TaskGroup,
 ) -> Result<NetworkComponents, AgentError> {
     let underlay =
         if settings.custom().pod_network { None } else { Some(nodes::new_underlay(config, address).await?) };
 
     let proxy = new_service_proxy(config);
-    let ServiceListeners { api: api_listener, dns: dns_listener } =
-        dataplane::start(config, connector, settings, address, resolvers, proxy.health_ports(), tasks)
-            .await?;
+    let relay = RelayControl::default();
+    let followed = settings.clone();
+    let inputs = DataplaneInputs {
+        binary: update::own_binary,
+        release: update::release_version(),
+        connector: connector.clone(),
+        has_custom_pod_network: Box::new(move || followed.custom().pod_network),
+        resolvers: Box::new(move || resolvers.borrow().servers.clone()),
+        health_ports: proxy.health_ports(),
+        relay: relay.clone(),
+    };
+    let started = node_dataplane::start(dataplane_config(config, address), inputs, tasks).await;
+    let ServiceListeners { api: api_listener, dns: dns_listener } = started.map_err(AgentError::Dataplane)?;
     start_service_proxy(&proxy, config, settings, api_listener, dns_listener, tasks);
 
     let network = NetworkComponents {
@@ -82,6 +95,7 @@ pub async fn start(
         watch_clients: WatchClients::new(connector)?,
         proxy,
         enforcer: PolicyEnforcer::default(),
+        relay,
     };
     if config.network.policies {
         policies::start(&network, api_listener, dns_listener, tasks);
@@ -90,8 +104,36 @@ pub async fn start(
     }
     tasks.spawn(services::watch_services(network.clone()));
     tasks.spawn(services::watch_slices(network.clone()));
+    tasks.spawn(restore_host_ports(config.cni_bin_dir.clone()));
     nodes::start(&network, address, underlay, tasks);
     Ok(network)
+}
+
+async fn restore_host_ports(cni_bin_dir: PathBuf) {
+    let mut restorer = HostPortRestorer::new(host_ports::CACHE_DIR.as_ref(), &cni_bin_dir);
+    loop {
+        tokio::time::sleep(HOST_PORT_CHECK_INTERVAL).await;
+        if let Err(error) = restorer.check().await {
+            warn!(error = %base_error::chain(&error), "failed to restore the host ports of pods");
+        }
+    }
+}
+
+fn dataplane_config(config: &NodeConfig, address: IpAddr) -> DataplaneConfig {
+    DataplaneConfig {
+        node_name: config.name.clone(),
+        data_dir: config.data_dir.clone(),
+        control_socket: run::state_dir(config).join("dataplane.sock"),
+        server: config.server.clone(),
+        tls_server_name: config.tls_server_name.clone(),
+        proxy: config.proxy.clone(),
+        node_ip: address,
+        node_ipv6: config.node_ipv6,
+        kubelet_port: config.kubelet_port,
+        cluster_ranges: config.cluster.ranges().into(),
+        cluster_domain: config.cluster.domain.clone(),
+        dns_service: config.cluster.dns_service,
+    }
 }
 
 /// Removes all rules, routes and links of a stopped node.

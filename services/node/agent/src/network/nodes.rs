@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
+use node_client::watch::{ObjectEvent, run_watch};
 use node_network::Subnet;
 use node_network::cni::{self, CniConfig};
 use node_network::underlay::{NodeKeys, PeerNode, Peers, Underlay, UnderlayError};
@@ -19,7 +20,6 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::warn;
 
-use super::watch::{ObjectEvent, run_watch};
 use super::{NetworkComponents, RETRY_DELAY, conf_dir, keys, remove_built_in};
 use crate::config::{AgentError, NodeConfig};
 
@@ -166,7 +166,7 @@ async fn reconcile_underlay(
     }
 
     let node_keys = keys::load_or_create(&network.config);
-    underlay.set_identity(&network.config.name, node_keys.clone());
+    underlay.set_identity(&network.config.name, node_keys.clone(), network.relay.clone());
     let mut apply_at = Instant::now();
     let mut probe_at = Instant::now();
 
@@ -212,6 +212,7 @@ async fn reconcile_underlay(
         let woken = tokio::select! {
             woken = timeout_at(apply_at.min(probe_at), nodes.changed()) => woken,
             () = network.settings.wait_until(|custom| custom.wireguard != is_encrypted) => Ok(Ok(())),
+            () = underlay.relay_changed() => Ok(Ok(())),
         };
         match woken {
             // The other node receives the same update and needs time to apply it.

@@ -12,12 +12,12 @@ use k8s_openapi::api::core::v1::{ContainerPort, Namespace, Pod};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::{Api, ResourceExt};
+use node_client::watch::{ObjectEvent, run_watch};
 use node_kubelet::PodAddressHook;
 use node_policy::PolicyEnforcer;
 use node_policy::model::{LocalPod, NodeLocalService, PodGroup, PodIdentity, PolicyInputs, WatchedObjects};
 
 use super::settings::NetworkSettings;
-use super::watch::{ObjectEvent, run_watch};
 use super::{NetworkComponents, admin_policies, remove_built_in};
 
 /// Maximum time a new pod waits for its policies before the kubelet reports an error and retries.

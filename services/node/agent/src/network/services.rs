@@ -1,16 +1,12 @@
 //! Watches Services and EndpointSlices for the proxy and the policy enforcer.
 
-use std::collections::HashMap;
-
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use kube::{Api, ResourceExt};
+use kube::Api;
+use node_client::watch::{ObjectEvent, SliceOwners, run_watch};
 use node_kubelet::WithoutConditions;
 
-use super::watch::{ObjectEvent, ObjectKey, run_watch};
 use super::{NetworkComponents, policies};
-
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 pub async fn watch_services(NetworkComponents { watch_clients, proxy, .. }: NetworkComponents) {
     run_watch::<WithoutConditions<Service>>(watch_clients.apis(Api::all), None, |event| match event {
@@ -39,31 +35,4 @@ pub async fn watch_slices(
         }
     })
     .await;
-}
-
-/// The Service of each EndpointSlice. The proxy and DNS index a slice by its Service, which changes with its label.
-#[derive(Default)]
-pub struct SliceOwners(HashMap<ObjectKey, String>);
-
-impl SliceOwners {
-    /// Records `event`. If a slice has left a Service, returns the slice's metadata with that Service's label.
-    pub fn apply(&mut self, event: &ObjectEvent<'_, EndpointSlice>) -> Option<EndpointSlice> {
-        let (former_owner, slice) = match event {
-            ObjectEvent::Applied(key, slice) => {
-                let owner = slice.labels().get(SERVICE_NAME);
-                let former_owner = self.0.remove(key).filter(|former| Some(former) != owner);
-                self.0.extend(owner.map(|owner| (key.clone(), owner.clone())));
-                (former_owner?, slice)
-            }
-            ObjectEvent::Deleted(key, slice) => (self.0.remove(key)?, slice),
-            ObjectEvent::Synced(present) => {
-                self.0.retain(|key, _| present.contains(key));
-                return None;
-            }
-        };
-
-        let mut former = EndpointSlice { metadata: slice.metadata.clone(), ..EndpointSlice::default() };
-        former.labels_mut().insert(SERVICE_NAME.to_owned(), former_owner);
-        Some(former)
-    }
 }

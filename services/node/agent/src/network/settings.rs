@@ -10,13 +10,13 @@ use std::time::Duration;
 use base_net::tasks::TaskGroup;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
+use node_client::ApiConnector;
+use node_client::watch::{ObjectEvent, WatchClients, run_watch};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use super::watch::{ObjectEvent, WatchClients, run_watch};
 use crate::config::{AgentError, NodeConfig, write_private};
-use crate::connect::ApiConnector;
 
 pub(super) const CONFIG_MAP: &str = "roadstead-network";
 /// The file in the data directory that caches the choice.

@@ -55,37 +55,44 @@ fn raise_file_limit() {
 #[tokio::test]
 async fn a_burst_of_lookups_is_answered_despite_a_slow_resolver() {
     raise_file_limit();
-    for (lookups, names, uses_tcp) in
-        [(400, 400, false), (400, 1, false), (400, 400, true), (1000, 1000, false)]
-    {
-        let (upstream, received) = slow_upstream(Duration::from_millis(800), 0).await;
-        let (_dns, server) = start(vec![upstream]).await;
-        let lookup = async |index: u32| {
-            tokio::time::sleep(Duration::from_millis(500) * index / lookups).await;
-            let question = query(&format!("n{}.example.", index % names), RecordType::A);
-            if uses_tcp { over_tcp(server, &question).await } else { over_udp(server, &question).await }
-        };
+    tokio::join!(check_burst(400, 400, false), check_burst(400, 1, false), check_burst(400, 400, true));
+    check_burst(1000, 1000, false).await;
+}
 
-        let responses = join_all((0..lookups).map(lookup)).await;
-        let failed = responses.iter().filter(|response| summarize(response) != ANSWER).count();
-        assert_eq!(failed, 0, "{lookups} lookups of {names} names, over TCP: {uses_tcp}");
-        // On a busy machine, the last lookups may start after the first response.
-        let received = received.load(Ordering::Relaxed);
-        assert!(names > 1 || received < 10, "{received} upstream queries for one name");
-    }
+/// Spreads `lookups` of as many `names` over half a second, while the resolver needs 0.8 s.
+async fn check_burst(lookups: u32, names: u32, uses_tcp: bool) {
+    let (upstream, received) = slow_upstream(Duration::from_millis(800), 0).await;
+    let (_dns, server) = start(vec![upstream]).await;
+    let lookup = async |index: u32| {
+        tokio::time::sleep(Duration::from_millis(500) * index / lookups).await;
+        let question = query(&format!("n{}.example.", index % names), RecordType::A);
+        if uses_tcp { over_tcp(server, &question).await } else { over_udp(server, &question).await }
+    };
+
+    let responses = join_all((0..lookups).map(lookup)).await;
+    let failed = responses.iter().filter(|response| summarize(response) != ANSWER).count();
+    assert_eq!(failed, 0, "{lookups} lookups of {names} names, over TCP: {uses_tcp}");
+    // On a busy machine, the last lookups may start after the first response.
+    let received = received.load(Ordering::Relaxed);
+    assert!(names > 1 || received < 10, "{received} upstream queries for one name");
 }
 
 #[tokio::test]
 async fn a_lost_packet_is_sent_once_more() {
-    let lookup = async |lost| {
-        let (upstream, received) = slow_upstream(Duration::ZERO, lost).await;
-        let (_dns, server) = start(vec![upstream]).await;
-        let response = over_udp(server, &query("example.", RecordType::A)).await;
-        (summarize(&response), received.load(Ordering::Relaxed))
-    };
-    let (one_lost, all_lost) = tokio::join!(lookup(1), lookup(usize::MAX));
-    assert_eq!(one_lost, (ANSWER.to_owned(), 2));
-    assert_eq!(all_lost, ("SERVFAIL".to_owned(), 2));
+    assert_eq!(look_up_with_loss(1).await, (ANSWER.to_owned(), 2));
+}
+
+#[tokio::test]
+async fn a_silent_resolver_gets_only_two_queries_long() {
+    assert_eq!(look_up_with_loss(usize::MAX).await, ("SERVFAIL".to_owned(), 2));
+}
+
+/// Returns the response, and the number of queries that the resolver has received.
+async fn look_up_with_loss(lost: usize) -> (String, usize) {
+    let (upstream, received) = slow_upstream(Duration::ZERO, lost).await;
+    let (_dns, server) = start(vec![upstream]).await;
+    let response = over_udp(server, &query("example.", RecordType::A)).await;
+    (summarize(&response), received.load(Ordering::Relaxed))
 }
 
 #[tokio::test]
@@ -115,4 +122,14 @@ async fn one_client_cannot_use_all_query_slots() {
     assert_eq!(summarize(&Message::from_vec(&buffer[..len]).unwrap()), "REFUSED");
     let response = over_tcp(server, &query("www.example.org.", RecordType::A)).await;
     assert_eq!(summarize(&response), "NOERROR | 192.0.2.80");
+}
+
+#[tokio::test]
+async fn new_resolvers_replace_the_old_ones() {
+    let (dns, server) = start(vec![fake_upstream().await]).await;
+    let look_up = async |name: &str| summarize(&over_udp(server, &query(name, RecordType::A)).await);
+    assert_eq!(look_up("www.example.org.").await, "NOERROR | 192.0.2.80");
+
+    dns.set_resolvers(vec![slow_upstream(Duration::ZERO, 0).await.0]);
+    assert_eq!(look_up("www.example.org.").await, ANSWER);
 }

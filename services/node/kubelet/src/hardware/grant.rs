@@ -101,6 +101,18 @@ async fn allocate(
         .map_err(to_allocation_error)
 }
 
+/// Returns true if an adopted pod may hold resources that were recorded in a damaged checkpoint. It must end, because its
+/// containers would restart without them, and they could be given to another pod.
+pub fn has_lost_resources(kubelet: &KubeletContext, pod: &Pod) -> bool {
+    let hardware = &kubelet.hardware;
+    // The list of the plug-ins' resources may be lost too, so every extended resource counts.
+    let request = || peak_request(pod, &kubelet.config.machine.pinning, |name| name.contains('/'));
+    let has_claims = pod.spec().is_some_and(|spec| spec.resource_claims.iter().flatten().next().is_some())
+        || pod.status.as_ref().is_some_and(|status| status.extended_resource_claim_status.is_some());
+    (hardware.assignments.was_lost() && request() != ExclusiveRequest::default())
+        || (hardware.dra.has_lost_claims() && has_claims)
+}
+
 /// Rejects a resize of a Guaranteed pod if a static policy pins the changed resource, as upstream does.
 pub fn may_resize(old: &Pod, new: &Pod, settings: &PinningSettings) -> Result<(), PendingResize> {
     for (resource, pins, policy) in [

@@ -34,11 +34,17 @@ struct PullRecords {
 }
 
 impl ImageAccess {
-    /// Loads the records from `file`, if it exists.
-    pub fn open(file: PathBuf) -> std::io::Result<ImageAccess> {
+    /// Loads the records from `file`, if it exists. If it is damaged, each of the `present` images that came from a
+    /// registry must be pulled again, because it may be private.
+    pub fn open(file: PathBuf, present: &[Image]) -> std::io::Result<ImageAccess> {
         let records = match std::fs::read(&file) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => PullRecords::default(),
-            bytes => serde_json::from_slice(&bytes?)?,
+            bytes => serde_json::from_slice(&bytes?).unwrap_or_else(|error| {
+                tracing::warn!(file = %file.display(), error = %base_error::chain(&error), "discarding damaged pull records");
+                let from_registry = present.iter().filter(|image| !image.repo_digests.is_empty());
+                let pulled = from_registry.map(|image| (image.id.clone(), Vec::new())).collect();
+                PullRecords { pulled, ..PullRecords::default() }
+            }),
         };
         Ok(ImageAccess { file, records: Mutex::new(records) })
     }
@@ -124,7 +130,7 @@ mod tests {
     #[test]
     fn image_access_requires_pull_credentials_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
-        let access = || ImageAccess::open(dir.path().join("pulls.json")).unwrap();
+        let access = || ImageAccess::open(dir.path().join("pulls.json"), &[]).unwrap();
         let image = Image { id: "id".into(), repo_tags: vec!["r.test/app:1".into()], ..Image::default() };
         let user = |password: &str| AuthConfig { password: password.into(), ..AuthConfig::default() };
         let allowed = || {
@@ -140,5 +146,15 @@ mod tests {
         assert_eq!(["a", "b"].map(|uid| access().allows(&image, &[account_credentials(uid)])), [true, false]);
         access().finish_pull("r.test/app", None, Some("id")).unwrap();
         assert_eq!(allowed(), [true; 3], "public after all");
+    }
+
+    #[test]
+    fn damaged_records_allow_only_preloaded_images() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let pulled =
+            Image { id: "a".into(), repo_digests: vec!["r.test/app@sha256:0".into()], ..Image::default() };
+        let images = [pulled, Image { id: "b".into(), ..Image::default() }];
+        let access = ImageAccess::open(file.path().to_owned(), &images).unwrap();
+        assert_eq!(images.map(|image| access.allows(&image, &[])), [false, true]);
     }
 }

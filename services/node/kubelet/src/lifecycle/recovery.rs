@@ -63,6 +63,13 @@ pub fn adopt(pod: &Pod, observed: &ObservedPod, worker_state: &mut WorkerState) 
     }
 }
 
+/// Returns the IDs of the containers in `reported` that the runtime does not list.
+pub fn unlisted_containers<'a>(observed: &ObservedPod, reported: &'a PodStatus) -> Vec<&'a str> {
+    let ids = container_statuses(reported)
+        .filter_map(|status| status.container_id.as_deref()?.strip_prefix(CONTAINER_ID_PREFIX));
+    ids.filter(|id| observed.containers.iter().all(|container| container.id != *id)).collect()
+}
+
 /// Adds an exited container to `observed` for each container that is in `reported` but missing from the
 /// runtime.
 pub fn recover_lost_containers(observed: &mut ObservedPod, reported: &PodStatus, now: Timestamp) {

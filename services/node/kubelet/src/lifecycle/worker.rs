@@ -30,7 +30,7 @@ use super::worker_state::{PodTermination, VolumesState, WorkerState};
 use crate::admission;
 use crate::context::KubeletContext;
 use crate::events::EventType;
-use crate::hardware::grant::may_resize;
+use crate::hardware::grant::{has_lost_resources, may_resize};
 use crate::metrics;
 use crate::pod::PodExt;
 use crate::pods::PodManager;
@@ -252,7 +252,14 @@ impl PodWorker {
         let pod = &Arc::new(self.working_copy(&desired));
         let now = kubelet.config.clock.now();
         if let Some(reported) = &pod.status {
+            let has_processes =
+                |id: &&str| kubelet.cgroups.has_processes(&format!("{}/{id}", kubelet.cgroups.pod_path(pod)));
+            let runs_unlisted = recovery::unlisted_containers(&observed, reported).iter().any(has_processes);
             recover_lost_containers(&mut observed, reported, now);
+            if runs_unlisted {
+                self.wait_for_unlisted_containers(pod, observed, now);
+                return SyncOutcome::Retry;
+            }
         }
         let (plan, mut status) = self.compute_plan_and_status(pod, &observed, now);
         kubelet.hardware.add_device_health(pod, &mut status);
@@ -281,6 +288,30 @@ impl PodWorker {
             Duration::try_from(resync_at.duration_since(now)).unwrap_or_default()
         });
         SyncOutcome::Wait(delay.clamp(Duration::from_millis(10), RESYNC_INTERVAL))
+    }
+
+    /// Leaves a pod alone whose containers run although the runtime has lost them, as it does when it starts on a full
+    /// disk. A new start would run them twice. The runtime is restarted once the disk has room, and then finds them.
+    ///
+    /// It cannot stop them meanwhile, so a pod that must end is killed.
+    fn wait_for_unlisted_containers(&self, pod: &Pod, observed: ObservedPod, now: Timestamp) {
+        tracing::warn!(
+            pod = pod.name(),
+            namespace = pod.namespace(),
+            "the runtime has lost a running container"
+        );
+        // Eviction needs the containers' IDs to measure and delete their files.
+        self.snapshot.send_modify(|snapshot| {
+            snapshot.observed = observed;
+            if snapshot.status.phase.is_none() {
+                snapshot.status = pod.status.clone().unwrap_or_default();
+            }
+        });
+
+        let is_overdue = pod.metadata.deletion_timestamp.as_ref().is_some_and(|deadline| deadline.0 <= now);
+        if is_overdue || self.state.lock().termination.is_some() {
+            self.kubelet.cgroups.kill(pod);
+        }
     }
 
     /// Returns the pod with its allocated resources and the status last computed here, which may be newer
@@ -317,6 +348,15 @@ impl PodWorker {
             });
         }
         recovery::adopt(pod, observed, &mut self.state.lock());
+
+        let has_run = pod.is_acknowledged() || !observed.sandboxes.is_empty();
+        if has_run && !pod.is_terminal() && has_lost_resources(kubelet, pod) {
+            let message = "The node's record of the pod's devices and exclusive resources was damaged.";
+            kubelet.events.pod(pod, None, EventType::Warning, "AllocationLost", message);
+            let termination =
+                PodTermination { disruption: true, ..PodTermination::new("AllocationLost", message) };
+            self.state.lock().termination.get_or_insert(termination);
+        }
         self.admission_done = true;
         Ok(())
     }

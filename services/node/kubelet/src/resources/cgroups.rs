@@ -251,7 +251,7 @@ impl CgroupManager {
     }
 
     /// Kills the processes in and below the cgroup at `path`. Returns false if there were none.
-    fn kill_processes(&self, path: &str) -> bool {
+    pub(crate) fn kill_processes(&self, path: &str) -> bool {
         let processes = self.processes(path);
         if processes.is_empty() {
             return false;

@@ -15,7 +15,7 @@ pub async fn a_forced_deletion_kills_the_pod(rig: &NodeRig) {
     let started = Instant::now();
     delete(rig, &format!("{}?gracePeriodSeconds=0", pod("forced"))).await;
     wait_until_stopped(rig, &uid).await;
-    check_time("the end of a force-deleted pod", started.elapsed(), Duration::from_secs(2)).unwrap();
+    check_time("the end of a force-deleted pod", started.elapsed(), Duration::from_secs(1)).unwrap();
 }
 
 pub async fn a_recreated_account_gives_its_pods_new_tokens(rig: &NodeRig) {
@@ -102,4 +102,25 @@ async fn wait_until_stopped(rig: &NodeRig, uid: &str) {
 async fn delete(rig: &NodeRig, path: &str) {
     let (code, body) = rig.api.call(Method::DELETE, path, None).await.unwrap();
     assert_eq!(code, 200, "{body}");
+}
+
+pub async fn a_pod_whose_shim_hangs_is_deleted(rig: &NodeRig) {
+    use nix::sys::signal::{Signal, kill};
+
+    rig.create_pod("hung", json!({}), json!({})).await;
+    rig.wait_for_field(&pod("hung"), "/status/phase", "Running").await;
+    let labels = [("io.kubernetes.pod.name".to_owned(), "hung".to_owned())];
+    let sandbox = rig.cri.list_pod_sandboxes(labels.into()).await.unwrap().remove(0).id;
+    let is_shim = |pid: &i32| {
+        let command = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        command.contains("containerd-shim") && command.contains(&sandbox)
+    };
+    let mut pids = std::fs::read_dir("/proc")
+        .unwrap()
+        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+
+    // The rig kills its shims when it stops, also after a failure.
+    kill(nix::unistd::Pid::from_raw(pids.find(is_shim).unwrap()), Signal::SIGSTOP).unwrap();
+    rig.delete_pod("hung").await;
+    rig.wait_for_warning("shim, which did not respond").await;
 }

@@ -35,7 +35,7 @@ pub async fn guaranteed_container_gets_exclusive_cpu(rig: &mut NodeRig) {
     assert!(pinned["cpu"]["quota"] == -1 && pinned["cpu"]["mems"].is_string(), "{pinned}");
     assert_eq!(oci_resources(rig, "sharing").await["memory"]["limit"], 32 << 20, "other limits stay");
 
-    rig.restart(settings).await;
+    rig.restart(settings.clone()).await;
     rig.create_pod("later", json!({}), json!({})).await;
     assert_eq!((cpus(rig, "later").await, cpus(rig, "pinned").await), (&all_cpus - &exclusive, exclusive));
     let mut containers = rig.field(&pod("pinned"), "/spec/containers").await;
@@ -50,6 +50,16 @@ pub async fn guaranteed_container_gets_exclusive_cpu(rig: &mut NodeRig) {
 
     rig.delete_pod("pinned").await;
     rig.eventually("the pool grows", async || cpus(rig, "later").await == all_cpus).await;
+
+    // A damaged checkpoint ends only the pods that it was needed for.
+    rig.create_pod("lost", json!({}), limits(json!({ "cpu": "1", "memory": "32Mi" }))).await;
+    rig.wait_for_field(&pod("lost"), "/status/phase", "Running").await;
+    std::fs::write(rig.config.root_dir.join("hardware.json"), "{").unwrap();
+    rig.restart(settings).await;
+    rig.wait_for_field(&pod("lost"), "/status/phase", "Failed").await;
+    assert_eq!(rig.field(&pod("lost"), "/status/reason").await, "AllocationLost");
+    rig.eventually("the pool grows again", async || cpus(rig, "later").await == all_cpus).await;
+    rig.delete_pod("lost").await;
     tokio::join!(rig.delete_pod("sharing"), rig.delete_pod("later"));
     rig.restart(json!({})).await;
 }

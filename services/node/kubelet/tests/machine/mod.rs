@@ -33,8 +33,10 @@ fn a_node_recovers_from_exhaustion_long() {
     on_a_rig(async |scenarios, rig| {
         scenario!(scenarios, recovery::a_disk_that_a_container_fills_is_freed(rig)).await;
         scenario!(scenarios, recovery::exhausted_inodes_are_freed(rig)).await;
+        scenario!(scenarios, deletion::a_pod_whose_shim_hangs_is_deleted(rig)).await;
         scenario!(scenarios, recovery::a_dead_container_is_emptied_instead_of_evicting_a_pod(rig)).await;
         scenario!(scenarios, recovery::process_ids_are_freed_without_containerd(rig)).await;
+        scenario!(scenarios, recovery::pods_stay_ready_while_containerd_is_away_for_11_seconds(rig)).await;
     });
 }
 
@@ -62,10 +64,10 @@ fn on_a_rig(test: impl AsyncFnOnce(&Scenarios, &mut NodeRig)) {
 async fn run_scenarios(scenarios: &Scenarios, rig: &mut NodeRig) {
     let scrapers_token = server::scrapers_token(rig).await;
     scenario!(scenarios, authorization::every_route_and_every_caller(rig, &scrapers_token)).await;
+    scenario!(scenarios, deletion::a_forced_deletion_kills_the_pod(rig)).await;
     scenario!(scenarios, deletion::terminations_continue_after_a_restart(rig)).await;
     scenario!(scenarios, deletion::a_deleted_node_returns_unless_it_was_cordoned(rig)).await;
     tokio::join!(
-        scenario!(scenarios, deletion::a_forced_deletion_kills_the_pod(rig)),
         scenario!(scenarios, deletion::a_recreated_account_gives_its_pods_new_tokens(rig)),
         scenario!(scenarios, volumes::claim_data_is_kept_until_the_claim_is_deleted(rig)),
         scenario!(scenarios, volumes::mounts_respect_read_only_sub_path_and_propagation(rig)),

@@ -6,6 +6,7 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use nix::sys::statvfs::{Statvfs, statvfs};
 use serde_json::{Value, json};
@@ -133,6 +134,39 @@ pub async fn the_node_stays_ready_while_containerd_is_away(rig: &mut NodeRig) {
     expect_recovery(rig, "DiskPressure", &quiet).await;
 }
 
+/// The absence spans a check of the runtime, and many probes that cannot run.
+pub async fn pods_stay_ready_while_containerd_is_away_for_11_seconds(rig: &mut NodeRig) {
+    let quiet = prepare(rig).await;
+    let probe = json!({ "exec": { "command": ["true"] }, "periodSeconds": 1, "timeoutSeconds": 5 });
+    rig.create_pod("probed", json!({}), json!({ "readinessProbe": probe, "livenessProbe": probe })).await;
+    rig.wait_for_field(&pod("probed"), "/status/containerStatuses/0/ready", true).await;
+
+    // A condition that changes and changes back has a new transition time.
+    let readiness = async |rig: &NodeRig| {
+        let node = condition(&rig.field(NODE, "/status").await, "Ready");
+        let status = rig.field(&pod("probed"), "/status").await;
+        json!([
+            node["status"],
+            node["lastTransitionTime"],
+            condition(&status, "Ready"),
+            status["containerStatuses"]
+        ])
+    };
+    let before = readiness(rig).await;
+
+    rig.stop_containerd().await;
+    let stopped_at = Instant::now();
+    while stopped_at.elapsed() < Duration::from_secs(11) {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        assert_eq!(readiness(rig).await, before, "after {:?}", stopped_at.elapsed());
+    }
+    rig.start_containerd().await;
+
+    expect_recovery(rig, "DiskPressure", &quiet).await;
+    assert_eq!(readiness(rig).await, before);
+    rig.delete_pod("probed").await;
+}
+
 /// Removes the quiet pod, and restores the rig's settings.
 pub async fn clean_up(rig: &mut NodeRig) {
     if !rig.field(&pod(QUIET), "").await.is_null() {
@@ -184,8 +218,8 @@ async fn prepare(rig: &mut NodeRig) -> Value {
 /// not noticed, and that no data outside the evicted pod is lost.
 async fn expect_recovery(rig: &NodeRig, pressure: &str, quiet: &Value) {
     rig.wait_for_condition(pressure, "False").await;
-    rig.create_pod("afterward", json!({}), json!({})).await;
-    rig.wait_for_field(&pod("afterward"), "/status/phase", "Running").await;
+    rig.create_pod("afterward", json!({ "restartPolicy": "Never" }), json!({ "command": ["true"] })).await;
+    rig.wait_for_field(&pod("afterward"), "/status/phase", "Succeeded").await;
     rig.delete_pod("afterward").await;
 
     let status = rig.field(&pod(QUIET), "/status").await;

@@ -3,13 +3,14 @@
 use std::fmt;
 
 use aws_lc_rs::{agreement, hmac};
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 /// An X25519 public key.
 pub type PublicKey = [u8; 32];
 
 /// The secret from which both private keys of a node are derived.
-#[derive(Clone)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct NodeKeys(pub [u8; 32]);
 
 impl fmt::Debug for NodeKeys {

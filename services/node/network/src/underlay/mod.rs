@@ -15,6 +15,7 @@ mod mtu;
 mod plan;
 mod probe;
 mod relay;
+mod relay_control;
 mod wireguard;
 
 use std::collections::BTreeMap;
@@ -31,7 +32,9 @@ use self::kernel::{ForwardingState, PodRoute};
 pub use self::keys::{NodeKeys, PublicKey};
 use self::plan::UnderlayPlan;
 use self::probe::PeerReachability;
-use self::relay::Relay;
+pub use self::relay::{RelayServer, RelaySnapshot};
+use self::relay_control::{RelayClient, RelayPeerSettings};
+pub use self::relay_control::{RelayControl, RelaySettings, RelayStatus};
 use self::wireguard::WireGuardDevice;
 use crate::netlink::{self, NetworkLink};
 use crate::{CommandError, Subnet, nft};
@@ -125,8 +128,8 @@ pub struct Underlay {
     rules: String,
     /// The node's name and keys. Without them, it can neither relay nor encrypt.
     identity: Option<(String, NodeKeys)>,
-    /// Runs once the node has a peer.
-    relay: Option<Relay>,
+    /// `None` without an identity or an IPv4 address.
+    relay: Option<RelayClient>,
     is_encrypted: bool,
     wireguard: WireGuardDevice,
     encryption_error: Option<String>,
@@ -196,9 +199,19 @@ impl Underlay {
         self.pod_mtu.saturating_sub(if self.is_encrypted { wireguard::OVERHEAD_BYTES - reserved } else { 0 })
     }
 
-    /// Sets the node's name and keys. The relay then runs in the Tokio runtime that calls [`Underlay::apply`].
-    pub fn set_identity(&mut self, name: &str, keys: NodeKeys) {
+    /// Sets the node's name and keys, and the connection to its [`RelayServer`].
+    pub fn set_identity(&mut self, name: &str, keys: NodeKeys, relay: RelayControl) {
         self.identity = Some((name.to_owned(), keys));
+        self.relay = self.address.is_ipv4().then(|| RelayClient::new(relay));
+    }
+
+    /// Waits until the relay has opened or lost a port for a relayed peer. The caller must then call
+    /// [`Underlay::apply`]. This method is cancel safe.
+    pub fn relay_changed(&mut self) -> BoxFuture<'_, ()> {
+        match &mut self.relay {
+            Some(relay) => Box::pin(relay.ports_changed()),
+            None => Box::pin(std::future::pending()),
+        }
     }
 
     /// Turns WireGuard on or off, from the next [`Underlay::apply`] on. While it is on, no pod traffic is exchanged
@@ -241,23 +254,29 @@ impl Underlay {
         kernel::ensure_device(links, (self.tunnel() == Some(PodRoute::Vxlan)).then_some(self.address)).await
     }
 
-    /// Starts the relay if it is needed, and tells it the peers.
+    /// Tells the relay the peers, and which of them use it.
     fn update_relay(&mut self, peers: &Peers) {
-        if let (None, Some((name, keys))) = (&self.relay, &self.identity)
-            && self.address.is_ipv4()
-            && !peers.is_empty()
-        {
-            match Relay::start(name, keys.clone(), self.address) {
-                Ok(relay) => self.relay = Some(relay),
-                Err(error) => {
-                    warn!(port = relay::PORT, error = %base_error::chain(&error), "failed to start the relay")
-                }
-            }
-        }
-        let is_relayed = |name: &str| self.reachability.get(name).is_some_and(PeerReachability::is_relayed);
-        if let Some(relay) = &mut self.relay {
-            relay.set_peers(peers, is_relayed, self.is_encrypted);
-        }
+        let has_tunnel = self.tunnel().is_some();
+        let (Some(relay), Some((node_name, keys))) = (&mut self.relay, &self.identity) else { return };
+
+        let peers = peers.iter().filter_map(|(name, peer)| {
+            let reachability = self.reachability.get(name)?;
+            let settings = RelayPeerSettings {
+                public_key: peer.relay_key?,
+                internal_addresses: peer.addresses.clone(),
+                external_addresses: peer.external_addresses.clone(),
+                needs_path: has_tunnel && (reachability.is_suspect() || reachability.is_relayed()),
+                is_relayed: reachability.is_relayed(),
+            };
+            Some((name.clone(), settings))
+        });
+        relay.configure(RelaySettings {
+            node_name: node_name.clone(),
+            keys: keys.clone(),
+            address: self.address,
+            is_encrypted: self.is_encrypted,
+            peers: peers.collect(),
+        });
     }
 
     /// Reconciles the kernel's state, from any previous state, for a node with the pod CIDRs `local_cidrs`
@@ -272,6 +291,13 @@ impl Underlay {
         peers: &'a Peers,
     ) -> BoxFuture<'a, Result<(), UnderlayError>> {
         Box::pin(async move {
+            // A restart of the machine's network service, or a reload of its sysctl files, may have turned it off.
+            match crate::node::enable_forwarding() {
+                Ok(false) => {}
+                Ok(true) => warn!("ip_forward or rp_filter was changed externally; restored it"),
+                Err(error) => warn!(error = %base_error::chain(&error), "failed to enable forwarding"),
+            }
+
             let links = netlink::links().await?;
             if local_cidrs.iter().any(|cidr| !cidr.is_ipv4()) {
                 kernel::enable_ipv6_forwarding(&links).map_err(|_| UnderlayError::NoIpv6)?;
@@ -282,6 +308,7 @@ impl Underlay {
             let has_vxlan = self.tunnel() == Some(PodRoute::Vxlan);
             let observed = ForwardingState::read(has_vxlan).await?;
 
+            let relay = self.relay.as_ref().filter(|_| self.tunnel().is_some());
             self.reachability.retain(|name, _| peers.contains_key(name));
             for (name, peer) in peers {
                 // Keep the transport that an earlier run chose. Probing from scratch would interrupt pod traffic.
@@ -290,6 +317,9 @@ impl Underlay {
                     let mut reachability = PeerReachability::new(route == Some(&PodRoute::Vxlan));
                     reachability.mtu =
                         peer.pod_cidrs.first().and_then(|cidr| observed.mtus.get(cidr)).copied();
+                    if let Some(path) = relay.and_then(|relay| relay.inherited_path(name)) {
+                        reachability.inherit_relay(path);
+                    }
                     reachability
                 });
             }

@@ -12,7 +12,7 @@ use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, ipproto};
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
-use super::relay::RelayPath;
+use super::relay_control::RelayPath;
 
 /// The ICMP identifier that distinguishes our pings from those of other programs.
 const IDENTIFIER: u16 = 82;
@@ -89,6 +89,11 @@ impl PeerReachability {
             self.probes_vxlan =
                 self.misses % (MISSES_PER_SEARCH + u32::from(has_lower_address)) >= MISSES_BEFORE_VXLAN;
         }
+    }
+
+    /// Continues to use the relay, as an earlier run did. `path` is the relay's current path.
+    pub fn inherit_relay(&mut self, path: RelayPath) {
+        self.relay = if path == RelayPath::Direct { RelayUse::WhileBlocked } else { RelayUse::WhileIndirect };
     }
 
     /// Starts or stops using the relay after a ping. Returns true if that has changed.
@@ -230,6 +235,23 @@ mod tests {
                 });
             }
             assert_eq!(peer.is_relayed(), is_relayed, "{rounds}");
+        }
+    }
+
+    #[test]
+    fn an_inherited_relay_is_kept_until_the_network_changes() {
+        use RelayPath::{Direct, Indirect, Missing};
+        for (inherited, current, is_relayed) in [
+            (Direct, Direct, true),
+            (Indirect, Indirect, true),
+            (Missing, Indirect, true),
+            (Indirect, Direct, false),
+        ] {
+            let mut peer = PeerReachability::new(true);
+            peer.inherit_relay(inherited);
+            peer.record(true, true);
+            peer.choose_relay(current);
+            assert_eq!(peer.is_relayed(), is_relayed, "{inherited:?} {current:?}");
         }
     }
 

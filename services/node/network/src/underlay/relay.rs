@@ -7,7 +7,9 @@
 //! The kernel sends the datagrams for a relayed peer to a loopback socket, one per peer. Packets are authenticated
 //! hop by hop, with a key that each pair of nodes derives from their public keys. They are not encrypted.
 //!
-//! Not here: deciding when to use a path (`probe`).
+//! [`RelayServer`] runs the relay, in a process that outlives the agent.
+//!
+//! Not here: deciding when to use a path (`probe`), and the messages that carry those decisions (`relay_control`).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,18 +19,22 @@ use std::time::{Duration, Instant, SystemTime};
 
 use aws_lc_rs::{constant_time, hmac};
 use parking_lot::Mutex;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::net::UdpSocket;
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
+use tracing::warn;
 
-use super::{NodeKeys, Peers, PublicKey, wireguard};
+use super::relay_control::{RelayPath, RelayPeerStatus, RelaySettings, RelayStatus};
+use super::{NodeKeys, PublicKey, wireguard};
 
 /// A loopback port, and the task that reads from it.
 type LocalPort = (u16, AbortOnDropHandle<()>);
 
 /// The UDP port of the relay.
-pub(super) const PORT: u16 = 10_789;
+const PORT: u16 = 10_789;
 /// The bytes that the relay adds to a datagram, rounded up.
 pub(super) const OVERHEAD_BYTES: u32 = 50;
 
@@ -113,6 +119,41 @@ struct RelayPeer {
 }
 
 impl RelayPeer {
+    /// Returns `None` if `public_key` is invalid. `inherited` is the peer's status in the previous relay.
+    fn new(
+        keys: &NodeKeys,
+        public_key: PublicKey,
+        inherited: RelayPeerStatus,
+        now: Instant,
+    ) -> Option<RelayPeer> {
+        Some(RelayPeer {
+            public_key,
+            shared_key: keys.shared_with(&public_key)?,
+            internal_addresses: Vec::new(),
+            external_addresses: Vec::new(),
+            endpoint: inherited.endpoint.map(|(address, counter)| PeerEndpoint {
+                address,
+                counter,
+                seen_at: now,
+            }),
+            path: inherited.next_hop.map(|hop| (hop, now)),
+            direct_at: (inherited.path == RelayPath::Direct).then_some(now),
+            needs_path: false,
+            local_socket: None,
+        })
+    }
+
+    fn status(&self, local_port: Option<u16>, now: Instant) -> RelayPeerStatus {
+        let next_hop = self.working_path(now);
+        let path = match next_hop {
+            _ if self.direct_at.is_some_and(|at| now < at + PATH_TIMEOUT) => RelayPath::Direct,
+            Some(_) => RelayPath::Indirect,
+            None => RelayPath::Missing,
+        };
+        let endpoint = self.endpoint(now).map(|endpoint| (endpoint.address, endpoint.counter));
+        RelayPeerStatus { path, local_port, next_hop, endpoint }
+    }
+
     fn endpoint(&self, now: Instant) -> Option<PeerEndpoint> {
         self.endpoint.filter(|endpoint| now < endpoint.seen_at + ENDPOINT_TIMEOUT)
     }
@@ -120,16 +161,6 @@ impl RelayPeer {
     fn working_path(&self, now: Instant) -> Option<NodeId> {
         self.path.filter(|(_, pong_at)| now < *pong_at + PATH_TIMEOUT).map(|(hop, _)| hop)
     }
-}
-
-/// The result of the pings to one peer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RelayPath {
-    Missing,
-    /// Through another node, or through a NAT.
-    Indirect,
-    /// The two InternalIPs reach each other on the relay's port.
-    Direct,
 }
 
 #[derive(Debug, Default)]
@@ -149,107 +180,153 @@ struct RelayCore {
     path_needed: Notify,
 }
 
-/// A node's relay. It stops when it is dropped.
+/// Runs a node's relay while the node has peers. The relay stops when this is dropped.
+#[derive(Debug, Default)]
+pub struct RelayServer {
+    relay: Option<Relay>,
+}
+
+/// The state from which another process continues a relay, with the same ports and paths.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RelaySnapshot {
+    settings: RelaySettings,
+    status: RelayStatus,
+}
+
+impl RelayServer {
+    /// Continues the relay of another server, which may still be running. Must be called in a Tokio runtime.
+    pub fn resume(snapshot: RelaySnapshot) -> RelayServer {
+        RelayServer { relay: Relay::start_or_log(snapshot.settings, &snapshot.status) }
+    }
+
+    /// Starts, updates or stops the relay. A failure is logged, and the next call tries again. Must be called in a
+    /// Tokio runtime.
+    pub fn configure(&mut self, settings: RelaySettings) {
+        match &mut self.relay {
+            _ if settings.peers.is_empty() => self.relay = None,
+            Some(relay) if relay.has_identity_of(&settings) => {
+                relay.settings = settings;
+                relay.update_peers(&RelayStatus::default());
+            }
+            _ => self.relay = Relay::start_or_log(settings, &RelayStatus::default()),
+        }
+    }
+
+    pub fn status(&self) -> RelayStatus {
+        self.relay.as_ref().map(Relay::status).unwrap_or_default()
+    }
+
+    /// Returns `None` if no relay is running.
+    pub fn snapshot(&self) -> Option<RelaySnapshot> {
+        let relay = self.relay.as_ref()?;
+        Some(RelaySnapshot { settings: relay.settings.clone(), status: relay.status() })
+    }
+}
+
 #[derive(Debug)]
-pub(super) struct Relay {
+struct Relay {
     core: Arc<RelayCore>,
-    keys: NodeKeys,
-    _tasks: [AbortOnDropHandle<()>; 2],
+    settings: RelaySettings,
+    tasks: Vec<AbortOnDropHandle<()>>,
     /// The port of each relayed peer's loopback socket, and the task that reads it.
     local_ports: BTreeMap<String, LocalPort>,
 }
 
 impl Relay {
-    /// Starts the relay of the node `name` on its InternalIP. Must be called in a Tokio runtime.
-    pub fn start(name: &str, keys: NodeKeys, address: IpAddr) -> io::Result<Relay> {
+    /// Starts the relay on the node's InternalIP. `inherited` is the status of the relay that it continues.
+    fn start_or_log(settings: RelaySettings, inherited: &RelayStatus) -> Option<Relay> {
+        let socket = bind(SocketAddr::new(settings.address, PORT)).inspect_err(|error| {
+            warn!(port = PORT, error = %base_error::chain(error), "failed to start the relay");
+        });
         let core = Arc::new(RelayCore {
-            id: node_id(name),
-            address,
-            socket: bind(SocketAddr::new(address, PORT))?,
+            id: node_id(&settings.node_name),
+            address: settings.address,
+            socket: socket.ok()?,
             table: Mutex::default(),
             path_needed: Notify::new(),
         });
-        let tasks = [tokio::spawn(core.clone().receive()), tokio::spawn(core.clone().ping())];
-        Ok(Relay { core, keys, _tasks: tasks.map(AbortOnDropHandle::new), local_ports: BTreeMap::new() })
+
+        // Packets wait in the socket until their senders are known.
+        let mut relay =
+            Relay { core: core.clone(), settings, tasks: Vec::new(), local_ports: BTreeMap::new() };
+        relay.update_peers(inherited);
+        let tasks = [tokio::spawn(core.clone().receive()), tokio::spawn(core.ping())];
+        relay.tasks.extend(tasks.map(AbortOnDropHandle::new));
+        Some(relay)
     }
 
-    /// Replaces the known nodes, and opens or closes sockets so that exactly the relayed ones have one.
-    pub fn set_peers(&mut self, peers: &Peers, is_relayed: impl Fn(&str) -> bool, is_encrypted: bool) {
+    fn has_identity_of(&self, settings: &RelaySettings) -> bool {
+        let own = &self.settings;
+        own.node_name == settings.node_name
+            && own.address == settings.address
+            && own.keys.0 == settings.keys.0
+    }
+
+    /// Replaces the known nodes with those of the settings, and opens or closes sockets so that exactly the relayed
+    /// ones have one.
+    fn update_peers(&mut self, inherited: &RelayStatus) {
+        let now = Instant::now();
         let mut table = self.core.table.lock();
-        table.is_encrypted = is_encrypted;
+        table.is_encrypted = self.settings.is_encrypted;
         let mut old_peers = std::mem::take(&mut table.peers);
         let mut old_ports = std::mem::take(&mut self.local_ports);
-        for (name, node) in peers {
-            let (id, Some(public_key)) = (node_id(name), node.relay_key) else { continue };
-            let existing = old_peers.remove(&id).filter(|peer| peer.public_key == public_key);
-            let Some(mut peer) = existing.or_else(|| self.new_peer(public_key)) else { continue };
-            peer.internal_addresses.clone_from(&node.addresses);
-            peer.external_addresses.clone_from(&node.external_addresses);
+
+        for (name, desired) in &self.settings.peers {
+            let id = node_id(name);
+            let status = inherited.0.get(name).copied().unwrap_or_default();
+            let existing = old_peers.remove(&id).filter(|peer| peer.public_key == desired.public_key);
+            let create = || RelayPeer::new(&self.settings.keys, desired.public_key, status, now);
+            let Some(mut peer) = existing.or_else(create) else { continue };
+            peer.internal_addresses.clone_from(&desired.internal_addresses);
+            peer.external_addresses.clone_from(&desired.external_addresses);
+            peer.needs_path = desired.needs_path;
+
             let open = peer.local_socket.take().zip(old_ports.remove(name));
-            if is_relayed(name)
+            if desired.is_relayed
                 && self.local_ports.len() < MAX_RELAYED_PEERS
-                && let Some((socket, port)) = open.or_else(|| self.open_local_socket(id))
+                && let Some((socket, port)) = open.or_else(|| self.open_local_socket(id, status.local_port))
             {
                 peer.local_socket = Some(socket);
                 self.local_ports.insert(name.clone(), port);
             }
             table.peers.insert(id, peer);
         }
+        self.core.path_needed.notify_one();
     }
 
-    fn new_peer(&self, public_key: PublicKey) -> Option<RelayPeer> {
-        Some(RelayPeer {
-            public_key,
-            shared_key: self.keys.shared_with(&public_key)?,
-            internal_addresses: Vec::new(),
-            external_addresses: Vec::new(),
-            endpoint: None,
-            path: None,
-            direct_at: None,
-            needs_path: false,
-            local_socket: None,
-        })
-    }
-
-    /// A failure leaves the peer on its direct path until the next call of `set_peers`.
-    fn open_local_socket(&self, peer: NodeId) -> Option<(Arc<UdpSocket>, LocalPort)> {
-        let socket = Arc::new(bind((Ipv4Addr::LOCALHOST, 0).into()).ok()?);
+    /// A failure leaves the peer on its direct path until the next call of `update_peers`.
+    fn open_local_socket(&self, peer: NodeId, port: Option<u16>) -> Option<(Arc<UdpSocket>, LocalPort)> {
+        let socket = Arc::new(bind((Ipv4Addr::LOCALHOST, port.unwrap_or(0)).into()).ok()?);
         let port = socket.local_addr().ok()?.port();
         let task = tokio::spawn(self.core.clone().read_from_kernel(socket.clone(), peer));
         Some((socket, (port, AbortOnDropHandle::new(task))))
     }
 
-    /// Returns the loopback port to which the kernel must send the datagrams for a relayed peer.
-    pub fn local_port(&self, name: &str) -> Option<u16> {
-        self.local_ports.get(name).map(|(port, _)| *port)
-    }
-
-    /// Starts or stops the pings to a peer.
-    pub fn set_needs_path(&self, name: &str, needs_path: bool) {
-        if let Some(peer) = self.core.table.lock().peers.get_mut(&node_id(name)) {
-            peer.needs_path = needs_path;
-        }
-        if needs_path {
-            self.core.path_needed.notify_one();
-        }
-    }
-
-    pub fn path(&self, name: &str) -> RelayPath {
+    fn status(&self) -> RelayStatus {
         let now = Instant::now();
-        match self.core.table.lock().peers.get(&node_id(name)) {
-            Some(peer) if peer.direct_at.is_some_and(|at| now < at + PATH_TIMEOUT) => RelayPath::Direct,
-            Some(peer) if peer.working_path(now).is_some() => RelayPath::Indirect,
-            _ => RelayPath::Missing,
-        }
+        let table = self.core.table.lock();
+        let peers = self.settings.peers.keys().filter_map(|name| {
+            let local_port = self.local_ports.get(name).map(|(port, _)| *port);
+            let status = table.peers.get(&node_id(name))?.status(local_port, now);
+            (status != RelayPeerStatus::default()).then(|| (name.clone(), status))
+        });
+        RelayStatus(peers.collect())
     }
 }
 
+/// Binds an IPv4 socket. Another process of the same user can bind the same port, so that it stays open while a
+/// successor takes over.
 fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
-    let socket = std::net::UdpSocket::bind(address)?;
-    socket.set_nonblocking(true)?;
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = rustix::net::socket_with(AddressFamily::INET, SocketType::DGRAM, flags, None)?;
+    // With the option set, the kernel could choose a port that another peer's socket has.
+    sockopt::set_socket_reuseport(&socket, address.port() != 0)?;
+    rustix::net::bind(&socket, &address)?;
+    sockopt::set_socket_reuseport(&socket, true)?;
+
     // With the default size, bursts only lose more packets.
-    let _ = rustix::net::sockopt::set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER_BYTES);
-    UdpSocket::from_std(socket)
+    let _ = sockopt::set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER_BYTES);
+    UdpSocket::from_std(socket.into())
 }
 
 /// Sends a datagram without waiting. Errors are ignored, because the packets inside may be lost anyway.
@@ -404,31 +481,72 @@ impl RelayCore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::underlay::PeerNode;
+    use crate::underlay::relay_control::RelayPeerSettings;
+
+    const OWN_KEYS: NodeKeys = NodeKeys([1; 32]);
+    const PEER_KEYS: NodeKeys = NodeKeys([2; 32]);
+
+    fn start(address: [u8; 4]) -> RelayServer {
+        let peer = RelayPeerSettings {
+            public_key: PEER_KEYS.relay_key().unwrap(),
+            internal_addresses: Vec::new(),
+            external_addresses: Vec::new(),
+            needs_path: false,
+            is_relayed: true,
+        };
+        let mut server = RelayServer::default();
+        server.configure(RelaySettings {
+            node_name: "own".to_owned(),
+            keys: OWN_KEYS,
+            address: address.into(),
+            is_encrypted: false,
+            peers: [("peer".to_owned(), peer)].into(),
+        });
+        server
+    }
+
+    fn packet(kind: u8, keys: &NodeKeys, sender: &str, counter: u64) -> Vec<u8> {
+        let mut packet = vec![kind];
+        let words = [node_id(sender), node_id(sender), node_id("own"), counter];
+        packet.extend(words.map(u64::to_be_bytes).concat());
+        let tag = hmac::sign(&keys.shared_with(&OWN_KEYS.relay_key().unwrap()).unwrap(), &packet);
+        packet.extend_from_slice(&tag.as_ref()[..TAG_BYTES]);
+        packet
+    }
+
+    fn handles(server: &RelayServer, packet: &[u8]) -> bool {
+        let from = SocketAddr::from(([127, 78, 40, 2], 9));
+        server.relay.as_ref().unwrap().core.handle(packet, from, Instant::now()).is_some()
+    }
 
     #[tokio::test]
     async fn only_new_and_authentic_packets_are_handled() {
-        let own_keys = NodeKeys([1; 32]);
-        let peer_keys = NodeKeys([2; 32]);
-        let mut relay = Relay::start("own", own_keys.clone(), [127, 78, 40, 1].into()).unwrap();
-        let peer = PeerNode { relay_key: peer_keys.relay_key(), ..PeerNode::default() };
-        relay.set_peers(&[("peer".to_owned(), peer)].into(), |_| false, false);
-        let now = Instant::now();
+        let server = start([127, 78, 40, 1]);
         for (description, keys, sender, counter, is_handled) in [
-            ("first", &peer_keys, "peer", 5, true),
-            ("replayed", &peer_keys, "peer", 5, false),
+            ("first", &PEER_KEYS, "peer", 5, true),
+            ("replayed", &PEER_KEYS, "peer", 5, false),
             ("with another key", &NodeKeys([3; 32]), "peer", 6, false),
-            ("from an unknown node", &peer_keys, "other", 6, false),
-            ("next", &peer_keys, "peer", 6, true),
+            ("from an unknown node", &PEER_KEYS, "other", 6, false),
+            ("next", &PEER_KEYS, "peer", 6, true),
         ] {
-            let mut packet = vec![PING];
-            let words = [node_id(sender), node_id(sender), node_id("own"), counter];
-            packet.extend(words.map(u64::to_be_bytes).concat());
-            let tag = hmac::sign(&keys.shared_with(&own_keys.relay_key().unwrap()).unwrap(), &packet);
-            packet.extend_from_slice(&tag.as_ref()[..TAG_BYTES]);
-            let from = SocketAddr::from(([127, 78, 40, 2], 9));
-            assert_eq!(relay.core.handle(&packet[..20], from, now), None, "{description}, truncated");
-            assert_eq!(relay.core.handle(&packet, from, now).is_some(), is_handled, "{description}");
+            let packet = packet(PING, keys, sender, counter);
+            assert!(!handles(&server, &packet[..20]), "{description}, truncated");
+            assert_eq!(handles(&server, &packet), is_handled, "{description}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_successor_has_the_ports_and_paths_of_its_running_predecessor() {
+        let predecessor = start([127, 78, 40, 3]);
+        let pong = packet(PONG, &PEER_KEYS, "peer", 5);
+        assert!(handles(&predecessor, &pong));
+        let snapshot = predecessor.snapshot().unwrap();
+        let expected = snapshot.status.clone();
+        let peer = expected.0["peer"];
+        assert!(peer.local_port.is_some() && peer.next_hop.is_some() && peer.endpoint.is_some(), "{peer:?}");
+
+        let successor = RelayServer::resume(snapshot);
+        assert_eq!(successor.status(), expected);
+        assert!(!handles(&successor, &pong), "a replayed packet");
     }
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use dev_netlab::{NetnsHost, TEST_TIMEOUT, is_available, wait_until};
 use node_network::cni::{self, CniConfig};
+use node_network::host_ports::HostPortRestorer;
 use node_network::underlay::{PeerNode, Peers, Underlay, UnderlayMode};
 use serde_json::{Value, json};
 
@@ -68,7 +69,7 @@ impl TestNode {
         !self.underlay.has_suspect_peer()
     }
 
-    /// Runs the configured CNI plug-ins for the pod, as a container runtime does.
+    /// Runs the configured CNI plug-ins for the pod and caches the result, as a container runtime does.
     fn cni(&self, command: &str, runtime: &Value) {
         let dir = self.dir.path();
         let pod_cidrs = self.as_peer.pod_cidrs.clone();
@@ -100,6 +101,10 @@ impl TestNode {
             ));
             result = serde_json::from_str(&output).unwrap_or_default();
         }
+
+        let cached =
+            json!({"containerId": "pod", "ifName": "eth0", "capabilityArgs": runtime, "result": result});
+        std::fs::write(dir.join("roadstead-pod-eth0"), cached.to_string()).unwrap();
     }
 
     #[track_caller]
@@ -252,6 +257,34 @@ fn host_ports_and_bandwidth_limits_are_added_and_removed_with_the_pod() {
     node_a.cni("DEL", &runtime);
     node_a.host.block_on(Underlay::remove()).unwrap();
     node_a.assert_no_trace_of(&["10.244.", "fd00:", "CNI-DN", "bwp", "veth"]);
+}
+
+#[test]
+fn forwarding_and_host_ports_are_restored_after_other_programs_changed_them() {
+    let Some((network, [mut node, _])) = node_pair([2, 2], UnderlayMode::Routes) else { return };
+    let mapping = json!({"HostPort": 8000, "ContainerPort": 80, "Protocol": "tcp", "HostIP": ""});
+    node.as_peer.pod_cidrs.truncate(1);
+    node.cni("ADD", &json!({ "portMappings": [mapping] }));
+    let mut restorer = HostPortRestorer::new(node.dir.path(), "/usr/lib/cni".as_ref());
+
+    node.host.sh("echo 0 > /proc/sys/net/ipv4/ip_forward; echo 1 > /proc/sys/net/ipv4/conf/all/rp_filter");
+    node.apply();
+    assert_eq!(node.host.sh("cd /proc/sys/net/ipv4; cat ip_forward conf/all/rp_filter"), "1\n2\n");
+
+    for reload in ["nft flush ruleset", "iptables -t nat -F"] {
+        node.host.sh(reload);
+        for expected in ["refused", "one"] {
+            node.host.block_on(restorer.check()).unwrap();
+            network.expect("192.0.2.1:8000", expected);
+        }
+    }
+
+    // The sandbox ends, but stays in the cache.
+    node.pod.sh("ip link delete eth0");
+    for _ in 0..3 {
+        node.host.block_on(restorer.check()).unwrap();
+    }
+    node.assert_no_trace_of(&["CNI-DN"]);
 }
 
 #[test]

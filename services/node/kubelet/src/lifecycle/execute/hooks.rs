@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use tokio::sync::watch;
 
 use super::container_field_path;
+use super::watchdog::StopWatchdog;
 use crate::events::EventType;
 use crate::lifecycle::observed::{ObservedContainer, ObservedPod};
 use crate::lifecycle::plan::MIN_GRACE_PERIOD_S;
@@ -19,6 +20,10 @@ use crate::pod::PodExt;
 
 /// Hooks are limited only by their container's lifetime, but the runtime requires a timeout.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// Time between the stop signal and SIGKILL if the grace period is zero. It leaves the runtime the rest of a second to
+/// end the container, whose replacement may already be starting.
+const FORCED_KILL_DELAY: Duration = Duration::from_millis(500);
 
 /// Delay before a failed stop is retried.
 const STOP_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -98,7 +103,7 @@ pub fn pre_stop(
 }
 
 /// Runs the preStop hook, sends the stop signal and then SIGKILL, all within `grace_s`. With no time left, the container
-/// still gets the stop signal and a second or two.
+/// still gets the stop signal and up to two seconds.
 pub fn stop(
     worker: &mut PodWorker,
     pod: &Arc<Pod>,
@@ -123,6 +128,8 @@ pub fn stop(
     }
 
     let hook = (grace_s > 0).then(|| pre_stop(worker, pod, observed, instance));
+    let pod = pod.clone();
+    let sandbox = instance.sandbox.clone();
     worker.spawn_background(async move {
         let started = kubelet.config.clock.monotonic();
         if let Some(mut hook) = hook {
@@ -132,7 +139,14 @@ pub fn stop(
 
         let used_s = i64::try_from((kubelet.config.clock.monotonic() - started).as_secs()).unwrap_or(grace_s);
         let timeout_s = (grace_s - used_s).max(grace_s.clamp(1, MIN_GRACE_PERIOD_S));
-        if let Err(error) = kubelet.cri.stop_container(&id, timeout_s).await {
+
+        // The runtime's timeout has a precision of one second, and with zero it sends no stop signal.
+        let stop = async { tokio::select! {
+            stopped = kubelet.cri.stop_container(&id, timeout_s) => stopped,
+            () = tokio::time::sleep(FORCED_KILL_DELAY), if grace_s == 0 => kubelet.cri.stop_container(&id, 0).await,
+        }};
+        let watchdog = StopWatchdog { kubelet: &kubelet, pod: &pod, sandbox: &sandbox, container: Some(&id) };
+        if let Err(error) = watchdog.guard(Duration::from_secs(timeout_s.unsigned_abs()), Box::pin(stop)).await {
             tracing::warn!(id, error = %base_error::chain(&error), "failed to stop container; retrying");
             tokio::time::sleep(STOP_RETRY_DELAY).await;
             worker_state.lock().stopping.remove(&id);

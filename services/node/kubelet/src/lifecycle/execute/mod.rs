@@ -8,6 +8,7 @@ mod pull;
 mod resize;
 mod sandbox;
 mod start;
+mod watchdog;
 
 use std::sync::Arc;
 use std::time::Duration;

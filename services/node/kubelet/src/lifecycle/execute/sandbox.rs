@@ -1,10 +1,13 @@
 //! Creates and stops a pod's sandbox.
 
+use std::time::Duration;
+
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use kube::Api;
 use node_runtime::cri::{PodSandboxConfig, UserNamespace};
 
+use super::watchdog::StopWatchdog;
 use super::{RETRY_DELAY_S, log_on_error, retry_after};
 use crate::context::KubeletContext;
 use crate::events::EventType;
@@ -47,7 +50,9 @@ pub async fn create(worker: &mut PodWorker, pod: &Pod, observed: &ObservedPod, a
 }
 
 pub async fn stop(worker: &mut PodWorker, pod: &Pod, id: &str) -> bool {
-    let stopped = log_on_error(pod, "failed to stop sandbox", worker.kubelet.cri.stop_pod_sandbox(id).await);
+    let watchdog = StopWatchdog { kubelet: &worker.kubelet, pod, sandbox: id, container: None };
+    let result = watchdog.guard(Duration::ZERO, worker.kubelet.cri.stop_pod_sandbox(id)).await;
+    let stopped = log_on_error(pod, "failed to stop sandbox", result);
     if stopped {
         worker.state.lock().stopped_sandboxes.insert(id.to_owned());
     }
@@ -69,12 +74,18 @@ pub async fn stop_all(worker: &mut PodWorker, pod: &Pod, observed: &ObservedPod)
 /// Returns the sandbox configuration, which the runtime needs to create the sandbox and each of its
 /// containers.
 pub fn config(kubelet: &KubeletContext, pod: &Pod, attempt: u32) -> Result<PodSandboxConfig, String> {
+    // The machine's resolvers may have changed since the kubelet started.
+    let mut settings = kubelet.sandbox_settings.clone();
+    if let Ok(text) = std::fs::read_to_string(&kubelet.config.resolv_conf) {
+        settings.resolv_conf = text;
+    }
+
     let mut config = sandbox::config(
         pod,
         attempt,
         &kubelet.cgroups.pod_path(pod),
         user_namespace(kubelet, pod)?,
-        &kubelet.sandbox_settings,
+        &settings,
     );
     config
         .labels

@@ -1,5 +1,5 @@
 //! The node's end of the tunnel. It limits the destinations that the API server may reach, and carries pods'
-//! connections to the `kubernetes` Service. It runs in the dataplane. The streams are implemented in `base-tunnel`.
+//! connections to the `kubernetes` Service. The streams are implemented in `base-tunnel`.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -11,6 +11,8 @@ use base_net::tasks::TaskGroup;
 use base_tunnel::{ClientConfig, TunnelClient};
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
+use node_client::watch::{EventHandler, ObjectEvent, ObjectKey, run_watch, track_first_list};
+use node_client::{ApiConnector, ClientError};
 use node_network::shares::FairSlotPool;
 use parking_lot::Mutex;
 use rustix::net::sockopt;
@@ -21,10 +23,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
 
-use crate::config::{AgentError, NodeConfig};
-use crate::connect::ApiConnector;
+use crate::DataplaneConfig;
 use crate::listeners::is_pod_port;
-use crate::network::watch::{EventHandler, ObjectEvent, ObjectKey, run_watch, track_first_list};
 
 /// The tunnel destination name of the API server's own port.
 const APISERVER: &str = "apiserver";
@@ -42,25 +42,25 @@ type PodTable<T> = Arc<Mutex<HashMap<ObjectKey, T>>>;
 /// Creates the tunnel without connecting it, and starts the watches that tell its destinations. `first_lists` counts
 /// those that have not listed their pods yet.
 pub fn create(
-    config: &NodeConfig,
+    config: &DataplaneConfig,
     connector: &ApiConnector,
     custom_pod_network: watch::Receiver<bool>,
     first_lists: &TaskTracker,
     tasks: &TaskGroup,
-) -> Result<TunnelClient, AgentError> {
+) -> Result<TunnelClient, ClientError> {
     let pods = Api::<Pod>::all(connector.client(None)?);
     let host_pods: PodTable<Arc<Pod>> = PodTable::default();
-    let fields = format!("spec.nodeName={},spec.hostNetwork=true", config.name);
+    let fields = format!("spec.nodeName={},spec.hostNetwork=true", config.node_name);
     let on_event = update_table(host_pods.clone(), first_lists, |pod| Arc::new(pod.clone()));
     tasks.spawn(run_watch(vec![pods.clone()], Some(fields), on_event));
 
     let custom_addresses: PodTable<Vec<IpAddr>> = PodTable::default();
     let on_event = update_table(custom_addresses.clone(), first_lists, addresses_of);
-    tasks.spawn(watch_custom_addresses(pods, config.name.clone(), custom_pod_network, on_event));
+    tasks.spawn(watch_custom_addresses(pods, config.node_name.clone(), custom_pod_network, on_event));
 
     let settings = ClientConfig {
         authority: connector.target().authority(),
-        instance: format!("{}-{:08x}", config.name, rand::random::<u32>()),
+        instance: format!("{}-{:08x}", config.node_name, rand::random::<u32>()),
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };
     let mut certificate_changes = connector.certificate_changes();
@@ -71,12 +71,11 @@ pub fn create(
         async move { connector.connect_h2().await }
     };
     let allow = move |destination: SocketAddr| {
-        let Some(address) = config.node_ip else { return false };
         let ip = destination.ip();
         let host_pods: Vec<Arc<Pod>> = host_pods.lock().values().cloned().collect();
         let is_custom_address = || custom_addresses.lock().values().any(|addresses| addresses.contains(&ip));
-        is_allowed(destination, address, &config, &host_pods)
-            || (ip != address && Some(ip) != config.node_ipv6 && is_custom_address())
+        is_allowed(destination, &config, &host_pods)
+            || (ip != config.node_ip && Some(ip) != config.node_ipv6 && is_custom_address())
     };
     let tunnel = TunnelClient::new(settings, connect, allow);
 
@@ -144,17 +143,17 @@ fn addresses_of(pod: &Pod) -> Vec<IpAddr> {
 /// Returns true if the API server may connect to `destination`. Only the kubelet, pods and Services are
 /// allowed, and nothing else on the machine or its network. A host-network pod, such as many webhooks, is
 /// reachable only on the ports that it declares or listens on.
-fn is_allowed(destination: SocketAddr, node: IpAddr, config: &NodeConfig, host_pods: &[Arc<Pod>]) -> bool {
+fn is_allowed(destination: SocketAddr, config: &DataplaneConfig, host_pods: &[Arc<Pod>]) -> bool {
     let ip = destination.ip();
     let port = destination.port();
-    if ip == node || Some(ip) == config.node_ipv6 {
+    if ip == config.node_ip || Some(ip) == config.node_ipv6 {
         let uids: Vec<&str> = host_pods.iter().filter_map(|pod| pod.metadata.uid.as_deref()).collect();
         return port == config.kubelet_port
             || host_pods.iter().any(|pod| declares_tcp_port(pod, port))
             || (!uids.is_empty() && is_pod_port(Path::new("/proc"), &uids, port));
     }
     (ip == Ipv4Addr::LOCALHOST && port == config.kubelet_port)
-        || config.cluster.ranges().iter().any(|range| range.contains(ip))
+        || config.cluster_ranges.iter().any(|range| range.contains(ip))
 }
 
 fn declares_tcp_port(pod: &Pod, port: u16) -> bool {
@@ -239,11 +238,13 @@ mod tests {
 
     #[test]
     fn the_tunnel_reaches_the_kubelet_pods_and_services_only() {
-        let config = NodeConfig {
-            node_ipv6: "fd00::10".parse().ok(),
-            ..NodeConfig::new("n", "/data", "https://server")
-        };
-        let node = "172.31.240.10".parse().unwrap();
+        let ranges = ["10.96.0.0/16", "10.244.0.0/16", "fd52:10:96::/112", "fd52:10:244::/56"];
+        let config = json!({
+            "node_name": "n", "data_dir": "/data", "control_socket": "/run/socket", "server": "https://server",
+            "node_ip": "172.31.240.10", "node_ipv6": "fd00::10", "kubelet_port": 10250, "cluster_ranges": ranges,
+            "cluster_domain": "cluster.local", "dns_service": "10.96.0.10",
+        });
+        let config: DataplaneConfig = serde_json::from_value(config).unwrap();
         let ports = json!([{"containerPort": 9443}, {"containerPort": 22, "protocol": "UDP"}]);
         let webhook = json!({"spec": {"containers": [{"name": "main", "ports": ports}]}});
         let host_pods = [Arc::new(serde_json::from_value::<Pod>(webhook).unwrap())];
@@ -265,7 +266,7 @@ mod tests {
             ("192.0.2.1:443", false),
             ("[::ffff:10.244.3.4]:80", false),
         ] {
-            assert_eq!(is_allowed(to.parse().unwrap(), node, &config, &host_pods), allowed, "{to}");
+            assert_eq!(is_allowed(to.parse().unwrap(), &config, &host_pods), allowed, "{to}");
         }
     }
 }

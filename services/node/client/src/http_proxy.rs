@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tower::ServiceExt;
 
-use crate::config::AgentError;
+use crate::ClientError;
 
 /// An HTTP proxy, written as `http://[USER:PASSWORD@]HOST:PORT`. The debug output omits the password.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -50,13 +50,13 @@ impl HttpProxy {
 }
 
 impl FromStr for HttpProxy {
-    type Err = AgentError;
+    type Err = ClientError;
 
-    fn from_str(url: &str) -> Result<HttpProxy, AgentError> {
+    fn from_str(url: &str) -> Result<HttpProxy, ClientError> {
         // hyper exposes its proxy address parser only through matching a server URL.
         let parsed = Matcher::builder().all(url).build().intercept(&Uri::from_static("https://any"));
         let parsed = parsed.filter(|parsed| parsed.uri().scheme_str() == Some("http"));
-        let parsed = parsed.ok_or(AgentError::InvalidProxy)?;
+        let parsed = parsed.ok_or(ClientError::InvalidProxy)?;
         let address = parsed.uri().clone();
         let authorization = parsed.basic_auth().cloned();
         Ok(HttpProxy { url: url.to_owned(), address, authorization })
@@ -64,9 +64,9 @@ impl FromStr for HttpProxy {
 }
 
 impl TryFrom<String> for HttpProxy {
-    type Error = AgentError;
+    type Error = ClientError;
 
-    fn try_from(url: String) -> Result<HttpProxy, AgentError> {
+    fn try_from(url: String) -> Result<HttpProxy, ClientError> {
         url.parse()
     }
 }

@@ -1,12 +1,13 @@
-//! `roadstead node dataplane`: the process that serves DNS, the tunnel and the health checks of load balancers.
+//! `roadstead node dataplane`: the process that serves DNS, the tunnel, the relay and the health checks.
 //!
-//! It reads the cluster with its own watches, and needs the agent only for new credentials and for the responses to
-//! health checks. It runs until it is killed, or until a successor has taken over and its connections have ended.
+//! It reads the cluster with its own watches, and needs the agent only for new credentials, for the relay's peers and
+//! for the responses to health checks. It runs until it is killed, or until a successor has taken over and its
+//! connections have ended.
 
 use std::fs::{File, Permissions};
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::Duration;
 
@@ -15,7 +16,11 @@ use base_tunnel::TunnelClient;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use node_client::{ApiConnector, ServerTarget};
+use node_dns::DnsServer;
+use node_network::underlay::RelayServer;
 use node_proxy::{HealthPorts, HealthServers};
+use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
@@ -25,13 +30,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, info, warn};
 
-use super::channel::{
+use crate::channel::{
     ControlChannel, DataplaneLaunch, DataplaneRequest, DataplaneStatus, DataplaneUpdate, ServiceSockets,
 };
-use super::{LOCK_FILE, control_path};
-use crate::config::{AgentError, NodeConfig};
-use crate::connect::{ApiConnector, ServerTarget};
-use crate::{network, tunnel};
+use crate::{LOCK_FILE, dns, tunnel};
 
 /// Time for a successor to read the cluster. It then exits, and the agent starts another one with fresh credentials.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -58,16 +60,16 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// Fails if the agent did not start this process, or if it was to replace another one and cannot read the cluster.
-pub fn run_dataplane() -> BoxFuture<'static, Result<(), AgentError>> {
-    Box::pin(async move { run().await.map_err(AgentError::Dataplane) })
+pub fn run() -> BoxFuture<'static, io::Result<()>> {
+    Box::pin(serve())
 }
 
-async fn run() -> io::Result<()> {
+async fn serve() -> io::Result<()> {
     let stdin = io::stdin().as_fd().try_clone_to_owned()?;
     let mut agent = ControlChannel::from_std(stdin.into())?;
     let sockets = agent.receive_sockets().await?;
     let DataplaneLaunch { config, fingerprint, update } = agent.receive().await?;
-    let _lock = acquire_lock(&config)?;
+    let _lock = acquire_lock(&config.data_dir)?;
 
     // Each forwarded query and each connection needs a descriptor, and the usual soft limit is 1,024.
     let maximum = getrlimit(Resource::Nofile).maximum;
@@ -78,26 +80,27 @@ async fn run() -> io::Result<()> {
     let tasks = TaskGroup::new();
     let dns_watches = tasks.child();
     let first_lists = TaskTracker::new();
-    let target = ServerTarget::from_config(&config).map_err(io::Error::other)?;
+    let target = ServerTarget::new(&config.server, config.tls_server_name.as_deref(), config.proxy.clone())
+        .map_err(io::Error::other)?;
     let connector = ApiConnector::with_credentials(target, &update.credentials).map_err(io::Error::other)?;
     let custom_pod_network = watch::Sender::new(update.custom_pod_network);
-    let dns =
-        network::dns::start(&config, &connector, &first_lists, &dns_watches).map_err(io::Error::other)?;
+    let dns_server = dns::start(&config, &connector, &first_lists, &dns_watches).map_err(io::Error::other)?;
     let tunnel = tunnel::create(&config, &connector, custom_pod_network.subscribe(), &first_lists, &tasks)
         .map_err(io::Error::other)?;
     first_lists.close();
 
-    let dns = dns.with_sockets(sockets.dns_udp.try_clone()?, sockets.dns_tcp.try_clone()?)?;
+    dns::set_resolvers(&dns_server, &update.resolvers);
+    let dns = dns_server.with_sockets(sockets.dns_udp.try_clone()?, sockets.dns_tcp.try_clone()?)?;
     sockets.api.set_nonblocking(true)?;
     let api = TcpListener::from_std(sockets.api.try_clone()?)?;
 
-    let path = control_path(&config);
+    let path = config.control_socket;
     tokio::select! {
         biased;
         () = agent.closed() => return Ok(()),
         ready = wait_for_turn(&path, &first_lists) => ready?,
     }
-    let listener = take_over(&path).await?;
+    let (listener, relay) = take_over(&path).await?;
     let own_socket = inode_of(&path);
     info!(pid = std::process::id(), "the dataplane is serving");
 
@@ -107,7 +110,9 @@ async fn run() -> io::Result<()> {
         sockets,
         connector,
         custom_pod_network,
+        dns_server,
         health_ports: watch::Sender::new(update.health_ports),
+        relay: Mutex::new(relay),
         tunnel: tunnel.clone(),
         retired: retired.clone(),
     };
@@ -153,8 +158,10 @@ async fn wait_for_successors(path: &Path, mut inode: Option<u64>, count: usize) 
     }
 }
 
-fn acquire_lock(config: &NodeConfig) -> io::Result<File> {
-    let file = File::options().read(true).append(true).create(true).open(config.data_dir.join(LOCK_FILE))?;
+/// Other users must not open the file, because the agent kills the holders of its lock.
+fn acquire_lock(data_dir: &Path) -> io::Result<File> {
+    let file =
+        File::options().read(true).append(true).create(true).mode(0o600).open(data_dir.join(LOCK_FILE))?;
     fcntl_lock(&file, FlockOperation::NonBlockingLockShared)?;
     Ok(file)
 }
@@ -171,8 +178,8 @@ async fn wait_for_turn(path: &Path, first_lists: &TaskTracker) -> io::Result<()>
     }
 }
 
-/// Retires the dataplane at `path`, if there is one, and listens there instead.
-async fn take_over(path: &Path) -> io::Result<UnixListener> {
+/// Retires the dataplane at `path`, if there is one, and listens there instead. Also continues its relay.
+async fn take_over(path: &Path) -> io::Result<(UnixListener, RelayServer)> {
     let draft = path.with_extension(std::process::id().to_string());
     std::fs::create_dir_all(path.parent().unwrap_or(path))?;
     // If the removal of a leftover fails, binding reports the error.
@@ -180,15 +187,20 @@ async fn take_over(path: &Path) -> io::Result<UnixListener> {
     let listener = UnixListener::bind(&draft)?;
     std::fs::set_permissions(&draft, Permissions::from_mode(0o600))?;
 
-    // The predecessor listens until this channel is closed, so `path` always leads to a holder of the sockets.
+    // The predecessor listens and relays until this channel is closed, so `path` always leads to a holder of the
+    // sockets, and the relay's ports stay open.
     let mut predecessor = ControlChannel::connect(path).await.ok();
-    if let Some((channel, _)) = &mut predecessor
-        && let Err(error) = channel.call(&DataplaneRequest::Retire).await
-    {
-        warn!(error = %base_error::chain(&error), "failed to retire the previous dataplane");
+    let mut relay = RelayServer::default();
+    if let Some((channel, _)) = &mut predecessor {
+        match channel.call(&DataplaneRequest::Retire).await {
+            Ok(status) => relay = status.relay_snapshot.map(RelayServer::resume).unwrap_or_default(),
+            Err(error) => {
+                warn!(error = %base_error::chain(&error), "failed to retire the previous dataplane")
+            }
+        }
     }
     std::fs::rename(&draft, path)?;
-    Ok(listener)
+    Ok((listener, relay))
 }
 
 /// Serves the agent and the successor.
@@ -197,8 +209,10 @@ struct ControlServer {
     sockets: ServiceSockets,
     connector: ApiConnector,
     custom_pod_network: watch::Sender<bool>,
+    dns_server: DnsServer,
     /// Notified at every update, which shows that an agent is running.
     health_ports: watch::Sender<Option<HealthPorts>>,
+    relay: Mutex<RelayServer>,
     tunnel: TunnelClient,
     retired: CancellationToken,
 }
@@ -227,13 +241,14 @@ impl ControlServer {
         loop {
             let request: DataplaneRequest = channel.receive().await?;
             let DataplaneRequest::Update(update) = request else { break };
-            self.apply(update);
+            self.apply(*update);
             channel.send(&self.status()).await?;
         }
 
         self.tunnel.retire();
         self.retired.cancel();
-        if channel.send(&self.status()).await.is_ok() {
+        let relay_snapshot = self.relay.lock().snapshot();
+        if channel.send(&DataplaneStatus { relay_snapshot, ..self.status() }).await.is_ok() {
             channel.closed().await;
         }
         Ok(())
@@ -243,16 +258,26 @@ impl ControlServer {
         if let Err(error) = self.connector.set_credentials(&update.credentials) {
             warn!(error = %base_error::chain(&error), "failed to use the node's new credentials");
         }
+        dns::set_resolvers(&self.dns_server, &update.resolvers);
+
         let is_custom = update.custom_pod_network;
         self.custom_pod_network
             .send_if_modified(|current| std::mem::replace(current, is_custom) != is_custom);
         self.health_ports.send_modify(|ports| *ports = update.health_ports.or(ports.take()));
+
+        if is_custom {
+            *self.relay.lock() = RelayServer::default();
+        } else if let Some(settings) = update.relay {
+            self.relay.lock().configure(settings);
+        }
     }
 
     fn status(&self) -> DataplaneStatus {
         DataplaneStatus {
             fingerprint: self.fingerprint.clone(),
             dns_metrics: node_kubelet::metrics::render_dns_metrics(),
+            relay: self.relay.lock().status(),
+            relay_snapshot: None,
         }
     }
 }
@@ -282,6 +307,12 @@ async fn serve_health(mut ports: watch::Receiver<Option<HealthPorts>>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn other_users_cannot_take_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(acquire_lock(dir.path()).unwrap().metadata().unwrap().mode() & 0o777, 0o600);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_retired_dataplane_counts_its_successors() {

@@ -9,6 +9,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
+use node_client::ClientCredentials;
+use node_network::underlay::{RelaySettings, RelaySnapshot, RelayStatus};
 use node_proxy::HealthPorts;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
@@ -21,8 +23,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interes
 use tokio::net::UnixStream;
 use tracing::warn;
 
-use crate::config::{AgentError, NodeConfig};
-use crate::connect::ClientCredentials;
+use crate::DataplaneConfig;
 
 /// The preferred ports of DNS and of the `kubernetes` Service. A random one is used if a port is taken.
 const DNS_PORT: u16 = 10053;
@@ -41,25 +42,29 @@ const MAX_MESSAGE_BYTES: u64 = 32 << 20;
 /// The first message to a new dataplane.
 #[derive(Serialize, Deserialize)]
 pub struct DataplaneLaunch {
-    /// Only the settings that a dataplane uses, with the node's address and its resolvers filled in.
-    pub config: NodeConfig,
+    pub config: DataplaneConfig,
     /// Identifies the binary and `config`.
     pub fingerprint: String,
     pub update: DataplaneUpdate,
 }
 
-/// The inputs that change while a dataplane runs. The agent repeats all of them in each message.
+/// The inputs that change while a dataplane runs.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct DataplaneUpdate {
     pub credentials: ClientCredentials,
     pub custom_pod_network: bool,
+    /// The DNS servers for names outside the cluster. Without any, the dataplane keeps the previous ones.
+    #[serde(default)]
+    pub resolvers: Vec<IpAddr>,
     /// `None` until the agent has listed the Services. The dataplane then keeps its responses.
     pub health_ports: Option<HealthPorts>,
+    /// `None` until the agent has listed the Nodes, and while the settings are unchanged.
+    pub relay: Option<RelaySettings>,
 }
 
 #[derive(Serialize, Deserialize)]
 pub enum DataplaneRequest {
-    Update(DataplaneUpdate),
+    Update(Box<DataplaneUpdate>),
     /// A successor serves the sockets from now on.
     Retire,
 }
@@ -70,6 +75,10 @@ pub struct DataplaneStatus {
     pub fingerprint: String,
     /// Series in the Prometheus text format.
     pub dns_metrics: String,
+    #[serde(default)]
+    pub relay: RelayStatus,
+    /// Set only in the response to [`DataplaneRequest::Retire`].
+    pub relay_snapshot: Option<RelaySnapshot>,
 }
 
 /// The sockets that pods reach through the DNS and `kubernetes` Services. The agent and the dataplane each have a
@@ -81,7 +90,7 @@ pub struct ServiceSockets {
 }
 
 impl ServiceSockets {
-    pub fn bind(address: IpAddr) -> Result<ServiceSockets, AgentError> {
+    pub fn bind(address: IpAddr) -> io::Result<ServiceSockets> {
         let bind_tcp = |address: SocketAddr| -> io::Result<TcpListener> {
             let listener = TcpListener::bind(address)?;
             rustix::net::listen(&listener, BACKLOG)?;
@@ -102,12 +111,14 @@ fn bind_preferred<T>(
     subject: &'static str,
     preferred: SocketAddr,
     bind: impl Fn(SocketAddr) -> io::Result<T>,
-) -> Result<T, AgentError> {
+) -> io::Result<T> {
     let bound = match bind(preferred) {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => bind(SocketAddr::new(preferred.ip(), 0)),
         other => other,
     };
-    bound.map_err(|cause| AgentError::Listen { subject, address: preferred, cause })
+    bound.map_err(|cause| {
+        io::Error::new(cause.kind(), format!("{subject} cannot listen on {preferred}: {cause}"))
+    })
 }
 
 /// One end of a connection to or from a dataplane.

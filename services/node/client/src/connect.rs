@@ -12,6 +12,7 @@ use std::time::Duration;
 use base_net::pki::{CertificateAndKey, certs_from_pem, key_from_pem};
 use base_tunnel::BoxedIo;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use http::{HeaderName, HeaderValue, Request, Uri};
 use hyper_util::client::legacy::connect::{Connected, Connection};
@@ -30,7 +31,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tower::ServiceBuilder;
 
-use crate::config::{AgentError, NodeConfig};
+use crate::ClientError;
 use crate::http_proxy::HttpProxy;
 
 /// Time limit for each of DNS, TCP and TLS.
@@ -51,13 +52,13 @@ pub struct ServerTarget {
 }
 
 impl ServerTarget {
-    pub fn from_config(config: &NodeConfig) -> Result<ServerTarget, AgentError> {
-        let direct = ServerTarget::parse(&config.server, config.tls_server_name.as_deref())?;
-        Ok(ServerTarget { proxy: config.proxy.clone(), ..direct })
-    }
-
-    fn parse(server: &str, tls_server_name: Option<&str>) -> Result<ServerTarget, AgentError> {
-        let invalid_server = || AgentError::Server { given: server.to_owned() };
+    /// Parses `server`, which is `https://HOST:PORT`. The TLS server name defaults to its host.
+    pub fn new(
+        server: &str,
+        tls_server_name: Option<&str>,
+        proxy: Option<HttpProxy>,
+    ) -> Result<ServerTarget, ClientError> {
+        let invalid_server = || ClientError::Server { given: server.to_owned() };
         let uri: Uri = server.trim_end_matches('/').parse().map_err(|_| invalid_server())?;
         if uri.scheme_str() != Some("https") {
             return Err(invalid_server());
@@ -66,8 +67,8 @@ impl ServerTarget {
         let port = uri.port_u16().unwrap_or(443);
         let tls_name = tls_server_name.unwrap_or(&host).to_owned();
         let name = ServerName::try_from(tls_name.clone())
-            .map_err(|_| AgentError::Server { given: format!("{server} (TLS name {tls_name})") })?;
-        Ok(ServerTarget { uri, host, port, name, proxy: None })
+            .map_err(|_| ClientError::Server { given: format!("{server} (TLS name {tls_name})") })?;
+        Ok(ServerTarget { uri, host, port, name, proxy })
     }
 
     /// Returns the value for the HTTP/2 `:authority` header.
@@ -81,13 +82,19 @@ impl ServerTarget {
 
     /// Returns this machine's source address for the route to the server. Only the routing table is used, so
     /// a node can start while the server is unreachable.
-    pub async fn local_address(&self) -> io::Result<IpAddr> {
-        if let Some(proxy) = &self.proxy {
-            let address = source_address_for(proxy.host()).await?;
-            // A proxy on this machine does not show how others reach it, so use the default route.
-            return if address.is_loopback() { source_address_for("192.0.2.1").await } else { Ok(address) };
-        }
-        source_address_for(&self.host).await
+    pub fn local_address(&self) -> BoxFuture<'_, io::Result<IpAddr>> {
+        Box::pin(async move {
+            if let Some(proxy) = &self.proxy {
+                let address = source_address_for(proxy.host()).await?;
+                // A proxy on this machine does not show how others reach it, so use the default route.
+                return if address.is_loopback() {
+                    source_address_for("192.0.2.1").await
+                } else {
+                    Ok(address)
+                };
+            }
+            source_address_for(&self.host).await
+        })
     }
 }
 
@@ -137,12 +144,10 @@ pub struct RotatingIdentity {
 }
 
 impl RotatingIdentity {
-    pub fn set(&self, issued: &CertificateAndKey) -> Result<(), AgentError> {
+    pub fn set(&self, issued: &CertificateAndKey) -> Result<(), ClientError> {
         let chain = certs_from_pem(&issued.cert_pem)?;
         let key = key_from_pem(&issued.key_pem)?;
-        let signer = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).map_err(|error| {
-            AgentError::Certificate { subject: "this node's key", reason: error.to_string() }
-        })?;
+        let signer = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).map_err(ClientError::Key)?;
         let new = Arc::new(CertifiedKey::new(chain, signer));
         node_kubelet::metrics::record_client_certificate(&issued.cert_pem);
         *self.issued.write() = Some(issued.clone());
@@ -154,7 +159,7 @@ impl RotatingIdentity {
     }
 
     /// Returns the certificate that new requests use.
-    pub(crate) fn cert_pem(&self) -> Option<String> {
+    pub fn cert_pem(&self) -> Option<String> {
         self.issued.read().as_ref().map(|issued| issued.cert_pem.clone())
     }
 }
@@ -191,23 +196,23 @@ impl ApiConnector {
         target: ServerTarget,
         ca_pem: &str,
         identity: Option<Arc<RotatingIdentity>>,
-    ) -> Result<ApiConnector, AgentError> {
+    ) -> Result<ApiConnector, ClientError> {
         let tls = Arc::new(RwLock::new(ApiConnector::tls_connector(ca_pem, identity.clone())?));
         let ca_pem = Arc::new(RwLock::new(ca_pem.to_owned()));
         Ok(ApiConnector { target, tls, ca_pem, identity: identity.unwrap_or_default() })
     }
 
-    pub(crate) fn with_credentials(
+    pub fn with_credentials(
         target: ServerTarget,
         credentials: &ClientCredentials,
-    ) -> Result<ApiConnector, AgentError> {
+    ) -> Result<ApiConnector, ClientError> {
         let connector = ApiConnector::with_ca(target, &credentials.ca_pem, Some(Arc::default()))?;
         connector.set_credentials(credentials)?;
         Ok(connector)
     }
 
     /// Returns the credentials that new connections use. The certificate and key are empty if there are none.
-    pub(crate) fn credentials(&self) -> ClientCredentials {
+    pub fn credentials(&self) -> ClientCredentials {
         // A renewed certificate is read before the CAs, so that it never comes with an older bundle.
         let issued = self.identity.issued.read().clone();
         let (cert_pem, key_pem) = issued.map(|issued| (issued.cert_pem, issued.key_pem)).unwrap_or_default();
@@ -215,7 +220,7 @@ impl ApiConnector {
     }
 
     /// Replaces the credentials of this connector and of its clones, if they differ.
-    pub(crate) fn set_credentials(&self, credentials: &ClientCredentials) -> Result<(), AgentError> {
+    pub fn set_credentials(&self, credentials: &ClientCredentials) -> Result<(), ClientError> {
         if self.credentials() == *credentials {
             return Ok(());
         }
@@ -225,7 +230,7 @@ impl ApiConnector {
     }
 
     /// Replaces the trusted CAs for the new connections of this connector and of its clones.
-    pub(crate) fn set_ca(&self, ca_pem: &str) -> Result<(), AgentError> {
+    pub fn set_ca(&self, ca_pem: &str) -> Result<(), ClientError> {
         *self.tls.write() = ApiConnector::tls_connector(ca_pem, Some(self.identity.clone()))?;
         *self.ca_pem.write() = ca_pem.to_owned();
         Ok(())
@@ -234,7 +239,7 @@ impl ApiConnector {
     fn tls_connector(
         ca_pem: &str,
         identity: Option<Arc<RotatingIdentity>>,
-    ) -> Result<TlsConnector, AgentError> {
+    ) -> Result<TlsConnector, ClientError> {
         let mut config = (*base_net::tls::client(ca_pem, None, &["h2", "http/1.1"])?).clone();
         if let Some(identity) = identity {
             config.client_auth_cert_resolver = identity;
@@ -246,7 +251,7 @@ impl ApiConnector {
 
     /// Creates a connector that does not verify the server's certificate. Only for data that is verified by
     /// other means.
-    pub fn insecure(target: ServerTarget) -> Result<ApiConnector, AgentError> {
+    pub fn insecure(target: ServerTarget) -> Result<ApiConnector, ClientError> {
         let config = base_net::tls::unverified_client(&["h2", "http/1.1"]);
         let tls = Arc::new(RwLock::new(TlsConnector::from(Arc::new(config))));
         Ok(ApiConnector { target, tls, ca_pem: Arc::default(), identity: Arc::default() })
@@ -257,12 +262,12 @@ impl ApiConnector {
     }
 
     /// Returns a receiver that is notified when the client certificate is replaced.
-    pub(crate) fn certificate_changes(&self) -> watch::Receiver<u64> {
+    pub fn certificate_changes(&self) -> watch::Receiver<u64> {
         self.identity.generation.subscribe()
     }
 
     /// Opens a TLS connection. The server's name is resolved each time, because gateways come and go.
-    pub async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
+    async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
         let target = &self.target;
         if let Some(proxy) = &target.proxy {
             return self.handshake(proxy.connect(&target.uri)).await;
@@ -289,22 +294,22 @@ impl ApiConnector {
     }
 
     /// Connects and requires HTTP/2, for the tunnel.
-    pub async fn connect_h2(&self) -> io::Result<BoxedIo> {
-        let stream = self.connect().await?;
-        match stream.get_ref().1.alpn_protocol() {
-            Some(b"h2") => Ok(Box::new(stream)),
-            _ => Err(io::Error::new(io::ErrorKind::Unsupported, "the server does not support HTTP/2")),
-        }
+    pub fn connect_h2(&self) -> BoxFuture<'_, io::Result<BoxedIo>> {
+        Box::pin(async move {
+            let stream = self.connect().await?;
+            if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
+                return Err(io::Error::new(io::ErrorKind::Unsupported, "the server does not support HTTP/2"));
+            }
+            Ok(Box::new(stream) as BoxedIo)
+        })
     }
 
     /// A Kubernetes client over connections of this kind, with a bearer token if given.
-    pub fn client(&self, bearer: Option<&str>) -> Result<kube::Client, AgentError> {
+    pub fn client(&self, bearer: Option<&str>) -> Result<kube::Client, ClientError> {
         let header = bearer
             .map(|token| HeaderValue::from_str(&format!("Bearer {token}")))
             .transpose()
-            .map_err(|_| AgentError::InvalidToken {
-                given: "(contains characters that are invalid in a header)".to_owned(),
-            })?;
+            .map_err(|_| ClientError::InvalidToken)?;
         Ok(self.client_with(header.map(|value| (http::header::AUTHORIZATION, value))))
     }
 
@@ -456,7 +461,13 @@ mod tests {
     #[test]
     fn only_a_different_certificate_is_a_change() {
         let ca = base_net::pki::Ca::generate("test").unwrap();
-        let [first, second] = [(); 2].map(|()| ca.issue(&crate::join::node_cert_profile("n1")).unwrap());
+        let profile = base_net::pki::CertificateProfile {
+            common_name: "n1".to_owned(),
+            client: true,
+            lifetime: base_net::pki::YEAR,
+            ..Default::default()
+        };
+        let [first, second] = [(); 2].map(|()| ca.issue(&profile).unwrap());
         let identity = RotatingIdentity::default();
         for (certificate, expected) in [(&first, 1), (&first, 1), (&second, 2)] {
             identity.set(certificate).unwrap();
@@ -474,7 +485,7 @@ mod tests {
             ("api.example.org:6443", None, None),
             ("https://api.example.org", Some("not a name"), None),
         ] {
-            let parsed = ServerTarget::parse(server, name).ok().map(|target| target.authority());
+            let parsed = ServerTarget::new(server, name, None).ok().map(|target| target.authority());
             assert_eq!(parsed.as_deref(), authority, "{server} {name:?}");
         }
     }

@@ -1,33 +1,32 @@
 //! Keeps the dataplane's DNS server updated from the API.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use base_net::tasks::TaskGroup;
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::Api;
+use node_client::watch::{ObjectEvent, SliceOwners, WatchClients, run_watch, track_first_list};
+use node_client::{ApiConnector, ClientError};
 use node_dns::{DnsConfig, DnsServer, DnsSettings};
 use node_kubelet::WithoutConditions;
 use tokio_util::task::TaskTracker;
 use tracing::warn;
 
-use super::services::SliceOwners;
-use super::watch::{ObjectEvent, WatchClients, run_watch, track_first_list};
-use crate::config::{AgentError, NodeConfig};
-use crate::connect::ApiConnector;
+use crate::DataplaneConfig;
 
 /// Creates the server and starts its watches. `first_lists` counts those that have not listed their objects yet.
 pub fn start(
-    config: &NodeConfig,
+    config: &DataplaneConfig,
     connector: &ApiConnector,
     first_lists: &TaskTracker,
     tasks: &TaskGroup,
-) -> Result<DnsServer, AgentError> {
+) -> Result<DnsServer, ClientError> {
     let clients = WatchClients::new(connector)?;
     let server = DnsServer::new(DnsConfig {
-        domain: config.cluster.domain.clone(),
-        ranges: config.cluster.ranges().into(),
-        resolvers: config.resolvers.iter().flatten().map(|server| SocketAddr::new(*server, 53)).collect(),
+        domain: config.cluster_domain.clone(),
+        ranges: config.cluster_ranges.clone(),
+        resolvers: Vec::new(),
     })
     .with_observer(node_kubelet::metrics::record_dns_query);
 
@@ -54,7 +53,7 @@ pub fn start(
     tasks.spawn(run_watch(clients.apis(Api::all), None, on_slice));
 
     let dns = server.clone();
-    let dns_service = config.cluster.dns_service;
+    let dns_service = config.dns_service;
     let on_settings = track_first_list::<ConfigMap>(first_lists, move |event| match event {
         ObjectEvent::Applied(_, map) => {
             match DnsSettings::parse(&map.data.clone().unwrap_or_default(), dns_service) {
@@ -73,4 +72,11 @@ pub fn start(
     tasks.spawn(run_watch(apis, Some("metadata.name=kube-dns".to_owned()), on_settings));
 
     Ok(server)
+}
+
+/// Makes `server` forward other names than the cluster's to `resolvers`, unless there are none.
+pub fn set_resolvers(server: &DnsServer, resolvers: &[IpAddr]) {
+    if !resolvers.is_empty() {
+        server.set_resolvers(resolvers.iter().map(|address| SocketAddr::new(*address, 53)).collect());
+    }
 }

@@ -9,19 +9,19 @@
 //!
 //! [Node authorization]: https://kubernetes.io/docs/reference/access-authn-authz/node/
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use futures::StreamExt;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt, watcher as watch_objects};
-use kube::{Api, Client, Resource};
+use kube::{Api, Client, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use tokio_util::task::TaskTracker;
 use tracing::warn;
 
-use crate::config::AgentError;
-use crate::connect::ApiConnector;
+use crate::{ApiConnector, ClientError};
 
 /// The user that has the roles these watches need: upstream's `system:node-proxier`, and
 /// `roadstead:network-policy`.
@@ -29,6 +29,8 @@ pub const KUBE_PROXY: &str = "system:kube-proxy";
 
 /// The API group of admin network policies, the only kinds read here that a cluster may not serve.
 pub const POLICY_GROUP: &str = "policy.networking.k8s.io";
+
+const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 /// Delay before retrying after every identity was denied.
 const FORBIDDEN_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -41,7 +43,7 @@ pub struct WatchClients {
 }
 
 impl WatchClients {
-    pub fn new(connector: &ApiConnector) -> Result<WatchClients, AgentError> {
+    pub fn new(connector: &ApiConnector) -> Result<WatchClients, ClientError> {
         Ok(WatchClients { as_proxy: connector.client_as(KUBE_PROXY), as_node: connector.client(None)? })
     }
 
@@ -132,5 +134,32 @@ fn has_code(error: &watcher::Error, code: u16) -> bool {
             matches!(cause, kube::Error::Api(status) if status.code == code)
         }
         _ => false,
+    }
+}
+
+/// The Service of each EndpointSlice. The proxy and DNS index a slice by its Service, which changes with its label.
+#[derive(Default)]
+pub struct SliceOwners(HashMap<ObjectKey, String>);
+
+impl SliceOwners {
+    /// Records `event`. If a slice has left a Service, returns the slice's metadata with that Service's label.
+    pub fn apply(&mut self, event: &ObjectEvent<'_, EndpointSlice>) -> Option<EndpointSlice> {
+        let (former_owner, slice) = match event {
+            ObjectEvent::Applied(key, slice) => {
+                let owner = slice.labels().get(SERVICE_NAME);
+                let former_owner = self.0.remove(key).filter(|former| Some(former) != owner);
+                self.0.extend(owner.map(|owner| (key.clone(), owner.clone())));
+                (former_owner?, slice)
+            }
+            ObjectEvent::Deleted(key, slice) => (self.0.remove(key)?, slice),
+            ObjectEvent::Synced(present) => {
+                self.0.retain(|key, _| present.contains(key));
+                return None;
+            }
+        };
+
+        let mut former = EndpointSlice { metadata: slice.metadata.clone(), ..EndpointSlice::default() };
+        former.labels_mut().insert(SERVICE_NAME.to_owned(), former_owner);
+        Some(former)
     }
 }
