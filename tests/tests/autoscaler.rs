@@ -1,4 +1,4 @@
-//! Tests the node autoscaler's prediction with real admission and a `local` machine. Requires root.
+//! Tests the node autoscaler's prediction with real admission. `cloud` runs the check that needs no machine.
 
 use std::time::Duration;
 
@@ -44,21 +44,46 @@ spec:
   containers: [{name: demo, image: "roadstead.local/demo:1", resources: {requests: {cpu: 700m}}}]
 "#;
 
+/// Checks that an empty pool counts the daemon's admitted requests, and ignores its own startup taint. It creates no
+/// machine, and removes its objects.
+pub(crate) fn refuses_a_pod_that_does_not_fit_next_to_an_admitted_daemon(fleet: &TestFleet) -> Result<()> {
+    let kubectl = fleet.kubectl();
+    create_pool_and_pod(fleet, "[]")?;
+    let refusals = "get events --field-selector reason=NotTriggerScaleUp";
+    kubectl.wait_for_output(refusals, "Insufficient cpu", TIMEOUT)?;
+
+    kubectl.ok("delete pod large")?;
+    kubectl.ok("-n agents delete daemonset agent")?;
+    run(fleet, "nodepool delete mixed --cluster demo --org demo").map(drop)
+}
+
 #[test]
-fn one_machine_fits_an_admitted_daemon_despite_a_startup_taint() -> Result<()> {
+fn one_machine_fits_an_admitted_daemon_despite_a_startup_taint_long() -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let fleet = TestFleet::start(FleetOptions::default())?;
     fleet.with_diagnostics(grow_from_zero(&fleet))
 }
 
+fn run(fleet: &TestFleet, line: &str) -> Result<String> {
+    fleet.roadstead(&line.split(' ').collect::<Vec<_>>())
+}
+
+/// `additional_types` is a JSON list of the types that the pool may use besides `small`.
+fn create_pool_and_pod(fleet: &TestFleet, additional_types: &str) -> Result<()> {
+    let kubectl = fleet.kubectl();
+    kubectl.ok_with(&["apply", "-f", "-"], LIMITED_DAEMON)?;
+    let create = format!(
+        "nodepool create mixed --cluster demo --org demo --machine-type small --max 4 \
+         --set additional_machine_types={additional_types} --taint node.cilium.io/agent-not-ready=true:NoExecute"
+    );
+    run(fleet, &create)?;
+    kubectl.wait_for_output("-n agents get serviceaccount", "default", TIMEOUT)?;
+    kubectl.ok_with(&["apply", "-f", "-"], LARGE_POD).map(drop)
+}
+
 fn grow_from_zero(fleet: &TestFleet) -> Result<()> {
     let kubectl = fleet.kubectl();
-    let run = |line: &str| fleet.roadstead(&line.split(' ').collect::<Vec<_>>());
-    kubectl.ok_with(&["apply", "-f", "-"], LIMITED_DAEMON)?;
-    run("nodepool create mixed --cluster demo --org demo --machine-type small --max 4 \
-         --set additional_machine_types=[\"medium\"] --taint node.cilium.io/agent-not-ready=true:NoExecute")?;
-    kubectl.wait_for_output("-n agents get serviceaccount", "default", TIMEOUT)?;
-    kubectl.ok_with(&["apply", "-f", "-"], LARGE_POD)?;
+    create_pool_and_pod(fleet, r#"["medium"]"#)?;
 
     // The test removes the taint in place of Cilium.
     kubectl.wait_for_output("-n agents get pods", "Running", TIMEOUT)?;
@@ -66,7 +91,7 @@ fn grow_from_zero(fleet: &TestFleet) -> Result<()> {
     kubectl.wait_for_output("get pod large", "Running", TIMEOUT)?;
 
     let pool: serde_json::Value =
-        serde_json::from_str(&run("nodepool get mixed --cluster demo --org demo -o json")?)?;
+        serde_json::from_str(&run(fleet, "nodepool get mixed --cluster demo --org demo -o json")?)?;
     let machines = pool["machines"].as_array().into_iter().flatten();
     let types: Vec<&str> = machines.filter_map(|machine| machine["machine_type"].as_str()).collect();
     ensure!(types == ["medium"], "{pool}");

@@ -8,7 +8,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use dev_testkit::{FleetOptions, Kubectl, TestFleet, is_root};
+use dev_testkit::{FleetOptions, Kubectl, TestFleet, is_root, poll_interval};
 use fleet_client::ManagerClient;
 use fleet_model::{CreateNodePool, MachineState, NodePool, NodePoolState, UpdateNodePool};
 use nix::sys::signal::{Signal, kill};
@@ -36,6 +36,8 @@ struct CloudScenario<'a> {
 impl CloudScenario<'_> {
     async fn run(&self) -> Result<()> {
         self.service_gets_a_working_address().context("balancer")?;
+        crate::autoscaler::refuses_a_pod_that_does_not_fit_next_to_an_admitted_daemon(self.fleet)
+            .context("autoscaler")?;
         self.pool_gets_nodes().await.context("pool")?;
         self.pool_nodes_serve_load_balancer_traffic().context("pods of the pool")?;
         self.killed_provider_recovers_its_resources().await.context("provider killed")?;
@@ -281,15 +283,15 @@ spec:
 
     /// Waits until the pool has `size` machines and all of them are Ready nodes.
     async fn wait_for_pool(&self, size: usize) -> Result<NodePool> {
-        let deadline = Instant::now() + LONG_TIMEOUT;
+        let started = Instant::now();
         loop {
             let pool = self.pool().await?;
             let joined = pool.machines.iter().filter(|machine| machine.state == MachineState::Joined).count();
             if joined == size && pool.machines.len() == size && pool.state == NodePoolState::Ready {
                 return Ok(pool);
             }
-            ensure!(Instant::now() < deadline, "not {size} Ready machines: {pool:#?}");
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            ensure!(started.elapsed() < LONG_TIMEOUT, "not {size} Ready machines: {pool:#?}");
+            tokio::time::sleep(poll_interval(started)).await;
         }
     }
 
@@ -325,13 +327,13 @@ spec:
     }
 
     fn wait_until(&self, description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
-        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let started = Instant::now();
         while !condition()? {
             ensure!(
-                Instant::now() < deadline,
+                started.elapsed() < WAIT_TIMEOUT,
                 "timed out after {WAIT_TIMEOUT:?} waiting until {description}"
             );
-            std::thread::sleep(Duration::from_millis(100));
+            std::thread::sleep(poll_interval(started));
         }
         Ok(())
     }

@@ -20,7 +20,8 @@ use api_kinds::{Cardinality, FieldKind, MessageInfo, kinds};
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
 /// The directories below `services/` whose code handles Kubernetes objects.
-const SCANNED: &[&str] = &["api", "tenant", "node", "cloud/controllers", "fleet/cell", "fleet/cell-backup"];
+const SCANNED: &[&str] =
+    &["api", "tenant", "node", "cloud/autoscaler", "cloud/controllers", "fleet/cell", "fleet/cell-backup"];
 
 /// Methods whose first argument is a path.
 const ACCESSOR_METHODS: &[&str] = &[

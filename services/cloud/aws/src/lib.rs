@@ -110,6 +110,8 @@ impl AwsProvider {
                     networks: true,
                     volumes: true,
                     spot: true,
+                    fixed_image: false,
+                    max_disk_gib: None,
                 },
                 zones: Vec::new(),
                 machine_types: machines::describe_machine_types(&account.ec2, &config.machine_types).await?,
@@ -227,6 +229,8 @@ pub fn sdk_config(config: &AwsConfig) -> BoxFuture<'_, SdkConfig> {
 impl CloudProvider for AwsProvider {
     async fn describe(&self) -> Result<ProviderDescription, CloudError> {
         let mut description = ProviderDescription::clone(&self.description);
+        let max_disk_gib = machines::max_disk_gib(self.config.disk_gib, self.scope.access.role.is_some());
+        description.capabilities.max_disk_gib = max_disk_gib.map(i32::unsigned_abs);
         if !cloud_interface::is_default(&self.scope.access) {
             description.zones = charged_to(self.scope.organization, true, self.scope_zones()).await?;
         }

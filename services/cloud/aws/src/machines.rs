@@ -39,11 +39,15 @@ const DEFAULT_ROOT_DEVICE: &str = "/dev/xvda";
 /// room for large images, and costs about as much as a small instance.
 const MAX_UNMETERED_DISK_GIB: i32 = 200;
 
-/// Returns the size of a root disk in GiB. `default_gib` is the operator's choice, so it is always allowed.
+/// Returns the limit for root disks, if there is one. `default_gib` is the operator's choice, so it is always allowed.
+pub(crate) fn max_disk_gib(default_gib: i32, is_own_account: bool) -> Option<i32> {
+    (!is_own_account).then_some(MAX_UNMETERED_DISK_GIB.max(default_gib))
+}
+
+/// Returns the size of a root disk in GiB.
 fn root_disk_gib(requested: Option<u32>, default_gib: i32, is_own_account: bool) -> Result<i32, CloudError> {
     let size = requested.map_or(default_gib, |gib| i32::try_from(gib).unwrap_or(i32::MAX));
-    let max = MAX_UNMETERED_DISK_GIB.max(default_gib);
-    if size > max && !is_own_account {
+    if let Some(max) = max_disk_gib(default_gib, is_own_account).filter(|max| size > *max) {
         return Err(CloudError::Invalid(format!(
             "machine.disk_gib can be at most {max} in the operator's account; use cloud volumes, or the \
              organization's own account"

@@ -228,7 +228,8 @@ impl LedgerEntry {
             LedgerResource::Snapshot { .. } => "snapshot",
         }
     }
-    pub(crate) fn name(&self) -> &str {
+    /// Returns the name of a machine, or that of the object to which another resource belongs.
+    pub fn name(&self) -> &str {
         match &self.resource {
             LedgerResource::Machine { name, .. } => name,
             LedgerResource::Balancer { service, .. } => service,

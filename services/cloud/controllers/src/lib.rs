@@ -9,10 +9,10 @@
 //!
 //! A cluster without pools and LoadBalancer Services uses one task that waits on one watch.
 //!
-//! Not here: provider-specific code (only `cloud-interface` is used); machine quotas (the manager).
+//! Not here: provider-specific code (only `cloud-interface` is used); machine quotas (the manager); the size of an
+//! autoscaled pool (`cloud-autoscaler`, which acts through [`PoolControl`]).
 
 mod annotations;
-mod autoscaler;
 mod balancers;
 mod drain;
 mod history;
@@ -24,6 +24,7 @@ mod model;
 mod networks;
 mod node_marks;
 mod placement;
+mod pool_control;
 mod pool_status;
 mod pools;
 mod provider_poll;
@@ -32,14 +33,21 @@ mod scaling;
 mod services;
 mod volumes;
 
-pub use autoscaler::count_planned_machines;
+pub use drain::needs_eviction;
 pub use ledger::{
     CloudLedger, DeletedResource, DrainStage, LedgerEntry, LedgerError, LedgerPhase, LedgerResource,
     MachineMaintenance, MachinePlacement, NodeDrain,
 };
+pub use list_watch::{WatchUpdate, list_and_watch};
+pub use machines::{CancellableScaleDown, pool_reference};
 pub use metrics::{CloudMetrics, LabeledCounter};
 pub use model::{
     BalancerQuota, BalancerStatus, CloudStatus, DesiredCloudState, JoinTokens, MachinePhase, MachineStatus,
-    NodePoolSpec, PoolCondition, PoolStatus, ProviderRegistry,
+    NodePoolSpec, PoolCondition, PoolStatus, ProviderRegistry, SAFE_TO_EVICT, SCALE_DOWN_DISABLED,
 };
+pub use node_marks::{POOL_MARKS_ANNOTATION, node_labels, pool_marks};
+pub use placement::MachineChoice;
+pub use pool_control::PoolControl;
+pub use pools::pool_id;
 pub use runner::{CloudControllerConfig, CloudControllerHandle, run};
+pub use volumes::DRIVER as VOLUME_DRIVER;

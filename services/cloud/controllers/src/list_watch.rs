@@ -11,7 +11,8 @@ use tenant_client::{ListOptions, SharedApi, WatchEvent, WatchOptions};
 pub(crate) const RELIST_BACKOFF: ExponentialBackoff =
     ExponentialBackoff { initial: Duration::from_millis(200), max: Duration::from_secs(30) };
 
-pub(crate) enum WatchUpdate {
+/// An item of [`list_and_watch`]. A list replaces everything that came before it.
+pub enum WatchUpdate {
     Listed(Vec<Arc<Object>>),
     Event(WatchEvent),
 }
@@ -43,7 +44,7 @@ enum WatchState {
 }
 
 /// Lists and watches one resource indefinitely.
-pub(crate) fn list_and_watch(api: SharedApi, resource: Gvr) -> BoxStream<'static, WatchUpdate> {
+pub fn list_and_watch(api: SharedApi, resource: Gvr) -> BoxStream<'static, WatchUpdate> {
     let start = WatchState::List { failures: 0 };
     let step = move |mut state: WatchState| {
         let api = api.clone();

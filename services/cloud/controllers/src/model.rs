@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// The annotations of upstream's cluster-autoscaler, which charts already set.
-pub(crate) const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict";
-pub(crate) const SCALE_DOWN_DISABLED: &str = "cluster-autoscaler.kubernetes.io/scale-down-disabled";
+pub const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict";
+pub const SCALE_DOWN_DISABLED: &str = "cluster-autoscaler.kubernetes.io/scale-down-disabled";
 
 /// The cloud resources that the manager has requested for a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -148,6 +148,7 @@ pub struct MachineStatus {
     pub outdated: bool,
     /// The ID of the last reboot request that was completed. Empty if there is none.
     pub last_reboot: String,
+    pub created_at: Timestamp,
 }
 
 /// The lifecycle phase of a machine.

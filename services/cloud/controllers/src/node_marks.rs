@@ -4,7 +4,7 @@
 //! stay. A label is put back if someone removes it. A taint is not, because removing one is a common way to declare a
 //! node prepared.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cloud_interface::{Machine, Taint};
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ use crate::placement::MachineChoice;
 use crate::pools::LABEL_POOL;
 
 /// The kubelet also knows this annotation, and does not put back its initial labels on a Node that has it.
-pub(crate) const ANNOTATION: &str = "roadstead.dev/set-by-node-pool";
+pub const POOL_MARKS_ANNOTATION: &str = "roadstead.dev/set-by-node-pool";
 
 /// Keeps evicted pods off the nodes that are replaced next, so that each pod moves only once. The effect is
 /// `PreferNoSchedule`, because a pool whose new machines fail must still run new pods.
@@ -26,7 +26,7 @@ const LABEL_REGION: &str = "topology.kubernetes.io/region";
 const LABEL_TYPE: &str = "node.kubernetes.io/instance-type";
 const LABEL_CAPACITY_TYPE: &str = "roadstead.dev/capacity-type";
 
-/// The value of [`ANNOTATION`].
+/// The value of [`POOL_MARKS_ANNOTATION`].
 #[derive(Serialize, Deserialize)]
 struct PoolMarks {
     labels: Vec<String>,
@@ -34,11 +34,7 @@ struct PoolMarks {
 }
 
 /// Returns the pool's labels, and those for the pool's name, the zone, the region, the type and the capacity type.
-pub(crate) fn node_labels(
-    pool: &NodePoolSpec,
-    choice: &MachineChoice,
-    region: &str,
-) -> BTreeMap<String, String> {
+pub fn node_labels(pool: &NodePoolSpec, choice: &MachineChoice, region: &str) -> BTreeMap<String, String> {
     let mut labels = pool.labels.clone();
     for (key, value) in [
         (LABEL_POOL, pool.name.as_str()),
@@ -70,8 +66,8 @@ fn desired_taints(pool: &NodePoolSpec, is_outdated: bool) -> Vec<Taint> {
     pool.taints.iter().cloned().chain(outdated).collect()
 }
 
-/// Returns the value of [`ANNOTATION`] on a node that is up to date.
-pub(crate) fn annotation(pool: &NodePoolSpec, is_outdated: bool) -> String {
+/// Returns the value of [`POOL_MARKS_ANNOTATION`] on a node that is up to date.
+pub fn pool_marks(pool: &NodePoolSpec, is_outdated: bool) -> String {
     let labels = pool.labels.keys().cloned().collect();
     json!(PoolMarks { labels, taints: desired_taints(pool, is_outdated) }).to_string()
 }
@@ -97,7 +93,7 @@ fn machine_labels(pool: &NodePoolSpec, machine: &Machine) -> BTreeMap<String, St
 }
 
 /// Returns the merge patch that sets a Node's provider ID, labels and taints, or `None` if they are up to date.
-/// `recorded` is the value of [`ANNOTATION`], and `taints` is `spec.taints`.
+/// `recorded` is the value of [`POOL_MARKS_ANNOTATION`], and `taints` is `spec.taints`.
 pub(crate) fn node_patch(
     pool: &NodePoolSpec,
     is_outdated: bool,
@@ -107,7 +103,7 @@ pub(crate) fn node_patch(
     taints: &[Value],
 ) -> Option<Value> {
     let labels = missing_labels(pool, machine, node);
-    let desired = annotation(pool, is_outdated);
+    let desired = pool_marks(pool, is_outdated);
     let is_new = node.provider_id.is_none();
     if labels.is_empty() && !is_new && recorded == Some(desired.as_str()) {
         return None;
@@ -117,7 +113,7 @@ pub(crate) fn node_patch(
     let previous =
         recorded.and_then(|text| serde_json::from_str::<PoolMarks>(text).ok()).unwrap_or_else(unrecorded);
 
-    let mut change = json!({"metadata": {"labels": labels, "annotations": {ANNOTATION: desired}}});
+    let mut change = json!({"metadata": {"labels": labels, "annotations": {POOL_MARKS_ANNOTATION: desired}}});
     let current_labels = machine_labels(pool, machine);
     for key in previous.labels.iter().filter(|key| !current_labels.contains_key(*key)) {
         change["metadata"]["labels"][key] = Value::Null;
@@ -129,12 +125,15 @@ pub(crate) fn node_patch(
     let pool_taints = desired_taints(pool, is_outdated);
     let added: Vec<&Taint> = pool_taints.iter().filter(|taint| !previous.taints.contains(taint)).collect();
     let removed = previous.taints.iter().filter(|taint| !pool_taints.contains(taint));
-    let changed: Vec<&Taint> = removed.chain(added.iter().copied()).collect();
+    // A tenant can write thousands of taints into both the annotation and the Node.
+    let changed: BTreeSet<(&str, &str)> = removed
+        .chain(added.iter().copied())
+        .map(|taint| (taint.key.as_str(), taint.effect.as_str()))
+        .collect();
     if !changed.is_empty() {
         let is_kept = |item: &&Value| {
-            !changed
-                .iter()
-                .any(|taint| item["key"] == taint.key.as_str() && item["effect"] == taint.effect.as_str())
+            let identity = item["key"].as_str().zip(item["effect"].as_str());
+            identity.is_none_or(|identity| !changed.contains(&identity))
         };
         let kept = taints.iter().filter(is_kept).cloned();
         change["spec"]["taints"] = kept.chain(added.iter().map(|taint| json!(taint))).collect();

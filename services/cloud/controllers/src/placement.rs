@@ -8,7 +8,7 @@ use crate::model::NodePoolSpec;
 
 /// One way to buy a machine for a pool.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct MachineChoice {
+pub struct MachineChoice {
     /// Never empty.
     pub machine_type: String,
     /// Empty if the provider has no zones.

@@ -49,6 +49,7 @@ pub(crate) fn status(observed: &PlanInputs<'_>, pool: &NodePoolSpec) -> PoolStat
             spot: placement_of(entry).is_some_and(|placement| placement.spot),
             outdated,
             last_reboot: entry.maintenance().map(|state| state.last_reboot.clone()).unwrap_or_default(),
+            created_at: entry.created_at,
         });
     }
 
@@ -142,9 +143,32 @@ pub(crate) fn drain_condition(node: &str, blocker: &str) -> PoolCondition {
             "DisruptionBudget",
             "; add replicas, relax the PodDisruptionBudget, or set the pool's drain_timeout_seconds",
         )
+    } else if blocker.contains("more than one PodDisruptionBudget") {
+        ("DisruptionBudget", "; change the budgets so that only one selects the pod")
     } else {
         ("DrainFailed", "; check the cluster's admission webhooks")
     };
-    let message = format!("node {node}: {blocker}{remedy}");
+    let message = format!("node {node}: {}{remedy}", blocker.trim_end_matches('.'));
     PoolCondition { kind: "DrainBlocked", reason, message }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_blocked_drain_suggests_the_remedy_for_its_cause() {
+        for (blocker, reason, remedy) in [
+            ("The disruption budget a needs 2 healthy pods", "DisruptionBudget", "pods; add replicas"),
+            (
+                "This pod has more than one PodDisruptionBudget.",
+                "DisruptionBudget",
+                "Budget; change the budgets",
+            ),
+            ("denied", "DrainFailed", "denied; check the cluster's admission webhooks"),
+        ] {
+            let condition = drain_condition("a", blocker);
+            assert!(condition.reason == reason && condition.message.contains(remedy), "{condition:?}");
+        }
+    }
 }

@@ -127,7 +127,7 @@ pub(crate) enum RemovalCause {
 }
 
 /// Returns the pool of a machine's entry, and `None` for other entries.
-pub(crate) fn pool_id(entry: &LedgerEntry) -> Option<NodePoolId> {
+pub fn pool_id(entry: &LedgerEntry) -> Option<NodePoolId> {
     let LedgerResource::Machine { pool, .. } = &entry.resource else { return None };
     Some(*pool)
 }
@@ -275,6 +275,14 @@ impl PlanInputs<'_> {
             || history.ready_until.is_some_and(|until| self.monotonic < until + UNREADY_GRACE)
     }
 
+    /// Returns true if the machine's node stays NotReady while other nodes show that the control plane can be reached.
+    pub(crate) fn is_unreachable(&self, entry: &LedgerEntry) -> bool {
+        let not_ready_since = self.history.machine(&entry.token).not_ready_since;
+        self.nodes.len() > 1
+            && !self.history.is_outage
+            && not_ready_since.is_some_and(|since| since + UNREADY_GRACE <= self.monotonic)
+    }
+
     /// Returns true if the machine's node has been Ready for long enough to serve load balancers.
     pub(crate) fn is_warm(&self, entry: &LedgerEntry) -> bool {
         let ready_since = self.history.machine(&entry.token).ready_since;
@@ -417,7 +425,12 @@ pub(crate) fn plan(observed: &PlanInputs<'_>, contents: &NodeContents) -> Vec<Po
         // Delete the NotReady Nodes whose machine is in neither a listing nor the ledger.
         let scheme = format!("{}://", listing.scheme);
         let same_scheme = || observed.listings.values().filter(|item| item.scheme == listing.scheme);
-        // A tenant can create any number of Nodes, so they are not compared with each other.
+        // A tenant can create any number of Nodes, so they are not compared with each other, or with each machine.
+        let listed: BTreeSet<&str> = same_scheme()
+            .flat_map(|item| &item.machines)
+            .map(|machine| machine.provider_id.as_str())
+            .collect();
+        let recorded: BTreeSet<&str> = observed.entries.values().map(LedgerEntry::name).collect();
         let planned: BTreeSet<String> = actions
             .iter()
             .filter_map(|action| match action {
@@ -427,11 +440,10 @@ pub(crate) fn plan(observed: &PlanInputs<'_>, contents: &NodeContents) -> Vec<Po
             .collect();
         for node in observed.nodes.values().filter(|node| !node.ready && !node.deleting) {
             let Some(id) = node.provider_id.as_deref().filter(|id| id.starts_with(&scheme)) else { continue };
-            let is_listed =
-                same_scheme().any(|item| item.machines.iter().any(|machine| machine.provider_id == id));
+            let is_listed = listed.contains(id);
             let is_past_grace = same_scheme().all(|item| item.listed_at >= node.created + LIST_GRACE);
             let delete = PoolAction::DeleteNode { name: node.name.clone() };
-            let is_in_ledger = observed.entries.values().any(|entry| entry.name() == node.name);
+            let is_in_ledger = recorded.contains(node.name.as_str());
             if !is_listed && !is_in_ledger && is_past_grace && !planned.contains(&node.name) {
                 actions.push(delete);
             }
@@ -511,7 +523,7 @@ pub(crate) fn next_step(observed: &PlanInputs<'_>, entry: &LedgerEntry) -> Machi
 
 fn marking_step(observed: &PlanInputs<'_>, pool: &NodePoolSpec, entry: &LedgerEntry) -> MachineStep {
     let Some(node) = observed.nodes.get(entry.name()) else { return MachineStep::Wait };
-    let annotation = node_marks::annotation(pool, observed.is_outdated(pool, entry));
+    let annotation = node_marks::pool_marks(pool, observed.is_outdated(pool, entry));
     if let Some(machine) = observed.machine(entry)
         && (node.provider_id.is_none()
             || observed.history.machine(&entry.token).marked != Some((node.uid.clone(), annotation))

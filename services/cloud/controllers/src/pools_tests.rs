@@ -510,6 +510,21 @@ fn repairs_sick_machines_within_limits() {
 }
 
 #[test]
+fn a_node_is_unreachable_only_while_others_are_not() {
+    let pool = |seconds| pool_fixture(2).joined("a").sick("b", seconds);
+    for (case, fixture, expected) in [
+        ("Ready", pool_fixture(2).joined("a").joined("b"), false),
+        ("too early", pool(14), false),
+        ("due", pool(15), true),
+        ("an outage", pool(15).with(|w| w.history.is_outage = true), false),
+        ("a lone node", pool_fixture(1).sick("b", 15), false),
+    ] {
+        let entry = &fixture.entries[&"b".parse::<ClientToken>().unwrap()];
+        assert_eq!(fixture.with_inputs(|observed| observed.is_unreachable(entry)), expected, "{case}");
+    }
+}
+
+#[test]
 fn chooses_the_next_step_for_a_machine() {
     let running = MachineState::Running;
     let marked = || {
@@ -518,7 +533,7 @@ fn chooses_the_next_step_for_a_machine() {
             node.provider_id = Some("fake:///m-a".into());
             node.labels = node_marks::missing_labels(&w.pool, &w.listing.machines[0], node);
             w.history.machine_mut(&"a".parse().unwrap()).marked =
-                Some(("u".into(), node_marks::annotation(&w.pool, false)));
+                Some(("u".into(), node_marks::pool_marks(&w.pool, false)));
         })
     };
 

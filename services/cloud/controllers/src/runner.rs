@@ -35,6 +35,7 @@ use crate::model::{
     BalancerStatus, CloudStatus, DesiredCloudState, JoinTokens, NodePoolSpec, NodeView, PoolCondition,
     PoolStatus, ProviderRegistry,
 };
+use crate::pool_control::PoolControl;
 use crate::pools::{MachineListing, PlanInputs};
 use crate::provider_poll::{PROVIDER_UNAVAILABLE, poll_provider};
 use crate::services::{BalancerNeed, ServiceView};
@@ -77,6 +78,8 @@ pub struct CloudControllerConfig {
     /// Makes tokens, names and jitter reproducible, for tests. Each term needs its own seed.
     pub random_seed: Option<u64>,
     pub metrics: Arc<CloudMetrics>,
+    /// Starts the autoscaler, once the ledger has been loaded. The future is dropped when the controllers stop.
+    pub autoscaler: fn(PoolControl) -> BoxFuture<'static, ()>,
     /// The time at which the cluster was last recovered from a backup. The ledger and `desired` may then lack
     /// older resources that are still in use, so those are reported instead of deleted.
     pub recovered_at: Option<Timestamp>,
@@ -422,6 +425,7 @@ pub fn run(config: CloudControllerConfig, stop: CancellationToken) -> BoxFuture<
             control,
             random_seed,
             metrics,
+            autoscaler,
             recovered_at,
         } = config;
 
@@ -468,7 +472,7 @@ pub fn run(config: CloudControllerConfig, stop: CancellationToken) -> BoxFuture<
 
         // These loops have their own watches and never return.
         let mut side_loops: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
-        side_loops.push(crate::autoscaler::run(context.clone()).boxed());
+        side_loops.push(autoscaler(PoolControl(context.clone())));
         side_loops.push(crate::volumes::run(context.clone()).boxed());
 
         let mut desired = desired;

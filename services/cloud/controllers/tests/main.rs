@@ -164,6 +164,7 @@ impl TestCluster {
             control: self.control.clone(),
             random_seed: self.seed.map(|seed| (seed << 32) + u64::from(term)),
             metrics: self.metrics.clone(),
+            autoscaler: cloud_autoscaler::run,
             recovered_at: self.recovered_at,
         };
         self.leader = Some(tokio::spawn(run(config, CancellationToken::new())));

@@ -103,6 +103,8 @@ impl From<ProviderDescription> for proto::DescribeResponse {
                 networks: value.capabilities.networks,
                 volumes: value.capabilities.volumes,
                 spot: value.capabilities.spot,
+                fixed_image: value.capabilities.fixed_image,
+                max_disk_gib: value.capabilities.max_disk_gib,
             }),
             machine_types: value
                 .machine_types
@@ -133,6 +135,8 @@ impl From<proto::DescribeResponse> for ProviderDescription {
                 networks: capabilities.networks,
                 volumes: capabilities.volumes,
                 spot: capabilities.spot,
+                fixed_image: capabilities.fixed_image,
+                max_disk_gib: capabilities.max_disk_gib,
             },
             machine_types: value
                 .machine_types

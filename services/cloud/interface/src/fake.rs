@@ -273,6 +273,8 @@ impl CloudProvider for FakeProvider {
                     networks: all,
                     volumes: all,
                     spot: all,
+                    fixed_image: false,
+                    max_disk_gib: Some(1000),
                 },
                 zones: if all { vec!["nowhere-1".to_owned(), "nowhere-2".to_owned()] } else { Vec::new() },
                 machine_types: vec![

@@ -148,6 +148,10 @@ pub struct ProviderCapabilities {
     /// Volumes and their snapshots.
     pub volumes: bool,
     pub spot: bool,
+    /// True if machines cannot be given an image, an instance profile or user data.
+    pub fixed_image: bool,
+    /// The largest root disk that the scope may choose, if the provider sets a limit.
+    pub max_disk_gib: Option<u32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -189,6 +189,8 @@ impl LocalProvider {
                     spot: machines.is_some(),
                     networks: machines.is_some(),
                     volumes: machines.is_some() && volumes::VolumeStore::is_supported(),
+                    fixed_image: true,
+                    max_disk_gib: None,
                 },
                 zones: ZONES.map(str::to_owned).to_vec(),
                 machine_types: config.machine_types.clone(),

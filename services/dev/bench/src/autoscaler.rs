@@ -9,9 +9,10 @@ use api_machinery::Gvr;
 use async_trait::async_trait;
 use base_clock::SystemClock;
 use base_ids::{ClusterId, NodePoolId};
+use cloud_autoscaler::count_planned_machines;
 use cloud_controllers::{
     CloudControllerConfig, CloudControllerHandle, CloudLedger, DeletedResource, DesiredCloudState,
-    JoinTokens, LedgerEntry, LedgerError, NodePoolSpec, ProviderRegistry, count_planned_machines,
+    JoinTokens, LedgerEntry, LedgerError, NodePoolSpec, ProviderRegistry,
 };
 use cloud_interface::fake::FakeProvider;
 use cloud_interface::{ClientToken, JoinParameters};
@@ -154,6 +155,7 @@ pub async fn idle_pools() -> Result<Vec<ResultRow>> {
             control: CloudControllerHandle::default(),
             random_seed: None,
             metrics: Arc::default(),
+            autoscaler: cloud_autoscaler::run,
             recovered_at: None,
         };
         tokio::spawn(cloud_controllers::run(config, stop.clone()));

@@ -17,7 +17,7 @@ const DEFAULT_LIMIT_KIB: u64 = 4_000;
 
 /// The limits of larger libraries. Each is about a fifth above the size at which it was set.
 const LARGE_CRATES: &[(&str, u64)] = &[
-    ("cloud_controllers", 8_400),
+    ("cloud_autoscaler", 4_700),
     ("fleet_cell", 8_300),
     ("fleet_cli", 9_100),
     ("fleet_manager_http", 15_000),

@@ -32,6 +32,7 @@ const BRIDGE_PACKAGES: &[(&str, &[&str])] = &[
 /// Individual dependencies that are allowed as exceptions, each with its reason.
 const EXCEPTIONS: &[(&str, &str)] = &[
     // Only for the API trait. The cloud loops watch and write through it, as other controllers do.
+    ("cloud-autoscaler", "tenant-client"),
     ("cloud-controllers", "tenant-client"),
     // A test calls a provider as a compromised cell would.
     ("end-to-end", "cloud-interface"),

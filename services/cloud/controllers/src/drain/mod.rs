@@ -1,13 +1,16 @@
 //! Drains a node before its machine is deleted or rebooted. Every reason for either uses this one procedure.
 //!
 //! The machine's ledger entry records the [`DrainStage`], so a new leader continues where the last one stopped.
-//! [`advance`] reads the node's objects (`objects`), gets the next action from a pure function (`plan`), and executes it.
+//! [`advance`] reads the node's objects (`objects`, `replicas`), gets the next action from a pure function (`plan`),
+//! and executes it.
 //!
 //! Not here: whether a machine needs a drain (`pools`), and the provider calls after it (`machines`).
 
 mod objects;
 mod plan;
+mod replicas;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api_machinery::{Status, truncate_text};
@@ -15,12 +18,14 @@ use api_reconcile::EventText;
 use serde_json::{Value, json};
 use tenant_client::PatchRequest;
 
-pub(crate) use self::objects::{claim_names, needs_eviction, release_pods};
+pub use self::objects::needs_eviction;
+pub(crate) use self::objects::{claim_names, release_pods};
 pub(crate) use self::plan::FINAL_GRACE_PERIOD;
-use self::plan::{DrainAction, DrainInputs, DrainedPod, PodGroup};
+use self::plan::{DrainAction, DrainInputs, DrainedPod};
 use crate::ledger::{DrainStage, LedgerEntry, NodeDrain};
 use crate::list_watch::parse_each;
 use crate::model::{NodeView, PoolCondition};
+use crate::pools::PlanInputs;
 use crate::runner::{CloudContext, JobOutcome, NODES, WorkKey};
 use crate::{balancers, machines, pool_status, pools};
 
@@ -34,6 +39,13 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A drain that is still blocked after [`SLOW_DRAIN_THRESHOLD`] is retried as often as `kubectl drain` does.
 const BLOCKED_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const SLOW_DRAIN_THRESHOLD: Duration = Duration::from_secs(30);
+
+/// Time after the start of a drain for which the last Ready pod of a workload waits for another replica. It covers the
+/// start of a machine and an image pull. The other replica may never become Ready.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The same on an interrupted machine. The pod needs the rest of the cloud's two minutes to stop gracefully.
+const INTERRUPTED_REPLICA_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum length of an API error in a pool's condition. A webhook chooses the text.
 pub(crate) const MAX_REASON_BYTES: usize = 512;
@@ -91,8 +103,20 @@ pub(crate) async fn advance(
         let address = observed.machine(entry).and_then(|machine| machine.addresses.first().copied());
         (observed.drain_deadline(entry), observed.is_responsive(entry), address)
     });
+    let is_unreachable = context.with_inputs(|observed, _| observed.is_unreachable(entry));
     let listed = objects::list_pods(&context.api, node).await?;
+    if machines::give_up_unsafe_scale_down(context, entry, &listed).await? {
+        return Ok(JobOutcome::enqueue(WorkKey::Machine(entry.token.clone())));
+    }
+
     let pods = parse_each(&listed, |pod| objects::to_drained_pod(pod, drain.started_at)).await;
+    let leaving_nodes = context.with_inputs(|observed, _| {
+        waits_for_replicas(observed, entry, drain).then(|| leaving_nodes(observed))
+    });
+    let last_ready = match leaving_nodes {
+        Some(nodes) => replicas::last_ready_pods(&context.api, &listed, &nodes).await?,
+        None => BTreeSet::new(),
+    };
 
     let balancer = balancers::service_using(context, node, address);
     let handover = match drain.stage {
@@ -110,7 +134,9 @@ pub(crate) async fn advance(
         now,
         deadline,
         is_responsive,
+        is_unreachable,
         pods: &pods,
+        last_ready: &last_ready,
         handover: handover.as_deref(),
         balancer: balancer.as_deref(),
         volume: volume.as_deref(),
@@ -129,6 +155,31 @@ pub(crate) async fn advance(
     context.state.lock().history.machine_mut(&entry.token).drain_progress = progress;
     set_blocker(context, entry, blocker);
     Ok(JobOutcome::requeue_after(if is_slow { BLOCKED_POLL_INTERVAL } else { POLL_INTERVAL }))
+}
+
+/// Returns true if there is time to wait for replicas on other nodes, and such a node exists or can be expected.
+fn waits_for_replicas(observed: &PlanInputs<'_>, entry: &LedgerEntry, drain: &NodeDrain) -> bool {
+    let is_interrupted = observed.machine(entry).is_some_and(|machine| machine.interrupted);
+    let timeout = if is_interrupted { INTERRUPTED_REPLICA_TIMEOUT } else { REPLICA_TIMEOUT };
+    if drain.stage != DrainStage::Evicting || observed.now >= drain.started_at + timeout {
+        return false;
+    }
+
+    let stays = |other: &LedgerEntry| {
+        pools::pool_id(other).is_some() && !is_leaving(other) && !observed.waits_for_predecessor(other)
+    };
+    observed.entries.values().any(stays)
+        || observed.nodes.values().any(|node| node.ready && !node.unschedulable)
+        || observed.pools.iter().any(|pool| pool.config.autoscaling.is_some() && !pool.deleting)
+}
+
+fn is_leaving(entry: &LedgerEntry) -> bool {
+    entry.is_deleting() || entry.drain().is_some()
+}
+
+fn leaving_nodes(observed: &PlanInputs<'_>) -> BTreeSet<String> {
+    let machines = observed.entries.values().filter(|entry| pools::pool_id(entry).is_some());
+    machines.filter(|entry| is_leaving(entry)).map(|entry| entry.name().to_owned()).collect()
 }
 
 /// Writes `drain` to the ledger, unless the machine's removal has been started or given up since `entry` was read.
@@ -189,7 +240,7 @@ async fn stop_pods(
         blocker = Some(format!("cannot {verb} pod {}/{}: {reason}", pod.namespace, pod.name));
     }
 
-    let are_workloads = pods.iter().all(|pod| pod.group == PodGroup::Workload);
+    let are_workloads = pods.iter().all(|pod| pod.group.is_workload());
     (plan::describe_stopping(pods, if are_workloads { "pod" } else { "daemon pod" }), blocker)
 }
 

@@ -40,8 +40,13 @@ fn is_finished(pod: &Object) -> bool {
     pod.field("status.phase").is_some_and(|phase| phase == "Succeeded" || phase == "Failed")
 }
 
+pub(super) fn is_ready(pod: &Object) -> bool {
+    let conditions = pod.field("status.conditions").unwrap_or_default();
+    items(&conditions).any(|item| item["type"] == "Ready" && item["status"] == "True")
+}
+
 /// Returns false for DaemonSet pods, static pods and finished pods, like `kubectl drain --ignore-daemonsets`.
-pub(crate) fn needs_eviction(pod: &Object) -> bool {
+pub fn needs_eviction(pod: &Object) -> bool {
     !is_daemon_set_pod(pod) && !is_static(pod) && !is_finished(pod)
 }
 
@@ -65,12 +70,12 @@ pub(super) fn to_drained_pod(pod: &Object, started_at: Timestamp) -> Option<Drai
     let cordon = TaintView { key: "node.kubernetes.io/unschedulable", value: "", effect: "NoSchedule" };
     let has_returned = header.created > started_at
         && items(&spec["tolerations"]).any(|toleration| tolerates(toleration, cordon));
-    let group = if !is_daemon_set_pod(pod) && !has_returned {
-        PodGroup::Workload
-    } else if spec["priority"].as_i64() >= Some(SYSTEM_CRITICAL_PRIORITY) {
-        PodGroup::CriticalDaemon
-    } else {
-        PodGroup::Daemon
+    let is_critical = spec["priority"].as_i64() >= Some(SYSTEM_CRITICAL_PRIORITY);
+    let group = match (is_daemon_set_pod(pod) || has_returned, is_critical) {
+        (false, false) => PodGroup::Workload,
+        (false, true) => PodGroup::CriticalWorkload,
+        (true, false) => PodGroup::Daemon,
+        (true, true) => PodGroup::CriticalDaemon,
     };
 
     Some(DrainedPod {
@@ -86,10 +91,8 @@ pub(super) fn to_drained_pod(pod: &Object, started_at: Timestamp) -> Option<Drai
 /// Returns `namespace/name` of a DaemonSet's pod on `node` that is not Ready.
 pub(super) async fn starting_daemon(api: &SharedApi, node: &str) -> Result<Option<String>, Status> {
     let name_if_starting = |pod: &Object| {
-        let conditions = pod.field("status.conditions").unwrap_or_default();
-        let is_ready = items(&conditions).any(|item| item["type"] == "Ready" && item["status"] == "True");
         let namespace = pod.header.namespace.as_deref().unwrap_or_default();
-        (is_daemon_set_pod(pod) && !is_ready).then(|| format!("{namespace}/{}", pod.header.name))
+        (is_daemon_set_pod(pod) && !is_ready(pod)).then(|| format!("{namespace}/{}", pod.header.name))
     };
     Ok(parse_each(&list_pods(api, node).await?, name_if_starting).await.pop())
 }

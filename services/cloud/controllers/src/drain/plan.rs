@@ -1,5 +1,6 @@
 //! Decides the next action of a node's drain, as a pure function.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use base_clock::Timestamp;
@@ -29,10 +30,18 @@ pub(crate) const FINAL_GRACE_PERIOD: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PodGroup {
     Workload,
+    /// A workload with a system priority, such as a storage server. Other workloads may need it to stop.
+    CriticalWorkload,
     /// A DaemonSet's pod, or another one that would return to the cordoned node after every eviction.
     Daemon,
     /// A daemon with a system priority, such as a network or storage plug-in. Other daemons may need it to stop.
     CriticalDaemon,
+}
+
+impl PodGroup {
+    pub(super) fn is_workload(self) -> bool {
+        matches!(self, PodGroup::Workload | PodGroup::CriticalWorkload)
+    }
 }
 
 /// A pod that runs or terminates on the drained node.
@@ -54,7 +63,12 @@ pub(super) struct DrainInputs<'a> {
     pub deadline: Option<Timestamp>,
     /// False if the node cannot confirm that anything has stopped.
     pub is_responsive: bool,
+    /// True if the node has stayed NotReady, and not as part of a wider outage. Its pods count for no disruption
+    /// budget, but a budget that lacks them would refuse their eviction, and so keep them from being replaced.
+    pub is_unreachable: bool,
     pub pods: &'a [DrainedPod],
+    /// The UIDs of the pods that keep running until another replica of their workload is Ready.
+    pub last_ready: &'a BTreeSet<String>,
     /// Describes the node or the daemon that is about to take over the traffic of load balancers.
     pub handover: Option<&'a str>,
     /// A Service whose load balancer still uses the node.
@@ -94,27 +108,41 @@ pub(super) fn plan<'a>(inputs: &DrainInputs<'a>) -> DrainAction<'a> {
         return DrainAction::Wait("cordoning the node".to_owned());
     }
 
-    // A pod can arrive in any stage, for example if someone has uncordoned the node.
+    // The kubelet removes a pod after it has unmounted the volumes. A terminal phase comes earlier.
+    let is_stopping =
+        |pod: &&DrainedPod| pod.grace_ends_at.is_some_and(|end| now < end + POD_DELETION_TIMEOUT);
     let in_group = |group: PodGroup| pods.iter().filter(move |pod| pod.group == group);
-    let running: Vec<&DrainedPod> =
-        in_group(PodGroup::Workload).filter(|pod| pod.grace_ends_at.is_none()).collect();
+    let keeps_order = drain.stage == DrainStage::Evicting && inputs.is_responsive;
+    let keeps_critical_pods = keeps_order
+        && in_group(PodGroup::Workload).any(|pod| pod.grace_ends_at.is_none() || is_stopping(&pod));
+    let keeps_last_pods = keeps_order && !is_overdue_by(Duration::ZERO);
+
+    // A pod can arrive in any stage, for example if someone has uncordoned the node.
+    let (kept, running): (Vec<&DrainedPod>, Vec<&DrainedPod>) = in_group(PodGroup::Workload)
+        .chain(in_group(PodGroup::CriticalWorkload).filter(|_| !keeps_critical_pods))
+        .filter(|pod| pod.grace_ends_at.is_none())
+        .partition(|pod| keeps_last_pods && inputs.last_ready.contains(&pod.uid));
     if !running.is_empty() {
-        return match is_overdue_by(Duration::ZERO) {
+        return match is_overdue_by(Duration::ZERO) || inputs.is_unreachable {
             true => DrainAction::Delete(running),
             false => DrainAction::Evict(running),
         };
+    }
+    if let Some(DrainedPod { namespace, name, .. }) = kept.first() {
+        return DrainAction::Wait(format!(
+            "waiting for another replica of pod {namespace}/{name} to become Ready"
+        ));
     }
     if !inputs.is_responsive {
         return DrainAction::Advance(DrainStage::Drained);
     }
 
-    // The kubelet removes a pod after it has unmounted the volumes. A terminal phase comes earlier.
     let wait_for = |group: PodGroup, noun: &str| {
-        let is_stopping =
-            |pod: &&DrainedPod| pod.grace_ends_at.is_some_and(|end| now < end + POD_DELETION_TIMEOUT);
         let stopping: Vec<&DrainedPod> = in_group(group).filter(is_stopping).collect();
         (!stopping.is_empty()).then(|| DrainAction::Wait(describe_stopping(&stopping, noun)))
     };
+    let wait_for_workloads =
+        || wait_for(PodGroup::Workload, "pod").or_else(|| wait_for(PodGroup::CriticalWorkload, "pod"));
     let stop_daemons = |group: PodGroup| {
         // A pod that tolerates every taint may return each time that it is stopped.
         let must_stop = |pod: &&DrainedPod| pod.grace_ends_at.is_none() && pod.created <= drain.stage_since;
@@ -126,7 +154,7 @@ pub(super) fn plan<'a>(inputs: &DrainInputs<'a>) -> DrainAction<'a> {
     };
 
     let action = match drain.stage {
-        DrainStage::Evicting => wait_for(PodGroup::Workload, "pod"),
+        DrainStage::Evicting => wait_for_workloads(),
         DrainStage::HandingOver => {
             let message =
                 inputs.handover.map(|subject| format!("waiting for {subject} to take over traffic"));
@@ -139,7 +167,7 @@ pub(super) fn plan<'a>(inputs: &DrainInputs<'a>) -> DrainAction<'a> {
             let volume = inputs.volume.map(|name| format!("waiting for volume {name} to detach"));
             within(DETACH_TIMEOUT, volume).or_else(|| within(DEREGISTRATION_TIMEOUT, balancer))
         }
-        DrainStage::StoppingDaemons => wait_for(PodGroup::Workload, "pod")
+        DrainStage::StoppingDaemons => wait_for_workloads()
             .or_else(|| stop_daemons(PodGroup::Daemon))
             .or_else(|| stop_daemons(PodGroup::CriticalDaemon)),
         DrainStage::Drained | DrainStage::Rebooting => None,
@@ -167,7 +195,8 @@ mod tests {
         let to_pod = |word: &str| {
             let name = word.trim_end_matches('!');
             let group = match name {
-                "web" | "db" => PodGroup::Workload,
+                "web" | "db" | "last" => PodGroup::Workload,
+                "storage" => PodGroup::CriticalWorkload,
                 "logs" | "returned" => PodGroup::Daemon,
                 "cni" => PodGroup::CriticalDaemon,
                 _ => return None,
@@ -175,7 +204,7 @@ mod tests {
             Some(DrainedPod {
                 namespace: "a".to_owned(),
                 name: name.to_owned(),
-                uid: String::new(),
+                uid: name.to_owned(),
                 group,
                 created: at(u64::from(name == "returned")),
                 grace_ends_at: word.ends_with('!').then(|| at(30)),
@@ -189,7 +218,9 @@ mod tests {
             now: at(seconds),
             deadline: has("timeout").then(|| at(10)),
             is_responsive: !has("silent"),
+            is_unreachable: has("unreachable"),
             pods: &pods,
+            last_ready: &BTreeSet::from(["last".to_owned()]),
             handover: has("handover").then_some("node new"),
             balancer: has("balancer").then_some("a/front"),
             volume: has("volume").then_some("pvc-1"),
@@ -232,9 +263,30 @@ mod tests {
     }
 
     #[test]
+    fn critical_pods_and_last_ready_replicas_are_evicted_later() {
+        let replica = "waiting for another replica of pod a/last to become Ready";
+        for (stage, seconds, facts, expected) in [
+            (Evicting, 2, "web storage", "evict web"),
+            (Evicting, 89, "web! storage", "waiting for pod a/web to stop"),
+            (Evicting, 90, "web! storage", "evict storage"),
+            (Evicting, 2, "storage logs", "evict storage"),
+            (Evicting, 2, "storage! logs", "waiting for pod a/storage to stop"),
+            (StoppingDaemons, 2, "storage! logs", "waiting for pod a/storage to stop"),
+            (Evicting, 2, "web last", "evict web"),
+            (Evicting, 2, "web! last storage", replica),
+            (Evicting, 2, "silent last storage", "evict last storage"),
+            (Evicting, 10, "timeout last storage", "delete last"),
+            (Deregistering, 40, "timeout last! storage", "delete storage"),
+        ] {
+            assert_eq!(check(stage, seconds, facts), expected, "{stage:?} after {seconds} s with {facts}");
+        }
+    }
+
+    #[test]
     fn budgets_hold_until_the_timeout_and_a_silent_node_is_not_waited_for() {
         for (stage, seconds, facts, expected) in [
             (Evicting, 2, "silent web", "evict web"),
+            (Evicting, 2, "silent unreachable web last storage", "delete web last storage"),
             (Evicting, 2, "silent web! logs volume balancer", "Drained"),
             (Evicting, 9, "timeout web", "evict web"),
             (Evicting, 10, "timeout web logs", "delete web"),

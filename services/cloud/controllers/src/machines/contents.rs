@@ -1,6 +1,7 @@
 //! Reads the volumes and pods that a node's removal would affect.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use api_machinery::{Gvr, LabelSelector, Object, Status};
 use api_scheduling::OwnerSelectors;
@@ -9,7 +10,7 @@ use tenant_client::ListOptions;
 
 use crate::drain::{claim_names, needs_eviction};
 use crate::list_watch::parse_each;
-use crate::model::SAFE_TO_EVICT;
+use crate::model::{NodePoolSpec, SAFE_TO_EVICT, SCALE_DOWN_DISABLED};
 use crate::runner::{CloudContext, PERSISTENT_VOLUMES, PODS};
 use crate::scaling::{NodeContents, NodeLoad};
 
@@ -37,11 +38,7 @@ async fn node_loads(context: &CloudContext) -> Result<BTreeMap<String, NodeLoad>
         let load = loads.entry(node).or_default();
         load.pods += 1;
         load.pods_with_claims += usize::from(!claim_names(&pod).is_empty());
-        load.is_protected |=
-            match pod.field("metadata.annotations").unwrap_or_default()[SAFE_TO_EVICT].as_str() {
-                Some(value) => value == "false",
-                None => pod.controller().is_none(),
-            };
+        load.is_protected |= !is_safe_to_evict(&pod);
         for (namespace, selector) in &budgets {
             base_fair_cpu::yield_if_overdue().await;
             load.is_protected = load.is_protected
@@ -50,6 +47,52 @@ async fn node_loads(context: &CloudContext) -> Result<BTreeMap<String, NodeLoad>
         }
     }
     Ok(loads)
+}
+
+/// Returns the value of the pod's annotation. Without one, a pod is safe to evict if a controller would recreate it.
+fn is_safe_to_evict(pod: &Object) -> bool {
+    let annotations = pod.field("metadata.annotations").unwrap_or_default();
+    let annotation = annotations[SAFE_TO_EVICT].as_str().and_then(|value| value.parse().ok());
+    annotation.unwrap_or_else(|| pod.controller().is_some())
+}
+
+/// Returns the reason why the autoscaler may not remove `node`, which has these `pods`. Disruption budgets do not count,
+/// because the node's own drain uses them up.
+pub(super) async fn scale_down_blocker(
+    context: &CloudContext,
+    pool: &NodePoolSpec,
+    node: &str,
+    pods: &[Arc<Object>],
+) -> Result<Option<String>, Status> {
+    let is_disabled = context.state.lock().nodes.get(node).is_some_and(|node| node.is_scale_down_disabled);
+    if is_disabled {
+        return Ok(Some(format!("it has the annotation {SCALE_DOWN_DISABLED}")));
+    }
+
+    let consolidates =
+        pool.config.autoscaling.as_ref().is_some_and(|scaling| scaling.consolidate == Some(true));
+    let reason_to_stay = |pod: &Object| {
+        if pod.header.deleting_since.is_some() || !needs_eviction(pod) {
+            return None;
+        }
+        let reason = match (is_safe_to_evict(pod), consolidates) {
+            (false, _) => "is not safe to evict",
+            (true, false) => "runs on it, and the pool removes only empty nodes",
+            (true, true) => return None,
+        };
+        Some(format!(
+            "pod {}/{} {reason}",
+            pod.header.namespace.as_deref().unwrap_or_default(),
+            pod.header.name
+        ))
+    };
+    let reason = parse_each(pods, reason_to_stay).await.pop();
+    if reason.is_some() || pool.config.allow_local_volume_loss == Some(true) {
+        return Ok(reason);
+    }
+
+    let volume = local_volumes(context).await?.remove(node);
+    Ok(volume.map(|volume| format!("it holds the bound local volume {volume}")))
 }
 
 /// Returns the namespace and the selector of a disruption budget that allows no eviction now.

@@ -9,8 +9,7 @@ use cloud_interface::{
 };
 
 use super::{
-    MachineChoice, back_off_pool, choices, find_pool, live_entry, node_labels, record_pool_error,
-    remove_machine,
+    MachineChoice, back_off_pool, choices, find_pool, live_entry, record_pool_error, remove_machine,
 };
 use crate::history::PoolError;
 use crate::ledger::{LedgerEntry, LedgerResource};
@@ -70,7 +69,7 @@ pub(super) async fn create(context: &CloudContext, entry: &LedgerEntry) -> JobOu
         zone: placement.zone.clone(),
         spot: placement.spot,
     };
-    let mut labels = node_labels(&pool, &choice, &description.region);
+    let mut labels = node_marks::node_labels(&pool, &choice, &description.region);
     labels.retain(|key, _| node_marks::can_register_with(key));
     let join = match join_parameters(context, entry, &pool, labels).await {
         Ok(join) => join,

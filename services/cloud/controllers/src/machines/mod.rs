@@ -11,8 +11,10 @@ mod create;
 mod decisions;
 mod steps;
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use api_machinery::{Object, Status};
 use api_reconcile::{EventText, InvolvedObject};
 use base_backoff::ExponentialBackoff;
 use base_clock::Timestamp;
@@ -23,16 +25,14 @@ use rand::Rng;
 pub(crate) use self::contents::local_volumes;
 pub(crate) use self::decisions::reconcile_pools;
 pub(crate) use self::steps::reconcile_machine;
-pub(crate) use crate::drain::needs_eviction;
 use crate::history::PoolError;
 use crate::ledger::{
     DrainStage, LedgerEntry, LedgerPhase, LedgerResource, MachineMaintenance, MachinePlacement, NodeDrain,
 };
 use crate::model::NodePoolSpec;
-pub(crate) use crate::node_marks::node_labels;
-pub(crate) use crate::placement::MachineChoice;
+use crate::placement::MachineChoice;
 use crate::runner::{CloudContext, WorkKey};
-use crate::{placement, scaling};
+use crate::{placement, pools, scaling};
 
 /// The source of the Events about pools.
 const COMPONENT: &str = "node-pool-controller";
@@ -50,7 +50,7 @@ fn live_entry(context: &CloudContext, token: &ClientToken) -> Option<LedgerEntry
     context.state.lock().entries.get(token).filter(|entry| !entry.is_deleting()).cloned()
 }
 
-fn provider_of(context: &CloudContext, pool: &NodePoolSpec) -> Result<String, String> {
+pub(crate) fn provider_of(context: &CloudContext, pool: &NodePoolSpec) -> Result<String, String> {
     let fallback = context.desired.borrow().provider.clone();
     Ok(context.providers.choose(&pool.provider, &fallback)?.0.clone())
 }
@@ -98,7 +98,7 @@ async fn insert_machine(
 ) -> Result<String, String> {
     let token: ClientToken =
         random_name(context, 24).parse().map_err(|error: CloudError| error.to_string())?;
-    let name = format!("{}-{}", pool.name, random_name(context, 5));
+    let name = unused_name(context, pool);
     let MachineChoice { machine_type, zone, spot } = choice.clone();
     let placement =
         MachinePlacement { zone, spot, template_hash: pool.config.template_hash(), replaces, is_repair };
@@ -128,7 +128,9 @@ async fn remove_machine(context: &CloudContext, token: &ClientToken) -> Result<(
 
 /// Starts removing a machine for the autoscaler, which may give that up with [`cancel_scale_down`].
 pub(crate) async fn scale_down(context: &CloudContext, token: &ClientToken) -> Result<(), String> {
-    start_removal(context, token, true).await
+    start_removal(context, token, true).await?;
+    context.metrics.operations.increment("scale_down");
+    Ok(())
 }
 
 async fn start_removal(
@@ -154,7 +156,7 @@ async fn start_removal(
 }
 
 /// A removal by the autoscaler that has not got beyond evicting pods.
-pub(crate) struct CancellableScaleDown {
+pub struct CancellableScaleDown {
     pub token: ClientToken,
     pub node: String,
     pub since: Timestamp,
@@ -184,16 +186,45 @@ pub(crate) fn cancellable_scale_downs(context: &CloudContext) -> Vec<Cancellable
 /// Returns a machine to its pool. The runner then uncordons its node. Returns false if it is too late for that.
 pub(crate) async fn cancel_scale_down(context: &CloudContext, token: &ClientToken) -> Result<bool, String> {
     let change = |current: &LedgerEntry| {
-        let id = current.id()?;
         let is_cancellable = cancellable_scale_downs(context).iter().any(|removal| removal.token == *token);
-        let kept = current.as_created(id, current.created_at);
-        is_cancellable.then(|| kept.with_maintenance(|state| state.is_scale_down = false))
+        as_kept(current).filter(|_| is_cancellable)
     };
     context.update_machine(token, change).await.map_err(|error| error.to_string())
 }
 
+/// Gives up a removal by the autoscaler if the node, which has these `pods`, must stay after all. Returns true if it must.
+///
+/// A drain calls this before each action. The scheduler may have bound a pod to the node before it saw the cordon, and
+/// the autoscaler's next plan may come too late.
+pub(crate) async fn give_up_unsafe_scale_down(
+    context: &CloudContext,
+    entry: &LedgerEntry,
+    pods: &[Arc<Object>],
+) -> Result<bool, Status> {
+    let is_scale_down = entry.maintenance().is_some_and(|state| state.is_scale_down);
+    let pool = pools::pool_id(entry).filter(|_| is_scale_down).and_then(|id| find_pool(context, id));
+    let Some(pool) = pool.filter(|pool| !pool.deleting) else { return Ok(false) };
+    let Some(reason) = contents::scale_down_blocker(context, &pool, entry.name(), pods).await? else {
+        return Ok(false);
+    };
+
+    let change = |current: &LedgerEntry| as_kept(current).filter(|_| current == entry);
+    let updated = context.update_machine(&entry.token, change).await;
+    if updated.map_err(|error| Status::internal(error.to_string()))? {
+        let message = format!("keeping node {}: {reason}", entry.name());
+        record_pool_event(context, pool.id, EventText::normal("ScaleDownCanceled", message));
+    }
+    Ok(true)
+}
+
+/// Returns a copy of a machine's entry that is no longer being deleted.
+fn as_kept(entry: &LedgerEntry) -> Option<LedgerEntry> {
+    let kept = entry.as_created(entry.id()?, entry.created_at);
+    Some(kept.with_maintenance(|state| state.is_scale_down = false))
+}
+
 /// Returns the object to which the Events of a pool refer. They are in the namespace `default`.
-pub(crate) fn pool_reference(pool: &NodePoolSpec) -> InvolvedObject {
+pub fn pool_reference(pool: &NodePoolSpec) -> InvolvedObject {
     InvolvedObject {
         api_version: "roadstead.dev/v1".to_owned(),
         kind: "NodePool".to_owned(),
@@ -232,6 +263,17 @@ fn record_pool_error(context: &CloudContext, pool: NodePoolId, error: PoolError)
     let previous = context.state.lock().pool_errors.insert(pool, error.clone());
     if previous.as_ref() != Some(&error) {
         record_pool_event(context, pool, EventText::warning(error.reason, error.message));
+    }
+}
+
+/// Returns a name for a new machine. If another machine or a Node had it too, removing one would drain the other.
+fn unused_name(context: &CloudContext, pool: &NodePoolSpec) -> String {
+    loop {
+        let name = format!("{}-{}", pool.name, random_name(context, 5));
+        let state = context.state.lock();
+        if !state.nodes.contains_key(&name) && state.entries.values().all(|entry| entry.name() != name) {
+            return name;
+        }
     }
 }
 

@@ -184,7 +184,7 @@ async fn mark_node(context: &CloudContext, entry: &LedgerEntry) -> Result<(), St
         let annotations = node.field("metadata.annotations").unwrap_or_default();
         let spec = node.field("spec").unwrap_or_default();
         let taints = spec["taints"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let recorded = annotations[node_marks::ANNOTATION].as_str();
+        let recorded = annotations[node_marks::POOL_MARKS_ANNOTATION].as_str();
         node_marks::node_patch(&pool, is_outdated, &machine, &NodeView::from_object(node), recorded, taints)
     };
     let mut node = context.api.get(&NODES, None, entry.name()).await?;
@@ -198,7 +198,7 @@ async fn mark_node(context: &CloudContext, entry: &LedgerEntry) -> Result<(), St
     }
 
     context.record_node_write(&node);
-    let marked = (node.header.uid.to_string(), node_marks::annotation(&pool, is_outdated));
+    let marked = (node.header.uid.to_string(), node_marks::pool_marks(&pool, is_outdated));
     context.state.lock().history.machine_mut(&entry.token).marked = Some(marked);
     Ok(())
 }

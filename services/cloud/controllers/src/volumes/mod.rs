@@ -34,7 +34,7 @@ use crate::list_watch::{WatchUpdate, list_and_watch};
 use crate::runner::CloudContext;
 
 /// The name of the driver and of the provisioner.
-pub(crate) const DRIVER: &str = "disk.roadstead.dev";
+pub const DRIVER: &str = "disk.roadstead.dev";
 
 /// Backoff for jobs that have failed or wait for the provider. A watch event runs a job earlier.
 const BACKOFF: ExponentialBackoff =

@@ -326,6 +326,78 @@ async fn a_taint_that_all_nodes_of_a_pool_have_lost_is_a_startup_taint() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_scale_down_is_given_up_if_the_node_gets_a_reason_to_stay() {
+    // Each row has what the node gets, the milliseconds since its cordon, and the reason. An empty one means removal.
+    for (change, delay_ms, reason) in [
+        ("protected pod", 0, "pod default/late is not safe to evict"),
+        ("bare pod", 0, "pod default/late is not safe to evict"),
+        ("bare pod", 3000, "pod default/late is not safe to evict"),
+        ("pod without consolidation", 0, "removes only empty nodes"),
+        ("local volume", 0, "the bound local volume data"),
+        ("annotation", 0, "scale-down-disabled"),
+        ("pod", 0, ""),
+    ] {
+        let limits = |min_size: u32| {
+            move |pool: &mut NodePoolSpec| {
+                let autoscaling = pool.config.autoscaling.as_mut().unwrap();
+                autoscaling.min_size = Some(min_size);
+                autoscaling.consolidate = Some(change != "pod without consolidation");
+            }
+        };
+        let mut scaled = ScaledCluster::new(with_hidden_daemon, limits(1)).await;
+        scaled.run(10).await;
+        let name = scaled.nodes().remove(0);
+        let api = &scaled.cluster.api;
+        let is_cordoned = || api.read(&NODES, "", &name).unwrap()["spec"]["unschedulable"] == true;
+
+        // The daemon does not stop meanwhile, so the drain stays in its last stage.
+        scaled.change(limits(0));
+        let cordon = async {
+            while !is_cordoned() {
+                tokio::time::sleep(Duration::from_millis(200)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), cordon).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+
+        if change == "annotation" {
+            let mut node = api.read(&NODES, "", &name).unwrap();
+            node["metadata"]["annotations"]["cluster-autoscaler.kubernetes.io/scale-down-disabled"] =
+                json!("true");
+            api.put(&NODES, node);
+        } else if change == "local volume" {
+            let rule = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [name]});
+            let affinity = json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [rule]}]}});
+            let spec = json!({"local": {"path": "/data"}, "nodeAffinity": affinity});
+            let volume = json!({"metadata": {"name": "data"}, "spec": spec, "status": {"phase": "Bound"}});
+            api.put(&Gvr::core("persistentvolumes"), volume);
+        } else {
+            put_assigned_pod(&scaled.cluster, "late", "Job", &name, "100m");
+            let mut pod = api.read(&PODS, "default", "late").unwrap();
+            let metadata = &mut pod["metadata"];
+            match change {
+                "bare pod" => metadata["ownerReferences"] = json!([]),
+                "protected pod" => {
+                    metadata["annotations"] =
+                        json!({"cluster-autoscaler.kubernetes.io/safe-to-evict": "false"});
+                }
+                _ => {}
+            }
+            api.put(&PODS, pod);
+        }
+        scaled.run(80).await;
+
+        if reason.is_empty() {
+            assert!(scaled.nodes().is_empty(), "{change}");
+        } else {
+            assert!(scaled.messages("ScaleDownCanceled").contains(reason) && !is_cordoned(), "{change}");
+            assert_eq!(api.read(&PODS, "default", "late").is_some(), change.contains("pod"), "{change}");
+        }
+        scaled.cluster.kill().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_blocked_consolidation_is_given_up() {
     for (new_pod, seconds, reason) in
         [(true, 4, "a pending pod needs its room"), (false, 310, "cannot be evicted")]

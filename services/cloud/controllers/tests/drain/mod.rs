@@ -15,6 +15,7 @@ use crate::{NODES, PODS, SERVICES, TestCluster};
 
 const ATTACHMENTS: Gvr = Gvr::new("storage.k8s.io", "v1", "volumeattachments");
 const BUDGETS: Gvr = Gvr::new("policy", "v1", "poddisruptionbudgets");
+const REPLICA_SETS: Gvr = Gvr::new("apps", "v1", "replicasets");
 const VOLUMES: Gvr = Gvr::core("persistentvolumes");
 
 /// Returns a cluster with a pool of `size` Ready machines, oldest first, and a load balancer with this traffic policy.
@@ -48,6 +49,17 @@ fn put_pod(cluster: &TestCluster, name: &str, node: &str, owner: &str) {
         json!({"name": name, "namespace": "default", "labels": {"app": name}, "ownerReferences": [owner]});
     let spec = json!({"nodeName": node, "volumes": [volume]});
     cluster.api.put(&PODS, json!({"kind": "Pod", "metadata": metadata, "spec": spec}));
+}
+
+/// Adds a Ready pod of the ReplicaSet `web`, and sets the desired number of its pods.
+fn put_replica(cluster: &TestCluster, name: &str, node: &str, replicas: u32) {
+    let metadata = json!({"name": "web", "namespace": "default"});
+    cluster.api.put(&REPLICA_SETS, json!({"metadata": metadata, "spec": {"replicas": replicas}}));
+    put_pod(cluster, name, node, "ReplicaSet");
+    edit(cluster, &PODS, name, |pod| {
+        pod["metadata"]["ownerReferences"][0]["name"] = json!("web");
+        pod["status"]["conditions"] = json!([{"type": "Ready", "status": "True"}]);
+    });
 }
 
 /// Attaches the volume `claim`, of another driver than ours, which is bound to the claim of the same name.
@@ -180,6 +192,73 @@ async fn every_reason_removes_a_machine_in_the_same_order_across_failovers() {
         run_for(&cluster, 10).await;
         assert!(!exists(&cluster, old) && cluster.api.read(&NODES, "", &old.name).is_none(), "{reason}");
         cluster.kill().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_critical_pod_is_evicted_after_the_pods_that_may_need_it() {
+    let (cluster, machines) = with_pool(1, "Cluster").await;
+    put_pod(&cluster, "app", &machines[0].name, "ReplicaSet");
+    put_pod(&cluster, "storage", &machines[0].name, "ReplicaSet");
+    edit(&cluster, &PODS, "storage", |pod| pod["spec"]["priority"] = json!(2_000_001_000));
+
+    request(&cluster, "1", &machines[0], MachineAction::Remove);
+    for expected in ["app", "storage"] {
+        run_for(&cluster, 10).await;
+        assert_eq!(terminating_pods(&cluster), [expected]);
+        cluster.api.remove(&PODS, "default", expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_ready_replica_stays_until_another_is_ready() {
+    for case in ["one node", "two nodes", "never Ready", "interruption"] {
+        let (mut cluster, machines) = with_pool(3, "Cluster").await;
+        let first = &machines[0];
+        let second = &machines[usize::from(case == "two nodes")];
+        put_replica(&cluster, "a", &first.name, 2);
+        put_replica(&cluster, "b", &second.name, 2);
+        match case {
+            "interruption" => cluster.cloud.interrupt_machine(&first.id),
+            "two nodes" => {
+                for machine in [first, second] {
+                    edit(&cluster, &NODES, &machine.name, |node| node["spec"]["unschedulable"] = json!(true));
+                }
+                run_for(&cluster, 5).await;
+                cluster.desired.send_modify(|desired| desired.pools[0].size = 1);
+            }
+            _ => request(&cluster, "1", first, MachineAction::Remove),
+        }
+        run_for(&cluster, 20).await;
+        assert_eq!(terminating_pods(&cluster), ["b"], "{case}");
+
+        // The replacement does not exist at first, and then is not Ready.
+        cluster.api.remove(&PODS, "default", "b");
+        cluster.fail_over().await;
+        run_for(&cluster, 5).await;
+        put_replica(&cluster, "c", &machines[2].name, 2);
+        edit(&cluster, &PODS, "c", |pod| pod["status"]["conditions"][0]["status"] = json!("False"));
+        run_for(&cluster, if case == "interruption" { 0 } else { 250 }).await;
+        let expected = "waiting for another replica of pod default/a to become Ready";
+        assert_eq!(status_of(&cluster, first).message, expected, "{case}");
+
+        if case.contains("node") {
+            put_replica(&cluster, "c", &machines[2].name, 2);
+        }
+        run_for(&cluster, if case.contains("node") { 5 } else { 35 }).await;
+        assert_eq!(terminating_pods(&cluster), ["a"], "{case}");
+        cluster.kill().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_does_not_wait_for_a_replica_that_cannot_come() {
+    for (pool_size, replicas) in [(2, 1), (1, 2)] {
+        let (cluster, machines) = with_pool(pool_size, "Cluster").await;
+        put_replica(&cluster, "a", &machines[0].name, replicas);
+        request(&cluster, "1", &machines[0], MachineAction::Remove);
+        run_for(&cluster, 5).await;
+        assert_eq!(terminating_pods(&cluster), ["a"], "{replicas} replicas on {pool_size} machines");
     }
 }
 

@@ -380,3 +380,21 @@ fn a_seed_repeats_the_same_provider_calls() {
         assert_eq!(run_seed(seed).cloud.calls(), run_seed(seed).cloud.calls(), "seed {seed}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_machine_does_not_take_the_name_of_another_node() {
+    let first_name = async |taken: Option<&str>| {
+        let mut cluster = start().await;
+        if let Some(name) = taken {
+            cluster.node(name, true);
+        }
+        cluster.pool(1);
+        run_for(&cluster, 5).await;
+        cluster.kill().await;
+        cluster.cloud.machines().remove(0).name
+    };
+
+    let name = first_name(None).await;
+    assert_eq!(first_name(None).await, name, "the seed decides the name");
+    assert_ne!(first_name(Some(&name)).await, name);
+}

@@ -219,6 +219,7 @@ fn pool_report(status: &cloud_controllers::PoolStatus, stale: bool) -> NodePoolR
                 spot: machine.spot,
                 outdated: machine.outdated,
                 last_reboot: machine.last_reboot.clone(),
+                created_unix_ms: Some(machine.created_at.as_millisecond()),
             })
             .collect(),
         message: truncate_message(&status.message),

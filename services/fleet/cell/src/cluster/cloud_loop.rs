@@ -83,6 +83,7 @@ async fn run_controllers(
         control: cloud_state.control.clone(),
         random_seed: None,
         metrics: cloud_state.clouds.metrics.clone(),
+        autoscaler: cloud_autoscaler::run,
         recovered_at: recovery_time(hosted.group()),
     };
 

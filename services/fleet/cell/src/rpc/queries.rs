@@ -74,6 +74,9 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
         fleet_model::agent_release::AgentUpdateQuery::NAME => {
             respond(json, |query| management::update_agents(service, id, query)).await
         }
+        fleet_model::MachineRequestsQuery::NAME => {
+            respond(json, |_: fleet_model::MachineRequestsQuery| std::future::ready(Ok(()))).await
+        }
         unknown => Err(Status::unimplemented(format!("this cell does not know the query {unknown:?}"))),
     }
 }

@@ -15,18 +15,16 @@ use api_machinery::steps;
 use api_scheduling::{NodeProperties, PodInfo, ResourceAmounts};
 use base_clock::Timestamp;
 use base_ids::NodePoolId;
+use cloud_controllers::{MachineChoice, NodePoolSpec, VOLUME_DRIVER, node_labels, pool_marks};
 use cloud_interface::{MachineType, ProviderDescription};
 use k8s_openapi::api::core::v1::Taint;
 use k8s_openapi::api::storage::v1::{CSINodeDriver, VolumeNodeResources};
 
-use super::objects::{ClusterObjects, ObservedNode};
-use crate::machines::{MachineChoice, node_labels};
-use crate::model::NodePoolSpec;
-use crate::node_marks;
+use crate::objects::{ClusterObjects, ObservedNode};
 
 /// Time after its registration for which an unfinished node is expected to become usable. Network and device plug-ins
 /// need that long to pull their images.
-pub(super) const STARTUP_PERIOD: Duration = Duration::from_secs(300);
+pub(crate) const STARTUP_PERIOD: Duration = Duration::from_secs(300);
 
 /// The prefixes of taints that a new node loses by itself, besides those that end in `not-ready`.
 const STARTUP_TAINT_PREFIXES: [&str; 7] = [
@@ -52,13 +50,13 @@ const LABEL_ZONE: &str = "topology.kubernetes.io/zone";
 
 /// Returns true for a taint that an agent on the node removes when it is ready. The keys of Cilium, Istio, the CSI
 /// drivers of AWS and Kubernetes itself end in `not-ready`.
-pub(super) fn is_startup_taint(key: &str) -> bool {
+pub(crate) fn is_startup_taint(key: &str) -> bool {
     key.ends_with("not-ready") || STARTUP_TAINT_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
 }
 
 /// A node as it will be when it has finished starting.
 #[derive(Debug, Clone, Default)]
-pub(super) struct PredictedNode {
+pub(crate) struct PredictedNode {
     pub properties: NodeProperties,
     pub static_pods: Vec<Arc<PodInfo>>,
     /// The entries of its CSINode.
@@ -70,7 +68,7 @@ pub(super) struct PredictedNode {
 impl PredictedNode {
     /// Replaces the predicted amounts with those that the machine's own node reports. Devices and drivers that are
     /// still missing remain expected.
-    pub(super) fn correct(&mut self, node: &ObservedNode, objects: &ClusterObjects) {
+    pub(crate) fn correct(&mut self, node: &ObservedNode, objects: &ClusterObjects) {
         let reported = node.properties.allocatable.clone();
         let predicted = std::mem::replace(&mut self.properties.allocatable, reported);
         raise_devices(&mut self.properties.allocatable, &predicted.others);
@@ -138,12 +136,12 @@ struct PoolSamples {
 
 /// The knowledge that real nodes have given about each pool.
 #[derive(Default)]
-pub(super) struct SampleNodes(BTreeMap<NodePoolId, PoolSamples>);
+pub(crate) struct SampleNodes(BTreeMap<NodePoolId, PoolSamples>);
 
 impl SampleNodes {
     /// Samples `nodes`, which have finished starting and have their pool's current machine settings. Each comes with its
     /// machine type. Drops the samples of pools that are gone or have changed.
-    pub(super) fn update(
+    pub(crate) fn update(
         &mut self,
         pools: &[NodePoolSpec],
         nodes: &BTreeMap<NodePoolId, Vec<(&str, &ObservedNode)>>,
@@ -152,7 +150,7 @@ impl SampleNodes {
         let static_pods = objects.static_pods();
         let mut previous = std::mem::take(&mut self.0);
         for pool in pools {
-            let marks = node_marks::annotation(pool, false);
+            let marks = pool_marks(pool, false);
             let mut nodes: Vec<(&str, &ObservedNode)> = nodes.get(&pool.id).cloned().unwrap_or_default();
             nodes.retain(|(_, node)| node.pool_marks.as_ref() == Some(&marks));
 
@@ -211,7 +209,7 @@ impl SampleNodes {
     }
 
     /// Returns true if `node` is new and still lacks something that it gets by itself.
-    pub(super) fn is_starting(
+    pub(crate) fn is_starting(
         &self,
         pool: NodePoolId,
         machine_type: &str,
@@ -236,7 +234,7 @@ impl SampleNodes {
     }
 
     /// Returns the Node that a new machine would become, or `None` if the provider does not offer its type.
-    pub(super) fn predict(
+    pub(crate) fn predict(
         &self,
         pool: &NodePoolSpec,
         choice: &MachineChoice,
@@ -249,7 +247,7 @@ impl SampleNodes {
         properties.allocatable = estimate(pool, machine_type);
         if description.capabilities.volumes {
             node.csi_drivers.push(CSINodeDriver {
-                name: crate::volumes::DRIVER.to_owned(),
+                name: VOLUME_DRIVER.to_owned(),
                 allocatable: Some(VolumeNodeResources { count: Some(DEFAULT_MAX_VOLUMES) }),
                 ..CSINodeDriver::default()
             });
@@ -283,7 +281,7 @@ impl SampleNodes {
 }
 
 /// Returns the labels and taints that follow from a pool's spec alone.
-pub(super) fn declared_node(pool: &NodePoolSpec, choice: &MachineChoice) -> NodeProperties {
+pub(crate) fn declared_node(pool: &NodePoolSpec, choice: &MachineChoice) -> NodeProperties {
     let mut labels = node_labels(pool, choice, "");
     for prefix in ["", "beta."] {
         labels.insert(format!("{prefix}kubernetes.io/os"), "linux".to_owned());

@@ -11,14 +11,13 @@ use std::time::Duration;
 use api_machinery::steps;
 use api_scheduling::{NodeProperties, PodInfo, ResourceAmounts, SchedulerConfiguration};
 use base_clock::Timestamp;
+use cloud_controllers::{MachineChoice, SAFE_TO_EVICT, SCALE_DOWN_DISABLED};
 
-use super::daemons::Daemon;
-use super::objects::{ClusterObjects, ObservedBudget, ObservedNode, ObservedPod, PodState};
-use super::simulation::{Simulation, TRIED_NODE, weight};
-use super::templates::PredictedNode;
-use super::trials::{FoundMiss, MachineTrial, describe};
-use crate::machines::MachineChoice;
-use crate::model::{SAFE_TO_EVICT, SCALE_DOWN_DISABLED};
+use crate::daemons::Daemon;
+use crate::objects::{ClusterObjects, ObservedBudget, ObservedNode, ObservedPod, PodState};
+use crate::simulation::{Simulation, TRIED_NODE, weight};
+use crate::templates::PredictedNode;
+use crate::trials::{FoundMiss, MachineTrial, describe};
 
 /// A node is underused if its pods request at most this share of both its CPU and its memory. It is the default of
 /// upstream's cluster-autoscaler.
@@ -33,7 +32,7 @@ const HELD_BACK_DELAY: Duration = Duration::from_secs(10);
 
 /// A node that a pool could add.
 #[derive(Debug, Clone)]
-pub(super) struct NodeTemplate {
+pub(crate) struct NodeTemplate {
     pub choice: MachineChoice,
     pub price: Option<u64>,
     pub node: PredictedNode,
@@ -41,7 +40,7 @@ pub(super) struct NodeTemplate {
 
 /// An autoscaled pool.
 #[derive(Debug, Clone, Default)]
-pub(super) struct ScaledPool {
+pub(crate) struct ScaledPool {
     pub name: String,
     /// The number of machines that `max_size` still allows.
     pub room: usize,
@@ -57,7 +56,7 @@ pub(super) struct ScaledPool {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) enum MachineStage {
+pub(crate) enum MachineStage {
     /// The machine is not a usable node yet. It is expected to look like this, if its type is known.
     Starting(Option<Box<PredictedNode>>),
     Running,
@@ -73,7 +72,7 @@ pub(super) enum MachineStage {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct PoolMachine {
+pub(crate) struct PoolMachine {
     pub name: String,
     /// An index into the pools, or `None` if the pool has a fixed size.
     pub pool: Option<usize>,
@@ -100,7 +99,7 @@ impl PoolMachine {
 
 type PodsByNode<'a> = BTreeMap<&'a str, Vec<&'a ObservedPod>>;
 
-pub(super) struct AutoscalerInputs<'a> {
+pub(crate) struct AutoscalerInputs<'a> {
     pub objects: &'a ClusterObjects,
     pub schedulers: &'a SchedulerConfiguration,
     pub daemons: &'a [Daemon],
@@ -117,7 +116,7 @@ pub(super) struct AutoscalerInputs<'a> {
 }
 
 #[derive(Debug)]
-pub(super) struct ScaleUp {
+pub(crate) struct ScaleUp {
     pub pool: usize,
     pub template: usize,
     pub pods: Vec<Arc<PodInfo>>,
@@ -126,14 +125,14 @@ pub(super) struct ScaleUp {
 }
 
 #[derive(Debug)]
-pub(super) struct ScaleDown {
+pub(crate) struct ScaleDown {
     pub pool: usize,
     pub node: String,
     pub reason: String,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct AutoscalerPlan {
+pub(crate) struct AutoscalerPlan {
     /// If there are any, the plan has nothing else. They must be recorded, and the plan must be repeated.
     pub misses: Vec<FoundMiss>,
     pub add: Vec<ScaleUp>,
@@ -151,7 +150,7 @@ pub(super) struct AutoscalerPlan {
     pub next_refusal: Option<Timestamp>,
 }
 
-pub(super) fn plan(inputs: &AutoscalerInputs<'_>) -> AutoscalerPlan {
+pub(crate) fn plan(inputs: &AutoscalerInputs<'_>) -> AutoscalerPlan {
     let objects = inputs.objects;
     let mut by_node = PodsByNode::new();
     for pod in objects.pods.values().filter(|pod| pod.state == PodState::Assigned) {

@@ -1,6 +1,7 @@
 //! Tables for the autoscaler's plan.
 
 use api_scheduling::{NodeProperties, ResourceAmounts};
+use cloud_controllers::{POOL_MARKS_ANNOTATION, SAFE_TO_EVICT, SCALE_DOWN_DISABLED, pool_marks};
 use cloud_interface::CloudProvider;
 use cloud_interface::fake::FakeProvider;
 use serde_json::{Value, json};
@@ -10,7 +11,6 @@ use super::objects::ObservedNode;
 use super::plan::NodeTemplate;
 use super::templates::{PredictedNode, is_startup_taint};
 use super::*;
-use crate::model::{SAFE_TO_EVICT, SCALE_DOWN_DISABLED};
 
 const ZONE: &str = "topology.kubernetes.io/zone";
 const DELAY: Duration = Duration::from_secs(300);
@@ -443,8 +443,7 @@ async fn a_prediction_has_what_the_real_nodes_share() {
     let node = |name: &str, cpu: &str, rack: &str| {
         let labels =
             json!({ZONE: "nowhere-1", "csi/zone": "nowhere-1", "zone-id": "1", "disk": "ssd", "rack": rack});
-        let annotations =
-            json!({(crate::node_marks::ANNOTATION): crate::node_marks::annotation(&pool, false)});
+        let annotations = json!({(POOL_MARKS_ANNOTATION): pool_marks(&pool, false)});
         json!({
             "metadata": {"name": name, "labels": labels, "annotations": annotations},
             "spec": {"taints": [taint("dedicated"), taint("maintenance")]},

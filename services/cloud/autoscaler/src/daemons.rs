@@ -17,9 +17,9 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 use tenant_client::SharedApi;
 
-use super::PAUSE_FACTOR;
-use super::objects::{ClusterObjects, ObservedPod, PODS, parse};
-use super::simulation::is_eligible;
+use crate::PAUSE_FACTOR;
+use crate::objects::{ClusterObjects, ObservedPod, PODS, parse};
+use crate::simulation::is_eligible;
 
 /// Time for which the result of a dry run is reused. No watch reports that a webhook behaves differently.
 const DRY_RUN_LIFETIME: Duration = Duration::from_secs(60);
@@ -34,7 +34,7 @@ const SLOW_DRY_RUNS: Duration = Duration::from_secs(1);
 const MAX_CONCURRENT_DRY_RUNS: usize = 8;
 
 /// A DaemonSet, and the pod that it would have on a new node.
-pub(super) struct Daemon {
+pub(crate) struct Daemon {
     pub generation: i64,
     /// The pod before admission. The DaemonSet controller chooses nodes by this one.
     pub template: PodInfo,
@@ -43,7 +43,7 @@ pub(super) struct Daemon {
 }
 
 impl Daemon {
-    pub(super) fn runs_on(&self, node: &NodeInfo) -> bool {
+    pub(crate) fn runs_on(&self, node: &NodeInfo) -> bool {
         is_eligible(&self.template, node) && is_eligible(&self.pod, node)
     }
 }
@@ -60,7 +60,7 @@ struct DryRun {
 
 /// The results of dry runs, by the UID of the DaemonSet.
 #[derive(Default)]
-pub(super) struct DaemonDryRuns {
+pub(crate) struct DaemonDryRuns {
     results: BTreeMap<String, DryRun>,
     /// The value of `ClusterObjects::admission_changes` for which the results hold.
     admission_changes: u64,
@@ -70,7 +70,7 @@ pub(super) struct DaemonDryRuns {
 impl DaemonDryRuns {
     /// Repeats the dry runs that are missing or outdated. Returns false if that took so long that the caller must read
     /// its watches before it plans.
-    pub(super) async fn refresh(
+    pub(crate) async fn refresh(
         &mut self,
         api: &SharedApi,
         clock: &SharedClock,
@@ -121,7 +121,7 @@ impl DaemonDryRuns {
     }
 
     /// Returns the best prediction for each DaemonSet.
-    pub(super) fn predict(&self, objects: &ClusterObjects) -> Vec<Daemon> {
+    pub(crate) fn predict(&self, objects: &ClusterObjects) -> Vec<Daemon> {
         let mut newest: BTreeMap<(&str, &str), &ObservedPod> = BTreeMap::new();
         for pod in objects.pods.values().filter(|pod| !pod.info.is_deleting) {
             steps::charge(1);

@@ -14,15 +14,14 @@ use api_scheduling::{FitError, NodeInfo, PodInfo, SchedulerPlugin};
 use base_backoff::ExponentialBackoff;
 use base_clock::{Timestamp, rfc3339};
 use base_ids::NodePoolId;
+use cloud_controllers::{MachineChoice, NodePoolSpec};
 use k8s_openapi::api::core::v1::Taint;
 use serde::{Deserialize, Serialize};
 
-use super::daemons::Daemon;
-use super::objects::{ClusterObjects, ObservedNode, ObservedPod, PodState, digest};
-use super::simulation::{Simulation, is_eligible};
-use super::templates::{PredictedNode, STARTUP_PERIOD, declared_node, is_startup_taint};
-use crate::machines::MachineChoice;
-use crate::model::NodePoolSpec;
+use crate::daemons::Daemon;
+use crate::objects::{ClusterObjects, ObservedNode, ObservedPod, PodState, digest};
+use crate::simulation::{Simulation, is_eligible};
+use crate::templates::{PredictedNode, STARTUP_PERIOD, declared_node, is_startup_taint};
 
 /// Time for which a miss holds. It starts above the default time for which a useless machine stays, and ends where one
 /// such machine per attempt costs little.
@@ -39,7 +38,7 @@ const MAX_REASON_BYTES: usize = 256;
 
 /// The pods for which a machine was added.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Trial {
+pub(crate) struct Trial {
     pub shapes: BTreeSet<u64>,
     /// The shapes whose pods have waited ever since, and have not been on the machine.
     pub waiting: BTreeSet<u64>,
@@ -65,7 +64,7 @@ struct Miss {
 
 /// A miss that a plan has found.
 #[derive(Debug)]
-pub(super) struct FoundMiss {
+pub(crate) struct FoundMiss {
     pub machine: String,
     pub pod: Arc<PodInfo>,
     pub shape: u64,
@@ -74,7 +73,7 @@ pub(super) struct FoundMiss {
 
 /// The autoscaler's durable memory.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct ScaleUpHistory {
+pub(crate) struct ScaleUpHistory {
     /// By the name of the machine.
     trials: BTreeMap<String, Trial>,
     misses: Vec<Miss>,
@@ -82,7 +81,7 @@ pub(super) struct ScaleUpHistory {
 
 impl ScaleUpHistory {
     /// Starts the trial of a new machine. `other_nodes` are the running nodes of its pool.
-    pub(super) fn start_trial(&mut self, machine: String, shapes: &[u64], other_nodes: &[&ObservedNode]) {
+    pub(crate) fn start_trial(&mut self, machine: String, shapes: &[u64], other_nodes: &[&ObservedNode]) {
         if self.trials.len() >= MAX_TRIALS {
             return;
         }
@@ -94,16 +93,16 @@ impl ScaleUpHistory {
         self.trials.insert(machine, Trial { waiting: shapes.clone(), shapes, earlier_taints });
     }
 
-    pub(super) fn trial(&self, machine: &str) -> Option<&Trial> {
+    pub(crate) fn trial(&self, machine: &str) -> Option<&Trial> {
         self.trials.get(machine)
     }
 
-    pub(super) fn end_trial(&mut self, machine: &str) {
+    pub(crate) fn end_trial(&mut self, machine: &str) {
         self.trials.remove(machine);
     }
 
     /// Notes which pods have found a node, and forgets what no longer matters. `machines` are those that stay.
-    pub(super) fn observe(&mut self, objects: &ClusterObjects, machines: &BTreeSet<&str>, now: Timestamp) {
+    pub(crate) fn observe(&mut self, objects: &ClusterObjects, machines: &BTreeSet<&str>, now: Timestamp) {
         if self.trials.is_empty() && self.misses.is_empty() {
             return;
         }
@@ -140,14 +139,14 @@ impl ScaleUpHistory {
     }
 
     /// Forgets the misses of pools that are gone, that have changed, or whose DaemonSets have changed.
-    pub(super) fn forget_outdated_misses(&mut self, pools: &[&NodePoolSpec], daemons: &[Daemon]) {
+    pub(crate) fn forget_outdated_misses(&mut self, pools: &[&NodePoolSpec], daemons: &[Daemon]) {
         self.misses.retain(|miss| {
             let pool = pools.iter().find(|pool| pool.id == miss.pool);
             pool.is_some_and(|pool| settings_digest(pool, &miss.machine_type, daemons) == miss.settings)
         });
     }
 
-    pub(super) fn record_miss(
+    pub(crate) fn record_miss(
         &mut self,
         found: &FoundMiss,
         pool: &NodePoolSpec,
@@ -189,12 +188,12 @@ impl ScaleUpHistory {
         }
     }
 
-    pub(super) fn has_missed(&self, machine: &str) -> bool {
+    pub(crate) fn has_missed(&self, machine: &str) -> bool {
         self.misses.iter().any(|miss| miss.machines.contains(machine))
     }
 
     /// Returns the shapes for which the pool must not add a machine of this type now, each with an explanation.
-    pub(super) fn missed_shapes(
+    pub(crate) fn missed_shapes(
         &self,
         pool: NodePoolId,
         machine_type: &str,
@@ -215,7 +214,7 @@ impl ScaleUpHistory {
     }
 
     /// Returns the first time after `now` at which a miss expires.
-    pub(super) fn next_retry(&self, now: Timestamp) -> Option<Timestamp> {
+    pub(crate) fn next_retry(&self, now: Timestamp) -> Option<Timestamp> {
         self.misses.iter().map(|miss| miss.until).filter(|until| *until > now).min()
     }
 }
@@ -243,7 +242,7 @@ fn is_unexpected(taint: &Taint) -> bool {
 
 /// A machine on trial whose node has registered.
 #[derive(Debug, Clone)]
-pub(super) struct MachineTrial {
+pub(crate) struct MachineTrial {
     pub trial: Trial,
     /// The prediction, corrected by the amounts that the node reports.
     pub expected: PredictedNode,
@@ -255,7 +254,7 @@ impl MachineTrial {
     /// Returns the shapes whose pods are pending because the node is not as predicted. `assigned` are the node's pods.
     ///
     /// It is no miss if other pods have taken the room, because a second machine helps then.
-    pub(super) fn find_misses(
+    pub(crate) fn find_misses(
         &self,
         node: &ObservedNode,
         assigned: &[&ObservedPod],
@@ -342,7 +341,7 @@ fn untolerated_taints<'a>(pod: &'a PodInfo, node: &'a ObservedNode) -> impl Iter
 }
 
 /// Returns the scheduler's reasons for rejecting a single node.
-pub(super) fn describe(error: FitError) -> String {
+pub(crate) fn describe(error: FitError) -> String {
     let FitError { error, pre_filter_reason, reasons, .. } = error;
     let listed = || reasons.keys().map(|reason| &**reason).collect::<Vec<&str>>().join(", ");
     error.or(pre_filter_reason).unwrap_or_else(listed)

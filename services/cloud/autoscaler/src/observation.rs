@@ -6,18 +6,17 @@ use std::time::Duration;
 
 use base_clock::Timestamp;
 use base_ids::NodePoolId;
+use cloud_controllers::{
+    CancellableScaleDown, DesiredCloudState, LedgerEntry, LedgerResource, MachineChoice, NodePoolSpec,
+    PoolControl, pool_id,
+};
 use cloud_interface::{CapacityType, ClientToken, MachinePrices, ProviderDescription};
 
-use super::objects::ObservedNode;
-use super::plan::{MachineStage, NodeTemplate, PoolMachine, ScaledPool};
-use super::templates::{STARTUP_PERIOD, SampleNodes};
-use super::trials::MachineTrial;
-use super::{Autoscaler, is_autoscaled};
-use crate::ledger::{LedgerEntry, LedgerResource};
-use crate::machines::{self, CancellableScaleDown, MachineChoice};
-use crate::model::{DesiredCloudState, NodePoolSpec};
-use crate::pools::pool_id;
-use crate::runner::CloudContext;
+use crate::objects::ObservedNode;
+use crate::plan::{MachineStage, NodeTemplate, PoolMachine, ScaledPool};
+use crate::templates::{STARTUP_PERIOD, SampleNodes};
+use crate::trials::MachineTrial;
+use crate::{Autoscaler, is_autoscaled};
 
 /// Time after which a scale-down is given up if it is blocked. A budget that only paces evictions has let several pods
 /// go by then.
@@ -30,7 +29,7 @@ const UNCORDON_TIMEOUT: Duration = Duration::from_secs(10);
 const SPARED_PERIOD: Duration = Duration::from_secs(1800);
 
 /// The state of the pools at the start of a plan.
-pub(super) struct PoolSnapshot {
+pub(crate) struct PoolSnapshot {
     desired: DesiredCloudState,
     /// The machines, oldest first.
     pub entries: Vec<LedgerEntry>,
@@ -43,33 +42,32 @@ pub(super) struct PoolSnapshot {
 }
 
 impl PoolSnapshot {
-    pub(super) async fn take(context: &CloudContext, has_pending: bool) -> PoolSnapshot {
-        let desired = context.desired();
+    pub(crate) async fn take(control: &PoolControl, has_pending: bool) -> PoolSnapshot {
+        let desired = control.desired().borrow().clone();
         let mut descriptions = BTreeMap::new();
         if has_pending {
             for pool in &desired.pools {
-                descriptions.insert(pool.id, describe(context, &desired, pool).await);
+                descriptions.insert(pool.id, control.describe(pool).await);
             }
         }
-        let local_volumes = read_local_volumes(context).await;
+        let local_volumes = control.local_volumes().await;
 
-        let mut entries: Vec<LedgerEntry> =
-            context.state.lock().entries.values().filter(|entry| pool_id(entry).is_some()).cloned().collect();
+        let mut entries = control.machines();
         entries.sort_by_key(|entry| entry.created_at);
-        let scale_downs = machines::cancellable_scale_downs(context);
-        PoolSnapshot { desired, entries, descriptions, scale_downs, local_volumes, now: context.now() }
+        let scale_downs = control.cancellable_scale_downs();
+        PoolSnapshot { desired, entries, descriptions, scale_downs, local_volumes, now: control.now() }
     }
 
     /// Returns the pools to which the indexes of a plan refer.
-    pub(super) fn autoscaled(&self) -> Vec<&NodePoolSpec> {
+    pub(crate) fn autoscaled(&self) -> Vec<&NodePoolSpec> {
         self.desired.pools.iter().filter(|pool| is_autoscaled(pool)).collect()
     }
 
-    pub(super) fn entry(&self, machine: &str) -> Option<&LedgerEntry> {
+    pub(crate) fn entry(&self, machine: &str) -> Option<&LedgerEntry> {
         self.entries.iter().find(|entry| entry.name() == machine)
     }
 
-    pub(super) fn pool_and_type(&self, machine: &str) -> Option<(&NodePoolSpec, &str)> {
+    pub(crate) fn pool_and_type(&self, machine: &str) -> Option<(&NodePoolSpec, &str)> {
         let LedgerResource::Machine { pool, machine_type, .. } = &self.entry(machine)?.resource else {
             return None;
         };
@@ -99,7 +97,7 @@ fn replaced_by(entry: &LedgerEntry) -> Option<&ClientToken> {
 
 impl Autoscaler {
     /// Classifies the machines of all pools. It first updates their trials, and samples their nodes.
-    pub(super) fn observe_machines(&mut self, snapshot: &PoolSnapshot) -> Vec<PoolMachine> {
+    pub(crate) fn observe_machines(&mut self, snapshot: &PoolSnapshot) -> Vec<PoolMachine> {
         let now = snapshot.now;
         let replaced = snapshot.replaced();
         let stays = |entry: &&LedgerEntry| {
@@ -218,7 +216,7 @@ impl Autoscaler {
     }
 
     /// Returns the next time at which a scale-down counts as stuck, or one that was given up has less effect.
-    pub(super) fn next_scale_down_deadline(&self, snapshot: &PoolSnapshot) -> Option<Timestamp> {
+    pub(crate) fn next_scale_down_deadline(&self, snapshot: &PoolSnapshot) -> Option<Timestamp> {
         let stuck =
             snapshot.scale_downs.iter().map(|scale_down| scale_down.since + BLOCKED_SCALE_DOWN_TIMEOUT);
         let spared =
@@ -226,9 +224,9 @@ impl Autoscaler {
         stuck.chain(spared).filter(|time| *time > snapshot.now).min()
     }
 
-    pub(super) fn observe_pool(
+    pub(crate) fn observe_pool(
         &self,
-        context: &CloudContext,
+        control: &PoolControl,
         spec: &NodePoolSpec,
         snapshot: &PoolSnapshot,
     ) -> ScaledPool {
@@ -260,7 +258,7 @@ impl Autoscaler {
                 pool.obstacle = Some("it is still growing to its minimum size".to_owned())
             }
             Some(Ok(description)) => {
-                let choices = machines::choices(context, spec, description);
+                let choices = control.choices(spec, description);
                 pool.templates =
                     to_templates(&self.samples, spec, choices, description, &snapshot.desired.machine_prices);
                 for NodeTemplate { choice, node, .. } in &mut pool.templates {
@@ -286,32 +284,6 @@ fn choice_of(entry: &LedgerEntry) -> Option<MachineChoice> {
     })
 }
 
-/// Returns `None` if the volumes are unknown.
-async fn read_local_volumes(context: &CloudContext) -> Option<BTreeMap<String, String>> {
-    let nodes_synced = context.state.lock().nodes_synced;
-    if !nodes_synced {
-        return None;
-    }
-    let log = |error: &api_machinery::Status| {
-        tracing::debug!(tenant = %context.cluster, error = %base_error::chain(error), "failed to list volumes; will retry");
-    };
-    machines::local_volumes(context).await.inspect_err(log).ok()
-}
-
-/// Returns the description of a pool's provider. An old one is used while the provider fails, because the machines that
-/// are starting must still be counted.
-async fn describe(
-    context: &CloudContext,
-    desired: &DesiredCloudState,
-    pool: &NodePoolSpec,
-) -> Result<Arc<ProviderDescription>, String> {
-    let (provider, _) = context.providers.choose(&pool.provider, &desired.provider)?;
-    context.description(provider).await.or_else(|error| {
-        let cached = context.state.lock().descriptions.get(provider).cloned();
-        cached.map(|(description, _)| description).ok_or_else(|| error.with_remedy())
-    })
-}
-
 /// Returns the number of combinations of type, zone and capacity type that a pool has if none has failed.
 fn count_choices(pool: &NodePoolSpec, description: &ProviderDescription) -> usize {
     let config = &pool.config;
@@ -324,7 +296,7 @@ fn count_choices(pool: &NodePoolSpec, description: &ProviderDescription) -> usiz
     types.len().max(1) * zones.len().max(1) * (1 + usize::from(has_fallback))
 }
 
-pub(super) fn to_templates(
+pub(crate) fn to_templates(
     samples: &SampleNodes,
     pool: &NodePoolSpec,
     choices: Vec<MachineChoice>,

@@ -8,6 +8,9 @@ use std::sync::Arc;
 use api_machinery::{Gvk, Gvr, LabelSelector, Object, steps};
 use api_scheduling::{NodeProperties, OwnerSelectors, PodInfo, SchedulerCache, SchedulerConfiguration};
 use base_clock::Timestamp;
+use cloud_controllers::{
+    POOL_MARKS_ANNOTATION, SAFE_TO_EVICT, SCALE_DOWN_DISABLED, WatchUpdate, needs_eviction,
+};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::storage::v1::{
@@ -16,20 +19,15 @@ use k8s_openapi::api::storage::v1::{
 use serde::de::DeserializeOwned;
 use tenant_client::WatchEvent;
 
-use crate::list_watch::WatchUpdate;
-use crate::machines::needs_eviction;
-use crate::model::{SAFE_TO_EVICT, SCALE_DOWN_DISABLED};
-use crate::node_marks;
+pub(crate) const PODS: Gvr = Gvr::core("pods");
 
-pub(super) const PODS: Gvr = Gvr::core("pods");
-
-pub(super) const DEFAULT_SCHEDULER: &str = "default-scheduler";
+pub(crate) const DEFAULT_SCHEDULER: &str = "default-scheduler";
 
 /// The number of listed objects that are parsed before yielding. It takes about a millisecond.
 const LIST_BATCH_SIZE: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum WatchedKind {
+pub(crate) enum WatchedKind {
     Pods,
     Nodes,
     Namespaces,
@@ -51,7 +49,7 @@ const fn admission(group: &'static str, resource: &'static str) -> (WatchedKind,
 }
 
 /// The resources besides pods. They are watched only while there is a pending pod or an autoscaled machine.
-pub(super) const SECONDARY_WATCHES: [(WatchedKind, Gvr); 16] = [
+pub(crate) const SECONDARY_WATCHES: [(WatchedKind, Gvr); 16] = [
     (WatchedKind::Nodes, Gvr::core("nodes")),
     (WatchedKind::Namespaces, Gvr::core("namespaces")),
     (WatchedKind::DaemonSets, Gvr::new("apps", "v1", "daemonsets")),
@@ -71,7 +69,7 @@ pub(super) const SECONDARY_WATCHES: [(WatchedKind, Gvr); 16] = [
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PodState {
+pub(crate) enum PodState {
     /// The pod is bound to a node, or waits there for the victims of its preemption.
     Assigned,
     Unschedulable,
@@ -81,7 +79,7 @@ pub(super) enum PodState {
 
 /// A pod that occupies a node or needs one.
 #[derive(Debug, Clone)]
-pub(super) struct ObservedPod {
+pub(crate) struct ObservedPod {
     pub info: Arc<PodInfo>,
     pub state: PodState,
     /// True if the pod would need another node after its own is removed.
@@ -95,7 +93,7 @@ pub(super) struct ObservedPod {
 
 impl ObservedPod {
     /// Returns `None` for a pod that has finished, or that no new node would help.
-    pub(super) fn from_object(object: &Object) -> Option<ObservedPod> {
+    pub(crate) fn from_object(object: &Object) -> Option<ObservedPod> {
         let pod: Pod = parse(object)?;
         let status = pod.status.as_ref();
         if matches!(status.and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed")) {
@@ -136,7 +134,7 @@ impl ObservedPod {
     }
 
     /// Returns the reason why the simulation cannot tell where the pod would run, if there is one.
-    pub(super) fn unpredictable_because(&self, schedulers: &SchedulerConfiguration) -> Option<String> {
+    pub(crate) fn unpredictable_because(&self, schedulers: &SchedulerConfiguration) -> Option<String> {
         let info = &self.info;
         if info.gated {
             Some("has scheduling gates".to_owned())
@@ -153,7 +151,7 @@ impl ObservedPod {
     }
 
     /// Returns true if the pod has no node, and the default scheduler is not about to look for one.
-    pub(super) fn is_held_back(&self) -> bool {
+    pub(crate) fn is_held_back(&self) -> bool {
         let info = &self.info;
         self.state == PodState::Queued
             && (info.gated || info.scheduler != DEFAULT_SCHEDULER || !info.device_claims.is_empty())
@@ -169,7 +167,7 @@ fn shape_of(pod: &PodInfo) -> u64 {
 }
 
 /// Returns a digest that is the same in all processes of one release. `value` must contain no hash maps.
-pub(super) fn digest(value: &dyn Debug) -> u64 {
+pub(crate) fn digest(value: &dyn Debug) -> u64 {
     struct HashWriter(DefaultHasher);
 
     impl Write for HashWriter {
@@ -196,7 +194,7 @@ impl PartialEq for ObservedPod {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct ObservedNode {
+pub(crate) struct ObservedNode {
     pub properties: NodeProperties,
     pub uid: String,
     pub is_ready: bool,
@@ -209,7 +207,7 @@ pub(super) struct ObservedNode {
 }
 
 impl ObservedNode {
-    pub(super) fn from_object(object: &Object) -> Option<ObservedNode> {
+    pub(crate) fn from_object(object: &Object) -> Option<ObservedNode> {
         let node: Node = parse(object)?;
         let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
         let annotation = |key: &str| node.metadata.annotations.as_ref().and_then(|all| all.get(key));
@@ -219,21 +217,21 @@ impl ObservedNode {
             uid: object.header.uid.to_string(),
             is_ready: conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True"),
             is_initialized: node.spec.as_ref().is_some_and(|spec| spec.provider_id.is_some()),
-            pool_marks: annotation(node_marks::ANNOTATION).cloned(),
+            pool_marks: annotation(POOL_MARKS_ANNOTATION).cloned(),
             is_scale_down_disabled: annotation(SCALE_DOWN_DISABLED).is_some_and(|value| value == "true"),
             created: object.header.created,
         })
     }
 
     /// Returns true if the kubelet has reported the node's resources.
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.is_ready && self.properties.allocatable.pods > 0
     }
 }
 
 /// A PodDisruptionBudget.
 #[derive(Debug)]
-pub(super) struct ObservedBudget {
+pub(crate) struct ObservedBudget {
     pub namespace: String,
     pub name: String,
     pub selector: LabelSelector,
@@ -245,7 +243,7 @@ type ObjectKey = (String, String);
 
 /// The watched objects. Pods and nodes change often and are stored parsed. The others are parsed for each plan.
 #[derive(Default)]
-pub(super) struct ClusterObjects {
+pub(crate) struct ClusterObjects {
     pub pods: BTreeMap<ObjectKey, ObservedPod>,
     pub nodes: BTreeMap<ObjectKey, ObservedNode>,
     /// Grows whenever a setting of admission may have changed.
@@ -256,7 +254,7 @@ pub(super) struct ClusterObjects {
 
 impl ClusterObjects {
     /// Applies a list or an event. Returns true if it may change the plan.
-    pub(super) async fn apply(&mut self, kind: WatchedKind, update: WatchUpdate) -> bool {
+    pub(crate) async fn apply(&mut self, kind: WatchedKind, update: WatchUpdate) -> bool {
         match update {
             WatchUpdate::Listed(items) => {
                 self.others.insert(kind, BTreeMap::new());
@@ -284,7 +282,7 @@ impl ClusterObjects {
     }
 
     /// Stores or removes an object. Returns true if it may change the plan.
-    pub(super) fn store(&mut self, kind: WatchedKind, object: &Arc<Object>, exists: bool) -> bool {
+    pub(crate) fn store(&mut self, kind: WatchedKind, object: &Arc<Object>, exists: bool) -> bool {
         let key = key_of(object);
         let object = exists.then_some(object);
         match kind {
@@ -310,20 +308,20 @@ impl ClusterObjects {
     }
 
     /// Returns true if pods and all secondary resources have been listed.
-    pub(super) fn is_synced(&self) -> bool {
+    pub(crate) fn is_synced(&self) -> bool {
         self.others.len() > SECONDARY_WATCHES.len()
     }
 
-    pub(super) fn forget_secondary(&mut self) {
+    pub(crate) fn forget_secondary(&mut self) {
         self.nodes.clear();
         self.others.retain(|kind, _| *kind == WatchedKind::Pods);
     }
 
-    pub(super) fn has_unschedulable_pods(&self) -> bool {
+    pub(crate) fn has_unschedulable_pods(&self) -> bool {
         self.pods.values().any(|pod| pod.state == PodState::Unschedulable)
     }
 
-    pub(super) fn node(&self, name: &str) -> Option<&ObservedNode> {
+    pub(crate) fn node(&self, name: &str) -> Option<&ObservedNode> {
         self.nodes.get(&(String::new(), name.to_owned()))
     }
 
@@ -332,7 +330,7 @@ impl ClusterObjects {
     }
 
     /// Returns a scheduler cache with the namespaces, the storage objects and the assigned pods, but without nodes.
-    pub(super) fn to_scheduler_cache(&self) -> SchedulerCache {
+    pub(crate) fn to_scheduler_cache(&self) -> SchedulerCache {
         let mut cache = SchedulerCache::default();
         for namespace in self.all(WatchedKind::Namespaces) {
             cache.update_namespace(&namespace.header.name, Some(&namespace.header.labels.to_map()));
@@ -364,12 +362,12 @@ impl ClusterObjects {
     }
 
     /// Returns the DaemonSets that still create pods.
-    pub(super) fn daemon_sets(&self) -> impl Iterator<Item = &Arc<Object>> {
+    pub(crate) fn daemon_sets(&self) -> impl Iterator<Item = &Arc<Object>> {
         self.all(WatchedKind::DaemonSets).filter(|set| set.header.deleting_since.is_none())
     }
 
     /// Returns the mirrors of static pods, by node.
-    pub(super) fn static_pods(&self) -> BTreeMap<&str, Vec<Arc<PodInfo>>> {
+    pub(crate) fn static_pods(&self) -> BTreeMap<&str, Vec<Arc<PodInfo>>> {
         let mut by_node: BTreeMap<&str, Vec<Arc<PodInfo>>> = BTreeMap::new();
         for pod in self.pods.values().filter(|pod| !pod.must_move && is_static(&pod.info)) {
             by_node.entry(&pod.info.node).or_default().push(pod.info.clone());
@@ -378,13 +376,13 @@ impl ClusterObjects {
     }
 
     /// Returns the entries of a node's CSINode.
-    pub(super) fn csi_drivers(&self, node: &str) -> Vec<CSINodeDriver> {
+    pub(crate) fn csi_drivers(&self, node: &str) -> Vec<CSINodeDriver> {
         let csi_nodes = self.others.get(&WatchedKind::CsiNodes);
         let object = csi_nodes.and_then(|all| all.get(&(String::new(), node.to_owned())));
         object.and_then(|object| parse::<CSINode>(object)).map(|node| node.spec.drivers).unwrap_or_default()
     }
 
-    pub(super) fn budgets(&self) -> Vec<ObservedBudget> {
+    pub(crate) fn budgets(&self) -> Vec<ObservedBudget> {
         let convert = |budget: PodDisruptionBudget| {
             Some(ObservedBudget {
                 namespace: budget.metadata.namespace?,
@@ -398,15 +396,15 @@ impl ClusterObjects {
 }
 
 /// Returns true for the mirror of a static pod, whose owner is its Node.
-pub(super) fn is_static(pod: &PodInfo) -> bool {
+pub(crate) fn is_static(pod: &PodInfo) -> bool {
     pod.owner.as_ref().is_some_and(|(kind, _)| kind == "Node")
 }
 
-pub(super) fn key_of(object: &Object) -> ObjectKey {
+pub(crate) fn key_of(object: &Object) -> ObjectKey {
     (object.header.namespace.as_deref().unwrap_or_default().to_owned(), object.header.name.to_string())
 }
 
-pub(super) fn parse<T: k8s_openapi::Resource + DeserializeOwned>(object: &Object) -> Option<T> {
+pub(crate) fn parse<T: k8s_openapi::Resource + DeserializeOwned>(object: &Object) -> Option<T> {
     object.view(&Gvk::new(T::GROUP, T::VERSION, T::KIND)).ok()
 }
 

@@ -8,7 +8,8 @@
 //! Without an autoscaled pool, nothing is watched. With an empty one, only pods are. A timer runs only while a pod waits
 //! for a machine or a node waits for its removal.
 //!
-//! Not here: keeping a pool within its limits, and draining and replacing machines (`pools`, `machines`).
+//! Not here: keeping a pool within its limits, and draining and replacing machines (`cloud-controllers`, whose
+//! integration tests also cover this loop).
 
 mod actions;
 mod daemons;
@@ -30,8 +31,13 @@ use api_reconcile::EventText;
 use api_scheduling::SchedulerConfiguration;
 use base_clock::Timestamp;
 use base_ids::NodePoolId;
+use cloud_controllers::{
+    DesiredCloudState, LedgerError, MachineChoice, NodePoolSpec, PoolControl, WatchUpdate, list_and_watch,
+    pool_reference,
+};
 use cloud_interface::{MachinePrices, ProviderDescription};
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::{BoxStream, SelectAll};
 
 use self::daemons::DaemonDryRuns;
@@ -40,12 +46,6 @@ use self::observation::{PoolSnapshot, to_templates};
 use self::plan::{AutoscalerInputs, AutoscalerPlan, MachineStage, PoolMachine, ScaledPool, plan};
 use self::templates::SampleNodes;
 use self::trials::ScaleUpHistory;
-use crate::ledger::LedgerError;
-use crate::list_watch::{WatchUpdate, list_and_watch};
-use crate::machines::{self, MachineChoice};
-use crate::model::{DesiredCloudState, NodePoolSpec};
-use crate::pools::pool_id;
-use crate::runner::CloudContext;
 
 /// Upstream's component name, by which tools find these Events.
 const COMPONENT: &str = "cluster-autoscaler";
@@ -67,17 +67,19 @@ const FAILED_PLAN_PAUSE: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs the autoscaler whenever the cluster has an autoscaled pool. Never returns.
-pub(crate) async fn run(context: Arc<CloudContext>) {
-    let mut desired = context.desired.clone();
-    loop {
-        let is_closed = desired.wait_for(has_autoscaled_pool).await.is_err();
-        if is_closed {
-            return std::future::pending().await;
+pub fn run(control: PoolControl) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut desired = control.desired().clone();
+        loop {
+            let is_closed = desired.wait_for(has_autoscaled_pool).await.is_err();
+            if is_closed {
+                return std::future::pending().await;
+            }
+            // The box keeps the future small in clusters that never get here.
+            Box::pin(watch_and_scale(&control)).await;
+            control.set_waiting(false);
         }
-        // The box keeps the future small in clusters that never get here.
-        Box::pin(watch_and_scale(&context)).await;
-        set_waiting(&context, false);
-    }
+    })
 }
 
 fn is_autoscaled(pool: &NodePoolSpec) -> bool {
@@ -88,19 +90,11 @@ fn has_autoscaled_pool(desired: &DesiredCloudState) -> bool {
     desired.pools.iter().any(is_autoscaled)
 }
 
-/// Records whether a pod waits for a machine that may be possible later. The cluster must not hibernate then.
-fn set_waiting(context: &CloudContext, is_waiting: bool) {
-    let was_waiting = std::mem::replace(&mut context.state.lock().has_waiting_pods, is_waiting);
-    if was_waiting != is_waiting {
-        context.enqueue([]);
-    }
-}
-
 /// Returns when the cluster has no autoscaled pool.
-async fn watch_and_scale(context: &CloudContext) {
-    let mut desired = context.desired.clone();
-    let mut changes = context.changes.subscribe();
-    let mut pods = list_and_watch(context.api.clone(), PODS);
+async fn watch_and_scale(control: &PoolControl) {
+    let mut desired = control.desired().clone();
+    let mut changes = control.changes();
+    let mut pods = list_and_watch(control.api().clone(), PODS);
     let mut secondary: SelectAll<BoxStream<'static, (WatchedKind, WatchUpdate)>> = SelectAll::new();
     let mut autoscaler = Autoscaler::default();
     let mut due: Option<Duration> = None;
@@ -113,25 +107,25 @@ async fn watch_and_scale(context: &CloudContext) {
             return;
         }
 
-        if due.is_some_and(|due| due <= context.clock.monotonic()) {
+        if due.is_some_and(|due| due <= control.clock().monotonic()) {
             due = None;
-            if !autoscaler.has_work(context) {
+            if !autoscaler.has_work(control) {
                 secondary.clear();
                 autoscaler.objects.forget_secondary();
                 autoscaler.reported.clear();
-                set_waiting(context, false);
+                control.set_waiting(false);
             } else if secondary.is_empty() {
                 for (kind, resource) in SECONDARY_WATCHES {
                     secondary.push(
-                        list_and_watch(context.api.clone(), resource).map(move |item| (kind, item)).boxed(),
+                        list_and_watch(control.api().clone(), resource).map(move |item| (kind, item)).boxed(),
                     );
                 }
             } else if autoscaler.objects.is_synced() {
-                due = autoscaler.reconcile(context).await;
+                due = autoscaler.reconcile(control).await;
             }
         }
 
-        let wait = due.unwrap_or_default().saturating_sub(context.clock.monotonic());
+        let wait = due.unwrap_or_default().saturating_sub(control.clock().monotonic());
         let is_changed = tokio::select! {
             Some(update) = pods.next() => autoscaler.objects.apply(WatchedKind::Pods, update).await,
             Some((kind, update)) = secondary.next() => autoscaler.objects.apply(kind, update).await,
@@ -141,7 +135,7 @@ async fn watch_and_scale(context: &CloudContext) {
         };
 
         if is_changed {
-            let soon = (context.clock.monotonic() + BATCH_DELAY).max(autoscaler.paused_until);
+            let soon = (control.clock().monotonic() + BATCH_DELAY).max(autoscaler.paused_until);
             due = Some(due.map_or(soon, |due| due.min(soon)));
         }
     }
@@ -175,40 +169,39 @@ struct Decision {
 }
 
 impl Autoscaler {
-    fn has_work(&self, context: &CloudContext) -> bool {
-        let pools: Vec<NodePoolId> = context
-            .desired
+    fn has_work(&self, control: &PoolControl) -> bool {
+        let pools: Vec<NodePoolId> = control
+            .desired()
             .borrow()
             .pools
             .iter()
             .filter(|pool| is_autoscaled(pool))
             .map(|pool| pool.id)
             .collect();
-        let state = context.state.lock();
-        !state.draining
-            && (state.entries.values().filter_map(pool_id).any(|pool| pools.contains(&pool))
+        !control.is_draining()
+            && (control.has_machine_in(&pools)
                 || self.objects.has_unschedulable_pods()
                 || self.objects.pods.values().any(ObservedPod::is_held_back))
     }
 
     /// Plans and executes once. Returns the time of the next plan, if one is needed without a change.
-    async fn reconcile(&mut self, context: &CloudContext) -> Option<Duration> {
-        let after = |delay: Duration| context.clock.monotonic() + delay;
-        if !self.sync_history(context).await {
+    async fn reconcile(&mut self, control: &PoolControl) -> Option<Duration> {
+        let after = |delay: Duration| control.clock().monotonic() + delay;
+        if !self.sync_history(control).await {
             return Some(after(RETRY_INTERVAL));
         }
         let has_pending = self.objects.has_unschedulable_pods();
-        if has_pending && !self.dry_runs.refresh(&context.api, &context.clock, &self.objects).await {
+        if has_pending && !self.dry_runs.refresh(control.api(), control.clock(), &self.objects).await {
             return Some(after(BATCH_DELAY));
         }
-        self.read_schedulers(context).await;
-        let snapshot = PoolSnapshot::take(context, has_pending).await;
+        self.read_schedulers(control).await;
+        let snapshot = PoolSnapshot::take(control, has_pending).await;
 
         let (decision, duration) = base_fair_cpu::offload(|| {
-            let started = context.clock.monotonic();
+            let started = control.clock().monotonic();
             let limit = base_fair_cpu::work_limit(MAX_PLAN_CPU_TIME);
-            let decision = steps::run_until(limit, || self.decide(context, &snapshot));
-            (decision, context.clock.monotonic().saturating_sub(started))
+            let decision = steps::run_until(limit, || self.decide(control, &snapshot));
+            (decision, control.clock().monotonic().saturating_sub(started))
         })
         .await;
 
@@ -217,7 +210,7 @@ impl Autoscaler {
                            smaller affinity terms in pods and DaemonSets, and smaller selectors in disruption budgets";
             for spec in snapshot.autoscaled() {
                 let text = EventText::warning("PlanTooExpensive", message);
-                context.record_event(COMPONENT, machines::pool_reference(spec), text);
+                control.record_event(COMPONENT, pool_reference(spec), text);
             }
 
             // A node may have been needed in the meantime.
@@ -229,8 +222,8 @@ impl Autoscaler {
         let Decision { plan, pools, machines } = &decision;
 
         // A miss must be stored before its machine is removed, or the next leader would add the same one.
-        actions::report_misses(context, plan, &snapshot);
-        if !self.sync_history(context).await {
+        actions::report_misses(control, plan, &snapshot);
+        if !self.sync_history(control).await {
             return Some(after(RETRY_INTERVAL));
         }
         if !plan.misses.is_empty() {
@@ -240,16 +233,16 @@ impl Autoscaler {
         if snapshot.local_volumes.is_some() {
             self.unneeded_since.clone_from(&plan.unneeded_since);
         }
-        let are_canceled = self.cancel_scale_downs(context, plan, &snapshot).await;
-        let are_added = self.add_machines(context, &decision, &snapshot).await;
-        let is_stored = self.sync_history(context).await;
-        let are_removed = self.remove_machines(context, plan, &snapshot).await;
-        let are_reported = self.report_refusals(context, plan);
+        let are_canceled = self.cancel_scale_downs(control, plan, &snapshot).await;
+        let are_added = self.add_machines(control, &decision, &snapshot).await;
+        let is_stored = self.sync_history(control).await;
+        let are_removed = self.remove_machines(control, plan, &snapshot).await;
+        let are_reported = self.report_refusals(control, plan);
 
         let is_starting = machines.iter().any(|machine| matches!(machine.stage, MachineStage::Starting(_)));
         let is_waiting = has_pending && (!are_added || pools.iter().any(|pool| pool.obstacle.is_some()));
         let next_attempt = self.history.next_retry(snapshot.now).filter(|_| has_pending);
-        set_waiting(context, is_waiting || next_attempt.is_some());
+        control.set_waiting(is_waiting || next_attempt.is_some());
 
         let is_done =
             are_canceled && is_stored && are_removed && are_reported && snapshot.local_volumes.is_some();
@@ -257,13 +250,13 @@ impl Autoscaler {
         let retry_at = must_retry.then(|| after(RETRY_INTERVAL).max(self.paused_until));
         let deadlines = [next_attempt, plan.next_refusal, self.next_scale_down_deadline(&snapshot)];
         let deadline = deadlines.into_iter().flatten().min().map(|time| {
-            after(Duration::try_from(time.duration_since(context.now())).unwrap_or_default().max(BATCH_DELAY))
+            after(Duration::try_from(time.duration_since(control.now())).unwrap_or_default().max(BATCH_DELAY))
         });
         [retry_at, deadline, plan.next_removal].into_iter().flatten().min()
     }
 
     /// Updates the history and the samples, and plans. It does no I/O, and may be interrupted anywhere.
-    fn decide(&mut self, context: &CloudContext, snapshot: &PoolSnapshot) -> Decision {
+    fn decide(&mut self, control: &PoolControl, snapshot: &PoolSnapshot) -> Decision {
         let specs = snapshot.autoscaled();
         let mut daemons = Vec::new();
         if self.objects.has_unschedulable_pods() {
@@ -273,7 +266,7 @@ impl Autoscaler {
 
         let machines = self.observe_machines(snapshot);
         let pools: Vec<ScaledPool> =
-            specs.iter().map(|spec| self.observe_pool(context, spec, snapshot)).collect();
+            specs.iter().map(|spec| self.observe_pool(control, spec, snapshot)).collect();
         let plan = plan(&AutoscalerInputs {
             objects: &self.objects,
             schedulers: &self.schedulers,
@@ -282,7 +275,7 @@ impl Autoscaler {
             machines: &machines,
             local_volumes: snapshot.local_volumes.as_ref(),
             unneeded_since: &self.unneeded_since,
-            now: context.clock.monotonic(),
+            now: control.clock().monotonic(),
             wall_time: snapshot.now,
         });
 
@@ -300,15 +293,15 @@ impl Autoscaler {
     }
 
     /// Loads the history at first, and later stores its changes. Returns false after a failure.
-    async fn sync_history(&mut self, context: &CloudContext) -> bool {
+    async fn sync_history(&mut self, control: &PoolControl) -> bool {
         let result = match &self.stored_history {
             Some(stored) if *stored == self.history => return true,
             Some(_) => match serde_json::to_vec(&self.history) {
-                Ok(record) => context.ledger.put_scale_ups(&record).await,
+                Ok(record) => control.ledger().put_scale_ups(&record).await,
                 Err(error) => Err(LedgerError(error.to_string())),
             },
             // A record that another release cannot read costs at most one more attempt per pod.
-            None => context.ledger.load_scale_ups().await.map(|record| {
+            None => control.ledger().load_scale_ups().await.map(|record| {
                 self.history = serde_json::from_slice(&record).unwrap_or_default();
             }),
         };
@@ -316,7 +309,7 @@ impl Autoscaler {
         match &result {
             Ok(()) => self.stored_history = Some(self.history.clone()),
             Err(error) => tracing::info!(
-                tenant = %context.cluster,
+                tenant = %control.cluster(),
                 error = %base_error::chain(error),
                 "failed to load or store the history of scale-ups; will retry"
             ),
@@ -325,9 +318,9 @@ impl Autoscaler {
     }
 
     /// Reads the scheduler's profiles. Like the scheduler, it keeps the previous ones if the new ones are invalid.
-    async fn read_schedulers(&mut self, context: &CloudContext) {
+    async fn read_schedulers(&mut self, control: &PoolControl) {
         let (namespace, name) = SchedulerConfiguration::CONFIG_MAP;
-        match context.api.get(&Gvr::core("configmaps"), Some(namespace), name).await {
+        match control.api().get(&Gvr::core("configmaps"), Some(namespace), name).await {
             Ok(map) if map.header.revision != self.schedulers_revision => {
                 self.schedulers_revision = map.header.revision;
                 let parse = |text: &[u8]| api_wire::yaml::read(text).map(|parsed| parsed.value);

@@ -10,12 +10,12 @@ use api_scheduling::{
 };
 use k8s_openapi::api::storage::v1::CSINode;
 
-use super::daemons::Daemon;
-use super::objects::{ObservedPod, is_static};
-use super::templates::PredictedNode;
+use crate::daemons::Daemon;
+use crate::objects::{ObservedPod, is_static};
+use crate::templates::PredictedNode;
 
 /// The name of a node that is only tried. No real node can have it.
-pub(super) const TRIED_NODE: &str = "new node";
+pub(crate) const TRIED_NODE: &str = "new node";
 
 /// Maximum groups in one plan. The others wait until these have nodes.
 const MAX_GROUPS: usize = 5_000;
@@ -29,7 +29,7 @@ const PLACEMENT_STEPS: usize = 200;
 const STEPS_PER_COPIED_BYTE: usize = 4;
 
 /// Pending pods that the filters treat alike: if one fits nowhere, the others need not be tried.
-pub(super) struct PodGroup<'a> {
+pub(crate) struct PodGroup<'a> {
     /// The pods without a node. The last one is placed next.
     pub pods: Vec<&'a PodInfo>,
     pub shape: u64,
@@ -38,13 +38,13 @@ pub(super) struct PodGroup<'a> {
 }
 
 /// A pod that the simulation has added to a node.
-pub(super) struct AssumedPod {
+pub(crate) struct AssumedPod {
     pub pod: Arc<PodInfo>,
     volumes: Vec<VolumeWrite>,
 }
 
 /// A node that the simulation has added, with its pods.
-pub(super) struct FilledNode {
+pub(crate) struct FilledNode {
     name: String,
     /// The DaemonSet pods and static pods that were added with it.
     residents: Vec<Arc<PodInfo>>,
@@ -52,7 +52,7 @@ pub(super) struct FilledNode {
     pub pods: Vec<(usize, AssumedPod)>,
 }
 
-pub(super) struct Simulation<'a> {
+pub(crate) struct Simulation<'a> {
     pub cache: SchedulerCache,
     /// The most important and largest pods come first.
     pub groups: Vec<PodGroup<'a>>,
@@ -62,13 +62,13 @@ pub(super) struct Simulation<'a> {
 }
 
 /// Returns one number for an amount of resources. A core counts as much as 4 GiB, as in general-purpose machine types.
-pub(super) fn weight(amounts: &ResourceAmounts) -> u128 {
+pub(crate) fn weight(amounts: &ResourceAmounts) -> u128 {
     u128::from(amounts.milli_cpu.unsigned_abs()) + u128::from(amounts.memory.unsigned_abs() >> 22) + 1
 }
 
 impl<'a> Simulation<'a> {
     /// `pending` must be sorted by namespace and name, so that pods of one controller are neighbors.
-    pub(super) fn new(
+    pub(crate) fn new(
         cache: SchedulerCache,
         schedulers: &'a SchedulerConfiguration,
         daemons: &'a [Daemon],
@@ -89,12 +89,12 @@ impl<'a> Simulation<'a> {
     }
 
     /// Returns true if the plan must stop. Its results so far remain valid.
-    pub(super) fn is_exhausted(&self) -> bool {
+    pub(crate) fn is_exhausted(&self) -> bool {
         self.steps > MAX_STEPS
     }
 
     /// Adds a pod to `only_node`, or to any node, if it fits.
-    pub(super) fn assume(&mut self, pod: &PodInfo, only_node: Option<&str>) -> Option<AssumedPod> {
+    pub(crate) fn assume(&mut self, pod: &PodInfo, only_node: Option<&str>) -> Option<AssumedPod> {
         // The scheduler tries a nominated node first.
         steps::checkpoint();
 
@@ -111,13 +111,13 @@ impl<'a> Simulation<'a> {
         Some(AssumedPod { pod, volumes: result.volumes })
     }
 
-    pub(super) fn forget(&mut self, assumed: &AssumedPod) {
+    pub(crate) fn forget(&mut self, assumed: &AssumedPod) {
         self.cache.storage.forget(&assumed.volumes);
         self.cache.remove_pod(&assumed.pod);
     }
 
     /// Places pending pods on the nodes that the cache has, and returns the names of the nodes that got one.
-    pub(super) fn place_on_known_nodes(&mut self, only_with_inter_pod_rules: bool) -> Vec<String> {
+    pub(crate) fn place_on_known_nodes(&mut self, only_with_inter_pod_rules: bool) -> Vec<String> {
         let mut nodes = Vec::new();
         for index in 0..self.groups.len() {
             if only_with_inter_pod_rules && !self.groups[index].has_inter_pod_rules {
@@ -138,7 +138,7 @@ impl<'a> Simulation<'a> {
     /// With `first_group`, earlier groups are skipped, and the node stays empty unless a pod of that group fits.
     ///
     /// Pass the result to [`Simulation::keep`] or [`Simulation::undo`].
-    pub(super) fn fill(
+    pub(crate) fn fill(
         &mut self,
         predicted: &PredictedNode,
         name: &str,
@@ -175,7 +175,7 @@ impl<'a> Simulation<'a> {
     }
 
     /// Keeps a filled node, so that its pods are no longer pending. Returns the known nodes that got further pods.
-    pub(super) fn keep(&mut self, filled: &FilledNode) -> Vec<String> {
+    pub(crate) fn keep(&mut self, filled: &FilledNode) -> Vec<String> {
         for (index, _) in &filled.pods {
             self.groups[*index].pods.pop();
         }
@@ -185,7 +185,7 @@ impl<'a> Simulation<'a> {
         self.place_on_known_nodes(true)
     }
 
-    pub(super) fn undo(&mut self, filled: &FilledNode) {
+    pub(crate) fn undo(&mut self, filled: &FilledNode) {
         for (_, assumed) in &filled.pods {
             self.forget(assumed);
         }
@@ -230,7 +230,7 @@ impl<'a> Simulation<'a> {
 
     /// Runs the filters for `pod` in a cluster that has only this node, on which only the pods that belong to it run.
     /// `residents` are those of them that exist already.
-    pub(super) fn try_alone(
+    pub(crate) fn try_alone(
         &mut self,
         pod: &PodInfo,
         predicted: &PredictedNode,
@@ -262,7 +262,7 @@ fn schedule(
 }
 
 /// Returns true if the pod selects the node and tolerates its taints.
-pub(super) fn is_eligible(pod: &PodInfo, node: &NodeInfo) -> bool {
+pub(crate) fn is_eligible(pod: &PodInfo, node: &NodeInfo) -> bool {
     let eligibility = check_daemon_eligibility(pod, node);
     eligibility.selected && eligibility.may_start
 }

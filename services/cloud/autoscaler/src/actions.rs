@@ -7,17 +7,13 @@ use std::time::Duration;
 use api_machinery::FieldSelector;
 use api_reconcile::{EventText, InvolvedObject};
 use api_scheduling::PodInfo;
+use cloud_controllers::{LedgerPhase, MachineChoice, NodePoolSpec, PoolControl, pool_id, pool_reference};
 use tenant_client::ListOptions;
 
-use super::objects::{ObservedNode, ObservedPod, PODS, PodState, key_of};
-use super::observation::PoolSnapshot;
-use super::plan::{AutoscalerPlan, MachineStage, ScaleDown};
-use super::{Autoscaler, COMPONENT, Decision};
-use crate::ledger::LedgerPhase;
-use crate::machines::{self, MachineChoice};
-use crate::model::NodePoolSpec;
-use crate::pools::pool_id;
-use crate::runner::CloudContext;
+use crate::objects::{ObservedNode, ObservedPod, PODS, PodState, key_of};
+use crate::observation::PoolSnapshot;
+use crate::plan::{AutoscalerPlan, MachineStage, ScaleDown};
+use crate::{Autoscaler, COMPONENT, Decision};
 
 /// Time for which a pod in the scheduler's queue postpones removals. Its node may be waiting for a volume.
 const QUEUED_POD_GRACE: Duration = Duration::from_secs(60);
@@ -34,9 +30,9 @@ const MAX_POD_EVENTS_PER_MACHINE: usize = 5;
 
 impl Autoscaler {
     /// Returns false if a machine remains to be added.
-    pub(super) async fn add_machines(
+    pub(crate) async fn add_machines(
         &mut self,
-        context: &CloudContext,
+        control: &PoolControl,
         decision: &Decision,
         snapshot: &PoolSnapshot,
     ) -> bool {
@@ -61,10 +57,10 @@ impl Autoscaler {
 
             let spec = specs[addition.pool];
             let template = &pools[addition.pool].templates[addition.template];
-            let name = match machines::add_machine(context, spec, &template.choice).await {
+            let name = match control.add_machine(spec, &template.choice).await {
                 Ok(name) => name,
                 Err(reason) => {
-                    tracing::info!(tenant = %context.cluster, reason, "failed to add a machine; will retry");
+                    tracing::info!(tenant = %control.cluster(), reason, "failed to add a machine; will retry");
                     return false;
                 }
             };
@@ -86,8 +82,8 @@ impl Autoscaler {
                 if template.price.is_some() { "cheapest" } else { "smallest" },
             );
             let pods = addition.pods.iter().take(MAX_POD_EVENTS_PER_MACHINE).map(|pod| pod_reference(pod));
-            for regarding in pods.chain([machines::pool_reference(spec)]) {
-                context.record_event(
+            for regarding in pods.chain([pool_reference(spec)]) {
+                control.record_event(
                     COMPONENT,
                     regarding,
                     EventText::normal("TriggeredScaleUp", message.clone()),
@@ -99,16 +95,16 @@ impl Autoscaler {
     }
 
     /// Returns false if a removal remains to be done.
-    pub(super) async fn remove_machines(
+    pub(crate) async fn remove_machines(
         &self,
-        context: &CloudContext,
+        control: &PoolControl,
         plan: &AutoscalerPlan,
         snapshot: &PoolSnapshot,
     ) -> bool {
         let is_in_queue = |pod: &ObservedPod| {
             pod.state == PodState::Queued
                 && pod.unpredictable_because(&self.schedulers).is_none()
-                && pod.created + QUEUED_POD_GRACE > context.now()
+                && pod.created + QUEUED_POD_GRACE > control.now()
         };
         if !plan.remove.is_empty() && self.objects.pods.values().any(is_in_queue) {
             return false;
@@ -116,26 +112,25 @@ impl Autoscaler {
 
         for removal in plan.remove.iter().take(MAX_REMOVALS) {
             let Some(entry) = snapshot.entry(&removal.node) else { continue };
-            if !self.knows_all_pods(context, &removal.node).await {
+            if !self.knows_all_pods(control, &removal.node).await {
                 return false;
             }
-            if let Err(reason) = machines::scale_down(context, &entry.token).await {
-                tracing::info!(tenant = %context.cluster, reason, "failed to remove a machine; will retry");
+            if let Err(reason) = control.scale_down(&entry.token).await {
+                tracing::info!(tenant = %control.cluster(), reason, "failed to remove a machine; will retry");
                 return false;
             }
 
-            context.metrics.operations.increment("scale_down");
             let message = format!("removing node {}: {}", removal.node, removal.reason);
-            self.record_scale_down(context, removal, snapshot, EventText::normal("ScaleDown", message));
+            self.record_scale_down(control, removal, snapshot, EventText::normal("ScaleDown", message));
         }
 
         plan.remove.len() <= MAX_REMOVALS
     }
 
     /// Returns false if a scale-down could not be given up.
-    pub(super) async fn cancel_scale_downs(
+    pub(crate) async fn cancel_scale_downs(
         &mut self,
-        context: &CloudContext,
+        control: &PoolControl,
         plan: &AutoscalerPlan,
         snapshot: &PoolSnapshot,
     ) -> bool {
@@ -145,16 +140,16 @@ impl Autoscaler {
             let Some(scale_down) = scale_downs.find(|scale_down| scale_down.node == removal.node) else {
                 continue;
             };
-            match machines::cancel_scale_down(context, &scale_down.token).await {
+            match control.cancel_scale_down(&scale_down.token).await {
                 Ok(true) => {
-                    self.spared_at.insert(removal.node.clone(), context.now());
+                    self.spared_at.insert(removal.node.clone(), control.now());
                     let message = format!("keeping node {}: {}", removal.node, removal.reason);
                     let text = EventText::normal("ScaleDownCanceled", message);
-                    self.record_scale_down(context, removal, snapshot, text);
+                    self.record_scale_down(control, removal, snapshot, text);
                 }
                 Ok(false) => is_complete = false,
                 Err(reason) => {
-                    tracing::info!(tenant = %context.cluster, reason, "failed to give up a scale-down; will retry");
+                    tracing::info!(tenant = %control.cluster(), reason, "failed to give up a scale-down; will retry");
                     is_complete = false;
                 }
             }
@@ -165,20 +160,21 @@ impl Autoscaler {
     /// Records an Event about a node and about its pool.
     fn record_scale_down(
         &self,
-        context: &CloudContext,
+        control: &PoolControl,
         removal: &ScaleDown,
         snapshot: &PoolSnapshot,
         text: EventText,
     ) {
-        let pool = machines::pool_reference(snapshot.autoscaled()[removal.pool]);
-        context.record_event(COMPONENT, pool, text.clone());
-        context.record_event(COMPONENT, self.node_reference(&removal.node), text);
+        let pool = pool_reference(snapshot.autoscaled()[removal.pool]);
+        control.record_event(COMPONENT, pool, text.clone());
+        control.record_event(COMPONENT, self.node_reference(&removal.node), text);
     }
 
     /// Returns true if the plan has seen all pods of the node as they are now. A watch may lag behind.
-    async fn knows_all_pods(&self, context: &CloudContext, node: &str) -> bool {
+    async fn knows_all_pods(&self, control: &PoolControl, node: &str) -> bool {
         let Ok(fields) = FieldSelector::parse(&format!("spec.nodeName={node}")) else { return false };
-        let Ok(list) = context.api.list(&PODS, ListOptions { fields, ..ListOptions::default() }).await else {
+        let Ok(list) = control.api().list(&PODS, ListOptions { fields, ..ListOptions::default() }).await
+        else {
             return false;
         };
         list.items
@@ -187,7 +183,7 @@ impl Autoscaler {
     }
 
     /// Records an Event for each new refusal. Returns false if some must wait for the next plan.
-    pub(super) fn report_refusals(&mut self, context: &CloudContext, plan: &AutoscalerPlan) -> bool {
+    pub(crate) fn report_refusals(&mut self, control: &PoolControl, plan: &AutoscalerPlan) -> bool {
         let mut previous = std::mem::take(&mut self.reported);
         let mut reported = BTreeMap::new();
         let mut changed = 0;
@@ -206,7 +202,7 @@ impl Autoscaler {
                 format!("node {} is not removed: {}", blocked.node, blocked.reason).into();
             if should_record(&blocked.node, &message) {
                 let text = EventText::normal("ScaleDownBlocked", &*message);
-                context.record_event(COMPONENT, self.node_reference(&blocked.node), text);
+                control.record_event(COMPONENT, self.node_reference(&blocked.node), text);
             }
         }
 
@@ -214,7 +210,7 @@ impl Autoscaler {
             if should_record(&pod.uid, reason) {
                 let text =
                     EventText::normal("NotTriggerScaleUp", format!("pod didn't trigger scale-up: {reason}"));
-                context.record_event(COMPONENT, pod_reference(pod), text);
+                control.record_event(COMPONENT, pod_reference(pod), text);
             }
         }
 
@@ -229,15 +225,15 @@ impl Autoscaler {
 }
 
 /// Records a warning about each machine that did not help, for the pod and for the pool.
-pub(super) fn report_misses(context: &CloudContext, plan: &AutoscalerPlan, snapshot: &PoolSnapshot) {
+pub(crate) fn report_misses(control: &PoolControl, plan: &AutoscalerPlan, snapshot: &PoolSnapshot) {
     for miss in plan.misses.iter().take(MAX_REFUSAL_EVENTS) {
         let Some((spec, machine_type)) = snapshot.pool_and_type(&miss.machine) else { continue };
         let message = format!(
             "machine {} of type {machine_type} did not help pod {}/{} ({})",
             miss.machine, miss.pod.namespace, miss.pod.name, miss.reason
         );
-        for regarding in [pod_reference(&miss.pod), machines::pool_reference(spec)] {
-            context.record_event(
+        for regarding in [pod_reference(&miss.pod), pool_reference(spec)] {
+            control.record_event(
                 COMPONENT,
                 regarding,
                 EventText::warning("ScaleUpDidNotHelp", message.clone()),
