@@ -7,7 +7,7 @@
 // the cluster `demo`), CONSOLE_PICTURES (screenshot directory), CONSOLE_NODES (number of worker nodes in `demo`).
 
 import assert from "node:assert/strict";
-import { readFileSync } from "node:fs";
+import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { request } from "playwright-core";
 import { screenshotter, accessibilityViolations, TIMEOUT_MS, watchedPage } from "./browser.mjs";
@@ -135,6 +135,23 @@ function journey({ browser, watched, directory, kubectl }) {
       await submitDialog(page, "Delete");
       await listed.waitFor({ state: "detached" });
     }],
+    ["a claim whose volume is gone gets a new one with consent", async () => {
+      const manifest = join(directory, "claim.json");
+      const metadata = { name: "data", annotations: { "pv.kubernetes.io/bind-completed": "yes" } };
+      const spec = { volumeName: "gone", storageClassName: "", accessModes: ["ReadWriteOnce"], resources: { requests: { storage: "1Gi" } } };
+      writeFileSync(manifest, JSON.stringify({ apiVersion: "v1", kind: "PersistentVolumeClaim", metadata, spec }));
+      kubectl(kubeconfig, "create", "-f", manifest);
+      kubectl(kubeconfig, "delete", "-f", manifest);
+      await link(page, "Backups").click();
+      await button(page, "Undelete").click();
+      await field(page, "Resource").fill("pvc");
+      await field(page, "Name").fill("data");
+      await button(page, "Preview").click();
+      await field(page, "Give 1 claim a new, empty volume").check();
+      await checkPage("undelete-preview");
+      await submitDialog(page, "Restore object");
+      assert.equal(kubectl(kubeconfig, "get", "-f", manifest, "-o", "jsonpath={.spec.volumeName}"), "");
+    }],
     ["a deletion is undone, and the cluster is restored and forked", async () => {
       const make = (name) =>
         kubectl(kubeconfig, "create", "configmap", name, "-o", "jsonpath={.metadata.resourceVersion}");
@@ -148,7 +165,7 @@ function journey({ browser, watched, directory, kubectl }) {
       await field(page, "Resource").fill("configmap");
       await field(page, "Name").fill("later");
       await button(page, "Preview").click();
-      await page.getByText("this writes 1 object and deletes 0.").waitFor();
+      await page.getByText(/^This writes 1 object from revision \d+\.$/).waitFor();
       assert(!has("later"));
       await submitDialog(page, "Restore object");
       assert(has("later"));
@@ -156,6 +173,7 @@ function journey({ browser, watched, directory, kubectl }) {
       await field(page, "Revision or time").fill(revision);
       await button(page, "Preview").click();
       await field(page, "Type azure to confirm").fill("azure");
+      await checkPage("restore-preview");
       await submitDialog(page, "Restore");
       await page.getByText(`Restored from revision ${revision}:`).waitFor();
       assert(has("early") && !has("later"));

@@ -76,13 +76,29 @@ function machines({ watched, directory, kubectl }) {
       assert.match(kubectl(kubeconfig, "get", "nodes", "-o", "name"), new RegExp(`^node/${name}$`, "m"));
       await checkPage("pool", { fullPage: true });
     }],
+    ["the machine's actions say what they do, and it is removed", async () => {
+      if (!hasMachines) return;
+      const name = await row(page, "Node pools", "joined").first().getByRole("cell").first().textContent();
+      for (const [action, effect, answer] of [
+        ["Reboot", "It keeps its disk and its address.", "Cancel"],
+        ["Replace", "A new machine is created first.", "Cancel"],
+        ["Remove", "The pool's size goes from 1 to 0.", "Remove"],
+      ]) {
+        await button(page, `${action} ${name}`).click();
+        await page.getByText(effect).waitFor();
+        await checkPage(`machine-${action.toLowerCase()}`);
+        await submitDialog(page, answer);
+      }
+      await button(page, `Remove ${name}`).waitFor({ state: "detached", timeout: MACHINE_TIMEOUT_MS });
+      await row(page, "Node pools", "workers").first().getByText("0 of 0 ready").waitFor();
+      await page.getByText("No nodes yet").waitFor({ timeout: MACHINE_TIMEOUT_MS });
+    }],
     ["the pool is resized and deleted", async () => {
       if (!hasMachines) return;
       await button(page, "Resize workers").click();
-      await field(page, "Machines").fill("0");
+      await field(page, "Machines").fill("1");
       await submitDialog(page, "Resize");
-      await row(page, "Node pools", "workers").first().getByText("0 of 0 ready").waitFor({ timeout: MACHINE_TIMEOUT_MS });
-      await page.getByText("No nodes yet").waitFor({ timeout: MACHINE_TIMEOUT_MS });
+      await row(page, "Node pools", "workers").first().getByText("of 1 ready").waitFor();
       await button(page, "Delete workers").click();
       await submitDialog(page, "Delete");
       await page.getByText("No node pools").waitFor({ timeout: MACHINE_TIMEOUT_MS });

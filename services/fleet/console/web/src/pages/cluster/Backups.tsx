@@ -12,7 +12,7 @@ import { Button, Card, Empty, Loading, Note, ProblemNote, SelectField, Table, Te
 import { SLUG, SLUG_HINT } from "../NewCluster";
 import { useCluster } from "./context";
 import { useLinks } from "./links";
-import { PreviewDialog, volumeConsent } from "./RestorePreview";
+import { objectCount, PreviewDialog, volumeConsent } from "./RestorePreview";
 
 /** Polling interval for restore points, which have no event stream. */
 const REFRESH_MS = 5000;
@@ -87,9 +87,9 @@ function PointCell({ of }: { of: RestorePoint }) {
 function Outcome({ of }: { of: RestoreResult }) {
   return (
     <Note>
-      Restored from revision {of.point.revision}: {of.written} objects written, {of.deleted} deleted.{" "}
+      Restored from revision {of.point.revision}: {objectCount(of.written)} written, {of.deleted} deleted.{" "}
       {of.rbac_withheld > 0 && `${of.rbac_withheld} roles and bindings differed and were left unchanged. `}
-      {!!of.lost_volumes && `${of.lost_volumes} claims have no volume, so their pods cannot start. `}
+      {!!of.lost_volumes && `Claims whose pods cannot start, because they have no volume: ${of.lost_volumes}. `}
       To undo this, restore the whole cluster to revision {of.previous_revision}. That also discards all other changes
       made since.
     </Note>

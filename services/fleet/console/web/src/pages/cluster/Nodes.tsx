@@ -125,7 +125,7 @@ function MachineButton({ pool, machine, action, label }: { pool: NodePool; machi
         <p>{machineEffects(pool, machine.name, action)}</p>
         <DrainEffects node={machine.name} stopsAllPods />
         {typeof timeout === "number" && <p>Disruption budgets hold for at most {timeout} s.</p>}
-        {action !== "reboot" && <Note tone="busy">Its disk and its local volumes are deleted. Cloud volumes are kept.</Note>}
+        {action !== "reboot" && <Note tone="busy">The machine's disk and its local volumes are deleted. Cloud volumes are kept.</Note>}
       </div>
     </ConfirmDialog>
   );

@@ -22,13 +22,16 @@ export async function previewOrError(preview: Promise<RestorePreview>): Promise<
 /** Reads the user's answer from a form that contains {@link PreviewWarnings}. */
 export const volumeConsent = (form: FormData) => (form.has("replace_lost_volumes") ? { replace_lost_volumes: true } : {});
 
+export const objectCount = (count: number) => `${count} ${count === 1 ? "object" : "objects"}`;
+
 export function PreviewWarnings({ of }: { of: PreviewOutcome }) {
   if (of instanceof ApiError) return <Note tone="bad">The preview failed: {of.detail}. You can continue without it.</Note>;
   return (
     <>
       <p>
-        From revision {of.point.revision}, this writes {of.written} {of.written === 1 ? "object" : "objects"} and deletes {of.deleted}.
-        {of.rbac_withheld > 0 && ` ${of.rbac_withheld} roles and bindings differ and stay unchanged.`}
+        This writes {objectCount(of.written)} from revision {of.point.revision}
+        {of.deleted > 0 && `, and deletes ${objectCount(of.deleted)}`}.
+        {of.rbac_withheld > 0 && ` Roles and bindings that differ and stay unchanged: ${of.rbac_withheld}.`}
       </p>
       {of.warnings.map(({ category, reason, message, count, objects }) => (
         <Note key={reason} tone={category === "data" ? "bad" : "busy"}>

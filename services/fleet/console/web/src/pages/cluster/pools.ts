@@ -19,11 +19,13 @@ const counted = (count: number, noun: string) => `${count} ${noun}${count === 1 
 /** Says what `action` on the machine `name` does to its pool. */
 export function machineEffects(pool: Pick<NodePool, "size" | "machines" | "config">, name: string, action: MachineAction): string {
   const others = pool.machines.filter((machine) => machine.name !== name && machine.state !== "deleting");
-  const ready = `The pool has ${counted(others.filter((machine) => machine.state === "joined").length, "other Ready machine")}.`;
+  const readyCount = others.filter((machine) => machine.state === "joined").length;
+  const ready = `The pool has ${readyCount === 0 ? "no other Ready machine" : counted(readyCount, "other Ready machine")}.`;
   if (action === "reboot") return `The machine is drained and rebooted. It keeps its disk and its address. ${ready}`;
   if (action === "replace") {
-    const order = pool.config?.max_surge === 0 ? "only afterward, because the maximum surge is 0" : "first, and the drain starts when it is Ready";
-    return `The machine is drained and deleted. A new one is created ${order}. ${ready}`;
+    return pool.config?.max_surge === 0
+      ? `The machine is drained and deleted. A new one is created only afterward, because the maximum surge is 0. ${ready}`
+      : `A new machine is created first. When it is Ready, this one is drained and deleted. ${ready}`;
   }
 
   const size = pool.config?.autoscaling

@@ -46,14 +46,15 @@ export function useDrain(node: string): { start: (() => void) | undefined; note:
 export function DrainEffects({ node, stopsAllPods = false }: { node: string; stopsAllPods?: boolean }) {
   const { items, phase } = useCollection<Pod & { spec?: { volumes?: { emptyDir?: object }[] } }>(podsOfNode(node));
   const pods = items.filter(isEvictable);
-  const evicted = phase !== "live" ? "its pods are" : pods.length === 1 ? "1 pod is" : `${pods.length} pods are`;
+  const subject = phase !== "live" ? "its pods are" : pods.length === 1 ? "1 pod is" : `${pods.length} pods are`;
+  const eviction = phase === "live" && pods.length === 0 ? "it has no pods to evict" : `${subject} evicted as disruption budgets allow`;
   const names = (list: readonly Pod[]) => shorten(list.map((pod) => pod.metadata.name).join(", "));
   const unmanaged = names(pods.filter((pod) => !pod.metadata.ownerReferences?.some((owner) => owner.controller)));
   const withData = names(pods.filter((pod) => pod.spec?.volumes?.some((volume) => volume.emptyDir)));
   return (
     <div className="stack">
       <p>
-        The node is cordoned, and {evicted} evicted as disruption budgets allow. DaemonSet pods and static pods {stopsAllPods ? "stop last" : "stay"}.
+        The node is cordoned, and {eviction}. DaemonSet pods and static pods {stopsAllPods ? "stop last" : "stay"}.
       </p>
       {unmanaged && <Note tone="busy">Nothing will recreate these pods: {unmanaged}</Note>}
       {withData && <Note tone="busy">These pods lose the data in their emptyDir volumes: {withData}</Note>}
