@@ -1,14 +1,15 @@
-//! Starts the operations that remove, replace or reboot one machine.
+//! Starts and ends the operations that remove, replace or reboot one machine.
 //!
 //! Such an operation is also the request that the cluster's controllers receive, as a part of the pool's desired state,
 //! for as long as it runs.
 //!
-//! Not here: reading the requests (`pools`), and ending the operations (`fleet-manager-lifecycle`).
+//! Not here: reading the requests (`pools`), and deciding when they end (`fleet-manager-lifecycle`).
 
-use base_ids::{NodePoolId, OperationId};
+use base_clock::Timestamp;
+use base_ids::{ClusterId, NodePoolId, OperationId};
 use fleet_model::{MachineAction, MachineState};
 
-use super::operations::{OperationRow, RunningOperation, insert_operation};
+use super::operations::{OperationProgress, OperationRow, RunningOperation, insert_operation};
 use super::pools::{PoolPlanState, bump_generation, read_pool};
 use super::{DbError, ManagerDb, sql};
 
@@ -75,6 +76,29 @@ impl ManagerDb {
         insert_operation(&mut tx, operation).await?;
         tx.commit().await?;
         Ok(Ok(started.id))
+    }
+
+    /// Ends an operation on a machine, and takes its request out of the cluster's assignment in the same transaction.
+    /// Returns false if it had already ended.
+    pub async fn end_machine_action(
+        &self,
+        cluster: ClusterId,
+        id: OperationId,
+        outcome: &OperationProgress,
+        now: Timestamp,
+    ) -> Result<bool, DbError> {
+        let mut tx = self.begin().await?;
+        bump_generation(&mut tx, cluster).await?;
+        let end = sql("UPDATE operations SET state = $2, progress = $3, message = $4, finished_ms = $5
+             WHERE id = $1 AND state = 'running'")
+        .bind(id)
+        .bind(outcome.state.as_str())
+        .bind(u32::from(outcome.percent))
+        .bind(&outcome.message)
+        .bind(now);
+        let has_ended = tx.run(end).await? > 0;
+        tx.commit().await?;
+        Ok(has_ended)
     }
 }
 

@@ -121,14 +121,14 @@ pub(crate) fn machine_progress(
             return failed("the machine left its pool before the reboot finished".to_owned());
         }
         (MachineAction::Remove, None) => return OperationProgress::done("removed"),
-        (MachineAction::Replace, None) if pool.ready_count() >= pool.desired_count() => {
+        (MachineAction::Replace, None) if has_ready_successor(pool) => {
             return OperationProgress::done("replaced");
         }
         (_, Some(MachineState::Deleting)) => (50, "waiting for the machine to be deleted"),
         (MachineAction::Replace, _) if pool.refused => {
             return failed(format!("no new machine can be created: {}", pool.message));
         }
-        (MachineAction::Replace, None) => (90, "waiting for the pool's machines to become Ready"),
+        (MachineAction::Replace, None) => (90, "waiting for the new machine to become Ready"),
         (MachineAction::Replace, Some(_)) => (10, "waiting for a new machine to become Ready"),
         (_, Some(MachineState::Rebooting)) => (50, "waiting for the reboot to finish"),
         (_, Some(_)) => (10, "waiting for the drain to start"),
@@ -145,6 +145,15 @@ pub(crate) fn machine_progress(
     };
     let suffix = obstacle.map(|obstacle| format!("; {obstacle}")).unwrap_or_default();
     OperationProgress::running(percent, format!("{step}{suffix}"))
+}
+
+/// Returns true if the pool has its size again, and its newest machine is Ready. The older ones do not matter, because
+/// they have replaced nothing.
+fn has_ready_successor(pool: &PoolPlanState) -> bool {
+    let staying = || pool.machines.iter().filter(|machine| machine.state != MachineState::Deleting);
+    let (min, _) = pool.config.size_limits(pool.size);
+    let newest = staying().max_by_key(|machine| machine.created_at);
+    staying().count() >= min as usize && newest.is_none_or(|machine| machine.state == MachineState::Joined)
 }
 
 fn format_machine_count(count: usize) -> String {
@@ -368,6 +377,10 @@ mod tests {
             machine.last_reboot = last_reboot;
             pool
         };
+        let with_newest = |index: usize, mut pool: PoolPlanState| {
+            pool.machines[index].created_at = Some(base_clock::Timestamp::UNIX_EPOCH);
+            pool
+        };
         let plain = |machines: &str| target(pool(2, machines), None, None);
         let failing = |refused| PoolPlanState { refused, message: "no quota".to_owned(), ..plain("oj") };
 
@@ -385,9 +398,21 @@ mod tests {
             (
                 Replace,
                 pool(2, "jf"),
-                "running 90% waiting for the pool's machines to become Ready; machine m: no quota",
+                "running 90% waiting for the new machine to become Ready; machine m: no quota",
             ),
             (Replace, pool(2, "jj"), "succeeded 100% replaced"),
+            (Replace, with_newest(0, pool(2, "jc")), "succeeded 100% replaced"),
+            (
+                Replace,
+                with_newest(0, pool(2, "cj")),
+                "running 90% waiting for the new machine to become Ready",
+            ),
+            (
+                Replace,
+                with_newest(0, pool(2, "j")),
+                "running 90% waiting for the new machine to become Ready",
+            ),
+            (Replace, with_newest(0, pool(1, "dj")), "succeeded 100% replaced"),
             (
                 Reboot,
                 target(pool(1, "j"), None, Some("earlier".to_owned())),

@@ -345,11 +345,12 @@ async fn update_operations(state: &LifecycleState) -> Result<(), DbError> {
         let has_ended = progress.state != fleet_model::OperationState::Running;
         let has_changed =
             has_ended || progress.percent != operation.progress || progress.message != operation.message;
-        if has_changed && state.db.update_operation(operation.id, &progress, state.now()).await? {
-            // The request for the machine leaves the assignment with its operation.
-            if has_ended && action.is_some() {
-                state.db.bump_generation(cluster).await?;
-            }
+        let is_updated = if has_ended && action.is_some() {
+            state.db.end_machine_action(cluster, operation.id, &progress, state.now()).await?
+        } else {
+            has_changed && state.db.update_operation(operation.id, &progress, state.now()).await?
+        };
+        if is_updated {
             state.changes.notify();
         }
     }
@@ -369,6 +370,7 @@ fn to_machine(reported: &fleet_rpc::MachineReport) -> Option<Machine> {
         spot: reported.spot,
         outdated: reported.outdated,
         last_reboot: non_empty(&reported.last_reboot),
+        created_at: reported.created_unix_ms.and_then(|ms| base_clock::Timestamp::from_millisecond(ms).ok()),
     })
 }
 

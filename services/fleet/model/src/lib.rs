@@ -81,8 +81,8 @@ pub use host_port::{HostPort, ParseHostPortError};
 pub use isolation::{Isolation, Quarantine, QuarantineCause};
 pub use operation::{DeletedResource, Operation, OperationKind, OperationState, OrganizationEvent};
 pub use pool::{
-    CreateNodePool, MAX_POOL_SIZE, Machine, MachineState, MachineType, NodePool, NodePoolCondition,
-    NodePoolState, RemoveMachine, Taint, TaintEffect, UpdateNodePool, check_taints,
+    CreateNodePool, MAX_POOL_SIZE, Machine, MachineRequestsQuery, MachineState, MachineType, NodePool,
+    NodePoolCondition, NodePoolState, RemoveMachine, Taint, TaintEffect, UpdateNodePool, check_taints,
 };
 pub use problem::{FieldProblem, Problem, pointer_step};
 pub use query::ClusterQuery;

@@ -7,7 +7,7 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use crate::labels::{Labels, LabelsPatch, check_key, check_value, present};
-use crate::{FieldProblem, NodePoolConfig};
+use crate::{ClusterQuery, FieldProblem, NodePoolConfig};
 
 /// Maximum number of machines in one pool.
 pub const MAX_POOL_SIZE: u32 = 1000;
@@ -123,6 +123,20 @@ pub struct Machine {
     /// ID of the operation that last rebooted the machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_reboot: Option<String>,
+    /// The time at which the machine was added to its pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = DateTime)]
+    pub created_at: Option<Timestamp>,
+}
+
+/// Asks whether a cell carries out the requests to remove, replace or reboot a machine. One that does not know the query
+/// would ignore them in an assignment.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct MachineRequestsQuery {}
+
+impl ClusterQuery for MachineRequestsQuery {
+    const NAME: &'static str = "machine_requests";
+    type Response = ();
 }
 
 /// Request to remove a machine from its node pool.

@@ -9,9 +9,9 @@ use axum::http::{HeaderMap, StatusCode};
 use base_ids::OperationId;
 use fleet_manager_core::problem::ApiError;
 use fleet_manager_db::MachineRefusal;
-use fleet_manager_lifecycle::LifecycleState;
 use fleet_manager_lifecycle::cloud::access;
-use fleet_model::{MachineAction, Operation, Problem, RemoveMachine};
+use fleet_manager_lifecycle::{LifecycleState, cell_calls};
+use fleet_model::{MachineAction, MachineRequestsQuery, Operation, Problem, RemoveMachine};
 use serde::Deserialize;
 
 use super::ApiResult;
@@ -36,7 +36,7 @@ pub(super) struct MachinePath {
             headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
         (status = 404, body = Problem),
-        (status = 409, description = "The machine is already leaving, the pool would fall below its minimum, or its size is fixed and `decrement_size` is not set.", body = Problem),
+        (status = 409, description = "The machine is already leaving, the pool would fall below its minimum, its size is fixed and `decrement_size` is not set, or a cell is not upgraded yet.", body = Problem),
         (status = 413, body = Problem), (status = 415, body = Problem),
         (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn remove(
@@ -57,7 +57,7 @@ pub(super) async fn remove(
             headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
         (status = 404, body = Problem),
-        (status = 409, description = "The machine is already leaving.", body = Problem),
+        (status = 409, description = "The machine is already leaving, or a cell is not upgraded yet.", body = Problem),
         (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn replace(
     state: State<Arc<LifecycleState>>,
@@ -76,7 +76,7 @@ pub(super) async fn replace(
             headers(("Roadstead-Operation" = String, description = "ID of the operation"))),
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
         (status = 404, body = Problem),
-        (status = 409, description = "The machine is leaving, or is not running.", body = Problem),
+        (status = 409, description = "The machine is leaving or is not running, or a cell is not upgraded yet.", body = Problem),
         (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn reboot(
     state: State<Arc<LifecycleState>>,
@@ -111,6 +111,12 @@ async fn start(
     }
     if action == MachineAction::Replace {
         access::require(state, organization, &pool.provider).await?;
+    }
+
+    // Any replica can become the leader. An older one would see only the lower size, and choose another machine.
+    if cell_calls::has_older_cell(state, &ctx.cluster, &MachineRequestsQuery {}).await? {
+        let reason = "the cluster's cells cannot act on a chosen machine until the fleet is upgraded";
+        return Err(ApiError::Conflict(reason.to_owned()));
     }
 
     let mut row = new_pool_operation(state, ctx, action.into(), &pool, None);

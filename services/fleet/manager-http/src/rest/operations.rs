@@ -139,8 +139,10 @@ async fn revert(
                 percent: operation_row.operation.progress,
                 message: "cancelled".to_owned(),
             };
-            state.db.update_operation(operation_row.operation.id, &progress, state.now()).await?;
-            state.db.bump_generation(ctx.cluster.id).await?;
+            state
+                .db
+                .end_machine_action(ctx.cluster.id, operation_row.operation.id, &progress, state.now())
+                .await?;
             notify_changed(state, &ctx.cluster);
         }
         CancelAction::DeletePool => {

@@ -3,7 +3,7 @@
 //! The zones depend on the organization's account and subnets, so the manager asks the provider for each such change.
 //!
 //! Not here: unknown machine types, which `reports::ProviderCatalog` refuses even while the provider is down, and
-//! settings that only a create call can judge, such as an image. The pool's conditions report those.
+//! settings that only a create call can judge, such as an unknown image. The pool's conditions report those.
 
 use std::time::Duration;
 
@@ -27,6 +27,9 @@ struct ChangedSettings<'a> {
     /// The new zones, each with its index.
     zones: Vec<(usize, &'a String)>,
     requires_spot: bool,
+    /// The fields with a new value that a provider with a fixed image cannot apply.
+    image_fields: Vec<&'static str>,
+    disk_gib: Option<u32>,
     /// The types whose size must be compared with the reserved resources. An empty name is the default type.
     machine_types: Vec<&'a String>,
 }
@@ -43,10 +46,23 @@ impl<'a> ChangedSettings<'a> {
                 })
         };
 
+        let machine = &after.config.machine;
+        let earlier = before.map(|pool| pool.config.machine.clone()).unwrap_or_default();
+        let image_fields = [
+            ("image", &machine.image, &earlier.image),
+            ("instance_profile", &machine.instance_profile, &earlier.instance_profile),
+            ("user_data", &machine.user_data, &earlier.user_data),
+        ];
+
         ChangedSettings {
             grows: max_size(after) > before.map_or(0, max_size),
             zones: after.config.zones.iter().enumerate().filter(|(_, zone)| is_new_zone(zone)).collect(),
             requires_spot: is_spot(after) && !before.is_some_and(is_spot),
+            image_fields: image_fields
+                .into_iter()
+                .filter_map(|(field, new, old)| (new.is_some() && new != old).then_some(field))
+                .collect(),
+            disk_gib: machine.disk_gib.filter(|size| earlier.disk_gib != Some(*size)),
             machine_types: machine_types(after).filter(|name| !is_known_to_fit(name)).collect(),
         }
     }
@@ -126,6 +142,19 @@ fn find_problems(
         problems.push(FieldProblem::new("/config/capacity_type", detail));
     }
 
+    for field in changed.image_fields.iter().filter(|_| description.capabilities.fixed_image) {
+        let detail =
+            format!("the machines of provider {provider} have no image, instance profile or user data");
+        problems.push(FieldProblem::new(format!("/config/machine/{field}"), detail));
+    }
+
+    if let Some(max) = description.capabilities.max_disk_gib.filter(|max| changed.disk_gib > Some(*max)) {
+        let detail = format!(
+            "provider {provider} allows at most {max} GiB; use cloud volumes, or the organization's own account"
+        );
+        problems.push(FieldProblem::new("/config/machine/disk_gib", detail));
+    }
+
     let (reserved_millis, reserved_mib) = reserved(pool);
     for machine_type in changed.machine_types.iter().filter_map(|name| description.machine_type(name)) {
         let name = &machine_type.name;
@@ -172,6 +201,10 @@ mod tests {
         let basic = FakeProvider::new().describe().await.unwrap();
         let mut without_machines = basic.clone();
         without_machines.capabilities.machines = false;
+        let mut fixed_image = basic.clone();
+        fixed_image.capabilities.fixed_image = true;
+        let setting = |field: &str| json!({"machine": {field: "x"}});
+        let disk = |size: u32| json!({"machine": {"disk_gib": size}});
         let spot = json!({"capacity_type": "spot"});
         let cpu = json!({"node": {"reserved_cpu_millis": 1000}});
         let cpu_on_small =
@@ -204,6 +237,20 @@ mod tests {
                 json!({"node": {"eviction_memory_mib": 20_000}}),
                 "/config/node/eviction_memory_mib: ",
             ),
+            (&basic, None, setting("image"), ""),
+            (&fixed_image, None, setting("image"), "/config/machine/image: the machines of provider fake"),
+            (&fixed_image, None, setting("instance_profile"), "/config/machine/instance_profile: "),
+            (&fixed_image, Some(json!({})), setting("user_data"), "/config/machine/user_data: "),
+            (&fixed_image, Some(setting("image")), setting("image"), ""),
+            (&fixed_image, Some(setting("image")), json!({}), ""),
+            (&basic, None, disk(1000), ""),
+            (
+                &basic,
+                Some(disk(1000)),
+                disk(1001),
+                "/config/machine/disk_gib: provider fake allows at most 1000 GiB",
+            ),
+            (&basic, Some(disk(1001)), disk(1001), ""),
             (&without_machines, None, json!({}), "/provider: provider fake cannot create machines"),
             (&without_machines, Some(json!({"autoscaling": {}})), json!({}), ""),
         ] {

@@ -4,7 +4,7 @@ use base_ids::ClusterId;
 use cloud_interface::CloudError;
 use cloud_interface::fake::ProviderCall;
 use fleet_manager_lifecycle::driver::drive;
-use fleet_model::{MachineRequest, Role};
+use fleet_model::{ClusterQuery, MachineRequest, MachineRequestsQuery, Role};
 use fleet_rpc::{CloudReport, MachineReport, NodePoolReport};
 use serde_json::{Value, json};
 
@@ -93,6 +93,15 @@ async fn an_action_is_requested_until_its_result_is_reported(site: &mut Site) {
     let pool = format!("{POOLS}/w");
     fixture.report_until(&["a", "b", "c"].map(joined), &pool, "state", "ready").await;
 
+    // The fake cell does not know the query at first, like one of an older release.
+    let decrement = || Some(json!({"decrement_size": true}));
+    for (action, body) in [("a/remove", decrement()), ("a/replace", None), ("a/reboot", None)] {
+        let refused = fixture.act(action, body).await.expect_status(409);
+        assert!(refused.text("detail").contains("until the fleet is upgraded"), "{refused:?}");
+    }
+    assert_eq!(fixture.send("GET", &pool, None).await.body["size"], 3);
+    fixture.fleet.cell.set_query_response(MachineRequestsQuery::NAME, "null".to_owned());
+
     let viewer = harness.member("red", "bob@red.example", "viewer").await;
     harness.send(&viewer, "POST", &format!("{pool}/machines/a/reboot"), None).await.expect_status(403);
     fixture.act("other/reboot", None).await.expect_status(404);
@@ -101,7 +110,6 @@ async fn an_action_is_requested_until_its_result_is_reported(site: &mut Site) {
     );
 
     // A repeated request lowers the size only once.
-    let decrement = || Some(json!({"decrement_size": true}));
     let removal = operation_path(fixture.act("a/remove", decrement()).await);
     assert_eq!(operation_path(fixture.act("a/remove", decrement()).await), removal);
     fixture.act("a/replace", None).await.expect_status(409);
@@ -129,8 +137,13 @@ async fn an_action_is_requested_until_its_result_is_reported(site: &mut Site) {
 
     let reboot_id = fixture.act("c/reboot", None).await.expect_status(202).text("id");
     fixture.expect_assigned("size 3, replace b, reboot c").await;
-    let machines =
-        [MachineReport { last_reboot: reboot_id.clone(), ..joined("c") }, joined("d"), joined("e")];
+
+    // An older machine that is not Ready does not delay the replacement.
+    let machines = [
+        MachineReport { last_reboot: reboot_id.clone(), ..joined("c") },
+        MachineReport { created_unix_ms: Some(2000), ..joined("e") },
+        MachineReport { created_unix_ms: Some(1000), state: "running".to_owned(), ..joined("d") },
+    ];
     for operation in [replacement, format!("{RED}/operations/{reboot_id}")] {
         fixture.report_until(&machines, &operation, "state", "succeeded").await;
     }
@@ -142,11 +155,11 @@ async fn an_action_is_requested_until_its_result_is_reported(site: &mut Site) {
     assert_eq!(event["action"], "clusters.nodepools.machines.reboot.create");
     assert_eq!(event["path"], format!("{pool}/machines/c/reboot"));
 
-    unknown_zones_are_refused(&fixture).await;
+    impossible_settings_are_refused(&fixture).await;
     fixture.fleet.harness.stop().await;
 }
 
-async fn unknown_zones_are_refused(fixture: &PoolFixture) {
+async fn impossible_settings_are_refused(fixture: &PoolFixture) {
     let pool = format!("{POOLS}/w");
     let provider = &fixture.fleet.provider;
     let change = || Some(json!({"config": {"zones": ["moon"]}}));
@@ -157,6 +170,10 @@ async fn unknown_zones_are_refused(fixture: &PoolFixture) {
         assert!(refused.text("detail").contains("nowhere-1, nowhere-2"), "{refused:?}");
         assert!(provider.last_scope().organization.is_some(), "the zones are those of the organization");
     }
+
+    let large_disk = json!({"config": {"machine": {"disk_gib": 1001}}});
+    let refused = fixture.send("PATCH", &pool, Some(large_disk)).await.expect_status(422);
+    assert_eq!(refused.body["errors"][0]["field"], "/config/machine/disk_gib");
 
     // The provider's outage blocks no change.
     provider.fail(ProviderCall::Describe, CloudError::Unavailable("down".to_owned()));
