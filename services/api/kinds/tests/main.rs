@@ -67,6 +67,7 @@ const OTHER_FORMATS: &[&str] = &[
     "api/schema/",                       // OpenAPI documents
     "node/kubelet/src/stats/",           // the kubelet's summary API
     "node/network/",                     // CNI configuration and network links
+    "node/proxy/src/affinity.rs",        // the output of `nft --json`
 ];
 
 /// Paths that are correct although the table does not have them, separated by spaces.
@@ -80,6 +81,10 @@ const NOT_FIELDS: &[&str] = &[
     // discovery, admin network policies, and the configuration of kubectl and the kubelet.
     "convertedObjects patch response timestamp usage targetValue serverRelativeURL subject",
     "cluster cpuManagerPolicy serviceAccountAnnotations",
+    // Fields of the CSI snapshotter's custom resources.
+    "spec.deletionPolicy status.boundVolumeSnapshotContentName status.readyToUse status.snapshotHandle",
+    // Phases in the inventory of cloud resources.
+    "created.id deleting",
     // The name of a metric.
     "kubernetes_healthcheck",
     // A field of `dataSourceRef` that is removed from its copy in `dataSource`.
