@@ -10,6 +10,8 @@ printf '[Match]\nType=ether\nKind=!*\n[Network]\nAddress=10.0.2.15/24\nGateway=1
   >"$root.new/etc/systemd/network/guest.network"
 echo 'nameserver 10.0.2.3' >"$root.new/etc/resolv.conf"
 echo guest >"$root.new/etc/hostname"
+# QEMU loads the initramfs from the host. Installing busybox would rebuild it, which takes an emulated CPU very long.
+echo update_initramfs=no >"$root.new/etc/initramfs-tools/update-initramfs.conf"
 cat >"$root.new/etc/systemd/system/guest-test.service" <<UNIT
 [Unit]
 After=multi-user.target network-online.target
