@@ -240,6 +240,7 @@ async fn adopt_or_spawn(config: &ContainerdConfig, text: &str) -> Result<DaemonP
         cleanup::stop_daemon(&config.socket).await;
         return Err(error);
     }
+    tracing::info!("started containerd");
     Ok(daemon)
 }
 

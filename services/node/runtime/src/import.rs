@@ -82,6 +82,7 @@ impl ImageImporter {
         command.args(["--snapshotter", self.snapshotter]).arg(tar).stdin(Stdio::null()).kill_on_drop(true);
         let output = command.output().await.map_err(|cause| format!("failed to start ctr: {cause}"))?;
         if output.status.success() {
+            tracing::info!(file = %tar.display(), "imported image archive");
             return Ok(());
         }
         let stderr = String::from_utf8_lossy(&output.stderr);
