@@ -15,6 +15,8 @@ use nix::sys::signal::Signal;
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/vm");
 
 /// Builds the guest's two disks and runs it until it powers off. A node needs 5 GiB of free disk.
+///
+/// QEMU caches translated code by its address, so with randomized addresses it would translate every process anew.
 const RUN_GUEST: &str = r#"
 [ -d "$IMAGE" ] || sh "$SCRIPTS/image.sh" "$IMAGE"
 cp "$SCRIPTS/guest.sh" files
@@ -23,7 +25,8 @@ cp "$PACKAGE" files/roadstead.deb
 mkfs.ext4 -q -d "$IMAGE" root.img 16G
 mkfs.ext4 -q -d files files.img 2G
 exec qemu-system-x86_64 -accel "${ROADSTEAD_VM_ACCEL:-tcg}" -cpu max -smp 2 -m 4G -nodefaults -display none -serial stdio \
-  -kernel "$IMAGE/vmlinuz" -initrd "$IMAGE/initrd.img" -append 'root=/dev/vda rw console=ttyS0 quiet' \
+  -kernel "$IMAGE/vmlinuz" -initrd "$IMAGE/initrd.img" \
+  -append 'root=/dev/vda rw console=ttyS0 quiet norandmaps mitigations=off' \
   -drive file=root.img,if=virtio,format=raw,cache=unsafe -drive file=files.img,if=virtio,format=raw \
   -nic user,model=virtio-net-pci,ipv6=off
 "#;
