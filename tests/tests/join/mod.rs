@@ -258,11 +258,16 @@ fn joins_with_a_damaged_image(
     )?;
     kubectl.wait_for_output("get node second", " Ready ", WAIT_TIMEOUT)?;
 
-    for name in ["empty.tar", "half.tar", "noise.tar"] {
+    for (name, message) in [
+        ("demo-1.tar", "imported image archive"),
+        ("empty.tar", "failed to import"),
+        ("half.tar", "failed to import"),
+        ("noise.tar", "failed to import"),
+    ] {
         let lines: Vec<&str> = joined.log.lines().filter(|line| line.contains(name)).collect();
         ensure!(lines.len() == 1, "{name} is in {} lines of:\n{}", lines.len(), joined.log);
+        ensure!(lines[0].contains(message), "not {message:?}: {}", lines[0]);
     }
-    ensure!(!joined.log.contains("demo-1.tar"), "{}", joined.log);
 
     let manifest = r#"
 apiVersion: v1
