@@ -17,6 +17,7 @@ const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/vm");
 /// Builds the guest's two disks and runs it until it powers off. A node needs 5 GiB of free disk.
 ///
 /// QEMU caches translated code by its address, so with randomized addresses it would translate every process anew.
+/// The kernel's mitigations of CPU vulnerabilities only slow down an emulated CPU, and no step depends on them.
 const RUN_GUEST: &str = r#"
 [ -d "$IMAGE" ] || sh "$SCRIPTS/image.sh" "$IMAGE"
 cp "$SCRIPTS/guest.sh" files
