@@ -1,0 +1,11 @@
+//! The CLI that tenants download, and install as `roadstead`. It has only the commands that call a manager.
+//!
+//! Not here: the commands that set up or run a server or a node, which are in the package `roadstead`.
+
+use std::process::ExitCode;
+
+fn main() -> ExitCode {
+    // `cargo xtask` sets the variable.
+    let commit = option_env!("ROADSTEAD_COMMIT").unwrap_or("unknown");
+    fleet_cli::main(format!("{} (commit {commit}, client only)", env!("CARGO_PKG_VERSION")).leak())
+}
