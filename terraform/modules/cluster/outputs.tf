@@ -1,7 +1,7 @@
 output "id" {
-  description = "ID of the cluster. Whatever refers to it waits for the node pools and the access entries."
+  description = "ID of the cluster. Whatever refers to it waits for the settings, the node pools and the access entries."
   value       = roadstead_cluster.this.id
-  depends_on  = [roadstead_node_pool.this, roadstead_access_entry.this]
+  depends_on  = [roadstead_cluster_settings.this, roadstead_node_pool.this, roadstead_access_entry.this]
 }
 
 output "endpoint" {

@@ -21,6 +21,39 @@ variable "replicas" {
   default     = null
 }
 
+variable "isolation" {
+  description = "With dedicated, each control plane replica has a process of its own. Defaults to shared."
+  type        = string
+  default     = null
+}
+
+variable "cloud_provider" {
+  description = "Cloud provider of the load balancers, and the default for the node pools. It cannot be changed later."
+  type        = string
+  default     = null
+}
+
+variable "token_algorithm" {
+  description = "Algorithm that signs service account tokens: ES256 or RS256. It cannot be changed later."
+  type        = string
+  default     = null
+}
+
+variable "network" {
+  description = "Network of the cluster, as in roadstead_cluster. Only the custom_ attributes can be changed later."
+  type = object({
+    pod_cidr             = optional(string)
+    service_cidr         = optional(string)
+    dual_stack           = optional(bool)
+    dns_domain           = optional(string)
+    custom_pod_network   = optional(bool)
+    custom_service_proxy = optional(bool)
+    custom_dns           = optional(bool)
+  })
+  default  = {}
+  nullable = false
+}
+
 variable "labels" {
   description = "Labels of the cluster."
   type        = map(string)
@@ -33,36 +66,108 @@ variable "deletion_protection" {
   default     = null
 }
 
+variable "purge_on_destroy" {
+  description = "If true, destroying the cluster also destroys its keys and backups, so that it cannot be recovered."
+  type        = bool
+  default     = null
+}
+
+variable "timeouts" {
+  description = "Maximum time to wait for each operation on the cluster, such as 20m."
+  type        = object({ create = optional(string), update = optional(string), delete = optional(string) })
+  default     = null
+}
+
 variable "settings" {
   description = "Settings of the cluster, as in roadstead_cluster_settings. They require the admin role."
   type = object({
     allowed_sources = optional(list(string))
+    oidc_issuers = optional(set(object({
+      url                 = string
+      audiences           = list(string)
+      prefix              = string
+      ca_pem              = optional(string)
+      username_claim      = optional(string)
+      username_expression = optional(string)
+      groups_claim        = optional(string)
+      groups_expression   = optional(string)
+      uid_expression      = optional(string)
+      extra               = optional(map(string))
+      claim_rules         = optional(list(string))
+      user_rules          = optional(list(string))
+    })))
+    service_account_issuer = optional(string)
+    node_encryption        = optional(string)
+    audit                  = optional(object({ policy = optional(string) }))
+
+    pod_security = optional(object({
+      enforce           = optional(string)
+      warn              = optional(string)
+      audit             = optional(string)
+      version           = optional(string)
+      exempt_namespaces = optional(list(string))
+    }))
+    admission_plugins        = optional(list(string))
+    event_rate_limits        = optional(set(object({ type = string, qps = number, burst = number })))
+    allowed_cloud_resources  = optional(list(string))
+    restrict_cloud_resources = optional(bool)
+
     release_channel = optional(string)
     maintenance_window = optional(object({
       days           = optional(list(string))
       start          = optional(string)
       duration_hours = optional(number)
     }))
-    pod_security = optional(object({
-      enforce           = optional(string)
-      warn              = optional(string)
-      audit             = optional(string)
-      exempt_namespaces = optional(list(string))
-    }))
+    idle_after_seconds      = optional(number)
+    hibernate_after_seconds = optional(number)
+    time_to_live_seconds    = optional(number)
   })
   default = null
 }
 
 variable "node_pools" {
-  description = "Node pools by name. Each needs size or autoscaling."
+  description = "Node pools by name, as in roadstead_node_pool. Each needs size or autoscaling."
   type = map(object({
-    size          = optional(number)
-    autoscaling   = optional(object({ min_size = optional(number), max_size = optional(number), consolidate = optional(bool) }))
-    zones         = optional(list(string))
-    capacity_type = optional(string)
-    machine_type  = optional(string)
-    labels        = optional(map(string))
-    taints        = optional(set(object({ key = string, value = optional(string), effect = string })))
+    size = optional(number)
+    autoscaling = optional(object({
+      min_size                 = optional(number)
+      max_size                 = number
+      consolidate              = optional(bool)
+      scale_down_after_seconds = optional(number)
+    }))
+    labels = optional(map(string))
+    taints = optional(set(object({ key = string, value = optional(string), effect = string })))
+
+    cloud_provider           = optional(string)
+    machine_type             = optional(string)
+    additional_machine_types = optional(list(string))
+    capacity_type            = optional(string)
+    zones                    = optional(list(string))
+    machine = optional(object({
+      disk_gib         = optional(number)
+      image            = optional(string)
+      instance_profile = optional(string)
+      user_data        = optional(string)
+    }))
+    node = optional(object({
+      kubernetes_version  = optional(string)
+      max_pods            = optional(number)
+      reserved_cpu_millis = optional(number)
+      reserved_memory_mib = optional(number)
+      eviction_memory_mib = optional(number)
+      registry_mirrors    = optional(set(object({ registry = string, url = string })))
+      registry_ca_pem     = optional(string)
+    }))
+
+    max_surge               = optional(number)
+    max_unavailable         = optional(number)
+    drain_timeout_seconds   = optional(number)
+    auto_repair             = optional(bool)
+    repair_after_seconds    = optional(number)
+    allow_local_volume_loss = optional(bool)
+
+    wait_for_ready = optional(bool)
+    timeouts       = optional(object({ create = optional(string), update = optional(string), delete = optional(string) }))
   }))
   default = {}
 }
