@@ -74,7 +74,7 @@ pub struct AutoscalingConfig {
     #[serde(deserialize_with = "whole_number")]
     #[schema(maximum = 1000)]
     pub min_size: Option<u32>,
-    /// The default is 10, or `min_size` if that is larger.
+    /// Required. It has no default, because it limits the pool's cost.
     #[serde(deserialize_with = "whole_number")]
     #[schema(maximum = 1000)]
     pub max_size: Option<u32>,

@@ -1,6 +1,10 @@
 //! Endpoints for clusters, node pools, operations and receipts.
 
 use base_ids::{ClusterId, OperationId, Slug};
+use fleet_model::cluster_status::ClusterStatus;
+use fleet_model::defaults::Defaults;
+use fleet_model::dry_run::{ChangeImpact, DryRun};
+use fleet_model::permissions::Permissions;
 use fleet_model::{
     AccessRepair, Cluster, ClusterRef, CreateCluster, CreateJoinToken, CreateKubeconfig, CreateNodePool,
     Hibernation, JoinToken, JoinTokenInfo, Kubeconfig, MachineAction, MachineType, NodePool, NodePoolRef,
@@ -18,6 +22,36 @@ impl ManagerClient {
     }
     pub async fn machine_types(&self) -> Result<Vec<MachineType>> {
         self.all_pages("/api/v1/machine-types").await
+    }
+
+    /// Returns the values of unset settings, and the cloud providers that the organization may use.
+    pub async fn defaults(&self, org: &Slug) -> Result<Defaults> {
+        self.get(&format!("/api/v1/organizations/{org}/defaults")).await
+    }
+    /// Returns the operations outside of clusters that the caller may use.
+    pub async fn organization_permissions(&self, org: &Slug) -> Result<Permissions> {
+        self.get(&format!("/api/v1/organizations/{org}/permissions")).await
+    }
+    /// Returns the operations on a cluster that the caller may use.
+    pub async fn cluster_permissions(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+    ) -> Result<Permissions> {
+        self.get(&format!("{}/permissions", cluster_path(org, cluster))).await
+    }
+    /// Returns a cluster's endpoint, nodes and conditions, without waking it.
+    pub async fn cluster_status(&self, org: &Slug, cluster: impl Into<ClusterRef>) -> Result<ClusterStatus> {
+        self.get(&format!("{}/status", cluster_path(org, cluster))).await
+    }
+    /// Returns the consequences that a change would have, without making it. It fails as the change would.
+    pub async fn dry_run(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+        change: &DryRun,
+    ) -> Result<ChangeImpact> {
+        self.post(&format!("{}/dry-runs", cluster_path(org, cluster)), Some(change)).await
     }
 
     /// Creates a cluster. It may still be `creating` when this returns; its `operation` then reports the

@@ -114,6 +114,7 @@ impl FromDbRow for Cluster {
             operation: row.get("operation")?,
             server_name: server_name(&id),
             endpoint: None,
+            expires_at: None,
             created_at: row.get("created_ms")?,
         })
     }

@@ -11,7 +11,7 @@ use fleet_model::{MachineAction, MachineState};
 
 use super::operations::{OperationProgress, OperationRow, RunningOperation, insert_operation};
 use super::pools::{PoolPlanState, bump_generation, read_pool};
-use super::{DbError, ManagerDb, sql};
+use super::{DbError, DbTransaction, ManagerDb, sql};
 
 /// The reason why an action on a machine is not started.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,18 +49,13 @@ impl ManagerDb {
             return Ok(Err(MachineRefusal::Conflict("the cluster is being deleted".to_owned())));
         }
 
-        let Some(stored) = read_pool(&mut tx, cluster, pool).await? else {
-            return Ok(Err(MachineRefusal::NoPool));
+        let admission =
+            read_and_admit(&mut tx, cluster, pool, &started.target, action, may_lower_size).await?;
+        let (lowers_size, superseded) = match admission {
+            Ok(Admission::Start { lowers_size, superseded }) => (lowers_size, superseded),
+            Ok(Admission::Running(id)) => return Ok(Ok(id)),
+            Err(refusal) => return Ok(Err(refusal)),
         };
-        let select = sql("SELECT id, kind, node_pool_id, target, progress, message FROM operations
-             WHERE cluster_id = $1 AND node_pool_id = $2 AND state = 'running' AND kind LIKE 'machine.%'");
-        let running: Vec<RunningOperation> = tx.all(select.bind(cluster).bind(pool)).await?;
-        let (lowers_size, superseded) =
-            match admit(&stored, &running, &started.target, action, may_lower_size) {
-                Ok(Admission::Start { lowers_size, superseded }) => (lowers_size, superseded),
-                Ok(Admission::Running(id)) => return Ok(Ok(id)),
-                Err(refusal) => return Ok(Err(refusal)),
-            };
 
         if lowers_size {
             super::quotas::reserve_machines(&mut tx, pool).await?;
@@ -76,6 +71,20 @@ impl ManagerDb {
         insert_operation(&mut tx, operation).await?;
         tx.commit().await?;
         Ok(Ok(started.id))
+    }
+
+    /// Decides like [`ManagerDb::start_machine_action`] with `may_lower_size`, but starts nothing.
+    pub async fn check_machine_action(
+        &self,
+        cluster: ClusterId,
+        pool: NodePoolId,
+        machine: &str,
+        action: MachineAction,
+    ) -> Result<Result<(), MachineRefusal>, DbError> {
+        let mut tx = self.snapshot().await?;
+        let admission = read_and_admit(&mut tx, cluster, pool, machine, action, true).await?;
+        tx.commit().await?;
+        Ok(admission.map(drop))
     }
 
     /// Ends an operation on a machine, and takes its request out of the cluster's assignment in the same transaction.
@@ -100,6 +109,21 @@ impl ManagerDb {
         tx.commit().await?;
         Ok(has_ended)
     }
+}
+
+async fn read_and_admit(
+    tx: &mut DbTransaction,
+    cluster: ClusterId,
+    pool: NodePoolId,
+    machine: &str,
+    action: MachineAction,
+    may_lower_size: bool,
+) -> Result<Result<Admission, MachineRefusal>, DbError> {
+    let Some(stored) = read_pool(tx, cluster, pool).await? else { return Ok(Err(MachineRefusal::NoPool)) };
+    let select = sql("SELECT id, kind, node_pool_id, target, progress, message FROM operations
+         WHERE cluster_id = $1 AND node_pool_id = $2 AND state = 'running' AND kind LIKE 'machine.%'");
+    let running: Vec<RunningOperation> = tx.all(select.bind(cluster).bind(pool)).await?;
+    Ok(admit(&stored, &running, machine, action, may_lower_size))
 }
 
 /// Decides about an action on the machine `name`. `running` has the operations on the pool's machines.

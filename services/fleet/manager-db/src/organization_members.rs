@@ -81,6 +81,7 @@ impl FromDbRow for Member {
             second_factor: !invited && row.get::<bool>("second_factor")?,
             created_at: row.get("created_ms")?,
             invitation: None,
+            invitation_folder: None,
         })
     }
 }

@@ -41,8 +41,10 @@ pub fn address_for_client(state: &LifecycleState, id: ClusterId, gateway: Socket
     range.map_or(gateway, |range| SocketAddr::new(range.address_of(id), gateway.port()))
 }
 
-/// Sets the name and URL of a cluster for a response.
+/// Sets the fields that only responses have: the cluster's name in the fleet's domain, its URL and its expiry.
 pub fn with_endpoint(state: &LifecycleState, mut cluster: Cluster) -> Cluster {
+    cluster.expires_at = cluster.scheduled_deletion();
+
     let settings = state.settings();
     if let Some(address) = settings.clusters.cluster_address(&cluster.id) {
         address.host().clone_into(&mut cluster.server_name);

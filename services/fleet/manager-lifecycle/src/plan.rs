@@ -236,6 +236,7 @@ mod tests {
                 unavailable: None,
                 server_name: fleet_model::server_name(&id),
                 endpoint: None,
+                expires_at: None,
                 created_at: "2026-12-01T00:00:00Z".parse().unwrap(),
                 operation: None,
             },

@@ -17,13 +17,7 @@ use crate::deletion::{self, DeletionRequest};
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 fn has_expired(cluster: &Cluster, now: Timestamp) -> bool {
-    let age_ms = now.as_millisecond() - cluster.created_at.as_millisecond();
-    !cluster.deletion_protection
-        && cluster
-            .spec
-            .settings
-            .time_to_live_seconds
-            .is_some_and(|seconds| age_ms >= i64::from(seconds) * 1000)
+    cluster.scheduled_deletion().is_some_and(|due| due <= now)
 }
 
 /// Never returns. Run it under a lease.

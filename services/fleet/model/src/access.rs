@@ -210,6 +210,9 @@ pub struct ClusterAccessToken {
     pub tls_server_name: Option<String>,
     /// The certificates that verify the API server.
     pub ca_pem: String,
+    /// The default namespace for a kubeconfig's context. Present if the caller has only some namespaces.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
 }
 
 /// Request of an operator to enter a tenant's cluster or organization.

@@ -221,6 +221,18 @@ pub struct EstimateLine {
     /// Empty except for machines.
     pub machine_type: String,
     pub quantity: u64,
+    /// The meter's name for people, such as `Machines (t3.small)`.
+    #[serde(default)]
+    pub description: String,
+    /// `quantity` in `unit`, rounded to six decimal places.
+    #[serde(default)]
+    pub usage: f64,
+    /// `hours` or `GiB-hours`.
+    #[serde(default)]
+    pub unit: String,
+    /// The price of one `unit`. It is 0 if the meter is free.
+    #[serde(default)]
+    pub unit_price: f64,
     pub amount: f64,
 }
 
@@ -236,6 +248,26 @@ pub struct BillingStatement {
     pub currency: String,
     pub lines: Vec<StatementLine>,
     pub total: f64,
+    /// The total at the end of the month, if everything that is metered now stays as it is. Present only in a
+    /// statement of the whole current month.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forecast: Option<f64>,
+    /// The subtotals, with the most expensive cluster first.
+    #[serde(default)]
+    pub clusters: Vec<ClusterCost>,
+}
+
+/// One cluster's part of a statement.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterCost {
+    /// The cluster's name.
+    pub cluster: String,
+    #[schema(value_type = String, format = "uuid")]
+    pub cluster_id: ClusterId,
+    pub total: f64,
+    /// The cluster's part of the statement's forecast.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forecast: Option<f64>,
 }
 
 /// One cluster's usage of one meter.
@@ -253,6 +285,18 @@ pub struct StatementLine {
     /// Empty except for machines.
     pub machine_type: String,
     pub quantity: u64,
+    /// The meter's name for people, such as `Machines (t3.small)`.
+    #[serde(default)]
+    pub description: String,
+    /// `quantity` in `unit`, rounded to six decimal places.
+    #[serde(default)]
+    pub usage: f64,
+    /// `hours` or `GiB-hours`.
+    #[serde(default)]
+    pub unit: String,
+    /// The price of one `unit`. It is 0 if the meter is free.
+    #[serde(default)]
+    pub unit_price: f64,
     pub amount: f64,
 }
 
@@ -263,7 +307,7 @@ impl BillingStatement {
         let organization = &self.organization;
         let currency = &self.currency;
         let rows = self.lines.iter().map(|line| {
-            let StatementLine { start, cluster, cluster_id, meter, machine_type, quantity, amount } = line;
+            let StatementLine { start, cluster, cluster_id, meter, machine_type, quantity, amount, .. } = line;
             format!("{organization},{start},{cluster},{cluster_id},{meter},{machine_type},{quantity},{amount:.6},{currency}\r\n")
         });
         std::iter::once(header.to_owned()).chain(rows).collect()

@@ -1,7 +1,7 @@
 //! Types for clusters, kubeconfigs, join tokens and deletion receipts.
 
 use base_ids::{CellId, ClusterId, OperationId, Slug};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -102,6 +102,10 @@ pub struct Cluster {
     pub endpoint: Option<String>,
     #[schema(value_type = String, format = "date-time")]
     pub created_at: Timestamp,
+    /// The time at which the cluster's time to live deletes it. Absent if it has none, or has deletion protection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = "date-time")]
+    pub expires_at: Option<Timestamp>,
     /// ID of the operation that is running on the cluster, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
@@ -109,6 +113,18 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    /// Returns the time at which the time to live ends, even if deletion protection then keeps the cluster.
+    pub fn time_to_live_end(&self) -> Option<Timestamp> {
+        let seconds = self.spec.settings.time_to_live_seconds?;
+        self.created_at.checked_add(SignedDuration::from_secs(seconds.into())).ok()
+    }
+
+    /// Computes the value of [`Cluster::expires_at`], which is set only in responses.
+    pub fn scheduled_deletion(&self) -> Option<Timestamp> {
+        let is_deleted = matches!(self.state, ClusterState::Deleting | ClusterState::Deleted);
+        self.time_to_live_end().filter(|_| !self.deletion_protection && !is_deleted)
+    }
+
     /// Returns true if the cluster is quarantined for a fault of its own, and not only with its organization.
     pub fn is_at_fault(&self) -> bool {
         self.quarantine.as_ref().is_some_and(Quarantine::is_at_fault)

@@ -8,8 +8,12 @@ use crate::ClusterQuery;
 /// The observed status of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterStatus {
-    /// URL of the Kubernetes API. If its host is an IP address, clients must send the cluster's `server_name`.
+    /// URL of the Kubernetes API.
     pub endpoint: Option<String>,
+    /// Present if several clusters share `endpoint`. It then responds only to clients that send this name in TLS, as
+    /// they do with a kubeconfig.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_server_name: Option<String>,
     /// The zones of the control plane's replicas.
     pub zones: Vec<String>,
     /// Null while the cluster is hibernated or does not respond.
@@ -30,7 +34,8 @@ pub struct ClusterNodeCounts {
 /// One aspect of a cluster's status, in the form of a Kubernetes condition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterCondition {
-    /// `Available`, `ReplicasHealthy`, `NodesReady`, `Progressing`, `Quarantined` or `ChangesConfirmed`.
+    /// `Available`, `ReplicasHealthy`, `NodesReady`, `NodePoolsHealthy`, `LoadBalancersHealthy`, `Progressing`,
+    /// `Quarantined` or `ChangesConfirmed`.
     #[serde(rename = "type")]
     pub kind: String,
     /// `True`, `False` or `Unknown`.
@@ -45,4 +50,21 @@ pub struct CountNodes {}
 impl ClusterQuery for CountNodes {
     const NAME: &'static str = "count_nodes";
     type Response = Option<ClusterNodeCounts>;
+}
+
+/// Asks the leader for the load balancers that fail. The response is `None` if the cluster is hibernated.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FailingBalancersQuery {}
+
+impl ClusterQuery for FailingBalancersQuery {
+    const NAME: &'static str = "failing_balancers";
+    type Response = Option<Vec<FailingBalancer>>;
+}
+
+/// A load balancer that cannot be created or updated.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailingBalancer {
+    /// `namespace/name` of its Service.
+    pub service: String,
+    pub message: String,
 }

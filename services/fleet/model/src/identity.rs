@@ -232,6 +232,10 @@ pub struct Member {
     /// only if the fleet does not send it by email.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invitation: Option<String>,
+    /// The folder on the manager's machine that has the invitation. It is returned only when the invitation is
+    /// created, and only if the fleet writes its mail to a folder instead of sending it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub invitation_folder: Option<String>,
 }
 
 #[cfg(test)]
