@@ -78,7 +78,7 @@ pub(crate) async fn list(
         ));
     };
 
-    for (change, user) in page.items.iter_mut().zip(backups.find_users(id, writes).await) {
+    for (change, user) in page.items.iter_mut().zip(backups.find_users(hosted, writes).await) {
         change.user = user;
     }
     Ok(page)

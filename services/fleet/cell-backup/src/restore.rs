@@ -8,6 +8,7 @@
 //! Deadlines and memory limits apply only until the first write. After it, a job is resumed until it ends. It is
 //! abandoned only if its cluster is deleted, or if the backup that it needs stays unreadable for [`GIVE_UP_AFTER`].
 
+use std::ops::RangeInclusive;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use base_fair_cpu::without_permit;
 use base_ids::ClusterId;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use store_backup::{BackupBacklog, RestorePoint, RestoredState};
+use store_backup::{RestorePoint, RestoredState};
 use store_mvcc::{
     ApplyError, EntryMap, KeyPrecondition, KeySpace, KeySpaceLimits, Revision, StorageQuota, StoreKey,
     StoredValue, Term, WriteCommand, WriteOp,
@@ -72,6 +73,9 @@ pub(crate) enum RestoreKind {
 pub(crate) struct RestoreJob {
     /// The manager's request ID. Repeating a request with the same ID has no further effect.
     request: String,
+    /// The user in the job's audit events. Empty for a fork, which has none.
+    #[serde(default)]
+    user: String,
     kind: RestoreKind,
     #[serde(default)]
     replace_lost_volumes: bool,
@@ -105,6 +109,7 @@ impl RestoreJob {
     pub(crate) fn new(request: String, kind: RestoreKind, replace_lost_volumes: bool) -> RestoreJob {
         RestoreJob {
             request,
+            user: String::new(),
             kind,
             replace_lost_volumes,
             generation: 0,
@@ -117,6 +122,10 @@ impl RestoreJob {
             lost_volumes: 0,
             remaining: 0,
         }
+    }
+
+    pub(crate) fn requested_by(self, user: String) -> RestoreJob {
+        RestoreJob { user, ..self }
     }
 
     fn has_begun(&self) -> bool {
@@ -475,7 +484,15 @@ async fn apply(
         // A resumed undelete does not see the claims that it has already written.
         job.lost_volumes = job.lost_volumes.max(plan.lost_volumes);
         ensure_quota(hosted.group(), term, &job.kind, &plan, now).await?;
-        match write_in_batches(hosted.group(), &hosted.backup().backlog, term, &mut job, plan, now).await {
+
+        let on_commit = |job: &RestoreJob, revisions: RangeInclusive<u64>| {
+            // Collect now: a restore writes faster than the cell's backup timer polls.
+            hosted.backup().backlog.collect(hosted.group().space());
+            if !job.user.is_empty() {
+                backups.audit_restore(hosted.id(), &job.request, &job.user, revisions);
+            }
+        };
+        match write_in_batches(hosted.group(), &on_commit, term, &mut job, plan, now).await {
             Err(WriteError::Rejected(ApplyError::Conflict { .. })) if attempts < MAX_PLAN_ATTEMPTS => {}
             Err(error) => return Err(error.into()),
             Ok(()) => {
@@ -564,10 +581,10 @@ pub(crate) fn required_quota_increase(space: &KeySpace, plan: &RestorePlan) -> O
 }
 
 /// Commits `plan` in batches, each together with the job's progress. All batches have the same timestamp, so
-/// no point in time falls between them.
+/// no point in time falls between them. `on_commit` gets the revisions of each batch.
 async fn write_in_batches(
     group: &RaftGroup,
-    backlog: &BackupBacklog,
+    on_commit: &(dyn Fn(&RestoreJob, RangeInclusive<u64>) + Sync),
     term: Term,
     job: &mut RestoreJob,
     plan: RestorePlan,
@@ -608,16 +625,15 @@ async fn write_in_batches(
             ops.push(delete_op(&INCOMPLETE));
         }
 
-        group
-            .write(WriteCommand {
-                ops,
-                fence: Some(term),
-                at_ms: now.as_millisecond(),
-                ..WriteCommand::default()
-            })
-            .await?;
-        // Collect now: this loop writes faster than the cell's backup timer polls.
-        backlog.collect(group.space());
+        let command =
+            WriteCommand { ops, fence: Some(term), at_ms: now.as_millisecond(), ..WriteCommand::default() };
+        let applied = group.write(command).await?;
+        // The deletion of a missing key has no revision of its own.
+        let changes = applied.iter().filter(|op| op.entry.is_some() || op.previous.is_some());
+        let revisions = changes.map(|op| op.revision.0);
+        if let Some((first, last)) = revisions.clone().min().zip(revisions.max()) {
+            on_commit(job, first..=last);
+        }
 
         *job = updated_job;
         if is_last {
@@ -651,11 +667,11 @@ mod tests {
 
     const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
-    fn cluster(limits: KeySpaceLimits) -> (RaftGroup, Term, BackupBacklog) {
+    fn cluster(limits: KeySpaceLimits) -> (RaftGroup, Term) {
         let group =
             RaftGroup::in_memory_with(KeySpace::from_entries(limits, Revision(1), EntryMap::default()));
         let term = group.leader_term().unwrap();
-        (group, term, BackupBacklog::new(tenant_restore::is_backed_up))
+        (group, term)
     }
 
     fn job(kind: RestoreKind) -> RestoreJob {
@@ -695,7 +711,7 @@ mod tests {
                 matches!(check_fork(&past_state, limits, NOW), Err(RestoreError::TooLargeToFork)),
                 !fits
             );
-            let (group, term, backlog) = cluster(limits);
+            let (group, term) = cluster(limits);
             let space = group.space();
             let default = group.space().quota();
             let [tenant_fork, operator_fork] = [false, true]
@@ -705,7 +721,7 @@ mod tests {
             assert_eq!((matches!(result, Err(RestoreError::OverQuota)), space.quota()), (!fits, default));
 
             ensure_quota(&group, term, &operator_fork, &plan, NOW).await.unwrap();
-            write_in_batches(&group, &backlog, term, &mut job(operator_fork), plan, NOW).await.unwrap();
+            write_in_batches(&group, &|_, _| (), term, &mut job(operator_fork), plan, NOW).await.unwrap();
             assert_eq!(space.snapshot("things").entries.len(), 100);
             assert_eq!((space.quota() == default, space.alarms()), (fits, Default::default()));
         }
@@ -723,17 +739,19 @@ mod tests {
 
     #[tokio::test]
     async fn the_undo_point_follows_clients_until_the_first_command_is_committed() {
-        let (group, term, backlog) = cluster(KeySpaceLimits::DEFAULT);
+        let (group, term) = cluster(KeySpaceLimits::DEFAULT);
         let mut job = job(RestoreKind::Restore { with_rbac: false });
         let conflict = || WriteOp::Delete { key: object_key(0), expect: KeyPrecondition::At(Revision(1)) };
         create(&group, 0).await;
-        write_in_batches(&group, &backlog, term, &mut job, plan_of(vec![conflict()]), NOW).await.unwrap_err();
+        write_in_batches(&group, &|_, _| (), term, &mut job, plan_of(vec![conflict()]), NOW)
+            .await
+            .unwrap_err();
         let latest_revision = create(&group, 1).await;
         let two_commands =
             vec![delete_op(&object_key(1)), put_op(&object_key(2), vec![0; MAX_COMMAND_BYTES]), conflict()];
-        write_in_batches(&group, &backlog, term, &mut job, plan_of(two_commands), NOW).await.unwrap_err();
+        write_in_batches(&group, &|_, _| (), term, &mut job, plan_of(two_commands), NOW).await.unwrap_err();
         let mut job = load_job(group.space(), &PENDING).unwrap();
-        write_in_batches(&group, &backlog, term, &mut job, plan_of(vec![delete_op(&object_key(0))]), NOW)
+        write_in_batches(&group, &|_, _| (), term, &mut job, plan_of(vec![delete_op(&object_key(0))]), NOW)
             .await
             .unwrap();
         assert_eq!(load_job(group.space(), &FINISHED).unwrap().previous_revision, latest_revision);
@@ -742,7 +760,7 @@ mod tests {
     #[tokio::test]
     async fn a_command_does_not_end_between_inseparable_writes() {
         for (inseparable, expected) in [(vec![], 1), (vec![object_key(1)], 2)] {
-            let (group, term, backlog) = cluster(KeySpaceLimits::DEFAULT);
+            let (group, term) = cluster(KeySpaceLimits::DEFAULT);
             let mut job = job(RestoreKind::Restore { with_rbac: false });
             let large = put_op(&object_key(1), vec![0; MAX_COMMAND_BYTES]);
             let conflict = WriteOp::Delete { key: object_key(0), expect: KeyPrecondition::At(Revision(1)) };
@@ -750,14 +768,14 @@ mod tests {
             let plan = RestorePlan { inseparable: inseparable.into_iter().collect(), ..plan_of(ops) };
 
             create(&group, 0).await;
-            write_in_batches(&group, &backlog, term, &mut job, plan, NOW).await.unwrap_err();
+            write_in_batches(&group, &|_, _| (), term, &mut job, plan, NOW).await.unwrap_err();
             assert_eq!(load_job(group.space(), &PENDING).unwrap().written, expected);
         }
     }
 
     #[tokio::test]
     async fn giving_up_opens_the_gate_even_over_quota_but_only_for_the_leader() {
-        let (gate, (group, term, _)) = (RestoreGate::default(), cluster(KeySpaceLimits::DEFAULT));
+        let (gate, (group, term)) = (RestoreGate::default(), cluster(KeySpaceLimits::DEFAULT));
         for op in [put_op(&PENDING, vec![0; 100]), StorageQuota { bytes: 1, keys: 1 }.to_op()] {
             group.write(WriteCommand { ops: vec![op], ..WriteCommand::default() }).await.unwrap();
         }

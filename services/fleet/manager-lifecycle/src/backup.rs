@@ -59,6 +59,7 @@ pub(crate) async fn fill_fork(state: &LifecycleState, row: &ClusterRow) -> Resul
         action: Some(Action::ForkOf(origin.source.to_string())),
         may_raise_quota: origin.by_operator,
         replace_lost_volumes: origin.replace_lost_volumes,
+        requested_by: String::new(),
     };
     restore(state, cluster, &request).await.map(|_| true)
 }

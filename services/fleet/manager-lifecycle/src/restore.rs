@@ -69,6 +69,7 @@ pub(crate) async fn step(
         action: Some(action),
         may_raise_quota: false,
         replace_lost_volumes: workflow.replace_lost_volumes,
+        requested_by: run.operation.actor.as_ref().map(|actor| actor.name.clone()).unwrap_or_default(),
     };
 
     let response = tokio::select! {

@@ -1,7 +1,7 @@
 //! Finds the users who made writes, by the revisions that their audit events record.
 //!
-//! A write has no user if its event is missing: the policy left it out, it has expired, another replica has not stored
-//! it yet, or a controller inside the cell made the write.
+//! A write has no user if its event is missing: the policy left it out, it has expired, another replica cannot store
+//! it, or a controller inside the cell made the write.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,9 +13,11 @@ use serde::Deserialize;
 use store_backup::{AuditReader, BackupError, BackupStore, TimedRevision};
 use tenant_apiserver::{ORIGIN_ANNOTATION, REVISION_ANNOTATION};
 
-use super::FLUSH_TIMEOUT;
-use crate::BackupService;
+use super::restores::RESTORE_URI;
+use super::{FLUSH_DELAY, FLUSH_TIMEOUT};
+use crate::cluster::OpenCluster;
 use crate::jobs::{Job, JobKind};
+use crate::{BackupService, POLL_INTERVAL};
 
 /// The writes that are not found within this time have no user.
 const SEARCH_TIME: Duration = Duration::from_secs(3);
@@ -37,12 +39,32 @@ impl BackupService {
     /// Returns the user of each write, in order. The result is empty if the audit log cannot be read.
     pub(crate) async fn find_users(
         self: &Arc<Self>,
-        id: ClusterId,
+        hosted: &dyn OpenCluster,
         writes: Vec<AuditedWrite>,
     ) -> Vec<Option<String>> {
         if writes.is_empty() {
             return Vec::new();
         }
+        let writes: Arc<[AuditedWrite]> = writes.into();
+        let searched_at_ms = self.clock.now().as_millisecond();
+        let users = self.search_log(hosted.id(), writes.clone()).await;
+
+        // The event of a recent write may still be queued at the replica that served its request.
+        let unknown =
+            writes.iter().enumerate().filter(|(index, _)| users.get(*index).is_none_or(Option::is_none));
+        let min_age_ms = unknown.map(|(_, write)| searched_at_ms.abs_diff(write.at.at_ms)).min();
+        let storing_time = FLUSH_DELAY + 2 * POLL_INTERVAL;
+        match min_age_ms.and_then(|age_ms| storing_time.checked_sub(Duration::from_millis(age_ms))) {
+            Some(wait) if hosted.group().cells().len() > 1 => {
+                tokio::time::sleep(wait).await;
+                self.search_log(hosted.id(), writes).await
+            }
+            _ => users,
+        }
+    }
+
+    /// Stores this replica's queued events, and then searches the log.
+    async fn search_log(self: &Arc<Self>, id: ClusterId, writes: Arc<[AuditedWrite]>) -> Vec<Option<String>> {
         let queue = self.audit.queue(id);
         let backups = self.clone();
         let key = queue.key.clone();
@@ -114,7 +136,9 @@ fn search(reader: &AuditReader<'_>, writes: &[AuditedWrite]) -> Result<Vec<Optio
 #[serde(rename_all = "camelCase")]
 struct WriteEvent {
     user: EventUser,
-    object_ref: EventObject,
+    #[serde(default, rename = "requestURI")]
+    request_uri: String,
+    object_ref: Option<EventObject>,
     stage_timestamp: Timestamp,
     annotations: HashMap<String, String>,
 }
@@ -139,7 +163,9 @@ fn attribute(line: &str, writes: &[AuditedWrite], users: &mut [Option<String>]) 
     let (first, last) = revisions.split_once('-').unwrap_or((revisions, revisions));
     let first = first.parse::<u64>().ok()?;
     let last = last.parse::<u64>().ok()?;
-    let object = &event.object_ref;
+    // A restore's event covers one atomic command, so no other request has written within its range.
+    let is_restore = event.object_ref.is_none() && event.request_uri == RESTORE_URI;
+    let object = if is_restore { EventObject::default() } else { event.object_ref? };
     for (write, user) in writes.iter().zip(users) {
         // The time is compared because revisions repeat after a Raft group has lost data.
         let is_candidate = (first..=last).contains(&write.at.revision.0)
@@ -153,7 +179,7 @@ fn attribute(line: &str, writes: &[AuditedWrite], users: &mut [Option<String>]) 
             && object.resource == write.resource
             && write.namespace.as_ref().is_none_or(|namespace| *namespace == object.namespace)
             && (object.name.is_empty() || object.name == write.name);
-        if is_end || (is_target && user.is_none()) {
+        if is_restore || is_end || (is_target && user.is_none()) {
             // The requester of a certificate can choose the name of another user.
             let name = &event.user.username;
             *user = Some(match event.annotations.get(ORIGIN_ANNOTATION) {
@@ -203,5 +229,21 @@ mod tests {
             attribute(&event.to_string(), &[write], &mut users);
             assert_eq!(users[0].as_deref(), expected.then_some("ann (from eve)"), "{event}");
         }
+    }
+
+    #[test]
+    fn a_restore_is_the_author_of_its_whole_range() {
+        let write = |revision: u64| AuditedWrite {
+            at: TimedRevision { revision: Revision(revision), at_ms: 0 },
+            resource: "pods".to_owned(),
+            namespace: None,
+            name: "web".to_owned(),
+            is_deletion: false,
+        };
+        let event = crate::audit::restores::event("request", "ann", 5..=9, Timestamp::UNIX_EPOCH);
+
+        let mut users = [const { None }; 4];
+        attribute(&event, &[4, 5, 7, 10].map(write), &mut users);
+        assert_eq!(users.each_ref().map(Option::as_deref), [None, Some("ann"), Some("ann"), None]);
     }
 }

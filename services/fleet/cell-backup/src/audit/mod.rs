@@ -8,6 +8,7 @@
 
 pub(crate) mod attribution;
 pub mod queries;
+mod restores;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
