@@ -6,6 +6,7 @@
 //! can leave a ledger entry but never an untracked resource. `ledger` describes the order of writes, `pools`
 //! and `services` make the decisions as pure functions, `machines` and `balancers` execute them, and `runner`
 //! is the event loop. `drain` is the procedure that empties a node before its machine is deleted or rebooted.
+//! `preview` predicts what a change would take.
 //!
 //! A cluster without pools and LoadBalancer Services uses one task that waits on one watch.
 //!
@@ -27,6 +28,7 @@ mod placement;
 mod pool_control;
 mod pool_status;
 mod pools;
+mod preview;
 mod provider_poll;
 mod runner;
 mod scaling;
@@ -39,7 +41,7 @@ pub use ledger::{
     MachineMaintenance, MachinePlacement, NodeDrain,
 };
 pub use list_watch::{WatchUpdate, list_and_watch};
-pub use machines::{CancellableScaleDown, pool_reference};
+pub use machines::{CancellableScaleDown, LocalVolume, pool_reference};
 pub use metrics::{CloudMetrics, LabeledCounter};
 pub use model::{
     BalancerQuota, BalancerStatus, CloudStatus, DesiredCloudState, JoinTokens, MachinePhase, MachineStatus,
@@ -49,5 +51,6 @@ pub use node_marks::{POOL_MARKS_ANNOTATION, node_labels, pool_marks};
 pub use placement::MachineChoice;
 pub use pool_control::PoolControl;
 pub use pools::pool_id;
+pub use preview::{MachineDisruption, ProposedChange};
 pub use runner::{CloudControllerConfig, CloudControllerHandle, run};
 pub use volumes::DRIVER as VOLUME_DRIVER;

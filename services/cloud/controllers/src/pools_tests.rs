@@ -407,6 +407,43 @@ fn a_smaller_pool_loses_the_machine_that_disturbs_least() {
 }
 
 #[test]
+fn predicts_the_machines_that_a_change_takes() {
+    let pool = |size: u32| pool_fixture(size).joined("a").joined("b").joined("c");
+    let max_pods = || json!({"node": {"max_pods": 20}});
+
+    for (case, fixture, replaced, deleted) in [
+        ("no change", pool(3), "", ""),
+        ("a zone that all are in", pool(3).config(json!({"zones": ["z1"]})), "", ""),
+        ("a node setting", pool(3).config(max_pods()), "a b c", ""),
+        ("data stays", pool(2).holding_data("b").holding_data("c"), "", "a"),
+        (
+            "a lower maximum",
+            pool(0).config(json!({"autoscaling": {"max_size": 1}})).running("b", 1, 0),
+            "",
+            "a c",
+        ),
+        (
+            "a surplus machine is not replaced",
+            pool(2).config(max_pods()).running("a", 1, 0).running("c", 1, 0),
+            "a c",
+            "b",
+        ),
+        ("a requested removal", pool(2).requested("a", MachineAction::Remove), "", ""),
+        (
+            "a running replacement",
+            pool(3).config(max_pods()).joined("n").replaces("n", "a", false),
+            "a b c",
+            "",
+        ),
+    ] {
+        let leaving = fixture.with_inputs(|observed| {
+            crate::scaling::leaving_machines(observed, &fixture.pool, &fixture.contents)
+        });
+        assert_eq!([leaving.replaced.join(" "), leaving.deleted.join(" ")], [replaced, deleted], "{case}");
+    }
+}
+
+#[test]
 fn replaces_outdated_machines_within_the_rollout_limits() {
     let pool = |config: Value| {
         pool_fixture(3)

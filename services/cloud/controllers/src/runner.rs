@@ -5,10 +5,10 @@
 //! key is never processed twice concurrently. Failed keys are retried with backoff.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use api_machinery::{Gvr, Object};
+use api_machinery::{Gvr, Object, Status};
 use api_reconcile::{EventText, InvolvedObject, WorkQueue};
 use base_backoff::ExponentialBackoff;
 use base_clock::{SharedClock, Timestamp};
@@ -37,6 +37,7 @@ use crate::model::{
 };
 use crate::pool_control::PoolControl;
 use crate::pools::{MachineListing, PlanInputs};
+use crate::preview::{self, MachineDisruption, ProposedChange};
 use crate::provider_poll::{PROVIDER_UNAVAILABLE, poll_provider};
 use crate::services::{BalancerNeed, ServiceView};
 
@@ -61,6 +62,9 @@ const MAX_INBOX_EVENTS: usize = 256;
 
 /// Time for which a provider's description is reused. Its zones change only with the organization's subnets.
 const DESCRIPTION_LIFETIME: Duration = Duration::from_secs(300);
+
+/// Time that a preview waits for the controllers of a cluster that has just been created, woken or taken over.
+const START_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The dependencies that a cell provides to one cluster's cloud controllers.
 pub struct CloudControllerConfig {
@@ -91,6 +95,8 @@ pub struct CloudControllerConfig {
 pub struct CloudControllerHandle {
     status: watch::Sender<CloudStatus>,
     drain: watch::Sender<bool>,
+    /// The context of the running loop, once that has loaded the ledger.
+    context: watch::Sender<Weak<CloudContext>>,
 }
 
 impl CloudControllerHandle {
@@ -100,6 +106,32 @@ impl CloudControllerHandle {
     /// Notifies the loop that the ledger's drain mark was set or cleared, so that it reloads the ledger.
     pub fn drain(&self) {
         self.drain.send_replace(true);
+    }
+    /// Returns what `change` would disrupt, without making it.
+    ///
+    /// # Errors
+    /// Fails if the controllers are not running, or if the pods or the volumes cannot be listed.
+    pub fn preview<'a>(
+        &'a self,
+        change: &'a ProposedChange,
+    ) -> BoxFuture<'a, Result<MachineDisruption, Status>> {
+        Box::pin(async move {
+            let mut contexts = self.context.subscribe();
+            let started =
+                async { contexts.wait_for(|context| context.strong_count() > 0).await.ok()?.upgrade() };
+            let context = tokio::time::timeout(START_TIMEOUT, started).await.ok().flatten();
+            let context = context.ok_or_else(|| Status::internal("the cloud controllers are not running"))?;
+            preview::preview(&context, change).await
+        })
+    }
+    /// Returns up to `limit` Services whose load balancer fails, as `namespace/name`, each with the reason. Returns
+    /// `None` if the controllers are not running.
+    pub fn balancer_errors(&self, limit: usize) -> Option<Vec<(String, String)>> {
+        let context = self.context.borrow().upgrade()?;
+        let state = context.state.lock();
+        let errors =
+            state.balancer_errors.iter().filter(|(service, _)| state.services.contains_key(*service));
+        Some(errors.take(limit).map(|(service, message)| (service.clone(), message.clone())).collect())
     }
 }
 
@@ -459,6 +491,7 @@ pub fn run(config: CloudControllerConfig, stop: CancellationToken) -> BoxFuture<
             () = stop.cancelled() => return,
             () = read_ledger(&context) => {}
         }
+        control.context.send_replace(Arc::downgrade(&context));
 
         let mut runner = CloudRunner {
             shared: context.clone(),

@@ -6,7 +6,7 @@
 //! Not here: the size of an autoscaled pool between its limits (the autoscaler), and the steps of one machine (`pools`).
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cloud_interface::{ClientToken, MachineAction, MachineState};
@@ -113,6 +113,38 @@ pub(crate) fn plan_pool(
     }
     actions.extend(blocker.map(|condition| PoolAction::ReportBlocker { pool: pool.id, condition }));
     actions
+}
+
+/// The sorted names of the machines that a pool will lose.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct LeavingMachines {
+    pub replaced: Vec<String>,
+    pub deleted: Vec<String>,
+}
+
+/// Returns the machines that [`plan_pool`] will remove because the pool is too large, and the outdated ones among the
+/// others. A machine and its replacement appear under the name of the one that is in service.
+pub(crate) fn leaving_machines(
+    observed: &PlanInputs<'_>,
+    pool: &NodePoolSpec,
+    contents: &NodeContents,
+) -> LeavingMachines {
+    let planner = PoolPlanner::new(observed, pool, contents);
+    // The pool's size already accounts for the removals that users have requested.
+    let is_staying = |member: &PoolMember<'_>| !observed.is_requested(member.entry, MachineAction::Remove);
+
+    let mut counted = planner.counted();
+    counted.retain(|member| is_staying(member));
+    let mut deleted = BTreeSet::new();
+    for member in planner.surplus(counted) {
+        let in_service = observed.predecessor(member.entry).filter(|_| member.is_surge);
+        deleted.insert(in_service.unwrap_or(member.entry).name().to_owned());
+    }
+
+    let outdated = planner.members.iter().filter(|member| member.is_outdated && !member.is_surge);
+    let names = outdated.filter(|member| is_staying(member)).map(|member| member.entry.name().to_owned());
+    let replaced: BTreeSet<String> = names.filter(|name| !deleted.contains(name)).collect();
+    LeavingMachines { replaced: replaced.into_iter().collect(), deleted: deleted.into_iter().collect() }
 }
 
 /// Returns the monotonic time from which a machine is repaired, if its node is NotReady.
@@ -280,7 +312,8 @@ impl<'a> PoolPlanner<'a> {
         let pool = self.pool;
         let counted = self.counted();
         if counted.len() > self.max {
-            return self.shrink(counted);
+            let surplus = self.surplus(counted).into_iter();
+            return surplus.map(|member| member.remove(RemovalCause::Surplus)).collect();
         }
 
         let Some(provider) = (observed.provider_of)(pool) else { return Vec::new() };
@@ -309,9 +342,9 @@ impl<'a> PoolPlanner<'a> {
         actions
     }
 
-    /// Removes the machines whose loss disturbs least, and keeps the zones balanced.
-    fn shrink(&self, counted: Vec<&PoolMember<'a>>) -> Vec<PoolAction> {
-        let surplus = counted.len() - self.max;
+    /// Returns the machines above the pool's maximum: those whose loss disturbs least, and keeps the zones balanced.
+    fn surplus<'m>(&self, counted: Vec<&'m PoolMember<'a>>) -> Vec<&'m PoolMember<'a>> {
+        let surplus = counted.len().saturating_sub(self.max);
         // The reasons to keep a machine, strongest first.
         let usefulness = |member: &PoolMember<'_>| {
             let node = self.observed.nodes.get(member.entry.name());
@@ -331,7 +364,7 @@ impl<'a> PoolPlanner<'a> {
         };
 
         // Number the machines of each zone, best first. The highest numbers are in the largest zones.
-        let mut ranked: Vec<(usize, &PoolMember<'a>)> =
+        let mut ranked: Vec<(usize, &'m PoolMember<'a>)> =
             counted.into_iter().map(|member| (0, member)).collect();
         ranked.sort_by_key(|(_, member)| Reverse((usefulness(member), cost(member))));
         let mut sizes: BTreeMap<&str, usize> = BTreeMap::new();
@@ -342,7 +375,7 @@ impl<'a> PoolPlanner<'a> {
         }
 
         ranked.sort_by_key(|(number, member)| (usefulness(member), Reverse(*number), cost(member)));
-        ranked.into_iter().take(surplus).map(|(_, member)| member.remove(RemovalCause::Surplus)).collect()
+        ranked.into_iter().take(surplus).map(|(_, member)| member).collect()
     }
 
     fn is_cordoned(&self, member: &PoolMember<'_>) -> bool {

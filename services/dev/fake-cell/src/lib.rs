@@ -73,6 +73,7 @@ struct FakeState {
     responses: Mutex<BTreeMap<&'static str, FakeResponse>>,
     /// The JSON of the response to each query, by its name.
     query_responses: Mutex<BTreeMap<&'static str, String>>,
+    configuration: Mutex<Option<(fleet_rpc::ProviderList, fleet_rpc::ActivityDefaults)>>,
     /// The JSON of the last query of each name.
     last_queries: Mutex<BTreeMap<String, String>>,
     replicas: Mutex<BTreeMap<String, FakeReplica>>,
@@ -114,6 +115,7 @@ impl FakeCell {
             responses: Mutex::default(),
             replicas: Mutex::default(),
             query_responses: Mutex::default(),
+            configuration: Mutex::default(),
             last_queries: Mutex::default(),
             stuck_organizations: Mutex::default(),
             frozen: watch::Sender::new(false),
@@ -253,6 +255,11 @@ impl FakeCell {
         *self.state.drain_response.lock() = Some(response);
     }
 
+    /// Sets the cloud providers and the default times that the health stream reports.
+    pub fn configure(&self, reports: Vec<fleet_rpc::ProviderReport>, activity: fleet_rpc::ActivityDefaults) {
+        *self.state.configuration.lock() = Some((fleet_rpc::ProviderList { reports }, activity));
+    }
+
     /// Fixes the JSON of the response to the query `name`, for any cluster.
     pub fn set_query_response(&self, name: &'static str, json: String) {
         self.state.query_responses.lock().insert(name, json);
@@ -374,7 +381,10 @@ impl FakeState {
                 disk_total_bytes: CAPACITY_BYTES,
                 disk_free_bytes: CAPACITY_BYTES / 2,
             };
+            let (providers, activity) = state.configuration.lock().clone().unzip();
             let update = HealthUpdate {
+                providers,
+                activity,
                 replicas,
                 resources: Some(resources),
                 disk_stalled_ms: if state.disk_stalled.load(Ordering::Relaxed) { 3000 } else { 0 },

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api_machinery::{Gvr, LabelSelector, Object, Status};
+use api_machinery::{Gvr, LabelSelector, Object, Quantity, Status};
 use api_scheduling::OwnerSelectors;
 use serde_json::Value;
 use tenant_client::ListOptions;
@@ -17,7 +17,7 @@ use crate::scaling::{NodeContents, NodeLoad};
 const BUDGETS: Gvr = Gvr::new("policy", "v1", "poddisruptionbudgets");
 
 /// Returns the local volumes of all nodes, and also their pods if `with_pods` is true.
-pub(super) async fn read(context: &CloudContext, with_pods: bool) -> Result<NodeContents, Status> {
+pub(crate) async fn read(context: &CloudContext, with_pods: bool) -> Result<NodeContents, Status> {
     let loads = if with_pods { node_loads(context).await? } else { BTreeMap::new() };
     Ok(NodeContents { local_volumes: local_volumes(context).await?, loads })
 }
@@ -104,13 +104,34 @@ fn exhausted_budget(budget: &Object) -> Option<(String, LabelSelector)> {
     Some((budget.header.namespace.as_deref()?.to_owned(), OwnerSelectors::from_selector(&selector)))
 }
 
-/// Returns, for each node to which a bound hostPath or local PersistentVolume is pinned, the name of one such volume.
+/// A bound hostPath or local PersistentVolume.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LocalVolume {
+    pub name: String,
+    /// `namespace/name` of its claim.
+    pub claim: String,
+    pub size_bytes: u64,
+    /// The nodes to which it is pinned.
+    pub nodes: Vec<String>,
+}
+
+/// Returns, for each node to which a [`LocalVolume`] is pinned, the name of one such volume.
 pub(crate) async fn local_volumes(context: &CloudContext) -> Result<BTreeMap<String, String>, Status> {
+    let mut names = BTreeMap::new();
+    for volume in bound_local_volumes(context).await? {
+        tokio::task::consume_budget().await;
+        base_fair_cpu::yield_if_overdue().await;
+        names.extend(volume.nodes.into_iter().map(|node| (node, volume.name.clone())));
+    }
+    Ok(names)
+}
+
+pub(crate) async fn bound_local_volumes(context: &CloudContext) -> Result<Vec<LocalVolume>, Status> {
     fn items(list: &Value) -> impl Iterator<Item = &Value> {
         list.as_array().into_iter().flatten()
     }
 
-    let mut volumes = BTreeMap::new();
+    let mut volumes = Vec::new();
     for volume in context.api.list(&PERSISTENT_VOLUMES, ListOptions::default()).await?.items {
         tokio::task::consume_budget().await;
         base_fair_cpu::yield_if_overdue().await;
@@ -122,16 +143,25 @@ pub(crate) async fn local_volumes(context: &CloudContext) -> Result<BTreeMap<Str
             continue;
         }
 
+        let mut nodes = Vec::new();
         let terms = items(&spec["nodeAffinity"]["required"]["nodeSelectorTerms"]);
         for rule in terms.flat_map(|term| items(&term["matchExpressions"]).chain(items(&term["matchFields"])))
         {
             if rule["operator"] == "In"
                 && (rule["key"] == "kubernetes.io/hostname" || rule["key"] == "metadata.name")
             {
-                let nodes = items(&rule["values"]).filter_map(Value::as_str);
-                volumes.extend(nodes.map(|node| (node.to_owned(), volume.header.name.to_string())));
+                nodes.extend(items(&rule["values"]).filter_map(Value::as_str).map(str::to_owned));
             }
         }
+
+        let claim_field = |name: &str| spec["claimRef"][name].as_str().unwrap_or_default();
+        let capacity = Quantity::from_json(&spec["capacity"]["storage"]).ok();
+        volumes.push(LocalVolume {
+            name: volume.header.name.to_string(),
+            claim: format!("{}/{}", claim_field("namespace"), claim_field("name")),
+            size_bytes: capacity.and_then(|size| u64::try_from(size.value()).ok()).unwrap_or_default(),
+            nodes,
+        });
     }
 
     Ok(volumes)

@@ -22,7 +22,8 @@ use base_ids::NodePoolId;
 use cloud_interface::{ClientToken, CloudError, ProviderDescription};
 use rand::Rng;
 
-pub(crate) use self::contents::local_volumes;
+pub use self::contents::LocalVolume;
+pub(crate) use self::contents::{bound_local_volumes, local_volumes, read as read_contents};
 pub(crate) use self::decisions::reconcile_pools;
 pub(crate) use self::steps::reconcile_machine;
 use crate::history::PoolError;
@@ -41,7 +42,7 @@ const COMPONENT: &str = "node-pool-controller";
 const POOL_BACKOFF: ExponentialBackoff =
     ExponentialBackoff { initial: Duration::from_secs(5), max: Duration::from_secs(300) };
 
-fn find_pool(context: &CloudContext, id: NodePoolId) -> Option<NodePoolSpec> {
+pub(crate) fn find_pool(context: &CloudContext, id: NodePoolId) -> Option<NodePoolSpec> {
     context.desired.borrow().pools.iter().find(|pool| pool.id == id).cloned()
 }
 

@@ -11,7 +11,9 @@ use std::time::Duration;
 use base_ids::ClusterId;
 use bytes::Bytes;
 use fleet_rpc::replica_health::{Condition, Obstacle};
-use fleet_rpc::{ClusterFault, HealthUpdate, PeerLinkReport, ProviderList, ProviderReport, ReplicaHealth};
+use fleet_rpc::{
+    ActivityDefaults, ClusterFault, HealthUpdate, PeerLinkReport, ProviderList, ProviderReport, ReplicaHealth,
+};
 use futures::{Stream, StreamExt, stream};
 use tonic::Code;
 
@@ -71,6 +73,10 @@ pub(crate) fn watch(cell: Arc<CellState>) -> impl Stream<Item = HealthUpdate> + 
                 || current.links != sent.links;
             if has_changes || samples == SAMPLES_PER_HEARTBEAT {
                 update.resources = resources::measure(&cell.store, cell.memory_limit_bytes);
+                update.activity = sent.providers.is_none().then(|| ActivityDefaults {
+                    idle_after_seconds: cell.activity.idle_after_seconds,
+                    hibernate_after_seconds: cell.activity.hibernate_after_seconds,
+                });
                 return Some((update, (cell, current)));
             }
         }
@@ -149,6 +155,7 @@ fn difference(sent: &HealthSample, current: &HealthSample) -> HealthUpdate {
         disk_stalled_ms: current.disk_stalled_ms,
         links: current.links.clone(),
         resources: None,
+        activity: None,
         providers: providers.map(|reports| ProviderList { reports: reports.clone() }),
     }
 }

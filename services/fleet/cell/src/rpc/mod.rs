@@ -3,6 +3,7 @@
 mod billing;
 mod cluster_upgrade;
 mod descriptors;
+mod dry_run;
 mod health;
 mod key_rotation;
 mod management;

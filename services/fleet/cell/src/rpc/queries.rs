@@ -17,7 +17,7 @@ use fleet_rpc::QueryClusterRequest;
 use tonic::Status;
 
 use crate::rpc::service::{CellService, parse_cluster_id};
-use crate::rpc::{billing, cluster_upgrade, key_rotation, management, node_counts};
+use crate::rpc::{billing, cluster_upgrade, dry_run, key_rotation, management, node_counts};
 
 /// Returns the JSON of the response.
 pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest) -> Result<String, Status> {
@@ -63,6 +63,18 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
         }
         fleet_model::cluster_status::CountNodes::NAME => {
             respond(json, |_: fleet_model::cluster_status::CountNodes| node_counts::count(service, id)).await
+        }
+        fleet_model::cluster_status::FailingBalancersQuery::NAME => {
+            respond(json, |_: fleet_model::cluster_status::FailingBalancersQuery| {
+                std::future::ready(dry_run::failing_balancers(service, id))
+            })
+            .await
+        }
+        fleet_model::dry_run::DisruptionQuery::NAME => {
+            respond(json, |query| dry_run::disruption(service, id, query)).await
+        }
+        fleet_model::dry_run::MissingNamespacesQuery::NAME => {
+            respond(json, |query| dry_run::missing_namespaces(service, id, query)).await
         }
         fleet_model::backup::RestoreProgressQuery::NAME => {
             respond(json, |query| restore_progress(service, id, query)).await

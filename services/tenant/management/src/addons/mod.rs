@@ -138,6 +138,23 @@ pub fn health<'a>(
     })
 }
 
+/// Returns the objects that the removal of an add-on would delete, as `KIND NAME`. The error is a message for the tenant.
+pub fn removable_objects<'a>(
+    plane: &'a Arc<ControlPlane>,
+    addon: &'a DesiredAddon,
+) -> BoxFuture<'a, Result<Vec<String>, String>> {
+    Box::pin(async move {
+        let client = AddonClient::new(plane, addon, None);
+        let mut names = Vec::new();
+        for reference in client.read_inventory().await?.objects.iter().take(MAX_OBJECTS) {
+            if client.get_deletable(reference).await?.is_some() {
+                names.push(reference.to_string());
+            }
+        }
+        Ok(names)
+    })
+}
+
 /// The operations on one add-on. Errors are messages for the tenant.
 struct AddonClient<'a> {
     plane: &'a Arc<ControlPlane>,
@@ -203,12 +220,12 @@ impl<'a> AddonClient<'a> {
         }
 
         for reference in inventory.objects.iter().rev() {
-            if reference.holds_data() || references.contains(reference) {
+            if references.contains(reference) {
                 continue;
             }
-            let Some(existing) = self.get(reference).await? else { continue };
+            let Some(existing) = self.get_deletable(reference).await? else { continue };
             // Compare UIDs, because the new manifests may name the same object in another API version.
-            if is_managed_by(&existing, name) && !kept_uids.contains(&existing.header.uid) {
+            if !kept_uids.contains(&existing.header.uid) {
                 self.delete(reference, &existing).await?;
             }
         }
@@ -271,6 +288,14 @@ impl<'a> AddonClient<'a> {
             Err(status) if status.is_not_found() => Ok(None),
             Err(status) => Err(format!("failed to read {reference}: {}", status.message)),
         }
+    }
+
+    /// Returns the object if it exists, belongs to this add-on, and holds no data.
+    async fn get_deletable(&self, reference: &ObjectReference) -> Result<Option<Arc<Object>>, String> {
+        if reference.holds_data() {
+            return Ok(None);
+        }
+        Ok(self.get(reference).await?.filter(|existing| is_managed_by(existing, &self.addon.name)))
     }
 
     async fn apply(&self, reference: &ObjectReference, document: Value) -> Result<Arc<Object>, String> {
