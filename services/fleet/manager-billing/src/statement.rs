@@ -14,8 +14,8 @@ use fleet_manager_db::{DbError, DocumentOwner, UsageInterval};
 use fleet_manager_lifecycle::{LifecycleState, cloud};
 use fleet_model::Organization;
 use fleet_model::billing::{
-    BillingStatement, ClusterAvailability, CostEstimate, CreateEstimate, EstimateLine, PriceList,
-    StatementLine, meters, total,
+    BillingStatement, ClusterAvailability, ClusterCost, CostEstimate, CreateEstimate, EstimateLine,
+    PriceList, StatementLine, meters, total,
 };
 use futures::future::BoxFuture;
 
@@ -56,6 +56,13 @@ impl BillingPeriod {
         BillingPeriod { start, end: (start + DAY_SECONDS).min(self.end), ..self }
     }
 
+    /// Returns the seconds from `now` to the end, if this is the whole month that contains `now`.
+    fn remaining_seconds(&self, now: Timestamp) -> Option<u64> {
+        let is_whole_month = self.end - self.start > DAY_SECONDS;
+        (is_whole_month && (self.start..self.end).contains(&now.as_second()))
+            .then(|| self.end.abs_diff(now.as_second()))
+    }
+
     fn until(self, now: Timestamp) -> BillingPeriod {
         BillingPeriod { end: now.as_second().clamp(self.start, self.end), ..self }
     }
@@ -70,6 +77,8 @@ fn to_timestamp(seconds: i64) -> Timestamp {
 struct UsageTotals {
     /// The key is the start of the line, the cluster, the meter and the machine type.
     quantities: BTreeMap<(i64, ClusterId, String, String), u64>,
+    /// The amounts that are still being metered, by cluster, meter and machine type.
+    running: BTreeMap<(ClusterId, String, String), u64>,
     cluster_names: HashMap<ClusterId, String>,
 }
 
@@ -87,7 +96,43 @@ impl UsageTotals {
             *self.quantities.entry(key).or_default() += cut.abs_diff(start) * u64::from(interval.amount);
             start = cut;
         }
+        if interval.end.is_none() {
+            let key = (interval.cluster, interval.meter, interval.machine_type);
+            *self.running.entry(key).or_default() += u64::from(interval.amount);
+        }
         self.cluster_names.insert(interval.cluster, interval.cluster_name);
+    }
+
+    /// Returns each cluster's part of `lines`, most expensive first. With `remaining_seconds`, each has a forecast.
+    fn subtotals(
+        &self,
+        lines: &[StatementLine],
+        prices: &PriceList,
+        remaining_seconds: Option<u64>,
+    ) -> Vec<ClusterCost> {
+        // The amount so far, and the amount that is still to come.
+        let mut amounts = BTreeMap::<ClusterId, (f64, f64)>::new();
+        for line in lines {
+            amounts.entry(line.cluster_id).or_default().0 += line.amount;
+        }
+        if let Some(seconds) = remaining_seconds {
+            for ((cluster, meter, machine_type), amount) in &self.running {
+                amounts.entry(*cluster).or_default().1 +=
+                    prices.amount(meter, machine_type, amount * seconds);
+            }
+        }
+
+        let to_cost = |(cluster_id, (past, future)): (ClusterId, (f64, f64))| ClusterCost {
+            cluster: self.cluster_names.get(&cluster_id).cloned().unwrap_or_default(),
+            cluster_id,
+            total: total([past]),
+            forecast: remaining_seconds.map(|_| total([past, future])),
+        };
+        let mut costs: Vec<ClusterCost> = amounts.into_iter().map(to_cost).collect();
+        costs.sort_by(|left, right| {
+            right.total.total_cmp(&left.total).then_with(|| left.cluster.cmp(&right.cluster))
+        });
+        costs
     }
 
     async fn read(
@@ -105,6 +150,47 @@ impl UsageTotals {
     }
 }
 
+/// A quantity of a meter in the terms of the price list.
+struct PricedUsage {
+    description: String,
+    usage: f64,
+    unit: String,
+    unit_price: f64,
+    amount: f64,
+}
+
+impl PricedUsage {
+    fn new(prices: &PriceList, meter: &str, machine_type: &str, quantity: u64) -> PricedUsage {
+        let name = match meter {
+            meters::ACTIVE => "Control plane, active",
+            meters::IDLE => "Control plane, idle",
+            meters::HIBERNATED => "Control plane, hibernated",
+            meters::UNAVAILABLE => "Control plane, unavailable",
+            meters::MACHINE => "Machines",
+            meters::SPOT_MACHINE => "Spot machines",
+            meters::LOAD_BALANCER => "Load balancers",
+            meters::VOLUME => "Volumes",
+            meters::SNAPSHOT => "Volume snapshots",
+            meters::BACKUP => "Backups",
+            newer => newer,
+        };
+        let (unit, metered_per_unit) =
+            if meter.ends_with("_mib_seconds") { ("GiB-hours", 1024.0) } else { ("hours", 1.0) };
+
+        PricedUsage {
+            description: if machine_type.is_empty() {
+                name.to_owned()
+            } else {
+                format!("{name} ({machine_type})")
+            },
+            usage: total([quantity as f64 / metered_per_unit / HOUR_SECONDS as f64]),
+            unit: unit.to_owned(),
+            unit_price: prices.per_hour(meter, machine_type).unwrap_or(0.0) * metered_per_unit,
+            amount: prices.amount(meter, machine_type, quantity),
+        }
+    }
+}
+
 /// Returns an organization's usage until now, at the prices of the period's month.
 ///
 /// # Errors
@@ -116,26 +202,46 @@ pub fn statement<'a>(
     is_hourly: bool,
 ) -> BoxFuture<'a, Result<BillingStatement, ApiError>> {
     Box::pin(async move {
-        let period = period.until(state.now());
+        let now = state.now();
+        let remaining_seconds = period.remaining_seconds(now);
+        let period = period.until(now);
         let prices = state.db.price_list(&period.month).await?;
-        let UsageTotals { quantities, cluster_names } =
-            UsageTotals::read(state, organization.id, None, &period, is_hourly).await?;
+        let mut totals = UsageTotals::read(state, organization.id, None, &period, is_hourly).await?;
+        let quantities = std::mem::take(&mut totals.quantities);
         if is_hourly && quantities.len() > MAX_HOURLY_LINES {
             return Err(ApiError::Conflict(format!(
                 "the hourly statement has more than {MAX_HOURLY_LINES} lines; request one day at a time"
             )));
         }
+
         let mut lines = Vec::new();
         for ((start, cluster_id, meter, machine_type), quantity) in quantities {
-            let amount = prices.amount(&meter, &machine_type, quantity);
+            let PricedUsage { description, usage, unit, unit_price, amount } =
+                PricedUsage::new(&prices, &meter, &machine_type, quantity);
             let start = to_timestamp(start);
-            let cluster = cluster_names.get(&cluster_id).cloned().unwrap_or_default();
-            lines.push(StatementLine { start, cluster, cluster_id, meter, machine_type, quantity, amount });
+            let cluster = totals.cluster_names.get(&cluster_id).cloned().unwrap_or_default();
+            lines.push(StatementLine {
+                start,
+                cluster,
+                cluster_id,
+                meter,
+                machine_type,
+                quantity,
+                description,
+                usage,
+                unit,
+                unit_price,
+                amount,
+            });
         }
+
+        let clusters = totals.subtotals(&lines, &prices, remaining_seconds);
         Ok(BillingStatement {
             organization: organization.name.to_string(),
             start: to_timestamp(period.start),
             end: to_timestamp(period.end),
+            forecast: remaining_seconds.map(|_| total(clusters.iter().filter_map(|cost| cost.forecast))),
+            clusters,
             currency: prices.currency,
             total: total(lines.iter().map(|line| line.amount)),
             lines,
@@ -178,8 +284,19 @@ pub fn estimate<'a>(
                 errors.check::<(), _>(field, Err(format!("must be at most {MAX_ESTIMATED_AMOUNT}")));
             } else if count > 0 {
                 let quantity = u64::from(count) * units * ESTIMATED_SECONDS;
-                let amount = prices.amount(meter, &machine_type, quantity);
-                lines.push(EstimateLine { meter: meter.to_owned(), machine_type, quantity, amount });
+                let PricedUsage { description, usage, unit, unit_price, amount } =
+                    PricedUsage::new(&prices, meter, &machine_type, quantity);
+                let meter = meter.to_owned();
+                lines.push(EstimateLine {
+                    meter,
+                    machine_type,
+                    quantity,
+                    description,
+                    usage,
+                    unit,
+                    unit_price,
+                    amount,
+                });
             }
         };
 

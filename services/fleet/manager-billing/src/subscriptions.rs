@@ -67,6 +67,14 @@ pub async fn admit_request(
     }
     rates.take(organization, kind == RequestKind::Change, now)?;
     if kind != RequestKind::ReadOrRemoval && state.db.subscription(organization).await?.suspended {
+        return admit_while_suspended(kind);
+    }
+    Ok(())
+}
+
+/// Decides whether a member's request about a suspended organization may run.
+pub fn admit_while_suspended(kind: RequestKind) -> Result<(), ApiError> {
+    if kind != RequestKind::ReadOrRemoval {
         return Err(ApiError::Forbidden(
             "the organization is suspended, so it can only read and delete; `roadstead billing subscription` shows \
              the reason",

@@ -17,6 +17,7 @@ scenarios!(
     blocked_drains_do_not_raise_the_quota,
     requests_are_limited_by_rate_and_suspension,
     statements_count_every_second_once,
+    the_forecast_continues_what_runs_now,
     an_outage_lowers_the_availability,
     a_past_outage_is_recorded_once_with_its_own_times,
 );
@@ -250,6 +251,65 @@ async fn statements_count_every_second_once(harness: &Harness) {
     let request = json!({"node_pools": [{"size": 0, "machine_type": "large", "config": config}]});
     let estimate = harness.send(&operator, "POST", &format!("{RED}/estimates"), Some(request)).await;
     assert_eq!(estimate.expect_status(200).body["total"].as_f64(), Some(730.0 * 14.0));
+}
+
+async fn the_forecast_continues_what_runs_now(harness: &Harness) {
+    let db = &harness.manager.state.db;
+    let red = harness.organization("red").await;
+    let operator = harness.operator_token().await;
+    let set_prices = async |prices: Value| {
+        harness.send(&operator, "PATCH", "/api/v1/fleet/prices", Some(prices)).await.expect_status(200);
+    };
+    let read = async |period: &str| {
+        let path = format!("{RED}/statements/{period}");
+        harness.send(&operator, "GET", &path, None).await.expect_status(200).body
+    };
+    set_prices(json!({"machine_hour": 4, "snapshot_gib_hour": 0.25})).await;
+
+    // One cluster had a machine for ten hours, and the other keeps 2 GiB of snapshots.
+    let created_at = harness.now();
+    let batch = harness.cluster(red.id, "batch").await;
+    let archive = harness.cluster(red.id, "archive").await;
+    db.record_levels(red.id, &[(archive, vec![UsageLevel::snapshots(2 << 30)])], created_at).await.unwrap();
+    harness.advance(10 * 3600);
+    let machine = MeteredResource {
+        kind: "machine".to_owned(),
+        id: "m-1".to_owned(),
+        provider: "local".to_owned(),
+        machine_type: "large".to_owned(),
+        spot: false,
+        created_at,
+        deleted_at: Some(harness.now()),
+    };
+    db.record_resources(red.id, batch, &[machine], harness.now()).await.unwrap();
+
+    // December has 744 hours.
+    let statement = read("2026-12").await;
+    assert_eq!((&statement["total"], &statement["forecast"]), (&json!(45.0), &json!(412.0)), "{statement}");
+    assert_eq!(
+        statement["clusters"],
+        json!([
+            {"cluster": "batch", "cluster_id": batch, "total": 40.0, "forecast": 40.0},
+            {"cluster": "archive", "cluster_id": archive, "total": 5.0, "forecast": 372.0},
+        ])
+    );
+    let priced = |statement: &Value, meter: &str| {
+        let line = statement["lines"].as_array().unwrap().iter().find(|line| line["meter"] == meter).unwrap();
+        json!(["description", "usage", "unit", "unit_price", "quantity"].map(|field| &line[field]))
+    };
+    assert_eq!(priced(&statement, meters::MACHINE), json!(["Machines (large)", 10.0, "hours", 4.0, 36_000]));
+    assert_eq!(
+        priced(&statement, meters::SNAPSHOT),
+        json!(["Volume snapshots", 20.0, "GiB-hours", 0.25, 73_728_000])
+    );
+    assert_eq!(read("2026-12?day=1").await.get("forecast"), None);
+
+    // The forecast comes true, and the month keeps its unit prices.
+    harness.advance(31 * 24 * 3600);
+    set_prices(json!({"machine_hour": 9})).await;
+    let closed = read("2026-12").await;
+    assert_eq!((&closed["total"], closed.get("forecast")), (&json!(412.0), None));
+    assert_eq!(priced(&closed, meters::MACHINE), priced(&statement, meters::MACHINE));
 }
 
 async fn an_outage_lowers_the_availability(harness: &Harness) {
