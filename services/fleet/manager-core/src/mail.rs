@@ -116,6 +116,14 @@ impl Mailer {
         }
     }
 
+    /// Returns the directory that gets the mail, if it is not sent.
+    pub fn directory(&self) -> Option<&Path> {
+        match &self.outbox {
+            Some((_, MailTransport::Directory(path))) => Some(path),
+            Some((_, MailTransport::Smtp(_))) | None => None,
+        }
+    }
+
     /// Returns the number of messages that could not be sent.
     pub fn failures(&self) -> u64 {
         self.failures.load(Ordering::Relaxed)

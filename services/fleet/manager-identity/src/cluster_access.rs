@@ -44,10 +44,15 @@ pub async fn kubernetes_groups(
 }
 
 fn groups_of_role(caller: &Caller, role: Role) -> Vec<&'static str> {
+    groups_of(role, caller.only_cluster.is_some())
+}
+
+/// Returns the Kubernetes groups of a principal with this role.
+pub fn groups_of(role: Role, is_cluster_token: bool) -> Vec<&'static str> {
     match role {
         Role::Metrics | Role::Billing => Vec::new(),
         Role::Viewer => vec![VIEWERS_GROUP],
-        Role::Developer if caller.only_cluster.is_some() => vec![DEVELOPERS_GROUP, CLUSTER_TOKENS_GROUP],
+        Role::Developer if is_cluster_token => vec![DEVELOPERS_GROUP, CLUSTER_TOKENS_GROUP],
         Role::Developer => vec![DEVELOPERS_GROUP],
         Role::Admin | Role::Operator => vec![CLUSTER_ADMINS_GROUP, ADMINS_GROUP],
     }
@@ -247,7 +252,7 @@ pub fn find_grant<'a>(
         if grant.is_none() && policy.require_grant_approval {
             return Err(ApiError::Forbidden(
                 "an operator needs a grant that an admin of this organization has approved; request one with \
-                 `roadstead org grant create`",
+                 `roadstead fleet grant create`",
             ));
         }
 
@@ -258,10 +263,10 @@ pub fn find_grant<'a>(
             return Ok(grant);
         }
         Err(ApiError::Forbidden(if cluster.is_some() {
-            "an operator needs a grant to enter a tenant's cluster; create one with `roadstead org grant create`"
+            "an operator needs a grant to enter a tenant's cluster; create one with `roadstead fleet grant create`"
         } else {
             "an operator needs a grant for the whole organization to give access to it; create one with \
-             `roadstead org grant create`, without a cluster"
+             `roadstead fleet grant create`, without a cluster"
         }))
     })
 }
@@ -323,10 +328,11 @@ pub async fn bind_token(
     documents::update(state, owner, &grant.id, record).await.map(drop)
 }
 
-/// Lets a pending grant take effect. Its expiry stays as the operator has requested it.
+/// Lets a pending grant take effect. Its expiry stays as the operator has requested it. The route table keeps
+/// operators from calling this.
 ///
 /// # Errors
-/// `Forbidden` for an operator, and `Conflict` if the grant has ended.
+/// `Conflict` if the grant has ended.
 pub fn approve_grant<'a>(
     state: &'a CoreState,
     caller: &'a Caller,
@@ -334,9 +340,6 @@ pub fn approve_grant<'a>(
     id: &'a str,
 ) -> BoxFuture<'a, Result<OperatorGrant, ApiError>> {
     Box::pin(async move {
-        if caller.is_operator() {
-            return Err(ApiError::Forbidden("only an admin of the organization can approve a grant"));
-        }
         let approve = |grant: &mut OperatorGrant| {
             if grant.has_ended(state.now()) {
                 return Err(ApiError::Conflict(

@@ -14,12 +14,12 @@ use futures::future::BoxFuture;
 use serde_json::Value;
 
 use crate::auth::Caller;
-use crate::cluster_access::{admit_lasting_access, grants, revoke_grant};
+use crate::cluster_access::{grants, revoke_grant};
 
 /// Applies a merge patch, and ends the access that the result does not allow.
 ///
 /// # Errors
-/// `Forbidden` for an operator, or `Conflict` if the caller or the organization could be locked out.
+/// `Conflict` if the caller or the organization could be locked out.
 pub fn update<'a>(
     state: &'a CoreState,
     caller: &'a Caller,
@@ -27,7 +27,6 @@ pub fn update<'a>(
     patch: &'a Value,
 ) -> BoxFuture<'a, Result<SecurityPolicy, ApiError>> {
     Box::pin(async move {
-        admit_lasting_access(state, caller, organization, None).await?;
         let policy = store(state, caller, organization, patch).await?;
         state.wake_driver.notify_one();
         announce_access_change(state, None).await;

@@ -90,7 +90,7 @@ fn no_open_upgrade() -> ApiError {
 }
 
 /// Plans the next upgrade toward the version of the cluster's release channel, if one is due.
-fn plan_automatic(row: &ClusterRow) -> Option<VersionChange> {
+pub fn plan_automatic(row: &ClusterRow) -> Option<VersionChange> {
     let goal = row.cluster.spec.settings.release_channel?.version();
     let change = plan_upgrade(&row.cluster, None).ok()?;
     let is_due = change.to <= goal && row.directives.upgrade.rolled_back_from != Some(change.to);
@@ -124,15 +124,21 @@ pub async fn report(
     })
 }
 
+/// Refuses a change of the version while the cluster is hibernated manually, or is being created or deleted.
+pub fn require_serving(cluster: &Cluster) -> Result<(), ApiError> {
+    if cluster.state != ClusterState::Ready || cluster.hibernation.is_some() {
+        return Err(workflows::not_serving_error(cluster));
+    }
+    Ok(())
+}
+
 /// Combines the findings of the reachable replicas, because each knows only the requests that it has served.
 async fn findings(
     state: &LifecycleState,
     cluster: &Cluster,
     target: KubernetesVersion,
 ) -> Result<Vec<UpgradeFinding>, ApiError> {
-    if cluster.state != ClusterState::Ready || cluster.hibernation.is_some() {
-        return Err(workflows::not_serving_error(cluster));
-    }
+    require_serving(cluster)?;
     let (mut findings, mut failure): (Option<BTreeSet<UpgradeFinding>>, _) = (None, None);
     for response in cell_calls::query_all(state, cluster, &PreflightQuery { target }).await? {
         match response {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base_ids::{ClusterId, OperationId, Slug};
+use base_ids::{ClusterId, OperationId, OrgId, Slug};
 use fleet_manager_core::changefeed::Topic;
 use fleet_manager_core::problem::{ApiError, FieldErrors, MAX_PATCH_ATTEMPTS, concurrent_modification};
 use fleet_manager_core::validation::{check_identifier, check_name};
@@ -183,6 +183,7 @@ async fn insert(
         server_name: server_name(&id),
         endpoint: None,
         created_at: state.now(),
+        expires_at: None,
     };
     if cluster.isolation.is_dedicated() {
         isolation::check_dedicated(state, organization.id, &cluster, replicas).await?;
@@ -236,33 +237,7 @@ pub fn update<'a>(
         let mut before = observe::with_status(state, cluster);
         // Apply the patch to the latest state, and retry if a concurrent request changed it.
         for _ in 0..MAX_PATCH_ATTEMPTS {
-            let mut after = before.clone();
-            if let Some(name) = &change.name {
-                after.name = name.clone();
-            }
-            change.labels.apply(&mut after.labels);
-            let spec = &mut after.spec;
-            spec.custom_pod_network = change.custom_pod_network.unwrap_or(spec.custom_pod_network);
-            spec.custom_service_proxy = change.custom_service_proxy.unwrap_or(spec.custom_service_proxy);
-            spec.custom_dns = change.custom_dns.unwrap_or(spec.custom_dns);
-
-            after.deletion_protection = change.deletion_protection.unwrap_or(before.deletion_protection);
-            if before.deletion_protection && !after.deletion_protection && !is_admin {
-                return Err(ApiError::Forbidden(
-                    "only an admin of the organization can turn deletion protection off",
-                ));
-            }
-
-            let mut errors = FieldErrors::default();
-            errors.check("/name", check_name(&after.name));
-            errors.add_nested("/labels", check_labels(&after.labels));
-            errors.into_result()?;
-
-            after.isolation = change.isolation.unwrap_or(before.isolation);
-            if after.isolation.is_dedicated() && before.isolation.is_shared() {
-                isolation::check_dedicated(state, organization.id, &after, after.replicas).await?;
-            }
-
+            let after = admit_update(state, organization.id, &before, change, is_admin).await?;
             if after == before {
                 return Ok(after);
             }
@@ -286,6 +261,47 @@ pub fn update<'a>(
         }
 
         Err(concurrent_modification())
+    })
+}
+
+/// Returns the cluster that a patch would lead to, after all checks that need no write.
+pub fn admit_update<'a>(
+    state: &'a Arc<LifecycleState>,
+    organization: OrgId,
+    before: &'a Cluster,
+    change: &'a UpdateCluster,
+    is_admin: bool,
+) -> BoxFuture<'a, Result<Cluster, ApiError>> {
+    Box::pin(async move {
+        let mut after = before.clone();
+        if let Some(name) = &change.name {
+            after.name = name.clone();
+        }
+        change.labels.apply(&mut after.labels);
+        let spec = &mut after.spec;
+        spec.custom_pod_network = change.custom_pod_network.unwrap_or(spec.custom_pod_network);
+        spec.custom_service_proxy = change.custom_service_proxy.unwrap_or(spec.custom_service_proxy);
+        spec.custom_dns = change.custom_dns.unwrap_or(spec.custom_dns);
+
+        after.deletion_protection = change.deletion_protection.unwrap_or(before.deletion_protection);
+        if before.deletion_protection && !after.deletion_protection && !is_admin {
+            return Err(ApiError::Forbidden(
+                "only an admin of the organization can turn deletion protection off",
+            ));
+        }
+
+        let mut errors = FieldErrors::default();
+        errors.check("/name", check_name(&after.name));
+        errors.add_nested("/labels", check_labels(&after.labels));
+        errors.into_result()?;
+
+        after.isolation = change.isolation.unwrap_or(before.isolation);
+        if after.isolation.is_dedicated() && before.isolation.is_shared() {
+            isolation::check_dedicated(state, organization, &after, after.replicas).await?;
+        }
+
+        after.expires_at = after.scheduled_deletion();
+        Ok(after)
     })
 }
 

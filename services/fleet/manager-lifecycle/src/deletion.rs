@@ -95,20 +95,11 @@ pub fn delete(
     request: DeletionRequest,
 ) -> BoxFuture<'_, Result<Operation, ApiError>> {
     Box::pin(async move {
-        let period = state
-            .settings()
-            .clusters
-            .deletion_retention_seconds
-            .map_or(DEFAULT_RETENTION, Duration::from_secs);
+        let period = retention_period(state);
         for _ in 0..MAX_PATCH_ATTEMPTS {
             let row = state.db.cluster_row(id).await?.ok_or(ApiError::NotFound("cluster"))?;
             let retention = match decide(&row.cluster, request, period) {
-                DeletionAction::Retain => {
-                    let deleted_at = state.now();
-                    // The database stores milliseconds, and cannot represent `Timestamp::MAX`.
-                    let latest = Timestamp::from_second(Timestamp::MAX.as_second()).unwrap_or(deleted_at);
-                    Some(Retention { deleted_at, purge_at: deleted_at.checked_add(period).unwrap_or(latest) })
-                }
+                DeletionAction::Retain => Some(retention_from(state.now(), period)),
                 DeletionAction::Purge => None,
                 DeletionAction::Join => {
                     return state.db.running_deletion(id).await?.ok_or(ApiError::NotFound("cluster"));
@@ -122,6 +113,35 @@ pub fn delete(
         }
         Err(concurrent_modification())
     })
+}
+
+/// Returns the retention that [`delete`] would give the cluster at `deleted_at`, or `None` if it would purge it.
+///
+/// # Errors
+/// Those of [`delete`].
+pub fn preview(
+    state: &LifecycleState,
+    cluster: &Cluster,
+    request: DeletionRequest,
+    deleted_at: Timestamp,
+) -> Result<Option<Retention>, ApiError> {
+    let period = retention_period(state);
+    match decide(cluster, request, period) {
+        DeletionAction::Retain => Ok(Some(retention_from(deleted_at, period))),
+        DeletionAction::Purge | DeletionAction::Join => Ok(None),
+        DeletionAction::NotFound => Err(ApiError::NotFound("cluster")),
+        DeletionAction::Refuse(reason) => Err(ApiError::Conflict(reason.to_owned())),
+    }
+}
+
+fn retention_period(state: &LifecycleState) -> Duration {
+    state.settings().clusters.deletion_retention_seconds.map_or(DEFAULT_RETENTION, Duration::from_secs)
+}
+
+fn retention_from(deleted_at: Timestamp, period: Duration) -> Retention {
+    // The database stores milliseconds, and cannot represent `Timestamp::MAX`.
+    let latest = Timestamp::from_second(Timestamp::MAX.as_second()).unwrap_or(deleted_at);
+    Retention { deleted_at, purge_at: deleted_at.checked_add(period).unwrap_or(latest) }
 }
 
 /// Records the deletion and starts carrying it out. Returns `None` if the cluster has changed since `row` was read.

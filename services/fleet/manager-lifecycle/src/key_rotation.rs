@@ -31,17 +31,18 @@ const MAX_NAMED_NODES: usize = 5;
 const KEYS_DOCUMENT: &str = "service-accounts";
 
 /// Returns the cluster's public issuer, or `None` if it uses the API server's own name.
-///
+pub fn issuer_url(state: &LifecycleState, cluster: &Cluster) -> Option<String> {
+    let manager_url = state.mail.manager_url()?;
+    let issuer = cluster.spec.settings.service_account_issuer.unwrap_or_else(|| default_issuer(state));
+    let is_public = issuer == ServiceAccountIssuer::Public;
+    is_public.then(|| format!("{}{}", manager_url.trim_end_matches('/'), issuer_path(cluster.id)))
+}
+
 /// The default depends on the manager's certificate, because pods verify tokens by fetching the issuer's documents,
 /// and do not trust the fleet CA.
-pub fn issuer_url(state: &LifecycleState, cluster: &Cluster) -> Option<String> {
-    let config = &state.config;
-    let manager_url = state.mail.manager_url()?;
-    let is_public = match cluster.spec.settings.service_account_issuer {
-        Some(issuer) => issuer == ServiceAccountIssuer::Public,
-        None => config.url.is_some() && !matches!(config.https, HttpsConfig::FleetCa),
-    };
-    is_public.then(|| format!("{}{}", manager_url.trim_end_matches('/'), issuer_path(cluster.id)))
+pub(crate) fn default_issuer(state: &LifecycleState) -> ServiceAccountIssuer {
+    let is_trusted = state.config.url.is_some() && !matches!(state.config.https, HttpsConfig::FleetCa);
+    if is_trusted { ServiceAccountIssuer::Public } else { ServiceAccountIssuer::InCluster }
 }
 
 /// Returns the keys that verify the cluster's tokens. Only the first call reaches the cluster.

@@ -21,6 +21,7 @@ pub mod cloud;
 pub mod cluster_upgrade;
 pub mod clusters;
 pub mod confirmation;
+pub mod defaults;
 pub mod deletion;
 pub mod driver;
 pub mod feed_reader;
@@ -70,6 +71,7 @@ pub struct LifecycleFields {
     pub observed: observe::ObservedFleet,
     pub health: health::HealthState,
     pub providers: reports::ProviderCatalog,
+    activity_defaults: defaults::CellActivityDefaults,
     pub routes: routing::RoutePublisher,
     pub queue: queue::WorkQueue,
     pub recovery: RecoveryState,
@@ -97,6 +99,7 @@ impl LifecycleState {
                 observed: observe::ObservedFleet::default(),
                 health: health::HealthState::default(),
                 providers: reports::ProviderCatalog::default(),
+                activity_defaults: defaults::CellActivityDefaults::default(),
                 routes: routing::RoutePublisher::default(),
                 queue: queue::WorkQueue::default(),
                 recovery,

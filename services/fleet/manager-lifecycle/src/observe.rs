@@ -667,6 +667,7 @@ pub(crate) async fn run(state: Arc<LifecycleState>) {
                 task.abort();
                 state.observed.snapshot.write().disconnect(*id);
                 state.providers.forget(*id);
+                state.activity_defaults.forget(*id);
                 state.cells.invalidate(*id);
                 let _ = state.observed.events.send(CellEvent::Disconnected(*id));
             }
@@ -770,6 +771,9 @@ async fn receive_health(
             state.replication.wake_isolation.notify_one();
         }
 
+        if let Some(defaults) = update.activity {
+            state.activity_defaults.update(cell.id, defaults);
+        }
         if let Some(providers) = update.providers {
             state.providers.update(cell.id, providers.reports);
             state.db.set_machine_types(crate::reports::offered_machine_types(state));

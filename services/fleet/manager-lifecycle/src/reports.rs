@@ -71,6 +71,11 @@ impl ProviderCatalog {
         types.into_values().collect()
     }
 
+    /// Returns the cell's cloud providers, starting with the default.
+    pub(crate) fn names(&self, cell: CellId) -> Vec<String> {
+        self.0.read().get(&cell).into_iter().flatten().map(|report| report.name.clone()).collect()
+    }
+
     /// Returns the cell's default cloud provider, or `None` if it has none or has not reported yet.
     pub fn default_provider(&self, cell: CellId) -> Option<String> {
         Some(self.0.read().get(&cell)?.first()?.name.clone())

@@ -74,21 +74,32 @@ pub fn patch<'a>(
 ) -> BoxFuture<'a, Result<ControlPlaneSettings, ApiError>> {
     Box::pin(async move {
         for _ in 0..MAX_PATCH_ATTEMPTS {
-            let row = changeable_row(state, id).await?;
-            let mut after = row.cluster.clone();
-            after.spec.settings = merge_patch::patched(&row.cluster.spec.settings, patch)?;
-            if after == row.cluster {
-                return Ok(after.spec.settings);
-            }
-            let organization = row.organization_id;
-            let desired = &after.spec.settings;
-            admit(state, &SettingsChange { organization, actor, cluster: Some(&row.cluster), desired })
-                .await?;
-            if state.db.update_cluster(&row.cluster, &after).await? {
+            let (before, after) = admit_patch(state, id, actor, patch).await?;
+            if after == before || state.db.update_cluster(&before, &after).await? {
                 return Ok(after.spec.settings);
             }
         }
         Err(concurrent_modification())
+    })
+}
+
+/// Returns the latest state of a cluster, and the state that a merge patch of its settings would lead to.
+pub fn admit_patch<'a>(
+    state: &'a LifecycleState,
+    id: ClusterId,
+    actor: &'a Actor,
+    patch: &'a Value,
+) -> BoxFuture<'a, Result<(Cluster, Cluster), ApiError>> {
+    Box::pin(async move {
+        let ClusterRow { cluster: before, organization_id: organization, .. } =
+            changeable_row(state, id).await?;
+        let mut after = before.clone();
+        after.spec.settings = merge_patch::patched(&before.spec.settings, patch)?;
+        if after != before {
+            let desired = &after.spec.settings;
+            admit(state, &SettingsChange { organization, actor, cluster: Some(&before), desired }).await?;
+        }
+        Ok((before, after))
     })
 }
 

@@ -20,7 +20,7 @@ use fleet_manager_identity::auth::{self, Caller};
 use fleet_manager_identity::cluster_access::{self, AccessScope, ClusterNeed, VisibleClusters};
 use fleet_model::{Cluster, Organization, Role};
 
-use super::routes::RequiredAccess;
+use super::routes::{OperatorRule, RequiredAccess, RouteSpec};
 use super::{ApiResult, PeerAddress, shares};
 use crate::HttpState;
 
@@ -79,6 +79,22 @@ impl ClusterContext {
     /// Returns the part of the cluster that the caller may view.
     pub(crate) fn scope(&self) -> &AccessScope {
         &self.scope
+    }
+
+    /// Returns the caller's first namespace, if the caller has only some.
+    pub(crate) fn default_namespace(&self) -> Option<&str> {
+        match &self.scope {
+            AccessScope::Namespaces(names) => names.first().map(String::as_str),
+            AccessScope::WholeCluster => None,
+        }
+    }
+
+    pub(crate) fn to_organization(&self) -> OrganizationContext {
+        OrganizationContext {
+            caller: self.caller.clone(),
+            organization: self.organization.clone(),
+            role: self.role,
+        }
     }
 }
 
@@ -143,6 +159,88 @@ async fn check_access(
     caller.address = request.extensions.get::<PeerAddress>().map(|peer| peer.0.ip().to_canonical());
     super::refusals::note_caller(&request.extensions, &caller);
 
+    let route = request.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
+    check_caller(state, caller, required, route, organization, cluster).await
+}
+
+/// Decides about a request for `route` by a caller who is already authorized for the organization, and for the cluster
+/// if the route has one. It makes the checks of [`authorize`] and [`admit_operator`].
+pub(super) async fn check_route(
+    state: &CoreState,
+    route: &RouteSpec,
+    ctx: &OrganizationContext,
+    cluster: Option<&ClusterContext>,
+) -> ApiResult<()> {
+    let cluster = cluster.map(|known| &known.cluster);
+    match cluster {
+        Some(cluster) => {
+            check_cluster(state, ctx.clone(), cluster.clone(), route.access).await?;
+        }
+        None => {
+            let organization = ctx.organization.name.as_str();
+            check_caller(state, ctx.caller.clone(), route.access, &route.path, organization, "").await?;
+        }
+    }
+
+    let Some(rule) = route.operator_rule else { return Ok(()) };
+    check_operator(state, rule, &ctx.caller, &ctx.organization, cluster.map(|cluster| cluster.id)).await
+}
+
+/// Middleware that applies a route's [`OperatorRule`]. It runs after `idempotency`, so that an operator who has invited
+/// an organization's first member can still get the response again.
+pub(super) async fn admit_operator(
+    Extract((state, rule)): Extract<(Arc<HttpState>, OperatorRule)>,
+    request: Request,
+    next: Next,
+) -> ApiResult<Response> {
+    let extensions = request.extensions();
+    let (caller, organization, cluster) =
+        match (extensions.get::<ClusterContext>(), extensions.get::<OrganizationContext>()) {
+            (Some(ctx), _) => (&ctx.caller, &ctx.organization, Some(ctx.cluster.id)),
+            (None, Some(ctx)) => (&ctx.caller, &ctx.organization, None),
+            (None, None) => {
+                return Err(ApiError::Internal("a rule for operators needs an organization".into()));
+            }
+        };
+    check_operator(&state, rule, caller, organization, cluster).await?;
+    Ok(next.run(request).await)
+}
+
+async fn check_operator(
+    state: &CoreState,
+    rule: OperatorRule,
+    caller: &Caller,
+    organization: &Organization,
+    cluster: Option<ClusterId>,
+) -> ApiResult<()> {
+    match rule {
+        OperatorRule::Refused if caller.is_operator() => {
+            return Err(ApiError::Forbidden(
+                "only an admin of the organization can do this, and no operator",
+            ));
+        }
+        OperatorRule::Refused => None,
+        OperatorRule::Grant => cluster_access::find_grant(state, caller, organization, cluster).await?,
+        OperatorRule::LastingAccess => {
+            cluster_access::admit_lasting_access(state, caller, organization, cluster).await?
+        }
+    };
+    Ok(())
+}
+
+/// Returns true for the path of an organization, and false for the paths below it.
+pub(super) fn is_organization_itself(route: &str) -> bool {
+    route.ends_with("/{organization}")
+}
+
+async fn check_caller(
+    state: &CoreState,
+    caller: Caller,
+    required: RequiredAccess,
+    route: &str,
+    organization: &str,
+    cluster: &str,
+) -> ApiResult<AccessGrant> {
     match required {
         RequiredAccess::Public => Ok(AccessGrant::Anonymous),
         RequiredAccess::SignedIn => Ok(AccessGrant::Caller(Box::new(caller))),
@@ -167,8 +265,7 @@ async fn check_access(
                 return Err(ApiError::Forbidden("this token is limited to one cluster"));
             }
             // The billing role may read the organization itself, but nothing in it that a viewer may.
-            let route = request.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
-            if !(role == Role::Billing && min_role == Role::Viewer && route.ends_with("/{organization}")) {
+            if !(role == Role::Billing && min_role == Role::Viewer && is_organization_itself(route)) {
                 require_role(role, min_role)?;
             }
             Ok(AccessGrant::Organization(Box::new(OrganizationContext { caller, organization, role })))
@@ -187,23 +284,32 @@ async fn check_access(
         | RequiredAccess::ClusterApi(_)
         | RequiredAccess::ClusterAdmin
         | RequiredAccess::ClusterData => {
-            let (min_role, need) = match required {
-                RequiredAccess::Cluster(role) => (role, ClusterNeed::Entry),
-                RequiredAccess::ClusterApi(role) => (role, ClusterNeed::Api),
-                RequiredAccess::ClusterAdmin => (Role::Developer, ClusterNeed::Admin),
-                _ => (Role::Developer, ClusterNeed::Data),
-            };
             let (organization, role) = visible_organization(state, &caller, organization).await?;
             let stored_cluster = state.db.cluster(organization.id, cluster).await?;
             let cluster = stored_cluster
                 .filter(|cluster| caller.only_cluster.is_none_or(|allowed_id| allowed_id == cluster.id))
                 .ok_or(ApiError::NotFound("cluster"))?;
-            require_role(role, min_role)?;
 
             let context = OrganizationContext { caller, organization, role };
-            Ok(AccessGrant::Cluster(Box::new(context.into_cluster(state, cluster, need).await?)))
+            Ok(AccessGrant::Cluster(Box::new(check_cluster(state, context, cluster, required).await?)))
         }
     }
+}
+
+async fn check_cluster(
+    state: &CoreState,
+    context: OrganizationContext,
+    cluster: Cluster,
+    required: RequiredAccess,
+) -> ApiResult<ClusterContext> {
+    let (min_role, need) = match required {
+        RequiredAccess::Cluster(role) => (role, ClusterNeed::Entry),
+        RequiredAccess::ClusterApi(role) => (role, ClusterNeed::Api),
+        RequiredAccess::ClusterAdmin => (Role::Developer, ClusterNeed::Admin),
+        _ => (Role::Developer, ClusterNeed::Data),
+    };
+    require_role(context.role, min_role)?;
+    context.into_cluster(state, cluster, need).await
 }
 
 /// Authenticates a request by its bearer token or session, or else by the session cookie.

@@ -9,7 +9,7 @@ use base_ids::ClusterId;
 use fleet_manager_core::CoreState;
 use fleet_manager_core::problem::{ApiError, FieldErrors};
 use fleet_manager_identity::auth::Caller;
-use fleet_manager_identity::cluster_access::{admit_lasting_access, entries};
+use fleet_manager_identity::cluster_access::entries;
 use fleet_manager_lifecycle::{LifecycleState, settings};
 use fleet_model::access::{AccessEntry, AccessPolicy, UpdateAccessEntry};
 use fleet_model::{Cluster, ClusterState, Page, Role};
@@ -19,7 +19,7 @@ use super::access::ClusterContext;
 use super::body::JsonBody;
 use super::extract::{NewId, PageQuery, page};
 
-const NOT_FOUND: ApiError = ApiError::NotFound("access entry");
+pub(super) const NOT_FOUND: ApiError = ApiError::NotFound("access entry");
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/access-entries", operation_id = "list_access_entries",
     params(("organization" = String, Path), ("cluster" = String, Path), PageQuery),
@@ -45,7 +45,6 @@ pub(super) async fn create(
     JsonBody(entry): JsonBody<AccessEntry>,
 ) -> ApiResult<(StatusCode, Json<AccessEntry>)> {
     validate(&entry)?;
-    admit_lasting_access(&state, &ctx.caller, &ctx.organization, Some(ctx.cluster.id)).await?;
     change_entries(&state, ctx.cluster.id, |entries| {
         match entries.iter().position(|existing| existing.name == entry.name) {
             None => entries.push(entry.clone()),
@@ -82,7 +81,6 @@ pub(super) async fn update(
     Path((_organization, _cluster, name)): Path<(String, String, String)>,
     JsonBody(patch): JsonBody<UpdateAccessEntry>,
 ) -> ApiResult<Json<AccessEntry>> {
-    admit_lasting_access(&state, &ctx.caller, &ctx.organization, Some(ctx.cluster.id)).await?;
     let entry = change_entries(&state, ctx.cluster.id, |entries| {
         let entry = entries.iter_mut().find(|entry| entry.name.as_str() == name).ok_or(NOT_FOUND)?;
         if let Some(principal) = &patch.principal {
@@ -107,11 +105,6 @@ pub(super) async fn delete(
     ctx: ClusterContext,
     Path((_organization, _cluster, name)): Path<(String, String, String)>,
 ) -> ApiResult<StatusCode> {
-    if !entries(&state, ctx.cluster.id).await?.0.iter().any(|entry| entry.name.as_str() == name) {
-        return Err(NOT_FOUND);
-    }
-    // A principal without entries gets those of its role, which may allow more.
-    admit_lasting_access(&state, &ctx.caller, &ctx.organization, Some(ctx.cluster.id)).await?;
     change_entries(&state, ctx.cluster.id, |entries| {
         let index = entries.iter().position(|entry| entry.name.as_str() == name).ok_or(NOT_FOUND)?;
         Ok(entries.remove(index))
@@ -120,7 +113,7 @@ pub(super) async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn validate(entry: &AccessEntry) -> ApiResult<()> {
+pub(super) fn validate(entry: &AccessEntry) -> ApiResult<()> {
     let mut errors = FieldErrors::default();
     errors.add_nested("", entry.validate());
     errors.into_result()

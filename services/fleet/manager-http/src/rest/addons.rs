@@ -172,7 +172,11 @@ pub(super) async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn find(state: &LifecycleState, ctx: &ClusterContext, name: &str) -> ApiResult<DesiredAddon> {
+pub(super) async fn find(
+    state: &LifecycleState,
+    ctx: &ClusterContext,
+    name: &str,
+) -> ApiResult<DesiredAddon> {
     let all = addons::installed(state, ctx.cluster.id).await?;
     all.into_iter().find(|addon| addon.name.as_str() == name).ok_or(NOT_INSTALLED)
 }

@@ -74,7 +74,9 @@ pub(super) async fn record(state: State<Arc<CoreState>>, request: Request, next:
 
 /// Returns false for the routes that change nothing in the manager, whatever the method.
 pub(super) fn is_audited(route: &str) -> bool {
-    route.starts_with("/api/") && !routes::is_streamed(route) && !route.ends_with("/estimates")
+    let changes_nothing =
+        routes::is_streamed(route) || routes::is_dry_run(route) || route.ends_with("/estimates");
+    route.starts_with("/api/") && !changes_nothing
 }
 
 async fn run_audited(state: &CoreState, route: &str, request: Request, next: Next) -> ApiResult<Response> {

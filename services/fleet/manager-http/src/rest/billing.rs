@@ -33,15 +33,18 @@ pub(super) fn request_subject(request: &Request) -> Option<(OrgId, RequestKind)>
         of_cluster.or(extensions.get::<OrganizationContext>().map(|context| context.organization.id))?;
 
     let route = extensions.get::<axum::extract::MatchedPath>().map_or("", |path| path.as_str());
-    let is_removal = request.method() == Method::DELETE || route.ends_with("/{grant}/revoke");
-    let kind = if request.method().is_safe() || is_removal {
+    Some((organization, request_kind(request.method(), route)))
+}
+
+pub(super) fn request_kind(method: &Method, route: &str) -> RequestKind {
+    let is_removal = method == Method::DELETE || route.ends_with("/{grant}/revoke");
+    if method.is_safe() || is_removal || super::routes::is_dry_run(route) {
         RequestKind::ReadOrRemoval
     } else if route.ends_with("/{cluster}/token") || route.ends_with("/estimates") {
         RequestKind::Transient
     } else {
         RequestKind::Change
-    };
-    Some((organization, kind))
+    }
 }
 
 fn plan_name(text: &str) -> ApiResult<Slug> {

@@ -75,6 +75,11 @@ pub(super) fn check_description(text: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Parses a part of a body, with the errors that it would get as a body of its own.
+pub(super) fn parse_value<T: DeserializeOwned>(value: &Value) -> ApiResult<T> {
+    parse(value.to_string().as_bytes())
+}
+
 fn parse<T: DeserializeOwned>(bytes: &[u8]) -> ApiResult<T> {
     // Require an object, because serde would also accept an array of field values for a struct.
     if bytes.iter().find(|byte| !byte.is_ascii_whitespace()) != Some(&b'{') {

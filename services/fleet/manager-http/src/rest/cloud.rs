@@ -10,7 +10,6 @@ use fleet_manager_core::problem::ApiError;
 use fleet_manager_core::provider_rules::StoredAccess;
 use fleet_manager_core::{CoreState, documents};
 use fleet_manager_db::DocumentOwner;
-use fleet_manager_identity::cluster_access::admit_lasting_access;
 use fleet_manager_lifecycle::LifecycleState;
 use fleet_manager_lifecycle::cloud::{access, accounts};
 use fleet_manager_operations::{OperationsState, agent_release, cloud_sweep};
@@ -68,8 +67,6 @@ pub(super) async fn create_account(
     new_id: NewId,
     JsonBody(request): JsonBody<CreateCloudAccount>,
 ) -> ApiResult<(StatusCode, Json<CloudAccount>)> {
-    // The owner of an account can read the disks of its machines.
-    admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
     let CreateCloudAccount { name, role_arn, subnet_ids } = request;
     let account = CloudAccount { name, role_arn, subnet_ids: subnet_ids.unwrap_or_default() };
     let edit = |current: Option<CloudAccount>| match current {
@@ -104,7 +101,6 @@ pub(super) async fn update_account(
     Path((_organization, name)): Path<(String, String)>,
     JsonBody(patch): JsonBody<UpdateCloudAccount>,
 ) -> ApiResult<Json<CloudAccount>> {
-    admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
     let name: Slug = name.parse().map_err(|_| no_account())?;
     let edit = |current: Option<CloudAccount>| -> ApiResult<Option<CloudAccount>> {
         let current = current.ok_or_else(no_account)?;
@@ -127,7 +123,6 @@ pub(super) async fn delete_account(
     Path((_organization, name)): Path<(String, String)>,
 ) -> ApiResult<StatusCode> {
     let name: Slug = name.parse().map_err(|_| no_account())?;
-    admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
     let edit = |current: Option<CloudAccount>| current.map(|_| None).ok_or_else(no_account);
     accounts::change(&state, ctx.organization.id, &name, edit).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -6,16 +6,22 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use fleet_manager_identity::cluster_access::AccessScope;
-use fleet_manager_lifecycle::{LifecycleState, cell_calls, observe};
-use fleet_model::cluster_status::{ClusterCondition, ClusterNodeCounts, ClusterStatus, CountNodes};
-use fleet_model::{Cluster, ClusterState};
+use fleet_manager_db::MAX_POOLS;
+use fleet_manager_identity::cluster_access::{AccessScope, require_data_access};
+use fleet_manager_lifecycle::{LifecycleState, cell_calls, names, observe};
+use fleet_model::cluster_status::{
+    ClusterCondition, ClusterStatus, CountNodes, FailingBalancer, FailingBalancersQuery,
+};
+use fleet_model::{Cluster, ClusterQuery, ClusterState, MachineState, NodePool, NodePoolState};
 
-use super::ApiResult;
 use super::access::ClusterContext;
+use super::{ApiResult, permissions};
 
 /// The status is most useful when the cluster does not respond, so it does not wait long.
-const COUNT_TIMEOUT: Duration = Duration::from_secs(4);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A condition names this many pools or load balancers, and counts the others.
+const MAX_CULPRITS: usize = 3;
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/status", operation_id = "get_cluster_status",
     description = "Returns the cluster's endpoint, zones, nodes and conditions. It does not wake the cluster.",
@@ -30,7 +36,7 @@ pub(super) async fn get(
         AccessScope::WholeCluster => Vec::new(),
     };
 
-    let cluster = observe::with_status(&state, ctx.cluster);
+    let cluster = observe::with_status(&state, ctx.cluster.clone());
     let cells = state.db.cells().await?.into_iter().filter(|cell| cluster.cells.contains(&cell.id));
     let zones: BTreeSet<String> = cells.map(|cell| cell.zone).filter(|zone| !zone.is_empty()).collect();
 
@@ -44,7 +50,20 @@ pub(super) async fn get(
         (reason, None) => reason.clone(),
     };
 
-    let nodes = if obstacle.is_none() { count_nodes(&state, &cluster).await } else { None };
+    let (nodes, failing_balancers) = match obstacle {
+        Some(_) => (None, None),
+        None => tokio::join!(
+            ask(&state, &cluster, CountNodes {}),
+            ask(&state, &cluster, FailingBalancersQuery {})
+        ),
+    };
+    let pools = state.db.pools(cluster.id, "", MAX_POOLS).await?;
+    let pool_problems = pools.iter().filter_map(pool_problem).collect();
+    let balancer_problems = match failing_balancers {
+        Some(failing) => Some(balancer_problems(&state, &ctx, failing).await?),
+        None => None,
+    };
+
     let operation = match cluster.operation {
         Some(id) => state.db.operation(ctx.organization.id, id).await?.map(|row| row.operation),
         None => None,
@@ -67,6 +86,8 @@ pub(super) async fn get(
             nodes.map(|nodes| nodes.ready == nodes.total),
             nodes.map(|nodes| format!("{} of {} nodes are Ready", nodes.ready, nodes.total)),
         ),
+        health("NodePoolsHealthy", Some(pool_problems)),
+        health("LoadBalancersHealthy", balancer_problems),
         condition(
             "Progressing",
             Some(operation.is_some()),
@@ -86,9 +107,10 @@ pub(super) async fn get(
         ),
     ];
 
-    let gateway = state.config.gateway_addresses.first().map(|address| format!("https://{address}"));
+    let (endpoint, tls_server_name) = endpoint(&state, cluster);
     Ok(Json(ClusterStatus {
-        endpoint: cluster.endpoint.or(gateway),
+        endpoint,
+        tls_server_name,
         zones: zones.into_iter().collect(),
         nodes,
         conditions,
@@ -96,8 +118,68 @@ pub(super) async fn get(
     }))
 }
 
-async fn count_nodes(state: &LifecycleState, cluster: &Cluster) -> Option<ClusterNodeCounts> {
-    tokio::time::timeout(COUNT_TIMEOUT, cell_calls::query(state, cluster, &CountNodes {})).await.ok()?.ok()?
+/// Returns the URL of the cluster's kubeconfigs, and the TLS server name if the URL does not work without it.
+fn endpoint(state: &LifecycleState, cluster: Cluster) -> (Option<String>, Option<String>) {
+    let Some(gateway) = state.config.gateway_addresses.first().filter(|_| cluster.endpoint.is_none()) else {
+        return (cluster.endpoint, None);
+    };
+    let address = names::address_for_client(state, cluster.id, *gateway);
+    (Some(format!("https://{address}")), (address == *gateway).then_some(cluster.server_name))
+}
+
+async fn ask<T, Q: ClusterQuery<Response = Option<T>>>(
+    state: &LifecycleState,
+    cluster: &Cluster,
+    query: Q,
+) -> Option<T> {
+    tokio::time::timeout(QUERY_TIMEOUT, cell_calls::query(state, cluster, &query)).await.ok()?.ok()?
+}
+
+/// Returns a message if the pool has failed, or cannot make progress. A rolling replacement is no problem.
+fn pool_problem(pool: &NodePool) -> Option<String> {
+    let blocker = pool.conditions.iter().find(|condition| condition.kind != "RollingUpdate");
+    let failed = pool.machines.iter().find(|machine| machine.state == MachineState::Failed);
+    let reason = match (blocker, failed) {
+        (Some(condition), _) => condition.message.clone(),
+        (None, Some(machine)) => format!("machine {} has failed", machine.name),
+        (None, None) if pool.state == NodePoolState::Failed => pool.message.clone().unwrap_or_default(),
+        (None, None) => return None,
+    };
+    Some(format!("node pool {}: {reason}", pool.name))
+}
+
+/// Describes the failing load balancers in the caller's namespaces. A caller who may not read Services learns no names.
+async fn balancer_problems(
+    state: &LifecycleState,
+    ctx: &ClusterContext,
+    mut failing: Vec<FailingBalancer>,
+) -> ApiResult<Vec<String>> {
+    if let AccessScope::Namespaces(names) = ctx.scope() {
+        failing.retain(|balancer| {
+            balancer.service.split_once('/').is_some_and(|(name, _)| names.contains(name))
+        });
+    }
+    if failing.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let data_access = require_data_access(state, &ctx.caller, &ctx.organization, &ctx.cluster).await;
+    if !permissions::is_allowed(data_access)? {
+        return Ok(vec![format!("failing load balancers: {}", failing.len())]);
+    }
+    let describe = |balancer: FailingBalancer| format!("Service {}: {}", balancer.service, balancer.message);
+    Ok(failing.into_iter().map(describe).collect())
+}
+
+/// Returns a condition that holds if there are no `problems`, and is unknown without the list.
+fn health(kind: &str, problems: Option<Vec<String>>) -> ClusterCondition {
+    let holds = problems.as_ref().map(Vec::is_empty);
+    let mut problems = problems.unwrap_or_default();
+    if problems.len() > MAX_CULPRITS {
+        let others = problems.split_off(MAX_CULPRITS).len();
+        problems.push(format!("and {others} more"));
+    }
+    condition(kind, holds, Some(problems.join("; ")))
 }
 
 fn condition(kind: &str, holds: Option<bool>, message: Option<String>) -> ClusterCondition {

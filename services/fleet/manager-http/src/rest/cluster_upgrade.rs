@@ -147,7 +147,7 @@ pub(super) async fn finalize(
     Ok(Json(observe::with_status(&state, ctx.cluster)))
 }
 
-fn parse_version(text: Option<&str>) -> ApiResult<Option<KubernetesVersion>> {
+pub(super) fn parse_version(text: Option<&str>) -> ApiResult<Option<KubernetesVersion>> {
     text.map(str::parse::<KubernetesVersion>)
         .transpose()
         .map_err(|reason| ApiError::field("/version", reason))

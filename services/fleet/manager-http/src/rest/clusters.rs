@@ -162,13 +162,17 @@ pub(super) async fn delete(
     query: Result<Query<DeleteQuery>, QueryRejection>,
 ) -> ApiResult<(StatusCode, HeaderMap, Json<Operation>)> {
     let purge = query.map_err(|error| ApiError::Invalid(error.body_text()))?.purge.unwrap_or_default();
+    let operation = deletion::delete(&state, ctx.cluster.id, deletion_request(&ctx, purge)?).await?;
+    tracing::info!(tenant = %ctx.cluster.id, by = ctx.caller.name(), purge, "deletion requested");
+    Ok(accepted(operation))
+}
+
+/// Returns the request for a deletion, if the caller may make it.
+pub(super) fn deletion_request(ctx: &ClusterContext, purge: bool) -> ApiResult<DeletionRequest> {
     if purge && ctx.role < Role::Admin {
         return Err(ApiError::Forbidden("only an admin of the organization can purge a cluster"));
     }
-    let request = if purge { DeletionRequest::Purge } else { DeletionRequest::Delete };
-    let operation = deletion::delete(&state, ctx.cluster.id, request).await?;
-    tracing::info!(tenant = %ctx.cluster.id, by = ctx.caller.name(), purge, "deletion requested");
-    Ok(accepted(operation))
+    Ok(if purge { DeletionRequest::Purge } else { DeletionRequest::Delete })
 }
 
 /// Builds the 202 response for an operation that continues in the background.

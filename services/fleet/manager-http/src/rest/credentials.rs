@@ -58,7 +58,7 @@ const TOKEN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/clusters/{cluster}/kubeconfig", operation_id = "create_kubeconfig",
     description = "Issues a kubeconfig with a client certificate for the caller. Admins have full access, and \
-     others have that of their access entries. The certificate is revoked when the user is \
+     others have that of their access entries. A caller who has only some namespaces gets the first as the default. The certificate is revoked when the user is \
      removed or demoted, or when the API token that requested it is deleted. It never expires later than \
      that token, or than an operator's grant.",
     request_body(content = Option<CreateKubeconfig>),
@@ -87,7 +87,7 @@ pub(super) async fn kubeconfig(
     let groups = kubernetes_groups(&state, &ctx.caller, ctx.role, ctx.cluster.id).await?;
     let issued_at = record_credential(&state, &ctx, expires_at).await?;
 
-    let cluster = names::with_endpoint(&state, ctx.cluster);
+    let cluster = names::with_endpoint(&state, ctx.cluster.clone());
     let request = IssueCredentialRequest {
         cluster_id: cluster.id.to_string(),
         user: ctx.caller.name(),
@@ -106,7 +106,8 @@ pub(super) async fn kubeconfig(
 
     let gateway = state.config.gateway_addresses.first();
     let address = gateway.map(|gateway| names::address_for_client(&state, cluster.id, *gateway));
-    let kubeconfig = render_kubeconfig(&cluster, address.as_ref(), &issued, &key.key_pem);
+    let kubeconfig =
+        render_kubeconfig(&cluster, address.as_ref(), ctx.default_namespace(), &issued, &key.key_pem);
     Ok(Json(Kubeconfig { kubeconfig, expires_at }))
 }
 
@@ -161,6 +162,7 @@ pub(super) async fn issue_access_token(
         server,
         tls_server_name: tls_server_name.map(str::to_owned),
         ca_pem: issued.ca_pem,
+        namespace: ctx.default_namespace().map(str::to_owned),
     })
 }
 
@@ -446,6 +448,7 @@ fn server_and_tls_name<'a>(cluster: &'a Cluster, gateway: Option<&SocketAddr>) -
 fn render_kubeconfig(
     cluster: &Cluster,
     gateway: Option<&SocketAddr>,
+    namespace: Option<&str>,
     issued: &fleet_rpc::IssueCredentialResponse,
     key_pem: &str,
 ) -> String {
@@ -455,10 +458,12 @@ fn render_kubeconfig(
     let name = format!("{}_{}", cluster.organization, cluster.name);
     let (server, tls_name) = server_and_tls_name(cluster, gateway);
     let tls_line = tls_name.map(|tls_name| format!("    tls-server-name: {tls_name}\n")).unwrap_or_default();
+    // Without quotes, YAML would read a namespace such as `2026` or `no` as another type.
+    let namespace_line = namespace.map(|name| format!("    namespace: \"{name}\"\n")).unwrap_or_default();
     format!(
         "apiVersion: v1\nkind: Config\ncurrent-context: {name}\nclusters:\n- name: {name}\n  cluster:\n    \
          server: {server}\n{tls_line}    certificate-authority-data: {}\ncontexts:\n- name: {name}\n  \
-         context:\n    cluster: {name}\n    user: {name}\nusers:\n- name: {name}\n  user:\n    \
+         context:\n    cluster: {name}\n{namespace_line}    user: {name}\nusers:\n- name: {name}\n  user:\n    \
          client-certificate-data: {}\n    client-key-data: {}\n",
         encode(&issued.ca_pem),
         encode(&issued.cert_pem),
@@ -483,7 +488,7 @@ mod tests {
             });
             let cluster = serde_json::from_value(cluster).unwrap();
             let gateway = ([192, 0, 2, 7], 6443).into();
-            let actual = render_kubeconfig(&cluster, Some(&gateway), &Default::default(), "");
+            let actual = render_kubeconfig(&cluster, Some(&gateway), None, &Default::default(), "");
             assert_eq!(actual.matches(": acme_web\n").count(), 6, "{actual}");
             assert!(
                 actual.contains(&format!("  cluster:\n    {expected}    certificate-authority-data:")),

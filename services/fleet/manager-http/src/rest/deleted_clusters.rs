@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use fleet_manager_core::CoreState;
 use fleet_manager_core::problem::ApiError;
@@ -14,18 +15,27 @@ use fleet_manager_db::ClusterRow;
 use fleet_manager_identity::cluster_access::ClusterNeed;
 use fleet_manager_lifecycle::deletion::{self, DeletionRequest};
 use fleet_manager_lifecycle::{LifecycleState, names};
-use fleet_model::{Cluster, Operation, Page, Problem, RecoverCluster};
+use fleet_model::{Cluster, ClusterState, Operation, Page, Problem, RecoverCluster};
+use serde::Deserialize;
 
-use super::ApiResult;
 use super::access::OrganizationContext;
 use super::body::JsonBodyOrDefault;
 use super::extract::{NewId, PageQuery};
 use super::filter::{ListFilter, filtered_page};
+use super::{ApiResult, permissions};
 
 const NOT_FOUND: ApiError = ApiError::NotFound("cluster");
 
+/// Selects deleted clusters by the caller's rights.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct RecoverableQuery {
+    /// If true, lists only the clusters that the caller may recover. A page may then have fewer items than `limit`.
+    recoverable: Option<bool>,
+}
+
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/deleted-clusters", operation_id = "list_deleted_clusters",
-    params(("organization" = String, Path), ListFilter, PageQuery),
+    params(("organization" = String, Path), ListFilter, RecoverableQuery, PageQuery),
     responses((status = 200, description = "The clusters that are deleted but not purged yet. Those in the state `deleted` can be \
      recovered.", body = Page<Cluster>),
         (status = 400, body = Problem), (status = 401, body = Problem), (status = 403, body = Problem),
@@ -34,8 +44,10 @@ pub(super) async fn list(
     state: State<Arc<LifecycleState>>,
     ctx: OrganizationContext,
     filter: ListFilter,
+    selection: Result<Query<RecoverableQuery>, QueryRejection>,
     query: PageQuery,
 ) -> ApiResult<Json<Page<Cluster>>> {
+    let selection = selection.map_err(|error| ApiError::Invalid(error.body_text()))?;
     let db = &state.db;
     let organization = ctx.organization.id;
     let fetch =
@@ -45,8 +57,19 @@ pub(super) async fn list(
         |item: &Cluster| visible.contains(item.id) && filter.matches(item.name.as_str(), &item.labels);
     let Json(Page { items, next }) =
         filtered_page(&query, |item: &Cluster| item.id.to_string(), is_selected, fetch).await?;
-    let items = items.into_iter().map(|cluster| names::with_endpoint(&state, cluster)).collect();
-    Ok(Json(Page { items, next }))
+
+    let mut selected = Vec::new();
+    for cluster in items {
+        if selection.recoverable != Some(true) || may_recover(&state, &ctx, &cluster).await? {
+            selected.push(names::with_endpoint(&state, cluster));
+        }
+    }
+    Ok(Json(Page { items: selected, next }))
+}
+
+async fn may_recover(state: &CoreState, ctx: &OrganizationContext, cluster: &Cluster) -> ApiResult<bool> {
+    let access = ctx.clone().into_cluster(state, cluster.clone(), ClusterNeed::Admin).await;
+    Ok(permissions::is_allowed(access.map(drop))? && cluster.state == ClusterState::Deleted)
 }
 
 #[utoipa::path(post, path = "/api/v1/organizations/{organization}/deleted-clusters/{id}/recover", operation_id = "recover_cluster",

@@ -83,11 +83,15 @@ pub(super) async fn check_not_hibernated_by_operator(
     Ok(())
 }
 
+pub(super) fn not_ready() -> ApiError {
+    ApiError::Conflict("the cluster is being created or deleted".to_owned())
+}
+
 async fn set(state: &CoreState, ctx: &ClusterContext, reason: Option<&str>) -> ApiResult<()> {
     let id = ctx.cluster.id;
     if !state.db.set_hibernation(id, reason, ctx.caller.is_operator()).await? {
         check_not_hibernated_by_operator(state, &ctx.caller, id).await?;
-        return Err(ApiError::Conflict("the cluster is being created or deleted".to_owned()));
+        return Err(not_ready());
     }
     state.changes.notify();
     Ok(())

@@ -11,7 +11,7 @@ use fleet_manager_core::problem::ApiError;
 use fleet_manager_db::MachineRefusal;
 use fleet_manager_lifecycle::cloud::access;
 use fleet_manager_lifecycle::{LifecycleState, cell_calls};
-use fleet_model::{MachineAction, MachineRequestsQuery, Operation, Problem, RemoveMachine};
+use fleet_model::{MachineAction, MachineRequestsQuery, NodePool, Operation, Problem, RemoveMachine};
 use serde::Deserialize;
 
 use super::ApiResult;
@@ -103,15 +103,7 @@ async fn start(
         return Ok(earlier.operation);
     }
 
-    let pool = find_pool(state, ctx, &path.nodepool).await?;
-    if ctx.cluster.hibernation.is_some() {
-        return Err(ApiError::Conflict(
-            "a hibernated cluster cannot drain a machine; wake it first".to_owned(),
-        ));
-    }
-    if action == MachineAction::Replace {
-        access::require(state, organization, &pool.provider).await?;
-    }
+    let pool = admit(state, ctx, &path.nodepool, action).await?;
 
     // Any replica can become the leader. An older one would see only the lower size, and choose another machine.
     if cell_calls::has_older_cell(state, &ctx.cluster, &MachineRequestsQuery {}).await? {
@@ -122,14 +114,37 @@ async fn start(
     let mut row = new_pool_operation(state, ctx, action.into(), &pool, None);
     row.operation.id = id;
     row.operation.target = path.machine;
-    let running = match state.db.start_machine_action(pool.id, action, may_lower_size, &row).await? {
-        Ok(running) => running,
-        Err(MachineRefusal::NoPool) => return Err(ApiError::NotFound("node pool")),
-        Err(MachineRefusal::NoMachine) => return Err(ApiError::NotFound("machine in this node pool")),
-        Err(MachineRefusal::Conflict(reason)) => return Err(ApiError::Conflict(reason)),
-    };
+    let running = state.db.start_machine_action(pool.id, action, may_lower_size, &row).await?;
+    let running = running.map_err(to_api_error)?;
     notify_changed(state, &ctx.cluster);
 
     let stored = state.db.operation(organization, running).await?;
     Ok(stored.ok_or(ApiError::NotFound("operation"))?.operation)
+}
+
+/// Returns the pool, if the cluster and the provider allow the action on one of its machines.
+pub(super) async fn admit(
+    state: &LifecycleState,
+    ctx: &ClusterContext,
+    pool: &str,
+    action: MachineAction,
+) -> ApiResult<NodePool> {
+    let pool = find_pool(state, ctx, pool).await?;
+    if ctx.cluster.hibernation.is_some() {
+        return Err(ApiError::Conflict(
+            "a hibernated cluster cannot drain a machine; wake it first".to_owned(),
+        ));
+    }
+    if action == MachineAction::Replace {
+        access::require(state, ctx.organization.id, &pool.provider).await?;
+    }
+    Ok(pool)
+}
+
+pub(super) fn to_api_error(refusal: MachineRefusal) -> ApiError {
+    match refusal {
+        MachineRefusal::NoPool => ApiError::NotFound("node pool"),
+        MachineRefusal::NoMachine => ApiError::NotFound("machine in this node pool"),
+        MachineRefusal::Conflict(reason) => ApiError::Conflict(reason),
+    }
 }

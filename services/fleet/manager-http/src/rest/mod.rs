@@ -2,7 +2,7 @@
 //!
 //! A request passes through `charge_response`, `observe`, `evict_unauthenticated`, `shares::start_job`,
 //! `refusals::record`, `buffer_body`, `access::authorize`, `confirmation::wait_for_replicas`, `audit::record`,
-//! `idempotency::once`, `conditional::check` and then its handler.
+//! `idempotency::once`, `access::admit_operator`, `conditional::check` and then its handler.
 //! Start reading at `routes`, the table of all routes and their required permissions. `extract` and
 //! `body` contain the extractors, and [`fleet_manager_core::problem`] the error responses.
 //!
@@ -17,6 +17,7 @@ mod audit_logs;
 mod backup;
 mod billing;
 mod body;
+mod clients;
 mod cloud;
 mod cluster_state;
 mod cluster_status;
@@ -26,6 +27,7 @@ mod conditional;
 mod confirmation;
 mod credentials;
 mod deleted_clusters;
+mod dry_runs;
 mod events;
 mod extract;
 mod filter;
@@ -43,6 +45,7 @@ mod operator_grants;
 mod operators;
 mod organization_members;
 mod organizations;
+mod permissions;
 mod pool_config;
 mod pools;
 mod proxy;
@@ -62,6 +65,7 @@ mod shares;
 mod sign_up;
 mod sso;
 mod store;
+mod terraform_registry;
 mod tokens;
 mod upgrade;
 mod usage;
@@ -83,6 +87,7 @@ use base_net::eviction::EvictionTicket;
 use fleet_manager_core::error::ManagerError;
 use fleet_manager_core::problem::ApiError;
 use fleet_manager_core::{config, leases};
+use fleet_manager_downloads::registry;
 use fleet_manager_shares::{Job, Party};
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
@@ -234,12 +239,20 @@ pub fn router(state: ApiState) -> Router {
 
     for route in routes::all() {
         let handler = conditional_routes.wrap(route);
+        let handler = match route.operator_rule {
+            Some(rule) => handler.route_layer(middleware::from_fn_with_state(
+                (state.http.clone(), rule),
+                access::admit_operator,
+            )),
+            None => handler,
+        };
+
         let authorize_state = (state.http.clone(), state.billing.clone(), route.access);
         let authorize_layer = middleware::from_fn_with_state(authorize_state, access::authorize);
         let idempotency_layer = middleware::from_fn_with_state(state.clone(), idempotency::once);
-        // The proxy streams its bodies, so they cannot be stored for idempotency.
-        let handler =
-            if routes::is_streamed(&route.path) { handler } else { handler.route_layer(idempotency_layer) };
+        // The proxy streams its bodies, so they cannot be stored. A dry run has no effect that could be repeated.
+        let is_stored = !routes::is_streamed(&route.path) && !routes::is_dry_run(&route.path);
+        let handler = if is_stored { handler.route_layer(idempotency_layer) } else { handler };
 
         let handler = handler.route_layer(middleware::from_fn_with_state(state.clone(), audit::record));
         let handler = if route.revokes_access {
@@ -272,17 +285,18 @@ pub fn router(state: ApiState) -> Router {
         .layer(middleware::from_fn_with_state(state.clone(), evict_unauthenticated))
         .layer(middleware::from_fn_with_state(state.clone(), observe))
         .layer(middleware::from_fn(charge_response))
+        .layer(middleware::map_response(clients::add_version_headers))
         .layer(middleware::map_request(async |request: Request| {
             request.map(|body| axum::body::Body::new(DrainOnDrop::new(body)))
         }))
         .with_state(state)
 }
 
-/// Serves the console for paths that match no route. Unknown paths under `/api` return 404, so that API
-/// clients see their mistake.
+/// Serves the console for paths that match no route. Unknown paths under `/api` and in the Terraform registry
+/// return 404, so that their clients see their mistake.
 async fn fallback(request: Request) -> Response {
     let path = request.uri().path();
-    if path == "/api" || path.starts_with("/api/") {
+    if path == "/api" || path.starts_with("/api/") || path.starts_with(registry::PATH_PREFIX) {
         return ApiError::NotFound("path").into_response();
     }
     fleet_console::respond(request.method(), path, request.headers())

@@ -11,6 +11,7 @@ use fleet_manager_core::problem::ApiError;
 use fleet_manager_db::DbError;
 use fleet_manager_identity::auth::Caller;
 use fleet_manager_lifecycle::{LifecycleState, isolation};
+use fleet_model::defaults::Defaults;
 use fleet_model::{CreateOrganization, Organization, Page, Problem};
 
 use super::ApiResult;
@@ -103,4 +104,16 @@ pub(super) async fn release(
     isolation::release_deleted_clusters(&state, ctx.organization.id).await?;
     tracing::info!(organization = %ctx.organization.name, by = ctx.caller.name(), "deleted clusters were released from quarantine");
     Ok(Json(ctx.organization))
+}
+
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/defaults", operation_id = "get_defaults",
+    description = "Returns the values that apply where the settings of a cluster or a node pool are unset, and the cloud \
+     providers that the organization may use.",
+    params(("organization" = String, Path)),
+    responses((status = 200, body = Defaults)))]
+pub(super) async fn defaults(
+    state: State<Arc<LifecycleState>>,
+    ctx: OrganizationContext,
+) -> ApiResult<Json<Defaults>> {
+    fleet_manager_lifecycle::defaults::of_organization(&state, ctx.organization.id).await.map(Json)
 }

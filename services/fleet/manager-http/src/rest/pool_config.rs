@@ -179,8 +179,12 @@ fn check_values(config: &NodePoolConfig) -> ApiResult<()> {
     }
 
     if let Some(autoscaling) = &config.autoscaling {
-        let is_ordered = autoscaling.max_size.is_none_or(|max| autoscaling.min_size.unwrap_or(0) <= max);
-        errors.check("/config/autoscaling/max_size", require(is_ordered, "must not be less than min_size"));
+        // Any default would surprise: it would raise the cost of a small pool, and delete machines of a large one.
+        let outcome = match autoscaling.max_size {
+            None => Err("is required; to turn autoscaling off, remove all of autoscaling"),
+            Some(max) => require(autoscaling.min_size.unwrap_or(0) <= max, "must not be less than min_size"),
+        };
+        errors.check("/config/autoscaling/max_size", outcome);
     }
 
     for (field, id) in [("image", &machine.image), ("instance_profile", &machine.instance_profile)] {

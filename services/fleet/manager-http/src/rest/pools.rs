@@ -183,25 +183,35 @@ pub(super) async fn update(
     let mut before = find_pool(&state, &ctx, &path.2).await?;
     // Apply the patch to the latest state, and retry if a concurrent request changed it.
     for _ in 0..MAX_PATCH_ATTEMPTS {
-        let after = patched(&before, &change)?;
-        if after.machine_type != before.machine_type {
-            pool_config::check_machine_type(&state, &ctx.cluster, &after.provider, &after.machine_type)
-                .map_err(|problem| ApiError::Unusable(vec![problem]))?;
-        }
-        let max_size = |pool: &NodePool| pool.config.size_limits(pool.size).1;
-        if max_size(&after) > max_size(&before)
-            || (max_size(&after) > 0 && after.may_replace_machines_of(&before))
-        {
-            access::require(&state, ctx.organization.id, &after.provider).await?;
-        }
-        pool_config::admit(&state, &ctx, &after.provider, &before.config, &after.config).await?;
-        pool_check::admit(&state, ctx.organization.id, Some(&before), &after).await?;
+        let after = admit_update(&state, &ctx, &before, &change).await?;
         if after == before || try_update(&state, &ctx, &before, &after).await? {
             return reload_pool(&state, &ctx.cluster, before.id).await.map(Json);
         }
         before = reload_pool(&state, &ctx.cluster, before.id).await?;
     }
     Err(concurrent_modification())
+}
+
+/// Returns the pool that `change` would lead to, after all checks that need no write.
+pub(super) async fn admit_update(
+    state: &LifecycleState,
+    ctx: &ClusterContext,
+    before: &NodePool,
+    change: &UpdateNodePool,
+) -> ApiResult<NodePool> {
+    let after = patched(before, change)?;
+    if after.machine_type != before.machine_type {
+        pool_config::check_machine_type(state, &ctx.cluster, &after.provider, &after.machine_type)
+            .map_err(|problem| ApiError::Unusable(vec![problem]))?;
+    }
+    let max_size = |pool: &NodePool| pool.config.size_limits(pool.size).1;
+    if max_size(&after) > max_size(before) || (max_size(&after) > 0 && after.may_replace_machines_of(before))
+    {
+        access::require(state, ctx.organization.id, &after.provider).await?;
+    }
+    pool_config::admit(state, ctx, &after.provider, &before.config, &after.config).await?;
+    pool_check::admit(state, ctx.organization.id, Some(before), &after).await?;
+    Ok(after)
 }
 
 /// Applies `change` to a pool and validates the result.
@@ -234,13 +244,6 @@ fn patched(pool: &NodePool, change: &UpdateNodePool) -> ApiResult<NodePool> {
         (Some(_), Some(_)) if after.size != pool.size => {
             let reason = "the autoscaler decides the size of this pool; change config.autoscaling instead";
             return Err(ApiError::Unusable(vec![FieldProblem::new("/size", reason)]));
-        }
-        // A limit that the user has not chosen must not delete machines.
-        (None, Some(autoscaling))
-            if autoscaling.max_size.is_none() && after.config.size_limits(after.size).1 < pool.size =>
-        {
-            let reason = format!("is required, because the pool's size {} is above the default", pool.size);
-            return Err(ApiError::Unusable(vec![FieldProblem::new("/config/autoscaling/max_size", reason)]));
         }
         // The stored size is usually 0, which would delete all machines.
         (Some(_), None) if change.size.is_none() => {
@@ -372,7 +375,7 @@ fn provider_of(cluster: &Cluster) -> Option<&str> {
     Some(cluster.provider.as_str()).filter(|name| !name.is_empty())
 }
 
-fn being_deleted(kind: &str) -> ApiError {
+pub(super) fn being_deleted(kind: &str) -> ApiError {
     ApiError::Conflict(format!("the {kind} is being deleted"))
 }
 

@@ -15,6 +15,8 @@ use std::sync::LazyLock;
 
 use axum::http::Method;
 use axum::routing::{MethodFilter, MethodRouter, get, on, post};
+use fleet_manager_downloads::installer;
+use fleet_manager_downloads::registry::{MODULE_ARCHIVE, MODULE_PATH, PROVIDER_PATH};
 use fleet_model::Role;
 use utoipa_axum::router::UtoipaMethodRouter;
 
@@ -58,12 +60,35 @@ pub enum RequiredAccess {
     ClusterData,
 }
 
+impl RequiredAccess {
+    /// Returns true for the routes that have `{cluster}` in their path.
+    pub fn is_for_cluster(self) -> bool {
+        use RequiredAccess::{Cluster, ClusterAdmin, ClusterApi, ClusterData};
+        matches!(self, Cluster(_) | ClusterApi(_) | ClusterAdmin | ClusterData)
+    }
+}
+
+/// A further condition for an operator in a tenant's organization. The grant must cover the route's cluster, or else the
+/// whole organization.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OperatorRule {
+    /// The operator needs a grant.
+    Grant,
+    /// The route can give access that outlasts a grant, so the organization must also have no admin.
+    LastingAccess,
+    /// The route controls the access of operators, so none may use it.
+    Refused,
+}
+
 /// One entry of the route table.
 pub struct RouteSpec {
+    /// `None` for a route that the OpenAPI document leaves out.
+    pub operation_id: Option<String>,
     /// `None` matches every method.
     pub method: Option<Method>,
     pub path: String,
     pub access: RequiredAccess,
+    pub operator_rule: Option<OperatorRule>,
     /// True if the route can take access to clusters away, and so waits for their replicas (`confirmation`).
     pub revokes_access: bool,
     pub handler: MethodRouter<ApiState>,
@@ -74,9 +99,15 @@ pub(super) fn is_streamed(path: &str) -> bool {
     path.ends_with("/proxy/{*path}")
 }
 
+/// Returns true for the POST that only examines a change.
+pub(super) fn is_dry_run(path: &str) -> bool {
+    path.ends_with("/{cluster}/dry-runs")
+}
+
 /// A handler that has `#[utoipa::path]`, with the access that it requires.
 pub(super) struct OperationSpec {
     access: RequiredAccess,
+    operator_rule: Option<OperatorRule>,
     revokes_access: bool,
     /// The handler's path as `operations` spells it, such as `session::create`.
     pub(super) handler_path: &'static [&'static str],
@@ -89,12 +120,18 @@ impl OperationSpec {
     fn revoking(self) -> OperationSpec {
         OperationSpec { revokes_access: true, ..self }
     }
+
+    /// Sets [`RouteSpec::operator_rule`].
+    fn for_operators(self, rule: OperatorRule) -> OperationSpec {
+        OperationSpec { operator_rule: Some(rule), ..self }
+    }
 }
 
 macro_rules! operation {
     ($access:expr, $($segment:ident)::+) => {
         OperationSpec {
             access: $access,
+            operator_rule: None,
             revokes_access: false,
             handler_path: &[$(stringify!($segment)),+],
             build: || utoipa_axum::routes!($($segment)::+),
@@ -104,6 +141,7 @@ macro_rules! operation {
 
 /// Returns the operations of the OpenAPI document.
 pub(super) fn operations() -> Vec<OperationSpec> {
+    use OperatorRule::{Grant, LastingAccess, Refused};
     use RequiredAccess::*;
     use Role::{Admin, Developer, Viewer};
     vec![
@@ -115,17 +153,23 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(SignedIn, organizations::list),
         operation!(Operator, organizations::create),
         operation!(Filtered(Viewer), organizations::get),
+        operation!(Member, organizations::defaults),
+        operation!(Member, super::permissions::of_organization),
+        operation!(Cluster(Viewer), super::permissions::of_cluster),
         operation!(Organization(Role::Operator), organizations::delete),
         operation!(Organization(Role::Operator), organizations::release),
         operation!(Organization(Admin), organization_members::list),
-        operation!(Organization(Admin), organization_members::create),
-        operation!(Organization(Admin), organization_members::update).revoking(),
-        operation!(Organization(Admin), organization_members::delete).revoking(),
+        operation!(Organization(Admin), organization_members::create).for_operators(LastingAccess),
+        operation!(Organization(Admin), organization_members::update).for_operators(Grant).revoking(),
+        // Without a grant, an operator could empty the organization, which then needs no grants.
+        operation!(Organization(Admin), organization_members::delete).for_operators(Grant).revoking(),
         operation!(Filtered(Viewer), clusters::list),
         operation!(Organization(Developer), clusters::create),
         operation!(Cluster(Viewer), clusters::get),
         operation!(ClusterAdmin, clusters::update),
         operation!(ClusterAdmin, clusters::delete),
+        // The handler also requires the access of the change's own route.
+        operation!(ClusterAdmin, super::dry_runs::create),
         operation!(Cluster(Role::Operator), clusters::release),
         operation!(Organization(Viewer), deleted_clusters::list),
         operation!(Organization(Developer), deleted_clusters::recover),
@@ -192,6 +236,7 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Filtered(Viewer), events::watch),
         operation!(Public, super::node_binary::describe),
         operation!(Public, super::node_binary::download),
+        operation!(Public, super::clients::describe),
         operation!(AnyAdmin, tokens::list),
         operation!(AnyAdmin, tokens::create),
         operation!(AnyAdmin, tokens::get),
@@ -229,16 +274,17 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Organization(Role::Billing), super::billing::export_statement),
         operation!(Cluster(Viewer), super::billing::availability),
         operation!(ClusterAdmin, super::access_entries::list),
-        operation!(Cluster(Admin), super::access_entries::create).revoking(),
+        operation!(Cluster(Admin), super::access_entries::create).for_operators(LastingAccess).revoking(),
         operation!(ClusterAdmin, super::access_entries::get),
-        operation!(Cluster(Admin), super::access_entries::update).revoking(),
-        operation!(Cluster(Admin), super::access_entries::delete).revoking(),
+        operation!(Cluster(Admin), super::access_entries::update).for_operators(LastingAccess).revoking(),
+        // A principal without entries gets those of its role, which may allow more.
+        operation!(Cluster(Admin), super::access_entries::delete).for_operators(LastingAccess).revoking(),
         operation!(Organization(Viewer), super::operator_grants::list),
         operation!(Organization(Role::Operator), super::operator_grants::create),
-        operation!(Organization(Admin), super::operator_grants::approve),
+        operation!(Organization(Admin), super::operator_grants::approve).for_operators(Refused),
         operation!(Organization(Admin), super::operator_grants::revoke).revoking(),
         operation!(EmergencyAdmin, super::security_policy::get),
-        operation!(EmergencyAdmin, super::security_policy::update).revoking(),
+        operation!(EmergencyAdmin, super::security_policy::update).for_operators(LastingAccess).revoking(),
         operation!(Operator, super::audit_logs::of_fleet),
         operation!(Organization(Admin), super::audit_logs::of_organization),
         operation!(ClusterData, super::audit_logs::of_cluster),
@@ -268,10 +314,11 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Operator, super::operators::delete).revoking(),
         operation!(Operator, super::operators::recover_account),
         operation!(Organization(Admin), super::webhooks::list),
-        operation!(Organization(Admin), super::webhooks::create),
+        operation!(Organization(Admin), super::webhooks::create).for_operators(LastingAccess),
         operation!(Organization(Admin), super::webhooks::get),
-        operation!(Organization(Admin), super::webhooks::update),
-        operation!(Organization(Admin), super::webhooks::delete),
+        operation!(Organization(Admin), super::webhooks::update).for_operators(LastingAccess),
+        // A webhook may be how the tenant learns of a grant.
+        operation!(Organization(Admin), super::webhooks::delete).for_operators(Grant),
         operation!(SignedIn, super::addons::catalog),
         operation!(Operator, super::addons::list_entries),
         operation!(Operator, super::addons::create_entry),
@@ -284,15 +331,17 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(ClusterData, super::addons::update),
         operation!(ClusterData, super::addons::delete),
         operation!(Organization(Admin), super::sso::get_provider),
-        operation!(Organization(Admin), super::sso::update_provider).revoking(),
+        operation!(Organization(Admin), super::sso::update_provider).for_operators(LastingAccess).revoking(),
         operation!(SignedIn, super::sso::create_cli_code),
         operation!(Public, super::sso::redeem_cli_code),
         operation!(Organization(Admin), super::service_accounts::list),
-        operation!(Organization(Admin), super::service_accounts::create),
+        operation!(Organization(Admin), super::service_accounts::create).for_operators(LastingAccess),
         operation!(Organization(Admin), super::service_accounts::get),
-        operation!(Organization(Admin), super::service_accounts::update).revoking(),
+        operation!(Organization(Admin), super::service_accounts::update)
+            .for_operators(LastingAccess)
+            .revoking(),
         operation!(Organization(Admin), super::service_accounts::delete).revoking(),
-        operation!(Organization(Admin), super::service_accounts::create_token),
+        operation!(Organization(Admin), super::service_accounts::create_token).for_operators(LastingAccess),
         operation!(Public, super::service_accounts::exchange),
         operation!(Cluster(Viewer), super::cluster_status::get),
         operation!(ClusterAdmin, super::key_rotation::get),
@@ -300,10 +349,11 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(Cluster(Admin), super::key_rotation::finish),
         operation!(Organization(Admin), super::cloud::setup),
         operation!(Organization(Admin), super::cloud::list_accounts),
-        operation!(Organization(Admin), super::cloud::create_account),
+        // The owner of an account can read the disks of its machines.
+        operation!(Organization(Admin), super::cloud::create_account).for_operators(LastingAccess),
         operation!(Organization(Admin), super::cloud::get_account),
-        operation!(Organization(Admin), super::cloud::update_account),
-        operation!(Organization(Admin), super::cloud::delete_account),
+        operation!(Organization(Admin), super::cloud::update_account).for_operators(LastingAccess),
+        operation!(Organization(Admin), super::cloud::delete_account).for_operators(LastingAccess),
         operation!(Organization(Admin), super::cloud::check_account),
         operation!(Cluster(Viewer), super::cloud::agent_update),
         operation!(Organization(Admin), super::retained_volumes::list),
@@ -322,10 +372,15 @@ pub(super) fn operations() -> Vec<OperationSpec> {
     ]
 }
 
-/// Returns the routes that the OpenAPI document leaves out, because they are for browsers and for monitoring.
+/// Returns the routes that the OpenAPI document leaves out, because they are for browsers, for monitoring and for
+/// the programs that download clients.
 fn unlisted_routes() -> Vec<RouteSpec> {
     use RequiredAccess::{Metrics, Public};
+
+    use super::terraform_registry as registry;
     let unlisted = |path: &str, access: RequiredAccess, handler: MethodRouter<ApiState>| RouteSpec {
+        operation_id: None,
+        operator_rule: None,
         method: Some(Method::GET),
         path: path.to_owned(),
         access,
@@ -345,6 +400,22 @@ fn unlisted_routes() -> Vec<RouteSpec> {
             get(super::key_rotation::discovery),
         ),
         unlisted("/issuers/{issuer}/openid/v1/jwks", Public, get(super::key_rotation::key_set)),
+        unlisted(installer::PATH, Public, get(super::clients::install_script)),
+        unlisted("/clients/{version}/{file}", Public, get(super::clients::download)),
+        unlisted("/.well-known/terraform.json", Public, get(registry::discovery)),
+        unlisted(&format!("{PROVIDER_PATH}/versions"), Public, get(registry::provider_versions)),
+        unlisted(
+            &format!("{PROVIDER_PATH}/{{version}}/download/{{os}}/{{arch}}"),
+            Public,
+            get(registry::provider_package),
+        ),
+        unlisted(&format!("{MODULE_PATH}/versions"), Public, get(registry::module_versions)),
+        unlisted(&format!("{MODULE_PATH}/{{version}}/download"), Public, get(registry::module_location)),
+        unlisted(
+            &format!("{MODULE_PATH}/{{version}}/{MODULE_ARCHIVE}"),
+            Public,
+            get(registry::module_archive),
+        ),
         unlisted("/openapi.json", Public, get(fleet::openapi)),
         unlisted("/healthz", Public, get(fleet::healthy)),
         unlisted("/readyz", Public, get(fleet::ready)),
@@ -365,11 +436,14 @@ fn to_routes(operation: OperationSpec) -> Vec<RouteSpec> {
     let mut routes = Vec::new();
     for (path, mut item) in paths.paths {
         if let Some(cluster_path) = path.strip_suffix("/proxy/{path}") {
-            routes.push(proxy_route(cluster_path, access));
+            let operation_id = item.get.and_then(|documented| documented.operation_id);
+            routes.push(RouteSpec { operation_id, ..proxy_route(cluster_path, access) });
             continue;
         }
-        for (method, _) in super::openapi::operations(&mut item) {
+        for (method, documented) in super::openapi::operations(&mut item) {
             routes.push(RouteSpec {
+                operation_id: documented.operation_id.clone(),
+                operator_rule: operation.operator_rule,
                 method: Some(method),
                 path: path.clone(),
                 access,
@@ -392,5 +466,13 @@ fn proxy_route(cluster_path: &str, access: RequiredAccess) -> RouteSpec {
         .or(MethodFilter::DELETE)
         .or(MethodFilter::OPTIONS);
     let path = format!("{cluster_path}/proxy/{{*path}}");
-    RouteSpec { method: None, path, access, revokes_access: false, handler: on(all_methods, proxy::forward) }
+    RouteSpec {
+        operation_id: None,
+        method: None,
+        path,
+        access,
+        operator_rule: None,
+        revokes_access: false,
+        handler: on(all_methods, proxy::forward),
+    }
 }

@@ -51,7 +51,6 @@ pub(super) async fn create(
     new_id: NewId,
     JsonBody(account): JsonBody<ServiceAccount>,
 ) -> ApiResult<(StatusCode, Json<ServiceAccount>)> {
-    admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
     service_accounts::check(&state, ctx.organization.id, &account, &[]).await?;
     let owner = DocumentOwner::Organization(ctx.organization.id);
     let name = account.name.to_string();
@@ -79,7 +78,6 @@ pub(super) async fn update(
     Path((_organization, name)): Path<(String, String)>,
     JsonBody(patch): JsonBody<UpdateServiceAccount>,
 ) -> ApiResult<Json<ServiceAccount>> {
-    admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
     for _ in 0..MAX_PATCH_ATTEMPTS {
         let before = find(&state, &ctx, &name).await?;
         let after = ServiceAccount {

@@ -30,6 +30,16 @@ pub(super) async fn update(
     ctx: ClusterContext,
     JsonBody(patch): JsonBody<Value>,
 ) -> ApiResult<Json<ControlPlaneSettings>> {
+    authorize_patch(&state, &ctx, &patch).await?;
+    Ok(Json(settings::patch(&state, ctx.cluster.id, &ctx.caller.actor(), &patch).await?))
+}
+
+/// Checks the conditions that some settings have for operators.
+pub(super) async fn authorize_patch(
+    state: &LifecycleState,
+    ctx: &ClusterContext,
+    patch: &Value,
+) -> ApiResult<()> {
     let audit_policy = ctx.cluster.spec.settings.audit.policy.as_deref();
     let changes_audit = patch.get("audit").is_some_and(|audit| audit["policy"].as_str() != audit_policy);
     let current = serde_json::json!(ctx.cluster.spec.settings);
@@ -39,9 +49,9 @@ pub(super) async fn update(
     // policy can hide an operator's access, and the allowed sources limit it.
     let has_issuers = patch["oidc_issuers"].as_array().is_some_and(|issuers| !issuers.is_empty());
     if has_issuers || changes("allowed_cloud_resources") || changes("restrict_cloud_resources") {
-        admit_lasting_access(&state, &ctx.caller, &ctx.organization, Some(ctx.cluster.id)).await?;
+        admit_lasting_access(state, &ctx.caller, &ctx.organization, Some(ctx.cluster.id)).await?;
     } else if changes_audit || changes("allowed_sources") {
-        require_grant(&state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
+        require_grant(state, &ctx.caller, &ctx.organization, ctx.cluster.id).await?;
     }
-    Ok(Json(settings::patch(&state, ctx.cluster.id, &ctx.caller.actor(), &patch).await?))
+    Ok(())
 }

@@ -14,10 +14,10 @@ use axum::response::{AppendHeaders, IntoResponse, Response};
 use base_ids::Slug;
 use fleet_manager_core::CoreState;
 use fleet_manager_core::problem::ApiError;
+use fleet_manager_identity::IdentityState;
 use fleet_manager_identity::auth::{self, Caller};
 use fleet_manager_identity::sso;
 use fleet_manager_identity::sso::provider::{self, FLOW_LIFETIME, SESSION_LIFETIME, WaitingCli};
-use fleet_manager_identity::{IdentityState, cluster_access};
 use fleet_model::sso::{CliCode, CliCredential, CreateCliCode, IdentityProvider, RedeemCliCode};
 use fleet_model::{Problem, SecretString};
 use serde_json::{Value, json};
@@ -51,7 +51,6 @@ pub(super) async fn update_provider(
     ctx: OrganizationContext,
     JsonBody(patch): JsonBody<Value>,
 ) -> ApiResult<Json<IdentityProvider>> {
-    cluster_access::admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
     provider::update(&state, ctx.organization.id, &patch).await.map(Json)
 }
 

@@ -12,7 +12,6 @@ use fleet_manager_core::problem::{ApiError, FieldErrors};
 use fleet_manager_core::{CoreState, documents};
 use fleet_manager_db::DocumentOwner;
 use fleet_manager_events::webhooks::{StoredWebhook, check_egress, generate_secret, secret_context};
-use fleet_manager_identity::cluster_access::{admit_lasting_access, find_grant};
 use fleet_model::webhook::{CreateWebhook, UpdateWebhook, Webhook};
 use fleet_model::{Page, Problem, SecretString};
 
@@ -63,7 +62,6 @@ pub(super) async fn create(
     new_id: NewId,
     JsonBody(request): JsonBody<CreateWebhook>,
 ) -> ApiResult<(StatusCode, Json<Webhook>)> {
-    admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
     let CreateWebhook { name, url, events, ca_pem, secret } = request;
     let created_at = state.now();
     let webhook =
@@ -108,7 +106,6 @@ pub(super) async fn update(
     Path((_organization, name)): Path<(String, String)>,
     JsonBody(patch): JsonBody<UpdateWebhook>,
 ) -> ApiResult<Json<Webhook>> {
-    admit_lasting_access(&state, &ctx.caller, &ctx.organization, None).await?;
     if let Some(url) = patch.url.as_deref().filter(|url| is_https_url(url)) {
         check_egress(&state, ctx.organization.id, url).await?;
     }
@@ -141,8 +138,6 @@ pub(super) async fn delete(
     Path((_organization, name)): Path<(String, String)>,
 ) -> ApiResult<StatusCode> {
     let stored = documents::get::<StoredWebhook>(&state, owner(&ctx), &name).await?;
-    // A webhook may be how the tenant learns of a grant.
-    find_grant(&state, &ctx.caller, &ctx.organization, None).await?;
     documents::delete::<StoredWebhook>(&state, owner(&ctx), &name).await?;
     state.db.delete_webhook_events(&stored.id, None).await?;
     Ok(StatusCode::NO_CONTENT)

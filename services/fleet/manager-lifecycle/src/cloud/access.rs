@@ -20,7 +20,10 @@ use crate::LifecycleState;
 const MAX_ORGANIZATIONS: usize = 1000;
 
 /// Returns the providers at which the organization may create nothing.
-async fn denied_providers(state: &LifecycleState, organization: OrgId) -> Result<BTreeSet<String>, DbError> {
+pub(crate) async fn denied_providers(
+    state: &LifecycleState,
+    organization: OrgId,
+) -> Result<BTreeSet<String>, DbError> {
     let rules = state.db.documents_of_all_owners::<StoredAccess>().await?.into_iter();
     Ok(rules.filter(|row| !row.value.admits(organization)).map(|row| row.name).collect())
 }

@@ -96,26 +96,33 @@ pub fn admit<'a>(
             return Ok(());
         }
 
-        let provider = &after.provider;
-        let access =
-            accounts::load(state, organization).await?.decrypt(state, organization)?.remove(provider);
-        let account =
-            accounts::provider_account(state, organization, provider, access.unwrap_or_default()).await?;
-        let calls = ProviderCalls::new(state, DESCRIBE_TIMEOUT);
-        let described = match calls.provider(&account) {
-            Ok(cloud) => calls.run(cloud.describe()).await,
-            Err(error) => Err(error),
-        };
-
-        let problems = match described {
-            Ok(description) => find_problems(&description, after, &changed),
-            Err(error) => {
-                tracing::info!(provider, error = %base_error::chain(&error), "failed to check a node pool; accepting it");
-                Vec::new()
-            }
+        let problems = match describe(state, organization, &after.provider).await? {
+            Some(description) => find_problems(&description, after, &changed),
+            None => Vec::new(),
         };
         if problems.is_empty() { Ok(()) } else { Err(ApiError::Unusable(problems)) }
     })
+}
+
+/// Returns what the provider offers in the organization's account, or `None` if it does not respond.
+pub(crate) async fn describe(
+    state: &LifecycleState,
+    organization: OrgId,
+    provider: &str,
+) -> Result<Option<ProviderDescription>, ApiError> {
+    let access = accounts::load(state, organization).await?.decrypt(state, organization)?.remove(provider);
+    let account =
+        accounts::provider_account(state, organization, provider, access.unwrap_or_default()).await?;
+    let calls = ProviderCalls::new(state, DESCRIBE_TIMEOUT);
+    let described = match calls.provider(&account) {
+        Ok(cloud) => calls.run(cloud.describe()).await,
+        Err(error) => Err(error),
+    };
+
+    if let Err(error) = &described {
+        tracing::info!(provider, error = %base_error::chain(error), "failed to describe a cloud provider");
+    }
+    Ok(described.ok())
 }
 
 fn find_problems(

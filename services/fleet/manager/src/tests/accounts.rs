@@ -91,6 +91,7 @@ async fn an_address_belongs_to_the_owner_of_its_mailbox() {
         let invited =
             post(&harness, &squatter, "organizations/evil/members", invite).await.expect_status(201);
         assert_eq!(invited.body.get("invitation"), None);
+        assert_eq!(invited.text("invitation_folder"), mailbox.display().to_string());
         let accept = json!({"invitation": take_code(&mailbox, "bob@red.example"), "name": "Bob", "password": PASSWORD});
         let bob = bearer(post_anonymously(&harness, "invitations/accept", accept).await);
         assert_eq!(get(&harness, &bob, "session/security").await.body["email_verified"], true);

@@ -44,6 +44,12 @@ async fn every_route_and_every_caller() {
     let harness = Harness::start(DatabaseUrl::Sqlite(dir.path().join("manager.db"))).await;
     let callers = callers(&harness).await;
 
+    let mut permissions = Vec::new();
+    for caller in &callers {
+        permissions.push(read_permissions(&harness, caller).await);
+    }
+    let mut disagreements = Vec::new();
+
     let mut rows: Vec<&routes::RouteSpec> = routes::all().iter().collect();
     // Run deletions last, and the session's deletion at the very end, because later requests need those
     // resources.
@@ -54,8 +60,10 @@ async fn every_route_and_every_caller() {
         let method = route.method.clone().unwrap_or(Method::GET);
         let method_name = route.method.as_ref().map_or("ANY", |method| method.as_str());
         let mut outcomes = Vec::new();
-        for caller in &callers {
-            outcomes.push(request_status(&harness, caller, &method, &route.path).await);
+        for (caller, permissions) in callers.iter().zip(&permissions) {
+            let outcome = request_status(&harness, caller, &method, &route.path).await;
+            disagreements.extend(compare_permission(caller, permissions, route, &outcome));
+            outcomes.push(outcome);
         }
 
         if method == Method::DELETE && route.path.ends_with("/clusters/{cluster}") {
@@ -76,8 +84,48 @@ async fn every_route_and_every_caller() {
         matrix.push(route, outcomes);
     }
     matrix.assert_golden(FILE, LEGEND, 92, 17);
+    assert_eq!(disagreements, Vec::<String>::new());
 
     harness.stop().await;
+}
+
+/// The operations that a caller is told about: those outside of clusters, and those on the caller's cluster. A list is
+/// `None` if the caller may not read it, which the golden file shows.
+type ListedOperations = [Option<Vec<String>>; 2];
+
+async fn read_permissions(harness: &Harness, caller: &TestCaller) -> ListedOperations {
+    let read = async |owner: &str| {
+        let path = format!("/api/v1/organizations/red{owner}/permissions");
+        let mut body = harness.send(&caller.credentials, "GET", &path, None).await.body;
+        serde_json::from_value(body["operations"].take()).ok()
+    };
+    [read("").await, read(&format!("/clusters/{}", caller.cluster)).await]
+}
+
+/// Returns a message if the caller's permissions contradict the `outcome` of a request.
+fn compare_permission(
+    caller: &TestCaller,
+    permissions: &ListedOperations,
+    route: &routes::RouteSpec,
+    outcome: &str,
+) -> Option<String> {
+    let id = route.operation_id.as_ref()?;
+    let is_for_cluster = route.path.contains("{cluster}");
+    let is_refused = matches!(outcome, "401" | "403" | "404 path" | "404 organization")
+        || (is_for_cluster && outcome == "404 cluster");
+    let is_listed = match &permissions[usize::from(is_for_cluster)] {
+        Some(operations) => operations.contains(id),
+        None if is_for_cluster => false,
+        None => return None,
+    };
+
+    // These refusals concern the request's origin, the kind of credential or the fleet, and not the caller's rights.
+    let is_forged = caller.name == "forged" && route.method.as_ref().is_some_and(|method| !method.is_safe());
+    let needs_account = caller.name == "operator" && route.access == routes::RequiredAccess::SignedIn;
+    let needs_mail = id == "create_email_verification";
+    let is_excused = is_listed && (is_forged || needs_account || needs_mail);
+    (is_listed == is_refused && !is_excused)
+        .then(|| format!("{} {id}: {outcome}, listed: {is_listed}", caller.name))
 }
 
 async fn callers(harness: &Harness) -> Vec<TestCaller> {

@@ -13,6 +13,7 @@ scenarios!(
     only_an_admin_ends_protection_or_purges,
     deleted_cluster_is_hidden_until_it_is_recovered,
     expiry_waits_for_the_retention_period_and_the_cells,
+    a_developer_finds_and_recovers_a_cluster_by_name,
     unfinished_creation_is_not_retained,
     too_many_deleted_clusters_stop_creation_but_not_deletion,
 );
@@ -37,6 +38,23 @@ async fn items(harness: &Harness, caller: &TestCredentials, collection: &str) ->
 
 async fn state_of(harness: &Harness, id: ClusterId) -> ClusterState {
     harness.manager.state.db.cluster_row(id).await.unwrap().unwrap().cluster.state
+}
+
+async fn a_developer_finds_and_recovers_a_cluster_by_name(harness: &Harness) {
+    let red = harness.organization("red").await;
+    let id = harness.cluster(red.id, "demo").await;
+    let developer = &harness.member("red", "bob@red.example", "developer").await;
+    check(harness, &[(developer, "DELETE /clusters/demo", Value::Null, 202)]).await;
+
+    let viewer = &harness.member("red", "vic@red.example", "viewer").await;
+    assert_eq!(items(harness, viewer, "deleted-clusters").await.len(), 1);
+    assert_eq!(items(harness, viewer, "deleted-clusters?recoverable=true").await.len(), 0);
+
+    let found = items(harness, developer, "deleted-clusters?name=demo&recoverable=true").await;
+    assert_eq!((&found[0]["id"], &found[0]["state"]), (&json!(id), &json!("deleted")));
+    assert_eq!(found[0]["retention"]["purge_at"], "2026-12-08T00:00:00Z");
+    check(harness, &[(developer, &format!("POST /deleted-clusters/{id}/recover"), Value::Null, 202)]).await;
+    assert_eq!(state_of(harness, id).await, ClusterState::Ready);
 }
 
 async fn only_an_admin_ends_protection_or_purges(harness: &Harness) {

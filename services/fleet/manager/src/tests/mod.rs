@@ -24,6 +24,7 @@ mod cluster_upgrade;
 mod confirmation;
 mod conventions;
 mod deletion;
+mod dry_runs;
 mod fleet_key;
 mod full_storage;
 mod health;
@@ -153,6 +154,8 @@ impl Harness {
             manager_backup_credentials: None,
             backup_version_retention: None,
             shards: Default::default(),
+            clients: None,
+            documentation_url: None,
         }
     }
 

@@ -22,6 +22,7 @@ async fn settings_are_validated_and_rolled_out(harness: &Harness) {
         (json!({"max_surge": 101}), 400, "/max_surge"),
         (json!({"machine": {"user_data": "x".repeat(4097)}}), 400, "/machine/user_data"),
         (json!({"autoscaling": {"min_size": 3, "max_size": 2}}), 422, "/autoscaling/max_size"),
+        (json!({"autoscaling": {"min_size": 1}}), 422, "/autoscaling/max_size"),
         (json!({"zones": ["a", "a"]}), 422, "/zones/1"),
         (json!({"node": {"kubernetes_version": "v1.99.0"}}), 422, "/node/kubernetes_version"),
         (json!({"node": {"registry_ca_pem": "text"}}), 422, "/node/registry_ca_pem"),
@@ -44,6 +45,7 @@ async fn settings_are_validated_and_rolled_out(harness: &Harness) {
     let tainted = patch(json!({"taints": [{"key": "a", "effect": "NoSchedule"}]})).await.expect_status(200);
     assert_eq!((tainted.text("state").as_str(), &tainted.body["taints"][0]["key"]), ("ready", &json!("a")));
     patch(json!({"size": 5})).await.expect_status(422);
+    patch(json!({"config": {"autoscaling": {"max_size": null}}})).await.expect_status(422);
 
     // The pool is not ready again until the leader has judged its machines by the new settings.
     let changed = patch(json!({"config": {"machine": {"disk_gib": 30}}})).await.expect_status(200);
