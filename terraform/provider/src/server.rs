@@ -23,6 +23,7 @@ use crate::resource::{
     no_organization,
 };
 use crate::resources::cluster_reference::{self, ReferenceChange};
+use crate::resources::dry_runs::{self, ResourceChange};
 use crate::resources::{ephemeral, timeouts};
 use crate::schema::{AttributeSource, Schema};
 use crate::settings::{self, ProcessEnvironment, ProviderSettings};
@@ -161,9 +162,14 @@ impl ProviderService {
         }
 
         if decode(&schema, request.proposed_new_state.as_ref())?.is_none() {
-            // The resource is being destroyed, so there is nothing to plan.
+            let mut warning = None;
+            if let Some(state) = &prior {
+                warning =
+                    self.examine(resource, ResourceChange::Destroy(state), &AttributeMap::default()).await;
+            }
             return Ok(PlanResourceChangeResponse {
                 planned_state: Some(null()),
+                diagnostics: diagnostics_to_proto(warning.as_slice()),
                 ..PlanResourceChangeResponse::default()
             });
         }
@@ -200,6 +206,15 @@ impl ProviderService {
             self.fill_organization(&schema, &config, &mut change.state)?;
         }
 
+        let resource_change = match &prior {
+            None => ResourceChange::Create(&change.state),
+            Some(state) if change.requires_replace.is_empty() => {
+                ResourceChange::Update { state, planned: &change.state }
+            }
+            Some(state) => ResourceChange::Destroy(state),
+        };
+        warnings.extend(self.examine(resource, resource_change, &config).await);
+
         // The plan's private data carries the idempotency key of a create to the apply.
         let key = if prior.is_none() { new_idempotency_key() } else { String::new() };
         Ok(PlanResourceChangeResponse {
@@ -208,6 +223,17 @@ impl ProviderService {
             planned_private: key.into_bytes(),
             diagnostics: diagnostics_to_proto(&warnings),
         })
+    }
+
+    /// Returns the warning about a planned change. There is none while the provider's configuration is unknown.
+    async fn examine(
+        &self,
+        resource: &dyn Resource,
+        change: ResourceChange<'_>,
+        config: &AttributeMap,
+    ) -> Option<Diagnostic> {
+        let ctx = self.request_context(READ_TIMEOUT, "").ok()?;
+        dry_runs::warning(&ctx, resource.type_name(), change, config).await
     }
 
     /// Sets the provider's organization on a new resource that has none, so that the plan shows it.
@@ -507,7 +533,7 @@ impl ProviderService {
 
     fn capabilities() -> ServerCapabilities {
         ServerCapabilities {
-            plan_destroy: false,
+            plan_destroy: true,
             get_provider_schema_optional: true,
             move_resource_state: false,
         }

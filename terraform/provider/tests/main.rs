@@ -146,6 +146,8 @@ output "name" {
     ensure!(refusal.contains("cloud_provider cannot change from local to aws"), "{refusal}");
     terraform.write(&autoscaled)?;
 
+    plans_warn_about_their_effects(&terraform, &fake, &autoscaled)?;
+
     // A revocation that a replica has not confirmed causes a warning, and leaves nothing in the state.
     fake.state().unconfirmed_message = Some("acme/shop is missing");
     let output = terraform.ok(&["destroy", "-auto-approve", "-no-color"])?;
@@ -157,6 +159,40 @@ output "name" {
     let state = fake.state();
     ensure!(state.clusters.is_empty() && state.pools.is_empty());
     ensure!(state.tokens.is_empty() && state.join_tokens.is_empty());
+    Ok(())
+}
+
+/// Plans changes of the `applied` configuration, and leaves that in place.
+fn plans_warn_about_their_effects(
+    terraform: &TerraformWorkspace,
+    fake: &FakeManager,
+    applied: &str,
+) -> Result<()> {
+    let plan = |configuration: &str| {
+        terraform.write(configuration)?;
+        let output = terraform.ok(&["plan", "-no-color"])?;
+        anyhow::Ok(output.split_whitespace().collect::<Vec<_>>().join(" "))
+    };
+    let smaller = applied.replace("max_size = 4", "max_size = 1");
+    let moved = applied.replace("name    = \"workers\"", "name = \"workers\"\n  organization = \"other\"");
+
+    for (configuration, verb, message) in
+        [(&smaller, "updating", "update_node_pool"), (&moved, "destroying", "delete_node_pool")]
+    {
+        let output = plan(configuration)?;
+        let summary = format!("Warning: Effects of {verb} the roadstead_node_pool workers of cluster");
+        ensure!(output.contains(&summary) && output.contains(message), "{output}");
+    }
+
+    fake.state().fail_dry_runs_with = Some(503);
+    let output = plan(&smaller)?;
+    ensure!(
+        output.contains("unknown, because its dry run failed") && output.contains("not today"),
+        "{output}"
+    );
+    let output = plan(applied)?;
+    ensure!(!output.contains("Effects of"), "{output}");
+    fake.state().fail_dry_runs_with = None;
     Ok(())
 }
 

@@ -86,6 +86,8 @@ impl DataSource for ClusterDataSource {
                 Attribute::text("server_name", "TLS server name (SNI) of the cluster at the gateway.")
                     .computed(),
                 Attribute::text("created_at", "Creation time in RFC 3339 format.").computed(),
+                Attribute::text("expires_at", "Time at which the time to live deletes the cluster, or null.")
+                    .computed(),
             ],
         }
     }
@@ -124,6 +126,7 @@ impl DataSource for ClusterDataSource {
             .with("labels", &cluster.labels)
             .with("endpoint", cluster.endpoint.as_deref())
             .with("server_name", cluster.server_name.as_str())
+            .with("expires_at", cluster.expires_at.map(|time| time.to_string()))
             .with("created_at", cluster.created_at.to_string()))
     }
 }

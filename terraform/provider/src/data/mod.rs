@@ -28,6 +28,7 @@ pub const TABLE: &[(&str, &str, &str)] = &[
     ("roadstead_price_list", "get_prices", "The fleet's prices."),
     ("roadstead_cost_estimate", "estimate_cost", "The monthly cost of a cluster, before it is created."),
     ("roadstead_statement", "get_statement", "An organization's usage and cost in one month."),
+    ("roadstead_defaults", "get_defaults", "The values of unset settings, and the cloud providers and zones that an organization may use."),
     ("roadstead_machine_types", "list_machine_types", "The machine types of all cloud providers."),
     ("roadstead_addon_catalog", "list_addon_catalog", "The add-ons that clusters can install."),
     ("roadstead_node_binary", "get_node_binary", "The binary that new nodes download."),

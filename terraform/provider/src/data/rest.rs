@@ -18,8 +18,8 @@ use crate::value::{AttributeMap, TerraformValue};
 /// Bounds the time and memory of one read. An audit log can have any length.
 const MAX_PAGES: usize = 1000;
 
-/// The cursor of a list, and the secrets that some types have in the response to their creation.
-const OMITTED: [&str; 3] = ["continue", "secret", "invitation"];
+/// The cursor of a list, and the fields that some types have only in the response to their creation.
+const OMITTED: [&str; 4] = ["continue", "secret", "invitation", "invitation_folder"];
 
 #[derive(Clone, Copy)]
 pub struct RestDataSource {

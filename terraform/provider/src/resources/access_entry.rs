@@ -4,8 +4,10 @@ use super::checks;
 use super::rest::RestResource;
 use crate::schema::Attribute;
 
+pub(super) const TYPE: &str = "roadstead_access_entry";
+
 pub const RESOURCE: RestResource = RestResource {
-    type_name: "roadstead_access_entry",
+    type_name: TYPE,
     description: "Gives a principal access to a cluster or to some of its namespaces. A principal that entries name \
      gets only those, and not the entries of its role. It requires the admin role. Import it as \
      `ORGANIZATION/CLUSTER/NAME`.",

@@ -4,8 +4,10 @@ use super::checks;
 use super::rest::RestResource;
 use crate::schema::Attribute;
 
+pub(super) const TYPE: &str = "roadstead_addon";
+
 pub const ADDON: RestResource = RestResource {
-    type_name: "roadstead_addon",
+    type_name: TYPE,
     description: "Installs an add-on from the catalog in a cluster. It does not wait until the add-on is healthy. \
      Import it as `ORGANIZATION/CLUSTER/NAME`.",
     path: "/api/v1/organizations/{organization}/clusters/{cluster}/addons/{name}",

@@ -18,7 +18,7 @@ use crate::resources::{checks, timeouts};
 use crate::schema::{Attribute, Schema};
 use crate::value::{AttributeMap, TerraformValue};
 
-const TYPE: &str = "roadstead_cluster";
+pub(super) const TYPE: &str = "roadstead_cluster";
 
 const NETWORK_IS_FIXED: &str = "The address ranges and the DNS domain cannot be changed after creation, and replacing the \
  cluster would delete all its data. Create a second cluster instead. To replace this cluster and lose its data, run \
@@ -589,7 +589,10 @@ fn fork_request(planned: &AttributeMap, cluster: &CreateCluster) -> Result<Optio
     }))
 }
 
-fn update_request(state: &AttributeMap, planned: &AttributeMap) -> Result<UpdateCluster, Diagnostic> {
+pub(super) fn update_request(
+    state: &AttributeMap,
+    planned: &AttributeMap,
+) -> Result<UpdateCluster, Diagnostic> {
     let name = name_of(planned)?;
     let changed =
         |flag: &str| planned.bool(flag).filter(|desired| state.bool(flag).unwrap_or_default() != *desired);

@@ -3,8 +3,10 @@
 use super::rest::RestResource;
 use crate::schema::Attribute;
 
+pub(super) const TYPE: &str = "roadstead_cluster_settings";
+
 pub const RESOURCE: RestResource = RestResource {
-    type_name: "roadstead_cluster_settings",
+    type_name: TYPE,
     description: "The settings of one cluster, which can all be updated in place. It requires the admin role. \
      Destroying it restores the defaults. Import it as `ORGANIZATION/CLUSTER`.",
     path: "/api/v1/organizations/{organization}/clusters/{cluster}/settings",

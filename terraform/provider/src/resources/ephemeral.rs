@@ -161,7 +161,8 @@ impl EphemeralResource for ClusterCredentials {
             .with("cluster_ca_certificate", issued["ca_pem"].as_str())
             .with("token", issued["token"].as_str())
             .with("expires_at", issued["expires_at"].as_str())
-            .with("kubeconfig", serde_yaml::to_string(&token_kubeconfig(reference, &issued)).ok()))
+            // kubectl reads JSON too. In YAML, it would take a cluster named `on` or `no` for a boolean.
+            .with("kubeconfig", serde_json::to_string_pretty(&token_kubeconfig(reference, &issued)).ok()))
     }
 }
 
@@ -172,12 +173,16 @@ fn token_kubeconfig(name: &str, issued: &Value) -> Value {
     if let Some(server_name) = issued["tls_server_name"].as_str() {
         cluster["tls-server-name"] = server_name.into();
     }
+    let mut context = json!({"cluster": name, "user": name});
+    if let Some(namespace) = issued["namespace"].as_str() {
+        context["namespace"] = namespace.into();
+    }
     json!({
         "apiVersion": "v1",
         "kind": "Config",
         "clusters": [{"name": name, "cluster": cluster}],
         "users": [{"name": name, "user": {"token": issued["token"]}}],
-        "contexts": [{"name": name, "context": {"cluster": name, "user": name}}],
+        "contexts": [{"name": name, "context": context}],
         "current-context": name,
     })
 }

@@ -2,6 +2,7 @@
 
 pub mod checks;
 pub mod cluster_reference;
+pub mod dry_runs;
 pub mod ephemeral;
 pub mod timeouts;
 

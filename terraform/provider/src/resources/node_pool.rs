@@ -19,7 +19,7 @@ use crate::resources::{checks, node_pool_config, timeouts};
 use crate::schema::{Attribute, Schema};
 use crate::value::{AttributeMap, TerraformValue};
 
-const TYPE: &str = "roadstead_node_pool";
+pub(super) const TYPE: &str = "roadstead_node_pool";
 
 /// Waiting stops after a pool has been failing for this long, because the cloud provider is then unlikely to
 /// recover by itself.
@@ -362,7 +362,10 @@ fn create_request(planned: &AttributeMap) -> Result<CreateNodePool, Diagnostic> 
     })
 }
 
-fn update_request(state: &AttributeMap, planned: &AttributeMap) -> Result<UpdateNodePool, Diagnostic> {
+pub(super) fn update_request(
+    state: &AttributeMap,
+    planned: &AttributeMap,
+) -> Result<UpdateNodePool, Diagnostic> {
     let name = name_of(planned)?;
     let size = size_of(planned)?;
     // Without a size, the manager would keep the autoscaler's last one.
@@ -519,8 +522,10 @@ mod tests {
             (config().with("taints", TerraformValue::Null), r#"{"taints":[]}"#),
             (config().with("max_surge", 2u32), r#"{"config":{"max_surge":2}}"#),
             (
-                config().with("size", TerraformValue::Null).with("autoscaling", AttributeMap::default()),
-                r#"{"config":{"autoscaling":{}}}"#,
+                config()
+                    .with("size", TerraformValue::Null)
+                    .with("autoscaling", AttributeMap::default().with("max_size", 4u32)),
+                r#"{"config":{"autoscaling":{"max_size":4}}}"#,
             ),
             (config().with("machine_type", "large"), r#"{"machine_type":"large"}"#),
             (config().with("cloud_provider", "aws"), "cloud_provider cannot change from local to aws"),

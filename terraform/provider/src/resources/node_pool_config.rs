@@ -10,10 +10,7 @@ use crate::value::{AttributeMap, TerraformValue};
 pub(super) fn attributes() -> Vec<Attribute> {
     let autoscaling = vec![
         Attribute::number("min_size", "Minimum number of machines. Defaults to 0."),
-        Attribute::number(
-            "max_size",
-            "Maximum number of machines. Defaults to 10, or to `min_size` if that is larger.",
-        ),
+        Attribute::number("max_size", "Maximum number of machines.").required(),
         Attribute::bool("consolidate", "If true, underused nodes are removed when their pods fit elsewhere."),
         Attribute::number(
             "scale_down_after_seconds",
@@ -52,7 +49,7 @@ pub(super) fn attributes() -> Vec<Attribute> {
     vec![
         Attribute::single(
             "autoscaling",
-            "If set, the autoscaler decides the number of machines.",
+            "If set, the autoscaler decides the number of machines. To turn it off, replace it with `size`.",
             autoscaling,
         ),
         Attribute::text_list(
@@ -141,10 +138,7 @@ fn to_value(field: &Attribute, observed: &Value, before: &TerraformValue) -> Ter
         }
         (AttributeType::Single(fields), Value::Object(_)) => {
             let members = object(fields, observed);
-            // An empty `autoscaling` still turns the autoscaler on.
-            let is_unset = field.name != "autoscaling"
-                && before.is_null()
-                && members.0.values().all(TerraformValue::is_null);
+            let is_unset = before.is_null() && members.0.values().all(TerraformValue::is_null);
             if is_unset { TerraformValue::Null } else { members.into() }
         }
         _ => TerraformValue::Null,
@@ -180,7 +174,7 @@ mod tests {
         let mirrors = json!([{"registry": "docker.io", "url": "https://m.example"}]);
         for request in [
             json!({}),
-            json!({"autoscaling": {}}),
+            json!({"autoscaling": {"max_size": 3}}),
             json!({"zones": ["a"], "auto_repair": false, "node": {"max_pods": 20, "registry_mirrors": mirrors}}),
         ] {
             let config: NodePoolConfig = merge_patch::parse_strictly(&request).unwrap();

@@ -14,9 +14,11 @@ use crate::resource::{ApplyError, RequestContext, Resource, client_diagnostic};
 use crate::schema::{Attribute, Schema};
 use crate::value::{AttributeMap, TerraformValue};
 
+pub(super) const HIBERNATION_TYPE: &str = "roadstead_cluster_hibernation";
+
 pub const HIBERNATION: SwitchResource = SwitchResource {
     base: RestResource {
-        type_name: "roadstead_cluster_hibernation",
+        type_name: HIBERNATION_TYPE,
         description: "Keeps a cluster hibernated: its API returns 503, and its pods keep running. Destroying it wakes \
          the cluster. Import it as `ORGANIZATION/CLUSTER`.",
         path: "/api/v1/organizations/{organization}/clusters/{cluster}/hibernate",

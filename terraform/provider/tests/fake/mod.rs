@@ -48,6 +48,8 @@ pub struct ManagerState {
     pub unconfirmed_message: Option<&'static str>,
     /// The state and message of created and updated pools. The default state is `ready`.
     pub pool_state: Option<(&'static str, &'static str)>,
+    /// If set, every dry run fails with this status. Otherwise its message is the name of its change.
+    pub fail_dry_runs_with: Option<u16>,
 }
 
 #[derive(Clone)]
@@ -139,6 +141,11 @@ async fn serve(
     body: Bytes,
 ) -> Response {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    if uri.path().ends_with("/dry-runs") {
+        let (status, payload) = fake.state().dry_run(&serde_json::from_slice(&body).unwrap_or_default());
+        return (status, [("content-type", "application/json")], payload.to_string()).into_response();
+    }
+
     let (status, payload, drop_response, in_progress) = {
         let mut state = fake.state();
         let (mut status, mut payload) = if text("authorization") != format!("Bearer {TOKEN}") {
@@ -183,6 +190,17 @@ fn has_id_or_name(object: &Value, reference: &str) -> bool {
 }
 
 impl ManagerState {
+    fn dry_run(&self, request: &Value) -> (StatusCode, Value) {
+        if let Some(status) = self.fail_dry_runs_with {
+            return problem(status, "not today");
+        }
+        let impact = json!({
+            "needs_confirmation": true, "messages": [request["change"]],
+            "machines_replaced": 0, "machines_deleted": 0, "machines_rebooted": 0,
+        });
+        (StatusCode::OK, impact)
+    }
+
     fn handle_idempotent(
         &mut self,
         fake: &FakeManager,
