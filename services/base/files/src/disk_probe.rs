@@ -2,8 +2,8 @@
 //!
 //! Not here: the disk of a cell, whose log times its own writes (`store/log`).
 
-use std::fs::{self, File, OpenOptions};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -74,7 +74,7 @@ impl DiskProbe {
 fn create_unlinked(path: &Path) -> std::io::Result<File> {
     // A crash may have left the file behind.
     let _ = fs::remove_file(path);
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let file = crate::create_private(path)?;
     fs::remove_file(path)?;
     Ok(file)
 }

@@ -1,18 +1,36 @@
 //! Atomic writes of small private files, exclusive directory locks, and a probe for stalled disks.
 //!
+//! The CLI also uses the private files, on systems that have no file modes. There, a file inherits the access list of
+//! its directory. The locks and the probe are for servers, and need Unix.
+//!
 //! Not here: large or frequently written files (`store/log`).
 
+#[cfg(unix)]
 mod disk_probe;
 
-use std::fs::{self, File, OpenOptions, Permissions};
+#[cfg(unix)]
+use std::fs::Permissions;
+use std::fs::{self, File, OpenOptions};
 use std::io::Write;
+#[cfg(unix)]
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+#[cfg(unix)]
 use rustix::fs::{FlockOperation, OFlags, flock};
 
+#[cfg(unix)]
 pub use disk_probe::DiskProbe;
+
+/// Creates a file with mode 0600 for writing. Fails if the file exists.
+pub fn create_private(path: &Path) -> std::io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.write(true).create_new(true);
+    #[cfg(unix)]
+    options.mode(0o600);
+    options.open(path)
+}
 
 /// Atomically replaces the file at `path` with `content`, with mode 0600, and syncs it to disk.
 ///
@@ -30,13 +48,15 @@ pub fn write_private(path: &Path, content: &[u8]) -> Result<()> {
     let write = || -> std::io::Result<()> {
         // A crash may have left the temporary file behind, possibly with other permissions.
         let _ = fs::remove_file(temp_path);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(temp_path)?;
+        let mut file = create_private(temp_path)?;
         file.write_all(content)?;
         file.sync_all()?;
         fs::rename(temp_path, path)?;
-        // Sync the directory, or a power failure could undo the rename.
+        // Sync the directory, or a power failure could undo the rename. Only Unix can open one as a file.
+        #[cfg(unix)]
         File::open(path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")))?
-            .sync_all()
+            .sync_all()?;
+        Ok(())
     };
     write().with_context(|| format!("cannot write {}", path.display()))
 }
@@ -44,13 +64,17 @@ pub fn write_private(path: &Path, content: &[u8]) -> Result<()> {
 /// Returns true if `path` is a private file with exactly this content. An existing file is complete, because
 /// it was created by a rename.
 fn has_private_content(path: &Path, content: &[u8]) -> bool {
-    let is_private = fs::symlink_metadata(path)
-        .is_ok_and(|existing| existing.is_file() && existing.permissions().mode() & 0o7777 == 0o600);
-    is_private && fs::read(path).is_ok_and(|existing| existing == content)
+    let Ok(metadata) = fs::symlink_metadata(path) else { return false };
+    #[cfg(unix)]
+    if metadata.permissions().mode() & 0o7777 != 0o600 {
+        return false;
+    }
+    metadata.is_file() && fs::read(path).is_ok_and(|existing| existing == content)
 }
 
 /// Ensures that `path` is a file that only its owner can read, creating it empty if needed. Use it for
 /// libraries and programs that open their files themselves.
+#[cfg(unix)]
 pub fn ensure_private_file(path: &Path) -> std::io::Result<()> {
     let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
     file.set_permissions(Permissions::from_mode(0o600))
@@ -68,12 +92,15 @@ pub fn read_text(path: &Path) -> Result<Option<String>> {
 /// Creates a directory if needed and sets its mode to 0700.
 pub fn ensure_private_dir(path: &Path) -> Result<()> {
     fs::create_dir_all(path).with_context(|| format!("cannot create directory {}", path.display()))?;
+    #[cfg(unix)]
     fs::set_permissions(path, Permissions::from_mode(0o700))
-        .with_context(|| format!("cannot set permissions of {}", path.display()))
+        .with_context(|| format!("cannot set permissions of {}", path.display()))?;
+    Ok(())
 }
 
 /// An exclusive lock on a directory, held until it is dropped. The kernel releases it when the process exits,
 /// even after `kill -9`.
+#[cfg(unix)]
 #[derive(Debug)]
 pub struct DirLock(#[allow(dead_code, reason = "held, not used")] File);
 
@@ -81,6 +108,7 @@ pub struct DirLock(#[allow(dead_code, reason = "held, not used")] File);
 ///
 /// # Errors
 /// Fails immediately if another process holds the lock. The message contains that process's ID.
+#[cfg(unix)]
 pub fn lock_dir(dir: &Path) -> Result<DirLock> {
     let path = dir.join("lock");
     let mut file = OpenOptions::new()
@@ -94,7 +122,7 @@ pub fn lock_dir(dir: &Path) -> Result<DirLock> {
         .with_context(|| format!("cannot open {}", path.display()))?;
     if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
         let holder = fs::read_to_string(&path).unwrap_or_default();
-        bail!(
+        anyhow::bail!(
             "{} is in use by process {}; stop it, or choose another directory with --data",
             dir.display(),
             holder.trim()
@@ -107,7 +135,7 @@ pub fn lock_dir(dir: &Path) -> Result<DirLock> {
     Ok(DirLock(file))
 }
 
-#[cfg(test)]
+#[cfg(all(test, unix))]
 mod tests {
     use super::*;
 
