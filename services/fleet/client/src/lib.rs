@@ -34,6 +34,26 @@ use serde::de::DeserializeOwned;
 pub use confirmation::UnconfirmedChanges;
 pub use lifecycle::cluster_path;
 
+/// The response header with the manager's release, such as `0.1.0`.
+pub const VERSION_HEADER: &str = "roadstead-version";
+/// The response header with the oldest release of the CLI that the manager supports.
+pub const MIN_CLI_VERSION_HEADER: &str = "roadstead-min-cli-version";
+
+/// The releases that a manager states in the headers of each response.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FleetVersions {
+    pub version: String,
+    pub min_cli_version: String,
+}
+
+impl FleetVersions {
+    fn of(response: &reqwest::Response) -> Option<FleetVersions> {
+        let header = |name| Some(response.headers().get(name)?.to_str().ok()?.to_owned());
+        let version = header(VERSION_HEADER)?;
+        Some(FleetVersions { version, min_cli_version: header(MIN_CLI_VERSION_HEADER)? })
+    }
+}
+
 /// Time limit for one request. The manager responds within 10 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -172,6 +192,7 @@ pub struct ManagerClient {
     /// The idempotency key for POST requests. If `None`, each request generates a new key.
     idempotency_key: Option<String>,
     unconfirmed_changes: Option<UnconfirmedChanges>,
+    version_observer: Option<fn(FleetVersions)>,
 }
 
 impl ManagerClient {
@@ -200,6 +221,7 @@ impl ManagerClient {
             ca_source: (!ca_pem.is_empty()).then(|| "the given PEM data".to_owned()),
             idempotency_key: None,
             unconfirmed_changes: None,
+            version_observer: None,
         })
     }
 
@@ -207,6 +229,12 @@ impl ManagerClient {
     /// effect on a client that uses the system's roots.
     pub fn with_ca_source(self, source: &str) -> ManagerClient {
         ManagerClient { ca_source: self.ca_source.map(|_| source.to_owned()), ..self }
+    }
+
+    /// Returns a client that calls `observer` for each response that states the fleet's versions, even if it is an
+    /// error. A program learns in this way that it is too old, without a request of its own.
+    pub fn with_version_observer(self, observer: fn(FleetVersions)) -> ManagerClient {
+        ManagerClient { version_observer: Some(observer), ..self }
     }
 
     /// Returns a client for the same server and token that trusts the CAs in `ca_pem` instead.
@@ -405,7 +433,14 @@ impl ManagerClient {
             let Some(attempt) = request.try_clone() else {
                 return request.send().await.map_err(|cause| self.connection_error(cause));
             };
-            match attempt.send().await {
+            let outcome = attempt.send().await;
+            if let (Some(observer), Ok(response)) = (self.version_observer, &outcome)
+                && let Some(versions) = FleetVersions::of(response)
+            {
+                observer(versions);
+            }
+
+            match outcome {
                 Ok(response) if response.status().is_success() => return Ok(response),
                 // Another request changed the resource first, or an earlier attempt of this one is still running.
                 // Do not report a POST as rejected, or the caller would lose track of any resource that it creates.
