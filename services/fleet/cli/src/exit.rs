@@ -4,9 +4,11 @@
 //! unavailable or timed out · 7 in force, but not confirmed by all replicas · 78 not or no longer a member of the
 //! fleet · 141 standard output was closed.
 
+use std::process::ExitCode;
+
 use fleet_client::ClientError;
 
-use crate::output::OutputError;
+use crate::output::{OutputError, print_stderr};
 
 pub const FAILED: u8 = 1;
 pub const USAGE: u8 = 2;
@@ -39,6 +41,17 @@ pub enum CliError {
     NotAMember(String),
 }
 
+/// Prints the error of a command, if there is one, and returns the exit code that `to_code` gives it.
+pub fn report(outcome: anyhow::Result<()>, to_code: fn(&anyhow::Error) -> u8) -> ExitCode {
+    let Err(error) = outcome else { return ExitCode::SUCCESS };
+    if !is_broken_pipe(&error) {
+        // Print the whole error chain on one line.
+        let advice = advice(&error).map(|text| format!("; {text}")).unwrap_or_default();
+        print_stderr(&format!("roadstead: {error:#}{advice}"));
+    }
+    ExitCode::from(to_code(&error))
+}
+
 pub fn code(error: &anyhow::Error) -> u8 {
     match error.chain().find_map(|cause| cause.downcast_ref::<CliError>()) {
         Some(CliError::Usage(_)) => return USAGE,
@@ -54,16 +67,19 @@ pub fn code(error: &anyhow::Error) -> u8 {
 }
 
 /// Returns true if standard output was closed. No error message is printed in that case.
-pub fn is_broken_pipe(error: &anyhow::Error) -> bool {
+fn is_broken_pipe(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref::<OutputError>(), Some(OutputError::Closed))
 }
 
 /// Returns a hint to append to errors for which the manager's message has none.
-pub fn advice(error: &anyhow::Error) -> Option<&'static str> {
+fn advice(error: &anyhow::Error) -> Option<&'static str> {
     // An error with added context already includes its own hint.
     let error = error.chain().next()?.downcast_ref::<ClientError>()?;
     if matches!(error, ClientError::Untrusted { ca: Some(ca), .. } if ca == crate::commands::STORED_SESSION) {
         return Some("if the fleet CA was rotated, run `roadstead login URL --ca-file FILE` with the new CA");
+    }
+    if matches!(error, ClientError::StillRunning { .. }) {
+        return Some("it continues, and `roadstead operation list` shows it");
     }
     match error.status() {
         Some(401) if crate::commands::accounts::needs_second_factor(error) => {

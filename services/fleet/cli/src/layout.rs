@@ -37,6 +37,10 @@ impl DataDirLayout {
     pub fn admin_password(&self) -> PathBuf {
         self.root.join("admin.password")
     }
+    /// The default cluster of the client commands that use this directory instead of a stored session.
+    pub fn default_cluster(&self) -> PathBuf {
+        self.root.join("default-cluster.json")
+    }
     pub fn manager_url(&self) -> PathBuf {
         self.root.join("manager.url")
     }
@@ -66,6 +70,14 @@ impl DataDirLayout {
     /// The directory that gets the manager's mail if there is no mail server.
     pub fn mail(&self) -> PathBuf {
         self.root.join("mail")
+    }
+    /// The directory of the clients that the manager of `up` offers.
+    pub fn clients(&self) -> PathBuf {
+        self.root.join("clients")
+    }
+    /// The key with which `up` signs them.
+    pub fn release_key(&self) -> PathBuf {
+        self.root.join("release.key")
     }
     pub fn database(&self) -> PathBuf {
         self.root.join("manager.db")

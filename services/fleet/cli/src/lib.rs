@@ -1,6 +1,7 @@
 //! The client commands of `roadstead`: their arguments, the calls to the manager, and their output.
 //!
-//! [`args`] defines the command line, and [`run`] executes a command. This crate depends on no server code and on
+//! [`args`] defines the command line, [`run`] executes a command, and [`main`] is the whole client-only program.
+//! This crate depends on no server code and on
 //! nothing that needs Linux, so that a client can be built for other systems.
 //!
 //! Not here: the HTTP requests (`fleet-client`), and the commands that set up or run a component on this machine
@@ -14,5 +15,7 @@ mod commands;
 pub mod exit;
 pub mod layout;
 pub mod output;
+mod program;
 
-pub use commands::{LocalAdminAddress, manager_client, run, run_cell};
+pub use commands::{manager_client, run};
+pub use program::{LocalAdminAddress, Program, client_definition, main};

@@ -16,6 +16,7 @@ use host_roles::member;
 
 const REPLICA_COLUMNS: TableColumns<ReplicaInfo> = TableColumns {
     names: &["CLUSTER", "REVISION", "KEYS", "BYTES", "LOG-BYTES", "CHECKPOINT-BYTES", "STATE"],
+    optional: &[],
     row: |replica| {
         let applied =
             replica.applied.as_ref().map(|at| [at.revision, at.keys, at.bytes].map(|n| n.to_string()));
@@ -30,6 +31,7 @@ const REPLICA_COLUMNS: TableColumns<ReplicaInfo> = TableColumns {
 const KEY_COLUMNS: TableColumns<KeyInfo> = TableColumns {
     names: &["KEY", "CREATED", "MODIFIED", "BYTES"],
     // Escape the keys, because tenants choose them and they are printed on the operator's terminal.
+    optional: &[],
     row: |key| {
         vec![
             key.key.escape_debug().to_string(),

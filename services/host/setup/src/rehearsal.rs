@@ -26,8 +26,11 @@ use host_config::ManagerFile;
 /// Each read builds a whole cluster in memory.
 const MAX_CONCURRENT_READS: usize = 4;
 
-const COLUMNS: TableColumns<Vec<String>> =
-    TableColumns { names: &["ORGANIZATION", "CLUSTER", "OBJECTS", "RECOVERED TO"], row: Vec::clone };
+const COLUMNS: TableColumns<Vec<String>> = TableColumns {
+    names: &["ORGANIZATION", "CLUSTER", "OBJECTS", "RECOVERED TO"],
+    optional: &[],
+    row: Vec::clone,
+};
 
 pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
     let directory = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
@@ -85,7 +88,7 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
         };
         rows.push(vec![cluster.organization.to_string(), cluster.name.to_string(), objects, result]);
     }
-    print_list(OutputFormat::Table, &rows, &COLUMNS)?;
+    print_list(OutputFormat::Wide, &rows, &COLUMNS)?;
 
     let failed = outcomes.iter().filter(|outcome| outcome.is_err()).count();
     let total = clusters.len();

@@ -15,6 +15,8 @@ fn commands(markdown: &str) -> Vec<Vec<&str>> {
         .split("```")
         .skip(1)
         .step_by(2)
+        // In Terraform's language, a line that starts with `roadstead` names the provider.
+        .filter(|block| !block.starts_with("terraform"))
         .flat_map(str::lines)
         .map(|line| line.trim_start().trim_start_matches("$ ").trim_start_matches("sudo "))
         .filter(|line| line.starts_with("roadstead "))
@@ -62,6 +64,6 @@ fn commands_in_the_guides_parse() {
 
 #[test]
 fn finds_commands_only_in_code_blocks() {
-    let text = "roadstead a\n```sh\nkubectl b\nsudo roadstead c \"d e\" > f\nroadstead g  # h\n```\n";
+    let text = "roadstead a\n```sh\nkubectl b\nsudo roadstead c \"d e\" > f\nroadstead g  # h\n```\n```terraform\nroadstead = {}\n```";
     assert_eq!(commands(text), [vec!["roadstead", "c", "d e"], vec!["roadstead", "g"]]);
 }

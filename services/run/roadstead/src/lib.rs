@@ -18,8 +18,7 @@ use fleet_cli::args::{
     CellArgs, CellCommand, ClientArgs, ClientCommand, FleetCommand, FleetKeyCommand, FleetRecoveryCommand,
     GatewayCommand, ManagerCommand, ProviderCommand, RunArgs,
 };
-use fleet_cli::exit;
-use fleet_cli::output::{print_raw, print_stderr};
+use fleet_cli::{Program, exit};
 use fleet_manager::{DbError, ManagerError};
 use fleet_model::fleet::FleetRole;
 use fleet_model::version::BuildVersion;
@@ -43,16 +42,7 @@ pub fn main(commit: &str) -> ExitCode {
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
 
     base_net::tls::install_crypto_provider();
-    match run_in_runtime(cli, version) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) if exit::is_broken_pipe(&error) => ExitCode::from(exit::BROKEN_PIPE),
-        Err(error) => {
-            // Print the whole error chain on one line.
-            let advice = exit::advice(&error).map(|text| format!("; {text}")).unwrap_or_default();
-            print_stderr(&format!("roadstead: {error:#}{advice}"));
-            ExitCode::from(exit_code(&error))
-        }
-    }
+    exit::report(run_in_runtime(cli, version), exit_code)
 }
 
 /// Returns the release, the commit and the supported data formats.
@@ -87,7 +77,9 @@ fn forbid_memory_dumps() -> std::io::Result<()> {
 fn role_to_run(command: &CliCommand) -> Option<(FleetRole, &RunArgs)> {
     match command {
         CliCommand::Manager(ManagerCommand::Run(args)) => Some((FleetRole::Manager, args)),
-        CliCommand::Cell(CellArgs { verb: CellCommand::Run(args), .. }) => Some((FleetRole::Cell, args)),
+        CliCommand::Client(ClientCommand::Cell(CellArgs { verb: CellCommand::Run(args), .. })) => {
+            Some((FleetRole::Cell, args))
+        }
         CliCommand::Gateway(GatewayCommand::Run(args)) => Some((FleetRole::Gateway, args)),
         CliCommand::Provider(ProviderCommand::Run(args)) => Some((FleetRole::Provider, args)),
         _ => None,
@@ -109,11 +101,10 @@ fn run_in_runtime(cli: Cli, version: &'static str) -> Result<()> {
     let holds_keys = matches!(
         cli.command,
         CliCommand::Up(_)
-            | CliCommand::Cell(_)
             | CliCommand::Manager(_)
             | CliCommand::Gateway(_)
             | CliCommand::Provider(_)
-            | CliCommand::Client(ClientCommand::Fleet(_))
+            | CliCommand::Client(ClientCommand::Fleet(_) | ClientCommand::Cell(_))
     );
     if holds_keys {
         forbid_memory_dumps().context("failed to disable core dumps")?;
@@ -148,17 +139,20 @@ fn run_options(args: &RunArgs, version: &'static str, confinement: Confinement) 
 
 async fn run(cli: Cli, version: &'static str, confinement: Confinement) -> Result<()> {
     let run_role = |role, args| host_roles::run(role, run_options(&args, version, confinement));
+    let admin_address = Some(host_config::local_admin_address as _);
+    let program = Program { version, definition: cli::command, admin_address };
+
     match cli.command {
         CliCommand::Up(options) => host_up::run(options).await,
         CliCommand::Manager(ManagerCommand::Run(args)) => run_role(FleetRole::Manager, args).await,
-        CliCommand::Cell(CellArgs { connection, verb }) => match verb {
+        CliCommand::Client(ClientCommand::Cell(CellArgs { connection, verb })) => match verb {
             CellCommand::Join(args) => join::run(FleetRole::Cell, args).await,
             CellCommand::Run(args) => run_role(FleetRole::Cell, args).await,
             CellCommand::Inspect(args) => cell_store::inspect(args),
             CellCommand::Recover { config, clusters, force_new_group: _ } => {
                 cell_store::force_new_groups(config, clusters).await
             }
-            verb => fleet_cli::run_cell(CellArgs { connection, verb }).await,
+            verb => fleet_cli::run(ClientCommand::Cell(CellArgs { connection, verb }), program).await,
         },
         CliCommand::Gateway(GatewayCommand::Join(args)) => join::run(FleetRole::Gateway, args).await,
         CliCommand::Gateway(GatewayCommand::Run(args)) => run_role(FleetRole::Gateway, args).await,
@@ -181,8 +175,7 @@ async fn run(cli: Cli, version: &'static str, confinement: Confinement) -> Resul
             verb: FleetCommand::Key(FleetKeyCommand::Retire { file_args, delete_old_dumps }),
             connection,
         })) => host_setup::fleet_key::retire(connection, file_args.key_file, delete_old_dumps).await,
-        CliCommand::Client(command) => fleet_cli::run(command, host_config::local_admin_address).await,
-        CliCommand::Completion { shell } => Ok(print_raw(&cli::completion(shell, version))?),
+        CliCommand::Client(command) => fleet_cli::run(command, program).await,
     }
 }
 

@@ -4,17 +4,19 @@ use std::time::Duration;
 
 use base_ids::Slug;
 use clap::{Args, Subcommand};
-use fleet_model::ClusterRef;
+use fleet_model::backup::RestoreTarget;
 
 use super::verbs::parse_duration;
-use super::{OrgArgs, OutputArgs, examples};
+use super::{
+    Changes, ClusterArgs, ClusterOperand, ConfirmArgs, Destroys, OrgArgs, OutputArgs, Reads, examples,
+};
 
 const POLICIES: [&str; 3] = ["admin", "edit", "view"];
 
 #[derive(Debug, Args)]
 pub struct KubeconfigArgs {
-    /// Cluster name or ID
-    pub cluster: ClusterRef,
+    #[command(flatten)]
+    pub target: ClusterOperand<Reads>,
     /// Add the cluster to ~/.kube/config, or to the first file in KUBECONFIG, and make it the current context
     #[arg(long)]
     pub merge: bool,
@@ -24,30 +26,30 @@ pub struct KubeconfigArgs {
     /// Lifetime of the client certificate, such as 90m or 12h. Implies --certificate. Default: 28 days
     #[arg(long, value_parser = parse_duration, value_name = "TIME")]
     pub expires_in: Option<Duration>,
-    #[command(flatten)]
-    pub org_args: OrgArgs,
+    /// Show an earlier state of the cluster, read-only: a revision, or a time such as 2026-01-02T15:04:05Z. Implies
+    /// --certificate
+    #[arg(long, value_name = "POINT", conflicts_with = "merge")]
+    pub at: Option<RestoreTarget>,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum AccessCommand {
     /// List a cluster's access entries
-    #[command(after_help = examples(&["roadstead cluster access list prod"]))]
+    #[command(after_help = examples(&["roadstead access list --cluster prod"]))]
     List {
-        /// Cluster name or ID
-        cluster: ClusterRef,
         #[command(flatten)]
-        org_args: OrgArgs,
+        target: ClusterArgs<Reads>,
         #[command(flatten)]
         output_args: OutputArgs,
     },
     /// Give a member, a service account, a token or a role access to a cluster or to some of its namespaces
     #[command(after_help = examples(&[
-        "roadstead cluster access create prod bob --principal bob@example.com --policy edit --namespace web",
-        "roadstead cluster access create prod developers --principal role:developer --policy view",
+        "roadstead access create bob --cluster prod --principal bob@example.com --policy edit --namespace web",
+        "roadstead access create developers --cluster prod --principal role:developer --policy view",
     ]))]
     Create {
-        /// Cluster name or ID
-        cluster: ClusterRef,
+        #[command(flatten)]
+        target: ClusterArgs<Changes>,
         /// Name of the new entry
         name: Slug,
         /// An email address, service-account:NAME, token:ID, role:developer, role:viewer or role:cluster-token
@@ -60,15 +62,15 @@ pub enum AccessCommand {
         #[arg(long = "namespace", short = 'n', value_name = "NAME")]
         namespaces: Vec<String>,
         #[command(flatten)]
-        org_args: OrgArgs,
+        confirm_args: ConfirmArgs,
         #[command(flatten)]
         output_args: OutputArgs,
     },
     /// Change the policy or the namespaces of an access entry
-    #[command(after_help = examples(&["roadstead cluster access update prod bob --policy view"]))]
+    #[command(after_help = examples(&["roadstead access update bob --cluster prod --policy view"]))]
     Update {
-        /// Cluster name or ID
-        cluster: ClusterRef,
+        #[command(flatten)]
+        target: ClusterArgs<Changes>,
         /// Name of the entry
         name: Slug,
         /// The permissions, which are those of the ClusterRole with this name
@@ -81,20 +83,23 @@ pub enum AccessCommand {
         #[arg(long, conflicts_with = "namespaces")]
         all_namespaces: bool,
         #[command(flatten)]
-        org_args: OrgArgs,
+        confirm_args: ConfirmArgs,
         #[command(flatten)]
         output_args: OutputArgs,
     },
     /// Delete an access entry. A principal without entries of its own gets those of its role
-    #[command(after_help = examples(&["roadstead cluster access delete prod bob"]))]
+    #[command(after_help = examples(&["roadstead access delete bob --cluster prod"]))]
     Delete {
-        /// Cluster name or ID
-        cluster: ClusterRef,
+        #[command(flatten)]
+        target: ClusterArgs<Destroys>,
         /// Name of the entry
         name: Slug,
         #[command(flatten)]
-        org_args: OrgArgs,
+        confirm_args: ConfirmArgs,
     },
+    /// Restore a cluster's default roles and bindings
+    #[command(after_help = examples(&["roadstead access repair --cluster prod"]))]
+    Repair(ClusterArgs<Destroys>),
 }
 
 #[derive(Debug, Subcommand)]
@@ -102,22 +107,6 @@ pub enum GrantCommand {
     /// List the grants with which operators have entered the organization's clusters
     #[command(after_help = examples(&["roadstead org grant list --org acme"]))]
     List {
-        #[command(flatten)]
-        org_args: OrgArgs,
-        #[command(flatten)]
-        output_args: OutputArgs,
-    },
-    /// Allow yourself to enter a tenant's cluster or organization for a limited time (operator only)
-    #[command(after_help = examples(&["roadstead org grant create prod --org acme --reason ticket-1234"]))]
-    Create {
-        /// Cluster name or ID. Default: all clusters, and the organization's members, tokens and single sign-on
-        cluster: Option<ClusterRef>,
-        /// Why you need access. The organization's members see this
-        #[arg(long)]
-        reason: String,
-        /// Lifetime of the grant, at most 12h. Default: 1h
-        #[arg(long, value_parser = parse_duration, value_name = "TIME")]
-        expires_in: Option<Duration>,
         #[command(flatten)]
         org_args: OrgArgs,
         #[command(flatten)]

@@ -3,62 +3,82 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use fleet_model::ClusterRef;
 use jiff::Timestamp;
 
-use super::{OrgArgs, OutputArgs, examples};
+use super::{Changes, ClusterArgs, ClusterOperand, Destroys, OrgArgs, OutputArgs, Reads, examples};
 
 #[derive(Debug, Subcommand)]
-pub enum ClusterAuditCommand {
+pub enum AuditCommand {
     /// Search the last 30 days of a cluster's Kubernetes audit log, newest first
+    ///
+    /// For changes to the cluster itself and to its organization, see `roadstead org audit`.
     #[command(after_help = examples(&[
-        "roadstead cluster audit prod --verb delete --resource deployments --name web",
-        "roadstead cluster audit prod --user ann@example.com --since 2h -o json",
+        "roadstead audit list --verb delete --resource deployments --name web",
+        "roadstead audit list --cluster prod --user ann@example.com --since 2h -o json",
     ]))]
-    Audit(ClusterAuditArgs),
-    /// Show or change the audit policy of a cluster
+    List(ClusterAuditArgs),
+    /// Show and change which requests are recorded
+    #[command(subcommand)]
+    Policy(AuditPolicyCommand),
+    /// Send the audit log to a webhook or a bucket
+    #[command(subcommand)]
+    Sink(AuditSinkCommand),
+}
+
+#[derive(Debug, Subcommand)]
+pub enum AuditPolicyCommand {
+    /// Show a cluster's audit policy
+    #[command(after_help = examples(&["roadstead audit policy get --cluster prod"]))]
+    Get(ClusterArgs<Reads>),
+    /// Replace a cluster's audit policy
     #[command(after_help = examples(&[
-        "roadstead cluster audit-policy prod",
-        "roadstead cluster audit-policy prod --file policy.yaml",
+        "roadstead audit policy update --cluster prod --file policy.yaml",
+        "roadstead audit policy update --cluster prod --reset",
     ]))]
-    AuditPolicy {
+    Update {
         #[command(flatten)]
-        target: AuditTargetArgs,
+        target: ClusterArgs<Changes>,
         /// File with a Policy of audit.k8s.io/v1
-        #[arg(long, value_name = "FILE")]
+        #[arg(long, value_name = "FILE", required_unless_present = "reset")]
         file: Option<PathBuf>,
         /// Return to the default policy
         #[arg(long, conflicts_with = "file")]
         reset: bool,
     },
-    /// Show or change the webhook or bucket that receives a cluster's audit log
-    #[command(after_help = examples(&[
-        "roadstead cluster audit-sink prod --url https://siem.example.com/events --secret-file token.txt",
-        "roadstead cluster audit-sink prod --remove",
-    ]))]
-    AuditSink(AuditSinkArgs),
-    /// Show the recent errors of a cluster's webhooks, scheduler and controllers, newest first
-    #[command(after_help = examples(&["roadstead cluster logs prod --component webhook --since 10m"]))]
-    Logs {
+}
+
+#[derive(Debug, Subcommand)]
+pub enum AuditSinkCommand {
+    /// Show a cluster's sink, and the state of its delivery
+    #[command(after_help = examples(&["roadstead audit sink get --cluster prod"]))]
+    Get {
         #[command(flatten)]
-        target: AuditTargetArgs,
-        /// Show only this component
-        #[arg(long, value_parser = ["webhook", "scheduler", "controller"])]
-        component: Option<String>,
-        /// Earliest time: an age such as 2h, or a time in RFC 3339
-        #[arg(long, value_name = "TIME", value_parser = parse_time)]
-        since: Option<Timestamp>,
+        target: ClusterArgs<Reads>,
         #[command(flatten)]
         output_args: OutputArgs,
     },
+    /// Set up or change a cluster's sink
+    #[command(after_help = examples(&[
+        "roadstead audit sink update --cluster prod --url https://siem.example.com/events --secret-file token.txt",
+    ]))]
+    Update(AuditSinkArgs),
+    /// Stop the delivery, and forget the sink
+    #[command(after_help = examples(&["roadstead audit sink delete --cluster prod"]))]
+    Delete(ClusterArgs<Destroys>),
 }
 
 #[derive(Debug, Args)]
-pub struct AuditTargetArgs {
-    /// Cluster name or ID
-    pub cluster: ClusterRef,
+pub struct LogsArgs {
     #[command(flatten)]
-    pub org_args: OrgArgs,
+    pub target: ClusterOperand<Reads>,
+    /// Show only this component
+    #[arg(long, value_parser = ["webhook", "scheduler", "controller"])]
+    pub component: Option<String>,
+    /// Earliest time: an age such as 2h, or a time in RFC 3339
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub since: Option<Timestamp>,
+    #[command(flatten)]
+    pub output_args: OutputArgs,
 }
 
 #[derive(Debug, Args)]
@@ -79,7 +99,7 @@ pub struct AuditRangeArgs {
 #[derive(Debug, Args)]
 pub struct ClusterAuditArgs {
     #[command(flatten)]
-    pub target: AuditTargetArgs,
+    pub target: ClusterArgs<Reads>,
     /// Name of the authenticated or impersonated user, or of the user who derived the credential
     #[arg(long)]
     pub user: Option<String>,
@@ -102,7 +122,7 @@ pub struct ClusterAuditArgs {
 #[derive(Debug, Args)]
 pub struct AuditSinkArgs {
     #[command(flatten)]
-    pub target: AuditTargetArgs,
+    pub target: ClusterArgs<Changes>,
     /// Protocol of the sink. The default is webhook
     #[arg(long, value_parser = ["webhook", "s3"])]
     pub kind: Option<String>,
@@ -121,15 +141,20 @@ pub struct AuditSinkArgs {
     /// File with the bucket's secret access key, or with the webhook's bearer token
     #[arg(long, value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
-    /// Stop the delivery, and forget the sink
-    #[arg(long, conflicts_with_all = ["kind", "url", "sink_ca_file", "region", "access_key_id", "secret_file"])]
-    pub remove: bool,
     #[command(flatten)]
     pub output_args: OutputArgs,
 }
 
 #[derive(Debug, Args)]
 pub struct OrgAuditArgs {
+    #[command(flatten)]
+    pub org_args: OrgArgs,
+    #[command(flatten)]
+    pub filter: ManagementAuditArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct ManagementAuditArgs {
     /// Name of the actor: an email address, token:ID or service-account:NAME
     #[arg(long)]
     pub actor: Option<String>,
@@ -137,13 +162,8 @@ pub struct OrgAuditArgs {
     #[arg(long)]
     pub action: Option<String>,
     /// Cluster ID, or the cluster's name at the time
-    #[arg(long)]
+    #[arg(long, short)]
     pub cluster: Option<String>,
-    /// Show the events of the fleet and of all organizations (operator only)
-    #[arg(long)]
-    pub all: bool,
-    #[command(flatten)]
-    pub org_args: OrgArgs,
     #[command(flatten)]
     pub range: AuditRangeArgs,
 }

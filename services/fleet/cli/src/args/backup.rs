@@ -5,33 +5,32 @@ use std::time::Duration;
 
 use base_ids::Slug;
 use clap::{Args, Subcommand};
-use fleet_model::ClusterRef;
 use fleet_model::backup::RestoreTarget;
 
-use super::verbs::{OrgArgs, OutputArgs, WaitArgs, parse_duration, parse_replicas};
-use super::{ConfirmArgs, examples};
+use super::verbs::{OutputArgs, WaitArgs, parse_duration, parse_replicas};
+use super::{Changes, ClusterOperand, ConfirmArgs, Destroys, Reads, examples};
 
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
-    /// List the revisions and times that a cluster can be restored to
+    /// List the times that a cluster can be restored to
     #[command(after_help = examples(&["roadstead cluster restore-points prod"]))]
     RestorePoints {
-        /// Cluster name or ID
-        cluster: ClusterRef,
         #[command(flatten)]
-        org_args: OrgArgs,
+        target: ClusterOperand<Reads>,
         #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// Restore a cluster to an earlier state. Nodes, tokens and keys are not changed
+    /// Restore a cluster to an earlier state
+    ///
+    /// Nodes, tokens and keys are not changed. To bring back one object, see `roadstead history undelete`.
     #[command(after_help = examples(&[
         "roadstead cluster restore prod --to 2026-01-02T15:04:05Z",
         "roadstead cluster restore prod --to 4711 --dry-run",
         "roadstead cluster restore prod --to 4711 --with-rbac",
     ]))]
     Restore {
-        /// Cluster name or ID
-        cluster: ClusterRef,
+        #[command(flatten)]
+        target: ClusterOperand<Destroys>,
         /// State to restore: a revision, or a time such as 2026-01-02T15:04:05Z
         #[arg(long, value_name = "POINT")]
         to: RestoreTarget,
@@ -41,20 +40,20 @@ pub enum BackupCommand {
         #[command(flatten)]
         preview_args: PreviewArgs,
         #[command(flatten)]
-        org_args: OrgArgs,
-        #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// Create a cluster from another cluster's backup, with new keys and without its nodes, tokens and
-    /// webhooks
+    /// Create a cluster from another cluster's backup
+    ///
+    /// The fork gets new keys, and none of the source's nodes, tokens and webhooks.
     #[command(after_help = examples(&[
-        "roadstead cluster fork prod staging",
-        "roadstead cluster fork prod incident --at 2026-01-02T15:04:05Z",
+        "roadstead cluster fork prod --name staging",
+        "roadstead cluster fork prod --name incident --at 2026-01-02T15:04:05Z",
     ]))]
     Fork {
-        /// Name or ID of the source cluster
-        source: ClusterRef,
+        #[command(flatten)]
+        target: ClusterOperand<Changes>,
         /// Name of the new cluster
+        #[arg(long)]
         name: Slug,
         /// State to copy: a revision, or a time such as 2026-01-02T15:04:05Z
         #[arg(long, default_value = "latest", value_name = "POINT")]
@@ -65,47 +64,9 @@ pub enum BackupCommand {
         #[command(flatten)]
         preview_args: PreviewArgs,
         #[command(flatten)]
-        org_args: OrgArgs,
-        #[command(flatten)]
         wait: WaitArgs,
         #[command(flatten)]
         output_args: OutputArgs,
-    },
-    /// Restore a deleted namespace or object, with the objects that it contained or owned
-    #[command(after_help = examples(&[
-        "roadstead cluster undelete prod namespace shop --dry-run",
-        "roadstead cluster undelete prod namespace shop --replace-lost-volumes",
-        "roadstead cluster undelete prod deployment web -n shop",
-    ]))]
-    Undelete {
-        /// Cluster name or ID
-        cluster: ClusterRef,
-        /// Resource type, as in kubectl. Use PLURAL.GROUP for a custom resource
-        resource: String,
-        /// Name of the deleted object
-        name: String,
-        /// Namespace of the deleted object
-        #[arg(short, long)]
-        namespace: Option<String>,
-        #[command(flatten)]
-        preview_args: PreviewArgs,
-        #[command(flatten)]
-        org_args: OrgArgs,
-        #[command(flatten)]
-        output_args: OutputArgs,
-    },
-    /// Print a kubeconfig for a read-only view of an earlier state of a cluster
-    #[command(after_help = examples(&[
-        "roadstead cluster view prod --at 2026-01-02T15:04:05Z > past.kubeconfig",
-    ]))]
-    View {
-        /// Cluster name or ID
-        cluster: ClusterRef,
-        /// State to view: a revision, or a time such as 2026-01-02T15:04:05Z
-        #[arg(long, value_name = "POINT")]
-        at: RestoreTarget,
-        #[command(flatten)]
-        org_args: OrgArgs,
     },
 }
 

@@ -2,13 +2,18 @@
 
 use base_ids::Slug;
 use clap::{Args, Subcommand};
-use fleet_model::ClusterRef;
 use fleet_model::billing::EstimatedNodePool;
 
-use super::{OrgArgs, OutputArgs, SettingsPatchArgs, examples};
+use super::{ClusterArgs, OrgArgs, OutputArgs, Reads, SettingsPatchArgs, examples};
 
 #[derive(Debug, Subcommand)]
 pub enum BillingCommand {
+    /// Show a month's total and forecast, and each cluster's hours and prices
+    #[command(after_help = examples(&[
+        "roadstead billing statement",
+        "roadstead billing statement --month 2026-11 --hourly --csv",
+    ]))]
+    Statement(StatementArgs),
     /// Show the organization's limits and their usage
     #[command(after_help = examples(&["roadstead billing quotas"]))]
     Quotas {
@@ -20,78 +25,53 @@ pub enum BillingCommand {
     /// Estimate the monthly cost of a cluster before you create it
     #[command(after_help = examples(&["roadstead billing estimate --machines 3 --machines large=2 --load-balancers 1"]))]
     Estimate(EstimateArgs),
-    /// Show the organization's usage and its cost for one month
-    #[command(after_help = examples(&[
-        "roadstead billing statement",
-        "roadstead billing statement --month 2026-11 --hourly --csv",
-    ]))]
-    Statement(StatementArgs),
     /// Show a cluster's measured availability for one month
-    #[command(after_help = examples(&["roadstead billing availability demo --month 2026-11"]))]
+    #[command(after_help = examples(&["roadstead billing availability --cluster demo --month 2026-11"]))]
     Availability {
-        /// Cluster name or ID
-        cluster: ClusterRef,
+        #[command(flatten)]
+        target: ClusterArgs<Reads>,
         /// Month in UTC. Default: the current one
         #[arg(long, value_name = "YYYY-MM")]
         month: Option<String>,
         #[command(flatten)]
-        org_args: OrgArgs,
-        #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// Show the organization's plan and whether it is suspended, or change its plan (operator only)
-    #[command(after_help = examples(&["roadstead billing subscription", "roadstead billing subscription --org acme --plan team"]))]
+    /// Show the organization's plan, and whether it is suspended
+    #[command(after_help = examples(&["roadstead billing subscription"]))]
     Subscription {
-        /// Give the organization this plan
-        #[arg(long, value_name = "NAME")]
-        plan: Option<Slug>,
-        /// The same as --plan unlimited
-        #[arg(long, conflicts_with = "plan")]
-        no_plan: bool,
         #[command(flatten)]
         org_args: OrgArgs,
         #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// Hibernate an organization's clusters, and let it only read and delete (operator only)
-    #[command(after_help = examples(&["roadstead billing suspend acme --reason unpaid"]))]
-    Suspend {
-        /// Name of the organization
-        organization: Slug,
-        /// Reason that its members and clients see
-        #[arg(long, value_name = "TEXT")]
-        reason: Option<String>,
-    },
-    /// End the suspension of an organization (operator only)
-    #[command(after_help = examples(&["roadstead billing resume acme"]))]
-    Resume {
-        /// Name of the organization
-        organization: Slug,
-    },
-    /// Show the price list, or change it from the current month on (operator only)
-    #[command(after_help = examples(&["roadstead billing prices", "roadstead billing prices --set control_plane_active_hour=0.1"]))]
-    Prices {
+    /// Show the price list
+    #[command(after_help = examples(&["roadstead billing prices"]))]
+    Prices(OutputArgs),
+}
+
+#[derive(Debug, Subcommand)]
+pub enum PricesCommand {
+    /// Change prices from the current month on. `roadstead billing prices` shows them
+    #[command(after_help = examples(&["roadstead fleet prices update --set control_plane_active_hour=0.1"]))]
+    Update {
         #[command(flatten)]
         changes: SettingsPatchArgs,
         #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// Create, change, list and delete plans (operator only)
-    #[command(subcommand)]
-    Plan(PlanCommand),
 }
 
 #[derive(Debug, Subcommand)]
 pub enum PlanCommand {
     /// List the plans with their limits
-    #[command(after_help = examples(&["roadstead billing plan list"]))]
+    #[command(after_help = examples(&["roadstead fleet plan list"]))]
     List(OutputArgs),
     /// Create a plan, or change its limits or its shard
     ///
     /// The limits are clusters, replicas, memory_mib, storage_mib, backup_mib, machines, vcpus, load_balancers,
     /// volume_gib, requests_per_minute, changes_per_hour, deleted_clusters, dedicated_cells, members, api_tokens and
     /// service_accounts. The built-in plan `sign-up` has a value for each limit that you do not set.
-    #[command(after_help = examples(&["roadstead billing plan set team --set clusters=10 --set machines=50"]))]
+    #[command(after_help = examples(&["roadstead fleet plan set team --set clusters=10 --set machines=50"]))]
     Set {
         /// Name of the plan
         name: Slug,
@@ -107,7 +87,7 @@ pub enum PlanCommand {
         output_args: OutputArgs,
     },
     /// Delete a plan that no organization has
-    #[command(after_help = examples(&["roadstead billing plan delete team"]))]
+    #[command(after_help = examples(&["roadstead fleet plan delete team"]))]
     Delete {
         /// Name of the plan
         name: Slug,

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use base_ids::Slug;
 use clap::{Args, Subcommand};
-use fleet_model::ClusterRef;
 
 use super::{ConfirmArgs, OrgArgs, OutputArgs, examples};
 
@@ -78,7 +77,7 @@ pub enum RetainedVolumeCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// Delete retained volumes with their data. The operator may do so only 30 days after `notify`
+    /// Delete retained volumes with their data. The operator may do so only 30 days after a notice
     #[command(after_help = examples(&["roadstead org retained-volume delete vol-0123456789abcdef0"]))]
     Delete {
         /// IDs from `list`
@@ -89,24 +88,6 @@ pub enum RetainedVolumeCommand {
         #[command(flatten)]
         confirm_args: ConfirmArgs,
     },
-    /// Tell the organization's admins that its retained volumes may be deleted in 30 days (operator only)
-    #[command(after_help = examples(&["roadstead org retained-volume notify --org acme"]))]
-    Notify {
-        #[command(flatten)]
-        org_args: OrgArgs,
-        #[command(flatten)]
-        output_args: OutputArgs,
-    },
-}
-
-#[derive(Debug, Args)]
-pub struct AgentUpdateArgs {
-    /// Cluster name or ID
-    pub cluster: ClusterRef,
-    #[command(flatten)]
-    pub org_args: OrgArgs,
-    #[command(flatten)]
-    pub output_args: OutputArgs,
 }
 
 #[derive(Debug, Subcommand)]

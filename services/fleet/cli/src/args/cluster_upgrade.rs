@@ -1,13 +1,14 @@
 //! Command-line definitions for changing the Kubernetes version of a cluster.
 
 use clap::{Args, Subcommand};
-use fleet_model::ClusterRef;
 
-use super::{OrgArgs, OutputArgs, WaitArgs, examples};
+use super::{Changes, ClusterOperand, ConfirmArgs, OutputArgs, WaitArgs, examples};
 
 #[derive(Debug, Subcommand)]
 pub enum ClusterUpgradeCommand {
-    /// Upgrade a cluster to the next Kubernetes version, or check, rehearse or finalize the upgrade
+    /// Upgrade a cluster to the next Kubernetes version
+    ///
+    /// The options also check, rehearse or finalize an upgrade.
     #[command(after_help = examples(&[
         "roadstead cluster upgrade prod --check",
         "roadstead cluster upgrade prod --rehearse",
@@ -18,23 +19,27 @@ pub enum ClusterUpgradeCommand {
         #[command(flatten)]
         change: VersionChangeArgs,
         /// Leave the cluster as it is, and upgrade a new fork of it
-        #[arg(long, conflicts_with_all = ["check", "force"])]
+        #[arg(long, conflicts_with_all = ["check", "force", "dry_run"])]
         rehearse: bool,
         /// Make the last upgrade permanent, so that it can no longer be rolled back
-        #[arg(long, conflicts_with_all = ["to", "check", "force", "rehearse"])]
+        #[arg(long, conflicts_with_all = ["to", "check", "force", "rehearse", "dry_run"])]
         finalize: bool,
+        #[command(flatten)]
+        confirm_args: ConfirmArgs,
     },
-    /// Return a cluster to the Kubernetes version before its last upgrade. It keeps its objects
+    /// Return to the version before the last upgrade
+    ///
+    /// The cluster keeps its objects.
     #[command(after_help = examples(&["roadstead cluster rollback prod --check", "roadstead cluster rollback prod"]))]
     Rollback(VersionChangeArgs),
 }
 
 #[derive(Debug, Args)]
 pub struct VersionChangeArgs {
-    /// Cluster name or ID
-    pub cluster: ClusterRef,
+    #[command(flatten)]
+    pub target: ClusterOperand<Changes>,
     /// Target version, such as 1.36. Default: the next version, or the previous one for a rollback
-    #[arg(long, alias = "kubernetes-version", value_name = "VERSION")]
+    #[arg(long, value_name = "VERSION")]
     pub to: Option<String>,
     /// Only print the pre-flight report, and fail if a finding blocks the change
     #[arg(long)]
@@ -42,8 +47,6 @@ pub struct VersionChangeArgs {
     /// Ignore blocking findings of the pre-flight check
     #[arg(long, conflicts_with = "check")]
     pub force: bool,
-    #[command(flatten)]
-    pub org_args: OrgArgs,
     #[command(flatten)]
     pub wait: WaitArgs,
     #[command(flatten)]

@@ -19,6 +19,24 @@ pub enum FleetCommand {
     Maintenance(super::FleetMaintenanceCommand),
     #[command(flatten)]
     Recovery(super::FleetRecoveryCommand),
+    /// Create, suspend, move and delete organizations
+    #[command(subcommand)]
+    Org(super::FleetOrgCommand),
+    /// Place, limit and rebuild a tenant's cluster
+    #[command(subcommand)]
+    Cluster(super::FleetClusterCommand),
+    /// Get access to a tenant's clusters for a limited time
+    #[command(subcommand)]
+    Grant(super::FleetGrantCommand),
+    /// Create, change, list and delete plans
+    #[command(subcommand)]
+    Plan(super::PlanCommand),
+    /// Change the price list
+    #[command(subcommand)]
+    Prices(super::PricesCommand),
+    /// Show who changed the fleet or any organization
+    #[command(after_help = examples(&["roadstead fleet audit --since 7d"]))]
+    Audit(super::audit::ManagementAuditArgs),
     /// Replace the fleet key while the fleet keeps running
     #[command(subcommand)]
     Key(super::FleetKeyCommand),
@@ -49,6 +67,9 @@ pub enum FleetCommand {
     /// Sign and roll out the release to which node agents update themselves
     #[command(subcommand)]
     AgentRelease(super::cloud::AgentReleaseCommand),
+    /// Sign the CLI and the Terraform provider that tenants download from the managers
+    #[command(subcommand)]
+    ClientRelease(super::client_release::ClientReleaseCommand),
     /// Manage the catalog of add-ons
     #[command(subcommand)]
     Addon(super::addons::AddonCatalogCommand),

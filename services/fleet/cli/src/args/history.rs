@@ -3,30 +3,51 @@
 use clap::{Args, Subcommand};
 use fleet_model::backup::RestoreTarget;
 
-use super::audit::{AuditRangeArgs, AuditTargetArgs, parse_time};
-use super::examples;
+use super::audit::{AuditRangeArgs, parse_time};
+use super::{ClusterArgs, Destroys, OutputArgs, PreviewArgs, Reads, examples};
 
 #[derive(Debug, Subcommand)]
 pub enum HistoryCommand {
     /// List who changed which object and when, newest first
     #[command(after_help = examples(&[
-        "roadstead cluster history prod --since 2h",
-        "roadstead cluster history prod deployment/web -n shop",
-        "roadstead cluster history prod configmaps --type deleted",
+        "roadstead history list --since 2h",
+        "roadstead history list deployment/web --cluster prod -n shop",
+        "roadstead history list configmaps --type deleted",
     ]))]
-    History(HistoryArgs),
+    List(HistoryArgs),
     /// Show how an object differs between two moments
     #[command(after_help = examples(&[
-        "roadstead cluster diff prod deployment/web -n shop --from 1h",
-        "roadstead cluster diff prod configmap/settings --from 4710 --to 4711",
+        "roadstead history diff deployment/web -n shop --from 1h",
+        "roadstead history diff configmap/settings --from 4710 --to 4711",
     ]))]
     Diff(DiffArgs),
+    /// Restore a deleted namespace or object, with the objects that it contained or owned
+    #[command(after_help = examples(&[
+        "roadstead history undelete namespace shop --cluster prod --dry-run",
+        "roadstead history undelete namespace shop --cluster prod --replace-lost-volumes",
+        "roadstead history undelete deployment web --cluster prod -n shop",
+    ]))]
+    Undelete {
+        #[command(flatten)]
+        target: ClusterArgs<Destroys>,
+        /// Resource type, as in kubectl. Use PLURAL.GROUP for a custom resource
+        resource: String,
+        /// Name of the deleted object
+        name: String,
+        /// Namespace of the deleted object
+        #[arg(short, long)]
+        namespace: Option<String>,
+        #[command(flatten)]
+        preview_args: PreviewArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
 }
 
 #[derive(Debug, Args)]
 pub struct HistoryArgs {
     #[command(flatten)]
-    pub target: AuditTargetArgs,
+    pub target: ClusterArgs<Reads>,
     /// Resource type as in kubectl, or one object. Use PLURAL.GROUP for a custom resource
     #[arg(value_name = "RESOURCE[/NAME]")]
     pub object: Option<String>,
@@ -46,7 +67,7 @@ pub struct HistoryArgs {
 #[derive(Debug, Args)]
 pub struct DiffArgs {
     #[command(flatten)]
-    pub target: AuditTargetArgs,
+    pub target: ClusterArgs<Reads>,
     /// Resource type as in kubectl, and the object's name
     #[arg(value_name = "RESOURCE/NAME", value_parser = parse_object)]
     pub object: (String, String),

@@ -1,20 +1,19 @@
 //! Command-line definitions for a cluster's CA and service account key.
 
 use clap::{Args, Subcommand, ValueEnum};
-use fleet_model::ClusterRef;
 
-use super::{OrgArgs, OutputArgs, WaitArgs, examples};
+use super::{ClusterArgs, ClusterEffect, Destroys, OutputArgs, Reads, WaitArgs, examples};
 
 #[derive(Debug, Subcommand)]
 pub enum ClusterRotationCommand {
     /// Start to replace a cluster's CA or service account key, without interrupting the cluster
     #[command(after_help = examples(&[
-        "roadstead cluster rotation start prod --target ca",
-        "roadstead cluster rotation start prod --target service-account-key",
+        "roadstead cluster rotation start --cluster prod --target ca",
+        "roadstead cluster rotation start --cluster prod --target service-account-key",
     ]))]
     Start {
         #[command(flatten)]
-        args: RotationArgs,
+        args: RotationArgs<Destroys>,
         /// The key to replace
         #[arg(long, value_enum)]
         target: RotationTargetArg,
@@ -25,13 +24,13 @@ pub enum ClusterRotationCommand {
         wait: WaitArgs,
     },
     /// Show a cluster's token issuer, the phase of its keys, and the nodes that a rotation waits for
-    #[command(after_help = examples(&["roadstead cluster rotation status prod"]))]
-    Status(RotationArgs),
+    #[command(after_help = examples(&["roadstead cluster rotation status --cluster prod"]))]
+    Status(RotationArgs<Reads>),
     /// Stop trusting the old key. Nodes that are offline must then join again
-    #[command(after_help = examples(&["roadstead cluster rotation finish prod"]))]
+    #[command(after_help = examples(&["roadstead cluster rotation finish --cluster prod"]))]
     Finish {
         #[command(flatten)]
-        args: RotationArgs,
+        args: RotationArgs<Destroys>,
         /// The key whose rotation to finish. Required only if both are being rotated
         #[arg(long, value_enum)]
         target: Option<RotationTargetArg>,
@@ -42,11 +41,9 @@ pub enum ClusterRotationCommand {
 }
 
 #[derive(Debug, Args)]
-pub struct RotationArgs {
-    /// Cluster name or ID
-    pub cluster: ClusterRef,
+pub struct RotationArgs<E: ClusterEffect> {
     #[command(flatten)]
-    pub org_args: OrgArgs,
+    pub cluster_args: ClusterArgs<E>,
     #[command(flatten)]
     pub output_args: OutputArgs,
 }

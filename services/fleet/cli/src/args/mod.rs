@@ -13,11 +13,16 @@ pub mod audit;
 mod backup;
 mod billing;
 mod cell;
+pub mod client_release;
 pub mod cloud;
+mod cluster;
+mod cluster_selection;
 pub mod cluster_upgrade;
 mod fleet;
 mod fleet_key;
 mod fleet_members;
+mod fleet_tenants;
+pub mod help;
 pub mod history;
 pub mod key_rotation;
 mod monitoring;
@@ -34,23 +39,31 @@ pub mod webhooks;
 
 pub use access::{AccessCommand, GrantCommand, KubeconfigArgs};
 pub use backup::{BackupArgs, BackupCommand, PreviewArgs};
-pub use billing::{BillingCommand, EstimateArgs, PlanCommand, StatementArgs};
+pub use billing::{BillingCommand, EstimateArgs, PlanCommand, PricesCommand, StatementArgs};
 pub use cell::{CellArgs, CellCommand};
+pub use cluster::{
+    ClusterCommand, CreateClusterArgs, DeleteClusterArgs, JoinTokenCommand, ReceiptCommand, UpdateClusterArgs,
+};
+pub use cluster_selection::{
+    Changes, ClusterArgs, ClusterEffect, ClusterOperand, ClusterSelection, DefaultUse, Destroys, Reads,
+};
 pub use fleet::FleetCommand;
 pub use fleet_key::{FleetKeyCommand, KeyFileArgs};
 pub use fleet_members::{EnrollmentTokenCommand, FleetMemberCommand, RotateCaArgs};
+pub use fleet_tenants::{FleetClusterCommand, FleetGrantCommand, FleetOrgCommand};
+pub use help::{examples, examples_of};
 pub use monitoring::MonitoringCommand;
-pub use pools::{MachineArgs, PoolConfigArgs};
+pub use pools::{MachineArgs, NodePoolCommand, PoolConfigArgs};
 pub use recovery::{ConfirmArgs, FleetRecoveryCommand, RecoverArgs};
 pub use roles::{
     DEFAULT_OPERATOR_EMAIL, EnrollArgs, GatewayCommand, InitArgs, ManagerCommand, ProviderCommand, RunArgs,
 };
-pub use settings::{ClusterSettingsArgs, SettingsPatchArgs};
+pub use settings::{ClusterSettingsCommand, SettingsPatchArgs};
 pub use store::{InspectArgs, StorageCommand};
 pub use upgrade::{FleetMaintenanceCommand, UpgradeArgs};
 pub use verbs::{
-    ClusterCommand, LabelChange, LoginArgs, MemberCommand, NodePoolCommand, OperationCommand, OrgArgs,
-    OrgCommand, OutputArgs, OutputFormat, TokenCommand, WaitArgs,
+    LabelChange, LoginArgs, MemberCommand, OperationCommand, OrgArgs, OrgCommand, OutputArgs, OutputFormat,
+    TokenCommand, WaitArgs,
 };
 pub use verbs::{parse_duration, parse_server};
 
@@ -104,8 +117,9 @@ pub struct ClientArgs<V: Subcommand> {
 // The top-level client commands. A doc comment would replace the description of the program in its help.
 #[derive(Debug, Subcommand)]
 pub enum ClientCommand {
-    /// Sign in to a fleet and store the session for later commands
+    /// Sign in to a fleet, and store the session
     #[command(after_help = examples(&[
+        "roadstead login https://fleet.example.com",
         "roadstead login https://fleet.example.com:8443 --email ann@example.com --ca-file ca.pem",
         "roadstead login https://fleet.example.com:8443 --token-file token.txt --ca-file ca.pem",
         "roadstead login https://fleet.example.com:8443 --browser --context production",
@@ -120,9 +134,8 @@ pub enum ClientCommand {
         #[arg(long, env = "ROADSTEAD_CONTEXT", value_parser = sso::parse_context, value_name = "NAME")]
         context: Option<String>,
     },
-    /// List the stored sessions of several fleets, and switch between them
-    #[command(subcommand)]
-    Context(sso::ContextCommand),
+    /// Switch between fleets, and set the default cluster
+    Context(ClientArgs<sso::ContextCommand>),
     /// Show the current user and roles
     #[command(after_help = examples(&["roadstead whoami"]))]
     Whoami {
@@ -131,48 +144,52 @@ pub enum ClientCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
-    /// Sign up, reset your password, and manage your second factor and your sessions
+    /// Show the versions of this program and of the fleet
+    #[command(after_help = examples(&["roadstead version", "roadstead version --client"]))]
+    Version {
+        /// Show only this program's version, without calling a manager
+        #[arg(long)]
+        client: bool,
+        #[command(flatten)]
+        connection: ConnectionArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Print a completion script for your shell
+    #[command(after_help = examples(&["roadstead completion bash > /etc/bash_completion.d/roadstead"]))]
+    Completion {
+        /// Shell for which to print the script
+        shell: clap_complete::Shell,
+    },
+    /// Sign up, and manage your password and second factor
     Account(ClientArgs<accounts::AccountCommand>),
-    /// Create, access, restore and delete clusters
+    /// Create, connect to, upgrade, restore and delete clusters
     Cluster(ClientArgs<ClusterCommand>),
-    /// Create, list, resize and delete node pools, and maintain their machines
+    /// Add, resize, autoscale and replace a cluster's machines
     #[command(name = "nodepool")]
     NodePool(ClientArgs<NodePoolCommand>),
-    /// Run maintenance tasks on the whole fleet (operator only)
-    Fleet(ClientArgs<FleetCommand>),
-    /// List, wait for and cancel long-running operations, such as a cluster creation
+    /// Install add-ons, such as an ingress controller
+    Addon(ClientArgs<addons::AddonCommand>),
+    /// Give people access to a cluster or to its namespaces
+    Access(ClientArgs<AccessCommand>),
+    /// See who changed an object, and bring back a deleted one
+    History(ClientArgs<history::HistoryCommand>),
+    /// Search and export a cluster's Kubernetes audit log
+    Audit(ClientArgs<audit::AuditCommand>),
+    /// Follow and cancel long-running operations
     Operation(ClientArgs<OperationCommand>),
-    /// Create, list and delete organizations
+    /// Manage single sign-on, cloud accounts and webhooks
     Org(ClientArgs<OrgCommand>),
-    /// Invite, list and remove members of an organization
+    /// Invite people, and change their roles
     Member(ClientArgs<MemberCommand>),
     /// Create, list and delete API tokens
     Token(ClientArgs<TokenCommand>),
-    /// Manage service accounts, the identities for CI and other programs
+    /// Manage the identities for CI and other programs
     ServiceAccount(ClientArgs<sso::ServiceAccountCommand>),
-    /// Show quotas, prices and statements, and manage plans and suspensions
+    /// Show the bill, prices and quotas
     Billing(ClientArgs<BillingCommand>),
-}
-
-/// Formats command lines as the last section of a command's help.
-pub fn examples(lines: &[&str]) -> String {
-    format!("Examples:\n  {}", lines.join("\n  "))
-}
-
-/// Returns the example command lines in the help of `command`.
-pub fn examples_of(command: &clap::Command) -> Vec<String> {
-    let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-    text.lines().skip(1).map(|line| line.trim().to_owned()).collect()
-}
-
-/// Gives a group of commands, and each group below it, one example for each of its first commands.
-pub fn add_examples(command: clap::Command) -> clap::Command {
-    if !command.has_subcommands() {
-        return command;
-    }
-    let group = command.mut_subcommands(add_examples);
-    let visible = group.get_subcommands().filter(|command| !command.is_hide_set());
-    let lines: Vec<String> =
-        visible.filter_map(|command| examples_of(command).into_iter().next()).take(3).collect();
-    group.after_help(examples(&lines.iter().map(String::as_str).collect::<Vec<_>>()))
+    /// Monitor, upgrade and recover the fleet, and manage tenants
+    Fleet(ClientArgs<FleetCommand>),
+    /// Manage cells, the processes that host control planes
+    Cell(CellArgs),
 }

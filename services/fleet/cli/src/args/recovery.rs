@@ -4,9 +4,8 @@ use std::path::PathBuf;
 
 use base_ids::FleetId;
 use clap::{Args, Subcommand};
-use fleet_model::ClusterRef;
 
-use super::{OrgArgs, OutputArgs, examples};
+use super::{OutputArgs, examples};
 
 #[derive(Debug, Subcommand)]
 pub enum FleetRecoveryCommand {
@@ -35,17 +34,6 @@ pub enum FleetRecoveryCommand {
     /// lost, and asks. The other cells keep running.
     #[command(after_help = examples(&["roadstead fleet recover-quorum --dry-run", "roadstead fleet recover-quorum"]))]
     RecoverQuorum(ConfirmArgs),
-    /// Restore a damaged or lost cluster from its backup, with the same ID, name and CA
-    ///
-    /// Each replica must be damaged, or on a cell that `roadstead cell replace` has marked as lost. A damaged cluster is
-    /// rebuilt in place, and its cell keeps the damaged files.
-    #[command(after_help = examples(&["roadstead fleet rebuild-cluster prod --org acme"]))]
-    RebuildCluster {
-        /// Cluster name or ID
-        cluster: ClusterRef,
-        #[command(flatten)]
-        org_args: OrgArgs,
-    },
 }
 
 #[derive(Debug, Args)]

@@ -1,23 +1,45 @@
-//! Command-line definitions for cluster settings. They name no setting, so a new one needs no change here.
+//! Command-line definitions for cluster settings. `--set` takes any setting, so a new one needs no change here.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
-use clap::Args;
-use fleet_model::ClusterRef;
+use clap::{Args, Subcommand};
 use serde_json::Value;
 
-use super::{OrgArgs, OutputArgs};
+use super::{Changes, ClusterArgs, ConfirmArgs, OutputArgs, Reads, examples, parse_duration};
 
-#[derive(Debug, Args)]
-pub struct ClusterSettingsArgs {
-    /// Cluster name or ID
-    pub cluster: ClusterRef,
-    #[command(flatten)]
-    pub changes: SettingsPatchArgs,
-    #[command(flatten)]
-    pub org_args: OrgArgs,
-    #[command(flatten)]
-    pub output_args: OutputArgs,
+#[derive(Debug, Subcommand)]
+pub enum ClusterSettingsCommand {
+    /// Show a cluster's settings, with the defaults of those that are not set
+    #[command(after_help = examples(&["roadstead cluster settings get --cluster prod"]))]
+    Get {
+        #[command(flatten)]
+        target: ClusterArgs<Reads>,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Change a cluster's settings while it serves (admins only)
+    #[command(after_help = examples(&[
+        "roadstead cluster settings update --cluster prod --set idle_after_seconds=0",
+        "roadstead cluster settings update --cluster prod --settings-file settings.yaml",
+        "roadstead cluster settings update --cluster staging --ttl 7d",
+    ]))]
+    Update {
+        #[command(flatten)]
+        target: ClusterArgs<Changes>,
+        #[command(flatten)]
+        changes: SettingsPatchArgs,
+        /// Time to live: delete the cluster this long after its creation, such as 8h or 7d. The cluster must be named
+        #[arg(long, value_parser = parse_duration, value_name = "TIME", requires = "cluster")]
+        ttl: Option<Duration>,
+        /// Remove the time to live
+        #[arg(long, conflicts_with = "ttl")]
+        no_ttl: bool,
+        #[command(flatten)]
+        confirm_args: ConfirmArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
 }
 
 /// Options that together form a JSON merge patch.

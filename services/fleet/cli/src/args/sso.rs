@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use base_ids::Slug;
 use clap::{Args, Subcommand};
+use fleet_model::ClusterRef;
 
 use super::verbs::parse_duration;
 use super::{OrgArgs, OutputArgs, SettingsPatchArgs, examples};
@@ -40,6 +41,21 @@ pub enum ContextCommand {
         #[command(flatten)]
         output_args: OutputArgs,
     },
+    /// Show the current context, with its default cluster
+    #[command(after_help = examples(&["roadstead context get"]))]
+    Get(OutputArgs),
+    /// Set or clear the default cluster, without changing kubectl's configuration
+    #[command(after_help = examples(&["roadstead context update --cluster shop", "roadstead context update --no-cluster"]))]
+    Update {
+        /// Name or ID of the cluster that commands use unless they name another
+        #[arg(long, short, required_unless_present = "no_cluster")]
+        cluster: Option<ClusterRef>,
+        /// Clear the default cluster
+        #[arg(long, conflicts_with = "cluster")]
+        no_cluster: bool,
+        #[command(flatten)]
+        org_args: OrgArgs,
+    },
     /// Make a stored session the default for later commands and for Terraform
     #[command(after_help = examples(&["roadstead context use staging"]))]
     Use {
@@ -58,6 +74,43 @@ pub(super) fn parse_context(text: &str) -> Result<String, String> {
     } else {
         Err("must be 1 to 200 letters, digits, dots, hyphens and underscores".to_owned())
     }
+}
+
+#[derive(Debug, Subcommand)]
+pub enum IdentityProviderCommand {
+    /// Show the identity provider and its redirect URI
+    #[command(after_help = examples(&["roadstead org sso get"]))]
+    Get {
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Set up, change or turn off single sign-on
+    #[command(after_help = examples(&[
+        "roadstead org sso update --set issuer=https://login.example.com --set client_id=roadstead --secret-file secret.txt",
+        "roadstead org sso update --set group_roles.platform=admin --set default_role=viewer",
+        "roadstead org sso update --set issuer=null",
+    ]))]
+    Update(IdentityProviderArgs),
+}
+
+#[derive(Debug, Subcommand)]
+pub enum SecurityPolicyCommand {
+    /// Show the security policy
+    #[command(after_help = examples(&["roadstead org security get"]))]
+    Get {
+        #[command(flatten)]
+        org_args: OrgArgs,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
+    /// Change the security policy
+    #[command(after_help = examples(&[
+        "roadstead org security update --require-sign-in second-factor",
+        "roadstead org security update --require-grant-approval true",
+    ]))]
+    Update(SecurityPolicyArgs),
 }
 
 #[derive(Debug, Args)]
@@ -172,8 +225,8 @@ pub enum ServiceAccountCommand {
         output_args: OutputArgs,
     },
     /// Create an API token for a service account. `roadstead token` lists and deletes it
-    #[command(after_help = examples(&["roadstead service-account token backup --expires-in 90d"]))]
-    Token {
+    #[command(after_help = examples(&["roadstead service-account create-token backup --expires-in 90d"]))]
+    CreateToken {
         #[command(flatten)]
         target: ServiceAccountTarget,
         /// Lifetime of the token, such as 12h or 90d. By default, it does not expire

@@ -3,14 +3,13 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use fleet_model::ClusterRef;
 
-use super::{OrgArgs, OutputArgs};
+use super::{Changes, ClusterOperand, OutputArgs, Reads};
 
 #[derive(Debug, Args)]
 pub struct ImportArgs {
-    /// Name or ID of the cluster that receives the objects
-    pub cluster: ClusterRef,
+    #[command(flatten)]
+    pub target: ClusterOperand<Changes>,
     /// Kubeconfig of the source, which never leaves this machine, or a file from `roadstead cluster export`
     #[arg(long, value_name = "KUBECONFIG")]
     pub from: PathBuf,
@@ -24,21 +23,17 @@ pub struct ImportArgs {
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]
-    pub org_args: OrgArgs,
-    #[command(flatten)]
     pub output_args: OutputArgs,
 }
 
 #[derive(Debug, Args)]
 pub struct ExportArgs {
-    /// Cluster name or ID
-    pub cluster: ClusterRef,
+    #[command(flatten)]
+    pub target: ClusterOperand<Reads>,
     /// File to write, which only you can read. Default: standard output
     #[arg(long, value_name = "FILE")]
     pub to: Option<PathBuf>,
     /// Also write the objects in kube-system
     #[arg(long)]
     pub include_kube_system: bool,
-    #[command(flatten)]
-    pub org_args: OrgArgs,
 }

@@ -1,18 +1,23 @@
-//! `roadstead cluster access …` and `roadstead org grant …`.
+//! `roadstead access …`, `roadstead org grant …` and `roadstead fleet grant …`.
 
 use anyhow::Result;
 use base_ids::Slug;
-use fleet_client::{cluster_path, encode_segment};
+use fleet_client::encode_segment;
 use fleet_model::access::{AccessEntry, CreateOperatorGrant, OperatorGrant};
+use fleet_model::dry_run::DryRun;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::FleetSession;
-use crate::args::{AccessCommand, GrantCommand};
-use crate::output::{TableColumns, age, print_line, print_list, print_one};
+use super::confirm::PlannedChange;
+use super::{FleetSession, nothing_to_change, whole_seconds};
+use crate::args::{AccessCommand, FleetGrantCommand, GrantCommand, OutputFormat};
+use crate::output::{TableColumns, age, format_deadline, print_list, print_result, print_text};
+
+const ENTRIES: &str = "access-entries";
 
 const ENTRY_COLUMNS: TableColumns<AccessEntry> = TableColumns {
     names: &["NAME", "PRINCIPAL", "POLICY", "NAMESPACES"],
+    optional: &[],
     row: |entry| {
         let namespaces =
             if entry.namespaces.is_empty() { "*".to_owned() } else { entry.namespaces.join(",") };
@@ -22,6 +27,7 @@ const ENTRY_COLUMNS: TableColumns<AccessEntry> = TableColumns {
 
 const GRANT_COLUMNS: TableColumns<OperatorGrant> = TableColumns {
     names: &["ID", "CLUSTER", "OPERATOR", "STATE", "AGE", "REASON"],
+    optional: &["AGE", "REASON"],
     row: |grant| {
         let state = match &grant.revoked_by {
             Some(user) => format!("revoked by {user}"),
@@ -42,59 +48,124 @@ const GRANT_COLUMNS: TableColumns<OperatorGrant> = TableColumns {
 
 pub(super) async fn entries(fleet: &FleetSession, command: AccessCommand) -> Result<()> {
     let client = &fleet.client;
-    let (AccessCommand::List { cluster, org_args, .. }
-    | AccessCommand::Create { cluster, org_args, .. }
-    | AccessCommand::Update { cluster, org_args, .. }
-    | AccessCommand::Delete { cluster, org_args, .. }) = &command;
-    let path = format!("{}/access-entries", cluster_path(&fleet.org(org_args).await?, cluster));
-
     match command {
-        AccessCommand::List { output_args, .. } => {
-            print_list(output_args.output, &client.all_pages::<AccessEntry>(&path).await?, &ENTRY_COLUMNS)
+        AccessCommand::List { target, output_args } => {
+            let entries: Vec<AccessEntry> =
+                client.all_pages(&fleet.cluster(&target).await?.path(ENTRIES)).await?;
+            print_list(output_args.output, &entries, &ENTRY_COLUMNS)
         }
-        AccessCommand::Create { name, principal, policy, namespaces, output_args, .. } => {
-            let body =
-                json!({"name": name, "principal": principal, "policy": policy, "namespaces": namespaces});
-            let created: AccessEntry = client.post(&path, Some(&body)).await?;
-            print_one(output_args.output, &created, &ENTRY_COLUMNS)
+        AccessCommand::Create { target, name, principal, policy, namespaces, confirm_args, output_args } => {
+            let target = fleet.cluster(&target).await?;
+            let output = output_args.output;
+            let entry =
+                AccessEntry { name, principal, policy: serde_json::from_value(json!(policy))?, namespaces };
+
+            let change = DryRun::SetAccessEntry { entry: entry.clone() };
+            let planned = PlannedChange { target: &target, change, args: &confirm_args, output };
+            if !planned.review(client, "create the entry").await? {
+                return Ok(());
+            }
+
+            let created: AccessEntry = client.post(&target.path(ENTRIES), Some(&entry)).await?;
+            print_result(output, &created, &format!("Created {}", describe_entry(&created)))
         }
-        AccessCommand::Update { name, policy, namespaces, all_namespaces, output_args, .. } => {
+        AccessCommand::Update {
+            target,
+            name,
+            policy,
+            namespaces,
+            all_namespaces,
+            confirm_args,
+            output_args,
+        } => {
             let mut patch = policy.map_or_else(|| json!({}), |policy| json!({"policy": policy}));
             if all_namespaces || !namespaces.is_empty() {
                 patch["namespaces"] = json!(namespaces);
             }
-            let updated: AccessEntry = client.patch(&format!("{path}/{name}"), &patch).await?;
-            print_one(output_args.output, &updated, &ENTRY_COLUMNS)
+            if patch == json!({}) {
+                return Err(nothing_to_change());
+            }
+
+            let target = fleet.cluster(&target).await?;
+            let output = output_args.output;
+            let path = target.path(&format!("{ENTRIES}/{name}"));
+            let mut entry: serde_json::Value = client.get(&path).await?;
+            super::settings::overlay(&mut entry, patch.clone());
+
+            let change = DryRun::SetAccessEntry { entry: serde_json::from_value(entry)? };
+            let planned = PlannedChange { target: &target, change, args: &confirm_args, output };
+            if !planned.review(client, "update the entry").await? {
+                return Ok(());
+            }
+
+            let updated: AccessEntry = client.patch(&path, &patch).await?;
+            print_result(output, &updated, &format!("Updated {}", describe_entry(&updated)))
         }
-        AccessCommand::Delete { name, .. } => {
-            client.delete(&format!("{path}/{name}")).await?;
-            Ok(print_line(&format!("access entry {name} deleted"))?)
+        AccessCommand::Delete { target, name, confirm_args } => {
+            let target = fleet.cluster(&target).await?;
+            let change = DryRun::DeleteAccessEntry { name: name.to_string() };
+            let planned =
+                PlannedChange { target: &target, change, args: &confirm_args, output: OutputFormat::Table };
+            if !planned.review(client, "delete the entry").await? {
+                return Ok(());
+            }
+
+            client.delete(&target.path(&format!("{ENTRIES}/{name}"))).await?;
+            print_text(&format!("Deleted access entry {name}."))
+        }
+        AccessCommand::Repair(target) => {
+            let target = fleet.cluster(&target).await?;
+            let restored = client.repair_access(&target.org, &target.cluster).await?.restored;
+            if restored.is_empty() {
+                return print_text("The default roles and bindings are intact.");
+            }
+            restored.iter().try_for_each(|object| print_text(&format!("Restored {object}.")))
         }
     }
 }
 
+fn describe_entry(entry: &AccessEntry) -> String {
+    let scope = match entry.namespaces.as_slice() {
+        [] => "the whole cluster".to_owned(),
+        [namespace] => format!("the namespace {namespace}"),
+        namespaces => format!("the namespaces {}", namespaces.join(", ")),
+    };
+    let policy = entry.policy.as_str();
+    format!("access entry {}, which gives {} {policy} access to {scope}.", entry.name, entry.principal)
+}
+
+fn grants_path(org: &Slug) -> String {
+    format!("/api/v1/organizations/{org}/operator-grants")
+}
+
 pub(super) async fn grants(fleet: &FleetSession, command: GrantCommand) -> Result<()> {
     let client = &fleet.client;
-    let path = |org: Slug| format!("/api/v1/organizations/{org}/operator-grants");
-    let action = if matches!(command, GrantCommand::Approve { .. }) { "approve" } else { "revoke" };
+    let is_approval = matches!(command, GrantCommand::Approve { .. });
     match command {
         GrantCommand::List { org_args, output_args } => {
-            let all: Vec<OperatorGrant> = client.all_pages(&path(fleet.org(&org_args).await?)).await?;
+            let all: Vec<OperatorGrant> =
+                client.all_pages(&grants_path(&fleet.org(&org_args).await?)).await?;
             print_list(output_args.output, &all, &GRANT_COLUMNS)
-        }
-        GrantCommand::Create { cluster, reason, expires_in, org_args, output_args } => {
-            let expires_in_seconds = expires_in.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX));
-            let cluster = cluster.as_ref().map(ToString::to_string);
-            let request = CreateOperatorGrant { cluster, reason, expires_in_seconds };
-            let grant: OperatorGrant =
-                client.post(&path(fleet.org(&org_args).await?), Some(&request)).await?;
-            print_one(output_args.output, &grant, &GRANT_COLUMNS)
         }
         GrantCommand::Approve { id, org_args, output_args }
         | GrantCommand::Revoke { id, org_args, output_args } => {
-            let url = format!("{}/{}/{action}", path(fleet.org(&org_args).await?), encode_segment(&id));
+            let (action, done) = if is_approval { ("approve", "Approved") } else { ("revoke", "Revoked") };
+            let url =
+                format!("{}/{}/{action}", grants_path(&fleet.org(&org_args).await?), encode_segment(&id));
             let grant: OperatorGrant = client.post(&url, None::<&()>).await?;
-            print_one(output_args.output, &grant, &GRANT_COLUMNS)
+            print_result(output_args.output, &grant, &format!("{done} the grant of {}.", grant.operator))
         }
     }
+}
+
+pub(super) async fn create_grant(fleet: &FleetSession, command: FleetGrantCommand) -> Result<()> {
+    let FleetGrantCommand::Create { cluster, reason, expires_in, org_args, output_args } = command;
+    let cluster = cluster.as_ref().map(ToString::to_string);
+    let request = CreateOperatorGrant { cluster, reason, expires_in_seconds: expires_in.map(whole_seconds) };
+    let path = grants_path(&fleet.org(&org_args).await?);
+    let grant: OperatorGrant = fleet.client.post(&path, Some(&request)).await?;
+
+    let state = if grant.pending { "needs an admin's approval, and ends" } else { "is in force, and ends" };
+    let sentence = format!("Grant {} {state} at {}.", grant.id, format_deadline(grant.expires_at));
+    print_result(output_args.output, &grant, &sentence)
 }

@@ -18,10 +18,10 @@ use serde_json::{Value, json};
 
 use super::connect;
 use super::login::{prompt_line, read_password, read_secret_file};
+use crate::args::ConnectionArgs;
 use crate::args::accounts::{
     AccountCommand, EmailLinkArgs, OperatorCommand, SessionCommand, SignUpCommand, TotpCommand,
 };
-use crate::args::{ConnectionArgs, OutputFormat};
 use crate::exit::CliError;
 use crate::layout::DataDirLayout;
 use crate::output::{TableColumns, age, print_line, print_list, print_one, print_stderr};
@@ -32,6 +32,7 @@ const SIGN_UPS: &str = "/api/v1/fleet/sign-ups";
 
 const SECURITY_COLUMNS: TableColumns<AccountSecurity> = TableColumns {
     names: &["VERIFIED", "TOTP", "RECOVERY CODES"],
+    optional: &[],
     row: |account| {
         vec![
             account.email_verified.to_string(),
@@ -41,11 +42,15 @@ const SECURITY_COLUMNS: TableColumns<AccountSecurity> = TableColumns {
     },
 };
 
-const KEY_COLUMNS: TableColumns<TotpKey> =
-    TableColumns { names: &["KEY", "URI"], row: |key| vec![key.secret.clone(), key.uri.clone()] };
+const KEY_COLUMNS: TableColumns<TotpKey> = TableColumns {
+    names: &["KEY", "URI"],
+    optional: &[],
+    row: |key| vec![key.secret.clone(), key.uri.clone()],
+};
 
 const SESSION_COLUMNS: TableColumns<SessionSummary> = TableColumns {
     names: &["ID", "CURRENT", "ADDRESS", "AGE", "CLIENT"],
+    optional: &["CLIENT"],
     row: |session| {
         vec![
             session.id.clone(),
@@ -59,6 +64,7 @@ const SESSION_COLUMNS: TableColumns<SessionSummary> = TableColumns {
 
 const OPERATOR_COLUMNS: TableColumns<OperatorAccount> = TableColumns {
     names: &["EMAIL", "STATE"],
+    optional: &[],
     row: |account| {
         vec![account.name.to_string(), if account.invited { "invited" } else { "active" }.to_owned()]
     },
@@ -66,6 +72,7 @@ const OPERATOR_COLUMNS: TableColumns<OperatorAccount> = TableColumns {
 
 const SIGN_UP_COLUMNS: TableColumns<PendingSignUp> = TableColumns {
     names: &["ORGANIZATION", "EMAIL", "NAME", "NETWORK", "AGE"],
+    optional: &["NETWORK"],
     row: |sign_up| {
         vec![
             sign_up.organization.to_string(),
@@ -82,22 +89,23 @@ pub async fn account(connection: &ConnectionArgs, command: AccountCommand) -> Re
         AccountCommand::SignUp { email } => {
             request_link(&anonymous_client(connection)?, "/api/v1/sign-ups", &email).await?;
             Ok(print_line(&format!(
-                "a link was sent to {email}; open it, or pass it to `roadstead account confirm-sign-up`"
+                "A link was sent to {email}. Open it, or pass it to `roadstead account confirm-sign-up`."
             ))?)
         }
         AccountCommand::ConfirmSignUp { organization, name, link } => {
             let body = json!({"organization": organization, "name": name});
-            let done = format!("organization {organization} created");
+            let done = format!("Created organization {organization}");
             use_link(connection, "/api/v1/sign-ups/confirm", body, link, &done).await
         }
         AccountCommand::ResetPassword { email } => {
             request_link(&anonymous_client(connection)?, "/api/v1/password-resets", &email).await?;
             Ok(print_line(&format!(
-                "if {email} has an account, a link was sent to it; open it, or pass it to `roadstead account set-password`"
+                "If {email} has an account, a link was sent to it. Open it, or pass it to `roadstead account set-password`."
             ))?)
         }
         AccountCommand::SetPassword(link) => {
-            use_link(connection, "/api/v1/password-resets/confirm", json!({}), link, "password changed").await
+            use_link(connection, "/api/v1/password-resets/confirm", json!({}), link, "Changed your password")
+                .await
         }
         AccountCommand::Status(output_args) => {
             let security: AccountSecurity =
@@ -109,7 +117,7 @@ pub async fn account(connection: &ConnectionArgs, command: AccountCommand) -> Re
             let sent: EmailLinkReceipt =
                 client.post("/api/v1/session/email-verification", None::<&()>).await?;
             Ok(print_line(&format!(
-                "a link was sent to {}; open it, or pass it with --code-file",
+                "A link was sent to {}. Open it, or pass it with --code-file.",
                 sent.email
             ))?)
         }
@@ -117,7 +125,7 @@ pub async fn account(connection: &ConnectionArgs, command: AccountCommand) -> Re
             let client = connect(connection)?.client;
             let body = json!({"code": read_code(&file)?});
             client.post::<Value>("/api/v1/session/email-verification/confirm", Some(&body)).await?;
-            Ok(print_line("email address verified")?)
+            Ok(print_line("Your email address is verified.")?)
         }
         AccountCommand::Totp(command) => totp(&connect(connection)?.client, command).await,
         AccountCommand::Session(SessionCommand::List(output_args)) => {
@@ -126,7 +134,7 @@ pub async fn account(connection: &ConnectionArgs, command: AccountCommand) -> Re
         }
         AccountCommand::Session(SessionCommand::Delete { id }) => {
             connect(connection)?.client.delete(&format!("{SESSIONS}/{}", encode_segment(&id))).await?;
-            Ok(print_line(&format!("session {id} ended"))?)
+            Ok(print_line(&format!("Ended session {id}."))?)
         }
     }
 }
@@ -152,7 +160,7 @@ async fn totp(client: &ManagerClient, command: TotpCommand) -> Result<()> {
         TotpCommand::Disable { code, password_stdin } => {
             let body = json!({"password": read_password(password_stdin, "Password: ")?, "totp_code": code});
             client.post::<Value>("/api/v1/session/totp/disable", Some(&body)).await?;
-            Ok(print_line("the second factor is off")?)
+            Ok(print_line("The second factor is off.")?)
         }
     }
 }
@@ -162,7 +170,7 @@ pub(super) async fn operator(connection: &ConnectionArgs, command: OperatorComma
     match command {
         OperatorCommand::Create { email, output_args } => {
             let invited: OperatorAccount = client.post(OPERATORS, Some(&json!({"name": email}))).await?;
-            if output_args.output != OutputFormat::Table {
+            if !output_args.output.is_table() {
                 return print_one(output_args.output, &invited, &OPERATOR_COLUMNS);
             }
             print_delivery(&email, invited.secret, "roadstead login URL --invitation-file FILE --name NAME")
@@ -173,7 +181,7 @@ pub(super) async fn operator(connection: &ConnectionArgs, command: OperatorComma
         }
         OperatorCommand::Delete { email } => {
             client.delete(&format!("{OPERATORS}/{}", encode_segment(email.as_str()))).await?;
-            Ok(print_line(&format!("{email} is no longer an operator"))?)
+            Ok(print_line(&format!("{email} is no longer an operator."))?)
         }
     }
 }
@@ -185,14 +193,14 @@ pub(super) async fn sign_ups(connection: &ConnectionArgs, command: SignUpCommand
             let pending: Vec<PendingSignUp> = client.all_pages(SIGN_UPS).await?;
             return print_list(output_args.output, &pending, &SIGN_UP_COLUMNS);
         }
-        SignUpCommand::Approve { organization } => (organization, "approve", "approved"),
-        SignUpCommand::Reject { organization } => (organization, "reject", "rejected"),
+        SignUpCommand::Approve { organization } => (organization, "approve", "Approved"),
+        SignUpCommand::Reject { organization } => (organization, "reject", "Rejected"),
     };
 
     let SignUpDecision { email, notified, .. } =
         client.post(&format!("{SIGN_UPS}/{organization}/{action}"), None::<&()>).await?;
     let delivery = if notified { "was sent" } else { "could not be sent" };
-    Ok(print_line(&format!("sign-up {organization} {done}; a message to {email} {delivery}"))?)
+    Ok(print_line(&format!("{done} the sign-up of {organization}. A message to {email} {delivery}."))?)
 }
 
 pub(super) async fn recover(connection: &ConnectionArgs, email: &EmailAddress) -> Result<()> {
@@ -204,7 +212,7 @@ pub(super) async fn recover(connection: &ConnectionArgs, email: &EmailAddress) -
 fn print_delivery(email: &EmailAddress, code: Option<String>, command: &str) -> Result<()> {
     Ok(print_line(&match code {
         Some(code) => format!("Send this code to {email}. It works once, with `{command}`:\n{code}"),
-        None => format!("a link was sent to {email}"),
+        None => format!("A link was sent to {email}."),
     })?)
 }
 
@@ -226,7 +234,9 @@ async fn use_link(
     let response: Value = post_credentials(&client, path, body, link.totp_code).await?;
     // Only a sign-up that needs an approval starts no session.
     if response.get("secret").is_none() {
-        return Ok(print_line("the operator must approve your sign-up; you will get the decision by email")?);
+        return Ok(print_line(
+            "The operator must approve your sign-up. You will get the decision by email.",
+        )?);
     }
 
     let session: Session = serde_json::from_value(response)?;
@@ -234,7 +244,7 @@ async fn use_link(
     let _ = client_with_token(connection, &session.secret)?.sign_out().await;
     let server = client.server();
     let email = session.user.email;
-    Ok(print_line(&format!("{done}; sign in with `roadstead login {server} --email {email}`"))?)
+    Ok(print_line(&format!("{done}. Sign in with `roadstead login {server} --email {email}`."))?)
 }
 
 fn anonymous_client(connection: &ConnectionArgs) -> Result<ManagerClient> {
@@ -248,7 +258,7 @@ fn client_with_token(connection: &ConnectionArgs, token: &str) -> Result<Manager
     let server =
         server.ok_or_else(|| CliError::Usage("pass the manager's address with --server".to_owned()))?;
     let (ca_pem, _) = super::select_ca(connection.ca_file.as_deref(), &layout, server.trim())?;
-    Ok(ManagerClient::new(server.trim(), &ca_pem, token)?)
+    Ok(super::new_client(server.trim(), &ca_pem, token)?)
 }
 
 /// Reads a file that contains a code, or a link that ends with one.

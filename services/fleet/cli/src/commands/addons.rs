@@ -1,19 +1,20 @@
-//! `roadstead cluster addon …` and `roadstead fleet addon …`.
+//! `roadstead addon …` and `roadstead fleet addon …`.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use base_ids::Slug;
 use fleet_client::{ManagerClient, cluster_path};
-use fleet_model::ClusterRef;
 use fleet_model::addon::{AddonCatalogEntry, AddonHealth, ClusterAddon};
+use fleet_model::dry_run::DryRun;
 use serde_json::json;
 
 use super::FleetSession;
-use crate::args::WaitArgs;
+use super::confirm::PlannedChange;
 use crate::args::addons::{AddonCatalogCommand, AddonCommand};
+use crate::args::{OutputFormat, WaitArgs};
 use crate::exit::CliError;
-use crate::output::{TableColumns, print_line, print_list, print_one, sanitize};
+use crate::output::{TableColumns, print_line, print_list, print_result, print_stderr, sanitize};
 
 const CATALOG: &str = "/api/v1/addons";
 const OPERATOR_ENTRIES: &str = "/api/v1/fleet/addons";
@@ -22,6 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const ENTRY_COLUMNS: TableColumns<AddonCatalogEntry> = TableColumns {
     names: &["NAME", "DEFAULT", "VERSIONS", "DESCRIPTION"],
+    optional: &[],
     row: |entry| {
         let versions = entry.versions().join(",");
         vec![entry.name.to_string(), entry.default_version.clone(), versions, entry.description.clone()]
@@ -30,6 +32,7 @@ const ENTRY_COLUMNS: TableColumns<AddonCatalogEntry> = TableColumns {
 
 const ADDON_COLUMNS: TableColumns<ClusterAddon> = TableColumns {
     names: &["NAME", "VERSION", "HEALTH", "MESSAGE"],
+    optional: &[],
     row: |addon| {
         vec![
             addon.name.to_string(),
@@ -39,10 +42,6 @@ const ADDON_COLUMNS: TableColumns<ClusterAddon> = TableColumns {
         ]
     },
 };
-
-fn addons_path(org: &Slug, cluster: &ClusterRef) -> String {
-    format!("{}/addons", cluster_path(org, cluster))
-}
 
 pub(super) async fn run(fleet: &FleetSession, command: AddonCommand) -> Result<()> {
     let client = &fleet.client;
@@ -54,12 +53,12 @@ pub(super) async fn run(fleet: &FleetSession, command: AddonCommand) -> Result<(
             &client.all_pages::<AddonCatalogEntry>(CATALOG).await?,
             &ENTRY_COLUMNS,
         ),
-        AddonCommand::List { cluster, org_args, output_args } => {
-            let path = addons_path(&fleet.org(&org_args).await?, &cluster);
+        AddonCommand::List { target, output_args } => {
+            let path = fleet.cluster(&target).await?.path("addons");
             print_list(output_args.output, &client.all_pages::<ClusterAddon>(&path).await?, &ADDON_COLUMNS)
         }
         AddonCommand::Install(args) | AddonCommand::Upgrade(args) => {
-            let path = addons_path(&fleet.org(&args.org_args).await?, &args.cluster);
+            let path = fleet.cluster(&args.target).await?.path("addons");
             let addon: ClusterAddon = if is_new {
                 client.post(&path, Some(&json!({"name": args.name, "version": args.addon_version}))).await?
             } else {
@@ -68,11 +67,24 @@ pub(super) async fn run(fleet: &FleetSession, command: AddonCommand) -> Result<(
                     .await?
             };
             let addon = wait_until_applied(client, &path, addon, &args.wait_args).await?;
-            print_one(args.output_args.output, &addon, &ADDON_COLUMNS)
+
+            let ClusterAddon { name, version, health, message, .. } = &addon;
+            let reason = if message.is_empty() { String::new() } else { format!(" ({message})") };
+            let sentence =
+                format!("Add-on {name} has version {version}. Its state is {}{reason}.", health.as_str());
+            print_result(args.output_args.output, &addon, &sentence)
         }
-        AddonCommand::Remove { cluster, name, org_args } => {
-            client.delete(&format!("{}/{name}", addons_path(&fleet.org(&org_args).await?, &cluster))).await?;
-            Ok(print_line(&format!("add-on {name} is being removed"))?)
+        AddonCommand::Uninstall { target, name, confirm_args } => {
+            let target = fleet.cluster(&target).await?;
+            let change = DryRun::DeleteAddon { name: name.to_string() };
+            let planned =
+                PlannedChange { target: &target, change, args: &confirm_args, output: OutputFormat::Table };
+            if !planned.review(client, &format!("uninstall {name} from cluster {target}")).await? {
+                return Ok(());
+            }
+
+            client.delete(&target.path(&format!("addons/{name}"))).await?;
+            Ok(print_line(&format!("Add-on {name} is being uninstalled."))?)
         }
     }
 }
@@ -82,7 +94,7 @@ pub(super) async fn check_names(client: &ManagerClient, names: &[Slug]) -> Resul
     let entries: Vec<AddonCatalogEntry> =
         if names.is_empty() { Vec::new() } else { client.all_pages(CATALOG).await? };
     if let Some(name) = names.iter().find(|name| entries.iter().all(|entry| entry.name != **name)) {
-        let message = format!("there is no add-on {name}; see `roadstead cluster addon catalog`");
+        let message = format!("there is no add-on {name}; see `roadstead addon catalog`");
         return Err(CliError::NotFound(message).into());
     }
     Ok(())
@@ -95,7 +107,7 @@ pub(super) async fn install_all(
     names: &[Slug],
     wait: &WaitArgs,
 ) -> Result<()> {
-    let path = addons_path(&cluster.organization, &ClusterRef::Id(cluster.id));
+    let path = format!("{}/addons", cluster_path(&cluster.organization, cluster.id));
     for name in names {
         let install = async {
             let addon: ClusterAddon = client.post(&path, Some(&json!({"name": name}))).await?;
@@ -115,6 +127,10 @@ async fn wait_until_applied(
     mut addon: ClusterAddon,
     wait: &WaitArgs,
 ) -> Result<ClusterAddon> {
+    if wait.wait {
+        print_stderr(&format!("Applying the objects of add-on {}…", addon.name));
+    }
+
     let started = Instant::now();
     while wait.wait && matches!(addon.health, AddonHealth::Applying | AddonHealth::Unknown) {
         if started.elapsed() > wait.timeout {
@@ -124,7 +140,7 @@ async fn wait_until_applied(
         addon = client.get(&format!("{path}/{}", addon.name)).await?;
     }
     if addon.health == AddonHealth::Failed {
-        bail!("{}; this is retried until you remove the add-on", sanitize(&addon.message));
+        bail!("{}; this is retried until you uninstall the add-on", sanitize(&addon.message));
     }
     Ok(addon)
 }
@@ -135,7 +151,7 @@ pub(super) async fn catalog(client: &ManagerClient, command: AddonCatalogCommand
             let entries: Vec<AddonCatalogEntry> = client.all_pages(OPERATOR_ENTRIES).await?;
             print_list(output_args.output, &entries, &ENTRY_COLUMNS)
         }
-        AddonCatalogCommand::Apply { file, output_args } => {
+        AddonCatalogCommand::Set { file, output_args } => {
             let text = std::fs::read_to_string(&file)
                 .with_context(|| format!("failed to read {}", file.display()))?;
             let entry: AddonCatalogEntry = serde_yaml::from_str(&text)
@@ -145,11 +161,11 @@ pub(super) async fn catalog(client: &ManagerClient, command: AddonCatalogCommand
                 Err(error) if error.is_not_found() => client.post(OPERATOR_ENTRIES, Some(&entry)).await?,
                 outcome => outcome?,
             };
-            print_one(output_args.output, &stored, &ENTRY_COLUMNS)
+            print_result(output_args.output, &stored, &format!("Saved catalog entry {}.", stored.name))
         }
         AddonCatalogCommand::Delete { name } => {
             client.delete(&format!("{OPERATOR_ENTRIES}/{name}")).await?;
-            Ok(print_line(&format!("catalog entry {name} deleted"))?)
+            Ok(print_line(&format!("Deleted catalog entry {name}."))?)
         }
     }
 }

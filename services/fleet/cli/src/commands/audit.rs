@@ -1,16 +1,24 @@
-//! `roadstead org audit`, and the `roadstead cluster` commands for audit logs and control plane logs.
+//! `roadstead audit …`, `roadstead org audit`, `roadstead fleet audit` and `roadstead cluster logs`.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use fleet_client::{cluster_path, encode_segment};
+use fleet_client::encode_segment;
 use fleet_model::audit::ControlPlaneLogEntry;
 use fleet_model::audit_policy::DEFAULT_AUDIT_POLICY;
+use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::FleetSession;
-use crate::args::audit::{AuditRangeArgs, AuditSinkArgs, AuditTargetArgs, ClusterAuditCommand, OrgAuditArgs};
-use crate::output::{TableColumns, print_line, print_list, print_one, print_stderr, sanitize};
+use super::{FleetSession, nothing_to_change};
+use crate::args::audit::{
+    AuditCommand, AuditPolicyCommand, AuditRangeArgs, AuditSinkCommand, LogsArgs, ManagementAuditArgs,
+    OrgAuditArgs,
+};
+use crate::output::{TableColumns, print_list, print_one, print_result, print_stderr, print_text, sanitize};
+
+/// The fields of a sink that `audit sink update` sets, in the order of its options.
+const SINK_FIELDS: [&str; 6] = ["kind", "url", "ca_pem", "region", "access_key_id", "secret"];
 
 /// The largest page that the manager returns.
 const MAX_PAGE_SIZE: usize = 500;
@@ -25,24 +33,49 @@ fn cells(object: &Value, pointers: &[&str]) -> Vec<String> {
     pointers.iter().map(cell).collect()
 }
 
+/// Returns a time without its fraction of a second, which only `-o json` has.
+fn time_cell(time: &Value) -> String {
+    let text = time.as_str().unwrap_or("-");
+    text.parse::<Timestamp>().map_or_else(|_| text.to_owned(), |time| format!("{time:.0}"))
+}
+
+/// Says how a request ended. It is short enough that no terminal cuts it.
+fn result_cell(status: &Value) -> String {
+    match status.as_u64() {
+        None => "-".to_owned(),
+        Some(..=399) => "ok".to_owned(),
+        Some(code @ (401 | 403)) => format!("denied {code}"),
+        Some(code) => format!("failed {code}"),
+    }
+}
+
 const MANAGEMENT_COLUMNS: TableColumns<Value> = TableColumns {
-    names: &["TIME", "ACTOR", "ADDRESS", "ACTION", "CLUSTER", "STATUS", "DETAILS"],
+    names: &["TIME", "ACTOR", "ADDRESS", "ACTION", "CLUSTER", "RESULT", "DETAILS"],
+    optional: &["ADDRESS", "DETAILS"],
     row: |event| {
-        let details = if event["refusal"].is_string() { "/refusal" } else { "/diff" };
-        cells(event, &["/time", "/actor/name", "/actor/address", "/action", "/cluster", "/status", details])
+        let mut row = vec![time_cell(&event["time"])];
+        row.extend(cells(event, &["/actor/name", "/actor/address", "/action", "/cluster"]));
+        row.push(result_cell(&event["status"]));
+        row.extend(cells(event, &[if event["refusal"].is_string() { "/refusal" } else { "/diff" }]));
+        row
     },
 };
 
 const KUBERNETES_COLUMNS: TableColumns<Value> = TableColumns {
-    names: &["TIME", "USER", "ORIGIN", "ADDRESS", "VERB", "RESOURCE", "NAMESPACE", "NAME", "CODE"],
+    names: &["TIME", "USER", "ORIGIN", "ADDRESS", "VERB", "RESOURCE", "NAMESPACE", "NAME", "RESULT"],
+    optional: &["ADDRESS", "ORIGIN", "NAMESPACE"],
     row: |event| {
         let origin = "/annotations/audit.roadstead.dev~1origin";
-        let mut row = cells(event, &["/stageTimestamp", "/user/username", origin, "/sourceIPs/0", "/verb"]);
+        let mut row = vec![time_cell(&event["stageTimestamp"])];
+        row.extend(cells(event, &["/user/username", origin, "/sourceIPs/0", "/verb"]));
+
         let parts =
             ["resource", "subresource"].into_iter().filter_map(|part| event["objectRef"][part].as_str());
         let resource = parts.collect::<Vec<_>>().join("/");
         row.push(if resource.is_empty() { cells(event, &["/requestURI"]).concat() } else { resource });
-        row.extend(cells(event, &["/objectRef/namespace", "/objectRef/name", "/responseStatus/code"]));
+
+        row.extend(cells(event, &["/objectRef/namespace", "/objectRef/name"]));
+        row.push(result_cell(&event["responseStatus"]["code"]));
         row
     },
 };
@@ -61,6 +94,7 @@ fn gaps(page: &Value) -> Vec<String> {
 
 const SINK_COLUMNS: TableColumns<Value> = TableColumns {
     names: &["KIND", "URL", "DELIVERED", "ERROR"],
+    optional: &[],
     row: |sink| {
         let kind = sink["kind"].as_str().unwrap_or(if sink["url"].is_null() { "-" } else { "webhook" });
         let mut row = vec![kind.to_owned()];
@@ -71,6 +105,7 @@ const SINK_COLUMNS: TableColumns<Value> = TableColumns {
 
 const LOG_COLUMNS: TableColumns<ControlPlaneLogEntry> = TableColumns {
     names: &["TIME", "COMPONENT", "COUNT", "MESSAGE"],
+    optional: &["COUNT"],
     row: |entry| {
         vec![
             format!("{:.0}", entry.time),
@@ -82,19 +117,19 @@ const LOG_COLUMNS: TableColumns<ControlPlaneLogEntry> = TableColumns {
 };
 
 pub(super) async fn organization(fleet: &FleetSession, args: OrgAuditArgs) -> Result<()> {
-    let owner = if args.all {
-        "fleet".to_owned()
-    } else {
-        format!("organizations/{}", fleet.org(&args.org_args).await?)
-    };
+    management(fleet, &format!("organizations/{}", fleet.org(&args.org_args).await?), args.filter).await
+}
+
+/// Searches the log of `owner`, which is `fleet` or `organizations/NAME`.
+pub(super) async fn management(fleet: &FleetSession, owner: &str, args: ManagementAuditArgs) -> Result<()> {
     let filters = vec![("actor", args.actor), ("action", args.action), ("cluster", args.cluster)];
     search(fleet, &format!("/api/v1/{owner}/audit-events"), filters, args.range, &MANAGEMENT_COLUMNS).await
 }
 
-pub(super) async fn cluster(fleet: &FleetSession, command: ClusterAuditCommand) -> Result<()> {
+pub(super) async fn cluster(fleet: &FleetSession, command: AuditCommand) -> Result<()> {
     match command {
-        ClusterAuditCommand::Audit(args) => {
-            let path = path_of(fleet, &args.target, "audit-events").await?;
+        AuditCommand::List(args) => {
+            let path = fleet.cluster(&args.target).await?.path("audit-events");
             let filters = vec![
                 ("user", args.user),
                 ("verb", args.verb),
@@ -104,50 +139,69 @@ pub(super) async fn cluster(fleet: &FleetSession, command: ClusterAuditCommand) 
             ];
             search(fleet, &path, filters, args.range, &KUBERNETES_COLUMNS).await
         }
-        ClusterAuditCommand::AuditPolicy { target, file, reset } => {
-            let path = path_of(fleet, &target, "settings").await?;
+        AuditCommand::Policy(AuditPolicyCommand::Get(target)) => {
+            let settings: Value = fleet.client.get(&fleet.cluster(&target).await?.path("settings")).await?;
+            print_text(settings["audit"]["policy"].as_str().unwrap_or(DEFAULT_AUDIT_POLICY))
+        }
+        AuditCommand::Policy(AuditPolicyCommand::Update { target, file, reset }) => {
             let policy = file.as_deref().map(read).transpose()?;
-            let settings: Value = if policy.is_some() || reset {
-                fleet.client.patch(&path, &json!({"audit": {"policy": policy}})).await?
-            } else {
-                fleet.client.get(&path).await?
-            };
-            let policy = settings["audit"]["policy"].as_str().unwrap_or(DEFAULT_AUDIT_POLICY);
-            Ok(policy.lines().try_for_each(|line| print_line(&sanitize(line)))?)
+            let target = fleet.cluster(&target).await?;
+            fleet
+                .client
+                .patch::<Value>(&target.path("settings"), &json!({"audit": {"policy": policy}}))
+                .await?;
+            print_text(&format!(
+                "Cluster {target} has the {} audit policy.",
+                if reset { "default" } else { "new" }
+            ))
         }
-        ClusterAuditCommand::AuditSink(args) => sink(fleet, args).await,
-        ClusterAuditCommand::Logs { target, component, since, output_args } => {
-            let filters = [("component", component), ("since", since.map(|since| since.to_string()))];
-            let path = with_query(&path_of(fleet, &target, "logs").await?, &filters);
-            let entries: Vec<ControlPlaneLogEntry> = fleet.client.all_pages(&path).await?;
-            print_list(output_args.output, &entries, &LOG_COLUMNS)
-        }
+        AuditCommand::Sink(command) => sink(fleet, command).await,
     }
 }
 
-async fn sink(fleet: &FleetSession, args: AuditSinkArgs) -> Result<()> {
-    let path = path_of(fleet, &args.target, "audit-sink").await?;
-    let secret = args.secret_file.as_deref().map(read).transpose()?;
-    let fields = [
-        ("kind", args.kind),
-        ("url", args.url),
-        ("ca_pem", args.sink_ca_file.as_deref().map(read).transpose()?),
-        ("region", args.region),
-        ("access_key_id", args.access_key_id),
-        ("secret", secret.map(|secret| secret.trim().to_owned())),
-    ];
-    let patch: std::collections::BTreeMap<_, _> =
-        fields.into_iter().filter(|(_, value)| value.is_some() || args.remove).collect();
-    let mut sink: Value = if patch.is_empty() {
-        fleet.client.get(&path).await?
-    } else {
-        fleet.client.patch(&path, &patch).await?
-    };
-    let status: Value = fleet.client.get(&format!("{path}/status")).await?;
-    sink.as_object_mut()
-        .context("the manager's response is not an object")?
-        .insert("status".to_owned(), status);
-    print_one(args.output_args.output, &sink, &SINK_COLUMNS)
+pub(super) async fn logs(fleet: &FleetSession, args: LogsArgs) -> Result<()> {
+    let filters = [("component", args.component), ("since", args.since.map(|since| since.to_string()))];
+    let path = with_query(&fleet.cluster(&args.target).await?.path("logs"), &filters);
+    let entries: Vec<ControlPlaneLogEntry> = fleet.client.all_pages(&path).await?;
+    print_list(args.output_args.output, &entries, &LOG_COLUMNS)
+}
+
+async fn sink(fleet: &FleetSession, command: AuditSinkCommand) -> Result<()> {
+    let client = &fleet.client;
+    match command {
+        AuditSinkCommand::Get { target, output_args } => {
+            let path = fleet.cluster(&target).await?.path("audit-sink");
+            let mut sink: serde_json::Map<String, Value> = client.get(&path).await?;
+            sink.insert("status".to_owned(), client.get(&format!("{path}/status")).await?);
+            print_one(output_args.output, &Value::Object(sink), &SINK_COLUMNS)
+        }
+        AuditSinkCommand::Update(args) => {
+            let ca_pem = args.sink_ca_file.as_deref().map(read).transpose()?;
+            let secret =
+                args.secret_file.as_deref().map(read).transpose()?.map(|text| text.trim().to_owned());
+            let values = [args.kind, args.url, ca_pem, args.region, args.access_key_id, secret];
+            let patch: BTreeMap<_, _> =
+                SINK_FIELDS.into_iter().zip(values).filter(|(_, value)| value.is_some()).collect();
+            if patch.is_empty() {
+                return Err(nothing_to_change());
+            }
+
+            let target = fleet.cluster(&args.target).await?;
+            let sink: Value = client.patch(&target.path("audit-sink"), &patch).await?;
+            let url = sink["url"].as_str().unwrap_or("its sink");
+            print_result(
+                args.output_args.output,
+                &sink,
+                &format!("Cluster {target} sends its audit log to {url}."),
+            )
+        }
+        AuditSinkCommand::Delete(target) => {
+            let target = fleet.cluster(&target).await?;
+            let patch = BTreeMap::from(SINK_FIELDS.map(|field| (field, Value::Null)));
+            client.patch::<Value>(&target.path("audit-sink"), &patch).await?;
+            print_text(&format!("Cluster {target} no longer sends its audit log to a sink."))
+        }
+    }
 }
 
 /// Prints up to the limit of matching events, and warns of gaps in the log.
@@ -183,10 +237,6 @@ async fn search(
     print_list(range.output_args.output, &events, columns)
 }
 
-async fn path_of(fleet: &FleetSession, target: &AuditTargetArgs, resource: &str) -> Result<String> {
-    Ok(format!("{}/{resource}", cluster_path(&fleet.org(&target.org_args).await?, &target.cluster)))
-}
-
 pub(super) fn with_query(path: &str, parameters: &[(&str, Option<String>)]) -> String {
     let pairs: Vec<String> = parameters
         .iter()
@@ -213,6 +263,19 @@ mod tests {
         assert_eq!((MANAGEMENT_COLUMNS.row)(&refused)[6], "protected");
         let page = json!({"gaps": ["lost"], "items": [derived, refused]});
         assert_eq!(gaps(&page), ["lost", "noon: 3 more refused requests were only counted"]);
+    }
+
+    #[test]
+    fn a_shell_and_a_refusal_are_recognizable() {
+        for (object, code, expected) in [
+            (json!({"resource": "pods", "subresource": "exec"}), 101, ["pods/exec", "ok"]),
+            (json!({"resource": "secrets"}), 403, ["secrets", "denied 403"]),
+            (json!({"resource": "pods"}), 404, ["pods", "failed 404"]),
+        ] {
+            let row =
+                (KUBERNETES_COLUMNS.row)(&json!({"objectRef": object, "responseStatus": {"code": code}}));
+            assert_eq!([row[5].as_str(), row[8].as_str()], expected);
+        }
     }
 
     #[test]

@@ -1,18 +1,20 @@
-//! `roadstead cluster restore-points|restore|fork|undelete|view` and `roadstead fleet verify-backups`.
+//! `roadstead cluster restore-points|restore|fork`, `roadstead history undelete` and `roadstead fleet verify-backups`.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use fleet_client::ManagerClient;
 use fleet_model::backup::{
-    CreateFork, Fork, RestoreCluster, RestoreResult, RestoreWindow, Undelete, VerifiedBackup,
+    CreateFork, RestoreCluster, RestoreResult, RestoreWindow, Undelete, VerifiedBackup,
 };
 
+use super::confirm::counted;
 use super::restore_preview::{Change, Decision, report_lost_volumes, review};
-use super::{FleetSession, wait};
-use crate::args::{BackupCommand, OutputFormat};
-use crate::output::{TableColumns, print_list, print_one, print_raw, print_stderr};
+use super::{FleetSession, TargetCluster, wait};
+use crate::args::{BackupCommand, OutputFormat, PreviewArgs};
+use crate::output::{TableColumns, print_list, print_result, print_stderr};
 
 const WINDOW_COLUMNS: TableColumns<RestoreWindow> = TableColumns {
     names: &["FROM", "TO", "FIRST-REVISION", "LAST-REVISION"],
+    optional: &["FIRST-REVISION"],
     row: |RestoreWindow { first, last }| {
         vec![
             first.time.to_string(),
@@ -23,29 +25,9 @@ const WINDOW_COLUMNS: TableColumns<RestoreWindow> = TableColumns {
     },
 };
 
-const RESTORE_COLUMNS: TableColumns<RestoreResult> = TableColumns {
-    names: &["AS-OF", "REVISION", "WRITTEN", "DELETED", "PREVIOUS-REVISION"],
-    row: |done| {
-        let numbers = [done.point.revision, done.written, done.deleted, done.previous_revision];
-        [done.point.time.to_string()].into_iter().chain(numbers.iter().map(u64::to_string)).collect()
-    },
-};
-
-const FORK_COLUMNS: TableColumns<Fork> = TableColumns {
-    names: &["NAME", "STATE", "ID", "AS-OF", "REVISION"],
-    row: |Fork { cluster, point }| {
-        vec![
-            cluster.name.to_string(),
-            cluster.state.as_str().to_owned(),
-            cluster.id.to_string(),
-            point.time.to_string(),
-            point.revision.to_string(),
-        ]
-    },
-};
-
 const VERIFICATION_COLUMNS: TableColumns<VerifiedBackup> = TableColumns {
     names: &["ORGANIZATION", "CLUSTER", "ID", "RESULT"],
+    optional: &["ID"],
     row: |backup| {
         let result = backup.problem.as_deref().unwrap_or("ok").to_owned();
         vec![backup.organization.to_string(), backup.name.to_string(), backup.id.to_string(), result]
@@ -77,8 +59,9 @@ pub(super) async fn verify_backups(client: &ManagerClient, output: OutputFormat)
 pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupCommand) -> Result<()> {
     let client = &fleet.client;
     match command {
-        BackupCommand::RestorePoints { cluster, org_args, output_args } => {
-            let points = client.restore_points(&fleet.org(&org_args).await?, &cluster).await?;
+        BackupCommand::RestorePoints { target, output_args } => {
+            let target = fleet.cluster(&target).await?;
+            let points = client.restore_points(&target.org, &target.cluster).await?;
             if points.failing {
                 print_stderr("new changes currently cannot be backed up; see the log of the cluster's cell");
             }
@@ -92,19 +75,20 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
             }
             print_list(output_args.output, &points.windows, &WINDOW_COLUMNS)
         }
-        BackupCommand::Restore { cluster, to, with_rbac, preview_args, org_args, output_args } => {
-            let org = fleet.org(&org_args).await?;
+        BackupCommand::Restore { target, to, with_rbac, preview_args, output_args } => {
+            let target = fleet.cluster(&target).await?;
+            let TargetCluster { org, cluster, .. } = &target;
             let request = RestoreCluster {
                 point: to,
                 with_rbac,
                 replace_lost_volumes: preview_args.replace_lost_volumes,
             };
-            let preview = client.preview_restore(&org, &cluster, &request).await;
+            let preview = client.preview_restore(org, cluster, &request).await;
             let decision = review(Change::Restore, preview, &preview_args, output_args.output)?;
             let Decision::Proceed { replace_lost_volumes } = decision else { return Ok(()) };
 
             let result =
-                client.restore(&org, &cluster, &RestoreCluster { replace_lost_volumes, ..request }).await?;
+                client.restore(org, cluster, &RestoreCluster { replace_lost_volumes, ..request }).await?;
             report_lost_volumes(result.lost_volumes);
             if result.rbac_withheld > 0 {
                 print_stderr(&format!(
@@ -112,10 +96,10 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
                     result.rbac_withheld
                 ));
             }
-            print_one(output_args.output, &result, &RESTORE_COLUMNS)
+            print_result(output_args.output, &result, &describe_restore(&target, &result))
         }
-        BackupCommand::Fork { source, name, at, replicas, preview_args, org_args, wait, output_args } => {
-            let org = fleet.org(&org_args).await?;
+        BackupCommand::Fork { target, name, at, replicas, preview_args, wait, output_args } => {
+            let TargetCluster { org, cluster: source, .. } = fleet.cluster(&target).await?;
             let preview = client.preview_fork(&org, &source, at, preview_args.replace_lost_volumes).await;
             let decision = review(Change::Fork, preview, &preview_args, output_args.output)?;
             let Decision::Proceed { replace_lost_volumes } = decision else { return Ok(()) };
@@ -127,49 +111,50 @@ pub(super) async fn run_backup_command(fleet: &FleetSession, command: BackupComm
                 wait::with_progress(client, &org, id, wait.timeout).await?;
                 fork.cluster = client.cluster(&org, fork.cluster.id).await?;
             }
-            print_one(output_args.output, &fork, &FORK_COLUMNS)
-        }
-        BackupCommand::Undelete {
-            cluster,
-            resource,
-            name,
-            namespace,
-            preview_args,
-            org_args,
-            output_args,
-        } => {
-            let org = fleet.org(&org_args).await?;
-            let request = Undelete {
-                resource,
-                namespace,
-                name,
-                replace_lost_volumes: preview_args.replace_lost_volumes,
+
+            let subject = format!("cluster {} from {}", fork.cluster.name, fork.point);
+            let sentence = match fork.cluster.operation.filter(|_| !wait.wait) {
+                Some(id) => format!("Creating {subject}.\n{}", wait::follow_hint(&org, id)),
+                None => format!("Created {subject}. It has no nodes yet."),
             };
-            let preview = client.preview_undelete(&org, &cluster, &request).await;
-            let decision = review(Change::Undelete, preview, &preview_args, output_args.output)?;
-            let Decision::Proceed { replace_lost_volumes } = decision else { return Ok(()) };
-
-            let result =
-                client.undelete(&org, &cluster, &Undelete { replace_lost_volumes, ..request }).await?;
-            report_lost_volumes(result.lost_volumes);
-            print_one(output_args.output, &result, &RESTORE_COLUMNS)
-        }
-        BackupCommand::View { cluster, at, org_args } => {
-            let org = fleet.org(&org_args).await?;
-            let point = client.restore_point(&org, &cluster, at).await?;
-            let created = client.kubeconfig(&org, &cluster).await?;
-
-            let mut kubeconfig: serde_json::Value = serde_yaml::from_str(&created.kubeconfig)?;
-            let server = kubeconfig
-                .pointer_mut("/clusters/0/cluster/server")
-                .context("the kubeconfig has no server")?;
-            *server = format!("{}/history/{}", server.as_str().unwrap_or_default(), point.revision).into();
-
-            print_raw(&serde_yaml::to_string(&kubeconfig)?)?;
-            print_stderr(&format!(
-                "this kubeconfig shows {point}; its certificate is yours and also works for the live cluster"
-            ));
-            Ok(())
+            print_result(output_args.output, &fork, &sentence)
         }
     }
+}
+
+fn describe_restore(target: &TargetCluster, result: &RestoreResult) -> String {
+    format!(
+        "Restored cluster {target} to {}.\nThis wrote {} and deleted {}. To undo it, run:\n  \
+         roadstead cluster restore {target} --org {} --to {}",
+        result.point,
+        counted(result.written, "object"),
+        result.deleted,
+        target.org,
+        result.previous_revision
+    )
+}
+
+pub(super) async fn undelete(
+    client: &ManagerClient,
+    target: &TargetCluster,
+    request: Undelete,
+    preview_args: &PreviewArgs,
+    output: OutputFormat,
+) -> Result<()> {
+    let preview = client.preview_undelete(&target.org, &target.cluster, &request).await;
+    let decision = review(Change::Undelete, preview, preview_args, output)?;
+    let Decision::Proceed { replace_lost_volumes } = decision else { return Ok(()) };
+
+    let request = Undelete { replace_lost_volumes, ..request };
+    let result = client.undelete(&target.org, &target.cluster, &request).await?;
+    report_lost_volumes(result.lost_volumes);
+
+    let sentence = format!(
+        "Brought back {} {} as it was at {:.0}. This wrote {}.",
+        request.resource,
+        request.name,
+        result.point.time,
+        counted(result.written, "object")
+    );
+    print_result(output, &result, &sentence)
 }

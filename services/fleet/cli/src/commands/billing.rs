@@ -1,30 +1,35 @@
-//! `roadstead billing`.
+//! `roadstead billing`, `roadstead fleet plan` and `roadstead fleet prices`.
 
 use anyhow::Result;
 use base_ids::Slug;
-use fleet_client::{cluster_path, encode_segment};
+use fleet_client::{ManagerClient, encode_segment};
 use fleet_model::billing::{
     BillingStatement, ClusterAvailability, CostEstimate, CreateEstimate, EstimateLine, StatementLine,
 };
 use fleet_model::plan::{BillingPlan, OrganizationQuota, Subscription};
 use jiff::Timestamp;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use super::settings::{SETTING_COLUMNS, to_patch, to_rows};
+use super::settings::{SETTING_COLUMNS, to_change, to_patch, to_rows};
 use super::{FleetSession, connect};
-use crate::args::{BillingCommand, ConnectionArgs, EstimateArgs, OutputFormat, PlanCommand, StatementArgs};
-use crate::output::{TableColumns, print, print_line, print_list, print_one, print_raw};
+use crate::args::{BillingCommand, ConnectionArgs, EstimateArgs, PlanCommand, PricesCommand, StatementArgs};
+use crate::output::{
+    TableColumns, format_duration, print, print_document, print_fields, print_line, print_list, print_one,
+    print_raw, print_result,
+};
 
 const PLANS: &str = "/api/v1/fleet/plans";
 const PRICES: &str = "/api/v1/fleet/prices";
 
 const QUOTA_COLUMNS: TableColumns<OrganizationQuota> = TableColumns {
     names: &["NAME", "USED", "LIMIT"],
+    optional: &[],
     row: |quota| vec![quota.name.clone(), or_dash(quota.used), or_dash(quota.limit)],
 };
 
 const PLAN_COLUMNS: TableColumns<BillingPlan> = TableColumns {
     names: &["NAME", "SHARD", "LIMITS"],
+    optional: &[],
     row: |plan| {
         let quotas = plan.limits.quotas(Default::default()).into_iter();
         let limits: Vec<String> =
@@ -35,44 +40,57 @@ const PLAN_COLUMNS: TableColumns<BillingPlan> = TableColumns {
 
 const SUBSCRIPTION_COLUMNS: TableColumns<Subscription> = TableColumns {
     names: &["PLAN", "SUSPENDED", "REASON"],
+    optional: &[],
     row: |item| {
         vec![item.plan.to_string(), item.suspended.to_string(), or_dash(item.suspension_reason.as_ref())]
     },
 };
 
 const ESTIMATE_COLUMNS: TableColumns<EstimateLine> = TableColumns {
-    names: &["METER", "MACHINE TYPE", "QUANTITY", "AMOUNT"],
-    row: |line| {
-        vec![
-            line.meter.clone(),
-            line.machine_type.clone(),
-            line.quantity.to_string(),
-            format!("{:.2}", line.amount),
-        ]
-    },
+    names: &["ITEM", "USAGE", "UNIT PRICE", "AMOUNT"],
+    optional: &[],
+    row: |line| item_cells(&line.description, line.usage, &line.unit, line.unit_price, line.amount),
 };
 
-const STATEMENT_COLUMNS: TableColumns<StatementLine> = TableColumns {
-    names: &["START", "CLUSTER", "METER", "MACHINE TYPE", "QUANTITY", "AMOUNT"],
+const STATEMENT_COLUMNS: TableColumns<Vec<String>> = TableColumns {
+    names: &["CLUSTER AND ITEM", "USAGE", "UNIT PRICE", "AMOUNT"],
+    optional: &[],
+    row: Clone::clone,
+};
+
+const HOURLY_COLUMNS: TableColumns<StatementLine> = TableColumns {
+    names: &["HOUR", "CLUSTER", "ITEM", "USAGE", "UNIT PRICE", "AMOUNT"],
+    optional: &["UNIT PRICE"],
     row: |line| {
-        vec![
-            line.start.to_string(),
-            line.cluster.clone(),
-            line.meter.clone(),
-            line.machine_type.clone(),
-            line.quantity.to_string(),
-            format!("{:.4}", line.amount),
-        ]
+        let mut row = vec![format!("{:.0}", line.start), line.cluster.clone()];
+        row.extend(item_cells(&line.description, line.usage, &line.unit, line.unit_price, line.amount));
+        row
     },
 };
 
 const AVAILABILITY_COLUMNS: TableColumns<ClusterAvailability> = TableColumns {
     names: &["AVAILABILITY", "UNAVAILABLE", "TOTAL"],
+    optional: &[],
     row: |item| {
-        let seconds = |count: u64| format!("{count}s");
-        vec![format!("{:.4}%", item.percent), seconds(item.unavailable_seconds), seconds(item.total_seconds)]
+        let percent = format!("{:.4}%", item.percent);
+        vec![percent, format_duration(item.unavailable_seconds), format_duration(item.total_seconds)]
     },
 };
+
+fn item_cells(description: &str, usage: f64, unit: &str, unit_price: f64, amount: f64) -> Vec<String> {
+    // A price has all its decimals, and at least two.
+    let price = match unit_price.to_string() {
+        _ if unit_price == 0.0 => "free".to_owned(),
+        exact if exact.split_once('.').is_some_and(|(_, decimals)| decimals.len() > 2) => exact,
+        _ => format!("{unit_price:.2}"),
+    };
+    vec![description.to_owned(), format!("{} {unit}", two_decimals(usage)), price, two_decimals(amount)]
+}
+
+/// Rounds for people, but never shows something as nothing.
+fn two_decimals(number: f64) -> String {
+    if number > 0.0 && number < 0.005 { "<0.01".to_owned() } else { format!("{number:.2}") }
+}
 
 fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
@@ -95,49 +113,31 @@ pub async fn billing(connection: &ConnectionArgs, command: BillingCommand) -> Re
         }
         BillingCommand::Estimate(args) => estimate(&fleet, args).await,
         BillingCommand::Statement(args) => statement(&fleet, args).await,
-        BillingCommand::Availability { cluster, month, org_args, output_args } => {
+        BillingCommand::Availability { target, month, output_args } => {
             let query = month.map(|month| format!("?month={}", encode_segment(&month))).unwrap_or_default();
-            let path =
-                format!("{}/availability{query}", cluster_path(&fleet.org(&org_args).await?, &cluster));
+            let path = fleet.cluster(&target).await?.path(&format!("availability{query}"));
             let availability: ClusterAvailability = client.get(&path).await?;
             print_one(output_args.output, &availability, &AVAILABILITY_COLUMNS)
         }
-        BillingCommand::Subscription { plan, no_plan, org_args, output_args } => {
+        BillingCommand::Subscription { org_args, output_args } => {
             let path = organization_path(&fleet.org(&org_args).await?, "subscription");
-            let subscription: Subscription = if plan.is_some() || no_plan {
-                client.patch(&path, &json!({"plan": plan})).await?
-            } else {
-                client.get(&path).await?
-            };
+            let subscription: Subscription = client.get(&path).await?;
             print_one(output_args.output, &subscription, &SUBSCRIPTION_COLUMNS)
         }
-        BillingCommand::Suspend { organization, reason } => {
-            let patch = json!({"suspended": true, "suspension_reason": reason});
-            let _: Subscription =
-                client.patch(&organization_path(&organization, "subscription"), &patch).await?;
-            Ok(print_line(&format!("organization {organization} suspended"))?)
-        }
-        BillingCommand::Resume { organization } => {
-            let patch = json!({"suspended": false, "suspension_reason": null});
-            let _: Subscription =
-                client.patch(&organization_path(&organization, "subscription"), &patch).await?;
-            Ok(print_line(&format!("organization {organization} resumed"))?)
-        }
-        BillingCommand::Prices { changes, output_args } => {
-            let patch = to_patch(changes)?;
-            let prices: Value = if patch.as_object().is_some_and(Map::is_empty) {
-                client.get(PRICES).await?
-            } else {
-                client.patch(PRICES, &patch).await?
-            };
+        BillingCommand::Prices(output_args) => {
+            let prices: Value = client.get(PRICES).await?;
             print(output_args.output, &prices, &to_rows("", &prices), &SETTING_COLUMNS)
         }
-        BillingCommand::Plan(command) => plan(&fleet, command).await,
     }
 }
 
-async fn plan(fleet: &FleetSession, command: PlanCommand) -> Result<()> {
-    let client = &fleet.client;
+pub(super) async fn update_prices(client: &ManagerClient, command: PricesCommand) -> Result<()> {
+    let PricesCommand::Update { changes, output_args } = command;
+    let prices: Value = client.patch(PRICES, &to_change(changes)?).await?;
+    print_result(output_args.output, &prices, "The new prices apply from the start of the current month.")
+}
+
+pub(super) async fn plan(client: &ManagerClient, command: PlanCommand) -> Result<()> {
     match command {
         PlanCommand::List(output_args) => {
             let plans: Vec<BillingPlan> = client.all_pages(PLANS).await?;
@@ -156,11 +156,11 @@ async fn plan(fleet: &FleetSession, command: PlanCommand) -> Result<()> {
                 }
                 patched => patched?,
             };
-            print_one(output_args.output, &plan, &PLAN_COLUMNS)
+            print_result(output_args.output, &plan, &format!("Saved plan {name}."))
         }
         PlanCommand::Delete { name } => {
             client.delete(&format!("{PLANS}/{name}")).await?;
-            Ok(print_line(&format!("plan {name} deleted"))?)
+            Ok(print_line(&format!("Deleted plan {name}."))?)
         }
     }
 }
@@ -183,8 +183,10 @@ async fn estimate(fleet: &FleetSession, args: EstimateArgs) -> Result<()> {
         CreateEstimate { node_pools: machines, load_balancers, volume_gib, snapshot_gib, backup_gib };
     let path = organization_path(&fleet.org(&org_args).await?, "estimates");
     let estimate: CostEstimate = fleet.client.post(&path, Some(&request)).await?;
-    print(output_args.output, &estimate, &estimate.lines, &ESTIMATE_COLUMNS)?;
-    print_total(output_args.output, estimate.total, &format!("{} per month", estimate.currency))
+    if output_args.output.is_table() {
+        print_line(&format!("Total: {} {} per month\n", two_decimals(estimate.total), estimate.currency))?;
+    }
+    print(output_args.output, &estimate, &estimate.lines, &ESTIMATE_COLUMNS)
 }
 
 async fn statement(fleet: &FleetSession, args: StatementArgs) -> Result<()> {
@@ -196,13 +198,80 @@ async fn statement(fleet: &FleetSession, args: StatementArgs) -> Result<()> {
     if args.csv {
         return Ok(print_raw(&statement.to_csv())?);
     }
-    print(args.output_args.output, &statement, &statement.lines, &STATEMENT_COLUMNS)?;
-    print_total(args.output_args.output, statement.total, &statement.currency)
+
+    let output = args.output_args.output;
+    if !output.is_table() {
+        return print_document(output, &statement);
+    }
+
+    let currency = &statement.currency;
+    let period = args.day.map_or_else(|| month.clone(), |day| format!("{month}-{day:02}"));
+    let mut fields = vec![("Total", format!("{} {currency} for {period}", two_decimals(statement.total)))];
+    if let Some(forecast) = statement.forecast {
+        fields.push(("Forecast", format!("{} {currency} by the end of the month", two_decimals(forecast))));
+    }
+    print_fields(&fields)?;
+    if statement.lines.is_empty() {
+        return Ok(());
+    }
+
+    print_line("")?;
+    if args.hourly {
+        print_list(output, &statement.lines, &HOURLY_COLUMNS)
+    } else {
+        print_list(output, &statement_rows(&statement), &STATEMENT_COLUMNS)
+    }
 }
 
-fn print_total(output: OutputFormat, total: f64, unit: &str) -> Result<()> {
-    if matches!(output, OutputFormat::Table) {
-        print_line(&format!("\nTotal: {total:.2} {unit}"))?;
+/// Returns each cluster's subtotal, followed by its items. The most expensive cluster is first.
+fn statement_rows(statement: &BillingStatement) -> Vec<Vec<String>> {
+    let mut rows = Vec::new();
+    for cost in &statement.clusters {
+        rows.push(vec![cost.cluster.clone(), String::new(), String::new(), two_decimals(cost.total)]);
+        for line in statement.lines.iter().filter(|line| line.cluster_id == cost.cluster_id) {
+            let item = format!("  {}", line.description);
+            rows.push(item_cells(&item, line.usage, &line.unit, line.unit_price, line.amount));
+        }
     }
-    Ok(())
+    rows
+}
+
+#[cfg(test)]
+mod tests {
+    use base_ids::ClusterId;
+
+    use super::*;
+
+    #[test]
+    fn a_statement_lists_hours_and_prices_under_each_cluster() {
+        let time = "2026-01-01T00:00:00Z";
+        let [cheap, costly] = [ClusterId::generate(), ClusterId::generate()];
+        let line = |id: ClusterId, description: &str, usage: f64, unit_price: f64| {
+            json!({
+                "start": time, "cluster": "shop", "cluster_id": id, "meter": "", "machine_type": "", "quantity": 0,
+                "description": description, "usage": usage, "unit": "hours", "unit_price": unit_price,
+                "amount": usage * unit_price,
+            })
+        };
+        // A deleted cluster may have had the same name.
+        let statement = json!({
+            "organization": "acme", "start": time, "end": time, "currency": "USD", "total": 5.0,
+            "lines": [line(cheap, "Control plane, idle", 0.001, 0.0), line(costly, "Machines", 100.0, 0.05)],
+            "clusters": [
+                {"cluster": "shop", "cluster_id": costly, "total": 5.0},
+                {"cluster": "shop", "cluster_id": cheap, "total": 0.0},
+            ],
+        });
+
+        let rows = statement_rows(&serde_json::from_value(statement).unwrap());
+        assert_eq!(
+            rows.iter().map(|row| row.join("|")).collect::<Vec<_>>(),
+            [
+                "shop|||5.00",
+                "  Machines|100.00 hours|0.05|5.00",
+                "shop|||0.00",
+                "  Control plane, idle|<0.01 hours|free|0.00"
+            ]
+        );
+    }
 }

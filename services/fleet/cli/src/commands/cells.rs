@@ -10,12 +10,12 @@ use fleet_model::replication::CellState;
 
 use super::{connect, needs_server};
 use crate::args::{CellArgs, CellCommand, ConnectionArgs, WaitArgs};
-use crate::output::{TableColumns, print_line, print_list, print_stderr, sanitize};
+use crate::output::{TableColumns, format_bytes, print_line, print_list, print_stderr, sanitize};
 
 /// Interval between checks of the replicas that remain on a cell.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-const STUCK_ADVICE: &str = "`cluster placement` shows why no cell can take a replica; if a cluster has no quorum and its cells \
+const STUCK_ADVICE: &str = "`fleet cluster placement` shows why no cell can take a replica; if a cluster has no quorum and its cells \
  do not come back, run `cell replace` for each of them and then `fleet recover-quorum`";
 
 const CELL_COLUMNS: TableColumns<CellInfo> = TableColumns {
@@ -33,24 +33,22 @@ const CELL_COLUMNS: TableColumns<CellInfo> = TableColumns {
         "SHARD",
         "ID",
     ],
+    optional: &["ID", "HOST", "SHARD", "DEDICATED", "FREE-MEMORY", "LEADERS"],
     row: |cell| {
-        let gibibytes = |bytes: Option<u64>| {
-            bytes
-                .map_or_else(|| "-".to_owned(), |bytes| format!("{:.1}Gi", bytes as f64 / f64::from(1 << 30)))
-        };
+        let size = |bytes: Option<u64>| bytes.map_or_else(|| "-".to_owned(), format_bytes);
         vec![
             cell.name.to_string(),
             cell.zone.clone(),
             cell.host.clone(),
             cell.state.as_str().to_owned(),
             if cell.reachable { "yes" } else { "no" }.to_owned(),
-            gibibytes(cell.resources.map(|resources| resources.memory_free_bytes)),
+            size(cell.resources.map(|resources| resources.memory_free_bytes)),
             if cell.disk_stalled {
                 "stalled".to_owned()
             } else if cell.full {
                 "full".to_owned()
             } else {
-                gibibytes(cell.resources.map(|resources| resources.disk_free_bytes))
+                size(cell.resources.map(|resources| resources.disk_free_bytes))
             },
             cell.clusters.to_string(),
             cell.leaders.to_string(),
@@ -82,7 +80,7 @@ pub async fn cell(args: CellArgs) -> Result<()> {
         }
         CellCommand::Resume { cell: Some(cell), .. } => {
             connect(connection)?.client.set_cell_state(&cell, CellState::Active).await?;
-            Ok(print_line(&format!("cell {cell} accepts replicas and leaders again"))?)
+            Ok(print_line(&format!("Cell {cell} accepts replicas and leaders again."))?)
         }
         CellCommand::Remove { cell } => {
             super::fleet_members::remove(&connect(connection)?.client, FleetRole::Cell, &cell).await

@@ -1,14 +1,10 @@
 //! `roadstead org cloud-account`, `roadstead fleet cloud-provider`, `cloud-orphans` and `agent-release`, and
-//! `roadstead cluster agent-update`.
+//! `roadstead cluster agents`.
 
-use std::fs::File;
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
-use fleet_client::{ManagerClient, cluster_path};
+use fleet_client::ManagerClient;
 use fleet_model::agent_release::{
     AgentRelease, ClusterAgentUpdate, NodeAgentStatus, parse_version, signed_text,
 };
@@ -17,16 +13,18 @@ use fleet_model::cloud::{
     CloudProviderAccess, CloudSweep, DeleteCloudOrphans,
 };
 use fleet_model::{MachineType, Page};
+use fleet_release::{FileDigest, ReleaseKey};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 
-use super::{FleetSession, connect};
+use super::{FleetSession, TargetCluster, connect};
 use crate::args::cloud::{
-    AgentReleaseCommand, AgentUpdateArgs, CloudAccountCommand, CloudOrphansCommand, CloudProviderCommand,
+    AgentReleaseCommand, CloudAccountCommand, CloudOrphansCommand, CloudProviderCommand,
 };
 use crate::args::{ConnectionArgs, OutputFormat};
-use crate::output::{TableColumns, age, print, print_line, print_list, print_one, print_stderr, sanitize};
+use crate::output::{
+    TableColumns, age, print, print_line, print_list, print_one, print_result, print_stderr, sanitize,
+};
 
 const PROVIDERS: &str = "/api/v1/fleet/cloud-providers";
 const ORPHANS: &str = "/api/v1/fleet/cloud-orphans";
@@ -34,11 +32,13 @@ const RELEASE: &str = "/api/v1/fleet/agent-release";
 
 const SETUP_COLUMNS: TableColumns<CloudAccountSetup> = TableColumns {
     names: &["EXTERNAL ID", "PRINCIPALS"],
+    optional: &[],
     row: |setup| vec![setup.external_id.clone(), setup.principals.join(",")],
 };
 
 const ACCOUNT_COLUMNS: TableColumns<CloudAccount> = TableColumns {
     names: &["PROVIDER", "ROLE", "SUBNETS"],
+    optional: &[],
     row: |account| {
         vec![account.name.to_string(), or_dash(account.role_arn.as_ref()), account.subnet_ids.join(",")]
     },
@@ -46,6 +46,7 @@ const ACCOUNT_COLUMNS: TableColumns<CloudAccount> = TableColumns {
 
 const CHECK_COLUMNS: TableColumns<CloudAccountCheck> = TableColumns {
     names: &["PRINCIPAL", "MISSING PERMISSIONS", "PROBLEMS"],
+    optional: &[],
     row: |check| {
         vec![check.provider_principal.clone(), check.missing_permissions.join(","), check.problems.join("; ")]
     },
@@ -53,6 +54,7 @@ const CHECK_COLUMNS: TableColumns<CloudAccountCheck> = TableColumns {
 
 const ACCESS_COLUMNS: TableColumns<CloudProviderAccess> = TableColumns {
     names: &["PROVIDER", "ORGANIZATIONS"],
+    optional: &[],
     row: |rule| {
         vec![
             rule.name.to_string(),
@@ -63,6 +65,7 @@ const ACCESS_COLUMNS: TableColumns<CloudProviderAccess> = TableColumns {
 
 const ORPHAN_COLUMNS: TableColumns<CloudOrphan> = TableColumns {
     names: &["PROVIDER", "ACCOUNT OF", "KIND", "ID", "CLUSTER", "RETAINED", "AGE"],
+    optional: &["CLUSTER", "AGE"],
     row: |orphan| {
         vec![
             orphan.provider.clone(),
@@ -78,6 +81,7 @@ const ORPHAN_COLUMNS: TableColumns<CloudOrphan> = TableColumns {
 
 const RELEASE_COLUMNS: TableColumns<AgentRelease> = TableColumns {
     names: &["VERSION", "ARCHITECTURE", "PERCENT", "PAUSED", "URL"],
+    optional: &[],
     row: |release| {
         vec![
             or_dash(release.version.as_ref()),
@@ -91,6 +95,7 @@ const RELEASE_COLUMNS: TableColumns<AgentRelease> = TableColumns {
 
 const NODE_COLUMNS: TableColumns<NodeAgentStatus> = TableColumns {
     names: &["NODE", "VERSION", "STATE", "MESSAGE"],
+    optional: &[],
     row: |node| {
         let state = json!(node.state).to_string().replace('"', "");
         vec![node.name.clone(), node.version.clone(), state, node.message.clone()]
@@ -134,7 +139,11 @@ pub(super) async fn account(fleet: &FleetSession, command: CloudAccountCommand) 
         Set { role_arn, subnet_ids, args } => {
             let body = json!({"role_arn": role_arn, "subnet_ids": subnet_ids});
             let saved: CloudAccount = upsert(client, &path, args.provider.as_str(), body).await?;
-            print_one(args.output_args.output, &saved, &ACCOUNT_COLUMNS)
+            print_result(
+                args.output_args.output,
+                &saved,
+                &format!("Saved the cloud account at {}.", saved.name),
+            )
         }
         Get(args) => {
             let account: CloudAccount = client.get(&format!("{path}/{}", args.provider)).await?;
@@ -155,7 +164,7 @@ pub(super) async fn account(fleet: &FleetSession, command: CloudAccountCommand) 
         }
         Delete { provider, .. } => {
             client.delete(&format!("{path}/{provider}")).await?;
-            Ok(print_line(&format!("cloud account {provider} deleted"))?)
+            Ok(print_line(&format!("Deleted the cloud account at {provider}."))?)
         }
     }
 }
@@ -174,7 +183,12 @@ pub(super) async fn provider(client: &ManagerClient, command: CloudProviderComma
         CloudProviderCommand::Allow { provider, organizations, all, none } => {
             let body = json!({"organizations": (none || !all).then_some(organizations)});
             let rule: CloudProviderAccess = upsert(client, PROVIDERS, provider.as_str(), body).await?;
-            print_one(OutputFormat::Table, &rule, &ACCESS_COLUMNS)
+            let allowed = match rule.organizations {
+                None => "All organizations".to_owned(),
+                Some(names) if names.is_empty() => "No organization".to_owned(),
+                Some(names) => format!("Only {}", names.join(", ")),
+            };
+            Ok(print_line(&sanitize(&format!("{allowed} may use {provider}.")))?)
         }
     }
 }
@@ -203,21 +217,23 @@ pub(super) async fn orphans(client: &ManagerClient, command: CloudOrphansCommand
     Ok(())
 }
 
-pub(super) async fn agent_update(fleet: &FleetSession, args: AgentUpdateArgs) -> Result<()> {
-    let path = format!("{}/agent-update", cluster_path(&fleet.org(&args.org_args).await?, &args.cluster));
-    let update: ClusterAgentUpdate = fleet.client.get(&path).await?;
-    print(args.output_args.output, &update, &update.items, &NODE_COLUMNS)
+pub(super) async fn agents(
+    client: &ManagerClient,
+    target: &TargetCluster,
+    output: OutputFormat,
+) -> Result<()> {
+    let update: ClusterAgentUpdate = client.get(&target.path("agent-update")).await?;
+    print(output, &update, &update.items, &NODE_COLUMNS)
 }
 
 pub(super) async fn agent_release(connection: &ConnectionArgs, command: AgentReleaseCommand) -> Result<()> {
     let patch = match command {
         AgentReleaseCommand::Keygen { key_file } => {
-            create_key(&key_file).with_context(|| format!("failed to create {}", key_file.display()))?;
-            return Ok(print_line(&hex::encode(read_key(&key_file)?.public_key()))?);
+            return Ok(print_line(&ReleaseKey::create(&key_file)?.public_key().to_string())?);
         }
         AgentReleaseCommand::Sign { binary, release, architecture, key_file } => {
             let architecture = architecture.unwrap_or_else(|| std::env::consts::ARCH.to_owned());
-            let signed = sign(&read_key(&key_file)?, &binary, &release, &architecture)?;
+            let signed = sign(&ReleaseKey::load(&key_file)?, &binary, &release, &architecture)?;
             return Ok(print_line(&serde_json::to_string_pretty(&signed)?)?);
         }
         AgentReleaseCommand::Status(output_args) => {
@@ -251,32 +267,12 @@ fn read_release(path: &Path) -> Result<AgentRelease> {
         .with_context(|| format!("{} is not a valid configuration file", path.display()))
 }
 
-/// Never replaces a file, because nodes accept no other key than the one that they have pinned.
-fn create_key(path: &Path) -> std::io::Result<()> {
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    writeln!(file, "{}", hex::encode(rand::random::<[u8; 32]>()))?;
-    file.sync_all()
-}
-
-fn read_key(path: &Path) -> Result<Ed25519KeyPair> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
-    let seed = hex::decode(text.trim()).ok().filter(|seed| seed.len() == 32);
-    let key = seed.and_then(|seed| Ed25519KeyPair::from_seed_unchecked(&seed).ok());
-    key.with_context(|| {
-        format!("{} is not a key from `roadstead fleet agent-release keygen`", path.display())
-    })
-}
-
-fn sign(key: &Ed25519KeyPair, binary: &Path, version: &str, architecture: &str) -> Result<Value> {
+fn sign(key: &ReleaseKey, binary: &Path, version: &str, architecture: &str) -> Result<Value> {
     ensure!(parse_version(version).is_some(), "--release must have the form 1.2.3");
-    let mut digest = Sha256::new();
-    File::open(binary)
-        .and_then(|mut file| std::io::copy(&mut file, &mut digest))
-        .with_context(|| format!("failed to read {}", binary.display()))?;
-    let sha256 = hex::encode(digest.finalize());
+    let sha256 = FileDigest::of_file(binary)?.sha256;
     let signature = hex::encode(key.sign(signed_text(version, architecture, &sha256).as_bytes()));
     Ok(json!({
         "version": version, "architecture": architecture, "sha256": sha256, "signature": signature,
-        "public_key": hex::encode(key.public_key()),
+        "public_key": key.public_key().to_string(),
     }))
 }

@@ -3,15 +3,17 @@
 use anyhow::{Context, Result, ensure};
 use fleet_client::{cluster_path, encode_segment};
 use fleet_model::cluster_upgrade::{RollBackCluster, UpgradeCluster, UpgradeFinding, UpgradeReport};
+use fleet_model::dry_run::DryRun;
 use fleet_model::{Cluster, Operation};
 
+use super::confirm::PlannedChange;
 use super::{FleetSession, wait};
-use crate::args::OutputFormat;
 use crate::args::cluster_upgrade::{ClusterUpgradeCommand, VersionChangeArgs};
-use crate::output::{TableColumns, print, print_line, print_one, print_stderr, sanitize};
+use crate::output::{TableColumns, print, print_line, print_result, print_stderr, sanitize};
 
 const FINDING_COLUMNS: TableColumns<UpgradeFinding> = TableColumns {
     names: &["FINDING", "BLOCKING", "MESSAGE"],
+    optional: &[],
     row: |finding| {
         vec![
             finding.kind.clone(),
@@ -21,33 +23,24 @@ const FINDING_COLUMNS: TableColumns<UpgradeFinding> = TableColumns {
     },
 };
 
-const RESULT_COLUMNS: TableColumns<Operation> = TableColumns {
-    names: &["OPERATION", "CLUSTER", "STATE", "MESSAGE"],
-    row: |operation| {
-        let state = operation.state.as_str().to_owned();
-        vec![operation.id.to_string(), operation.target.clone(), state, operation.message.clone()]
-    },
-};
-
 pub(super) async fn run(fleet: &FleetSession, command: ClusterUpgradeCommand) -> Result<()> {
     let (ClusterUpgradeCommand::Upgrade { change: args, .. } | ClusterUpgradeCommand::Rollback(args)) =
         &command;
     let client = &fleet.client;
-    let org = fleet.org(&args.org_args).await?;
-    let path = cluster_path(&org, &args.cluster);
+    let target = fleet.cluster(&args.target).await?;
+    let path = cluster_path(&target.org, &target.cluster);
+    let output = args.output_args.output;
     let version = args.to.clone();
     let force = args.force;
 
-    let mut operation: Operation = match &command {
+    let operation: Operation = match &command {
         ClusterUpgradeCommand::Upgrade { finalize: true, .. } => {
             let cluster: Cluster = client.post(&format!("{path}/upgrade/finalize"), None::<&()>).await?;
-            let version = sanitize(&cluster.kubernetes_version);
-            return Ok(print_line(&format!(
-                "the upgrade of cluster {} to {version} is final",
-                cluster.name
-            ))?);
+            let sentence =
+                format!("The upgrade of cluster {target} to {} is final.", cluster.kubernetes_version);
+            return print_result(output, &cluster, &sentence);
         }
-        ClusterUpgradeCommand::Upgrade { rehearse, .. } => {
+        ClusterUpgradeCommand::Upgrade { rehearse, confirm_args, .. } => {
             let report = fetch_report(fleet, &path, version.as_deref()).await?;
             if args.check {
                 return print_report(args, &report);
@@ -56,24 +49,29 @@ pub(super) async fn run(fleet: &FleetSession, command: ClusterUpgradeCommand) ->
             for finding in report.findings.iter().filter(|finding| !finding.blocking || force || *rehearse) {
                 print_stderr(&format!("warning: {}", sanitize(&finding.message)));
             }
+
+            // A rehearsal changes only a fork.
+            let change = DryRun::UpgradeCluster { version: version.clone() };
+            let planned = PlannedChange { target: &target, change, args: confirm_args, output };
+            if !rehearse && !planned.review(client, &format!("upgrade cluster {target}")).await? {
+                return Ok(());
+            }
+
             let request = UpgradeCluster { version, rehearse: *rehearse, force };
             client.post(&format!("{path}/upgrade"), Some(&request)).await?
         }
         ClusterUpgradeCommand::Rollback(_) if args.check => {
             let previous = fetch_report(fleet, &path, None).await?.rollback_version;
-            let target =
+            let version =
                 version.or(previous).context("the cluster has no upgrade that can be rolled back")?;
-            return print_report(args, &fetch_report(fleet, &path, Some(&target)).await?);
+            return print_report(args, &fetch_report(fleet, &path, Some(&version)).await?);
         }
         ClusterUpgradeCommand::Rollback(_) => {
             client.post(&format!("{path}/rollback"), Some(&RollBackCluster { version, force })).await?
         }
     };
 
-    if args.wait.wait {
-        operation = wait::with_progress(client, &org, operation.id, args.wait.timeout).await?;
-    }
-    print_one(args.output_args.output, &operation, &RESULT_COLUMNS)
+    wait::report_message(client, operation, &args.wait, output).await
 }
 
 async fn fetch_report(fleet: &FleetSession, path: &str, version: Option<&str>) -> Result<UpgradeReport> {
@@ -83,7 +81,7 @@ async fn fetch_report(fleet: &FleetSession, path: &str, version: Option<&str>) -
 
 fn print_report(args: &VersionChangeArgs, report: &UpgradeReport) -> Result<()> {
     let output = args.output_args.output;
-    let is_table = matches!(output, OutputFormat::Table);
+    let is_table = output.is_table();
     if is_table {
         let automatic = report.automatic_upgrade_at.map(|time| time.to_string());
         for (label, value) in [

@@ -3,19 +3,25 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use base_ids::Slug;
 use fleet_client::ManagerClient;
+use fleet_model::dry_run::{ChangeImpact, DryRun};
 use fleet_model::labels::LabelsPatch;
-use fleet_model::replication::MoveReplica;
-use fleet_model::{ClusterSpec, CreateCluster, CreateJoinToken, Hibernation, UpdateCluster};
+use fleet_model::{Cluster, CreateJoinToken, Hibernation, UpdateCluster};
 
-use super::{connect, deletion, wait};
-use crate::args::{ClusterCommand, ConnectionArgs, LabelChange, OperationCommand, WaitArgs};
+use super::confirm::{PlannedChange, counted, print_impact};
+use super::{FleetSession, connect, deletion, wait, whole_seconds};
+use crate::args::{
+    ClusterCommand, ConnectionArgs, JoinTokenCommand, LabelChange, OperationCommand, ReceiptCommand,
+    UpdateClusterArgs, WaitArgs,
+};
 use crate::exit::CliError;
-use crate::output::{TableColumns, age, print_line, print_list, print_one, print_stderr, sanitize};
+use crate::output::{
+    TableColumns, age, print_line, print_list, print_one, print_result, print_stderr, print_text, sanitize,
+};
 
-pub(super) const CLUSTER_COLUMNS: TableColumns<fleet_model::Cluster> = TableColumns {
-    names: &["NAME", "STATE", "ACTIVITY", "VERSION", "REPLICAS", "ID", "AGE"],
+const CLUSTER_COLUMNS: TableColumns<Cluster> = TableColumns {
+    names: &["NAME", "STATE", "ACTIVITY", "VERSION", "REPLICAS", "PROVIDER", "ID", "AGE", "EXPIRES"],
+    optional: &["ID", "PROVIDER", "REPLICAS", "AGE"],
     row: |cluster| {
         let (state, activity) = match cluster.unavailable {
             Some(_) => ("unavailable", "-"),
@@ -27,24 +33,17 @@ pub(super) const CLUSTER_COLUMNS: TableColumns<fleet_model::Cluster> = TableColu
             activity.to_owned(),
             cluster.kubernetes_version.clone(),
             cluster.replicas.to_string(),
+            if cluster.provider.is_empty() { "-".to_owned() } else { cluster.provider.clone() },
             cluster.id.to_string(),
             age(cluster.created_at),
+            cluster.expires_at.map_or_else(|| "never".to_owned(), |time| format!("{time:.0}")),
         ]
-    },
-};
-
-/// The cluster columns plus the cloud provider, for fleets that have several.
-const CLUSTER_COLUMNS_WITH_PROVIDER: TableColumns<fleet_model::Cluster> = TableColumns {
-    names: &["NAME", "STATE", "ACTIVITY", "VERSION", "REPLICAS", "PROVIDER", "ID", "AGE"],
-    row: |cluster| {
-        let mut row = (CLUSTER_COLUMNS.row)(cluster);
-        row.insert(5, if cluster.provider.is_empty() { "-".to_owned() } else { cluster.provider.clone() });
-        row
     },
 };
 
 const OPERATION_COLUMNS: TableColumns<fleet_model::Operation> = TableColumns {
     names: &["ID", "KIND", "TARGET", "STATE", "PROGRESS", "ACTOR", "MESSAGE", "AGE"],
+    optional: &["ACTOR", "PROGRESS", "AGE", "MESSAGE"],
     row: |operation| {
         vec![
             operation.id.to_string(),
@@ -61,14 +60,16 @@ const OPERATION_COLUMNS: TableColumns<fleet_model::Operation> = TableColumns {
 
 const JOIN_TOKEN_COLUMNS: TableColumns<fleet_model::JoinTokenInfo> = TableColumns {
     names: &["ID", "EXPIRES", "DESCRIPTION"],
+    optional: &[],
     row: |token| {
-        let expires = token.expires_at.map_or_else(|| "never".to_owned(), |at| at.to_string());
+        let expires = token.expires_at.map_or_else(|| "never".to_owned(), |at| format!("{at:.0}"));
         vec![token.id.clone(), expires, token.description.clone()]
     },
 };
 
 const VERSION_COLUMNS: TableColumns<fleet_model::Version> = TableColumns {
     names: &["VERSION", "DEFAULT", "CHANNELS"],
+    optional: &[],
     row: |version| {
         vec![
             version.version.clone(),
@@ -80,6 +81,7 @@ const VERSION_COLUMNS: TableColumns<fleet_model::Version> = TableColumns {
 
 const RECEIPT_COLUMNS: TableColumns<fleet_model::Receipt> = TableColumns {
     names: &["CLUSTER", "NAME", "DELETED", "RESOURCES"],
+    optional: &["RESOURCES"],
     row: |receipt| {
         let kept = receipt.resources.iter().filter(|resource| resource.kept);
         let kept: Vec<&str> = kept.map(|resource| resource.id.as_str()).collect();
@@ -93,7 +95,7 @@ const RECEIPT_COLUMNS: TableColumns<fleet_model::Receipt> = TableColumns {
         vec![
             receipt.cluster.to_string(),
             receipt.name.to_string(),
-            receipt.deleted_at.to_string(),
+            format!("{:.0}", receipt.deleted_at),
             match receipt.unconfirmed.len() {
                 0 => resources,
                 unconfirmed => format!("{resources}, and {unconfirmed} unconfirmed"),
@@ -103,7 +105,7 @@ const RECEIPT_COLUMNS: TableColumns<fleet_model::Receipt> = TableColumns {
 };
 
 /// Prints the reason why a cluster is unavailable or quarantined to standard error, because it does not fit into the table.
-fn warn_if_unavailable(cluster: &fleet_model::Cluster) {
+fn warn_if_unavailable(cluster: &Cluster) {
     if let Some(reason) = &cluster.unavailable {
         print_stderr(&format!("{} is unavailable: {}", cluster.name, sanitize(reason)));
     }
@@ -117,212 +119,163 @@ pub async fn cluster(connection: &ConnectionArgs, command: ClusterCommand) -> Re
     let client = &fleet.client;
 
     match command {
-        ClusterCommand::Create {
-            addons,
-            name,
-            replicas,
-            kubernetes_version,
-            provider,
-            labels,
-            dual_stack,
-            custom_pod_network,
-            custom_service_proxy,
-            custom_dns,
-            token_algorithm,
-            pod_cidr,
-            service_cidr,
-            dns_domain,
-            deletion_protection,
-            isolation,
-            settings,
-            org_args,
-            wait,
-            output_args,
-        } => {
-            let org = fleet.org(&org_args).await?;
-            let labels = labels.into_iter().collect();
-            let settings =
-                fleet_model::merge_patch::patched(&Default::default(), &super::settings::to_patch(settings)?)
-                    .map_err(|problem| CliError::Usage(format!("invalid settings: {problem}")))?;
-
-            let spec = ClusterSpec {
-                dual_stack,
-                custom_pod_network,
-                custom_service_proxy,
-                custom_dns,
-                token_algorithm,
-                pod_cidr,
-                service_cidr,
-                dns_domain,
-                settings,
-            };
-            let request = CreateCluster {
-                name,
-                kubernetes_version,
-                replicas,
-                provider,
-                labels,
-                deletion_protection,
-                isolation,
-                spec,
-            };
-
-            super::addons::check_names(client, &addons).await?;
-            let mut created = client.create_cluster(&org, &request).await?;
-            if let Some(id) = created.operation.filter(|_| wait.wait) {
-                wait::with_progress(client, &org, id, wait.timeout).await?;
-                created = client.cluster(&org, created.id).await?;
-            }
-
-            super::addons::install_all(client, &created, &addons, &wait).await?;
-            print_one(output_args.output, &created, &CLUSTER_COLUMNS)
+        ClusterCommand::Create(args) => super::cluster_create::run(&fleet, connection, *args).await,
+        ClusterCommand::Connect(target) => {
+            let target = fleet.cluster(&target).await?;
+            let cluster = client.cluster(&target.org, &target.cluster).await?;
+            let connected = super::kubeconfig::connect(&fleet, connection, &cluster).await?;
+            print_text(&format!("{}\n{}", connected.summary, connected.next_step(client, &cluster).await))
         }
         ClusterCommand::List { deleted, selector, org_args, output_args } => {
             let org = fleet.org(&org_args).await?;
             let list = if deleted { "deleted-clusters" } else { "clusters" };
             let path = format!("/api/v1/organizations/{org}/{list}{}", selector_query(selector));
-            let clusters: Vec<fleet_model::Cluster> = client.all_pages(&path).await?;
+            let clusters: Vec<Cluster> = client.all_pages(&path).await?;
             if deleted {
                 return print_list(output_args.output, &clusters, &deletion::DELETED_COLUMNS);
             }
-            let columns = if has_multiple_providers(client, &clusters).await {
-                &CLUSTER_COLUMNS_WITH_PROVIDER
-            } else {
-                &CLUSTER_COLUMNS
-            };
             clusters.iter().for_each(warn_if_unavailable);
-            print_list(output_args.output, &clusters, columns)
+            print_list(output_args.output, &clusters, &CLUSTER_COLUMNS)
         }
-        ClusterCommand::Get { cluster, org_args, output_args } => {
-            let cluster = client.cluster(&fleet.org(&org_args).await?, &cluster).await?;
+        ClusterCommand::Get { target, output_args } => {
+            let target = fleet.cluster(&target).await?;
+            let cluster = client.cluster(&target.org, &target.cluster).await?;
             warn_if_unavailable(&cluster);
             super::cluster_status::print(client, cluster, output_args.output).await
         }
-        ClusterCommand::Update {
-            cluster,
-            name,
-            labels,
-            deletion_protection,
-            isolation,
-            custom_pod_network,
-            custom_service_proxy,
-            custom_dns,
-            org_args,
-            output_args,
-        } => {
-            let change = UpdateCluster {
-                name,
-                labels: labels_patch(labels),
-                deletion_protection,
-                isolation,
-                custom_pod_network,
-                custom_service_proxy,
-                custom_dns,
-            };
-            if change == UpdateCluster::default() {
-                return Err(nothing_to_change());
-            }
-            print_one(
-                output_args.output,
-                &client.update_cluster(&fleet.org(&org_args).await?, &cluster, &change).await?,
-                &CLUSTER_COLUMNS,
-            )
-        }
-        ClusterCommand::Addon(command) => super::addons::run(&fleet, command).await,
+        ClusterCommand::Update(args) => update(&fleet, args).await,
         ClusterCommand::Import(args) => super::transfer::import(&fleet, args).await,
         ClusterCommand::Export(args) => super::transfer::export(&fleet, args).await,
-        ClusterCommand::Settings(args) => super::settings::run(&fleet, args).await,
+        ClusterCommand::Settings(command) => super::settings::run(&fleet, command).await,
         ClusterCommand::Rotation(command) => super::key_rotation::run(&fleet, command).await,
         ClusterCommand::Upgrade(command) => super::cluster_upgrade::run(&fleet, command).await,
-        ClusterCommand::Audit(command) => super::audit::cluster(&fleet, command).await,
-        ClusterCommand::Hibernate { cluster, reason, org_args, output_args } => {
+        ClusterCommand::Logs(args) => super::audit::logs(&fleet, args).await,
+        ClusterCommand::Hibernate { target, reason, confirm_args, output_args } => {
+            let target = fleet.cluster(&target).await?;
+            let output = output_args.output;
+            let change = DryRun::HibernateCluster {};
+            let planned = PlannedChange { target: &target, change, args: &confirm_args, output };
+            if !planned.review(client, &format!("hibernate cluster {target}")).await? {
+                return Ok(());
+            }
+
             let request = Hibernation { reason: reason.unwrap_or_default() };
-            print_one(
-                output_args.output,
-                &client.hibernate_cluster(&fleet.org(&org_args).await?, &cluster, &request).await?,
-                &CLUSTER_COLUMNS,
-            )
+            let cluster = client.hibernate_cluster(&target.org, &target.cluster, &request).await?;
+            let sentence =
+                format!("Cluster {} is hibernated until you run `roadstead cluster wake`.", cluster.name);
+            print_result(output, &cluster, &sentence)
         }
-        ClusterCommand::Wake { cluster, org_args, output_args } => print_one(
-            output_args.output,
-            &client.wake_cluster(&fleet.org(&org_args).await?, &cluster).await?,
-            &CLUSTER_COLUMNS,
-        ),
-        ClusterCommand::Resize { cluster, replicas, org_args, wait } => {
-            let operation = client.resize_cluster(&fleet.org(&org_args).await?, &cluster, replicas).await?;
-            report_replica_change(client, &operation, &wait, "resized").await
+        ClusterCommand::Wake { target, output_args } => {
+            let target = fleet.cluster(&target).await?;
+            let cluster = client.wake_cluster(&target.org, &target.cluster).await?;
+            print_result(output_args.output, &cluster, &format!("Cluster {} is awake.", cluster.name))
         }
-        ClusterCommand::Placement { cluster, org_args, output_args } => {
-            let placement = client.cluster_placement(&fleet.org(&org_args).await?, &cluster).await?;
-            super::upgrade::print_placement(output_args.output, &placement)
-        }
-        ClusterCommand::Release { cluster, org_args, output_args } => print_one(
-            output_args.output,
-            &client.release_cluster(&fleet.org(&org_args).await?, &cluster).await?,
-            &CLUSTER_COLUMNS,
-        ),
-        ClusterCommand::Move { cluster, from, to, org_args, wait } => {
-            let operation = client
-                .move_replica(&fleet.org(&org_args).await?, &cluster, &MoveReplica { from, to })
-                .await?;
-            report_replica_change(client, &operation, &wait, "moved").await
-        }
-        ClusterCommand::Delete { cluster, purge, yes, org_args, wait } => {
-            deletion::delete(&fleet, &fleet.org(&org_args).await?, &cluster, purge, yes, &wait).await
-        }
-        ClusterCommand::Recover { cluster, name, org_args, output_args } => {
-            let recovered = deletion::recover(client, &fleet.org(&org_args).await?, &cluster, name).await?;
-            print_one(output_args.output, &recovered, &CLUSTER_COLUMNS)
+        ClusterCommand::Delete(args) => deletion::delete(&fleet, args).await,
+        ClusterCommand::Recover { target, name, output_args } => {
+            let target = fleet.cluster(&target).await?;
+            let cluster = deletion::recover(client, &target.org, &target.cluster, name).await?;
+            let sentence = format!("Recovered cluster {} ({}).", cluster.name, cluster.id);
+            print_result(output_args.output, &cluster, &sentence)
         }
         ClusterCommand::Kubeconfig(args) => super::kubeconfig::run(&fleet, connection, args).await,
-        ClusterCommand::Access(command) => super::access::entries(&fleet, command).await,
-        ClusterCommand::Token { cluster, org_args } => {
-            super::kubeconfig::print_token(&fleet, &org_args, &cluster).await
-        }
-        ClusterCommand::JoinCommand { cluster, kubeadm, foreground, expires_in, org_args } => {
-            let seconds = expires_in.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX));
-            let request = CreateJoinToken { expires_in_seconds: seconds, description: None };
-            let token = client.create_join_token(&fleet.org(&org_args).await?, &cluster, &request).await?;
+        ClusterCommand::Token(target) => super::kubeconfig::print_token(&fleet, &target).await,
+        ClusterCommand::JoinCommand { target, kubeadm, foreground, expires_in } => {
+            let target = fleet.cluster(&target).await?;
+            let request =
+                CreateJoinToken { expires_in_seconds: expires_in.map(whole_seconds), description: None };
+            let token = client.create_join_token(&target.org, &target.cluster, &request).await?;
             let command = token.install_command.as_ref().filter(|_| !foreground).unwrap_or(&token.command);
             Ok(print_line(&if kubeadm { kubeadm_commands(&token) } else { command.clone() })?)
         }
-        ClusterCommand::JoinTokens { cluster, org_args, output_args } => print_list(
-            output_args.output,
-            &client.join_tokens(&fleet.org(&org_args).await?, &cluster).await?,
-            &JOIN_TOKEN_COLUMNS,
-        ),
-        ClusterCommand::DeleteJoinToken { cluster, id, org_args } => {
-            client.delete_join_token(&fleet.org(&org_args).await?, &cluster, &id).await?;
-            Ok(print_line(&format!("join token {id} deleted"))?)
+        ClusterCommand::JoinToken(JoinTokenCommand::List { target, output_args }) => {
+            let target = fleet.cluster(&target).await?;
+            let tokens = client.join_tokens(&target.org, &target.cluster).await?;
+            print_list(output_args.output, &tokens, &JOIN_TOKEN_COLUMNS)
         }
-        ClusterCommand::RepairAccess { cluster, org_args } => {
-            let restored = client.repair_access(&fleet.org(&org_args).await?, &cluster).await?.restored;
-            if restored.is_empty() {
-                print_line("nothing to restore")?;
-            }
-            for object in restored {
-                print_line(&format!("{} restored", sanitize(&object)))?;
-            }
-            Ok(())
+        ClusterCommand::JoinToken(JoinTokenCommand::Delete { id, target }) => {
+            let target = fleet.cluster(&target).await?;
+            client.delete_join_token(&target.org, &target.cluster, &id).await?;
+            print_text(&format!("Deleted join token {id}."))
         }
-        ClusterCommand::Storage(command) => super::store::run_storage_command(&fleet, command).await,
-        ClusterCommand::AgentUpdate(args) => super::cloud::agent_update(&fleet, args).await,
+        ClusterCommand::Storage(command) => super::store::run(&fleet, command).await,
+        ClusterCommand::Agents { target, output_args } => {
+            super::cloud::agents(client, &fleet.cluster(&target).await?, output_args.output).await
+        }
         ClusterCommand::Backup(command) => super::backup::run_backup_command(&fleet, command).await,
-        ClusterCommand::History(command) => super::history::run(&fleet, command).await,
-        ClusterCommand::Versions { output_args } => {
+        ClusterCommand::Versions(output_args) => {
             print_list(output_args.output, &client.versions().await?, &VERSION_COLUMNS)
         }
-        ClusterCommand::Receipts { id: None, org_args, output_args } => print_list(
+        ClusterCommand::Receipt(ReceiptCommand::List { org_args, output_args }) => print_list(
             output_args.output,
             &client.receipts(&fleet.org(&org_args).await?).await?,
             &RECEIPT_COLUMNS,
         ),
-        ClusterCommand::Receipts { id: Some(id), org_args, output_args } => print_one(
+        ClusterCommand::Receipt(ReceiptCommand::Get { id, org_args, output_args }) => print_one(
             output_args.output,
             &client.receipt(&fleet.org(&org_args).await?, id).await?,
             &RECEIPT_COLUMNS,
         ),
     }
+}
+
+async fn update(fleet: &FleetSession, args: UpdateClusterArgs) -> Result<()> {
+    let change = UpdateCluster {
+        name: args.name,
+        labels: labels_patch(args.labels),
+        deletion_protection: args.deletion_protection,
+        isolation: args.isolation,
+        custom_pod_network: args.custom_pod_network,
+        custom_service_proxy: args.custom_service_proxy,
+        custom_dns: args.custom_dns,
+    };
+    let has_change = change != UpdateCluster::default();
+    if !has_change && args.replicas.is_none() {
+        let hint = "nothing to change; pass --name, --replicas, --label or another option from --help";
+        return Err(CliError::Usage(hint.to_owned()).into());
+    }
+
+    let client = &fleet.client;
+    let output = args.output_args.output;
+    let target = fleet.cluster(&args.target).await?;
+    let mut cluster = client.cluster(&target.org, &target.cluster).await?;
+    if has_change {
+        let dry_run = DryRun::UpdateCluster { patch: serde_json::to_value(&change)? };
+        let planned = PlannedChange { target: &target, change: dry_run, args: &args.confirm_args, output };
+        if !planned.review(client, &format!("update cluster {target}")).await? {
+            return Ok(());
+        }
+        cluster = client.update_cluster(&target.org, cluster.id, &change).await?;
+    } else if args.confirm_args.dry_run {
+        return print_impact(output, &ChangeImpact::default());
+    }
+
+    let mut sentences = vec![format!("Updated cluster {}.", cluster.name)];
+    if let Some(replicas) = args.replicas {
+        sentences.push(change_replicas(client, &cluster, replicas, &args.wait).await?);
+        cluster = client.cluster(&target.org, cluster.id).await?;
+    }
+    sentences.extend(super::cluster_status::describe_expiry(&cluster));
+    print_result(output, &cluster, &sentences.join("\n"))
+}
+
+/// Changes the number of replicas, and returns the sentence for the result.
+async fn change_replicas(
+    client: &ManagerClient,
+    cluster: &Cluster,
+    replicas: u8,
+    wait: &WaitArgs,
+) -> Result<String> {
+    let org = &cluster.organization;
+    let operation = client.resize_cluster(org, cluster.id, replicas).await?;
+    let replicas = counted(replicas, "replica");
+    if !wait.wait {
+        return Ok(format!(
+            "Its control plane is changing to {replicas}. {}",
+            wait::follow_hint(org, operation.id)
+        ));
+    }
+    wait::with_progress(client, org, operation.id, wait.timeout).await?;
+    Ok(format!("Its control plane has {replicas}."))
 }
 
 /// Returns the commands for joining with kubeadm. It has no `tls-server-name`, so the cluster's server name
@@ -340,19 +293,6 @@ fn kubeadm_commands(created: &fleet_model::JoinToken) -> String {
     )
 }
 
-/// Returns true if the clusters, or else the available machine types, involve more than one cloud provider.
-async fn has_multiple_providers(client: &ManagerClient, clusters: &[fleet_model::Cluster]) -> bool {
-    let has_different_names = |names: Vec<&str>| names.iter().any(|name| *name != names[0]);
-    let used_providers =
-        clusters.iter().map(|item| item.provider.as_str()).filter(|name| !name.is_empty()).collect();
-    if has_different_names(used_providers) {
-        return true;
-    }
-    // Ignore errors: this only decides about an optional column.
-    let types = client.machine_types().await.unwrap_or_default();
-    has_different_names(types.iter().map(|item| item.provider.as_str()).collect())
-}
-
 pub async fn operation(connection: &ConnectionArgs, command: OperationCommand) -> Result<()> {
     let fleet = connect(connection)?;
     let client = &fleet.client;
@@ -368,49 +308,14 @@ pub async fn operation(connection: &ConnectionArgs, command: OperationCommand) -
             &OPERATION_COLUMNS,
         ),
         OperationCommand::Wait { id, timeout, org_args } => {
-            wait::with_progress(client, &fleet.org(&org_args).await?, id, timeout).await.map(drop)
+            wait::with_progress(client, &fleet.org(&org_args).await?, id, timeout).await?;
+            print_text(&format!("Operation {id} has succeeded."))
         }
-        OperationCommand::Cancel { id, org_args, output_args } => print_one(
-            output_args.output,
-            &client.cancel_operation(&fleet.org(&org_args).await?, id).await?,
-            &OPERATION_COLUMNS,
-        ),
+        OperationCommand::Cancel { id, org_args, output_args } => {
+            let operation = client.cancel_operation(&fleet.org(&org_args).await?, id).await?;
+            print_result(output_args.output, &operation, &format!("Canceled operation {id}."))
+        }
     }
-}
-
-/// Waits for a replica change unless `--wait=false` is given, and prints the result.
-async fn report_replica_change(
-    client: &ManagerClient,
-    operation: &fleet_model::Operation,
-    wait: &WaitArgs,
-    action: &str,
-) -> Result<()> {
-    if !wait.wait {
-        return Ok(print_line(&format!(
-            "cluster {} is being {action} by operation {}",
-            operation.target, operation.id
-        ))?);
-    }
-    wait::with_progress(client, &operation.organization, operation.id, wait.timeout).await?;
-    Ok(print_line(&format!("cluster {} {action}", operation.target))?)
-}
-
-/// Waits for a deletion unless `--wait=false` is given, and prints the result.
-pub(super) async fn report_deletion(
-    fleet: &super::FleetSession,
-    org: &Slug,
-    operation: fleet_model::Operation,
-    wait: &WaitArgs,
-    kind: &str,
-) -> Result<()> {
-    let target = operation.target.clone();
-    if wait.wait {
-        wait::with_progress(&fleet.client, org, operation.id, wait.timeout).await?;
-        print_line(&format!("{kind} {target} deleted"))?;
-    } else {
-        print_line(&format!("{kind} {target} is being deleted by operation {}", operation.id))?;
-    }
-    Ok(())
 }
 
 /// Returns the query string for a `--selector`.
@@ -425,8 +330,4 @@ pub(super) fn labels_patch(change: LabelChange) -> LabelsPatch {
     let set = change.set.into_iter().map(|(key, value)| (key, Some(value)));
     let merge: BTreeMap<String, Option<String>> = removed.chain(set).collect();
     if merge.is_empty() { LabelsPatch::Keep } else { LabelsPatch::Merge(merge) }
-}
-
-pub(super) fn nothing_to_change() -> anyhow::Error {
-    CliError::Usage("nothing to change; pass --name, --label or --remove-label".to_owned()).into()
 }

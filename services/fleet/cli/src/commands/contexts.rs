@@ -9,10 +9,13 @@ use anyhow::{Context, Result, anyhow};
 use base_files::{ensure_private_dir, write_private};
 use serde::Serialize;
 
+use super::connect;
 use super::login::{StoredLogin, load_stored_login, login_file_path, read_login};
+use super::session::{DefaultCluster, DefaultStore};
+use crate::args::ConnectionArgs;
 use crate::args::sso::ContextCommand;
 use crate::exit::CliError;
-use crate::output::{TableColumns, print_line, print_list};
+use crate::output::{TableColumns, print_document, print_fields, print_line, print_list};
 
 /// A context without its secret.
 #[derive(Serialize)]
@@ -21,14 +24,18 @@ struct ContextSummary {
     current: bool,
     server: String,
     organization: Option<base_ids::Slug>,
+    cluster: Option<DefaultCluster>,
 }
 
 const COLUMNS: TableColumns<ContextSummary> = TableColumns {
-    names: &["NAME", "CURRENT", "SERVER", "ORGANIZATION"],
+    names: &["NAME", "CURRENT", "SERVER", "ORGANIZATION", "CLUSTER"],
+    optional: &["ORGANIZATION"],
     row: |context| {
         let organization = context.organization.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string);
         let current = if context.current { "*" } else { "-" };
-        vec![context.name.clone(), current.to_owned(), context.server.clone(), organization]
+        let cluster =
+            context.cluster.as_ref().map_or_else(|| "-".to_owned(), |cluster| cluster.name.to_string());
+        vec![context.name.clone(), current.to_owned(), context.server.clone(), organization, cluster]
     },
 };
 
@@ -79,6 +86,14 @@ pub(super) fn make_current(login: &StoredLogin) -> Result<()> {
     remove_file(&other_path(&path, &name))
 }
 
+/// Sets or clears the default cluster of a context, which need not be the current one.
+pub(super) fn set_cluster(name: &str, cluster: Option<DefaultCluster>) -> Result<()> {
+    let login = load(Some(name))?.context("the context is gone")?;
+    let current = current_path()?;
+    let is_current = super::login::current_context().as_deref() == Some(name);
+    write(&if is_current { current } else { other_path(&current, name) }, &StoredLogin { cluster, ..login })
+}
+
 /// Deletes a context. If it was the current one, none is current afterward.
 pub(super) fn remove(name: &str) -> Result<()> {
     let path = current_path()?;
@@ -100,11 +115,42 @@ fn remove_file(path: &Path) -> Result<()> {
 }
 
 /// Runs `roadstead context`.
-pub fn run(command: ContextCommand) -> Result<()> {
+pub async fn run(connection: &ConnectionArgs, command: ContextCommand) -> Result<()> {
     match command {
+        ContextCommand::Get(output_args) => {
+            let fleet = connect(connection)?;
+            let name = match &fleet.default_store {
+                Some(DefaultStore::Context(name)) => Some(name.as_str()),
+                _ => None,
+            };
+            let server = fleet.client.server();
+            let cluster = fleet.default_cluster()?;
+            if !output_args.output.is_table() {
+                let organization = &fleet.organization;
+                let context = serde_json::json!({"name": name, "server": server, "organization": organization, "cluster": cluster});
+                return print_document(output_args.output, &context);
+            }
+
+            let cluster = cluster.map(|cluster| format!("{} of {}", cluster.name, cluster.organization));
+            print_fields(&[
+                ("Context", name.unwrap_or("none").to_owned()),
+                ("Server", server.to_owned()),
+                ("Default cluster", cluster.unwrap_or_else(|| "none".to_owned())),
+            ])
+        }
+        ContextCommand::Update { cluster: Some(cluster), org_args, .. } => {
+            let fleet = connect(connection)?;
+            let cluster = fleet.client.cluster(&fleet.org(&org_args).await?, &cluster).await?;
+            fleet.set_default_cluster(Some((&cluster).into()))?;
+            Ok(print_line(&format!("The default cluster is {} of {}.", cluster.name, cluster.organization))?)
+        }
+        ContextCommand::Update { cluster: None, .. } => {
+            connect(connection)?.set_default_cluster(None)?;
+            Ok(print_line("There is no default cluster now.")?)
+        }
         ContextCommand::Use { name } => {
             make_current(&load(Some(&name))?.context("the context is gone")?)?;
-            Ok(print_line(&format!("the current context is {name}"))?)
+            Ok(print_line(&format!("The current context is {name}."))?)
         }
         ContextCommand::List { output_args } => {
             let current = current_path()?;
@@ -116,8 +162,14 @@ pub fn run(command: ContextCommand) -> Result<()> {
                     && let Some(login) = read_login(&path)?
                 {
                     let name = name_of(&login);
-                    let StoredLogin { server, organization, .. } = login;
-                    contexts.push(ContextSummary { name, current: path == current, server, organization });
+                    let StoredLogin { server, organization, cluster, .. } = login;
+                    contexts.push(ContextSummary {
+                        name,
+                        current: path == current,
+                        server,
+                        organization,
+                        cluster,
+                    });
                 }
             }
             contexts.sort_by(|left, right| left.name.cmp(&right.name));

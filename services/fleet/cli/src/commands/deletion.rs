@@ -7,17 +7,21 @@ use std::io::IsTerminal;
 use anyhow::{Result, bail};
 use base_ids::Slug;
 use fleet_client::ManagerClient;
+use fleet_model::dry_run::{ChangeImpact, DryRun};
 use fleet_model::{Cluster, ClusterRef, ClusterState, RecoverCluster};
 
-use super::FleetSession;
-use super::clusters::report_deletion;
+use super::confirm::{PlannedChange, print_impact};
 use super::login::prompt_line;
-use crate::args::WaitArgs;
+use super::{FleetSession, TargetCluster, wait};
+use crate::args::DeleteClusterArgs;
 use crate::exit::CliError;
-use crate::output::{TableColumns, print_stderr};
+use crate::output::{TableColumns, format_deadline, print_stderr, print_text};
+
+const PURGE_WARNING: &str = "The cluster's data, keys and backups will be destroyed. This cannot be undone.";
 
 pub(super) const DELETED_COLUMNS: TableColumns<Cluster> = TableColumns {
-    names: &["NAME", "STATE", "ID", "DELETED", "PURGE AFTER"],
+    names: &["NAME", "STATE", "ID", "DELETED", "RECOVERABLE UNTIL"],
+    optional: &["DELETED", "STATE"],
     row: |cluster| {
         let times = cluster.retention.map(|retention| [retention.deleted_at, retention.purge_at]);
         let [deleted_at, purge_at] = times.unwrap_or_default().map(|time| format!("{time:.0}"));
@@ -31,16 +35,13 @@ pub(super) const DELETED_COLUMNS: TableColumns<Cluster> = TableColumns {
     },
 };
 
-/// Deletes or purges a cluster, after asking for its name unless `is_confirmed`.
-pub(super) async fn delete(
-    fleet: &FleetSession,
-    org: &Slug,
-    reference: &ClusterRef,
-    purge: bool,
-    is_confirmed: bool,
-    wait: &WaitArgs,
-) -> Result<()> {
+/// Deletes or purges a cluster, after asking for its name unless `--yes` is given.
+pub(super) async fn delete(fleet: &FleetSession, args: DeleteClusterArgs) -> Result<()> {
+    let DeleteClusterArgs { target, purge, confirm_args, wait, output_args } = args;
     let client = &fleet.client;
+    let output = output_args.output;
+    let TargetCluster { org, cluster: reference, .. } = &fleet.cluster(&target).await?;
+
     let mut candidates = if purge { find_deleted(client, org, reference).await? } else { Vec::new() };
     match client.cluster(org, reference).await {
         Ok(live) => candidates.push(live),
@@ -49,8 +50,23 @@ pub(super) async fn delete(
     }
     let cluster = sole_match(candidates, reference)?;
 
-    if !is_confirmed {
-        confirm(&cluster, purge)?;
+    // A cluster that is already deleted has no machines left, and no dry run.
+    if cluster.retention.is_none() {
+        let target = TargetCluster::named(org.clone(), cluster.id.into());
+        let change = DryRun::DeleteCluster { purge };
+        PlannedChange { target: &target, change, args: &confirm_args, output }.show(client).await?;
+    } else if confirm_args.dry_run {
+        let messages = vec![PURGE_WARNING.to_owned()];
+        print_impact(
+            output,
+            &ChangeImpact { needs_confirmation: true, messages, ..ChangeImpact::default() },
+        )?;
+    }
+    if confirm_args.dry_run {
+        return Ok(());
+    }
+    if !confirm_args.yes {
+        confirm(&cluster)?;
     }
 
     let operation = match (cluster.retention, purge) {
@@ -58,7 +74,8 @@ pub(super) async fn delete(
         (None, true) => client.purge_cluster(org, cluster.id).await?,
         (None, false) => client.delete_cluster(org, cluster.id).await?,
     };
-    report_deletion(fleet, org, operation, wait, "cluster").await?;
+    let done = format!("{} cluster {}.", if purge { "Purged" } else { "Deleted" }, cluster.name);
+    wait::report(client, operation, &wait, output, &done).await?;
 
     if purge && wait.wait {
         super::retained_volumes::print_hint(client, org, cluster.id).await;
@@ -66,13 +83,15 @@ pub(super) async fn delete(
 
     // The deletion has succeeded, so a failure to look up this hint is ignored.
     if !purge
+        && output.is_table()
         && let Ok(deleted) = find_deleted(client, org, &cluster.id.into()).await
         && let Some(retention) = deleted.first().and_then(|deleted| deleted.retention)
     {
-        print_stderr(&format!(
-            "until {:.0}, `roadstead cluster recover {} --org {org}` brings it back",
-            retention.purge_at, cluster.id
-        ));
+        print_text(&format!(
+            "Until {}, this command brings it back:\n  roadstead cluster recover {} --org {org}",
+            format_deadline(retention.purge_at),
+            cluster.id
+        ))?;
     }
     Ok(())
 }
@@ -121,19 +140,17 @@ fn sole_match(mut candidates: Vec<Cluster>, reference: &ClusterRef) -> Result<Cl
     Ok(candidates.pop().ok_or_else(|| CliError::NotFound(missing()))?)
 }
 
-fn confirm(cluster: &Cluster, purge: bool) -> Result<()> {
+fn confirm(cluster: &Cluster) -> Result<()> {
     let Cluster { name, organization, id, .. } = cluster;
     if !std::io::stdin().is_terminal() {
         bail!(CliError::Usage(format!(
             "cannot ask for confirmation without a terminal; pass --yes to delete the cluster {name}"
         )));
     }
-    let consequence = if purge {
-        "and destroys its data, keys and backups. This cannot be undone"
-    } else {
-        "with its machines and load balancers"
-    };
-    print_stderr(&format!("This deletes the cluster {name} of {organization} ({id}) {consequence}."));
+    if cluster.retention.is_some() {
+        print_stderr(PURGE_WARNING);
+    }
+    print_stderr(&format!("This deletes the cluster {name} of {organization} ({id})."));
     if prompt_line("Type the cluster's name to confirm: ")? != name.as_str() {
         bail!("the name does not match; nothing was deleted");
     }

@@ -9,7 +9,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use fleet_client::ManagerClient;
 use fleet_model::SecretString;
 use fleet_model::sso::{CliCredential, CreateTokenExchange, RedeemCliCode};
 use sha2::{Digest, Sha256};
@@ -40,7 +39,7 @@ pub(super) async fn sign_in(
             service_account: name.to_string(),
             token: SecretString::new(super::read_connection_file(file, "OIDC token", true)?.trim()),
         };
-        let client = ManagerClient::new(server, ca_pem, "")?;
+        let client = super::new_client(server, ca_pem, "")?;
         return Ok(Some(client.post("/api/v1/token-exchanges", Some(&request)).await?));
     }
 
@@ -50,7 +49,7 @@ pub(super) async fn sign_in(
         None => return Ok(None),
     };
 
-    let client = ManagerClient::new(server, ca_pem, "")?;
+    let client = super::new_client(server, ca_pem, "")?;
     // Report an unreachable or untrusted manager before the person has signed in. The usual response is 401.
     if let Err(error) = client.identity().await
         && error.status().is_none()
@@ -77,10 +76,17 @@ pub(super) async fn sign_in(
 
 /// Failures are ignored, because the URL has been printed.
 fn open_browser(url: &str) {
-    let default = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
-    let program =
-        std::env::var_os("BROWSER").filter(|value| !value.is_empty()).unwrap_or_else(|| default.into());
+    let default = match std::env::consts::OS {
+        "macos" => &["open"][..],
+        "windows" => &["rundll32", "url.dll,FileProtocolHandler"],
+        _ => &["xdg-open"],
+    };
+    let (program, args) = match std::env::var_os("BROWSER").filter(|value| !value.is_empty()) {
+        Some(program) => (program, &[][..]),
+        None => (default[0].into(), &default[1..]),
+    };
     let _ = tokio::process::Command::new(program)
+        .args(args)
         .arg(url)
         .stdin(Stdio::null())
         .stdout(Stdio::null())

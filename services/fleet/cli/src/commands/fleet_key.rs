@@ -13,6 +13,7 @@ use crate::output::{TableColumns, print, print_line, sanitize};
 
 const COLUMNS: TableColumns<FleetKeyInfo> = TableColumns {
     names: &["KEY", "STATE", "MANAGERS", "MISSING ON"],
+    optional: &[],
     row: |key| {
         let state = match key.state {
             FleetKeyState::Old => "old",
@@ -54,13 +55,13 @@ async fn rotate(client: &ManagerClient, args: &ConfirmArgs) -> Result<()> {
     if !confirm(args, "confirm that your copy has the new key, and rotate")? {
         return Ok(());
     }
-    print_status(OutputFormat::Table, &client.rotate_fleet_key(&new_key.id).await?)
+    print_status(OutputFormat::Wide, &client.rotate_fleet_key(&new_key.id).await?)
 }
 
 fn print_status(output: OutputFormat, status: &FleetKeyStatus) -> Result<()> {
     print(output, status, &status.keys, &COLUMNS)?;
     let has_old_keys = status.keys.iter().any(|key| key.state == FleetKeyState::Old);
-    if !matches!(output, OutputFormat::Table) || !has_old_keys {
+    if !output.is_table() || !has_old_keys {
         return Ok(());
     }
 

@@ -10,8 +10,8 @@ use fleet_model::enrollment::{CreateEnrollmentToken, EnrollmentTokenInfo, FleetC
 use fleet_model::fleet::{FleetMember, FleetRole};
 
 use super::connect;
-use crate::args::{ConnectionArgs, EnrollmentTokenCommand, FleetMemberCommand, OutputFormat, RotateCaArgs};
-use crate::output::{TableColumns, print_line, print_list, print_one, print_stderr, sanitize};
+use crate::args::{ConnectionArgs, EnrollmentTokenCommand, FleetMemberCommand, RotateCaArgs};
+use crate::output::{TableColumns, print_document, print_line, print_list, print_stderr, sanitize};
 
 /// The zone of a gateway or cloud provider whose token names none.
 const DEFAULT_ZONE: &str = "default";
@@ -34,6 +34,7 @@ const MEMBER_COLUMNS: TableColumns<FleetMember> = TableColumns {
         "CERTIFICATE EXPIRES",
         "DEDICATED",
     ],
+    optional: &["DEDICATED", "CERTIFICATE EXPIRES", "HOST", "ADDRESS"],
     row: |member| {
         vec![
             member.role.to_string(),
@@ -51,6 +52,7 @@ const MEMBER_COLUMNS: TableColumns<FleetMember> = TableColumns {
 
 const TOKEN_COLUMNS: TableColumns<EnrollmentTokenInfo> = TableColumns {
     names: &["ID", "ROLE", "ZONE", "STATE", "EXPIRES", "DEDICATED", "SHARD"],
+    optional: &["SHARD", "DEDICATED", "EXPIRES"],
     row: |token| {
         let state = match (token.used, token.expires_at <= Timestamp::now()) {
             (true, _) => "used",
@@ -94,12 +96,8 @@ async fn token(client: &ManagerClient, verb: EnrollmentTokenCommand) -> Result<(
             };
             let token = client.create_enrollment_token(&request).await?;
 
-            if output_args.output != OutputFormat::Table {
-                return print_one(
-                    output_args.output,
-                    &token,
-                    &TableColumns { names: &[], row: |_| Vec::new() },
-                );
+            if !output_args.output.is_table() {
+                return print_document(output_args.output, &token);
             }
 
             let expires_at = rfc3339(token.expires_at);
@@ -111,7 +109,7 @@ async fn token(client: &ManagerClient, verb: EnrollmentTokenCommand) -> Result<(
         }
         EnrollmentTokenCommand::Delete { id } => {
             client.delete_enrollment_token(&id).await?;
-            Ok(print_line(&format!("token {id} deleted"))?)
+            Ok(print_line(&format!("Deleted token {id}."))?)
         }
     }
 }
@@ -129,7 +127,7 @@ pub(super) async fn remove(client: &ManagerClient, role: FleetRole, name: &Slug)
         format!("the fleet has no {role} named {name}; `roadstead fleet members` lists them")
     })?;
     client.remove_fleet_member(id).await?;
-    Ok(print_line(&format!("{role} {name} removed"))?)
+    Ok(print_line(&format!("Removed {role} {name}."))?)
 }
 
 async fn rotate_ca(mut client: ManagerClient, args: &RotateCaArgs) -> Result<()> {

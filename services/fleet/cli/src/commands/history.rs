@@ -1,15 +1,14 @@
-//! `roadstead cluster history|diff`. Both use the cluster's Kubernetes API through the manager's proxy.
+//! `roadstead history …`. `list` and `diff` use the cluster's Kubernetes API through the manager's proxy.
 
 use anyhow::Result;
-use fleet_client::{ManagerClient, cluster_path, encode_segment};
+use fleet_client::{ManagerClient, encode_segment};
 use fleet_model::ApiToken;
-use fleet_model::backup::RestoreTarget;
+use fleet_model::backup::{RestoreTarget, Undelete};
 use fleet_model::history::{ChangePage, MAX_CHANGES_PER_PAGE, ObjectChange};
 use serde_json::Value;
 
 use super::FleetSession;
 use super::audit::with_query;
-use crate::args::OutputFormat;
 use crate::args::history::{DiffArgs, HistoryArgs, HistoryCommand};
 use crate::exit::CliError;
 use crate::output::{TableColumns, print_line, print_list, print_stderr, sanitize};
@@ -25,6 +24,7 @@ const TOKEN_PREFIX: &str = "token:";
 
 const CHANGE_COLUMNS: TableColumns<ObjectChange> = TableColumns {
     names: &["TIME", "REVISION", "TYPE", "RESOURCE", "NAMESPACE", "NAME", "USER", "MANAGER"],
+    optional: &["MANAGER", "NAMESPACE"],
     row: |change| {
         let or_dash = |text: &Option<String>| text.as_deref().unwrap_or("-").to_owned();
         vec![
@@ -42,14 +42,19 @@ const CHANGE_COLUMNS: TableColumns<ObjectChange> = TableColumns {
 
 pub(super) async fn run(fleet: &FleetSession, command: HistoryCommand) -> Result<()> {
     match command {
-        HistoryCommand::History(args) => history(fleet, args).await,
+        HistoryCommand::List(args) => history(fleet, args).await,
         HistoryCommand::Diff(args) => diff(fleet, args).await,
+        HistoryCommand::Undelete { target, resource, name, namespace, preview_args, output_args } => {
+            let target = fleet.cluster(&target).await?;
+            let replace_lost_volumes = preview_args.replace_lost_volumes;
+            let request = Undelete { resource, namespace, name, replace_lost_volumes };
+            super::backup::undelete(&fleet.client, &target, request, &preview_args, output_args.output).await
+        }
     }
 }
 
 async fn history(fleet: &FleetSession, args: HistoryArgs) -> Result<()> {
-    let cluster = cluster_path(&fleet.org(&args.target.org_args).await?, &args.target.cluster);
-    let path = format!("{cluster}/proxy/history/changes");
+    let path = fleet.cluster(&args.target).await?.path("proxy/history/changes");
     let mut parts = args.object.iter().flat_map(|object| object.splitn(2, '/')).map(str::to_owned);
     let filters = [
         ("resource", parts.next()),
@@ -86,7 +91,7 @@ async fn history(fleet: &FleetSession, args: HistoryArgs) -> Result<()> {
     let output = args.range.output_args.output;
     let is_by_token =
         |change: &ObjectChange| change.user.as_ref().is_some_and(|user| user.starts_with(TOKEN_PREFIX));
-    if matches!(output, OutputFormat::Table) && changes.iter().any(is_by_token) {
+    if output.is_table() && changes.iter().any(is_by_token) {
         // Only admins may list API tokens, so other users see a token's ID alone.
         let tokens = fleet.client.tokens(None).await.unwrap_or_default();
         for change in &mut changes {
@@ -105,8 +110,8 @@ fn describe_user(user: &str, tokens: &[ApiToken]) -> String {
 
 async fn diff(fleet: &FleetSession, args: DiffArgs) -> Result<()> {
     let client = &fleet.client;
-    let org = fleet.org(&args.target.org_args).await?;
-    let proxy = format!("{}/proxy", cluster_path(&org, &args.target.cluster));
+    let target = fleet.cluster(&args.target).await?;
+    let proxy = target.path("proxy");
     let (resource, name) = &args.object;
 
     let mut versions = [Value::Null, Value::Null];
@@ -115,7 +120,7 @@ async fn diff(fleet: &FleetSession, args: DiffArgs) -> Result<()> {
             RestoreTarget::Latest => proxy.clone(),
             RestoreTarget::Revision(revision) => format!("{proxy}/history/{revision}"),
             RestoreTarget::Time(_) => {
-                let resolved = client.restore_point(&org, &args.target.cluster, point).await?;
+                let resolved = client.restore_point(&target.org, &target.cluster, point).await?;
                 format!("{proxy}/history/{}", resolved.revision)
             }
         };
@@ -144,7 +149,7 @@ async fn diff(fleet: &FleetSession, args: DiffArgs) -> Result<()> {
 
     let lines = unified_diff(&to_yaml(before)?, &to_yaml(after)?);
     if lines.is_empty() {
-        print_stderr("no differences");
+        print_stderr("There are no differences.");
         return Ok(());
     }
 

@@ -1,27 +1,19 @@
 //! `roadstead cluster rotation`.
 
 use anyhow::Result;
-use fleet_client::cluster_path;
 use fleet_model::Operation;
 use fleet_model::key_rotation::{
     ClusterKeys, FinishRotation, RotationPendingNode, RotationTarget, StartRotation,
 };
 
 use super::{FleetSession, wait};
-use crate::args::OutputFormat;
 use crate::args::key_rotation::{ClusterRotationCommand, RotationTargetArg};
-use crate::output::{TableColumns, print, print_line, print_one, sanitize};
+use crate::output::{TableColumns, print, print_line, print_result, sanitize};
 
 const NODE_COLUMNS: TableColumns<RotationPendingNode> = TableColumns {
     names: &["PENDING NODE", "STATUS"],
+    optional: &[],
     row: |node| vec![node.name.clone(), if node.ready { "Ready" } else { "offline" }.to_owned()],
-};
-
-const RESULT_COLUMNS: TableColumns<Operation> = TableColumns {
-    names: &["OPERATION", "STATE", "MESSAGE"],
-    row: |operation| {
-        vec![operation.id.to_string(), operation.state.as_str().to_owned(), operation.message.clone()]
-    },
 };
 
 fn to_target(target: RotationTargetArg) -> RotationTarget {
@@ -33,29 +25,29 @@ fn to_target(target: RotationTargetArg) -> RotationTarget {
 
 pub(super) async fn run(fleet: &FleetSession, command: ClusterRotationCommand) -> Result<()> {
     use ClusterRotationCommand::{Finish, Start, Status};
-    let (Start { args, .. } | Status(args) | Finish { args, .. }) = &command;
+    let (cluster, output) = match &command {
+        Status(args) => (fleet.cluster(&args.cluster_args).await?, args.output_args.output),
+        Start { args, .. } | Finish { args, .. } => {
+            (fleet.cluster(&args.cluster_args).await?, args.output_args.output)
+        }
+    };
     let client = &fleet.client;
-    let org = fleet.org(&args.org_args).await?;
-    let path = cluster_path(&org, &args.cluster);
-    let output = args.output_args.output;
 
     let keys: ClusterKeys = match &command {
         Start { target, hold, wait: wait_args, .. } => {
             let request = StartRotation { target: to_target(*target), hold: *hold };
-            let mut operation: Operation = client.post(&format!("{path}/rotations"), Some(&request)).await?;
-            if wait_args.wait {
-                operation = wait::with_progress(client, &org, operation.id, wait_args.timeout).await?;
-            }
-            return print_one(output, &operation, &RESULT_COLUMNS);
+            let operation: Operation = client.post(&cluster.path("rotations"), Some(&request)).await?;
+            return wait::report_message(client, operation, wait_args, output).await;
         }
-        Status(_) => client.get(&format!("{path}/rotation")).await?,
+        Status(_) => client.get(&cluster.path("rotation")).await?,
         Finish { target, force, .. } => {
             let request = FinishRotation { target: target.map(to_target), force: *force };
-            client.post(&format!("{path}/rotation/finish"), Some(&request)).await?
+            let keys: ClusterKeys = client.post(&cluster.path("rotation/finish"), Some(&request)).await?;
+            return print_result(output, &keys, &format!("Cluster {cluster} no longer trusts the old key."));
         }
     };
 
-    let is_table = matches!(output, OutputFormat::Table);
+    let is_table = output.is_table();
     if is_table {
         print_line(&format!("{:<21}{}", "Issuer:", sanitize(&keys.issuer)))?;
         for (label, key) in [("CA:", &keys.ca), ("Service account key:", &keys.service_account_key)] {

@@ -17,9 +17,11 @@ use fleet_model::{AcceptInvitation, Identity, SecretString};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::args::{ConnectionArgs, LoginArgs, OutputArgs, OutputFormat};
+use super::new_client;
+use super::session::DefaultCluster;
+use crate::args::{ConnectionArgs, LoginArgs, OutputArgs};
 use crate::layout::DataDirLayout;
-use crate::output::{TableColumns, print_line, print_list, print_raw, print_stderr};
+use crate::output::{TableColumns, print_document, print_line, print_list, print_stderr};
 
 /// Maximum size of a password or token. Longer input comes from the wrong file.
 const MAX_SECRET_BYTES: u64 = 4096;
@@ -40,6 +42,8 @@ pub struct StoredLogin {
     /// The name that the user gave this session.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub context: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<DefaultCluster>,
 }
 
 /// Loads the stored session, if there is one.
@@ -80,7 +84,7 @@ pub(super) fn login_file_path() -> Option<PathBuf> {
     let directory = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let config = directory("ROADSTEAD_CONFIG")
         .or_else(|| directory("XDG_CONFIG_HOME").map(|config| config.join("roadstead")))
-        .or_else(|| directory("HOME").map(|home| home.join(".config").join("roadstead")))?;
+        .or_else(|| super::home_directory().map(|home| home.join(".config").join("roadstead")))?;
     Some(config.join("login.json"))
 }
 
@@ -101,7 +105,7 @@ pub async fn login(args: LoginArgs) -> Result<()> {
                 name: args.name.clone(),
                 password: read_password(args.password_stdin, "New password (at least 12 characters): ")?,
             };
-            let client = ManagerClient::new(&server, &ca_pem, "")?;
+            let client = new_client(&server, &ca_pem, "")?;
             let body = serde_json::to_value(&request)?;
             let session = super::accounts::start_session(
                 &client,
@@ -118,7 +122,7 @@ pub async fn login(args: LoginArgs) -> Result<()> {
                 None => prompt_line("Email: ")?,
             };
             let password = read_password(args.password_stdin, "Password: ")?;
-            let client = ManagerClient::new(&server, &ca_pem, "")?;
+            let client = new_client(&server, &ca_pem, "")?;
             let body = serde_json::json!({"email": email, "password": password});
             let session =
                 super::accounts::start_session(&client, "/api/v1/sessions", body, args.totp_code.clone())
@@ -135,11 +139,29 @@ pub async fn login(args: LoginArgs) -> Result<()> {
 async fn store(args: &LoginArgs, ca_pem: String, token: String, expires_at: Option<Timestamp>) -> Result<()> {
     let server = args.server.clone();
     let context = args.context.clone();
-    let identity = ManagerClient::new(&server, &ca_pem, &token)?.identity().await?;
+    let identity = new_client(&server, &ca_pem, &token)?.identity().await?;
     let organization = super::sole_organization(&identity);
-    let saved = StoredLogin { server: server.clone(), ca_pem, token, organization, expires_at, context };
+    let mut saved = StoredLogin {
+        server: server.clone(),
+        ca_pem,
+        token,
+        organization,
+        expires_at,
+        context,
+        cluster: None,
+    };
+
+    // Signing in again after a session has expired keeps the default cluster.
+    let previous = super::contexts::load(Some(&super::contexts::name_of(&saved))).ok().flatten();
+    let is_member = |cluster: &DefaultCluster| {
+        identity.operator
+            || identity.memberships.iter().any(|member| member.organization == cluster.organization)
+    };
+    saved.cluster =
+        previous.filter(|login| login.server == server).and_then(|login| login.cluster).filter(is_member);
+
     super::contexts::make_current(&saved)?;
-    Ok(print_line(&format!("signed in to {server} as {}", display_name(&identity)))?)
+    Ok(print_line(&format!("Signed in to {server} as {}.", display_name(&identity)))?)
 }
 
 /// Asks the manager to end the session, then deletes the stored login and the exec plug-in's tokens for its fleet.
@@ -149,11 +171,11 @@ async fn store(args: &LoginArgs, ca_pem: String, token: String, expires_at: Opti
 /// revoked.
 pub async fn logout(context: Option<&str>) -> Result<()> {
     let Some(saved) = super::contexts::load(context)? else {
-        return Ok(print_line("not signed in")?);
+        return Ok(print_line("You are not signed in.")?);
     };
     // A session from single sign-on has the form of an API token. The manager responds with 409 to other tokens.
     if saved.token.starts_with("rss_") || saved.expires_at.is_some() {
-        match ManagerClient::new(&saved.server, &saved.ca_pem, &saved.token)?.sign_out().await {
+        match new_client(&saved.server, &saved.ca_pem, &saved.token)?.sign_out().await {
             Ok(()) => {}
             Err(error) if matches!(error.status(), Some(401 | 409)) => {}
             Err(error) => {
@@ -165,31 +187,28 @@ pub async fn logout(context: Option<&str>) -> Result<()> {
     if let Some(directory) = super::token_cache::directory() {
         super::token_cache::remove_fleet(&directory, &saved.server)?;
     }
-    Ok(print_line(&format!("signed out of {}", saved.server))?)
+    Ok(print_line(&format!("Signed out of {}.", saved.server))?)
 }
 
 pub async fn whoami(connection: &ConnectionArgs, output_args: &OutputArgs) -> Result<()> {
     let fleet = super::connect(connection)?;
     let identity = fleet.client.identity().await?;
-    match output_args.output {
-        OutputFormat::Json => print_line(&serde_json::to_string_pretty(&identity)?)?,
-        OutputFormat::Yaml => print_raw(&serde_yaml::to_string(&identity)?)?,
-        OutputFormat::Table => {
-            print_line(&format!("{} at {}", display_name(&identity), fleet.client.server()))?;
-            if identity.operator {
-                print_line("operator: full access to every organization")?;
-            } else {
-                let columns = TableColumns {
-                    names: &["ORGANIZATION", "ROLE"],
-                    row: |membership: &fleet_model::Membership| {
-                        vec![membership.organization.to_string(), membership.role.as_str().to_owned()]
-                    },
-                };
-                print_list(OutputFormat::Table, &identity.memberships, &columns)?;
-            }
-        }
+    if !output_args.output.is_table() {
+        return print_document(output_args.output, &identity);
     }
-    Ok(())
+
+    print_line(&format!("You are {} at {}.", display_name(&identity), fleet.client.server()))?;
+    if identity.operator {
+        return Ok(print_line("You are an operator of this fleet.")?);
+    }
+    let columns = TableColumns {
+        names: &["ORGANIZATION", "ROLE"],
+        optional: &[],
+        row: |membership: &fleet_model::Membership| {
+            vec![membership.organization.to_string(), membership.role.as_str().to_owned()]
+        },
+    };
+    print_list(output_args.output, &identity.memberships, &columns)
 }
 
 fn display_name(identity: &Identity) -> String {

@@ -1,7 +1,7 @@
 //! The client commands, which call the manager and print its responses.
 //!
 //! Each group of commands has its own module. [`login`] stores the session, [`connect`] selects the fleet,
-//! and [`wait`] shows progress.
+//! [`session`] selects the organization and the cluster, [`confirm`] asks before a change, and [`wait`] shows progress.
 //!
 //! Not here: the HTTP requests (`fleet-client`).
 
@@ -12,7 +12,9 @@ mod audit;
 mod backup;
 mod billing;
 mod cells;
+mod client_release;
 mod cloud;
+mod cluster_create;
 mod cluster_status;
 mod cluster_upgrade;
 mod clusters;
@@ -20,8 +22,10 @@ mod confirm;
 mod contexts;
 mod deletion;
 mod federated_login;
+mod fleet;
 mod fleet_key;
 mod fleet_members;
+mod fleet_tenants;
 mod history;
 mod key_rotation;
 mod kubeconfig;
@@ -34,6 +38,7 @@ mod quorum_recovery;
 mod recovery;
 mod restore_preview;
 mod retained_volumes;
+mod session;
 mod settings;
 mod shards;
 mod sso;
@@ -42,51 +47,57 @@ mod token_cache;
 mod transfer;
 mod upgrade;
 mod usage;
+mod version;
 mod wait;
 mod webhooks;
 mod zones;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, bail};
-use base_ids::Slug;
 use fleet_client::ManagerClient;
-use fleet_model::Identity;
-use fleet_model::fleet::FleetRole;
 use futures::future::LocalBoxFuture;
 
-use crate::args::{CellArgs, ClientCommand, ConnectionArgs, OrgArgs};
+use self::session::{DefaultStore, FleetSession, TargetCluster, sole_organization};
+use crate::Program;
+use crate::args::{ClientCommand, ConnectionArgs};
 use crate::exit::CliError;
 use crate::layout::DataDirLayout;
-
-/// The organization that `up` creates. It is the default if neither the options nor the credential name one.
-const DEFAULT_ORG: &str = "demo";
+use crate::output::print_raw;
 
 /// The origin of a CA certificate that comes from `login.json`, as error messages name it.
 pub(crate) const STORED_SESSION: &str = "the stored session";
 
-/// Returns the address of a role's admin port on this machine, from which a support bundle reads metrics.
-pub type LocalAdminAddress = fn(FleetRole) -> SocketAddr;
-
 /// Runs a client command and prints its result.
 ///
 /// # Errors
-/// [`crate::exit::code`] maps the error to an exit code. `fleet init`, `fleet recover` and the commands that edit the
-/// fleet key's file always fail, because they need the manager's code.
-pub fn run(command: ClientCommand, admin_address: LocalAdminAddress) -> LocalBoxFuture<'static, Result<()>> {
+/// [`crate::exit::code`] maps the error to an exit code. The commands that are missing from
+/// [`crate::client_definition`] always fail, because they need a server's code.
+pub fn run(command: ClientCommand, program: Program) -> LocalBoxFuture<'static, Result<()>> {
     Box::pin(async move {
         match command {
             ClientCommand::Login(args) => login::login(args).await,
             ClientCommand::Logout { context } => login::logout(context.as_deref()).await,
-            ClientCommand::Context(command) => contexts::run(command),
+            ClientCommand::Context(args) => contexts::run(&args.connection, args.verb).await,
+            ClientCommand::Version { client, connection, output_args } => {
+                version::run(program.version, (!client).then_some(&connection), output_args.output).await
+            }
+            ClientCommand::Completion { shell } => Ok(print_raw(&completion(shell, program))?),
             ClientCommand::Whoami { connection, output_args } => {
                 login::whoami(&connection, &output_args).await
             }
             ClientCommand::Account(args) => accounts::account(&args.connection, args.verb).await,
             ClientCommand::Cluster(args) => clusters::cluster(&args.connection, args.verb).await,
             ClientCommand::NodePool(args) => pools::node_pool(&args.connection, args.verb).await,
-            ClientCommand::Fleet(args) => store::fleet(&args.connection, args.verb, admin_address).await,
+            ClientCommand::Addon(args) => addons::run(&connect(&args.connection)?, args.verb).await,
+            ClientCommand::Access(args) => access::entries(&connect(&args.connection)?, args.verb).await,
+            ClientCommand::History(args) => history::run(&connect(&args.connection)?, args.verb).await,
+            ClientCommand::Audit(args) => audit::cluster(&connect(&args.connection)?, args.verb).await,
+            ClientCommand::Fleet(args) => {
+                fleet::run(&args.connection, args.verb, program.admin_address).await
+            }
+            ClientCommand::Cell(args) => cells::cell(args).await,
             ClientCommand::Operation(args) => clusters::operation(&args.connection, args.verb).await,
             ClientCommand::Org(args) => people::org(&args.connection, args.verb).await,
             ClientCommand::Member(args) => people::member(&args.connection, args.verb).await,
@@ -97,12 +108,11 @@ pub fn run(command: ClientCommand, admin_address: LocalAdminAddress) -> LocalBox
     })
 }
 
-/// Runs a subcommand of `roadstead cell`.
-///
-/// # Errors
-/// Like [`run`]. `join`, `run`, `inspect` and `recover` always fail, because they need the cell's code.
-pub fn run_cell(args: CellArgs) -> LocalBoxFuture<'static, Result<()>> {
-    Box::pin(cells::cell(args))
+/// Returns the shell completion script. It is generated in memory, because clap panics if a write fails.
+fn completion(shell: clap_complete::Shell, program: Program) -> String {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut (program.definition)(program.version), "roadstead", &mut script);
+    String::from_utf8_lossy(&script).into_owned()
 }
 
 /// Returns a client for the fleet that `connection` selects, for a command of the `host` plane.
@@ -118,36 +128,24 @@ fn needs_server() -> anyhow::Error {
     anyhow!("this command needs the server's `roadstead` binary")
 }
 
-/// A client for one fleet, with the default organization.
-struct FleetSession {
-    client: ManagerClient,
-    /// The session's organization, if the user belongs to exactly one.
-    organization: Option<Slug>,
-    /// True if the credential is from `--token-file`, so that only the manager knows its organization.
-    has_token_file: bool,
+/// Creates a client that warns if this program is too old for the fleet.
+fn new_client(server: &str, ca_pem: &str, token: &str) -> Result<ManagerClient, fleet_client::ClientError> {
+    Ok(ManagerClient::new(server, ca_pem, token)?.with_version_observer(version::observe))
 }
 
-impl FleetSession {
-    /// Returns the organization that a command applies to.
-    async fn org(&self, org_args: &OrgArgs) -> Result<Slug> {
-        let org = match &org_args.org {
-            Some(org) => Some(org.clone()),
-            None if self.has_token_file => sole_organization(&self.client.identity().await?),
-            None => self.organization.clone(),
-        };
-        match org {
-            Some(org) => Ok(org),
-            None => DEFAULT_ORG.parse().context("invalid default organization"),
-        }
-    }
+/// Returns the user's home directory.
+fn home_directory() -> Option<std::path::PathBuf> {
+    let variable = if cfg!(windows) { "USERPROFILE" } else { "HOME" };
+    std::env::var_os(variable).filter(|home| !home.is_empty()).map(Into::into)
 }
 
-/// Returns the caller's organization, if the caller belongs to exactly one.
-fn sole_organization(identity: &Identity) -> Option<Slug> {
-    match identity.memberships.as_slice() {
-        [membership] => Some(membership.organization.clone()),
-        _ => None,
-    }
+/// Converts a duration for the API. The manager refuses the largest value as too long.
+fn whole_seconds(duration: std::time::Duration) -> u32 {
+    u32::try_from(duration.as_secs()).unwrap_or(u32::MAX)
+}
+
+fn nothing_to_change() -> anyhow::Error {
+    CliError::Usage("nothing to change; --help lists the options".to_owned()).into()
 }
 
 /// Connects to a fleet. In order of precedence, settings come from options and environment variables, the
@@ -161,6 +159,7 @@ fn connect(connection: &ConnectionArgs) -> Result<FleetSession> {
         stored.filter(|login| connection.server.as_ref().is_none_or(|server| *server == login.server));
 
     if let Some(login) = stored {
+        let default_store = Some(DefaultStore::Context(contexts::name_of(&login)));
         let token = match &connection.token_file {
             Some(file) => read_connection_file(file, "API token", true)?,
             None => login.token,
@@ -169,8 +168,8 @@ fn connect(connection: &ConnectionArgs) -> Result<FleetSession> {
             Some(file) => (read_ca(file)?, file.display().to_string()),
             None => (login.ca_pem, STORED_SESSION.to_owned()),
         };
-        let client = ManagerClient::new(&login.server, &ca, &token)?.with_ca_source(&ca_source);
-        return Ok(FleetSession { client, organization: login.organization, has_token_file });
+        let client = new_client(&login.server, &ca, &token)?.with_ca_source(&ca_source);
+        return Ok(FleetSession { client, organization: login.organization, has_token_file, default_store });
     }
 
     if let Some(context) = context {
@@ -190,8 +189,10 @@ fn connect(connection: &ConnectionArgs) -> Result<FleetSession> {
 
     let (ca, ca_source) = select_ca(connection.ca_file.as_deref(), &layout, &server)?;
     let token = read_connection_file(&token_file, "API token", has_token_file)?;
-    let client = ManagerClient::new(&server, &ca, &token)?.with_ca_source(&ca_source);
-    Ok(FleetSession { client, organization: None, has_token_file })
+    let client = new_client(&server, &ca, &token)?.with_ca_source(&ca_source);
+    // With --server, the directory may belong to another fleet.
+    let default_store = connection.server.is_none().then(|| DefaultStore::File(layout.default_cluster()));
+    Ok(FleetSession { client, organization: None, has_token_file, default_store })
 }
 
 /// Returns the CA certificate for `server` and the name of its file. Both are empty for the system's roots, which

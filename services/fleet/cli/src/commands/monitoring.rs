@@ -8,10 +8,11 @@ use fleet_model::isolation::QuarantinedCluster;
 use fleet_model::status::{CellStatus, FleetStatus};
 use fleet_support::LogSource;
 
-use super::{LocalAdminAddress, connect};
+use super::connect;
+use crate::LocalAdminAddress;
 use crate::args::{ConnectionArgs, MonitoringCommand, OutputFormat};
 use crate::layout::DataDirLayout;
-use crate::output::{TableColumns, print_line, print_list, print_one, print_stderr, sanitize};
+use crate::output::{TableColumns, print_document, print_line, print_list, print_stderr, sanitize};
 
 const MANUAL_COLLECTION_ADVICE: &str = "on each machine, save the output of `journalctl --unit='roadstead-*' --since=-1d` and of \
  `curl http://ADDRESS/metrics`, where ADDRESS is `admin.listen` in the configuration file";
@@ -32,6 +33,7 @@ const CELL_COLUMNS: TableColumns<CellStatus> = TableColumns {
         "5XX/S",
         "LATENCY",
     ],
+    optional: &["CONNS", "ELECTED", "REQ/S", "FSYNC", "LATENCY", "ZONE"],
     row: |cell| {
         let mut row = vec![cell.name.to_string(), cell.zone.clone()];
         let used = |free: u64, total: u64| format!("{}%", 100 - (free * 100 / total.max(1)).min(100));
@@ -59,15 +61,15 @@ const CELL_COLUMNS: TableColumns<CellStatus> = TableColumns {
 pub(super) async fn run(
     connection: &ConnectionArgs,
     verb: MonitoringCommand,
-    admin_address: LocalAdminAddress,
+    admin_address: Option<LocalAdminAddress>,
 ) -> Result<()> {
     let client = connect(connection)?.client;
     match verb {
         MonitoringCommand::Status { check, output_args } => {
             let status = client.fleet_status().await?;
             match output_args.output {
-                OutputFormat::Table => print_status(&status)?,
-                format => print_one(format, &status, &TableColumns { names: &[], row: |_| Vec::new() })?,
+                output if output.is_table() => print_status(output, &status)?,
+                output => print_document(output, &status)?,
             }
             ensure!(!check || status.problems.is_empty(), "the fleet needs attention");
         }
@@ -80,7 +82,8 @@ pub(super) async fn run(
                 None => LogSource::LocalJournal,
             };
 
-            let admin_ports = FleetRole::ALL.map(|role| (role, admin_address(role)));
+            let admin_ports: Vec<_> =
+                FleetRole::ALL.into_iter().filter_map(|role| Some((role, admin_address?(role)))).collect();
             let bundle = fleet_support::collect(&client, &logs, &admin_ports).await;
             bundle.errors.iter().for_each(|error| print_stderr(&sanitize(error)));
             ensure!(!bundle.is_empty(), "nothing could be collected; {MANUAL_COLLECTION_ADVICE}");
@@ -91,7 +94,7 @@ pub(super) async fn run(
             }
 
             base_files::write_private(&std::path::absolute(&file)?, &bundle.to_archive()?)?;
-            print_line(&format!("wrote {}", file.display()))?;
+            print_line(&format!("Wrote {}.", file.display()))?;
         }
     }
     Ok(())
@@ -106,7 +109,7 @@ fn describe_confinement(members: &[FleetMember]) -> String {
     }
 }
 
-fn print_status(status: &FleetStatus) -> Result<()> {
+fn print_status(output: OutputFormat, status: &FleetStatus) -> Result<()> {
     // The manager notices an unreachable cell within seconds, but a cell's missing heartbeats only after 90 s.
     let is_online = |member: &FleetMember| {
         let is_unreachable = |cell: &CellStatus| cell.name == member.name && !cell.reachable;
@@ -146,7 +149,7 @@ fn print_status(status: &FleetStatus) -> Result<()> {
         print_line(&sanitize(&line))?;
     }
 
-    print_list(OutputFormat::Table, &status.cells, &CELL_COLUMNS)?;
+    print_list(output, &status.cells, &CELL_COLUMNS)?;
     if !isolation.quarantined.is_empty() {
         print_line("\nQuarantined clusters:")?;
     }

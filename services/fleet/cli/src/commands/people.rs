@@ -6,16 +6,20 @@ use fleet_client::ManagerClient;
 use fleet_model::{CreateMember, CreateToken, EmailAddress};
 use jiff::Timestamp;
 
-use super::connect;
-use crate::args::{ConnectionArgs, MemberCommand, OrgCommand, OutputFormat, TokenCommand};
+use super::{connect, whole_seconds};
+use crate::args::{ConnectionArgs, MemberCommand, OrgCommand, TokenCommand};
 use crate::exit::CliError;
-use crate::output::{TableColumns, age, print_line, print_list, print_one};
+use crate::output::{TableColumns, age, print_line, print_list, print_one, print_result};
 
-const ORGANIZATION_COLUMNS: TableColumns<fleet_model::Organization> =
-    TableColumns { names: &["NAME", "AGE"], row: |org| vec![org.name.to_string(), age(org.created_at)] };
+const ORGANIZATION_COLUMNS: TableColumns<fleet_model::Organization> = TableColumns {
+    names: &["NAME", "AGE"],
+    optional: &[],
+    row: |org| vec![org.name.to_string(), age(org.created_at)],
+};
 
 const MEMBER_COLUMNS: TableColumns<fleet_model::Member> = TableColumns {
     names: &["EMAIL", "NAME", "ROLE", "STATE", "SECOND FACTOR", "AGE"],
+    optional: &["AGE", "NAME"],
     row: |member| {
         vec![
             member.user.email.to_string(),
@@ -30,6 +34,7 @@ const MEMBER_COLUMNS: TableColumns<fleet_model::Member> = TableColumns {
 
 const TOKEN_COLUMNS: TableColumns<fleet_model::ApiToken> = TableColumns {
     names: &["ID", "ROLE", "ORGANIZATION", "CLUSTER", "EXPIRES", "DESCRIPTION"],
+    optional: &["ORGANIZATION", "CLUSTER"],
     row: |token| {
         let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
         vec![
@@ -46,13 +51,10 @@ const TOKEN_COLUMNS: TableColumns<fleet_model::ApiToken> = TableColumns {
 fn format_expiry(expires_at: Option<Timestamp>) -> String {
     match expires_at {
         None => "never".to_owned(),
-        Some(expires_at) if expires_at <= Timestamp::now() => format!("{expires_at} (expired)"),
-        Some(expires_at) => expires_at.to_string(),
+        Some(expires_at) if expires_at <= Timestamp::now() => format!("{expires_at:.0} (expired)"),
+        Some(expires_at) => format!("{expires_at:.0}"),
     }
 }
-
-const CREATED_TOKEN_COLUMNS: TableColumns<fleet_model::CreatedToken> =
-    TableColumns { names: &["SECRET"], row: |created| vec![created.secret.clone()] };
 
 pub async fn org(connection: &ConnectionArgs, command: OrgCommand) -> Result<()> {
     let client = connect(connection)?.client;
@@ -62,12 +64,9 @@ pub async fn org(connection: &ConnectionArgs, command: OrgCommand) -> Result<()>
             super::retained_volumes::run(&connect(connection)?, command).await
         }
         OrgCommand::Webhook(command) => super::webhooks::run(&connect(connection)?, command).await,
-        OrgCommand::Sso(args) => super::sso::identity_provider(&connect(connection)?, args).await,
-        OrgCommand::Security(args) => super::sso::security_policy(&connect(connection)?, args).await,
+        OrgCommand::Sso(command) => super::sso::identity_provider(&connect(connection)?, command).await,
+        OrgCommand::Security(command) => super::sso::security_policy(&connect(connection)?, command).await,
         OrgCommand::Grant(command) => super::access::grants(&connect(connection)?, command).await,
-        OrgCommand::Create { name, output_args } => {
-            print_one(output_args.output, &client.create_organization(&name).await?, &ORGANIZATION_COLUMNS)
-        }
         OrgCommand::List { output_args } => {
             print_list(output_args.output, &client.organizations().await?, &ORGANIZATION_COLUMNS)
         }
@@ -75,22 +74,6 @@ pub async fn org(connection: &ConnectionArgs, command: OrgCommand) -> Result<()>
             print_one(output_args.output, &client.organization(&name).await?, &ORGANIZATION_COLUMNS)
         }
         OrgCommand::Audit(args) => super::audit::organization(&connect(connection)?, args).await,
-        OrgCommand::Shard { name, output_args } => {
-            super::shards::show(&client, &name, output_args.output).await
-        }
-        OrgCommand::Move { name, shard, wait } => {
-            super::shards::move_organization(&client, &name, shard, &wait).await
-        }
-        OrgCommand::Release { name } => {
-            client.release_organization(&name).await?;
-            Ok(print_line(&format!(
-                "the deleted clusters of organization {name} are released from quarantine"
-            ))?)
-        }
-        OrgCommand::Delete { name } => {
-            client.delete_organization(&name).await?;
-            Ok(print_line(&format!("organization {name} deleted"))?)
-        }
     }
 }
 
@@ -102,17 +85,7 @@ pub async fn member(connection: &ConnectionArgs, command: MemberCommand) -> Resu
         MemberCommand::Create { email, role, org_args, output_args } => {
             let created =
                 client.create_member(&fleet.org(&org_args).await?, &CreateMember { email, role }).await?;
-            print_one(output_args.output, &created, &MEMBER_COLUMNS)?;
-            if created.invitation.is_none() && output_args.output == OutputFormat::Table {
-                print_line("\nThe invitation was sent by email. It can be used once and expires in a week.")?;
-            }
-            if let Some(invitation) = created.invitation.filter(|_| output_args.output == OutputFormat::Table)
-            {
-                print_line(&format!(
-                    "\nSend this invitation to the user. It can be used once and expires in a week:\n{invitation}"
-                ))?;
-            }
-            Ok(())
+            print_result(output_args.output, &created, &describe_invitation(&created))
         }
         MemberCommand::List { org_args, output_args } => print_list(
             output_args.output,
@@ -122,15 +95,37 @@ pub async fn member(connection: &ConnectionArgs, command: MemberCommand) -> Resu
         MemberCommand::Update { email, role, org_args, output_args } => {
             let org = fleet.org(&org_args).await?;
             let user = find_member_id(client, &org, &email).await?;
-            print_one(output_args.output, &client.update_member(&org, user, role).await?, &MEMBER_COLUMNS)
+            let member = client.update_member(&org, user, role).await?;
+            print_result(
+                output_args.output,
+                &member,
+                &format!("{email} has the role {} in {org}.", role.as_str()),
+            )
         }
         MemberCommand::Delete { email, org_args } => {
             let org = fleet.org(&org_args).await?;
             let user = find_member_id(client, &org, &email).await?;
             client.delete_member(&org, user).await?;
-            Ok(print_line(&format!("{email} was removed from {org}"))?)
+            Ok(print_line(&format!("Removed {email} from {org}."))?)
         }
     }
+}
+
+/// Says where an invitation is, so that the inviter can pass it on if the fleet does not.
+fn describe_invitation(member: &fleet_model::Member) -> String {
+    let delivery = match (&member.invitation, &member.invitation_folder) {
+        (Some(code), _) => {
+            format!("Send this code to them, for `roadstead login URL --invitation-file FILE`:\n{code}")
+        }
+        (None, Some(folder)) => {
+            format!(
+                "This fleet sends no email. The invitation is in this folder on the manager's machine:\n{folder}"
+            )
+        }
+        (None, None) => "The invitation was sent by email.".to_owned(),
+    };
+    let role = member.role.as_str();
+    format!("Invited {} as {role}. The invitation works once, for a week.\n{delivery}", member.user.email)
 }
 
 async fn find_member_id(client: &ManagerClient, org: &Slug, email: &EmailAddress) -> Result<UserId> {
@@ -144,15 +139,13 @@ async fn find_member_id(client: &ManagerClient, org: &Slug, email: &EmailAddress
 pub async fn token(connection: &ConnectionArgs, command: TokenCommand) -> Result<()> {
     let client = connect(connection)?.client;
     match command {
-        TokenCommand::Create { description, role, org, cluster, expires_in_seconds, output } => {
+        TokenCommand::Create { description, role, org, cluster, expires_in, output } => {
+            let expires_in_seconds = expires_in.map(whole_seconds);
             let cluster = cluster.map(|cluster| cluster.to_string());
             let request = CreateToken { description, role, organization: org, cluster, expires_in_seconds };
             let created = client.create_token(&request).await?;
-            if output == OutputFormat::Table {
-                // Print only the secret, so that the output can be redirected to a token file.
-                return Ok(print_line(&created.secret)?);
-            }
-            print_one(output, &created, &CREATED_TOKEN_COLUMNS)
+            // Print only the secret, so that the output can be redirected to a token file.
+            print_result(output, &created, &created.secret)
         }
         TokenCommand::Get { id, output_args } => {
             print_one(output_args.output, &client.token(&id).await?, &TOKEN_COLUMNS)
@@ -162,7 +155,7 @@ pub async fn token(connection: &ConnectionArgs, command: TokenCommand) -> Result
         }
         TokenCommand::Delete { id } => {
             client.delete_token(&id).await?;
-            Ok(print_line(&format!("token {id} deleted"))?)
+            Ok(print_line(&format!("Deleted token {id}."))?)
         }
     }
 }

@@ -1,18 +1,26 @@
 //! `roadstead nodepool …`.
 
 use anyhow::Result;
-use fleet_model::{CreateNodePool, MachineAction, UpdateNodePool};
+use base_ids::Slug;
+use fleet_client::ManagerClient;
+use fleet_model::dry_run::DryRun;
+use fleet_model::{ClusterRef, CreateNodePool, MachineAction, NodePool, NodePoolRef, UpdateNodePool};
 use serde_json::{Value, json};
 
-use super::clusters::{labels_patch, report_deletion};
+use super::clusters::{labels_patch, selector_query};
+use super::confirm::{PlannedChange, counted};
 use super::settings::{SETTING_COLUMNS, to_patch, to_rows};
-use super::{connect, machines, wait};
-use crate::args::{ConnectionArgs, NodePoolCommand, OutputFormat, PoolConfigArgs};
+use super::{TargetCluster, connect, machines, wait};
+use crate::args::{ConfirmArgs, ConnectionArgs, NodePoolCommand, OutputFormat, PoolConfigArgs, WaitArgs};
 use crate::exit::CliError;
-use crate::output::{TableColumns, age, print_line, print_list, print_one, print_stderr};
+use crate::output::{
+    TableColumns, age, format_bytes, print_document, print_fields, print_line, print_list, print_result,
+    print_stderr, print_text, sanitize,
+};
 
-const POOL_COLUMNS: TableColumns<fleet_model::NodePool> = TableColumns {
+const POOL_COLUMNS: TableColumns<NodePool> = TableColumns {
     names: &["NAME", "STATE", "READY", "TYPE", "PROVIDER", "MESSAGE", "AGE"],
+    optional: &["PROVIDER", "AGE"],
     row: |pool| {
         let ready = match pool.config.size_limits(pool.size) {
             (min, max) if pool.config.autoscaling.is_some() => {
@@ -24,7 +32,7 @@ const POOL_COLUMNS: TableColumns<fleet_model::NodePool> = TableColumns {
             pool.name.to_string(),
             pool.state.as_str().to_owned(),
             ready,
-            or_dash(&pool.machine_type),
+            machine_type(pool),
             or_dash(&pool.provider),
             pool.message.clone().unwrap_or_default(),
             age(pool.created_at),
@@ -34,6 +42,7 @@ const POOL_COLUMNS: TableColumns<fleet_model::NodePool> = TableColumns {
 
 const MACHINE_COLUMNS: TableColumns<fleet_model::Machine> = TableColumns {
     names: &["MACHINE", "STATE", "TYPE", "ZONE", "ADDRESS", "ID", "MESSAGE"],
+    optional: &["ID", "ADDRESS", "ZONE"],
     row: |machine| {
         vec![
             machine.name.clone(),
@@ -48,22 +57,22 @@ const MACHINE_COLUMNS: TableColumns<fleet_model::Machine> = TableColumns {
 };
 
 const MACHINE_TYPE_COLUMNS: TableColumns<fleet_model::MachineType> = TableColumns {
-    names: &["PROVIDER", "TYPE", "CPU", "MEMORY", "DEFAULT"],
+    names: &["PROVIDER", "TYPE", "CPUS", "MEMORY", "DEFAULT"],
+    optional: &[],
     row: |kind| {
         vec![
             kind.provider.clone(),
             kind.name.clone(),
-            format!("{}m", kind.cpu_millis),
-            format!("{} MiB", kind.memory_bytes / (1024 * 1024)),
+            (kind.cpu_millis as f64 / 1000.0).to_string(),
+            format_bytes(kind.memory_bytes),
             if kind.default { "yes" } else { "" }.to_owned(),
         ]
     },
 };
 
-const CONDITION_COLUMNS: TableColumns<fleet_model::NodePoolCondition> = TableColumns {
-    names: &["CONDITION", "REASON", "MESSAGE"],
-    row: |condition| vec![condition.kind.clone(), condition.reason.clone(), condition.message.clone()],
-};
+fn machine_type(pool: &NodePool) -> String {
+    if pool.machine_type.is_empty() { "default".to_owned() } else { pool.machine_type.clone() }
+}
 
 fn or_dash(text: &str) -> String {
     if text.is_empty() { "-".to_owned() } else { text.to_owned() }
@@ -71,16 +80,7 @@ fn or_dash(text: &str) -> String {
 
 /// Returns the merge patch for a pool's `config`, or `None` if no option changes it.
 fn config_patch(args: PoolConfigArgs) -> Result<Option<Value>> {
-    Ok(Some(to_patch(args.into_settings())?).filter(|patch| !patch.is_null() && *patch != json!({})))
-}
-
-/// Prints a further table after an empty line, unless it has no rows.
-fn print_section<T: serde::Serialize>(rows: &[T], columns: &TableColumns<T>) -> Result<()> {
-    if rows.is_empty() {
-        return Ok(());
-    }
-    print_line("")?;
-    print_list(OutputFormat::Table, rows, columns)
+    Ok(Some(to_patch(args.into_settings()?)?).filter(|patch| !patch.is_null() && *patch != json!({})))
 }
 
 pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) -> Result<()> {
@@ -96,46 +96,26 @@ pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) ->
             labels,
             taints,
             config,
-            cluster_args,
+            target,
             wait,
             output_args,
         } => {
-            let org = fleet.org(&cluster_args.org_args).await?;
             let labels = labels.into_iter().collect();
             let size = size.unwrap_or(0);
             let config = config_patch(*config)?;
             let request = CreateNodePool { name, size, machine_type, labels, taints, provider, config };
 
-            let mut created = client.create_node_pool(&org, &cluster_args.cluster, &request).await?;
-            if let Some(id) = created.operation.filter(|_| wait.wait) {
-                wait::with_progress(client, &org, id, wait.timeout).await?;
-                created = client.node_pool(&org, &cluster_args.cluster, created.id).await?;
-            }
-            print_one(output_args.output, &created, &POOL_COLUMNS)
+            let target = fleet.cluster(&target).await?;
+            let created = create(client, &target.org, &target.cluster, &request, &wait).await?;
+            print_result(output_args.output, &created, &describe(&target.org, &created))
         }
-        NodePoolCommand::List { selector, cluster_args, output_args } => {
-            let cluster =
-                fleet_client::cluster_path(&fleet.org(&cluster_args.org_args).await?, &cluster_args.cluster);
-            let path = format!("{cluster}/nodepools{}", super::clusters::selector_query(selector));
-            print_list(
-                output_args.output,
-                &client.all_pages::<fleet_model::NodePool>(&path).await?,
-                &POOL_COLUMNS,
-            )
+        NodePoolCommand::List { selector, target, output_args } => {
+            let path = fleet.cluster(&target).await?.path(&format!("nodepools{}", selector_query(selector)));
+            print_list(output_args.output, &client.all_pages::<NodePool>(&path).await?, &POOL_COLUMNS)
         }
-        NodePoolCommand::Get { pool, cluster_args, output_args } => {
-            let fetched_pool = client
-                .node_pool(&fleet.org(&cluster_args.org_args).await?, &cluster_args.cluster, &pool)
-                .await?;
-            print_one(output_args.output, &fetched_pool, &POOL_COLUMNS)?;
-            if output_args.output == OutputFormat::Table {
-                let mut settings = to_rows("", &serde_json::to_value(&fetched_pool.config)?);
-                settings.retain(|(_, value)| value != "-" && value != "[]");
-                print_section(&settings, &SETTING_COLUMNS)?;
-                print_section(&fetched_pool.conditions, &CONDITION_COLUMNS)?;
-                print_section(&fetched_pool.machines, &MACHINE_COLUMNS)?;
-            }
-            Ok(())
+        NodePoolCommand::Get { pool, target, output_args } => {
+            let target = fleet.cluster(&target).await?;
+            print_pool(output_args.output, &client.node_pool(&target.org, &target.cluster, &pool).await?)
         }
         NodePoolCommand::Update {
             pool,
@@ -146,7 +126,8 @@ pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) ->
             config,
             wait,
             labels,
-            cluster_args,
+            target,
+            confirm_args,
             output_args,
         } => {
             let taints = (no_taints || !taints.is_empty()).then_some(taints);
@@ -159,41 +140,150 @@ pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) ->
                 return Err(CliError::Usage(hint.to_owned()).into());
             }
 
-            let org = fleet.org(&cluster_args.org_args).await?;
-            let before = client.node_pool(&org, &cluster_args.cluster, &pool).await?;
-            let mut changed =
-                client.update_node_pool(&org, &cluster_args.cluster, before.id, &change).await?;
-            // An operation that was running before is not the result of this change.
-            if let Some(id) = changed.operation.filter(|id| wait.wait && before.operation != Some(*id)) {
-                wait::with_progress(client, &org, id, wait.timeout).await?;
-                changed = client.node_pool(&org, &cluster_args.cluster, changed.id).await?;
-            }
-            print_one(output_args.output, &changed, &POOL_COLUMNS)
+            let target = fleet.cluster(&target).await?;
+            update(client, &target, &pool, &change, &confirm_args, &wait, output_args.output).await
         }
-        NodePoolCommand::Resize { pool, size, cluster_args, wait, output_args } => {
-            let org = fleet.org(&cluster_args.org_args).await?;
+        NodePoolCommand::Resize { pool, size, target, confirm_args, wait, output_args } => {
+            let target = fleet.cluster(&target).await?;
             let change = UpdateNodePool { size: Some(size), ..UpdateNodePool::default() };
-            let mut changed = client.update_node_pool(&org, &cluster_args.cluster, &pool, &change).await?;
-            if let Some(id) = changed.operation.filter(|_| wait.wait) {
-                wait::with_progress(client, &org, id, wait.timeout).await?;
-                changed = client.node_pool(&org, &cluster_args.cluster, changed.id).await?;
-            }
-            print_one(output_args.output, &changed, &POOL_COLUMNS)
+            update(client, &target, &pool, &change, &confirm_args, &wait, output_args.output).await
         }
-        NodePoolCommand::Delete { pool, cluster_args, wait } => {
-            let org = fleet.org(&cluster_args.org_args).await?;
-            let operation = client.delete_node_pool(&org, &cluster_args.cluster, &pool).await?;
-            report_deletion(&fleet, &org, operation, &wait, "node pool").await
+        NodePoolCommand::Delete { pool, target, confirm_args, wait, output_args } => {
+            let target = fleet.cluster(&target).await?;
+            let output = output_args.output;
+            let NodePool { id, name, .. } = client.node_pool(&target.org, &target.cluster, &pool).await?;
+
+            let change = DryRun::DeleteNodePool { node_pool: id.to_string() };
+            let planned = PlannedChange { target: &target, change, args: &confirm_args, output };
+            if !planned.review(client, &format!("delete node pool {name} of cluster {target}")).await? {
+                return Ok(());
+            }
+
+            let operation = client.delete_node_pool(&target.org, &target.cluster, id).await?;
+            wait::report(client, operation, &wait, output, &format!("Deleted node pool {name}.")).await
         }
         NodePoolCommand::RemoveMachine(args) => machines::run(&fleet, MachineAction::Remove, args).await,
         NodePoolCommand::ReplaceMachine(args) => machines::run(&fleet, MachineAction::Replace, args).await,
         NodePoolCommand::RebootMachine(args) => machines::run(&fleet, MachineAction::Reboot, args).await,
         NodePoolCommand::MachineTypes { output_args } => {
             let types = client.machine_types().await?;
-            if types.is_empty() && output_args.output == OutputFormat::Table {
+            if types.is_empty() && output_args.output.is_table() {
                 print_stderr("no cloud provider of this fleet has reported any machine types");
             }
             print_list(output_args.output, &types, &MACHINE_TYPE_COLUMNS)
         }
     }
+}
+
+/// Creates a pool, and waits for its machines unless `--wait=false` is given.
+pub(super) async fn create(
+    client: &ManagerClient,
+    org: &Slug,
+    cluster: &ClusterRef,
+    request: &CreateNodePool,
+    wait: &WaitArgs,
+) -> Result<NodePool> {
+    let created = client.create_node_pool(org, cluster, request).await?;
+    let Some(id) = created.operation.filter(|_| wait.wait) else { return Ok(created) };
+    wait::with_progress(client, org, id, wait.timeout).await?;
+    Ok(client.node_pool(org, cluster, created.id).await?)
+}
+
+async fn update(
+    client: &ManagerClient,
+    target: &TargetCluster,
+    pool: &NodePoolRef,
+    change: &UpdateNodePool,
+    confirm_args: &ConfirmArgs,
+    wait: &WaitArgs,
+    output: OutputFormat,
+) -> Result<()> {
+    let TargetCluster { org, cluster, .. } = target;
+    let before = client.node_pool(org, cluster, pool).await?;
+
+    let autoscaling =
+        change.config.as_ref().map(|config| &config["autoscaling"]).filter(|patch| patch.is_object());
+    if before.config.autoscaling.is_none() && autoscaling.is_some_and(|patch| patch["max_size"].is_null()) {
+        let hint = "autoscaling needs a largest number of machines; pass --max";
+        return Err(CliError::Usage(hint.to_owned()).into());
+    }
+
+    let dry_run =
+        DryRun::UpdateNodePool { node_pool: before.id.to_string(), patch: serde_json::to_value(change)? };
+    let planned = PlannedChange { target, change: dry_run, args: confirm_args, output };
+    if !planned.review(client, &format!("change node pool {} of cluster {target}", before.name)).await? {
+        return Ok(());
+    }
+
+    // An operation that was running before is not the result of this change, unless this repeats a resize.
+    let mut changed = client.update_node_pool(org, cluster, before.id, change).await?;
+    let is_result = changed.operation != before.operation || change.size.is_some();
+    if let Some(id) = changed.operation.filter(|_| wait.wait && is_result) {
+        wait::with_progress(client, org, id, wait.timeout).await?;
+        changed = client.node_pool(org, cluster, changed.id).await?;
+    }
+    print_result(output, &changed, &describe(org, &changed))
+}
+
+/// Returns the sentences for a pool that was created or changed.
+pub(super) fn describe(org: &Slug, pool: &NodePool) -> String {
+    let ready = counted(pool.ready, "Ready machine");
+    let mut text = format!("Node pool {} has {ready}. Its size is {}.", pool.name, describe_size(pool));
+    if let Some(id) = pool.operation {
+        text += &format!("\nIt is still changing. {}", wait::follow_hint(org, id));
+    }
+    text
+}
+
+fn describe_size(pool: &NodePool) -> String {
+    match pool.config.size_limits(pool.size) {
+        (min, max) if pool.config.autoscaling.is_some() => format!("{min} to {max}, with autoscaling"),
+        _ => format!("{}, without autoscaling", pool.size),
+    }
+}
+
+fn print_pool(output: OutputFormat, pool: &NodePool) -> Result<()> {
+    if !output.is_table() {
+        return print_document(output, pool);
+    }
+
+    let mut fields = vec![("Name", pool.name.to_string()), ("State", pool.state.as_str().to_owned())];
+    fields.extend(pool.message.clone().map(|message| ("Message", message)));
+    fields.extend([
+        ("Size", describe_size(pool)),
+        ("Machines", format!("{} of {} Ready", pool.ready, pool.machines.len())),
+        ("Machine type", machine_type(pool)),
+        ("Provider", or_dash(&pool.provider)),
+        ("Age", age(pool.created_at)),
+    ]);
+    print_fields(&fields)?;
+
+    // A condition says what to do, so it is never shortened.
+    if !pool.conditions.is_empty() {
+        print_text("\nConditions:")?;
+    }
+    for condition in &pool.conditions {
+        print_line(&sanitize(&format!(
+            "  {} ({}): {}",
+            condition.kind, condition.reason, condition.message
+        )))?;
+    }
+
+    let mut settings = to_rows("", &serde_json::to_value(&pool.config)?);
+    settings.retain(|(_, value)| value != "-" && value != "[]");
+    print_section(output, &settings, &SETTING_COLUMNS)?;
+    print_section(output, &pool.machines, &MACHINE_COLUMNS)
+}
+
+/// Prints a further table after an empty line, unless it has no rows.
+fn print_section<T: serde::Serialize>(
+    output: OutputFormat,
+    rows: &[T],
+    columns: &TableColumns<T>,
+) -> Result<()> {
+    if rows.is_empty() {
+        return Ok(());
+    }
+    print_line("")?;
+    print_list(output, rows, columns)
 }

@@ -12,6 +12,7 @@ use crate::output::{TableColumns, print_line, print_list, print_stderr, sanitize
 
 const COLUMNS: TableColumns<ClusterWithoutQuorum> = TableColumns {
     names: &["ORGANIZATION", "CLUSTER", "LOST", "SURVIVOR", "REVISION", "WHAT MAY BE LOST"],
+    optional: &[],
     row: |cluster| {
         let survivor = cluster.survivor.as_ref();
         vec![
@@ -38,7 +39,8 @@ pub(super) async fn run(client: &ManagerClient, confirm_args: &ConfirmArgs) -> R
     }
 
     print_line(&format!("lost cells: {}", join_names(&plan.lost_cells)))?;
-    print_list(OutputFormat::Table, &plan.clusters, &COLUMNS)?;
+    // The operator must read all of this before agreeing.
+    print_list(OutputFormat::Wide, &plan.clusters, &COLUMNS)?;
     if plan.unlisted > 0 {
         print_line(&format!(
             "not listed: {}; run the command again afterward",
@@ -86,7 +88,7 @@ fn fork_command(cluster: &ClusterWithoutQuorum) -> Option<String> {
     let ClusterWithoutQuorum { organization, name, .. } = cluster;
     let survivor = cluster.survivor.as_ref()?;
     let revision = cluster.backup_revision.filter(|revision| *revision > survivor.revision)?;
-    Some(format!("roadstead cluster fork {name} {name}-backup --org {organization} --at {revision}"))
+    Some(format!("roadstead cluster fork {name} --name {name}-backup --org {organization} --at {revision}"))
 }
 
 /// Compares the survivor with the backup, which is the only other record of what the lost cells had.
@@ -125,7 +127,7 @@ mod tests {
         };
         let loss = describe_loss(&cluster);
         assert!(loss.starts_with("2 revisions up to revision 42 (2026-01-02T15:04:05.678Z)"), "{loss}");
-        let expected = "roadstead cluster fork shop shop-backup --org acme --at 42";
+        let expected = "roadstead cluster fork shop --name shop-backup --org acme --at 42";
         assert_eq!(fork_command(&cluster).as_deref(), Some(expected));
 
         cluster.backup_revision = Some(40);

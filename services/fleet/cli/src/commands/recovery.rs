@@ -7,15 +7,17 @@ use fleet_model::recovery::{ManagerBackup, RecoveringCluster, RecoveryStatus};
 
 use super::{connect, needs_server};
 use crate::args::{ConnectionArgs, FleetRecoveryCommand, OutputFormat};
-use crate::output::{TableColumns, age, print, print_line, print_one};
+use crate::output::{TableColumns, age, format_bytes, print, print_line, print_one};
 
 const BACKUP_COLUMNS: TableColumns<ManagerBackup> = TableColumns {
-    names: &["PATH", "BYTES"],
-    row: |backup| vec![backup.path.clone(), backup.size_bytes.to_string()],
+    names: &["PATH", "SIZE"],
+    optional: &[],
+    row: |backup| vec![backup.path.clone(), format_bytes(backup.size_bytes)],
 };
 
 const CLUSTER_COLUMNS: TableColumns<RecoveringCluster> = TableColumns {
     names: &["ORGANIZATION", "CLUSTER", "ID", "STATUS"],
+    optional: &["ID"],
     row: |cluster| {
         let status = match (&cluster.error, cluster.placed) {
             (Some(error), _) => format!("failing: {error}"),
@@ -40,18 +42,11 @@ pub async fn run(connection: &ConnectionArgs, verb: FleetRecoveryCommand) -> Res
         FleetRecoveryCommand::RecoverQuorum(confirm_args) => {
             super::quorum_recovery::run(&connect(connection)?.client, &confirm_args).await
         }
-        FleetRecoveryCommand::RebuildCluster { cluster, org_args } => {
-            let fleet = connect(connection)?;
-            fleet.client.rebuild_cluster(&fleet.org(&org_args).await?, &cluster).await?;
-            Ok(print_line(&format!(
-                "restoring cluster {cluster} from its backup; follow it with `roadstead fleet recovery-status`"
-            ))?)
-        }
     }
 }
 
 fn print_status(output: OutputFormat, status: &RecoveryStatus) -> Result<()> {
-    if matches!(output, OutputFormat::Table) {
+    if output.is_table() {
         print_line(&match (status.backups_enabled, status.last_backup_at) {
             (false, _) => {
                 "the database is not backed up, because the manager has no `backup` section".to_owned()

@@ -11,7 +11,7 @@ use fleet_model::backup::{RestorePreview, RestoreWarning};
 use super::confirm::{confirm, counted};
 use super::login::prompt_line;
 use crate::args::{OutputFormat, PreviewArgs};
-use crate::output::{TableColumns, print_line, print_one, print_stderr, sanitize};
+use crate::output::{print_result, print_stderr, sanitize};
 
 /// The change that is previewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,10 +42,7 @@ pub(super) fn review(
 ) -> Result<Decision> {
     if args.confirm.dry_run {
         let preview = preview?;
-        match output {
-            OutputFormat::Table => print_line(&describe(&preview))?,
-            _ => print_one(output, &preview, &TableColumns { names: &[], row: |_| Vec::new() })?,
-        }
+        print_result(output, &preview, &describe(&preview))?;
         return Ok(Decision::Stop);
     }
 

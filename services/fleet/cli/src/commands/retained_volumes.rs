@@ -1,4 +1,4 @@
-//! `roadstead org retained-volume`.
+//! `roadstead org retained-volume` and `roadstead fleet org notify-retained-volumes`.
 
 use anyhow::{Result, bail};
 use base_ids::{ClusterId, Slug};
@@ -8,12 +8,16 @@ use fleet_model::cloud::RetainedVolume;
 
 use super::FleetSession;
 use super::confirm::{confirm, counted};
+use crate::args::OutputFormat;
 use crate::args::cloud::RetainedVolumeCommand;
 use crate::exit::CliError;
-use crate::output::{TableColumns, print_line, print_list, print_stderr, sanitize};
+use crate::output::{
+    TableColumns, format_bytes, print_line, print_list, print_result, print_stderr, sanitize,
+};
 
 const COLUMNS: TableColumns<RetainedVolume> = TableColumns {
     names: &["ID", "KIND", "SIZE", "PROVIDER", "CLUSTER", "NAME", "STATE"],
+    optional: &["PROVIDER", "KIND"],
     row: |volume| {
         let state = match volume.operator_may_delete_at {
             _ if volume.deleting => "deleting".to_owned(),
@@ -23,7 +27,7 @@ const COLUMNS: TableColumns<RetainedVolume> = TableColumns {
         vec![
             volume.id.clone(),
             volume.kind.clone(),
-            format_size(volume.size_bytes),
+            format_bytes(volume.size_bytes),
             volume.provider.clone(),
             volume.cluster.clone(),
             volume.name.clone(),
@@ -32,30 +36,18 @@ const COLUMNS: TableColumns<RetainedVolume> = TableColumns {
     },
 };
 
-fn format_size(bytes: u64) -> String {
-    match bytes % (1 << 30) {
-        0 => format!("{}Gi", bytes >> 30),
-        _ => format!("{}Mi", bytes.div_ceil(1 << 20)),
-    }
-}
-
 async fn list(client: &ManagerClient, org: &Slug) -> Result<Vec<RetainedVolume>> {
     Ok(client.all_pages(&format!("/api/v1/organizations/{org}/retained-volumes")).await?)
 }
 
 pub(super) async fn run(fleet: &FleetSession, command: RetainedVolumeCommand) -> Result<()> {
-    use RetainedVolumeCommand::{Delete, List, Notify};
-    let (List { org_args, .. } | Delete { org_args, .. } | Notify { org_args, .. }) = &command;
+    use RetainedVolumeCommand::{Delete, List};
+    let (List { org_args, .. } | Delete { org_args, .. }) = &command;
     let org = fleet.org(org_args).await?;
     let client = &fleet.client;
 
     match command {
         List { output_args, .. } => print_list(output_args.output, &list(client, &org).await?, &COLUMNS),
-        Notify { output_args, .. } => {
-            let path = format!("/api/v1/organizations/{org}/retained-volume-notices");
-            let notified: Page<RetainedVolume> = client.post(&path, None::<&()>).await?;
-            print_list(output_args.output, &notified.items, &COLUMNS)
-        }
         Delete { ids, confirm_args, .. } => {
             let mut volumes = list(client, &org).await?;
             volumes.retain(|volume| ids.contains(&volume.id));
@@ -64,7 +56,7 @@ pub(super) async fn run(fleet: &FleetSession, command: RetainedVolumeCommand) ->
             }
 
             for RetainedVolume { kind, id, size_bytes, cluster, name, .. } in &volumes {
-                let size = format_size(*size_bytes);
+                let size = format_bytes(*size_bytes);
                 print_stderr(&sanitize(&format!("{kind} {id}: {size}, {name} of the cluster {cluster}")));
             }
             if !confirm(&confirm_args, "destroy this data")? {
@@ -74,11 +66,18 @@ pub(super) async fn run(fleet: &FleetSession, command: RetainedVolumeCommand) ->
             for RetainedVolume { kind, id, provider, .. } in &volumes {
                 let item = format!("{}/{}", encode_segment(provider), encode_segment(id));
                 client.delete(&format!("/api/v1/organizations/{org}/retained-volumes/{item}")).await?;
-                print_line(&sanitize(&format!("{kind} {id} deleted")))?;
+                print_line(&sanitize(&format!("Deleted {kind} {id}.")))?;
             }
             Ok(())
         }
     }
+}
+
+pub(super) async fn notify(client: &ManagerClient, org: &Slug, output: OutputFormat) -> Result<()> {
+    let path = format!("/api/v1/organizations/{org}/retained-volume-notices");
+    let notified: Page<RetainedVolume> = client.post(&path, None::<&()>).await?;
+    let volumes = counted(notified.items.len(), "retained volume");
+    print_result(output, &notified, &format!("The admins of {org} have a notice for {volumes}."))
 }
 
 /// Tells the user about the volumes that a purge has left. The purge has succeeded, so a failure is ignored.

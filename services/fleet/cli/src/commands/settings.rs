@@ -1,26 +1,76 @@
 //! `roadstead cluster settings`.
 
 use anyhow::{Context, Result};
-use fleet_client::cluster_path;
+use fleet_model::dry_run::DryRun;
 use serde_json::{Value, json};
 
-use super::FleetSession;
-use crate::args::{ClusterSettingsArgs, SettingsPatchArgs};
-use crate::output::{TableColumns, print};
+use super::cluster_status::describe_expiry;
+use super::confirm::PlannedChange;
+use super::{FleetSession, nothing_to_change};
+use crate::args::{ClusterSettingsCommand, SettingsPatchArgs};
+use crate::output::{TableColumns, print, print_result};
 
-pub(super) const SETTING_COLUMNS: TableColumns<(String, String)> =
-    TableColumns { names: &["SETTING", "VALUE"], row: |(name, value)| vec![name.clone(), value.clone()] };
+pub(super) const SETTING_COLUMNS: TableColumns<(String, String)> = TableColumns {
+    names: &["SETTING", "VALUE"],
+    optional: &[],
+    row: |(name, value)| vec![name.clone(), value.clone()],
+};
 
-/// Applies the changes, if there are any, and prints all settings.
-pub(super) async fn run(fleet: &FleetSession, args: ClusterSettingsArgs) -> Result<()> {
-    let path = format!("{}/settings", cluster_path(&fleet.org(&args.org_args).await?, &args.cluster));
-    let patch = to_patch(args.changes)?;
-    let settings: Value = if patch.as_object().is_some_and(serde_json::Map::is_empty) {
-        fleet.client.get(&path).await?
-    } else {
-        fleet.client.patch(&path, &patch).await?
-    };
-    print(args.output_args.output, &settings, &to_rows("", &settings), &SETTING_COLUMNS)
+pub(super) async fn run(fleet: &FleetSession, command: ClusterSettingsCommand) -> Result<()> {
+    let client = &fleet.client;
+    match command {
+        ClusterSettingsCommand::Get { target, output_args } => {
+            let target = fleet.cluster(&target).await?;
+            let settings: Value = client.get(&target.path("settings")).await?;
+
+            // The defaults are only information, and a token for one cluster may not be able to read them.
+            let mut rows = to_rows("", &settings);
+            if output_args.output.is_table()
+                && let Ok(defaults) = client.defaults(&target.org).await
+            {
+                add_defaults(&mut rows, &to_rows("", &serde_json::to_value(defaults.settings)?));
+            }
+            print(output_args.output, &settings, &rows, &SETTING_COLUMNS)
+        }
+        ClusterSettingsCommand::Update { target, mut changes, ttl, no_ttl, confirm_args, output_args } => {
+            if ttl.is_some() || no_ttl {
+                changes.settings.push(json!({"time_to_live_seconds": ttl.map(|ttl| ttl.as_secs())}));
+            }
+            let patch = to_change(changes)?;
+
+            let target = fleet.cluster(&target).await?;
+            let output = output_args.output;
+            let change = DryRun::UpdateSettings { patch: patch.clone() };
+            let planned = PlannedChange { target: &target, change, args: &confirm_args, output };
+            if !planned.review(client, &format!("change the settings of cluster {target}")).await? {
+                return Ok(());
+            }
+
+            let settings: Value = client.patch(&target.path("settings"), &patch).await?;
+            let mut sentences = vec![format!("Updated the settings of cluster {target}.")];
+            // The change has succeeded, so a failure to look up this hint is ignored.
+            sentences.extend(
+                client.cluster(&target.org, &target.cluster).await.ok().as_ref().and_then(describe_expiry),
+            );
+            print_result(output, &settings, &sentences.join("\n"))
+        }
+    }
+}
+
+/// Puts the default in place of each value that is not set.
+fn add_defaults(rows: &mut [(String, String)], defaults: &[(String, String)]) {
+    for (name, value) in rows.iter_mut().filter(|(_, value)| value == "-") {
+        if let Some((_, default)) = defaults.iter().find(|(other, default)| other == name && default != "-") {
+            // The audit policy is a whole document, which has a command of its own.
+            *value =
+                if default.contains('\n') { "(default)".to_owned() } else { format!("{default} (default)") };
+        }
+    }
+}
+
+/// Like [`to_patch`], but fails if the patch is empty.
+pub(super) fn to_change(args: SettingsPatchArgs) -> Result<Value> {
+    Some(to_patch(args)?).filter(|patch| *patch != json!({})).ok_or_else(nothing_to_change)
 }
 
 /// Combines the file and the single settings, which take precedence, into one merge patch.
@@ -40,7 +90,7 @@ pub(super) fn to_patch(args: SettingsPatchArgs) -> Result<Value> {
 }
 
 /// Like applying a merge patch, but keeps its nulls, because the result is a patch too.
-fn overlay(patch: &mut Value, later: Value) {
+pub(super) fn overlay(patch: &mut Value, later: Value) {
     match (patch, later) {
         (Value::Object(members), Value::Object(changes)) => {
             for (name, change) in changes {

@@ -1,4 +1,4 @@
-//! `roadstead fleet shards`, `roadstead org shard` and `roadstead org move`.
+//! `roadstead fleet shards`, `roadstead fleet org shard` and `roadstead fleet org move`.
 
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 const SHARD_COLUMNS: TableColumns<ShardInfo> = TableColumns {
     names: &["NAME", "CONFIGURED", "CELLS", "ORGANIZATIONS", "CLUSTERS", "ARRIVING", "BACKUPS"],
+    optional: &["BACKUPS"],
     row: |shard| {
         vec![
             shard.name.to_string(),
@@ -32,6 +33,7 @@ const SHARD_COLUMNS: TableColumns<ShardInfo> = TableColumns {
 
 const MOVING_COLUMNS: TableColumns<MovingCluster> = TableColumns {
     names: &["CLUSTER", "BACKUP IN", "PHASE", "PROBLEM"],
+    optional: &[],
     row: |cluster| {
         let phase = match cluster.phase {
             ShardMovePhase::Copying => "copying",
@@ -54,7 +56,7 @@ pub(super) async fn list(client: &ManagerClient, output: OutputFormat) -> Result
 
 pub(super) async fn show(client: &ManagerClient, organization: &Slug, output: OutputFormat) -> Result<()> {
     let status = fetch_status(client, organization).await?;
-    if output == OutputFormat::Table {
+    if output.is_table() {
         print_line(&summary(organization, &status))?;
         if status.clusters.is_empty() {
             return Ok(());
@@ -81,7 +83,7 @@ pub(super) async fn move_organization(
         }
         ensure!(
             started.elapsed() < wait.timeout,
-            "{progress}; the move continues, and `roadstead org shard {organization}` shows it"
+            "{progress}; the move continues, and `roadstead fleet org shard {organization}` shows it"
         );
         if progress != last_progress {
             print_stderr(&progress);

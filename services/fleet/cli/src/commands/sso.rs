@@ -5,16 +5,20 @@ use fleet_model::CreatedToken;
 use fleet_model::sso::ServiceAccount;
 use serde_json::{Value, json};
 
-use super::settings::{SETTING_COLUMNS, to_patch, to_rows};
-use super::{FleetSession, connect, read_ca, read_connection_file};
+use super::settings::{SETTING_COLUMNS, to_change, to_rows};
+use super::{FleetSession, connect, nothing_to_change, read_ca, read_connection_file};
 use crate::args::sso::{
-    IdentityProviderArgs, SecurityPolicyArgs, ServiceAccountCommand, ServiceAccountTarget, TrustRuleArgs,
+    IdentityProviderArgs, IdentityProviderCommand, SecurityPolicyArgs, SecurityPolicyCommand,
+    ServiceAccountCommand, ServiceAccountTarget, TrustRuleArgs,
 };
 use crate::args::{ConnectionArgs, OrgArgs};
-use crate::output::{TableColumns, print, print_line, print_list, print_one, print_stderr, sanitize};
+use crate::output::{
+    TableColumns, print, print_line, print_list, print_one, print_result, print_stderr, sanitize,
+};
 
 const ACCOUNT_COLUMNS: TableColumns<ServiceAccount> = TableColumns {
     names: &["NAME", "ROLE", "TRUSTED ISSUERS"],
+    optional: &[],
     row: |account| {
         let issuers: Vec<String> = account.trust.iter().map(|rule| sanitize(&rule.issuer)).collect();
         let issuers = if issuers.is_empty() { "-".to_owned() } else { issuers.join(",") };
@@ -22,51 +26,67 @@ const ACCOUNT_COLUMNS: TableColumns<ServiceAccount> = TableColumns {
     },
 };
 
-const SECRET_COLUMNS: TableColumns<CreatedToken> =
-    TableColumns { names: &["SECRET"], row: |created| vec![created.secret.clone()] };
-
-/// Applies the changes, if there are any, and prints the identity provider.
-pub(super) async fn identity_provider(fleet: &FleetSession, args: IdentityProviderArgs) -> Result<()> {
-    let org = fleet.org(&args.org_args).await?;
+pub(super) async fn identity_provider(fleet: &FleetSession, command: IdentityProviderCommand) -> Result<()> {
+    let (IdentityProviderCommand::Get { org_args, .. }
+    | IdentityProviderCommand::Update(IdentityProviderArgs { org_args, .. })) = &command;
+    let org = fleet.org(org_args).await?;
     let path = format!("/api/v1/organizations/{org}/identity-provider");
-    let mut patch = to_patch(args.changes)?;
-    if let Some(members) = patch.as_object_mut() {
-        if let Some(file) = &args.secret_file {
-            members.insert(
-                "secret".to_owned(),
-                read_connection_file(file, "client secret", true)?.trim().into(),
-            );
+    let redirect = format!("The redirect URI is {}/api/v1/sso/{org}/callback", fleet.client.server());
+
+    match command {
+        IdentityProviderCommand::Get { output_args, .. } => {
+            let provider: Value = fleet.client.get(&path).await?;
+            print_stderr(&redirect);
+            print(output_args.output, &provider, &to_rows("", &provider), &SETTING_COLUMNS)
         }
-        if let Some(file) = &args.issuer_ca_file {
-            members.insert("ca_pem".to_owned(), read_ca(file)?.into());
+        IdentityProviderCommand::Update(args) => {
+            let mut changes = args.changes;
+            if let Some(file) = &args.secret_file {
+                changes
+                    .settings
+                    .push(json!({"secret": read_connection_file(file, "client secret", true)?.trim()}));
+            }
+            if let Some(file) = &args.issuer_ca_file {
+                changes.settings.push(json!({"ca_pem": read_ca(file)?}));
+            }
+
+            let provider: Value = fleet.client.patch(&path, &to_change(changes)?).await?;
+            let sentence = match provider["issuer"].as_str() {
+                Some(issuer) => format!("Members of {org} can sign in with {issuer}.\n{redirect}"),
+                None => format!("Single sign-on is off for {org}."),
+            };
+            print_result(args.output_args.output, &provider, &sentence)
         }
     }
-    let provider: Value = if patch.as_object().is_some_and(serde_json::Map::is_empty) {
-        fleet.client.get(&path).await?
-    } else {
-        fleet.client.patch(&path, &patch).await?
-    };
-    print_stderr(&format!("redirect URI: {}/api/v1/sso/{org}/callback", fleet.client.server()));
-    print(args.output_args.output, &provider, &to_rows("", &provider), &SETTING_COLUMNS)
 }
 
-/// Applies the changes, if there are any, and prints the security policy.
-pub(super) async fn security_policy(fleet: &FleetSession, args: SecurityPolicyArgs) -> Result<()> {
-    let path = format!("/api/v1/organizations/{}/security-policy", fleet.org(&args.org_args).await?);
-    let mut patch = Value::Null;
-    if let Some(method) = args.require_sign_in {
-        patch["required_sign_in"] = json!((method != "none").then(|| method.replace('-', "_")));
-    }
-    if let Some(is_required) = args.require_grant_approval {
-        patch["require_grant_approval"] = is_required.into();
-    }
+pub(super) async fn security_policy(fleet: &FleetSession, command: SecurityPolicyCommand) -> Result<()> {
+    let (SecurityPolicyCommand::Get { org_args, .. }
+    | SecurityPolicyCommand::Update(SecurityPolicyArgs { org_args, .. })) = &command;
+    let org = fleet.org(org_args).await?;
+    let path = format!("/api/v1/organizations/{org}/security-policy");
 
-    let policy: Value = if patch.is_null() {
-        fleet.client.get(&path).await?
-    } else {
-        fleet.client.patch(&path, &patch).await?
-    };
-    print(args.output_args.output, &policy, &to_rows("", &policy), &SETTING_COLUMNS)
+    match command {
+        SecurityPolicyCommand::Get { output_args, .. } => {
+            let policy: Value = fleet.client.get(&path).await?;
+            print(output_args.output, &policy, &to_rows("", &policy), &SETTING_COLUMNS)
+        }
+        SecurityPolicyCommand::Update(args) => {
+            let mut patch = Value::Null;
+            if let Some(method) = args.require_sign_in {
+                patch["required_sign_in"] = json!((method != "none").then(|| method.replace('-', "_")));
+            }
+            if let Some(is_required) = args.require_grant_approval {
+                patch["require_grant_approval"] = is_required.into();
+            }
+            if patch.is_null() {
+                return Err(nothing_to_change());
+            }
+
+            let policy: Value = fleet.client.patch(&path, &patch).await?;
+            print_result(args.output_args.output, &policy, &format!("Updated the security policy of {org}."))
+        }
+    }
 }
 
 pub async fn service_account(connection: &ConnectionArgs, command: ServiceAccountCommand) -> Result<()> {
@@ -76,7 +96,7 @@ pub async fn service_account(connection: &ConnectionArgs, command: ServiceAccoun
             let body = json!({"name": target.name, "role": role, "trust": to_rules(rule)?});
             let created: ServiceAccount =
                 fleet.client.post(&collection(&fleet, &target.org_args).await?, Some(&body)).await?;
-            print_one(output_args.output, &created, &ACCOUNT_COLUMNS)
+            print_result(output_args.output, &created, &format!("Created service account {}.", created.name))
         }
         ServiceAccountCommand::List { org_args, output_args } => {
             let accounts: Vec<ServiceAccount> =
@@ -99,18 +119,19 @@ pub async fn service_account(connection: &ConnectionArgs, command: ServiceAccoun
             }
 
             let updated: ServiceAccount = fleet.client.patch(&path, &patch).await?;
-            print_one(output_args.output, &updated, &ACCOUNT_COLUMNS)
+            print_result(output_args.output, &updated, &format!("Updated service account {}.", updated.name))
         }
-        ServiceAccountCommand::Token { target, expires_in, output_args } => {
+        ServiceAccountCommand::CreateToken { target, expires_in, output_args } => {
             let path = format!("{}/tokens", path_of(&fleet, &target).await?);
             let description = format!("Service account {}", target.name);
             let body = json!({"description": description, "expires_in_seconds": expires_in.map(|time| time.as_secs())});
             let created: CreatedToken = fleet.client.post(&path, Some(&body)).await?;
-            print_one(output_args.output, &created, &SECRET_COLUMNS)
+            // Print only the secret, so that the output can be redirected to a token file.
+            print_result(output_args.output, &created, &created.secret)
         }
         ServiceAccountCommand::Delete { target } => {
             fleet.client.delete(&path_of(&fleet, &target).await?).await?;
-            Ok(print_line(&format!("service account {} deleted", target.name))?)
+            Ok(print_line(&format!("Deleted service account {}.", target.name))?)
         }
     }
 }

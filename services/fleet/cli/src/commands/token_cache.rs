@@ -6,9 +6,8 @@
 //!
 //! Not here: revocation. A cluster refuses a revoked token, wherever it is stored.
 
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -117,7 +116,7 @@ impl CachedToken {
 
         // Several kubectl commands may run at once, so each needs its own temporary file.
         let temporary = self.directory.join(format!("{}.{:016x}", self.name, rand::random::<u64>()));
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+        let mut file = base_files::create_private(&temporary)?;
         file.write_all(&serde_json::to_vec(token)?)?;
         fs::rename(&temporary, self.directory.join(&self.name))?;
 
@@ -149,7 +148,7 @@ fn remove_with_prefix(directory: &Path, prefix: &str) -> Result<()> {
     Ok(())
 }
 
-#[cfg(test)]
+#[cfg(all(test, unix))]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 

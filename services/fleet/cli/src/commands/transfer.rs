@@ -7,14 +7,14 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
-use fleet_model::{ClusterRef, CreateKubeconfig};
+use fleet_model::CreateKubeconfig;
 use fleet_transfer::{
     KubernetesClient, TransferOutcome, TransferResult, caveat, create_all, read_all, select,
 };
 use serde_json::{Value, json};
 
 use super::FleetSession;
-use crate::args::OrgArgs;
+use crate::args::ClusterSelection;
 use crate::args::transfer::{ExportArgs, ImportArgs};
 use crate::output::{TableColumns, print, print_raw, print_stderr, sanitize};
 
@@ -23,6 +23,7 @@ const CREDENTIAL_LIFETIME_SECONDS: u32 = 4 * 3600;
 
 const RESULT_COLUMNS: TableColumns<TransferResult> = TableColumns {
     names: &["KIND", "NAMESPACE", "NAME", "OUTCOME", "DETAIL"],
+    optional: &[],
     row: |result| {
         let namespace = result.namespace.as_str();
         let outcome = result.outcome.as_str();
@@ -46,7 +47,7 @@ pub(super) async fn import(fleet: &FleetSession, args: ImportArgs) -> Result<()>
         read_all(&source.with_context(|| format!("cannot use {from}"))?, args.include_kube_system).await?
     };
 
-    let target = connect(fleet, &args.org_args, &args.cluster).await?;
+    let target = connect(fleet, &args.target).await?;
     if args.dry_run {
         let planned = |object: &Value| TransferResult::new(object, TransferOutcome::Copied, caveat(object));
         results.extend(objects.iter().map(planned));
@@ -65,7 +66,7 @@ pub(super) async fn import(fleet: &FleetSession, args: ImportArgs) -> Result<()>
 }
 
 pub(super) async fn export(fleet: &FleetSession, args: ExportArgs) -> Result<()> {
-    let source = connect(fleet, &args.org_args, &args.cluster).await?;
+    let source = connect(fleet, &args.target).await?;
     let (objects, mut results) = read_all(&source, args.include_kube_system).await?;
     for result in results.iter().filter(|result| !result.detail.is_empty()) {
         let TransferResult { kind, name, outcome, detail, .. } = result;
@@ -101,9 +102,10 @@ fn summarize(results: &[TransferResult]) -> Result<()> {
 }
 
 /// Connects to a cluster of the fleet with the caller's own permissions.
-async fn connect(fleet: &FleetSession, org_args: &OrgArgs, cluster: &ClusterRef) -> Result<KubernetesClient> {
+async fn connect(fleet: &FleetSession, selection: &ClusterSelection) -> Result<KubernetesClient> {
+    let target = fleet.cluster(selection).await?;
     let request = CreateKubeconfig { expires_in_seconds: Some(CREDENTIAL_LIFETIME_SECONDS) };
-    let created = fleet.client.create_kubeconfig(&fleet.org(org_args).await?, cluster, &request).await?;
+    let created = fleet.client.create_kubeconfig(&target.org, &target.cluster, &request).await?;
     let kubeconfig = api_wire::yaml::read(created.kubeconfig.as_bytes())?.value;
     KubernetesClient::connect(&kubeconfig, None, Path::new(".")).await
 }

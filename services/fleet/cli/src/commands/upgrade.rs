@@ -1,4 +1,4 @@
-//! `roadstead fleet upgrade`, `finalize` and `rebalance`, and `roadstead cluster placement`.
+//! `roadstead fleet upgrade`, `finalize` and `rebalance`, and `roadstead fleet cluster placement`.
 
 use anyhow::Result;
 use fleet_client::ManagerClient;
@@ -13,6 +13,7 @@ use crate::output::{TableColumns, print, print_line, print_list, print_one, prin
 
 const STEP_COLUMNS: TableColumns<FleetMember> = TableColumns {
     names: &["ROLE", "NAME", "ZONE", "HOST", "VERSION"],
+    optional: &[],
     row: |member| {
         let FleetMember { role, name, zone, host, build, .. } = member;
         vec![role.to_string(), name.to_string(), zone.clone(), host.clone(), build.version.clone()]
@@ -21,6 +22,7 @@ const STEP_COLUMNS: TableColumns<FleetMember> = TableColumns {
 
 const REBALANCE_COLUMNS: TableColumns<RebalanceStatus> = TableColumns {
     names: &["PAUSED", "CHANGING", "WAITING", "STATE"],
+    optional: &[],
     row: |status| {
         let paused = if status.paused { "yes" } else { "no" };
         vec![
@@ -34,6 +36,7 @@ const REBALANCE_COLUMNS: TableColumns<RebalanceStatus> = TableColumns {
 
 const VERDICT_COLUMNS: TableColumns<CellVerdict> = TableColumns {
     names: &["CELL", "ZONE", "HOST", "REPLICA", "RANK", "REASON"],
+    optional: &["HOST"],
     row: |verdict| {
         vec![
             verdict.cell.to_string(),
@@ -92,7 +95,7 @@ async fn upgrade(client: &ManagerClient, args: UpgradeArgs) -> Result<()> {
         observation_time: observe,
     };
     let Some(command) = command.filter(|_| !dry_run) else {
-        return print_list(OutputFormat::Table, &upgrade.plan(client).await?, &STEP_COLUMNS);
+        return print_list(OutputFormat::Wide, &upgrade.plan(client).await?, &STEP_COLUMNS);
     };
     let install = async |member: &FleetMember| run_install_command(&command, member, &version).await;
     // The member that is upgraded last still runs the previous version after any stop.

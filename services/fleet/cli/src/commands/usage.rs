@@ -4,45 +4,54 @@ use anyhow::Result;
 use fleet_model::usage::{ClientUsage, ClusterUsage};
 
 use crate::args::OutputFormat;
-use crate::output::{TableColumns, print, print_line, print_list, print_stderr};
+use crate::output::{
+    TableColumns, format_bytes, format_duration, print, print_line, print_list, print_stderr,
+};
 
 const RESOURCE_COLUMNS: TableColumns<[String; 3]> =
-    TableColumns { names: &["RESOURCE", "USED", "LIMIT"], row: |cells| cells.to_vec() };
+    TableColumns { names: &["RESOURCE", "USED", "LIMIT"], optional: &[], row: |cells| cells.to_vec() };
 
 const CLIENT_COLUMNS: TableColumns<ClientUsage> = TableColumns {
-    names: &["USER", "REQUESTS", "REJECTED", "TIME-MS", "BYTES", "WATCHES", "USER-AGENT"],
+    names: &["USER", "REQUESTS", "REJECTED", "TIME", "SENT", "WATCHES", "USER-AGENT"],
+    optional: &["USER-AGENT", "WATCHES", "SENT"],
     row: |client| {
-        let counts = [
-            client.requests,
-            client.rejected_requests,
-            client.duration_ms,
-            client.response_bytes,
-            client.open_watches,
-        ];
-        let mut row = vec![client.user.clone()];
-        row.extend(counts.map(|count| count.to_string()));
-        row.push(client.user_agent.clone());
-        row
+        vec![
+            client.user.clone(),
+            client.requests.to_string(),
+            client.rejected_requests.to_string(),
+            format!("{}ms", client.duration_ms),
+            format_bytes(client.response_bytes),
+            client.open_watches.to_string(),
+            client.user_agent.clone(),
+        ]
     },
 };
 
 pub(super) fn print_usage(output: OutputFormat, usage: &ClusterUsage) -> Result<()> {
     let memory = usage.memory;
     let storage = usage.storage;
-    let row = |name: &str, used: Option<u64>, limit: Option<u64>| {
-        let text = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
-        [name.to_owned(), text(used), text(limit)]
+    let size = |name: &str, used: u64, limit: Option<u64>| {
+        [name.to_owned(), format_bytes(used), limit.map_or_else(|| "-".to_owned(), format_bytes)]
     };
+    let quota_keys = storage.quota_keys.map_or_else(|| "-".to_owned(), |keys| keys.to_string());
     let mut rows = vec![
-        row("memory_bytes", Some(memory.used_bytes), memory.budget_bytes),
-        row("storage_bytes", Some(storage.used_bytes), storage.quota_bytes),
-        row("storage_keys", Some(storage.used_keys), storage.quota_keys),
-        row("cpu_seconds", Some(usage.cpu_seconds.round() as u64), None),
+        size("memory", memory.used_bytes, memory.budget_bytes),
+        size("storage", storage.used_bytes, storage.quota_bytes),
+        ["objects".to_owned(), storage.used_keys.to_string(), quota_keys],
+        ["CPU time".to_owned(), format_duration(usage.cpu_seconds.round() as u64), "-".to_owned()],
     ];
-    rows.extend(usage.limits.iter().map(|(name, value)| row(name, None, Some(*value))));
+    rows.extend(usage.limits.iter().map(|(name, value)| {
+        let (name, limit) = match (name.strip_suffix("_bytes"), name.strip_suffix("_seconds")) {
+            (Some(name), _) => (format!("{name}_size"), format_bytes(*value)),
+            (_, Some(name)) => (name.to_owned(), format_duration(*value)),
+            _ => (name.clone(), value.to_string()),
+        };
+        [name.replace('_', " "), "-".to_owned(), limit]
+    }));
+
     print(output, usage, &rows, &RESOURCE_COLUMNS)?;
-    if matches!(output, OutputFormat::Table) && !usage.clients.is_empty() {
-        print_line(&format!("\nClients in the last {} seconds:", usage.window_seconds))?;
+    if output.is_table() && !usage.clients.is_empty() {
+        print_line(&format!("\nClients in the last {}:", format_duration(usage.window_seconds)))?;
         print_list(output, &usage.clients, &CLIENT_COLUMNS)?;
     }
     if usage.missing_replicas > 0 {

@@ -7,12 +7,12 @@ use fleet_model::webhook::Webhook;
 use serde_json::{Value, json};
 
 use super::FleetSession;
-use crate::args::OutputFormat;
 use crate::args::webhooks::{WebhookArgs, WebhookCommand};
-use crate::output::{TableColumns, print_line, print_list, print_one};
+use crate::output::{TableColumns, print_line, print_list, print_result};
 
 const COLUMNS: TableColumns<Webhook> = TableColumns {
     names: &["NAME", "URL", "EVENTS", "PENDING", "ERROR"],
+    optional: &["EVENTS"],
     row: |webhook| {
         let events: Vec<String> =
             webhook.events.iter().map(|kind| json!(kind).to_string().replace('"', "")).collect();
@@ -42,19 +42,19 @@ pub(super) async fn run(fleet: &FleetSession, command: WebhookCommand) -> Result
             let mut body = to_body(Some(url), &args)?;
             body["name"] = json!(args.name);
             let created: Webhook = client.post(&path, Some(&body)).await?;
-            match (args.output_args.output, &created.secret) {
-                (OutputFormat::Table, Some(secret)) => Ok(print_line(secret.expose())?),
-                (output, _) => print_one(output, &created, &COLUMNS),
-            }
+            // Print only the secret, so that the output can be redirected to a file.
+            let sentence = format!("Created webhook {}.", created.name);
+            let text = created.secret.as_ref().map_or(sentence.as_str(), |secret| secret.expose());
+            print_result(args.output_args.output, &created, text)
         }
         WebhookCommand::Update { url, args } => {
             let patch = to_body(url, &args)?;
             let updated: Webhook = client.patch(&format!("{path}/{}", args.name), &patch).await?;
-            print_one(args.output_args.output, &updated, &COLUMNS)
+            print_result(args.output_args.output, &updated, &format!("Updated webhook {}.", updated.name))
         }
         WebhookCommand::Delete { name, .. } => {
             client.delete(&format!("{path}/{name}")).await?;
-            Ok(print_line(&format!("webhook {name} deleted"))?)
+            Ok(print_line(&format!("Deleted webhook {name}."))?)
         }
     }
 }

@@ -1,26 +1,21 @@
 //! The top level of the command line. The arguments of each command are in `fleet-cli`, `host-up` and `host-node`.
 //!
-//! The tests in `reference.rs` parse the examples in the help, and generate `docs/reference/cli.md`.
+//! The tests in `reference.rs` parse the examples in the help, and generate `docs/reference/cli.md`. Those in
+//! `conventions.rs` check the rules that hold for all commands.
 
+#[cfg(test)]
+mod conventions;
 #[cfg(test)]
 mod reference;
 
 use std::path::PathBuf;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use fleet_cli::args::{
-    CellArgs, ClientCommand, GatewayCommand, ManagerCommand, ProviderCommand, add_examples, examples,
-};
+use fleet_cli::args::{ClientCommand, GatewayCommand, ManagerCommand, ProviderCommand, examples, help};
 use host_node::NodeCommand;
 use host_up::UpArgs;
 
 #[derive(Debug, Parser)]
-#[command(
-    name = "roadstead",
-    about = "Hosted Kubernetes: many clusters on few machines",
-    max_term_width = 100,
-    after_help = fleet_cli::exit::HELP
-)]
 pub struct Cli {
     #[command(subcommand)]
     pub command: CliCommand,
@@ -37,12 +32,10 @@ pub enum CliCommand {
     /// Run a manager, which serves the fleet's API and console
     #[command(subcommand)]
     Manager(ManagerCommand),
-    /// Add, run and manage cells, the processes that host control planes (operator only)
-    Cell(CellArgs),
-    /// Add and run a gateway, which routes clients to their clusters
+    /// Run a gateway, which routes clients to their clusters
     #[command(subcommand)]
     Gateway(GatewayCommand),
-    /// Add and run a cloud provider, which creates machines and load balancers
+    /// Run a cloud provider, which creates machines
     #[command(subcommand)]
     Provider(ProviderCommand),
     /// Run the local cloud provider
@@ -56,24 +49,11 @@ pub enum CliCommand {
     Node(NodeCommand),
     #[command(flatten)]
     Client(ClientCommand),
-    /// Print a completion script for your shell
-    #[command(after_help = examples(&["roadstead completion bash > /etc/bash_completion.d/roadstead"]))]
-    Completion {
-        /// Shell for which to print the script
-        shell: clap_complete::Shell,
-    },
 }
 
 /// Returns the definition of the command line. `--version` prints `version`.
 pub fn command(version: &'static str) -> clap::Command {
-    Cli::command().version(version).mut_subcommands(add_examples)
-}
-
-/// Returns the shell completion script. It is generated in memory, because clap panics if a write fails.
-pub fn completion(shell: clap_complete::Shell, version: &'static str) -> String {
-    let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Cli::command().version(version), "roadstead", &mut script);
-    String::from_utf8_lossy(&script).into_owned()
+    help::finish(Cli::command(), version)
 }
 
 #[cfg(test)]
@@ -82,7 +62,7 @@ mod tests {
 
     #[test]
     fn the_command_line_is_consistent() {
-        Cli::command().debug_assert();
+        command("0").debug_assert();
     }
 
     #[test]
@@ -126,7 +106,8 @@ mod tests {
             "roadstead nodepool create workers --cluster demo --size -1",
             "roadstead nodepool create workers --cluster demo --size=-1",
             "roadstead nodepool create workers --cluster demo --size 1001",
-            "roadstead nodepool create workers --size 1",
+            "roadstead cluster get shop --cluster other",
+            "roadstead cluster settings update --ttl 1h",
             "roadstead nodepool create w --cluster demo --size 1 --label =x",
             "roadstead nodepool create w --cluster demo --size 1 --taint gpu",
             "roadstead login http://127.0.0.1:8443",

@@ -19,7 +19,7 @@ const INTRODUCTION: &str = "\
 <!-- Generated from services/run/roadstead/src/cli. To update this file, run:
      UPDATE_GOLDEN=1 cargo nextest run -p roadstead reference -->
 
-`roadstead COMMAND --help` prints the same information. A `TIME` is a whole number with the unit `s`, `m`, `h` or `d`.
+[Use the command line](../guides/cli.md) has the first steps and the conventions. `roadstead COMMAND --help` prints the same information as this page. A `TIME` is a whole number with the unit `s`, `m`, `h` or `d`.
 ";
 
 const CONNECTION_INTRODUCTION: &str = "\
@@ -62,7 +62,7 @@ fn the_reference_page_is_current() {
 }
 
 /// Returns all visible commands with their full names, such as `roadstead cluster create`, in help order.
-fn commands() -> Vec<(String, Command)> {
+pub(super) fn commands() -> Vec<(String, Command)> {
     fn collect(prefix: &str, parent: &Command, collected: &mut Vec<(String, Command)>) {
         for command in parent.get_subcommands() {
             if !command.is_hide_set() && command.get_name() != "help" {
@@ -88,7 +88,7 @@ fn is_connection_option(argument: &Arg) -> bool {
 }
 
 /// Splits a command line into arguments. Supports double quotes and a final `> FILE`.
-fn shell_words(line: &str) -> Vec<&str> {
+pub(super) fn shell_words(line: &str) -> Vec<&str> {
     let command = line.split_once(" > ").map_or(line, |(command, _)| command);
     let parts = command.split('"').zip([false, true].into_iter().cycle());
     parts

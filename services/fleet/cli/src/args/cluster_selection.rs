@@ -1,0 +1,121 @@
+//! The arguments that name a cluster. Every command that acts on one cluster flattens them.
+//!
+//! The type parameter says what the command does to the cluster, and so whether the context's default may stand in for
+//! a name. A test in `roadstead` lists the commands that may use the default.
+//!
+//! Not here: looking up the default (`commands::session`).
+
+use std::marker::PhantomData;
+use std::ops::Deref;
+
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, value_parser};
+use fleet_model::ClusterRef;
+
+use super::OrgArgs;
+
+const OPTION: &str = "cluster";
+const OPERAND: &str = "cluster_operand";
+
+/// How a command treats the default cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DefaultUse {
+    Silent,
+    /// The command says on standard error that it uses the default.
+    Announced,
+    /// The parser requires a name.
+    Never,
+}
+
+/// What a command does to its cluster.
+pub trait ClusterEffect {
+    const DEFAULT_USE: DefaultUse;
+}
+
+#[derive(Debug)]
+pub struct Reads;
+
+#[derive(Debug)]
+pub struct Changes;
+
+/// The command deletes, purges or restores something, or rotates a key. An operator's commands also use this.
+#[derive(Debug)]
+pub struct Destroys;
+
+impl ClusterEffect for Reads {
+    const DEFAULT_USE: DefaultUse = DefaultUse::Silent;
+}
+
+impl ClusterEffect for Changes {
+    const DEFAULT_USE: DefaultUse = DefaultUse::Announced;
+}
+
+impl ClusterEffect for Destroys {
+    const DEFAULT_USE: DefaultUse = DefaultUse::Never;
+}
+
+/// The cluster and the organization on a command line.
+#[derive(Debug)]
+pub struct ClusterSelection {
+    pub cluster: Option<ClusterRef>,
+    pub org_args: OrgArgs,
+    pub default_use: DefaultUse,
+}
+
+/// `--cluster` and `--org`.
+#[derive(Debug)]
+pub struct ClusterArgs<E, const HAS_OPERAND: bool = false>(ClusterSelection, PhantomData<E>);
+
+/// Like [`ClusterArgs`], for a command of the form `cluster VERB NAME`.
+pub type ClusterOperand<E> = ClusterArgs<E, true>;
+
+impl<E, const HAS_OPERAND: bool> Deref for ClusterArgs<E, HAS_OPERAND> {
+    type Target = ClusterSelection;
+
+    fn deref(&self) -> &ClusterSelection {
+        &self.0
+    }
+}
+
+impl<E: ClusterEffect, const HAS_OPERAND: bool> Args for ClusterArgs<E, HAS_OPERAND> {
+    fn augment_args(command: Command) -> Command {
+        add_arguments(command, E::DEFAULT_USE, HAS_OPERAND)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl<E: ClusterEffect, const HAS_OPERAND: bool> FromArgMatches for ClusterArgs<E, HAS_OPERAND> {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let operand = if HAS_OPERAND { matches.get_one::<ClusterRef>(OPERAND) } else { None };
+        let cluster = operand.or(matches.get_one(OPTION)).cloned();
+        let org_args = OrgArgs::from_arg_matches(matches)?;
+        Ok(ClusterArgs(ClusterSelection { cluster, org_args, default_use: E::DEFAULT_USE }, PhantomData))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+fn add_arguments(command: Command, default_use: DefaultUse, has_operand: bool) -> Command {
+    let is_required = default_use == DefaultUse::Never;
+    let help = if is_required {
+        "Cluster name or ID. This command never uses the default cluster"
+    } else {
+        "Cluster name or ID. Default: the one from `roadstead cluster connect`"
+    };
+    let cluster = |id| Arg::new(id).value_name("CLUSTER").value_parser(value_parser!(ClusterRef)).help(help);
+    let option = cluster(OPTION).short('c').long(OPTION);
+
+    let command = if has_operand {
+        // clap does not require an argument whose conflicting argument is present.
+        let operand = cluster(OPERAND).required(is_required).conflicts_with(OPTION);
+        command.arg(operand).arg(option.help("The same as the argument CLUSTER"))
+    } else {
+        command.arg(option.required(is_required))
+    };
+    OrgArgs::augment_args(command)
+}
