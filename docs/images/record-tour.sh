@@ -30,22 +30,20 @@ step() {
 
 tour() {
   step 'Create a cluster, a node and an application.'
-  run 'roadstead cluster create shop'
-  run 'roadstead cluster kubeconfig shop > .roadstead/shop.kubeconfig'
   run 'export KUBECONFIG=.roadstead/shop.kubeconfig'
-  run 'roadstead nodepool create workers --cluster shop --size 1'
+  run 'roadstead cluster create shop --nodes 1 --connect'
   run 'kubectl create deployment web --image=roadstead.local/demo:1 --replicas=3'
 
   step 'Break it.'
   run 'kubectl delete deployment web'
 
   step 'Undo the mistake.'
-  run 'roadstead cluster undelete shop deployment web -n default'
+  run 'roadstead history undelete deployment web --cluster shop -n default'
   run 'kubectl wait deployment/web --for=condition=Available'
   run 'kubectl get deployments'
 
   step 'Fork the cluster.'
-  run 'roadstead cluster fork shop staging'
+  run 'roadstead cluster fork shop --name staging'
 
   # Hold the last frame before the animation repeats.
   for _ in 1 2 3; do

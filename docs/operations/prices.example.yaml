@@ -1,4 +1,4 @@
-# Sample prices per hour, for `roadstead billing prices --settings-file FILE`. They are not a cloud's current prices.
+# Sample prices per hour, for `roadstead fleet prices update --settings-file FILE`. They are not a cloud's current prices.
 currency: USD
 control_plane_active_hour: 0.1
 control_plane_idle_hour: 0.01

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use dev_testkit::{FleetOptions, Kubectl, TestFleet, TestPostgres, check_time};
+use fleet_model::access::ClusterAccessToken;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -24,7 +25,9 @@ fn a_developer_gets_one_namespace_through_the_exec_plugin() -> Result<()> {
     ensure!(refusal.to_string().contains("access entry"), "{refusal}");
 
     let id = token["id"].as_str().context("no ID")?;
-    run(&format!("cluster access create demo ci --principal token:{id} --policy edit --namespace default"))?;
+    run(&format!(
+        "access create ci --cluster demo --principal token:{id} --policy edit --namespace default --yes"
+    ))?;
     let kubeconfig = get_kubeconfig()?;
     ensure!(kubeconfig.contains("exec:") && !kubeconfig.contains("client-key-data"), "{kubeconfig}");
     std::fs::write(&path, kubeconfig)?;
@@ -39,12 +42,18 @@ fn a_developer_gets_one_namespace_through_the_exec_plugin() -> Result<()> {
     kubectl.wait_for_output("-n default auth can-i create secrets", "yes", Duration::from_secs(60))?;
     kubectl.ok("-n default create secret generic mine")?;
     expect_forbidden("-n kube-system get secrets")?;
+    credentials_name_a_namespace_and_a_working_endpoint(
+        &fleet,
+        token["secret"].as_str().context("no secret")?,
+    )?;
 
     kubectl_survives_outages(&fleet, &mut postgres, &kubectl)?;
 
     // With an entry for another namespace, the plug-in still gets a token.
-    run(&format!("cluster access create demo other --principal token:{id} --policy view --namespace other"))?;
-    run("cluster access delete demo ci")?;
+    run(&format!(
+        "access create other --cluster demo --principal token:{id} --policy view --namespace other --yes"
+    ))?;
+    run("access delete ci --cluster demo --yes")?;
     expect_forbidden("-n default get secrets")?;
 
     // A paused cell cannot confirm a revocation.
@@ -76,11 +85,35 @@ fn kubectl_survives_outages(fleet: &TestFleet, postgres: &mut TestPostgres, kube
     use_cluster("kubectl without a database")?;
     postgres.restart()?;
     let deadline = Instant::now() + Duration::from_secs(60);
-    while let Err(error) = roadstead(fleet, "cluster access list demo") {
+    while let Err(error) = roadstead(fleet, "access list --cluster demo") {
         ensure!(Instant::now() < deadline, "the manager does not reconnect: {error}");
         std::thread::sleep(Duration::from_millis(200));
     }
     Ok(())
+}
+
+fn credentials_name_a_namespace_and_a_working_endpoint(fleet: &TestFleet, token: &str) -> Result<()> {
+    let demo = "demo".parse()?;
+    let (kubeconfig, issued, status) = tokio::runtime::Runtime::new()?.block_on(async {
+        let client = fleet.client_with(token)?;
+        let path = format!("{}/token", fleet_client::cluster_path(&demo, &demo));
+        let issued: ClusterAccessToken = client.post(&path, None::<&()>).await?;
+        anyhow::Ok((
+            client.kubeconfig(&demo, &demo).await?,
+            issued,
+            client.cluster_status(&demo, &demo).await?,
+        ))
+    })?;
+    ensure!(issued.namespace.as_deref() == Some("default"), "{:?}", issued.namespace);
+
+    let path = fleet.data().join("certificate.kubeconfig");
+    std::fs::write(&path, kubeconfig.kubeconfig)?;
+    let kubectl = Kubectl::new(&path);
+    ensure!(kubectl.ok("config view -o jsonpath={.contexts[0].context.namespace}")? == "default");
+
+    // With `--server`, kubectl sends no TLS server name.
+    ensure!(status.tls_server_name.is_none(), "{status:?}");
+    kubectl.ok(&format!("--server {} get secret mine", status.endpoint.context("no endpoint")?)).map(drop)
 }
 
 fn logout_removes_stored_tokens(fleet: &TestFleet) -> Result<()> {

@@ -107,8 +107,16 @@ async fn manual_hibernation_of_three_replicas(fleet: &TestFleet) -> Result<Clust
     cluster.wait_until_hibernated().await?;
     cluster.write("after").await?;
     let watch = cluster.watch(&format!("{MAPS}?watch=1")).await?;
-    let output =
-        fleet.roadstead(&["cluster", "hibernate", "held", "--org", "cool", "--reason", "over budget"])?;
+    let output = fleet.roadstead(&[
+        "cluster",
+        "hibernate",
+        "held",
+        "--org",
+        "cool",
+        "--reason",
+        "over budget",
+        "--yes",
+    ])?;
     ensure!(output.contains("hibernated"), "{output}");
     watch.bytes().await.context("the watch did not end")?;
     check_requests_rejected(&cluster).await?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use dev_testkit::{FleetOptions, TestFleet, WebhookServer};
+use fleet_model::dry_run::DryRun;
 use serde_json::{Value, json};
 
 /// Returns the manifest at `/1` or `/2`. Each has a ConfigMap that the other lacks.
@@ -36,25 +37,32 @@ fn an_addon_is_installed_upgraded_and_removed() -> Result<()> {
     let ca_pem = String::from_utf8(base64::engine::general_purpose::STANDARD.decode(&server.ca_base64)?)?;
     let entry = json!({"name": "hello", "default_version": "1", "manifests": manifests, "ca_pem": ca_pem});
     std::fs::write(&file, entry.to_string())?;
-    run(&format!("fleet addon apply {}", file.display()))?;
+    run(&format!("fleet addon set {}", file.display()))?;
     let kubectl = fleet.kubectl();
     let list = "-n hello get configmaps -l roadstead.dev/addon -o jsonpath=<{.items[*].metadata.name}>";
 
-    let installed = run("cluster addon install demo hello")?;
+    let installed = run("addon install hello --cluster demo")?;
     ensure!(installed.contains("healthy"), "{installed}");
     ensure!(kubectl.ok(list)? == "<both only-1>");
 
-    run("cluster addon upgrade demo hello --version 2")?;
+    run("addon upgrade hello --cluster demo --version 2")?;
     ensure!(kubectl.ok(list)? == "<both only-2>");
     kubectl.ok("-n hello delete configmap both")?;
-    let damaged = run("cluster addon list demo")?;
+    let damaged = run("addon list --cluster demo")?;
     ensure!(damaged.contains("ConfigMap both is missing"), "{damaged}");
 
-    run("cluster addon remove demo hello")?;
+    // The deleted ConfigMap and the namespace are not among the objects that the removal takes.
+    let demo = "demo".parse()?;
+    let removal = DryRun::DeleteAddon { name: "hello".to_owned() };
+    let impact = tokio::runtime::Runtime::new()?
+        .block_on(async { anyhow::Ok(fleet.client()?.dry_run(&demo, &demo, &removal).await?) })?;
+    ensure!(impact.messages[1] == "1 object will be deleted: ConfigMap only-2.", "{impact:?}");
+
+    run("addon uninstall hello --cluster demo --yes")?;
     kubectl.wait_for_output(list, "<>", Duration::from_secs(120))?;
     kubectl.ok("get namespace hello")?;
 
-    run("cluster addon install demo traefik --version 3.7.1-ingress")?;
+    run("addon install traefik --cluster demo --version 3.7.1-ingress")?;
     kubectl.ok("get ingressclass traefik").map(drop)
 }
 
@@ -79,7 +87,7 @@ fn traefik_routes_a_request() -> Result<()> {
     build.args(["-ec", BUILD_IMAGE, "sh"]).arg(fleet.data().join("nodes/node-1/images/traefik.tar"));
     ensure!(build.current_dir(directory.path()).status()?.success(), "failed to build the image");
 
-    fleet.roadstead(&["cluster", "addon", "install", "demo", "traefik", "--version", "3.7.1-ingress"])?;
+    fleet.roadstead(&["addon", "install", "traefik", "--cluster", "demo", "--version", "3.7.1-ingress"])?;
     kubectl.ok("create deployment web --image=roadstead.local/demo:1")?;
     kubectl.ok("expose deployment web --port=80 --target-port=8080")?;
     kubectl.ok("create ingress web --rule=/*=web:80")?;

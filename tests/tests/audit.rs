@@ -25,13 +25,13 @@ async fn the_audit_log_shows_who_deleted_an_object() -> Result<()> {
     let api = ApiClient::new(&fleet.kubeconfig()?)?;
     api.create(MAPS, &json!({"metadata": {"name": "web"}})).await?;
     api.call(Method::DELETE, &format!("{MAPS}/web"), None).await?;
-    cli("cluster hibernate demo --org demo")?;
+    cli("cluster hibernate demo --org demo --yes")?;
 
     // A search waits for queued events only briefly.
     let mut log = Value::Null;
     for _ in 0..120 {
         log = serde_json::from_str(&cli(
-            "cluster audit demo --org demo --resource configmaps --name web -o json",
+            "audit list --cluster demo --org demo --resource configmaps --name web -o json",
         )?)?;
         if log["items"][1].is_object() {
             break;
@@ -60,12 +60,13 @@ async fn an_attacker_cannot_choose_what_the_log_keeps_long() -> Result<()> {
 
         let admin = eventually(async || kubeconfig(&manager).await).await?;
         let ann = use_derived_credentials(&fleet, &manager, &admin).await?;
-        let search = format!("cluster audit shop --org acme --user {ann} --resource secrets --name bank");
+        let search =
+            format!("audit list --cluster shop --org acme --user {ann} --resource secrets --name bank");
         let find_events = async || {
             let table = fleet.roadstead(&search.split(' ').collect::<Vec<_>>())?;
             let rows = table.lines().filter(|row| row.contains("system:anonymous") && row.contains(&ann));
-            let codes: Vec<&str> = rows.filter_map(|row| row.split_whitespace().last()).collect();
-            ensure!(codes == ["401", "401", "200", "200"], "{table}");
+            let results: Vec<&str> = rows.filter_map(|row| row.rsplit("  ").next()).map(str::trim).collect();
+            ensure!(results == ["denied 401", "denied 401", "ok", "ok"], "{table}");
             Ok(())
         };
         eventually(find_events).await?;

@@ -54,7 +54,7 @@ pub(crate) fn refuses_a_pod_that_does_not_fit_next_to_an_admitted_daemon(fleet: 
 
     kubectl.ok("delete pod large")?;
     kubectl.ok("-n agents delete daemonset agent")?;
-    run(fleet, "nodepool delete mixed --cluster demo --org demo").map(drop)
+    run(fleet, "nodepool delete mixed --cluster demo --org demo --yes").map(drop)
 }
 
 #[test]

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use base_ids::Slug;
 use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Kubectl, TestFleet, poll_interval};
 use fleet_model::backup::RestoreTarget;
+use fleet_model::history::ChangePage;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use reqwest::Method;
@@ -27,7 +28,7 @@ async fn view_fork_and_restore_do_not_revive_revoked_access() -> Result<()> {
     demo.api.create(ACCOUNTS, &named("robot")).await?;
     demo.bind("robot", "cluster-admin").await?;
     let token = demo.token("robot").await?;
-    cli(&fleet, "join-command demo")?;
+    cli(&fleet, "cluster join-command demo")?;
     demo.api.create("/api/v1/nodes", &named("machine")).await?;
     demo.api.create(WEBHOOKS, &named("hook")).await?;
     let old_revision = demo.create("old").await?;
@@ -38,7 +39,7 @@ async fn view_fork_and_restore_do_not_revive_revoked_access() -> Result<()> {
 
     // Any client can read history, with the caller's current permissions.
     let view = fleet.data().join("view.kubeconfig");
-    fs::write(&view, cli(&fleet, &format!("view demo --at {time}"))?)?;
+    fs::write(&view, cli(&fleet, &format!("cluster kubeconfig demo --at {time}"))?)?;
     let listed = Kubectl::new(&view).ok("get configmaps")?;
     ensure!(listed.contains("old") && !listed.contains("new"), "{listed}");
     let history_path = format!("/history/{old_revision}{CONFIG_MAPS}");
@@ -48,16 +49,20 @@ async fn view_fork_and_restore_do_not_revive_revoked_access() -> Result<()> {
     assert_eq!(demo.status_code_with_token(&token, &history_path).await?, 200);
 
     // The timeline names the user, and the diff shows the object.
-    let list_changes = || json(&fleet, "history demo cm/old -n default");
+    let list_changes = || json(&fleet, "history list cm/old --cluster demo -n default");
     wait_until("the audit event", async || Ok(list_changes()?["items"][0]["user"].is_string())).await?;
     let changes = list_changes()?;
     let [deleted, created] = [&changes["items"][0], &changes["items"][1]];
     ensure!(deleted["type"] == "deleted", "{changes}");
     ensure!(created["revision"] == old_revision && created["user"] == deleted["user"], "{changes}");
-    let diff = cli(&fleet, &format!("diff demo cm/old --from {time}"))?;
+    let diff = cli(&fleet, &format!("history diff cm/old --cluster demo --from {time}"))?;
     ensure!(diff.contains("\n-  name: old\n"), "{diff}");
-    expect_failure(&fleet, &format!("diff demo cm/never --from {old_revision}"), "exists at neither")?;
-    expect_failure(&fleet, "history demo nonsense", "PLURAL.GROUP")?;
+    expect_failure(
+        &fleet,
+        &format!("history diff cm/never --cluster demo --from {old_revision}"),
+        "exists at neither",
+    )?;
+    expect_failure(&fleet, "history list nonsense --cluster demo", "PLURAL.GROUP")?;
 
     demo.delete(&format!("{BINDINGS}/cluster-admin-robot")).await?;
     assert_eq!(demo.status_code_with_token(&token, "/history/changes").await?, 403);
@@ -73,7 +78,7 @@ async fn view_fork_and_restore_do_not_revive_revoked_access() -> Result<()> {
     let settings = "/api/v1/organizations/demo/clusters/demo/settings";
     let time_to_live = json!({"time_to_live_seconds": 86_400});
     fleet.client()?.patch::<Value>(settings, &time_to_live).await?;
-    cli(&fleet, &format!("fork demo copy --at {old_revision}"))?;
+    cli(&fleet, &format!("cluster fork demo --name copy --at {old_revision}"))?;
     let inherited: Value = fleet.client()?.get("/api/v1/organizations/demo/clusters/copy/settings").await?;
     assert_eq!(inherited["time_to_live_seconds"], Value::Null);
     let copy = TestCluster::open(&fleet, "copy")?;
@@ -92,7 +97,7 @@ async fn view_fork_and_restore_do_not_revive_revoked_access() -> Result<()> {
 
     demo.delete(&format!("{ACCOUNTS}/robot")).await?;
     demo.delete("/api/v1/namespaces/kube-system/secrets").await?;
-    let restore_result = json(&fleet, &format!("restore demo --to {time}"))?;
+    let restore_result = json(&fleet, &format!("cluster restore demo --to {time}"))?;
     fleet.kill()?;
     fleet.restart()?;
     restore_is_a_finished_operation(&fleet, &restore_result).await?;
@@ -108,12 +113,12 @@ async fn view_fork_and_restore_do_not_revive_revoked_access() -> Result<()> {
     assert_eq!(demo.status_code(&format!("{ACCOUNTS}/robot")).await?, 200);
     assert_eq!(demo.status_code(&format!("{BINDINGS}/cluster-admin-robot")).await?, 404);
     assert_eq!(demo.api.get("/api/v1/secrets").await?["items"], json!([]));
-    cli(&fleet, &format!("restore demo --to {old_revision} --with-rbac"))?;
+    cli(&fleet, &format!("cluster restore demo --to {old_revision} --with-rbac"))?;
     assert_eq!(demo.status_code_with_token(&demo.token("robot").await?, &history_path).await?, 200);
     assert_eq!(demo.status_code_with_token(&token, CONFIG_MAPS).await?, 401);
 
     // A restore is an ordinary part of history, so it can be undone.
-    cli(&fleet, &format!("restore demo --to {}", restore_result["previous_revision"]))?;
+    cli(&fleet, &format!("cluster restore demo --to {}", restore_result["previous_revision"]))?;
     assert_eq!(demo.names().await?, ["new"]);
     undelete_restores_a_namespace(&fleet, &demo).await?;
     previews_warn_and_changes_repair(&fleet, &demo).await
@@ -166,11 +171,11 @@ async fn previews_warn_and_changes_repair(fleet: &TestFleet, demo: &TestCluster)
 
     // A fork gets a new claim only on request.
     assert_eq!(
-        reasons("fork demo trial")?,
+        reasons("cluster fork demo --name trial")?,
         "VolumeNotForked NewCertificateAuthority WebhookNotForked SecondCopy RunsAgain"
     );
-    expect_failure(fleet, "get trial", "no such cluster")?;
-    cli(fleet, "fork demo trial --replace-lost-volumes")?;
+    expect_failure(fleet, "cluster get trial", "no such cluster")?;
+    cli(fleet, "cluster fork demo --name trial --replace-lost-volumes")?;
     assert_eq!(TestCluster::open(fleet, "trial")?.api.get(CLAIM).await?["spec"]["volumeName"], Value::Null);
 
     // A Job that has finished since does not run again.
@@ -178,7 +183,7 @@ async fn previews_warn_and_changes_repair(fleet: &TestFleet, demo: &TestCluster)
     let succeeded = r#"{"status":{"phase":"Succeeded"}}"#;
     kubectl.ok_with(&["-n", "orders", "patch", pod.trim(), "--subresource=status", "-p", succeeded], "")?;
     kubectl.wait_for_output("-n orders get job bill", "Complete", LONG_TIMEOUT)?;
-    let restore = format!("restore demo --to {unfinished}");
+    let restore = format!("cluster restore demo --to {unfinished}");
     assert_eq!(reasons(&restore)?, "VolumeDeleted JobStaysFinished");
     assert_eq!(json(fleet, &restore)?["lost_volumes"], 1);
     assert_eq!(demo.api.get(JOB).await?["status"]["succeeded"], 1);
@@ -193,11 +198,12 @@ async fn previews_warn_and_changes_repair(fleet: &TestFleet, demo: &TestCluster)
     demo.api.create("/api/v1/namespaces/default/services", &rival).await?;
 
     assert_eq!(
-        reasons("undelete demo ns orders")?,
+        reasons("history undelete ns orders --cluster demo")?,
         "VolumeDeleted ServiceAccountRecreated ServiceAddressTaken"
     );
     assert_eq!(demo.status_code(NAMESPACE).await?, 404);
-    let output = fleet.command("cluster").args(["undelete", "demo", "ns", "orders", "--yes"]).output()?;
+    let output =
+        fleet.command("history").args(["undelete", "ns", "orders", "--cluster", "demo", "--yes"]).output()?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success() && stderr.contains("so their data is gone"), "{stderr}");
     assert_eq!(demo.api.get(CLAIM).await?["spec"]["volumeName"], "orders", "--yes does not replace a volume");
@@ -233,13 +239,13 @@ async fn undelete_restores_a_namespace(fleet: &TestFleet, demo: &TestCluster) ->
     let service = demo.api.create(&services, &service).await?;
     let has_pods = async || Ok(demo.api.get(&format!("{SHOP}/pods")).await?["items"][1].is_object());
     wait_until("pods", &has_pods).await?;
-    expect_failure(fleet, "undelete demo namespace shop", "no deletion to undo")?;
+    expect_failure(fleet, "history undelete namespace shop --cluster demo", "no deletion to undo")?;
     demo.delete(SHOP).await?;
     wait_until("the namespace to be deleted", async || Ok(demo.status_code(SHOP).await? == 404)).await?;
     demo.delete(&format!("{CONFIG_MAPS}/new")).await?;
     demo.create("since").await?;
 
-    cli(fleet, "undelete demo namespace shop")?;
+    cli(fleet, "history undelete namespace shop --cluster demo")?;
     wait_until("new pods", &has_pods).await?;
     assert_eq!(demo.api.get(&format!("{services}/web")).await?["spec"], service["spec"]);
     let rival = json!({"metadata": {"name": "rival"}, "spec": service["spec"]});
@@ -249,15 +255,35 @@ async fn undelete_restores_a_namespace(fleet: &TestFleet, demo: &TestCluster) ->
         "its address must be allocated again"
     );
     assert_eq!(demo.names().await?, ["since"]);
-    cli(fleet, "undelete demo cm new")?;
+    cli(fleet, "history undelete cm new --cluster demo")?;
     assert_eq!(demo.names().await?, ["new", "since"]);
 
     // One store command marks and removes this pod.
     kubectl.ok("run bare --image=web")?;
     kubectl.ok("delete pod bare --force")?;
-    cli(fleet, "undelete demo pod bare")?;
+    cli(fleet, "history undelete pod bare --cluster demo")?;
     let pod = demo.api.get("/api/v1/namespaces/default/pods/bare").await?;
     ensure!(pod["metadata"]["deletionTimestamp"].is_null(), "{pod}");
+
+    every_kind_of_undo_has_a_user(fleet).await
+}
+
+/// Sends the requests with which the console undoes an update, a creation and a deletion.
+async fn every_kind_of_undo_has_a_user(fleet: &TestFleet) -> Result<()> {
+    const CLUSTER: &str = "/api/v1/organizations/demo/clusters/demo";
+    let client = fleet.client()?;
+    let object = format!("{CLUSTER}/proxy{CONFIG_MAPS}/undone");
+    client.post::<Value>(&format!("{CLUSTER}/proxy{CONFIG_MAPS}"), Some(&named("undone"))).await?;
+    fleet.kubectl().ok("label configmap undone a=b")?;
+    client.delete(&object).await?;
+    let target = json!({"resource": "configmaps", "name": "undone"});
+    client.post::<Value>(&format!("{CLUSTER}/undelete"), Some(&target)).await?;
+    client.get::<Value>(&object).await?;
+
+    let page: ChangePage = client.get(&format!("{CLUSTER}/proxy/history/changes?name=undone")).await?;
+    let users: Vec<Option<&str>> = page.items.iter().map(|change| change.user.as_deref()).collect();
+    ensure!(users.len() == 4 && users.iter().all(Option::is_some), "{page:?}");
+    ensure!(users[0] == users[3], "the undelete has another user than the creation: {page:?}");
     Ok(())
 }
 
@@ -267,20 +293,28 @@ async fn corrupt_backup_is_harmless_and_valid_backup_survives_cell_loss() -> Res
     let demo = TestCluster::open(&fleet, "demo")?;
     let old_revision = demo.create("first").await?;
     demo.create("second").await?;
-    cli(&fleet, "fork demo other")?;
+    cli(&fleet, "cluster fork demo --name other")?;
     let expect_all_fail = |message: &str| {
-        expect_failure(&fleet, &format!("restore demo --to {old_revision}"), message)?;
-        expect_failure(&fleet, &format!("fork demo never --at {old_revision}"), message)
+        expect_failure(&fleet, &format!("cluster restore demo --to {old_revision}"), message)?;
+        expect_failure(&fleet, &format!("cluster fork demo --name never --at {old_revision}"), message)
     };
-    expect_failure(&fleet, "restore demo --to 99999999", "is not in the backup, which contains revisions")?;
-    expect_failure(&fleet, "restore demo --to 3", "is not in the backup")?;
-    expect_failure(&fleet, "fork demo never --at 2001-01-01T00:00:00Z", "is not in the backup")?;
-    expect_failure(&fleet, "restore demo --to 2999-01-01T00:00:00Z", "is in the future")?;
+    expect_failure(
+        &fleet,
+        "cluster restore demo --to 99999999",
+        "is not in the backup, which contains revisions",
+    )?;
+    expect_failure(&fleet, "cluster restore demo --to 3", "is not in the backup")?;
+    expect_failure(
+        &fleet,
+        "cluster fork demo --name never --at 2001-01-01T00:00:00Z",
+        "is not in the backup",
+    )?;
+    expect_failure(&fleet, "cluster restore demo --to 2999-01-01T00:00:00Z", "is in the future")?;
 
     // Hibernation flushes the backup, and nothing writes to its files afterwards.
     let other = TestCluster::open(&fleet, "other")?;
     let last = other.create("last").await?;
-    cli(&fleet, "hibernate other")?;
+    cli(&fleet, "cluster hibernate other --yes")?;
     ensure!(backed_up_revision(&fleet, "other")? >= last, "hibernated with changes that are not backed up");
     let backup = backup_dir(&fleet, "demo")?;
     let other_backup = backup_dir(&fleet, "other")?;
@@ -305,12 +339,12 @@ async fn corrupt_backup_is_harmless_and_valid_backup_survives_cell_loss() -> Res
     demo.create("third").await?;
     fs::rename(fleet.data().join("away"), fleet.data().join("backups"))?;
     assert_eq!(demo.names().await?, ["first", "second", "third"]);
-    expect_failure(&fleet, "get never", "no such cluster")?;
+    expect_failure(&fleet, "cluster get never", "no such cluster")?;
 
-    cli(&fleet, "delete other --yes")?;
+    cli(&fleet, "cluster delete other --yes")?;
     ensure!(other_backup.exists(), "the backup must stay until the purge");
-    cli(&fleet, "delete other --purge --yes")?;
-    let receipts = json(&fleet, "receipts")?;
+    cli(&fleet, "cluster delete other --purge --yes")?;
+    let receipts = json(&fleet, "cluster receipt list")?;
     ensure!(!other_backup.exists() && receipts["items"][0]["resources"][1]["kind"] == "backup", "{receipts}");
 
     let last = demo.create("very-last").await?;
@@ -323,21 +357,21 @@ async fn corrupt_backup_is_harmless_and_valid_backup_survives_cell_loss() -> Res
     fs::remove_dir_all(fleet.data().join("cells/cell-1/store"))?;
     fs::remove_file(fleet.data().join("cells/cell-1/key-encryption.key"))?;
     fleet.restart()?;
-    expect_failure(&fleet, "restore demo --to latest", "fork it from its backup")?;
-    cli(&fleet, "fork demo rescued")?;
+    expect_failure(&fleet, "cluster restore demo --to latest", "fork it from its backup")?;
+    cli(&fleet, "cluster fork demo --name rescued")?;
     assert_eq!(
         TestCluster::open(&fleet, "rescued")?.names().await?,
         ["first", "second", "third", "very-last"]
     );
 
     wait_until("the cluster to be reported as unavailable", async || {
-        Ok(cli(&fleet, "get demo")?.contains("unavailable"))
+        Ok(cli(&fleet, "cluster get demo")?.contains("unavailable"))
     })
     .await?;
-    cli(&fleet, "delete demo --yes --timeout 90s")?;
+    cli(&fleet, "cluster delete demo --yes --timeout 90s")?;
     ensure!(backup.exists(), "the backup of a damaged cluster must stay until the purge");
-    cli(&fleet, "delete demo --purge --yes --timeout 90s")?;
-    let receipts = json(&fleet, "receipts")?.to_string();
+    cli(&fleet, "cluster delete demo --purge --yes --timeout 90s")?;
+    let receipts = json(&fleet, "cluster receipt list")?.to_string();
     ensure!(!backup.exists() && receipts.contains("remain at the cloud provider"), "{receipts}");
     Ok(())
 }
@@ -378,10 +412,12 @@ async fn next_leader_finishes_an_interrupted_restore() -> Result<()> {
 
     // Repeat until a kill interrupts the restore.
     for attempt in 0.. {
-        wait_until("a restore", async || cli(&fleet, &format!("restore demo --to {empty}")).map(|_| true))
-            .await?;
+        wait_until("a restore", async || {
+            cli(&fleet, &format!("cluster restore demo --to {empty}")).map(|_| true)
+        })
+        .await?;
         // This also backs up the deletions. The event rings cannot hold both them and the restore.
-        cli(&fleet, "view demo --at latest")?;
+        cli(&fleet, "cluster kubeconfig demo --at latest")?;
 
         let cells = fleet.children("cell")?;
         let first = format!("{CONFIG_MAPS}?watch=1&fieldSelector=metadata.name=large-10");
@@ -410,10 +446,10 @@ async fn next_leader_finishes_an_interrupted_restore() -> Result<()> {
     let account = "/api/v1/namespaces/after/serviceaccounts/default";
     wait_until("the controllers", async || Ok(demo.status_code(account).await? == 200)).await?;
     wait_until("the new leader's backup", async || Ok(backed_up_revision(&fleet, "demo")? >= last)).await?;
-    let windows = json(&fleet, "restore-points demo")?;
+    let windows = json(&fleet, "cluster restore-points demo")?;
     ensure!(windows["items"][1].is_null(), "history has a gap: {windows}");
 
-    cli(&fleet, &format!("fork demo copy --replicas 3 --at {empty}"))?;
+    cli(&fleet, &format!("cluster fork demo --name copy --replicas 3 --at {empty}"))?;
     assert_eq!(TestCluster::open(&fleet, "copy")?.names().await?, ["small"]);
     Ok(())
 }
@@ -425,7 +461,7 @@ struct TestCluster {
 
 impl TestCluster {
     fn open(fleet: &TestFleet, name: &str) -> Result<TestCluster> {
-        let config = Kubeconfig::parse(&cli(fleet, &format!("kubeconfig --certificate {name}"))?)?;
+        let config = Kubeconfig::parse(&cli(fleet, &format!("cluster kubeconfig --certificate {name}"))?)?;
         Ok(TestCluster { api: ApiClient::new(&config)?, config })
     }
 
@@ -470,11 +506,9 @@ impl TestCluster {
     }
 }
 
-/// Runs `roadstead cluster ARGS`.
+/// Runs `roadstead ARGS`.
 fn cli(fleet: &TestFleet, args: &str) -> Result<String> {
-    fleet
-        .roadstead(&["cluster"].into_iter().chain(args.split(' ')).collect::<Vec<_>>())
-        .context(args.to_owned())
+    fleet.roadstead(&args.split(' ').collect::<Vec<_>>()).context(args.to_owned())
 }
 
 fn json(fleet: &TestFleet, args: &str) -> Result<Value> {
@@ -490,7 +524,7 @@ fn expect_failure(fleet: &TestFleet, args: &str, message: &str) -> Result<()> {
 
 /// Returns the newest revision in a cluster's backup.
 fn backed_up_revision(fleet: &TestFleet, name: &str) -> Result<u64> {
-    let windows = json(fleet, &format!("restore-points {name}"))?;
+    let windows = json(fleet, &format!("cluster restore-points {name}"))?;
     windows["items"]
         .as_array()
         .and_then(|items| items.last()?["last"]["revision"].as_u64())
@@ -502,7 +536,7 @@ fn backup_dir(fleet: &TestFleet, name: &str) -> Result<PathBuf> {
     Ok(fleet
         .data()
         .join("backups")
-        .join(json(fleet, &format!("get {name}"))?["id"].as_str().context("no id")?))
+        .join(json(fleet, &format!("cluster get {name}"))?["id"].as_str().context("no id")?))
 }
 
 fn named(name: &str) -> Value {

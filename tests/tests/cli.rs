@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, Kubectl, TestFleet};
 use serde_json::Value;
 
 /// The exit code and output of one CLI command.
@@ -90,6 +90,7 @@ impl<'a> CliUser<'a> {
         let verb = args.next().context("no verb")?;
         let mut command = self.fleet.bare_command(verb);
         command.args(args).current_dir(&self.home).env("ROADSTEAD_CONFIG", self.config());
+        command.env("KUBECONFIG", self.home.join("kubeconfig"));
         for name in [
             "ROADSTEAD_DATA",
             "ROADSTEAD_SERVER",
@@ -133,13 +134,18 @@ fn a_cluster_is_created_changed_and_purged() -> Result<()> {
 #[test]
 fn a_deletion_is_confirmed_by_typing_the_name() -> Result<()> {
     let fleet = start_fleet()?;
-    fleet.roadstead(&["org", "create", "acme"])?;
+    fleet.roadstead(&["fleet", "org", "create", "acme"])?;
     fleet.with_diagnostics(deletion_needs_the_typed_name(&fleet))
 }
 
 #[test]
 fn a_kubeconfig_ends_with_its_owners_access() -> Result<()> {
     with_developer(kubeconfig_is_revoked_with_its_owner)
+}
+
+#[test]
+fn connect_sets_a_default_that_no_deletion_uses() -> Result<()> {
+    with_developer(default_cluster)
 }
 
 #[test]
@@ -165,7 +171,7 @@ fn with_developer(test: fn(&TestFleet) -> Result<()>) -> Result<()> {
 
 fn add_developer(fleet: &TestFleet) -> Result<()> {
     let operator = operator(fleet)?;
-    operator.run("org create acme")?.ok()?;
+    operator.run("fleet org create acme")?.ok()?;
     let invited =
         operator.run("member create ann@example.com --role developer --org acme -o json")?.json()?;
 
@@ -208,6 +214,20 @@ signal.alarm(60)
 keyboard, terminal = os.openpty()
 os.write(keyboard, sys.argv[1].encode() + b"\n")
 sys.exit(subprocess.call(sys.argv[2:], stdin=terminal))
+"#;
+
+/// Runs its arguments with a pseudo-terminal of 80 columns as their standard output, and prints what it shows.
+const NARROW_TERMINAL: &str = r#"
+import fcntl, os, signal, struct, subprocess, sys, termios
+signal.alarm(60)
+screen, terminal = os.openpty()
+fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("4H", 24, 80, 0, 0))
+subprocess.check_call(sys.argv[1:], stdout=terminal)
+os.write(terminal, b"\0")
+shown = b""
+while not shown.endswith(b"\0"):
+    shown += os.read(screen, 4096)
+sys.stdout.buffer.write(shown[:-1])
 "#;
 
 fn deletion_needs_the_typed_name(fleet: &TestFleet) -> Result<()> {
@@ -260,8 +280,8 @@ fn signing_in(fleet: &TestFleet) -> Result<()> {
         "{identity}"
     );
 
-    operator.run("org create acme")?.ok()?;
-    operator.run("org create acme")?.fails(5, "acme")?;
+    operator.run("fleet org create acme")?.ok()?;
+    operator.run("fleet org create acme")?.fails(5, "acme")?;
     ensure!(operator.run("org list")?.ok()?.contains("acme"));
     let invited =
         operator.run("member create Ann@Example.com --role developer --org acme -o json")?.json()?;
@@ -283,10 +303,10 @@ fn signing_in(fleet: &TestFleet) -> Result<()> {
     // A user with only one organization does not need `--org`.
     ensure!(ann.run("cluster list -o json")?.json()?["items"] == serde_json::json!([]));
     ann.run("member list")?.fails(4, "admin")?;
-    ann.run("org create evil")?.fails(3, "no such")?;
+    ann.run("fleet org create evil")?.fails(3, "no such")?;
     ann.run("cluster list --org elsewhere")?.fails(3, "no such organization")?;
     operator.run("token create early --role admin --org acme")?.fails(4, "grant")?;
-    let grant = operator.run("org grant create --reason test --org acme -o json")?.json()?;
+    let grant = operator.run("fleet grant create --reason test --org acme -o json")?.json()?;
     operator.run("member update ann@example.com --role viewer --org acme")?.ok()?;
     ann.run("cluster create demo")?.fails(4, "read-only access")?;
     operator.run("member update ann@example.com --role developer --org acme")?.ok()?;
@@ -303,7 +323,7 @@ fn signing_in(fleet: &TestFleet) -> Result<()> {
     ensure!(operator.run("token list")?.ok()?.contains(id));
     ensure!(operator.run("token list --org acme")?.ok()?.contains(id));
     operator.run("token list --org nowhere")?.fails(3, "no such organization")?;
-    operator.run("token create short --role viewer --org acme --expires-in-seconds 1")?.ok()?;
+    operator.run("token create short --role viewer --org acme --expires-in 1s")?.ok()?;
     std::thread::sleep(Duration::from_millis(1100));
     let listed = operator.run("token list --org acme")?.ok()?;
     ensure!(listed.matches("(expired)").count() == 1, "{listed}");
@@ -343,10 +363,10 @@ fn cluster_lifecycle(fleet: &TestFleet) -> Result<()> {
     // An admin can restore the binding from which kubeconfigs get their permissions.
     let binding = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/kubeadm:cluster-admins";
     ensure!(runtime.block_on(api.call(reqwest::Method::DELETE, binding, None))?.0 == 200);
-    ann.run("cluster repair-access demo")?.fails(4, "admin")?;
-    operator(fleet)?.run("org grant create demo --reason repair --org acme")?.ok()?;
-    let repaired = operator(fleet)?.run("cluster repair-access demo --org acme")?.ok()?;
-    ensure!(repaired.contains("ClusterRoleBinding/kubeadm:cluster-admins restored"), "{repaired}");
+    ann.run("access repair --cluster demo")?.fails(4, "admin")?;
+    operator(fleet)?.run("fleet grant create --cluster demo --reason repair --org acme")?.ok()?;
+    let repaired = operator(fleet)?.run("access repair --cluster demo --org acme")?.ok()?;
+    ensure!(repaired.contains("Restored ClusterRoleBinding/kubeadm:cluster-admins."), "{repaired}");
     runtime.block_on(api.get(binding))?;
 
     // Renaming a cluster does not affect existing kubeconfigs.
@@ -366,25 +386,31 @@ fn cluster_lifecycle(fleet: &TestFleet) -> Result<()> {
 
     let command = ann.run("cluster join-command renamed --expires-in 10m")?.ok()?;
     ensure!(command.starts_with("roadstead node join --server https://"), "{command}");
-    let tokens = ann.run("cluster join-tokens renamed -o json")?.json()?;
+    let tokens = ann.run("cluster join-token list --cluster renamed -o json")?.json()?;
     let token = tokens["items"][0]["id"].as_str().context("no join token")?.to_owned();
     ensure!(command.contains(&token) && tokens.to_string().len() < 400, "{tokens}");
-    ann.run(&format!("cluster delete-join-token renamed {token}"))?.ok()?;
-    ann.run(&format!("cluster delete-join-token renamed {token}"))?.fails(3, "no such join token")?;
-    ann.run("cluster delete-join-token renamed ../../x")?.fails(3, "no such join token")?;
+    ann.run(&format!("cluster join-token delete {token} --cluster renamed"))?.ok()?;
+    ann.run(&format!("cluster join-token delete {token} --cluster renamed"))?
+        .fails(3, "no such join token")?;
+    ann.run("cluster join-token delete ../../x --cluster renamed")?.fails(3, "no such join token")?;
     ensure!(ann.run("cluster versions")?.ok()?.contains("v1.36"));
 
     ann.run("cluster delete renamed")?.fails(2, "pass --yes")?;
     let output = ann.run("cluster delete renamed --yes")?;
-    ensure!(output.err.contains("cluster.delete renamed"), "no progress: {}", output.err);
-    ensure!(output.ok()?.contains("renamed deleted"));
+    ensure!(output.err.contains("Deleting cluster renamed"), "no progress: {}", output.err);
+    let deleted = output.ok()?;
+    for expected in
+        ["Deleted cluster renamed.\nUntil 20", &format!("roadstead cluster recover {id} --org acme")]
+    {
+        ensure!(deleted.contains(expected), "{deleted}");
+    }
     ann.run("cluster delete renamed --yes")?.fails(3, "no such cluster")?;
     ann.run("cluster delete renamed --purge --yes")?.fails(4, "admin")?;
     fleet.roadstead(&["cluster", "delete", "renamed", "--org", "acme", "--purge", "--yes"])?;
-    let receipt = ann.run(&format!("cluster receipts {id} -o json"))?.json()?;
+    let receipt = ann.run(&format!("cluster receipt get {id} -o json"))?.json()?;
     ensure!(receipt["name"] == "renamed" && receipt["resources"][0]["kind"] == "replica", "{receipt}");
     ensure!(receipt["signature"].as_str().is_some_and(|text| text.len() > 80), "{receipt}");
-    ensure!(ann.run("cluster receipts")?.ok()?.contains(&id));
+    ensure!(ann.run("cluster receipt list")?.ok()?.contains(&id));
     Ok(())
 }
 
@@ -434,12 +460,12 @@ fn kubeconfig_is_revoked_with_its_owner(fleet: &TestFleet) -> Result<()> {
     let password = "correct horse battery staple\n";
     operator.run("cluster create kept --org acme")?.ok()?;
     operator.run("cluster kubeconfig kept --org acme")?.fails(4, "grant")?;
-    operator.run("org grant create kept --reason test --org acme")?.ok()?;
+    operator.run("fleet grant create --cluster kept --reason test --org acme")?.ok()?;
     let operator_kubeconfig = operator.run("cluster kubeconfig kept --org acme --certificate")?.ok()?;
     operator
-        .run("cluster access create kept all --principal role:developer --policy admin --org acme")?
+        .run("access create all --cluster kept --principal role:developer --policy admin --org acme --yes")?
         .ok()?;
-    operator.run("org grant create --reason members --org acme")?.ok()?;
+    operator.run("fleet grant create --reason members --org acme")?.ok()?;
     // The organization must keep at least one admin.
     let cat = CliUser::new(fleet, "cat")?;
     join(&operator, &cat, "cat@example.com", "admin", password)?;
@@ -494,16 +520,111 @@ fn kubeconfig_is_revoked_with_its_owner(fleet: &TestFleet) -> Result<()> {
     allowed(&operator_kubeconfig)?;
 
     // Requiring approval ends the operator's access, until an admin approves a new grant.
-    cat.run("org security --require-sign-in second-factor")?.fails(5, "lock you out")?;
-    let policy =
-        cat.run("org security --require-sign-in none --require-grant-approval true -o json")?.json()?;
+    cat.run("org security update --require-sign-in second-factor")?.fails(5, "lock you out")?;
+    let policy = cat
+        .run("org security update --require-sign-in none --require-grant-approval true -o json")?
+        .json()?;
     ensure!(policy["require_grant_approval"] == true, "{policy}");
     expect_unauthorized(&operator_kubeconfig)?;
-    let grant = operator.run("org grant create kept --reason again --org acme -o json")?.json()?;
+    let grant =
+        operator.run("fleet grant create --cluster kept --reason again --org acme -o json")?.json()?;
     operator.run("cluster kubeconfig kept --org acme --certificate")?.fails(4, "approved")?;
     cat.run(&format!("org grant approve {}", grant["id"].as_str().context("no id")?))?.ok()?;
     allowed(&operator.run("cluster kubeconfig kept --org acme --certificate")?.ok()?)?;
     operator.run("cluster delete kept --org acme --yes")?.ok().map(drop)
+}
+
+fn default_cluster(fleet: &TestFleet) -> Result<()> {
+    let ann = CliUser::new(fleet, "ann")?;
+    let kubeconfig = ann.home.join("kubeconfig");
+    ann.run("nodepool list")?.fails(2, "roadstead cluster connect")?;
+
+    // kubectl still reads the contexts that the user had before.
+    let existing = r#"{apiVersion: v1, kind: Config, contexts: [{name: "2026_01", context: {user: "on"}}]}"#;
+    std::fs::write(&kubeconfig, existing)?;
+    let created = ann.run("cluster create shop --connect --ttl 2h")?.ok()?;
+    ensure!(created.contains("Its time to live deletes it at 20"), "{created}");
+    let kubectl = Kubectl::new(&kubeconfig);
+    ensure!(kubectl.ok("config get-contexts -o name")?.split_whitespace().eq(["2026_01", "acme_shop"]));
+
+    // Only a change says that it uses the default, and a rename does not affect the default.
+    let changed = ann.run("cluster update --name store")?;
+    ensure!(changed.err.contains("Using the default cluster shop of acme."), "{changed:?}");
+    let shown = ann.run("cluster get")?;
+    ensure!(
+        shown.err.is_empty() && shown.out.contains("store") && shown.out.contains("Expires:"),
+        "{shown:?}"
+    );
+    ann.run("cluster delete --yes")?.fails(2, "<CLUSTER>")?;
+    ann.run("cluster get --org other")?.fails(2, "belongs to acme")?;
+
+    // A script must agree to a time to live, and must name the cluster.
+    let admin = |line: &str| fleet.roadstead(&line.split(' ').collect::<Vec<_>>());
+    let refusal =
+        |line: &str| Ok::<_, anyhow::Error>(admin(line).err().context(line.to_owned())?.to_string());
+    admin("context update --cluster store --org acme")?;
+    let refused = refusal("cluster settings update --set time_to_live_seconds=3600 --yes")?;
+    ensure!(refused.contains("does not use the default cluster"), "{refused}");
+    let refused = refusal("cluster settings update --cluster store --org acme --ttl 1h")?;
+    ensure!(refused.contains("will be deleted on") && refused.contains("pass --yes"), "{refused}");
+    let impact: Value = serde_json::from_str(&admin(
+        "cluster settings update --cluster store --org acme --ttl 1h --dry-run -o json",
+    )?)?;
+    ensure!(impact["needs_confirmation"] == true, "{impact}");
+    ensure!(ann.run("cluster settings get -o json")?.json()?["time_to_live_seconds"] == 7200);
+
+    // A member with one namespace gets it in the context, and the suggested command works.
+    admin("fleet grant create --cluster store --org acme --reason test")?;
+    let warned = refusal("access create bob --principal bob@example.com --policy view -c store --org acme")?;
+    ensure!(warned.contains("bob@example.com is not a member"), "{warned}");
+    admin("access update creator --cluster store --org acme --policy edit --namespace kube-public --yes")?;
+    let connected = ann.run("cluster connect")?.ok()?;
+    ensure!(connected.contains("Try `kubectl get pods`."), "{connected}");
+    kubectl.wait_for_output("auth can-i list pods", "yes", Duration::from_secs(60))?;
+    kubectl.ok("get pods")?;
+
+    // The default outlasts a session, but a new cluster with its name does not take its place.
+    ann.login("ann@example.com", "correct horse battery staple")?.ok()?;
+    ensure!(ann.run("context get -o json")?.json()?["cluster"]["name"] == "store");
+    admin("cluster delete store --org acme --yes")?;
+    ann.run("cluster create store")?.ok()?;
+    ann.run("cluster get")?.fails(3, "the default cluster store was deleted")?;
+    ann.run("context update --no-cluster")?.ok()?;
+    ann.run("cluster get")?.fails(2, "no cluster is given")
+}
+
+/// A terminal gets a table that fits, and a pipe gets all of it.
+fn tables_fit_only_a_terminal(ann: &CliUser<'_>) -> Result<()> {
+    let id = ann.run("cluster create a-cluster-with-a-long-name -o json")?.json()?["id"].take();
+    let id = id.as_str().context("no id")?;
+    ensure!(ann.run("cluster list")?.ok()?.contains(id));
+
+    for (format, is_complete) in [("table", false), ("wide", true)] {
+        let output = Command::new("python3")
+            .args(["-c", NARROW_TERMINAL])
+            .arg(ann.fleet.binary())
+            .args(["cluster", "list", "-o", format])
+            .env("ROADSTEAD_CONFIG", ann.config())
+            .output()?;
+        let table = String::from_utf8(output.stdout)?;
+        let fits = table.lines().all(|line| line.chars().count() <= 80);
+        ensure!(table.contains("a-cluster-with-a-long-name"), "{table}");
+        ensure!((table.contains(id), fits) == (is_complete, !is_complete), "{table}");
+    }
+    Ok(())
+}
+
+/// Every response says which clients the fleet supports.
+fn an_old_client_is_warned(ann: &CliUser<'_>) -> Result<()> {
+    let versions = ann.run("version -o json")?;
+    ensure!(versions.err.is_empty(), "{}", versions.err);
+    let versions = versions.json()?;
+    ensure!(versions["fleet"]["version"] == versions["client"]["version"], "{versions}");
+
+    let output = ann.command("cluster list")?.env("ROADSTEAD_TEST_VERSION", "0.0.0,2,2").output()?;
+    let warning = String::from_utf8(output.stderr)?;
+    ensure!(output.status.success() && warning.matches("too old for the fleet").count() == 1, "{warning}");
+    Ok(())
 }
 
 fn pools_and_operations(fleet: &TestFleet) -> Result<()> {
@@ -521,12 +642,13 @@ fn pools_and_operations(fleet: &TestFleet) -> Result<()> {
     wait_for_machine_types(fleet)?;
     ann.run("nodepool create huge --cluster pools --size 1 --machine-type nosuch")?.fails(2, "nosuch")?;
     ann.run("nodepool get nosuch --cluster pools")?.fails(3, "no such node pool")?;
-    ann.run("nodepool update empty --cluster pools --zone moon")?.fails(2, "local-1, local-2")?;
+    ann.run("nodepool update empty --cluster pools --zone moon --yes")?.fails(2, "local-1, local-2")?;
     ann.run("nodepool reboot-machine empty nosuch --cluster pools --yes")?
         .fails(3, "has no machine nosuch")?;
 
     // A canceled change is rolled back, and the operation names the user who canceled it.
-    let growing = ann.run("nodepool resize empty --cluster pools --size 3 --wait=false -o json")?.json()?;
+    let growing =
+        ann.run("nodepool resize empty --cluster pools --size 3 --wait=false -o json --yes")?.json()?;
     let operation = growing["operation"].as_str().context("no operation")?.to_owned();
     ensure!(ann.run("operation list --state running")?.ok()?.contains(&operation));
     let ended = ann.run(&format!("operation cancel {operation} -o json"))?.json()?;
@@ -540,10 +662,10 @@ fn pools_and_operations(fleet: &TestFleet) -> Result<()> {
     }
 
     let renamed =
-        ann.run("nodepool update empty --cluster pools --name other --label a=b -o json")?.json()?;
+        ann.run("nodepool update empty --cluster pools --name other --label a=b -o json --yes")?.json()?;
     ensure!(renamed["name"] == "other" && renamed["id"] == rolled_back["id"], "{renamed}");
-    ann.run("nodepool delete other --cluster pools --timeout 120s")?.ok()?;
-    ann.run("nodepool delete other --cluster pools")?.fails(3, "no such node pool")?;
+    ann.run("nodepool delete other --cluster pools --timeout 120s --yes")?.ok()?;
+    ann.run("nodepool delete other --cluster pools --yes")?.fails(3, "no such node pool")?;
     ensure!(ann.run("nodepool list --cluster pools -o json")?.json()?["items"] == serde_json::json!([]));
 
     // Without waiting, the deletion completes in the background.
@@ -600,6 +722,8 @@ fn user_errors_are_reported(fleet: &TestFleet) -> Result<()> {
 
     output_errors_are_handled(&ann)?;
     invalid_ca_files(fleet)?;
+    tables_fit_only_a_terminal(&ann)?;
+    an_old_client_is_warned(&ann)?;
 
     // An unreachable fleet.
     let offline_user = CliUser::new(fleet, "away")?;

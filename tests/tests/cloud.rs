@@ -10,9 +10,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use dev_testkit::{FleetOptions, Kubectl, TestFleet, is_root, poll_interval};
 use fleet_client::ManagerClient;
+use fleet_model::dry_run::{ChangeImpact, DryRun};
 use fleet_model::{CreateNodePool, MachineState, NodePool, NodePoolState, UpdateNodePool};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use serde_json::{Value, json};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for slow steps. Drains wait for pods, and a new machine imports images.
@@ -40,6 +42,8 @@ impl CloudScenario<'_> {
             .context("autoscaler")?;
         self.pool_gets_nodes().await.context("pool")?;
         self.pool_nodes_serve_load_balancer_traffic().context("pods of the pool")?;
+        self.dry_runs_count_machines_pods_and_volumes().await.context("dry runs")?;
+        self.status_names_a_failing_load_balancer().await.context("status")?;
         self.killed_provider_recovers_its_resources().await.context("provider killed")?;
         self.killed_cell_creates_no_duplicates().await.context("cell killed")?;
         self.shrinking_a_pool_deletes_machines().await.context("resize")?;
@@ -138,6 +142,89 @@ spec:
         ensure!(node_names.split(' ').all(|node| node.starts_with("workers-")), "{node_names}");
         self.kubectl.ok("expose deployment blue --type=LoadBalancer --port=80 --target-port=8080")?;
         self.wait_for_response(&self.address("blue")?, "blue-")
+    }
+
+    /// The pool has two machines with the two pods of `blue`. One of them gets a pod with a local volume.
+    async fn dry_runs_count_machines_pods_and_volumes(&self) -> Result<()> {
+        let manifest = r#"
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: data}
+spec: {storageClassName: local-path, accessModes: [ReadWriteOnce], resources: {requests: {storage: 64Mi}}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: bare}
+spec:
+  nodeSelector: {team: blue}
+  terminationGracePeriodSeconds: 1
+  tolerations: [{key: dedicated, operator: Exists}, {key: new, operator: Exists}]
+  volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]
+  containers: [{name: demo, image: "roadstead.local/demo:1", volumeMounts: [{name: data, mountPath: /data}]}]
+"#;
+        self.kubectl.ok_with(&["apply", "-f", "-"], manifest)?;
+        self.kubectl.wait_for_output("get pod bare", "Running", LONG_TIMEOUT)?;
+        let machine = self.kubectl.ok("get pod bare -o jsonpath={.spec.nodeName}")?;
+        let update = |patch: Value| DryRun::UpdateNodePool { node_pool: "workers".to_owned(), patch };
+
+        let replacement = self.dry_run(update(json!({"config": {"node": {"max_pods": 50}}}))).await?;
+        let expected = [
+            "2 machines will be replaced, one at a time.",
+            "1 local volume (64 MiB) will be deleted with its data: default/data.",
+            "3 pods will be evicted.",
+            "1 pod without a controller will not come back: default/bare.",
+        ];
+        ensure!(replacement.needs_confirmation && replacement.messages == expected, "{replacement:?}");
+
+        // A smaller pool keeps the machine with the volume.
+        let smaller = self.dry_run(update(json!({"size": 1}))).await?;
+        ensure!((smaller.machines_deleted, smaller.local_volumes_deleted) == (1, Some(0)), "{smaller:?}");
+        ensure!(!smaller.messages[0].contains(&machine), "{smaller:?}");
+
+        let removal =
+            self.dry_run(DryRun::RemoveMachine { node_pool: "workers".to_owned(), machine }).await?;
+        ensure!((removal.machines_deleted, removal.local_volumes_deleted) == (1, Some(1)), "{removal:?}");
+
+        let tainted =
+            self.dry_run(update(json!({"taints": [{"key": "new", "effect": "NoExecute"}]}))).await?;
+        ensure!(tainted.messages == ["2 pods will be evicted."], "{tainted:?}");
+
+        // The reconciler accepts both kinds of capacity then, so this replaces nothing.
+        let mixed = self.dry_run(update(json!({"config": {"capacity_type": "spot_or_on_demand"}}))).await?;
+        ensure!(mixed == ChangeImpact::default(), "{mixed:?}");
+
+        let deletion = self.dry_run(DryRun::DeleteCluster { purge: false }).await?;
+        let balancers = "2 load balancers will be deleted: default/";
+        ensure!(deletion.messages.iter().any(|message| message.starts_with(balancers)), "{deletion:?}");
+        ensure!(deletion.machines_deleted == 2 && deletion.recoverable_until.is_some(), "{deletion:?}");
+
+        self.kubectl.ok_with(&["delete", "-f", "-"], manifest).map(drop)
+    }
+
+    async fn dry_run(&self, change: DryRun) -> Result<ChangeImpact> {
+        let demo = "demo".parse()?;
+        Ok(self.client.dry_run(&demo, &demo, &change).await?)
+    }
+
+    async fn status_names_a_failing_load_balancer(&self) -> Result<()> {
+        let demo = "demo".parse()?;
+        let condition = async || {
+            let conditions = self.client.cluster_status(&demo, &demo).await?.conditions;
+            conditions.into_iter().find(|one| one.kind == "LoadBalancersHealthy").context("no condition")
+        };
+        let healthy = condition().await?;
+        ensure!(healthy.status == "True", "{healthy:?}");
+
+        self.kubectl
+            .ok("expose deployment web --name=broken --type=LoadBalancer --port=80 --protocol=SCTP")?;
+        self.kubectl.wait_for_output(
+            "get events --field-selector involvedObject.name=broken",
+            "SyncLoadBalancerFailed",
+            WAIT_TIMEOUT,
+        )?;
+        let failing = condition().await?;
+        ensure!(failing.status == "False" && failing.message.contains("default/broken"), "{failing:?}");
+        self.kubectl.ok("delete service broken --timeout=30s").map(drop)
     }
 
     async fn killed_provider_recovers_its_resources(&self) -> Result<()> {
@@ -363,7 +450,7 @@ fn local_machines_are_refused_unless_the_operator_allows_them() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })?;
     let run = |fleet: &TestFleet, line: &str| fleet.roadstead(&line.split(' ').collect::<Vec<_>>());
     for organization in ["trusted", "demo"] {
-        run(&fleet, &format!("org create {organization}"))?;
+        run(&fleet, &format!("fleet org create {organization}"))?;
         run(&fleet, &format!("cluster create blue --org {organization}"))?;
     }
     run(&fleet, "nodepool create workers --cluster blue --org trusted --size 0 --wait")?;
@@ -375,7 +462,7 @@ fn local_machines_are_refused_unless_the_operator_allows_them() -> Result<()> {
     fleet.stop()?;
     fleet.clear_extra_args();
     fleet.restart()?;
-    let refusal = run(&fleet, "nodepool resize workers --cluster blue --org trusted --size 1").err();
+    let refusal = run(&fleet, "nodepool resize workers --cluster blue --org trusted --size 1 --yes").err();
     let refusal = refusal.context("the pool grew without consent")?.to_string();
     ensure!(refusal.contains("has not enabled its machines"), "{refusal}");
     Ok(())

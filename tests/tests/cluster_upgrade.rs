@@ -66,7 +66,7 @@ fn a_cluster_is_rehearsed_upgraded_and_rolled_back() -> Result<()> {
     expect_minor("35")?;
 
     let kubeconfig = Kubeconfig::read(&path)?;
-    run_under_load(&fleet, &kubeconfig, "cluster upgrade old --to 1.36")?;
+    run_under_load(&fleet, &kubeconfig, "cluster upgrade old --to 1.36 --yes")?;
     expect_minor("36")?;
 
     create_node("stock", "v1.36.2", "false")?;

@@ -82,7 +82,7 @@ async fn fault_is_quarantined(
     ensure!(quarantine.cause == cause && quarantine.activity.contains(fault), "{quarantine:?}");
     check_time(&format!("{fault}: outage"), probe.finish().await?, MAX_OUTAGE)?;
 
-    fleet.roadstead(&["cluster", "release", "web", "--org", fault])?;
+    fleet.roadstead(&["fleet", "cluster", "release", "web", "--org", fault])?;
     ensure!(tenant.wait_for(Isolation::Shared).await?.quarantine.is_none());
     ensure!(count_restarts(fleet, 1)? == *restarts, "the cell did not restart exactly once");
     ensure!(neighbor.cluster().await?.quarantine.is_none());

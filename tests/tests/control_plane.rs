@@ -321,7 +321,7 @@ fn the_cli_creates_lists_and_deletes_a_cluster() -> Result<()> {
         (vec!["cluster", "create", "acme"], "has a cluster named acme"),
         (vec!["cluster", "get", "none"], "there is no such cluster"),
         (vec!["cluster", "list", "--org", "strangers"], "there is no such organization"),
-        (vec!["org", "delete", "demo"], "still has clusters"),
+        (vec!["fleet", "org", "delete", "demo"], "still has clusters"),
     ] {
         let error = fleet.roadstead(&args).unwrap_err().to_string();
         ensure!(error.contains(expected), "{args:?}: {error}");
@@ -337,7 +337,7 @@ fn the_cli_creates_lists_and_deletes_a_cluster() -> Result<()> {
 #[test]
 fn tenants_are_isolated() -> Result<()> {
     let fleet = start_fleet()?;
-    fleet.roadstead(&["org", "create", "red"])?;
+    fleet.roadstead(&["fleet", "org", "create", "red"])?;
     fleet.roadstead(&["cluster", "create", "red", "--org", "red"])?;
     let red = Kubeconfig::parse(&fleet.roadstead(&[
         "cluster",
@@ -382,13 +382,13 @@ fn tenants_are_isolated() -> Result<()> {
         vec!["cluster", "list", "--org", "demo"],
         vec!["cluster", "kubeconfig", "demo", "--org", "demo"],
         vec!["cluster", "delete", "demo", "--org", "demo", "--yes"],
-        vec!["org", "create", "mine"],
+        vec!["fleet", "org", "create", "mine"],
     ] {
         let error = as_red(&args).unwrap_err().to_string();
         ensure!(error.contains("Not found"), "{args:?}: {error}");
     }
     fleet.roadstead(&["cluster", "delete", "red", "--org", "red", "--purge", "--yes"])?;
-    fleet.roadstead(&["org", "delete", "red"])?;
+    fleet.roadstead(&["fleet", "org", "delete", "red"])?;
     Ok(())
 }
 

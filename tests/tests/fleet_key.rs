@@ -23,7 +23,7 @@ async fn a_fleet_is_recovered_after_a_kill_at_each_step_of_a_key_rotation_long()
     let extra_args =
         vec![format!("--backup-url={}", s3.url()), format!("--backup-options={}", options_file.display())];
     let fleet = TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })?;
-    fleet.roadstead(&["org", "create", "acme"])?;
+    fleet.roadstead(&["fleet", "org", "create", "acme"])?;
     fleet.roadstead(&["cluster", "create", "shop", "--org", "acme"])?;
     let kubeconfig = fleet.roadstead(&["cluster", "kubeconfig", "--certificate", "shop", "--org", "acme"])?;
     let api = ApiClient::new(&Kubeconfig::parse(&kubeconfig)?)?;
@@ -72,7 +72,7 @@ impl RotationLab {
         self.lose_everything().await.context("after retiring the old key")?;
 
         self.write("retired").await?;
-        self.run(&format!("cluster view shop --org acme --at {}", self.written[0].1)).map(drop)
+        self.run(&format!("cluster kubeconfig shop --org acme --at {}", self.written[0].1)).map(drop)
     }
 
     /// Creates a ConfigMap, and waits until the bucket has it and the fleet's current rows.

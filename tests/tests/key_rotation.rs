@@ -47,11 +47,13 @@ fn fetch(fleet: &TestFleet, url: &str) -> Result<Value> {
 }
 
 fn status_shows_one_unready_node(fleet: &TestFleet) -> Result<()> {
-    let output = run(fleet, "cluster get demo")?;
+    let output = run(fleet, "cluster get demo -o wide")?;
     let words = output.split_whitespace().collect::<Vec<_>>().join(" ");
     for expected in [
-        "ENDPOINT ZONES NODES",
-        &format!("https://{} local 0/1", fleet.gateway),
+        "Health: 1 problem",
+        "Nodes: 0 of 1 Ready",
+        "Control plane: 1 replica in local",
+        &format!("Endpoint: https://{}", fleet.gateway),
         "Available True",
         "ReplicasHealthy True 1 of 1 replicas are healthy",
         "NodesReady False 0 of 1 nodes are Ready",
@@ -71,17 +73,17 @@ fn old_credentials_work_until_a_rotation_is_finished() -> Result<()> {
         &json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "switched-off"}}).to_string(),
     )?;
     status_shows_one_unready_node(&fleet)?;
-    run(&fleet, "cluster rotation start demo --target ca --hold")?;
-    let status = run(&fleet, "cluster rotation status demo")?;
+    run(&fleet, "cluster rotation start --cluster demo --target ca --hold")?;
+    let status = run(&fleet, "cluster rotation status --cluster demo")?;
     ensure!(status.contains("overlap") && status.contains("switched-off"), "{status}");
     let new = kubectl_with_certificate(&fleet, "new.kubeconfig")?;
     old.ok("get --raw /api")?;
     wait_for_published_ca(&fleet, &new)?;
-    run(&fleet, "cluster rotation finish demo")?;
+    run(&fleet, "cluster rotation finish --cluster demo")?;
     ensure!(!old.run("get --raw /api")?.success, "the old certificate is still accepted");
     wait_for_published_ca(&fleet, &new)?;
 
-    run(&fleet, "cluster settings demo --set service_account_issuer=public")?;
+    run(&fleet, "cluster settings update --cluster demo --set service_account_issuer=public")?;
     new.ok("create serviceaccount app")?;
     let token = new.ok("create token app")?.trim().to_owned();
     let claims: Value =
@@ -100,13 +102,13 @@ fn old_credentials_work_until_a_rotation_is_finished() -> Result<()> {
         Ok(())
     };
     expect(1, true)?;
-    run(&fleet, "cluster rotation start demo --target service-account-key")?;
+    run(&fleet, "cluster rotation start --cluster demo --target service-account-key")?;
     ensure!(
-        run(&fleet, "cluster rotation finish demo").is_err(),
+        run(&fleet, "cluster rotation finish --cluster demo").is_err(),
         "the overlap was cut short without --force"
     );
     expect(2, true)?;
-    run(&fleet, "cluster rotation finish demo --force")?;
+    run(&fleet, "cluster rotation finish --cluster demo --force")?;
     expect(1, false)?;
 
     let invalid = std::fs::read(fleet.demo_kubeconfig())?;

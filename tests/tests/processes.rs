@@ -206,7 +206,7 @@ fn roles_are_set_up_and_run_as_services() -> Result<()> {
         "{limits}"
     );
 
-    machine.ok("org create acme")?;
+    machine.ok("fleet org create acme")?;
     wait_until("a cluster can be created", || machine.ok("cluster create blue --org acme").is_ok())?;
     let kubeconfig = dir.path().join("blue.kubeconfig");
     fs::write(&kubeconfig, machine.ok("cluster kubeconfig --certificate blue --org acme")?)?;
@@ -229,7 +229,7 @@ fn roles_are_set_up_and_run_as_services() -> Result<()> {
     cell.check_every_thread_is_confined()?;
     gateway.check_every_thread_is_confined()?;
     wait_until("the cell has written a backup", || {
-        machine.ok("cluster view blue --org acme --at latest").is_ok()
+        machine.ok("cluster kubeconfig blue --org acme --at latest").is_ok()
     })?;
     ensure!(machine.status_contains("all cells and gateways"), "the status does not show the confinement");
 

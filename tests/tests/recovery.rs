@@ -58,7 +58,7 @@ struct Credential {
 impl RecoveryLab {
     /// Returns a valid and a revoked credential, both newer than the dump.
     async fn old_dump_catches_up_with_the_cells(&mut self) -> Result<(Credential, Credential)> {
-        self.run("org create acme")?;
+        self.run("fleet org create acme")?;
         self.run("cluster create shop --org acme --replicas 3")?;
         self.fleet.stop()?;
         self.postgres.run_script(&self.spare, "CREATE DATABASE old_dump TEMPLATE test1")?;
@@ -80,7 +80,7 @@ impl RecoveryLab {
         self.wait_for_output("nodepool list --cluster shop --org acme", "workers").await?;
         self.revoke(&self.credential("shop").await?).await.context("a revocation after the restore")?;
         wait_for_status(&revoked, 401).await?;
-        self.run("cluster hibernate solo --org acme")?;
+        self.run("cluster hibernate solo --org acme --yes")?;
         wait_for_status(&valid, 503).await?;
         self.run("cluster wake solo --org acme")?;
         Ok((valid, revoked))
@@ -97,7 +97,7 @@ impl RecoveryLab {
     async fn one_cluster_is_rebuilt(&self, valid: &Credential) -> Result<()> {
         self.wait_for_backup("solo", valid).await?;
         let refusal = self
-            .run("fleet rebuild-cluster solo --org acme")
+            .run("fleet cluster rebuild solo --org acme")
             .err()
             .context("a running cluster was rebuilt")?;
         ensure!(format!("{refusal:#}").contains("not damaged"), "{refusal:#}");
@@ -118,7 +118,7 @@ impl RecoveryLab {
             })
             .await?;
             self.run(&format!("cell replace {cell} --wait=false"))?;
-            self.run("fleet rebuild-cluster solo --org acme")?;
+            self.run("fleet cluster rebuild solo --org acme")?;
             self.wait_for_output("fleet recovery-status", "clusters left to restore: 0").await
         }
         .await;
@@ -157,10 +157,10 @@ impl RecoveryLab {
         let backup = self.fleet.data().join("backups").join(id);
         let kept_files = store.join("damaged").join(id);
         fs::rename(&backup, self.fleet.data().join("away"))?;
-        ensure!(self.run("fleet rebuild-cluster hurt --org acme").is_err() && !kept_files.exists());
+        ensure!(self.run("fleet cluster rebuild hurt --org acme").is_err() && !kept_files.exists());
         fs::rename(self.fleet.data().join("away"), &backup)?;
 
-        self.run("fleet rebuild-cluster hurt --org acme")?;
+        self.run("fleet cluster rebuild hurt --org acme")?;
         wait_for_status(&credential, 200).await?;
         credential.api.get(&format!("{CONFIG_MAPS}/kept")).await?;
         self.wait_for_output("fleet recovery-status", "clusters left to restore: 0").await?;

@@ -48,8 +48,14 @@ fn a_person_signs_in_at_a_real_issuer() -> Result<()> {
     let provider = serde_json::json!({"issuer": issuer_url, "client_id": "roadstead", "secret": "a secret+with/symbols",
         "ca_pem": ca.cert_pem(), "group_roles": {"shop": "developer"}});
     std::fs::write(&settings, provider.to_string())?;
-    fleet.roadstead(&["org", "create", "acme"])?;
-    fleet.roadstead(&["org", "sso", "--org=acme", &format!("--settings-file={}", settings.display())])?;
+    fleet.roadstead(&["fleet", "org", "create", "acme"])?;
+    fleet.roadstead(&[
+        "org",
+        "sso",
+        "update",
+        "--org=acme",
+        &format!("--settings-file={}", settings.display()),
+    ])?;
 
     let fleet_ca = fleet.data().join("fleet-ca.pem");
     let cli = |line: &str| {

@@ -30,7 +30,8 @@ output "kubeconfig" {
 
 fn configuration() -> Result<String> {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../terraform/examples/quickstart/main.tf");
-    Ok(std::fs::read_to_string(&file).with_context(|| file.display().to_string())? + KUBECONFIG)
+    let example = std::fs::read_to_string(&file).with_context(|| file.display().to_string())?;
+    Ok(example.replace("127.0.0.1:8443/roadstead/roadstead", dev_testkit::PROVIDER_SOURCE) + KUBECONFIG)
 }
 
 #[test]
@@ -116,8 +117,14 @@ fn replicas_and_deletion_settings_change_in_place() -> Result<()> {
     ensure!(output.contains("protection"), "{output}");
     terraform.write(&with_protection(false))?;
     terraform.apply()?;
+    let plan = terraform.ok(&["plan", "-destroy", "-no-color"])?;
+    for warning in
+        ["Warning: Effects of destroying the roadstead_cluster it", "The cluster cannot be recovered"]
+    {
+        ensure!(plan.contains(warning), "{plan}");
+    }
     terraform.ok(&["destroy", "-auto-approve", "-no-color"])?;
-    fleet.roadstead(&["cluster", "receipts", &id])?;
+    fleet.roadstead(&["cluster", "receipt", "get", &id])?;
     Ok(())
 }
 

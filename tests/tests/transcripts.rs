@@ -55,7 +55,7 @@ fn check_transcripts(kubectl: &'static str, helm: Option<&'static str>) -> Resul
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     let extra_args = vec!["--local-machines-for=acme".to_owned()];
     let fleet = TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })?;
-    fleet.roadstead(&["org", "create", "acme"])?;
+    fleet.roadstead(&["fleet", "org", "create", "acme"])?;
     session(&fleet, kubectl, helm).and_then(check_results).with_context(|| fleet.logs())
 }
 

@@ -37,7 +37,7 @@ fn sign_in(fleet: &TestFleet) -> Result<()> {
 #[test]
 fn fleet_starts_only_with_its_own_database() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions { demo: false, ..FleetOptions::default() })?;
-    fleet.roadstead(&["org", "create", "acme"])?;
+    fleet.roadstead(&["fleet", "org", "create", "acme"])?;
     fleet.roadstead(&["cluster", "create", "blue", "--org", "acme"])?;
     let password = std::fs::read(fleet.data().join("admin.password"))?;
     fleet.stop()?;
@@ -148,11 +148,11 @@ fn fleet_starts_on_a_full_disk_and_recovers_when_space_is_freed() -> Result<()> 
     fleet.restart()?;
     fleet.kubectl().ok("get configmap kept")?;
     // This transaction may or may not fit into the space that the stop has freed.
-    let _ = fleet.roadstead(&["org", "create", "early"]);
+    let _ = fleet.roadstead(&["fleet", "org", "create", "early"]);
     std::fs::remove_file("/mnt/filler")?;
-    fleet.roadstead(&["org", "create", "acme"])?;
+    fleet.roadstead(&["fleet", "org", "create", "acme"])?;
     fleet.roadstead(&["token", "create", "ci", "--role", "admin", "--org", "acme"])?;
-    fleet.roadstead(&["org", "delete", "acme"]).map(drop)
+    fleet.roadstead(&["fleet", "org", "delete", "acme"]).map(drop)
 }
 
 #[test]

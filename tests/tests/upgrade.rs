@@ -70,7 +70,7 @@ fn an_old_data_directory_is_served() -> Result<()> {
     for (command, expected) in [
         ("member list --org acme", "ann@example.com"),
         ("nodepool list --cluster demo --org demo", "workers"),
-        ("cluster storage single --org acme", "209715200"),
+        ("cluster storage single --org acme", "of 200 MiB"),
     ] {
         let output = cli(&fleet, command)?;
         ensure!(output.contains(expected), "{command}: {output}");
@@ -83,12 +83,12 @@ fn an_old_backup_can_be_forked_and_restored() -> Result<()> {
     let fleet = start_old_fleet()?;
     let early_revision = std::fs::read_to_string(fleet.data().join(EARLY_REVISION_FILE))?;
     grant_access(&fleet, "acme", "single")?;
-    cli(&fleet, &format!("cluster fork single early --org acme --at {early_revision}"))?;
+    cli(&fleet, &format!("cluster fork single --name early --org acme --at {early_revision}"))?;
     kubectl(&fleet, "acme", "early")?.wait_for_output(GET_MARKER, "first", TIMEOUT)?;
 
     let single = kubectl(&fleet, "acme", "single")?;
     single.wait_for_output(GET_MARKER, "second", TIMEOUT)?;
-    cli(&fleet, "cluster undelete single configmap deleted -n default --org acme")?;
+    cli(&fleet, "history undelete configmap deleted --cluster single -n default --org acme")?;
     single.wait_for_output("get configmap deleted -o jsonpath={.data.value}", "restored", TIMEOUT)?;
     cli(&fleet, &format!("cluster restore single --org acme --to {early_revision}"))?;
     single.wait_for_output(GET_MARKER, "first", TIMEOUT).map(drop)
@@ -107,10 +107,10 @@ fn write_missing_data_directory() -> Result<()> {
     let extra_args = ["--backup-retention", "36500d"].map(str::to_owned).to_vec();
     let mut fleet = TestFleet::start(FleetOptions { cells: 3, extra_args, ..FleetOptions::default() })?;
     for command in [
-        "org create acme",
+        "fleet org create acme",
         "cluster create single --org acme --replicas 1",
         "cluster create asleep --org acme --replicas 1",
-        "cluster set-quota single --org acme --mib 200",
+        "fleet cluster set-quota single --org acme --mib 200",
         "nodepool create workers --cluster demo --org demo --size 0",
         "member create ann@example.com --org acme --role developer",
     ] {
@@ -130,14 +130,24 @@ fn write_missing_data_directory() -> Result<()> {
         }
         kubectl.ok(r#"patch configmap marker -p {"data":{"value":"second"}}"#)?;
     }
-    cli(&fleet, "cluster fork single forked --org acme")?;
+    cli(&fleet, "cluster fork single --name forked --org acme")?;
     kubectl(&fleet, "acme", "forked")?.wait_for_output(GET_MARKER, "second", TIMEOUT)?;
-    fleet.roadstead(&["cluster", "hibernate", "asleep", "--org", "acme", "--reason", "over budget"])?;
+    fleet.roadstead(&[
+        "cluster",
+        "hibernate",
+        "asleep",
+        "--org",
+        "acme",
+        "--reason",
+        "over budget",
+        "--yes",
+    ])?;
     fleet.stop()?;
 
     let mut tar = Command::new("tar");
     tar.args([
         "--exclude=./logs",
+        "--exclude=./clients",
         "--exclude=*.kubeconfig",
         "--exclude=*.cache",
         "--exclude=*.spare",
@@ -191,7 +201,8 @@ fn cli(fleet: &TestFleet, command: &str) -> Result<String> {
 
 /// The operator needs a grant, because the old organization has a member.
 fn grant_access(fleet: &TestFleet, organization: &str, cluster: &str) -> Result<()> {
-    cli(fleet, &format!("org grant create {cluster} --org {organization} --reason test")).map(drop)
+    cli(fleet, &format!("fleet grant create --cluster {cluster} --org {organization} --reason test"))
+        .map(drop)
 }
 
 fn kubectl(fleet: &TestFleet, organization: &str, cluster: &str) -> Result<Kubectl> {

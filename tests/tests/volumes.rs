@@ -129,7 +129,7 @@ async fn replace_machine(fleet: &TestFleet) -> Result<()> {
 
     let listed = fleet.roadstead(&["org", "retained-volume", "list", "--org", "demo"])?;
     ensure!(
-        [retained.trim(), "128Mi", "default/data-db-1"].iter().all(|part| listed.contains(part)),
+        [retained.trim(), "128 MiB", "default/data-db-1"].iter().all(|part| listed.contains(part)),
         "{listed}"
     );
     fleet.roadstead(&["org", "retained-volume", "delete", retained.trim(), "--org", "demo", "--yes"])?;
@@ -207,7 +207,9 @@ fn undelete_after_the_volumes_were_deleted(fleet: &TestFleet) -> Result<()> {
         kubectl.ok(&format!("wait --for=delete pv/{volume} --timeout=240s"))?;
     }
 
-    let undelete = |flag: &str| fleet.roadstead(&["cluster", "undelete", "demo", "namespace", "shop", flag]);
+    let undelete = |flag: &str| {
+        fleet.roadstead(&["history", "undelete", "namespace", "shop", "--cluster", "demo", flag])
+    };
     let preview = undelete("--dry-run")?;
     for expected in ["their data is gone", "shop/data-db-0", "shop/data-cache-0"] {
         ensure!(preview.contains(expected), "{preview}");

@@ -165,7 +165,7 @@ wireguard() {
   expect '^10\.' status peer podIP
   url=http://$(status peer podIP):8080
   conditions='jsonpath={.items[*].status.conditions[?(@.type=="PodNetworkEncrypted")].reason}'
-  /root/roadstead cluster settings demo --org demo --data /root/up --set node_encryption=wireguard
+  /root/roadstead cluster settings update --cluster demo --org demo --data /root/up --set node_encryption=wireguard --yes
   expect '^WireGuard WireGuard$' kubectl get nodes -o "$conditions"
   expect peer kubectl exec web -- timeout 5 wget -qO- "$url"
   for number in 1 2; do
@@ -181,7 +181,7 @@ wireguard() {
   expect peer kubectl exec peer -- hostname
   expect peer kubectl exec web -- timeout 5 wget -qO- "$url"
   expect '^0$' sh -c 'grep -c "failed to .* WireGuard" /root/up/logs/node-1.log || true'
-  /root/roadstead cluster settings demo --org demo --data /root/up --set node_encryption=none
+  /root/roadstead cluster settings update --cluster demo --org demo --data /root/up --set node_encryption=none --yes
   expect '^Disabled Disabled$' kubectl get nodes -o "$conditions"
   expect peer kubectl exec web -- timeout 5 wget -qO- "$url"
 }
@@ -209,7 +209,7 @@ first_boot() {
   for path in /var/lib/roadstead-manager/fleet.key "/proc/$manager/root/var/lib/roadstead-manager/fleet.key"; do
     expect 'Permission denied' sh -c "runuser -u roadstead-gateway -- wc -c $path || true"
   done
-  roadstead org create acme
+  roadstead fleet org create acme
   expect shop roadstead cluster create shop --org acme
   roadstead cluster kubeconfig --certificate shop --org acme >"$KUBECONFIG"
 

@@ -63,7 +63,7 @@ pub fn pods_do_not_notice_the_agent(
     // Without a control plane, the next successor must not take over.
     let earlier = processes(machine, "dataplane")?;
     std::fs::write(machine.dir_path("outage"), "")?;
-    fleet.roadstead(&["cluster", "hibernate", "demo"])?;
+    fleet.roadstead(&["cluster", "hibernate", "demo", "--yes"])?;
     end(agent, Signal::SIGKILL)?;
     set_kubelet_port(machine, 10252)?;
     let hibernated = std::thread::scope(|scope| -> Result<Result<()>> {

@@ -34,7 +34,7 @@ fn token_is_verified_scoped_and_revocable() -> Result<()> {
         let result = holder.run(args)?;
         ensure!(result.stderr.contains("forbidden"), "{args}: {result:?}");
     }
-    fleet.roadstead(&["cluster", "delete-join-token", "demo", &token[..6]])?;
+    fleet.roadstead(&["cluster", "join-token", "delete", &token[..6], "--cluster", "demo"])?;
     let result = holder.run("get csr")?;
     ensure!(result.stderr.contains("Unauthorized"), "{result:?}");
     Ok(())

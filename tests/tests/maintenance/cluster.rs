@@ -39,7 +39,7 @@ impl TestCluster {
         prioritize_control_plane(&fleet)?;
 
         // The demo cluster would have the latest version. Its organization is the default of all commands.
-        fleet.roadstead(&["org", "create", "demo"])?;
+        fleet.roadstead(&["fleet", "org", "create", "demo"])?;
         fleet.roadstead(&["cluster", "create", "shop", "--kubernetes-version", "1.35"])?;
 
         let cluster = TestCluster {

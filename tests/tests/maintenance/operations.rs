@@ -27,7 +27,7 @@ pub(super) fn apply(
     match operation.kind {
         OperationKind::Roll => roll(cluster),
         OperationKind::Grow | OperationKind::Shrink => {
-            cluster.nodepool(&format!("resize workers --size {}", operation.workers)).map(drop)
+            cluster.nodepool(&format!("resize workers --size {} --yes", operation.workers)).map(drop)
         }
         OperationKind::Autoscale => autoscale(cluster, application, operation.workers),
         OperationKind::Consolidate => consolidate(cluster),
@@ -65,7 +65,7 @@ fn wait_for_event(cluster: &TestCluster, text: &str) -> Result<()> {
 
 fn roll(cluster: &TestCluster) -> Result<()> {
     let machine_type = if cluster.pool("workers")?.machine_type == "small" { "medium" } else { "small" };
-    cluster.nodepool(&format!("update workers --machine-type {machine_type} --wait=false"))?;
+    cluster.nodepool(&format!("update workers --machine-type {machine_type} --wait=false --yes"))?;
     cluster.eventually(|| {
         for node in cluster.list("/api/v1/nodes")? {
             let actual = &node["metadata"]["labels"]["node.kubernetes.io/instance-type"];
@@ -79,23 +79,23 @@ fn roll(cluster: &TestCluster) -> Result<()> {
 fn autoscale(cluster: &TestCluster, application: &mut Application, workers: u32) -> Result<()> {
     let kubectl = cluster.fleet.kubectl();
     // With a long delay, a machine that was not needed stays until it is counted.
-    cluster.nodepool("update burst --set autoscaling.scale_down_after_seconds=3600")?;
+    cluster.nodepool("update burst --set autoscaling.scale_down_after_seconds=3600 --yes")?;
     kubectl.ok(&format!("scale deployment load --replicas={BURST_SIZE}"))?;
     application.settle(cluster, workers, BURST_SIZE)?;
     wait_for_event(cluster, "TriggeredScaleUp")?;
 
     kubectl.ok("scale deployment load --replicas=0")?;
-    cluster.nodepool("update burst --set autoscaling.scale_down_after_seconds=0")?;
+    cluster.nodepool("update burst --set autoscaling.scale_down_after_seconds=0 --yes")?;
     wait_for_event(cluster, "it has been empty")
 }
 
 fn consolidate(cluster: &TestCluster) -> Result<()> {
     let limits = format!("--min {MIN_WORKERS} --max {MAX_WORKERS}");
     cluster.nodepool(&format!(
-        "update workers {limits} --consolidate --set autoscaling.scale_down_after_seconds=0"
+        "update workers {limits} --consolidate --set autoscaling.scale_down_after_seconds=0 --yes"
     ))?;
     cluster.eventually(|| cluster.check_machines(MIN_WORKERS, 0))?;
-    cluster.nodepool("update workers --set autoscaling=null").map(drop)
+    cluster.nodepool("update workers --autoscaling=false --yes").map(drop)
 }
 
 fn delete_machine(cluster: &TestCluster, verb: &str, machine: &Machine) -> Result<()> {
@@ -180,7 +180,7 @@ fn offer_release(cluster: &TestCluster, machine: &Machine, number: usize, is_wor
     };
     cluster.eventually(|| find_node(cluster, "roadstead.dev/agent", &report))?;
     download.join().ok().context("the release server has panicked")??;
-    let progress = cluster.roadstead("cluster agent-update shop")?;
+    let progress = cluster.roadstead("cluster agents shop")?;
     ensure!(
         progress.lines().any(|line| line.contains(&node) && line.contains(state)),
         "{version}: {progress}"
@@ -209,7 +209,7 @@ fn serve_once(listener: &TcpListener, body: &str) -> std::io::Result<()> {
 
 fn rotate_ca(cluster: &mut TestCluster) -> Result<()> {
     let before = cluster.fleet.kubeconfig()?.ca_pem;
-    cluster.roadstead("cluster rotation start shop --target ca")?;
+    cluster.roadstead("cluster rotation start --cluster shop --target ca")?;
     cluster.renew_credentials()?;
     ensure!(!cluster.fleet.kubeconfig()?.ca_pem.contains(before.trim()), "the old CA is still trusted");
     Ok(())
@@ -217,7 +217,7 @@ fn rotate_ca(cluster: &mut TestCluster) -> Result<()> {
 
 fn change_version(cluster: &TestCluster) -> Result<()> {
     let (verb, version) = match cluster.get("/version")?["emulationMinor"].as_str() {
-        Some("35") => ("upgrade", "v1.36.0"),
+        Some("35") => ("upgrade --yes", "v1.36.0"),
         _ => ("rollback", "v1.35.0"),
     };
     cluster.roadstead(&format!("cluster {verb} shop"))?;

@@ -64,7 +64,7 @@ impl LaterChanges {
         let credential = fleet.create_credential(&format!("{prefix}-after"))?;
         fleet.revoke(&credential)?;
         fleet.wait_for_status(&credential.client, 401).context("a revocation after the recovery")?;
-        fleet.lab.run(&format!("roadstead cluster hibernate {prefix}-new --org acme"))?;
+        fleet.lab.run(&format!("roadstead cluster hibernate {prefix}-new --org acme --yes"))?;
         fleet.wait_for_status(&created, 503).context("a hibernation after the recovery")?;
         fleet.lab.run(&format!("roadstead cluster delete {prefix}-new --org acme --purge --yes"))?;
         fleet.check_pod_kept_running()

@@ -35,13 +35,13 @@ async fn change_replicas(fleet: &TestFleet) -> Result<()> {
     let writer = tokio::spawn(write_with_one_retry(ApiClient::new(&config)?, load.clone()));
 
     for (command, replicas) in [
-        ("cluster move blue --org acme --from FIRST", 1),
-        ("cluster resize blue --org acme --replicas 3", 3),
-        ("cluster resize blue --org acme --replicas 5", 5),
-        ("cluster resize blue --org acme --replicas 3", 3),
-        ("cluster move blue --org acme --from FIRST", 3),
+        ("fleet cluster move blue --org acme --from FIRST", 1),
+        ("cluster update blue --org acme --replicas 3", 3),
+        ("cluster update blue --org acme --replicas 5", 5),
+        ("cluster update blue --org acme --replicas 3", 3),
+        ("fleet cluster move blue --org acme --from FIRST", 3),
         ("cell drain FIRST", 3),
-        ("cluster resize blue --org acme --replicas 1", 1),
+        ("cluster update blue --org acme --replicas 1", 1),
     ] {
         let first = settled_cells(&client, &cluster).await?[0];
         run(fleet, &format!("{} --timeout 90s", command.replace("FIRST", &format!("cell-{first}"))))?;
@@ -65,7 +65,7 @@ async fn change_replicas(fleet: &TestFleet) -> Result<()> {
         }
     }
 
-    let refused = run(fleet, "cluster resize blue --org acme --replicas 5")
+    let refused = run(fleet, "cluster update blue --org acme --replicas 5")
         .err()
         .context("the resize must fail while a cell is draining")?;
     ensure!(refused.to_string().contains("but only 3 can"), "{refused}");
@@ -273,7 +273,7 @@ async fn leaders_leave_a_draining_cell_and_return_after_resume() -> Result<()> {
 async fn deleting_a_cluster_on_a_lost_cell_lists_leftovers_in_the_receipt() -> Result<()> {
     let fleet = TestFleet::start(FleetOptions { cells: 2, demo: false, ..FleetOptions::default() })?;
     let (client, cluster) = create(&fleet, 1).await?;
-    run(&fleet, "cluster view blue --org acme --at latest")?;
+    run(&fleet, "cluster kubeconfig blue --org acme --at latest")?;
     let backup_dir = fleet.data().join(format!("backups/{}", cluster.id));
 
     let cell = settled_cells(&client, &cluster).await?[0];
@@ -287,7 +287,7 @@ async fn deleting_a_cluster_on_a_lost_cell_lists_leftovers_in_the_receipt() -> R
     ensure!(backup_dir.exists(), "deletion must wait for a cell that is only unreachable");
 
     run(&fleet, &format!("cell replace cell-{cell} --timeout 90s"))?;
-    let receipts = || run(&fleet, "cluster receipts --org acme -o json");
+    let receipts = || run(&fleet, "cluster receipt list --org acme -o json");
     fleet.with_diagnostics(
         eventually("there is a receipt", async || Ok(receipts()?.contains("blue"))).await,
     )?;
@@ -359,7 +359,7 @@ async fn delete_and_recover(fleet: &mut TestFleet) -> Result<()> {
     ensure!(status == 401, "{status} {body}");
 
     // A hibernated group has no leader, but a deletion needs one.
-    run(fleet, "cluster hibernate old --org acme")?;
+    run(fleet, "cluster hibernate old --org acme --yes")?;
     run(fleet, "cluster delete old --org acme --yes --timeout 60s")?;
     ensure!(fleet.client()?.receipts(&cluster.organization).await?.is_empty(), "a receipt before the purge");
     run(fleet, "cluster delete old --org acme --purge --yes --timeout 60s")?;

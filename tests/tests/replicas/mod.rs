@@ -159,10 +159,11 @@ fn node_session(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
 fn removed_replica_redirects_its_node(fleet: &TestFleet, kubectl: &Kubectl) -> Result<()> {
     let is_reached =
         || kubectl.wait_for_output("exec web -- echo through", "through", Duration::from_secs(30));
-    fleet.roadstead(&["cluster", "resize", "demo", "--replicas", "1"])?;
+    fleet.roadstead(&["cluster", "update", "demo", "--replicas", "1"])?;
     is_reached()?;
     // Only one cell has the replica, so try each.
-    let move_from = |cell| fleet.roadstead(&["cluster", "move", "demo", "--from", &format!("cell-{cell}")]);
+    let move_from =
+        |cell| fleet.roadstead(&["fleet", "cluster", "move", "demo", "--from", &format!("cell-{cell}")]);
     (1..=CELLS).find_map(|cell| move_from(cell).ok()).context("the replica was not moved")?;
     is_reached()?;
     let log = std::fs::read_to_string(fleet.data().join("nodes/node-1/dataplane.log"))?;

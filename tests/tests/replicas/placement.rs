@@ -28,7 +28,7 @@ async fn create_during_outage(fleet: &TestFleet) -> Result<()> {
         Ok(client.rebalance_status().await?.blocked.iter().any(|line| line.starts_with("blue of acme")))
     })
     .await?;
-    let explanation = run(fleet, "cluster placement blue --org acme")?;
+    let explanation = run(fleet, "fleet cluster placement blue --org acme")?;
     ensure!(explanation.contains("the cell is unreachable"), "{explanation}");
     let first = "cell-1".parse()?;
     ensure!(client.check_cell_stop(&first).await?.without_quorum == 1);

@@ -36,9 +36,9 @@ async fn attack_from_a_cell(fleet: &ShardedFleet) -> Result<()> {
     let provider = fleet.add_provider()?;
     let victim_cell = fleet.add_cell("default-1", "default", "a").await?;
     let neighbor_cell = fleet.add_cell("public-1", "public", "a").await?;
-    fleet.run("org create acme")?;
-    fleet.run("org create globex")?;
-    fleet.run("org move globex --shard public")?;
+    fleet.run("fleet org create acme")?;
+    fleet.run("fleet org create globex")?;
+    fleet.run("fleet org move globex --shard public")?;
     let victim = fleet.create_cluster("acme", "shop", 1).await?;
     let neighbor = fleet.create_cluster("globex", "blog", 1).await?;
 
@@ -76,19 +76,19 @@ async fn sign_up_lands_in_the_shard_of_its_plan(fleet: &ShardedFleet) -> Result<
         stdout_of(command.stdin(File::open(fleet.path("password"))?))
     };
 
-    fleet.run("billing plan set sign-up --shard public")?;
+    fleet.run("fleet plan set sign-up --shard public")?;
     run("account sign-up eve@example.com")?;
     fs::write(fleet.path("link"), fleet.smtp.link("eve@example.com")?)?;
     run("account confirm-sign-up stranger --code-file link --name Eve --password-stdin")?;
     run(&format!("login {} --email eve@example.com --password-stdin", fleet.url))?;
-    let status = fleet.json("org shard stranger")?;
+    let status = fleet.json("fleet org shard stranger")?;
     ensure!(status["shard"] == "public", "{status}");
 
     let cluster = TestCluster::create("stranger", "exploit", 1, run).await?;
     let cells = fleet.cells_of(&cluster).await?;
     ensure!(cells.len() == 1 && cells[0].shard.as_str() == "public", "{cells:?}");
     if cells[0].name.as_str() != "public-2" {
-        fleet.run(&format!("cluster move {} --from public-1 --to public-2", cluster.args))?;
+        fleet.run(&format!("fleet cluster move {} --from public-1 --to public-2", cluster.args))?;
     }
     Ok(cluster)
 }
@@ -148,7 +148,7 @@ async fn move_and_roll_back(fleet: &ShardedFleet) -> Result<()> {
             fleet.add_cell(&format!("{shard}-{zone}"), shard, zone).await?;
         }
     }
-    fleet.run("org create acme")?;
+    fleet.run("fleet org create acme")?;
     let cluster = fleet.create_cluster("acme", "shop", 3).await?;
     fleet.run("fleet backup")?;
 
@@ -173,7 +173,7 @@ async fn backup_continues_after_a_rollback(fleet: &ShardedFleet, cluster: &TestC
     let after = fleet.write(cluster).await?;
     ensure!(cluster.config_maps().await?.contains(&during.name), "the rollback has changed the cluster");
     for revision in [before.revision, after.revision] {
-        fleet.run(&format!("cluster view {} --at {revision}", cluster.args))?;
+        fleet.run(&format!("cluster kubeconfig {} --at {revision}", cluster.args))?;
     }
     fleet.rehearse().map(drop)
 }
@@ -193,14 +193,14 @@ async fn compromised_shard_is_abandoned(fleet: &ShardedFleet, cluster: &TestClus
     }
     fleet.roll_back("--list-backups", time)?;
 
-    fleet.run("org move acme --shard default --wait=false")?;
+    fleet.run("fleet org move acme --shard default --wait=false")?;
     eventually("the handover", async || {
-        let status = fleet.json("org shard acme")?;
+        let status = fleet.json("fleet org shard acme")?;
         ensure!(status["clusters"][0]["phase"] == "verifying", "{status}");
         Ok(())
     })
     .await?;
-    eventually("the rebuild", async || fleet.run(&format!("fleet rebuild-cluster {}", cluster.args))).await?;
+    eventually("the rebuild", async || fleet.run(&format!("fleet cluster rebuild {}", cluster.args))).await?;
     follow_move(fleet, "acme", None).await?;
 
     origin.check_arrival(fleet, cluster, "default").await?;
@@ -209,10 +209,10 @@ async fn compromised_shard_is_abandoned(fleet: &ShardedFleet, cluster: &TestClus
 }
 
 async fn database_returns_to_an_earlier_time(fleet: &ShardedFleet, cluster: &TestCluster) -> Result<()> {
-    fleet.run("org create globex")?;
+    fleet.run("fleet org create globex")?;
     fleet.wait_for_journal().await?;
     let time = fleet.time_before_attack().await;
-    fleet.run("org create intruder")?;
+    fleet.run("fleet org create intruder")?;
     fleet.wait_for_journal().await?;
     fleet.kill("manager")?;
     fleet.bucket.run(&["destroy", "manager", "fleet/manager/"])?;

@@ -73,7 +73,7 @@ impl MoveOrigin {
         fleet.write(cluster).await?;
         let manifest = fleet.bucket.read(&cluster.prefix(shard), "manifest")?;
         ensure!(!self.keys.decrypts_manifest(cluster.id, &manifest), "the old cells can read the new backup");
-        fleet.run(&format!("cluster view {} --at {}", cluster.args, self.revision)).map(drop)
+        fleet.run(&format!("cluster kubeconfig {} --at {}", cluster.args, self.revision)).map(drop)
     }
 }
 
@@ -89,7 +89,7 @@ pub(super) async fn move_while_serving(
     let writer = tokio::spawn(keep_writing(cluster.api.clone(), stop.clone()));
 
     let moved = async {
-        fleet.run(&format!("org move {} --shard {shard} --wait=false", cluster.organization))?;
+        fleet.run(&format!("fleet org move {} --shard {shard} --wait=false", cluster.organization))?;
         follow_move(fleet, &cluster.organization, kill_delay).await
     };
     let outcome = moved.await;

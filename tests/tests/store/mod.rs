@@ -38,14 +38,14 @@ fn keys_migrate_to_a_kms_rotate_under_load_and_survive_an_outage() -> Result<()>
     let written = under_load(&fleet, || {
         check_contains(run(&fleet, "fleet rewrap-keys")?, "0 rewrapped, 1 up to date")?;
         fs::remove_file(cell_dir(&fleet).join("key-encryption.key"))?;
-        run(&fleet, "cluster rotate-key demo")?;
+        run(&fleet, "fleet cluster rotate-key demo")?;
 
         set_keys(&["second", "first"]);
         check_contains(run(&fleet, "fleet rewrap-keys")?, "1 rewrapped")?;
         set_keys(&["second"]);
 
         drop(plugin);
-        check_fails(run(&fleet, "cluster rotate-key demo"), "the KMS plug-in at")?;
+        check_fails(run(&fleet, "fleet cluster rotate-key demo"), "the KMS plug-in at")?;
         check_fails(run(&fleet, "fleet rewrap-keys"), "keep the old key-encryption key")?;
         create(&fleet, "during-the-outage").map(drop)
     })?;
@@ -96,10 +96,10 @@ fn cell_without_clusters_picks_up_a_new_backup_key() -> Result<()> {
     run(&fleet, "fleet rewrap-keys")?;
     fs::write(&key, new)?;
     run(&fleet, "cluster create demo")?;
-    run(&fleet, "cluster view demo --at latest")?;
+    run(&fleet, "cluster kubeconfig demo --at latest")?;
     fleet.stop()?;
     fleet.restart()?;
-    run(&fleet, "cluster view demo --at latest").map(drop)
+    run(&fleet, "cluster kubeconfig demo --at latest").map(drop)
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn history_stays_readable_after_backup_key_rotation() -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions::default())?;
     let created = create(&fleet, "early")?;
     let old_revision = created["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?;
-    let view = format!("cluster view demo --at {old_revision}");
+    let view = format!("cluster kubeconfig demo --at {old_revision}");
     run(&fleet, &view)?;
     let key = fleet.data().join("backup.key");
     let new = format!("{}\n", "5a".repeat(32));
@@ -125,7 +125,7 @@ fn all_replicas_get_new_data_keys_under_load() -> Result<()> {
     let id = demo_id(&fleet)?;
     let key = |cell| fs::read(fleet.data().join(format!("cells/cell-{cell}/store/checkpoints/{id}.key")));
     let before = [key(1)?, key(2)?, key(3)?];
-    let written = under_load(&fleet, || run(&fleet, "cluster rotate-key demo").map(drop))?;
+    let written = under_load(&fleet, || run(&fleet, "fleet cluster rotate-key demo").map(drop))?;
     for (cell, before) in (1..).zip(before) {
         let after = key(cell)?;
         ensure!(after != before && after.len() == before.len(), "cell {cell} still has its old key");
@@ -139,7 +139,7 @@ fn over_its_quota_a_cluster_raises_an_alarm_and_still_reads_and_deletes() -> Res
     create(&fleet, "before")?;
     check_contains(run(&fleet, "cluster storage demo")?, "none")?;
 
-    run(&fleet, "cluster set-quota demo --keys 100")?;
+    run(&fleet, "fleet cluster set-quota demo --keys 100")?;
     fleet.stop()?;
     fleet.restart()?;
     let status: Value = serde_json::from_str(&run(&fleet, "cluster storage demo -o json")?)?;
@@ -161,17 +161,18 @@ fn over_its_quota_a_cluster_raises_an_alarm_and_still_reads_and_deletes() -> Res
         ensure!(RUNTIME.block_on(api.call(method, &format!("{MAPS}/before"), None))?.0 == 200);
     }
 
-    check_fails(run(&fleet, "cluster set-quota demo --keys 0"), "between 1 and")?;
-    check_fails(run(&fleet, "cluster set-quota demo --memory-mib 1"), "at least 16")?;
-    check_contains(run(&fleet, "cluster set-quota demo --memory-mib 300")?, "/314572800")?;
-    check_contains(run(&fleet, "cluster set-quota demo --memory-mib 0")?, "/1073741824")?;
+    check_fails(run(&fleet, "fleet cluster set-quota demo --keys 0"), "between 1 and")?;
+    check_fails(run(&fleet, "fleet cluster set-quota demo --memory-mib 1"), "at least 16")?;
+    check_contains(run(&fleet, "fleet cluster set-quota demo --memory-mib 300")?, "use 300 MiB of memory")?;
+    check_contains(run(&fleet, "fleet cluster set-quota demo --memory-mib 0")?, "use 1 GiB of memory")?;
 
-    check_contains(run(&fleet, "cluster set-quota demo --keys 10000 --mib 1")?, "none")?;
+    check_contains(run(&fleet, "fleet cluster set-quota demo --keys 10000 --mib 1")?, "1 MiB in 10000 keys")?;
+    check_contains(run(&fleet, "cluster storage demo")?, "none")?;
     create(&fleet, "after")?;
     let large = json!({"metadata": {"name": "large"}, "data": {"x": "x".repeat(1_000_000)}});
     check_fails(RUNTIME.block_on(api.create(MAPS, &large)), "its quota is 1048576")?;
 
-    run(&fleet, "cluster set-quota demo --keys 100")?;
+    run(&fleet, "fleet cluster set-quota demo --keys 100")?;
     run(&fleet, "cluster delete demo --yes --timeout 60s").map(drop)
 }
 
@@ -201,7 +202,7 @@ fn a_namespace_with_a_job_is_deleted_under_a_lowered_quota() -> Result<()> {
     create_object(JOBS, json!({"metadata": {"name": "j"}, "spec": {"template": {"spec": pod}}}))?;
     wait_until(&format!("{JOBS}/j"), |job| job["status"]["active"] == 1)?;
 
-    run(&fleet, "cluster set-quota demo --mib 1")?;
+    run(&fleet, "fleet cluster set-quota demo --mib 1")?;
     let grown = json!({"metadata": {"name": "large"}, "data": {"x": "x".repeat(1_040_100)}});
     ensure!(RUNTIME.block_on(api.call(Method::PUT, &format!("{MAPS}/large"), Some(&grown)))?.0 == 403);
 
@@ -220,7 +221,7 @@ fn inspecting_a_stopped_cell_changes_nothing() -> Result<()> {
     let deleted = create(&fleet, "gone")?;
     let old_revision = deleted["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?;
     // Rotation writes a checkpoint, so the inspection reads both a checkpoint and the log.
-    run(&fleet, "cluster rotate-key demo")?;
+    run(&fleet, "fleet cluster rotate-key demo")?;
     create(&fleet, "kept")?;
     RUNTIME.block_on(ApiClient::new(&fleet.kubeconfig()?)?.call(
         Method::DELETE,

@@ -78,7 +78,7 @@ pub enum ReplicaError {
 impl ReplicaError {
     /// Recovery advice appended to errors about damaged data.
     pub(crate) const RECOVERY_ADVICE: &'static str = "if the cluster has no other replica, rebuild it from a backup with `roadstead fleet \
-     rebuild-cluster`, or stop the cell and restore its data directory";
+     cluster rebuild`, or stop the cell and restore its data directory";
 
     /// Returns true if the error persists until the replica's files are restored.
     pub(crate) fn is_damage(&self) -> bool {

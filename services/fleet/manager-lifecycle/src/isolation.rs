@@ -110,7 +110,7 @@ pub async fn release_cluster(state: &LifecycleState, cluster: &Cluster) -> Resul
     if cluster.quarantine.is_some() && !cluster.is_at_fault() {
         return Err(ApiError::Conflict(
             "the cluster is quarantined only because of its organization; release the clusters that caused the \
-             faults, or run `roadstead org release` if they were deleted"
+             faults, or run `roadstead fleet org release` if they were deleted"
                 .to_owned(),
         ));
     }

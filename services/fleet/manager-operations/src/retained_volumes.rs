@@ -77,7 +77,7 @@ fn check_notice(volume: &RetainedVolume, now: Timestamp) -> Result<(), ApiError>
         ))),
         None => Err(ApiError::Conflict(format!(
             "the operator may delete this {} only 30 days after notifying the organization's admins; run \
-             `roadstead org retained-volume notify`",
+             `roadstead fleet org notify-retained-volumes`",
             volume.kind
         ))),
     }

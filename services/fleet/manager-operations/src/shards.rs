@@ -445,7 +445,7 @@ async fn delete_copy_if_purged(
 /// Returns the operator's next step for a cluster that has a replica on a lost cell of its previous shard.
 fn lost_replica_remedy(state: ClusterState) -> &'static str {
     match state {
-        // `fleet rebuild-cluster` does not find a deleted cluster.
+        // `fleet cluster rebuild` does not find a deleted cluster.
         ClusterState::Deleted => "it is deleted, so purge it, or recover and then rebuild it",
         _ => "rebuild it",
     }

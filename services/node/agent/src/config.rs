@@ -359,7 +359,7 @@ pub enum AgentError {
     #[error("{given:?} is not a CA hash such as sha256: and 64 hex digits")]
     InvalidCaHash { given: String },
     #[error(
-        "token {id} is not known to the cluster: it expired, was used up or was revoked; get a new one with `roadstead cluster join-command`. If `roadstead cluster join-tokens` still lists it, the cluster cannot update kube-public/cluster-info: check its storage quota, and run `roadstead cluster repair-access`"
+        "token {id} is not known to the cluster: it expired, was used up or was revoked; get a new one with `roadstead cluster join-command`. If `roadstead cluster join-token list` still lists it, the cluster cannot update kube-public/cluster-info: check its storage quota, and run `roadstead access repair`"
     )]
     TokenUnknown { id: String },
     #[error(

@@ -56,7 +56,7 @@ pub fn built_in_components_can_be_replaced(fleet: &TestFleet, kubectl: &Kubectl)
     ];
     for (flag, trace) in components {
         ensure!(kernel_state(fleet)?.contains(trace), "no {trace} before {flag}");
-        fleet.roadstead(&["cluster", "update", "demo", flag])?;
+        fleet.roadstead(&["cluster", "update", "demo", flag, "--yes"])?;
         wait_for_no_trace(fleet, &[trace])?;
     }
     wait_for_no_trace(fleet, &["roadstead-vx", "proto 82"])?;
@@ -78,7 +78,7 @@ pub fn built_in_components_can_be_replaced(fleet: &TestFleet, kubectl: &Kubectl)
     kubectl.ok("delete pod web")?;
     kubectl.ok("delete daemonset cni")?;
     for (flag, _) in components {
-        fleet.roadstead(&["cluster", "update", "demo", &format!("{flag}=false")])?;
+        fleet.roadstead(&["cluster", "update", "demo", &format!("{flag}=false"), "--yes"])?;
     }
     wait_until(WAIT_TIMEOUT, "the built-in components are not back", || {
         let state = kernel_state(fleet)?;

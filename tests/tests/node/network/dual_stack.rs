@@ -133,9 +133,11 @@ fn second_family_is_removed_and_restored(fleet: &TestFleet, kubectl: &Kubectl) -
 }
 
 fn other_clusters_have_their_own_families(fleet: &TestFleet) -> Result<()> {
-    for (verb, name, expected) in
-        [("fork demo", "fork", true), ("create --dual-stack", "dual", true), ("create", "plain", false)]
-    {
+    for (verb, name, expected) in [
+        ("fork demo --name", "fork", true),
+        ("create --dual-stack", "dual", true),
+        ("create", "plain", false),
+    ] {
         let args = format!("cluster {verb} {name} --wait");
         fleet.roadstead(&args.split(' ').collect::<Vec<_>>())?;
         let cluster: Value =

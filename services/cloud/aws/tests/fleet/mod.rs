@@ -118,7 +118,7 @@ struct FleetScenario<'a> {
 
 impl FleetScenario<'_> {
     async fn run_all(&self) -> Result<()> {
-        self.fleet.roadstead(&["org", "create", "acme"])?;
+        self.fleet.roadstead(&["fleet", "org", "create", "acme"])?;
         let scenarios = Scenarios::from_env();
         let provider = scenarios.run_async("cluster_lifecycle", self.cluster_lifecycle()).await;
 
@@ -243,7 +243,7 @@ impl FleetScenario<'_> {
             }
             // The machine's join token must be one of the cluster's tokens.
             let token = script.split("--token '").nth(1).and_then(|rest| rest.split('.').next());
-            let join_tokens = self.json(&["cluster", "join-tokens", "blue"])?.to_string();
+            let join_tokens = self.json(&["cluster", "join-token", "list", "--cluster", "blue"])?.to_string();
             ensure!(
                 token.is_some_and(|token| join_tokens.contains(token)),
                 "{token:?} is not in {join_tokens}"
@@ -341,7 +341,7 @@ impl FleetScenario<'_> {
         let is_provisioning = |pool: &Value| pool["state"] == "provisioning" && pool["ready"] == 0;
         self.until_pool("the pool reports that the machine is not ready", is_provisioning).await?;
         let output = self.roadstead(&["nodepool", "get", "workers", "--cluster", "blue"])?;
-        ensure!(output.contains("0/1"), "{output}");
+        ensure!(output.contains("0 of 1 Ready"), "{output}");
         Ok(())
     }
 
@@ -356,7 +356,7 @@ impl FleetScenario<'_> {
         self.resize(1)?;
         let id_of = |pool: Value| pool["machines"][0]["id"].as_str().unwrap_or_default().to_owned();
         let outdated = id_of(self.until_joined(1, "", &mut nodes).await?);
-        let update = ["nodepool", "update", "workers", "--cluster", "blue", "--wait=false"];
+        let update = ["nodepool", "update", "workers", "--cluster", "blue", "--wait=false", "--yes"];
         self.roadstead(&[&update[..], &["--machine-type", "m5.large"]].concat())?;
         let pool = self.until_joined(1, &outdated, &mut nodes).await?;
         ensure!(pool["machines"][0]["machine_type"] == "m5.large", "{pool}");
@@ -411,7 +411,7 @@ impl FleetScenario<'_> {
 
     async fn deletes_service_and_pool_resources(&self) -> Result<()> {
         self.kubectl.ok("delete service api --wait=true --timeout=60s")?;
-        self.roadstead(&["nodepool", "delete", "workers", "--cluster", "blue", "--timeout", "2m"])?;
+        self.roadstead(&["nodepool", "delete", "workers", "--cluster", "blue", "--timeout", "2m", "--yes"])?;
         self.until_resources("instances 0, balancers 1, target groups 1, listeners 1, security groups 1")
             .await
     }
@@ -432,7 +432,7 @@ impl FleetScenario<'_> {
         ensure!(networks.ends_with("groups 0"), "{networks}");
 
         let id = cluster["id"].as_str().context("an id")?;
-        let receipt = self.json(&["cluster", "receipts", id])?;
+        let receipt = self.json(&["cluster", "receipt", "get", id])?;
         let resources = receipt["resources"].as_array().context("resources")?;
         let count = |kind: &str| resources.iter().filter(|item| item["kind"] == kind).count();
         ensure!(count("machine") == 10 && count("load-balancer") == 2, "{receipt}");
@@ -509,6 +509,7 @@ impl FleetScenario<'_> {
             "--size",
             &size,
             "--wait=false",
+            "--yes",
         ])?;
         Ok(())
     }

@@ -189,7 +189,7 @@ async fn find_survivor<'a>(
     }
 
     most_advanced(replicas).ok_or_else(|| {
-        "no readable replica is left; restore it from its backup with `roadstead fleet rebuild-cluster`"
+        "no readable replica is left; restore it from its backup with `roadstead fleet cluster rebuild`"
             .to_owned()
     })
 }
