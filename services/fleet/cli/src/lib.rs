@@ -1,8 +1,7 @@
 //! The client commands of `roadstead`: their arguments, the calls to the manager, and their output.
 //!
-//! [`args`] defines the command line, [`run`] executes a command, and [`main`] is the whole client-only program.
-//! This crate depends on no server code and on
-//! nothing that needs Linux, so that a client can be built for other systems.
+//! [`args`] defines the command line, [`run`] executes a command, and [`main`] is the whole client-only program. This
+//! crate depends on no server code and on nothing that needs Unix, so that a client can be built for other systems.
 //!
 //! Not here: the HTTP requests (`fleet-client`), and the commands that set up or run a component on this machine
 //! (the `host` plane). Some of those belong to the groups `cell` and `fleet`, so only their arguments are here.

@@ -1,6 +1,6 @@
 //! Arranges the help: the sections of the large groups of commands, and the examples.
 //!
-//! clap lists all subcommands under one heading, so the groups in [`SECTIONS`] get a template with their own list.
+//! clap lists all subcommands under one heading, so the groups in `SECTIONS` get a template with their own list.
 
 use std::fmt::Write;
 
