@@ -53,7 +53,9 @@ fn status_shows_one_unready_node(fleet: &TestFleet) -> Result<()> {
         "Health: 1 problem",
         "Nodes: 0 of 1 Ready",
         "Control plane: 1 replica in local",
-        &format!("Endpoint: https://{}", fleet.gateway),
+        // Each cluster has a loopback address of its own.
+        "Endpoint: https://127.",
+        &format!(":{} Age:", fleet.gateway.port()),
         "Available True",
         "ReplicasHealthy True 1 of 1 replicas are healthy",
         "NodesReady False 0 of 1 nodes are Ready",
