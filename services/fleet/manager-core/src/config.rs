@@ -13,6 +13,7 @@ use fleet_model::fleet::{BackupSettings, ClusterSettings};
 use fleet_model::shard::ShardName;
 use fleet_model::sign_up::SignUpRules;
 use fleet_pki::{BackupKeyWrapper, FleetKey};
+use fleet_release::ReleasePublicKey;
 use tenant_outbound::EgressConfig;
 
 use crate::mail::MailConfig;
@@ -66,6 +67,19 @@ pub struct ManagerConfig {
     /// Lets anyone with an email address create an organization. It requires `mail`.
     pub sign_up: bool,
     pub sign_up_rules: SignUpRules,
+    /// Without it, the manager offers no clients.
+    pub clients: Option<ClientsConfig>,
+    /// The address of the documentation for tenants, to which the console links.
+    pub documentation_url: Option<String>,
+}
+
+/// The source of the clients that the manager offers for download.
+#[derive(Debug, Clone)]
+pub struct ClientsConfig {
+    /// It has one subdirectory for each version.
+    pub directory: PathBuf,
+    /// The key that must have signed a version's checksums.
+    pub public_key: ReleasePublicKey,
 }
 
 impl ManagerConfig {

@@ -56,6 +56,8 @@ impl ClientStore {
         if !last_scan.borrow_and_update().is_recent() {
             self.scan_requested.notify_one();
             let _ = tokio::time::timeout(SCAN_TIMEOUT, last_scan.changed()).await;
+            // An empty catalog would claim that nothing is published, so the first scan has no time limit.
+            let _ = last_scan.wait_for(|scan| scan.ended_at.is_some()).await.map(drop);
         }
         last_scan.borrow().catalog.clone()
     }

@@ -20,6 +20,7 @@ use axum::extract::FromRef;
 use base_opaque::{Opaque, deref_to_fields};
 use fleet_manager_billing::BillingState;
 use fleet_manager_core::CoreState;
+use fleet_manager_downloads::ClientStore;
 use fleet_manager_identity::IdentityState;
 use fleet_manager_lifecycle::LifecycleState;
 use fleet_manager_operations::OperationsState;
@@ -34,6 +35,8 @@ pub struct HttpFields {
     pub lifecycle: Arc<LifecycleState>,
     pub https: https::HttpsCertificate,
     pub limits: limits::ClientLimits,
+    /// `None` if the operator has configured no directory of clients.
+    clients: Option<ClientStore>,
     metrics: metrics::RequestMetrics,
     kubeconfig_keys: kubeconfig_keys::KubeconfigKeys,
     cluster_connections: proxy::ClusterConnections,
@@ -42,8 +45,12 @@ pub struct HttpFields {
 
 impl HttpState {
     pub fn new(lifecycle: Arc<LifecycleState>) -> Arc<HttpState> {
+        let clients = lifecycle.config.clients.clone();
+        let clients =
+            clients.map(|config| ClientStore::start(config.directory, config.public_key, &lifecycle.tasks));
         Arc::new(HttpState(Opaque::new(HttpFields {
             lifecycle,
+            clients,
             https: https::HttpsCertificate::default(),
             limits: limits::ClientLimits::default(),
             metrics: metrics::RequestMetrics::default(),

@@ -102,6 +102,9 @@ pub fn collect(api: ApiState) -> BoxFuture<'static, MetricSet> {
 
         let help = "Clusters with a change that has not reached all of their replicas";
         metrics.gauge("roadstead_manager_unfinished_clusters", help, state.queue.unfinished_count());
+        let help = "Releases of the clients that are not offered, because they fail their verification";
+        let refused = state.clients.as_ref().map_or(0, |store| store.last_catalog().refused_count());
+        metrics.gauge("roadstead_manager_client_releases_refused", help, refused);
         let help = "Messages that the mail server did not accept";
         metrics.counter("roadstead_manager_mail_failures", help, state.mail.failures());
         let help = "Failed attempts to measure or record usage";

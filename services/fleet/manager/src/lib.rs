@@ -16,6 +16,7 @@
 //! | `billing` | plans, metering, statements | `lifecycle` |
 //! | `operations` | members, replica placement, disaster recovery | `lifecycle` |
 //! | `prober` | probes through the gateways, outages | `lifecycle` |
+//! | `downloads` | the CLI's installer, the Terraform registry | |
 //! | `http` | the REST API | all of them but `prober` |
 //!
 //! Not here: a cluster's keys and objects (the manager sees only certificates), and serving a cluster's
@@ -51,7 +52,7 @@ use futures::future::BoxFuture;
 pub use fleet_id::{DatabaseOwner, claim_database, database_owner};
 pub use fleet_id_check::{FleetDirectory, verify_and_claim_database};
 pub use fleet_manager_core::authority::{FleetInit, is_initialized};
-pub use fleet_manager_core::config::{HttpsConfig, ManagerConfig};
+pub use fleet_manager_core::config::{ClientsConfig, HttpsConfig, ManagerConfig};
 pub use fleet_manager_core::error::ManagerError;
 pub use fleet_manager_core::mail::{MailConfig, MailDestination};
 pub use fleet_manager_db::{DatabaseUrl, DbError, ParseDatabaseUrlError};

@@ -22,7 +22,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_yaml::Value;
 
-pub use manager::{BackupSection, DatabaseSection, MailSection, ManagerFile};
+pub use manager::{BackupSection, ClientsSection, DatabaseSection, MailSection, ManagerFile};
 pub use member::{
     AllowPathsSection, CellFile, GatewayFile, LocalBackupSection, MemberSettings, ProviderEntry,
     ProviderFile, default_admin_port,

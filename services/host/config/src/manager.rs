@@ -12,12 +12,15 @@ use base_object_store::OpenError;
 use fleet_cell::DirectoryBackupKey;
 use fleet_cli::exit::CliError;
 use fleet_cli::layout::DataDirLayout;
-use fleet_manager::{DatabaseUrl, EgressConfig, HttpsConfig, MailConfig, MailDestination, ManagerConfig};
+use fleet_manager::{
+    ClientsConfig, DatabaseUrl, EgressConfig, HttpsConfig, MailConfig, MailDestination, ManagerConfig,
+};
 use fleet_model::fleet::{BackupSettings, ClusterSettings, FleetRole};
 use fleet_model::shard::ShardName;
 use fleet_model::sign_up::SignUpRules;
 use fleet_model::{AddressRange, HostPort, SecretString};
 use fleet_pki::{BackupKeyWrapper, FleetKey};
+use fleet_release::ReleasePublicKey;
 use serde::{Deserialize, Serialize};
 
 use super::member::EgressSection;
@@ -57,6 +60,22 @@ pub struct ManagerFile {
     pub sign_up: bool,
     #[serde(skip_serializing_if = "SignUpRules::is_default")]
     pub sign_up_rules: SignUpRules,
+    pub clients: Option<ClientsSection>,
+    pub documentation_url: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct ClientsSection {
+    pub directory: PathBuf,
+    pub public_key: String,
+}
+
+impl ClientsSection {
+    fn to_clients_config(&self) -> Result<ClientsConfig> {
+        let public_key = self.public_key.parse::<ReleasePublicKey>().context("clients.publicKey")?;
+        Ok(ClientsConfig { directory: self.directory.clone(), public_key })
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -252,6 +271,7 @@ impl ManagerFile {
         for shard in file.shards.values_mut() {
             resolve_paths(&directory, [shard.credentials_file.as_mut()]);
         }
+        resolve_paths(&directory, [file.clients.as_mut().map(|clients| &mut clients.directory)]);
         if let Some(mail) = &mut file.mail {
             resolve_paths(&directory, [mail.url_file.as_mut(), mail.directory.as_mut()]);
         }
@@ -291,6 +311,14 @@ impl ManagerFile {
             (
                 self.sign_up_rules.max_per_mailbox > 0 && self.sign_up_rules.max_per_network_per_day > 0,
                 "the limits in signUpRules must be at least 1; to allow no sign-up, remove signUp",
+            ),
+            (
+                self.clients.as_ref().is_none_or(|clients| clients.to_clients_config().is_ok()),
+                "clients.publicKey must be the 64 hexadecimal digits that `roadstead fleet client-release sign` prints",
+            ),
+            (
+                self.documentation_url.as_deref().is_none_or(is_web_address),
+                "documentationUrl must be an HTTP or HTTPS URL",
             ),
             (api.tls.is_none() || api.acme.is_none(), "set only one of api.tls and api.acme"),
             (
@@ -499,6 +527,8 @@ impl ManagerFile {
             mail: self.mail.as_ref().map(MailSection::to_mail_config).transpose()?,
             sign_up: self.sign_up,
             sign_up_rules: self.sign_up_rules,
+            clients: self.clients.as_ref().map(ClientsSection::to_clients_config).transpose()?,
+            documentation_url: self.documentation_url.clone(),
             id: FleetMemberId::generate(),
         })
     }
@@ -516,6 +546,10 @@ impl ManagerFile {
         write_private(&file, format!("{id}\n").as_bytes())?;
         Ok(id)
     }
+}
+
+fn is_web_address(text: &str) -> bool {
+    url::Url::parse(text).is_ok_and(|url| matches!(url.scheme(), "http" | "https"))
 }
 
 fn has_password(text: &str) -> bool {

@@ -9,6 +9,7 @@
 
 mod args;
 mod backup;
+mod clients;
 mod cloud;
 mod dedicated;
 mod manager;
@@ -167,7 +168,9 @@ async fn bring_up(
     .await?;
     let gateways =
         [gateway_address(options)].into_iter().chain(external_address(options)).chain(node_gateway).collect();
-    let local = manager::start(options, layout, database, gateways, backups.fleet, &fleet.managers).await?;
+    let (clients, publication) = clients::offer(layout, &binary).unzip();
+    let local =
+        manager::start(options, layout, database, gateways, backups.fleet, clients, &fleet.managers).await?;
     let LocalManager { manager, client, .. } = &local;
     let provider = cloud::start(options, layout, manager, network, &binary, &fleet.clouds).await?;
     // The first provider is the default for clusters that do not name one.
@@ -190,6 +193,9 @@ async fn bring_up(
         [options.gateway].into_iter().chain(node_gateway.filter(|_| !options.gateway.ip().is_unspecified()));
     launcher.start_gateway(listen.collect(), &fleet.gateway).await?;
     progress(&format!("gateway on {}", options.gateway));
+    if let Some(publication) = publication {
+        publication.await?;
+    }
     manager::ensure_operator(layout, manager).await?;
     progress(&format!("manager on https://{}", manager.rest_address));
     progress(&if fleet_console::is_built() {
@@ -213,7 +219,7 @@ async fn bring_up(
             layout.admin_token().display(),
         ));
         print_status(&format!(
-            "try next:\n  {} org create acme --data {}",
+            "try next:\n  {} fleet org create acme --data {}",
             binary.display(),
             layout.root().display()
         ));

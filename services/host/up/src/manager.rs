@@ -12,7 +12,7 @@ use fleet_cli::layout::DataDirLayout;
 use fleet_client::ManagerClient;
 use fleet_manager::{DatabaseUrl, FleetDirectory, Manager};
 use fleet_model::{CreateToken, EmailAddress, Role};
-use host_config::{BackupSection, DatabaseSection, ManagerFile, PortSection};
+use host_config::{BackupSection, ClientsSection, DatabaseSection, ManagerFile, PortSection};
 use host_roles::manager::maintain_client_files;
 use host_setup::init::{is_initialized, load_or_create_key, load_or_create_password};
 
@@ -57,6 +57,7 @@ pub(super) async fn start(
     database: DatabaseUrl,
     gateways: Vec<SocketAddr>,
     backup: Option<BackupSection>,
+    clients: Option<ClientsSection>,
     tasks: &TaskGroup,
 ) -> Result<LocalManager> {
     // The file holds no persistent state, so one that cannot be read is replaced.
@@ -80,6 +81,8 @@ pub(super) async fn start(
         fleet: PortSection::listening_on(reuse_if_free(previous.fleet.listen)),
         admin: PortSection::listening_on(admin.address()),
         backup,
+        clients,
+        documentation_url: previous.documentation_url,
         ..ManagerFile::default()
     };
 

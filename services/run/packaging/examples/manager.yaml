@@ -113,6 +113,17 @@ egress:
 #  # A network is an IPv4 /24 or an IPv6 /48. Default: 5.
 #  maxPerNetworkPerDay: 5
 
+# The CLI, the Terraform provider and the module that tenants download. Give every manager the same files. See
+# docs/operations/clients.md. Default: the manager offers none.
+#clients:
+#  # It has one signed subdirectory for each version. The manager only reads it, and notices changes by itself.
+#  directory: /srv/roadstead/clients
+#  # The public key that `roadstead fleet client-release sign` prints.
+#  publicKey: d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a
+
+# The address at which you publish the documentation for tenants. The console links to it. Default: no link.
+#documentationUrl: https://docs.example.com/roadstead/
+
 # Without this section, neither the clusters nor the manager's database are backed up.
 backup:
   # s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, or file:///DIRECTORY on a shared file system.

@@ -233,6 +233,13 @@ groups:
         annotations:
           summary: A manager has never obtained a certificate through ACME.
           runbook: docs/operations/runbook.md#roadsteadacmecertificatemissing
+      - alert: RoadsteadClientReleaseRefused
+        expr: 'roadstead_manager_client_releases_refused > 0'
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: A manager does not offer a release of the clients, because it fails its verification.
+          runbook: docs/operations/runbook.md#roadsteadclientreleaserefused
       - alert: RoadsteadConnectionsNearLimit
         expr: 'roadstead_connections / roadstead_connection_limit > 0.8'
         for: 5m

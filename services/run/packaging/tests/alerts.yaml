@@ -569,6 +569,22 @@ tests:
       - expr: count(ALERTS{alertname="RoadsteadAcmeCertificateMissing",alertstate="firing"})
         eval_time: 1h
         exp_samples: []
+  - name: RoadsteadClientReleaseRefused fires
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_manager_client_releases_refused', values: '1x70' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadClientReleaseRefused",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: [{ value: 1 }]
+  - name: RoadsteadClientReleaseRefused stays quiet
+    interval: 1m
+    input_series:
+      - { series: 'roadstead_manager_client_releases_refused', values: '0x50 1x20' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RoadsteadClientReleaseRefused",alertstate="firing"})
+        eval_time: 1h
+        exp_samples: []
   - name: RoadsteadConnectionsNearLimit fires
     interval: 1m
     input_series:

@@ -1,4 +1,4 @@
-//! Handlers that serve the binary for new nodes.
+//! Handlers that serve the binary for new nodes, and the limits that all public downloads share.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,13 +49,23 @@ pub(super) async fn download(
     if !digest.is_ok_and(|digest| *digest == binary.sha256) {
         return Err(ApiError::NotFound("node binary"));
     }
+    let file = tokio::fs::File::open(EXECUTABLE).await.map_err(unreadable)?;
+    stream_file(&state, peer, file, binary.size_bytes)
+}
+
+/// Responds with the first `size_bytes` of a file, unless too many downloads are running.
+pub(super) fn stream_file(
+    state: &OperationsState,
+    peer: PeerAddress,
+    file: tokio::fs::File,
+    size_bytes: u64,
+) -> ApiResult<Response> {
     let permit = state.node_binary.downloads.try_acquire(client_network(peer.0.ip()));
     let permit = permit.ok_or_else(|| ApiError::Unavailable("too many downloads are running".to_owned()))?;
-    let mut file = tokio::fs::File::open(EXECUTABLE).await.map_err(unreadable)?;
     // A task feeds the body, so that the timeout also applies to a client that has stopped reading.
     let (mut writer, reader) = tokio::io::duplex(CHUNK_BYTES);
     state.tasks.spawn(fleet_manager_shares::inherit(async move {
-        let mut file = tokio::io::BufReader::with_capacity(CHUNK_BYTES, &mut file);
+        let mut file = tokio::io::BufReader::with_capacity(CHUNK_BYTES, file.take(size_bytes));
         // The client notices a failure, because it receives less than the Content-Length.
         let _ = tokio::time::timeout(DOWNLOAD_TIMEOUT, tokio::io::copy_buf(&mut file, &mut writer)).await;
         drop(permit);
@@ -66,7 +76,7 @@ pub(super) async fn download(
     });
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
-        (header::CONTENT_LENGTH, binary.size_bytes.to_string()),
+        (header::CONTENT_LENGTH, size_bytes.to_string()),
     ];
     Ok((headers, Body::from_stream(chunks)).into_response())
 }
