@@ -188,8 +188,17 @@ fn begin(
 /// Returns true if the entry's owner is still running under the same Terraform process. A killed process can
 /// remain a zombie for a long time, and a process whose Terraform was killed is about to exit.
 fn is_owner_running(entry: &JournalEntry) -> bool {
+    // macOS has no `/proc`, so only the existence of both processes can be checked there.
+    if !cfg!(target_os = "linux") {
+        return [entry.process, entry.parent].into_iter().all(process_exists);
+    }
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", entry.process)).unwrap_or_default();
     is_running_under(&stat, entry.parent)
+}
+
+fn process_exists(id: u32) -> bool {
+    let pid = i32::try_from(id).ok().and_then(rustix::process::Pid::from_raw);
+    pid.is_some_and(|pid| rustix::process::test_kill_process(pid).is_ok())
 }
 
 /// Parses `/proc/PID/stat` (`PID (NAME) STATE PPID ...`) and returns true if the process is alive with this
