@@ -8,7 +8,8 @@ terraform {
   required_version = ">= 1.11"
   required_providers {
     roadstead = {
-      source = "roadstead.local/roadstead/roadstead"
+      # Replace api.example.com with the address of your fleet's manager.
+      source = "api.example.com/roadstead/roadstead"
     }
   }
 }

@@ -4,7 +4,8 @@ terraform {
   required_version = ">= 1.11"
   required_providers {
     roadstead = {
-      source = "roadstead.local/roadstead/roadstead"
+      # Replace api.example.com with the address of your fleet's manager.
+      source = "api.example.com/roadstead/roadstead"
     }
     kubernetes = {
       source  = "hashicorp/kubernetes"
@@ -22,7 +23,7 @@ provider "roadstead" {
 }
 
 module "shop" {
-  source     = "../../modules/cluster"
+  source     = "api.example.com/roadstead/cluster/roadstead"
   name       = "shop"
   node_pools = { workers = { size = 1 } }
 }

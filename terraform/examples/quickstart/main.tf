@@ -1,7 +1,7 @@
 # Creates a cluster and a node pool on the fleet started by `cargo xtask up`:
 #
 #   cargo xtask terraform
-#   terraform -chdir=terraform/examples/quickstart init
+#   SSL_CERT_FILE=$PWD/.roadstead/fleet-ca.pem terraform -chdir=terraform/examples/quickstart init
 #   terraform -chdir=terraform/examples/quickstart apply
 #   roadstead cluster kubeconfig quickstart --org demo --merge
 #
@@ -10,7 +10,7 @@
 terraform {
   required_providers {
     roadstead = {
-      source = "roadstead.local/roadstead/roadstead"
+      source = "127.0.0.1:8443/roadstead/roadstead"
     }
   }
 }

@@ -18,9 +18,86 @@ const INTRODUCTION: &str = "\
 <!-- Generated from the schemas in terraform/provider/src. To update this file, run:
      UPDATE_GOLDEN=1 cargo nextest run -p terraform-provider-roadstead reference -->
 
-The provider's source address is `roadstead.local/roadstead/roadstead`. Nested objects are attributes and not blocks, \
+The provider's source address is `HOST/roadstead/roadstead`, where `HOST` is the address of your fleet's manager. \
+Nested objects are attributes and not blocks, \
 so they are written with an equals sign: `timeouts = { create = \"20m\" }`. See the [guide](../guides/terraform.md) first.
 ";
+
+/// A group of types. Its `subcategory` in the registry's format is the audience and the subject.
+struct Subcategory {
+    audience: &'static str,
+    subject: &'static str,
+    /// Names without `roadstead_`. This includes ephemeral resources.
+    resources: &'static str,
+    data_sources: &'static str,
+}
+
+const TENANTS: &str = "Tenants";
+const OPERATORS: &str = "Operators";
+
+/// The audiences, each with its introduction.
+const AUDIENCES: [(&str, &str); 2] = [
+    (TENANTS, "These types are for the members and service accounts of an organization."),
+    (OPERATORS, "These types are for the company that runs the fleet. They need the operator role."),
+];
+
+const SUBCATEGORIES: &[Subcategory] = &[
+    Subcategory {
+        audience: TENANTS,
+        subject: "clusters",
+        resources: "addon cluster cluster_hibernation cluster_settings",
+        data_sources: "addon_catalog addons cluster cluster_availability cluster_keys cluster_status \
+            cluster_storage cluster_upgrade_check cluster_usage clusters control_plane_logs deleted_clusters \
+            operations receipts restore_point restore_points versions",
+    },
+    Subcategory {
+        audience: TENANTS,
+        subject: "nodes and clouds",
+        resources: "cloud_account join_token node_pool",
+        data_sources: "cloud_account_setup cloud_accounts cluster_agent_update defaults join_tokens machine_types \
+            node_binary node_pool node_pools retained_volumes",
+    },
+    Subcategory {
+        audience: TENANTS,
+        subject: "people and access",
+        resources: "access_entry api_token cluster_credentials identity_provider kubeconfig member \
+            security_policy service_account service_account_token",
+        data_sources: "access_entries api_tokens identity kubeconfig members operator_grants organizations \
+            service_accounts",
+    },
+    Subcategory {
+        audience: TENANTS,
+        subject: "audit and billing",
+        resources: "audit_sink webhook",
+        data_sources: "audit_events audit_sink_status cluster_audit_events cost_estimate price_list quotas \
+            statement subscription webhooks",
+    },
+    Subcategory {
+        audience: OPERATORS,
+        subject: "the fleet",
+        resources: "addon_catalog_entry agent_release cell_state enrollment_token operator rebalancing",
+        data_sources: "addon_catalog_entries cell_stop_check cells cloud_orphans cluster_placement \
+            enrollment_tokens fleet_audit_events fleet_ca fleet_format fleet_members fleet_status operators \
+            recovery_status shards",
+    },
+    Subcategory {
+        audience: OPERATORS,
+        subject: "organizations and their limits",
+        resources: "cloud_provider_access memory_budget organization plan price_list storage_quota subscription",
+        data_sources: "cloud_provider_access_rules organization_shard plans",
+    },
+];
+
+impl Subcategory {
+    fn title(&self) -> String {
+        format!("{}: {}", self.audience, self.subject)
+    }
+
+    fn contains(&self, one: &DocumentedType) -> bool {
+        let names = if one.kind == "Data Source" { self.data_sources } else { self.resources };
+        names.split(' ').any(|name| one.name.strip_prefix("roadstead_") == Some(name))
+    }
+}
 
 /// A resource, data source or ephemeral resource.
 struct DocumentedType {
@@ -61,7 +138,10 @@ impl DocumentedType {
         let notice = deprecation
             .map_or_else(String::new, |warning| format!("~> **Deprecated.** {}\n\n", warning.detail));
         let directory = format!("{slug}s/{}", self.name);
-        let mut page = render_page(&title, &notice, &self.schema, &format!("{directory}/{slug}.tf"));
+        let subcategory = SUBCATEGORIES.iter().find(|subcategory| subcategory.contains(self));
+        let subcategory = subcategory.unwrap_or_else(|| panic!("add {title} to SUBCATEGORIES")).title();
+        let mut page =
+            render_page(&title, &subcategory, &notice, &self.schema, &format!("{directory}/{slug}.tf"));
         if self.kind == "Resource" {
             let command = example(&format!("{directory}/import.sh"));
             write!(page, "\n## Import\n\n```shell\n{command}```\n").unwrap();
@@ -73,9 +153,10 @@ impl DocumentedType {
 #[test]
 fn the_reference_pages_are_current() {
     let types = documented_types();
-    let index = render_page("Roadstead Provider", "", &crate::settings::schema(), "provider/provider.tf");
-    let mut pages =
-        vec![(FILE.to_owned(), render_overview(&types)), ("terraform/docs/index.md".to_owned(), index)];
+    let mut pages = vec![
+        (FILE.to_owned(), render_overview(&types)),
+        ("terraform/docs/index.md".to_owned(), render_index(&types)),
+    ];
     pages.extend(types.iter().map(|one| (one.page(), one.render())));
 
     let docs = repository().join("terraform/docs");
@@ -105,6 +186,38 @@ fn the_reference_pages_are_current() {
     );
 }
 
+/// A new argument of these resources must reach the users of the module too.
+#[test]
+fn the_cluster_module_offers_every_argument() {
+    fn names(attributes: &[Attribute]) -> Vec<&'static str> {
+        let arguments = attributes.iter().filter(|attribute| attribute.is_configurable());
+        arguments.flat_map(|one| names(one.nested()).into_iter().chain([one.name])).collect()
+    }
+
+    let read = |name| std::fs::read_to_string(repository().join("terraform/modules/cluster").join(name));
+    let main = read("main.tf").unwrap();
+    let variables = read("variables.tf").unwrap();
+    let assigns = |text: &str, name: &str| {
+        text.split_whitespace().collect::<Vec<_>>().windows(2).any(|words| words == [name, "="])
+    };
+
+    let mut missing = Vec::new();
+    for block in main.split("\nresource \"").skip(1) {
+        let type_name = block.split('"').next().unwrap();
+        let schema =
+            crate::resources::all().iter().find(|one| one.type_name() == type_name).unwrap().schema();
+        for argument in schema.attributes.iter().filter(|one| one.is_configurable()) {
+            let is_offered = assigns(block, argument.name)
+                && names(argument.nested()).iter().all(|name| assigns(&variables, name));
+            if !is_offered {
+                missing.push(format!("{type_name}.{}", argument.name));
+            }
+        }
+    }
+    let of_forks = ["fork_source", "fork_point", "fork_replace_lost_volumes"];
+    assert_eq!(missing, of_forks.map(|name| format!("roadstead_cluster.{name}")));
+}
+
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
@@ -122,17 +235,42 @@ fn summary(schema: &Schema) -> String {
 
 fn render_overview(types: &[DocumentedType]) -> String {
     let mut page = INTRODUCTION.to_owned();
-    write_section(&mut page, "Provider configuration", &crate::settings::schema());
-    for one in types {
-        write_section(&mut page, &format!("{} `{}`", one.kind, one.name), &one.schema);
-        writeln!(page, "\n[Example](../../{})", one.page()).unwrap();
+    write_section(&mut page, "## Provider configuration", &crate::settings::schema());
+    for (audience, introduction) in AUDIENCES {
+        writeln!(page, "\n## {audience}\n\n{introduction}").unwrap();
+        for subcategory in SUBCATEGORIES.iter().filter(|subcategory| subcategory.audience == audience) {
+            for one in types.iter().filter(|one| subcategory.contains(one)) {
+                write_section(&mut page, &format!("### {} `{}`", one.kind, one.name), &one.schema);
+                writeln!(page, "\n[Example](../../{})", one.page()).unwrap();
+            }
+        }
     }
     page
 }
 
-fn render_page(title: &str, notice: &str, schema: &Schema, example_name: &str) -> String {
+/// Renders the provider's own page, with a list of all types.
+fn render_index(types: &[DocumentedType]) -> String {
+    let mut page =
+        render_page("Roadstead Provider", "", "", &crate::settings::schema(), "provider/provider.tf");
+    for (audience, introduction) in AUDIENCES {
+        writeln!(page, "\n## {audience}\n\n{introduction}").unwrap();
+        for subcategory in SUBCATEGORIES.iter().filter(|subcategory| subcategory.audience == audience) {
+            writeln!(page, "\n### {}\n\n| Type | Kind | Purpose |\n|---|---|---|", subcategory.title())
+                .unwrap();
+            for one in types.iter().filter(|one| subcategory.contains(one)) {
+                let link = one.page().replace("terraform/docs/", "");
+                writeln!(page, "| [`{}`]({link}) | {} | {} |", one.name, one.kind, summary(&one.schema))
+                    .unwrap();
+            }
+        }
+    }
+    page
+}
+
+fn render_page(title: &str, subcategory: &str, notice: &str, schema: &Schema, example_name: &str) -> String {
     let mut page = format!(
         "---\n# Generated from the provider's schemas and examples. Do not edit.\npage_title: \"{title}\"\n\
+         subcategory: \"{subcategory}\"\n\
          description: |-\n  {}\n---\n\n# {title}\n\n{notice}{}\n\n## Example Usage\n\n```terraform\n{}```\n\n## Schema\n\n",
         summary(schema),
         schema.description,
@@ -142,8 +280,8 @@ fn render_page(title: &str, notice: &str, schema: &Schema, example_name: &str) -
     page
 }
 
-fn write_section(page: &mut String, title: &str, schema: &Schema) {
-    writeln!(page, "\n## {title}\n\n{}\n", schema.description).unwrap();
+fn write_section(page: &mut String, heading: &str, schema: &Schema) {
+    writeln!(page, "\n{heading}\n\n{}\n", schema.description).unwrap();
     write_table(page, schema);
 }
 

@@ -3,7 +3,7 @@
 terraform {
   required_providers {
     roadstead = {
-      source = "roadstead.local/roadstead/roadstead"
+      source = "api.example.com/roadstead/roadstead"
     }
   }
 }

@@ -14,9 +14,9 @@ use tempfile::TempDir;
 
 use crate::CommandOutput;
 
-/// The provider's source address in configurations. The host does not exist, so the provider can only come
-/// from a mirror.
-pub const PROVIDER_SOURCE: &str = "roadstead.local/roadstead/roadstead";
+/// The provider's source address in the examples. No fleet has this host, so the provider can only come from a
+/// mirror.
+pub const PROVIDER_SOURCE: &str = "api.example.com/roadstead/roadstead";
 
 /// After this time a run is interrupted, which makes it report the pending operation. The provider's own
 /// timeouts are longer than a test can wait.
