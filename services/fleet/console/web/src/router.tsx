@@ -1,5 +1,7 @@
 /**
- * All routes of the console. Pages behind the sign-in are loaded lazily, on first use or while the user types their
+ * All routes of the console. Most pages need none: an area's layout finds them in its `sections.ts`.
+ *
+ * Pages behind the sign-in are loaded lazily, on first use or while the user types their
  * password, so that the first page loads quickly.
  */
 
@@ -14,10 +16,9 @@ import {
 } from "@tanstack/react-router";
 import * as calls from "./api/calls";
 import { ApiError } from "./api/http";
-import { Accept } from "./pages/Accept";
 import { Failed, NotFound } from "./pages/Failed";
-import { SignIn } from "./pages/SignIn";
-import { roleIn, sessionQuery } from "./session";
+import { SignIn } from "./pages/auth/SignIn";
+import { sessionQuery } from "./session";
 import { Loading } from "./ui/basics";
 
 export const queryClient = new QueryClient({
@@ -45,9 +46,9 @@ const signIn = createRoute({
   component: SignIn,
 });
 
-const accept = createRoute({ getParentRoute: () => root, path: "/accept", component: Accept });
+const accept = createRoute({ getParentRoute: () => root, path: "/accept", component: lazyRouteComponent(() => import("./pages/auth/Accept"), "Accept") });
 
-const emailLinkPages = () => import("./pages/EmailLinks");
+const emailLinkPages = () => import("./pages/auth/EmailLinks");
 
 const signUp = createRoute({ getParentRoute: () => root, path: "/sign-up", component: lazyRouteComponent(emailLinkPages, "SignUp") });
 
@@ -57,7 +58,7 @@ const resetPassword = createRoute({
   component: lazyRouteComponent(emailLinkPages, "ResetPassword"),
 });
 
-const ssoPages = () => import("./pages/SingleSignOn");
+const ssoPages = () => import("./pages/auth/SingleSignOn");
 
 const singleSignOn = createRoute({ getParentRoute: () => root, path: "/sso", component: lazyRouteComponent(ssoPages, "SingleSignOn") });
 const cliSignIn = createRoute({ getParentRoute: () => root, path: "/cli-sign-in", component: lazyRouteComponent(ssoPages, "CliSignIn") });
@@ -84,108 +85,29 @@ const home = createRoute({
     const first =
       context.identity.memberships[0]?.organization ??
       (await queryClient.ensureQueryData(organizationsQuery))[0]?.name;
-    if (first) throw redirect({ to: "/o/$org/clusters", params: { org: first }, replace: true });
+    if (first) throw redirect({ to: "/o/$org", params: { org: first }, replace: true });
+    if (context.identity.operator) throw redirect({ to: "/admin/$", params: { _splat: "organizations" }, replace: true });
   },
-  component: lazyRouteComponent(() => import("./pages/Fleet"), "Fleet"),
+  component: lazyRouteComponent(signedInPages, "NoOrganization"),
 });
 
 export const organizationsQuery = { queryKey: ["organizations"], queryFn: calls.organizations };
 
-const fleet = createRoute({
-  getParentRoute: () => app,
-  path: "/fleet",
-  component: lazyRouteComponent(() => import("./pages/Fleet"), "Fleet"),
-});
+const admin = createRoute({ getParentRoute: () => app, path: "/admin/$", component: lazyRouteComponent(signedInPages, "AdminArea") });
+const account = createRoute({ getParentRoute: () => app, path: "/account/$", component: lazyRouteComponent(signedInPages, "AccountArea") });
+const help = createRoute({ getParentRoute: () => app, path: "/help", component: lazyRouteComponent(() => import("./pages/Help"), "Help") });
 
-const fleetMaintenance = createRoute({
-  getParentRoute: () => app,
-  path: "/fleet/maintenance",
-  component: lazyRouteComponent(() => import("./pages/Fleet"), "FleetMaintenance"),
-});
-
-const account = createRoute({
-  getParentRoute: () => app,
-  path: "/account",
-  component: lazyRouteComponent(() => import("./pages/Account"), "Account"),
-});
-
-const organization = createRoute({
-  getParentRoute: () => app,
-  path: "/o/$org",
-  beforeLoad: ({ context, params }) => {
-    // All pages below need the organization's events, which the billing role may not watch.
-    if (roleIn(context.identity, params.org) === "billing") {
-      throw redirect({ to: "/organizations/$org/$tab", params: { org: params.org, tab: "billing" }, replace: true });
-    }
-  },
-  component: lazyRouteComponent(signedInPages, "OrganizationLayout"),
-});
-
-const organizationIndex = createRoute({
-  getParentRoute: () => organization,
-  path: "/",
-  beforeLoad: ({ params }) => {
-    throw redirect({ to: "/o/$org/clusters", params, replace: true });
-  },
-});
-
-const clusters = createRoute({ getParentRoute: () => organization, path: "/clusters", component: lazyRouteComponent(signedInPages, "Clusters") });
-
-const newCluster = createRoute({
-  getParentRoute: () => organization,
-  path: "/clusters/new",
-  component: lazyRouteComponent(() => import("./pages/NewCluster"), "NewCluster"),
-});
-
-const members = createRoute({
-  getParentRoute: () => organization,
-  path: "/members",
-  component: lazyRouteComponent(() => import("./pages/Members"), "Members"),
-});
-
-const tokens = createRoute({
-  getParentRoute: () => organization,
-  path: "/tokens",
-  component: lazyRouteComponent(() => import("./pages/Tokens"), "Tokens"),
-});
+const organization = createRoute({ getParentRoute: () => app, path: "/o/$org", component: lazyRouteComponent(signedInPages, "OrganizationLayout") });
+const organizationIndex = createRoute({ getParentRoute: () => organization, path: "/", component: lazyRouteComponent(signedInPages, "OrganizationIndex") });
+const organizationTab = createRoute({ getParentRoute: () => organization, path: "/$tab", component: lazyRouteComponent(signedInPages, "OrganizationArea") });
 
 const clusterPages = () => import("./pages/cluster");
 
-const cluster = createRoute({
-  getParentRoute: () => organization,
-  path: "/clusters/$cluster",
-  component: lazyRouteComponent(clusterPages, "ClusterLayout"),
-});
-
-const overview = createRoute({
-  getParentRoute: () => cluster,
-  path: "/",
-  component: lazyRouteComponent(clusterPages, "Overview"),
-});
-
-const nodes = createRoute({
-  getParentRoute: () => cluster,
-  path: "/nodes",
-  component: lazyRouteComponent(clusterPages, "Nodes"),
-});
-
-const workloads = createRoute({
-  getParentRoute: () => cluster,
-  path: "/workloads",
-  component: lazyRouteComponent(clusterPages, "Workloads"),
-});
-
-const events = createRoute({
-  getParentRoute: () => cluster,
-  path: "/events",
-  component: lazyRouteComponent(clusterPages, "Events"),
-});
-
-const resourceList = createRoute({
-  getParentRoute: () => cluster,
-  path: "/resources/$resource",
-  component: lazyRouteComponent(clusterPages, "ResourceList"),
-});
+const cluster = createRoute({ getParentRoute: () => organization, path: "/clusters/$cluster", component: lazyRouteComponent(clusterPages, "ClusterLayout") });
+const overview = createRoute({ getParentRoute: () => cluster, path: "/" });
+const clusterTab = createRoute({ getParentRoute: () => cluster, path: "/$tab" });
+const pool = createRoute({ getParentRoute: () => cluster, path: "/pools/$pool", component: lazyRouteComponent(() => import("./pages/nodes/Pool"), "Pool") });
+const resourceList = createRoute({ getParentRoute: () => cluster, path: "/resources/$resource", component: lazyRouteComponent(clusterPages, "ResourceList") });
 
 const object = createRoute({
   getParentRoute: () => cluster,
@@ -193,39 +115,8 @@ const object = createRoute({
   component: lazyRouteComponent(clusterPages, "ObjectPage"),
 });
 
-const usage = createRoute({
-  getParentRoute: () => cluster,
-  path: "/usage",
-  component: lazyRouteComponent(clusterPages, "Usage"),
-});
-
-const placement = createRoute({
-  getParentRoute: () => cluster,
-  path: "/placement",
-  component: lazyRouteComponent(clusterPages, "Placement"),
-});
-
-const tabPages = () => import("./pages/TabPages");
-
-const clusterTab = createRoute({ getParentRoute: () => cluster, path: "/$tab", component: lazyRouteComponent(tabPages, "ClusterTab") });
-const fleetTab = createRoute({ getParentRoute: () => app, path: "/service/$tab", component: lazyRouteComponent(tabPages, "FleetTab") });
-const accountTab = createRoute({ getParentRoute: () => app, path: "/account/$tab", component: lazyRouteComponent(tabPages, "AccountTab") });
-
-const organizationTab = createRoute({
-  getParentRoute: () => app,
-  path: "/organizations/$org/$tab",
-  component: lazyRouteComponent(tabPages, "OrganizationTab"),
-});
-
-const clusterTree = cluster.addChildren([overview, nodes, workloads, events, resourceList, object, usage, placement, clusterTab]);
-const organizationTree = organization.addChildren([
-  organizationIndex,
-  clusters,
-  newCluster,
-  members,
-  tokens,
-  clusterTree,
-]);
+const clusterTree = cluster.addChildren([overview, clusterTab, pool, resourceList, object]);
+const organizationTree = organization.addChildren([organizationIndex, organizationTab, clusterTree]);
 
 export const router = createRouter({
   routeTree: root.addChildren([
@@ -235,7 +126,7 @@ export const router = createRouter({
     accept,
     signUp,
     resetPassword,
-    app.addChildren([home, fleet, fleetMaintenance, fleetTab, account, accountTab, organizationTab, organizationTree]),
+    app.addChildren([home, admin, account, help, organizationTree]),
   ]),
   context: {},
   // The default reads values as JSON, which would turn a name such as `123` into a number.

@@ -1,18 +1,19 @@
-/** One function per REST API call. The pages of `pages/tabs.ts` name their own paths instead. */
+/** One function per REST API call. Pages that only show and edit a resource name its path instead (`pages/Resource.tsx`). */
 
 import { request } from "./http";
 import type {
   AcceptInvitation,
   ApiToken,
+  ChangeImpact,
   Cluster,
   ClusterPlacement,
   ClusterUsage,
   CreateCluster,
-  CreatedToken,
   CreateEnrollmentToken,
   CreateFork,
   CreateNodePool,
-  CreateToken,
+  Defaults,
+  DryRun,
   EnrollmentToken,
   EnrollmentTokenInfo,
   FleetCa,
@@ -22,7 +23,6 @@ import type {
   Fork,
   Identity,
   JoinToken,
-  JoinTokenInfo,
   Kubeconfig,
   MachineType,
   Member,
@@ -44,6 +44,7 @@ import type {
   StorageStatus,
   Undelete,
   UpdateCluster,
+  UpdateNodePool,
   Version,
 } from "./types";
 
@@ -120,8 +121,6 @@ export const removeMember = (o: string, user: string) =>
   request<void>(`${org(o)}/members/${seg(user)}`, { method: "DELETE" });
 
 export const tokens = () => all<ApiToken>("/tokens");
-export const createToken = (body: CreateToken) => request<CreatedToken>("/tokens", { method: "POST", body });
-export const deleteToken = (id: string) => request<void>(`/tokens/${seg(id)}`, { method: "DELETE" });
 
 // ---- clusters ----
 
@@ -134,6 +133,15 @@ export const changeCluster = (o: string, c: string, body: UpdateCluster) =>
   request<Cluster>(cluster(o, c), { method: "PATCH", body });
 export const deleteCluster = (o: string, c: string) =>
   request<Operation>(cluster(o, c), { method: "DELETE" });
+export const wakeCluster = (o: string, c: string) => request<Cluster>(`${cluster(o, c)}/wake`, { method: "POST" });
+export const hibernateCluster = (o: string, c: string, reason: string) =>
+  request<Cluster>(`${cluster(o, c)}/hibernate`, { method: "POST", body: { reason } });
+export const setReplicas = (o: string, c: string, replicas: number) =>
+  request<Operation>(`${cluster(o, c)}/resize`, { method: "POST", body: { replicas } });
+/** Returns what a change would do. `change` names it, as in the schema `DryRun`. */
+export const dryRun = (o: string, c: string, change: DryRun["change"], fields: object = {}) =>
+  request<ChangeImpact>(`${cluster(o, c)}/dry-runs`, { method: "POST", body: { change, ...fields } });
+export const defaults = (o: string) => request<Defaults>(`${org(o)}/defaults`);
 export const deletedClusters = (o: string) => all<Cluster>(`${org(o)}/deleted-clusters`);
 export const recoverCluster = (o: string, id: string, name: string) =>
   request<Cluster>(`${org(o)}/deleted-clusters/${seg(id)}/recover`, { method: "POST", body: { name } });
@@ -145,9 +153,6 @@ export const repairAccess = (o: string, c: string) =>
   request<{ restored: string[] }>(`${cluster(o, c)}/repair-access`, { method: "POST" });
 export const createJoinToken = (o: string, c: string) =>
   request<JoinToken>(`${cluster(o, c)}/join-tokens`, { method: "POST", body: {} });
-export const joinTokens = (o: string, c: string, signal?: AbortSignal) => all<JoinTokenInfo>(`${cluster(o, c)}/join-tokens`, signal);
-export const deleteJoinToken = (o: string, c: string, id: string) =>
-  request<void>(`${cluster(o, c)}/join-tokens/${seg(id)}`, { method: "DELETE" });
 export const receipts = (o: string) => all<Receipt>(`${org(o)}/receipts`);
 
 /** Idempotency keys of restores that have not succeeded yet, by cluster and request. */
@@ -195,8 +200,8 @@ export const fork = (o: string, body: CreateFork) =>
 
 export const createNodePool = (o: string, c: string, body: CreateNodePool) =>
   request<NodePool>(`${cluster(o, c)}/nodepools`, { method: "POST", body });
-export const resizeNodePool = (o: string, c: string, pool: string, size: number) =>
-  request<NodePool>(`${cluster(o, c)}/nodepools/${seg(pool)}`, { method: "PATCH", body: { size } });
+export const changeNodePool = (o: string, c: string, pool: string, body: UpdateNodePool) =>
+  request<NodePool>(`${cluster(o, c)}/nodepools/${seg(pool)}`, { method: "PATCH", body });
 export const deleteNodePool = (o: string, c: string, pool: string) =>
   request<Operation>(`${cluster(o, c)}/nodepools/${seg(pool)}`, { method: "DELETE" });
 /** A removal lowers the size of a fixed-size pool. */

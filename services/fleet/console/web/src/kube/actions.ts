@@ -28,6 +28,19 @@ export function newService({ name, type, selector, ...port }: Exposure) {
   return { apiVersion: "v1", kind: "Service", metadata: { name, labels: selector }, spec: { type, selector, ports: [port] } };
 }
 
+/** Returns a Job that runs a CronJob once, like `kubectl create job --from`. */
+export function jobFromCronJob({ metadata: { name, uid }, spec }: AnyObject) {
+  const template = spec?.jobTemplate ?? {};
+  const metadata = {
+    // The server cuts the prefix to leave room for its suffix.
+    generateName: `${name}-manual-`,
+    labels: template.metadata?.labels,
+    annotations: { ...template.metadata?.annotations, "cronjob.kubernetes.io/instantiate": "manual" },
+    ownerReferences: [{ apiVersion: "batch/v1", kind: "CronJob", name, uid, controller: true }],
+  };
+  return { apiVersion: "batch/v1", kind: "Job", metadata, spec: template.spec };
+}
+
 export type Revision = { number: number; created: string | undefined; template: Record<string, any> };
 
 /** Returns the revisions of a workload among ReplicaSets or ControllerRevisions, newest first. The first is the current one. */

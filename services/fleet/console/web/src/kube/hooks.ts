@@ -143,23 +143,57 @@ export const discoveryQuery = (kube: KubeCluster) =>
 /** Returns the cluster's resource types, including custom ones. */
 export const useDiscovery = () => useQuery(discoveryQuery(useKube()));
 
-type RulesReview = { status: { incomplete?: boolean; resourceRules?: { verbs: string[]; apiGroups?: string[]; resources?: string[] }[] } };
+type ResourceRule = { verbs: string[]; apiGroups?: string[]; resources?: string[]; resourceNames?: string[] };
+type RulesReview = { status: { resourceRules?: ResourceRule[]; nonResourceRules?: { verbs: string[]; nonResourceURLs?: string[] }[] } };
+
+/** A review needs a namespace. This is not a valid name, so it has no bindings, and the result has only cluster-wide rights. */
+const NO_NAMESPACE = "-";
+
+/** Asks for the user's rights in `namespace`, or without one for those in all namespaces. */
+export const rulesQuery = (kube: KubeCluster, namespace: string | undefined) =>
+  queryOptions({
+    queryKey: ["rules", kube.base, namespace || NO_NAMESPACE],
+    queryFn: () => {
+      const body = { apiVersion: "authorization.k8s.io/v1", kind: "SelfSubjectRulesReview", spec: { namespace: namespace || NO_NAMESPACE } };
+      return kube.request<RulesReview>("/apis/authorization.k8s.io/v1/selfsubjectrulesreviews", { method: "POST", body });
+    },
+    staleTime: 60_000,
+  });
+
+const covers = (list: string[] | undefined, value: string) => list?.some((one) => one === "*" || one === value) ?? false;
+
+/** A rule for named objects says nothing about the others, and is ignored. */
+export const isAllowed = (review: RulesReview | undefined, verb: string, group: string, resource: string) =>
+  review?.status.resourceRules?.some((rule) => !rule.resourceNames?.length && covers(rule.verbs, verb) && covers(rule.apiGroups, group) && covers(rule.resources, resource)) ?? false;
+
+/** Returns the user's rights in `namespace`. If the review fails, they allow everything, and the server decides alone. */
+export function useRules(kube: KubeCluster, namespace: string | undefined, enabled: boolean) {
+  const everywhere = useQuery({ ...rulesQuery(kube, undefined), enabled });
+  // An admin needs no further review for each namespace.
+  const needsLocal = Boolean(namespace) && everywhere.isSuccess && !isAllowed(everywhere.data, "*", "*", "*");
+  const local = useQuery({ ...rulesQuery(kube, namespace), enabled: enabled && needsLocal });
+  const hasFailed = everywhere.isError || local.isError;
+  const coversUrl = (pattern: string, url: string) => (pattern.endsWith("*") ? url.startsWith(pattern.slice(0, -1)) : url === pattern);
+  return {
+    isLoading: everywhere.isLoading || local.isLoading,
+    allows: (verb: string, group: string, resource: string) => hasFailed || isAllowed(local.data ?? everywhere.data, verb, group, resource),
+    allowsUrl: (url: string) => everywhere.data?.status.nonResourceRules?.some((rule) => covers(rule.verbs, "get") && rule.nonResourceURLs?.some((one) => coversUrl(one, url))) ?? false,
+  };
+}
 
 /**
- * Returns a function that tells whether to offer an action in `namespace`, such as `can("create", "", "pods/exec")`. It
- * is false in a view of the past. The server makes the actual decision.
+ * Returns a function that tells whether to offer an action in `namespace`, such as `can("create", "", "pods/exec")`.
+ * Without a namespace, the action must be allowed in all of them. It is false in a view of the past.
  */
 export function useCan(namespace: string | undefined): (verb: string, group: string, resource: string) => boolean {
   const kube = useKube();
-  const spec = { namespace: namespace || "default" };
-  const body = { apiVersion: "authorization.k8s.io/v1", kind: "SelfSubjectRulesReview", spec };
-  const { data, isError } = useQuery({
-    queryKey: ["rules", kube.base, spec.namespace],
-    queryFn: () => kube.request<RulesReview>("/apis/authorization.k8s.io/v1/selfsubjectrulesreviews", { method: "POST", body }),
-    enabled: !kube.revision,
-    staleTime: 60_000,
-  });
-  const has = (list: string[] | undefined, value: string) => list?.some((one) => one === "*" || one === value);
-  return (verb, group, resource) =>
-    isError || Boolean(data?.status.resourceRules?.some((rule) => has(rule.verbs, verb) && has(rule.apiGroups, group) && has(rule.resources, resource)));
+  return useRules(kube, namespace, !kube.revision).allows;
+}
+
+/** Returns a function that tells whether the user may list a type in `namespace`. In a view of the past, it is true. */
+export function useCanList(namespace: string | undefined): (resource: ApiResource) => boolean {
+  const { revision } = useKube();
+  const canHere = useCan(namespace);
+  const canEverywhere = useCan(undefined);
+  return ({ namespaced, group, plural }) => revision !== undefined || (namespaced ? canHere : canEverywhere)("list", group, plural);
 }

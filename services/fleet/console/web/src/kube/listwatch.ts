@@ -15,7 +15,7 @@ import type { KubeObject } from "./types";
 /** The state that a page renders. Every change creates a new object, so `===` detects changes. */
 export type Snapshot<T> = {
   items: readonly T[];
-  /** `loading` until the first list; `reconnecting` after a transient error; `failed` after 401, 403 or 404. */
+  /** `loading` until the first list is complete, with the items that have arrived; `reconnecting` after a transient error; `failed` after 401, 403 or 404. */
   phase: "loading" | "live" | "reconnecting" | "failed";
   error: ApiError | undefined;
   /** True if the collection has more than {@link MAX_ITEMS} objects. */
@@ -62,8 +62,9 @@ export type WatchEvent =
 /** Maximum objects kept per collection. Bounds browser memory; a longer table would not be usable. */
 export const MAX_ITEMS = 20_000;
 
-/** Objects per list request. */
+/** Objects per list request. The first request is small, so that a page can show something at once. */
 const PAGE = 500;
+const FIRST_PAGE = 100;
 
 /** The server ends a watch after five minutes. A shorter timeout with jitter spreads out the reconnects. */
 const WATCH_SECONDS = 270;
@@ -204,7 +205,7 @@ export class ListWatch<T extends KubeObject> {
     let version = "";
     let next = "";
     do {
-      const response = await this.#get({ limit: String(PAGE), ...(next && { continue: next }) }, stop);
+      const response = await this.#get({ limit: String(next ? PAGE : FIRST_PAGE), ...(next && { continue: next }) }, stop);
       const list = (await response.json()) as Table & {
         metadata: { resourceVersion: string; continue?: string };
         items?: T[] | null;
@@ -213,6 +214,10 @@ export class ListWatch<T extends KubeObject> {
       if (next === "") this.#columns = list.columnDefinitions ?? undefined;
       version = list.metadata.resourceVersion;
       next = list.metadata.continue ?? "";
+      if (next !== "" && this.#snapshot.phase === "loading") {
+        this.#objects = objects;
+        this.#publish("loading");
+      }
     } while (next !== "" && objects.size < MAX_ITEMS);
     this.#truncated = next !== "";
     this.#objects = objects;

@@ -23,6 +23,8 @@ export function quantity(text: string | undefined): number {
   return Number.isFinite(value) ? value : 0;
 }
 
+export const cores = (value: number) => (value > 0 && value < 1 ? `${Number((value * 1000).toPrecision(3))}m` : String(Number(value.toFixed(2))));
+
 /** `cpu` is in cores, and `memory` in bytes. */
 export type ResourceUsage = { name: string; cpu: number; memory: number };
 /** `time` is in seconds since 1970. */
@@ -35,22 +37,41 @@ function sum(name: string, parts: readonly Omit<ResourceUsage, "name">[]): Resou
   return parts.reduce<ResourceUsage>((total, part) => ({ name, cpu: total.cpu + part.cpu, memory: total.memory + part.memory }), { name, cpu: 0, memory: 0 });
 }
 
-/** Appends a list of node or pod metrics to `samples`, and drops the old ones. An empty list adds none. */
-export function withSample(samples: readonly Sample[], time: number, { items }: MetricsList): Sample[] {
-  const objects = (Array.isArray(items) ? items : []).map((item) => {
+/** Returns the usage of each node or pod. A pod's name is `NAMESPACE/NAME`. */
+function usageOf({ items }: MetricsList): ResourceUsage[] {
+  return (Array.isArray(items) ? items : []).map((item) => {
     const parts = (Array.isArray(item.containers) ? item.containers : [item]).map(({ usage }) => ({ cpu: quantity(usage?.cpu), memory: quantity(usage?.memory) }));
     return sum([item.metadata?.namespace, item.metadata?.name].map(textOf).filter(Boolean).join("/"), parts);
   });
+}
+
+/** Appends a list of node or pod metrics to `samples`, and drops the old ones. An empty list adds none. */
+export function withSample(samples: readonly Sample[], time: number, list: MetricsList): Sample[] {
+  const objects = usageOf(list);
   const top = (key: "cpu" | "memory") => objects.toSorted((a, b) => b[key] - a[key]).slice(0, MAX_RANKED);
   const recent = samples.filter((old) => old.time < time && old.time > time - (MAX_SAMPLES * POLL_MS) / 1000);
   if (objects.length === 0) return recent;
   return [...recent, { time, total: sum("Total", objects), heaviest: [...new Set([...top("cpu"), ...top("memory")])] }].slice(-MAX_SAMPLES);
 }
 
+const metricsPath = (plural: "nodes" | "pods", namespace: string | undefined) =>
+  resourcePath({ group: "metrics.k8s.io", version: "v1beta1", plural, namespaced: plural === "pods" }, namespace);
+
+/** Polls the present usage of pods, by `NAMESPACE/NAME`. */
+export function usePodUsage(namespace: string | undefined, enabled: boolean) {
+  const kube = useKube();
+  return useQuery({
+    queryKey: ["pod-usage", kube.base, namespace],
+    queryFn: async ({ signal }) => new Map(usageOf(await kube.request<MetricsList>(metricsPath("pods", namespace), { signal })).map((usage) => [usage.name, usage])),
+    enabled,
+    refetchInterval: POLL_MS,
+  });
+}
+
 /** Polls the metrics of all nodes or pods, or of the one with `name`, while the component is mounted and visible. */
 export function useSamples(plural: "nodes" | "pods", namespace: string | undefined, name: string | undefined) {
   const [kube, client] = [useKube(), useQueryClient()];
-  const path = resourcePath({ group: "metrics.k8s.io", version: "v1beta1", plural, namespaced: plural === "pods" }, namespace);
+  const path = metricsPath(plural, namespace);
   // A GET by name would fail with 404 until the first measurement.
   const query = { fieldSelector: name && `metadata.name=${name.replace(/[\\,=]/g, "\\$&")}` };
   const queryKey = ["metrics", kube.base, path, name];

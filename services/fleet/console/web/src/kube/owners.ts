@@ -1,5 +1,6 @@
 /** Follows owner references. Pure. */
 
+import { isCustom } from "./resources";
 import type { AnyObject, KubeObject, Pod } from "./types";
 
 const controllerOf = (object: KubeObject): string | undefined =>
@@ -51,16 +52,14 @@ export function descendantTypes(resource: string): readonly string[] {
     case "services":
       return ["endpointslices.discovery.k8s.io"];
   }
-  // The group of a custom resource has a dot. Built-in groups have none, or end in `k8s.io`.
-  const custom = resource.split(".").length > 2 && !resource.endsWith(".k8s.io");
-  return custom ? ["deployments.apps", "statefulsets.apps", "daemonsets.apps", "replicasets.apps", "cronjobs.batch", "jobs.batch", "pods", "services"] : [];
+  return isCustom(resource) ? ["deployments.apps", "statefulsets.apps", "daemonsets.apps", "replicasets.apps", "cronjobs.batch", "jobs.batch", "pods", "services"] : [];
 }
 
 /** Returns the objects below `root` in depth-first order, newest first. Each appears once, even if references form a cycle. */
 export function descendants(root: KubeObject, candidates: readonly TypedObject[]): TreeRow[] {
   const created = ({ object }: TypedObject) => object.metadata.creationTimestamp ?? "";
   const children = new Map<string, TypedObject[]>();
-  for (const candidate of candidates.toSorted((a, b) => created(b).localeCompare(created(a)))) {
+  for (const candidate of candidates.toSorted((a, b) => (created(a) < created(b) ? 1 : -Number(created(a) > created(b))))) {
     for (const { uid } of candidate.object.metadata.ownerReferences ?? []) {
       if (!children.get(uid)?.push(candidate)) children.set(uid, [candidate]);
     }

@@ -68,6 +68,9 @@ export function resourcePath(resource: Pick<ApiResource, "group" | "version" | "
   return `/${[...root, resource.version, ...scope, resource.plural, ...(name === undefined ? [] : [name])].map(segment).join("/")}`;
 }
 
+/** The group of a custom resource has a dot. Built-in groups have none, or end in `k8s.io`. */
+export const isCustom = (id: string) => id.split(".").length > 2 && !id.endsWith(".k8s.io");
+
 /** Returns the plural of a type's kind, such as `NetworkPolicies`. */
 export function pluralTitle({ kind, plural }: Pick<ApiResource, "kind" | "plural">): string {
   return [...plural].map((letter, index) => (kind[index]?.toLowerCase() === letter ? kind[index] : letter)).join("");

@@ -26,21 +26,8 @@ export function NotFound() {
       <Empty title="Page not found">
         <p>It may have been deleted or renamed, or you may not have access to it.</p>
         <Link to="/" className="button">
-          Back to clusters
+          Back to the start
         </Link>
-      </Empty>
-    </main>
-  );
-}
-
-/** Shown instead of a page that the user's role does not allow. The server enforces the same rule. */
-export function NotAllowed({ requiredRole }: { requiredRole: string }) {
-  return (
-    <main id="content" className="narrow">
-      <Empty title="Not allowed">
-        <p>
-          This page requires the {requiredRole} role. <Link to="/">Back to clusters</Link>
-        </p>
       </Empty>
     </main>
   );

@@ -1,36 +1,53 @@
 /** The command palette: finds pages, clusters, resource types and objects by name. It loads when it is first opened. */
 
 import { Dialog } from "@base-ui/react/dialog";
-import { type QueryFunctionContext, useQueries, useQuery } from "@tanstack/react-query";
+import { type QueryClient, type QueryFunctionContext, useQueries, useQuery } from "@tanstack/react-query";
 import { useNavigate, useParams } from "@tanstack/react-router";
 import { type KeyboardEvent, useEffect, useId, useState } from "react";
 import * as calls from "../api/calls";
 import type { Cluster } from "../api/types";
-import { discoveryQuery, KubeCluster } from "../kube/hooks";
+import { discoveryQuery, isAllowed, KubeCluster, rulesQuery } from "../kube/hooks";
 import { type ApiResource, pluralTitle, resourcePath, segment } from "../kube/resources";
 import type { KubeObject } from "../kube/types";
 import { byName, useLive } from "../live";
-import { roleIn, useIdentity } from "../session";
+import { permissionsQuery, type Rights, rightsOf } from "../rights";
+import { useIdentity } from "../session";
 import { applyTheme } from "../ui/theme";
-import { clusterTabs, fleetTabs, organizationTabs, tabsFor } from "./tabs";
+import { accountSections } from "./account/sections";
+import { adminSections } from "./admin/sections";
+import { ownNamespacesQuery } from "./cluster/context";
+import { clusterSections } from "./cluster/sections";
+import { allowedSections, pageUrl, type Section } from "./navigation";
+import { organizationSections } from "./organization/sections";
 
 /** `target` is a URL of the console, or an action. */
-type Entry = { text: string; hint: string; keywords?: string; target: string | (() => void) };
+type Entry = { text: string; hint: string; keywords?: string | undefined; target: string | (() => void) };
 
-/** Limits of one search. Each cluster costs one request per type. */
+/** Limits of one search. Each cluster costs one request per type, or for a limited user one per type and namespace. */
 const MAX_RESULTS = 40;
 const MAX_CLUSTERS = 10;
+const MAX_NAMESPACES = 10;
 const MAX_OBJECTS_PER_TYPE = "5000";
 const SEARCHED = ["deployments.apps", "statefulsets.apps", "daemonsets.apps", "cronjobs.batch", "jobs.batch", "services", "ingresses.networking.k8s.io", "configmaps", "secrets", "persistentvolumeclaims", "pods", "nodes", "namespaces"];
 
+function pagesOf<Access>(sections: readonly Section<Access>[], access: Access, root: string, area: string): Entry[] {
+  return allowedSections(sections, access).flatMap((section) =>
+    section.pages.map(({ title, path, keywords }) => ({ text: title, hint: title === section.title ? area : `${section.title} · ${area}`, keywords, target: pageUrl(root, path) })),
+  );
+}
+
 export default function Palette({ onClose }: { onClose: () => void }) {
   const identity = useIdentity();
-  const { org, cluster } = useParams({ strict: false });
+  const { org = "", cluster } = useParams({ strict: false });
+  const isAdmitted = org !== "" && !identity.memberships.some((one) => one.organization === org && one.unmet_requirement);
+  const permissions = useQuery({ ...permissionsQuery(calls.org(org)), enabled: isAdmitted }).data;
+  const rights = permissions && rightsOf(org, permissions);
   const entries: Entry[] = [
-    ...identity.memberships.map(({ organization }) => ({ text: organization, hint: "Organization", target: `/o/${segment(organization)}/clusters` })),
-    ...(identity.operator ? [{ text: "Fleet", hint: "Page", target: "/fleet" }, ...fleetTabs.map(({ slug, title }) => ({ text: title, hint: "Service", target: `/service/${slug}` }))] : []),
-    ...(org ? tabsFor(organizationTabs, roleIn(identity, org)).map(({ slug, title }) => ({ text: title, hint: org, target: `/organizations/${segment(org)}/${slug}` })) : []),
-    { text: "Account", hint: "Page", target: "/account" },
+    ...(rights ? pagesOf(organizationSections, rights, `/o/${segment(org)}`, org) : []),
+    ...identity.memberships.map(({ organization }) => ({ text: organization, hint: "Organization", target: `/o/${segment(organization)}` })),
+    ...(identity.operator ? pagesOf(adminSections, null, "/admin", "Admin") : []),
+    ...pagesOf(accountSections, identity, "/account", "Your account"),
+    { text: "Help and downloads", hint: "Page", keywords: "cli terraform documentation install", target: "/help" },
     ...(["light", "dark", "system"] as const).map((theme) => ({ text: `Use the ${theme} theme`, hint: "Command", target: () => applyTheme(theme) })),
   ];
   const [text, setText] = useState("");
@@ -40,66 +57,65 @@ export default function Palette({ onClose }: { onClose: () => void }) {
       <Dialog.Portal>
         <Dialog.Backdrop className="backdrop" />
         <Dialog.Popup className="dialog palette" aria-label="Command palette">
-          {org && roleIn(identity, org) !== "billing" ? <OrganizationResults org={org} current={cluster} {...props} /> : <Results {...props} />}
+          {rights?.can("watch_events") ? <OrganizationResults rights={rights} current={cluster} {...props} /> : <Results {...props} />}
         </Dialog.Popup>
       </Dialog.Portal>
     </Dialog.Root>
   );
 }
 
+/** Finds out what the user may read in a cluster. The palette asks for nothing else, so it leaves no refusal in the audit log. */
+async function loadAccess(cache: QueryClient, outer: Rights, cluster: Cluster) {
+  const { can } = rightsOf(outer.org, await cache.ensureQueryData(permissionsQuery(calls.cluster(outer.org, cluster.id))), outer);
+  const kube = new KubeCluster(calls.proxyUrl(outer.org, cluster.id));
+  const isReadable = can("proxy") && !cluster.hibernation;
+  const own = can("update_cluster") ? [] : await cache.ensureQueryData(ownNamespacesQuery(outer.org, cluster.id));
+  const scopes = isReadable ? [undefined, ...own.slice(0, MAX_NAMESPACES)] : [];
+  const rules = await Promise.all(scopes.map((namespace) => cache.ensureQueryData(rulesQuery(kube, namespace))));
+
+  /** Returns the namespaces in which to list a type. `undefined` stands for all. */
+  const listableIn = ({ group, plural, namespaced }: ApiResource) => {
+    const allowed = scopes.filter((namespace, index) => (namespaced || !namespace) && isAllowed(rules[index], "list", group, plural));
+    return allowed.includes(undefined) ? [undefined] : allowed;
+  };
+  const types = isReadable ? (await cache.ensureQueryData(discoveryQuery(kube))).filter((type) => type.verbs.includes("list") && listableIn(type).length > 0) : [];
+  const kubeRights = (verb: string, group: string, resource: string) => isAllowed(rules[own.length > 0 ? 1 : 0], verb, group, resource);
+  return { kube, types, listableIn, pages: { can, wholeCluster: own.length === 0, kube: kubeRights, history: can("restore_cluster") } };
+}
+
 type ResultsProps = { text: string; setText: (text: string) => void; entries: Entry[]; onClose: () => void; status?: string };
 
 /** Adds an organization's clusters and their objects. It searches no sleeping cluster besides the current one, because that would wake it. */
-function OrganizationResults({ org, current, entries, ...rest }: ResultsProps & { org: string; current: string | undefined }) {
-  const identity = useIdentity();
-  const role = roleIn(identity, org);
-  const clusters = byName(useLive(org).shown.clusters);
-  const root = `/o/${segment(org)}`;
-  const url = (cluster: Cluster) => `${root}/clusters/${segment(cluster.name)}`;
-  const client = (cluster: Cluster) => new KubeCluster(calls.proxyUrl(org, cluster.id));
+function OrganizationResults({ rights, current, entries, ...rest }: ResultsProps & { rights: Rights; current: string | undefined }) {
+  const clusters = byName(useLive(rights.org).shown.clusters);
+  const url = (cluster: Cluster) => `/o/${segment(rights.org)}/clusters/${segment(cluster.name)}`;
   const here = clusters.find((one) => one.state === "ready" && (one.name === current || one.id === current));
-  const types = useQuery({ ...discoveryQuery(new KubeCluster(calls.proxyUrl(org, here?.id ?? ""))), enabled: here !== undefined }).data ?? [];
+  const access = useQuery({ queryKey: ["palette-access", here?.id], queryFn: ({ client }) => (here ? loadAccess(client, rights, here) : null) }).data;
+
+  const search = async (cluster: Cluster, { client, signal }: QueryFunctionContext) => {
+    const { kube, types, listableIn } = await loadAccess(client, rights, cluster);
+    const list = async (resource: ApiResource, scope: string | undefined): Promise<Entry[]> => {
+      const accept = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
+      const { items } = await kube.request<{ items?: KubeObject[] }>(resourcePath(resource, scope), { accept, signal, query: { limit: MAX_OBJECTS_PER_TYPE } });
+      return (items ?? []).map(({ metadata: { name, namespace } }) => ({
+        text: name,
+        hint: [resource.kind, namespace, cluster.name].filter(Boolean).join(" · "),
+        target: `${url(cluster)}/resources/${resource.id}/${segment(namespace ?? "-")}/${segment(name)}`,
+      }));
+    };
+    const searchedTypes = SEARCHED.flatMap((id) => types.filter((type) => type.id === id));
+    const lists = await Promise.allSettled(searchedTypes.flatMap((type) => listableIn(type).map((scope) => list(type, scope))));
+    return lists.flatMap((one) => (one.status === "fulfilled" ? one.value : []));
+  };
   const others = clusters.filter((one) => one !== here && one.state === "ready" && one.activity !== "hibernated");
   const searched = rest.text.trim().length < 2 ? [] : [...(here ? [here] : []), ...others].slice(0, MAX_CLUSTERS);
   const objects = useQueries({
-    queries: searched.map((cluster) => ({
-      queryKey: ["palette", cluster.id],
-      gcTime: 60_000,
-      retry: false,
-      queryFn: async ({ client: cache, signal }: QueryFunctionContext) => {
-        const kube = client(cluster);
-        const list = async (resource: ApiResource): Promise<Entry[]> => {
-          const accept = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
-          const { items } = await kube.request<{ items?: KubeObject[] }>(resourcePath(resource), { accept, signal, query: { limit: MAX_OBJECTS_PER_TYPE } });
-          return (items ?? []).map(({ metadata: { name, namespace } }) => ({
-            text: name,
-            hint: [resource.kind, namespace, cluster.name].filter(Boolean).join(" · "),
-            target: `${url(cluster)}/resources/${resource.id}/${segment(namespace ?? "-")}/${segment(name)}`,
-          }));
-        };
-        const resources = await cache.ensureQueryData(discoveryQuery(kube));
-        // A user may be allowed to list only some of the types.
-        const lists = await Promise.allSettled(SEARCHED.flatMap((id) => resources.filter((one) => one.id === id)).map(list));
-        return lists.flatMap((one) => (one.status === "fulfilled" ? one.value : []));
-      },
-    })),
+    queries: searched.map((cluster) => ({ queryKey: ["palette", cluster.id], gcTime: 60_000, retry: false, queryFn: (context: QueryFunctionContext) => search(cluster, context) })),
   });
-  const page = (text: string, hint: string, target: string): Entry => ({ text, hint, target });
-  const inCluster = (cluster: Cluster): Entry[] => [
-    ...["Workloads", "Nodes", "Events", "Usage"].map((title) => page(title, cluster.name, `${url(cluster)}/${title.toLowerCase()}`)),
-    ...tabsFor(clusterTabs, role).map(({ slug, title }) => page(title, cluster.name, `${url(cluster)}/${slug}`)),
-    ...types
-      .filter((one) => one.verbs.includes("list"))
-      .map((one) => ({ ...page(pluralTitle(one), one.apiVersion, `${url(cluster)}/resources/${segment(one.id)}`), keywords: one.shortNames.join(" ") })),
-  ];
-  const all = [
-    ...(here ? inCluster(here) : []),
-    ...clusters.map((cluster) => page(cluster.name, "Cluster", url(cluster))),
-    ...(role === "viewer" ? [] : [page("Create a cluster", "Command", `${root}/clusters/new`)]),
-    ...(role === "admin" ? [page("Members", org, `${root}/members`), page("API tokens", org, `${root}/tokens`)] : []),
-    ...entries,
-    ...objects.flatMap((query) => query.data ?? []),
-  ];
+
+  const pages = here && access ? pagesOf(clusterSections, access.pages, url(here), here.name) : [];
+  const types = (here && access?.types.map((type) => ({ text: pluralTitle(type), hint: type.apiVersion, keywords: type.shortNames.join(" "), target: `${url(here)}/resources/${segment(type.id)}` }))) ?? [];
+  const all = [...pages, ...types, ...clusters.map((cluster) => ({ text: cluster.name, hint: "Cluster", target: url(cluster) })), ...entries, ...objects.flatMap((query) => query.data ?? [])];
   const status = objects.some((query) => query.isPending) ? "Searching objects…" : `Searched objects in ${objects.filter((query) => query.isSuccess).length} of ${clusters.length} clusters.`;
   return <Results {...rest} entries={all} {...(searched.length > 0 && { status })} />;
 }

@@ -1,157 +1,184 @@
-/** A form for one REST object and a table for a REST collection, both described by their fields. */
+/** A card for one REST object and a table for a REST collection, both described by their fields. */
 
 import { useQuery } from "@tanstack/react-query";
 import { type ReactNode, useState } from "react";
 import { all } from "../api/calls";
-import { asApiError, request } from "../api/http";
+import { request } from "../api/http";
 import { queryClient } from "../router";
-import {
-  Button, Card, CheckField, CopyBlock, Empty, Form, Loading, Note, ProblemNote, SelectField, Table, TextAreaField, TextField,
-} from "../ui/basics";
-import { type FieldSpec, fieldText, readPatch } from "../ui/fields";
-import { ConfirmDialog, FormDialog, showToast } from "../ui/overlays";
-import { useSubmit } from "../ui/submit";
+import { Button, Card, Empty, SecretNote, Table } from "../ui/basics";
+import { EditDialog } from "../ui/EditDialog";
+import { FieldValues } from "../ui/FieldInputs";
+import type { FieldSpec, Json } from "../ui/fields";
+import { Heading, Loaded } from "../ui/layout";
+import { ConfirmDialog, type Review, showToast } from "../ui/overlays";
 
-/** Reloads every form and table on the page. Call it after a change that they did not make themselves. */
+/** Reloads every card and table on the page. Call it after a change that they did not make themselves. */
 export const refreshResources = () => queryClient.invalidateQueries({ queryKey: ["resource"] });
 
-/** Renders the inputs of `fields` with the values of `object`. */
-export function Fields({ fields, object }: { fields: readonly FieldSpec[]; object?: unknown }) {
-  return fields.map((field) => {
-    const { name, label, hint, type, options, required } = field;
-    const text = fieldText(field, object);
-    if (type === "boolean") return <CheckField key={name} name={name} label={label} hint={hint} defaultChecked={text !== ""} />;
-    const common = { name, label, hint, required, defaultValue: text };
-    if (options) {
-      const choices = options.map((value) => ({ value, text: value }));
-      return <SelectField key={name} {...common} options={required ? choices : [{ value: "", text: "Default" }, ...choices]} />;
-    }
-    if (type === "list" || type === "json" || type === "multiline") return <TextAreaField key={name} {...common} />;
-    if (type === "decimal") return <TextField key={name} {...common} type="number" step="any" />;
-    return <TextField key={name} {...common} type={type === "secret" ? "password" : (type ?? "text")} />;
-  });
-}
+/** Loads the object at a REST path. Without a path, it loads nothing. */
+export const useResource = <T,>(path: string | undefined, refetchInterval: number | false = false) =>
+  useQuery({ queryKey: ["resource", path], queryFn: () => request<T>(path ?? ""), enabled: path !== undefined, refetchInterval });
 
-type FormProps = { title: string; path: string; fields: readonly FieldSpec[]; readOnly?: boolean };
+/** Loads the collection at a REST path. Without a path, it loads nothing. */
+export const useResources = <T,>(path: string | undefined, refetchInterval: number | false = false) =>
+  useQuery({ queryKey: ["resource", path, "items"], queryFn: () => all<T>(path ?? ""), enabled: path !== undefined, staleTime: 0, refetchInterval });
 
-/** Edits the object at `path`, which supports GET and PATCH. Only changed fields are sent. */
-export function ResourceForm({ title, path, fields, readOnly }: FormProps) {
-  // A reload would discard what the user has typed.
-  const query = useQuery({ queryKey: ["resource", path], queryFn: () => request<unknown>(path), refetchOnWindowFocus: false });
-  const form = useSubmit(async (values) => {
-    await request(path, { method: "PATCH", body: readPatch(values, fields, query.data) });
-    await refreshResources();
+export type SettingsProps<T> = {
+  title: string;
+  description?: ReactNode;
+  fields: readonly FieldSpec[];
+  /** Further rows, which cannot be edited here. */
+  facts?: readonly (readonly [string, ReactNode])[] | undefined;
+  /** Without it, the user only sees the values. */
+  editable: boolean;
+  review?: ((patch: Json, edited: T) => Promise<Review>) | undefined;
+  children?: ReactNode;
+};
+
+/** Shows the values that are in force, and edits them in a dialog. `onSave` gets only what was changed. */
+export function SettingsCard<T extends object>({ title, description, fields, facts, editable, review, children, object, onSave }: SettingsProps<T> & { object: T; onSave: (patch: Json) => Promise<void> }) {
+  const save = async (patch: Json) => {
+    if (Object.keys(patch).length === 0) return;
+    await onSave(patch);
     showToast(`${title} saved`);
-  });
-  const save = (
-    <Button variant="primary" type="submit" busy={form.busy}>
-      Save
+  };
+  const trigger = (
+    <Button icon="edit" aria-label={`Edit ${title}`}>
+      Edit
     </Button>
   );
   return (
-    <Card title={title}>
-      {query.isPending && <Loading label={title.toLowerCase()} />}
-      {query.error && <ProblemNote error={asApiError(query.error)} />}
-      {query.data !== undefined && (
-        <Form key={fields.map((field) => fieldText(field, query.data)).join("\0")} form={form} buttons={!readOnly && save}>
-          <Fields fields={fields} object={query.data} />
-        </Form>
-      )}
+    <Card title={title} description={description} actions={editable && <EditDialog title={title} trigger={trigger} fields={fields} object={object} review={review} onSave={save} />}>
+      {children}
+      <FieldValues fields={fields} object={object} facts={facts} />
     </Card>
+  );
+}
+
+/** A {@link SettingsCard} for the object at `path`, which supports GET and PATCH. */
+export function ResourceCard<T extends object>({ path, ...props }: SettingsProps<T> & { path: string }) {
+  const save = async (body: Json) => {
+    await request(path, { method: "PATCH", body });
+    await refreshResources();
+  };
+  return (
+    <Loaded query={useResource<T>(path)} label={props.title.toLowerCase()}>
+      {(object) => <SettingsCard {...props} object={object} onSave={save} />}
+    </Loaded>
   );
 }
 
 type TableProps<T> = {
   title: string;
+  description?: ReactNode;
+  /** The table is the whole page, whose tab already has the title. */
+  isPage?: boolean;
   /** Names one item, in lowercase. */
   noun: string;
-  /** The collection. It may have a query. Items are at `path/ID`. */
+  /** Says what the items are for, while there are none. */
+  empty?: ReactNode;
+  /** The collection. Items are at `path/ID`. */
   path: string;
   /** Hides the items for which it returns false. */
   only?: (item: T) => boolean;
   /** Returns an item's ID, which is unique in the list. */
   id: (item: T) => string;
+  /** Names an item to the user. The default is its ID. */
+  nameOf?: (item: T) => string;
   columns: readonly (readonly [string, (item: T) => ReactNode])[];
   /** Lets the user create items. The `secret` of the response, if it has one, is shown once. */
   fields?: readonly FieldSpec[] | undefined;
+  /** The values with which a new item starts. */
+  initial?: Json;
   editable?: boolean;
   /** Lets the user delete items. The text says what happens then. */
   deletion?: string | undefined;
   actions?: (item: T) => ReactNode;
+  /** Takes away what the user has no right to do. */
+  allowed?: { create: boolean; update?: boolean; delete: boolean };
 };
 
 /** Lists a collection, with dialogs that create, edit and delete its items. */
-export function ResourceTable<T>({ title, noun, path, only, id, columns, fields, editable, deletion, actions }: TableProps<T>) {
-  const query = useQuery({ queryKey: ["resource", path], queryFn: async () => (await all<T>(path)).filter((item) => only?.(item) ?? true), staleTime: 0, refetchInterval: 10_000 });
+export function ResourceTable<T extends object>(props: TableProps<T>) {
+  const { title, description, isPage, noun, empty, path, only, id, nameOf = id, columns, fields, initial = {}, editable, actions, allowed } = props;
+  const deletion = allowed?.delete === false ? undefined : props.deletion;
+  const query = useResources<T>(path, 10_000);
   const [secret, setSecret] = useState<string>();
-  const collection = path.split("?")[0] ?? path;
-  const change = async (item: T, options: { method: "PATCH" | "DELETE"; body?: unknown }) => {
-    await request(`${collection}/${encodeURIComponent(id(item))}`, options);
+  const create = async (_: Json, body: Json) => {
+    setSecret((await request<{ secret?: string } | undefined>(path, { method: "POST", body }))?.secret);
     await refreshResources();
   };
-  const changeable = editable ? fields?.filter((field) => !field.fixed) : undefined;
+  const change = async (item: T, options: { method: "PATCH" | "DELETE"; body?: unknown }) => {
+    await request(`${path}/${encodeURIComponent(id(item))}`, options);
+    await refreshResources();
+  };
+
+  const changeable = editable && allowed?.update !== false ? fields?.filter((field) => !field.fixed) : undefined;
   const hasActions = Boolean(changeable || deletion || actions);
-  const create = fields && (
-    <FormDialog
-      title={`Add ${noun}`}
-      trigger={<Button icon="plus">Add {noun}</Button>}
-      submit="Add"
-      onSubmit={async (values) => {
-        const body = readPatch(values, fields, undefined);
-        setSecret((await request<{ secret?: string } | undefined>(collection, { method: "POST", body }))?.secret);
-        await refreshResources();
-      }}
-    >
-      <Fields fields={fields} />
-    </FormDialog>
+  const rowActions = (item: T) => {
+    const subject = `the ${noun} ${nameOf(item)}`;
+    return (
+      <td className="row-actions">
+        {actions?.(item)}
+        {changeable && (
+          <EditDialog
+            title={`Edit ${subject}`}
+            trigger={<Button variant="quiet" icon="edit" aria-label={`Edit ${subject}`}>Edit</Button>}
+            fields={changeable}
+            object={item}
+            onSave={(body) => change(item, { method: "PATCH", body })}
+          />
+        )}
+        {deletion && (
+          <ConfirmDialog
+            title={`Delete ${subject}?`}
+            trigger={<Button variant="quiet" icon="trash" aria-label={`Delete ${subject}`}>Delete</Button>}
+            confirm="Delete"
+            onConfirm={() => change(item, { method: "DELETE" })}
+          >
+            {deletion}
+          </ConfirmDialog>
+        )}
+      </td>
+    );
+  };
+  const table = (loaded: T[]) => {
+    const items = loaded.filter((item) => only?.(item) ?? true);
+    if (items.length === 0) return <Empty title={`No ${noun.replace(/y$/, "ie")}s`}>{empty && <p>{empty}</p>}</Empty>;
+    return (
+      <Table label={title} head={[...columns.map(([name]) => name), ...(hasActions ? [""] : [])]}>
+        {items.map((item) => (
+          <tr key={id(item)}>
+            {columns.map(([name, cell], index) => (index === 0 ? <th key={name} scope="row">{cell(item)}</th> : <td key={name} className="wrap">{cell(item)}</td>))}
+            {hasActions && rowActions(item)}
+          </tr>
+        ))}
+      </Table>
+    );
+  };
+
+  const trigger = <Button variant={isPage ? "primary" : "plain"} icon="plus">Add {noun}</Button>;
+  const add = fields && allowed?.create !== false && <EditDialog title={`Add ${noun}`} trigger={trigger} submit="Add" fields={fields} object={initial} onSave={create} />;
+  const content = (
+    <>
+      {secret && <SecretNote title="Copy the secret now." label="the secret" text={secret} />}
+      <Loaded query={query} label={title.toLowerCase()}>
+        {table}
+      </Loaded>
+    </>
   );
+  if (!isPage) {
+    return (
+      <Card title={title} description={description} actions={add}>
+        {content}
+      </Card>
+    );
+  }
   return (
-    <Card title={title} actions={create}>
-      {secret && (
-        <Note tone="good">
-          <strong>Copy the secret now. It will not be shown again.</strong>
-          <CopyBlock secret label="the secret" text={secret} />
-        </Note>
-      )}
-      {query.isPending && <Loading label={title.toLowerCase()} />}
-      {query.error && <ProblemNote error={asApiError(query.error)} />}
-      {query.data?.length === 0 && <Empty title="Nothing here yet" />}
-      {query.data && query.data.length > 0 && (
-        <Table label={title} head={[...columns.map(([name]) => name), ...(hasActions ? [""] : [])]}>
-          {query.data.map((item) => (
-            <tr key={id(item)}>
-              {columns.map(([name, cell]) => (
-                <td key={name}>{cell(item)}</td>
-              ))}
-              {hasActions && (
-                <td className="row-actions">
-                  {actions?.(item)}
-                  {changeable && (
-                    <FormDialog
-                      title={`Edit the ${noun} ${id(item)}`}
-                      trigger={<Button variant="quiet" aria-label={`Edit the ${noun} ${id(item)}`}>Edit</Button>}
-                      submit="Save"
-                      onSubmit={async (values) => change(item, { method: "PATCH", body: readPatch(values, changeable, item) })}
-                    >
-                      <Fields fields={changeable} object={item} />
-                    </FormDialog>
-                  )}
-                  {deletion && (
-                    <ConfirmDialog
-                      title={`Delete the ${noun} ${id(item)}?`}
-                      trigger={<Button variant="quiet" icon="trash" aria-label={`Delete the ${noun} ${id(item)}`}>Delete</Button>}
-                      confirm="Delete"
-                      onConfirm={() => change(item, { method: "DELETE" })}
-                    >
-                      {deletion}
-                    </ConfirmDialog>
-                  )}
-                </td>
-              )}
-            </tr>
-          ))}
-        </Table>
-      )}
-    </Card>
+    <>
+      <Heading title={title} actions={add} />
+      {description && <p className="intro">{description}</p>}
+      {content}
+    </>
   );
 }

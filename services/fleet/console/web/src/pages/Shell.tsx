@@ -1,70 +1,61 @@
-/** Layout of all signed-in pages: organization switcher, navigation and user menu. */
+/** The top bar of all signed-in pages: the organization and the cluster, search, help, and the user's menu. */
 
 import { CSPProvider } from "@base-ui/react/csp-provider";
 import { useQuery } from "@tanstack/react-query";
 import { Link, Outlet, useNavigate, useParams } from "@tanstack/react-router";
 import { lazy, Suspense, useEffect, useState } from "react";
 import * as calls from "../api/calls";
-import { clearLive, useLive } from "../live";
+import { clearLive } from "../live";
 import { organizationsQuery, queryClient } from "../router";
-import { roleIn, sessionQuery, useIdentity } from "../session";
-import { Button, Empty, Loading, Note, ProblemNote } from "../ui/basics";
+import { sessionQuery, useIdentity } from "../session";
+import { Button } from "../ui/basics";
 import { Icon } from "../ui/icons";
 import { DropMenu, type MenuEntry, showErrorToast, Toasts } from "../ui/overlays";
 import { applyTheme, savedTheme, type Theme } from "../ui/theme";
-import { accountTabs, fleetTabs, organizationTabs, tabsFor } from "./tabs";
+import { ClusterSlot, ConnectSlot, MenuSlot } from "./Frame";
 
 export function Shell() {
-  const identity = useIdentity();
-  const { org } = useParams({ strict: false });
-  const organizationTab = org ? tabsFor(organizationTabs, roleIn(identity, org))[0] : undefined;
   return (
     // The content security policy forbids `<style>` elements, so Base UI's styles are in style.css.
     <CSPProvider disableStyleElements>
-      <a className="skip" href="#content">
-        Skip to content
-      </a>
-      <header className="top">
-        <Link to="/" className="brand">
-          <Icon name="anchor" /> Roadstead
-        </Link>
-        <OrganizationSwitch current={org} />
-        <nav aria-label="Main">
-          {org && roleIn(identity, org) !== "billing" && (
-            <>
-              <Link to="/o/$org/clusters" params={{ org }}>
-                Clusters
-              </Link>
-              {roleIn(identity, org) === "admin" && (
-                <>
-                  <Link to="/o/$org/members" params={{ org }}>
-                    Members
-                  </Link>
-                  <Link to="/o/$org/tokens" params={{ org }}>
-                    API tokens
-                  </Link>
-                </>
-              )}
-            </>
-          )}
-          {org && organizationTab && (
-            <Link to="/organizations/$org/$tab" params={{ org, tab: organizationTab.slug }}>
-              Organization
-            </Link>
-          )}
-          {identity.operator && <Link to="/fleet">Fleet</Link>}
-          {identity.operator && fleetTabs[0] && (
-            <Link to="/service/$tab" params={{ tab: fleetTabs[0].slug }}>
-              Service
-            </Link>
-          )}
-        </nav>
-        <SearchButton />
-        <UserMenu />
-      </header>
-      <Outlet />
+      <MenuSlot.Provider>
+        <ClusterSlot.Provider>
+          <ConnectSlot.Provider>
+            <a className="skip" href="#content">
+              Skip to content
+            </a>
+            <TopBar />
+            <Outlet />
+          </ConnectSlot.Provider>
+        </ClusterSlot.Provider>
+      </MenuSlot.Provider>
       <Toasts />
     </CSPProvider>
+  );
+}
+
+function TopBar() {
+  const { operator } = useIdentity();
+  return (
+    <header className="top">
+      <MenuSlot.Target className="top-menu" />
+      <Link to="/" className="brand" aria-label="Roadstead">
+        <Icon name="anchor" /> <span className="wide-only">Roadstead</span>
+      </Link>
+      <OrganizationSwitcher />
+      <ClusterSlot.Target className="top-cluster" />
+      <SearchButton />
+      {operator && (
+        <Link to="/admin/$" params={{ _splat: "" }} className="button quiet wide-only">
+          <Icon name="shield" /> Admin
+        </Link>
+      )}
+      <Link to="/help" className="button quiet wide-only">
+        <Icon name="help" /> Help
+      </Link>
+      <UserMenu />
+      <ConnectSlot.Target className="top-connect" />
+    </header>
   );
 }
 
@@ -93,30 +84,39 @@ function SearchButton() {
   );
 }
 
-function OrganizationSwitch({ current }: { current: string | undefined }) {
-  const identity = useIdentity();
+/** A menu cannot be searched. The link to all items, and the palette, have the rest. */
+const MAX_SWITCHER_ENTRIES = 15;
+
+type SwitcherProps = {
+  noun: string;
+  current: string | undefined;
+  names: readonly string[];
+  urlOf: (name: string) => string;
+  /** The page that lists all items. */
+  all?: { text: string; url: string } | undefined;
+};
+
+export function Switcher({ noun, current, names, urlOf, all }: SwitcherProps) {
   const navigate = useNavigate();
-  const all = useQuery({ ...organizationsQuery, enabled: identity.operator });
-  const names = identity.operator
-    ? (all.data ?? []).map((one) => one.name)
-    : identity.memberships.map((one) => one.organization);
-  if (names.length === 0 && !current) return null;
-  const entries: MenuEntry[] = names.map((name) => ({
-    text: name,
-    checked: name === current,
-    onSelect: () => void navigate({ to: "/o/$org/clusters", params: { org: name } }),
-  }));
-  return (
-    <DropMenu
-      trigger={
-        <Button variant="quiet" className="switch">
-          {current && <span className="visually-hidden">Organization: </span>}
-          {current ?? "Choose an organization"} <Icon name="chevron" />
-        </Button>
-      }
-      entries={[{ heading: "Organizations" }, ...entries]}
-    />
+  const shown = all ? names.slice(0, MAX_SWITCHER_ENTRIES) : names;
+  const entries: MenuEntry[] = shown.map((name) => ({ text: name, checked: name === current, onSelect: () => void navigate({ to: urlOf(name) }) }));
+  if (all) entries.push("separator", { text: all.text, onSelect: () => void navigate({ to: all.url }) });
+  const trigger = (
+    <Button variant="quiet" className="switcher">
+      {current && <span className="visually-hidden">{noun}: </span>}
+      <span>{current ?? `${noun}s`}</span> <Icon name="chevron" />
+    </Button>
   );
+  return <DropMenu align="start" trigger={trigger} entries={[{ heading: `${noun}s` }, ...entries]} />;
+}
+
+function OrganizationSwitcher() {
+  const { operator, memberships } = useIdentity();
+  const { org } = useParams({ strict: false });
+  const all = useQuery({ ...organizationsQuery, enabled: operator });
+  const names = operator ? (all.data ?? []).map((one) => one.name) : memberships.map((one) => one.organization);
+  if (names.length === 0 && !org) return null;
+  return <Switcher noun="Organization" current={org} names={names} urlOf={(name) => `/o/${name}`} all={operator ? { text: "All organizations", url: "/admin/organizations" } : undefined} />;
 }
 
 const themes: readonly { value: Theme; text: string }[] = [
@@ -143,18 +143,12 @@ function UserMenu() {
   };
   return (
     <DropMenu
-      trigger={
-        <Button variant="quiet" icon="user" className="account" aria-label={`Account menu for ${name}`}>
-          <span className="user-name">{name}</span>
-        </Button>
-      }
+      trigger={<Button variant="quiet" icon="user" aria-label={`Account menu for ${name}`} />}
       entries={[
         { heading: identity.user?.email ?? name },
-        { text: "Account and password", onSelect: () => void navigate({ to: "/account" }) },
-        ...accountTabs.map(({ slug, title }) => ({
-          text: title,
-          onSelect: () => void navigate({ to: "/account/$tab", params: { tab: slug } }),
-        })),
+        { text: "Account and security", onSelect: () => void navigate({ href: "/account" }) },
+        { text: "Help and downloads", onSelect: () => void navigate({ to: "/help" }) },
+        ...(identity.operator ? [{ text: "Admin", onSelect: () => void navigate({ href: "/admin" }) }] : []),
         "separator",
         ...themes.map(({ value, text }) => ({
           text,
@@ -168,59 +162,5 @@ function UserMenu() {
         { text: "Sign out", onSelect: () => void signOut() },
       ]}
     />
-  );
-}
-
-/** Shows an organization's pages, or else the sign-in requirement that the user does not meet. */
-export function OrganizationLayout() {
-  const { org } = useParams({ from: "/app/o/$org" });
-  const membership = useIdentity().memberships.find((one) => one.organization === org);
-  if (!membership?.unmet_requirement) return <LivePages org={org} />;
-  // The links load the page again, because the identity is read only once.
-  return (
-    <main id="content" className="narrow">
-      {membership.unmet_requirement === "second_factor" ? (
-        <Empty title={`${org} requires a second factor`}>
-          <p>
-            <a href="/account/security">Add one to your account</a>, then <a href={`/o/${org}`}>open {org} again</a>.
-          </p>
-        </Empty>
-      ) : (
-        <Empty title={`${org} requires single sign-on`}>
-          <a href={`/sso?organization=${org}`} className="button">
-            Use single sign-on
-          </a>
-          {membership.role === "admin" && (
-            <p>
-              If it does not work, an admin with a second factor can <a href={`/organizations/${org}/security`}>change the security policy</a>.
-            </p>
-          )}
-        </Empty>
-      )}
-    </main>
-  );
-}
-
-/** Subscribes to the organization's live state while one of its pages is open. */
-function LivePages({ org }: { org: string }) {
-  const live = useLive(org);
-  if (live.phase === "loading") {
-    return (
-      <main id="content">
-        {live.error ? <ProblemNote error={live.error} /> : <Loading label={org} />}
-      </main>
-    );
-  }
-  return (
-    <>
-      {live.phase === "reconnecting" && (
-        <div className="strip">
-          <Note tone="busy">
-            {live.error?.detail ?? "Live updates stopped."} The data shown may be out of date.
-          </Note>
-        </div>
-      )}
-      <Outlet key={org} />
-    </>
   );
 }

@@ -1,3 +1,3 @@
-/** The first pages shown after signing in, bundled into one chunk. */
-export { Clusters } from "./Clusters";
-export { OrganizationLayout, Shell } from "./Shell";
+/** The layouts and the first page shown after signing in, bundled into one chunk. */
+export { AccountArea, AdminArea, NoOrganization, OrganizationArea, OrganizationIndex, OrganizationLayout } from "./areas";
+export { Shell } from "./Shell";

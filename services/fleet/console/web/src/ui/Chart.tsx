@@ -5,6 +5,7 @@ import uPlot from "uplot";
 import "uplot/dist/uPlot.min.css";
 import { bytes } from "../kube/format";
 import { onThemeChange } from "./theme";
+import { formatTime } from "./units";
 
 type Props = {
   title: string;
@@ -90,7 +91,7 @@ export default function Chart({ title, times, series, format, bars }: Props) {
     <figure className="chart" ref={figure} aria-label={title}>
       <figcaption>
         {title}
-        {hoveredTime !== undefined && <span className="hint">{new Date(hoveredTime * 1000).toLocaleString()}</span>}
+        {hoveredTime !== undefined && <span className="hint">{formatTime(hoveredTime * 1000, "seconds")}</span>}
       </figcaption>
       <div className="plot" ref={host} role="img" aria-label={peaks.join(", ") || "No data"} />
       <ul className="legend">

@@ -4,6 +4,7 @@ import { type ColumnDef, getCoreRowModel, getSortedRowModel, useReactTable } fro
 import { useVirtualizer } from "@tanstack/react-virtual";
 import { type ReactNode, useDeferredValue, useMemo, useRef, useState } from "react";
 import { Empty } from "./basics";
+import { Checkbox } from "./controls";
 import { Icon } from "./icons";
 import { useSearchParam } from "./search";
 
@@ -31,13 +32,16 @@ type Props<T> = {
   /** More text that the filter searches, such as labels. */
   keywords?: (row: T) => string;
   toolbar?: ReactNode;
+  /** Lets the user select rows. It returns the buttons for those that are selected and pass the filter. */
+  selection?: ((rows: T[], clear: () => void) => ReactNode) | undefined;
 };
 
 /** Must match `.data-table tr` in the style sheet. */
 const ROW_HEIGHT_PX = 42;
+const SELECTION_WIDTH_REM = 2.8;
 const collator = new Intl.Collator("en", { numeric: true });
 
-export function DataTable<T>({ label, rows, columns, id, empty, filterParam, keywords, toolbar }: Props<T>) {
+export function DataTable<T>({ label, rows, columns, id, empty, filterParam, keywords, toolbar, selection }: Props<T>) {
   const [savedFilter, saveFilter] = useSearchParam(filterParam ?? "");
   // The URL is updated asynchronously, which would move the caret while the user types.
   const [typed, setTyped] = useState<string>();
@@ -69,7 +73,13 @@ export function DataTable<T>({ label, rows, columns, id, empty, filterParam, key
   const virtualizer = useVirtualizer({ count: sorted.length, getScrollElement: () => frame.current, estimateSize: () => ROW_HEIGHT_PX, overscan: 12 });
   const visible = virtualizer.getVirtualItems();
   const spacer = (height: number) => height > 0 && <tr aria-hidden style={{ height }} />;
-  const totalWidth = columns.reduce((sum, { width = 10 }) => sum + width, 0);
+  const totalWidth = columns.reduce((sum, { width = 10 }) => sum + width, selection ? SELECTION_WIDTH_REM : 0);
+
+  const [selectedIds, setSelectedIds] = useState<ReadonlySet<string>>(new Set());
+  const selected = selectedIds.size === 0 ? [] : data.filter((row) => selectedIds.has(id(row)));
+  const select = (rowId: string, checked: boolean) => setSelectedIds(new Set(checked ? [...selectedIds, rowId] : [...selectedIds].filter((one) => one !== rowId)));
+  const selectAll = (checked: boolean) => setSelectedIds(new Set(checked ? data.map(id) : []));
+
   return (
     <>
       {(filterParam || toolbar) && (
@@ -88,6 +98,7 @@ export function DataTable<T>({ label, rows, columns, id, empty, filterParam, key
             />
           )}
           {toolbar}
+          {selected.length > 0 && selection?.(selected, () => selectAll(false))}
           <span className="hint count" role="status">
             {data.length < rows.length && `${data.length.toLocaleString()} of `}
             {rows.length.toLocaleString()} {rows.length === 1 ? "item" : "items"}
@@ -100,6 +111,11 @@ export function DataTable<T>({ label, rows, columns, id, empty, filterParam, key
         <table aria-label={label} aria-rowcount={sorted.length + 1} style={{ minWidth: `${totalWidth}rem` }}>
           <thead>
             <tr aria-rowindex={1}>
+              {selection && (
+                <th scope="col" className="select-cell" style={{ width: `${SELECTION_WIDTH_REM}rem` }}>
+                  <Checkbox hideLabel label="Select all" checked={selected.length === data.length} indeterminate={selected.length > 0 && selected.length < data.length} onChange={selectAll} />
+                </th>
+              )}
               {columns.map(({ title, value, width = 10 }, index) => {
                 const column = table.getColumn(String(index));
                 const order = column?.getIsSorted();
@@ -124,6 +140,11 @@ export function DataTable<T>({ label, rows, columns, id, empty, filterParam, key
               return (
                 row && (
                   <tr key={row.id} aria-rowindex={index + 2}>
+                    {selection && (
+                      <td className="select-cell">
+                        <Checkbox hideLabel label={`Select ${columns[0]?.value?.(row.original) ?? row.id}`} checked={selectedIds.has(row.id)} onChange={(checked) => select(row.id, checked)} />
+                      </td>
+                    )}
                     {columns.map(({ title, value, cell }, position) => {
                       const Cell = position === 0 ? "th" : "td";
                       const plain = value?.(row.original);

@@ -1,13 +1,12 @@
 /**
  * Basic components: plain HTML elements with the console's CSS classes and accessibility attributes. Dialogs, menus and
- * toasts are in `overlays.tsx`.
+ * toasts are in `overlays.tsx`, and the inputs that are built on Base UI in `controls.tsx`.
  */
 
 import {
   type ButtonHTMLAttributes,
   type InputHTMLAttributes,
   type ReactNode,
-  type SelectHTMLAttributes,
   type TextareaHTMLAttributes,
   useId,
   useRef,
@@ -18,7 +17,8 @@ import { age } from "../kube/format";
 import { useNow } from "./clock";
 import { Icon, type IconName } from "./icons";
 import { FieldErrors, type Submit, useFieldError } from "./submit";
-import type { Tone } from "./tone";
+import { type Tone, toneOf } from "./tone";
+import { formatTime } from "./units";
 
 type ButtonProps = ButtonHTMLAttributes<HTMLButtonElement> & {
   variant?: "plain" | "primary" | "danger" | "quiet";
@@ -57,15 +57,24 @@ export function Form({ form, className, buttons, children }: FormProps) {
   );
 }
 
-type FieldProps = { label: string; hint?: ReactNode; compact?: boolean };
+export type FieldProps = {
+  label: string;
+  hint?: ReactNode;
+  /** Puts the label beside the input, as in a toolbar. */
+  compact?: boolean | undefined;
+  /** Leaves the label to screen readers. */
+  hideLabel?: boolean | undefined;
+};
 
 /** Provides a field's label and hint. A validation error from the server replaces the hint. */
-function useField(name: string | undefined, { label, hint, compact }: FieldProps) {
+export function useField(name: string | undefined, { label, hint, compact, hideLabel }: FieldProps) {
   const id = useId();
   const error = useFieldError(name);
   const frame = (input: ReactNode) => (
     <div className={compact ? "field compact" : "field"}>
-      <label htmlFor={id}>{label}</label>
+      <label id={`${id}-label`} htmlFor={id} className={hideLabel ? "visually-hidden" : undefined}>
+        {label}
+      </label>
       {input}
       {(error || hint) && (
         <p id={`${id}-hint`} className={error ? "hint invalid" : "hint"}>
@@ -76,6 +85,7 @@ function useField(name: string | undefined, { label, hint, compact }: FieldProps
   );
   const described = {
     id,
+    "aria-labelledby": `${id}-label`,
     "aria-invalid": error ? true : undefined,
     "aria-describedby": error || hint ? `${id}-hint` : undefined,
   } as const;
@@ -83,40 +93,14 @@ function useField(name: string | undefined, { label, hint, compact }: FieldProps
 }
 
 /** `name` must be the API's field name, so that validation errors appear at this field. */
-export function TextField({ label, hint, ...rest }: FieldProps & InputHTMLAttributes<HTMLInputElement>) {
-  const { frame, described } = useField(rest.name, { label, hint });
+export function TextField({ label, hint, compact, hideLabel, ...rest }: FieldProps & InputHTMLAttributes<HTMLInputElement>) {
+  const { frame, described } = useField(rest.name, { label, hint, compact, hideLabel });
   return frame(<input autoComplete="off" spellCheck={false} {...rest} {...described} />);
 }
 
 export function TextAreaField({ label, hint, ...rest }: FieldProps & TextareaHTMLAttributes<HTMLTextAreaElement>) {
   const { frame, described } = useField(rest.name, { label, hint });
   return frame(<textarea rows={4} spellCheck={false} {...rest} {...described} />);
-}
-
-export function CheckField({ label, hint, ...rest }: FieldProps & InputHTMLAttributes<HTMLInputElement>) {
-  const { frame, described } = useField(rest.name, { label, hint });
-  return frame(<input type="checkbox" {...rest} {...described} />);
-}
-
-type Option = { value: string; text: string };
-
-export function SelectField({
-  label,
-  hint,
-  options,
-  compact,
-  ...rest
-}: FieldProps & { options: readonly Option[] } & SelectHTMLAttributes<HTMLSelectElement>) {
-  const { frame, described } = useField(rest.name, { label, hint, compact: compact ?? false });
-  return frame(
-    <select {...rest} {...described}>
-      {options.map((option) => (
-        <option key={option.value} value={option.value}>
-          {option.text}
-        </option>
-      ))}
-    </select>,
-  );
 }
 
 /** A state label with a dot whose color and shape indicate the tone. */
@@ -128,6 +112,9 @@ export function Badge({ tone, children, detail }: { tone: Tone; children: ReactN
     </span>
   );
 }
+
+/** Badge for a state of the REST API. */
+export const StateBadge = ({ state }: { state: string }) => <Badge tone={toneOf(state)}>{state}</Badge>;
 
 /** Badge for a Kubernetes object's status, as computed by `kube/format.ts`. */
 export function StatusBadge({ of }: { of: { tone: Tone; text: string; detail?: string | undefined } }) {
@@ -181,13 +168,18 @@ export function Loading({ label }: { label: string }) {
   );
 }
 
-export function Card({ title, actions, children }: { title?: string; actions?: ReactNode; children: ReactNode }) {
+type CardProps = { title?: string; description?: ReactNode; actions?: ReactNode; children?: ReactNode };
+
+export function Card({ title, description, actions, children }: CardProps) {
   const id = useId();
   return (
     <section className="card" aria-labelledby={title ? id : undefined}>
       {(title || actions) && (
         <header>
-          {title && <h2 id={id}>{title}</h2>}
+          <div>
+            {title && <h2 id={id}>{title}</h2>}
+            {description && <p className="hint">{description}</p>}
+          </div>
           {actions && <div className="actions">{actions}</div>}
         </header>
       )}
@@ -196,17 +188,18 @@ export function Card({ title, actions, children }: { title?: string; actions?: R
   );
 }
 
-type TableProps = { label: string; head: readonly string[]; children: ReactNode };
+/** `numbers` names the columns whose titles are aligned to the right, like their cells with the class `number-cell`. */
+type TableProps = { label: string; head: readonly string[]; numbers?: readonly string[]; children: ReactNode };
 
 /** A table that scrolls horizontally in narrow windows. It can be focused, to scroll it by keyboard. */
-export function Table({ label, head, children }: TableProps) {
+export function Table({ label, head, numbers, children }: TableProps) {
   return (
     <div className="table-frame" tabIndex={0}>
       <table aria-label={label}>
         <thead>
           <tr>
             {head.map((title, index) => (
-              <th key={title || index} scope="col">
+              <th key={title || index} scope="col" className={numbers?.includes(title) ? "number-cell" : undefined}>
                 {title || <span className="visually-hidden">Actions</span>}
               </th>
             ))}
@@ -224,9 +217,33 @@ export function Age({ of }: { of: string | number | undefined | null }) {
   if (text === "" || of === undefined || of === null) return null;
   const date = new Date(of);
   return (
-    <time dateTime={date.toISOString()} title={date.toLocaleString()}>
+    <time dateTime={date.toISOString()} title={formatTime(of, "seconds")}>
       {text}
     </time>
+  );
+}
+
+/** Shows a secret that the server returns only once. */
+export function SecretNote({ title, label, text }: { title: string; label: string; text: string }) {
+  return (
+    <Note tone="good">
+      <strong>{title} It will not be shown again.</strong>
+      <CopyBlock secret label={label} text={text} />
+    </Note>
+  );
+}
+
+export function Labels({ of }: { of: { labels?: Record<string, string> } }) {
+  const entries = Object.entries(of.labels ?? {});
+  if (entries.length === 0) return null;
+  return (
+    <span className="labels">
+      {entries.map(([key, value]) => (
+        <span key={key} className="label">
+          {value ? `${key}=${value}` : key}
+        </span>
+      ))}
+    </span>
   );
 }
 

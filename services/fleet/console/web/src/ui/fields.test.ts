@@ -1,17 +1,28 @@
 import { expect, test } from "vitest";
-import { type FieldSpec, readPatch } from "./fields";
+import { describeValue, effectiveValue, type FieldSpec, patchBetween, withDefaults, withValue } from "./fields";
 
-test.each<[FieldSpec["type"] & string, unknown, string, unknown]>([
-  ["number", 5, "5", undefined],
-  ["number", 5, "", null],
-  ["number", null, "0", 0],
-  ["boolean", true, "", false],
-  ["secret", "hidden", "", undefined],
-  ["list", ["x"], "x\r\n\r\n y", ["x", "y"]],
-  ["json", { x: 1 }, '{"y": 2}', { x: null, y: 2 }],
-])("a %s field with %j and the text %j is patched to %j", (type, before, text, expected) => {
-  const form = new FormData();
-  form.set("a.b", text);
-  const patch = readPatch(form, [{ name: "a.b", label: "B", type }], { a: { b: before } });
-  expect(patch).toEqual(expected === undefined ? {} : { a: { b: expected } });
+const pool = { size: 2, labels: { tier: "front", old: "" }, config: { autoscaling: { max_size: 3 }, zones: ["a"], max_surge: null } };
+
+test.each([
+  ["size", 2, {}],
+  ["config.max_surge", undefined, {}],
+  ["config.node.max_pods", 50, { config: { node: { max_pods: 50 } } }],
+  ["config.autoscaling", undefined, { config: { autoscaling: null } }],
+  ["config.zones", [], { config: { zones: [] } }],
+  ["labels", { tier: "front", new: "" }, { labels: { old: null, new: "" } }],
+])("the patch that sets %s to %j", (name, value, expected) => expect(patchBetween(pool, withValue(pool, name, value))).toEqual(expected));
+
+test.each<[FieldSpec, unknown, string[]]>([
+  [{ name: "a", label: "", type: "switch" }, undefined, ["Off"]],
+  [{ name: "a", label: "", type: "duration", presets: [], zero: "Never" }, 0, ["Never"]],
+  [{ name: "a", label: "", type: "duration", presets: [] }, 3600, ["1 hour"]],
+  [{ name: "a", label: "", type: "choice", options: [{ value: "on_demand", text: "On demand" }] }, "on_demand", ["On demand"]],
+  [{ name: "a", label: "", type: "number", unit: "GiB" }, 20, ["20 GiB"]],
+  [{ name: "a", label: "", type: "choices", options: [] }, [], []],
+])("%j shows %j", (field, value, expected) => expect(describeValue(field, value)).toEqual(expected));
+
+test("an unset field has its default, and a false one does not", () => {
+  const [repair] = withDefaults([{ name: "config.auto_repair", label: "", type: "switch" }], { config: { auto_repair: true } }) as [FieldSpec];
+  expect(effectiveValue(repair, { config: { auto_repair: null } })).toBe(true);
+  expect(effectiveValue(repair, { config: { auto_repair: false } })).toBe(false);
 });

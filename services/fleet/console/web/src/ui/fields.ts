@@ -1,70 +1,124 @@
-/** Describes a form's fields as data, and converts between their text and a request body. */
+/**
+ * Describes settings as data. One description gives the text that shows a value, the input that edits it
+ * (`FieldInputs.tsx`), and the merge patch that saves it. Pure.
+ */
 
-import { ApiError } from "../api/http";
+import type { Option } from "./controls";
+import { counted, formatDuration, formatTime } from "./units";
 
-export type FieldSpec = {
-  /** The field's path in the body, with dots between the steps. */
+export type Json = Record<string, unknown>;
+
+type Common = {
+  /** The field's path in the object, with dots between the steps. Validation errors appear at the field with this path. */
   name: string;
   label: string;
-  hint?: string;
-  /** The default is `text`. A `list` has one string per line. An empty `secret` keeps the stored one. */
-  type?: "text" | "multiline" | "secret" | "number" | "decimal" | "boolean" | "list" | "json";
-  /** Offers these values in a menu. */
-  options?: readonly string[];
+  hint?: string | undefined;
   required?: boolean;
   /** The field is shown only when an object is created. */
   fixed?: boolean;
+  /** The field applies only to objects for which this is true. */
+  when?: (object: any) => boolean;
+  /** The value that applies while the field is unset. */
+  default?: unknown;
+  /** Says what an unset field without a default means, such as "All zones". */
+  empty?: string | undefined;
 };
 
-type Json = Record<string, unknown>;
+export type FieldSpec = Common &
+  (
+    | { type?: "text"; placeholder?: string; rules?: TextRules }
+    /** `yaml` has the YAML editor. An empty `secret` keeps the stored one. A `time` is in RFC 3339. */
+    | { type: "multiline" | "yaml" | "secret" | "time" }
+    | { type: "number"; unit?: string; min?: number; max?: number; decimal?: boolean }
+    /** The value is in seconds. `zero` names the value 0, if it has a meaning of its own. */
+    | { type: "duration"; presets: readonly number[]; zero?: string }
+    /** With `on`, the field has this value or is unset, instead of being true or false. */
+    | { type: "switch"; on?: unknown }
+    | { type: "choice"; options: readonly Option<string | number>[]; cards?: boolean }
+    /** `search` has one value, and `choices` a list. With `other`, they also accept a value that is typed. */
+    | { type: "search" | "choices"; options: readonly Option[]; other?: string | undefined }
+    /** A list of strings. `item` names one, in lowercase. */
+    | { type: "list"; item: string; placeholder?: string }
+    /** A map of strings. */
+    | { type: "pairs"; item: string; keyLabel: string; valueLabel: string; options?: readonly Option[] }
+    /** A list of objects. `initial` is a new one. */
+    | { type: "rows"; item: string; fields: readonly FieldSpec[]; initial?: Json; summary: (row: any) => string }
+  );
+
+/** Attributes of an input that make the browser check its text. */
+export type TextRules = { type?: "email" | "url" | "time"; pattern?: string; maxLength?: number; title?: string };
+
+const isObject = (value: unknown): value is Json => typeof value === "object" && value !== null && !Array.isArray(value);
 
 export function valueAt(object: unknown, name: string): unknown {
   return name.split(".").reduce((value, step) => (value as Json | null | undefined)?.[step], object);
 }
 
-/** Returns the text that a field shows for `object`. */
-export function fieldText(field: FieldSpec, object: unknown): string {
+/** Returns a copy of `object` with another value at the path `name`. */
+export function withValue(object: unknown, name: string, value: unknown): Json {
+  const [step = "", ...rest] = name.split(".");
+  const parent = isObject(object) ? object : {};
+  return { ...parent, [step]: rest.length === 0 ? value : withValue(parent[step], rest.join("."), value) };
+}
+
+/** Takes the default of each field that has none from the same path of `defaults`. */
+export function withDefaults(fields: readonly FieldSpec[], defaults: unknown): FieldSpec[] {
+  // The defaults of an optional group of settings apply only once it is switched on.
+  const isGroupSwitch = (field: FieldSpec) => field.type === "switch" && field.on !== undefined;
+  return fields.map((field) => (isGroupSwitch(field) ? field : { ...field, default: field.default ?? valueAt(defaults, field.name) ?? undefined }));
+}
+
+export const applicable = (fields: readonly FieldSpec[], object: unknown) => fields.filter((field) => field.when?.(object) ?? true);
+
+/** Returns the value that is in force. */
+export function effectiveValue(field: FieldSpec, object: unknown): unknown {
   const value = valueAt(object, field.name);
-  if (field.type === "boolean") return value ? "on" : "";
-  if (value === undefined || value === null || field.type === "secret") return "";
-  if (field.type === "list") return (value as string[]).join("\n");
-  return field.type === "json" ? JSON.stringify(value, null, 2) : String(value);
+  return (value === "" ? undefined : value) ?? field.default ?? undefined;
 }
 
-/** Returns the fields whose text differs from that of `before`, as a JSON merge patch. An emptied field is null. */
-export function readPatch(form: FormData, fields: readonly FieldSpec[], before: unknown): Json {
-  const patch: Json = {};
-  for (const field of fields) {
-    const text = String(form.get(field.name) ?? "").replaceAll("\r\n", "\n");
-    if (text === fieldText(field, before)) continue;
-    const steps = field.name.split(".");
-    const parent = steps.slice(0, -1).reduce((object, step) => (object[step] ??= {}) as Json, patch);
-    parent[steps.at(-1) ?? ""] = withRemovals(valueAt(before, field.name), parse(field, text));
+/** Returns the lines that show a value. They are empty if there is no value. */
+export function describeValue(field: FieldSpec, value: unknown): string[] {
+  if (field.type === "switch") return [value ? "On" : "Off"];
+  if (value === undefined || value === null || value === "") return [];
+  const textOf = (options: readonly Option<unknown>[] | undefined, one: unknown) => options?.find((option) => option.value === one)?.text ?? String(one);
+  switch (field.type) {
+    case "multiline":
+    case "yaml":
+      return [counted(String(value).trim().split("\n").length, "line")];
+    case "time":
+      return [formatTime(String(value))];
+    case "number":
+      return [[Number(value).toLocaleString(undefined, { maximumFractionDigits: 8 }), field.unit].filter(Boolean).join(" ")];
+    case "duration":
+      return [value === 0 && field.zero ? field.zero : formatDuration(Number(value))];
+    case "choice":
+    case "search":
+      return [textOf(field.options, value)];
+    case "choices":
+      return (value as string[]).length === 0 ? [] : [(value as string[]).map((one) => textOf(field.options, one)).join(", ")];
+    case "list":
+      return value as string[];
+    case "pairs":
+      return Object.entries(value as Json).map(([key, one]) => (field.options ? `${key}: ${textOf(field.options, one)}` : `${key}=${String(one)}`));
+    case "rows":
+      return (value as Json[]).map(field.summary);
+    default:
+      return [String(value)];
   }
-  return patch;
 }
 
-function parse({ name, type }: FieldSpec, text: string): unknown {
-  if (type === "boolean") return text !== "";
-  if (text.trim() === "") return null;
-  if (type === "list") return text.split("\n").map((line) => line.trim()).filter(Boolean);
-  if (type === "secret" || type === "multiline") return text;
-  if (type === "number" || type === "decimal") return Number(text);
-  if (type !== "json") return text.trim();
-  try {
-    return JSON.parse(text);
-  } catch {
-    throw new ApiError(0, "Invalid request", "", undefined, [{ path: name.split("."), detail: "must be JSON" }]);
-  }
+/** Returns `value` without the unset members of its objects, as the body of a request that creates something. */
+export function withoutUnset<T>(value: T): T {
+  if (Array.isArray(value)) return value.map(withoutUnset) as T;
+  if (!isObject(value)) return value;
+  const members = Object.entries(value).filter(([, member]) => member !== undefined && member !== null);
+  return Object.fromEntries(members.map(([name, member]) => [name, withoutUnset(member)])) as T;
 }
 
-/** Adds a null for each member that only `before` has, because a merge patch would keep it otherwise. */
-function withRemovals(before: unknown, after: unknown): unknown {
-  if (!isObject(before) || !isObject(after)) return after;
-  const names = Object.keys({ ...before, ...after });
-  return Object.fromEntries(names.map((name) => [name, withRemovals(before[name], after[name] ?? null)]));
-}
-
-function isObject(value: unknown): value is Json {
-  return typeof value === "object" && value !== null && !Array.isArray(value);
+/** Returns the JSON merge patch (RFC 7396) that turns `before` into `after`. Null and absent members are the same. */
+export function patchBetween(before: unknown, after: unknown): Json {
+  const from = new Map(Object.entries(isObject(before) ? withoutUnset(before) : {}));
+  const to = new Map(Object.entries(isObject(after) ? withoutUnset(after) : {}));
+  const changed = [...new Set([...from.keys(), ...to.keys()])].filter((name) => JSON.stringify(from.get(name)) !== JSON.stringify(to.get(name)));
+  return Object.fromEntries(changed.map((name) => [name, isObject(to.get(name)) ? patchBetween(from.get(name), to.get(name)) : (to.get(name) ?? null)]));
 }

@@ -1,19 +1,32 @@
 /** Building blocks of pages. */
 
 import type { UseQueryResult } from "@tanstack/react-query";
-import type { ReactNode } from "react";
+import { createContext, type ReactNode, useContext } from "react";
 import { asApiError } from "../api/http";
 import { Button, Loading, ProblemNote } from "./basics";
+import { createSlot } from "./slot";
 import type { Tone } from "./tone";
+
+/** The place for a page's buttons, beside the title of its section. */
+export const PageActions = createSlot();
+
+/** True if the layout shows the page's title, as it does for the tabs of a section. */
+export const IsTitled = createContext(false);
 
 type HeadingProps = { title: string; above?: ReactNode; actions?: ReactNode; children?: ReactNode };
 
-/** The heading of a page inside a cluster or a tab. `children` follow the title, and are usually badges. */
+/**
+ * The heading of a page. If the layout shows the title, only the actions are added to it, unless there is a link `above`
+ * that leads back. `children` follow the title, and are usually badges.
+ */
 export function Heading({ title, above, actions, children }: HeadingProps) {
+  const isTitled = useContext(IsTitled);
+  if (isTitled && !above) return <PageActions.Fill>{actions}</PageActions.Fill>;
+  const Title = isTitled ? "h2" : "h1";
   return (
     <div className="heading">
       {above && <p className="crumbs">{above}</p>}
-      <h2>{title}</h2>
+      <Title>{title}</Title>
       {children}
       {actions && <div className="actions">{actions}</div>}
     </div>
@@ -37,17 +50,12 @@ export function Meter({ label, used, limit }: { label: string; used: number; lim
   return <progress className={`meter ${share >= 0.9 ? "bad" : share >= 0.75 ? "busy" : ""}`} value={share} aria-label={label} />;
 }
 
-type SegmentedProps = { label: string; options: readonly string[]; value: string; onChange: (value: string) => void };
-
-/** Selects one of a few short options. */
-export function Segmented({ label, options, value, onChange }: SegmentedProps) {
+/** A {@link Meter} with its label and its figures. */
+export function Gauge({ label, used, limit, format }: { label: string; used: number; limit: number | undefined; format: (value: number) => string }) {
   return (
-    <div className="segmented" role="group" aria-label={label}>
-      {options.map((option) => (
-        <button key={option} type="button" aria-pressed={option === value} onClick={() => onChange(option)}>
-          {option}
-        </button>
-      ))}
+    <div className="gauge hint">
+      {label} <span>{limit ? `${format(used)} of ${format(limit)}` : format(used)}</span>
+      <Meter label={label} used={used} limit={limit ?? 0} />
     </div>
   );
 }

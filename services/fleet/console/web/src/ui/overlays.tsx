@@ -11,42 +11,82 @@ import { AlertDialog } from "@base-ui/react/alert-dialog";
 import { Dialog } from "@base-ui/react/dialog";
 import { Menu } from "@base-ui/react/menu";
 import { Toast } from "@base-ui/react/toast";
+import { useQuery } from "@tanstack/react-query";
 import { type ReactElement, type ReactNode, useId, useState } from "react";
 import { asApiError } from "../api/http";
-import { Button, Form } from "./basics";
-import { useSubmit } from "./submit";
+import { Button, Form, Loading, Note, ProblemNote } from "./basics";
 import { Icon } from "./icons";
+import { useSubmit } from "./submit";
 
-type FormDialogProps = {
+type Trigger = ReactElement<Record<string, unknown>>;
+
+/** A dialog has a button that opens it. One that a menu opens has none: it starts open, and its owner removes it in `onClose`. */
+export type DialogOpening = { trigger: Trigger; onClose?: undefined } | { trigger?: undefined; onClose: () => void };
+
+function useOpening({ trigger, onClose }: { trigger?: Trigger | undefined; onClose?: (() => void) | undefined }) {
+  const [isOpen, setOpen] = useState(!trigger);
+  const change = (next: boolean) => {
+    setOpen(next);
+    if (!next) onClose?.();
+  };
+  return [isOpen, change] as const;
+}
+
+/** A dialog without a form. */
+export function InfoDialog({ title, children, ...opening }: DialogOpening & { title: string; children: ReactNode }) {
+  const [isOpen, setOpen] = useOpening(opening);
+  return (
+    <Dialog.Root open={isOpen} onOpenChange={setOpen}>
+      {opening.trigger && <Dialog.Trigger render={opening.trigger} />}
+      <Dialog.Portal>
+        <Dialog.Backdrop className="backdrop" />
+        <Dialog.Popup className="dialog medium">
+          <Dialog.Title>{title}</Dialog.Title>
+          <div className="stack">
+            {children}
+            <div className="dialog-buttons">
+              <Dialog.Close render={<Button>Close</Button>} />
+            </div>
+          </div>
+        </Dialog.Popup>
+      </Dialog.Portal>
+    </Dialog.Root>
+  );
+}
+
+type FormDialogProps = DialogOpening & {
   title: string;
-  /** The button that opens it. */
-  trigger: ReactElement<Record<string, unknown>>;
   submit: string;
+  danger?: boolean | undefined;
+  /** Keeps the form from being submitted, for example until a preview has loaded. */
+  disabled?: boolean;
   /**
    * The dialog closes on success, unless this returns "continue". Errors appear in the dialog, or as a toast if it was
    * closed in the meantime.
    */
   onSubmit: (form: FormData) => Promise<void | "continue">;
   onOpen?: () => void;
+  /** Adds a button that returns to the previous step. */
+  onBack?: (() => void) | undefined;
   /** Makes room for a diff or a table. */
   wide?: boolean;
   children: ReactNode;
 };
 
 /** A dialog that contains a form. The fields are reset each time it opens. */
-export function FormDialog({ title, trigger, submit, onSubmit, onOpen, wide, children }: FormDialogProps) {
-  const [open, setOpen] = useState(false);
+export function FormDialog({ title, submit, danger, disabled, onSubmit, onOpen, onBack, wide, children, ...opening }: FormDialogProps) {
+  const [isOpen, setOpen] = useOpening(opening);
   const form = useSubmit(onSubmit, () => setOpen(false), showErrorToast);
   return (
     <Dialog.Root
-      open={open}
+      open={isOpen}
       onOpenChange={(next) => {
         form.reset();
         if (next) onOpen?.();
         setOpen(next);
       }}
     >
-      <Dialog.Trigger render={trigger} />
+      {opening.trigger && <Dialog.Trigger render={opening.trigger} />}
       <Dialog.Portal>
         <Dialog.Backdrop className="backdrop" />
         <Dialog.Popup className={wide ? "dialog wide" : "dialog"}>
@@ -55,8 +95,14 @@ export function FormDialog({ title, trigger, submit, onSubmit, onOpen, wide, chi
             form={form}
             buttons={
               <div className="dialog-buttons">
+                {onBack && (
+                  <Button autoFocus onClick={onBack}>
+                    Back
+                  </Button>
+                )}
                 <Dialog.Close render={<Button>Cancel</Button>} />
-                <Button variant="primary" type="submit" busy={form.busy}>
+                {/* A double click on one step must not confirm the next. */}
+                <Button variant={danger ? "danger" : "primary"} type="submit" busy={form.busy} disabled={disabled} onClick={(event) => event.detail > 1 && event.preventDefault()}>
                   {submit}
                 </Button>
               </div>
@@ -70,38 +116,75 @@ export function FormDialog({ title, trigger, submit, onSubmit, onOpen, wide, chi
   );
 }
 
-type ConfirmProps = {
+/** What a change will do, in sentences. The manager's dry run has this shape. */
+export type Review = { needs_confirmation: boolean; messages: readonly string[] };
+
+export function Consequences({ of }: { of: Review }) {
+  if (of.messages.length === 0) return null;
+  return (
+    <Note tone={of.needs_confirmation ? "busy" : "idle"}>
+      <ul className="consequences" aria-label="What will happen">
+        {of.messages.map((message) => (
+          <li key={message}>{message}</li>
+        ))}
+      </ul>
+    </Note>
+  );
+}
+
+/** Loads a review each time that a dialog opens. */
+export function useReview<T>(isOpen: boolean, load: (() => Promise<T>) | undefined, key?: unknown) {
+  const id = useId();
+  const enabled = isOpen && load !== undefined;
+  return useQuery({
+    queryKey: ["review", id, enabled, key],
+    queryFn: () => load?.() ?? null,
+    enabled,
+    gcTime: 0,
+    staleTime: Number.POSITIVE_INFINITY,
+    retry: false,
+  });
+}
+
+type ConfirmProps = DialogOpening & {
   title: string;
-  trigger: ReactElement<Record<string, unknown>>;
   confirm: string;
   /** Text that the user must type to confirm. Use it for actions that destroy important data. */
   typed?: string;
+  /** Loads the consequences. The user can confirm once they are shown, or once they have failed to load. */
+  review?: (() => Promise<Review>) | undefined;
   onConfirm: () => Promise<void>;
-  children: ReactNode;
+  children?: ReactNode;
 };
 
 /** Asks for confirmation before an irreversible action. */
-export function ConfirmDialog({ title, trigger, confirm, typed, onConfirm, children }: ConfirmProps) {
+export function ConfirmDialog({ title, confirm, typed, review, onConfirm, children, ...opening }: ConfirmProps) {
   const id = useId();
-  const [open, setOpen] = useState(false);
+  const [isOpen, setOpen] = useOpening(opening);
   const [text, setText] = useState("");
   const form = useSubmit(onConfirm, () => setOpen(false), showErrorToast);
-  const allowed = typed === undefined || text.trim() === typed;
+  const reviewed = useReview(isOpen, review);
+  const allowed = !reviewed.isLoading && (typed === undefined || text.trim() === typed);
   return (
     <AlertDialog.Root
-      open={open}
+      open={isOpen}
       onOpenChange={(next) => {
         form.reset();
         setText("");
         setOpen(next);
       }}
     >
-      <AlertDialog.Trigger render={trigger} />
+      {opening.trigger && <AlertDialog.Trigger render={opening.trigger} />}
       <AlertDialog.Portal>
         <AlertDialog.Backdrop className="backdrop" />
         <AlertDialog.Popup className="dialog">
           <AlertDialog.Title>{title}</AlertDialog.Title>
-          <AlertDialog.Description render={<div />}>{children}</AlertDialog.Description>
+          <AlertDialog.Description render={<div className="stack" />}>
+            {children && <div>{children}</div>}
+            {reviewed.isLoading && <Loading label="what will happen" />}
+            {reviewed.error && <ProblemNote error={asApiError(reviewed.error)} />}
+            {reviewed.data && <Consequences of={reviewed.data} />}
+          </AlertDialog.Description>
           <Form
             form={form}
             buttons={
@@ -136,12 +219,12 @@ export function ConfirmDialog({ title, trigger, confirm, typed, onConfirm, child
 
 export type MenuEntry = { text: string; onSelect: () => void; checked?: boolean } | "separator" | { heading: string };
 
-export function DropMenu({ trigger, entries }: { trigger: ReactElement<Record<string, unknown>>; entries: MenuEntry[] }) {
+export function DropMenu({ trigger, entries, align = "end" }: { trigger: Trigger; entries: MenuEntry[]; align?: "start" | "end" }) {
   return (
     <Menu.Root modal={false}>
       <Menu.Trigger render={trigger} />
       <Menu.Portal>
-        <Menu.Positioner className="menu-positioner" sideOffset={6} align="end">
+        <Menu.Positioner className="menu-positioner" sideOffset={6} align={align}>
           <Menu.Popup className="menu">
             {entries.map((entry, index) => {
               if (entry === "separator") return <Menu.Separator key={index} className="menu-separator" />;

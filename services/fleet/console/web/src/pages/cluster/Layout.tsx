@@ -1,158 +1,144 @@
-/** Layout of a cluster's pages: name, state, sidebar, and the context for its Kubernetes API. */
+/** The layout of a cluster's pages. It provides the cluster, the user's rights in it, and its Kubernetes API. */
 
 import { useQuery } from "@tanstack/react-query";
 import { Link, Outlet, useNavigate, useParams } from "@tanstack/react-router";
-import { useEffect, useMemo, useRef } from "react";
+import { type ReactNode, useEffect, useMemo, useRef } from "react";
 import * as calls from "../../api/calls";
-import { request } from "../../api/http";
-import type { ClusterStatus, Operation } from "../../api/types";
-import { KubeCluster, KubeContext } from "../../kube/hooks";
-import { findCluster, operationsOf, useLive } from "../../live";
-import { usePermissions } from "../../session";
-import { Button, Empty, Loading, Note, Progress } from "../../ui/basics";
-import { showErrorToast } from "../../ui/overlays";
+import { asApiError } from "../../api/http";
+import type { Cluster } from "../../api/types";
+import { KubeCluster, KubeContext, useRules } from "../../kube/hooks";
+import { byName, findCluster, operationsOf, useLive } from "../../live";
+import { permissionsQuery, RightsContext, rightsOf, useRights } from "../../rights";
+import { Button, Empty, Loading, ProblemNote } from "../../ui/basics";
 import { useSearchParam } from "../../ui/search";
-import { Labels, ClusterState } from "../Clusters";
-import { QuarantineNote } from "../Quarantine";
-import { ClusterContext } from "./context";
-import { Sidebar } from "./Sidebar";
+import { formatTime } from "../../ui/units";
+import { NotFound } from "../Failed";
+import { ClusterSlot, ConnectSlot, Frame, useUrlBelow } from "../Frame";
+import { locate } from "../navigation";
+import { ClusterState } from "../organization/Clusters";
+import { Switcher } from "../Shell";
+import { Connect } from "./Connect";
+import { ClusterContext, ownNamespacesQuery } from "./context";
+import { ClusterNotes } from "./Notes";
+import { clusterSections } from "./sections";
+import { selectedNamespace } from "./selection";
 
 export function ClusterLayout() {
   const { org, cluster: name } = useParams({ from: "/app/o/$org/clusters/$cluster" });
+  return useRights().can("watch_events") ? <NamedCluster org={org} name={name} /> : <NotFound />;
+}
+
+/** Finds the cluster in the organization's live state, and follows a rename made here or in another window. */
+function NamedCluster({ org, name }: { org: string; name: string }) {
   const live = useLive(org);
-  const [revision, setRevision] = useSearchParam("at");
   const navigate = useNavigate();
-  // Remember the cluster's ID, so the page can follow a rename made here or in another window.
-  const lastId = useRef<string>(undefined);
-  const named = findCluster(live, name);
-  const cluster = named ?? (lastId.current ? live.shown.clusters.get(lastId.current) : undefined);
+  const last = useRef<{ id: string; name: string }>(undefined);
+  const lastId = last.current?.name === name ? last.current.id : undefined;
+  const cluster = findCluster(live, name) ?? live.shown.clusters.get(lastId ?? "");
   useEffect(() => {
     if (!cluster) return;
-    lastId.current = cluster.id;
-    if (cluster.name !== name && cluster.id !== name) {
-      void navigate({ to: "/o/$org/clusters/$cluster", params: { org, cluster: cluster.name }, replace: true });
-    }
+    last.current = { id: cluster.id, name };
+    if (cluster.name !== name && cluster.id !== name) void navigate({ to: ".", params: { cluster: cluster.name }, search: true, replace: true } as never);
   });
-  const id = cluster?.id;
-  const kube = useMemo(() => (id ? new KubeCluster(calls.proxyUrl(org, id), revision || undefined) : undefined), [org, id, revision]);
-  const deleting = cluster?.state === "deleting";
-  useEffect(() => {
-    if (deleting) kube?.pause();
-  }, [deleting, kube]);
-  useEffect(() => () => kube?.pause(), [kube]);
-  const { admin } = usePermissions(org);
-  const access = useQuery({
-    queryKey: ["own-namespaces", id],
-    queryFn: async ({ signal }) => (await request<ClusterStatus>(`${calls.cluster(org, id ?? "")}/status`, { signal })).caller_namespaces ?? [],
-    enabled: !admin && cluster?.state === "ready",
-  });
-  const context = useMemo(() => (cluster ? { org, cluster, ownNamespaces: access.data ?? [] } : undefined), [org, cluster, access.data]);
-  if (!cluster || !kube || !context) {
-    return (
-      <main id="content" className="narrow">
-        <Empty title={lastId.current ? `Cluster ${name} was deleted` : `Cluster ${name} not found`}>
-          <p>{lastId.current ? "It no longer exists." : `It may have been deleted or renamed, or you have no access entry for it in ${org}.`}</p>
-          <Link to="/o/$org/clusters" params={{ org }} className="button">
+  if (cluster) return <OpenCluster key={cluster.id} org={org} cluster={cluster} />;
+  return <MissingCluster org={org} name={name} id={lastId} />;
+}
+
+/** `id` is set if the cluster has gone while the page was open. */
+function MissingCluster({ org, name, id }: { org: string; name: string; id: string | undefined }) {
+  const { can } = useRights();
+  const deleted = useQuery({ queryKey: ["deleted-clusters", org], queryFn: () => calls.deletedClusters(org), enabled: can("list_deleted_clusters"), staleTime: 0, gcTime: 0 });
+  if (deleted.isLoading) return <Loading label={name} />;
+
+  const retention = deleted.data?.find((one) => one.state === "deleted" && (id ? one.id === id : one.name === name))?.retention;
+  const unknown = id ? "It has been deleted for good, or you no longer have access to it." : `It may have been deleted or renamed, or nobody has shared it with you in ${org}.`;
+  return (
+    <main id="content" className="narrow">
+      <Empty title={retention ? `Cluster ${name} was deleted` : id ? `Cluster ${name} is gone` : `Cluster ${name} not found`}>
+        <p>{retention ? `Its objects and secrets can be recovered until ${formatTime(retention.purge_at)}.` : unknown}</p>
+        <div className="buttons">
+          {retention && can("recover_cluster") && (
+            <Link to="/o/$org/$tab" params={{ org, tab: "deleted" }} className="button">
+              Recover it
+            </Link>
+          )}
+          <Link to="/o/$org/$tab" params={{ org, tab: "clusters" }} className="button">
             All clusters
           </Link>
-        </Empty>
-      </main>
-    );
-  }
-  const operations = operationsOf(live, cluster);
-  return (
-    <ClusterContext value={context}>
-      <KubeContext value={kube}>
-        <div className="with-sidebar">
-          <Sidebar />
-          <main id="content">
-            <title>{`${cluster.name} · Roadstead`}</title>
-            <div className="page-head">
-              <h1>{cluster.name}</h1>
-              <ClusterState cluster={cluster} operation={operations[0]} />
-              <Labels of={cluster} />
-            </div>
-            <QuarantineNote org={org} cluster={cluster} />
-            <OperationNotes org={org} operations={operations} />
-            {revision && (
-              <Note tone="busy">
-                <div className="operation">
-                  <span>Kubernetes objects are shown as they were at revision {revision}, and are read-only.</span>
-                  <Button onClick={() => setRevision("")}>Back to the present</Button>
-                </div>
-              </Note>
-            )}
-            {/* The cluster's API cannot be queried until creation has finished. */}
-            {cluster.state === "creating" ? (
-              <Empty title="The cluster is being created">
-                <p>This takes a second or two. The page updates automatically.</p>
-              </Empty>
-            ) : access.isLoading && !access.isFetched ? (
-              // A page that started earlier would list all namespaces, which the user may not be allowed to do.
-              <Loading label="your access" />
-            ) : (
-              // Reset page state when switching to another cluster or revision.
-              <Outlet key={kube.base} />
-            )}
-          </main>
         </div>
-      </KubeContext>
-    </ClusterContext>
+      </Empty>
+    </main>
   );
 }
 
-const operationLabels: Record<string, string> = {
-  "cluster.create": "Creating the cluster",
-  "cluster.delete": "Deleting the cluster",
-  "nodepool.create": "Creating a node pool",
-  "cluster.resize": "Changing the number of replicas",
-  "cluster.move": "Moving a replica",
-  "cluster.rotate": "Rotating credentials",
-  "cluster.upgrade": "Upgrading",
-  "cluster.rehearse": "Rehearsing an upgrade",
-  "cluster.rollback": "Rolling back the upgrade",
-  "cluster.restore": "Restoring",
-  "nodepool.resize": "Resizing a node pool",
-  "nodepool.update": "Updating a node pool",
-  "nodepool.delete": "Deleting a node pool",
-  "machine.remove": "Removing",
-  "machine.replace": "Replacing",
-  "machine.reboot": "Rebooting",
-};
+function OpenCluster({ org, cluster }: { org: string; cluster: Cluster }) {
+  const path = calls.cluster(org, cluster.id);
+  const outer = useRights();
+  const isReady = cluster.state === "ready";
+  const permissions = useQuery({ ...permissionsQuery(path), enabled: cluster.state !== "deleting" });
+  const rights = useMemo(() => (permissions.data ? rightsOf(org, permissions.data, outer) : outer), [org, permissions.data, outer]);
+  const isAdmin = rights.can("update_cluster");
+  const namespaces = useQuery({ ...ownNamespacesQuery(org, cluster.id), enabled: isReady && permissions.isSuccess && !isAdmin });
+  const ownNamespaces = isAdmin ? undefined : namespaces.data;
 
-const labelOf = ({ kind, target }: Operation) => `${operationLabels[kind] ?? kind}${kind.startsWith("machine.") ? ` ${target}` : ""}`;
+  // Requests fail while the cluster is hibernated or being deleted, so the watches rest.
+  const [revision] = useSearchParam("at");
+  const kube = useMemo(() => new KubeCluster(calls.proxyUrl(org, cluster.id), revision || undefined), [org, cluster.id, revision]);
+  const isServing = isReady && !cluster.hibernation;
+  useEffect(() => {
+    if (isServing) kube.resume();
+    return () => kube.pause();
+  }, [kube, isServing]);
 
-const canCancel = ({ kind }: Operation) => kind === "machine.reboot" || (kind.startsWith("nodepool.") && kind !== "nodepool.delete");
+  // A page that started before the user's namespaces are known would list all of them, which may be refused.
+  const isLoading = permissions.isLoading || (namespaces.isLoading && !namespaces.isFetched);
+  const usesKubernetes = locate(clusterSections, useUrlBelow(4))?.page.kubernetes === true;
+  const [namespace] = useSearchParam("namespace");
+  const needsRules = usesKubernetes && isServing && rights.can("proxy") && !isAdmin && !isLoading;
+  const rules = useRules(kube.at(), selectedNamespace(namespace, ownNamespaces ?? []), needsRules);
+  const hasAllRights = isAdmin && rights.can("proxy");
+  const mayReadHistory = hasAllRights || rules.allowsUrl("/history/changes");
+  const context = useMemo(() => ({ org, cluster, ownNamespaces: ownNamespaces ?? [], mayReadHistory }), [org, cluster, ownNamespaces, mayReadHistory]);
+  if (isLoading) return <Loading label="your access" />;
 
-/** Shows the cluster's running operations and its most recent failure. */
-function OperationNotes({ org, operations }: { org: string; operations: Operation[] }) {
-  const { developer } = usePermissions(org);
-  const running = operations.filter((one) => one.state === "running");
-  // Show only the newest failure, and only if no operation of the same kind has started since.
-  const failed = operations.find((one, index) => one.state === "failed" && !operations.slice(0, index).some((it) => it.kind === one.kind));
+  let instead: ReactNode;
+  if (!permissions.data && permissions.error) {
+    instead = <ProblemNote error={asApiError(permissions.error)} action={<Button onClick={() => void permissions.refetch()}>Try again</Button>} />;
+  } else if (!isReady) {
+    instead = <Empty title={`The cluster is being ${cluster.state === "creating" ? "created" : "deleted"}`}>The page updates by itself.</Empty>;
+  } else if (usesKubernetes && cluster.hibernation) {
+    instead = <Empty title="This page needs the cluster to be awake" />;
+  } else if (rules.isLoading) {
+    instead = <Loading label="your access" />;
+  }
+
+  const access = { can: rights.can, wholeCluster: !ownNamespaces?.length, kube: hasAllRights ? () => true : rules.allows, history: mayReadHistory };
+  const search = { at: revision || undefined, namespace: namespace || undefined };
+  return (
+    <RightsContext value={rights}>
+      <ClusterContext value={context}>
+        <KubeContext value={kube}>
+          <ClusterSlot.Fill>
+            <ClusterSwitcher org={org} cluster={cluster} />
+          </ClusterSlot.Fill>
+          <ConnectSlot.Fill>{isReady && rights.can("create_kubeconfig") && <Connect />}</ConnectSlot.Fill>
+          {/* The key resets the state of the page for another revision. */}
+          <Frame key={kube.base} name={cluster.name} root={`/o/${org}/clusters/${cluster.name}`} path={path} sections={clusterSections} access={access} search={search} notes={<ClusterNotes />} instead={instead}>
+            <Outlet />
+          </Frame>
+        </KubeContext>
+      </ClusterContext>
+    </RightsContext>
+  );
+}
+
+function ClusterSwitcher({ org, cluster }: { org: string; cluster: Cluster }) {
+  const live = useLive(org);
+  const names = byName(live.shown.clusters).map((one) => one.name);
   return (
     <>
-      {running.map((one) => (
-        <Note key={one.id} tone="busy">
-          <div className="operation">
-            <span>
-              {labelOf(one)}
-              {one.message && `: ${one.message}`}
-            </span>
-            <Progress value={one.progress} label={labelOf(one)} />
-            {developer && canCancel(one) && (
-              <Button onClick={() => void calls.cancelOperation(org, one.id).catch(showErrorToast)}>
-                Cancel
-              </Button>
-            )}
-          </div>
-        </Note>
-      ))}
-      {failed && (
-        <Note tone="bad">
-          {labelOf(failed)} failed: {failed.message}
-        </Note>
-      )}
+      <Switcher noun="Cluster" current={cluster.name} names={names} urlOf={(name) => `/o/${org}/clusters/${name}`} all={{ text: "All clusters", url: `/o/${org}/clusters` }} />
+      <ClusterState cluster={cluster} operation={operationsOf(live, cluster)[0]} />
     </>
   );
 }

@@ -1,10 +1,4 @@
-/** The cluster pages, bundled into one chunk that loads on the first visit. */
+/** The layout of a cluster, and its pages that have routes of their own, bundled into one chunk. */
 export { ObjectPage } from "../resources/ObjectPage";
 export { ResourceList } from "../resources/ResourceList";
-export { Events } from "./Events";
 export { ClusterLayout } from "./Layout";
-export { Nodes } from "./Nodes";
-export { Overview } from "./Overview";
-export { Placement } from "./Placement";
-export { Usage } from "./Usage";
-export { Workloads } from "./Workloads";

@@ -2,7 +2,7 @@
 
 import { Link, linkOptions } from "@tanstack/react-router";
 import type { ReactNode } from "react";
-import { useDiscovery } from "../../kube/hooks";
+import { useCanList, useDiscovery } from "../../kube/hooks";
 import { findKind } from "../../kube/resources";
 import { useSearchParam } from "../../ui/search";
 import { useCluster } from "./context";
@@ -15,12 +15,13 @@ export const NO_NAMESPACE = "-";
 /** Returns functions that build the options for `<Link {...options}>` and `navigate(options)`. `resource` is an `ApiResource.id`. */
 export function useLinks() {
   const { org, cluster } = useCluster();
-  const [[at], [namespace]] = [useSearchParam("at"), useSearchParam("namespace")];
+  const [at] = useSearchParam("at");
+  const [namespace] = useSearchParam("namespace");
   const kept: Search = { at: at || undefined, namespace: namespace || undefined };
   const params = { org, cluster: cluster.name };
   return {
-    kept,
     tab: (tab: string, search?: Search) => linkOptions({ to: "/o/$org/clusters/$cluster/$tab", params: { ...params, tab }, search: { ...kept, ...search } }),
+    pool: (pool: string) => linkOptions({ to: "/o/$org/clusters/$cluster/pools/$pool", params: { ...params, pool }, search: kept }),
     list: (resource: string, search?: Search) =>
       linkOptions({ to: "/o/$org/clusters/$cluster/resources/$resource", params: { ...params, resource }, search: { ...kept, ...search } }),
     object: (resource: string, of: { namespace?: string | undefined; name: string }, search?: Search) =>
@@ -34,10 +35,11 @@ export function useLinks() {
 
 type Reference = { apiVersion?: string | undefined; kind?: string | undefined; namespace?: string | undefined; name?: string | undefined };
 
-/** Links to the object that a reference names. It is plain text if the cluster does not serve the kind. */
+/** Links to the object that a reference names. It is plain text if the cluster does not serve the kind, or the user may not read it. */
 export function ObjectLink({ of, children }: { of: Reference; children?: ReactNode }) {
   const links = useLinks();
   const resource = findKind(useDiscovery().data ?? [], of);
-  if (!resource || !of.name) return children ?? of.name;
+  const canList = useCanList(of.namespace);
+  if (!resource || !of.name || !canList(resource)) return children ?? of.name;
   return <Link {...links.object(resource.id, { namespace: resource.namespaced ? of.namespace : undefined, name: of.name })}>{children ?? of.name}</Link>;
 }

@@ -4,18 +4,22 @@ import { Link, useNavigate } from "@tanstack/react-router";
 import { useEffect, useState } from "react";
 import { useDiscovery } from "../../kube/hooks";
 import { pluralTitle } from "../../kube/resources";
-import { Button, Empty, SelectField, TextField } from "../../ui/basics";
+import { useRights } from "../../rights";
+import { Button, Empty, TextField } from "../../ui/basics";
+import { Checkbox, SelectField } from "../../ui/controls";
 import { Heading } from "../../ui/layout";
 import { FormDialog } from "../../ui/overlays";
+import { SearchField } from "../../ui/pickers";
 import { useSearchParam } from "../../ui/search";
+import { capitalized, localInput } from "../../ui/units";
 import { useLinks } from "../cluster/links";
-import { NamespaceSelect, useNamespace } from "../cluster/Namespaces";
-import { localInput, revisionAt, useChanges } from "./past";
+import { NamespaceSelect, useNamespace } from "../cluster/NamespaceSelect";
+import { revisionAt, useChanges } from "./past";
 import { RefreshButton, Timeline } from "./Timeline";
 
 /** Each search replays the backup, so wait until the user stops typing. */
 const TYPING_DELAY_MS = 400;
-const types = [{ value: "", text: "All" }, ...["created", "updated", "deleted"].map((value) => ({ value, text: value }))];
+const types = [{ value: "", text: "All" }, ...["created", "updated", "deleted"].map((value) => ({ value, text: capitalized(value) }))];
 
 export default function History({ path }: { path: string }) {
   const [links, navigate] = [useLinks(), useNavigate()];
@@ -26,17 +30,20 @@ export default function History({ path }: { path: string }) {
   const known = (useDiscovery().data ?? []).filter((one) => one.verbs.includes("watch") && !["events", "events.events.k8s.io", "leases.coordination.k8s.io"].includes(one.id));
   const resources = known.map((one) => ({ value: one.id, text: one.group ? `${pluralTitle(one)} (${one.group})` : pluralTitle(one) })).sort((a, b) => a.text.localeCompare(b.text));
   if (resource && !known.some((one) => one.id === resource)) resources.push({ value: resource, text: resource });
+  const browse = (
+    <FormDialog
+      title="Browse the cluster as it was"
+      trigger={<Button icon="clock">Browse the cluster as it was</Button>}
+      submit="Browse"
+      onSubmit={async (form) => await navigate(links.tab("types", { at: String(await revisionAt(path, String(form.get("time")))) }))}
+    >
+      <TextField label="Time" name="time" type="datetime-local" step={1} required hint="In your time zone. All resource pages then show that moment, read-only." />
+    </FormDialog>
+  );
   const actions = (
     <>
       <RefreshButton query={query} />
-      <FormDialog
-        title="Browse the cluster as it was"
-        trigger={<Button icon="clock">Browse the cluster as it was</Button>}
-        submit="Browse"
-        onSubmit={async (form) => await navigate(links.tab("types", { at: String(await revisionAt(path, String(form.get("time")))) }))}
-      >
-        <TextField label="Time" name="time" type="datetime-local" step={1} required hint="In your time zone. All resource pages then show that moment, read-only." />
-      </FormDialog>
+      {useRights().can("get_restore_point") && browse}
     </>
   );
   const empty = (
@@ -51,18 +58,15 @@ export default function History({ path }: { path: string }) {
     <>
       <Heading title="History" actions={actions} />
       <div className="history-filters">
-        <SelectField label="Resource" value={resource} options={[{ value: "", text: "All" }, ...resources]} onChange={(event) => setResource(event.target.value)} />
+        <SearchField label="Resource" value={resource} options={[{ value: "", text: "All" }, ...resources]} onChange={setResource} />
         <TypedFilter label="Exact name" parameter="name" />
-        <SelectField label="Change" value={type} options={types} onChange={(event) => setType(event.target.value)} />
+        <SelectField label="Change" value={type} options={types} onChange={setType} />
         <TypedFilter label="Since" parameter="since" isTime />
         <TypedFilter label="Until" parameter="until" isTime />
       </div>
       <div className="toolbar">
         <NamespaceSelect />
-        <label className="check">
-          <input type="checkbox" checked={system === "true"} onChange={(event) => setSystem(event.target.checked ? "true" : "")} />
-          Include status updates and controllers' objects
-        </label>
+        <Checkbox label="Include status updates and controllers' objects" checked={system === "true"} onChange={(checked) => setSystem(checked ? "true" : "")} />
       </div>
       <Timeline query={query} empty={empty} />
     </>

@@ -3,10 +3,12 @@
 import { useState } from "react";
 import { useKube } from "../../kube/hooks";
 import type { AnyObject } from "../../kube/types";
-import { Button, Card, Empty, Form, SelectField, TextField } from "../../ui/basics";
+import { Button, Card, Empty, Form, TextField } from "../../ui/basics";
+import { Checkbox, SelectField } from "../../ui/controls";
 import { ObjectDiff } from "../../ui/lazy";
 import { useSearchParam } from "../../ui/search";
 import { useSubmit } from "../../ui/submit";
+import { formatTime } from "../../ui/units";
 import { useCluster } from "../cluster/context";
 import type { ObjectProps } from "../resources/views";
 import type { Change, ObjectId } from "./changes";
@@ -21,10 +23,7 @@ export default function ObjectHistory({ resource, object: { metadata } }: Object
   return (
     <>
       <div className="toolbar">
-        <label className="check">
-          <input type="checkbox" checked={system === "true"} onChange={(event) => setSystem(event.target.checked ? "true" : "")} />
-          Include status updates
-        </label>
+        <Checkbox label="Include status updates" checked={system === "true"} onChange={(checked) => setSystem(checked ? "true" : "")} />
         <RefreshButton query={query} />
       </div>
       <div className="stack">
@@ -72,12 +71,12 @@ function Moment({ label, changes, initial }: { label: string; changes: readonly 
   const [value, setValue] = useState(initial);
   const options = [
     { value: "now", text: "Now" },
-    ...changes.map(({ revision, time, type }) => ({ value: String(revision), text: `${new Date(time).toLocaleString()}, ${type} (revision ${revision})` })),
+    ...changes.map(({ revision, time, type }) => ({ value: String(revision), text: `${formatTime(time, "seconds")}, ${type} (revision ${revision})` })),
     { value: "time", text: "Another time" },
   ];
   return (
     <>
-      <SelectField label={label} name={label} options={options} value={value} onChange={(event) => setValue(event.target.value)} />
+      <SelectField label={label} name={label} options={options} value={value} onChange={setValue} />
       {value === "time" && <TextField label={`${label} time`} name={`${label}-time`} type="datetime-local" step={1} required />}
     </>
   );

@@ -4,16 +4,19 @@ import { useQuery } from "@tanstack/react-query";
 import { Link } from "@tanstack/react-router";
 import { type ReactNode, useEffect, useState } from "react";
 import * as calls from "../../api/calls";
+import type { RestoreResult } from "../../api/types";
 import { useDiscovery, useKube } from "../../kube/hooks";
-import { usePermissions } from "../../session";
+import { useRights } from "../../rights";
 import { Badge, Button, Empty } from "../../ui/basics";
 import { Icon } from "../../ui/icons";
 import { Loaded } from "../../ui/layout";
 import { ObjectDiff } from "../../ui/lazy";
-import { useCluster } from "../cluster/context";
+import { showToast } from "../../ui/overlays";
+import { counted, formatTime } from "../../ui/units";
 import { useLinks } from "../cluster/links";
 import { byDay, type Change, describeUser, TOKEN_PREFIX } from "./changes";
 import { MAX_PAGES, readObject, type useChanges, useFollowing } from "./past";
+import { ForkButton, RestoreButton } from "./Restore";
 import { Undo } from "./Undo";
 import "./timeline.css";
 
@@ -36,7 +39,10 @@ export function RefreshButton({ query }: { query: ChangesQuery }) {
   );
 }
 
-export function Timeline({ query, empty }: { query: ChangesQuery; empty: ReactNode }) {
+type OnRestored = ((restored: RestoreResult) => void) | undefined;
+
+/** With `onRestored`, each row has a button that restores the cluster. Otherwise that button is in the row's details. */
+export function Timeline({ query, empty, onRestored }: { query: ChangesQuery; empty: ReactNode; onRestored?: OnRestored }) {
   const [openEntries, setOpenEntries] = useState(0);
   const loaded = query.data?.pages ?? [];
   // New changes would move the entry that the user is reading, and a reload costs one replay for each page.
@@ -55,7 +61,7 @@ export function Timeline({ query, empty }: { query: ChangesQuery; empty: ReactNo
                 <h3>{day}</h3>
                 <ol>
                   {changes.map((change) => (
-                    <Entry key={`${change.revision} ${change.time}`} change={change} setOpenEntries={setOpenEntries} />
+                    <Entry key={`${change.revision} ${change.time}`} change={change} onRestored={onRestored} setOpenEntries={setOpenEntries} />
                   ))}
                 </ol>
               </div>
@@ -65,7 +71,7 @@ export function Timeline({ query, empty }: { query: ChangesQuery; empty: ReactNo
                 Load more
               </Button>
             ) : (
-              <p className="hint">{query.hasNextPage ? "Use the filters to see older changes." : `The history begins on ${new Date(oldest).toLocaleString()}.`}</p>
+              <p className="hint">{query.hasNextPage ? "Use the filters to see older changes." : `The history begins on ${formatTime(oldest)}.`}</p>
             )}
           </div>
         );
@@ -74,7 +80,13 @@ export function Timeline({ query, empty }: { query: ChangesQuery; empty: ReactNo
   );
 }
 
-function Entry({ change, setOpenEntries }: { change: Change; setOpenEntries: (update: (count: number) => number) => void }) {
+type EntryProps = { change: Change; onRestored: OnRestored; setOpenEntries: (update: (count: number) => number) => void };
+
+const ACTIONS = { created: "creation", updated: "update", deleted: "deletion" };
+
+const momentBefore = ({ revision, type, name }: Change, kind: string) => ({ point: String(revision - 1), text: `before the ${ACTIONS[type]} of ${kind} ${name}` });
+
+function Entry({ change, onRestored, setOpenEntries }: EntryProps) {
   const [open, setOpen] = useState(false);
   useEffect(() => {
     if (!open) return;
@@ -82,8 +94,9 @@ function Entry({ change, setOpenEntries }: { change: Change; setOpenEntries: (up
     return () => setOpenEntries((count) => count - 1);
   }, [open, setOpenEntries]);
   const kind = useDiscovery().data?.find((one) => one.id === change.resource)?.kind ?? change.resource;
+  const moment = momentBefore(change, kind);
   return (
-    <li>
+    <li className={onRestored && "restorable"}>
       <button type="button" className="change" aria-expanded={open} onClick={() => setOpen(!open)}>
         <Icon name={open ? "chevron" : "right"} />
         <time dateTime={change.time}>{new Date(change.time).toLocaleTimeString()}</time> <Badge tone={tones[change.type]}>{change.type}</Badge>{" "}
@@ -94,20 +107,27 @@ function Entry({ change, setOpenEntries }: { change: Change; setOpenEntries: (up
           {change.user ? <UserName user={change.user} /> : <span className="quiet-text">no user recorded</span>} {change.manager && <span className="quiet-text">via {change.manager}</span>}
         </span>
       </button>
-      {open && <Details change={change} kind={kind} />}
+      {onRestored && (
+        <RestoreButton label={`Restore to ${moment.text}`} moment={moment} onDone={onRestored}>
+          Restore to before
+        </RestoreButton>
+      )}
+      {open && <Details change={change} kind={kind} offersRestore={!onRestored} />}
     </li>
   );
 }
 
 /** Only admins may list API tokens, so other users see a token's ID alone. */
 function UserName({ user }: { user: string }) {
-  const { admin } = usePermissions(useCluster().org);
+  const admin = useRights().can("list_members");
   const tokens = useQuery({ queryKey: ["token-descriptions"], queryFn: calls.tokens, enabled: admin && user.startsWith(TOKEN_PREFIX) });
   return describeUser(user, tokens.data ?? []);
 }
 
-function Details({ change, kind }: { change: Change; kind: string }) {
-  const [kube, links] = [useKube(), useLinks()];
+function Details({ change, kind, offersRestore }: { change: Change; kind: string; offersRestore: boolean }) {
+  const kube = useKube();
+  const links = useLinks();
+  const mayRestore = useRights().can("restore_cluster") && !kube.revision;
   const { revision, type, resource, name } = change;
   const versions = useQuery({
     queryKey: ["change", kube.proxy, change.time, revision],
@@ -120,6 +140,8 @@ function Details({ change, kind }: { change: Change; kind: string }) {
     gcTime: 0,
   });
   const existedAt = String(type === "deleted" ? revision - 1 : revision);
+  const moment = momentBefore(change, kind);
+  const announce = ({ written, deleted }: RestoreResult) => showToast("Cluster restored", `${counted(written, "object")} written, and ${deleted} deleted.`);
   return (
     <div className="change-details stack">
       <Loaded query={versions} label="the change">
@@ -134,6 +156,12 @@ function Details({ change, kind }: { change: Change; kind: string }) {
               <Link className="button" {...links.tab("types", { at: String(revision - 1) })}>
                 Browse the cluster before this change
               </Link>
+              {mayRestore && offersRestore && (
+                <RestoreButton moment={moment} onDone={announce}>
+                  Restore the cluster to before
+                </RestoreButton>
+              )}
+              {mayRestore && !offersRestore && <ForkButton moment={{ ...moment, text: `from ${moment.text}` }} label="Fork from before" />}
               <span className="hint count">Revision {revision}</span>
             </div>
           </>

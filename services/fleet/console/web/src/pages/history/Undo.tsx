@@ -7,13 +7,13 @@ import { type KubeCluster, useCan, useDiscovery, useKube } from "../../kube/hook
 import { resourcePath } from "../../kube/resources";
 import type { AnyObject } from "../../kube/types";
 import { queryClient } from "../../router";
-import { usePermissions } from "../../session";
+import { useRights } from "../../rights";
 import { Button, Note } from "../../ui/basics";
 import { Loaded } from "../../ui/layout";
 import { ObjectDiff } from "../../ui/lazy";
 import { FormDialog, showToast } from "../../ui/overlays";
 import { useCluster } from "../cluster/context";
-import { type PreviewOutcome, PreviewWarnings, previewOrError, volumeConsent } from "../cluster/RestorePreview";
+import { type PreviewOutcome, PreviewWarnings, previewOrError, volumeConsent } from "./Restore";
 import { type Change, type ChangePage, reversePatch } from "./changes";
 import { findResource, readObject, refreshChanges } from "./past";
 
@@ -63,10 +63,11 @@ async function planUndo(kube: KubeCluster, { change, before, after }: Props, org
 
 export function Undo(props: Props) {
   const { change, title } = props;
-  const { org } = useCluster();
-  const [kube, can, { developer }] = [useKube(), useCan(change.namespace ?? undefined), usePermissions(org)];
+  const kube = useKube();
+  const can = useCan(change.namespace ?? undefined);
+  const mayUndelete = useRights().can("undelete");
   const resource = useDiscovery().data?.find((one) => one.id === change.resource);
-  const allowed = change.type === "deleted" ? developer : resource && can(change.type === "created" ? "delete" : "patch", resource.group, resource.plural);
+  const allowed = change.type === "deleted" ? mayUndelete : resource && can(change.type === "created" ? "delete" : "patch", resource.group, resource.plural);
   if (!allowed) return null;
   const queryKey = ["undo", kube.proxy, change.revision];
   const apply = async (form: FormData) => {

@@ -77,9 +77,3 @@ export async function readObject(kube: KubeCluster, { resource: id, namespace, n
 export async function revisionAt(cluster: string, localTime: string): Promise<number> {
   return (await request<RestorePoint>(`${cluster}/restore-points/${encodeURIComponent(new Date(localTime).toISOString())}`)).revision;
 }
-
-/** Returns the value of a `datetime-local` input for a time, in whole seconds. */
-export function localInput(time: string | number): string {
-  const date = new Date(time);
-  return Number.isNaN(date.getTime()) ? "" : new Date(date.getTime() - date.getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
-}

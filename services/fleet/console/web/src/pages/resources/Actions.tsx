@@ -2,18 +2,21 @@
 
 import { useNavigate } from "@tanstack/react-router";
 import { useState } from "react";
-import { newService, revisionsOf, setCordoned } from "../../kube/actions";
+import { ApiError } from "../../api/http";
+import { jobFromCronJob, newService, revisionsOf, setCordoned } from "../../kube/actions";
 import { age, recordsOf, textOf } from "../../kube/format";
 import { useCan, useCollection, useKube } from "../../kube/hooks";
 import { podTemplate } from "../../kube/related";
-import { resourcePath } from "../../kube/resources";
+import { type ApiResource, pluralTitle, resourcePath } from "../../kube/resources";
 import type { AnyObject } from "../../kube/types";
-import { Button, Note, SelectField, TextField } from "../../ui/basics";
+import { Button, Note, TextField } from "../../ui/basics";
+import { SelectField } from "../../ui/controls";
 import { ObjectDiff } from "../../ui/lazy";
 import { ConfirmDialog, FormDialog, showErrorToast, showToast } from "../../ui/overlays";
 import { Collection } from "../cluster/Collection";
 import { useLinks } from "../cluster/links";
 import { DrainEffects } from "./Drain";
+import { shorten } from "./facts";
 import type { ObjectProps } from "./views";
 
 /** The name of a Service is a DNS label that starts with a letter. */
@@ -49,6 +52,7 @@ export function Actions({ onDrain, ...props }: ObjectProps & { onDrain: (() => v
       {rollsOut && <Restart {...props} />}
       {rollsOut && can("list", "apps", revisions) && <RollBack {...props} revisions={revisions} />}
       {[...ROLLED_OUT, "pods"].includes(resource.id) && can("create", "", "services") && <Expose {...props} />}
+      {resource.id === "cronjobs.batch" && <CronJobActions {...props} />}
       {isNode && onDrain && <Cordon {...props} />}
       {isNode && onDrain && can("create", "", "pods/eviction") && (
         <ConfirmDialog title={`Drain ${name}?`} trigger={<Button>Drain</Button>} confirm="Drain" onConfirm={async () => onDrain()}>
@@ -127,7 +131,7 @@ function RevisionField({ object, path }: { object: AnyObject; path: string }) {
     <Collection of={candidates} label="the revisions" empty={none}>
       {revision ? (
         <>
-          <SelectField label="Revision" name="revision" options={options} value={revision.number} onChange={(event) => choose(event.target.value)} />
+          <SelectField label="Revision" name="revision" options={options} value={String(revision.number)} onChange={choose} />
           <input type="hidden" name="template" value={JSON.stringify(revision.template)} />
           <ObjectDiff label="Changes of the rollback" before={preview(object.spec?.template)} after={preview(revision.template)} />
         </>
@@ -165,6 +169,38 @@ function Expose({ resource, object }: ObjectProps) {
   );
 }
 
+/** With `quiet`, the buttons fit into the row of a table. */
+export function CronJobActions({ quiet, ...props }: ObjectProps & { quiet?: boolean }) {
+  const kube = useKube();
+  const { name, namespace } = props.object.metadata;
+  const can = useCan(namespace);
+  const variant = quiet ? "quiet" : "plain";
+  const suspend = !props.object.spec?.suspend;
+  const verb = suspend ? "Suspend" : "Resume";
+  const run = async () => {
+    const job = await kube.request(resourcePath({ ...props.resource, plural: "jobs" }, namespace), { method: "POST", body: jobFromCronJob(props.object) });
+    showToast(`Started the Job ${job.metadata.name}`);
+  };
+  const toggle = async () => {
+    await kube.request(pathOf(props), { method: "PATCH", body: { spec: { suspend } } });
+    showToast(`${suspend ? "Suspended" : "Resumed"} ${name}`, suspend ? "Running Jobs continue, but no new one is scheduled." : undefined);
+  };
+  return (
+    <>
+      {can("create", "batch", "jobs") && (
+        <FormDialog title={`Run ${name} now?`} trigger={<Button variant={variant} icon="play" aria-label={quiet ? `Run now: ${name}` : undefined}>Run now</Button>} submit="Run" onSubmit={run}>
+          <p>This starts one Job from its template, even if another is running. The schedule stays as it is.</p>
+        </FormDialog>
+      )}
+      {can("patch", "batch", "cronjobs") && (
+        <Button variant={variant} aria-label={quiet ? `${verb}: ${name}` : undefined} onClick={() => void toggle().catch(showErrorToast)}>
+          {verb}
+        </Button>
+      )}
+    </>
+  );
+}
+
 function Cordon({ object: { metadata, spec } }: ObjectProps) {
   const kube = useKube();
   const cordon = !spec?.unschedulable;
@@ -181,17 +217,43 @@ const CONSEQUENCES = new Map([
   ["nodes", "Its pods are deleted without regard to disruption budgets. Drain the node first."],
 ]);
 
+/** By default, a Job would leave its pods behind. */
+const deleteOptions = ({ metadata: { uid } }: AnyObject) => ({ apiVersion: "v1", kind: "DeleteOptions", preconditions: { uid }, propagationPolicy: "Background" });
+
+export const isDeletedInBulk = (resource: ApiResource) => resource.verbs.includes("delete") && !CONSEQUENCES.has(resource.id);
+
+export function DeleteSelected({ resource, objects, onDeleted }: { resource: ApiResource; objects: readonly AnyObject[]; onDeleted: () => void }) {
+  const kube = useKube();
+  const subject = `${objects.length.toLocaleString()} ${objects.length === 1 ? resource.kind : pluralTitle(resource)}`;
+  const remove = async () => {
+    for (const object of objects) {
+      await kube.request(pathOf({ resource, object }), { method: "DELETE", body: deleteOptions(object) }).catch((thrown: unknown) => {
+        // With 404 and 409, the object is already gone or replaced.
+        if (!(thrown instanceof ApiError && [404, 409].includes(thrown.status))) throw thrown;
+      });
+    }
+    showToast(`Deleting ${subject}`);
+    onDeleted();
+  };
+  const ownedCount = objects.filter(({ metadata }) => metadata.ownerReferences?.some((owner) => owner.controller)).length;
+  return (
+    <ConfirmDialog title={`Delete ${subject}?`} trigger={<Button variant="danger" icon="trash">Delete {subject}</Button>} confirm="Delete" onConfirm={remove}>
+      {shorten(objects.map(({ metadata }) => metadata.name).join(", "))}.{" "}
+      {ownedCount === objects.length ? "Their controllers may create replacements." : `Nothing will recreate ${objects.length - ownedCount} of them.`}
+    </ConfirmDialog>
+  );
+}
+
 function Delete(props: ObjectProps) {
   const kube = useKube();
   const links = useLinks();
   const navigate = useNavigate();
   const { resource, object } = props;
-  const { name, uid, ownerReferences } = object.metadata;
+  const { name, ownerReferences } = object.metadata;
   const consequence = CONSEQUENCES.get(resource.id);
   const controller = ownerReferences?.find((owner) => owner.controller);
   const remove = async () => {
-    // By default, a Job would leave its pods behind.
-    await kube.request(pathOf(props), { method: "DELETE", body: { apiVersion: "v1", kind: "DeleteOptions", preconditions: { uid }, propagationPolicy: "Background" } });
+    await kube.request(pathOf(props), { method: "DELETE", body: deleteOptions(object) });
     showToast(`Deleting the ${resource.kind} ${name}`);
     await navigate(links.list(resource.id));
   };

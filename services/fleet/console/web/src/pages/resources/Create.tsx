@@ -5,12 +5,13 @@ import { useState } from "react";
 import { type Preview, previewManifest } from "../../kube/apply";
 import { useDiscovery, useKube } from "../../kube/hooks";
 import type { ApiResource } from "../../kube/resources";
-import { Button, Empty, SelectField } from "../../ui/basics";
+import { Button, Empty } from "../../ui/basics";
+import { SelectField } from "../../ui/controls";
 import { Heading, Loaded } from "../../ui/layout";
 import { showToast } from "../../ui/overlays";
 import { useSearchParam } from "../../ui/search";
 import { useLinks } from "../cluster/links";
-import { useNamespace } from "../cluster/Namespaces";
+import { useNamespace } from "../cluster/NamespaceSelect";
 import { template, templates } from "./templates";
 import { objectTitle, YamlEditor } from "./YamlEditor";
 
@@ -66,10 +67,10 @@ function Manifest({ resources }: { resources: readonly ApiResource[] }) {
           label="Template"
           value={selected?.id ?? ""}
           options={choices.map((one) => ({ value: one.id, text: one.kind }))}
-          onChange={(event) => {
+          onChange={(next) => {
             if (draft && !confirm("Replace your YAML with this template?")) return;
             setDraft(undefined);
-            setId(event.target.value);
+            setId(next);
           }}
         />
       </YamlEditor>

@@ -5,19 +5,17 @@ import { useState } from "react";
 import { newDeployment, newService } from "../../kube/actions";
 import { useCan, useCollection, useKube } from "../../kube/hooks";
 import { resourcePath } from "../../kube/resources";
-import { Button, Card, Empty, Form, Note, SelectField, TextField } from "../../ui/basics";
+import { Button, Card, Empty, Form, Note, TextField } from "../../ui/basics";
+import { plainOptions, SelectField } from "../../ui/controls";
 import { Heading } from "../../ui/layout";
 import { showErrorToast, showToast } from "../../ui/overlays";
 import { useSubmit } from "../../ui/submit";
-import { useCluster } from "../cluster/context";
 import { useLinks } from "../cluster/links";
-import { useNamespace } from "../cluster/Namespaces";
+import { useNamespace, useNamespaceNames } from "../cluster/NamespaceSelect";
 import { NAME_RULES, PORT_RULES, SERVICE_TYPES, servicesPath } from "./Actions";
-import { useSideCollection } from "./hooks";
 import "./resources.css";
 
 export default function Deploy() {
-  const { org, cluster } = useCluster();
   const kube = useKube();
   const links = useLinks();
   const navigate = useNavigate();
@@ -25,7 +23,7 @@ export default function Deploy() {
   const [type, setType] = useState("");
   const mayListNodes = useCan(undefined)("list", "", "nodes");
   const nodes = useCollection(mayListNodes ? "/api/v1/nodes" : undefined, { table: true, metadataOnly: true });
-  const namespaces = new Set([namespace, ...useSideCollection("namespaces", undefined).items.map((one) => one.metadata.name)]);
+  const namespaces = plainOptions([...useNamespaceNames().names, namespace]);
   const form = useSubmit(async (data) => {
     const text = (field: string) => String(data.get(field)).trim();
     const [name, port] = [text("name"), Number(text("port"))];
@@ -42,13 +40,12 @@ export default function Deploy() {
     await navigate(links.object("deployments.apps", { namespace, name }));
   });
   if (kube.revision) return <Empty title="The past is read-only">Go back to the present to deploy an app.</Empty>;
-  const place = { params: { org, cluster: cluster.name }, search: links.kept };
   const buttons = (
     <div className="form-buttons">
       <Button variant="primary" type="submit" busy={form.busy}>
         Deploy
       </Button>
-      <Link to="/o/$org/clusters/$cluster/workloads" {...place} className="button">
+      <Link {...links.tab("workloads")} className="button">
         Cancel
       </Link>
     </div>
@@ -59,10 +56,7 @@ export default function Deploy() {
       {mayListNodes && nodes.phase === "live" && nodes.items.length === 0 && (
         <Note tone="busy">
           This cluster has no nodes, so the app will not start until you{" "}
-          <Link to="/o/$org/clusters/$cluster/nodes" {...place}>
-            add a node
-          </Link>
-          .
+          <Link {...links.tab("pools")}>add a node</Link>.
         </Note>
       )}
       <Card>
@@ -71,12 +65,12 @@ export default function Deploy() {
           <TextField label="Image" name="image" required hint="For example: nginx:1.29" />
           <div className="field-pair">
             <TextField label="Replicas" name="replicas" type="number" min={0} required defaultValue={1} />
-            <SelectField label="Namespace" options={[...namespaces].sort().map((value) => ({ value, text: value }))} value={namespace} onChange={(event) => setNamespace(event.target.value)} />
+            <SelectField label="Namespace" options={namespaces} value={namespace} onChange={setNamespace} />
           </div>
           <TextField label="Command" name="command" hint="Optional. It replaces the image's command. Put quotes around an argument with spaces." />
           <div className="field-pair">
             <TextField label="Port" name="port" {...PORT_RULES} required={type !== ""} hint="The app listens on this port." />
-            <SelectField label="Expose" options={[{ value: "", text: "No" }, ...SERVICE_TYPES]} value={type} onChange={(event) => setType(event.target.value)} hint="Creates a Service with an address." />
+            <SelectField label="Expose" options={[{ value: "", text: "No" }, ...SERVICE_TYPES]} value={type} onChange={setType} hint="Creates a Service with an address." />
           </div>
         </Form>
       </Card>

@@ -1,14 +1,14 @@
 /** The first tab of an object's page. Not here: the cards that lead to other objects (`Related.tsx`). */
 
+import { useRef } from "react";
 import { diagnosePod } from "../../kube/diagnose";
 import { conditionTone, eventTime, recordsOf, textOf } from "../../kube/format";
 import { useKube } from "../../kube/hooks";
 import { podTemplate } from "../../kube/related";
 import { hideSecret, LAST_APPLIED } from "../../kube/secrets";
-import { Age, Badge, Card, Definitions, Note, Table } from "../../ui/basics";
-import { EventRow } from "../cluster/Events";
-import { ResourceCharts } from "../cluster/ResourceCharts";
-import { Labels } from "../Clusters";
+import { Age, Badge, Card, Definitions, Labels, Note, Table } from "../../ui/basics";
+import { EventRow } from "../activity/Events";
+import { ResourceCharts } from "./ResourceCharts";
 import { Data } from "./Data";
 import { type Fact, factsOf, shorten } from "./facts";
 import { fieldValue, useOwnerTree, useSideCollection } from "./hooks";
@@ -25,7 +25,11 @@ export default function Details(props: ObjectProps) {
   const tree = useOwnerTree(resource.id, object);
   const pods = tree.filter((row) => row.resource === "pods").map((row) => row.object);
   // Jobs keep the pods of earlier attempts, so only the newest counts.
-  const failing = resource.id === "pods" ? object : (resource.group === "batch" ? pods.slice(0, 1) : pods).find((pod) => diagnosePod(pod));
+  const candidates = resource.group === "batch" ? pods.slice(0, 1) : pods;
+  // Keep to one pod while it fails. Following the newest would load a diagnosis again for each pod that arrives.
+  const shown = useRef<string>(undefined);
+  const failing = resource.id === "pods" ? object : [...candidates.filter((pod) => pod.metadata.uid === shown.current), ...candidates].find((pod) => diagnosePod(pod));
+  shown.current = failing?.metadata.uid;
   return (
     <>
       {failing && <PodDiagnosis key={failing.metadata.uid} pod={failing} />}

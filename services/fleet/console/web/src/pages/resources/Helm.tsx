@@ -14,7 +14,7 @@ import { Heading, Loaded } from "../../ui/layout";
 import { useSearchParam } from "../../ui/search";
 import { Collection } from "../cluster/Collection";
 import { ObjectLink, useLinks } from "../cluster/links";
-import { NamespaceSelect, useNamespace } from "../cluster/Namespaces";
+import { NamespaceSelect, useNamespace } from "../cluster/NamespaceSelect";
 import { ageColumn } from "./columns";
 import { shorten } from "./facts";
 
@@ -50,7 +50,7 @@ export default function Helm() {
   const empty = (
     <Empty title={`No Helm releases${namespace ? ` in ${namespace}` : ""}`}>
       <p>
-        Get a kubeconfig on the Overview page, then run <code>helm install</code>. The release appears here automatically.
+        Choose Connect to set up your machine, then run <code>helm install</code>. The release appears here automatically.
       </p>
     </Empty>
   );

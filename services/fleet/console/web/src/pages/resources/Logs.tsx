@@ -6,7 +6,8 @@ import { useCan, useCollection, useKube } from "../../kube/hooks";
 import { LogFollower, type LogLine, type LogSource, logSources, MAX_LINES, MAX_STREAMS, podPath, readLog } from "../../kube/logs";
 import { resourcePath, selectorText } from "../../kube/resources";
 import type { KubeObject, Pod } from "../../kube/types";
-import { Button, download, Empty, Loading, Note, ProblemNote, SelectField } from "../../ui/basics";
+import { Button, download, Empty, Loading, Note, ProblemNote } from "../../ui/basics";
+import { Checkbox, SelectField } from "../../ui/controls";
 import { showErrorToast } from "../../ui/overlays";
 import { useSearchParam } from "../../ui/search";
 import { PodDiagnosis } from "./PodDiagnosis";
@@ -77,20 +78,11 @@ export default function Logs(props: ObjectProps) {
           label="Container"
           value={container}
           options={[{ value: "", text: "All" }, ...[...names].map((one) => ({ value: one, text: one }))]}
-          onChange={(event) => setContainer(event.target.value)}
+          onChange={setContainer}
         />
-        <Check label="Previous run" checked={previous !== ""} onChange={(checked) => setPrevious(checked ? "true" : "")} />
+        <Checkbox label="Previous run" checked={previous !== ""} onChange={(checked) => setPrevious(checked ? "true" : "")} />
       </LogView>
     </>
-  );
-}
-
-function Check({ label, checked, onChange }: { label: string; checked: boolean; onChange: (checked: boolean) => void }) {
-  return (
-    <label className="check">
-      <input type="checkbox" checked={checked} onChange={(event) => onChange(event.target.checked)} />
-      {label}
-    </label>
   );
 }
 
@@ -160,8 +152,8 @@ function LogView({ name, selection, sources, showSource, empty, children }: View
       <div className="toolbar">
         <input type="search" aria-label="Search the log" placeholder="Search the log" maxLength={200} value={search} onChange={(event) => setSearch(event.target.value)} />
         {children}
-        <Check label="Timestamps" checked={showTime} onChange={setShowTime} />
-        <Check label="Wrap lines" checked={wrap} onChange={setWrap} />
+        <Checkbox label="Timestamps" checked={showTime} onChange={setShowTime} />
+        <Checkbox label="Wrap lines" checked={wrap} onChange={setWrap} />
         <Button icon="download" busy={downloading} disabled={sources.length === 0} onClick={onDownload}>
           Download
         </Button>

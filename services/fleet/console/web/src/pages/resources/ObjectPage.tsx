@@ -2,12 +2,13 @@
 
 import { Link, useParams } from "@tanstack/react-router";
 import { Suspense, useMemo } from "react";
-import { useKube, useObject } from "../../kube/hooks";
+import { useCan, useKube, useObject } from "../../kube/hooks";
 import { type ApiResource, pluralTitle } from "../../kube/resources";
 import { Empty, Loading } from "../../ui/basics";
 import { Heading } from "../../ui/layout";
 import { useSearchParam } from "../../ui/search";
 import { Collection } from "../cluster/Collection";
+import { useCluster } from "../cluster/context";
 import { NO_NAMESPACE, useLinks } from "../cluster/links";
 import { Actions } from "./Actions";
 import { ObjectState } from "./columns";
@@ -31,7 +32,9 @@ function Page({ resource, namespace, name }: { resource: ApiResource; namespace:
   const watched = useObject(resource, namespace, name);
   const listed = watched.items.find((one) => one.metadata.name === name);
   const object = useMemo(() => listed && { ...listed, apiVersion: resource.apiVersion, kind: resource.kind }, [listed, resource]);
-  const views = objectViews.filter((one) => (one.resources?.includes(resource.id) ?? true) && !(one.liveOnly && revision));
+  const { mayReadHistory } = useCluster();
+  const access = { can: useCan(namespace), mayReadHistory };
+  const views = objectViews.filter((one) => (one.resources?.includes(resource.id) ?? true) && (one.needs?.(access) ?? true));
   const [slug] = useSearchParam("view");
   const view = views.find((one) => one.slug === slug) ?? views[0];
   const drain = useDrain(name);
@@ -40,9 +43,11 @@ function Page({ resource, namespace, name }: { resource: ApiResource; namespace:
   const missing = (
     <Empty title={`${resource.kind} ${name} does not exist`}>
       <p>It may have been deleted or replaced.</p>
-      <Link {...links.tab("history", { resource: resource.id, namespace, name })} className="button">
-        Find it in the history
-      </Link>
+      {mayReadHistory && (
+        <Link {...links.tab("history", { resource: resource.id, namespace, name })} className="button">
+          Find it in the history
+        </Link>
+      )}
     </Empty>
   );
   return (

@@ -9,6 +9,7 @@ import { logSources, printable, readLog } from "../../kube/logs";
 import { findKind, resourcePath } from "../../kube/resources";
 import type { Event, KubeObject, Pod } from "../../kube/types";
 import { CopyBlock, Note } from "../../ui/basics";
+import { useCluster } from "../cluster/context";
 import { useLinks } from "../cluster/links";
 
 const controllerOf = (object: KubeObject | undefined) => object?.metadata.ownerReferences?.find((one) => one.controller);
@@ -31,6 +32,7 @@ function useTopOwner(pod: Pod): { id: string; kind: string; name: string } {
 export function PodDiagnosis({ pod }: { pod: Pod }): ReactNode {
   const { namespace, uid } = pod.metadata;
   const [kube, links, can] = [useKube(), useLinks(), useCan(namespace)];
+  const seesNodes = useCluster().ownNamespaces.length === 0;
   const isHealthy = pod.status?.phase === "Succeeded" || pod.status?.conditions?.some((one) => one.type === "Ready" && one.status === "True");
   const eventsPath = resourcePath({ group: "", version: "v1", plural: "events", namespaced: true }, namespace);
   const events = useCollection<Event>(!isHealthy && can("list", "", "events") ? `${eventsPath}?fieldSelector=${encodeURIComponent(`involvedObject.uid=${uid}`)}` : undefined);
@@ -61,13 +63,13 @@ export function PodDiagnosis({ pod }: { pod: Pod }): ReactNode {
             Read the log
           </Link>
         )}
-        {!pod.spec?.nodeName && (
-          <Link {...links.tab("nodes")} className="button">
+        {!pod.spec?.nodeName && seesNodes && (
+          <Link {...links.tab("pools")} className="button">
             See the nodes
           </Link>
         )}
         <Link {...links.object(owner.id, { namespace, name: owner.name }, { view: "yaml" })} className="button">
-          Edit the {owner.kind}
+          {can("patch", "", "pods") ? "Edit" : "See"} the {owner.kind}
         </Link>
       </div>
     </Note>

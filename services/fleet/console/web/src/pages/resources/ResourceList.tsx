@@ -1,20 +1,26 @@
 /** Lists the objects of any resource type, with the columns that kubectl shows. */
 
-import { Link, useParams } from "@tanstack/react-router";
+import { Link, useNavigate, useParams } from "@tanstack/react-router";
 import { useMemo } from "react";
-import { textOf, wordTone } from "../../kube/format";
-import { useCan, useCollection } from "../../kube/hooks";
+import { objectStatus, textOf, wordTone } from "../../kube/format";
+import { useCan, useCanList, useCollection, useDiscovery } from "../../kube/hooks";
 import { cellsOf, keyOf, type TableColumn } from "../../kube/listwatch";
 import { type ApiResource, pluralTitle, resourcePath } from "../../kube/resources";
 import type { AnyObject } from "../../kube/types";
 import { Badge, Empty } from "../../ui/basics";
+import { plainOptions, Segmented, SelectField } from "../../ui/controls";
 import { type Column, DataTable } from "../../ui/DataTable";
 import { Icon } from "../../ui/icons";
 import { Heading } from "../../ui/layout";
+import { useSearchParam } from "../../ui/search";
 import { Collection } from "../cluster/Collection";
 import { useLinks } from "../cluster/links";
-import { NamespaceSelect, useNamespace } from "../cluster/Namespaces";
+import { NamespaceSelect, useNamespace } from "../cluster/NamespaceSelect";
+import { clusterSections } from "../cluster/sections";
+import { locate } from "../navigation";
+import { CronJobActions, DeleteSelected, isDeletedInBulk } from "./Actions";
 import { compareNames, createdColumn, labelText, nameColumn, namespaceColumn, stateColumn } from "./columns";
+import { usePodColumns } from "./podColumns";
 import { WithResource } from "./WithResource";
 
 export function ResourceList() {
@@ -23,7 +29,7 @@ export function ResourceList() {
 }
 
 /** The console computes the status of these types, which needs whole objects. Other lists load only metadata, and so no Secret values. */
-const COMPUTED_STATUS = ["pods", "nodes", "deployments.apps", "statefulsets.apps", "daemonsets.apps", "jobs.batch"];
+const COMPUTED_STATUS = ["pods", "deployments.apps", "statefulsets.apps", "daemonsets.apps", "jobs.batch", "cronjobs.batch"];
 /** A custom resource can declare any number of columns. */
 const MAX_COLUMNS = 20;
 /** The number of rows that decide the width of a column. */
@@ -41,6 +47,24 @@ function printedColumn({ name }: TableColumn, index: number, sample: readonly An
   return { title: name, value, width: Math.min(22, Math.ceil(1.6 + characters * 0.55)) };
 }
 
+/** Switches between the types that share a tab, such as Jobs and CronJobs. It offers those that the user may list. */
+function RelatedTypes({ current }: { current: ApiResource }) {
+  const links = useLinks();
+  const navigate = useNavigate();
+  const canList = useCanList(useNamespace());
+  const served = useDiscovery().data ?? [];
+  const page = locate(clusterSections, `resources/${current.id}`)?.page;
+  const types = [page?.path, ...(page?.also ?? [])].flatMap((path) => served.filter((type) => path === `resources/${type.id}` && canList(type)));
+  if (types.length < 2) return null;
+
+  const open = (title: string) => void navigate(links.list(types.find((type) => pluralTitle(type) === title)?.id ?? current.id));
+  return (
+    <div className="toolbar">
+      <Segmented label="Type" options={types.map(pluralTitle)} value={pluralTitle(current)} onChange={open} />
+    </div>
+  );
+}
+
 function Objects({ resource }: { resource: ApiResource }) {
   const selected = useNamespace();
   const namespace = resource.namespaced ? selected : undefined;
@@ -48,16 +72,29 @@ function Objects({ resource }: { resource: ApiResource }) {
   const can = useCan(namespace);
   const computed = COMPUTED_STATUS.includes(resource.id);
   const objects = useCollection(resourcePath(resource, namespace), { table: true, metadataOnly: !computed, watch: resource.verbs.includes("watch") });
-  const rows = useMemo(() => objects.items.toSorted(compareNames), [objects.items]);
   const title = pluralTitle(resource);
+
+  const [status, setStatus] = useSearchParam("status");
+  const statusOf = (object: AnyObject) => objectStatus(resource.id, object)?.text ?? "";
+  const rows = useMemo(() => objects.items.filter((object) => !status || statusOf(object) === status).sort(compareNames), [objects.items, status]);
+  const statuses = useMemo(() => (computed ? plainOptions([...objects.items.map(statusOf), status].filter(Boolean).sort()) : []), [objects.items, status]);
+  const statusFilter = computed && <SelectField compact label="Status" options={[{ value: "", text: "Any" }, ...statuses]} value={status} onChange={setStatus} />;
+
   // The widths do not follow later changes of the rows, which would make the table jump.
+  const podColumns = usePodColumns(resource.id === "pods", namespace);
   const columns = useMemo((): Column<AnyObject>[] => {
-    const omitted = ["Name", "Namespace", "Age", "Created At", ...(computed ? ["Status"] : [])];
-    const sample = rows.slice(0, SAMPLED_ROWS);
+    const place = resource.namespaced && !namespace ? [namespaceColumn] : [];
+    if (podColumns) return [{ ...nameColumn("pods"), width: 13 }, ...place, ...podColumns];
+
+    const omitted = ["Name", "Namespace", "Age", "Created At", ...(computed ? ["Status", "Suspend", "Timezone"] : [])];
+    const sample = objects.items.slice(0, SAMPLED_ROWS);
     const printed = (objects.columns ?? []).flatMap((column, index) => (column.priority || omitted.includes(column.name) ? [] : [printedColumn(column, index, sample)]));
     const state = computed ? [stateColumn(resource.id)] : [];
-    return [nameColumn(resource.id), ...(resource.namespaced ? [namespaceColumn] : []), ...state, ...printed.slice(0, MAX_COLUMNS), createdColumn];
-  }, [resource, objects.columns, rows.length === 0]);
+    const actions: Column<AnyObject> = { title: "", width: 14, cell: (object) => <CronJobActions quiet resource={resource} object={object} /> };
+    const isCronJob = resource.id === "cronjobs.batch";
+    return [{ ...nameColumn(resource.id), ...(isCronJob && { width: 12 }) }, ...place, ...state, ...printed.slice(0, MAX_COLUMNS), isCronJob ? actions : createdColumn];
+  }, [resource, namespace, podColumns, objects.columns, objects.items.length === 0]);
+
   const create = resource.verbs.includes("create") && can("create", resource.group, resource.plural) && (
     <Link {...links.tab("create", { resource: resource.id })} className="button primary">
       <Icon name="plus" /> Create
@@ -66,20 +103,31 @@ function Objects({ resource }: { resource: ApiResource }) {
   const empty = (
     <Empty title={`No ${title}${namespace ? ` in ${namespace}` : ""}`}>
       <p>{create ? "Create one from a template, or with kubectl." : "New ones appear here automatically."}</p>
-      {create}
     </Empty>
   );
   const actions = (
     <>
       {resource.namespaced && <NamespaceSelect />}
-      {rows.length > 0 && create}
+      {create}
     </>
   );
+  const mayDelete = isDeletedInBulk(resource) && can("delete", resource.group, resource.plural);
   return (
     <>
       <Heading title={title} actions={actions} />
+      <RelatedTypes current={resource} />
       <Collection of={objects} label={title} empty={empty}>
-        <DataTable label={title} rows={rows} columns={columns} id={keyOf} keywords={labelText} filterParam="q" empty={null} />
+        <DataTable
+          label={title}
+          rows={rows}
+          columns={columns}
+          id={keyOf}
+          keywords={labelText}
+          filterParam="q"
+          toolbar={statusFilter}
+          selection={mayDelete ? (chosen, clear) => <DeleteSelected resource={resource} objects={chosen} onDeleted={clear} /> : undefined}
+          empty={status && <Empty title={`No ${title} have the status ${status}`} />}
+        />
       </Collection>
     </>
   );

@@ -5,7 +5,8 @@ import { DEFAULT_COMMAND, exec, splitCommand } from "../../kube/exec";
 import { useCan, useKube } from "../../kube/hooks";
 import { podPath } from "../../kube/logs";
 import type { Pod } from "../../kube/types";
-import { Badge, Button, Empty, Loading, Note, SelectField } from "../../ui/basics";
+import { Badge, Button, Empty, Loading, Note } from "../../ui/basics";
+import { SelectField } from "../../ui/controls";
 import { Terminal } from "../../ui/lazy";
 import { PodDiagnosis } from "./PodDiagnosis";
 import type { ObjectProps } from "./views";
@@ -45,7 +46,7 @@ export default function Shell({ object }: ObjectProps) {
           reconnect(new FormData(event.currentTarget));
         }}
       >
-        <SelectField compact label="Container" value={container} options={running.map((one) => ({ value: one, text: one }))} onChange={(event) => choose(event.target.value)} />
+        <SelectField compact label="Container" value={container} options={running.map((one) => ({ value: one, text: one }))} onChange={choose} />
         <label className="check">
           Command
           <input name="command" aria-label="Command" placeholder="bash or sh" autoComplete="off" spellCheck={false} />

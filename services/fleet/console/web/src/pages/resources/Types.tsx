@@ -1,13 +1,13 @@
 /** Lists the resource types that the cluster serves. */
 
 import { Link } from "@tanstack/react-router";
-import { useMemo } from "react";
-import { useDiscovery } from "../../kube/hooks";
-import { type ApiResource, pluralTitle } from "../../kube/resources";
+import { useCanList, useDiscovery } from "../../kube/hooks";
+import { type ApiResource, isCustom, pluralTitle } from "../../kube/resources";
 import { Button } from "../../ui/basics";
 import { type Column, DataTable } from "../../ui/DataTable";
 import { Heading, Loaded } from "../../ui/layout";
 import { useLinks } from "../cluster/links";
+import { NamespaceSelect, useNamespace } from "../cluster/NamespaceSelect";
 
 function TypeLink({ resource }: { resource: ApiResource }) {
   return <Link {...useLinks().list(resource.id)}>{pluralTitle(resource)}</Link>;
@@ -15,6 +15,7 @@ function TypeLink({ resource }: { resource: ApiResource }) {
 
 const columns: readonly Column<ApiResource>[] = [
   { title: "Type", width: 18, value: pluralTitle, cell: (resource) => <TypeLink resource={resource} /> },
+  { title: "Origin", width: 7, value: (resource) => (isCustom(resource.id) ? "Custom" : "Built in") },
   { title: "API version", width: 18, value: (resource) => resource.apiVersion },
   { title: "Scope", width: 8, value: (resource) => (resource.namespaced ? "Namespace" : "Cluster") },
   { title: "Short names", width: 8, value: (resource) => resource.shortNames.join(", ") },
@@ -24,15 +25,21 @@ const idOf = (resource: ApiResource) => resource.id;
 
 export default function Types() {
   const discovery = useDiscovery();
-  const rows = useMemo(() => (discovery.data ?? []).filter((one) => one.verbs.includes("list")).sort((a, b) => a.id.localeCompare(b.id)), [discovery.data]);
-  const refresh = (
-    <Button icon="restart" busy={discovery.isRefetching} onClick={() => void discovery.refetch()}>
-      Refresh
-    </Button>
+  const canList = useCanList(useNamespace());
+  const listable = (discovery.data ?? []).filter((one) => one.verbs.includes("list") && canList(one));
+  // Custom resources have no other page, so they come first.
+  const rows = listable.sort((a, b) => Number(isCustom(b.id)) - Number(isCustom(a.id)) || a.id.localeCompare(b.id));
+  const actions = (
+    <>
+      <NamespaceSelect />
+      <Button icon="restart" busy={discovery.isRefetching} onClick={() => void discovery.refetch()}>
+        Refresh
+      </Button>
+    </>
   );
   return (
     <>
-      <Heading title="All resources" actions={refresh} />
+      <Heading title="All resources" actions={actions} />
       <Loaded query={discovery} label="the resource types">
         {() => <DataTable label="Resource types" rows={rows} columns={columns} id={idOf} keywords={idOf} filterParam="q" empty={null} />}
       </Loaded>

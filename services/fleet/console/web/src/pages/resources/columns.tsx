@@ -23,7 +23,7 @@ export const nameColumn = (resource: string): Column<AnyObject> => ({
   cell: (object) => <NameLink resource={resource} object={object} />,
 });
 
-export const namespaceColumn: Column<AnyObject> = { title: "Namespace", width: 9, value: (object) => object.metadata.namespace ?? "" };
+export const namespaceColumn: Column<AnyObject> = { title: "Namespace", width: 8, value: (object) => object.metadata.namespace ?? "" };
 
 export const stateColumn = (resource: string): Column<AnyObject> => ({
   title: "Status",

@@ -1,7 +1,7 @@
 /** Watches the collections that an object's page shows beside the object. */
 
 import { useMemo } from "react";
-import { useCan, useCollection, useDiscovery, useKube } from "../../kube/hooks";
+import { useCanList, useCollection, useDiscovery } from "../../kube/hooks";
 import type { Snapshot } from "../../kube/listwatch";
 import { descendants, descendantTypes, type TreeRow, type TypedObject } from "../../kube/owners";
 import { podTemplate } from "../../kube/related";
@@ -13,11 +13,9 @@ export const fieldValue = (value: string) => value.replace(/[\\,=]/g, "\\$&");
 
 /** Watches the objects of the type `id`. The result is empty without an ID, or if the user may not list them. */
 export function useSideCollection(id: string | undefined, namespace: string | undefined, query: Record<string, string> = {}): Snapshot<AnyObject> {
-  const { revision } = useKube();
-  const can = useCan(namespace);
+  const canList = useCanList(namespace);
   const resource = useDiscovery().data?.find((one) => one.id === id);
-  // `useCan` is always false in the past.
-  const allowed = resource?.verbs.includes("watch") && (revision || can("list", resource.group, resource.plural));
+  const allowed = resource?.verbs.includes("watch") && canList(resource);
   const search = String(new URLSearchParams(query));
   return useCollection(resource && allowed ? `${resourcePath(resource, namespace)}${search && `?${search}`}` : undefined);
 }

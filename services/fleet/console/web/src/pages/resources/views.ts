@@ -13,8 +13,8 @@ export type ObjectView = {
   title: string;
   /** The resource types that have the tab. The default is all. */
   resources?: readonly string[];
-  /** The tab is hidden in a view of the past. */
-  liveOnly?: boolean;
+  /** Hides the tab from users for whom this is false. `can` is false in a view of the past. */
+  needs?: (access: { can: (verb: string, group: string, resource: string) => boolean; mayReadHistory: boolean }) => boolean;
   View: ComponentType<ObjectProps>;
 };
 
@@ -24,10 +24,10 @@ export const objectViews: readonly ObjectView[] = [
     slug: "logs",
     title: "Logs",
     resources: ["pods", "deployments.apps", "statefulsets.apps", "daemonsets.apps", "replicasets.apps", "replicationcontrollers", "jobs.batch", "cronjobs.batch"],
-    liveOnly: true,
+    needs: ({ can }) => can("get", "", "pods/log"),
     View: lazy(() => import("./Logs")),
   },
-  { slug: "shell", title: "Shell", resources: ["pods"], liveOnly: true, View: lazy(() => import("./Shell")) },
+  { slug: "shell", title: "Shell", resources: ["pods"], needs: ({ can }) => can("create", "", "pods/exec"), View: lazy(() => import("./Shell")) },
   { slug: "yaml", title: "YAML", View: lazy(() => import("./Yaml")) },
-  { slug: "history", title: "History", View: lazy(() => import("../history/ObjectHistory")) },
+  { slug: "history", title: "History", needs: ({ mayReadHistory }) => mayReadHistory, View: lazy(() => import("../history/ObjectHistory")) },
 ];

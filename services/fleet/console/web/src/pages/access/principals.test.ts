@@ -1,0 +1,17 @@
+import { expect, test } from "vitest";
+import { entryName, principalName } from "./principals";
+
+test.each([
+  ["Ann.Lee+test@example.com", [], "ann-lee-test"],
+  ["bob@example.com", ["bob", "bob-2"], "bob-3"],
+  ["service-account:deploy", [], "deploy"],
+  ["123@example.com", [], "entry"],
+  [`${"a".repeat(31)}.b@example.com`, [], "a".repeat(31)],
+])("the entry for %s", (principal, taken, expected) => expect(entryName(principal, taken)).toBe(expected));
+
+test.each([
+  ["role:viewer", "All viewers"],
+  ["token:1", "API token CI"],
+  ["sso:ann@example.com", "ann@example.com, with single sign-on"],
+  ["ann@example.com", "ann@example.com"],
+])("the name of %s", (principal, expected) => expect(principalName(principal, [{ id: "1", description: "CI" }])).toBe(expected));

@@ -1,0 +1,34 @@
+/** Names the principals and levels of access entries for people. Pure. */
+
+import type { AccessPolicy, ApiToken } from "../../api/types";
+import type { Option } from "../../ui/controls";
+
+export const LEVELS: readonly Option<AccessPolicy>[] = [
+  { value: "view", text: "View", hint: "Reads everything except Secrets." },
+  { value: "edit", text: "Edit", hint: "Deploys and changes applications, and reads Secrets." },
+  { value: "admin", text: "Admin", hint: "Also manages roles. On the whole cluster, also its node pools, backups and deletion." },
+];
+
+export const GROUPS: readonly Option[] = [
+  { value: "role:developer", text: "All developers", hint: "Those who have no entry of their own." },
+  { value: "role:viewer", text: "All viewers", hint: "Those who have no entry of their own." },
+  { value: "role:cluster-token", text: "API tokens for this cluster", hint: "Developer tokens that are limited to it." },
+];
+
+export function principalName(principal: string, tokens: readonly Pick<ApiToken, "id" | "description">[] = []): string {
+  const [kind, name = ""] = principal.split(/:(.*)/);
+  if (kind === "service-account") return `Service account ${name}`;
+  if (kind === "sso") return `${name}, with single sign-on`;
+  if (kind === "token") return `API token ${tokens.find(({ id }) => id === name)?.description ?? name}`;
+  return GROUPS.find(({ value }) => value === principal)?.text ?? principal;
+}
+
+/** Returns a valid name for a new entry of `principal` that is not among `taken`. */
+export function entryName(principal: string, taken: readonly string[]): string {
+  const words = (principal.replace(/^[a-z-]+:/, "").split("@")[0] ?? "").toLowerCase().replace(/[^a-z0-9]+/g, "-");
+  const base = words.replace(/^[^a-z]+/, "").slice(0, 32).replace(/-$/, "") || "entry";
+  for (let number = 1; ; number++) {
+    const name = number === 1 ? base : `${base}-${number}`;
+    if (!taken.includes(name)) return name;
+  }
+}

@@ -1,0 +1,110 @@
+/** The layouts of the areas outside a cluster. */
+
+import { useQuery } from "@tanstack/react-query";
+import { Navigate, Outlet, useParams } from "@tanstack/react-router";
+import { lazy, type ReactNode, Suspense, useMemo } from "react";
+import * as calls from "../api/calls";
+import { asApiError } from "../api/http";
+import { useLive } from "../live";
+import { permissionsQuery, RightsContext, rightsOf, useRights } from "../rights";
+import { useIdentity } from "../session";
+import { Button, Empty, Loading, Note, ProblemNote } from "../ui/basics";
+import { accountSections } from "./account/sections";
+import { adminSections } from "./admin/sections";
+import { NotFound } from "./Failed";
+import { Frame, useUrlBelow } from "./Frame";
+import { allowedSections, pageUrl } from "./navigation";
+import { organizationSections } from "./organization/sections";
+
+export const AccountArea = () => <Frame name="your account" root="/account" path="/session" sections={accountSections} access={useIdentity()} />;
+
+export const AdminArea = () => (useIdentity().operator ? <Frame name="Admin" root="/admin" path="/fleet" sections={adminSections} access={null} /> : <NotFound />);
+
+export function OrganizationArea() {
+  const rights = useRights();
+  return <Frame name={rights.org} root={`/o/${rights.org}`} path={calls.org(rights.org)} sections={organizationSections} access={rights} />;
+}
+
+/** Opens the first page that the user's role allows. */
+export function OrganizationIndex() {
+  const rights = useRights();
+  const first = allowedSections(organizationSections, rights)[0]?.pages[0];
+  return first ? <Navigate to={pageUrl(`/o/${rights.org}`, first.path)} replace /> : <NotFound />;
+}
+
+export function NoOrganization() {
+  return (
+    <main id="content" className="narrow">
+      <Empty title="You are not a member of any organization">
+        <p>Ask an admin of an organization to invite your email address.</p>
+      </Empty>
+    </main>
+  );
+}
+
+/** Provides the user's rights to an organization's pages, or else shows the sign-in requirement that the user does not meet. */
+export function OrganizationLayout() {
+  const { org } = useParams({ from: "/app/o/$org" });
+  const membership = useIdentity().memberships.find((one) => one.organization === org);
+  const query = useQuery({ ...permissionsQuery(calls.org(org)), enabled: !membership?.unmet_requirement });
+  const rights = useMemo(() => query.data && rightsOf(org, query.data), [org, query.data]);
+  if (membership?.unmet_requirement) return <UnmetRequirement org={org} requirement={membership.unmet_requirement} isAdmin={membership.role === "admin"} />;
+  if (!rights) {
+    const retry = <Button onClick={() => void query.refetch()}>Try again</Button>;
+    return <main id="content">{query.error ? <ProblemNote error={asApiError(query.error)} action={retry} /> : <Loading label={org} />}</main>;
+  }
+
+  const pages = <Outlet key={org} />;
+  return <RightsContext value={rights}>{rights.can("watch_events") ? <Live org={org}>{pages}</Live> : pages}</RightsContext>;
+}
+
+const SecurityPolicy = lazy(() => import("./organization/SecurityPolicy").then(({ PolicyCard }) => ({ default: PolicyCard })));
+
+function UnmetRequirement({ org, requirement, isAdmin }: { org: string; requirement: string; isAdmin: boolean }) {
+  const isPolicyPage = useUrlBelow(2) === "security";
+  // The links load the page again, because the identity is read only once.
+  return (
+    <main id="content" className="narrow">
+      {isPolicyPage && isAdmin ? (
+        <Suspense>
+          <h1>Security of {org}</h1>
+          <SecurityPolicy path={calls.org(org)} editable />
+          <a href={`/o/${org}`}>Open {org}</a>
+        </Suspense>
+      ) : requirement === "second_factor" ? (
+        <Empty title={`${org} requires a second factor`}>
+          <p>
+            <a href="/account/security">Add one to your account</a>, then <a href={`/o/${org}`}>open {org} again</a>.
+          </p>
+        </Empty>
+      ) : (
+        <Empty title={`${org} requires single sign-on`}>
+          <a href={`/sso?organization=${org}`} className="button">
+            Use single sign-on
+          </a>
+          {isAdmin && (
+            <p>
+              If it does not work, an admin with a second factor can <a href={`/o/${org}/security`}>change the security policy</a>.
+            </p>
+          )}
+        </Empty>
+      )}
+    </main>
+  );
+}
+
+/** Subscribes to the organization's live state while one of its pages is open. */
+function Live({ org, children }: { org: string; children: ReactNode }) {
+  const live = useLive(org);
+  if (live.phase === "loading") return <main id="content">{live.error ? <ProblemNote error={live.error} /> : <Loading label={org} />}</main>;
+  return (
+    <>
+      {live.phase === "reconnecting" && (
+        <div className="strip">
+          <Note tone="busy">{live.error?.detail ?? "Live updates stopped."} The data shown may be out of date.</Note>
+        </div>
+      )}
+      {children}
+    </>
+  );
+}

@@ -1,0 +1,77 @@
+import { useQuery } from "@tanstack/react-query";
+import { Link, useNavigate, useSearch } from "@tanstack/react-router";
+import * as calls from "../../api/calls";
+import { ApiError, request } from "../../api/http";
+import type { SignUpPolicy } from "../../api/types";
+import { useEffect } from "react";
+import { queryClient, signedInPages } from "../../router";
+import { clearLive } from "../../live";
+import { Button, Form, TextField } from "../../ui/basics";
+import { useSubmit } from "../../ui/submit";
+import { AuthLayout } from "./AuthLayout";
+import { needsSecondFactor, SecondFactorField, secondFactor } from "./SecondFactor";
+
+export function SignIn() {
+  const { to } = useSearch({ from: "/sign-in" });
+  const navigate = useNavigate();
+  // Preload the next pages while the user types their password.
+  useEffect(() => void signedInPages(), []);
+  const signUp = useQuery({ queryKey: ["sign-up"], queryFn: () => request<SignUpPolicy>("/sign-ups") });
+  const form = useSubmit(async (data) => {
+    try {
+      await calls.signIn(String(data.get("email")).trim(), String(data.get("password")), secondFactor(data));
+    } catch (thrown) {
+      if (thrown instanceof ApiError && thrown.status === 401 && !needsSecondFactor(thrown)) {
+        throw new ApiError(
+          401,
+          "Sign-in failed",
+          "Incorrect email address or password.",
+        );
+      }
+      throw thrown;
+    }
+    await clearUserData();
+    await navigate({ href: to ?? "/", replace: true });
+  });
+  return (
+    <AuthLayout title="Sign in">
+      <Form
+        form={form}
+        buttons={
+          <Button variant="primary" type="submit" busy={form.busy}>
+            Sign in
+          </Button>
+        }
+      >
+        <TextField label="Email" name="email" type="email" autoComplete="username" required autoFocus />
+        <TextField label="Password" name="password" type="password" autoComplete="current-password" required />
+        <SecondFactorField error={form.error} />
+      </Form>
+      <p>
+        <a href="/sso">Use single sign-on</a>
+      </p>
+      <p>
+        <Link to="/reset-password">Forgot your password?</Link>
+      </p>
+      <p>
+        <Link to="/accept">Enter an invitation code</Link>
+      </p>
+      {signUp.data?.enabled && (
+        <p>
+          <Link to="/sign-up">Sign up for a new organization</Link>
+        </p>
+      )}
+      {["127.0.0.1", "localhost", "[::1]"].includes(location.hostname) && (
+        <p className="hint">
+          When <code>roadstead up</code> starts, it prints the first account and where to find its password.
+        </p>
+      )}
+    </AuthLayout>
+  );
+}
+
+/** Clears cached data so that a new user never sees the previous user's data. */
+export async function clearUserData(): Promise<void> {
+  clearLive();
+  queryClient.clear();
+}

@@ -1,0 +1,104 @@
+/** The notes that every page of a cluster shows: its running operations, and the states that a user must not miss. */
+
+import { Link } from "@tanstack/react-router";
+import { useState } from "react";
+import * as calls from "../../api/calls";
+import type { Operation } from "../../api/types";
+import { liveOf, operationsOf, useLive } from "../../live";
+import { useRights } from "../../rights";
+import { Button, Note, Progress } from "../../ui/basics";
+import { showErrorToast } from "../../ui/overlays";
+import { useSearchParam } from "../../ui/search";
+import { formatTime } from "../../ui/units";
+import { operationTitle } from "../activity/operationTitle";
+import { QuarantineNote } from "../Quarantine";
+import { useCluster } from "./context";
+import { useLinks } from "./links";
+
+export function ClusterNotes() {
+  const { org, cluster } = useCluster();
+  const { can } = useRights();
+  const links = useLinks();
+  const [revision, setRevision] = useSearchParam("at");
+  return (
+    <>
+      <QuarantineNote org={org} cluster={cluster} />
+      {cluster.expires_at && (
+        <Note tone="busy">
+          This cluster has a time to live, and will be deleted on {formatTime(cluster.expires_at)}.{" "}
+          {can("update_cluster_settings") && <Link {...links.tab("danger")}>Change that</Link>}
+        </Note>
+      )}
+      {cluster.hibernation && <HibernatedNote />}
+      <OperationNotes operations={operationsOf(useLive(org), cluster)} />
+      {revision && (
+        <Note tone="busy">
+          <div className="operation">
+            <span>Kubernetes objects are shown as they were at revision {revision}, and are read-only.</span>
+            <Button onClick={() => setRevision("")}>Back to the present</Button>
+          </div>
+        </Note>
+      )}
+    </>
+  );
+}
+
+/** For a cluster that a user has hibernated, or that has gone to sleep by itself. */
+export function HibernatedNote({ onWoken }: { onWoken?: () => void }) {
+  const { org, cluster } = useCluster();
+  const { can } = useRights();
+  const [isBusy, setBusy] = useState(false);
+  const wake = async () => {
+    setBusy(true);
+    liveOf(org).put({ type: "cluster", value: await calls.wakeCluster(org, cluster.id).finally(() => setBusy(false)) });
+    onWoken?.();
+  };
+  const reason = cluster.hibernation?.reason;
+  return (
+    <Note>
+      <div className="operation">
+        <span>
+          {cluster.hibernation
+            ? `This cluster is hibernated, and refuses requests until it is woken.${reason ? ` Reason: ${reason}` : ""}`
+            : "This cluster is hibernated because it was not used. Any request wakes it, such as opening its workloads."}
+        </span>
+        {can("wake_cluster") && (
+          <Button variant="primary" busy={isBusy} onClick={() => void wake().catch(showErrorToast)}>
+            Wake
+          </Button>
+        )}
+      </div>
+    </Note>
+  );
+}
+
+const isCancelable = ({ kind }: Operation) => kind === "machine.reboot" || (kind.startsWith("nodepool.") && kind !== "nodepool.delete");
+
+/** Shows the running operations and the most recent failure. */
+function OperationNotes({ operations }: { operations: readonly Operation[] }) {
+  const { org, can } = useRights();
+  const running = operations.filter((one) => one.state === "running");
+  // Show only the newest failure, and only if no operation of the same kind has started since.
+  const failed = operations.find((one, index) => one.state === "failed" && !operations.slice(0, index).some((it) => it.kind === one.kind));
+  return (
+    <>
+      {running.map((one) => (
+        <Note key={one.id} tone="busy">
+          <div className="operation">
+            <span>
+              {operationTitle(one)}
+              {one.message && `: ${one.message}`}
+            </span>
+            <Progress value={one.progress} label={operationTitle(one)} />
+            {can("update_node_pool") && isCancelable(one) && <Button onClick={() => void calls.cancelOperation(org, one.id).catch(showErrorToast)}>Cancel</Button>}
+          </div>
+        </Note>
+      ))}
+      {failed && (
+        <Note tone="bad">
+          {operationTitle(failed)} failed: {failed.message}
+        </Note>
+      )}
+    </>
+  );
+}

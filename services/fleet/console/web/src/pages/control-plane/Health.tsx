@@ -1,0 +1,72 @@
+/** The conditions of a cluster's control plane, and its availability in this month. */
+
+import { useQuery } from "@tanstack/react-query";
+import type { ClusterAvailability } from "../../api/types";
+import { Badge, Card, Definitions, Table } from "../../ui/basics";
+import { Loaded, Stat } from "../../ui/layout";
+import type { Tone } from "../../ui/tone";
+import { capitalized, formatDuration } from "../../ui/units";
+import { statusQuery, useCluster } from "../cluster/context";
+import { useResource } from "../Resource";
+import { Endpoint } from "./Endpoint";
+
+/** The title of each condition, and its tones if it is true and if it is false. */
+const CONDITIONS: Record<string, readonly [string, Tone, Tone]> = {
+  Available: ["The API is available", "good", "bad"],
+  ReplicasHealthy: ["All replicas are healthy", "good", "bad"],
+  NodesReady: ["All nodes are ready", "good", "bad"],
+  NodePoolsHealthy: ["All node pools are healthy", "good", "bad"],
+  LoadBalancersHealthy: ["All load balancers are healthy", "good", "bad"],
+  ChangesConfirmed: ["All replicas have the latest access rules", "good", "busy"],
+  Progressing: ["An operation is running", "busy", "idle"],
+  Quarantined: ["The cluster is quarantined", "bad", "idle"],
+};
+
+export default function Health({ path }: { path: string }) {
+  const { cluster } = useCluster();
+  const availability = useResource<ClusterAvailability>(`${path}/availability`);
+  return (
+    <>
+      <Loaded query={availability} label="the availability">
+        {({ percent, unavailable_seconds, total_seconds }) => (
+          <div className="stats">
+            <Stat label="Available this month" value={`${Number(percent.toFixed(4))} %`}>
+              of {formatDuration(total_seconds - (total_seconds > 3600 ? total_seconds % 3600 : 0))}
+            </Stat>
+            <Stat label="Unavailable" value={formatDuration(unavailable_seconds)} />
+            <Stat label="Replicas" value={cluster.replicas} />
+            <Stat label="Activity" value={capitalized(cluster.activity ?? "unknown")} />
+          </div>
+        )}
+      </Loaded>
+      <Loaded query={useQuery(statusQuery(path))} label="the conditions">
+        {(status) => (
+          <>
+            <Card title="Conditions">
+              <Table label="Conditions" head={["Condition", "Status", "Details"]}>
+                {status.conditions.map(({ type, status, message }) => {
+                  const [title, ifTrue, ifFalse] = CONDITIONS[type] ?? [type, "idle", "idle"];
+                  return (
+                    <tr key={type}>
+                      <th scope="row">{title}</th>
+                      <td>{status === "True" ? <Badge tone={ifTrue}>Yes</Badge> : status === "False" ? <Badge tone={ifFalse}>No</Badge> : <Badge tone="idle">Unknown</Badge>}</td>
+                      <td className="message">{capitalized(message)}</td>
+                    </tr>
+                  );
+                })}
+              </Table>
+            </Card>
+            <Card title="Location">
+              <Definitions
+                rows={[
+                  ["Endpoint", <Endpoint of={status} />],
+                  ["Zones", status.zones.join(", ") || "Unknown"],
+                ]}
+              />
+            </Card>
+          </>
+        )}
+      </Loaded>
+    </>
+  );
+}

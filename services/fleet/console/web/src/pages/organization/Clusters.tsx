@@ -1,0 +1,117 @@
+/** Lists the organization's clusters, with live updates. */
+
+import { Link } from "@tanstack/react-router";
+import { useMemo } from "react";
+import type { Cluster, NodePool, Operation } from "../../api/types";
+import { byName, operationsOf, poolsOf, useLive } from "../../live";
+import { useRights } from "../../rights";
+import { Age, Badge, Empty, Progress } from "../../ui/basics";
+import { SelectField } from "../../ui/controls";
+import { type Column, DataTable } from "../../ui/DataTable";
+import { Icon } from "../../ui/icons";
+import { Heading } from "../../ui/layout";
+import { useSearchParam } from "../../ui/search";
+import { toneOf } from "../../ui/tone";
+import { formatTime } from "../../ui/units";
+import { machineCount } from "../nodes/poolSize";
+
+const labelText = (cluster: Cluster) => Object.entries(cluster.labels ?? {}).map(([key, value]) => `${key}=${value}`).join(", ");
+const activityOf = (cluster: Cluster) => (cluster.hibernation ? "hibernated" : (cluster.activity ?? "unknown"));
+const STATES = ["creating", "ready", "deleting", "active", "idle", "hibernated"];
+const choices = (values: readonly string[]) => [{ value: "", text: "All" }, ...values.map((value) => ({ value, text: value }))];
+
+export default function Clusters() {
+  const { org, can } = useRights();
+  const live = useLive(org);
+  const clusters = byName(live.shown.clusters);
+  const [state, setState] = useSearchParam("state");
+  const [version, setVersion] = useSearchParam("version");
+  const versions = useMemo(() => [...new Set(clusters.map((one) => one.kubernetes_version))].sort(), [clusters]);
+  const rows = useMemo(
+    () => clusters.filter((one) => ["", one.state, activityOf(one)].includes(state) && ["", one.kubernetes_version].includes(version)),
+    [clusters, state, version],
+  );
+  const columns = useMemo(
+    (): Column<Cluster>[] => [
+      {
+        title: "Name",
+        width: 14,
+        value: (one) => one.name,
+        cell: (one) => (
+          <Link to="/o/$org/clusters/$cluster" params={{ org, cluster: one.name }}>
+            {one.name}
+          </Link>
+        ),
+      },
+      { title: "State", width: 13, value: (one) => one.state, cell: (one) => <ClusterState cluster={one} operation={operationsOf(live, one)[0]} /> },
+      { title: "Activity", width: 7, value: activityOf },
+      { title: "Version", width: 7, value: (one) => one.kubernetes_version },
+      { title: "Replicas", width: 6, value: (one) => one.replicas ?? 1 },
+      { title: "Node pools", value: (one) => poolsOf(live, one).length, cell: (one) => pools(poolsOf(live, one)) },
+      { title: "Labels", width: 11, value: labelText },
+      { title: "Age", width: 5, value: (one) => -Date.parse(one.created_at), cell: (one) => <Age of={one.created_at} /> },
+    ],
+    [org, live],
+  );
+  const create = can("create_cluster") && (
+    <Link to="/o/$org/$tab" params={{ org, tab: "new-cluster" }} className="button primary">
+      <Icon name="plus" /> Create cluster
+    </Link>
+  );
+  return (
+    <>
+      <Heading title="Clusters" actions={create} />
+      {clusters.length === 0 ? (
+        <Empty title="No clusters yet">
+          <p>
+            {create
+              ? "Create a cluster, add a node, and deploy an app. A new cluster is ready in a second or two, and uses almost no resources while idle."
+              : "Clusters appear here when an admin shares them with you."}
+          </p>
+        </Empty>
+      ) : (
+        <DataTable
+          label="Clusters"
+          rows={rows}
+          columns={columns}
+          id={(one) => one.id}
+          filterParam="q"
+          toolbar={
+            <>
+              <SelectField compact label="State" options={choices(STATES)} value={state} onChange={setState} />
+              <SelectField compact label="Version" options={choices(versions)} value={version} onChange={setVersion} />
+            </>
+          }
+          empty={<Empty title="No cluster has this state and version">Choose “All” to see every cluster.</Empty>}
+        />
+      )}
+    </>
+  );
+}
+
+export function ClusterState({ cluster, operation }: { cluster: Cluster; operation: Operation | undefined }) {
+  const running = operation?.state === "running" && operation.kind.startsWith("cluster.") ? operation : undefined;
+  const stopped = cluster.state === "ready" && cluster.hibernation;
+  return (
+    <>
+      <Badge tone={stopped ? "idle" : toneOf(cluster.state)} detail={running?.message}>
+        {stopped ? "hibernated" : cluster.state}
+      </Badge>
+      {cluster.expires_at && (
+        <>
+          {" "}
+          <Badge tone="busy" detail={`It will be deleted on ${formatTime(cluster.expires_at)}.`}>
+            expires
+          </Badge>
+        </>
+      )}
+      {running && <Progress value={running.progress} label={running.message || running.kind} />}
+    </>
+  );
+}
+
+function pools(list: readonly NodePool[]): string {
+  if (list.length === 0) return "none";
+  const machines = list.reduce((sum, pool) => sum + machineCount(pool), 0);
+  return `${list.length} (${machines} ${machines === 1 ? "machine" : "machines"})`;
+}

@@ -1,0 +1,56 @@
+/** An organization's plan, its limits and the prices. An operator can also change the plan and suspend the organization. */
+
+import type { BillingPlan, OrganizationQuota, PriceList, Subscription } from "../../api/types";
+import { useRights } from "../../rights";
+import { Card, Note } from "../../ui/basics";
+import { plainOptions } from "../../ui/controls";
+import { FieldValues } from "../../ui/FieldInputs";
+import type { FieldSpec } from "../../ui/fields";
+import { Gauge, Loaded } from "../../ui/layout";
+import { ResourceCard, useResource, useResources } from "../Resource";
+import { LIMITS, priceFields } from "./planFields";
+
+export default function Quotas({ path }: { path: string }) {
+  const editable = useRights().can("update_subscription");
+  const subscription = useResource<Subscription>(`${path}/subscription`).data;
+  const plans = useResources<BillingPlan>(editable ? "/fleet/plans" : undefined).data ?? [];
+  const fields: FieldSpec[] = [
+    { name: "plan", label: "Plan", type: "choice", options: plainOptions(["unlimited", "sign-up", ...plans.map(({ name }) => name)]), required: true },
+    { name: "suspended", label: "Suspended", type: "switch", hint: "Its clusters are hibernated, and its members can only read and delete.", when: () => editable },
+    { name: "suspension_reason", label: "Reason for the suspension", hint: "The members see it.", when: ({ suspended }: Subscription) => editable && suspended === true },
+  ];
+  const review = async ({ suspended }: Subscription) => ({
+    needs_confirmation: suspended === true,
+    messages: ["All clusters of the organization will be hibernated. Their Kubernetes APIs refuse every request until the suspension ends."],
+  });
+  return (
+    <div className="settings">
+      {subscription?.suspended && <Note tone="bad">This organization is suspended. {subscription.suspension_reason}</Note>}
+      <ResourceCard<Subscription> title="Plan" path={`${path}/subscription`} fields={fields} editable={editable} review={review} />
+      <Card title="Limits">
+        <Loaded query={useResources<OrganizationQuota>(`${path}/quotas`)} label="the limits">
+          {(quotas) => <div className="grid limits">{quotas.toSorted((a, b) => position(a) - position(b)).map(limit)}</div>}
+        </Loaded>
+      </Card>
+      <Card title="Prices">
+        <Loaded query={useResource<PriceList>("/fleet/prices")} label="the prices">
+          {(prices) => <FieldValues fields={priceFields(prices.currency ?? "", [])} object={prices} />}
+        </Loaded>
+      </Card>
+    </div>
+  );
+}
+
+const position = (quota: OrganizationQuota) => LIMITS.findIndex(([name]) => name === quota.name);
+
+function limit(quota: OrganizationQuota) {
+  const [, label = quota.name, unit = ""] = LIMITS[position(quota)] ?? [];
+  const format = (value: number) => `${value.toLocaleString()} ${unit}`.trim();
+  if (quota.used != null && quota.limit) return <Gauge key={quota.name} label={label} used={quota.used} limit={quota.limit} format={format} />;
+  const maximum = quota.limit == null ? "no limit" : `at most ${format(quota.limit)}`;
+  return (
+    <div key={quota.name} className="gauge hint">
+      {label} <span>{quota.used == null ? maximum : `${format(quota.used)} used, ${maximum}`}</span>
+    </div>
+  );
+}

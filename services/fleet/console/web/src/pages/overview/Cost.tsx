@@ -1,0 +1,53 @@
+/** This month's cost of one cluster, with its largest items. */
+
+import { Link } from "@tanstack/react-router";
+import * as calls from "../../api/calls";
+import type { BillingStatement } from "../../api/types";
+import { useRights } from "../../rights";
+import { Card } from "../../ui/basics";
+import { Loaded } from "../../ui/layout";
+import { formatMoney } from "../../ui/units";
+import { useCluster } from "../cluster/context";
+import { useResource } from "../Resource";
+
+const MAX_ITEMS = 4;
+
+/** Renders nothing for a user who may not read the bill. */
+export function Cost() {
+  const { org, cluster } = useCluster();
+  const isAllowed = useRights().can("get_statement");
+  const query = useResource<BillingStatement>(isAllowed ? `${calls.org(org)}/statements/${new Date().toISOString().slice(0, 7)}` : undefined);
+  if (!isAllowed) return null;
+
+  const bill = (
+    <Link to="/o/$org/$tab" params={{ org, tab: "billing" }}>
+      Whole bill
+    </Link>
+  );
+  return (
+    <Card title="Cost this month" actions={bill}>
+      <Loaded query={query} label="the cost">
+        {({ currency, clusters = [], lines }) => {
+          const own = clusters.find((one) => one.cluster_id === cluster.id);
+          const items = lines.filter((line) => line.cluster_id === cluster.id).sort((a, b) => b.amount - a.amount);
+          if (!own) return <p className="hint">Nothing has been metered yet. Usage appears here within a few minutes.</p>;
+          return (
+            <div className="stack">
+              <div>
+                <span className="stat-value">{formatMoney(own.total, currency)}</span>{" "}
+                {own.forecast != null && <span className="quiet-text">so far, and {formatMoney(own.forecast, currency)} by the end of the month</span>}
+              </div>
+              <ul className="plain-list" aria-label="Largest costs">
+                {items.slice(0, MAX_ITEMS).map((line) => (
+                  <li key={line.description}>
+                    {line.description} <span>{formatMoney(line.amount, currency)}</span>
+                  </li>
+                ))}
+              </ul>
+            </div>
+          );
+        }}
+      </Loaded>
+    </Card>
+  );
+}

@@ -1,0 +1,130 @@
+/** The cluster's Kubernetes version, its automatic upgrades, and the agent of each node. */
+
+import * as calls from "../../api/calls";
+import { request } from "../../api/http";
+import type { ControlPlaneSettings, NodeAgentStatus, UpgradeReport } from "../../api/types";
+import { useRights } from "../../rights";
+import { Button, Card, Definitions, Note } from "../../ui/basics";
+import { CheckField } from "../../ui/controls";
+import { EditDialog } from "../../ui/EditDialog";
+import type { FieldSpec } from "../../ui/fields";
+import { Loaded } from "../../ui/layout";
+import { ConfirmDialog, FormDialog } from "../../ui/overlays";
+import { capitalized, formatTime } from "../../ui/units";
+import { useCluster } from "../cluster/context";
+import { refreshResources, ResourceTable, useResource } from "../Resource";
+import { ControlPlaneCard } from "./cards";
+
+const DAYS = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"].map((value) => ({ value, text: capitalized(value) }));
+
+const CHANNELS = [
+  { value: "rapid", text: "Rapid", hint: "Gets each version first." },
+  { value: "regular", text: "Regular" },
+  { value: "stable", text: "Stable", hint: "Gets each version last." },
+];
+
+const hasStart = (settings: ControlPlaneSettings) => Boolean(settings.maintenance_window?.start);
+const lengthField: FieldSpec = { name: "maintenance_window.duration_hours", label: "Length of the window", type: "number", unit: "hours", min: 1, max: 24 };
+
+const automaticFields: readonly FieldSpec[] = [
+  { name: "release_channel", label: "Release channel", type: "choice", options: CHANNELS, empty: "None: upgrade only on request" },
+  { name: "maintenance_window.days", label: "Days of the maintenance window", type: "choices", options: DAYS, empty: "Every day", hint: "With none selected, it opens every day." },
+  { name: "maintenance_window.start", label: "Start of the window, in UTC", rules: { type: "time" } },
+  { ...lengthField, when: (settings) => !hasStart(settings) },
+  { ...lengthField, when: hasStart, default: 4 },
+];
+
+export default function Version({ path }: { path: string }) {
+  const { cluster } = useCluster();
+  return (
+    <div className="settings">
+      {useRights().can("check_cluster_upgrade") ? (
+        <Upgrade path={path} />
+      ) : (
+        <Card title="Kubernetes version">
+          <Definitions rows={[["Version", cluster.kubernetes_version]]} />
+        </Card>
+      )}
+      <ControlPlaneCard title="Automatic upgrades" fields={automaticFields} />
+      <ResourceTable<NodeAgentStatus>
+        title="Node agents"
+        description="The operator updates them. Pods keep running meanwhile."
+        noun="node"
+        path={`${path}/agent-update`}
+        id={(node) => node.name}
+        columns={[
+          ["Node", (node) => node.name],
+          ["Version", (node) => node.version],
+          ["State", (node) => capitalized(node.state.replace("_", " "))],
+          ["Message", (node) => node.message],
+        ]}
+      />
+    </div>
+  );
+}
+
+type UpgradeChoices = { rehearse?: boolean; force?: boolean };
+
+function Upgrade({ path }: { path: string }) {
+  const { org, cluster } = useCluster();
+  const query = useResource<UpgradeReport>(`${path}/upgrade`, 5000);
+  const post = async (action: string, body?: object) => {
+    await request(`${path}/${action}`, { method: "POST", body });
+    await refreshResources();
+  };
+  const report = query.data;
+  const hasUpgrade = report !== undefined && report.target_version !== report.version;
+  const fields: FieldSpec[] = [
+    { name: "rehearse", label: "Rehearse on a fork", type: "switch", hint: "This cluster stays as it is. Delete the fork when you have tested it." },
+    { name: "force", label: "Ignore blocking findings", type: "switch", when: () => report?.findings.some((finding) => finding.blocking) ?? false },
+  ];
+  const actions = report && (
+    <>
+      {hasUpgrade && (
+        <EditDialog<UpgradeChoices>
+          title={`Upgrade to ${report.target_version}`}
+          trigger={<Button variant="primary">Upgrade</Button>}
+          submit="Upgrade"
+          fields={fields}
+          object={{}}
+          review={async (_, { rehearse }) => (rehearse ? { needs_confirmation: false, messages: [] } : await calls.dryRun(org, cluster.id, "upgrade_cluster", { version: report.target_version }))}
+          onSave={(_, choices) => post("upgrade", { version: report.target_version, ...choices })}
+        />
+      )}
+      {report.rollback_version && (
+        <>
+          <FormDialog title={`Roll back to ${report.rollback_version}`} trigger={<Button>Roll back</Button>} submit="Roll back" onSubmit={(form) => post("rollback", { force: form.has("force") })}>
+            <CheckField name="force" label="Ignore blocking findings" />
+          </FormDialog>
+          <ConfirmDialog title="Finalize the upgrade?" trigger={<Button>Finalize</Button>} confirm="Finalize" onConfirm={() => post("upgrade/finalize")}>
+            The cluster can then no longer return to {report.rollback_version}.
+          </ConfirmDialog>
+        </>
+      )}
+    </>
+  );
+  return (
+    <Card title="Kubernetes version" actions={actions}>
+      <Loaded query={query} label="the pre-flight check">
+        {({ version, target_version, automatic_upgrade_at, findings }) => (
+          <>
+            <Definitions
+              rows={[
+                ["Version", version],
+                ["Next version", hasUpgrade ? target_version : "None. This is the newest."],
+                ...(automatic_upgrade_at ? ([["Automatic upgrade", formatTime(automatic_upgrade_at)]] as const) : []),
+                ...(hasUpgrade && findings.length === 0 ? ([["Pre-flight check", "Nothing stands in the way."]] as const) : []),
+              ]}
+            />
+            {findings.map(({ message, blocking }) => (
+              <Note key={message} tone={blocking ? "bad" : "busy"}>
+                {blocking && <strong>Blocks the upgrade: </strong>}
+                {message}
+              </Note>
+            ))}
+          </>
+        )}
+      </Loaded>
+    </Card>
+  );
+}

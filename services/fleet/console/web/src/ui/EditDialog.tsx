@@ -1,0 +1,65 @@
+/** A dialog that edits an object through its fields, and says what the change will do before it is saved. */
+
+import { type ReactNode, useState } from "react";
+import { Fields } from "./FieldInputs";
+import { type FieldSpec, type Json, patchBetween, withoutUnset } from "./fields";
+import { Consequences, type DialogOpening, FormDialog, type Review } from "./overlays";
+
+type Props<T> = DialogOpening & {
+  title: string;
+  submit?: string;
+  /** A function gets the object as it is being edited. */
+  fields: readonly FieldSpec[] | ((draft: T) => readonly FieldSpec[]);
+  /** The dialog edits a copy, made when it opens. */
+  object: T;
+  /** Returns the consequences of the change. If there are any, the user confirms them in a second step. */
+  review?: ((patch: Json, edited: T) => Promise<Review>) | undefined;
+  /** `patch` has only what was changed. `edited` is the whole object, for a request that creates one. */
+  onSave: (patch: Json, edited: T) => Promise<void>;
+  /** Text above the fields. */
+  children?: ReactNode;
+};
+
+export function EditDialog<T extends object>({ title, submit = "Save", fields, object, review, onSave, children, ...opening }: Props<T>) {
+  const [original, setOriginal] = useState(object);
+  const [draft, setDraft] = useState(object);
+  const [reviewed, setReviewed] = useState<Review>();
+  const [openings, setOpenings] = useState(0);
+  const reset = () => {
+    setOriginal(object);
+    setDraft(object);
+    setReviewed(undefined);
+    setOpenings(openings + 1);
+  };
+
+  const advance = async () => {
+    const patch = patchBetween(original, draft);
+    const edited = withoutUnset(draft);
+    const outcome = reviewed ? undefined : await review?.(patch, edited);
+    if (!outcome?.needs_confirmation) return await onSave(patch, edited);
+    setReviewed(outcome);
+    return "continue" as const;
+  };
+
+  const shown = typeof fields === "function" ? fields(draft) : fields;
+  const isWide = shown.some((field) => field.type === "rows" || field.type === "yaml");
+  return (
+    <FormDialog
+      {...opening}
+      title={title}
+      wide={isWide && !reviewed}
+      submit={reviewed ? "Confirm" : submit}
+      danger={reviewed !== undefined}
+      onBack={reviewed && (() => setReviewed(undefined))}
+      onOpen={reset}
+      onSubmit={advance}
+    >
+      {reviewed && <Consequences of={reviewed} />}
+      {/* The fields stay mounted, so that Back returns to what was typed. */}
+      <div className="field-group" hidden={reviewed !== undefined}>
+        {children}
+        <Fields key={openings} fields={shown} value={draft} onChange={setDraft} />
+      </div>
+    </FormDialog>
+  );
+}

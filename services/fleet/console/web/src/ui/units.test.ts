@@ -1,0 +1,15 @@
+import { expect, test } from "vitest";
+import { formatDuration, formatMoney, formatPrice } from "./units";
+
+test.each([
+  [0, "0 seconds"],
+  [300, "5 minutes"],
+  [5400, "1 hour 30 minutes"],
+  [604_801, "7 days 1 second"],
+])("the duration of %d seconds", (seconds, expected) => expect(formatDuration(seconds)).toBe(expected));
+
+test("small amounts and prices are not shown as free", () => {
+  expect(formatMoney(0, "USD")).toBe("0.00 USD");
+  expect(formatMoney(0.001, "USD")).toBe("< 0.01 USD");
+  expect(formatPrice(0.00011, "USD")).toBe("0.00011 USD");
+});

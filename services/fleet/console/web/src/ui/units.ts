@@ -1,0 +1,50 @@
+/** Formats times, durations, counts and money in the one way that all pages share. Pure. */
+
+/** Returns a moment in the browser's time zone, such as "Mar 4, 2027, 3:05 PM". */
+export const formatTime = (time: string | number, precision: "minutes" | "seconds" = "minutes") =>
+  new Date(time).toLocaleString(undefined, { dateStyle: "medium", timeStyle: precision === "minutes" ? "short" : "medium" });
+
+/** Returns the value of a `datetime-local` input for a time, in whole seconds. */
+export function localInput(time: string | number): string {
+  const date = new Date(time);
+  return Number.isNaN(date.getTime()) ? "" : new Date(date.getTime() - date.getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
+}
+
+export const counted = (count: number, noun: string) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
+
+export const compact = (value: number) => value.toLocaleString(undefined, { notation: "compact", maximumSignificantDigits: 3 });
+
+export const capitalized = (text: string) => `${text.charAt(0).toUpperCase()}${text.slice(1)}`;
+
+export const MINUTE = 60;
+export const HOUR = 60 * MINUTE;
+export const DAY = 24 * HOUR;
+
+/** The units of a duration with their seconds, largest first. */
+export const DURATION_UNITS = [
+  ["day", DAY],
+  ["hour", HOUR],
+  ["minute", MINUTE],
+  ["second", 1],
+] as const;
+
+/** Returns a duration exactly, such as "1 hour 30 minutes". */
+export function formatDuration(seconds: number): string {
+  let rest = Math.round(seconds);
+  const parts: string[] = [];
+  for (const [unit, size] of DURATION_UNITS) {
+    if (rest >= size) parts.push(counted(Math.floor(rest / size), unit));
+    rest %= size;
+  }
+  return parts.join(" ") || "0 seconds";
+}
+
+/** Returns an amount in cents. One that would round to nothing is not shown as free. */
+export function formatMoney(amount: number, currency: string): string {
+  if (amount > 0 && amount < 0.005) return `< ${formatMoney(0.01, currency)}`;
+  return `${amount.toLocaleString(undefined, { minimumFractionDigits: 2, maximumFractionDigits: 2 })} ${currency}`;
+}
+
+/** Returns a unit price, which is often a fraction of a cent. */
+export const formatPrice = (price: number, currency: string) =>
+  `${price.toLocaleString(undefined, { minimumFractionDigits: 2, maximumFractionDigits: 8 })} ${currency}`;
