@@ -6,13 +6,29 @@ import assert from "node:assert/strict";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { accessibilityViolations, screenshotter } from "./browser.mjs";
-import { button, dismissToasts, env, field, link, row, runSteps, settings } from "./steps.mjs";
+import { dismissToasts, env, field, goTo, row, runSteps, settings, settled } from "./steps.mjs";
 
-const WIDE = { width: 1360, height: 860 };
-const NARROW = { width: 390, height: 800 };
+export const WIDE = { width: 1360, height: 860 };
+export const NARROW = { width: 390, height: 800 };
 
 /** Markup that causes a console error, and thereby fails the test, if a page does not treat it as text. */
 export const HOSTILE = `<img src=x onerror="console.error('injected')">`;
+
+/** Checks accessibility and overflow in each `[viewport, colorScheme]`. */
+export async function checkLayouts(page, screenshot, name, layouts) {
+  await settled(page);
+  await dismissToasts(page);
+  const original = page.viewportSize();
+  for (const [viewport, colorScheme] of layouts) {
+    const layout = `${viewport === WIDE ? "wide" : "narrow"}-${colorScheme}`;
+    await page.setViewportSize(viewport);
+    await page.emulateMedia({ colorScheme });
+    await screenshot(`${name}-${layout}`, { fullPage: (await page.locator(".dialog").count()) === 0 });
+    assert.deepEqual(await accessibilityViolations(page), [], `accessibility violations in ${name}, ${layout}`);
+    assert(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} overflows, ${layout}`);
+  }
+  await page.setViewportSize(original);
+}
 
 /** Runs the `[name, step]` pairs that `plan` returns. The first step starts on the list of clusters. */
 export async function runArea(plan) {
@@ -30,7 +46,7 @@ export async function runArea(plan) {
       await row(page, "Clusters", "demo").waitFor();
     };
     const steps = plan({
-      browser, watched, page, expectResponse, url, kubectl,
+      browser, watched, page, expectResponse, url, directory, kubectl, kubectlWith,
       hasNode: Number(env("CONSOLE_NODES")) > 0,
       /** Opens a path below the cluster `demo`. */
       open: (path) => page.goto(`${url}/o/demo/clusters/demo${path}`),
@@ -40,12 +56,7 @@ export async function runArea(plan) {
         writeFileSync(file, JSON.stringify({ apiVersion: "v1", kind: "List", items }));
         kubectl("apply", "-f", file);
       },
-      /** Follows a link of the cluster's sidebar, at any window size. */
-      sidebar: async (title) => {
-        await page.locator(".sidebar").waitFor();
-        if (await button(page, "Cluster menu").isVisible()) await button(page, "Cluster menu").click();
-        await link(page.locator(".sidebar"), title).click();
-      },
+      sidebar: (section, tab) => goTo(page, section, tab),
       /** Runs `steps` in a narrow window. */
       inNarrowWindow: async (steps) => {
         await page.setViewportSize(NARROW);
@@ -53,19 +64,7 @@ export async function runArea(plan) {
         await page.setViewportSize(WIDE);
       },
       /** Checks accessibility and overflow: narrow in the dark theme, and wide in the light one. */
-      checkPage: async (name) => {
-        await page.locator(".loading").first().waitFor({ state: "detached" });
-        await dismissToasts(page);
-        const original = page.viewportSize();
-        for (const [size, viewport, colorScheme] of [["narrow", NARROW, "dark"], ["wide", WIDE, "light"]]) {
-          await page.setViewportSize(viewport);
-          await page.emulateMedia({ colorScheme });
-          await screenshot(`${name}-${size}`);
-          assert.deepEqual(await accessibilityViolations(page), [], `accessibility violations in ${name}, ${size}`);
-          assert(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} overflows, ${size}`);
-        }
-        await page.setViewportSize(original);
-      },
+      checkPage: (name) => checkLayouts(page, screenshot, name, [[NARROW, "dark"], [WIDE, "light"]]),
     });
     return [["the operator signs in", signIn], ...steps];
   });

@@ -4,9 +4,9 @@
 
 import assert from "node:assert/strict";
 import { HOSTILE, runArea } from "./area.mjs";
-import { button, card, field, link, overviewLoaded, row, submitDialog, textBlock } from "./steps.mjs";
+import { button, card, choose, field, link, overviewLoaded, row, submitReviewed, textBlock, toggle } from "./steps.mjs";
 
-await runArea(({ page, url, hasNode, apply, open, inNarrowWindow, checkPage }) => {
+await runArea(({ page, url, hasNode, apply, open, sidebar, inNarrowWindow, checkPage }) => {
   const chart = (title) => page.getByRole("figure", { name: title, exact: true }).locator("canvas");
   const pod = (name, spec) => ({
     apiVersion: "v1",
@@ -23,8 +23,10 @@ await runArea(({ page, url, hasNode, apply, open, inNarrowWindow, checkPage }) =
       assert.equal(status, 200);
       await link(page, "Create cluster").click();
       await field(page, "Name").fill("shop");
-      await field(page, "Labels").fill("team=shop");
-      await field(page, "Nodes").selectOption("Create a node pool");
+      await button(page, "Add label").click();
+      await field(page, "Key of label 1").fill("team");
+      await field(page, "Value of label 1").fill("shop");
+      await toggle(page, "Create a node pool").click();
       await card(page, "Price").getByText(/^365\.00 .*a month$/).waitFor();
       await textBlock(page, "the CLI commands").getByText("roadstead cluster create shop --org demo --label team=shop").waitFor();
       await button(page, "Terraform").click();
@@ -44,15 +46,16 @@ await runArea(({ page, url, hasNode, apply, open, inNarrowWindow, checkPage }) =
       await overviewLoaded(page);
     }],
     ["a cluster is hibernated", () => inNarrowWindow(async () => {
+      await sidebar("Settings", "Danger zone");
       await button(page, "Hibernate").click();
       await field(page, "Reason").fill(HOSTILE);
-      await submitDialog(page, "Hibernate");
+      await submitReviewed(page, "Hibernate");
       await page.getByText(`Reason: ${HOSTILE}`).waitFor();
     })],
     ["its overview leaves it alone until it is woken", async () => {
       const requests = [];
       page.on("request", (request) => requests.push(request.url()));
-      await page.reload();
+      await page.goto(`${url}/o/demo/clusters/shop`);
       await button(page, "Wake").waitFor();
       await checkPage("hibernated");
       assert.deepEqual(requests.filter((one) => /\/proxy\/|join-tokens/.test(one)), []);
@@ -63,18 +66,21 @@ await runArea(({ page, url, hasNode, apply, open, inNarrowWindow, checkPage }) =
       await open("");
       await card(page, "Get started").waitFor();
       apply(pod("web"), pod("stuck", { nodeSelector: { disk: "none" } }));
-      for (const title of ["Requests per minute", "Latency", "Errors per minute", "Stored objects", "Storage against quota"]) await chart(title).waitFor();
-      await page.getByRole("img", { name: /^Requests: at most [1-9]/ }).waitFor();
-      await row(page, "Clients", /\d ms/).first().waitFor();
       if (hasNode) {
         await card(page, "Get started").waitFor({ state: "detached" });
-        for (const title of ["Node CPU (cores)", "Node memory", "Pod CPU (cores)", "Pod memory"]) await chart(title).waitFor();
+        for (const title of ["Pod CPU (cores)", "Pod memory"]) await chart(title).waitFor();
       }
       const finding = link(card(page, "Needs attention"), "Pod default/stuck");
       await finding.waitFor();
       await checkPage("overview");
       await finding.click();
       await page.getByRole("heading", { name: "stuck", exact: true }).waitFor();
+    }],
+    ["the control plane's usage has charts and clients", async () => {
+      await sidebar("Control plane");
+      for (const title of ["Requests per minute", "Latency", "Errors per minute", "Stored objects", "Storage against quota"]) await chart(title).waitFor();
+      await page.getByRole("img", { name: /^Requests: at most [1-9]/ }).waitFor();
+      await row(page, "Clients", /\d ms/).first().waitFor();
     }],
     ["10,000 clusters are filtered", async () => {
       const events = Array.from({ length: 10_000 }, (_, index) => {
@@ -101,9 +107,9 @@ await runArea(({ page, url, hasNode, apply, open, inNarrowWindow, checkPage }) =
       await field(page, "Filter Clusters").fill("onerror");
       await row(page, "Clusters", "cluster-7777").getByText(HOSTILE).waitFor();
       await field(page, "Filter Clusters").fill("");
-      await field(page, "State").selectOption("active");
+      await choose(page, "State", "active");
       await page.getByText("100 items", { exact: true }).waitFor();
-      await field(page, "Version").selectOption("v1.35.0");
+      await choose(page, "Version", "v1.35.0");
       await page.getByText("50 items", { exact: true }).waitFor();
     }],
   ];

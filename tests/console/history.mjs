@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { HOSTILE, runArea } from "./area.mjs";
-import { button, card, field, link, row, submitDialog } from "./steps.mjs";
+import { button, choose, field, link, row, submitDialog } from "./steps.mjs";
 
 const configMap = (name, data) => ({ apiVersion: "v1", kind: "ConfigMap", metadata: { name }, data });
 
@@ -20,7 +20,7 @@ await runArea(({ page, url, kubectl, apply, open, sidebar, inNarrowWindow, check
       kubectl("delete", "configmap", "settings");
       const user = kubectl("auth", "whoami", "-o", "jsonpath={.status.userInfo.username}");
       await link(row(page, "Clusters", "demo"), "demo").click();
-      await sidebar("History");
+      await sidebar("Activity");
       await change("deleted", "settings").getByText(user).waitFor();
       await change("deleted", "settings").click();
       await page.locator(".diff del").getByText("onerror").first().waitFor();
@@ -38,14 +38,16 @@ await runArea(({ page, url, kubectl, apply, open, sidebar, inNarrowWindow, check
       await button(page, "Back to the present").waitFor({ state: "detached" });
     }],
     ["a new change appears without a reload", async () => {
-      await sidebar("History");
+      await sidebar("Activity");
       await change("created", "flags").waitFor();
+      // The undo has a user too.
+      await change("created", "settings").getByText("admin@roadstead.local").waitFor();
       apply(configMap("latest", {}));
       await change("created", "latest").waitFor();
     }],
     ["filters are in the URL, and a creation is undone in a narrow window", () => inNarrowWindow(async () => {
-      await sidebar("History");
-      await field(page, "Change").selectOption("created");
+      await sidebar("Activity");
+      await choose(page, "Change", "Created");
       await page.waitForURL(/type=created/);
       await field(page, "Exact name").fill("mistake");
       await page.waitForURL(/name=mistake/);
@@ -76,7 +78,7 @@ await runArea(({ page, url, kubectl, apply, open, sidebar, inNarrowWindow, check
       await change("deleted", "mistake").click();
       await link(page, "Browse the cluster before this change").click();
       await button(page, "Back to the present").waitFor();
-      await sidebar("ConfigMaps");
+      await sidebar("Config and storage");
       await row(page, "ConfigMaps", "mistake").waitFor();
       await checkPage("past");
       await open("/history?name=absent");
@@ -90,23 +92,35 @@ await runArea(({ page, url, kubectl, apply, open, sidebar, inNarrowWindow, check
     ["who can delete pods depends on the namespace", async () => {
       kubectl("create", "rolebinding", "editors", "--clusterrole=edit", `--user=${HOSTILE.replaceAll('"', "")}`);
       await open("/who-can?verb=delete");
-      await field(page, "Resource").selectOption("pods");
+      await choose(page, "Resource", "pods");
       await page.waitForURL(/resource=pods/);
       await row(page, "Subjects", "Organization admins").waitFor();
       assert.equal(await row(page, "Subjects", "editors").count(), 0);
-      await field(page, "Namespace").selectOption("default");
+      await choose(page, "Namespace", "default");
       await row(page, "Subjects", "onerror").getByRole("link", { name: "editors" }).waitFor();
       await checkPage("who-can");
     }],
     ["a link keeps the filters of the audit search", async () => {
       await open("/audit?name=settings");
-      await field(page, "Verb").fill("delete");
-      await button(card(page, "Audit log"), "Search").click();
+      await choose(page, "Verb", "delete");
+      await button(page.getByRole("main"), "Search").click();
       await page.waitForURL(/verb=delete/);
       await page.reload();
       await row(page, "Audit log", "configmaps").first().waitFor();
       assert.equal(await field(page, "Object name").inputValue(), "settings");
       await checkPage("audit");
+    }],
+    ["the audit log shows a subresource and a refusal without scrolling", async () => {
+      kubectl("create", "serviceaccount", "probe");
+      assert.throws(() => kubectl("--as=nobody", "create", "token", "probe"));
+      await open("/audit?name=probe");
+      const refusal = row(page, "Audit log", "create serviceaccounts/token").getByText("Refused (403)");
+      for (let attempt = 0; !(await refusal.isVisible()); attempt++) {
+        assert(attempt < 30, "the refusal is not in the log");
+        await button(page.getByRole("main"), "Search").click();
+        await refusal.waitFor({ timeout: 2000 }).catch(() => {});
+      }
+      assert(await page.locator(".table-frame").evaluate((frame) => frame.scrollWidth <= frame.clientWidth));
     }],
     ["the organization's usage, cost and quotas are drawn", async () => {
       // A new fleet has neither a month of usage nor a plan.
@@ -119,21 +133,20 @@ await runArea(({ page, url, kubectl, apply, open, sidebar, inNarrowWindow, check
         return route.fulfill({ json: { organization: "demo", start: lines[0].start, end: "2030-05-01T00:00:00Z", currency: "USD", total: 2, lines: shown } });
       });
       await page.route(/\/api\/v1\/organizations\/demo\/quotas/, (route) => route.fulfill({ json: { items: [{ name: "clusters", used: 4, limit: 5 }] } }));
-      await link(page, "Organization").click();
-      await link(page, "Billing").click();
+      await page.goto(`${url}/o/demo/billing`);
       await page.getByRole("img", { name: "Cost: at most 8" }).waitFor();
       await page.getByRole("img", { name: "Machines: at most 192" }).waitFor();
       await checkPage("billing");
-      await link(page, "Quotas").click();
-      await page.getByRole("progressbar", { name: "Used share of clusters" }).waitFor();
+      await link(page, "Plan and prices").click();
+      await page.getByRole("progressbar", { name: "Clusters" }).waitFor();
       await checkPage("quotas");
     }],
     // This comes last, because the operator needs a grant for an organization that has members.
     ["members are filtered", async () => {
       await page.goto(`${url}/o/demo/members`);
-      await button(page, "Add member").click();
+      await button(page, "Invite").click();
       await field(page, "Email").fill("ann@example.com");
-      await submitDialog(page, "Add");
+      await submitDialog(page, "Invite");
       await field(page, "Filter members").fill("nobody");
       await page.getByText("No member matches the filter").waitFor();
       await field(page, "Filter members").fill("ANN");

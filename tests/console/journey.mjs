@@ -1,7 +1,7 @@
 // Tests the console from sign-in to cluster deletion, in a real browser against a single-cell fleet. Start at
 // `journey`.
 //
-// Not here: replicated clusters and cloud machines (machines.mjs).
+// Not here: replicated clusters and cloud machines (machines.mjs), and a visit to every page (rights.mjs).
 //
 // Environment, set by `tests/tests/console.rs`: CONSOLE_URL, CONSOLE_EMAIL, CONSOLE_PASSWORD, CONSOLE_KUBECONFIG (for
 // the cluster `demo`), CONSOLE_PICTURES (screenshot directory), CONSOLE_NODES (number of worker nodes in `demo`).
@@ -11,7 +11,9 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { request } from "playwright-core";
 import { screenshotter, accessibilityViolations, TIMEOUT_MS, watchedPage } from "./browser.mjs";
-import { button, card, dismissToasts, env, field, link, overviewLoaded, row, runSteps, settings, submitDialog, textBlock } from "./steps.mjs";
+import {
+  button, card, checkbox, choose, clusterOpened, dismissToasts, env, field, goTo, link, overviewLoaded, radio, row, runSteps, settings, submitDialog, textBlock, toggle,
+} from "./steps.mjs";
 
 const { url, email, password, screenshotDir } = settings();
 const demoKubeconfig = env("CONSOLE_KUBECONFIG");
@@ -25,16 +27,6 @@ function journey({ browser, watched, directory, kubectl }) {
   const checkPage = async (name, options) => {
     await screenshot(name, options);
     assert.deepEqual(await accessibilityViolations(page), [], `accessibility violations in ${name}`);
-  };
-  /** Opens and checks tabs of `owner`. Each is given as its title, and the title of a card that the one before lacks. */
-  const checkTabs = async (owner, tabs) => {
-    for (const [title, cardTitle] of Object.entries(tabs)) {
-      await link(page.getByRole("navigation", { name: `Pages of ${owner}`, exact: true }), title).click();
-      await card(page, cardTitle).waitFor();
-      await page.locator(".loading").first().waitFor({ state: "detached" });
-      assert.deepEqual(await page.getByRole("main").getByRole("alert").allTextContents(), [], title);
-      await checkPage(`${owner} ${title}`.toLowerCase().replaceAll(" ", "-"));
-    }
   };
   const kubeconfig = join(directory, "azure.kubeconfig");
   return [
@@ -66,18 +58,18 @@ function journey({ browser, watched, directory, kubectl }) {
     ["a cluster created in another window appears without a reload", async () => {
       const other = await watchedPage(browser, { storageState: await first.context.storageState() });
       watched.push(other);
-      await other.page.goto(`${url}/o/demo/clusters/new`);
+      await other.page.goto(`${url}/o/demo/new-cluster`);
       await field(other.page, "Name").fill("Blue!");
       await button(other.page, "Create").click();
       // The browser's pattern validation blocks the submission.
       assert.equal(await field(other.page, "Name").evaluate((input) => input.validity.patternMismatch), true);
       await field(other.page, "Name").fill("blue");
       await other.page.getByText("3. Advanced").click();
-      await field(other.page, "IP families").selectOption("IPv4 and IPv6");
+      await toggle(other.page, "IPv6 in addition to IPv4").click();
       await button(other.page, "Create").click();
       await row(page, "Clusters", "blue").waitFor();
       await row(page, "Clusters", "blue").getByText("ready").waitFor();
-      await other.page.getByRole("heading", { name: "blue", exact: true }).waitFor();
+      await clusterOpened(other.page, "blue");
       await checkPage("clusters-live");
       await other.context.close();
     }],
@@ -94,21 +86,24 @@ function journey({ browser, watched, directory, kubectl }) {
     ["a cluster is renamed and labeled in place", async () => {
       await link(page, "blue").click();
       await overviewLoaded(page);
-      await button(page, "Edit").click();
+      await goTo(page, "Settings");
+      await button(page, "Edit Cluster").click();
       await field(page, "Name").fill("azure");
-      await field(page, "Labels").fill("team=sea, stage=test");
+      await button(page, "Add label").click();
+      await field(page, "Key of label 1").fill("stage");
+      await field(page, "Value of label 1").fill("test");
       await submitDialog(page, "Save");
-      await page.getByRole("heading", { name: "azure", exact: true }).waitFor();
+      await clusterOpened(page, "azure");
       await page.getByText("stage=test", { exact: true }).waitFor();
-      await page.waitForURL(`${url}/o/demo/clusters/azure`);
+      await page.waitForURL(`${url}/o/demo/clusters/azure/settings`);
       await dismissToasts(page);
     }],
     ["its kubeconfig is copied, downloaded and works", async () => {
       await first.context.grantPermissions(["clipboard-read", "clipboard-write"]);
-      await overviewLoaded(page);
-      await button(page, "Create kubeconfig").click();
+      await button(page, "Connect").click();
+      await button(page, "With a kubeconfig file").click();
       const downloaded = page.waitForEvent("download");
-      await button(page, "Download").click();
+      await button(page, "Download kubeconfig").click();
       const download = await downloaded;
       assert.equal(download.suggestedFilename(), "azure.kubeconfig");
       await download.saveAs(kubeconfig);
@@ -122,15 +117,18 @@ function journey({ browser, watched, directory, kubectl }) {
       assert.equal(copied, readFileSync(kubeconfig, "utf8"));
       const namespaces = kubectl(kubeconfig, "get", "namespaces", "-o", "name");
       assert.match(namespaces, /namespace\/default/);
+      await checkPage("connect");
+      await submitDialog(page, "Close");
     }],
     ["the join command is shown", async () => {
+      await goTo(page, "Nodes", "Join a machine");
       await button(page, "Show join command").click();
       const command = await textBlock(page, "the join command").textContent();
       assert.match(command ?? "", /roadstead node join .*--token [a-z0-9]{6}\.[a-z0-9]{16}/s);
       const id = /--token ([a-z0-9]{6})/.exec(command ?? "")?.[1];
-      const listed = page.getByRole("list", { name: "Join tokens" }).getByText(id, { exact: true });
+      const listed = row(page, "Join tokens", id);
       await listed.waitFor();
-      await checkPage("overview", { fullPage: true });
+      await checkPage("join", { fullPage: true });
       await button(page, `Delete the join token ${id}`).click();
       await submitDialog(page, "Delete");
       await listed.waitFor({ state: "detached" });
@@ -142,92 +140,82 @@ function journey({ browser, watched, directory, kubectl }) {
       writeFileSync(manifest, JSON.stringify({ apiVersion: "v1", kind: "PersistentVolumeClaim", metadata, spec }));
       kubectl(kubeconfig, "create", "-f", manifest);
       kubectl(kubeconfig, "delete", "-f", manifest);
-      await link(page, "Backups").click();
-      await button(page, "Undelete").click();
-      await field(page, "Resource").fill("pvc");
-      await field(page, "Name").fill("data");
-      await button(page, "Preview").click();
-      await field(page, "Give 1 claim a new, empty volume").check();
+      await goTo(page, "Backups");
+      await button(page, "Deletions").click();
+      await page.locator(".change").filter({ hasText: "deleted PersistentVolumeClaim data" }).click();
+      await button(page, "Undo").click();
+      await checkbox(page, "Give 1 claim a new, empty volume").click();
       await checkPage("undelete-preview");
-      await submitDialog(page, "Restore object");
+      await submitDialog(page, "Undo deletion");
       assert.equal(kubectl(kubeconfig, "get", "-f", manifest, "-o", "jsonpath={.spec.volumeName}"), "");
     }],
-    ["a deletion is undone, and the cluster is restored and forked", async () => {
-      const make = (name) =>
-        kubectl(kubeconfig, "create", "configmap", name, "-o", "jsonpath={.metadata.resourceVersion}");
+    ["the cluster is restored, the restore is undone, and the cluster is forked", async () => {
       const has = (name) => kubectl(kubeconfig, "get", "configmaps", "-o", "name").includes(name);
-      const revision = make("early");
-      make("later");
-      kubectl(kubeconfig, "delete", "configmap", "later");
-      await link(page, "Backups").click();
-      await row(page, "Restore points", "revision").first().waitFor();
-      await button(page, "Undelete").click();
-      await field(page, "Resource").fill("configmap");
-      await field(page, "Name").fill("later");
-      await button(page, "Preview").click();
-      await page.getByText(/^This writes 1 object from revision \d+\.$/).waitFor();
-      assert(!has("later"));
-      await submitDialog(page, "Restore object");
-      assert(has("later"));
-      await button(page, "Restore cluster").click();
-      await field(page, "Revision or time").fill(revision);
-      await button(page, "Preview").click();
-      await field(page, "Type azure to confirm").fill("azure");
+      const restore = async () => {
+        await page.getByText(/^This writes \d+ objects? from/).waitFor();
+        await field(page, "Type azure to confirm").fill("azure");
+        await submitDialog(page, "Restore");
+      };
+      for (const name of ["early", "later"]) kubectl(kubeconfig, "create", "configmap", name);
+      await page.goto(`${url}/o/demo/clusters/azure/backups`);
+      await button(page, "Restore to before the creation of ConfigMap later").click();
+      await page.getByText("ConfigMap default/later was created").waitFor();
       await checkPage("restore-preview");
-      await submitDialog(page, "Restore");
-      await page.getByText(`Restored from revision ${revision}:`).waitFor();
+      await restore();
       assert(has("early") && !has("later"));
-      await checkPage("history", { fullPage: true });
-      await button(page, "Fork cluster").click();
-      await field(page, "Name").fill("tea");
-      await button(page, "Preview").click();
+      await button(page, "Undo the restore").click();
+      await restore();
+      assert(has("later"));
+
+      await button(page, "Fork").click();
+      await field(page, "Name").fill("teal");
       await page.getByText("The fork has its own CA").waitFor();
       await checkPage("fork-preview");
-      // A changed field discards the preview.
-      await field(page, "Name").fill("teal");
-      await button(page, "Preview").click();
       await submitDialog(page, "Fork");
-      await page.getByRole("heading", { name: "teal", exact: true }).waitFor();
-      await page.getByRole("region", { name: "About" }).getByText("IPv4 and IPv6").waitFor();
+      await clusterOpened(page, "teal");
+      await overviewLoaded(page);
+      await goTo(page, "Settings", "Network");
+      await card(page, "Addresses").getByText("On", { exact: true }).waitFor();
     }],
     ["nodes are shown", async () => {
-      await page.goto(`${url}/o/demo/clusters/demo/nodes`);
+      await page.goto(`${url}/o/demo/clusters/demo/resources/nodes`);
       if (hasNode) await row(page, "Nodes", /(?<!Not)Ready/).first().waitFor();
       else await page.getByText("No nodes yet").waitFor();
-      await checkPage("nodes");
     }],
-    ["a node pool is created and deleted", async () => {
+    ["a node pool is created, and gets a taint", async () => {
+      await link(page, "Pools").click();
       await button(page, "Create node pool").click();
       await field(page, "Name").fill("spare");
       await field(page, "Machines").fill("0");
       await checkPage("create-pool");
       await submitDialog(page, "Create");
       await row(page, "Node pools", "spare").getByText("0 of 0 ready").waitFor();
-      await button(page, "Delete spare").click();
-      await submitDialog(page, "Delete");
-      await row(page, "Node pools", "spare").waitFor({ state: "detached" });
+      await link(page, "spare").click();
+      await button(page, "Edit Labels and taints").click();
+      await button(page, "Add taint").click();
+      await field(page, "Key").fill("gpu");
+      await choose(page, "Effect", "NoExecute");
+      await checkPage("taints");
+      await submitDialog(page, "Save");
+      await page.getByText("gpu:NoExecute").waitFor();
     }],
-    ["a validation error is shown at its field", async () => {
-      const { id } = await page.evaluate(async () => {
-        const response = await fetch("/api/v1/organizations/demo/clusters/demo");
-        return await response.json();
-      });
-      first.expectResponse(400, `/clusters/${id}/nodepools`);
-      await button(page, "Create node pool").click();
-      await field(page, "Name").fill("spare");
-      await field(page, "Machines").fill("0");
-      await field(page, "Node labels").fill("team=a/b");
-      await button(page, "Create").click();
+    ["a validation error is shown at its field, and the pool is deleted", async () => {
+      first.expectResponse(400, "/dry-runs");
+      await button(page, "Edit Labels and taints").click();
+      await button(page, "Add label").click();
+      await field(page, "Key of label 1").fill("team");
+      await field(page, "Value of label 1").fill("a/b");
+      await button(page, "Save").click();
       await page.getByRole("alert").getByText(/^labels › team: /).waitFor();
-      const labels = field(page, "Node labels");
-      assert.equal(await labels.getAttribute("aria-invalid"), "true");
-      const described = await labels.getAttribute("aria-describedby");
-      assert.match((await page.locator(`[id="${described}"]`).textContent()) ?? "", /at most 63 letters/);
-      await checkPage("create-pool-refused");
+      await page.getByRole("group", { name: "Labels", exact: true }).getByText(/at most 63 letters/).waitFor();
+      await checkPage("pool-refused");
       await submitDialog(page, "Cancel");
+      await button(page, "Delete pool").click();
+      await submitDialog(page, "Delete");
+      await page.getByText("No node pools").waitFor();
     }],
     ["a deployment's rollout is shown live", async () => {
-      await link(page, "Workloads").click();
+      await goTo(page, "Workloads");
       await page.getByText("No workloads yet").waitFor();
       kubectl(demoKubeconfig, "create", "deployment", "web", "--image=roadstead.local/demo:1", "--replicas=3");
       const web = row(page, "Workloads", "web");
@@ -243,25 +231,25 @@ function journey({ browser, watched, directory, kubectl }) {
       await web.getByText(hasNode ? "1/1" : "0/1").waitFor();
     }],
     ["the selected namespace is kept in the URL", async () => {
-      await field(page, "Namespace").selectOption("kube-system");
+      await choose(page, "Namespace", "kube-system");
       await page.getByText("No workloads in kube-system").waitFor();
       assert.equal(new URL(page.url()).searchParams.get("namespace"), "kube-system");
-      await field(page, "Namespace").selectOption("");
+      await choose(page, "Namespace", "All namespaces");
       await row(page, "Workloads", "web").waitFor();
     }],
     ["events are shown", async () => {
-      await link(page, "Events").click();
+      await goTo(page, "Activity", "Events");
       await field(page, "Filter Events").fill("ScalingReplicaSet");
       await row(page, "Events", "ScalingReplicaSet").first().waitFor();
       await checkPage("events");
       kubectl(demoKubeconfig, "delete", "deployment", "web");
     }],
     ["an invited viewer signs up and has read-only access", async () => {
-      await link(page, "Members").click();
-      await button(page, "Add member").click();
+      await page.goto(`${url}/o/demo/members`);
+      await button(page, "Invite").click();
       await field(page, "Email").fill("vera@example.com");
-      await field(page, "Role").selectOption("viewer");
-      await submitDialog(page, "Add");
+      await radio(page, "Viewer").click();
+      await submitDialog(page, "Invite");
       const invitation = await textBlock(page, "the invitation").textContent();
       assert(invitation?.startsWith(`${url}/accept#`), invitation ?? "no invitation");
       await checkPage("members");
@@ -278,22 +266,20 @@ function journey({ browser, watched, directory, kubectl }) {
       await field(guest.page, "Confirm password").fill("a harbor of quiet words");
       await button(guest.page, "Create account").click();
       await row(guest.page, "Clusters", "azure").waitFor();
-      assert.equal(await guest.page.getByRole("link", { name: "Members" }).count(), 0);
+      assert.equal(await guest.page.getByRole("link", { name: "People", includeHidden: true }).count(), 0);
       assert.equal(await guest.page.getByRole("link", { name: "Create cluster" }).count(), 0);
       await link(guest.page, "azure").click();
-      await guest.page.getByText("You have read-only access to this cluster").waitFor();
       // A viewer can read nodes and pods. The cluster has neither.
       await guest.page.getByText("none yet").nth(1).waitFor();
       await screenshotter(guest.page, join(screenshotDir, "viewer"))("overview-dark-narrow", { fullPage: true });
-      for (const path of ["/fleet", "/o/demo/members", "/o/demo/tokens", "/o/demo/clusters/new"]) {
+      for (const path of ["/admin", "/o/demo/members", "/o/demo/tokens", "/o/demo/new-cluster", "/o/demo/clusters/azure/danger"]) {
         await guest.page.goto(`${url}${path}`);
-        await guest.page.getByText("Not allowed").waitFor();
+        await guest.page.getByText(/^(You have no access to this page|Page not found)$/).waitFor();
         assert.equal(await guest.page.locator("main button").count(), 0, path);
       }
 
       // The removal ends the viewer's event stream at once, and the open page then loads its data again.
-      guest.expectResponse(404, "/organizations/demo");
-      guest.expectResponse(404, "/organizations/demo/events");
+      for (const end of ["/organizations/demo", "/organizations/demo/events", "/permissions"]) guest.expectResponse(404, end);
       await button(page, "Remove vera@example.com").click();
       await submitDialog(page, "Remove");
       await row(page, "Members", "vera@example.com").waitFor({ state: "detached" });
@@ -303,10 +289,10 @@ function journey({ browser, watched, directory, kubectl }) {
     }],
     ["an API token is created, works, and is deleted", async () => {
       await link(page, "API tokens").click();
-      await button(page, "Create token").click();
+      await button(page, "Add API token").click();
       await field(page, "Description").fill("terraform in CI");
-      await submitDialog(page, "Create");
-      const secret = await textBlock(page, "the token").textContent();
+      await submitDialog(page, "Add");
+      const secret = await textBlock(page, "the secret").textContent();
       await row(page, "API tokens", "terraform in CI").waitFor();
       await checkPage("tokens");
       const api = await request.newContext({
@@ -315,76 +301,56 @@ function journey({ browser, watched, directory, kubectl }) {
       });
       const clusters = `${url}/api/v1/organizations/demo/clusters`;
       assert.equal((await api.get(clusters)).status(), 200);
-      await button(page, "Delete the token terraform in CI").click();
+      await button(page, "Delete the API token terraform in CI").click();
       await submitDialog(page, "Delete");
       await row(page, "API tokens", "terraform in CI").waitFor({ state: "detached" });
       assert.equal((await api.get(clusters)).status(), 401);
       await api.dispose();
     }],
-    ["the operator sees the fleet", async () => {
-      await link(page, "Fleet").click();
-      await row(page, "Cells", "cell-1").getByText("serving").waitFor();
-      await checkPage("fleet");
-    }],
-    ["an access entry is added, edited and deleted", async () => {
+    ["a group's access is changed and removed", async () => {
       await page.goto(`${url}/o/demo/clusters/azure/access`);
-      await button(page, "Add access entry").click();
-      await field(page, "Name").fill("shop-team");
-      await field(page, "Principal").fill("bob@example.com");
-      await field(page, "Namespaces").fill("web\napi");
-      await checkPage("add-access-entry");
-      await submitDialog(page, "Add");
-      const entry = row(page, "Access entries", "shop-team");
-      await entry.getByText("web, api").waitFor();
-      await button(page, "Edit the access entry shop-team").click();
-      await field(page, "Policy").selectOption("admin");
-      await field(page, "Namespaces").fill("");
+      const entry = row(page, "Access", "All viewers");
+      await entry.getByText("The whole cluster").waitFor();
+      await button(page, "Edit the access of All viewers").click();
+      await toggle(page, "The whole cluster").click();
+      await button(page, "Save").click();
+      await page.getByRole("alert").getByText("Choose at least one").waitFor();
+      await checkbox(page, "default").click();
+      await checkPage("share");
       await submitDialog(page, "Save");
-      await entry.filter({ hasText: "admin" }).getByText("Whole cluster").waitFor();
-      await button(page, "Delete the access entry shop-team").click();
-      await submitDialog(page, "Delete");
+      await entry.getByText("default").waitFor();
+      await button(page, "Remove the access of All viewers").click();
+      await submitDialog(page, "Remove");
       await entry.waitFor({ state: "detached" });
     }],
-    ["cluster settings are saved", async () => {
-      await link(page, "Settings").click();
-      await field(page, "Warn of pods below").selectOption("baseline");
-      await field(page, "Exempt namespaces").fill("ops\ntools");
-      // The toast disappears after a moment, so wait for the response instead.
-      const saved = page.waitForResponse((response) => response.request().method() === "PATCH");
-      await button(card(page, "Pod Security defaults"), "Save").click();
-      assert((await saved).ok());
-      await page.reload();
-      assert.equal(await field(page, "Warn of pods below").inputValue(), "baseline");
-      assert.equal(await field(page, "Exempt namespaces").inputValue(), "ops\ntools");
-    }],
-    ["the cluster's management tabs are shown", () => checkTabs("azure", {
-      Settings: "Activity",
-      Access: "Access entries",
-      Audit: "Audit sink",
-      "Control plane log": "Control plane errors",
-      "Add-ons": "Installed add-ons",
-      Keys: "Service account key",
-      Upgrade: "Kubernetes version",
-      Conditions: "Conditions",
-      Availability: "Availability in this month",
-    })],
-    ["the organization's tabs are shown", async () => {
-      await link(page, "Organization").click();
-      await checkTabs("demo", {
-        "Single sign-on": "Identity provider",
-        Security: "Security policy",
-        Audit: "Operations",
-        "Operator grants": "Operator grants",
-        Webhooks: "Webhooks",
-        Quotas: "Subscription",
-        Billing: "Statement",
-        "Service accounts": "Service accounts",
-      });
+    ["cluster settings show their defaults, and are saved", async () => {
+      const settings = async () => await page.evaluate(async () => await (await fetch("/api/v1/organizations/demo/clusters/azure/settings")).json());
+      await goTo(page, "Settings", "Security and keys");
+      await card(page, "Pod security").getByText("Privileged").nth(2).waitFor();
+      await button(page, "Edit Pod security").click();
+      await choose(page, "Warn of pods below", "Baseline");
+      await field(page, "Exempt namespaces").fill("ops");
+      await page.keyboard.press("Enter");
+      await button(page, "Remove ops").waitFor();
+      await submitDialog(page, "Save");
+      await card(page, "Pod security").getByText("Baseline").waitFor();
+
+      await link(page, "General").click();
+      await button(page, "Edit Sleep").click();
+      await choose(page, "Hibernate without use after", "Another duration…");
+      await field(page, "Hibernate without use after: number").fill("3");
+      await choose(page, "Hibernate without use after: unit", "days");
+      await checkPage("duration");
+      await submitDialog(page, "Save");
+      await card(page, "Sleep").getByText("3 days").waitFor();
+      const { pod_security, hibernate_after_seconds, idle_after_seconds } = await settings();
+      assert.deepEqual([pod_security.warn, pod_security.enforce ?? null, pod_security.exempt_namespaces], ["baseline", null, ["ops"]]);
+      assert.deepEqual([hibernate_after_seconds, idle_after_seconds ?? null], [3 * 86_400, null]);
     }],
     ["a service account's token works until the account is deleted", async () => {
+      await page.goto(`${url}/o/demo/service-accounts`);
       await button(page, "Add service account").click();
       await field(page, "Name").fill("deployer");
-      await field(page, "Role").selectOption("developer");
       await submitDialog(page, "Add");
       const account = row(page, "Service accounts", "deployer");
       await account.getByText("developer").waitFor();
@@ -401,20 +367,18 @@ function journey({ browser, watched, directory, kubectl }) {
       assert.equal((await api.get(clusters)).status(), 401);
       await api.dispose();
     }],
-    ["the operator's tabs are shown, and a plan is added", async () => {
-      await link(page, "Service").click();
-      await checkTabs("Service", { Audit: "Audit log", "Add-ons": "Whole catalog", Operators: "Operators", Plans: "Plans" });
+    ["the operator adds a plan", async () => {
+      await link(page, "Admin").click();
+      await goTo(page, "Plans and prices");
       await button(page, "Add plan").click();
       await field(page, "Name").fill("team");
       await field(page, "Clusters").fill("5");
       await submitDialog(page, "Add");
-      await row(page, "Plans", "team").getByText("clusters: 5").waitFor();
-      await page.getByRole("table", { name: "Plans" }).getByRole("columnheader", { name: "Shard" }).waitFor();
+      await row(page, "Plans", "team").getByText("Clusters: 5").waitFor();
     }],
     ["the pages for accounts and other ways to sign in are shown", async () => {
       await page.goto(`${url}/account/security`);
-      await checkTabs("Account", { Security: "Second factor" });
-      await row(page, "Sessions", "(this one)").waitFor();
+      await row(page, "Sessions", "(this session)").waitFor();
       for (const [name, query, submit] of [
         ["sign-up", "", "Send link"],
         ["reset-password", "#code", "Set password"],
@@ -438,31 +402,31 @@ function journey({ browser, watched, directory, kubectl }) {
       await page.unroute(`${start}?*`);
     }],
     ["a cluster is deleted once its name is typed", async () => {
-      await page.goto(`${url}/o/demo/clusters/azure`);
-      await overviewLoaded(page);
+      await page.goto(`${url}/o/demo/clusters/azure/danger`);
       await button(page, "Delete cluster").click();
+      await page.getByRole("list", { name: "What will happen" }).getByText(/recover/).first().waitFor();
       assert.equal(await button(page, "Delete").isDisabled(), true);
       await field(page, "Type azure to confirm").fill("azure");
       await checkPage("delete");
       await button(page, "Delete").click();
       await page.getByText("Cluster azure was deleted").waitFor();
-      await link(page, "All clusters").click();
-      await row(page, "Clusters", "demo").waitFor();
-      await row(page, "Clusters", "azure").waitFor({ state: "detached" });
-      await button(page, "Deleted clusters").click();
+      await page.getByText("can be recovered until").waitFor();
+      await link(page, "Recover it").click();
       await row(page, "Deleted clusters", "azure").waitFor();
     }],
     ["a deleted cluster is recovered, and later purged", async () => {
       await row(page, "Deleted clusters", "azure").getByRole("button", { name: "Recover" }).click();
       await submitDialog(page, "Recover");
-      await row(page, "Clusters", "azure").getByText("ready").waitFor();
-      await row(page, "Clusters", "azure").getByRole("link", { name: "azure" }).click();
+      await clusterOpened(page, "azure");
       await overviewLoaded(page);
+      await goTo(page, "Settings", "Danger zone");
       await button(page, "Delete cluster").click();
       await field(page, "Type azure to confirm").fill("azure");
       await button(page, "Delete").click();
       await link(page, "All clusters").click();
-      await button(page, "Deleted clusters").click();
+      await row(page, "Clusters", "demo").waitFor();
+      await row(page, "Clusters", "azure").waitFor({ state: "detached" });
+      await link(page, "Deleted clusters").click();
       await row(page, "Deleted clusters", "azure").getByRole("button", { name: "Purge" }).click();
       await field(page, "Type azure to confirm").fill("azure");
       await button(page, "Purge permanently").click();

@@ -7,7 +7,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { screenshotter, accessibilityViolations } from "./browser.mjs";
-import { button, dismissToasts, field, link, overviewLoaded, row, runSteps, settings, submitDialog, textBlock } from "./steps.mjs";
+import { button, card, choose, clusterOpened, dismissToasts, field, goTo, link, overviewLoaded, row, runSteps, settings, submitDialog, textBlock } from "./steps.mjs";
 
 const { url, email, password, screenshotDir } = settings();
 const hasMachines = process.env.CONSOLE_MACHINES === "1";
@@ -24,6 +24,7 @@ function machines({ watched, directory, kubectl }) {
     assert.deepEqual(await accessibilityViolations(page), [], `accessibility violations in ${name}`);
   };
   const kubeconfig = join(directory, "triple.kubeconfig");
+  const consequences = page.getByRole("list", { name: "What will happen" });
   return [
     ["the operator signs in", async () => {
       await page.goto(`${url}/o/demo/clusters`);
@@ -35,25 +36,29 @@ function machines({ watched, directory, kubectl }) {
     ["a three-replica cluster is created", async () => {
       await link(page, "Create cluster").click();
       await field(page, "Name").fill("triple");
-      await field(page, "Control plane replicas").selectOption("3");
+      await choose(page, "Control plane replicas", "3");
       await button(page, "Create").click();
-      await page.getByRole("heading", { name: "triple", exact: true }).waitFor();
-      await button(page, "Create kubeconfig").waitFor({ timeout: MACHINE_TIMEOUT_MS });
+      await clusterOpened(page, "triple");
+      await button(page, "Connect").waitFor({ timeout: MACHINE_TIMEOUT_MS });
       await overviewLoaded(page);
-      await button(page, "Create kubeconfig").click();
-      await page.getByText("Replicas", { exact: true }).locator("..").getByText("3", { exact: true }).waitFor();
+      await goTo(page, "Settings");
+      await card(page, "Control plane").getByText("3", { exact: true }).waitFor();
     }],
     ["its kubeconfig works", async () => {
+      await button(page, "Connect").click();
+      await button(page, "With a kubeconfig file").click();
       const downloaded = page.waitForEvent("download");
-      await button(page, "Download").click();
+      await button(page, "Download kubeconfig").click();
+      await submitDialog(page, "Close");
       await (await downloaded).saveAs(kubeconfig);
       assert.match(kubectl(kubeconfig, "get", "namespaces", "-o", "name"), /namespace\/default/);
     }],
     ["its join command names the cluster", async () => {
+      await goTo(page, "Nodes", "Join a machine");
       await button(page, "Show join command").click();
       const command = (await textBlock(page, "the join command").textContent()) ?? "";
       const name = /--tls-server-name (\S+)/.exec(command)?.[1];
-      await page.getByText(name ?? "no server name", { exact: true }).waitFor();
+      assert.equal(name, await page.evaluate(async () => (await (await fetch("/api/v1/organizations/demo/clusters/triple")).json()).server_name));
       const id = /--token ([a-z0-9]{6})\.[a-z0-9]{16}/.exec(command)?.[1];
       // The Secret must be readable regardless of which replica created it.
       assert.match(kubectl(kubeconfig, "-n", "kube-system", "get", "secrets", "-o", "name"), new RegExp(`bootstrap-token-${id}`));
@@ -61,7 +66,7 @@ function machines({ watched, directory, kubectl }) {
     }],
     ["a pool's machine joins and is shown", async () => {
       if (!hasMachines) return;
-      await link(page, "Nodes").click();
+      await goTo(page, "Nodes");
       await page.getByText("No node pools").waitFor();
       await button(page, "Create node pool").click();
       await field(page, "Name").fill("workers");
@@ -69,52 +74,69 @@ function machines({ watched, directory, kubectl }) {
       await submitDialog(page, "Create");
       const pool = row(page, "Node pools", "workers").first();
       await pool.getByText("1 of 1 ready").waitFor({ timeout: MACHINE_TIMEOUT_MS });
-      // The machine's row is below the pool's row. The node has the same name as the machine.
-      const machine = row(page, "Node pools", "joined").first();
-      const name = await machine.getByRole("cell").first().textContent();
-      await row(page, "Nodes", name ?? "no name").getByText(/^Ready/).waitFor({ timeout: MACHINE_TIMEOUT_MS });
+      await link(pool, "workers").click();
+      // The node has the same name as the machine.
+      const name = await row(page, "Machines", "joined").getByRole("link").textContent();
       assert.match(kubectl(kubeconfig, "get", "nodes", "-o", "name"), new RegExp(`^node/${name}$`, "m"));
       await checkPage("pool", { fullPage: true });
     }],
+    ["a setting that replaces the machine says so, and is not saved without confirmation", async () => {
+      if (!hasMachines) return;
+      await button(page, "Edit Node settings").click();
+      assert.equal(await field(page, "Maximum pods per node").inputValue(), "110");
+      await field(page, "Maximum pods per node").fill("50");
+      await button(page, "Save").click();
+      await consequences.getByText(/^1 machine will be replaced/).waitFor();
+      await checkPage("pool-review");
+      await submitDialog(page, "Cancel");
+      await card(page, "Node settings").getByText("110", { exact: true }).waitFor();
+    }],
     ["the machine's actions say what they do, and it is removed", async () => {
       if (!hasMachines) return;
-      const name = await row(page, "Node pools", "joined").first().getByRole("cell").first().textContent();
-      for (const [action, effect, answer] of [
-        ["Reboot", "It keeps its disk and its address.", "Cancel"],
-        ["Replace", "A new machine is created first.", "Cancel"],
-        ["Remove", "The pool's size goes from 1 to 0.", "Remove"],
-      ]) {
-        await button(page, `${action} ${name}`).click();
-        await page.getByText(effect).waitFor();
+      const name = await row(page, "Machines", "joined").getByRole("link").textContent();
+      for (const [action, effect, answer] of [["Reboot", /rebooted/, "Cancel"], ["Replace", /replaced/, "Cancel"], ["Remove", /deleted/, "Remove"]]) {
+        await button(page, `Actions for ${name}`).click();
+        await page.getByRole("menuitem", { name: action }).click();
+        await consequences.getByText(effect).first().waitFor();
         await checkPage(`machine-${action.toLowerCase()}`);
         await submitDialog(page, answer);
       }
-      await button(page, `Remove ${name}`).waitFor({ state: "detached", timeout: MACHINE_TIMEOUT_MS });
-      await row(page, "Node pools", "workers").first().getByText("0 of 0 ready").waitFor();
+      await row(page, "Machines", name).waitFor({ state: "detached", timeout: MACHINE_TIMEOUT_MS });
+      await goTo(page, "Nodes", "Nodes");
       await page.getByText("No nodes yet").waitFor({ timeout: MACHINE_TIMEOUT_MS });
     }],
-    ["the pool is resized and deleted", async () => {
+    ["the pool is scaled and deleted", async () => {
       if (!hasMachines) return;
-      await button(page, "Resize workers").click();
+      await link(page, "Pools").click();
+      await row(page, "Node pools", "workers").getByText("0 of 0 ready").waitFor();
+      await button(page, "Scale workers").click();
       await field(page, "Machines").fill("1");
-      await submitDialog(page, "Resize");
-      await row(page, "Node pools", "workers").first().getByText("of 1 ready").waitFor();
-      await button(page, "Delete workers").click();
+      await submitDialog(page, "Save");
+      await row(page, "Node pools", "workers").getByText("of 1 ready").waitFor();
+      await link(page, "workers").click();
+      await button(page, "Delete pool").click();
       await submitDialog(page, "Delete");
       await page.getByText("No node pools").waitFor({ timeout: MACHINE_TIMEOUT_MS });
     }],
     ["the cluster's placement is explained", async () => {
-      await link(page, "Placement").click();
+      await goTo(page, "Control plane", "Placement");
       await row(page, "Placement", /leader|member/).nth(2).waitFor();
       await checkPage("placement");
     }],
     ["the operator sees three cells serving", async () => {
-      await link(page, "Fleet").click();
+      await link(page, "Admin").click();
+      await page.getByText("3 of 3").waitFor();
+      await checkPage("admin");
+      await goTo(page, "Cells", "Load");
       await row(page, "Cells", "serving").nth(2).waitFor();
+      await row(page, "Heaviest clusters", "triple").waitFor();
       await checkPage("cells");
+      await link(page, "Links and disks").click();
+      await row(page, "Disks", "Writing").nth(2).waitFor();
+      await checkPage("links");
     }],
     ["a cell is drained and resumed on the map", async () => {
-      await row(page, "Heaviest clusters", "triple").waitFor();
+      await link(page, "Map").click();
       const tile = page.getByRole("group", { name: "Cell cell-3", exact: true });
       await button(tile, "Drain cell-3").click();
       await submitDialog(page, "Drain");
@@ -132,9 +154,11 @@ function machines({ watched, directory, kubectl }) {
       await tile.getByText("active", { exact: true }).waitFor();
     }],
     ["an enrollment token is created and deleted", async () => {
+      await goTo(page, "Fleet members", "Enrollment tokens");
       await button(page, "Create token").click();
-      await field(page, "Role").selectOption("gateway");
+      await choose(page, "Role", "Gateway");
       await field(page, "Zone").fill("north");
+      await page.keyboard.press("Enter");
       await submitDialog(page, "Create");
       const command = (await textBlock(page, "the join command").textContent()) ?? "";
       assert.match(command, /^roadstead gateway join --manager \S+:\d+ --token \S+ --ca-hash sha256:\w{64} --install$/);
@@ -149,6 +173,7 @@ function machines({ watched, directory, kubectl }) {
     ["a cell with replicas cannot be removed", async () => {
       const members = await page.evaluate(async () => (await (await fetch("/api/v1/fleet/members")).json()).items);
       first.expectResponse(409, `/fleet/members/${members.find((member) => member.name === "cell-2").id}`);
+      await link(page, "Members").click();
       await button(page, "Remove the cell cell-2").click();
       assert.equal(await button(page, "Remove").isDisabled(), true);
       await field(page, "Type cell-2 to confirm").fill("cell-2");

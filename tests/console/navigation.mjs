@@ -19,9 +19,9 @@ await runArea(({ page, apply, open, sidebar, inNarrowWindow, checkPage }) => [
     await row(page, "ConfigMaps", "kube-root-ca.crt").first().waitFor({ state: "detached" });
   }],
   ["the sidebar opens in a narrow window", () => inNarrowWindow(async () => {
-    await sidebar("Services");
+    await sidebar("Networking");
     await row(page, "Services", "kubernetes").waitFor();
-    await button(page, "Cluster menu").click();
+    await button(page, "Menu").click();
     await checkPage("sidebar");
   })],
 ]);

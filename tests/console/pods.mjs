@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { HOSTILE, runArea } from "./area.mjs";
-import { button, field, link } from "./steps.mjs";
+import { button, checkbox, choose, field, link } from "./steps.mjs";
 
 const podSpec = (script, env = {}) => ({
   terminationGracePeriodSeconds: 1,
@@ -77,7 +77,7 @@ await runArea(({ page, apply, kubectl, open, hasNode, expectResponse, inNarrowWi
     ["the editor completes and validates, and creates several objects", async () => {
       await open("/create?resource=configmaps");
       await editor.getByText("ConfigMap").waitFor();
-      await field(page, "Template").selectOption("services");
+      await choose(page, "Template", "Service");
       await editor.getByText("targetPort").waitFor();
       await paste("apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: settings\ndatta: {}\n");
       await page.getByText("Line 5: Unknown field datta").waitFor();
@@ -128,13 +128,13 @@ await runArea(({ page, apply, kubectl, open, hasNode, expectResponse, inNarrowWi
       await log.getByText(/^hello from greeter-/).waitFor();
       kubectl("scale", "deployment/greeter", "--replicas=2");
       await log.getByText(/^hello from greeter-/).nth(1).waitFor();
-      await field(page, "Timestamps").check();
+      await checkbox(page, "Timestamps").click();
       await log.locator(".log-time").first().waitFor();
       await checkPage("logs");
       const downloaded = page.waitForEvent("download");
       await button(page, "Download").click();
       assert.equal(readFileSync(await (await downloaded).path(), "utf8").match(/ from greeter-/g).length, 2);
-      await field(page, "Container").selectOption("app");
+      await choose(page, "Container", "app");
       await page.waitForURL(/container=app/);
       await log.getByText(/^hello from greeter-/).nth(1).waitFor();
     })],

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { gzipSync } from "node:zlib";
 import { HOSTILE, runArea } from "./area.mjs";
-import { button, card, dismissToasts, field, link, row, submitDialog, textBlock } from "./steps.mjs";
+import { button, card, choose, dismissToasts, field, link, row, submitDialog, textBlock } from "./steps.mjs";
 
 const IMAGE = "roadstead.local/demo:1";
 const NEW_IMAGE = "roadstead.local/demo:2";
@@ -22,7 +22,7 @@ await runArea(({ page, apply, kubectl, open, sidebar, hasNode, expectResponse, i
       await field(page, "Name").fill("web");
       await field(page, "Image").fill(IMAGE);
       await field(page, "Port").fill("8080");
-      await field(page, "Expose").selectOption("In the cluster");
+      await choose(page, "Expose", "In the cluster");
       if (!hasNode) await link(page, "add a node").waitFor();
       await checkPage("deploy");
       await button(page, "Deploy").click();
@@ -37,13 +37,13 @@ await runArea(({ page, apply, kubectl, open, sidebar, hasNode, expectResponse, i
       await field(page, "Name").fill("kubernetes");
       await field(page, "Image").fill(IMAGE);
       await field(page, "Port").fill("80");
-      await field(page, "Expose").selectOption("In the cluster");
+      await choose(page, "Expose", "In the cluster");
       await button(page, "Deploy").click();
       await page.getByRole("alert").getByText("already exists").waitFor();
       assert.equal(kubectl("get", "deployments", "-o", "name").trim(), "deployment.apps/web");
     }],
     ["links lead from a Service to its pod and up to the Deployment", async () => {
-      await sidebar("Services");
+      await sidebar("Networking");
       await link(row(page, "Services", "web"), "web").click();
       await card(page, "Summary").getByText("web.default.svc:8080").waitFor();
       await row(page, "Pods", "web-").waitFor();
@@ -63,7 +63,7 @@ await runArea(({ page, apply, kubectl, open, sidebar, hasNode, expectResponse, i
       await dismissToasts(page);
       await button(heading, "Expose").click();
       await field(page, "Service name").fill("public");
-      await field(page, "Expose").selectOption("NodePort");
+      await choose(page, "Expose", "On a port of every node");
       await checkPage("expose");
       await submitDialog(page, "Create Service");
       await row(page, "Services", /port \d+ of any node/).waitFor();
@@ -94,7 +94,7 @@ await runArea(({ page, apply, kubectl, open, sidebar, hasNode, expectResponse, i
       await sidebar("Workloads");
       await row(page, "Workloads", "nightly").getByText("Scheduled").waitFor();
       await checkPage("workloads");
-      await sidebar("Events");
+      await sidebar("Activity", "Events");
       await button(page, "Warnings").click();
       await row(page, "Events", "Normal").first().waitFor({ state: "detached" });
       await checkPage("events");
@@ -131,7 +131,7 @@ await runArea(({ page, apply, kubectl, open, sidebar, hasNode, expectResponse, i
       apply({ apiVersion: "v1", kind: "Secret", metadata: { name: "login" }, data }, { apiVersion: "v1", kind: "ConfigMap", metadata: { name: "page" }, data: { "index.html": HOSTILE } });
       await open("/resources/configmaps/default/page");
       assert.equal(await textBlock(page, "the value of index.html").textContent(), HOSTILE);
-      await sidebar("Secrets");
+      await sidebar("Config and storage", "Secrets");
       await link(page, "login").click();
       await button(page, "Reveal password").waitFor();
       // kubectl has also copied the values into an annotation.
@@ -149,7 +149,7 @@ await runArea(({ page, apply, kubectl, open, sidebar, hasNode, expectResponse, i
         return { apiVersion: "v1", kind: "Secret", type: "helm.sh/release.v1", metadata, data: { release: base64(base64(gzipSync(JSON.stringify(release)))) } };
       };
       apply(secret("1", "superseded"), secret("2", "deployed"));
-      await sidebar("Helm releases");
+      await sidebar("Workloads", "Helm releases");
       await row(page, "Helm releases", "shop").getByText("deployed").waitFor();
       await checkPage("helm-releases");
       await link(page, "shop").click();
@@ -171,7 +171,7 @@ await runArea(({ page, apply, kubectl, open, sidebar, hasNode, expectResponse, i
         { apiVersion: "policy/v1", kind: "PodDisruptionBudget", metadata: { name: "keep-one" }, spec: { minAvailable: 1, selector: { matchLabels: labels } } },
       );
       kubectl("patch", "pod/guarded", "--subresource=status", "--type=merge", "-p", JSON.stringify({ status: { phase: "Running" } }));
-      await sidebar("Nodes");
+      await sidebar("Nodes", "Nodes");
       await row(page, "Nodes", "spare").waitFor();
       await checkPage("nodes");
       await link(page, "spare").click();
@@ -195,10 +195,28 @@ await runArea(({ page, apply, kubectl, open, sidebar, hasNode, expectResponse, i
       await row(page, "Pods", "guarded").waitFor({ state: "detached" });
       await button(heading, "Uncordon").waitFor();
     }],
+    ["a workload with thousands of pods is diagnosed before they are all listed", async () => {
+      const labels = { app: "big" };
+      const template = { metadata: { labels }, spec: { containers: [{ name: "app", image: IMAGE }] } };
+      apply({ apiVersion: "apps/v1", kind: "StatefulSet", metadata: { name: "big" }, spec: { replicas: 0, serviceName: "big", selector: { matchLabels: labels }, template } });
+      const ownerReferences = [{ apiVersion: "apps/v1", kind: "StatefulSet", name: "big", uid: get("statefulset/big", ".metadata.uid"), controller: true }];
+      const status = { phase: "Pending", conditions: [{ type: "PodScheduled", status: "False", reason: "Unschedulable", message: "no nodes available to schedule pods" }] };
+      const pod = (index) => ({ metadata: { name: `big-${index}`, namespace: "default", uid: `big-${index}`, ownerReferences }, spec: template.spec, status });
+      // Only the first page ever arrives.
+      const isBig = (url) => url.pathname.endsWith("/pods") && url.searchParams.get("labelSelector") === "app=big";
+      await page.route(isBig, async (route) => {
+        const query = new URL(route.request().url()).searchParams;
+        const items = Array.from({ length: Number(query.get("limit")) }, (_, index) => pod(index));
+        if (!query.has("continue")) await route.fulfill({ json: { metadata: { resourceVersion: "1", continue: "next" }, items } });
+      });
+      await open("/resources/statefulsets.apps/default/big");
+      await page.getByText("The cluster has no nodes to run this pod").waitFor();
+    }],
     ["a table of 5,000 pods renders only its visible rows", async () => {
       const rows = Array.from({ length: 5000 }, (_, index) => {
         const name = `pod-${String(index).padStart(4, "0")}`;
-        return { cells: [name, index], object: { metadata: { name, namespace: "default", uid: name }, status: { phase: "Succeeded" } } };
+        const status = { phase: "Succeeded", containerStatuses: [{ restartCount: index }] };
+        return { cells: [name, index], object: { metadata: { name, namespace: "default", uid: name }, status } };
       });
       const columnDefinitions = [{ name: "Name", type: "string" }, { name: "Restarts", type: "integer" }];
       await page.route((url) => url.pathname.endsWith("/proxy/api/v1/pods"), async (route) => {
@@ -215,7 +233,7 @@ await runArea(({ page, apply, kubectl, open, sidebar, hasNode, expectResponse, i
       await page.getByText("10 of 5,000 items").waitFor();
       for (const first of ["pod-1230", "pod-1239"]) {
         await button(page, "Sort by Restarts").click();
-        await frame.locator('tr[aria-rowindex="2"]').getByText(first).waitFor();
+        await frame.locator('tr[aria-rowindex="2"]').getByRole("link", { name: first }).waitFor();
       }
     }],
   ];

@@ -1,5 +1,4 @@
-//! Tests the console in Debian's Chromium against the real binary, by running `tests/console/journey.mjs` and
-//! `machines.mjs`.
+//! Tests the console in Debian's Chromium against the real binary, by running the scripts in `tests/console`.
 //!
 //! Requires Chromium, Node.js and the packages that `cargo xtask packages` installs. As root, the cluster has
 //! a node and the test follows pod logs. Otherwise the same pages are tested without a node. A screenshot of a
@@ -42,13 +41,34 @@ fn console_creates_and_watches_clusters() -> Result<()> {
     run_on_demo("clusters.mjs", true)
 }
 
-/// Runs a script on a new fleet with the cluster `demo`. A node needs root.
+#[test]
+fn console_does_common_tasks_in_five_clicks() -> Result<()> {
+    run_on_demo("tasks.mjs", true)
+}
+
+#[test]
+fn console_offers_only_what_a_user_may_do() -> Result<()> {
+    run_on_demo("rights.mjs", true)
+}
+
+/// Adds a viewer, a billing member and the operator, and checks both widths in both themes.
+#[test]
+fn console_offers_only_what_a_user_may_do_long() -> Result<()> {
+    run_on_demo_with("rights.mjs", true, &[("CONSOLE_LONG", "1")])
+}
+
 fn run_on_demo(script: &str, wants_node: bool) -> Result<()> {
+    run_on_demo_with(script, wants_node, &[])
+}
+
+/// Runs a script on a new fleet with the cluster `demo`. A node needs root.
+fn run_on_demo_with(script: &str, wants_node: bool, environment: &[(&str, &str)]) -> Result<()> {
     let scripts = scripts()?;
     let nodes = u8::from(wants_node && is_root());
     let fleet = TestFleet::start(FleetOptions { nodes, ..FleetOptions::default() })?;
     run_script(&scripts, script, &fleet, |command| {
         command.env("CONSOLE_KUBECONFIG", fleet.demo_kubeconfig()).env("CONSOLE_NODES", nodes.to_string());
+        command.envs(environment.iter().copied());
     })
 }
 
