@@ -76,11 +76,17 @@ fn interpreter(program: impl AsRef<OsStr>) -> Command {
 }
 
 fn curl_reaches_a_cluster_or_gets_an_explanation(fleet: &TestFleet) -> Result<()> {
-    for (address, expected) in
-        [(fleet.kubeconfig()?.address, "gitVersion"), (fleet.gateway, "no TLS server name")]
-    {
+    let kubeconfig = fleet.kubeconfig()?;
+    let ca_file = fleet.data().join("demo-ca.pem").display().to_string();
+    std::fs::write(&ca_file, &kubeconfig.ca_pem)?;
+
+    // No CA vouches for the gateway's explanation. Only clients that skip the verification can read it.
+    for (address, trust, expected) in [
+        (kubeconfig.address, ["--cacert", &ca_file].as_slice(), "gitVersion"),
+        (fleet.gateway, ["--insecure"].as_slice(), "no TLS server name"),
+    ] {
         let mut curl = Command::new("curl");
-        curl.args(["--silent", "--insecure", &format!("https://{address}/version")]);
+        curl.args(trust).args(["--silent", &format!("https://{address}/version")]);
         let output = output_of(curl)?;
         ensure!(String::from_utf8_lossy(&output.stdout).contains(expected), "{address}: {output:?}");
     }

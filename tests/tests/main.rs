@@ -18,6 +18,7 @@ mod containment;
 mod control_plane;
 mod custom_resources;
 mod density;
+mod downloads;
 mod durability;
 mod fail_static;
 mod faults;

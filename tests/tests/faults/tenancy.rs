@@ -103,7 +103,7 @@ fn files(dir: &Path) -> Result<Vec<PathBuf>> {
         let path = entry?.path();
         if path.is_dir() {
             paths.extend(files(&path)?);
-        } else if path.is_file() {
+        } else if path.is_file() && !path.is_symlink() {
             paths.push(path);
         }
     }
