@@ -27,3 +27,31 @@ jobs:
           name: release-files
           path: target/release-files
           if-no-files-found: error
+
+  # The clients for the other platforms. Their files belong into the same directory as those of the job `dist`.
+  clients:
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { platform: darwin_arm64, runner: macos-15 }
+          - { platform: darwin_amd64, runner: macos-15-intel }
+          - { platform: linux_arm64, runner: ubuntu-24.04-arm, container: "rust:1.95-bookworm" }
+    runs-on: ${{ matrix.runner }}
+    container: ${{ matrix.container }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - if: runner.os == 'Linux'
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - if: runner.os == 'macOS'
+        run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: cargo xtask clients
+      - run: target/dist/roadstead-client --version
+      - uses: actions/upload-artifact@v6
+        with:
+          name: clients-${{ matrix.platform }}
+          path: target/release-files
+          if-no-files-found: error

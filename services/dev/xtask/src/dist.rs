@@ -1,7 +1,7 @@
 //! `cargo xtask dist`: builds the files of a release in `target/release-files`.
 //!
-//! They are the stripped binaries, a Debian package, an OCI image archive and `SHA256SUMS`. The archives are
-//! made with `dpkg-deb` and `tar`, so no container engine is needed.
+//! They are the stripped binaries, a Debian package, an OCI image archive, `SHA256SUMS` and the directory
+//! `clients`, which the operator signs. The archives are made with `dpkg-deb` and `tar`, so no container engine is needed.
 //!
 //! Not here: the packaged units, examples and monitoring files, which are in `services/run/packaging`.
 
@@ -12,16 +12,13 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
+use crate::clients;
 use crate::command::{cargo, output, run};
 
-/// The packages that are shipped, and the names of their binaries.
-const BINARIES: [(&str, &str); 3] = [
-    ("roadstead", "roadstead"),
-    ("cloud-aws", "roadstead-cloud-aws"),
-    ("terraform-provider-roadstead", "terraform-provider-roadstead"),
-];
+/// The packages that are shipped.
+const PACKAGES: [&str; 4] = ["roadstead", "cloud-aws", clients::CLI, clients::PROVIDER];
 
-/// The binaries that run on a fleet's machines. The Terraform provider runs on its users' machines.
+/// The binaries that run on a fleet's machines. The others run on its users' machines.
 const SERVER_BINARIES: [&str; 2] = ["roadstead", "roadstead-cloud-aws"];
 
 /// Size limit of the `roadstead` binary. Every node downloads it.
@@ -46,13 +43,14 @@ pub fn debian_package_path(out: &Path) -> PathBuf {
 pub fn build(root: &Path, target: &Path) -> Result<()> {
     let mut compile = cargo();
     compile.args(["build", "--locked", "--profile", "dist"]);
-    for (package, _) in BINARIES {
+    for package in PACKAGES {
         compile.args(["--package", package]);
     }
     run(crate::with_commit(&mut compile))?;
     let binaries = target.join("dist");
     let out = output_dir(target);
     package(root, &binaries, &out)?;
+    clients::check(&binaries)?;
     let size = fs::metadata(binaries.join("roadstead"))?.len();
     ensure!(
         size < MAX_BINARY_BYTES,
@@ -69,14 +67,21 @@ fn package(root: &Path, binaries: &Path, out: &Path) -> Result<()> {
         fs::remove_dir_all(out).with_context(|| format!("failed to remove {}", out.display()))?;
     }
     let staging = out.join("staging");
-    for (_, name) in BINARIES {
+    for name in SERVER_BINARIES {
         install(&binaries.join(name), &out.join(name), "755")?;
     }
     let package = debian_package_path(out);
     debian_package(root, binaries, &staging.join("deb"), &package)?;
     oci_image(binaries, &staging, &package.with_extension("oci.tar"))?;
     fs::remove_dir_all(&staging)?;
-    let checksums = output(Command::new("sha256sum").args(file_names(out)?).current_dir(out))?;
+
+    let mut files = file_names(out)?;
+    let cli = binaries.join(clients::CLI);
+    clients::package(root, &out.join("clients"), &binaries.join(clients::PROVIDER), Some(&cli))?;
+    let release = format!("clients/{VERSION}");
+    files.extend(file_names(&out.join(&release))?.iter().map(|name| format!("{release}/{name}")));
+
+    let checksums = output(Command::new("sha256sum").args(files).current_dir(out))?;
     Ok(fs::write(out.join("SHA256SUMS"), checksums)?)
 }
 
@@ -210,14 +215,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let binaries = dir.path().join("bin");
         let out = dir.path().join("out");
-        for (_, name) in BINARIES {
+        for name in SERVER_BINARIES.into_iter().chain([clients::CLI, clients::PROVIDER]) {
             install(Path::new("/bin/echo"), &binaries.join(name), "755").unwrap();
         }
         package(&crate::root().unwrap(), &binaries, &out).unwrap();
         let shell =
             |script: &str| output(Command::new("sh").args(["-ec", script]).current_dir(&out)).unwrap();
 
-        assert_eq!(shell("sha256sum --check SHA256SUMS").lines().count(), 5);
+        assert_eq!(shell("sha256sum --check SHA256SUMS").lines().count(), 7);
         let contents = shell("dpkg-deb --contents *.deb");
         for expected in [
             "./usr/bin/roadstead\n",

@@ -44,8 +44,8 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("fleet-manager-lifecycle", "tenant-outbound"),
 ];
 
-/// The library of the CLI, which must also compile for macOS and stay small.
-const CLIENT_PACKAGE: &str = "fleet-cli";
+/// The CLI that tenants download, which must also compile for macOS and stay small.
+const CLIENT_PACKAGE: &str = crate::clients::CLI;
 
 /// Libraries that only servers need, or that work only on Linux. The manager, the cell and the node all depend on some.
 const SERVER_LIBRARIES: &[&str] =

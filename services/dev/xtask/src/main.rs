@@ -5,6 +5,7 @@
 mod audit;
 mod changed;
 mod ci;
+mod clients;
 mod code_size;
 mod command;
 mod console;
@@ -79,8 +80,10 @@ enum XtaskCommand {
         #[arg(long)]
         config: PathBuf,
     },
-    /// Build the release files: stripped binaries, a Debian package, an OCI image and checksums
+    /// Build the release files: stripped binaries, a Debian package, an OCI image, the clients and checksums
     Dist,
+    /// Build only the release files that tenants download: the CLI, the Terraform provider and the module
+    Clients,
     /// Check that dependencies between planes go in the allowed direction
     Layers,
     /// Check that every dependency has an accepted license
@@ -95,8 +98,12 @@ enum XtaskCommand {
     Packages,
     /// Build the web console. The next build of `roadstead` embeds it
     Console,
-    /// Build the Terraform provider and install it where `terraform init` finds it
-    Terraform,
+    /// Build the Terraform provider, and publish it and the module on the fleet of `cargo xtask up`
+    Terraform {
+        /// The fleet's data directory
+        #[arg(long, env = "ROADSTEAD_DATA", default_value = ".roadstead", value_name = "DIR")]
+        data: PathBuf,
+    },
     /// Make a release build, run the benchmarks and print the results as a table
     Bench {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
@@ -154,6 +161,7 @@ fn execute(task: XtaskCommand) -> Result<()> {
             build_console()?;
             dist::build(&root()?, &target_dir()?)
         }
+        XtaskCommand::Clients => clients::build(&root()?, &target_dir()?, &dist::output_dir(&target_dir()?)),
         XtaskCommand::Layers => layers::check(),
         XtaskCommand::Licenses => licenses::check(),
         XtaskCommand::Audit { arguments } => audit::check(&target_dir()?, &arguments),
@@ -162,10 +170,7 @@ fn execute(task: XtaskCommand) -> Result<()> {
             test_run::install_tools(&build_console()?)
         }
         XtaskCommand::Console => build_console().map(drop),
-        XtaskCommand::Terraform => {
-            run(cargo().args(["build", "--profile", "quick", "--package", "terraform-provider-roadstead"]))?;
-            terraform::install(&root()?, &target_dir()?)
-        }
+        XtaskCommand::Terraform { data } => terraform::publish(&root()?, &target_dir()?, &data),
         XtaskCommand::Bench { arguments } => {
             packages::install_for_tests()?;
             let node = prepare_browser_tests();

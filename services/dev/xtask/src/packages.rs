@@ -26,6 +26,10 @@ const NODE: &[RequiredPackage] = &[
     ("/usr/sbin/iptables", "iptables"),
 ];
 
+/// For packing the Terraform provider, and for signing it.
+const CLIENTS: &[RequiredPackage] =
+    &[("/usr/bin/zip", "zip"), ("/usr/bin/gpg", "gpg"), ("/usr/bin/gpg-agent", "gpg-agent")];
+
 /// Debian's kubectl is several years old, so it is installed only if there is no other.
 const KUBECTL: RequiredPackage = ("/usr/bin/kubectl", "kubernetes-client");
 
@@ -105,11 +109,16 @@ pub fn install_for_nodes() -> Result<()> {
     install(NODE)
 }
 
+pub fn install_for_clients() -> Result<()> {
+    install(CLIENTS)
+}
+
 pub fn install_for_tests() -> Result<()> {
     // One test pod uses the machine's curl to query its own identity. The console tests run in Chromium.
     install(
         &[
             NODE,
+            CLIENTS,
             &[
                 KUBECTL,
                 ("/usr/bin/curl", "curl"),

@@ -1,4 +1,4 @@
-//! Provides Terraform for the tests, and installs our provider for the user's own Terraform.
+//! Provides Terraform for the tests, and publishes our provider on a local fleet.
 //!
 //! Debian has no Terraform package. If none is on `PATH`, the tests use a PyPI package, pinned by digest,
 //! that contains Terraform as a library. A short Python script wraps it as a program.
@@ -8,16 +8,18 @@
 //!
 //! Not here: the provider (`terraform/provider`).
 
-use std::os::unix::fs::PermissionsExt;
+use std::fs::DirBuilder;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
-use crate::command::find_program;
-use crate::{packages, python};
+use crate::command::{cargo, find_program, output, run};
+use crate::{clients, packages, python};
 
-/// The provider's source address in Terraform configurations.
-const SOURCE: &str = "roadstead.local/roadstead/roadstead";
+/// The user ID of the OpenPGP key that signs the provider for a local fleet.
+const GPG_KEY_NAME: &str = "roadstead-up";
 
 /// The first release series with ephemeral resources and write-only arguments.
 const OPENTOFU_PACKAGE: &str = "opentofu=1.11.5";
@@ -65,51 +67,52 @@ pub fn find(target: &Path) -> Result<PathBuf> {
     Ok(program)
 }
 
-/// Copies the provider from the profile `quick` into the user's plug-in directories, where `terraform init` and
-/// `tofu init` look first.
-pub fn install(root: &Path, target: &Path) -> Result<()> {
-    let env_dir = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let data = env_dir("XDG_DATA_HOME")
-        .or_else(|| env_dir("HOME").map(|home| home.join(".local/share")))
-        .context("cannot install the provider because HOME is not set; set XDG_DATA_HOME")?;
-    install_in(&data.join("terraform/plugins"), root, target)?;
-    if let Some(home) = env_dir("HOME").filter(|_| find_program("tofu").is_some()) {
-        install_in(&home.join(".terraform.d/plugins"), root, target)?;
+/// Builds the provider with the profile `quick`, and publishes it and the module on the fleet of `roadstead up` whose
+/// data directory is `data`.
+pub fn publish(root: &Path, target: &Path, data: &Path) -> Result<()> {
+    let key_file = data.join("release.key");
+    ensure!(key_file.exists(), "{} has no fleet; run `cargo xtask up` first, or pass --data", data.display());
+    run(cargo().args(["build", "--profile", "quick", "--package", clients::PROVIDER]))?;
+    let releases = data.join("clients");
+    clients::package(root, &releases, &target.join("quick").join(clients::PROVIDER), None)?;
+
+    // `up` has put its own binary there. A keyring in the data directory leaves the user's own alone.
+    let version = env!("CARGO_PKG_VERSION");
+    let release = releases.join(version);
+    let mut sign =
+        Command::new(release.join(format!("roadstead_{version}_linux_{}", crate::go_architecture())));
+    sign.args(["fleet", "client-release", "sign"]).arg(&release).arg("--key-file").arg(key_file);
+    let keyring = std::path::absolute(data.join("gnupg"))?;
+    let outcome = create_gpg_key(&keyring)
+        .and_then(|()| run(sign.args(["--gpg-key", GPG_KEY_NAME]).env("GNUPGHOME", &keyring)));
+    run(Command::new("gpgconf").args(["--kill", "gpg-agent"]).env("GNUPGHOME", &keyring))?;
+    outcome?;
+
+    // The lock files of the examples have the checksum of the previous build.
+    for example in std::fs::read_dir(root.join("terraform/examples"))? {
+        let lock = example?.path().join(".terraform.lock.hcl");
+        if lock.exists() {
+            std::fs::remove_file(lock)?;
+        }
     }
+    let ca_file = std::path::absolute(data.join("fleet-ca.pem"))?;
+    eprintln!(
+        "xtask: the fleet offers the provider; run `terraform init` with SSL_CERT_FILE={}",
+        ca_file.display()
+    );
     Ok(())
 }
 
-fn install_in(plugins: &Path, root: &Path, target: &Path) -> Result<()> {
-    let version = env!("CARGO_PKG_VERSION");
-    let arch = crate::go_architecture();
-    let plugin_dir = plugins.join(SOURCE).join(version).join(format!("linux_{arch}"));
-    let program = plugin_dir.join(format!("terraform-provider-roadstead_v{version}"));
-    let built = target.join("quick/terraform-provider-roadstead");
-
-    let read =
-        |path: &Path| std::fs::read(path).with_context(|| format!("failed to read {}", path.display()));
-    if program.exists() && read(&program)? == read(&built)? {
-        return Ok(());
-    }
-
-    let copy_provider = || -> std::io::Result<()> {
-        std::fs::create_dir_all(&plugin_dir)?;
-        // Copy and rename, because a running binary cannot be overwritten.
-        let temp_path = plugin_dir.join(".new");
-        std::fs::copy(&built, &temp_path)?;
-        std::fs::rename(&temp_path, &program)?;
-
-        // The lock files of the examples have the checksum of the previous build.
-        for example in std::fs::read_dir(root.join("terraform/examples"))? {
-            let lock = example?.path().join(".terraform.lock.hcl");
-            if lock.exists() {
-                std::fs::remove_file(lock)?;
-            }
-        }
-        Ok(())
+/// Creates the keyring and its key, unless they exist.
+fn create_gpg_key(keyring: &Path) -> Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(keyring)?;
+    let gpg = || {
+        let mut command = Command::new("gpg");
+        command.env("GNUPGHOME", keyring).arg("--batch");
+        command
     };
-
-    copy_provider().with_context(|| format!("failed to install the provider in {}", plugin_dir.display()))?;
-    eprintln!("xtask: provider {SOURCE} {version} is in {}", plugin_dir.display());
+    if output(gpg().args(["--list-secret-keys", GPG_KEY_NAME])).is_err() {
+        run(gpg().args(["--passphrase=", "--quick-generate-key", GPG_KEY_NAME, "rsa3072", "sign", "never"]))?;
+    }
     Ok(())
 }

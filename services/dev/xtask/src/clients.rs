@@ -1,0 +1,94 @@
+//! `cargo xtask clients`: builds the files that tenants download, for this machine's platform. It also runs on macOS.
+//!
+//! Not here: the names of the files (`services/run/packaging/package-clients.sh`), and signing them, which the operator
+//! does (`fleet-release`).
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::command::{cargo, run};
+use crate::packages;
+
+/// The packages, whose binaries have the same names.
+pub const CLI: &str = "roadstead-client";
+pub const PROVIDER: &str = "terraform-provider-roadstead";
+
+/// Size limit of the CLI. Every user and every CI job downloads it.
+const MAX_CLI_BYTES: u64 = 20_000_000;
+
+/// The newest glibc 2.x that a client may need. RHEL 9 and Amazon Linux 2023 have this one, and Debian 12 and Ubuntu
+/// 22.04 have later ones. `docs/guides/install.md` promises it.
+const MAX_GLIBC_MINOR: u32 = 34;
+
+/// Compiles the clients with the `dist` profile, and writes `out/clients/VERSION`.
+pub fn build(root: &Path, target: &Path, out: &Path) -> Result<()> {
+    let mut compile = cargo();
+    compile.args(["build", "--locked", "--profile", "dist", "--package", CLI, "--package", PROVIDER]);
+    run(crate::with_commit(&mut compile))?;
+
+    let binaries = target.join("dist");
+    package(root, &out.join("clients"), &binaries.join(PROVIDER), Some(&binaries.join(CLI)))?;
+    check(&binaries)
+}
+
+/// Adds the provider, the module and, if there is one, the CLI to this version's directory in `releases`.
+pub fn package(root: &Path, releases: &Path, provider: &Path, cli: Option<&Path>) -> Result<()> {
+    let os = if cfg!(target_os = "macos") { "darwin" } else { std::env::consts::OS };
+    if os == "linux" {
+        packages::install_for_clients()?;
+    }
+
+    let mut script = Command::new(root.join("services/run/packaging/package-clients.sh"));
+    script.arg(releases).arg(env!("CARGO_PKG_VERSION")).arg(format!("{os}_{}", crate::go_architecture()));
+    run(script.arg(provider).args(cli))
+}
+
+/// Checks the size of the CLI in `binaries`, and the C library that both clients need.
+pub fn check(binaries: &Path) -> Result<()> {
+    for name in [CLI, PROVIDER] {
+        let path = binaries.join(name);
+        let content = fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
+        let size = content.len() as u64;
+        eprintln!("xtask: {name} has {size} bytes");
+        ensure!(name != CLI || size < MAX_CLI_BYTES, "{name} has {size} bytes; the limit is {MAX_CLI_BYTES}");
+        if cfg!(target_os = "linux") {
+            let versions = crate::command::output(Command::new("readelf").arg("--version-info").arg(&path))?;
+            let minor = required_glibc_minor(&versions).unwrap_or_default();
+            ensure!(
+                minor <= MAX_GLIBC_MINOR,
+                "{name} needs glibc 2.{minor}, but must run with 2.{MAX_GLIBC_MINOR}; build it on Debian 12"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Returns the highest version of glibc 2.x in the output of `readelf --version-info`.
+fn required_glibc_minor(versions: &str) -> Option<u32> {
+    let numbers = versions.split("Name: GLIBC_2.").skip(1);
+    numbers.filter_map(|rest| rest.split(['.', ' ']).next()?.parse().ok()).max()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_highest_version_of_glibc_is_required() {
+        let versions = "  0x0010:   Name: GCC_4.2.0  Flags: none  Version: 9\n\
+                        0x0020:   Name: GLIBC_2.34  Flags: none  Version: 3\n\
+                        0x0030:   Name: GLIBC_2.9  Flags: none  Version: 4\n\
+                        0x0040:   Name: GLIBC_2.2.5  Flags: none  Version: 2\n";
+        assert_eq!(required_glibc_minor(versions), Some(34));
+    }
+
+    #[test]
+    fn a_large_cli_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::File::create(dir.path().join(CLI)).unwrap().set_len(MAX_CLI_BYTES).unwrap();
+        assert!(check(dir.path()).unwrap_err().to_string().contains("the limit is"));
+    }
+}
