@@ -59,9 +59,9 @@ impl PlannedChange<'_> {
             }
             outcome => outcome?,
         };
-        if is_default && impact.deletion_at.is_some() {
+        if is_default && let Some(loss) = loss(&impact) {
             bail!(CliError::Usage(format!(
-                "this change schedules a deletion, so it does not use the default cluster; pass --cluster {}",
+                "this change {loss}, so it does not use the default cluster; pass --cluster {}",
                 self.target
             )));
         }
@@ -69,6 +69,14 @@ impl PlannedChange<'_> {
         impact.messages.iter().for_each(|message| print_stderr(&sanitize(message)));
         Ok(Some(impact))
     }
+}
+
+/// Names what a change destroys. A machine takes its local volumes with it, also if it is replaced.
+fn loss(impact: &ChangeImpact) -> Option<&'static str> {
+    if impact.deletion_at.is_some() {
+        return Some("schedules a deletion");
+    }
+    (impact.machines_deleted > 0 || impact.machines_replaced > 0).then_some("deletes machines")
 }
 
 /// Prints the result of `--dry-run`.
@@ -109,4 +117,17 @@ pub(super) fn counted(count: impl TryInto<u64>, noun: &str) -> String {
 
 pub(super) fn join_names(names: &[base_ids::Slug]) -> String {
     names.iter().map(base_ids::Slug::as_str).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deleting_or_replacing_machines_is_a_loss_but_a_reboot_is_not() {
+        let none = ChangeImpact::default;
+        assert!(loss(&ChangeImpact { machines_deleted: 1, ..none() }).is_some());
+        assert!(loss(&ChangeImpact { machines_replaced: 1, ..none() }).is_some());
+        assert!(loss(&ChangeImpact { machines_rebooted: 1, ..none() }).is_none());
+    }
 }

@@ -304,6 +304,8 @@ fn merged(existing: &str, new: &Value, namespaces: &[String]) -> Result<String> 
     if !config.is_null() && !config.is_object() {
         bail!("the file is not a kubeconfig");
     }
+    refuse_foreign_credential(&config, new)?;
+
     for list in ["clusters", "contexts", "users"] {
         let mut item = new[list][0].clone();
         let mut items = match config[list].take() {
@@ -327,6 +329,29 @@ fn merged(existing: &str, new: &Value, namespaces: &[String]) -> Result<String> 
     Ok(yaml::from_json(&config))
 }
 
+/// Fails if a merge would replace the credential for another cluster, which only happens to have the same name. Our own
+/// plug-in stores no credential, so a cluster that was created again replaces its predecessor.
+fn refuse_foreign_credential(config: &Value, new: &Value) -> Result<()> {
+    let name = new["current-context"].as_str().unwrap_or_default();
+    let old = |list: &str| config[list].as_array()?.iter().find(|item| item["name"] == name);
+    let Some(user) = old("users") else { return Ok(()) };
+
+    let args = &user["user"]["exec"]["args"];
+    let is_our_plugin = args[0] == "cluster" && args[1] == "token";
+    let is_same_cluster = old("clusters").is_some_and(|old| {
+        ["server", "certificate-authority-data"].iter().any(|field| {
+            old["cluster"][field].is_string() && old["cluster"][field] == new["clusters"][0]["cluster"][field]
+        })
+    });
+    if !is_our_plugin && !is_same_cluster {
+        bail!(
+            "it has a credential named {name} for another cluster; set KUBECONFIG to another file, or remove the \
+             credential with `kubectl config delete-user {name}`"
+        );
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -334,7 +359,7 @@ mod tests {
     fn config(name: &str, server: &str) -> Value {
         json!({
             "apiVersion": "v1", "kind": "Config", "current-context": name,
-            "clusters": [{"name": name, "cluster": {"server": server}}],
+            "clusters": [{"name": name, "cluster": {"server": server, "certificate-authority-data": name}}],
             "contexts": [{"name": name, "context": {"cluster": name, "user": name}}],
             "users": [{"name": name, "user": {"token": "off"}}],
         })
@@ -356,6 +381,17 @@ mod tests {
         assert_eq!(actual["contexts"][1]["context"]["namespace"], "web");
         assert_eq!(actual["current-context"], "shop");
         assert!(!text.contains("token: off"), "{text}");
+    }
+
+    #[test]
+    fn the_credential_of_another_cluster_is_not_replaced() {
+        let mut foreign = config("shop", "elsewhere");
+        foreign["clusters"][0]["cluster"]["certificate-authority-data"] = json!("another CA");
+        let error = merged(&yaml::from_json(&foreign), &config("shop", "new"), &[]).unwrap_err();
+        assert!(error.to_string().contains("for another cluster"), "{error}");
+
+        foreign["users"][0]["user"] = json!({"exec": {"args": ["cluster", "token"]}});
+        merged(&yaml::from_json(&foreign), &config("shop", "new"), &[]).unwrap();
     }
 
     #[test]

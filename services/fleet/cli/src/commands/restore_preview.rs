@@ -83,7 +83,9 @@ pub(super) fn review(
 pub(super) fn report_lost_volumes(count: u64) {
     if count > 0 {
         print_stderr(&format!(
-            "claims without their volume: {count}; delete and recreate them, or use --replace-lost-volumes next time"
+            "{} may have no volume. Delete and recreate a claim only if its pod does not start, because that destroys \
+             any data that it still has.",
+            counted(count, "claim")
         ));
     }
 }
