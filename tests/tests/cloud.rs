@@ -181,8 +181,8 @@ spec:
         ensure!((smaller.machines_deleted, smaller.local_volumes_deleted) == (1, Some(0)), "{smaller:?}");
         ensure!(!smaller.messages[0].contains(&machine), "{smaller:?}");
 
-        let removal =
-            self.dry_run(DryRun::RemoveMachine { node_pool: "workers".to_owned(), machine }).await?;
+        let remove = DryRun::RemoveMachine { node_pool: "workers".to_owned(), machine };
+        let removal = self.dry_run(remove.clone()).await?;
         ensure!((removal.machines_deleted, removal.local_volumes_deleted) == (1, Some(1)), "{removal:?}");
 
         let tainted =
@@ -198,7 +198,18 @@ spec:
         ensure!(deletion.messages.iter().any(|message| message.starts_with(balancers)), "{deletion:?}");
         ensure!(deletion.machines_deleted == 2 && deletion.recoverable_until.is_some(), "{deletion:?}");
 
-        self.kubectl.ok_with(&["delete", "-f", "-"], manifest).map(drop)
+        // A retained volume has lost its claim, but not its data.
+        let volume = self.kubectl.ok("get pvc data -o jsonpath={.spec.volumeName}")?;
+        let set_policy = |policy: &str| {
+            let patch = json!({"spec": {"persistentVolumeReclaimPolicy": policy}});
+            self.kubectl.ok(&format!("patch pv {volume} --patch={patch}"))
+        };
+        set_policy("Retain")?;
+        self.kubectl.ok_with(&["delete", "-f", "-"], manifest)?;
+        self.kubectl.wait_for_output(&format!("get pv {volume}"), "Released", LONG_TIMEOUT)?;
+        let removal = self.dry_run(remove).await?;
+        ensure!(removal.local_volumes_deleted == Some(1), "{removal:?}");
+        set_policy("Delete").map(drop)
     }
 
     async fn dry_run(&self, change: DryRun) -> Result<ChangeImpact> {

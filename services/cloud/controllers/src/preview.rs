@@ -72,7 +72,7 @@ pub(crate) async fn preview(
         }
     }
 
-    let mut local_volumes = machines::bound_local_volumes(context).await?;
+    let mut local_volumes = machines::volumes_with_data(context).await?;
     local_volumes.retain(|volume| volume.nodes.iter().any(|node| leaving.contains(node.as_str())));
     local_volumes.sort_by(|left, right| left.claim.cmp(&right.claim));
     Ok(MachineDisruption { replaced, deleted, evicted_pods, unmanaged_pods, local_volumes })

@@ -82,7 +82,7 @@ pub struct ChangeImpact {
     pub machines_deleted: u32,
     pub machines_rebooted: u32,
     pub pods_evicted: Option<u32>,
-    /// The bound PersistentVolumes whose data is on the disks of the machines that are replaced or deleted.
+    /// The bound or retained PersistentVolumes on the disks of the machines that are replaced or deleted.
     pub local_volumes_deleted: Option<u32>,
     /// The cloud volumes that are deleted when the cluster is purged.
     pub volumes_deleted: Option<u32>,

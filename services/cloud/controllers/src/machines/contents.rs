@@ -104,21 +104,22 @@ fn exhausted_budget(budget: &Object) -> Option<(String, LabelSelector)> {
     Some((budget.header.namespace.as_deref()?.to_owned(), OwnerSelectors::from_selector(&selector)))
 }
 
-/// A bound hostPath or local PersistentVolume.
+/// A hostPath or local PersistentVolume whose data someone wants: it is bound, or retained after its claim was deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalVolume {
     pub name: String,
     /// `namespace/name` of its claim.
     pub claim: String,
+    pub is_bound: bool,
     pub size_bytes: u64,
     /// The nodes to which it is pinned.
     pub nodes: Vec<String>,
 }
 
-/// Returns, for each node to which a [`LocalVolume`] is pinned, the name of one such volume.
+/// Returns, for each node to which a bound [`LocalVolume`] is pinned, the name of one such volume.
 pub(crate) async fn local_volumes(context: &CloudContext) -> Result<BTreeMap<String, String>, Status> {
     let mut names = BTreeMap::new();
-    for volume in bound_local_volumes(context).await? {
+    for volume in volumes_with_data(context).await?.into_iter().filter(|volume| volume.is_bound) {
         tokio::task::consume_budget().await;
         base_fair_cpu::yield_if_overdue().await;
         names.extend(volume.nodes.into_iter().map(|node| (node, volume.name.clone())));
@@ -126,7 +127,7 @@ pub(crate) async fn local_volumes(context: &CloudContext) -> Result<BTreeMap<Str
     Ok(names)
 }
 
-pub(crate) async fn bound_local_volumes(context: &CloudContext) -> Result<Vec<LocalVolume>, Status> {
+pub(crate) async fn volumes_with_data(context: &CloudContext) -> Result<Vec<LocalVolume>, Status> {
     fn items(list: &Value) -> impl Iterator<Item = &Value> {
         list.as_array().into_iter().flatten()
     }
@@ -139,7 +140,8 @@ pub(crate) async fn bound_local_volumes(context: &CloudContext) -> Result<Vec<Lo
         let phase = volume.field("status.phase").unwrap_or_default();
         let is_bound =
             phase == "Bound" || (spec["claimRef"].is_object() && phase != "Released" && phase != "Failed");
-        if !is_bound || (spec["hostPath"].is_null() && spec["local"].is_null()) {
+        let is_retained = spec["claimRef"].is_object() && spec["persistentVolumeReclaimPolicy"] == "Retain";
+        if !(is_bound || is_retained) || (spec["hostPath"].is_null() && spec["local"].is_null()) {
             continue;
         }
 
@@ -159,6 +161,7 @@ pub(crate) async fn bound_local_volumes(context: &CloudContext) -> Result<Vec<Lo
         volumes.push(LocalVolume {
             name: volume.header.name.to_string(),
             claim: format!("{}/{}", claim_field("namespace"), claim_field("name")),
+            is_bound,
             size_bytes: capacity.and_then(|size| u64::try_from(size.value()).ok()).unwrap_or_default(),
             nodes,
         });

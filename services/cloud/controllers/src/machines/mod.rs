@@ -23,7 +23,7 @@ use cloud_interface::{ClientToken, CloudError, ProviderDescription};
 use rand::Rng;
 
 pub use self::contents::LocalVolume;
-pub(crate) use self::contents::{bound_local_volumes, local_volumes, read as read_contents};
+pub(crate) use self::contents::{local_volumes, read as read_contents, volumes_with_data};
 pub(crate) use self::decisions::reconcile_pools;
 pub(crate) use self::steps::reconcile_machine;
 use crate::history::PoolError;
