@@ -41,7 +41,8 @@ export default defineConfig({
   },
   server: {
     // `npm run dev` serves the console with hot reload and proxies to the fleet started by `cargo xtask up`.
-    proxy: { "/api": { target: process.env.ROADSTEAD_URL ?? "https://127.0.0.1:8443", secure: false } },
+    // Set NODE_EXTRA_CA_CERTS to that fleet's `fleet-ca.pem`.
+    proxy: { "/api": { target: process.env.ROADSTEAD_URL ?? "https://127.0.0.1:8443" } },
   },
   test: { environment: "node", include: ["src/**/*.test.ts"] },
 });

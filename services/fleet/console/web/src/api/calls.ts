@@ -143,6 +143,8 @@ export const dryRun = (o: string, c: string, change: DryRun["change"], fields: o
   request<ChangeImpact>(`${cluster(o, c)}/dry-runs`, { method: "POST", body: { change, ...fields } });
 export const defaults = (o: string) => request<Defaults>(`${org(o)}/defaults`);
 export const deletedClusters = (o: string) => all<Cluster>(`${org(o)}/deleted-clusters`);
+/** Returns those that the user may recover. */
+export const recoverableClusters = (o: string) => all<Cluster>(`${org(o)}/deleted-clusters?recoverable=true`);
 export const recoverCluster = (o: string, id: string, name: string) =>
   request<Cluster>(`${org(o)}/deleted-clusters/${seg(id)}/recover`, { method: "POST", body: { name } });
 export const purgeCluster = (o: string, id: string) =>

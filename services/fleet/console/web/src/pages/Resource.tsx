@@ -12,6 +12,9 @@ import type { FieldSpec, Json } from "../ui/fields";
 import { Heading, Loaded } from "../ui/layout";
 import { ConfirmDialog, type Review, showToast } from "../ui/overlays";
 
+/** These resources have no event stream. */
+const REFRESH_MS = 10_000;
+
 /** Reloads every card and table on the page. Call it after a change that they did not make themselves. */
 export const refreshResources = () => queryClient.invalidateQueries({ queryKey: ["resource"] });
 
@@ -35,8 +38,11 @@ export type SettingsProps<T> = {
   children?: ReactNode;
 };
 
-/** Shows the values that are in force, and edits them in a dialog. `onSave` gets only what was changed. */
-export function SettingsCard<T extends object>({ title, description, fields, facts, editable, review, children, object, onSave }: SettingsProps<T> & { object: T; onSave: (patch: Json) => Promise<void> }) {
+/** `path` is the object's REST path. `onSave` gets only what was changed. */
+type SavedObject<T> = { object: T; path: string; onSave: (patch: Json) => Promise<void> };
+
+/** Shows the values that are in force, and edits them in a dialog. */
+export function SettingsCard<T extends object>({ title, description, fields, facts, editable, review, children, object, path, onSave }: SettingsProps<T> & SavedObject<T>) {
   const save = async (patch: Json) => {
     if (Object.keys(patch).length === 0) return;
     await onSave(patch);
@@ -47,8 +53,9 @@ export function SettingsCard<T extends object>({ title, description, fields, fac
       Edit
     </Button>
   );
+  const edit = <EditDialog title={title} trigger={trigger} fields={fields} object={object} review={review} reload={() => request(path)} onSave={save} />;
   return (
-    <Card title={title} description={description} actions={editable && <EditDialog title={title} trigger={trigger} fields={fields} object={object} review={review} onSave={save} />}>
+    <Card title={title} description={description} actions={editable && edit}>
       {children}
       <FieldValues fields={fields} object={object} facts={facts} />
     </Card>
@@ -62,8 +69,8 @@ export function ResourceCard<T extends object>({ path, ...props }: SettingsProps
     await refreshResources();
   };
   return (
-    <Loaded query={useResource<T>(path)} label={props.title.toLowerCase()}>
-      {(object) => <SettingsCard {...props} object={object} onSave={save} />}
+    <Loaded query={useResource<T>(path, REFRESH_MS)} label={props.title.toLowerCase()}>
+      {(object) => <SettingsCard {...props} object={object} path={path} onSave={save} />}
     </Loaded>
   );
 }
@@ -102,7 +109,7 @@ type TableProps<T> = {
 export function ResourceTable<T extends object>(props: TableProps<T>) {
   const { title, description, isPage, noun, empty, path, only, id, nameOf = id, columns, fields, initial = {}, editable, actions, allowed } = props;
   const deletion = allowed?.delete === false ? undefined : props.deletion;
-  const query = useResources<T>(path, 10_000);
+  const query = useResources<T>(path, REFRESH_MS);
   const [secret, setSecret] = useState<string>();
   const create = async (_: Json, body: Json) => {
     setSecret((await request<{ secret?: string } | undefined>(path, { method: "POST", body }))?.secret);
@@ -126,6 +133,7 @@ export function ResourceTable<T extends object>(props: TableProps<T>) {
             trigger={<Button variant="quiet" icon="edit" aria-label={`Edit ${subject}`}>Edit</Button>}
             fields={changeable}
             object={item}
+            reload={() => request(`${path}/${encodeURIComponent(id(item))}`)}
             onSave={(body) => change(item, { method: "PATCH", body })}
           />
         )}

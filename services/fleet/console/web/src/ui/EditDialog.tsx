@@ -1,8 +1,9 @@
 /** A dialog that edits an object through its fields, and says what the change will do before it is saved. */
 
 import { type ReactNode, useState } from "react";
+import { ApiError } from "../api/http";
 import { Fields } from "./FieldInputs";
-import { type FieldSpec, type Json, patchBetween, withoutUnset } from "./fields";
+import { type FieldSpec, type Json, overwrittenLists, patchBetween, withoutUnset } from "./fields";
 import { Consequences, type DialogOpening, FormDialog, type Review } from "./overlays";
 
 type Props<T> = DialogOpening & {
@@ -14,13 +15,15 @@ type Props<T> = DialogOpening & {
   object: T;
   /** Returns the consequences of the change. If there are any, the user confirms them in a second step. */
   review?: ((patch: Json, edited: T) => Promise<Review>) | undefined;
+  /** Reads the object again. A list is saved as a whole, so the dialog refuses to save one that has changed meanwhile. */
+  reload?: (() => Promise<unknown>) | undefined;
   /** `patch` has only what was changed. `edited` is the whole object, for a request that creates one. */
   onSave: (patch: Json, edited: T) => Promise<void>;
   /** Text above the fields. */
   children?: ReactNode;
 };
 
-export function EditDialog<T extends object>({ title, submit = "Save", fields, object, review, onSave, children, ...opening }: Props<T>) {
+export function EditDialog<T extends object>({ title, submit = "Save", fields, object, review, reload, onSave, children, ...opening }: Props<T>) {
   const [original, setOriginal] = useState(object);
   const [draft, setDraft] = useState(object);
   const [reviewed, setReviewed] = useState<Review>();
@@ -35,6 +38,10 @@ export function EditDialog<T extends object>({ title, submit = "Save", fields, o
   const advance = async () => {
     const patch = patchBetween(original, draft);
     const edited = withoutUnset(draft);
+    if (reload && overwrittenLists(patch, original, await reload()).length > 0) {
+      throw new ApiError(409, "Not saved", "Someone has changed the same list since you opened this dialog. Cancel, and edit it again.");
+    }
+
     const outcome = reviewed ? undefined : await review?.(patch, edited);
     if (!outcome?.needs_confirmation) return await onSave(patch, edited);
     setReviewed(outcome);

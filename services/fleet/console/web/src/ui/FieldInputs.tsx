@@ -1,9 +1,9 @@
 /** The inputs of the fields that `fields.ts` describes, and the list that shows their values. */
 
 import { type ReactNode, useId, useRef, useState } from "react";
-import { Button, Definitions, TextAreaField, TextField } from "./basics";
+import { Button, Definitions, type FieldProps, TextAreaField, TextField } from "./basics";
 import { NumberField, RadioField, SelectField, SwitchField } from "./controls";
-import { applicable, describeValue, effectiveValue, type FieldSpec, type Json, valueAt, withValue } from "./fields";
+import { applicable, describeValue, effectiveValue, type FieldSpec, type Json, type TextRules, valueAt, withValue } from "./fields";
 import { Editor } from "./lazy";
 import { MultiField, SearchField } from "./pickers";
 import { useFieldError } from "./submit";
@@ -89,8 +89,25 @@ function Input({ field, name, value, onChange }: ValueProps & { field: FieldSpec
     case "rows":
       return <Objects field={field} {...props} />;
     default:
-      return <TextField {...common} {...field.rules} required={required} placeholder={field.placeholder ?? placeholder} defaultValue={value} onChange={({ target }) => onChange(target.value.trim() || undefined)} />;
+      return <Line {...common} rules={field.rules} required={required} placeholder={field.placeholder ?? placeholder} value={value ?? ""} onChange={(text) => onChange(text || undefined)} />;
   }
+}
+
+type LineProps = FieldProps & {
+  name?: string;
+  rules?: TextRules | undefined;
+  required?: boolean | undefined;
+  placeholder?: string | undefined;
+  value: string;
+  /** Gets the text without the spaces around it. */
+  onChange: (text: string) => void;
+};
+
+/** An input for one line. A value that has several, such as a CEL expression, gets a text area, because an input would join them. */
+function Line({ value, onChange, rules, ...props }: LineProps) {
+  const [initial] = useState(value);
+  const change = ({ target }: { target: { value: string } }) => onChange(target.value.trim());
+  return /[\r\n]/.test(initial) ? <TextAreaField {...props} defaultValue={initial} onChange={change} /> : <TextField {...props} {...rules} defaultValue={initial} onChange={change} />;
 }
 
 function Choice({ field, name, value, onChange }: InputProps<"choice">) {
@@ -194,24 +211,24 @@ function Rows<T>({ field, name, initial, blank, onChange, className = "input-row
 
 function List({ field, name, value, onChange }: InputProps<"list">) {
   return (
-    <Rows<string> field={field} name={name} initial={value ?? []} blank="" onChange={(rows) => onChange(rows.map((row) => row.trim()).filter(Boolean))}>
-      {(row, change, index) => <TextField hideLabel label={`${capitalized(field.item)} ${index + 1}`} placeholder={field.placeholder} value={row} onChange={({ target }) => change(target.value)} />}
+    <Rows<string> field={field} name={name} initial={value ?? []} blank="" onChange={(rows) => onChange(rows.filter(Boolean))}>
+      {(row, change, index) => <Line hideLabel label={`${capitalized(field.item)} ${index + 1}`} placeholder={field.placeholder} value={row} onChange={change} />}
     </Rows>
   );
 }
 
 function Pairs({ field, name, value, onChange }: InputProps<"pairs">) {
   const { item, keyLabel, valueLabel, options } = field;
-  const save = (rows: [string, string][]) => onChange(Object.fromEntries(rows.map(([key, text]) => [key.trim(), text.trim()])));
+  const save = (rows: [string, string][]) => onChange(Object.fromEntries(rows));
   return (
     <Rows<[string, string]> field={field} name={name} initial={Object.entries(value ?? {})} blank={["", options?.[0]?.value ?? ""]} onChange={save}>
       {([key, text], change, index) => (
         <>
-          <TextField hideLabel label={`${keyLabel} of ${item} ${index + 1}`} placeholder={keyLabel} required value={key} onChange={({ target }) => change([target.value, text])} />
+          <Line hideLabel label={`${keyLabel} of ${item} ${index + 1}`} placeholder={keyLabel} required value={key} onChange={(next) => change([next, text])} />
           {options ? (
             <SelectField hideLabel label={`${valueLabel} of ${item} ${index + 1}`} options={options} value={text} onChange={(next) => change([key, next])} />
           ) : (
-            <TextField hideLabel label={`${valueLabel} of ${item} ${index + 1}`} placeholder={valueLabel} value={text} onChange={({ target }) => change([key, target.value])} />
+            <Line hideLabel label={`${valueLabel} of ${item} ${index + 1}`} placeholder={valueLabel} value={text} onChange={(next) => change([key, next])} />
           )}
         </>
       )}

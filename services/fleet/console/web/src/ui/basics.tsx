@@ -98,8 +98,8 @@ export function TextField({ label, hint, compact, hideLabel, ...rest }: FieldPro
   return frame(<input autoComplete="off" spellCheck={false} {...rest} {...described} />);
 }
 
-export function TextAreaField({ label, hint, ...rest }: FieldProps & TextareaHTMLAttributes<HTMLTextAreaElement>) {
-  const { frame, described } = useField(rest.name, { label, hint });
+export function TextAreaField({ label, hint, compact, hideLabel, ...rest }: FieldProps & TextareaHTMLAttributes<HTMLTextAreaElement>) {
+  const { frame, described } = useField(rest.name, { label, hint, compact, hideLabel });
   return frame(<textarea rows={4} spellCheck={false} {...rest} {...described} />);
 }
 
@@ -191,11 +191,13 @@ export function Card({ title, description, actions, children }: CardProps) {
 /** `numbers` names the columns whose titles are aligned to the right, like their cells with the class `number-cell`. */
 type TableProps = { label: string; head: readonly string[]; numbers?: readonly string[]; children: ReactNode };
 
-/** A table that scrolls horizontally in narrow windows. It can be focused, to scroll it by keyboard. */
+/** A table for a few rows. In a narrow window, each row is a block whose cells are labeled with their titles. */
 export function Table({ label, head, numbers, children }: TableProps) {
+  const titles = Object.fromEntries(head.map((title, index) => [`--title-${index + 1}`, JSON.stringify(title)]));
+  // The frame can be focused, to scroll it by keyboard.
   return (
-    <div className="table-frame" tabIndex={0}>
-      <table aria-label={label}>
+    <div className="table-frame short-table" tabIndex={0}>
+      <table aria-label={label} style={titles}>
         <thead>
           <tr>
             {head.map((title, index) => (

@@ -1,11 +1,10 @@
 /**
- * Selects, switches, checkboxes and number inputs, built on Base UI. With a `name`, each is part of its form's data.
+ * Selects, switches and checkboxes, built on Base UI, and number inputs. With a `name`, each is part of its form's data.
  *
  * Not here: text inputs (`basics.tsx`), and pickers with a search (`pickers.tsx`), whose code the first pages do not load.
  */
 
 import { Checkbox as BaseCheckbox } from "@base-ui/react/checkbox";
-import { NumberField as BaseNumberField } from "@base-ui/react/number-field";
 import { Radio } from "@base-ui/react/radio";
 import { RadioGroup } from "@base-ui/react/radio-group";
 import { Select } from "@base-ui/react/select";
@@ -15,6 +14,7 @@ import { ToggleGroup } from "@base-ui/react/toggle-group";
 import { type ReactNode, useId, useState } from "react";
 import { type FieldProps, useField } from "./basics";
 import { Icon } from "./icons";
+import { type NumberRules, numberProblem } from "./units";
 
 /** `hint` explains the option in a second line. */
 export type Option<T = string> = { value: T; text: string; hint?: string | undefined };
@@ -136,40 +136,32 @@ export function SwitchField({ name, checked, onChange, ...field }: SwitchProps) 
   );
 }
 
-type NumberProps = FieldProps & {
+type NumberProps = FieldProps & NumberRules & {
   name?: string | undefined;
   defaultValue: number | undefined;
-  /** Gets `null` if the input is empty. */
+  /** Gets `null` if the input is empty or invalid. An invalid one keeps its form from being submitted. */
   onChange: (value: number | null) => void;
   unit?: string | undefined;
-  min?: number | undefined;
-  max?: number | undefined;
-  decimal?: boolean | undefined;
   required?: boolean | undefined;
   placeholder?: string | undefined;
 };
 
-export function NumberField({ name, defaultValue, onChange, unit, min = 0, max, decimal, required, placeholder, ...field }: NumberProps) {
+/** Base UI's input and the browser's own both guess at text such as "2,048", and would save another number than was meant. */
+export function NumberField({ name, defaultValue, onChange, unit, min, max, decimal, required, placeholder, ...field }: NumberProps) {
   const { frame, described } = useField(name, field);
-  const { id, ...aria } = described;
-  // React warns if the default of an input changes.
-  const [initial] = useState(defaultValue);
+  const [text, setText] = useState(defaultValue?.toLocaleString("en-US", { useGrouping: false, maximumFractionDigits: 12 }) ?? "");
+  const change = (input: HTMLInputElement) => {
+    const typed = input.value.trim();
+    const problem = typed && numberProblem(typed, { min, max, decimal });
+    input.setCustomValidity(problem);
+    setText(input.value);
+    onChange(typed && !problem ? Number(typed) : null);
+  };
   return frame(
-    <BaseNumberField.Root
-      id={id}
-      className="number"
-      defaultValue={initial}
-      onValueChange={(next) => onChange(next)}
-      min={min}
-      max={max}
-      step={decimal ? "any" : 1}
-      allowOutOfRange
-      required={required}
-      format={{ useGrouping: false, maximumFractionDigits: decimal ? 8 : 0 }}
-    >
-      <BaseNumberField.Input placeholder={placeholder} {...aria} />
+    <div className="number">
+      <input inputMode={decimal ? "decimal" : "numeric"} autoComplete="off" required={required} placeholder={placeholder} value={text} onChange={({ target }) => change(target)} {...described} />
       {unit && <span className="quiet-text">{unit}</span>}
-    </BaseNumberField.Root>,
+    </div>,
   );
 }
 

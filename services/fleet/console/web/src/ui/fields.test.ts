@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { describeValue, effectiveValue, type FieldSpec, patchBetween, withDefaults, withValue } from "./fields";
+import { describeValue, effectiveValue, type FieldSpec, overwrittenLists, patchBetween, withDefaults, withValue } from "./fields";
 
 const pool = { size: 2, labels: { tier: "front", old: "" }, config: { autoscaling: { max_size: 3 }, zones: ["a"], max_surge: null } };
 
@@ -25,4 +25,10 @@ test("an unset field has its default, and a false one does not", () => {
   const [repair] = withDefaults([{ name: "config.auto_repair", label: "", type: "switch" }], { config: { auto_repair: true } }) as [FieldSpec];
   expect(effectiveValue(repair, { config: { auto_repair: null } })).toBe(true);
   expect(effectiveValue(repair, { config: { auto_repair: false } })).toBe(false);
+});
+
+test("a patch must not replace a list that someone else has changed", () => {
+  const patch = { size: 3, config: { zones: ["a", "b"] } };
+  expect(overwrittenLists(patch, pool, { ...pool, size: 5 })).toEqual([]);
+  expect(overwrittenLists(patch, pool, withValue(pool, "config.zones", []))).toEqual(["config.zones"]);
 });

@@ -115,6 +115,15 @@ export function withoutUnset<T>(value: T): T {
   return Object.fromEntries(members.map(([name, member]) => [name, withoutUnset(member)])) as T;
 }
 
+/** Returns the paths of the lists that `patch` replaces although they have changed between `before` and `present`. */
+export function overwrittenLists(patch: unknown, before: unknown, present: unknown): string[] {
+  return Object.entries(isObject(patch) ? patch : {}).flatMap(([name, value]) => {
+    const [old, current] = [before, present].map((object) => withoutUnset((object as Json | null | undefined)?.[name]));
+    if (!Array.isArray(value)) return overwrittenLists(value, old, current).map((path) => `${name}.${path}`);
+    return JSON.stringify(old ?? []) === JSON.stringify(current ?? []) ? [] : [name];
+  });
+}
+
 /** Returns the JSON merge patch (RFC 7396) that turns `before` into `after`. Null and absent members are the same. */
 export function patchBetween(before: unknown, after: unknown): Json {
   const from = new Map(Object.entries(isObject(before) ? withoutUnset(before) : {}));

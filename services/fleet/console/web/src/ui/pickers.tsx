@@ -1,7 +1,7 @@
 /** Pickers with a search, for long lists and for values that the console may not know. Built on Base UI. */
 
 import { Combobox } from "@base-ui/react/combobox";
-import { useId, useState } from "react";
+import { type KeyboardEvent, useId, useState } from "react";
 import { type FieldProps, useField } from "./basics";
 import { Checkbox, type Option, OptionText } from "./controls";
 import { Icon } from "./icons";
@@ -23,6 +23,11 @@ type CommonProps = FieldProps & {
 const optionOf = (options: readonly Option[], value: string) => options.find((one) => one.value === value) ?? { value, text: value };
 const textOf = (option: Option) => option.text;
 const isSame = (a: Option, b: Option) => a.value === b.value;
+
+/** Base UI would empty a closed picker on Escape. The key must close the dialog around it instead. */
+function keepValueOnEscape(event: KeyboardEvent<HTMLInputElement> & { preventBaseUIHandler: () => void }): void {
+  if (event.key === "Escape" && event.currentTarget.ariaExpanded !== "true") event.preventBaseUIHandler();
+}
 
 function withTyped(options: readonly Option[], typed: string, other: string | undefined): readonly Option[] {
   const text = typed.trim();
@@ -84,7 +89,7 @@ export function SearchField({ name, options, other, placeholder, value, onChange
       autoHighlight
     >
       <div className="combobox">
-        <Combobox.Input placeholder={placeholder} required={required} onFocus={selectText} onClick={selectText} onBlur={leave} {...described} />
+        <Combobox.Input placeholder={placeholder} required={required} onFocus={selectText} onClick={selectText} onBlur={leave} onKeyDown={keepValueOnEscape} {...described} />
         <Icon name="chevron" />
       </div>
       <OptionList label={field.label} selected={[value]} />
@@ -154,7 +159,7 @@ function Chips({ name, options, other, placeholder, value, onChange, ...field }:
               </Combobox.ChipRemove>
             </Combobox.Chip>
           ))}
-          <Combobox.Input placeholder={value.length === 0 ? placeholder : undefined} {...described} />
+          <Combobox.Input placeholder={value.length === 0 ? placeholder : undefined} onKeyDown={keepValueOnEscape} {...described} />
         </Combobox.Chips>
         <Icon name="chevron" />
       </Combobox.InputGroup>

@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { formatDuration, formatMoney, formatPrice } from "./units";
+import { formatDuration, formatMoney, formatPrice, numberProblem } from "./units";
 
 test.each([
   [0, "0 seconds"],
@@ -13,3 +13,13 @@ test("small amounts and prices are not shown as free", () => {
   expect(formatMoney(0.001, "USD")).toBe("< 0.01 USD");
   expect(formatPrice(0.00011, "USD")).toBe("0.00011 USD");
 });
+
+test.each([
+  ["2048", {}, true],
+  ["2,048", {}, false],
+  ["1.5", {}, false],
+  ["1.5", { decimal: true }, true],
+  ["1,5", { decimal: true }, false],
+  ["0", { min: 1 }, false],
+  ["25", { max: 24 }, false],
+])("%s with the rules %j", (text, rules, isValid) => expect(numberProblem(text, rules) === "").toBe(isValid));

@@ -1,4 +1,4 @@
-/** Formats times, durations, counts and money in the one way that all pages share. Pure. */
+/** Formats times, durations, counts and money in the one way that all pages share, and checks typed numbers. Pure. */
 
 /** Returns a moment in the browser's time zone, such as "Mar 4, 2027, 3:05 PM". */
 export const formatTime = (time: string | number, precision: "minutes" | "seconds" = "minutes") =>
@@ -37,6 +37,16 @@ export function formatDuration(seconds: number): string {
     rest %= size;
   }
   return parts.join(" ") || "0 seconds";
+}
+
+export type NumberRules = { min?: number | undefined; max?: number | undefined; decimal?: boolean | undefined };
+
+/** Says why `text` is not a valid number, or returns `""`. A comma is refused, because it has two meanings. */
+export function numberProblem(text: string, { min = 0, max = Number.MAX_SAFE_INTEGER, decimal }: NumberRules): string {
+  if (decimal && !/^\d*\.?\d+$/.test(text)) return "Enter a number such as 1200.5, without a comma.";
+  if (!decimal && !/^\d+$/.test(text)) return "Enter a whole number, with digits only.";
+  if (Number(text) < min) return `Enter at least ${min}.`;
+  return Number(text) > max ? `Enter at most ${max}.` : "";
 }
 
 /** Returns an amount in cents. One that would round to nothing is not shown as free. */

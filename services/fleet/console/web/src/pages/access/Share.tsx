@@ -13,7 +13,7 @@ import { useCluster } from "../cluster/context";
 import { useNamespaceOptions } from "../cluster/NamespaceSelect";
 import { InvitationNote } from "../organization/InvitationNote";
 import { refreshResources, useResource, useResources } from "../Resource";
-import { entryName, GROUPS, LEVELS, principalName } from "./principals";
+import { entryName, GROUPS, higherAccess, LEVELS, principalName } from "./principals";
 
 type Draft = { principal?: string; policy: AccessPolicy; whole_cluster?: boolean; namespaces?: string[]; invite?: boolean; promote?: boolean };
 
@@ -72,7 +72,7 @@ function ShareDialog({ entry, namespace, onInvited, onClose }: DialogProps) {
   // A viewer would also see every other cluster that is open to viewers, so a newcomer becomes a developer.
   const developer = "A developer sees only the clusters that are shared with them, and can create their own.";
   const fields: FieldSpec[] = [
-    { name: "principal", label: "Person", type: "search", options, other: "Use this address", empty: "Choose someone, or type an email address", required: true, when: () => !entry },
+    { name: "principal", label: "Person", type: "search", options, other: "Use this address", empty: "Choose, or type an address", required: true, when: () => !entry },
     {
       name: "invite",
       label: `Invite them to ${org} as a developer`,
@@ -97,9 +97,12 @@ function ShareDialog({ entry, namespace, onInvited, onClose }: DialogProps) {
     return { name, principal, policy: draft.policy, namespaces: draft.whole_cluster ? [] : (draft.namespaces ?? []) };
   };
   const review = async (_: object, draft: Draft) => {
+    const desired = await entryOf(draft);
     // Someone who is about to become a developer is examined as one.
-    const examined = { ...(await entryOf(draft)), ...((invites(draft) || promotes(draft)) && { principal: "role:developer" }) };
-    return await calls.dryRun(org, cluster.id, "set_access_entry", { entry: examined });
+    const examined = { ...desired, ...((invites(draft) || promotes(draft)) && { principal: "role:developer" }) };
+    const impact = await calls.dryRun(org, cluster.id, "set_access_entry", { entry: examined });
+    const kept = higherAccess(desired, await calls.all<AccessEntry>(path));
+    return { needs_confirmation: impact.needs_confirmation || kept.length > 0, messages: [...kept, ...impact.messages] };
   };
   const save = async (_: object, draft: Draft) => {
     const { name, ...rest } = await entryOf(draft);
@@ -113,5 +116,6 @@ function ShareDialog({ entry, namespace, onInvited, onClose }: DialogProps) {
 
   const initial: Draft = entry ? { principal: entry.principal, policy: entry.policy, whole_cluster: !entry.namespaces?.length, namespaces: entry.namespaces ?? [] } : { policy: "edit", namespaces: namespace ? [namespace] : [] };
   const title = entry ? `Access of ${principalName(entry.principal)}` : `Share ${cluster.name}`;
-  return <EditDialog title={title} submit={entry ? "Save" : "Share"} fields={fields} object={initial} review={review} onSave={save} onClose={onClose} />;
+  const reload = entry && (() => request(`${path}/${entry.name}`));
+  return <EditDialog title={title} submit={entry ? "Save" : "Share"} fields={fields} object={initial} review={review} reload={reload} onSave={save} onClose={onClose} />;
 }

@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { entryName, principalName } from "./principals";
+import { entryName, higherAccess, principalName } from "./principals";
 
 test.each([
   ["Ann.Lee+test@example.com", [], "ann-lee-test"],
@@ -15,3 +15,13 @@ test.each([
   ["sso:ann@example.com", "ann@example.com, with single sign-on"],
   ["ann@example.com", "ann@example.com"],
 ])("the name of %s", (principal, expected) => expect(principalName(principal, [{ id: "1", description: "CI" }])).toBe(expected));
+
+test.each([
+  ["view", ["web"], 1],
+  ["view", [], 1],
+  ["view", ["api"], 0],
+  ["admin", ["web"], 0],
+] as const)("sharing %s on %j with someone who may edit web", (policy, namespaces, warnings) => {
+  const existing = { name: "bob", principal: "bob@example.com", policy: "edit" as const, namespaces: ["web"] };
+  expect(higherAccess({ ...existing, name: "bob-2", policy, namespaces: [...namespaces] }, [existing])).toHaveLength(warnings);
+});

@@ -1,6 +1,6 @@
 /** Names the principals and levels of access entries for people. Pure. */
 
-import type { AccessPolicy, ApiToken } from "../../api/types";
+import type { AccessEntry, AccessPolicy, ApiToken } from "../../api/types";
 import type { Option } from "../../ui/controls";
 
 export const LEVELS: readonly Option<AccessPolicy>[] = [
@@ -21,6 +21,18 @@ export function principalName(principal: string, tokens: readonly Pick<ApiToken,
   if (kind === "sso") return `${name}, with single sign-on`;
   if (kind === "token") return `API token ${tokens.find(({ id }) => id === name)?.description ?? name}`;
   return GROUPS.find(({ value }) => value === principal)?.text ?? principal;
+}
+
+/** A principal's entries add up. This returns a warning for each other entry that allows more where `desired` applies. */
+export function higherAccess(desired: AccessEntry, entries: readonly AccessEntry[]): string[] {
+  const rank = ({ policy }: AccessEntry) => LEVELS.findIndex(({ value }) => value === policy);
+  const overlaps = ({ namespaces = [] }: AccessEntry) => namespaces.length === 0 || !desired.namespaces?.length || namespaces.some((name) => desired.namespaces?.includes(name));
+  return entries
+    .filter((entry) => entry.name !== desired.name && entry.principal === desired.principal && rank(entry) > rank(desired) && overlaps(entry))
+    .map((entry) => {
+      const where = entry.namespaces?.join(", ") || "the whole cluster";
+      return `${principalName(entry.principal)} already has ${LEVELS[rank(entry)]?.text} on ${where}, and keeps it. To lower it, edit that row under Access.`;
+    });
 }
 
 /** Returns a valid name for a new entry of `principal` that is not among `taken`. */

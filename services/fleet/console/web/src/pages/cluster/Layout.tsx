@@ -57,9 +57,9 @@ function MissingCluster({ org, name, id }: { org: string; name: string; id: stri
       <Empty title={retention ? `Cluster ${name} was deleted` : id ? `Cluster ${name} is gone` : `Cluster ${name} not found`}>
         <p>{retention ? `Its objects and secrets can be recovered until ${formatTime(retention.purge_at)}.` : unknown}</p>
         <div className="buttons">
-          {retention && can("recover_cluster") && (
+          {retention && (
             <Link to="/o/$org/$tab" params={{ org, tab: "deleted" }} className="button">
-              Recover it
+              Deleted clusters
             </Link>
           )}
           <Link to="/o/$org/$tab" params={{ org, tab: "clusters" }} className="button">

@@ -52,7 +52,7 @@ function Outcome({ of, onDone }: DoneProps & { of: RestoreResult }) {
         <span>
           The cluster is restored to {formatTime(of.point.time, "seconds")}: {counted(of.written, "object")} written, and {of.deleted} deleted.{" "}
           {of.rbac_withheld > 0 && `${of.rbac_withheld} roles and bindings differed and were left unchanged. `}
-          {!!of.lost_volumes && `Claims whose pods cannot start, because they have no volume: ${of.lost_volumes}.`}
+          {!!of.lost_volumes && `${counted(of.lost_volumes, "claim")} may have no volume. Delete a claim only if its pod does not start.`}
         </span>
         <RestoreButton moment={{ point: String(of.previous_revision), text: "before that restore" }} onDone={onDone}>
           Undo the restore

@@ -38,6 +38,7 @@ export function PreviewWarnings({ of }: { of: PreviewOutcome }) {
   return (
     <>
       <p>
+        {of.written + of.deleted === 0 && "Nothing has changed since. "}
         This writes {counted(of.written, "object")} from {formatTime(of.point.time, "seconds")}
         {of.deleted > 0 && `, and deletes ${counted(of.deleted, "object")}`}.
         {of.rbac_withheld > 0 && ` Roles and bindings that differ and stay unchanged: ${of.rbac_withheld}.`}

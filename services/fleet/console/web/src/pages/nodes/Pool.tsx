@@ -40,11 +40,12 @@ export function Pool() {
 }
 
 function PoolCards({ pool }: { pool: NodePool }) {
-  const { cluster } = useCluster();
+  const { org, cluster } = useCluster();
   const defaults = useDefaults();
   const types = useMachineTypes(pool.provider);
   const versions = useVersions();
-  const common = { ...usePoolChange()(pool), editable: useRights().can("update_node_pool") && pool.state !== "deleting" };
+  const path = `${calls.cluster(org, cluster.id)}/nodepools/${pool.id}`;
+  const common = { ...usePoolChange()(pool), path, editable: useRights().can("update_node_pool") && pool.state !== "deleting" };
   const replaces = "A change replaces machines. You see how many before it is saved.";
   return (
     <>

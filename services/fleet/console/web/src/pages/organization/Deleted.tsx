@@ -23,11 +23,13 @@ export default function Deleted() {
   const version = `${clusters.size} ${deletions.join()}`;
   const options = { placeholderData: keepPreviousData, staleTime: 0 };
   const retained = useQuery({ queryKey: ["deleted-clusters", org, version], queryFn: () => calls.deletedClusters(org), ...options });
+  const recoverable = useQuery({ queryKey: ["recoverable-clusters", org, version], queryFn: () => calls.recoverableClusters(org), ...options }).data;
+  const mayRecover = ({ id }: Cluster) => can("recover_cluster") && (recoverable?.some((one) => one.id === id) ?? false);
   const receipts = useQuery({ queryKey: ["receipts", org, version], queryFn: () => calls.receipts(org), ...options });
   return (
     <div className="stack">
       <Loaded query={retained} label="deleted clusters">
-        {(items) => (items.length > 0 ? <Recoverable clusters={items} /> : <Empty title="No cluster can be recovered">A deleted cluster stays here until the fleet's retention period ends.</Empty>)}
+        {(items) => (items.length > 0 ? <Recoverable clusters={items} mayRecover={mayRecover} /> : <Empty title="No cluster can be recovered">A deleted cluster stays here until the fleet's retention period ends.</Empty>)}
       </Loaded>
       {can("list_retained_volumes") && <RetainedVolumes org={org} version={version} />}
       <Loaded query={receipts} label="receipts">
@@ -37,7 +39,7 @@ export default function Deleted() {
   );
 }
 
-function Recoverable({ clusters }: { clusters: readonly Cluster[] }) {
+function Recoverable({ clusters, mayRecover }: { clusters: readonly Cluster[]; mayRecover: (cluster: Cluster) => boolean }) {
   const { org, can } = useRights();
   const navigate = useNavigate();
   const recover = ({ id, name }: Cluster) => (
@@ -74,7 +76,7 @@ function Recoverable({ clusters }: { clusters: readonly Cluster[] }) {
             <td>{retention && formatTime(retention.deleted_at)}</td>
             <td>{retention && state === "deleted" ? formatTime(retention.purge_at) : "It is being purged"}</td>
             <td className="row-actions">
-              {state === "deleted" && can("recover_cluster") && recover(cluster)}
+              {state === "deleted" && mayRecover(cluster) && recover(cluster)}
               {state === "deleted" && can("purge_deleted_cluster") && purge(cluster)}
             </td>
           </tr>

@@ -2,7 +2,7 @@
 
 import { useQuery } from "@tanstack/react-query";
 import { Link } from "@tanstack/react-router";
-import { type ReactNode, useMemo } from "react";
+import { useMemo } from "react";
 import * as calls from "../../api/calls";
 import type { ClusterUsage } from "../../api/types";
 import { nodeStatus } from "../../kube/format";
@@ -44,42 +44,49 @@ export default function Overview() {
     // An old result could show a cluster as awake, and the page would then wake it.
     gcTime: 0,
   });
-  const withoutKubernetes = (
-    <div className="columns">
-      <Capacity />
-      <Cost />
-    </div>
-  );
   const share = can("create_access_entry") && <Share />;
+  const withoutKubernetes = (
+    <>
+      <Heading title="Overview" actions={share} />
+      <div className="columns">
+        <Capacity />
+        <Cost />
+      </div>
+    </>
+  );
   if (cluster.hibernation || revision) return withoutKubernetes;
 
-  // Only an open cluster has a budget. Unlike `cluster.activity`, this comes straight from the cells.
+  const content = (current: ClusterUsage) => {
+    // Only an open cluster has a budget. Unlike `cluster.activity`, this comes straight from the cells.
+    const isAwake = current.memory.budget_bytes != null;
+    if (!isAwake || !can("proxy")) {
+      const unreadable = <Note>You cannot read this cluster's objects. That needs an allowed source address, and for an operator a grant.</Note>;
+      return (
+        <>
+          {can("proxy") ? <HibernatedNote onWoken={() => void usage.refetch()} /> : unreadable}
+          {withoutKubernetes}
+        </>
+      );
+    }
+
+    const actions = (
+      <>
+        <NamespaceSelect />
+        {share}
+        <DeployButton variant="plain" />
+      </>
+    );
+    return (
+      <>
+        <Heading title="Overview" actions={actions} />
+        <Dashboard usage={current} />
+      </>
+    );
+  };
   return (
     <Loaded query={usage} label="the overview">
-      {(data) =>
-        data.memory.budget_bytes != null && can("proxy") ? (
-          <>
-            <Heading title="Overview" actions={<Actions share={share} />} />
-            <Dashboard usage={data} />
-          </>
-        ) : (
-          <>
-            {can("proxy") ? <HibernatedNote onWoken={() => void usage.refetch()} /> : <Note>You cannot read this cluster's objects. That needs an allowed source address, and for an operator a grant.</Note>}
-            {withoutKubernetes}
-          </>
-        )
-      }
+      {content}
     </Loaded>
-  );
-}
-
-function Actions({ share }: { share: ReactNode }) {
-  return (
-    <>
-      <NamespaceSelect />
-      {share}
-      <DeployButton variant="plain" />
-    </>
   );
 }
 

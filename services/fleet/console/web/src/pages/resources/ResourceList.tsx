@@ -84,7 +84,7 @@ function Objects({ resource }: { resource: ApiResource }) {
   const podColumns = usePodColumns(resource.id === "pods", namespace);
   const columns = useMemo((): Column<AnyObject>[] => {
     const place = resource.namespaced && !namespace ? [namespaceColumn] : [];
-    if (podColumns) return [{ ...nameColumn("pods"), width: 13 }, ...place, ...podColumns];
+    if (podColumns) return [{ ...nameColumn("pods"), width: 13 }, ...podColumns.toSpliced(1, 0, ...place)];
 
     const omitted = ["Name", "Namespace", "Age", "Created At", ...(computed ? ["Status", "Suspend", "Timezone"] : [])];
     const sample = objects.items.slice(0, SAMPLED_ROWS);
@@ -92,7 +92,7 @@ function Objects({ resource }: { resource: ApiResource }) {
     const state = computed ? [stateColumn(resource.id)] : [];
     const actions: Column<AnyObject> = { title: "", width: 14, cell: (object) => <CronJobActions quiet resource={resource} object={object} /> };
     const isCronJob = resource.id === "cronjobs.batch";
-    return [{ ...nameColumn(resource.id), ...(isCronJob && { width: 12 }) }, ...place, ...state, ...printed.slice(0, MAX_COLUMNS), isCronJob ? actions : createdColumn];
+    return [{ ...nameColumn(resource.id), ...(isCronJob && { width: 12 }) }, ...state, ...place, ...printed.slice(0, MAX_COLUMNS), isCronJob ? actions : createdColumn];
   }, [resource, namespace, podColumns, objects.columns, objects.items.length === 0]);
 
   const create = resource.verbs.includes("create") && can("create", resource.group, resource.plural) && (

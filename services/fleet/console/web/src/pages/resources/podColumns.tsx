@@ -8,7 +8,7 @@ import type { AnyObject } from "../../kube/types";
 import type { Column } from "../../ui/DataTable";
 import { createdColumn, stateColumn } from "./columns";
 
-/** Returns the columns after the name and the namespace, or `undefined` unless `enabled` is set. */
+/** Returns the columns after the name, with the status first, or `undefined` unless `enabled` is set. */
 export function usePodColumns(enabled: boolean, namespace: string | undefined): Column<AnyObject>[] | undefined {
   const mayMeasure = useCan(namespace)("list", "metrics.k8s.io", "pods");
   const usage = usePodUsage(namespace, enabled && mayMeasure).data;

@@ -16,7 +16,7 @@ const sleepFields: readonly FieldSpec[] = [
   { name: "hibernate_after_seconds", label: "Hibernate without use after", type: "duration", presets: [15 * MINUTE, HOUR, DAY], zero: "Never", empty: "The operator's default" },
 ];
 
-export default function General() {
+export default function General({ path }: { path: string }) {
   const { org, cluster } = useCluster();
   const { can } = useRights();
   const { isolation = "shared", effective_isolation: effective = "shared" } = cluster;
@@ -41,6 +41,7 @@ export default function General() {
         facts={isolation === effective ? [] : [["Runs on", `${effective} cells for now`]]}
         editable={can("resize_cluster")}
         object={cluster}
+        path={path}
         onSave={saveControlPlane}
       />
       <ControlPlaneCard title="Sleep" description="A control plane that is not used costs less. Any request wakes it." fields={sleepFields} />

@@ -17,7 +17,7 @@ export function ClusterCard({ editable = true, ...props }: Props & { editable?: 
   const { org, cluster } = useCluster();
   const isAllowed = useRights().can("update_cluster");
   const save = async (patch: Json) => liveOf(org).put({ type: "cluster", value: await calls.changeCluster(org, cluster.id, patch) });
-  return <SettingsCard {...props} editable={editable && isAllowed} object={cluster} review={(patch) => calls.dryRun(org, cluster.id, "update_cluster", { patch })} onSave={save} />;
+  return <SettingsCard {...props} editable={editable && isAllowed} object={cluster} path={calls.cluster(org, cluster.id)} review={(patch) => calls.dryRun(org, cluster.id, "update_cluster", { patch })} onSave={save} />;
 }
 
 /** Edits fields of the control plane's settings. */
@@ -34,6 +34,7 @@ export function ControlPlaneCard({ fields, ...props }: Props) {
       fields={withDefaults(fields, useDefaults().settings)}
       editable={useRights().can("update_cluster_settings")}
       object={cluster.settings ?? {}}
+      path={`${path}/settings`}
       review={(patch) => calls.dryRun(org, cluster.id, "update_settings", { patch })}
       onSave={save}
     />
