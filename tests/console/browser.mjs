@@ -2,8 +2,10 @@
 //
 // Not here: the user flows (journey.mjs) and load time measurements (first-paint.mjs).
 
-import { mkdirSync, readFileSync } from "node:fs";
+import { execFileSync } from "node:child_process";
+import { mkdirSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
 import { createRequire } from "node:module";
+import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
 import { chromium } from "playwright-core";
@@ -11,12 +13,26 @@ import { chromium } from "playwright-core";
 /** Generous enough for any single action on a busy two-core machine. */
 export const TIMEOUT_MS = 60_000;
 
+/** Returns a new home directory in which Chromium trusts the CA in NODE_EXTRA_CA_CERTS, as Node.js does. */
+function trustingHome() {
+  const home = mkdtempSync(join(tmpdir(), "roadstead-browser-"));
+  process.on("exit", () => rmSync(home, { recursive: true, force: true }));
+  if (!process.env.NODE_EXTRA_CA_CERTS) return home;
+
+  const database = join(home, ".pki/nssdb");
+  mkdirSync(database, { recursive: true });
+  execFileSync("certutil", ["-d", `sql:${database}`, "-N", "--empty-password"]);
+  execFileSync("certutil", ["-d", `sql:${database}`, "-A", "-n", "fleet", "-t", "C,,", "-i", process.env.NODE_EXTRA_CA_CERTS]);
+  return home;
+}
+
 /** Launches Chromium, by default through the script that hides changes of network interfaces from it. */
 export async function launch(executablePath = fileURLToPath(new URL("chromium.sh", import.meta.url))) {
   return await chromium.launch({
     executablePath,
     // Chromium's sandbox does not work as root, which CI uses. Only our own pages are loaded.
     args: ["--no-sandbox", "--disable-dev-shm-usage"],
+    env: { ...process.env, HOME: trustingHome() },
   });
 }
 
@@ -26,8 +42,6 @@ export async function launch(executablePath = fileURLToPath(new URL("chromium.sh
  */
 export async function watchedPage(browser, options = {}) {
   const context = await browser.newContext({
-    // The manager's certificate is signed by the fleet CA, which browsers do not trust.
-    ignoreHTTPSErrors: true,
     acceptDownloads: true,
     // Without a locale on the machine, Chromium reports one that `Intl` rejects.
     locale: "en-US",

@@ -1,6 +1,6 @@
 // Measures the console's time to first paint and the bytes transferred. Prints one JSON object.
 //
-// Environment: CONSOLE_URL, CONSOLE_ROUNDS (default 5). With CONSOLE_EMAIL and CONSOLE_PASSWORD, it also measures the
+// Environment: CONSOLE_URL, NODE_EXTRA_CA_CERTS, CONSOLE_ROUNDS (default 5). With CONSOLE_EMAIL and CONSOLE_PASSWORD, it also measures the
 // list of clusters of the organization `demo`.
 
 import assert from "node:assert/strict";
@@ -21,7 +21,7 @@ const totalBytes = (entries) => entries.reduce((sum, { transferSize }) => sum + 
 try {
   for (let round = 0; round < rounds; round++) {
     // Use a new context for each round, so there is no cache and no open connection.
-    const context = await browser.newContext({ ignoreHTTPSErrors: true });
+    const context = await browser.newContext();
     const page = await context.newPage();
     await page.goto(url);
     await page.getByRole("heading", { name: "Sign in" }).waitFor();
@@ -42,7 +42,7 @@ try {
   }
   if (process.env.CONSOLE_EMAIL) {
     // Signing in does not reload the page, so this includes the sign-in page.
-    const page = await browser.newPage({ ignoreHTTPSErrors: true, locale: "en-US" });
+    const page = await browser.newPage({ locale: "en-US" });
     await page.goto(`${url}/o/demo/clusters`);
     await field(page, "Email").fill(process.env.CONSOLE_EMAIL);
     await field(page, "Password").fill(process.env.CONSOLE_PASSWORD);

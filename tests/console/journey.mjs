@@ -296,7 +296,6 @@ function journey({ browser, watched, directory, kubectl }) {
       await row(page, "API tokens", "terraform in CI").waitFor();
       await checkPage("tokens");
       const api = await request.newContext({
-        ignoreHTTPSErrors: true,
         extraHTTPHeaders: { authorization: `Bearer ${secret}` },
       });
       const clusters = `${url}/api/v1/organizations/demo/clusters`;
@@ -358,7 +357,7 @@ function journey({ browser, watched, directory, kubectl }) {
       await field(page, "Description").fill("nightly deployment");
       await submitDialog(page, "Create");
       const authorization = `Bearer ${await textBlock(page, "the token").textContent()}`;
-      const api = await request.newContext({ ignoreHTTPSErrors: true, extraHTTPHeaders: { authorization } });
+      const api = await request.newContext({ extraHTTPHeaders: { authorization } });
       const clusters = `${url}/api/v1/organizations/demo/clusters`;
       assert.equal((await api.get(clusters)).status(), 200);
       await button(page, "Delete the service account deployer").click();
@@ -411,7 +410,7 @@ function journey({ browser, watched, directory, kubectl }) {
       await button(page, "Delete").click();
       await page.getByText("Cluster azure was deleted").waitFor();
       await page.getByText("can be recovered until").waitFor();
-      await link(page, "Recover it").click();
+      await link(page, "Deleted clusters").click();
       await row(page, "Deleted clusters", "azure").waitFor();
     }],
     ["a deleted cluster is recovered, and later purged", async () => {
@@ -446,7 +445,7 @@ function journey({ browser, watched, directory, kubectl }) {
       await checkPage("dark");
     }],
     ["signing out ends the session", async () => {
-      const api = await request.newContext({ ignoreHTTPSErrors: true, storageState: await first.context.storageState() });
+      const api = await request.newContext({ storageState: await first.context.storageState() });
       const sessionStatus = async () => (await api.get(`${url}/api/v1/session`, { headers: { origin: url } })).status();
       assert.equal(await sessionStatus(), 200);
       // Until the page has processed the response, it can still reload a list or reopen its event stream.

@@ -31,7 +31,7 @@ export async function join({ browser, watched }, api, org, name, role) {
   const email = `${name}@example.com`;
   const member = await api("POST", `/organizations/${org}/members`, { email, role });
   const invitation = member.invitation ?? mailedInvitation(member.invitation_folder, email);
-  const guest = await request.newContext({ ignoreHTTPSErrors: true, extraHTTPHeaders: { origin: url } });
+  const guest = await request.newContext({ extraHTTPHeaders: { origin: url } });
   const accepted = await guest.post(`${url}/api/v1/invitations/accept`, { data: { invitation, name, password: PASSWORD } });
   assert(accepted.ok(), await accepted.text());
 

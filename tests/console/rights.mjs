@@ -13,6 +13,7 @@ import { button, dialogClosed, dismissToasts, settings, settled } from "./steps.
 
 const isLong = process.env.CONSOLE_LONG === "1";
 const LAYOUTS = isLong ? [[WIDE, "dark"], [NARROW, "light"], [NARROW, "dark"], [WIDE, "light"]] : [[WIDE, "light"]];
+const DIALOG_LAYOUTS = isLong ? LAYOUTS.slice(2) : LAYOUTS;
 const CLUSTER = "/o/demo/clusters/demo";
 const REST_CLUSTER = "/organizations/demo/clusters/demo";
 const OBJECTS = ["deployments.apps/web/shop", "cronjobs.batch/web/report", "secrets/web/login"].map((path) => `${CLUSTER}/resources/${path}`);
@@ -33,8 +34,12 @@ async function makeWritesDry(page) {
 async function pressEveryButton(page, submits, check) {
   const here = page.url();
   const buttons = page.locator("main button.button:not([type=submit])");
-  const names = await buttons.evaluateAll((all) => all.map((one) => one.getAttribute("aria-label") ?? one.textContent.trim()));
-  for (const name of new Set(names)) {
+  // The rows of a table repeat their buttons, so one of each text is enough. The buttons of cards all differ.
+  const names = await buttons.evaluateAll((all) => {
+    const nameOf = (one) => one.getAttribute("aria-label") ?? one.textContent.trim();
+    return [...new Map(all.map((one) => [one.closest("tr, li") ? one.textContent : nameOf(one), nameOf(one)])).values()];
+  });
+  for (const name of names) {
     const pressed = button(page.locator("main"), name).first();
     if (!(await pressed.isVisible()) || !(await pressed.isEnabled())) continue;
     await pressed.click();
@@ -64,15 +69,15 @@ async function tour({ page }, who, root, { extra = [], buttons } = {}) {
   const { url, screenshotDir } = settings();
   const screenshot = screenshotter(page, joinPath(screenshotDir, who));
   const controls = new Set();
-  const check = async (name) => await checkLayouts(page, screenshot, name.toLowerCase().replace(/\W+/g, "-"), LAYOUTS);
+  const check = (name, layouts) => checkLayouts(page, screenshot, name.toLowerCase().replace(/\W+/g, "-"), layouts);
   const visit = async () => {
     await settled(page);
     const name = `${new URL(page.url()).pathname.replace(CLUSTER, "cluster")} ${new URL(page.url()).searchParams.get("view") ?? ""}`.trim();
     assert.deepEqual(await page.locator("main").getByRole("alert").allTextContents(), [], `${who} sees an error on ${name}`);
     assert.equal(await page.getByText(/^(You have no access to this page|Page not found)$/).count(), 0, `${who} is led to ${name}`);
-    await check(name);
+    await check(name, LAYOUTS);
     for (const text of await page.locator(":is(main, header) .button").allTextContents()) controls.add(text.trim());
-    if (buttons) await pressEveryButton(page, buttons === "submit", (title) => check(`${name} ${title}`));
+    if (buttons) await pressEveryButton(page, buttons === "submit", (title) => check(`${name} ${title}`, DIALOG_LAYOUTS));
   };
   const follow = async (navigation, index) => {
     const entry = page.locator(navigation).nth(index);

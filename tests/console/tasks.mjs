@@ -130,6 +130,35 @@ await runArea((area) => {
       await link(page.locator(".sidebar"), "Workloads").click();
       await page.getByText("This cluster has a time to live, and will be deleted on").waitFor();
     }],
+    ["a list that has changed meanwhile is not overwritten", async () => {
+      const setResources = (names) => api("PATCH", `${CLUSTER}/settings`, { allowed_cloud_resources: names });
+      await setResources(["revoked"]);
+      await open("/security");
+      await button(page, "Edit Cloud resources").click();
+      await button(page, "Add resource").click();
+      await field(page, "Resource 2").fill("added");
+      await setResources([]);
+      await button(page, "Save").click();
+      await page.getByRole("alert").getByText("Someone has changed the same list").waitFor();
+      await submitDialog(page, "Cancel");
+      assert.deepEqual((await api("GET", `${CLUSTER}/settings`)).allowed_cloud_resources, []);
+    }],
+    ["an edited rule keeps its lines, and a number with a comma is refused", async () => {
+      const rule = 'claims.org == "acme" // the owner\n&& claims.ref == "main"';
+      await api("PATCH", `${CLUSTER}/settings`, { oidc_issuers: [{ url: "https://id.example.com", audiences: ["shop"], prefix: "corp:", claim_rules: [rule] }] });
+      await open("/security");
+      await button(page, "Edit Identity").click();
+      await field(page, "Claim rule 1").press("Control+End");
+      await page.keyboard.type(" && true");
+      await submitDialog(page, "Save");
+      assert.deepEqual((await api("GET", `${CLUSTER}/settings`)).oidc_issuers[0].claim_rules, [`${rule} && true`]);
+
+      await open("/pools/workers");
+      await button(page, "Edit Node settings").click();
+      await field(page, "Memory reserved for the system").fill("2,048");
+      assert.match(await field(page, "Memory reserved for the system").evaluate((input) => input.validationMessage), /digits only/);
+      await submitDialog(page, "Cancel");
+    }],
     ["a namespace is created and gets a quota", async () => {
       await link(page.locator(".sidebar"), "Namespaces").click();
       await button(page, "Create namespace").click();

@@ -132,6 +132,7 @@ fn run_script(
     command
         .arg(scripts.join(script))
         .env("CONSOLE_URL", format!("https://{}", fleet.manager))
+        .env("NODE_EXTRA_CA_CERTS", fleet.data().join("fleet-ca.pem"))
         .env("CONSOLE_EMAIL", "admin@roadstead.local")
         .env("CONSOLE_PASSWORD", password.trim())
         .env("CONSOLE_KUBECTL", Kubectl::program())
@@ -160,6 +161,7 @@ fn first_paint_is_fast_and_small() -> Result<()> {
     let password = std::fs::read_to_string(fleet.data().join("admin.password"))?;
     let mut script = command_with_death_signal("node", Signal::SIGKILL);
     script.arg(scripts.join("first-paint.mjs")).env("CONSOLE_URL", format!("https://{}", fleet.manager));
+    script.env("NODE_EXTRA_CA_CERTS", fleet.data().join("fleet-ca.pem"));
     script.env("CONSOLE_EMAIL", "admin@roadstead.local").env("CONSOLE_PASSWORD", password.trim());
     let measured = output_of(script)?;
     ensure!(measured.status.success(), "{}", String::from_utf8_lossy(&measured.stderr));

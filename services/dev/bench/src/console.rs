@@ -13,6 +13,7 @@ pub fn run(fleet: &TestFleet, sources: &Path) -> Result<Vec<ResultRow>> {
     let output = Command::new("node")
         .arg(sources.join("tests/console/first-paint.mjs"))
         .env("CONSOLE_URL", format!("https://{}", fleet.manager))
+        .env("NODE_EXTRA_CA_CERTS", fleet.data().join("fleet-ca.pem"))
         .output()
         .context("failed to start node")?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -123,6 +123,8 @@ pub fn install_for_tests() -> Result<()> {
                 KUBECTL,
                 ("/usr/bin/curl", "curl"),
                 ("/usr/bin/chromium", "chromium"),
+                // Makes Chromium trust a test fleet's CA.
+                ("/usr/bin/certutil", "libnss3-tools"),
                 POSTGRES,
                 FAKETIME,
                 STRACE,
