@@ -10,7 +10,10 @@ import { useShardOptions } from "./Shards";
 
 const limitFields = LIMITS.map(([name, label, unit]): FieldSpec => ({ name: `limits.${name}`, label, type: "number", empty: "No limit", ...(unit && { unit }) }));
 
-const describeLimits = (plan: BillingPlan) => limitFields.flatMap((field) => describeValue(field, valueAt(plan, field.name)).map((text) => `${field.label}: ${text}`)).join(" · ") || "None";
+function describeLimits(plan: BillingPlan) {
+  const limits = limitFields.flatMap((field) => describeValue(field, valueAt(plan, field.name)).map((text) => `${field.label}: ${text}`));
+  return limits.length === 0 ? "None" : limits.map((limit) => <div key={limit}>{limit}</div>);
+}
 
 const currencyField: FieldSpec = { name: "currency", label: "Currency", hint: "Changes apply to the whole current month and to later months." };
 
