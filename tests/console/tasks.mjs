@@ -145,13 +145,21 @@ await runArea((area) => {
     }],
     ["an edited rule keeps its lines, and a number with a comma is refused", async () => {
       const rule = 'claims.org == "acme" // the owner\n&& claims.ref == "main"';
-      await api("PATCH", `${CLUSTER}/settings`, { oidc_issuers: [{ url: "https://id.example.com", audiences: ["shop"], prefix: "corp:", claim_rules: [rule] }] });
+      // The manager accepts only an issuer that it can reach, so this one exists only for the page.
+      const issuer = { url: "https://id.example.com", audiences: ["shop"], prefix: "corp:", claim_rules: [rule] };
+      const cluster = { ...(await api("GET", CLUSTER)), settings: { oidc_issuers: [issuer] } };
+      const body = `event: cluster\ndata: ${JSON.stringify(cluster)}\n\nevent: synced\ndata: {}\n\n`;
+      await page.route("**/organizations/demo/events", (route) => route.fulfill({ contentType: "text/event-stream", body }));
+      await page.route("**/api/v1/**/settings", (route) => route.fulfill({ json: cluster.settings }));
+      await page.route("**/api/v1/**/dry-runs", (route) => route.fulfill({ json: { needs_confirmation: false, messages: [] } }));
       await open("/security");
       await button(page, "Edit Identity").click();
       await field(page, "Claim rule 1").press("Control+End");
       await page.keyboard.type(" && true");
+      const saved = page.waitForRequest((request) => request.method() === "PATCH");
       await submitDialog(page, "Save");
-      assert.deepEqual((await api("GET", `${CLUSTER}/settings`)).oidc_issuers[0].claim_rules, [`${rule} && true`]);
+      assert.deepEqual((await saved).postDataJSON().oidc_issuers[0].claim_rules, [`${rule} && true`]);
+      await page.unrouteAll();
 
       await open("/pools/workers");
       await button(page, "Edit Node settings").click();
