@@ -356,14 +356,23 @@ impl ManagerClient {
         path: &str,
         body: Option<&impl Serialize>,
     ) -> Result<T, ClientError> {
-        let response = self.request(method, path, body).await?;
-        if response.status() != StatusCode::ACCEPTED {
-            return self.json(response).await;
-        }
+        let bytes = self.confirmed_body(path, self.request(method, path, body)).await?;
+        serde_json::from_slice(&bytes).map_err(|cause| self.invalid_response(cause.into()))
+    }
 
-        // Parse bytes, as `json` does, so that `T` needs no second deserializer.
-        let accepted = self.accepted_body(path, response).await?.to_string();
-        serde_json::from_slice(accepted.as_bytes()).map_err(|cause| self.invalid_response(cause.into()))
+    /// Waits for a response and returns its body. It is boxed, so that it is not compiled again for each type.
+    fn confirmed_body<'a>(
+        &'a self,
+        path: &'a str,
+        response: BoxFuture<'a, Result<reqwest::Response, ClientError>>,
+    ) -> BoxFuture<'a, Result<Vec<u8>, ClientError>> {
+        Box::pin(async move {
+            let response = response.await?;
+            if response.status() == StatusCode::ACCEPTED {
+                return Ok(self.accepted_body(path, response).await?.to_string().into_bytes());
+            }
+            response.bytes().await.map(Vec::from).map_err(|cause| self.invalid_response(cause.into()))
+        })
     }
 
     /// Returns the body of a 202, which may say that the change is unconfirmed.
