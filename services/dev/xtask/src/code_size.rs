@@ -21,7 +21,7 @@ const LARGE_CRATES: &[(&str, u64)] = &[
     ("fleet_cell", 8_300),
     ("fleet_cli", 9_100),
     ("fleet_manager_http", 15_000),
-    ("fleet_manager_lifecycle", 6_400),
+    ("fleet_manager_lifecycle", 6_200),
     ("node_agent", 4_800),
     ("node_kubelet", 15_600),
     ("store_raft", 6_800),
