@@ -10,6 +10,7 @@ use fleet_model::{
     OperationKind, OperationState, Quarantine, QuarantineCause, Receipt, ReceiptResource, Retention,
     merge_patch, server_name,
 };
+use futures::future::BoxFuture;
 
 use super::forks::{ForkOrigin, insert_origin};
 use super::operations::{OperationRow, insert_operation};
@@ -165,67 +166,69 @@ impl ManagerDb {
     }
 
     /// Inserts a cluster together with its creation operation. Its cells must be in `shard`.
-    pub async fn insert_cluster(
-        &self,
+    pub fn insert_cluster<'a>(
+        &'a self,
         organization: OrgId,
-        shard: &ShardName,
-        cluster: &Cluster,
-        operation: &OperationRow,
+        shard: &'a ShardName,
+        cluster: &'a Cluster,
+        operation: &'a OperationRow,
         origin: Option<ForkOrigin>,
-    ) -> Result<(), DbError> {
-        let mut tx = self.begin().await?;
-        let guard = self.guard_quotas(&mut tx, organization).await?;
+    ) -> BoxFuture<'a, Result<(), DbError>> {
+        Box::pin(async move {
+            let mut tx = self.begin().await?;
+            let guard = self.guard_quotas(&mut tx, organization).await?;
 
-        if let Some(origin) = origin {
-            super::shards::lock_fork_source(&mut tx, origin.source, shard).await?;
-        }
+            if let Some(origin) = origin {
+                super::shards::lock_fork_source(&mut tx, origin.source, shard).await?;
+            }
 
-        // A fork has its source's data, so it must not be open to more users than the source.
-        let source: Option<ClusterRow> = match origin {
-            Some(origin) => tx.one(select_clusters!("WHERE c.id = $1").bind(origin.source)).await?,
-            None => None,
-        };
-        let access_entries = source.map(|source| source.directives.access_entries).unwrap_or_default();
+            // A fork has its source's data, so it must not be open to more users than the source.
+            let source: Option<ClusterRow> = match origin {
+                Some(origin) => tx.one(select_clusters!("WHERE c.id = $1").bind(origin.source)).await?,
+                None => None,
+            };
+            let access_entries = source.map(|source| source.directives.access_entries).unwrap_or_default();
 
-        tx.run(
-            sql("INSERT INTO clusters
+            tx.run(
+                sql("INSERT INTO clusters
                      (id, organization_id, name, state, kubernetes_version, created_ms, labels,
                       provider, replicas, spec, deletion_protection, isolation, directives, shard)
                  VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)")
-            .bind(cluster.id)
-            .bind(organization)
-            .bind(&cluster.name)
-            .bind(cluster.state.as_str())
-            .bind(&cluster.kubernetes_version)
-            .bind(cluster.created_at)
-            .bind(to_json(&cluster.labels))
-            .bind(&cluster.provider)
-            .bind(u32::from(cluster.replicas))
-            .bind(cluster.spec.to_json())
-            .bind(cluster.deletion_protection)
-            .bind(cluster.isolation.as_str())
-            .bind(serde_json::json!({"access_entries": access_entries}).to_string())
-            .bind(shard.as_str()),
-        )
-        .await?;
-        self.check_quotas(&mut tx, guard).await?;
-
-        tx.run(super::metering::start_metering(cluster.id, cluster.created_at)).await?;
-        for (number, cell) in (1_i64..).zip(&cluster.cells) {
-            tx.run(
-                sql("INSERT INTO cluster_replicas (cluster_id, number, cell_id) VALUES ($1, $2, $3)")
-                    .bind(cluster.id)
-                    .bind(number)
-                    .bind(*cell),
+                .bind(cluster.id)
+                .bind(organization)
+                .bind(&cluster.name)
+                .bind(cluster.state.as_str())
+                .bind(&cluster.kubernetes_version)
+                .bind(cluster.created_at)
+                .bind(to_json(&cluster.labels))
+                .bind(&cluster.provider)
+                .bind(u32::from(cluster.replicas))
+                .bind(cluster.spec.to_json())
+                .bind(cluster.deletion_protection)
+                .bind(cluster.isolation.as_str())
+                .bind(serde_json::json!({"access_entries": access_entries}).to_string())
+                .bind(shard.as_str()),
             )
             .await?;
-        }
+            self.check_quotas(&mut tx, guard).await?;
 
-        if let Some(origin) = origin {
-            insert_origin(&mut tx, cluster.id, origin).await?;
-        }
-        insert_operation(&mut tx, operation).await?;
-        tx.commit().await
+            tx.run(super::metering::start_metering(cluster.id, cluster.created_at)).await?;
+            for (number, cell) in (1_i64..).zip(&cluster.cells) {
+                tx.run(
+                    sql("INSERT INTO cluster_replicas (cluster_id, number, cell_id) VALUES ($1, $2, $3)")
+                        .bind(cluster.id)
+                        .bind(number)
+                        .bind(*cell),
+                )
+                .await?;
+            }
+
+            if let Some(origin) = origin {
+                insert_origin(&mut tx, cluster.id, origin).await?;
+            }
+            insert_operation(&mut tx, operation).await?;
+            tx.commit().await
+        })
     }
 
     /// Finds a cluster of this organization by name or ID. Deleted clusters are not found.

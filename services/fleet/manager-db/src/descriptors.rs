@@ -9,6 +9,7 @@
 use base_clock::Timestamp;
 use base_ids::{CellId, ClusterId, OrgId};
 use fleet_model::shard::ShardName;
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use super::members::retire_removed_cells;
@@ -112,30 +113,34 @@ from_row!(ConfirmedRow("id", "assigned_generation"));
 
 impl ManagerDb {
     /// Returns `None` if the cluster does not exist.
-    pub async fn descriptor(&self, id: ClusterId) -> Result<Option<DescriptorSnapshot>, DbError> {
-        let mut tx = self.snapshot().await?;
-        let Some((mut descriptor, confirmed_generation)) =
-            read(&mut tx, &self.schema, &id.to_string()).await?
-        else {
-            return Ok(None);
-        };
-        let revocations = self.schema.table("revocations")?;
-        let select = revocations.select("WHERE organization_id = $1 ORDER BY user_name");
-        descriptor.revocations =
-            revocations.records(&mut tx, select.bind(text(&descriptor.organization, "id"))).await?;
+    pub fn descriptor(&self, id: ClusterId) -> BoxFuture<'_, Result<Option<DescriptorSnapshot>, DbError>> {
+        Box::pin(async move {
+            let mut tx = self.snapshot().await?;
+            let Some((mut descriptor, confirmed_generation)) =
+                read(&mut tx, &self.schema, &id.to_string()).await?
+            else {
+                return Ok(None);
+            };
+            let revocations = self.schema.table("revocations")?;
+            let select = revocations.select("WHERE organization_id = $1 ORDER BY user_name");
+            descriptor.revocations =
+                revocations.records(&mut tx, select.bind(text(&descriptor.organization, "id"))).await?;
 
-        // A change of the subscription does not reach a deleted cluster, whose copy would become outdated.
-        if number(&descriptor.cluster, "deleted_ms") == 0 && text(&descriptor.cluster, "state") != "deleting"
-        {
-            let key = subscription_key(text(&descriptor.organization, "id"));
-            descriptor.subscription = self.schema.table("documents")?.get(&mut tx, &key).await?;
-        }
+            // A change of the subscription does not reach a deleted cluster, whose copy would become outdated.
+            if number(&descriptor.cluster, "deleted_ms") == 0
+                && text(&descriptor.cluster, "state") != "deleting"
+            {
+                let key = subscription_key(text(&descriptor.organization, "id"));
+                descriptor.subscription = self.schema.table("documents")?.get(&mut tx, &key).await?;
+            }
 
-        let sent = sql("SELECT signature FROM sent_descriptors WHERE cluster_id = $1 AND generation > $2");
-        let sent: Vec<SignatureRow> = tx.all(sent.bind(id).bind(confirmed_generation)).await?;
-        tx.commit().await?;
-        let unconfirmed_signatures = sent.into_iter().map(|row| row.0).collect();
-        Ok(Some(DescriptorSnapshot { descriptor, confirmed_generation, unconfirmed_signatures }))
+            let sent =
+                sql("SELECT signature FROM sent_descriptors WHERE cluster_id = $1 AND generation > $2");
+            let sent: Vec<SignatureRow> = tx.all(sent.bind(id).bind(confirmed_generation)).await?;
+            tx.commit().await?;
+            let unconfirmed_signatures = sent.into_iter().map(|row| row.0).collect();
+            Ok(Some(DescriptorSnapshot { descriptor, confirmed_generation, unconfirmed_signatures }))
+        })
     }
 
     /// Records a descriptor before it is sent, and forgets the confirmed ones.
@@ -166,31 +171,33 @@ impl ManagerDb {
 
     /// Replaces a cluster's rows with a cell's descriptor, unless this database has sent that descriptor or the
     /// cluster is purged. If `is_first` is set, an adoption is the first sign of a restore, and ends all sessions.
-    pub async fn adopt_from_cell(
-        &self,
+    pub fn adopt_from_cell<'a>(
+        &'a self,
         cell: CellId,
-        descriptor: &ClusterDescriptor,
-        signature: &str,
+        descriptor: &'a ClusterDescriptor,
+        signature: &'a str,
         is_first: bool,
         now: Timestamp,
-    ) -> Result<Adoption, DbError> {
-        // The usual case needs no write, so it also works on a full disk.
-        let mut snapshot = self.snapshot().await?;
-        let is_known = is_sent(&mut snapshot, descriptor, signature).await?;
-        snapshot.commit().await?;
-        if is_known {
-            return Ok(Adoption::Known);
-        }
-        let mut tx = self.begin().await?;
-        // This lock orders concurrent adoptions of a cluster that has no row yet.
-        super::journal::lock_state(&mut tx).await?;
-        let source = DescriptorSource::Cell { cell, signature };
-        let adoption = adopt(&mut tx, &self.schema, descriptor, source, now).await?;
-        if is_first && adoption == Adoption::Adopted {
-            super::journal::distrust_credentials(&mut tx, now).await?;
-        }
-        tx.commit().await?;
-        Ok(adoption)
+    ) -> BoxFuture<'a, Result<Adoption, DbError>> {
+        Box::pin(async move {
+            // The usual case needs no write, so it also works on a full disk.
+            let mut snapshot = self.snapshot().await?;
+            let is_known = is_sent(&mut snapshot, descriptor, signature).await?;
+            snapshot.commit().await?;
+            if is_known {
+                return Ok(Adoption::Known);
+            }
+            let mut tx = self.begin().await?;
+            // This lock orders concurrent adoptions of a cluster that has no row yet.
+            super::journal::lock_state(&mut tx).await?;
+            let source = DescriptorSource::Cell { cell, signature };
+            let adoption = adopt(&mut tx, &self.schema, descriptor, source, now).await?;
+            if is_first && adoption == Adoption::Adopted {
+                super::journal::distrust_credentials(&mut tx, now).await?;
+            }
+            tx.commit().await?;
+            Ok(adoption)
+        })
     }
 }
 

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 use base_clock::Timestamp;
 use base_ids::OrgId;
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use super::descriptors::{self, ClusterDescriptor, DescriptorSource};
@@ -181,29 +182,31 @@ impl ManagerDb {
     }
 
     /// Moves the oldest changes from the outbox into the journal. Returns true if more may be waiting.
-    pub async fn collect_changes(&self) -> Result<bool, DbError> {
-        let mut tx = self.begin().await?;
-        lock_state(&mut tx).await?;
-        let take = sql("DELETE FROM journal_outbox WHERE changed_ms <= (SELECT MAX(changed_ms)
+    pub fn collect_changes(&self) -> BoxFuture<'_, Result<bool, DbError>> {
+        Box::pin(async move {
+            let mut tx = self.begin().await?;
+            lock_state(&mut tx).await?;
+            let take = sql("DELETE FROM journal_outbox WHERE changed_ms <= (SELECT MAX(changed_ms)
                  FROM (SELECT changed_ms FROM journal_outbox ORDER BY changed_ms LIMIT $1) oldest)
              RETURNING subject, changed_ms, CAST(NULL AS TEXT) AS content");
-        let changes: Vec<JournalEntry> = tx.all(take.bind(BATCH_SIZE)).await?;
-        if changes.is_empty() {
-            return Ok(false);
-        }
-        let has_more = is_full_batch(&changes);
-        for mut entry in latest_by_subject(changes) {
-            entry.content = read_content(&mut tx, &self.schema, &entry).await?;
-            // Many updates change nothing that the entry contains.
-            let upsert = sql("INSERT INTO journal (subject, changed_ms, content) VALUES ($1, $2, $3)
+            let changes: Vec<JournalEntry> = tx.all(take.bind(BATCH_SIZE)).await?;
+            if changes.is_empty() {
+                return Ok(false);
+            }
+            let has_more = is_full_batch(&changes);
+            for mut entry in latest_by_subject(changes) {
+                entry.content = read_content(&mut tx, &self.schema, &entry).await?;
+                // Many updates change nothing that the entry contains.
+                let upsert = sql("INSERT INTO journal (subject, changed_ms, content) VALUES ($1, $2, $3)
                  ON CONFLICT (subject) DO UPDATE SET content = excluded.content, segment = NULL,
                      changed_ms = CASE WHEN excluded.changed_ms > journal.changed_ms
                          THEN excluded.changed_ms ELSE journal.changed_ms + 1 END
                  WHERE excluded.content IS NULL OR journal.content IS NULL OR journal.content <> excluded.content");
-            tx.run(upsert.bind(entry.subject).bind(entry.changed_ms).bind(entry.content)).await?;
-        }
-        tx.run(sql("UPDATE journal_state SET change_count = change_count + 1")).await?;
-        tx.commit().await.map(|()| has_more)
+                tx.run(upsert.bind(entry.subject).bind(entry.changed_ms).bind(entry.content)).await?;
+            }
+            tx.run(sql("UPDATE journal_state SET change_count = change_count + 1")).await?;
+            tx.commit().await.map(|()| has_more)
+        })
     }
 
     /// Empties the outbox of a fleet without a bucket.
@@ -259,52 +262,56 @@ impl ManagerDb {
 
     /// Applies the entries of the segments up to `segment` that this database did not write. The caller holds the
     /// journal's lock. Returns the subjects that were left out because they conflict with other rows.
-    pub async fn replay(
-        &self,
-        tx: &mut DbTransaction,
+    pub fn replay<'a>(
+        &'a self,
+        tx: &'a mut DbTransaction,
         entries: Vec<JournalEntry>,
         segment: i64,
         now: Timestamp,
-    ) -> Result<Vec<String>, DbError> {
-        let mut steps = Vec::new();
-        for entry in latest_by_subject(entries) {
-            let name = entry.table_and_key().0;
-            // A table of a newer release is left out.
-            let Some(rank) = self.schema.tables.iter().position(|table| table.name == name) else { continue };
-            if !SUMMARIZED_TABLES.contains(&name) && is_news(tx, &entry).await? {
-                // Purges, removals and deletions free names. Rows are deleted before, and inserted after, those that
-                // they reference.
-                let order = match entry.content {
-                    _ if matches!(name, "receipts" | "removed_members") => (0, 0),
-                    None => (1, usize::MAX - rank),
-                    Some(_) => (2, rank),
+    ) -> BoxFuture<'a, Result<Vec<String>, DbError>> {
+        Box::pin(async move {
+            let mut steps = Vec::new();
+            for entry in latest_by_subject(entries) {
+                let name = entry.table_and_key().0;
+                // A table of a newer release is left out.
+                let Some(rank) = self.schema.tables.iter().position(|table| table.name == name) else {
+                    continue;
                 };
-                steps.push((order, entry));
-            }
-        }
-
-        steps.sort_by_key(|(order, _)| *order);
-        let mut remaining: Vec<JournalEntry> = steps.into_iter().map(|(_, entry)| entry).collect();
-
-        // A second pass deletes the rows that were still referenced in the first.
-        for _ in 0..2 {
-            for entry in std::mem::take(&mut remaining) {
-                tx.run(sql("SAVEPOINT entry")).await?;
-                match apply(tx, &self.schema, &entry, segment, now).await {
-                    Ok(()) => {}
-                    Err(DbError::Constraint) => {
-                        tx.run(sql("ROLLBACK TO SAVEPOINT entry")).await?;
-                        remaining.push(entry);
-                    }
-                    Err(error) => return Err(error),
+                if !SUMMARIZED_TABLES.contains(&name) && is_news(tx, &entry).await? {
+                    // Purges, removals and deletions free names. Rows are deleted before, and inserted after, those that
+                    // they reference.
+                    let order = match entry.content {
+                        _ if matches!(name, "receipts" | "removed_members") => (0, 0),
+                        None => (1, usize::MAX - rank),
+                        Some(_) => (2, rank),
+                    };
+                    steps.push((order, entry));
                 }
-                tx.run(sql("RELEASE SAVEPOINT entry")).await?;
             }
-        }
 
-        tx.run(sql("UPDATE journal_state SET segment = $1 WHERE segment < $1").bind(segment)).await?;
-        distrust_credentials(tx, now).await?;
-        Ok(remaining.into_iter().map(|entry| entry.subject).collect())
+            steps.sort_by_key(|(order, _)| *order);
+            let mut remaining: Vec<JournalEntry> = steps.into_iter().map(|(_, entry)| entry).collect();
+
+            // A second pass deletes the rows that were still referenced in the first.
+            for _ in 0..2 {
+                for entry in std::mem::take(&mut remaining) {
+                    tx.run(sql("SAVEPOINT entry")).await?;
+                    match apply(tx, &self.schema, &entry, segment, now).await {
+                        Ok(()) => {}
+                        Err(DbError::Constraint) => {
+                            tx.run(sql("ROLLBACK TO SAVEPOINT entry")).await?;
+                            remaining.push(entry);
+                        }
+                        Err(error) => return Err(error),
+                    }
+                    tx.run(sql("RELEASE SAVEPOINT entry")).await?;
+                }
+            }
+
+            tx.run(sql("UPDATE journal_state SET segment = $1 WHERE segment < $1").bind(segment)).await?;
+            distrust_credentials(tx, now).await?;
+            Ok(remaining.into_iter().map(|entry| entry.subject).collect())
+        })
     }
 }
 
