@@ -1,4 +1,4 @@
-//! Reads the resource usage of the fleet's first cell from `/proc`.
+//! Reads the resource usage of a fleet's cells from `/proc`. Most functions read only the first cell.
 
 use anyhow::{Context, Result};
 use dev_testkit::TestFleet;
@@ -23,6 +23,11 @@ pub fn reset_peak(fleet: &TestFleet) -> Result<()> {
 /// Returns the cell's CPU time in ticks of 10 ms. Ticks per second equal the CPU usage in percent.
 pub fn cpu_ticks(fleet: &TestFleet) -> Result<u64> {
     subject::cpu_ticks(pid(fleet)?)
+}
+
+/// Like [`cpu_ticks`], for all cells together.
+pub fn total_cpu_ticks(fleet: &TestFleet) -> Result<u64> {
+    fleet.children("cell")?.into_iter().map(subject::cpu_ticks).sum()
 }
 
 fn pid(fleet: &TestFleet) -> Result<i32> {

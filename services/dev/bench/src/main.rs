@@ -8,6 +8,7 @@ mod autoscaler;
 mod backup;
 mod cell;
 mod chart;
+mod client_path;
 mod cloud;
 mod compare;
 mod console;
@@ -17,9 +18,11 @@ mod etcd;
 mod failover;
 mod fleet;
 mod large;
+mod leases;
 mod load;
 mod neighbors;
 mod node;
+mod profiler;
 mod replicas;
 mod rows;
 mod scheduling;
@@ -43,6 +46,7 @@ use crate::table::{ResultRow, print};
 /// The values that `--only` accepts.
 const SECTIONS: &[&str] = &[
     "compare",
+    "leases",
     "curves",
     "cell",
     "replicas",
@@ -80,8 +84,13 @@ struct BenchArgs {
     /// Run only these sections
     #[arg(long, value_delimiter = ',', value_parser = clap::builder::PossibleValuesParser::new(SECTIONS))]
     only: Vec<String>,
+    /// Number of replicas of each cluster in the sections `compare` and `tenants`
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=5))]
+    replicas: u8,
     #[command(flatten)]
     compare: compare::CompareBench,
+    #[command(flatten)]
+    leases: leases::LeasesBench,
     #[command(flatten)]
     curves: curves::CurvesBench,
     #[command(flatten)]
@@ -179,8 +188,13 @@ fn main() -> Result<()> {
     let mut results = BenchResults::default();
     if arguments.is_selected("compare") {
         // This section prints a table of its own.
-        let compared = runtime.block_on(arguments.compare.run(&arguments.binary));
+        let compared = runtime.block_on(arguments.compare.run(&arguments.binary, arguments.replicas));
         results.record("compare", compared.map(|()| Vec::new()));
+    }
+
+    if arguments.is_selected("leases") {
+        let leases = arguments.leases.run(&arguments.binary, arguments.compare.profiles.as_deref());
+        results.record("leases", runtime.block_on(leases).map(|()| Vec::new()));
     }
 
     if arguments.is_selected("curves") {
@@ -231,7 +245,8 @@ fn main() -> Result<()> {
     }
 
     if arguments.is_selected("tenants") {
-        results.record("tenants", runtime.block_on(arguments.tenants.run(&arguments.binary)));
+        let tenants = arguments.tenants.run(&arguments.binary, arguments.replicas);
+        results.record("tenants", runtime.block_on(tenants));
     }
     if arguments.is_selected("backup") {
         results.record("backup", runtime.block_on(arguments.backup.run(&arguments.binary)));

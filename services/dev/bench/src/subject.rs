@@ -14,6 +14,8 @@ const MAX_IDLE_WINDOWS: usize = 50;
 
 pub struct ServerUnderTest {
     access: ServerCredentials,
+    /// Access that bypasses the gateway, to each replica that does not lead.
+    followers: Vec<Kubeconfig>,
     processes: Vec<i32>,
 }
 
@@ -29,14 +31,19 @@ impl ServerUnderTest {
         processes.extend(fleet.children("gateway")?);
         // The manager runs in the process of `roadstead up`.
         processes.push(fleet.pid()?.as_raw());
-        Ok(ServerUnderTest { access: ServerCredentials::Certificate(Box::new(config)), processes })
+        let access = ServerCredentials::Certificate(Box::new(config));
+        Ok(ServerUnderTest { access, followers: Vec::new(), processes })
+    }
+
+    pub fn with_followers(self, followers: Vec<Kubeconfig>) -> ServerUnderTest {
+        ServerUnderTest { followers, ..self }
     }
 
     /// Targets another API server. `processes` must include its database.
     pub fn external(url: &str, token: &str, processes: &[i32]) -> ServerUnderTest {
         let access =
             ServerCredentials::Token { url: url.trim_end_matches('/').to_owned(), token: token.to_owned() };
-        ServerUnderTest { access, processes: processes.to_vec() }
+        ServerUnderTest { access, followers: Vec::new(), processes: processes.to_vec() }
     }
 
     /// Creates a client with its own connections.
@@ -45,6 +52,11 @@ impl ServerUnderTest {
             ServerCredentials::Certificate(config) => ApiClient::new(config),
             ServerCredentials::Token { url, token } => ApiClient::with_token(url, token),
         }
+    }
+
+    /// Like [`ServerUnderTest::client`], but consecutive numbers connect to different followers, if there are any.
+    pub fn follower_client(&self, number: usize) -> Result<ApiClient> {
+        self.followers.iter().cycle().nth(number).map_or_else(|| self.client(), ApiClient::new)
     }
 
     /// Returns the total CPU time of the processes, in ticks of 10 ms.
@@ -58,18 +70,19 @@ impl ServerUnderTest {
 
     /// Reads the CPU time of the processes precisely enough to measure a single request.
     pub fn cpu(&self) -> Result<CpuReading> {
-        let mut thread_nanos = HashMap::new();
+        let mut threads = HashMap::new();
         for pid in &self.processes {
             for thread in std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
                 // A thread may exit during the scan.
                 let Ok(stat) = std::fs::read_to_string(thread.path().join("schedstat")) else { continue };
-                let Some((nanos, _)) = stat.split_once(' ') else { continue };
-                thread_nanos.insert(thread.file_name(), nanos.parse()?);
+                let [nanos, _, switches] = stat.split_whitespace().collect::<Vec<_>>()[..] else { continue };
+                let usage = ThreadUsage { nanos: nanos.parse()?, switches: switches.parse()? };
+                threads.insert(thread.file_name(), usage);
             }
         }
         // User and system time are rounded separately.
         let rounding_ticks = 2 * self.processes.len() as u64;
-        Ok(CpuReading { thread_nanos, ticks: self.cpu_ticks()?, rounding_ticks })
+        Ok(CpuReading { threads, ticks: self.cpu_ticks()?, rounding_ticks })
     }
 
     /// Waits until the server is idle, and returns the reading from the start of the idle period.
@@ -94,10 +107,17 @@ impl ServerUnderTest {
 
 /// The CPU time of a server's processes at one moment.
 pub struct CpuReading {
-    thread_nanos: HashMap<OsString, u64>,
+    threads: HashMap<OsString, ThreadUsage>,
     ticks: u64,
     /// The largest possible error in a difference of `ticks`.
     rounding_ticks: u64,
+}
+
+#[derive(Clone, Copy, Default)]
+struct ThreadUsage {
+    nanos: u64,
+    /// The number of times that the thread got a CPU.
+    switches: u64,
 }
 
 impl CpuReading {
@@ -105,11 +125,21 @@ impl CpuReading {
     /// exited. The processes' ticks include those, but are coarse. The result is the larger of the two lower
     /// bounds.
     pub fn since(&self, earlier: &CpuReading) -> Duration {
-        let threads = self.thread_nanos.iter().map(|(thread, nanos)| {
-            nanos.saturating_sub(earlier.thread_nanos.get(thread).copied().unwrap_or_default())
-        });
+        let nanos = self.growth_since(earlier, |usage| usage.nanos);
         let ticks = self.ticks.saturating_sub(earlier.ticks + self.rounding_ticks);
-        Duration::from_nanos(threads.sum()).max(Duration::from_millis(10 * ticks))
+        Duration::from_nanos(nanos).max(Duration::from_millis(10 * ticks))
+    }
+
+    /// Returns the number of context switches since `earlier`, without those of threads that have exited.
+    pub fn switches_since(&self, earlier: &CpuReading) -> u64 {
+        self.growth_since(earlier, |usage| usage.switches)
+    }
+
+    fn growth_since(&self, earlier: &CpuReading, counter: fn(ThreadUsage) -> u64) -> u64 {
+        let growth = self.threads.iter().map(|(thread, usage)| {
+            counter(*usage).saturating_sub(counter(earlier.threads.get(thread).copied().unwrap_or_default()))
+        });
+        growth.sum()
     }
 }
 
@@ -119,6 +149,26 @@ pub fn cpu_ticks(pid: i32) -> Result<u64> {
     let (_, rest) = stat.rsplit_once(") ").context("no stat")?;
     let fields: Vec<&str> = rest.split(' ').collect();
     Ok(fields[11].parse::<u64>()? + fields[12].parse::<u64>()?)
+}
+
+/// The time that all CPUs of the machine have spent, in ticks.
+pub struct MachineTicks {
+    idle: u64,
+    total: u64,
+}
+
+impl MachineTicks {
+    pub fn read() -> Result<MachineTicks> {
+        let stat = std::fs::read_to_string("/proc/stat")?;
+        // See proc_stat(5). The fourth and fifth numbers are idle time and the wait for I/O.
+        let ticks: Vec<u64> =
+            stat.split_whitespace().skip(1).take(8).map(str::parse).collect::<Result<_, _>>()?;
+        Ok(MachineTicks { idle: ticks[3] + ticks[4], total: ticks.iter().sum() })
+    }
+
+    pub fn idle_share_since(&self, earlier: &MachineTicks) -> f64 {
+        (self.idle - earlier.idle) as f64 / (self.total - earlier.total) as f64
+    }
 }
 
 /// Reads a size from `/proc/PID/status`, in bytes.

@@ -1,5 +1,7 @@
 //! Prints benchmark results as Markdown tables.
 
+use std::time::Duration;
+
 pub struct ResultRow {
     pub label: String,
     pub value: String,
@@ -34,4 +36,22 @@ pub fn print_cells<const N: usize>(header: [&str; N], rows: &[[String; N]]) {
     line(&header);
     println!("|{}", "---|".repeat(N));
     rows.iter().for_each(line);
+}
+
+/// Formats a time with three or four digits.
+pub fn format_time(time: Duration) -> String {
+    let micros = time.as_secs_f64() * 1e6;
+    if micros < 100.0 {
+        format!("{micros:.1} µs")
+    } else if micros < 10_000.0 {
+        format!("{micros:.0} µs")
+    } else {
+        format!("{:.1} ms", micros / 1000.0)
+    }
+}
+
+/// Sorts `samples`, and returns the one below which `share` of them lie. `None` if there are no samples.
+pub fn quantile(samples: &mut [Duration], share: f64) -> Option<Duration> {
+    samples.sort_unstable();
+    samples.get((samples.len() as f64 * share) as usize).copied()
 }

@@ -15,6 +15,7 @@ use super::watch::{ResumingWatch, string_field};
 use crate::load::{IN_FLIGHT, micros};
 use crate::scheduling;
 use crate::subject::ServerUnderTest;
+use crate::table::quantile;
 
 /// Scheduling has failed if no pod changes for this long.
 const BINDING_TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,6 +36,8 @@ pub struct FanOut {
     pub object: fn(usize) -> Value,
     pub numbers: Range<usize>,
     pub watchers: usize,
+    /// True if the watchers are spread over the followers, on a server that has any.
+    pub on_followers: bool,
     /// Without a fixed rate, a server with faster writes would get more events at once.
     pub interval: Duration,
 }
@@ -51,7 +54,8 @@ pub enum Load {
 pub struct Measurement {
     pub cpu_per_operation: Duration,
     pub per_second: f64,
-    /// `None` if the operations are not timed one by one.
+    /// The latencies are `None` if the operations are not timed one by one.
+    pub p50: Option<Duration>,
     pub p99: Option<Duration>,
     /// The body of the last response, which the floor sends too.
     pub response: Bytes,
@@ -92,8 +96,12 @@ impl Load {
         let list = api.get(&format!("{collection}?limit=1")).await?;
         let resource_version = list["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?;
         let mut watches = Vec::new();
-        for _ in 0..watchers {
-            watches.push(ResumingWatch::open(server.client()?, collection, resource_version).await?);
+        for number in 0..watchers {
+            let client = match self {
+                Load::FanOut(FanOut { on_followers: true, .. }) => server.follower_client(number)?,
+                _ => server.client()?,
+            };
+            watches.push(ResumingWatch::open(client, collection, resource_version).await?);
         }
         Ok((api, watches))
     }
@@ -130,11 +138,11 @@ async fn measure(
     let Outcome { operations, mut latencies, response } = work.await?;
     let elapsed = started.elapsed();
     let cpu = server.cpu_when_idle().await?.since(&before);
-    latencies.sort_unstable();
     Ok(Measurement {
         cpu_per_operation: cpu / u32::try_from(operations)?,
         per_second: operations as f64 / elapsed.as_secs_f64(),
-        p99: latencies.get(latencies.len() * 99 / 100).copied(),
+        p50: quantile(&mut latencies, 0.5),
+        p99: quantile(&mut latencies, 0.99),
         response,
     })
 }
@@ -148,6 +156,11 @@ impl Requests {
         build: impl Fn(usize) -> (String, Value) + 'static,
     ) -> Requests {
         Requests { method, headers: vec![header], numbers, in_flight: IN_FLIGHT, build: Box::new(build) }
+    }
+
+    /// Sends each request only after the response to the previous one.
+    pub fn one_at_a_time(self) -> Requests {
+        Requests { in_flight: 1, ..self }
     }
 
     /// Measures the requests alone, as [`Load::measure`] does.

@@ -11,22 +11,21 @@ mod upstream;
 mod watch;
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 use dev_testkit::{FleetOptions, TestFleet};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 
 use self::floor::FloorServer;
 use self::generator::Measurement;
 use self::plan::{Operation, Step};
 use self::upstream::UpstreamControlPlane;
+use crate::client_path::{self, ClientPath};
+use crate::profiler::Profiler;
 use crate::server::replicated_cluster_config;
 use crate::subject::ServerUnderTest;
-use crate::table::print_cells;
+use crate::table::{format_time, print_cells};
 
 /// The size of the warm-up, relative to the measured run.
 const WARM_UP_SCALE: f64 = 0.03;
@@ -43,18 +42,18 @@ pub struct CompareBench {
     /// Factor for the numbers of objects and requests in the sections `compare` and `curves`
     #[arg(long, default_value_t = 1.0, value_parser = parse_scale)]
     pub scale: f64,
-    /// Compare three replicas with three etcd members, instead of one with one
-    #[arg(long)]
-    three_replicas: bool,
+    /// The way in which the clients of the section `compare` reach Roadstead
+    #[arg(long, default_value = "handover")]
+    client_path: ClientPath,
     /// Measure the floor even without --upstream
     #[arg(long)]
     floor: bool,
     /// Time between the writes that watchers receive, in milliseconds
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     event_interval_ms: u64,
-    /// Directory in which `perf record` writes a profile of Roadstead for each row
+    /// Directory in which `perf record` writes a profile of Roadstead for each row of `compare` and `leases`
     #[arg(long, value_name = "DIR")]
-    profiles: Option<PathBuf>,
+    pub profiles: Option<PathBuf>,
 }
 
 fn parse_scale(text: &str) -> Result<f64, String> {
@@ -63,9 +62,8 @@ fn parse_scale(text: &str) -> Result<f64, String> {
 }
 
 impl CompareBench {
-    /// Measures each server and prints the table.
-    pub async fn run(&self, binary: &Path) -> Result<()> {
-        let replicas = if self.three_replicas { 3 } else { 1 };
+    /// Measures each server and prints the table. Upstream gets one etcd member for each replica.
+    pub async fn run(&self, binary: &Path, replicas: u8) -> Result<()> {
         let roadstead = {
             let options = FleetOptions { cells: replicas, demo: false, ..FleetOptions::default() };
             let fleet = TestFleet::start_binary(binary, options)?;
@@ -73,7 +71,10 @@ impl CompareBench {
             let cells = fleet.children("cell")?;
             let gateways = fleet.children("gateway")?;
             eprintln!("Roadstead's PIDs: cells {cells:?}, gateways {gateways:?}, manager {}", fleet.pid()?);
-            let server = ServerUnderTest::cluster(&fleet, config)?;
+
+            let followers = client_path::followers(&fleet, &config).await?;
+            let config = self.client_path.apply(&fleet, config).await?;
+            let server = ServerUnderTest::cluster(&fleet, config)?.with_followers(followers);
             self.measure("Roadstead", &server, self.profiles.as_deref()).await?
         };
 
@@ -96,7 +97,7 @@ impl CompareBench {
 
         let mut lines = Vec::new();
         for (index, row) in steps.iter().filter_map(|step| step.row.as_ref()).enumerate() {
-            let target = row.target.filter(|_| !self.three_replicas);
+            let target = if replicas == 1 { row.target } else { row.replicated_target };
             lines.push(cells(&row.label, target, &roadstead[index], upstream.get(index), floor.get(index)));
         }
 
@@ -108,6 +109,7 @@ impl CompareBench {
             "target",
             "floor",
             "times the floor",
+            "p50 latency",
             "p99 latency",
             "upstream's p99",
             "the floor's p99",
@@ -172,7 +174,7 @@ fn cells(
     roadstead: &Measurement,
     upstream: Option<&Measurement>,
     floor: Option<&Measurement>,
-) -> [String; 10] {
+) -> [String; 11] {
     let ours = roadstead.cpu_per_operation;
     let ratio = upstream.map(|upstream| upstream.cpu_per_operation.div_duration_f64(ours));
     let target = match (target, ratio) {
@@ -190,43 +192,11 @@ fn cells(
         target,
         time(floor.map(|floor| floor.cpu_per_operation)),
         factor(floor.map(|floor| ours.div_duration_f64(floor.cpu_per_operation))),
+        time(roadstead.p50),
         time(roadstead.p99),
         time(upstream.and_then(|upstream| upstream.p99)),
         time(floor.and_then(|floor| floor.p99)),
     ]
-}
-
-fn format_time(time: Duration) -> String {
-    let micros = time.as_secs_f64() * 1e6;
-    if micros < 100.0 {
-        format!("{micros:.1} µs")
-    } else if micros < 10_000.0 {
-        format!("{micros:.0} µs")
-    } else {
-        format!("{:.1} ms", micros / 1000.0)
-    }
-}
-
-/// A `perf record` of a server's processes. Dropping it ends the recording.
-struct Profiler(Child);
-
-impl Profiler {
-    fn start(server: &ServerUnderTest, directory: &Path, name: &str) -> Result<Profiler> {
-        std::fs::create_dir_all(directory)?;
-        let pids: Vec<String> = server.processes().iter().map(i32::to_string).collect();
-        let mut command = dev_testkit::command_with_death_signal("perf", Signal::SIGINT);
-        command.args(["record", "--quiet", "--no-buildid", "-g", "--pid", &pids.join(","), "--output"]);
-        command.arg(directory.join(format!("{name}.data"))).stdin(Stdio::null());
-        Ok(Profiler(dev_testkit::spawn_child(command)?))
-    }
-}
-
-impl Drop for Profiler {
-    fn drop(&mut self) {
-        // If `perf` has exited already, it has printed the reason.
-        let _ = kill(Pid::from_raw(self.0.id().cast_signed()), Signal::SIGINT);
-        let _ = self.0.wait();
-    }
 }
 
 #[cfg(test)]

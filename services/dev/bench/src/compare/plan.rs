@@ -27,7 +27,10 @@ pub enum Operation {
     MergePatch,
     Apply,
     Get,
+    CreateSerial,
+    GetSerial,
     Watch,
+    WatchFollowers,
     CreatePod,
     PatchPod,
     ListJson,
@@ -51,8 +54,21 @@ pub struct RowTitle {
     /// A unique name, for progress messages and file names.
     pub name: String,
     pub label: String,
-    /// The required ratio of upstream's CPU time to ours.
+    /// The required ratio of upstream's CPU time to ours, with one replica.
     pub target: Option<u32>,
+    /// The same with three replicas.
+    pub replicated_target: Option<u32>,
+}
+
+impl Operation {
+    fn replicated_target(self) -> Option<u32> {
+        use Operation::*;
+        match self {
+            CreateConfigmap | MergePatch | GetSerial | Schedule => Some(8),
+            CreateSerial | CreatePod | PatchPod => Some(6),
+            _ => None,
+        }
+    }
 }
 
 /// The objects of one kind in one namespace. They are numbered from 0 to `count`.
@@ -87,10 +103,11 @@ pub fn steps(namespace: &str, scale: f64, event_interval: Duration, selected: &[
     for operation in Operation::value_variants().iter().filter(|operation| selected.contains(operation)) {
         // These rows need the objects of an earlier row, which may not be selected.
         let needed = match operation {
-            MergePatch | Apply | Get => Some((CreateConfigmap, &maps)),
+            MergePatch | Apply | Get | GetSerial => Some((CreateConfigmap, &maps)),
             PatchPod | ListJson | ListProtobuf | ListTable | ListGzip => Some((CreatePod, &pods)),
             CustomApply | CustomList => Some((CustomCreate, &widgets)),
-            CreateConfigmap | CreatePod | CustomCreate | Watch | CustomWatch | Schedule => None,
+            CreateConfigmap | CreateSerial | CreatePod | CustomCreate => None,
+            Watch | WatchFollowers | CustomWatch | Schedule => None,
         };
         if let Some((creator, objects)) = needed
             && !selected.contains(&creator)
@@ -102,7 +119,12 @@ pub fn steps(namespace: &str, scale: f64, event_interval: Duration, selected: &[
 
         let name = operation.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
         let step = |suffix: &str, label: &str, target: Option<u32>, load: Load| Step {
-            row: Some(RowTitle { name: format!("{name}{suffix}"), label: label.to_owned(), target }),
+            row: Some(RowTitle {
+                name: format!("{name}{suffix}"),
+                label: label.to_owned(),
+                target,
+                replicated_target: operation.replicated_target(),
+            }),
             load,
         };
         let requests = |label: &str, target: u32, requests: Requests| {
@@ -117,14 +139,20 @@ pub fn steps(namespace: &str, scale: f64, event_interval: Duration, selected: &[
             ]
         };
 
+        let serial = |label: &str, requests: Requests| {
+            vec![step("", &format!("{label}, one at a time"), None, Load::Requests(requests.one_at_a_time()))]
+        };
+
+        let events_of = |objects: &Collection, numbers: Range<usize>| FanOut {
+            collection: objects.path.clone(),
+            object: objects.object,
+            numbers,
+            watchers: WATCHERS,
+            on_followers: false,
+            interval: event_interval,
+        };
         let fan_out = |objects: &Collection, what: &str, events: usize| {
-            let load = Load::FanOut(FanOut {
-                collection: objects.path.clone(),
-                object: objects.object,
-                numbers: objects.count..objects.count + events,
-                watchers: WATCHERS,
-                interval: event_interval,
-            });
+            let load = Load::FanOut(events_of(objects, objects.new_numbers(0, events)));
             vec![step("", &format!("watch {what}: {WATCHERS} watchers × {events} events"), Some(10), load)]
         };
 
@@ -133,7 +161,14 @@ pub fn steps(namespace: &str, scale: f64, event_interval: Duration, selected: &[
             MergePatch => requests("merge patch of a ConfigMap", 10, maps.merge_patches(0..n(5_000))),
             Apply => requests("server-side apply of a ConfigMap", 10, maps.applies(n(5_000))),
             Get => requests("get ConfigMap", 15, maps.gets(n(20_000))),
+            CreateSerial => serial("create ConfigMap", maps.creates(maps.new_numbers(1, n(3_000)))),
+            GetSerial => serial("get ConfigMap", maps.gets(n(5_000))),
             Watch => fan_out(&maps, "ConfigMaps", n(1_000)),
+            WatchFollowers => {
+                let events = events_of(&maps, maps.new_numbers(2, n(1_000)));
+                let load = Load::FanOut(FanOut { watchers: 2, on_followers: true, ..events });
+                vec![step("", "watch ConfigMaps on both followers", None, load)]
+            }
             CreatePod => requests("create Pod", 10, pods.creates(0..pods.count)),
             PatchPod => requests("strategic merge patch of a Pod", 10, pods.image_patches(n(3_000))),
             ListJson => lists(&pods, "pods as JSON", Some(24), &[("accept", JSON)]),
@@ -229,6 +264,12 @@ impl Collection {
             in_flight: 1,
             build: Box::new(move |_| (path.clone(), Value::Null)),
         })
+    }
+
+    /// Returns `count` numbers beyond the last object, for a row that adds objects. Each row has its own `block`.
+    fn new_numbers(&self, block: usize, count: usize) -> Range<usize> {
+        let first = (block + 1) * self.count;
+        first..first + count
     }
 
     /// Returns the path of an object. Numbers beyond the last object wrap around.

@@ -10,8 +10,6 @@ mod calls;
 mod node;
 mod objects;
 
-use std::collections::HashMap;
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -34,6 +32,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::calls::{CallLog, ClusterClient};
 use self::node::{NodeCounters, SimulatedNode};
+use crate::client_path::cell_addresses;
 use crate::load::IN_FLIGHT;
 use crate::table::ResultRow;
 use crate::{at_least_one, cell};
@@ -120,7 +119,9 @@ impl LargeClusterBench {
 
         let (address, route) = match fits_gateway {
             true => (config.address, "through the gateway"),
-            false => (cell_address(&fleet, &config).await?, "directly, because of the limit on open files"),
+            false => {
+                (cell_addresses(&fleet, &config).await?[0], "directly, because of the limit on open files")
+            }
         };
         let mut nodes = JoinSet::new();
         let started = Instant::now();
@@ -385,21 +386,6 @@ fn start_neighbor(api: ApiClient) -> Result<(CallLog, DropGuard)> {
     };
     std::thread::spawn(move || runtime.block_on(stop.run_until_cancelled(requests)));
     Ok(handles)
-}
-
-/// Returns the address of the cell's API port, from the routes that the gateway has saved.
-async fn cell_address(fleet: &TestFleet, config: &Kubeconfig) -> Result<SocketAddr> {
-    let path = fleet.data().join("gateway/routes.json");
-    let started = Instant::now();
-    loop {
-        let saved = std::fs::read(&path).unwrap_or_default();
-        let routes: HashMap<String, Vec<SocketAddr>> = serde_json::from_slice(&saved).unwrap_or_default();
-        if let Some(address) = routes.get(&config.server_name).and_then(|addresses| addresses.first()) {
-            return Ok(*address);
-        }
-        ensure!(started.elapsed() < TIMEOUT, "{} has no route to the cluster", path.display());
-        sleep(Duration::from_millis(100)).await;
-    }
 }
 
 fn deployments_path(namespace: &str) -> String {

@@ -1,7 +1,8 @@
-//! Measures what realistic tenants cost in one cell: to install, to keep active, and to wake.
+//! Measures what realistic tenants cost: to install, to keep active, and to wake.
 //!
 //! `packages` generates a tenant's CRDs and Helm Secrets, and `workload` simulates its nodes, pods and operators.
-//! Memory per tenant is the cell's growth divided by the number of tenants, so it includes what they share.
+//! Every cell has one replica of each tenant. Memory per replica is one cell's growth divided by the number of
+//! tenants, so it includes what they share. CPU time is that of all cells.
 
 mod packages;
 mod workload;
@@ -24,6 +25,7 @@ use self::packages::{CRD_COUNT, GROUPS};
 use crate::density::{DensityFleet, mebibytes};
 use crate::load::micros;
 use crate::rows::millis;
+use crate::subject::MachineTicks;
 use crate::table::ResultRow;
 use crate::{at_least_one, cell};
 
@@ -37,7 +39,7 @@ const WAKE_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, clap::Args)]
 pub struct TenantsBench {
-    /// Number of realistic tenants in one cell. The targets are defined for 300
+    /// Number of realistic tenants. The targets are defined for 300
     #[arg(long, default_value_t = 30, value_parser = at_least_one)]
     tenants: usize,
     /// Seconds for which the realistic tenants run before they are measured. With the default, the event history
@@ -47,9 +49,9 @@ pub struct TenantsBench {
 }
 
 impl TenantsBench {
-    pub async fn run(&self, binary: &Path) -> Result<Vec<ResultRow>> {
+    pub async fn run(&self, binary: &Path, replicas: u8) -> Result<Vec<ResultRow>> {
         // Lease renewals alone would let the clusters become idle, which stops their controllers.
-        let mut bench = DensityFleet::start(binary, 1, "0", "0").await?;
+        let mut bench = DensityFleet::start(binary, replicas, "0", "0").await?;
         let baseline_bytes = bench.memory("cell")?;
         bench.create(self.tenants).await?;
         let configs = bench.kubeconfigs(0..self.tenants).await?;
@@ -70,15 +72,15 @@ impl TenantsBench {
         let releases: Vec<Vec<Bytes>> = (0..RELEASES).map(release).collect();
         let tenants = || stream::iter(configs.iter().enumerate()).map(Ok);
 
-        let before = cell::cpu_ticks(&bench.fleet)?;
+        let before = cell::total_cpu_ticks(&bench.fleet)?;
         tenants()
             .try_for_each_concurrent(MAX_CONCURRENT_TENANTS, |(tenant, config)| {
                 install_packages(config, tenant, &releases[tenant % RELEASES])
             })
             .await?;
-        let installed = cell::cpu_ticks(&bench.fleet)?;
+        let installed = cell::total_cpu_ticks(&bench.fleet)?;
         tenants().try_for_each_concurrent(MAX_CONCURRENT_TENANTS, |(_, config)| read_schemas(config)).await?;
-        let published = cell::cpu_ticks(&bench.fleet)?;
+        let published = cell::total_cpu_ticks(&bench.fleet)?;
 
         let size = mebibytes(releases[0].iter().map(|definition| definition.len() as u64).sum());
         Ok(vec![
@@ -119,7 +121,13 @@ impl TenantsBench {
                 has_started.recv().await.context("a tenant did not start")?;
             }
             tokio::time::sleep(Duration::from_secs(self.tenants_settle_seconds)).await;
-            let cpu = bench.cpu_ms_per_second(CPU_WINDOW).await? / self.tenants as f64;
+
+            let before = (cell::total_cpu_ticks(&bench.fleet)?, MachineTicks::read()?);
+            tokio::time::sleep(CPU_WINDOW).await;
+            let cpu_ms = (cell::total_cpu_ticks(&bench.fleet)? - before.0) as f64 * 10.0;
+            let cpu = cpu_ms / CPU_WINDOW.as_secs_f64() / self.tenants as f64;
+            let idle_percent = 100.0 * MachineTicks::read()?.idle_share_since(&before.1);
+
             let bytes = bench.memory("cell")?.saturating_sub(baseline_bytes) / self.tenants as u64;
             eprintln!("each active tenant takes {} and {cpu:.2} ms/s", mebibytes(bytes));
 
@@ -129,13 +137,22 @@ impl TenantsBench {
             }
 
             let label = format!(
-                "the same, active for {} s with 3 nodes, 100 pods, {} watches and 5 leaders, memory each",
+                "the same, active for {} s with 3 nodes, 100 pods, {} watches and 5 leaders, memory per replica",
                 self.tenants_settle_seconds,
                 workload::WATCHES
             );
             anyhow::Ok(vec![
                 ResultRow::new(label, mebibytes(bytes), "under 8 MiB with 300"),
-                ResultRow::new("the same, CPU each", format!("{cpu:.2} ms/s"), "under 2 ms/s with 300"),
+                ResultRow::new(
+                    "the same, CPU each",
+                    format!("{cpu:.2} ms/s"),
+                    "under 2 ms/s with 300 and one replica",
+                ),
+                ResultRow::new(
+                    "the same, idle time of the machine",
+                    format!("{idle_percent:.0} %"),
+                    "a third",
+                ),
             ])
         };
 
@@ -150,7 +167,7 @@ impl TenantsBench {
     /// Wakes each cluster with a list of its largest custom resource, which needs the catalog and a schema.
     async fn wake(&self, bench: &DensityFleet, configs: &[Kubeconfig]) -> Result<Vec<ResultRow>> {
         bench.wait_for_all(Some(ActivityState::Hibernated)).await?;
-        let before = cell::cpu_ticks(&bench.fleet)?;
+        let before = cell::total_cpu_ticks(&bench.fleet)?;
         let mut wakes = Histogram::<u64>::new(3)?;
         for config in configs {
             let api = ApiClient::new(config)?;
@@ -161,7 +178,7 @@ impl TenantsBench {
             tokio::time::sleep(WAKE_INTERVAL).await;
         }
         bench.wait_for_all(Some(ActivityState::Hibernated)).await?;
-        let cpu = self.cpu_each(cell::cpu_ticks(&bench.fleet)? - before);
+        let cpu = self.cpu_each(cell::total_cpu_ticks(&bench.fleet)? - before);
         Ok(vec![
             ResultRow::new(
                 "the same without nodes, wake by a list of custom resources on a new connection, p50",

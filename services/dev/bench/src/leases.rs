@@ -1,0 +1,157 @@
+//! Measures a fleet's everyday traffic: many clusters, each of which sends a request now and then.
+//!
+//! Every cluster has one client that gets and renews a Lease, as client-go's leader election does. No two requests
+//! are due at the same time, so they share no message, sync or wake-up.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use dev_testkit::ApiClient;
+use futures::future::try_join_all;
+use reqwest::Method;
+use serde_json::json;
+use tokio::time::Instant;
+
+use crate::at_least_one;
+use crate::client_path::ClientPath;
+use crate::density::DensityFleet;
+use crate::profiler::Profiler;
+use crate::subject::ServerUnderTest;
+use crate::table::{format_time, print_cells, quantile};
+
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
+const RENEW_INTERVAL: Duration = Duration::from_millis(500);
+/// Time for the controllers of the new clusters to finish their first writes.
+const WARM_UP_TIME: Duration = Duration::from_secs(8);
+
+#[derive(Debug, clap::Args)]
+pub struct LeasesBench {
+    /// Number of clusters that get and renew a Lease twice a second
+    #[arg(long, default_value_t = 50, value_parser = at_least_one)]
+    lease_clusters: usize,
+    /// Seconds for which each run of the section `leases` is measured
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
+    lease_seconds: u64,
+    /// Replica counts of the section `leases`
+    #[arg(long, value_delimiter = ',', default_value = "1,3", value_parser = clap::value_parser!(u8).range(1..=5))]
+    lease_replicas: Vec<u8>,
+    /// Client paths of the section `leases`. A single replica is measured only with the first
+    #[arg(long, value_delimiter = ',', default_value = "handover,copy,follower")]
+    lease_paths: Vec<ClientPath>,
+}
+
+/// The latencies of all clusters' requests.
+#[derive(Default)]
+struct Latencies {
+    gets: Vec<Duration>,
+    renewals: Vec<Duration>,
+}
+
+impl LeasesBench {
+    /// Measures each number of replicas in a fleet of its own, and prints the table.
+    pub async fn run(&self, binary: &Path, profiles: Option<&Path>) -> Result<()> {
+        let mut lines = Vec::new();
+        for &replicas in &self.lease_replicas {
+            let bench = DensityFleet::start(binary, replicas, "0", "0").await?;
+            bench.create(self.lease_clusters).await?;
+            let configs = bench.kubeconfigs(0..self.lease_clusters).await?;
+            let server = ServerUnderTest::cluster(&bench.fleet, configs[0].clone())?;
+            for config in &configs {
+                ApiClient::new(config)?.create(LEASES, &json!({"metadata": {"name": "leader"}})).await?;
+            }
+
+            for path in self.lease_paths.iter().take(if replicas == 1 { 1 } else { usize::MAX }) {
+                let mut clients = Vec::new();
+                for config in &configs {
+                    clients.push(ApiClient::new(&path.apply(&bench.fleet, config.clone()).await?)?);
+                }
+                renew_all(&clients, WARM_UP_TIME).await?;
+
+                let name = format!("leases-{replicas}-{path:?}").to_lowercase();
+                let profiler = profiles.map(|directory| Profiler::start(&server, directory, &name));
+                let _profiler = profiler.transpose()?;
+                lines.push(self.measure(name, &server, &clients).await?);
+            }
+        }
+
+        let header = [
+            "replicas and client path",
+            "CPU time per request",
+            "context switches",
+            "get, p50",
+            "get, p99",
+            "renewal, p50",
+            "renewal, p99",
+        ];
+        print_cells(header, &lines);
+        Ok(())
+    }
+
+    async fn measure(
+        &self,
+        name: String,
+        server: &ServerUnderTest,
+        clients: &[ApiClient],
+    ) -> Result<[String; 7]> {
+        let before = server.cpu()?;
+        let mut latencies = renew_all(clients, Duration::from_secs(self.lease_seconds)).await?;
+        let after = server.cpu()?;
+
+        let requests = u32::try_from(latencies.gets.len() + latencies.renewals.len())?;
+        let time = |latencies: &mut [Duration], share| {
+            quantile(latencies, share).map(format_time).unwrap_or_default()
+        };
+        Ok([
+            name,
+            format_time(after.since(&before) / requests),
+            format!("{:.1}", after.switches_since(&before) as f64 / f64::from(requests)),
+            time(&mut latencies.gets, 0.5),
+            time(&mut latencies.gets, 0.99),
+            time(&mut latencies.renewals, 0.5),
+            time(&mut latencies.renewals, 0.99),
+        ])
+    }
+}
+
+/// Runs all clients for `duration`, spread evenly over the interval between renewals.
+async fn renew_all(clients: &[ApiClient], duration: Duration) -> Result<Latencies> {
+    let started = Instant::now();
+    let runs = clients.iter().enumerate().map(|(number, api)| {
+        let phase = RENEW_INTERVAL.mul_f64(number as f64 / clients.len() as f64);
+        renew_until(api, started + phase, started + duration)
+    });
+
+    let mut all = Latencies::default();
+    for latencies in try_join_all(runs).await? {
+        all.gets.extend(latencies.gets);
+        all.renewals.extend(latencies.renewals);
+    }
+    Ok(all)
+}
+
+async fn renew_until(api: &ApiClient, mut due: Instant, end: Instant) -> Result<Latencies> {
+    let path = format!("{LEASES}/leader");
+    let mut latencies = Latencies::default();
+    while due < end {
+        tokio::time::sleep_until(due).await;
+        due += RENEW_INTERVAL;
+
+        let started = Instant::now();
+        let mut lease = api.get(&path).await?;
+        latencies.gets.push(started.elapsed());
+
+        // The version differs from that of every earlier renewal, so no write is a no-op.
+        let version: u64 =
+            lease["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?.parse()?;
+        let renew_time = format!("2026-01-01T00:00:00.{:06}Z", version % 1_000_000);
+        lease["spec"] =
+            json!({"holderIdentity": "bench", "leaseDurationSeconds": 15, "renewTime": renew_time});
+
+        let started = Instant::now();
+        let (code, body) = api.call(Method::PUT, &path, Some(&lease)).await?;
+        ensure!(code == 200, "PUT {path}: {code} {body}");
+        latencies.renewals.push(started.elapsed());
+    }
+    Ok(latencies)
+}
