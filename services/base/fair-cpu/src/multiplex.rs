@@ -25,6 +25,9 @@ use crate::TenantShare;
 /// Time after which a batch ends, so that its output is sent and other clusters can run. A poll of this length is long.
 const BATCH_TIME: Duration = Duration::from_millis(1);
 
+/// The number of polls after which a batch ends if time must not matter.
+const BATCH_POLLS: u32 = 128;
+
 /// A future moves to its own task after this many long polls in a row. A single one often means only that the kernel
 /// preempted the thread, and a watch that had moved would pay for a second task with every event.
 const MAX_LONG_POLLS: u8 = 2;
@@ -60,7 +63,8 @@ enum Polling {
 /// executor.
 #[derive(Clone)]
 pub struct TaskMultiplexer {
-    share: TenantShare,
+    /// `None` if the futures belong to no cluster, or must not wait for its turn.
+    share: Option<TenantShare>,
     queue: Arc<Mutex<RunQueue>>,
 }
 
@@ -140,12 +144,23 @@ struct RunningTasks<'a> {
 impl TaskMultiplexer {
     /// Creates an executor. Futures that move to their own task run under `share`.
     pub fn new(share: TenantShare) -> TaskMultiplexer {
-        TaskMultiplexer { share, queue: Arc::default() }
+        TaskMultiplexer { share: Some(share), queue: Arc::default() }
+    }
+
+    /// Creates an executor for the long-lived parts of one component, which wake each other all the time. They stay in
+    /// it however long they run. Its decisions do not depend on the time, so a simulation can use it.
+    pub fn without_share() -> TaskMultiplexer {
+        TaskMultiplexer { share: None, queue: Arc::default() }
     }
 
     /// Adds a future. A panic in it ends only that future.
     pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
         enqueue(&self.queue, Runnable::New(Box::pin(future)));
+    }
+
+    /// Returns the current time, or `previous` if time must not matter.
+    fn now(&self, previous: Instant) -> Instant {
+        if self.share.is_some() { Instant::now() } else { previous }
     }
 
     /// Runs `main` and the added futures in the order in which they are woken, until `main` ends. The futures that
@@ -161,6 +176,7 @@ impl TaskMultiplexer {
             let _batch = BatchGuard;
             let started = Instant::now();
             let mut now = started;
+            let mut polls = 0;
             while let Some(runnable) = self.next_or_park(context.waker()) {
                 match runnable {
                     Runnable::Woken(MAIN) => {
@@ -175,10 +191,16 @@ impl TaskMultiplexer {
                     }
                 }
 
-                now = Instant::now();
-                let is_over = now - started >= BATCH_TIME || !tokio::task::coop::has_budget_remaining();
+                now = self.now(now);
+                polls += 1;
+                let is_long =
+                    if self.share.is_some() { now - started >= BATCH_TIME } else { polls >= BATCH_POLLS };
+                let is_over = is_long || !tokio::task::coop::has_budget_remaining();
                 if is_over && !self.queue.lock().ready.is_empty() {
-                    actions.postpone(started, now);
+                    // Without a clock, nothing would limit the delay of the actions.
+                    if self.share.is_some() {
+                        actions.postpone(started, now);
+                    }
                     // Not `yield_now`: only this thread could then resume the task, after polling other clusters.
                     context.waker().wake_by_ref();
                     return Poll::Pending;
@@ -213,13 +235,17 @@ impl RunningTasks<'_> {
         let outer = POLLING.replace(Polling::Multiplexed);
         let polled = catch_unwind(AssertUnwindSafe(|| task.waker.poll(task.future.as_mut())));
         let is_leaving = POLLING.replace(outer) == Polling::Leaving;
-        task.long_polls = if started.elapsed() >= BATCH_TIME { task.long_polls + 1 } else { 0 };
+        let is_long = self.multiplexer.now(started) - started >= BATCH_TIME;
+        task.long_polls = if is_long { task.long_polls + 1 } else { 0 };
         if !matches!(polled, Ok(Poll::Pending)) {
             self.tasks.remove(&id);
         } else if (is_leaving || task.long_polls >= MAX_LONG_POLLS)
             && let Some(task) = self.tasks.remove(&id)
         {
-            tokio::spawn(self.multiplexer.share.schedule(task.future));
+            match &self.multiplexer.share {
+                Some(share) => drop(tokio::spawn(share.schedule(task.future))),
+                None => drop(tokio::spawn(task.future)),
+            }
         }
     }
 }
