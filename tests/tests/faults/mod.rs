@@ -7,6 +7,7 @@
 mod cells;
 mod clients;
 mod fsync;
+mod lag;
 mod pause;
 mod refusals;
 mod rounds;

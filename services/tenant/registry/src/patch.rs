@@ -85,7 +85,7 @@ impl Registry {
 
         for () in attempts(ctx) {
             if let PatchRequest::Apply { document, .. } = patch
-                && self.entry(resource, target.namespace, name).is_none()
+                && self.is_missing(resource, target.namespace, name).await?
             {
                 match self.apply_new(ctx, resource, namespace, name, document).await {
                     Err(status) if status.is_already_exists() => {}

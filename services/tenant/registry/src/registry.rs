@@ -177,6 +177,29 @@ impl Registry {
         Ok(self.group.read_index().await.map_err(|cause| write_status(&cause))?.0)
     }
 
+    /// Like [`Registry::read_barrier`], but only on a follower, which applies a write some milliseconds after its
+    /// client got the response. Returns `None` on the leader.
+    pub(crate) async fn catch_up(&self) -> Result<Option<u64>, Status> {
+        if self.group.leader_term().is_some() {
+            return Ok(None);
+        }
+        self.read_barrier().await.map(Some)
+    }
+
+    /// Returns true if the object does not exist. A follower catches up before it says so.
+    pub(crate) async fn is_missing(
+        &self,
+        resource: &ResourceInfo,
+        namespace: &str,
+        name: &str,
+    ) -> Result<bool, Status> {
+        if self.entry(resource, namespace, name).is_some() {
+            return Ok(false);
+        }
+        self.catch_up().await?;
+        Ok(self.entry(resource, namespace, name).is_none())
+    }
+
     /// Returns true if `entry` has changed after a read barrier. Call it before responding to a request that
     /// turned out to write nothing: this replica may lag, and the group only checks the preconditions of
     /// writes. Controllers skip the check because they run on the leader and reconcile again anyway.

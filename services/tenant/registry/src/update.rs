@@ -127,32 +127,46 @@ impl Registry {
             unconditional: resource.strategy().allow_unconditional_update(),
         };
 
-        let is_missing = self.entry(resource, target.namespace, name).is_none();
-        if is_missing && resource.strategy().allow_create_on_update() {
-            if !object.uid().is_empty() {
-                return Err(Status::conflict(
-                    &resource.gvr,
-                    name,
-                    &format!(
-                        "Precondition failed: UID in precondition: {}, UID in object meta: ",
-                        object.uid()
-                    ),
-                ));
+        let may_create = resource.strategy().allow_create_on_update();
+        for () in attempts(ctx) {
+            if may_create && self.is_missing(resource, target.namespace, name).await? {
+                match self.create_on_update(ctx, &target, object.clone()).await {
+                    // Another writer created the object first, so update it instead.
+                    Err(status) if status.is_already_exists() => {}
+                    other => return other,
+                }
             }
 
-            self.authorize_create(ctx, resource, target.namespace, name)?;
-            let mut new = object.clone();
-            // There is no stored revision to compare with.
-            new.metadata_mut().remove("resourceVersion");
-            match self.create_decoded(ctx, resource, new, FieldTracking::Update).await {
-                // Another writer created the object first, so update it instead.
-                Err(status) if status.is_already_exists() => {}
-                other => return other,
+            match self.guaranteed_update(ctx, &target, &mut |_| Ok(object.clone())).await {
+                // The object was deleted after the lookup, or this follower had not applied its deletion.
+                Err(status)
+                    if may_create
+                        && status.is_not_found()
+                        && self.entry(resource, target.namespace, name).is_none() => {}
+                written => return Ok(WrittenObject { object: written?, created: false }),
             }
         }
+        Err(Status::stale(&resource.gvr, name))
+    }
 
-        let written = self.guaranteed_update(ctx, &target, &mut |_| Ok(object.clone())).await?;
-        Ok(WrittenObject { object: written, created: false })
+    /// Handles an update of a missing object, for a kind that allows it.
+    async fn create_on_update(
+        &self,
+        ctx: &RequestContext,
+        target: &UpdateTarget<'_>,
+        mut object: Document,
+    ) -> Result<WrittenObject, Status> {
+        let UpdateTarget { resource, namespace, name, .. } = *target;
+        if !object.uid().is_empty() {
+            let detail =
+                format!("Precondition failed: UID in precondition: {}, UID in object meta: ", object.uid());
+            return Err(Status::conflict(&resource.gvr, name, &detail));
+        }
+
+        self.authorize_create(ctx, resource, namespace, name)?;
+        // There is no stored revision to compare with.
+        object.metadata_mut().remove("resourceVersion");
+        self.create_decoded(ctx, resource, object, FieldTracking::Update).await
     }
 
     /// Reads the object, calls `mutate` to compute the new one, validates it and writes it. Retries after a
