@@ -17,6 +17,7 @@ use store_log::LogPosition;
 
 use crate::member::{Raft, RaftMember};
 use crate::membership::MembershipError;
+use crate::message::PeerRequest;
 use crate::reconfigure::{matched_index, unavailable, wait_for_metrics};
 use crate::transport::PeerStatus;
 use crate::types::{Metrics, ReplicaId, Vote, log_id};
@@ -40,6 +41,10 @@ impl RaftMember {
         let Some(guard) = self.use_if_open() else { return };
         let raft = &guard.0.raft;
         let tenant = self.tenant();
+        if !self.members().is_voter {
+            self.disclaim_leadership(raft).await;
+        }
+
         // This replica could not store its vote. If all disks have paused, the leader is no worse than it.
         let Some(rank) = self.election_rank(raft).filter(|_| !self.is_disk_slow()) else { return };
 
@@ -67,6 +72,23 @@ impl RaftMember {
         if is_candidate {
             wait_for_metrics(raft, VOTE_TIMEOUT, |metrics| metrics.current_leader.is_some()).await;
         }
+    }
+
+    /// Tells the voters that this learner does not lead, if it knows no leader. It may have led until a failed
+    /// transfer, and the voters would trust it for as long as its cell is up.
+    async fn disclaim_leadership(&self, raft: &Raft) {
+        if self.view(raft).leader.is_some() {
+            return;
+        }
+
+        // A pre-vote has no effect, except that its sender no longer counts as the leader.
+        let calls = self.replica.other_voters().into_iter().map(|(voter, _)| {
+            let vote = VoteRequest::new(Vote::new(0, self.replica.id), None);
+            self.call_peer(voter, PeerRequest::PreVote { vote, deposed: false })
+        });
+        let calls = futures::future::join_all(calls);
+        // The next campaign repeats them.
+        let _ = tokio::time::timeout(VOTE_TIMEOUT, calls).await;
     }
 
     /// Ends the lease of a failed leader. Returns false if the leader is alive. Raft would reject all votes
