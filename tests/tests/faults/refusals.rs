@@ -59,7 +59,7 @@ fn with_a_failing_follower(fault: impl AsyncFnOnce(&mut TestCells, usize) -> Res
 fn a_replayed_join_is_refused() -> Result<()> {
     // The join message that the first rebuilt cell sends. Bytes: format, no sender, any recipient, join,
     // membership version 0.
-    const JOIN: &[u8] = &[3, 0, 0, 9, 0];
+    const JOIN: &[u8] = &[4, 0, 0, 9, 0];
     with_cells(async |cells| {
         let load = ClientLoad::start(cells, 0).await?;
         let wiped = others(cells.leader().await?)[0];
@@ -175,7 +175,7 @@ async fn send_peer_message(
     let mut client = PeerClient::new(endpoint.tls_config(tls)?.connect().await?);
     let hello = Some(Hello { cell_id: text(from, "id")?, ..Hello::default() });
     let cluster_id = cells.cluster.parse::<ClusterId>()?.as_uuid().as_bytes().to_vec().into();
-    let calls = vec![PeerCall { id: 1, cluster_id, message: message.into() }];
+    let calls = vec![PeerCall { id: 1, cluster_id, message: message.into(), defer_response: false }];
     let frames = [PeerFrame { hello, ..PeerFrame::default() }, PeerFrame { calls, ..PeerFrame::default() }];
     let mut inbound = client.exchange(stream::iter(frames).chain(stream::pending())).await?.into_inner();
     loop {

@@ -25,7 +25,10 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result};
 use clap::Parser;
+use store_raft::ReadRule;
 use tracing_subscriber::filter::Targets;
+
+use crate::simulation::PlantedDefects;
 
 #[derive(Debug, Parser)]
 #[command(about = "Run the store under faults determined by a seed, and check its invariants")]
@@ -42,6 +45,32 @@ struct SimulatorArgs {
     /// Make disks acknowledge syncs without writing, to check that the simulation detects it
     #[arg(long)]
     lying_disks: bool,
+    /// Make the store break a rule of linearizable reads, to check that the simulation detects it
+    #[arg(long, value_name = "RULE", value_parser = clap::builder::PossibleValuesParser::new(READ_RULES.map(|(name, _)| name)))]
+    break_rule: Option<String>,
+}
+
+const READ_RULES: [(&str, ReadRule); 5] = [
+    ("majority", ReadRule::Majority),
+    ("both-voter-sets", ReadRule::BothVoterSets),
+    ("fresh-confirmation", ReadRule::FreshConfirmation),
+    ("commit-in-term", ReadRule::CommitInTerm),
+    ("published-term", ReadRule::PublishedTerm),
+];
+
+impl SimulatorArgs {
+    fn planted_defects(&self) -> PlantedDefects {
+        let rule = READ_RULES.iter().find(|(name, _)| self.break_rule.as_deref() == Some(name));
+        PlantedDefects { lying_disks: self.lying_disks, broken_read_rule: rule.map(|(_, rule)| *rule) }
+    }
+
+    /// Returns the arguments that run `seed` alone, with the same planted defects.
+    fn for_seed(&self, seed: u64) -> Vec<String> {
+        let mut arguments = vec!["--seed".to_owned(), seed.to_string()];
+        arguments.extend(self.lying_disks.then(|| "--lying-disks".to_owned()));
+        arguments.extend(self.break_rule.iter().map(|rule| format!("--break-rule={rule}")));
+        arguments
+    }
 }
 
 fn main() -> Result<ExitCode> {
@@ -50,25 +79,29 @@ fn main() -> Result<ExitCode> {
     Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn run_one(SimulatorArgs { seed, trace, lying_disks, .. }: SimulatorArgs) -> Result<bool> {
-    if let Some(targets) = trace {
+fn run_one(arguments: SimulatorArgs) -> Result<bool> {
+    let seed = arguments.seed;
+    let defects = arguments.planted_defects();
+    let command =
+        format!("cargo run -p dev-simulator -- {} --trace info", arguments.for_seed(seed).join(" "));
+    if let Some(targets) = arguments.trace {
         journal::init_tracing(targets);
     }
+
     let report = move |reason: String| {
-        let flag = if lying_disks { " --lying-disks" } else { "" };
         println!("seed {seed} FAILED at {} ms: {reason}", journal::now_ms());
-        println!("  reproduce: cargo run -p dev-simulator -- --seed {seed}{flag} --trace info");
+        println!("  reproduce: {command}");
     };
+    let report_panic = report.clone();
     // A runtime catches the panics of its tasks, which would hide openraft's assertion failures.
     std::panic::set_hook(Box::new(move |panic| {
-        report(panic.to_string());
+        report_panic(panic.to_string());
         std::process::exit(1);
     }));
     random::seed(seed);
     // Use a new thread, which has not yet drawn random keys for its hash maps. The stack is large because
     // futures are large in a debug build.
-    let thread =
-        std::thread::Builder::new().stack_size(64 << 20).spawn(move || simulation::run(lying_disks))?;
+    let thread = std::thread::Builder::new().stack_size(64 << 20).spawn(move || simulation::run(defects))?;
     let outcome = thread.join().expect("a panic ends the process");
     match &outcome {
         Ok(summary) => println!("seed {seed} ok: {summary}"),
@@ -82,7 +115,7 @@ fn run_many(arguments: &SimulatorArgs) -> Result<bool> {
     for seed in arguments.seed..arguments.seed.saturating_add(arguments.seeds) {
         // `/proc/self/exe` is the running binary, even if it is rebuilt during a long run.
         let mut command = Command::new("/proc/self/exe");
-        command.args(["--seed", &seed.to_string()]).args(arguments.lying_disks.then_some("--lying-disks"));
+        command.args(arguments.for_seed(seed));
         if !command.status().with_context(|| format!("failed to start seed {seed}"))?.success() {
             failed.push(seed);
         }

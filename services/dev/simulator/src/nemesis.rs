@@ -4,11 +4,14 @@
 //! faults would mask each other.
 
 use dev_invariants::WritePrecondition;
+use store_raft::{RaftGroup, ReadRule};
 
 use crate::cell::SimulatedMachine;
 use crate::disk::{DiskFault, SimulatedDisk};
 use crate::journal::{self, now_ms};
-use crate::world::{CELLS, SimulationState, UNRELIABLE_CELL, cell_id, choose_cells};
+use crate::world::{
+    CELLS, PendingSplit, SimulatedCluster, SimulationState, UNRELIABLE_CELL, cell_id, choose_cells,
+};
 use crate::{clients, random};
 
 /// The cluster and cell that a fault affects.
@@ -23,9 +26,12 @@ struct FaultTarget<'a> {
 type Fault = (&'static str, fn(FaultTarget<'_>));
 
 /// The number of entries at the start of [`FAULTS`] that depose a leader.
-const LEADER_FAULT_COUNT: usize = 5;
+const LEADER_FAULT_COUNT: usize = 6;
 
-const FAULTS: [Fault; 22] = [
+/// The duration of a fault that lasts until the other cells have elected a leader and have written something.
+const LONG_FAULT_MS: std::ops::Range<u64> = 1_500..3_000;
+
+const FAULTS: [Fault; 24] = [
     ("kill", |target| crash(target, DiskFault::Kill)),
     ("power-loss", |target| crash(target, DiskFault::PowerLoss)),
     ("blackout", |target| {
@@ -33,6 +39,7 @@ const FAULTS: [Fault; 22] = [
     }),
     ("pause", pause),
     ("partition", partition),
+    ("half-partition", half_partition),
     ("clock-jump", |target| {
         target.machines[target.cell].clock_jump_ms += random::pick(&[300, 5_000, 3_600_000])
     }),
@@ -49,6 +56,7 @@ const FAULTS: [Fault; 22] = [
     ("neighbor", noisy_neighbor),
     ("close", close),
     ("move", move_replicas),
+    ("split-move", split_move),
     ("transfer", transfer_leadership),
     ("rotate-data-key", rotate_data_key),
     ("rotate-provider-key", rotate_key_encryption_key),
@@ -56,6 +64,8 @@ const FAULTS: [Fault; 22] = [
 
 pub struct FaultInjector {
     faults: Vec<Fault>,
+    /// True if each fault hits a leader and is healed before the next one. A replaced leader then has time to do harm.
+    is_one_at_a_time: bool,
     max_interval_ms: u64,
     next_ms: u64,
     /// The time at which each cell's persistent faults are healed.
@@ -63,7 +73,7 @@ pub struct FaultInjector {
 }
 
 impl FaultInjector {
-    pub fn new() -> FaultInjector {
+    pub fn new(world: &SimulationState) -> FaultInjector {
         let mut faults: Vec<Fault> = (0..random::within(3..12)).map(|_| random::pick(&FAULTS)).collect();
         // Always include checkpoints, which would never be due in such a short run, and a leader change,
         // which most bugs need in order to appear.
@@ -71,8 +81,17 @@ impl FaultInjector {
             ("checkpoint", checkpoint as fn(FaultTarget<'_>)),
             random::pick(&FAULTS[..LEADER_FAULT_COUNT]),
         ]);
+
+        // Every fault also occurs without a broken rule. With one, leave out those that cannot reveal it.
+        let mut is_one_at_a_time = random::one_in(6);
+        if let Some(rule) = world.config.broken_read_rule {
+            is_one_at_a_time = rule != ReadRule::CommitInTerm;
+            faults = FAULTS.into_iter().filter(|(name, _)| revealing_faults(rule).contains(name)).collect();
+        }
+
         FaultInjector {
             faults,
+            is_one_at_a_time,
             max_interval_ms: random::pick(&[300, 600, 1_200]),
             next_ms: 0,
             heal_ms: [None; CELLS],
@@ -87,7 +106,8 @@ impl FaultInjector {
             }
         }
 
-        if now_ms() < self.next_ms {
+        (0..world.clusters.len()).for_each(|cluster| self.split_if_changing(world, machines, cluster));
+        if now_ms() < self.next_ms || (self.is_one_at_a_time && self.heal_ms.iter().any(Option::is_some)) {
             return;
         }
 
@@ -97,21 +117,66 @@ impl FaultInjector {
             now_ms() + random::within(0..random::pick(&[30, self.max_interval_ms, self.max_interval_ms]));
 
         let cluster = random::below(world.clusters.len());
-        let is_leader = |machine: &SimulatedMachine| {
-            machine
-                .cell()
-                .and_then(|cell| cell.group(cluster))
-                .is_some_and(|group| group.leader_term().is_some())
-        };
         let random_cell = random::pick(&world.clusters[cluster].placement.borrow().staying);
-        let cell = machines.iter().position(is_leader).filter(|_| random::one_in(2)).unwrap_or(random_cell);
+        let leader = find_leader(machines, cluster).map(|(cell, _)| cell);
+        let cell = leader.filter(|_| self.is_one_at_a_time || random::one_in(2)).unwrap_or(random_cell);
 
         let (name, inject) = random::pick(&self.faults);
         tracing::info!(cluster, cell, "{name}");
         journal::count(name);
-        self.heal_ms[cell].get_or_insert(now_ms() + random::within(200..4_000));
+        let duration_ms = random::within(if self.is_one_at_a_time { LONG_FAULT_MS } else { 200..4_000 });
+        self.heal_ms[cell].get_or_insert(now_ms() + duration_ms);
         inject(FaultTarget { world, machines, cluster, cell });
     }
+
+    /// Completes a [`split_move`] once the leader is about to change the voters. The leader and the joining cells are
+    /// cut off from the old voters, so that each side may have a majority of one of the two sets.
+    fn split_if_changing(&mut self, world: &SimulationState, machines: &[SimulatedMachine], cluster: usize) {
+        let SimulatedCluster { pending_split, placement, .. } = &world.clusters[cluster];
+        let Some((split, (leader, group))) = pending_split.get().zip(find_leader(machines, cluster)) else {
+            return;
+        };
+        let members = group.membership();
+        let mut joining = placement.borrow().staying.clone();
+        joining.retain(|cell| !members.voters.contains(&cell_id(*cell)));
+
+        match split {
+            PendingSplit::Joining
+                if joining.iter().all(|cell| members.learners.contains(&cell_id(*cell))) =>
+            {
+                pending_split.set(Some(PendingSplit::Joined { version: members.version }));
+            }
+            PendingSplit::Joined { version } if members.version > version => {
+                pending_split.set(Some(PendingSplit::Started { due_ms: now_ms() + random::within(0..30) }));
+            }
+            PendingSplit::Started { due_ms } if now_ms() >= due_ms => {
+                tracing::info!(cluster, leader, ?joining, "split");
+                pending_split.set(None);
+                let side = [joining, vec![leader]].concat();
+                cut_off(world, &side);
+                // Healing any cell would restore its links to the other side.
+                self.heal_ms = [Some(now_ms() + random::within(LONG_FAULT_MS)); CELLS];
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Returns the names of the faults under which a store that breaks `rule` is likely to return a stale read.
+fn revealing_faults(rule: ReadRule) -> &'static [&'static str] {
+    match rule {
+        ReadRule::Majority | ReadRule::FreshConfirmation => &["partition"],
+        ReadRule::BothVoterSets => &["split-move"],
+        ReadRule::CommitInTerm => &["kill", "delay", "slow-disk"],
+        ReadRule::PublishedTerm => &["pause", "half-partition"],
+    }
+}
+
+/// Returns a cell that considers itself the cluster's leader, and its replica.
+fn find_leader(machines: &[SimulatedMachine], cluster: usize) -> Option<(usize, RaftGroup)> {
+    let mut groups =
+        machines.iter().filter_map(|machine| Some((machine.number, machine.cell()?.group(cluster)?)));
+    groups.find(|(_, group)| group.leader_term().is_some())
 }
 
 /// Heals all faults of a machine's disk, clock and network links.
@@ -142,9 +207,23 @@ fn pause(target: FaultTarget<'_>) {
 }
 
 fn partition(target: FaultTarget<'_>) {
-    let side = [target.cell, random::pick(&[target.cell, random::below(CELLS)])];
+    cut_off(target.world, &[target.cell, random::pick(&[target.cell, random::below(CELLS)])]);
+}
+
+/// Cuts a cell off for long enough to replace it as a leader, and then restores only one of its links.
+fn half_partition(FaultTarget { world, machines, cluster, cell }: FaultTarget<'_>) {
+    cut_off(world, &[cell]);
+    let peer = random::pick(&world.clusters[cluster].placement.borrow().staying);
+    machines[cell].spawn(async move |process| {
+        tokio::time::sleep(random::millis(800..1_500)).await;
+        process.world.network.lock().cut.retain(|link| ![(cell, peer), (peer, cell)].contains(link));
+    });
+}
+
+/// Cuts all links between the cells of `side` and the others.
+fn cut_off(world: &SimulationState, side: &[usize]) {
     for other in (0..CELLS).filter(|other| !side.contains(other)) {
-        target.world.network.lock().cut.extend(side.iter().flat_map(|cell| [(*cell, other), (other, *cell)]));
+        world.network.lock().cut.extend(side.iter().flat_map(|cell| [(*cell, other), (other, *cell)]));
     }
 }
 
@@ -202,6 +281,12 @@ fn move_replicas(target: FaultTarget<'_>) {
         placement.generation += 1;
         tracing::info!(?placement);
     }
+}
+
+/// Starts a move, and splits the network in the middle of it. See [`FaultInjector::split_if_changing`].
+fn split_move(target: FaultTarget<'_>) {
+    target.world.clusters[target.cluster].pending_split.set(Some(PendingSplit::Joining));
+    move_replicas(target);
 }
 
 fn transfer_leadership(FaultTarget { world, machines, cluster, cell }: FaultTarget<'_>) {

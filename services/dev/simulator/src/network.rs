@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use store_raft::{PeerStatus, PeerTransport, TransportError};
+use store_raft::{PeerStatus, PeerTransport, ResponseUrgency, TransportError};
 use tokio::sync::oneshot;
 
 use crate::disk::SimulatedDisk;
@@ -24,6 +24,8 @@ use crate::world::{CELLS, cell_id, cell_number};
 
 const IDLE_TIMEOUT_MS: u64 = 600;
 const REDIAL_MS: u64 = 100;
+/// A deferred response waits for the next heartbeat at most.
+const HEARTBEAT_INTERVAL_MS: u64 = 150;
 
 #[derive(Default)]
 pub struct SimulatedNetwork {
@@ -53,9 +55,16 @@ struct Packet {
     due_ms: u64,
     from: usize,
     call: u64,
-    /// For a request, the boot ID of the destination process and the Raft group. `None` for a response.
-    request: Option<(u64, ClusterId)>,
+    /// For a request, its destination. `None` for a response.
+    request: Option<RequestHeader>,
     bytes: Bytes,
+}
+
+struct RequestHeader {
+    /// The boot ID of the destination process.
+    boot: u64,
+    tenant: ClusterId,
+    urgency: ResponseUrgency,
 }
 
 /// A request that has arrived.
@@ -64,6 +73,7 @@ pub struct IncomingCall {
     pub tenant: ClusterId,
     pub message: Bytes,
     number: u64,
+    urgency: ResponseUrgency,
 }
 
 impl SimulatedNetwork {
@@ -89,8 +99,8 @@ impl SimulatedNetwork {
         for Packet { from, call, request, bytes, .. } in self.in_flight[cell].extract_if(.., has_arrived) {
             journal::record((from, cell, &bytes));
             match request {
-                Some((boot, tenant)) if Some(boot) == self.responsive[cell] => {
-                    calls.push(IncomingCall { from, tenant, message: bytes, number: call });
+                Some(RequestHeader { boot, tenant, urgency }) if Some(boot) == self.responsive[cell] => {
+                    calls.push(IncomingCall { from, tenant, message: bytes, number: call, urgency });
                 }
                 Some(_) => {}
                 None => {
@@ -106,7 +116,11 @@ impl SimulatedNetwork {
     }
 
     pub fn respond(&mut self, cell: usize, call: &IncomingCall, bytes: Bytes) {
-        let due_ms = self.due_ms(cell, call.from);
+        let deferred_ms = match call.urgency {
+            ResponseUrgency::Prompt => 0,
+            ResponseUrgency::Deferred => random::within(0..HEARTBEAT_INTERVAL_MS),
+        };
+        let due_ms = self.due_ms(cell, call.from) + deferred_ms;
         self.in_flight[call.from].push(Packet {
             due_ms,
             from: cell,
@@ -154,6 +168,7 @@ impl PeerTransport for SimulatedTransport {
         cell: CellId,
         tenant: ClusterId,
         bytes: Bytes,
+        urgency: ResponseUrgency,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let mut network = self.network.lock();
         let from = self.cell;
@@ -167,7 +182,8 @@ impl PeerTransport for SimulatedTransport {
         let due_ms = network.due_ms(from, to);
         let (sender, receiver) = oneshot::channel();
         network.links[from][to].waiting.insert(call, sender);
-        network.in_flight[to].push(Packet { due_ms, from, call, request: Some((boot, tenant)), bytes });
+        let request = Some(RequestHeader { boot, tenant, urgency });
+        network.in_flight[to].push(Packet { due_ms, from, call, request, bytes });
         async move { receiver.await.map_err(|_| TransportError::Broken { cell, reason: "reset".to_owned() }) }
             .boxed()
     }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use anyhow::{Context, Result, anyhow, bail};
 use dev_invariants::{ClientRequest, ClientResponse, ClusterHistory, WritePrecondition};
-use store_raft::RaftGroup;
+use store_raft::{RaftGroup, ReadRule};
 use tokio::task::AbortHandle;
 
 use crate::cell::SimulatedMachine;
@@ -21,15 +21,24 @@ const FAULT_PHASE_MS: std::ops::Range<u64> = 3_000..15_000;
 /// Time limit for recovery after all faults are healed. It is several times the store's longest retry delay.
 const RECOVERY_TIMEOUT_MS: u64 = 60_000;
 
+/// Deliberate bugs, with which the simulation must fail.
+#[derive(Debug, Clone, Copy)]
+pub struct PlantedDefects {
+    pub lying_disks: bool,
+    pub broken_read_rule: Option<ReadRule>,
+}
+
 /// Runs the simulation with the seed set in `random`. Returns a summary, or an error that names the violated
 /// invariant.
-pub fn run(lying_disks: bool) -> Result<String> {
-    let world = Rc::new(SimulationState::new());
+pub fn run(defects: PlantedDefects) -> Result<String> {
+    let mut world = SimulationState::new();
+    world.config.broken_read_rule = defects.broken_read_rule;
+    let world = Rc::new(world);
     let machines = (0..CELLS)
         .map(|number| SimulatedMachine::new(number, SimulatedDisk::default(), world.clone()))
         .collect();
-    let mut simulation = Simulation { world, machines, watchers: BTreeMap::new() };
-    let outcome = simulation.run(lying_disks).map(|()| journal::summary());
+    let mut simulation = Simulation { world, machines, watchers: BTreeMap::new(), requests: Vec::new() };
+    let outcome = simulation.run(defects.lying_disks).map(|()| journal::summary());
     simulation.machines.iter_mut().for_each(|machine| machine.terminate(DiskFault::Kill));
     outcome
 }
@@ -39,6 +48,8 @@ struct Simulation {
     machines: Vec<SimulatedMachine>,
     /// By cluster and watcher.
     watchers: BTreeMap<(usize, usize), AbortHandle>,
+    /// The client requests of the fault phase.
+    requests: Vec<AbortHandle>,
 }
 
 impl Simulation {
@@ -62,7 +73,7 @@ impl Simulation {
     }
 
     fn run_fault_phase(&mut self) {
-        let mut nemesis = FaultInjector::new();
+        let mut nemesis = FaultInjector::new(&self.world);
         let end_ms = now_ms() + random::within(FAULT_PHASE_MS);
         let mut next_request_ms = vec![0; self.world.clusters.len()];
         while now_ms() < end_ms {
@@ -75,7 +86,9 @@ impl Simulation {
                 // heartbeats.
                 *next_ms = now_ms() + random::within(0..if random::one_in(30) { 3_000 } else { 80 });
                 let cell = random::pick(&self.cells(cluster));
-                self.send_request(cluster, cell, |history| clients::random_request(history, cell));
+                let request =
+                    self.send_request(cluster, cell, |history| clients::random_request(history, cell));
+                self.requests.extend(request.map(|(_, task)| task));
                 if random::one_in(10) {
                     self.watchers.get(&(cluster, random::below(WATCHERS))).inspect(|watch| watch.abort());
                 }
@@ -90,6 +103,10 @@ impl Simulation {
         let placement = &world.clusters[cluster].placement;
         let history = &world.clusters[cluster].history;
         self.run_until(cluster, "its membership change completes", |_| placement.borrow().is_settled())?;
+        // A write that is still being retried could change the state while it is compared.
+        self.run_until(cluster, "all requests have ended", |simulation| {
+            simulation.requests.iter().all(AbortHandle::is_finished)
+        })?;
 
         // Check convergence first without requests, then with reads. A write would bring a neglected replica
         // up to date and hide the bug.

@@ -42,6 +42,18 @@ pub struct SimulatedCluster {
     pub history: RefCell<ClusterHistory>,
     /// Events by revision, as last applied by any replica.
     pub events: RefCell<BTreeMap<u64, MutationEvent>>,
+    /// The progress of the nemesis toward a partition in the middle of a move.
+    pub pending_split: Cell<Option<PendingSplit>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub enum PendingSplit {
+    /// Some of the new cells are not learners yet.
+    Joining,
+    /// The leader is about to start the change of voters, which raises the membership above this version.
+    Joined { version: u64 },
+    /// The leader has started the change. It appends the joint membership one round trip later.
+    Started { due_ms: u64 },
 }
 
 /// The manager's view of a cluster's replicas.
@@ -79,6 +91,7 @@ impl SimulationState {
             }),
             history: RefCell::default(),
             events: RefCell::default(),
+            pending_split: Cell::new(None),
         };
         let clusters = (0..).zip([1, 3, random::pick(&[3, 5])]).map(cluster).collect();
 

@@ -77,3 +77,23 @@ fn detects_lying_disks_and_prints_a_reproduction_command() {
     let (_, arguments) = output.trim().rsplit_once(" -- ").expect("a command");
     assert_eq!(simulate(arguments), (false, output.clone()));
 }
+
+#[test]
+fn detects_each_broken_rule_of_reads() {
+    for rule in ["majority", "fresh-confirmation", "commit-in-term", "published-term"] {
+        check_broken_rule_is_detected(rule);
+    }
+}
+
+/// Only about one seed in twenty splits the network at the right moment of a change of voters.
+#[test]
+fn detects_each_broken_rule_of_reads_long() {
+    check_broken_rule_is_detected("both-voter-sets");
+}
+
+/// Runs seeds until one fails, and checks that the failure is a stale read.
+fn check_broken_rule_is_detected(rule: &str) {
+    let mut runs = (0..400).map(|seed| simulate(&format!("--seed {seed} --break-rule {rule}")));
+    let (_, output) = runs.find(|(passed, _)| !passed).unwrap_or_else(|| panic!("no seed detects {rule}"));
+    assert!(output.contains("violated: reads are linearizable"), "{rule}: {output}");
+}

@@ -226,12 +226,17 @@ async fn cell_without_replica_cannot_access_cluster() {
     let mut inbound = client.exchange(ReceiverStream::new(outbound)).await.unwrap().into_inner();
     inbound.message().await.unwrap().expect("its Hello");
     let cluster_id: bytes::Bytes = ClusterId::generate().as_uuid().as_bytes().to_vec().into();
-    let call = |id, cluster_id, message: &'static [u8]| PeerCall { id, cluster_id, message: message.into() };
+    let call = |id, cluster_id, message: &'static [u8]| PeerCall {
+        id,
+        cluster_id,
+        message: message.into(),
+        defer_response: false,
+    };
     let calls = vec![
         // A read-index request for a cluster that this cell does not host.
-        call(1, cluster_id.clone(), &[3, 1, 2, 7]),
+        call(1, cluster_id.clone(), &[4, 1, 2, 7, 0, 0]),
         call(2, cluster_id.clone(), b"\xff\xff\xff"),
-        call(3, bytes::Bytes::from_static(b"short"), &[3, 1, 2, 7]),
+        call(3, bytes::Bytes::from_static(b"short"), &[4, 1, 2, 7, 0, 0]),
     ];
     frames.send(PeerFrame { calls, beat: 5, ..PeerFrame::default() }).await.unwrap();
     let mut responses = Vec::new();
@@ -246,7 +251,7 @@ async fn cell_without_replica_cannot_access_cluster() {
     responses.sort_by_key(|response| response.id);
     let response_text = |index: usize| String::from_utf8_lossy(&responses[index].message).into_owned();
     assert!(response_text(0).contains("no replica"), "{}", response_text(0));
-    assert!(response_text(1).contains("format 255 is unknown, this build reads 3"), "{}", response_text(1));
+    assert!(response_text(1).contains("format 255 is unknown, this build reads 4"), "{}", response_text(1));
     assert_eq!(response_text(2), "");
 
     let open = RelayOpen { cluster_id, node: "n1".to_owned(), address: "127.0.0.1:10250".to_owned() };

@@ -118,6 +118,8 @@ pub(crate) struct LogState {
     pub(crate) queue: WriteQueue,
     /// True if a queued write is [`SyncUrgency::Now`].
     pub(crate) urgent: bool,
+    /// True while the writer will look at the queue within a second, without being woken.
+    pub(crate) is_writer_polling: bool,
     pub(crate) closing: bool,
     /// True if the writer should test the disk, unless it writes a batch first.
     pub(crate) probe_requested: bool,
@@ -283,7 +285,12 @@ impl WriteAheadLog {
         let frames =
             changes.into_iter().map(|change| apply_to_index(&mut state.index, group, change)).collect();
         // If an urgent write is queued, the writer has already been woken.
-        let needs_wake = !state.urgent && urgency != SyncUrgency::Deferred;
+        let needs_wake = !state.urgent
+            && match urgency {
+                SyncUrgency::Now => true,
+                SyncUrgency::Soon => !state.is_writer_polling,
+                SyncUrgency::Deferred => false,
+            };
         state.queue.push(group, WriteRequest { frames, done: Some(Box::new(done)) });
         state.urgent |= urgency == SyncUrgency::Now;
         drop(state);
@@ -313,16 +320,14 @@ impl WriteAheadLog {
         receiver.await.unwrap_or(Err(LogError::Closed))
     }
 
-    /// Waits until every readable entry of the group is durable. Usually returns immediately.
-    pub async fn wait_synced(&self, group: GroupId) -> Result<(), LogError> {
-        let has_queued = self
-            .shared
-            .state
-            .lock()
-            .index
-            .groups
-            .get(&group)
-            .is_some_and(|group_index| !group_index.queued_bodies.is_empty());
+    /// Waits until the group's readable entries and its values in `metadata_slots` are durable. Usually returns
+    /// immediately.
+    pub async fn wait_synced(&self, group: GroupId, metadata_slots: &[u8]) -> Result<(), LogError> {
+        let has_queued = self.shared.state.lock().index.groups.get(&group).is_some_and(|group_index| {
+            let mut records = metadata_slots.iter().filter_map(|slot| group_index.metadata.get(slot));
+            !group_index.queued_bodies.is_empty()
+                || records.any(|record| matches!(record.indexed.location, RecordLocation::Queued(_)))
+        });
         if has_queued { self.commit(group, Vec::new()).await } else { Ok(()) }
     }
 

@@ -58,6 +58,7 @@ pub(crate) struct LogWriter {
     buffer: Vec<u8>,
     /// Number of frames in the buffer.
     frames: u64,
+    /// The start of the period at whose end writes without urgency are synced. Each batch starts one.
     lazy_since: Option<Instant>,
     /// The time at which the last batch was taken.
     last_batch_at: Instant,
@@ -186,18 +187,20 @@ impl LogWriter {
     /// Returns the result for [`LogWriter::next_batch`], or the time to wait before checking again.
     fn due_batch(&mut self) -> ControlFlow<Option<Vec<WriteRequest>>, Duration> {
         let mut state = self.shared.state.lock();
+        let now = Instant::now();
         if state.queue.is_empty() {
-            self.lazy_since = None;
+            // Raft records its commit index a moment after each batch. That write need not wake this thread.
+            self.lazy_since = self.lazy_since.filter(|since| now < *since + LAZY_SYNC_DELAY);
+            state.is_writer_polling = self.lazy_since.is_some();
             if state.closing {
                 return ControlFlow::Break(None);
             }
-            return ControlFlow::Continue(if state.short_of_space {
-                FULL_DISK_RETRY_INTERVAL
-            } else {
-                Duration::MAX
-            });
+            let idle_time = self.lazy_since.map_or(Duration::MAX, |since| since + LAZY_SYNC_DELAY - now);
+            let max_time = if state.short_of_space { FULL_DISK_RETRY_INTERVAL } else { Duration::MAX };
+            return ControlFlow::Continue(idle_time.min(max_time));
         }
-        let now = Instant::now();
+
+        state.is_writer_polling = true;
         let mut due = if state.urgent { now } else { *self.lazy_since.get_or_insert(now) + LAZY_SYNC_DELAY };
         if state.queue.expects_more() {
             due = due.max(self.last_batch_at + BATCH_INTERVAL);
@@ -205,7 +208,8 @@ impl LogWriter {
         if now < due && !state.closing {
             return ControlFlow::Continue(due - now);
         }
-        (self.last_batch_at, self.lazy_since) = (now, None);
+        self.last_batch_at = now;
+        self.lazy_since = Some(now);
         state.busy_since = Some(now);
         ControlFlow::Break(Some(take_batch(&mut state)))
     }

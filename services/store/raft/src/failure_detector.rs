@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use base_ids::CellId;
 use parking_lot::Mutex;
-use store_log::LogPosition;
 use tokio::time::Instant;
 
 use crate::transport::PeerStatus;
@@ -38,9 +37,6 @@ pub(crate) struct FailureDetector {
     pub(crate) refused_pre_votes: tokio::sync::watch::Sender<usize>,
     /// Replicas to which the leader has stopped sending because their cells are down.
     pub(crate) down_replicas: Mutex<BTreeMap<ReplicaId, CellId>>,
-    /// For each replica, the newest term in which it acknowledged entries from this one, and the highest
-    /// index.
-    pub(crate) acknowledged: Mutex<BTreeMap<ReplicaId, LogPosition>>,
 }
 
 #[derive(Debug, Default)]
@@ -87,7 +83,6 @@ impl FailureDetector {
             salt,
             refused_pre_votes: Default::default(),
             down_replicas: Mutex::default(),
-            acknowledged: Mutex::default(),
         }
     }
 

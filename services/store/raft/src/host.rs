@@ -39,7 +39,7 @@ use crate::message::{PeerRequest, PeerResponse};
 use crate::replica::{LocalReplica, group_of, tenant_of};
 use crate::transport::PeerTransport;
 use crate::types::{CommandProposal, Membership, Payload, ReplicaLocation, StoredMembership, Vote, log_id};
-use crate::{HostError, RaftGroup, WriteError, codec, metadata, stall, tick};
+use crate::{HostError, RaftGroup, ReadRule, WriteError, codec, metadata, stall, tick};
 
 /// Provides the share to which a tenant's key space, log entries, checkpoints and snapshots are charged.
 pub trait ShareProvider: std::fmt::Debug + Send + Sync {
@@ -72,6 +72,8 @@ pub struct HostConfig {
     pub key_provider: Option<Arc<dyn KeyProvider>>,
     /// Without it, the CPU time and memory of replicas are not charged to their tenants.
     pub shares: Option<Arc<dyn ShareProvider>>,
+    /// Makes reads unsafe. Only the simulator sets it, to prove that it detects stale reads.
+    pub broken_read_rule: Option<ReadRule>,
 }
 
 impl HostConfig {
@@ -87,6 +89,7 @@ impl HostConfig {
             transport: None,
             key_provider: None,
             shares: None,
+            broken_read_rule: None,
         }
     }
 }
@@ -194,6 +197,7 @@ impl RaftHost {
                     in_flight: Arc::new(Semaphore::new(MAX_HOST_PERMITS)),
                     active_groups: Arc::default(),
                     registry: Arc::default(),
+                    flush_schedule: Arc::default(),
                     elections: Arc::new(Semaphore::new(MAX_CONCURRENT_ELECTIONS)),
                     disk_stalled,
                     disk_slow: Arc::default(),
@@ -481,8 +485,8 @@ impl RaftHost {
         let log = self.log.clone();
         let checkpoints = self.checkpoints.clone();
         // The group may have just been closed with writes still queued, and a sole voter applies every entry
-        // that it finds.
-        log.wait_synced(group_of(tenant)).await?;
+        // that it finds. A new replica's identity is readable even if its sync has failed.
+        log.wait_synced(group_of(tenant), &[metadata::IDENTITY]).await?;
         let share = self.share(tenant);
         let replica_share = share.clone();
         let loaded = crate::blocking::spawn_for(share.as_ref(), "loading the replica", move || {
@@ -497,7 +501,8 @@ impl RaftHost {
         self.config.shares.as_ref().map(|shares| shares.share(tenant))
     }
 
-    fn new_member(&self, replica: LocalReplica, founder: bool) -> Result<Arc<RaftMember>, HostError> {
+    fn new_member(&self, mut replica: LocalReplica, founder: bool) -> Result<Arc<RaftMember>, HostError> {
+        replica.broken_read_rule = self.config.broken_read_rule;
         Ok(Arc::new(RaftMember::new(replica, self.resources.clone(), founder)?))
     }
 
@@ -526,7 +531,7 @@ impl RaftHost {
             if self.stalled_for().is_some() {
                 return match request {
                     // A failure would make the caller hold an election, although its own disk may have paused too.
-                    PeerRequest::ReadIndex => PeerResponse::More.encode(),
+                    PeerRequest::ReadIndex { .. } => PeerResponse::More.encode(),
                     _ => failed(DISK_STALLED.to_owned()),
                 };
             }
@@ -557,6 +562,13 @@ impl RaftHost {
             }
             member.handle_message(from, address, request).await.encode()
         })
+    }
+
+    /// Returns true if [`RaftHost::receive`] computes for only a moment on `message`, and may be canceled at any
+    /// point. Such a message needs no task of its own. Handling it never waits for a lock on the tenant's key space.
+    pub fn is_brief(&self, tenant: ClusterId, message: &[u8]) -> bool {
+        PeerRequest::is_brief(message)
+            && self.opened_member(tenant).is_some_and(|member| member.raft_if_open().is_some())
     }
 
     /// Deletes a tenant's replica and all its data on disk. Also removes the files of an unknown tenant,
@@ -740,8 +752,8 @@ fn raft_configs(retained_entries: u64) -> Result<RaftConfigs, HostError> {
             enable_tick: false,
             enable_heartbeat: false,
             enable_elect: false,
-            // Heartbeats are sent only to confirm leadership. This value is the timeout for their responses. It
-            // exceeds the time after which a silent cell counts as down, so that a slow link still works.
+            // Heartbeats are sent only on demand. This value is the timeout for their responses. It exceeds the
+            // time after which a silent cell counts as down, so that a slow link still works.
             heartbeat_interval: 900,
             heartbeat_min_interval: Some(0),
             // The timeout for a vote.

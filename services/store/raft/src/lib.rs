@@ -10,7 +10,8 @@
 //! little more than its objects.
 //!
 //! A group has a single replica ([`RaftHost::create`]) or one on each of several cells
-//! ([`RaftHost::create_replicated`], [`RaftHost::join`]). Any replica accepts reads and writes (`route`).
+//! ([`RaftHost::create_replicated`], [`RaftHost::join`]). Any replica accepts writes (`route`) and
+//! reads (`read_index`). A leader waits only for its fastest followers (`replication`).
 //! Failure detection is between cells, not per group (`failure_detector`), and uses the same interface as
 //! Raft messages ([`PeerTransport`], [`RaftHost::receive`]).
 //!
@@ -27,6 +28,7 @@ mod election;
 mod encryption;
 mod error;
 mod failure_detector;
+mod followers;
 mod group;
 mod hibernate;
 mod host;
@@ -38,9 +40,12 @@ mod metadata;
 mod network;
 mod offline;
 mod progress;
+mod read_index;
 mod reconfigure;
 mod replica;
+mod replication;
 mod route;
+mod runtime;
 mod sender_check;
 mod stall;
 mod storage;
@@ -56,4 +61,5 @@ pub use key_file::{FixedKey, KeyFile};
 pub use membership::{AssignedCells, GroupMembers, MembershipError};
 pub use offline::{OfflineHost, ReplayedReplica, ReplicaDiskUsage};
 pub use progress::ReplicaProgress;
-pub use transport::{PeerStatus, PeerTransport, TransportError};
+pub use read_index::ReadRule;
+pub use transport::{PeerStatus, PeerTransport, ResponseUrgency, TransportError};

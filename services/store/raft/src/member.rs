@@ -25,15 +25,18 @@ use tokio::time::Instant;
 use crate::failure_detector::{FailureDetector, GroupView, LeaderTerm};
 use crate::membership::MembershipRegistry;
 use crate::message::{MessageAddress, PeerRequest, PeerResponse};
-use crate::network::GroupNetwork;
+use crate::network::{GroupLinks, GroupNetwork};
+use crate::read_index::ReadIndexBatcher;
 use crate::reconfigure::wait_for_metrics;
 use crate::replica::LocalReplica;
-use crate::route::{IncomingSnapshot, ReadIndexBatcher};
+use crate::replication::FlushSchedule;
+use crate::route::IncomingSnapshot;
+use crate::runtime::InstanceTasks;
 use crate::storage::{self, LogStore, StateMachine};
 use crate::tick::ActiveGroups;
-use crate::transport::{PeerStatus, PeerTransport};
+use crate::transport::{PeerStatus, PeerTransport, ResponseUrgency};
 use crate::types::{Metrics, RaftTypes, ReplicaId};
-use crate::{HostError, WriteError};
+use crate::{HostError, WriteError, metadata};
 
 /// The retry delay suggested to callers after a failure with unknown result.
 const RETRY_AFTER_MS: u64 = 1000;
@@ -65,6 +68,7 @@ pub(crate) struct HostResources {
     pub(crate) in_flight: Arc<Semaphore>,
     pub(crate) active_groups: Arc<ActiveGroups>,
     pub(crate) registry: Arc<MembershipRegistry>,
+    pub(crate) flush_schedule: Arc<FlushSchedule>,
     /// Limits the number of concurrent elections.
     pub(crate) elections: Arc<Semaphore>,
     pub(crate) disk_stalled: watch::Receiver<bool>,
@@ -97,6 +101,7 @@ pub(crate) struct RaftMember {
     founder: AtomicBool,
     leadership: watch::Sender<Option<Term>>,
     pub(crate) failure_detector: Arc<FailureDetector>,
+    pub(crate) links: Arc<GroupLinks>,
     pub(crate) read_index_batcher: ReadIndexBatcher,
     /// The snapshot that is being received, if any.
     pub(crate) incoming_snapshot: Mutex<Option<IncomingSnapshot>>,
@@ -156,6 +161,7 @@ impl RaftMember {
             transport,
             in_flight,
             registry,
+            flush_schedule,
             elections,
             active_groups,
             disk_stalled,
@@ -165,14 +171,27 @@ impl RaftMember {
         let unreadable = |error: std::io::Error| HostError::Consensus { tenant, reason: error.to_string() };
 
         let vote = replica.vote().map_err(unreadable)?;
+        replica.publish_term(vote.map_or(0, |vote| vote.leader_id.term));
         let leader_vote = vote.filter(|vote| {
             vote.committed && vote.leader_id.voted_for == replica.id && replica.is_sole_voter()
         });
         let (leadership, _) = watch::channel(leader_vote.map(|vote| Term(vote.leader_id.term)));
         let salt = crc32fast::hash(&[tenant.as_uuid().as_bytes(), &replica.id.to_le_bytes()[..]].concat());
 
+        let replica = Arc::new(replica);
+        let failure_detector = Arc::new(FailureDetector::new(salt));
+        let links = Arc::new(GroupLinks {
+            replica: replica.clone(),
+            transport: transport.clone(),
+            failure_detector: failure_detector.clone(),
+            followers: Default::default(),
+            registry: registry.clone(),
+            active_groups: active_groups.clone(),
+            flush_schedule,
+        });
+
         Ok(RaftMember {
-            replica: Arc::new(replica),
+            replica,
             raft_configs,
             active_groups,
             transport,
@@ -190,7 +209,8 @@ impl RaftMember {
             closed: AtomicBool::new(false),
             founder: AtomicBool::new(founder),
             leadership,
-            failure_detector: Arc::new(FailureDetector::new(salt)),
+            failure_detector,
+            links,
             read_index_batcher: ReadIndexBatcher::default(),
             incoming_snapshot: Mutex::default(),
             leader_log_end: parking_lot::Mutex::default(),
@@ -314,31 +334,24 @@ impl RaftMember {
     /// Opens Raft. The caller holds `raft_lock`. With `keep_leadership`, a leader with peers stays leader.
     async fn start_raft(&self, keep_leadership: bool) -> Result<RaftGuard, WriteError> {
         self.drain_direct_writes().await?;
-        // Raft assumes that all entries in the log are durable and, for a sole voter, committed.
+        // Raft assumes that its vote and all entries are durable, and that a sole voter's entries are committed.
         self.replica
             .log
-            .wait_synced(self.replica.group)
+            .wait_synced(self.replica.group, &[metadata::VOTE])
             .await
             .map_err(|error| unavailable(error.to_string()))?;
 
         let generation = self.replica.next_generation();
         let machine = StateMachine { replica: self.replica.clone(), generation };
         let store = LogStore { replica: self.replica.clone() };
-        let network = GroupNetwork {
-            tenant: self.tenant(),
-            transport: self.transport.clone(),
-            failure_detector: self.failure_detector.clone(),
-            me: self.replica.id,
-            registry: self.registry.clone(),
-            active_groups: self.active_groups.clone(),
-        };
+        let network = GroupNetwork(self.links.clone());
 
         let keep_leadership = keep_leadership || self.replica.is_sole_voter();
         let configs = &self.raft_configs;
         let config = if keep_leadership { configs.single_voter.clone() } else { configs.with_peers.clone() };
-        let raft = Raft::new(self.replica.id, config, network, store, machine)
-            .await
-            .map_err(|fatal| unavailable(fatal.to_string()))?;
+        let tasks = InstanceTasks::start();
+        let starting = Box::pin(Raft::new(self.replica.id, config, network, store, machine));
+        let raft = tasks.clone().enter(starting).await.map_err(|fatal| unavailable(fatal.to_string()))?;
         if self.has_peers() && generation > 1 {
             // Until its first metrics update, a new instance reports no leader, even if the previous one knew
             // the leader.
@@ -358,7 +371,7 @@ impl RaftMember {
         *self.open_raft.write() = Some(open);
 
         if self.transport.is_some() {
-            tokio::spawn(follow_leadership(
+            tasks.spawn(follow_leadership(
                 guard.0.raft.clone(),
                 generation,
                 self.replica.clone(),
@@ -473,9 +486,10 @@ impl RaftMember {
         };
 
         let leader_term = self.current_leader().filter(|(_, leader)| *leader == replica);
-        let is_read_index = matches!(request, PeerRequest::ReadIndex);
+        let is_read_index = matches!(request, PeerRequest::ReadIndex { .. });
         let address = MessageAddress { from: self.replica.id, to: replica };
-        let response = match transport.call(cell, self.tenant(), request.encode(address)).await {
+        let call = transport.call(cell, self.tenant(), request.encode(address), ResponseUrgency::Prompt);
+        let response = match call.await {
             Ok(response) => {
                 PeerResponse::decode(&response).map_err(|error| PeerCallError::Lost(error.to_string()))?
             }
@@ -490,9 +504,7 @@ impl RaftMember {
             return Ok(PeerResponse::NotLeader);
         }
 
-        if let PeerResponse::ReadAt { position: Some(position) } | PeerResponse::Written { position } =
-            &response
-        {
+        if let PeerResponse::ReadAt { position } | PeerResponse::Written { position } = &response {
             self.observe_leader_log(*position);
         }
 

@@ -11,7 +11,16 @@ use crate::codec;
 use crate::types::{LogId, RaftTypes, ReplicaId, Vote, log_id, position};
 
 /// The message format version.
-const FORMAT: u8 = 3;
+const FORMAT: u8 = 4;
+
+/// The kinds of request that everyday traffic consists of.
+const APPEND: u8 = 1;
+const WRITE: u8 = 6;
+const READ_INDEX: u8 = 7;
+const TERM: u8 = 12;
+
+/// A message of this size holds a few objects. However well it is compressed, it expands to at most 2 MiB.
+const MAX_BRIEF_BYTES: usize = 8 << 10;
 
 /// The sending and receiving replicas of a request. Cell IDs alone would not distinguish a rebuilt replica
 /// from the lost one.
@@ -59,8 +68,14 @@ pub(crate) enum PeerRequest {
     Write {
         entry: Bytes,
     },
-    /// Requests the position that must be applied before a linearizable read.
-    ReadIndex,
+    /// Requests the position that must be applied before a linearizable read. It has the sender's published term and
+    /// the index of its last applied entry.
+    ReadIndex {
+        term: u64,
+        applied: u64,
+    },
+    /// Requests the replica's published term, to confirm a read.
+    Term,
     Describe,
     /// Requests admission as a learner. It succeeds at most once, because admission increases the membership
     /// version.
@@ -92,7 +107,10 @@ pub(crate) enum PeerResponse {
         position: LogPosition,
     },
     ReadAt {
-        position: Option<LogPosition>,
+        position: LogPosition,
+    },
+    Term {
+        term: u64,
     },
     /// The request had no effect, because this replica is not the leader.
     NotLeader,
@@ -114,6 +132,17 @@ pub(crate) enum PeerResponse {
 }
 
 impl PeerRequest {
+    /// See [`crate::RaftHost::is_brief`].
+    pub(crate) fn is_brief(message: &[u8]) -> bool {
+        let mut reader = WireReader::new(message);
+        let mut read_kind = || {
+            reader.expect_format(FORMAT)?;
+            let _address = (reader.varint()?, reader.varint()?);
+            reader.byte()
+        };
+        message.len() <= MAX_BRIEF_BYTES && matches!(read_kind(), Ok(APPEND | READ_INDEX | TERM))
+    }
+
     pub(crate) fn encode(&self, address: MessageAddress) -> Bytes {
         let mut writer = WireWriter::default();
         writer.byte(FORMAT);
@@ -122,7 +151,7 @@ impl PeerRequest {
 
         match self {
             PeerRequest::Append(append) => {
-                writer.byte(1);
+                writer.byte(APPEND);
                 write_vote(&mut writer, &append.vote);
                 write_log_id(&mut writer, append.prev_log_id.as_ref());
                 write_log_id(&mut writer, append.leader_commit.as_ref());
@@ -150,10 +179,15 @@ impl PeerRequest {
                 writer.bytes(part);
             }
             PeerRequest::Write { entry } => {
-                writer.byte(6);
+                writer.byte(WRITE);
                 writer.bytes(entry);
             }
-            PeerRequest::ReadIndex => writer.byte(7),
+            PeerRequest::ReadIndex { term, applied } => {
+                writer.byte(READ_INDEX);
+                writer.varint(*term);
+                writer.varint(*applied);
+            }
+            PeerRequest::Term => writer.byte(TERM),
             PeerRequest::Describe => writer.byte(8),
             PeerRequest::CheckEpoch => writer.byte(11),
             PeerRequest::Join { version } => {
@@ -181,14 +215,13 @@ impl PeerRequest {
         let address = MessageAddress { from: reader.varint()?, to: reader.varint()? };
 
         let request = match reader.byte()? {
-            1 => {
+            APPEND => {
                 let vote = read_vote(&mut reader)?;
                 let prev_log_id = read_log_id(&mut reader)?;
                 let leader_commit = read_log_id(&mut reader)?;
                 let mut entries = Vec::new();
                 for _ in 0..reader.count(4)? {
-                    let entry_position = codec::read_position(&mut reader)?
-                        .ok_or_else(|| reader.invalid("an entry without a position"))?;
+                    let entry_position = read_position(&mut reader)?;
                     entries.push(codec::decode_entry(entry_position, reader.slice()?)?);
                 }
                 PeerRequest::Append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
@@ -202,8 +235,9 @@ impl PeerRequest {
                 total: reader.varint()?,
                 part: reader.bytes()?,
             },
-            6 => PeerRequest::Write { entry: reader.bytes()? },
-            7 => PeerRequest::ReadIndex,
+            WRITE => PeerRequest::Write { entry: reader.bytes()? },
+            READ_INDEX => PeerRequest::ReadIndex { term: reader.varint()?, applied: reader.varint()? },
+            TERM => PeerRequest::Term,
             8 => PeerRequest::Describe,
             11 => PeerRequest::CheckEpoch,
             9 => PeerRequest::Join { version: reader.varint()? },
@@ -262,7 +296,11 @@ impl PeerResponse {
             }
             PeerResponse::ReadAt { position: log_position } => {
                 writer.byte(11);
-                codec::write_position(&mut writer, *log_position);
+                codec::write_position(&mut writer, Some(*log_position));
+            }
+            PeerResponse::Term { term } => {
+                writer.byte(17);
+                writer.varint(*term);
             }
             PeerResponse::NotLeader => writer.byte(12),
             PeerResponse::NoSpace => writer.byte(13),
@@ -304,11 +342,9 @@ impl PeerResponse {
             7 => PeerResponse::Transfer { accepted: reader.byte()? != 0 },
             8 => PeerResponse::Failed { reason: reader.text()?.to_owned() },
             9 => PeerResponse::More,
-            10 => match codec::read_position(&mut reader)? {
-                Some(log_position) => PeerResponse::Written { position: log_position },
-                None => return Err(reader.invalid("a write at no position")),
-            },
-            11 => PeerResponse::ReadAt { position: codec::read_position(&mut reader)? },
+            10 => PeerResponse::Written { position: read_position(&mut reader)? },
+            11 => PeerResponse::ReadAt { position: read_position(&mut reader)? },
+            17 => PeerResponse::Term { term: reader.varint()? },
             12 => PeerResponse::NotLeader,
             13 => PeerResponse::NoSpace,
             14 => PeerResponse::Described(GroupStatus {
@@ -333,6 +369,10 @@ fn write_vote(writer: &mut WireWriter, vote: &Vote) {
 
 fn read_vote(reader: &mut WireReader<'_>) -> Result<Vote, DecodeError> {
     codec::decode_vote(reader.slice()?)
+}
+
+fn read_position(reader: &mut WireReader<'_>) -> Result<LogPosition, DecodeError> {
+    codec::read_position(reader)?.ok_or_else(|| reader.invalid("a missing position"))
 }
 
 fn write_log_id(writer: &mut WireWriter, id: Option<&LogId>) {

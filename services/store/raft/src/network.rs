@@ -11,6 +11,9 @@ use std::time::Duration;
 use base_backoff::ExponentialBackoff;
 use base_ids::{CellId, ClusterId};
 use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{FutureExt, Stream, StreamExt};
 use openraft::alias::{SnapshotOf, VoteOf};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption};
@@ -19,15 +22,17 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
-use store_log::LogPosition;
 
 use crate::failure_detector::FailureDetector;
+use crate::followers::{AppendExtent, Followers};
 use crate::membership::MembershipRegistry;
 use crate::message::{MessageAddress, PeerRequest, PeerResponse};
+use crate::replica::LocalReplica;
+use crate::replication::{self, AppendOutcome, FlushSchedule};
 use crate::storage::SnapshotSource;
 use crate::tick::ActiveGroups;
-use crate::transport::{PeerStatus, PeerTransport, TransportError};
-use crate::types::{RaftTypes, ReplicaId, ReplicaLocation, position};
+use crate::transport::{PeerStatus, PeerTransport, ResponseUrgency, TransportError};
+use crate::types::{RaftTypes, ReplicaLocation, position};
 
 /// Timeout for an append. It is long because the replica's disk may be busy, and an earlier retry would only
 /// add load.
@@ -45,28 +50,35 @@ const UP_BACKOFF: ExponentialBackoff =
 /// because every attempt reads entries from disk, and thousands of groups retry a dead cell.
 const DOWN_BACKOFF: Duration = Duration::from_secs(3);
 
-/// Creates the peer links of one group.
-pub(crate) struct GroupNetwork {
-    pub(crate) tenant: ClusterId,
+/// The state that the links of one replica to its peers share.
+pub(crate) struct GroupLinks {
+    pub(crate) replica: Arc<LocalReplica>,
     pub(crate) transport: Option<Arc<dyn PeerTransport>>,
     pub(crate) failure_detector: Arc<FailureDetector>,
-    pub(crate) me: ReplicaId,
+    pub(crate) followers: Followers,
     pub(crate) registry: Arc<MembershipRegistry>,
     pub(crate) active_groups: Arc<ActiveGroups>,
+    pub(crate) flush_schedule: Arc<FlushSchedule>,
 }
+
+impl GroupLinks {
+    fn status_of(&self, cell: CellId) -> PeerStatus {
+        self.transport.as_ref().map_or(PeerStatus::Down, |transport| transport.peer_status(cell))
+    }
+}
+
+/// Creates the peer links of one group.
+pub(crate) struct GroupNetwork(pub(crate) Arc<GroupLinks>);
 
 /// The client for one replica on another cell.
 #[derive(Clone)]
 pub(crate) struct PeerLink {
+    pub(crate) group: Arc<GroupLinks>,
     tenant: ClusterId,
     cell: CellId,
-    transport: Option<Arc<dyn PeerTransport>>,
-    failure_detector: Arc<FailureDetector>,
     address: MessageAddress,
     /// True once the replica was found to lack an entry of an earlier term.
     is_lagging: bool,
-    registry: Arc<MembershipRegistry>,
-    active_groups: Arc<ActiveGroups>,
 }
 
 impl PeerLink {
@@ -77,16 +89,25 @@ impl PeerLink {
         request: PeerRequest,
         timeout: Duration,
     ) -> Result<PeerResponse, RPCError<RaftTypes>> {
-        let Some(transport) = &self.transport else {
+        self.call_with(ResponseUrgency::Prompt, request, timeout).await
+    }
+
+    async fn call_with(
+        &self,
+        urgency: ResponseUrgency,
+        request: PeerRequest,
+        timeout: Duration,
+    ) -> Result<PeerResponse, RPCError<RaftTypes>> {
+        let Some(transport) = &self.group.transport else {
             let message =
                 format!("{} hosts a replica, but this host has no connection to other cells", self.cell);
             return Err(Unreachable::from_string(message).into());
         };
-        if self.registry.is_removed(self.tenant, self.address.from) {
+        if self.group.registry.is_removed(self.tenant, self.address.from) {
             return Err(Unreachable::from_string("this replica is no longer a member").into());
         }
 
-        let pending_response = transport.call(self.cell, self.tenant, request.encode(self.address));
+        let pending_response = transport.call(self.cell, self.tenant, request.encode(self.address), urgency);
         let encoded = match tokio::time::timeout(timeout, pending_response).await {
             Ok(Ok(encoded)) => encoded,
             Ok(Err(error @ TransportError::Unreachable { .. })) => {
@@ -99,7 +120,7 @@ impl PeerLink {
         match PeerResponse::decode(&encoded) {
             Ok(PeerResponse::Failed { reason }) => Err(Unreachable::from_string(reason).into()),
             Ok(PeerResponse::Removed { reason }) => {
-                self.registry.mark_removed(self.tenant, self.address.from, &reason);
+                self.group.registry.mark_removed(self.tenant, self.address.from, &reason);
                 Err(Unreachable::from_string(reason).into())
             }
             Ok(response) => Ok(response),
@@ -107,32 +128,89 @@ impl PeerLink {
         }
     }
 
-    /// Returns the highest index that the replica has acknowledged in `term`, or 0 if there is none.
-    fn acknowledged_index(&self, term: u64) -> u64 {
-        let newest = self.failure_detector.acknowledged.lock().get(&self.address.to).copied();
-        newest.filter(|newest| newest.term == term).map_or(0, |newest| newest.index)
+    /// Returns true if a client waits for this message. `sent_commit` is the commit index of the previous one.
+    pub(crate) fn is_urgent(&self, append: AppendExtent, sent_commit: u64) -> bool {
+        let followers = &self.group.followers;
+        if append.commit > sent_commit && followers.is_waiting(self.address.to, sent_commit) {
+            return true;
+        }
+        if !append.has_entries() || append.last == append.commit {
+            return false;
+        }
+
+        // The entries are not committed yet. With the leader, the faster half of the other voters is a majority.
+        let voters = self.group.replica.other_voters();
+        let ranked = followers.rank(voters.iter().map(|(id, cell)| (*id, self.group.status_of(*cell))));
+        ranked[..voters.len().div_ceil(2)].contains(&self.address.to)
+    }
+
+    /// Sends entries, without those that the replica probably has.
+    pub(crate) async fn send_entries(
+        &mut self,
+        rpc: AppendEntriesRequest<RaftTypes>,
+        urgency: ResponseUrgency,
+    ) -> Result<AppendEntriesResponse<RaftTypes>, RPCError<RaftTypes>> {
+        // A new leader finds the end of a replica's log by binary search, and sends the entries that it
+        // visits. The replica almost always has them already, and matching their last entry proves as much as
+        // sending them.
+        let term = rpc.vote.leader_id.term;
+        let acknowledged = self.group.followers.acknowledged_index(self.address.to, term);
+        let likely_present = rpc.entries.partition_point(|entry| {
+            let entry_position = position(&entry.log_id);
+            (acknowledged > 0 && entry_position.index <= acknowledged)
+                || (entry_position.term < term && !self.is_lagging)
+        });
+        if let ([.., last], rest) = rpc.entries.split_at(likely_present) {
+            let shortened_request =
+                AppendEntriesRequest { prev_log_id: Some(last.log_id), entries: rest.to_vec(), ..rpc };
+            match self.append(shortened_request, urgency).await? {
+                AppendEntriesResponse::Conflict => self.is_lagging = true,
+                response => return Ok(response),
+            }
+        }
+        self.append(rpc, urgency).await
     }
 
     async fn append(
         &self,
         rpc: AppendEntriesRequest<RaftTypes>,
+        urgency: ResponseUrgency,
     ) -> Result<AppendEntriesResponse<RaftTypes>, RPCError<RaftTypes>> {
-        let term = rpc.vote.leader_id.term;
-        let previous = rpc.prev_log_id.map_or(0, |log_id| log_id.index());
-        let index = rpc.entries.last().map_or(previous, |entry| entry.log_id.index());
-        let acknowledged_index = self.acknowledged_index(term);
-        match self.call(PeerRequest::Append(rpc), APPEND_TIMEOUT).await? {
-            PeerResponse::Append(AppendEntriesResponse::Success) => {
-                let mut acknowledged = self.failure_detector.acknowledged.lock();
-                let newest = acknowledged.entry(self.address.to).or_default();
-                *newest = LogPosition { term, index }.max(*newest);
-                Ok(AppendEntriesResponse::Success)
+        let followers = &self.group.followers;
+        let replica = self.address.to;
+        let append = extent_of(&rpc);
+        // Such a message only asks whether the replica is alive, and the heartbeats between the cells answer that.
+        if followers.knows(replica, append) && self.group.status_of(self.cell) != PeerStatus::Down {
+            return Ok(AppendEntriesResponse::Success);
+        }
+
+        if let Some(commit) = &rpc.leader_commit {
+            // The follower may apply it earlier than the leader does.
+            self.group.replica.expose_commit(position(commit));
+        }
+        followers.record_sending(replica, append);
+        let acknowledged_index = followers.acknowledged_index(replica, append.term);
+        let response = self.call_with(urgency, PeerRequest::Append(rpc), APPEND_TIMEOUT).await;
+        match response {
+            Ok(PeerResponse::Append(AppendEntriesResponse::Success)) => {
+                followers.record_success(replica, append);
             }
+            _ => {
+                followers.record_failure(replica);
+                self.group.active_groups.mark_dirty(self.tenant);
+            }
+        }
+
+        match response? {
             // The replica's disk was rolled back, including its votes. It must be rebuilt under a new ID.
             PeerResponse::Append(AppendEntriesResponse::Conflict)
-                if (1..=acknowledged_index).contains(&previous) =>
+                if (1..=acknowledged_index).contains(&append.previous) =>
             {
-                self.call(PeerRequest::Reverted { index: previous }, APPEND_TIMEOUT).await?;
+                self.call(PeerRequest::Reverted { index: append.previous }, APPEND_TIMEOUT).await?;
+                Err(unexpected_response_error().into())
+            }
+            // Our replicas accept all entries of a message or none.
+            PeerResponse::Append(AppendEntriesResponse::PartialSuccess(_)) => {
                 Err(unexpected_response_error().into())
             }
             PeerResponse::Append(response) => Ok(response),
@@ -165,6 +243,13 @@ impl PeerLink {
     }
 }
 
+pub(crate) fn extent_of(rpc: &AppendEntriesRequest<RaftTypes>) -> AppendExtent {
+    let previous = rpc.prev_log_id.map_or(0, |log_id| log_id.index());
+    let last = rpc.entries.last().map_or(previous, |entry| entry.log_id.index());
+    let commit = rpc.leader_commit.map_or(0, |log_id| log_id.index()).min(last);
+    AppendExtent { term: rpc.vote.leader_id.term, previous, last, commit }
+}
+
 fn unexpected_response_error() -> NetworkError<RaftTypes> {
     NetworkError::from_string("the response does not match the request")
 }
@@ -174,14 +259,11 @@ impl RaftNetworkFactory<RaftTypes> for GroupNetwork {
 
     async fn new_client(&mut self, target: u64, node: &ReplicaLocation) -> PeerLink {
         PeerLink {
-            tenant: self.tenant,
+            group: self.0.clone(),
+            tenant: self.0.replica.tenant,
             cell: node.cell,
-            transport: self.transport.clone(),
-            failure_detector: self.failure_detector.clone(),
-            address: MessageAddress { from: self.me, to: target },
+            address: MessageAddress { from: self.0.replica.id, to: target },
             is_lagging: false,
-            registry: self.registry.clone(),
-            active_groups: self.active_groups.clone(),
         }
     }
 }
@@ -193,13 +275,9 @@ impl RaftNetworkV2<RaftTypes> for PeerLink {
         let link = self.clone();
         let mut delays = UP_BACKOFF.delays();
         Some(Backoff::new(std::iter::repeat_with(move || {
-            if link
-                .transport
-                .as_ref()
-                .is_some_and(|transport| transport.peer_status(link.cell) == PeerStatus::Down)
-            {
-                link.failure_detector.down_replicas.lock().insert(link.address.to, link.cell);
-                link.active_groups.mark_dirty(link.tenant);
+            if link.group.status_of(link.cell) == PeerStatus::Down {
+                link.group.failure_detector.down_replicas.lock().insert(link.address.to, link.cell);
+                link.group.active_groups.mark_dirty(link.tenant);
                 return DOWN_BACKOFF;
             }
             delays.next_delay()
@@ -211,25 +289,18 @@ impl RaftNetworkV2<RaftTypes> for PeerLink {
         rpc: AppendEntriesRequest<RaftTypes>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<RaftTypes>, RPCError<RaftTypes>> {
-        // A new leader finds the end of a replica's log by binary search, and sends the entries that it
-        // visits. The replica almost always has them already, and matching their last entry proves as much as
-        // sending them.
-        let term = rpc.vote.leader_id.term;
-        let acknowledged = self.acknowledged_index(term);
-        let likely_present = rpc.entries.partition_point(|entry| {
-            let entry_position = position(&entry.log_id);
-            (acknowledged > 0 && entry_position.index <= acknowledged)
-                || (entry_position.term < term && !self.is_lagging)
-        });
-        if let ([.., last], rest) = rpc.entries.split_at(likely_present) {
-            let shortened_request =
-                AppendEntriesRequest { prev_log_id: Some(last.log_id), entries: rest.to_vec(), ..rpc };
-            match self.append(shortened_request).await? {
-                AppendEntriesResponse::Conflict => self.is_lagging = true,
-                response => return Ok(response),
-            }
-        }
-        self.append(rpc).await
+        self.send_entries(rpc, ResponseUrgency::Prompt).await
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        requests: S,
+        _option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendOutcome>, RPCError<RaftTypes>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<RaftTypes>> + OptionalSend + Unpin + 'static,
+    {
+        std::future::ready(Ok(replication::append_stream(self, requests.boxed()))).boxed()
     }
 
     async fn vote(
@@ -248,10 +319,10 @@ impl RaftNetworkV2<RaftTypes> for PeerLink {
         rpc: VoteRequest<RaftTypes>,
         option: RPCOption,
     ) -> Result<VoteResponse<RaftTypes>, RPCError<RaftTypes>> {
-        let request = PeerRequest::PreVote { vote: rpc, deposed: self.failure_detector.is_deposed() };
+        let request = PeerRequest::PreVote { vote: rpc, deposed: self.group.failure_detector.is_deposed() };
         let result = self.call(request, option.hard_ttl()).await;
         if !matches!(&result, Ok(PeerResponse::Vote(response)) if response.vote_granted) {
-            self.failure_detector.refused_pre_votes.send_modify(|refusals| *refusals += 1);
+            self.group.failure_detector.refused_pre_votes.send_modify(|refusals| *refusals += 1);
         }
         match result? {
             PeerResponse::Vote(response) => Ok(response),

@@ -175,9 +175,9 @@ impl MembershipChange<'_> {
         let raft = &self.guard.0.raft;
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: *self.base.log_id() };
         let work = async {
-            // Confirm leadership first: a quiet leader has no lease, and a leader without a quorum should not
-            // append an entry.
-            self.member.confirm_leadership(raft).await.map_err(unavailable)?;
+            // A leader without a quorum should not append an entry.
+            self.member.renew_lease(raft).await.map_err(unavailable)?;
+
             raft.change_membership_if(change, true, [unchanged]).await.map_err(|error| match error {
                 RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => MembershipError::NotLeader,
                 RaftError::APIError(ClientWriteError::PreconditionFailed(_)) => MembershipError::Busy,

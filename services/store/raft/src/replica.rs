@@ -7,11 +7,12 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base_fair_cpu::TenantShare;
 use base_ids::{CellId, ClusterId};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use store_log::{GroupId, LogPosition, SpaceShortageGuard, WriteAheadLog};
 use store_mvcc::{ApplyError, ApplyResult, KeySpace, KeySpaceLimits, Term};
 use tokio::sync::watch;
@@ -21,7 +22,7 @@ use crate::checkpoint::{self, Checkpoint, CheckpointMode, CheckpointStore, Saved
 use crate::codec;
 use crate::encryption::{self, ReplicaCipher};
 use crate::types::{ApplyResponse, Entry, Payload, ReplicaId, StoredMembership, Vote, log_id, position};
-use crate::{HostError, metadata};
+use crate::{HostError, ReadRule, metadata};
 
 /// Number of entries read per batch during replay. It only bounds memory.
 const REPLAY_BATCH_ENTRIES: u64 = 16;
@@ -51,6 +52,13 @@ pub(crate) struct LocalReplica {
     pub(crate) cipher: Option<ReplicaCipher>,
     /// `None` on a host that does not charge its tenants.
     pub(crate) share: Option<TenantShare>,
+    /// See [`crate::HostConfig::broken_read_rule`].
+    pub(crate) broken_read_rule: Option<ReadRule>,
+    /// The newest term in which this replica has voted or followed a leader, or is about to.
+    published_term: AtomicU64,
+    /// Locked while the key space changes, and by code that needs it to match `progress`. That can take seconds.
+    applying: Mutex<()>,
+    /// Never locked during work on the disk or the key space, because tasks that serve all clusters read it.
     progress: Mutex<ApplyProgress>,
     /// Entries that are appended but not yet applied, so that applying does not read the disk. The in-flight
     /// limit bounds their size.
@@ -70,6 +78,8 @@ pub(crate) struct LocalReplica {
 #[derive(Clone, Default)]
 struct ApplyProgress {
     applied: Option<LogPosition>,
+    /// See [`LocalReplica::expose_commit`].
+    exposed_commit: Option<LogPosition>,
     membership: StoredMembership,
     /// Incremented each time Raft is opened. A task left over from an earlier instance has an old value and
     /// cannot apply entries.
@@ -143,6 +153,9 @@ impl LocalReplica {
             checkpoints,
             cipher,
             share: None,
+            broken_read_rule: None,
+            published_term: AtomicU64::new(0),
+            applying: Mutex::default(),
             progress: Mutex::default(),
             recent: Mutex::default(),
             next_to_apply: watch::Sender::new(0),
@@ -245,7 +258,7 @@ impl LocalReplica {
                 let entry = codec::decode_record(self.cipher.as_ref(), record).map_err(|error| {
                     HostError::Entry { tenant: self.tenant, index, reason: error.to_string() }
                 })?;
-                self.apply_locked(&mut self.progress.lock(), &entry);
+                self.apply_locked(&self.applying.lock(), &entry);
                 next_index = index + 1;
                 if matches!(entry.payload, Payload::Membership(_)) {
                     break;
@@ -257,6 +270,7 @@ impl LocalReplica {
 
     /// Starts a new generation, for a new Raft instance. Earlier generations can no longer apply entries.
     pub(crate) fn next_generation(&self) -> u64 {
+        let _applying = self.applying.lock();
         let mut progress = self.progress.lock();
         progress.generation += 1;
         // Entries that the previous instance appended but did not apply are on disk.
@@ -276,16 +290,14 @@ impl LocalReplica {
     }
 
     fn apply_once(&self, generation: u64, entry: &Entry) -> io::Result<ApplyResponse> {
-        let mut progress = self.progress.lock();
-        if progress.generation != generation {
-            return Err(io::Error::other("this Raft instance has been closed"));
-        }
+        let applying = self.lock_for_generation(generation)?;
         let entry_position = position(&entry.log_id);
-        if progress.applied.is_some_and(|applied| entry_position.index <= applied.index) {
+        if self.applied().is_some_and(|applied| entry_position.index <= applied.index) {
             return Ok(ApplyResponse(None));
         }
-        let reply = self.apply_locked(&mut progress, entry);
-        drop(progress);
+        let reply = self.apply_locked(&applying, entry);
+        drop(applying);
+
         let mut recent = self.recent.lock();
         while recent.front().is_some_and(|first| first.log_id.index() <= entry_position.index) {
             recent.pop_front();
@@ -296,6 +308,18 @@ impl LocalReplica {
         Ok(reply)
     }
 
+    /// Locks `applying`. Fails if `generation` may no longer change the key space.
+    fn lock_for_generation(&self, generation: u64) -> io::Result<MutexGuard<'_, ()>> {
+        let applying = self.applying.try_lock().unwrap_or_else(|| {
+            crate::runtime::release_woken_tasks();
+            self.applying.lock()
+        });
+        if self.generation() != generation {
+            return Err(io::Error::other("this Raft instance has been closed"));
+        }
+        Ok(applying)
+    }
+
     /// Applies one of the initial entries of a new group.
     pub(crate) fn apply_initial_entry(
         &self,
@@ -303,25 +327,26 @@ impl LocalReplica {
         payload: Payload,
     ) -> Result<(), ApplyError> {
         let entry = Entry { log_id: log_id(entry_position), payload };
-        match self.apply_locked(&mut self.progress.lock(), &entry).0 {
+        match self.apply_locked(&self.applying.lock(), &entry).0 {
             Some(Err(rejected)) => Err(rejected),
             _ => Ok(()),
         }
     }
 
-    fn apply_locked(&self, progress: &mut ApplyProgress, entry: &Entry) -> ApplyResponse {
+    fn apply_locked(&self, _applying: &MutexGuard<'_, ()>, entry: &Entry) -> ApplyResponse {
         let entry_position = position(&entry.log_id);
+        self.expose_commit(entry_position);
         let reply = match &entry.payload {
-            Payload::Blank => None,
+            Payload::Blank | Payload::Membership(_) => None,
             Payload::Normal(proposal) => {
                 Some(self.space.apply(Term(entry_position.term), proposal.command()))
             }
-            Payload::Membership(membership) => {
-                progress.membership = StoredMembership::new(Some(log_id(entry_position)), membership.clone());
-                None
-            }
         };
 
+        let mut progress = self.progress.lock();
+        if let Payload::Membership(membership) = &entry.payload {
+            progress.membership = StoredMembership::new(Some(log_id(entry_position)), membership.clone());
+        }
         progress.applied = Some(entry_position);
         progress.entries_since_checkpoint += 1;
         progress.first_unsaved_at.get_or_insert_with(Instant::now);
@@ -329,6 +354,7 @@ impl LocalReplica {
             progress.bytes_since_checkpoint +=
                 proposal.command().ops.iter().map(|op| op.size_bytes() as u64).sum::<u64>();
         }
+        drop(progress);
 
         if let Some(result) = &reply {
             let mut results = self.results.lock();
@@ -382,6 +408,19 @@ impl LocalReplica {
         self.progress.lock().applied
     }
 
+    /// Records that clients may see the committed entry at `commit` from now on. Call it before the entry is applied
+    /// here, and before a follower is told to apply it.
+    pub(crate) fn expose_commit(&self, commit: LogPosition) {
+        let mut progress = self.progress.lock();
+        progress.exposed_commit = progress.exposed_commit.max(Some(commit));
+    }
+
+    /// Returns the newest position that this replica has let any client see, here or on a follower.
+    pub(crate) fn exposed_commit(&self) -> Option<LogPosition> {
+        let progress = self.progress.lock();
+        progress.applied.max(progress.exposed_commit)
+    }
+
     pub(crate) fn applied_state(&self) -> (Option<LogPosition>, StoredMembership) {
         let progress = self.progress.lock();
         (progress.applied, progress.membership.clone())
@@ -401,6 +440,19 @@ impl LocalReplica {
     pub(crate) fn vote(&self) -> io::Result<Option<Vote>> {
         let Some(bytes) = self.log.metadata(self.group, metadata::VOTE) else { return Ok(None) };
         codec::decode_vote(&bytes).map(Some).map_err(io::Error::other)
+    }
+
+    /// Makes `term` visible to leaders that confirm a read. Call it before the vote is stored or sent.
+    pub(crate) fn publish_term(&self, term: u64) {
+        self.published_term.fetch_max(term, Ordering::SeqCst);
+    }
+
+    pub(crate) fn published_term(&self) -> u64 {
+        self.published_term.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn breaks(&self, rule: ReadRule) -> bool {
+        self.broken_read_rule == Some(rule)
     }
 
     /// Returns the committed position that was stored before the last restart.
@@ -448,8 +500,8 @@ impl LocalReplica {
     /// [`LocalReplica::save`] has been attempted. Always false on a full disk, where the host schedules
     /// checkpoints (`host::maintenance`).
     pub(crate) fn checkpoint_is_due(&self) -> bool {
-        let mut progress = self.progress.lock();
         let usage = self.space.usage();
+        let mut progress = self.progress.lock();
         let byte_threshold = (usage.bytes / 8).clamp(MIN_CHECKPOINT_BYTES, MAX_CHECKPOINT_BYTES);
         let is_old = progress.first_unsaved_at.is_some_and(|instant| instant.elapsed() >= OLD_ENTRY_AGE);
         let min_entries = if is_old { CHECKPOINT_ENTRIES_WHEN_OLD } else { CHECKPOINT_ENTRIES };
@@ -522,11 +574,11 @@ impl LocalReplica {
 
         let captured = {
             // Hold the lock so that the image and the position are consistent. Capturing is cheap.
-            let progress = self.progress.lock();
-            let applied = progress.applied;
+            let _applying = self.applying.lock();
             let image = self.space.image();
+            let progress = self.progress.lock();
             (
-                applied,
+                progress.applied,
                 progress.membership.clone(),
                 image,
                 progress.entries_since_checkpoint,
@@ -581,10 +633,7 @@ impl LocalReplica {
         if *retired {
             return Err(io::Error::other("the replica is closed"));
         }
-        let mut progress = self.progress.lock();
-        if progress.generation != generation {
-            return Err(io::Error::other("this Raft instance has been closed"));
-        }
+        let _applying = self.lock_for_generation(generation)?;
 
         let save = || self.checkpoints.save(self.cipher.as_ref(), self.tenant, checkpoint);
         save().or_else(
@@ -592,12 +641,15 @@ impl LocalReplica {
         )?;
 
         self.space.install(&checkpoint.image).map_err(io::Error::other)?;
+        let bytes = self.checkpoints.size_on_disk(self.tenant);
+
+        let mut progress = self.progress.lock();
         progress.applied = Some(checkpoint.applied);
         progress.membership = checkpoint.membership.clone();
         progress.checkpoint = Some(SavedCheckpoint {
             applied: checkpoint.applied,
             membership: checkpoint.membership.clone(),
-            bytes: self.checkpoints.size_on_disk(self.tenant),
+            bytes,
         });
         progress.entries_since_checkpoint = 0;
         progress.first_unsaved_at = None;

@@ -1,14 +1,13 @@
 //! Routes and handles the requests of clients and of other replicas.
 //!
 //! A write is sent to the leader and is acknowledged once it is also applied on *this* replica, so that the
-//! next local read sees it. A read requests the read index from the leader and waits until this replica has
-//! applied it; concurrent reads share one request. Fenced writes come from the leader's controllers and are
-//! never forwarded (see `docs/architecture.md`).
+//! next local read sees it. Fenced writes come from the leader's controllers and are never forwarded (see
+//! `docs/architecture.md`).
 //!
 //! A command is resent only if it certainly had no effect: the leader was unreachable or reported that it is
 //! not the leader. If the result is unknown, the client gets an error that says so.
 //!
-//! Not here: tracking the leader and starting elections (`member`, `failure_detector`).
+//! Not here: reads (`read_index`), and tracking the leader (`member`, `failure_detector`).
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -17,13 +16,11 @@ use std::time::Duration;
 
 use base_ids::CellId;
 use bytes::{Bytes, BytesMut};
-use futures::FutureExt;
-use futures::future::{BoxFuture, Shared};
 use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, LinearizableReadError, RaftError};
 use store_log::LogPosition;
-use store_mvcc::{AppliedOp, ApplyResult, Revision, WriteCommand, WriteOp};
+use store_mvcc::{AppliedOp, ApplyResult, WriteCommand, WriteOp};
 use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
@@ -41,9 +38,7 @@ use crate::{WriteError, codec, storage};
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that a request waits for a leader or a quorum. Clients must get an error within 2 s
 /// (`docs/architecture.md`), and an election takes well under a second.
-const QUORUM_TIMEOUT: Duration = Duration::from_millis(1_700);
-/// Timeout of a read while there is a quorum. A follower on a slow link needs up to five round trips.
-const READ_TIMEOUT: Duration = Duration::from_secs(4);
+pub(crate) const QUORUM_TIMEOUT: Duration = Duration::from_millis(1_700);
 /// Interval between checks whether a request that has waited for [`QUORUM_TIMEOUT`] can still succeed here.
 const SLOW_REQUEST_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum interval between attempts to reach the leader. A leader change ends the wait immediately.
@@ -59,7 +54,7 @@ const MAX_SNAPSHOT_BYTES: u64 = 2 << 30;
 const SNAPSHOT_PART_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The location of a group's leader.
-enum LeaderLocation {
+pub(crate) enum LeaderLocation {
     Local,
     Remote(ReplicaId),
     Unknown,
@@ -72,17 +67,6 @@ pub(crate) struct IncomingSnapshot {
     bytes: BytesMut,
     /// The time at which the last part arrived.
     last_part_at: Instant,
-}
-
-type ReadIndexRound = Shared<BoxFuture<'static, Result<Option<LogPosition>, WriteError>>>;
-
-/// Batches read index requests: reads that arrive during one request share the next one.
-#[derive(Default)]
-pub(crate) struct ReadIndexBatcher {
-    /// The round that has not started yet. It therefore covers every write acknowledged before a reader
-    /// joined it.
-    next: parking_lot::Mutex<Option<ReadIndexRound>>,
-    round_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl RaftMember {
@@ -116,7 +100,7 @@ impl RaftMember {
     }
 
     /// Waits for a request for up to `timeout`, but for no more than two seconds if it cannot succeed here.
-    async fn wait_for<F: Future>(
+    pub(crate) async fn wait_for<F: Future>(
         &self,
         mut request: Pin<&mut F>,
         timeout: Duration,
@@ -212,12 +196,11 @@ impl RaftMember {
         let written = loop {
             let proposal = CommandProposal::new(command.clone(), encoded.clone());
             match raft.client_write(proposal).await {
-                // A leader without recent contact with a majority must confirm its leadership first. There
-                // are no heartbeats, so this happens for every group that was quiet.
+                // Groups send no heartbeats, so the lease of a quiet leader has expired.
                 Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))
                     if forward.reason == ForwardReason::LeaseExpired && Instant::now() < deadline =>
                 {
-                    self.confirm_leadership(raft).await?;
+                    self.renew_lease(raft).await?;
                 }
                 written => break written,
             }
@@ -257,80 +240,22 @@ impl RaftMember {
         result.ok_or_else(|| unavailable("the result of the write is unknown on this replica".to_owned()))
     }
 
-    pub(crate) async fn read_index(self: &Arc<Self>) -> Result<Revision, WriteError> {
-        if self.is_closed() {
-            return Err(WriteError::Closed);
-        }
-        if self.leader_term().is_some() && self.replica.is_sole_voter() {
-            // Every acknowledged write was applied here first, and no other replica can accept writes.
-            return Ok(self.space().revision());
-        }
-        let work = async {
-            if let Some(log_position) = self.read_position().await? {
-                self.replica.wait_applied(log_position.index).await;
-            }
-            Ok(self.space().revision())
-        };
-        self.wait_for(pin!(work), READ_TIMEOUT, "the cluster's replicas did not respond in time").await?
-    }
+    /// Confirms that this replica still leads, and renews the lease without which openraft accepts no write.
+    pub(crate) async fn renew_lease(&self, raft: &Raft) -> Result<(), WriteError> {
+        // A replaced leader must not append the entry, because the client could not be told whether to retry.
+        // openraft's own round would not notice: its messages are not sent to followers that are up to date.
+        self.confirm_leadership(raft, None).await.ok_or(WriteError::NoLeader)?;
 
-    /// Returns the position that a read starting now must observe.
-    async fn read_position(self: &Arc<Self>) -> Result<Option<LogPosition>, WriteError> {
-        let round = {
-            let mut next = self.read_index_batcher.next.lock();
-            let shared_round = next.get_or_insert_with(|| {
-                // Use a weak reference, because the member stores this future until it is polled.
-                let member = Arc::downgrade(self);
-                let round_lock = self.read_index_batcher.round_lock.clone();
-                let round = async move {
-                    let _guard = round_lock.lock().await;
-                    let member = member.upgrade().ok_or(WriteError::Closed)?;
-                    // Readers that arrive from now on need a new round, because this one may miss a write
-                    // acknowledged to them.
-                    member.read_index_batcher.next.lock().take();
-                    member.request_read_position().await
-                };
-                round.boxed().shared()
-            });
-            shared_round.clone()
-        };
-        round.await
-    }
-
-    async fn request_read_position(&self) -> Result<Option<LogPosition>, WriteError> {
-        let deadline = Instant::now() + QUORUM_TIMEOUT;
-        loop {
-            let guard = self.open().await?;
-            let response = match self.leader_location(&guard.0.raft) {
-                LeaderLocation::Local => self.confirm_leadership(&guard.0.raft).await,
-                LeaderLocation::Remote(leader) => {
-                    match self.call_peer(leader, PeerRequest::ReadIndex).await {
-                        Ok(PeerResponse::ReadAt { position: log_position }) => Ok(log_position),
-                        _ => Err(WriteError::NoLeader),
-                    }
-                }
-                LeaderLocation::Unknown => Err(WriteError::NoLeader),
-            };
-            match response {
-                Err(WriteError::NoLeader) if self.has_peers() && Instant::now() < deadline => {}
-                response => return response,
-            }
-            self.wait_for_leader_change(&guard.0.raft, deadline).await;
-        }
-    }
-
-    /// Confirms with a quorum that this replica is still the leader, and returns the committed position.
-    pub(crate) async fn confirm_leadership(&self, raft: &Raft) -> Result<Option<LogPosition>, WriteError> {
         match raft.get_read_log_id(ReadPolicy::ReadIndex).await {
-            Ok((read, _)) => Ok(Some(position(read.log_id()))),
+            Ok(_) => Ok(()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(WriteError::NoLeader),
-            // Not confirmed in time. The caller retries until its deadline.
+            // Not renewed in time. The caller retries until its deadline.
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(WriteError::NoLeader),
             Err(RaftError::Fatal(fatal)) => Err(unavailable(fatal.to_string())),
         }
     }
 
-    fn leader_location(&self, raft: &Raft) -> LeaderLocation {
+    pub(crate) fn leader_location(&self, raft: &Raft) -> LeaderLocation {
         if self.replica.is_sole_voter() {
             return LeaderLocation::Local;
         }
@@ -345,7 +270,7 @@ impl RaftMember {
     }
 
     /// Waits until the leader changes, but at most for one poll interval.
-    async fn wait_for_leader_change(&self, raft: &Raft, deadline: Instant) {
+    pub(crate) async fn wait_for_leader_change(&self, raft: &Raft, deadline: Instant) {
         let mut metrics = raft.metrics();
         let previous_leader = metrics.borrow_and_update().current_leader;
         let leader_changed = async {
@@ -364,9 +289,17 @@ impl RaftMember {
         let _ = tokio::time::timeout_at(deadline.min(Instant::now() + pause), leader_changed).await;
     }
 
-    /// Handles a request from another replica.
-    pub(crate) async fn receive(self: &Arc<Self>, from: CellId, request: PeerRequest) -> PeerResponse {
-        match self.handle_request(from, request).await {
+    /// Handles a request from the replica `sender` on the cell `from`.
+    pub(crate) async fn receive(
+        self: &Arc<Self>,
+        from: CellId,
+        sender: ReplicaId,
+        request: PeerRequest,
+    ) -> PeerResponse {
+        if matches!(request, PeerRequest::Term) {
+            return PeerResponse::Term { term: self.replica.published_term() };
+        }
+        match self.handle_request(from, sender, request).await {
             Ok(response) => response,
             Err(reason) => PeerResponse::Failed { reason },
         }
@@ -375,6 +308,7 @@ impl RaftMember {
     async fn handle_request(
         self: &Arc<Self>,
         from: CellId,
+        sender: ReplicaId,
         request: PeerRequest,
     ) -> Result<PeerResponse, String> {
         let guard = self.open().await.map_err(|error| error.to_string())?;
@@ -434,28 +368,25 @@ impl RaftMember {
                 PeerResponse::Transfer { accepted: response.is_ok() }
             }
             PeerRequest::Describe => PeerResponse::Described(self.describe(raft, from)),
-            PeerRequest::CheckEpoch => return Err("only the host handles this request".to_owned()),
+            PeerRequest::CheckEpoch | PeerRequest::Term => {
+                return Err("this request does not need Raft".to_owned());
+            }
             PeerRequest::Join { version } => self.join(from, version).await?,
             PeerRequest::Reverted { index } => {
                 let reason = format!("the replica has lost entry {index}, which it had acknowledged");
                 self.registry.mark_removed(self.tenant(), self.replica.id, &reason);
                 return Err(reason);
             }
-            PeerRequest::Write { entry } => self.propose_forwarded(raft, entry).await?,
-            PeerRequest::ReadIndex => match self.leader_location(raft) {
-                // Use the batcher, so that requests from several replicas also share a round.
-                LeaderLocation::Local => match self.read_position().await {
-                    Ok(log_position) => PeerResponse::ReadAt { position: log_position },
-                    Err(WriteError::NoLeader)
-                        if !matches!(self.leader_location(raft), LeaderLocation::Local) =>
-                    {
-                        PeerResponse::NotLeader
-                    }
-                    // This replica leads but cannot confirm it right now. That is no reason to depose it.
-                    Err(_) => return Ok(PeerResponse::More),
-                },
-                LeaderLocation::Remote(_) | LeaderLocation::Unknown => PeerResponse::NotLeader,
-            },
+            PeerRequest::Write { entry } => {
+                let response = self.propose_forwarded(raft, entry).await?;
+                if let PeerResponse::Written { position } = response {
+                    self.send_commit_now(raft, sender, position.index).await;
+                }
+                response
+            }
+            PeerRequest::ReadIndex { term, applied } => {
+                self.respond_to_read(raft, sender, term, applied).await
+            }
         })
     }
 

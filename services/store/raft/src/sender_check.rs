@@ -33,13 +33,15 @@ impl RaftMember {
 
         let sender = match request {
             _ if self.is_removed() => SenderStatus::Misaddressed,
-            PeerRequest::Describe | PeerRequest::Join { .. } => return self.receive(cell, request).await,
+            PeerRequest::Describe | PeerRequest::Join { .. } => {
+                return self.receive(cell, from, request).await;
+            }
             _ => self.replica.with_membership(|applied| classify_sender(me, applied, cell, address)),
         };
 
         match sender {
-            SenderStatus::Member => self.receive(cell, request).await,
-            SenderStatus::Unknown if self.cells().contains(&cell) => self.receive(cell, request).await,
+            SenderStatus::Member => self.receive(cell, from, request).await,
+            SenderStatus::Unknown if self.cells().contains(&cell) => self.receive(cell, from, request).await,
             SenderStatus::Unknown | SenderStatus::Impostor => {
                 PeerResponse::Failed { reason: format!("cell {cell} has no replica of {tenant}") }
             }

@@ -19,13 +19,17 @@ use store_mvcc::{DecodeError, WireWriter};
 use crate::checkpoint::{Checkpoint, SavedCheckpoint};
 use crate::encryption::ReplicaCipher;
 use crate::replica::LocalReplica;
+use crate::runtime::release_woken_tasks;
 use crate::types::{Entry, LogId, Payload, RaftTypes, StoredMembership, Vote, log_id, position};
-use crate::{codec, metadata};
+use crate::{ReadRule, codec, metadata};
 
 /// No more entries are added to an append message once its commands reach this size. openraft limits only the
 /// number of entries, and a few dozen large ones would exceed the message limit of the connection, which all
 /// clusters share.
-const MAX_APPEND_BYTES: usize = 512 << 10;
+pub(crate) const MAX_APPEND_BYTES: usize = 512 << 10;
+
+/// Applying commands of this total size takes up to about a millisecond.
+const MAX_BRIEF_APPLY_BYTES: usize = 256 << 10;
 
 /// The group's part of the shared log.
 #[derive(Clone)]
@@ -51,6 +55,7 @@ impl LogStore {
         if let Some(mut recent) = self.replica.cached_entries(index, index + 1) {
             return Ok(recent.pop());
         }
+        release_woken_tasks();
         let record = log.read(*group, index..index + 1).map_err(LogError::into_io)?.pop();
         record.map(|record| decode(cipher.as_ref(), record).map_err(io::Error::other)).transpose()
     }
@@ -87,6 +92,7 @@ impl RaftLogReader<RaftTypes> for LogStore {
         if let Some(entries) = self.replica.cached_entries(from, to) {
             return Ok(entries);
         }
+        release_woken_tasks();
         let records = self.replica.log.read(self.replica.group, from..to).map_err(LogError::into_io)?;
         let cipher = self.replica.cipher.as_ref();
         records
@@ -157,6 +163,9 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        if !self.replica.breaks(ReadRule::PublishedTerm) {
+            self.replica.publish_term(vote.leader_id.term);
+        }
         let change = LogChange::Metadata { slot: metadata::VOTE, value: codec::encode_vote(vote) };
         self.replica.log.commit(self.replica.group, vec![change]).await.map_err(LogError::into_io)
     }
@@ -262,11 +271,22 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<RaftTypes>, io::Error>> + Unpin + OptionalSend,
     {
+        let mut bytes = 0;
         while let Some((entry, responder)) = entries.try_next().await? {
+            if let Payload::Normal(proposal) = &entry.payload {
+                bytes += codec::uncompressed_len(&proposal.encoded);
+            }
+            if bytes > MAX_BRIEF_APPLY_BYTES {
+                release_woken_tasks();
+                bytes = 0;
+            }
+
             let reply = self.replica.apply(self.generation, &entry)?;
             if let Some(responder) = responder {
                 responder.send(reply);
             }
+            // The instance's other tasks cannot run until this one yields.
+            tokio::task::consume_budget().await;
         }
         Ok(())
     }

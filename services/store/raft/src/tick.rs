@@ -20,7 +20,6 @@ use tokio::time::Instant;
 use crate::RaftHost;
 use crate::failure_detector::DetectorAction;
 use crate::member::{RETRY_PAUSE, Raft, RaftMember};
-use crate::message::PeerRequest;
 use crate::transport::{PeerStatus, PeerTransport};
 
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
@@ -125,6 +124,7 @@ impl RaftMember {
         }
         if leads {
             self.repair_membership_if_needed(&open.raft);
+            self.resend_commit(&open.raft, now, assumed);
         }
 
         self.resume_replication(&open.raft, transport, assumed);
@@ -151,15 +151,28 @@ impl RaftMember {
             DetectorAction::Probe => {
                 let member = self.clone();
                 tokio::spawn(async move {
-                    // `call_peer` records the response in the failure detector. A late response is ignored.
-                    tokio::time::timeout(PROBE_TIMEOUT, member.call_peer(leader?, PeerRequest::ReadIndex))
-                        .await
-                        .ok()
+                    // The response is recorded in the failure detector. A late response is ignored.
+                    tokio::time::timeout(PROBE_TIMEOUT, member.ask_for_read_position(leader?)).await.ok()
                 });
             }
         }
 
         self.mark_dirty();
+    }
+
+    /// Sends the commit index again to followers whose last message has failed. openraft repeats only entries, so the
+    /// watches on such a follower would miss the last write until the next one.
+    fn resend_commit(&self, raft: &Raft, now: Instant, assumed: &mut AssumedStatuses) {
+        let followers = &self.links.followers;
+        for replica in followers.failed() {
+            let Some(cell) = self.replica.cell_of(replica) else { continue };
+            if self.peer_status(replica) == PeerStatus::Down {
+                assumed.insert((cell, PeerStatus::Down));
+            } else if followers.take_retry(replica, now) {
+                let raft = raft.clone();
+                tokio::spawn(async move { raft.trigger().heartbeat().await });
+            }
+        }
     }
 
     /// Resets the replication backoff for replicas whose cells are up again.

@@ -31,6 +31,14 @@ pub enum PeerStatus {
     Down,
 }
 
+/// How soon a caller needs its response. The request is always sent at once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ResponseUrgency {
+    Prompt,
+    /// The caller only needs to notice a failure. The response may wait for another one, or for a heartbeat.
+    Deferred,
+}
+
 /// Sends request messages to other cells, returns their responses, and tracks which cells are up.
 pub trait PeerTransport: fmt::Debug + Send + Sync + 'static {
     /// Sends `message` to the cell `to`, which must pass it to its [`crate::RaftHost::receive`] for `tenant`
@@ -40,6 +48,7 @@ pub trait PeerTransport: fmt::Debug + Send + Sync + 'static {
         to: CellId,
         tenant: ClusterId,
         message: Bytes,
+        urgency: ResponseUrgency,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>>;
 
     /// Returns the last known status of `cell`. It is called often and must not do I/O.

@@ -19,6 +19,7 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = ReplicaLocation,
         Term = u64,
+        AsyncRuntime = crate::runtime::InstanceRuntime,
         LeaderId = leader_id_std::LeaderId<Self::Term, Self::NodeId>,
 );
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use base_fair_cpu::{TaskMultiplexer, TenantShare};
 use base_ids::{CellId, ClusterId, FleetMemberId};
 use base_net::link_stability::LinkStability;
 use bytes::Bytes;
@@ -13,8 +14,9 @@ use fleet_model::fleet::FleetRole;
 use fleet_rpc::peer_client::PeerClient;
 use fleet_rpc::peer_link_report::State as LinkState;
 use fleet_rpc::{PeerCall, PeerFrame, PeerHealth};
+use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
-use store_raft::{RaftHost, TransportError};
+use store_raft::{RaftHost, ResponseUrgency, TransportError};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -215,7 +217,12 @@ impl PeerLink {
         Some((boot_id, *self.address.borrow()))
     }
 
-    pub(crate) async fn call(&self, tenant: ClusterId, message: Bytes) -> Result<Bytes, TransportError> {
+    pub(crate) async fn call(
+        &self,
+        tenant: ClusterId,
+        message: Bytes,
+        urgency: ResponseUrgency,
+    ) -> Result<Bytes, TransportError> {
         let unreachable =
             || TransportError::Unreachable { cell: self.cell, reason: "not connected".to_owned() };
         let calls = match &*self.session.read() {
@@ -228,18 +235,26 @@ impl PeerLink {
                 return Err(unreachable());
             }
         };
-        let permit = calls.reserve().await.map_err(|_| unreachable())?;
+
+        let permit = calls.clone().reserve_owned().await.map_err(|_| unreachable())?;
         let id = self.next_call.fetch_add(1, Ordering::Relaxed);
         let (response, response_rx) = oneshot::channel();
         self.pending_calls.lock().insert(id, PendingCall { response, sent: false });
         // Remove the pending call however this future ends, including cancellation.
         let _guard = PendingCallGuard { link: self, id };
-        let cluster_id = Bytes::copy_from_slice(tenant.as_uuid().as_bytes());
-        permit.send(PeerCall { id, cluster_id, message });
         if calls.is_closed() {
             // The connection ended while the queue slot was being reserved. Nothing else would fail this
             // call.
             return Err(unreachable());
+        }
+
+        let cluster_id = Bytes::copy_from_slice(tenant.as_uuid().as_bytes());
+        let call = PeerCall { id, cluster_id, message, defer_response: urgency == ResponseUrgency::Deferred };
+        if TenantShare::current().is_some() {
+            // tokio runs a woken task only after the current poll, and the link must not wait for a tenant's.
+            tokio::spawn(async move { drop(permit.send(call)) });
+        } else {
+            permit.send(call);
         }
         response_rx.await.unwrap_or_else(|_| Err(unreachable()))
     }
@@ -279,7 +294,8 @@ pub(crate) async fn run(link: Arc<PeerLink>, peers: Arc<PeerNetwork>) {
     loop {
         let at = *address.borrow_and_update();
         let started = Instant::now();
-        let ended = match run_session(&link, &peers, at).await {
+        let tasks = TaskMultiplexer::without_share();
+        let ended = match tasks.run(run_session(&link, &peers, at, SessionExecutor(tasks.clone()))).await {
             Ok(never) => match never {},
             Err(reason) => reason,
         };
@@ -326,15 +342,26 @@ impl PeerNetwork {
 
 enum Never {}
 
+/// Runs the tasks of gRPC and HTTP/2 inside the link's task, so that a frame passes between no threads.
+struct SessionExecutor(TaskMultiplexer);
+
+impl hyper::rt::Executor<BoxFuture<'static, ()>> for SessionExecutor {
+    fn execute(&self, task: BoxFuture<'static, ()>) {
+        self.0.spawn(task);
+    }
+}
+
 /// Runs one connection until it ends, and returns the reason as the error.
 async fn run_session(
     link: &Arc<PeerLink>,
     peers: &Arc<PeerNetwork>,
     at: SocketAddr,
+    executor: SessionExecutor,
 ) -> Result<Never, String> {
     let server_name = fleet_pki::server_name(FleetRole::Cell, FleetMemberId::from_uuid(*link.cell.as_uuid()));
     let channel = peers.fleet.identity.channel(&at.to_string(), &server_name, |endpoint| {
         endpoint
+            .executor(executor)
             .connect_timeout(CONNECT_TIMEOUT)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -524,7 +551,7 @@ mod tests {
             let health = Some(PeerHealth { disk_stalled, ..PeerHealth::default() });
             link.record_frame(&PeerFrame { health, ..PeerFrame::default() });
         };
-        let call = || link.call(ClusterId::generate(), Bytes::new());
+        let call = || link.call(ClusterId::generate(), Bytes::new(), ResponseUrgency::Prompt);
 
         let stall_after_sending = async {
             while frames.recv().await.unwrap().calls.is_empty() {}
@@ -549,7 +576,9 @@ mod tests {
             for _ in 0..GROUPS {
                 let link = link.clone();
                 let message = message.clone();
-                tokio::spawn(async move { link.call(ClusterId::generate(), message).await });
+                tokio::spawn(async move {
+                    link.call(ClusterId::generate(), message, ResponseUrgency::Prompt).await
+                });
             }
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             let accepted_calls = link.pending_calls.lock().len();

@@ -31,7 +31,7 @@ use fleet_rpc::{HeldTunnels, Hello};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
-use store_raft::{PeerStatus, PeerTransport, TransportError};
+use store_raft::{PeerStatus, PeerTransport, ResponseUrgency, TransportError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -329,12 +329,13 @@ impl PeerTransport for PeerNetwork {
         to: CellId,
         tenant: ClusterId,
         message: Bytes,
+        urgency: ResponseUrgency,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let link = self.link_to(to);
         async move {
             let reason = || "its address is not known".to_owned();
             let link = link.ok_or_else(|| TransportError::Unreachable { cell: to, reason: reason() })?;
-            link.call(tenant, message).await
+            link.call(tenant, message, urgency).await
         }
         .boxed()
     }

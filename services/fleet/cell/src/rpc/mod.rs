@@ -4,6 +4,7 @@ mod billing;
 mod cluster_upgrade;
 mod descriptors;
 mod dry_run;
+mod exchange;
 mod health;
 mod key_rotation;
 mod management;

@@ -21,7 +21,7 @@ use crate::message::{GroupStatus, MessageAddress, PeerRequest, PeerResponse};
 use crate::reconfigure::unavailable;
 use crate::replica::group_of;
 use crate::types::{Membership, ReplicaId, ReplicaLocation, StoredMembership, Vote, log_id};
-use crate::{HostError, RaftGroup, codec, metadata};
+use crate::{HostError, RaftGroup, ResponseUrgency, codec, metadata};
 
 /// Timeout for a peer's response, which may require a commit. A call to a failed cell ends immediately.
 const PEER_TIMEOUT: Duration = Duration::from_secs(6);
@@ -265,8 +265,12 @@ impl RaftHost {
         cell: CellId,
         request: PeerRequest,
     ) -> Option<PeerResponse> {
-        let response =
-            self.config.transport.as_ref()?.call(cell, tenant, request.encode(MessageAddress::NON_MEMBER));
+        let response = self.config.transport.as_ref()?.call(
+            cell,
+            tenant,
+            request.encode(MessageAddress::NON_MEMBER),
+            ResponseUrgency::Prompt,
+        );
         PeerResponse::decode(&tokio::time::timeout(PEER_TIMEOUT, response).await.ok()?.ok()?).ok()
     }
 }

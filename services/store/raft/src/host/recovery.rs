@@ -20,7 +20,7 @@ use crate::membership::epoch_of;
 use crate::message::{MessageAddress, PeerRequest, PeerResponse};
 use crate::replica::group_of;
 use crate::types::ReplicaId;
-use crate::{HostError, data_keys};
+use crate::{HostError, ResponseUrgency, data_keys};
 
 /// Time for a peer to respond to an epoch check, which it does from memory. It allows for a slow link. A call to a
 /// failed peer ends sooner by itself.
@@ -56,7 +56,7 @@ impl RaftHost {
 
             let ask = |cell: CellId| async move {
                 let response = loop {
-                    let call = transport.call(cell, tenant, message.clone());
+                    let call = transport.call(cell, tenant, message.clone(), ResponseUrgency::Prompt);
                     match tokio::time::timeout(EPOCH_CHECK_TIMEOUT, call).await {
                         Ok(Ok(response)) => break response,
                         _ if Instant::now() >= retry_until => return,

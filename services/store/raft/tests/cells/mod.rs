@@ -3,7 +3,7 @@
 #![allow(dead_code)] // each test binary uses only some of these helpers
 
 use std::collections::{HashMap, HashSet};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ use store_log::WriteAheadLog;
 use store_log::memory::{CrashMode, DiskFaults, MemoryFiles};
 use store_mvcc::{KeyPrecondition, StoreKey, StoredValue, WriteCommand, WriteOp};
 use store_raft::{
-    HostConfig, KeyFile, KeyProvider, PeerStatus, PeerTransport, RaftGroup, RaftHost, TransportError,
+    HostConfig, KeyFile, KeyProvider, PeerStatus, PeerTransport, RaftGroup, RaftHost, ResponseUrgency,
+    TransportError,
 };
 use tokio::time::Instant;
 
@@ -37,6 +38,8 @@ pub struct TestNetwork {
     duplicate_every: AtomicU64,
     /// Every nth message is lost.
     lose_every: AtomicU64,
+    /// While it is set, requests to transfer leadership are lost.
+    pub loses_transfers: AtomicBool,
     sent: AtomicU64,
     /// Size of the longest message in bytes.
     pub longest: AtomicU64,
@@ -77,6 +80,10 @@ impl TestNetwork {
         self.duplicate_every.store(duplicate_every, Ordering::Relaxed);
         self.lose_every.store(lose_every, Ordering::Relaxed);
     }
+    /// Returns the number of requests that were sent so far.
+    pub fn sent(&self) -> u64 {
+        self.sent.load(Ordering::Relaxed)
+    }
     fn is_cut(&self, from: CellId, to: CellId) -> bool {
         self.cut.lock().contains(&(from, to))
     }
@@ -105,6 +112,7 @@ impl PeerTransport for TestTransport {
         to: CellId,
         tenant: ClusterId,
         message: Bytes,
+        _: ResponseUrgency,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let net = self.net.clone();
         let me = self.me;
@@ -122,7 +130,7 @@ impl PeerTransport for TestTransport {
             let number = net.sent.fetch_add(1, Ordering::Relaxed);
             net.longest.fetch_max(message.len() as u64, Ordering::Relaxed);
             // The bytes are: format, sending founder, receiving founder, pre-vote.
-            if matches!(message[..], [3, 0..0x80, 0..0x80, 3, ..]) {
+            if matches!(message[..], [4, 0..0x80, 0..0x80, 3, ..]) {
                 net.first_pre_vote.lock().entry((me, tenant)).or_insert_with(Instant::now);
             }
 
@@ -143,7 +151,9 @@ impl PeerTransport for TestTransport {
             if let Some(delay) = delay {
                 tokio::time::sleep(delay).await;
             }
-            if is_nth_message(&net.lose_every) {
+            let is_transfer = matches!(message[..], [4, 0..0x80, 0..0x80, 5, ..]);
+            if is_nth_message(&net.lose_every) || (is_transfer && net.loses_transfers.load(Ordering::Relaxed))
+            {
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 return Err(broken("lost"));
             }
@@ -198,7 +208,10 @@ pub struct TestCells {
 /// A log cannot close while its disk is frozen, so a failed test would hang.
 impl Drop for TestCells {
     fn drop(&mut self) {
-        (0..self.disks.len()).for_each(|index| self.set_frozen(index, false));
+        for (log, checkpoints) in &self.disks {
+            log.set_faults(DiskFaults::default());
+            checkpoints.set_faults(DiskFaults::default());
+        }
     }
 }
 
@@ -250,6 +263,14 @@ impl TestCells {
     /// Makes the syncs of a cell's log block, or lets them continue. It needs real threads.
     pub fn set_frozen(&self, index: usize, frozen: bool) {
         self.disks[index].0.set_faults(DiskFaults { frozen, ..DiskFaults::default() });
+    }
+
+    pub fn log_files(&self, index: usize) -> MemoryFiles {
+        self.disks[index].0.clone()
+    }
+
+    pub fn checkpoint_files(&self, index: usize) -> MemoryFiles {
+        self.disks[index].1.clone()
     }
 
     /// Returns a copy of a cell's disks.

@@ -1,10 +1,11 @@
 //! Tests adding and removing members of a running group, and that removed members stay excluded.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use base_ids::{CellId, ClusterId};
 use futures::future::join_all;
-use store_log::memory::{CrashMode, MemoryFiles};
+use store_log::memory::{CrashMode, DiskFaults, MemoryFiles};
 use store_raft::{AssignedCells, HostError, MembershipError, RaftGroup};
 
 use crate::cells::{TestCells, create};
@@ -126,7 +127,7 @@ async fn concurrent_change_and_replayed_join_are_rejected() {
     let host = cells.host(0);
     let leader = cells.group(0).await;
     // The bytes are: format, no sender, any recipient, join, membership version 0.
-    let send_join = async || host.receive(cells.tenant, cells.ids[3], &[3, 0, 0, 9, 0]).await;
+    let send_join = async || host.receive(cells.tenant, cells.ids[3], &[4, 0, 0, 9, 0]).await;
     assert!(String::from_utf8_lossy(&send_join().await).contains("is not assigned to cell"));
     host.set_assigned_cells(cells.tenant, AssignedCells { staying: cells.ids.clone(), leaving: Vec::new() });
     eventually("admitted", async || Some(send_join().await).filter(|response| response[1] == 15).ok_or(()))
@@ -314,4 +315,33 @@ async fn led_by_the_first(cells: &TestCells, count: usize) -> Vec<RaftGroup> {
 
 async fn wait_until_readable(groups: &[RaftGroup]) {
     join_all(groups.iter().map(|group| eventually("a leader", async || group.read_index().await))).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn voters_elect_a_leader_after_a_demoted_one_fails_to_hand_over() {
+    let cells = TestCells::start_simulated(default_config).await;
+    write(&cells, 0, "before").await;
+
+    cells.net.loses_transfers.store(true, Ordering::Relaxed);
+    let demoted = cells.group(0).await;
+    let changed = demoted.set_voters(demoted.membership().version, &ids(&cells, &[1, 2])).await;
+    assert!(changed.is_err() && !demoted.membership().is_voter, "{changed:?}");
+
+    // No client makes the voters contact their old leader.
+    cells.leader(&[1, 2]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_learner_whose_identity_failed_to_sync_does_not_open() {
+    let mut cells = TestCells::start_simulated(default_config).await;
+    cells.add().await;
+    write(&cells, 0, "before").await;
+    let assigned = AssignedCells { staying: cells.ids.clone(), leaving: Vec::new() };
+    cells.host(0).set_assigned_cells(cells.tenant, assigned);
+
+    cells.log_files(3).set_faults(DiskFaults { sync_fails: true, ..DiskFaults::default() });
+    let host = cells.host(3);
+    host.join_as_learner(cells.tenant, &cells.ids).await.expect_err("the sync fails");
+    let opened = host.open_group(cells.tenant).await;
+    assert!(matches!(opened, Err(HostError::Log(_))), "{opened:?}");
 }

@@ -5,6 +5,7 @@
 
 mod membership;
 mod stalls;
+mod traffic;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -125,7 +126,7 @@ async fn a_deleted_replica_does_not_come_back() {
     cells.group(cells.leader(&[0, 1, 2]).await).await.write(create("kept")).await.expect("a write");
 
     // An encoded `Describe` request. Any message would do.
-    const DESCRIBE_REQUEST: &[u8] = &[3, 0, 0, 8];
+    const DESCRIBE_REQUEST: &[u8] = &[4, 0, 0, 8];
     for index in [1, 2, 0] {
         let host = cells.host(index);
         let senders = (0..4).map(|_| {
@@ -450,16 +451,16 @@ async fn messages_from_non_members_are_rejected() {
     };
     let mut entry = vec![1];
     entry.extend(command.encode());
-    let mut message = vec![3, 2, 1, 6, u8::try_from(entry.len()).expect("short")];
+    let mut message = vec![4, 2, 1, 6, u8::try_from(entry.len()).expect("short")];
     message.extend(&entry);
     let response = host.receive(cells.tenant, stranger, &message).await;
     assert!(String::from_utf8_lossy(&response).contains("has no replica"), "{response:?}");
     // An append from a leader in term 99: vote, no previous entry, nothing committed, no entries.
-    let takeover = [3, 2, 1, 1, 4, 1, 99, 2, 1, 0, 0, 0];
+    let takeover = [4, 2, 1, 1, 4, 1, 99, 2, 1, 0, 0, 0];
     let response = host.receive(cells.tenant, stranger, &takeover).await;
     assert!(String::from_utf8_lossy(&response).contains("has no replica"), "{response:?}");
     let response = host.receive(cells.tenant, cells.ids[1], &message).await;
-    assert_eq!(response[..2], [3, 10], "a member's write is accepted: {response:?}");
+    assert_eq!(response[..2], [4, 10], "a member's write is accepted: {response:?}");
     let response = host.receive(cells.tenant, cells.ids[1], b"nonsense").await;
     assert!(String::from_utf8_lossy(&response).contains("failed to decode"), "{response:?}");
     cells.close().await;
@@ -522,6 +523,10 @@ async fn reopening_raft_keeps_leader_and_term() {
                 .write(WriteCommand { fence, ..create(&format!("{round}-{number}")) })
                 .await
                 .expect("a fenced write");
+            // Writes that share a message count as one use on a follower.
+            for index in 0..3 {
+                wait_for_revision(&cells.group(index).await, group.space().revision()).await;
+            }
         }
         let deadline = Instant::now() + Duration::from_secs(20);
         while (0..3).any(|index| cells.host(index).reopen_count() < round) {

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use futures::FutureExt;
+use store_log::FileSystem;
+use store_log::memory::DiskFaults;
 use store_raft::WriteError;
 use tokio::time::Instant;
 
@@ -41,6 +44,41 @@ async fn an_idle_leader_with_a_frozen_disk_is_replaced_and_returns() {
     wait_for_revision(&old_leader, revision).await;
     old_leader.write(create("after")).await.expect("a write");
     assert!(old_leader.space().get(&key("refused")).is_none(), "a refused write was queued");
+    cells.close().await;
+}
+
+/// Brief messages of all clusters run in one task, together with the heartbeats between two cells.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_brief_message_does_not_wait_for_the_installation_of_a_snapshot() {
+    // The bytes are: format, sending founder, receiving founder, request for the term.
+    const TERM_REQUEST: &[u8] = &[4, 1, 3, 12];
+    let cells = TestCells::start(|config| config.retained_entries = 0).await;
+    cells.net.cut_off(cells.ids[2], &cells.ids);
+    cells.group(0).await.write(create("missed")).await.expect("a write");
+    // A rotation returns only after the log is purged.
+    cells.host(0).rotate_key(cells.tenant).await.expect("a rotation");
+
+    let files = cells.checkpoint_files(2);
+    let file_count = || files.list().expect("a list").len();
+    let count_before = file_count();
+    files.set_faults(DiskFaults { frozen: true, ..DiskFaults::default() });
+    cells.net.heal();
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while file_count() == count_before {
+        assert!(Instant::now() < deadline, "no snapshot arrived");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+
+    let host = cells.host(2);
+    let tenant = cells.tenant;
+    let leader = cells.ids[0];
+    assert!(host.is_brief(tenant, TERM_REQUEST));
+    let (sender, response) = std::sync::mpsc::channel();
+    tokio::spawn(async move { sender.send(host.receive(tenant, leader, TERM_REQUEST).now_or_never()) });
+    let response = response.recv_timeout(Duration::from_secs(20)).expect("the message blocks its thread");
+    assert_eq!(response.expect("a response from memory")[..2], [4, 17]);
+
+    files.set_faults(DiskFaults::default());
     cells.close().await;
 }
 

@@ -14,7 +14,8 @@ use store_log::memory::{CrashMode, MemoryFiles};
 use store_log::{FileSystem, WriteAheadLog};
 use store_mvcc::{ApplyError, KeyPrecondition, StoreKey, StoredValue, WriteCommand, WriteOp};
 use store_raft::{
-    HostConfig, HostError, PeerStatus, PeerTransport, RaftGroup, RaftHost, TransportError, WriteError,
+    HostConfig, HostError, PeerStatus, PeerTransport, RaftGroup, RaftHost, ResponseUrgency, TransportError,
+    WriteError,
 };
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -145,7 +146,13 @@ impl TestDisk {
 struct UnresponsiveTransport;
 
 impl PeerTransport for UnresponsiveTransport {
-    fn call(&self, _: CellId, _: ClusterId, _: Bytes) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+    fn call(
+        &self,
+        _: CellId,
+        _: ClusterId,
+        _: Bytes,
+        _: ResponseUrgency,
+    ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         Box::pin(std::future::pending())
     }
 
