@@ -20,8 +20,8 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
+use crate::assignments::ClusterAssignment;
 use crate::peers::{MAX_BATCH_BYTES, MAX_BATCH_CALLS, parse_cluster_id, root_cause};
-use crate::rpc::peer::{shares_any_cluster, shares_cluster};
 use crate::state::CellState;
 
 /// Maximum number of concurrent requests from one cell. Further frames wait in the connection.
@@ -205,6 +205,23 @@ impl Outbox {
         }
         self.due.pop_front()
     }
+}
+
+fn has_replica_on(assignment: &ClusterAssignment, cell: CellId) -> bool {
+    assignment.replicas.iter().any(|replica| replica.cell == cell)
+}
+
+/// The group counts too, because it can be ahead of the assignment or behind it.
+fn shares_cluster(shared: &CellState, id: ClusterId, cell: CellId) -> bool {
+    shared.cluster(id).is_some_and(|hosted| hosted.group().cells().contains(&cell))
+        || shared.replicas.assignment(id).is_some_and(|assignment| has_replica_on(&assignment, cell))
+}
+
+pub(super) fn shares_any_cluster(shared: &CellState, cell: CellId) -> bool {
+    let assigned =
+        shared.replicas.select(|id, replica| has_replica_on(&replica.assignment, cell).then_some(id));
+    !assigned.is_empty()
+        || shared.replicas.open_clusters().iter().any(|hosted| hosted.group().cells().contains(&cell))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use base_ids::{CellId, ClusterId};
+use base_ids::CellId;
 use fleet_pki::MemberSubject;
 use fleet_rpc::peer_server::{Peer, PeerServer};
 use fleet_rpc::relay_chunk::Message;
@@ -21,13 +21,12 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::assignments::ClusterAssignment;
 use crate::containment::notice;
 use crate::peers::link::OTHER_SHARD_REFUSAL;
 use crate::peers::relay::{CHUNK_QUEUE_CAPACITY, chunk, relay_kind, splice};
 use crate::peers::{MAX_FRAME_BYTES, parse_cluster_id};
 use crate::replicas::access::AccessRules;
-use crate::rpc::exchange::{self, Caller};
+use crate::rpc::exchange::{self, Caller, shares_any_cluster};
 use crate::state::CellState;
 
 pub(crate) struct PeerService(Arc<CellState>);
@@ -136,23 +135,6 @@ fn calling_cell<T>(shared: &CellState, request: &Request<T>) -> Result<CellId, S
 fn is_in_other_shard<T>(shared: &CellState, request: &Request<T>) -> bool {
     let subject = base_mtls::peer(request).ok().and_then(|peer| MemberSubject::from_peer(&peer));
     subject.map(|subject| subject.shard).unwrap_or_default() != shared.shard
-}
-
-fn has_replica_on(assignment: &ClusterAssignment, cell: CellId) -> bool {
-    assignment.replicas.iter().any(|replica| replica.cell == cell)
-}
-
-/// The group counts too, because it can be ahead of the assignment or behind it.
-pub(super) fn shares_cluster(shared: &CellState, id: ClusterId, cell: CellId) -> bool {
-    shared.cluster(id).is_some_and(|hosted| hosted.group().cells().contains(&cell))
-        || shared.replicas.assignment(id).is_some_and(|assignment| has_replica_on(&assignment, cell))
-}
-
-pub(super) fn shares_any_cluster(shared: &CellState, cell: CellId) -> bool {
-    let assigned =
-        shared.replicas.select(|id, replica| has_replica_on(&replica.assignment, cell).then_some(id));
-    !assigned.is_empty()
-        || shared.replicas.open_clusters().iter().any(|hosted| hosted.group().cells().contains(&cell))
 }
 
 /// Handles another cell's request to open a stream.
