@@ -18,7 +18,7 @@ use futures::{FutureExt, Stream};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
-use tonic::{Status, Streaming};
+use tonic::Streaming;
 
 use crate::assignments::ClusterAssignment;
 use crate::peers::{MAX_BATCH_BYTES, MAX_BATCH_CALLS, parse_cluster_id, root_cause};
@@ -26,6 +26,9 @@ use crate::state::CellState;
 
 /// Maximum number of concurrent requests from one cell. Further frames wait in the connection.
 const MAX_CONCURRENT_CALLS: usize = 1024;
+
+/// Maximum number of unread frames that are skipped to find the error of a connection that has ended.
+const MAX_DISCARDED_FRAMES: usize = 1024;
 
 /// Interval between checks that a connected cell of another shard still shares a cluster with this one.
 const SHARD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,6 +49,12 @@ struct Exchange {
     id: u64,
     calls: TaskMultiplexer,
     outbox: Arc<Mutex<Outbox>>,
+}
+
+/// The frames from the other cell. Logs why they ended, if that was an error.
+struct Inbox<'a> {
+    exchange: &'a Exchange,
+    frames: Streaming<PeerFrame>,
 }
 
 /// The frames that wait to be sent. Nothing is added to them while the other cell does not read.
@@ -93,17 +102,15 @@ pub(super) fn serve(
 
 impl Exchange {
     /// Reads frames until the connection ends. Their calls run concurrently.
-    async fn handle_frames(&self, mut inbound: Streaming<PeerFrame>) {
+    async fn handle_frames(&self, frames: Streaming<PeerFrame>) {
         let peers = &self.shared.peers;
         let from = self.caller.cell;
-        let log_failure = |status: &Status| {
-            tracing::info!(cell = %peers.name_of(from), reason = %root_cause(status), "connection from peer cell failed");
-        };
+        let mut inbox = Inbox { exchange: self, frames };
 
         let slots = Arc::new(Semaphore::new(MAX_CONCURRENT_CALLS));
         let mut reported_health = None;
         let mut checked_at = Instant::now();
-        while let Ok(Some(frame)) = inbound.message().await.inspect_err(log_failure) {
+        while let Some(frame) = inbox.next_frame().await {
             if self.caller.is_foreign && checked_at.elapsed() > SHARD_CHECK_INTERVAL {
                 if !shares_any_cluster(&self.shared, from) {
                     break;
@@ -180,6 +187,28 @@ impl Exchange {
 impl Drop for Exchange {
     fn drop(&mut self) {
         self.shared.peers.end_exchange(self.caller.cell, self.id);
+    }
+}
+
+impl Inbox<'_> {
+    async fn next_frame(&mut self) -> Option<PeerFrame> {
+        self.frames.message().await.unwrap_or_else(|status| {
+            let cell = self.exchange.shared.peers.name_of(self.exchange.caller.cell);
+            tracing::info!(%cell, reason = %root_cause(&status), "connection from peer cell failed");
+            None
+        })
+    }
+}
+
+impl Drop for Inbox<'_> {
+    fn drop(&mut self) {
+        // When the connection fails, HTTP/2 drops the responses without polling them again. The error is still
+        // unread then, and may be behind a few frames.
+        for _ in 0..MAX_DISCARDED_FRAMES {
+            if self.next_frame().now_or_never().flatten().is_none() {
+                break;
+            }
+        }
     }
 }
 
