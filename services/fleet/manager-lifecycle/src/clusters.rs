@@ -44,7 +44,9 @@ pub fn create<'a>(
     origin: Option<ForkOrigin>,
 ) -> BoxFuture<'a, Result<(Cluster, Option<OperationId>), ApiError>> {
     Box::pin(async move {
-        validate_create(&request)?;
+        let copy = request.clone();
+        crate::settings::run_validation(&request.spec.settings, move || validate_create(&copy)).await?;
+
         let is_placed_later = is_placed_later(&request, origin);
         let started_operation = if is_retry && state.db.cluster_row(id).await?.is_some() {
             None

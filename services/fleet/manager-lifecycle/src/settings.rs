@@ -42,8 +42,9 @@ pub fn admit<'a>(
     change: &'a SettingsChange<'a>,
 ) -> BoxFuture<'a, Result<(), ApiError>> {
     Box::pin(async move {
+        let desired = change.desired.clone();
         let mut errors = FieldErrors::default();
-        errors.add_nested("", change.desired.validate());
+        errors.add_nested("", run_validation(change.desired, move || desired.validate()).await);
         if serde_json::to_vec(change.desired).is_ok_and(|json| json.len() > MAX_SETTINGS_BYTES) {
             errors.check::<(), _>("", Err("the settings must not exceed 64 KiB"));
         }
@@ -63,6 +64,19 @@ pub fn admit<'a>(
         );
         Ok(())
     })
+}
+
+/// Runs a `validation` that covers `settings`. Parsing an audit policy can take tens of milliseconds, for which it must
+/// not hold a worker thread.
+pub(crate) async fn run_validation<T: Send + 'static>(
+    settings: &ControlPlaneSettings,
+    validation: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    if settings.audit.policy.is_some() {
+        fleet_manager_shares::compute(validation).await
+    } else {
+        validation()
+    }
 }
 
 /// Applies a merge patch to the latest settings, and returns them. The work queue sends them soon.
@@ -141,4 +155,19 @@ async fn changeable_row(state: &LifecycleState, id: ClusterId) -> Result<Cluster
         return Err(ApiError::Conflict("the cluster is being deleted".to_owned()));
     }
     Ok(row)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_an_audit_policy_is_validated_outside_the_worker_thread() {
+        let thread = || std::thread::current().id();
+        let mut settings = ControlPlaneSettings::default();
+        assert_eq!(run_validation(&settings, thread).await, thread());
+
+        settings.audit.policy = Some("kind: Policy".to_owned());
+        assert_ne!(run_validation(&settings, thread).await, thread());
+    }
 }
