@@ -154,6 +154,12 @@ impl TestCells {
         ApiClient::new(&Kubeconfig { address: self.files(cell).address("api")?, ..self.fleet.kubeconfig()? })
     }
 
+    /// Like [`TestCells::api`], with a bearer token instead of the admin's certificate.
+    pub fn api_with_token(&self, cell: usize, token: &str) -> Result<ApiClient> {
+        let Kubeconfig { server_name, ca_pem, .. } = self.fleet.kubeconfig()?;
+        ApiClient::with_cluster_token(self.files(cell).address("api")?, &server_name, &ca_pem, token)
+    }
+
     /// Waits until the cell serves a linearizable read.
     pub async fn wait_until_serving(&self, cell: usize) -> Result<()> {
         let api = self.api(cell)?;

@@ -1,10 +1,18 @@
 //! A follower applies a write a few milliseconds after the leader has acknowledged it. Its clients must not notice.
 
-use anyhow::{Result, ensure};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use dev_testkit::ApiClient;
 use reqwest::Method;
 use serde_json::json;
 
-use super::cells::{others, with_cells};
+use super::cells::{TestCells, others, with_cells};
+use super::eventually;
+
+const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
+const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
+const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 
 #[test]
 fn a_follower_accepts_a_write_that_depends_on_the_previous_one() -> Result<()> {
@@ -33,4 +41,66 @@ fn a_follower_accepts_a_write_that_depends_on_the_previous_one() -> Result<()> {
         }
         Ok(())
     })
+}
+
+#[test]
+fn a_lagging_follower_refuses_a_user_whose_binding_was_deleted() -> Result<()> {
+    with_cells(async |cells| check_revocation(cells, &format!("{BINDINGS}/eve"), 403).await)
+}
+
+#[test]
+fn a_lagging_follower_refuses_the_token_of_a_deleted_account() -> Result<()> {
+    with_cells(async |cells| check_revocation(cells, &format!("{ACCOUNTS}/eve"), 401).await)
+}
+
+/// Deletes `revoked` while a follower gets no entries. The requests that arrive there meanwhile must get `expected`.
+async fn check_revocation(cells: &TestCells, revoked: &str, expected: u16) -> Result<()> {
+    let leader_cell = cells.leader().await?;
+    let follower_cell = others(leader_cell)[0];
+    let leader = cells.api(leader_cell)?;
+    let eve = cells.api_with_token(follower_cell, &create_admin_account(&leader, "eve").await?)?;
+    eventually("the follower knows the account", async || eve.get(SECRETS).await).await?;
+
+    cells.filter(leader_cell, follower_cell, "drop")?;
+    let (code, body) = leader.call(Method::DELETE, revoked, None).await?;
+    ensure!(code == 200, "{code}: {body}");
+    let secret = leader.create(SECRETS, &json!({"metadata": {"name": "later"}})).await?;
+    let version = secret["metadata"]["resourceVersion"].as_str().context("no resourceVersion")?;
+
+    let requests = [
+        (Method::GET, format!("{SECRETS}/later"), None),
+        (Method::GET, SECRETS.to_owned(), None),
+        (Method::GET, format!("{SECRETS}?resourceVersion={version}"), None),
+        (Method::GET, format!("{SECRETS}?watch=true&timeoutSeconds=1"), None),
+        (Method::POST, SECRETS.to_owned(), Some(json!({"metadata": {"name": "planted"}}))),
+    ];
+    let responses = requests.iter().map(|(method, path, body)| {
+        eventually("the follower decides", async || {
+            let (code, _) = eve.call(method.clone(), path, body.as_ref()).await?;
+            ensure!(code < 500, "the status is {code}");
+            Ok(code)
+        })
+    });
+    let heal = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        cells.heal_links()
+    };
+
+    let (codes, ()) = tokio::try_join!(futures::future::try_join_all(responses), heal)?;
+    ensure!(codes == [expected; 5], "{codes:?}");
+    Ok(())
+}
+
+/// Creates a service account and its binding to `cluster-admin`, and returns a token.
+async fn create_admin_account(api: &ApiClient, name: &str) -> Result<String> {
+    api.create(ACCOUNTS, &json!({"metadata": {"name": name}})).await?;
+    let binding = json!({
+        "metadata": {"name": name},
+        "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"},
+        "subjects": [{"kind": "ServiceAccount", "namespace": "default", "name": name}],
+    });
+    api.create(BINDINGS, &binding).await?;
+
+    let response = api.create(&format!("{ACCOUNTS}/{name}/token"), &json!({"spec": {}})).await?;
+    Ok(response["status"]["token"].as_str().context("no token")?.to_owned())
 }

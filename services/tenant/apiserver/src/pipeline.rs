@@ -1,9 +1,9 @@
 //! The filter chain that every HTTP request passes through. Start at `handle`.
 //!
 //! The order is: request ID and tracing span, authentication, impersonation, the memory budget, flow control,
-//! authorization, routing to a handler or an aggregated API server. Flow control therefore classifies the
-//! impersonated user. Requests for a mounted service leave the chain before authorization. The request timeout
-//! (`REQUEST_TIMEOUT`) is also enforced here.
+//! catching up with the leader, authorization, routing to a handler or an aggregated API server. Flow control
+//! therefore classifies the impersonated user. Requests for a mounted service leave the chain before authorization.
+//! The request timeout (`REQUEST_TIMEOUT`) is also enforced here.
 //!
 //! Errors are [`Status`] values and are encoded in one place at the end, where the common response headers,
 //! warnings and metrics are also added. A panic fails only its own request, with a 500. Auditing begins after
@@ -48,6 +48,7 @@ use crate::metrics::{
 use crate::mount::MountedService;
 use crate::request::budget::{self, MAX_ERROR_BYTES, MAX_UNAUTHENTICATED_ERROR_BYTES};
 use crate::request::context::{ApiRequest, PreauthorizedUser, RequestPayload};
+use crate::request::freshness::{self, AuthenticationBasis};
 use crate::request::info::RequestInfo;
 use crate::request::options;
 use crate::request::query::{self, QueryParams};
@@ -115,6 +116,7 @@ pub async fn handle(plane: Arc<ControlPlane>, peer: PeerCertificates, request: R
         warnings: warnings.clone(),
         annotations: annotations.clone(),
         long_running_guard: long_running.then(|| plane.metrics.long_running(labels)),
+        authentication: None,
     };
     let request_id = parsed.request_id.clone();
     let mut classification = Classification::default();
@@ -218,6 +220,8 @@ struct ParsedRequest {
     annotations: AuditAnnotations,
     /// Set for long-running requests: counts the request in the gauge until it ends.
     long_running_guard: Option<GaugeGuard>,
+    /// Set by authentication, which a preauthorized request skips.
+    authentication: Option<AuthenticationBasis>,
 }
 
 async fn process(
@@ -240,7 +244,10 @@ async fn process(
                 let chain = CredentialChain::of_kind(CredentialKind::InProcess);
                 Sender { user: user.clone(), chain, impersonator: None, refusal: None }
             }
-            None => authenticate(&plane, peer, &parsed.request, &parsed.info, &parsed.warnings, span),
+            None => {
+                parsed.authentication = Some(AuthenticationBasis::record(&plane, &peer));
+                authenticate(&plane, &peer, &parsed.request, &parsed.info, &parsed.warnings, span)
+            }
         };
         let users = AuditedUsers { user: &user, impersonator: impersonator.as_ref(), chain: &chain };
         let ParsedRequest { request, info, request_id, annotations, .. } = &mut parsed;
@@ -333,7 +340,7 @@ fn trace_trust(user: &UserInfo) -> CallerTrust {
 async fn serve(
     plane: Arc<ControlPlane>,
     parsed: ParsedRequest,
-    request_timeout: Duration,
+    mut request_timeout: Duration,
     mut user: UserInfo,
     chain: CredentialChain,
     admitted: &AdmittedRequest,
@@ -349,6 +356,7 @@ async fn serve(
         warnings,
         annotations,
         long_running_guard,
+        authentication,
     } = parsed;
     let long_running = long_running_guard.is_some();
 
@@ -373,6 +381,13 @@ async fn serve(
     };
     if plane.flow_control.try_begin_reconcile() {
         flowcontrol::spawn_reconcile(&plane);
+    }
+
+    let is_for_objects = info.resource.is_some() || mount.is_some();
+    let must_catch_up = is_for_objects && freshness::must_catch_up(&plane, &request, &info, &query);
+    if must_catch_up {
+        request_timeout = catch_up(&plane, request_timeout).await?;
+        authentication.map_or(Ok(()), |basis| basis.confirm(&plane, &request, &info))?;
     }
 
     if let Some(mount) = mount {
@@ -411,6 +426,7 @@ async fn serve(
         gzip,
         user,
         chain,
+        has_caught_up: must_catch_up,
         request_id,
         deadline: (!long_running).then(|| Instant::now() + request_timeout),
         warnings,
@@ -458,6 +474,19 @@ async fn serve(
     }
 }
 
+/// Waits until this replica has applied every acknowledged write. Returns what is left of `timeout`.
+async fn catch_up(plane: &ControlPlane, timeout: Duration) -> Result<Duration, Status> {
+    let deadline = Instant::now() + timeout;
+    tokio::time::timeout_at(deadline, plane.registry.read_barrier())
+        .await
+        .map_err(|_| timeout_status())??;
+    Ok(deadline.saturating_duration_since(Instant::now()))
+}
+
+fn timeout_status() -> Status {
+    Status::timeout("Timeout: request did not complete within requested timeout - context deadline exceeded")
+}
+
 /// Runs the handler of a request that is not long-running, and sets a deadline for a body that is still to be
 /// produced. A proxied body is such a body even if its length is known.
 async fn until_timeout(
@@ -465,11 +494,7 @@ async fn until_timeout(
     handler: impl Future<Output = Result<Response, Status>>,
     is_proxied: bool,
 ) -> Result<Response, Status> {
-    let response = tokio::time::timeout(timeout, handler).await.map_err(|_| {
-        Status::timeout(
-            "Timeout: request did not complete within requested timeout - context deadline exceeded",
-        )
-    })??;
+    let response = tokio::time::timeout(timeout, handler).await.map_err(|_| timeout_status())??;
     if !is_proxied && response.body().size_hint().exact().is_some() {
         return Ok(response);
     }
@@ -528,17 +553,16 @@ struct Sender {
     refusal: Option<Status>,
 }
 
-/// Authenticates the request and applies impersonation. Takes `peer` by value so that the certificates are
-/// dropped before the next await.
+/// Authenticates the request and applies impersonation.
 fn authenticate(
     plane: &ControlPlane,
-    peer: PeerCertificates,
+    peer: &PeerCertificates,
     request: &Request,
     info: &RequestInfo,
     warnings: &WarningRecorder,
     span: &LazySpan,
 ) -> Sender {
-    let credentials = RequestCredentials { peer_certificates: &peer, headers: request.headers() };
+    let credentials = RequestCredentials { peer_certificates: peer, headers: request.headers() };
     let empty_cache = CertificateCache::default();
     let cache = request.extensions().get::<Arc<CertificateCache>>().map_or(&empty_cache, Arc::as_ref);
     let action = || impersonated_action(plane, info);

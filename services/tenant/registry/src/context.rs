@@ -35,6 +35,8 @@ pub struct RequestContext {
     pub admitted: bool,
     /// Skips the tenant's webhooks, policies and quotas. Set only for the service's own in-process writes.
     pub exempt: bool,
+    /// True if the request only reads, and has already passed a read barrier.
+    pub has_caught_up: bool,
 }
 
 impl RequestContext {

@@ -137,24 +137,12 @@ impl Registry {
         let is_name_generated = template.name().is_empty() && !template.generate_name().is_empty();
         let mut names_left = MAX_NAME_ATTEMPTS;
 
-        for (attempt, ()) in attempts(ctx).enumerate() {
-            let planned_at = self.group.space().revision();
-            let plan = self.plan_create(ctx, resource, template.clone(), tracking).await;
-            // Admission refuses an object whose namespace or ServiceAccount this replica has not applied yet.
-            let is_refused = plan.as_ref().is_err_and(|status| matches!(status.code, 403 | 404));
-            if is_refused
-                && attempt == 0
-                && self.catch_up().await?.is_some_and(|revision| revision > planned_at.0)
-            {
-                continue;
-            }
-
-            let (object, mut ops) = plan?;
+        for () in attempts(ctx) {
+            let (object, mut ops) = self.plan_create(ctx, resource, template.clone(), tracking).await?;
             let name = object.name().to_owned();
             let object_key = key(resource, object.namespace(), &name);
 
             if ctx.dry_run {
-                self.catch_up().await?;
                 return match self.group.space().get(&object_key) {
                     Some(existing) => Err(self.already_exists_status(resource, &name, &existing)),
                     None => Ok(WrittenObject {

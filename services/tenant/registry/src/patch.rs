@@ -85,7 +85,7 @@ impl Registry {
 
         for () in attempts(ctx) {
             if let PatchRequest::Apply { document, .. } = patch
-                && self.is_missing(resource, target.namespace, name).await?
+                && self.entry(resource, target.namespace, name).is_none()
             {
                 match self.apply_new(ctx, resource, namespace, name, document).await {
                     Err(status) if status.is_already_exists() => {}

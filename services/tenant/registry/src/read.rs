@@ -41,7 +41,7 @@ impl Registry {
     /// reach the requested revision within three seconds.
     pub async fn get(
         &self,
-        _ctx: &RequestContext,
+        ctx: &RequestContext,
         gvr: &Gvr,
         namespace: Option<&str>,
         name: &str,
@@ -52,7 +52,7 @@ impl Registry {
         let requested = parse_revision(&options.resource_version)
             .map_err(|error| Status::unclassified(error.to_string()))?;
         match requested {
-            None => drop(self.read_barrier().await?),
+            None => self.catch_up(ctx).await?,
             Some(0) => {}
             Some(min_revision) => self.wait_for_revision(min_revision).await?,
         }
@@ -118,7 +118,7 @@ impl Registry {
         let snapshot = if options.continue_token.is_empty() {
             requested = parse_revision(&options.resource_version)
                 .map_err(|error| Status::bad_request(format!("invalid resource version: {error}")))?;
-            self.snapshot_for(resource, options, requested).await?
+            self.snapshot_for(ctx, resource, options, requested).await?
         } else {
             let token = ContinueToken::decode(&options.continue_token)
                 .map_err(|detail| Status::bad_request(format!("invalid continue token: {detail}")))?;
@@ -168,6 +168,7 @@ impl Registry {
 
     async fn snapshot_for(
         &self,
+        ctx: &RequestContext,
         resource: &ResourceHandle,
         options: &ListOptions,
         requested: Option<u64>,
@@ -175,7 +176,7 @@ impl Registry {
         let space = self.group.space();
         match requested {
             None => {
-                self.read_barrier().await?;
+                self.catch_up(ctx).await?;
                 Ok(space.snapshot(&resource.collection))
             }
             Some(0) => Ok(space.snapshot(&resource.collection)),

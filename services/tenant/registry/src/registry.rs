@@ -173,31 +173,19 @@ impl Registry {
     }
 
     /// Waits until this replica has applied every acknowledged write. Returns the revision.
-    pub(crate) async fn read_barrier(&self) -> Result<u64, Status> {
+    ///
+    /// # Errors
+    /// Fails within a few seconds if there is no quorum, or if this replica stays behind.
+    pub async fn read_barrier(&self) -> Result<u64, Status> {
         Ok(self.group.read_index().await.map_err(|cause| write_status(&cause))?.0)
     }
 
-    /// Like [`Registry::read_barrier`], but only on a follower, which applies a write some milliseconds after its
-    /// client got the response. Returns `None` on the leader.
-    pub(crate) async fn catch_up(&self) -> Result<Option<u64>, Status> {
-        if self.group.leader_term().is_some() {
-            return Ok(None);
+    /// Waits until this replica has applied every write that was acknowledged before the request arrived.
+    pub(crate) async fn catch_up(&self, ctx: &RequestContext) -> Result<(), Status> {
+        if !ctx.has_caught_up {
+            self.read_barrier().await?;
         }
-        self.read_barrier().await.map(Some)
-    }
-
-    /// Returns true if the object does not exist. A follower catches up before it says so.
-    pub(crate) async fn is_missing(
-        &self,
-        resource: &ResourceInfo,
-        namespace: &str,
-        name: &str,
-    ) -> Result<bool, Status> {
-        if self.entry(resource, namespace, name).is_some() {
-            return Ok(false);
-        }
-        self.catch_up().await?;
-        Ok(self.entry(resource, namespace, name).is_none())
+        Ok(())
     }
 
     /// Returns true if `entry` has changed after a read barrier. Call it before responding to a request that

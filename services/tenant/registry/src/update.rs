@@ -129,7 +129,7 @@ impl Registry {
 
         let may_create = resource.strategy().allow_create_on_update();
         for () in attempts(ctx) {
-            if may_create && self.is_missing(resource, target.namespace, name).await? {
+            if may_create && self.entry(resource, target.namespace, name).is_none() {
                 match self.create_on_update(ctx, &target, object.clone()).await {
                     // Another writer created the object first, so update it instead.
                     Err(status) if status.is_already_exists() => {}
@@ -138,7 +138,7 @@ impl Registry {
             }
 
             match self.guaranteed_update(ctx, &target, &mut |_| Ok(object.clone())).await {
-                // The object was deleted after the lookup, or this follower had not applied its deletion.
+                // The object was deleted after the lookup.
                 Err(status)
                     if may_create
                         && status.is_not_found()

@@ -141,7 +141,7 @@ impl Registry {
             None => matches!(requested, None | Some(0)),
         };
         if requested.is_none() {
-            self.read_barrier().await?;
+            self.catch_up(ctx).await?;
         }
 
         let mut ready = VecDeque::new();

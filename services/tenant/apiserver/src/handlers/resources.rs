@@ -438,6 +438,7 @@ impl ApiRequest {
             annotations: self.annotations.clone(),
             admitted: false,
             exempt: false,
+            has_caught_up: self.has_caught_up && self.method.is_safe(),
         }
     }
 }

@@ -37,6 +37,8 @@ pub struct ApiRequest {
     pub user: UserInfo,
     /// The request, and any connection that it upgrades, must end when these credentials become invalid.
     pub chain: CredentialChain,
+    /// True if this replica has applied every write that was acknowledged before the request arrived.
+    pub has_caught_up: bool,
     pub request_id: Arc<str>,
     /// Request deadline. `None` for long-running requests such as watches.
     pub deadline: Option<Instant>,
