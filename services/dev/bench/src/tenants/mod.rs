@@ -129,12 +129,17 @@ impl TenantsBench {
             let idle_percent = 100.0 * MachineTicks::read()?.idle_share_since(&before.1);
 
             let bytes = bench.memory("cell")?.saturating_sub(baseline_bytes) / self.tenants as u64;
-            eprintln!("each active tenant takes {} and {cpu:.2} ms/s", mebibytes(bytes));
+            eprintln!(
+                "each active tenant takes {} and {cpu:.2} ms/s; {idle_percent:.0} % idle",
+                mebibytes(bytes)
+            );
 
             // The nodes are still renewing their Leases. Otherwise those of all tenants would fail at once meanwhile.
-            for config in configs {
-                workload::remove_nodes(&ApiClient::new(config)?).await?;
-            }
+            let remove_nodes = |config| async move { workload::remove_nodes(&ApiClient::new(config)?).await };
+            stream::iter(configs)
+                .map(Ok)
+                .try_for_each_concurrent(MAX_CONCURRENT_TENANTS, remove_nodes)
+                .await?;
 
             let label = format!(
                 "the same, active for {} s with 3 nodes, 100 pods, {} watches and 5 leaders, memory per replica",
