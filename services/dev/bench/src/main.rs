@@ -84,7 +84,7 @@ struct BenchArgs {
     /// Run only these sections
     #[arg(long, value_delimiter = ',', value_parser = clap::builder::PossibleValuesParser::new(SECTIONS))]
     only: Vec<String>,
-    /// Number of replicas of each cluster in the sections `compare` and `tenants`
+    /// Number of replicas of each cluster in the sections `compare`, `tenants` and `neighbors`
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=5))]
     replicas: u8,
     #[command(flatten)]
@@ -262,7 +262,7 @@ fn main() -> Result<()> {
         results.record("fleet", runtime.block_on(arguments.fleet.run(&arguments.binary)));
     }
     if arguments.is_selected("neighbors") {
-        results.record("neighbors", arguments.neighbors.run(&arguments.binary));
+        results.record("neighbors", arguments.neighbors.run(&arguments.binary, arguments.replicas));
     }
 
     if arguments.is_selected("deployment") {

@@ -1,4 +1,4 @@
-//! Measures what a tenant notices while another tenant of the same cell and manager is hostile. Start at
+//! Measures what a tenant notices while another tenant of the same cells and manager is hostile. Start at
 //! [`NeighborsBench::run`].
 //!
 //! `workloads` lists the attacks, `attack` runs them, and `victim` is the steady load that is measured. Each workload
@@ -37,7 +37,7 @@ const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 /// Each cluster's memory budget. It is small enough for an attack to reach it within seconds.
 const BUDGET_MIB: u64 = 256;
-/// The cell may grow by this share of the attacker's budget.
+/// A cell may grow by this share of the attacker's budget.
 const MAX_GROWTH_PERCENT: u64 = 120;
 const MAX_P99: Duration = Duration::from_millis(50);
 /// A change at the manager makes two commits, and each may wait for one of another tenant.
@@ -74,9 +74,14 @@ struct Tenant {
 }
 
 impl Tenant {
+    /// Creates a cluster with a replica in each shared cell.
     async fn create(fleet: &TestFleet, org: &Slug, name: &str, source: IpAddr) -> Result<Tenant> {
         let (operator, name): (_, Slug) = (fleet.client()?, name.parse()?);
-        operator.create_cluster(org, &CreateCluster::named(name.clone())).await?;
+        let replicas = Some(u8::try_from(shared_cell_pids(fleet)?.len())?);
+        operator
+            .create_cluster(org, &CreateCluster { replicas, ..CreateCluster::named(name.clone()) })
+            .await?;
+
         let config = Kubeconfig::parse(&operator.kubeconfig(org, &name).await?.kubeconfig)?;
         let manager = Endpoint {
             token: Some(create_token(fleet, Role::Admin, Some(org)).await?),
@@ -171,11 +176,11 @@ impl NeighborsBench {
     ///
     /// # Errors
     /// Fails after the table if a workload did not run as planned. A missed target is not an error.
-    pub fn run(&self, binary: &Path) -> Result<Vec<ResultRow>> {
+    pub fn run(&self, binary: &Path, replicas: u8) -> Result<Vec<ResultRow>> {
         let webhook_calls = Arc::new(AtomicU64::new(0));
         let webhook = start_hanging_webhook(webhook_calls.clone())?;
         let attack_time = Duration::from_secs(self.neighbors_seconds as u64);
-        let mut testbed = Testbed::start(binary, &webhook, webhook_calls, attack_time)?;
+        let mut testbed = Testbed::start(binary, replicas, &webhook, webhook_calls, attack_time)?;
         let alone = testbed.measure_alone()?;
 
         let selected = |name: &str| {
@@ -233,6 +238,7 @@ impl NeighborsBench {
 impl Testbed {
     fn start(
         binary: &Path,
+        cells: u8,
         webhook: &WebhookServer,
         webhook_calls: Arc<AtomicU64>,
         attack_time: Duration,
@@ -243,7 +249,7 @@ impl Testbed {
             vec![format!("--cluster-memory={BUDGET_MIB}Mi"), format!("--egress-allow={}", webhook.address)];
         let fleet = TestFleet::start_binary(
             binary,
-            FleetOptions { demo: false, extra_args, ..FleetOptions::default() },
+            FleetOptions { cells, demo: false, extra_args, ..FleetOptions::default() },
         )?;
         let victim = runtime()?.block_on(async {
             let org: Slug = "victim".parse()?;
@@ -254,13 +260,6 @@ impl Testbed {
             anyhow::Ok(victim)
         })?;
         Ok(Testbed { fleet, victim, webhook_calls, max_connections, attack_time })
-    }
-
-    /// Returns the process ID of the shared cell. A quarantine adds other cells.
-    fn cell_pid(&self) -> Result<i32> {
-        let is_shared =
-            |pid: &i32| command_line_of(*pid).iter().any(|argument| argument.contains("/cell-1/"));
-        self.fleet.children("cell")?.into_iter().find(is_shared).context("the shared cell is not running")
     }
 
     /// Restarts the fleet and waits until the victim's cluster accepts writes, and the manager responds.
@@ -278,7 +277,7 @@ impl Testbed {
 
     /// Returns the victim's p99 without an attacker, over twice the time of an attack.
     fn measure_alone(&self) -> Result<Duration> {
-        let victim = RunningVictim::start(&self.victim, None, self.cell_pid()?);
+        let victim = RunningVictim::start(&self.victim, None, shared_cell_pids(&self.fleet)?);
         let since = Instant::now() + WARM_UP_TIME;
         std::thread::sleep(WARM_UP_TIME + 2 * self.attack_time);
         let report = victim.finish()?;
@@ -319,7 +318,7 @@ impl Testbed {
     }
 
     fn measure_attack(&self, plan: &Plan, attackers: &[Tenant]) -> Result<Measurement> {
-        let cell_pid = self.cell_pid()?;
+        let cell_pids = shared_cell_pids(&self.fleet)?;
         let runtime = runtime()?;
         let outcomes = Outcomes::default();
         let probe = plan.probe.as_ref().map(|probe| self.victim.probe(probe));
@@ -327,7 +326,7 @@ impl Testbed {
             runtime.block_on(wait_until_served(endpoint, call))?;
         }
 
-        let victim = RunningVictim::start(&self.victim, probe, cell_pid);
+        let victim = RunningVictim::start(&self.victim, probe, cell_pids.clone());
         std::thread::sleep(WARM_UP_TIME);
 
         let prepared = runtime.block_on(try_join_all(attackers.iter().map(|one| prepare(plan, one))));
@@ -354,7 +353,7 @@ impl Testbed {
                 .collect(),
             growth_mib: memory_growth_bytes.div_ceil(1 << 20),
             max_growth_mib: attackers.len() as u64 * BUDGET_MIB * MAX_GROWTH_PERCENT / 100,
-            has_cell_restarted: self.cell_pid().ok() != Some(cell_pid),
+            has_cell_restarted: shared_cell_pids(&self.fleet).ok() != Some(cell_pids),
             error: attacked.err(),
         })
     }
@@ -413,6 +412,15 @@ impl Measurement {
             self.verdict(),
         ]
     }
+}
+
+/// Returns the process IDs of the shared cells, in order. A quarantine adds other cells.
+fn shared_cell_pids(fleet: &TestFleet) -> Result<Vec<i32>> {
+    let mut pids = fleet.children("cell")?;
+    pids.retain(|pid| command_line_of(*pid).iter().any(|argument| argument.contains("/cell-")));
+    pids.sort_unstable();
+    ensure!(!pids.is_empty(), "no shared cell is running");
+    Ok(pids)
 }
 
 /// Returns the manager's endpoint without credentials, for a client at `source`.

@@ -17,7 +17,7 @@ use super::client::{Call, Client, Endpoint};
 use super::{CONFIG_MAPS, Tenant};
 use crate::subject::proc_status_bytes;
 
-/// Interval at which the cell's memory is read. Resetting the kernel's own peak would need root.
+/// Interval at which the cells' memory is read. Resetting the kernel's own peak would need root.
 const TICK: Duration = Duration::from_millis(5);
 /// Gives 50 requests a second. Reads and writes alternate.
 const TICKS_PER_REQUEST: u32 = 4;
@@ -43,7 +43,7 @@ pub struct VictimReport {
     pub requests: Vec<Sample>,
     pub manager_requests: Vec<Sample>,
     pub probes: Vec<Sample>,
-    /// The cell's peak resident memory, minus its resident memory at the start.
+    /// The largest growth of any cell's resident memory since the start.
     pub memory_growth_bytes: u64,
 }
 
@@ -55,13 +55,13 @@ pub struct RunningVictim {
 impl RunningVictim {
     /// Starts the load on the victim's cluster and on the manager. A `probe` is sent in addition, each time on a new
     /// connection.
-    pub fn start(victim: &Tenant, probe: Option<(Endpoint, Call)>, cell_pid: i32) -> RunningVictim {
+    pub fn start(victim: &Tenant, probe: Option<(Endpoint, Call)>, cell_pids: Vec<i32>) -> RunningVictim {
         let stop = Arc::new(AtomicBool::new(false));
         let stop_flag = stop.clone();
         let cluster = victim.cluster.clone();
         let manager = victim.manager.clone();
         let thread = std::thread::spawn(move || {
-            super::runtime()?.block_on(run(cluster, manager, probe, cell_pid, &stop_flag))
+            super::runtime()?.block_on(run(cluster, manager, probe, &cell_pids, &stop_flag))
         });
         RunningVictim { stop, thread }
     }
@@ -77,14 +77,15 @@ async fn run(
     cluster: Endpoint,
     manager: Endpoint,
     probe: Option<(Endpoint, Call)>,
-    cell_pid: i32,
+    cell_pids: &[i32],
     stop: &AtomicBool,
 ) -> Result<VictimReport> {
     let client = cluster.client()?;
     let manager = manager.client()?;
     let path = format!("{CONFIG_MAPS}/m0");
-    let initial_bytes = proc_status_bytes(cell_pid, RESIDENT_FIELD)?;
-    let mut peak_bytes = initial_bytes;
+    let resident_bytes = |pid: &i32| proc_status_bytes(*pid, RESIDENT_FIELD);
+    let initial_bytes: Vec<u64> = cell_pids.iter().map(resident_bytes).collect::<Result<_>>()?;
+    let mut memory_growth_bytes = 0;
 
     let mut requests = JoinSet::new();
     let mut manager_requests = JoinSet::new();
@@ -113,15 +114,18 @@ async fn run(
             probes.spawn(measure(endpoint.client()?, call.clone(), due));
         }
 
-        // This fails if the cell has exited, which the caller detects.
-        peak_bytes = peak_bytes.max(proc_status_bytes(cell_pid, RESIDENT_FIELD).unwrap_or_default());
+        for (pid, initial) in cell_pids.iter().zip(&initial_bytes) {
+            // This fails if the cell has exited, which the caller detects.
+            let growth = resident_bytes(pid).unwrap_or_default().saturating_sub(*initial);
+            memory_growth_bytes = memory_growth_bytes.max(growth);
+        }
     }
 
     Ok(VictimReport {
         requests: requests.join_all().await,
         manager_requests: manager_requests.join_all().await,
         probes: probes.join_all().await,
-        memory_growth_bytes: peak_bytes - initial_bytes,
+        memory_growth_bytes,
     })
 }
 
