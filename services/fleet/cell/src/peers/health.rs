@@ -68,8 +68,20 @@ impl CellHealth {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum LinkQuality {
     Broken,
-    Degraded,
+    Unstable,
+    Slow,
     Good,
+}
+
+impl LinkQuality {
+    /// Returns what the link adds to the score of a leader.
+    fn points(self) -> usize {
+        match self {
+            LinkQuality::Broken => 0,
+            LinkQuality::Unstable | LinkQuality::Slow => 1,
+            LinkQuality::Good => 2,
+        }
+    }
 }
 
 /// The health of this cell and of every peer that it reaches.
@@ -123,9 +135,12 @@ impl LinkMap {
         candidates.max_by_key(|voter| (self.leader_score(*voter, voters), tie_breaker(voter)))
     }
 
-    /// Ranks a leader by its links to the other voters, and then by its gateways.
-    fn leader_score(&self, cell: CellId, voters: &[CellId]) -> (usize, usize) {
-        let links = voters.iter().map(|voter| self.quality(cell, *voter) as usize).sum();
+    /// Ranks a leader by its links to the other voters, and then by its gateways. Among equals, a slow link is better
+    /// than an unstable one, because requests over it succeed.
+    fn leader_score(&self, cell: CellId, voters: &[CellId]) -> (usize, usize, usize) {
+        let qualities = || voters.iter().map(|voter| self.quality(cell, *voter));
+        let links = qualities().map(LinkQuality::points).sum();
+        let slow_links = qualities().filter(|quality| *quality == LinkQuality::Slow).count();
 
         // Only gateways that some voter has lost count. A gateway does not probe a cell until a route names it.
         let is_lost_somewhere = |gateway: &&IpAddr| {
@@ -136,7 +151,7 @@ impl LinkMap {
         };
         let gateways =
             self.0.get(&cell).map_or(0, |health| health.gateways.iter().filter(is_lost_somewhere).count());
-        (links, gateways)
+        (links, gateways, slow_links)
     }
 
     /// Returns the worse of the two cells' views. A cell whose disk is stalled has only broken links.
@@ -145,7 +160,8 @@ impl LinkMap {
             Some(health) if health.disk_stalled => LinkQuality::Broken,
             health => match health.and_then(|health| health.links.get(&to)) {
                 Some(LinkState::Down) => LinkQuality::Broken,
-                Some(LinkState::Unstable | LinkState::Slow) => LinkQuality::Degraded,
+                Some(LinkState::Unstable) => LinkQuality::Unstable,
+                Some(LinkState::Slow) => LinkQuality::Slow,
                 None => LinkQuality::Good,
             },
         };
@@ -165,8 +181,8 @@ mod tests {
         letters.bytes().map(cell).collect()
     }
 
-    /// Builds the map of cell `a`. `a-b` is a link that `a` sees down, `a~b` a slow one, `a!` a stalled disk, and
-    /// `a/` a lost gateway.
+    /// Builds the map of cell `a`. `a-b` is a link that `a` sees down, `a~b` a slow one, `a?b` an unstable one,
+    /// `a!` a stalled disk, and `a/` a lost gateway.
     fn map(voters: &str, faults: &str) -> LinkMap {
         let gateway = IpAddr::from([192, 0, 2, 1]);
         let healthy = CellHealth { gateways: [gateway].into(), ..CellHealth::default() };
@@ -178,6 +194,7 @@ mod tests {
             match fault[1] {
                 b'-' => health.links.extend([(cell(fault[2]), LinkState::Down)]),
                 b'~' => health.links.extend([(cell(fault[2]), LinkState::Slow)]),
+                b'?' => health.links.extend([(cell(fault[2]), LinkState::Unstable)]),
                 b'!' => health.disk_stalled = true,
                 _ => std::mem::swap(&mut health.gateways, &mut health.lost_gateways),
             }
@@ -200,6 +217,8 @@ mod tests {
             ("a follower's disk is stalled", "abc", "b!", ""),
             ("the leader is cut off", "abc", "a-b a-c", ""),
             ("the leader is slow", "abc", "a~b a~c", "bc"),
+            ("a follower is slow", "abc", "a~b c~b", ""),
+            ("a slow follower also loses the leader's packets", "abc", "a~b b?a c~b", "c"),
             ("all are slow", "abc", "a~b a~c b~c", ""),
             ("the leader has lost a gateway", "abc", "a/", "bc"),
             ("all have lost a gateway", "abc", "a/ b/ c/", ""),
