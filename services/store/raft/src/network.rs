@@ -29,7 +29,7 @@ use crate::membership::MembershipRegistry;
 use crate::message::{MessageAddress, PeerRequest, PeerResponse};
 use crate::replica::LocalReplica;
 use crate::replication::{self, AppendOutcome, FlushSchedule};
-use crate::storage::SnapshotSource;
+use crate::storage::{LogStore, SnapshotSource};
 use crate::tick::ActiveGroups;
 use crate::transport::{PeerStatus, PeerTransport, ResponseUrgency, TransportError};
 use crate::types::{RaftTypes, ReplicaLocation, position};
@@ -49,6 +49,9 @@ const UP_BACKOFF: ExponentialBackoff =
 /// Backoff while the replica's cell is down. The cell's return ends the wait early (`tick`). It is long
 /// because every attempt reads entries from disk, and thousands of groups retry a dead cell.
 const DOWN_BACKOFF: Duration = Duration::from_secs(3);
+
+/// The numbers of entries by which a new leader guesses that a replica lags, in the order in which it tries them.
+const LAG_GUESSES: [u64; 3] = [0, 64, 1024];
 
 /// The state that the links of one replica to its peers share.
 pub(crate) struct GroupLinks {
@@ -79,6 +82,8 @@ pub(crate) struct PeerLink {
     address: MessageAddress,
     /// True once the replica was found to lack an entry of an earlier term.
     is_lagging: bool,
+    /// The index that this replica had applied when the link was created. `None` after the first search.
+    search_start: Option<u64>,
 }
 
 impl PeerLink {
@@ -150,6 +155,13 @@ impl PeerLink {
         rpc: AppendEntriesRequest<RaftTypes>,
         urgency: ResponseUrgency,
     ) -> Result<AppendEntriesResponse<RaftTypes>, RPCError<RaftTypes>> {
+        if !rpc.entries.is_empty()
+            && let Some(applied) = self.search_start
+        {
+            Box::pin(self.shorten_search(&rpc, applied)).await?;
+            self.search_start = None;
+        }
+
         // A new leader finds the end of a replica's log by binary search, and sends the entries that it
         // visits. The replica almost always has them already, and matching their last entry proves as much as
         // sending them.
@@ -169,6 +181,36 @@ impl PeerLink {
             }
         }
         self.append(rpc, urgency).await
+    }
+
+    /// Asks whether the replica has a committed entry near the end of the log. openraft's search starts in the middle,
+    /// with `probe`, and its steps up to that entry then need no round trip.
+    async fn shorten_search(
+        &self,
+        probe: &AppendEntriesRequest<RaftTypes>,
+        applied: u64,
+    ) -> Result<(), RPCError<RaftTypes>> {
+        let AppendExtent { term, last, .. } = extent_of(probe);
+        let covered = last.max(self.group.followers.acknowledged_index(self.address.to, term));
+        let log = LogStore { replica: self.group.replica.clone() };
+
+        for lag in LAG_GUESSES {
+            let index = applied.checked_sub(lag).filter(|index| *index > covered);
+            let Some(guess) = index.and_then(|index| log.log_id_at(index)) else { break };
+            let question = AppendEntriesRequest {
+                vote: probe.vote,
+                prev_log_id: Some(guess),
+                entries: Vec::new(),
+                leader_commit: Some(guess),
+            };
+            if !matches!(
+                self.append(question, ResponseUrgency::Prompt).await?,
+                AppendEntriesResponse::Conflict
+            ) {
+                break;
+            }
+        }
+        Ok(())
     }
 
     async fn append(
@@ -264,6 +306,7 @@ impl RaftNetworkFactory<RaftTypes> for GroupNetwork {
             cell: node.cell,
             address: MessageAddress { from: self.0.replica.id, to: target },
             is_lagging: false,
+            search_start: self.0.replica.applied().map(|applied| applied.index),
         }
     }
 }

@@ -46,6 +46,11 @@ impl LogStore {
             .map_err(LogError::into_io)
     }
 
+    /// Returns the ID of the entry at `index`, or `None` if it is purged or cannot be read.
+    pub(crate) fn log_id_at(&self, index: u64) -> Option<LogId> {
+        Some(self.entry(index, codec::record_in_transit).ok()??.log_id)
+    }
+
     fn entry(
         &self,
         index: u64,

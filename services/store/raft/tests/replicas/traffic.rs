@@ -147,3 +147,45 @@ async fn a_quiet_leader_that_was_replaced_forwards_its_next_write() {
     cells.net.heal();
     cells.group(0).await.write(create("a")).await.expect("a write");
 }
+
+/// Writes `count` keys through cell 0, and waits until the group is quiet.
+async fn write_many(cells: &TestCells, prefix: &str, count: usize) {
+    let leader = cells.group(0).await;
+    let writes = (0..count).map(|number| leader.write(create(&format!("{prefix}-{number}"))));
+    futures::future::try_join_all(writes).await.expect("the writes");
+    sleep(QUIET_TIME).await;
+}
+
+async fn start_group_with_a_long_log() -> TestCells {
+    let cells = start_quiet_group().await;
+    for batch in 0..100 {
+        write_many(&cells, &batch.to_string(), 100).await;
+    }
+    cells
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_log_costs_a_new_leader_one_more_message_for_each_peer() {
+    let cells = start_group_with_a_long_log().await;
+    let old_leader = cells.group(0).await;
+    let transfer = async { old_leader.transfer_leadership(cells.ids[1]).await.expect("a transfer") };
+
+    // Each peer gets the transfer, a vote request, one guess, the term's first entry and its commit index.
+    let messages = count_messages(&cells, transfer).await;
+    assert!(messages <= 10, "{messages}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_catches_up_when_a_new_leader_guesses_its_lag_wrongly() {
+    for lag in [30, 1100] {
+        let cells = start_group_with_a_long_log().await;
+        cells.net.cut_off(cells.ids[2], &cells.ids[..2]);
+        write_many(&cells, "missed", lag).await;
+        cells.group(0).await.transfer_leadership(cells.ids[1]).await.expect("a transfer");
+
+        cells.net.heal();
+        sleep(QUIET_TIME).await;
+        let expected = cells.group(1).await.space().revision();
+        assert_eq!(cells.group(2).await.space().revision(), expected, "with a lag of {lag}");
+    }
+}
