@@ -141,10 +141,11 @@ impl RaftMember {
     ) -> PeerResponse {
         // The sender's confirmation is newer than its own reads, but not than other reads. They cannot share a round.
         match self.confirm_leadership(raft, Some((from, term))).await {
+            Some(position) if position.index <= applied => PeerResponse::ReadAt { position },
+            // Only the sender's link works. It would wait for entries that never come, and start no election.
+            _ if !self.has_quorum() => PeerResponse::NotLeader,
             Some(position) => {
-                if position.index > applied {
-                    self.send_commit_now(raft, from, position.index).await;
-                }
+                self.send_commit_now(raft, from, position.index).await;
                 PeerResponse::ReadAt { position }
             }
             // This replica leads but cannot confirm it right now. That is no reason to depose it.

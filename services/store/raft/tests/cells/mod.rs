@@ -30,6 +30,7 @@ pub struct TestNetwork {
     hosts: Mutex<HashMap<CellId, (Arc<RaftHost>, u64)>>,
     /// Broken links, as `(from, to)`.
     cut: Mutex<HashSet<(CellId, CellId)>>,
+    without_outbound: Mutex<HashSet<CellId>>,
     killed: Mutex<HashSet<u64>>,
     paused: Mutex<HashSet<CellId>>,
     /// The delay of messages to each cell.
@@ -61,6 +62,10 @@ impl TestNetwork {
     pub fn cut_one_way(&self, from: CellId, to: CellId) {
         self.cut.lock().insert((from, to));
     }
+    /// Breaks the connections that `cell` has opened. It still responds on those of the other cells.
+    pub fn break_outbound(&self, cell: CellId) {
+        self.without_outbound.lock().insert(cell);
+    }
     /// Simulates a SIGSTOP that is not detected yet: the cell counts as up, and its messages neither arrive
     /// nor fail.
     pub fn pause(&self, cell: CellId) {
@@ -69,6 +74,7 @@ impl TestNetwork {
     pub fn heal(&self) {
         self.paused.lock().clear();
         self.cut.lock().clear();
+        self.without_outbound.lock().clear();
         self.slow.lock().clear();
         self.duplicate_every.store(0, Ordering::Relaxed);
         self.lose_every.store(0, Ordering::Relaxed);
@@ -83,6 +89,9 @@ impl TestNetwork {
     /// Returns the number of requests that were sent so far.
     pub fn sent(&self) -> u64 {
         self.sent.load(Ordering::Relaxed)
+    }
+    fn cannot_call(&self, from: CellId, to: CellId) -> bool {
+        self.is_cut(from, to) || self.without_outbound.lock().contains(&from)
     }
     fn is_cut(&self, from: CellId, to: CellId) -> bool {
         self.cut.lock().contains(&(from, to))
@@ -142,7 +151,7 @@ impl PeerTransport for TestTransport {
             while [me, to].iter().any(|cell| net.paused.lock().contains(cell)) {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
-            if dead || net.is_cut(me, to) {
+            if dead || net.cannot_call(me, to) {
                 return Err(unreachable());
             }
             let (host, boot) = net.hosts.lock().get(&to).cloned().ok_or_else(unreachable)?;
@@ -175,7 +184,7 @@ impl PeerTransport for TestTransport {
     }
 
     fn peer_status(&self, cell: CellId) -> PeerStatus {
-        if self.is_dead() || self.net.is_cut(self.me, cell) || self.net.is_cut(cell, self.me) {
+        if self.is_dead() || self.net.cannot_call(self.me, cell) || self.net.is_cut(cell, self.me) {
             return PeerStatus::Down;
         }
         match self.net.hosts.lock().get(&cell) {

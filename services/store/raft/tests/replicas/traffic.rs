@@ -189,3 +189,15 @@ async fn a_follower_catches_up_when_a_new_leader_guesses_its_lag_wrongly() {
         assert_eq!(cells.group(2).await.space().revision(), expected, "with a lag of {lag}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn reads_replace_a_leader_that_responds_but_cannot_send() {
+    let cells = start_quiet_group().await;
+    // The commit index is still held when the links break, so neither follower has applied this write.
+    let revision = cells.group(0).await.write(create("a")).await.expect("a write")[0].revision;
+    cells.net.break_outbound(cells.ids[0]);
+
+    let follower = cells.group(1).await;
+    assert!(follower.space().revision() < revision);
+    assert_eq!(follower.read_index().await.expect("a read"), revision);
+}
