@@ -34,6 +34,10 @@ pub fn four_hundred_days_pass(fleet: &mut ProductionFleet) -> Result<()> {
         .with_context(|| format!("day {days}"))?;
     }
 
+    // A manager replaces its connections to the cells before their certificates expire.
+    let lost = fleet.lab.run("sed -n '/cell is unreachable.*expired/p' manager-*.log")?;
+    ensure!(lost.trim().is_empty(), "{lost}");
+
     fleet.lab.run("roadstead cluster create late --org acme --timeout 30s")?;
     for cluster in ["late", "blog", "wiki", "shop"] {
         let body = r#"{"metadata": {"name": "day-400"}}"#;

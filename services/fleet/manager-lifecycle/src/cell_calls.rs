@@ -278,6 +278,8 @@ where
                         | Code::NotFound
                         | Code::FailedPrecondition
                         | Code::DeadlineExceeded
+                        // tonic reports this if the connection breaks during the call.
+                        | Code::Unknown
                         // These concern only that replica's files or disk.
                         | Code::DataLoss
                         | Code::ResourceExhausted

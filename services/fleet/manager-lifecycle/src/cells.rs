@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use base_ids::{CellId, FleetMemberId};
 use base_mtls::{MtlsError, TlsIdentity};
@@ -26,6 +26,10 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A running cell accepts a connection immediately. After this timeout, another replica is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A connection fails when a certificate that opened it expires, and the manager's certificate has opened all of them.
+/// Connections are therefore replaced earlier. A certificate that is in use has half of its lifetime left.
+const MAX_CONNECTION_AGE: Duration = Duration::from_secs(fleet_pki::CERTIFICATE_LIFETIME.as_secs() / 6);
+
 /// One connection per cell, created on first use and cached.
 pub struct CellClients {
     identity: TlsIdentity,
@@ -43,6 +47,19 @@ const MAX_RESPONSE_BYTES: usize = 8 << 20;
 pub struct CellChannel {
     channel: Channel,
     timeout: Duration,
+    /// This is a time of the wall clock, like the expiry of a certificate.
+    replace_at: SystemTime,
+}
+
+impl CellChannel {
+    /// Returns true if [`CellClients`] no longer returns this connection, so a stream should leave it too.
+    pub(crate) fn is_too_old(&self) -> bool {
+        SystemTime::now() >= self.replace_at
+    }
+
+    pub(crate) fn into_client(self) -> CellClient<CellChannel> {
+        CellClient::new(self).max_decoding_message_size(MAX_RESPONSE_BYTES)
+    }
 }
 
 impl Service<http::Request<Body>> for CellChannel {
@@ -83,14 +100,14 @@ impl CellClients {
 
     /// Returns a client for `cell`. It connects lazily, on its first call.
     pub fn client(&self, cell: &CellRow) -> Result<CellClient<CellChannel>, MtlsError> {
-        self.channel(cell)
-            .map(|channel| CellClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES))
+        self.channel(cell).map(CellChannel::into_client)
     }
 
     /// Returns the underlying channel, for the cell's other services. It accepts only this cell's certificate.
     pub fn channel(&self, cell: &CellRow) -> Result<CellChannel, MtlsError> {
         if let Some((address, channel)) = self.channels.lock().get(&cell.id)
             && *address == cell.rpc_address
+            && !channel.is_too_old()
         {
             return Ok(channel.clone());
         }
@@ -99,7 +116,9 @@ impl CellClients {
         let channel = self.identity.channel(&cell.rpc_address.to_string(), &server_name, |endpoint| {
             endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(self.call_timeout)
         })?;
-        let channel = CellChannel { channel, timeout: self.call_timeout };
+
+        let replace_at = SystemTime::now() + MAX_CONNECTION_AGE;
+        let channel = CellChannel { channel, timeout: self.call_timeout, replace_at };
         self.channels.lock().insert(cell.id, (cell.rpc_address, channel.clone()));
         Ok(channel)
     }

@@ -265,6 +265,12 @@ impl FleetSnapshot {
         changed
     }
 
+    /// Like `apply`, for the first message of a stream, which replaces the cell's earlier reports.
+    fn replace(&mut self, cell: CellId, update: &HealthUpdate) -> Vec<ClusterId> {
+        self.disconnect(cell);
+        self.apply(cell, update)
+    }
+
     /// Marks a cell as unreachable and forgets its reports.
     fn disconnect(&mut self, cell: CellId) {
         for cluster in self.cells.insert(cell, None).flatten().unwrap_or_default().replicas.into_keys() {
@@ -694,7 +700,11 @@ async fn follow_cell(state: Arc<LifecycleState>, link: Arc<CellLink>) {
         let started = Instant::now();
         let cell = link.row.lock().clone();
         let mut connected = false;
-        let Err(status) = receive_health(&state, &link, &cell, &mut connected).await;
+        let status = loop {
+            if let Err(status) = receive_health(&state, &link, &cell, &mut connected).await {
+                break status;
+            }
+        };
 
         // A new connection finds a returning cell sooner than the retransmissions of the old one.
         state.cells.invalidate(cell.id);
@@ -741,22 +751,25 @@ pub async fn drop_foreign_replicas(
     }
 }
 
-/// Applies one health stream until it fails. Sets `connected` once the snapshot has arrived.
+/// Applies one health stream until it fails, or until its connection is too old. Sets `connected` once the snapshot
+/// has arrived.
 async fn receive_health(
     state: &LifecycleState,
     link: &CellLink,
     cell: &CellRow,
     connected: &mut bool,
-) -> Result<std::convert::Infallible, Status> {
+) -> Result<(), Status> {
     let timed_out = |_| Status::deadline_exceeded(format!("no response within {HEALTH_TIMEOUT:?}"));
-    let mut client = state.cells.client(cell).map_err(|error| Status::unavailable(error.to_string()))?;
+    let channel = state.cells.channel(cell).map_err(|error| Status::unavailable(error.to_string()))?;
+    let mut client = channel.clone().into_client();
     let response = tokio::time::timeout(HEALTH_TIMEOUT, client.watch_health(WatchHealthRequest {})).await;
     let mut updates = response.map_err(timed_out)??.into_inner();
     state.egress.refuse(cell.rpc_address.ip());
 
     let mut own_clusters = Vec::new();
     let mut is_stalled = false;
-    loop {
+    let mut has_snapshot = false;
+    while !channel.is_too_old() {
         let update = tokio::time::timeout(HEALTH_TIMEOUT, updates.message()).await.map_err(timed_out)??;
         let mut update = update.ok_or_else(|| Status::unavailable("the cell is stopping"))?;
         if cell.dedicated {
@@ -765,7 +778,11 @@ async fn receive_health(
 
         let started = Instant::now();
         let entries = update.replicas.len() + update.links.len();
-        let changed = state.observed.snapshot.write().apply(cell.id, &update);
+        let is_snapshot = !std::mem::replace(&mut has_snapshot, true);
+        let changed = match is_snapshot {
+            true => state.observed.snapshot.write().replace(cell.id, &update),
+            false => state.observed.snapshot.write().apply(cell.id, &update),
+        };
         crate::meter_queue::notify_reported(state, cell.id, &changed);
         if !cell.dedicated && update.replicas.iter().any(|replica| replica.fault.is_some()) {
             state.replication.wake_isolation.notify_one();
@@ -782,9 +799,9 @@ async fn receive_health(
             link.pools_changed.send_replace(());
         }
 
-        let was_connected = std::mem::replace(connected, true);
+        *connected = true;
         let was_stalled = std::mem::replace(&mut is_stalled, update.disk_stalled_ms > 0);
-        if !was_connected || (was_stalled && !is_stalled) {
+        if is_snapshot || (was_stalled && !is_stalled) {
             routing::reorder_cell(state, cell.id);
             state.queue.retry_cell(cell.id);
             let _ = state.observed.events.send(CellEvent::Connected(cell.id));
@@ -798,6 +815,7 @@ async fn receive_health(
 
         tokio::time::sleep(pause_after_update(entries, started.elapsed())).await;
     }
+    Ok(())
 }
 
 /// Returns the time to wait before a cell's next message is read, which is four times the work that the last one
