@@ -1,5 +1,6 @@
 //! A follower applies a write a few milliseconds after the leader has acknowledged it. Its clients must not notice.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -58,6 +59,7 @@ async fn check_revocation(cells: &TestCells, revoked: &str, expected: u16) -> Re
     let leader_cell = cells.leader().await?;
     let follower_cell = others(leader_cell)[0];
     let leader = cells.api(leader_cell)?;
+    register_aggregated_api(&leader).await?;
     let eve = cells.api_with_token(follower_cell, &create_admin_account(&leader, "eve").await?)?;
     eventually("the follower knows the account", async || eve.get(SECRETS).await).await?;
 
@@ -72,23 +74,41 @@ async fn check_revocation(cells: &TestCells, revoked: &str, expected: u16) -> Re
         (Method::GET, SECRETS.to_owned(), None),
         (Method::GET, format!("{SECRETS}?resourceVersion={version}"), None),
         (Method::GET, format!("{SECRETS}?watch=true&timeoutSeconds=1"), None),
+        (Method::GET, "/apis/example.com/v1/widgets?resourceVersion=0".to_owned(), None),
         (Method::POST, SECRETS.to_owned(), Some(json!({"metadata": {"name": "planted"}}))),
     ];
+    let is_healed = Cell::new(false);
     let responses = requests.iter().map(|(method, path, body)| {
         eventually("the follower decides", async || {
             let (code, _) = eve.call(method.clone(), path, body.as_ref()).await?;
-            ensure!(code < 500, "the status is {code}");
+            // The aggregated API has no server, so an immediate 503 means that the request was allowed.
+            ensure!(code < 500 || !is_healed.get(), "the status is {code}");
             Ok(code)
         })
     });
     let heal = async {
         tokio::time::sleep(Duration::from_millis(300)).await;
+        is_healed.set(true);
         cells.heal_links()
     };
 
     let (codes, ()) = tokio::try_join!(futures::future::try_join_all(responses), heal)?;
-    ensure!(codes == [expected; 5], "{codes:?}");
+    ensure!(codes == [expected; 6], "{codes:?}");
     Ok(())
+}
+
+async fn register_aggregated_api(api: &ApiClient) -> Result<()> {
+    let api_service = json!({
+        "metadata": {"name": "v1.example.com"},
+        "spec": {
+            "group": "example.com",
+            "version": "v1",
+            "groupPriorityMinimum": 100,
+            "versionPriority": 100,
+            "service": {"namespace": "default", "name": "missing"},
+        },
+    });
+    api.create("/apis/apiregistration.k8s.io/v1/apiservices", &api_service).await.map(drop)
 }
 
 /// Creates a service account and its binding to `cluster-admin`, and returns a token.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use api_machinery::Status;
 use tenant_auth::{CertificateCache, RequestCredentials};
 
+use crate::aggregation;
 use crate::control_plane::ControlPlane;
 use crate::pipeline::{impersonated_action, limit_impersonation};
 use crate::request::info::RequestInfo;
@@ -61,9 +62,11 @@ pub fn must_catch_up(
         return plane.registry.group().leader_term().is_none();
     }
 
-    // Logs, exec and the like ignore `resourceVersion`, and a continue token has a revision of its own.
+    // Logs, exec and the like ignore `resourceVersion`. A continue token and an aggregated API have revisions of
+    // their own.
     let is_plain_read = info.resource.as_ref().is_some_and(|target| target.subresource.is_empty())
-        && query.non_empty("continue").is_none();
+        && query.non_empty("continue").is_none()
+        && aggregation::api_for_path(plane, &info.path).is_none();
     match query.non_empty("resourceVersion").filter(|_| is_plain_read) {
         None => true,
         // These reads accept an old state, and work without a quorum.
