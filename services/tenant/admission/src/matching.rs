@@ -16,26 +16,49 @@ use crate::attributes::{AdmissionAttributes, AdmissionOperation};
 const NAMESPACES: Gvr = Gvr::core("namespaces");
 const ADMISSION_REGISTRATION_GROUP: &str = "admissionregistration.k8s.io";
 
+/// Returns true for requests that no webhook sees. They include all admission configurations, so that a broken
+/// webhook can be removed.
+pub(crate) fn is_exempt_from_webhooks(attributes: &AdmissionAttributes<'_>) -> bool {
+    let is_webhook_configuration = attributes.gvr.group == ADMISSION_REGISTRATION_GROUP
+        && matches!(
+            &*attributes.gvr.resource,
+            "validatingwebhookconfigurations" | "mutatingwebhookconfigurations"
+        );
+    is_webhook_configuration || is_essential(attributes)
+}
+
+/// Returns true for requests that no policy sees. They include the reviews, on which every component that
+/// authenticates depends. Unlike a webhook, a policy can protect webhook configurations.
+///
+/// Upstream: `pkg/kubeapiserver/admission/exclusion`.
+pub(crate) fn is_exempt_from_policies(attributes: &AdmissionAttributes<'_>) -> bool {
+    let is_review = matches!(
+        (&*attributes.gvr.group, &*attributes.gvr.resource),
+        ("authentication.k8s.io", "selfsubjectreviews" | "tokenreviews")
+            | ("authorization.k8s.io", "localsubjectaccessreviews" | "subjectaccessreviews")
+            | ("authorization.k8s.io", "selfsubjectaccessreviews" | "selfsubjectrulesreviews")
+    );
+    is_review || is_essential(attributes)
+}
+
 /// Returns true for requests that a tenant's webhooks and policies must never block.
 ///
-/// The admission configurations themselves are exempt, so that a broken one can be removed. Node Leases are
+/// Policies and their bindings are exempt, so that a broken one can be removed. Node Leases are
 /// exempt, because missed heartbeats cause pod evictions. In-process control loops are exempt for their own
 /// Leases and for finalizing namespaces, which the cluster needs to keep working. The service's own writes, such
 /// as join tokens, are exempt because they bring back the nodes on which webhooks run.
-pub(crate) fn is_exempt(attributes: &AdmissionAttributes<'_>) -> bool {
+fn is_essential(attributes: &AdmissionAttributes<'_>) -> bool {
     if attributes.options.exempt {
         return true;
     }
-    if &*attributes.gvk.group == ADMISSION_REGISTRATION_GROUP {
+    if attributes.gvr.group == ADMISSION_REGISTRATION_GROUP {
         return [
-            "ValidatingWebhookConfiguration",
-            "MutatingWebhookConfiguration",
-            "ValidatingAdmissionPolicy",
-            "ValidatingAdmissionPolicyBinding",
-            "MutatingAdmissionPolicy",
-            "MutatingAdmissionPolicyBinding",
+            "validatingadmissionpolicies",
+            "validatingadmissionpolicybindings",
+            "mutatingadmissionpolicies",
+            "mutatingadmissionpolicybindings",
         ]
-        .contains(&&*attributes.gvk.kind);
+        .contains(&&*attributes.gvr.resource);
     }
     if attributes.is_resource_or_subresource("coordination.k8s.io", "leases") {
         return attributes.internal || attributes.namespace == "kube-node-lease";
@@ -443,7 +466,6 @@ mod tests {
     fn essential_requests_are_exempt() {
         let cluster = FakeCluster::default();
         for (gvr, subresource, namespace, internal, expected) in [
-            ("admissionregistration.k8s.io/v1/mutatingwebhookconfigurations", "", "", false, true),
             ("admissionregistration.k8s.io/v1/validatingadmissionpolicies", "", "", false, true),
             ("coordination.k8s.io/v1/leases", "", "kube-node-lease", false, true),
             ("coordination.k8s.io/v1/leases", "", "default", false, false),
@@ -455,7 +477,23 @@ mod tests {
         ] {
             let mut request = request(&cluster, AdmissionOperation::Update, gvr, subresource, namespace, "x");
             request.internal = internal;
-            assert_eq!(is_exempt(&request.attributes()), expected, "{gvr} {subresource} {internal}");
+            assert_eq!(is_essential(&request.attributes()), expected, "{gvr} {subresource} {internal}");
+        }
+    }
+
+    #[test]
+    fn webhooks_and_policies_have_different_exemptions() {
+        let cluster = FakeCluster::default();
+        for (gvr, from_webhooks, from_policies) in [
+            ("admissionregistration.k8s.io/v1/mutatingwebhookconfigurations", true, false),
+            ("admissionregistration.k8s.io/v1/validatingwebhookconfigurations", true, false),
+            ("admissionregistration.k8s.io/v1/mutatingadmissionpolicybindings", true, true),
+            ("authentication.k8s.io/v1/tokenreviews", false, true),
+            ("v1/bindings", false, false),
+        ] {
+            let request = request(&cluster, AdmissionOperation::Create, gvr, "", "", "x");
+            assert_eq!(is_exempt_from_webhooks(&request.attributes()), from_webhooks, "{gvr}");
+            assert_eq!(is_exempt_from_policies(&request.attributes()), from_policies, "{gvr}");
         }
     }
 }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests serve no tenants")]
 
+mod admission;
 mod aggregated;
 mod audit;
 mod authorization;

@@ -80,7 +80,7 @@ impl Registry {
     }
 
     /// Handles a create of a kind that is not stored. The API server handles reviews itself, which leaves the
-    /// legacy `bindings` resource, equivalent to `pods/binding`.
+    /// legacy `bindings` resource.
     async fn create_unstored(
         &self,
         ctx: &RequestContext,
@@ -91,9 +91,7 @@ impl Registry {
         if &*resource.collection != "bindings" {
             return Err(Status::method_not_allowed());
         }
-        let name = object.name().to_owned();
-        let pods = Gvr::core("pods");
-        self.create_subresource(ctx, &pods, namespace, &name, "binding", object.clone()).await?;
+        self.create_binding(ctx, namespace.unwrap_or_default(), object.clone()).await?;
         Ok(WrittenObject { object: unstored_object(resource, &object)?, created: true })
     }
 

@@ -351,6 +351,32 @@ impl Registry {
 
     // ---- binding ----
 
+    /// POST on the legacy resource `bindings`. It has the effect of `pods/binding`, but admission sees the resource
+    /// `bindings`, and the UID is not a precondition.
+    pub async fn create_binding(
+        &self,
+        ctx: &RequestContext,
+        namespace: &str,
+        mut binding: Document,
+    ) -> Result<RegistryResponse, Status> {
+        let bindings = &self.resource(&Gvr::core("bindings"))?;
+        metadata::check_type(&bindings.gvk, &mut binding)?;
+        let requested_name = binding.name().to_owned();
+        self.admit_subresource(ctx, bindings, &bindings.gvk, namespace, &requested_name, "", &mut binding)
+            .await?;
+
+        let name = binding.name();
+        if name.is_empty() {
+            return Err(Status::bad_request("Name parameter required."));
+        }
+        if let Some(reason) = api_machinery::validation::path_segment(name, false).first() {
+            return Err(Status::bad_request(format!("Name parameter invalid: {name:?}: {reason}")));
+        }
+
+        let ctx = &RequestContext { admitted: true, ..ctx.clone() };
+        self.bind(ctx, &self.resource(&Gvr::core("pods"))?, namespace, name, &binding).await
+    }
+
     async fn bind(
         &self,
         ctx: &RequestContext,

@@ -10,11 +10,10 @@ use serde_json::{Map, Value};
 
 use super::definition::{CompiledPolicy, PolicyMutation};
 use super::select::{PolicySource, match_request, namespace_of, resolve_params};
-use super::validating::is_review;
 use crate::attributes::{AdmissionAttributes, AdmissionOperation};
 use crate::chain::AdmissionPlugin;
 use crate::expression::{CelInput, EvaluationScope};
-use crate::matching::{MatchedResource, is_exempt};
+use crate::matching::{MatchedResource, is_exempt_from_policies};
 use crate::reinvocation::MutatingPlugin;
 use crate::versions::{in_version, keep_kind};
 use crate::webhook::adopt_patched;
@@ -72,7 +71,7 @@ impl AdmissionPlugin for MutatingAdmissionPolicy {
         old: Option<&Document>,
     ) -> Result<(), Status> {
         let policies = self.0.bound_policies(attributes).await;
-        if policies.is_empty() || is_exempt(attributes) || is_review(attributes) {
+        if policies.is_empty() || is_exempt_from_policies(attributes) {
             return Ok(());
         }
         // A delete has no object to mutate.

@@ -14,7 +14,7 @@ use super::select::{PolicySource, match_request, namespace_of, resolve_params};
 use crate::attributes::{AdmissionAttributes, SideWrite};
 use crate::chain::AdmissionPlugin;
 use crate::expression::{CelInput, EvaluationScope, ExpressionError};
-use crate::matching::is_exempt;
+use crate::matching::is_exempt_from_policies;
 use crate::versions::both_in_version;
 use crate::yield_timer::YieldTimer;
 
@@ -64,7 +64,7 @@ impl AdmissionPlugin for ValidatingAdmissionPolicy {
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
         let policies = self.0.bound_policies(attributes).await;
-        if policies.is_empty() || is_exempt(attributes) || is_review(attributes) {
+        if policies.is_empty() || is_exempt_from_policies(attributes) {
             return Ok(Vec::new());
         }
 
@@ -187,12 +187,6 @@ impl AdmissionPlugin for ValidatingAdmissionPolicy {
             None => Ok(Vec::new()),
         }
     }
-}
-
-/// Returns true for the review APIs. Every component that authenticates depends on them, so policies must not
-/// block them.
-pub(super) fn is_review(attributes: &AdmissionAttributes<'_>) -> bool {
-    matches!(&*attributes.gvr.group, "authentication.k8s.io" | "authorization.k8s.io")
 }
 
 /// Applies the binding's `validationActions` to a failed validation. Returns a denial if they include `Deny`.

@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use crate::attributes::{AdmissionAttributes, SideWrite};
 use crate::chain::AdmissionPlugin;
 use crate::expression::{CelInput, PolicyVariables};
-use crate::matching::{MatchedResource, is_exempt};
+use crate::matching::{MatchedResource, is_exempt_from_webhooks};
 use crate::parse_cache::ParseCache;
 use crate::reinvocation::MutatingPlugin;
 use crate::versions::{both_in_version, in_version, keep_kind};
@@ -153,7 +153,7 @@ impl AdmissionPlugin for MutatingAdmissionWebhook {
     ) -> Result<(), Status> {
         let configurations = attributes.lookup.list(&MUTATING, None);
         let configurations = self.parsed.get_or_parse(&configurations, parse_all).await;
-        if configurations.is_empty() || is_exempt(attributes) {
+        if configurations.is_empty() || is_exempt_from_webhooks(attributes) {
             return Ok(());
         }
 
@@ -307,7 +307,7 @@ impl AdmissionPlugin for ValidatingAdmissionWebhook {
     ) -> Result<Vec<SideWrite>, Status> {
         let configurations = attributes.lookup.list(&VALIDATING, None);
         let configurations = self.parsed.get_or_parse(&configurations, parse_all).await;
-        if configurations.is_empty() || is_exempt(attributes) {
+        if configurations.is_empty() || is_exempt_from_webhooks(attributes) {
             return Ok(Vec::new());
         }
 

@@ -276,7 +276,7 @@ async fn bind(
 ) -> Result<Response, Status> {
     let format = request.negotiate(SupportedFormats::PLAIN)?;
     let options = options::write(&request.query, "CreateOptions", false)?;
-    let mut binding = decode::object(
+    let binding = decode::object(
         request,
         payload.body,
         &ExpectedType::for_resource(resource),
@@ -284,23 +284,8 @@ async fn bind(
     )
     .await?;
 
-    let name = binding.name().to_owned();
-    if name.is_empty() {
-        return Err(Status::bad_request("Name parameter required."));
-    }
-    if let Some(reason) = api_machinery::validation::path_segment(&name, false).first() {
-        return Err(Status::bad_request(format!("Name parameter invalid: {name:?}: {reason}")));
-    }
-
-    // Unlike in `pods/binding`, the UID is not a precondition here.
-    binding.remove("metadata.uid");
     let ctx = request.context(&options);
-    let namespace = Some(target.namespace.as_str());
-    let output = request
-        .plane
-        .registry()
-        .create_subresource(&ctx, &kubelet::PODS, namespace, &name, "binding", binding)
-        .await?;
+    let output = request.plane.registry().create_binding(&ctx, &target.namespace, binding).await?;
     encode_output(&format, 201, resource, output)
 }
 
