@@ -350,11 +350,11 @@ fn tenants_are_isolated() -> Result<()> {
     let blue = fleet.kubeconfig()?;
     let runtime = runtime()?;
 
-    // Blue rejects red's client certificate in the TLS handshake.
+    // Blue rejects red's client certificate.
     let mixed = Kubeconfig { cert_pem: red.cert_pem.clone(), key_pem: red.key_pem.clone(), ..blue.clone() };
     let response =
         runtime.block_on(ApiClient::new(&mixed)?.call(reqwest::Method::GET, "/api/v1/namespaces", None));
-    ensure!(response.is_err(), "blue accepted red's certificate: {response:?}");
+    ensure!(matches!(response, Ok((401, _))), "blue accepted red's certificate: {response:?}");
 
     // Blue rejects a token of red's ServiceAccount.
     let path = fleet.data().join("red.kubeconfig");

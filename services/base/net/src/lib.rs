@@ -1,7 +1,7 @@
 //! TLS, certificates, task groups and connection helpers shared by all Roadstead processes.
 //!
-//! [`pki`] creates and parses certificates, and [`tls`] turns them into rustls configurations. [`tasks`]
-//! stops groups of tasks, [`limiter`] limits concurrent use per key, [`eviction`] limits connections that
+//! [`pki`] creates and parses certificates, and [`tls`] and [`deferred_auth`] turn them into rustls configurations.
+//! [`tasks`] stops groups of tasks, [`limiter`] limits concurrent use per key, [`eviction`] limits connections that
 //! have not authenticated, [`listener`] binds ports, [`http_client`] sends requests, [`link_stability`] recognizes
 //! lossy links, and [`relay()`] joins two connections.
 //! Keys are ECDSA P-256, except those in kubeconfigs. Generating one takes well under a millisecond, so a cluster
@@ -10,6 +10,7 @@
 //! Not here: mapping certificate subjects to Kubernetes users (`tenant-auth`), routes, protocols.
 
 pub mod csr;
+pub mod deferred_auth;
 pub mod drain;
 pub mod eviction;
 pub mod http_client;

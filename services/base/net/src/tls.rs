@@ -36,7 +36,7 @@ pub const UNRECOGNIZED_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
 /// Specifies whether a server requires client certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientAuth {
-    /// A certificate is requested and verified if present, so bearer tokens still work. API servers use this.
+    /// A certificate is requested and verified if present. A member that enrolls has none yet.
     Optional,
     /// mTLS between our own processes.
     Required,
@@ -85,7 +85,7 @@ pub fn client(
     Ok(Arc::new(config))
 }
 
-fn root_store(pem: &str) -> Result<RootCertStore, TlsError> {
+pub(crate) fn root_store(pem: &str) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for cert in certs_from_pem(pem)? {
         roots.add(cert)?;

@@ -7,8 +7,9 @@ use std::time::Duration;
 use base_clock::SharedClock;
 use base_fair_cpu::{ScheduledFuture, TenantShare};
 use base_ids::ClusterId;
+use base_net::deferred_auth::DeferredAuthServer;
 use base_net::tasks::TaskGroup;
-use base_net::tls::{self, ClientAuth, TlsError};
+use base_net::tls::TlsError;
 use base_opaque::{Opaque, deref_to_fields};
 use parking_lot::Mutex;
 use store_mvcc::Term;
@@ -117,7 +118,7 @@ pub struct ControlPlaneFields {
     pub(crate) kubelet_tls: RenewingCache<Arc<rustls::ClientConfig>>,
     /// The DNS names and IP addresses for the serving certificate.
     serving_names: Mutex<(Vec<String>, Vec<IpAddr>)>,
-    tls: RenewingCache<Arc<rustls::ServerConfig>>,
+    tls: RenewingCache<DeferredAuthServer>,
 }
 
 impl ControlPlane {
@@ -227,12 +228,12 @@ impl ControlPlane {
     ///
     /// # Errors
     /// Fails if a new certificate is needed and cannot be issued.
-    pub fn tls_config(&self) -> Result<Arc<rustls::ServerConfig>, StartError> {
+    pub fn tls_config(&self) -> Result<DeferredAuthServer, StartError> {
         let names = self.serving_names.lock();
         self.tls.get_or_issue(self.clock.now(), || {
             let pki = self.pki();
             let identity = serving_identity(&pki, &names.0, names.1.clone())?;
-            serving_tls(&identity, &pki.client_ca_bundle())
+            DeferredAuthServer::new(&identity, &pki.client_ca_bundle()).map_err(StartError::Tls)
         })
     }
 
@@ -383,20 +384,6 @@ pub(crate) fn serving_identity(
         }
     }
     pki.server_identity(dns_names, &ip_addresses).map_err(StartError::Identity)
-}
-
-pub(crate) fn serving_tls(
-    identity: &base_net::pki::CertificateAndKey,
-    client_ca_bundle: &str,
-) -> Result<Arc<rustls::ServerConfig>, StartError> {
-    let tls = tls::server(identity, Some((client_ca_bundle, ClientAuth::Optional)), &["h2", "http/1.1"])
-        .map_err(StartError::Tls)?;
-    // Disable session resumption. A cache per cluster would dominate the memory of an idle cluster, and a
-    // shared cache would allow one cluster's session to be resumed in another.
-    let mut tls = Arc::unwrap_or_clone(tls);
-    tls.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
-    tls.send_tls13_tickets = 0;
-    Ok(Arc::new(tls))
 }
 
 impl std::fmt::Debug for ControlPlane {

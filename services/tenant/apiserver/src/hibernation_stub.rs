@@ -8,10 +8,10 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use api_machinery::Status;
 use base_clock::Timestamp;
+use base_net::deferred_auth::DeferredAuthServer;
 use base_net::pki::CertificateAndKey;
 use http::Method;
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,7 @@ use tenant_client::UserInfo;
 
 use crate::codec::encode;
 use crate::codec::negotiate::Accept;
-use crate::control_plane::{ControlPlane, StartError, serving_identity, serving_tls};
+use crate::control_plane::{ControlPlane, StartError, serving_identity};
 use crate::handlers::non_resource;
 use crate::pipeline::{impersonated_action, limit_impersonation};
 use crate::request::info::RequestInfo;
@@ -121,9 +121,10 @@ impl ControlPlane {
 
 impl HibernationStub {
     /// Returns the same TLS configuration that the active cluster uses.
-    pub fn tls_config(&self) -> Result<Arc<rustls::ServerConfig>, StartError> {
+    pub fn tls_config(&self) -> Result<DeferredAuthServer, StartError> {
         let identity = CertificateAndKey { cert_pem: self.cert_pem.clone(), key_pem: self.key_pem.clone() };
-        serving_tls(&identity, &format!("{}{}", self.ca_pem, self.front_proxy_ca_pem))
+        let client_ca_bundle = format!("{}{}", self.ca_pem, self.front_proxy_ca_pem);
+        DeferredAuthServer::new(&identity, &client_ca_bundle).map_err(StartError::Tls)
     }
 
     /// Returns true if the stub was built with `name` among its `dns_names`.

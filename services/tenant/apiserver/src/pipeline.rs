@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use api_machinery::{Status, steps, truncate_text};
 use base_fair_cpu::{end_stage, work_limit};
+use base_net::deferred_auth::REJECTED_CERTIFICATE;
 use base_telemetry::{CallerTrust, LazySpan};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -572,7 +573,7 @@ fn authenticate(
     match result {
         Ok(identity) => {
             // The certificates of loopback calls are short-lived by design and would raise expiry alerts.
-            if !peer.is_empty()
+            if peer.first().is_some_and(|leaf| *leaf != REJECTED_CERTIFICATE)
                 && identity.user.name != "system:apiserver"
                 && let Some(expires_seconds) = identity.chain.expires_seconds()
             {

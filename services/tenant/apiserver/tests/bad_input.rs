@@ -419,19 +419,10 @@ async fn unauthorized_and_foreign_credentials_are_rejected() {
         red_response.text()
     );
 
-    // A certificate from another cluster's CA fails the TLS handshake.
-    let intruder = red.admin();
-    let refused = match blue.connect(Some(&intruder)).await {
-        Err(_) => true,
-        // A TLS 1.3 client sees the rejection only on its first read.
-        Ok(mut stream) => {
-            use tokio::io::{AsyncReadExt, AsyncWriteExt};
-            let _ = stream.write_all(b"GET /version HTTP/1.1\r\nhost: x\r\n\r\n").await;
-            let mut buffer = [0u8; 16];
-            !matches!(stream.read(&mut buffer).await, Ok(read) if read > 0)
-        }
-    };
-    assert!(refused, "another cluster's client certificate was accepted");
+    // A certificate from another cluster's CA names nobody, but a valid token still counts.
+    assert_eq!(blue.send(Some(&red.admin()), "GET", "/version", &[], "").await.code, 401);
+    let with_token = red.send(Some(&blue.admin()), "GET", PODS, &[("authorization", &foreign)], "").await;
+    assert_eq!(with_token.text(), red_response.text());
 }
 
 #[tokio::test]

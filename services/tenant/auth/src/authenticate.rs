@@ -1,9 +1,9 @@
 //! Authenticates a request from its credentials.
 //!
 //! The methods are tried in order: front proxy headers (only with a certificate from the front-proxy CA), a
-//! client certificate, a bearer token, and anonymous. The first that succeeds decides. An invalid bearer
-//! token results in a 401 and never falls back to anonymous. Impersonation is applied last and is authorized
-//! like any request.
+//! client certificate, a bearer token, and anonymous. The first that succeeds decides. An invalid certificate
+//! or token results in a 401 and never falls back to anonymous. A token does not make up for a revoked certificate.
+//! Impersonation is applied last and is authorized like any request.
 //!
 //! TLS has already verified that the certificate chains to one of the two CAs, is within its validity period
 //! and is a client certificate. This module determines which CA signed it and which user it names. It also checks
@@ -48,7 +48,7 @@ pub const BEARER_PROTOCOL_PREFIX: &str = "base64url.bearer.authorization.k8s.io.
 #[derive(Debug, Clone, Copy)]
 pub struct RequestCredentials<'a> {
     /// The client's certificate chain as verified by TLS, leaf first. Empty if there is no client
-    /// certificate.
+    /// certificate. A chain that failed verification is replaced by [`base_net::deferred_auth::REJECTED_CERTIFICATE`].
     pub peer_certificates: &'a [CertificateDer<'a>],
     pub headers: &'a HeaderMap,
 }
@@ -443,28 +443,13 @@ impl Authenticator {
         warning: &mut Option<&'static str>,
     ) -> Result<(UserInfo, CredentialChain), AuthenticationError> {
         let unauthorized = |reason: &str| AuthenticationError::Unauthorized(reason.to_owned());
-        if let Some(leaf) = credentials.peer_certificates.first() {
-            let certificate =
-                cache.parse(leaf).ok_or_else(|| unauthorized("failed to parse client certificate"))?;
-            let now = self.clock.now();
-            if certificate.not_after_seconds < now.as_second() {
-                return Err(unauthorized("the client certificate has expired"));
-            }
-
-            if certificate.issuer == self.front_proxy_subject {
-                if let Some(user) = user_from_front_proxy(credentials.headers) {
-                    let chain = CredentialChain::of_kind(CredentialKind::FrontProxy);
-                    return Ok((with_authenticated_group(user), chain));
-                }
-            } else if let Some((user, chain)) = certificate.identity.clone() {
-                let subjects = self.ca_subjects.load();
-                if !subjects.is_empty() && !subjects.contains(&certificate.issuer) {
-                    return Err(unauthorized("the client certificate is from a CA that was rotated"));
-                }
-                self.check(&chain, now).map_err(AuthenticationError::Unauthorized)?;
+        let certificate_error = match self.authenticate_certificate(cache, credentials) {
+            Ok(Some((user, chain))) => {
+                self.check(&chain, self.clock.now()).map_err(AuthenticationError::Unauthorized)?;
                 return Ok((with_authenticated_group(user), chain));
             }
-        }
+            other => other.err(),
+        };
 
         match bearer_token(credentials.headers) {
             Some(token) => match self.verify_token(&token, &[], warning) {
@@ -473,6 +458,9 @@ impl Authenticator {
                 Err(other) => Err(AuthenticationError::Unauthorized(other.to_string())),
             },
             None => {
+                if let Some(reason) = certificate_error {
+                    return Err(AuthenticationError::Unauthorized(reason));
+                }
                 let anonymous = UserInfo {
                     name: "system:anonymous".to_owned(),
                     groups: vec![UserInfo::UNAUTHENTICATED.to_owned()],
@@ -481,6 +469,32 @@ impl Authenticator {
                 Ok((anonymous, CredentialChain::default()))
             }
         }
+    }
+
+    /// Returns the holder of the client certificate, or `None` if there is no certificate or it names nobody.
+    /// The caller checks revocations.
+    fn authenticate_certificate(
+        &self,
+        cache: &CertificateCache,
+        credentials: &RequestCredentials<'_>,
+    ) -> Result<Option<(UserInfo, CredentialChain)>, String> {
+        let Some(leaf) = credentials.peer_certificates.first() else { return Ok(None) };
+        let certificate = cache.parse(leaf).ok_or("the client certificate is not trusted or has expired")?;
+        if certificate.not_after_seconds < self.clock.now().as_second() {
+            return Err("the client certificate has expired".to_owned());
+        }
+
+        if certificate.issuer == self.front_proxy_subject {
+            let user = user_from_front_proxy(credentials.headers);
+            return Ok(user.map(|user| (user, CredentialChain::of_kind(CredentialKind::FrontProxy))));
+        }
+
+        let Some((user, chain)) = certificate.identity.clone() else { return Ok(None) };
+        let subjects = self.ca_subjects.load();
+        if !subjects.is_empty() && !subjects.contains(&certificate.issuer) {
+            return Err("the client certificate is from a CA that was rotated".to_owned());
+        }
+        Ok(Some((user, chain)))
     }
 
     /// Returns the claims of a token that this cluster signed and whose bound objects still exist.

@@ -35,9 +35,13 @@ impl RequestCredentials<'_> {
     /// Returns true if these credentials can authenticate only as a node or as a joining node. They may still be
     /// expired, revoked or guessed.
     pub fn are_of_node(&self) -> bool {
-        let Some(leaf) = self.peer_certificates.first() else {
-            return self.token().is_some_and(|token| bootstrap_token::split(&token).is_some());
-        };
+        // The token counts if the certificate has expired since the handshake.
+        let token = self.token();
+        if token.as_ref().is_some_and(|token| bootstrap_token::split(token).is_none()) {
+            return false;
+        }
+
+        let Some(leaf) = self.peer_certificates.first() else { return token.is_some() };
         let Ok((_, certificate)) = X509Certificate::from_der(leaf) else { return false };
         user_from_certificate(&certificate, leaf).is_some_and(|(user, chain)| {
             // The requester of a certificate chooses its names.
@@ -60,6 +64,7 @@ mod tests {
         let pki = ClusterPki::generate().unwrap();
         for (subject, token, expected) in [
             (Some(("system:node:n1", "system:nodes")), "", true),
+            (Some(("system:node:n1", "system:nodes")), "a.b.c", false),
             (Some(("system:node:n1", "dev")), "", false),
             (Some(("system:node:n1", "system:nodes roadstead:origin:1:2:1:admin:a@b")), "", false),
             (Some(("system:node:n1", "system:nodes roadstead:requester:ci")), "", false),

@@ -59,6 +59,7 @@ impl CredentialVerifier {
         if let Some(leaf) = credentials.peer_certificates.first()
             && let Ok((_, certificate)) = X509Certificate::from_der(leaf)
             && let Some((_, chain)) = user_from_certificate(&certificate, leaf)
+            && certificate.validity().not_after.timestamp() >= now.as_second()
         {
             return chain.check(&revocations, now).is_ok();
         }

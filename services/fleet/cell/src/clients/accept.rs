@@ -11,12 +11,12 @@ use std::time::Duration;
 use base_handover::preamble::{self, Preamble};
 use base_handover::{HandoverListener, HandoverReceiver};
 use base_ids::ClusterId;
+use base_net::deferred_auth::REJECTED_CERTIFICATE;
 use base_net::eviction::EvictionTicket;
 use base_net::limiter::PermitStream;
 use base_net::tls::UNRECOGNIZED_NAME;
 use futures::future::{BoxFuture, OptionFuture};
 use rustls::server::Acceptor;
-use tenant_apiserver::PeerCertificates;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::OwnedSemaphorePermit;
@@ -223,21 +223,16 @@ where
     // so that a flood cannot evict connections faster than the cell can respond to them.
     let respond = futures::future::lazy(|_| {
         ticket.enter(&frontend.unauthenticated, client_address);
-        start.into_stream(tls)
+        start.into_stream(tls.handshake_config())
     });
     let handshake = shared.clients.handshakes.run(id, frontend.share.schedule(respond)).await;
     let handshake = frontend.share.schedule(handshake);
     let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(|_| timed_out())??;
 
-    let peer_certificates: PeerCertificates = stream
-        .get_ref()
-        .1
-        .peer_certificates()
-        .unwrap_or_default()
-        .iter()
-        .map(|certificate| certificate.clone().into_owned())
-        .collect();
-    if !peer_certificates.is_empty() {
+    let connection = stream.get_ref().1;
+    let verify = futures::future::lazy(|_| tls.verified_chain(connection));
+    let peer_certificates = frontend.share.schedule(verify).await;
+    if peer_certificates.first().is_some_and(|leaf| *leaf != REJECTED_CERTIFICATE) {
         shared.clients.promote(id, &ticket, None);
     }
     let gateway = proxied.map(|(gateway, _)| gateway);

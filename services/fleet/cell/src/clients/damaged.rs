@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base_ids::ClusterId;
-use base_net::tls::{self, ClientAuth};
+use base_net::deferred_auth::DeferredAuthServer;
 use tenant_apiserver::HibernationStub;
 use tokio::sync::watch;
 
@@ -29,7 +29,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) async fn tls_config(
     cell: &Arc<CellState>,
     id: ClusterId,
-) -> Option<(Arc<rustls::ServerConfig>, ClusterFrontend)> {
+) -> Option<(DeferredAuthServer, ClusterFrontend)> {
     // A replica that its group has left behind says nothing about the cluster, which runs elsewhere.
     if !cell.has_lost_data(id) || removal_reason(cell, id).is_some() {
         return None;
@@ -73,7 +73,7 @@ async fn load_until_done(cell: Arc<CellState>, id: ClusterId, state: watch::Send
     }
 }
 
-async fn load_from_stub(cell: &CellState, id: ClusterId) -> Option<Arc<rustls::ServerConfig>> {
+async fn load_from_stub(cell: &CellState, id: ClusterId) -> Option<DeferredAuthServer> {
     cell.host.stub_summary(id)?;
 
     // The data key must not be read while the cluster is being removed.
@@ -83,7 +83,7 @@ async fn load_from_stub(cell: &CellState, id: ClusterId) -> Option<Arc<rustls::S
     stub.tls_config().ok()
 }
 
-async fn issue_from_backup(cell: &CellState, id: ClusterId) -> Option<Arc<rustls::ServerConfig>> {
+async fn issue_from_backup(cell: &CellState, id: ClusterId) -> Option<DeferredAuthServer> {
     let pki = fleet_cell_backup::backed_up_keys(&cell.backups, id).await.inspect_err(|error| {
         tracing::debug!(tenant = %id, error = %base_error::chain(error), "failed to read a damaged cluster's keys");
     });
@@ -96,5 +96,5 @@ async fn issue_from_backup(cell: &CellState, id: ClusterId) -> Option<Arc<rustls
     let identity = pki.server_identity(&dns_names, &ip_addresses).ok()?;
 
     // A request can reach the rebuilt cluster just before its connection is closed, and then needs its credentials.
-    tls::server(&identity, Some((pki.ca_pem(), ClientAuth::Optional)), &["h2", "http/1.1"]).ok()
+    DeferredAuthServer::new(&identity, pki.ca_pem()).ok()
 }

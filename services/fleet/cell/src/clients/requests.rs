@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use api_machinery::Status;
 use base_ids::ClusterId;
+use base_net::deferred_auth::DeferredAuthServer;
 use base_net::eviction::EvictionTicket;
 use tenant_apiserver::{
     ClientAddress, PeerCertificates, Request, Response, error_response, hold_while_streaming,
@@ -52,7 +53,7 @@ pub(crate) async fn tls_config_for_cluster(
     shared: &Arc<CellState>,
     id: ClusterId,
     by_address: bool,
-) -> Option<(Arc<rustls::ServerConfig>, ClusterFrontend)> {
+) -> Option<(DeferredAuthServer, ClusterFrontend)> {
     let state = shared.replicas.state(id);
     let hosted = match state.hibernated() {
         None => match state.open() {

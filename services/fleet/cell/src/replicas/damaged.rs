@@ -3,9 +3,9 @@
 //! Not here: where the certificates come from (`clients::damaged`).
 
 use std::collections::HashMap;
-use std::sync::Arc;
 
 use base_ids::ClusterId;
+use base_net::deferred_auth::DeferredAuthServer;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -21,7 +21,7 @@ pub(crate) struct DamagedFrontend {
 #[derive(Clone)]
 pub(crate) enum CertificateState {
     Loading,
-    Loaded(Arc<rustls::ServerConfig>),
+    Loaded(DeferredAuthServer),
     /// The last attempt to load it has failed.
     Unavailable,
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 
+use base_net::deferred_auth::DeferredAuthServer;
 use fleet_cell_backup::DestinationId;
 use fleet_rpc::ClusterReport;
 use parking_lot::Mutex;
@@ -49,7 +50,7 @@ pub(crate) struct StubSummary {
 /// A decrypted hibernation stub with its TLS configuration.
 pub(crate) struct LoadedStub {
     pub(crate) stub: HibernationStub,
-    pub(crate) tls: Arc<rustls::ServerConfig>,
+    pub(crate) tls: DeferredAuthServer,
     pub(crate) loaded_at: Instant,
 }
 

@@ -90,17 +90,18 @@ impl RequestAuthorizer {
         let token = header
             .and_then(|value| value.split_once(' '))
             .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-        let credential =
-            match (request.extensions.get::<Option<ClientIdentity>>().and_then(Option::as_ref), token) {
-                (Some(caller), _) => {
-                    match decide_locally(caller, self.kubelet.config.clock.now().as_second()) {
-                        Some(decision) => return decision,
-                        None => ClientCredential::Certificate(caller),
-                    }
-                }
-                (None, Some((_, token))) => ClientCredential::Token(token),
-                (None, None) => return unauthorized(),
-            };
+
+        let now_seconds = self.kubelet.config.clock.now().as_second();
+        let caller = request.extensions.get::<Option<ClientIdentity>>().and_then(Option::as_ref);
+        let caller = caller.filter(|caller| token.is_none() || now_seconds <= caller.not_after_seconds);
+        let credential = match (caller, token) {
+            (Some(caller), _) => match decide_locally(caller, now_seconds) {
+                Some(decision) => return decision,
+                None => ClientCredential::Certificate(caller),
+            },
+            (None, Some((_, token))) => ClientCredential::Token(token),
+            (None, None) => return unauthorized(),
+        };
 
         let permission = required_permission(&request.method, request.uri.path());
         let key: [u8; 32] = Sha256::digest(format!("{credential:?} {permission:?}")).into();

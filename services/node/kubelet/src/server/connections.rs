@@ -6,12 +6,13 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
+use base_net::deferred_auth::DeferredAuthServer;
 use base_net::eviction::{EvictingPool, EvictionTicket};
 use base_net::limiter::KeyedLimiter;
 use base_net::pki::{CertificateAndKey, certs_from_pem, key_from_pem};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
@@ -28,7 +29,7 @@ const MAX_CONNECTIONS: usize = 1000;
 const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 256;
 
 /// Connections with a client certificate that cannot be evicted, in total and per subject. Any certificate of the
-/// cluster passes the handshake, also one without permissions. One subject's share covers all streams of a tunnel.
+/// cluster counts, also one without permissions. One subject's share covers all streams of a tunnel.
 const MAX_PROTECTED_CONNECTIONS: usize = 704;
 const MAX_PROTECTED_CONNECTIONS_PER_SUBJECT: usize = 512;
 
@@ -51,7 +52,7 @@ pub struct ClientIdentity {
 }
 
 /// Serves `router` forever. Each request has an `Option<ClientIdentity>` extension.
-pub async fn accept(listener: TcpListener, acceptor: watch::Receiver<TlsAcceptor>, router: Router) {
+pub async fn accept(listener: TcpListener, tls: watch::Receiver<DeferredAuthServer>, router: Router) {
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let unauthenticated = EvictingPool::new(MAX_UNAUTHENTICATED_CONNECTIONS);
     let protected =
@@ -73,7 +74,8 @@ pub async fn accept(listener: TcpListener, acceptor: watch::Receiver<TlsAcceptor
         };
 
         let ticket = EvictionTicket::new(&unauthenticated, peer.ip());
-        let acceptor = acceptor.borrow().clone();
+        let tls = tls.borrow().clone();
+        let acceptor = TlsAcceptor::from(tls.handshake_config());
         let router = router.clone();
         let protected = protected.clone();
         tokio::spawn(async move {
@@ -86,8 +88,7 @@ pub async fn accept(listener: TcpListener, acceptor: watch::Receiver<TlsAcceptor
                 return;
             };
 
-            let caller =
-                stream.get_ref().1.peer_certificates().and_then(|chain| client_identity(chain.first()?));
+            let caller = tls.verified_chain(stream.get_ref().1).first().and_then(client_identity);
             ticket.promote(|| protected.try_acquire(caller.as_ref()?.name.clone()));
             let service = tower::ServiceExt::<Request>::map_request(
                 router,
@@ -119,19 +120,9 @@ pub async fn accept(listener: TcpListener, acceptor: watch::Receiver<TlsAcceptor
 pub fn tls(
     identity: watch::Receiver<Option<CertificateAndKey>>,
     client_ca_pem: &str,
-) -> Result<rustls::ServerConfig, ServerError> {
-    base_net::tls::install_crypto_provider();
-    let mut roots = rustls::RootCertStore::empty();
-    for cert in certs_from_pem(client_ca_pem).map_err(|error| ServerError::ClientCa(Box::new(error)))? {
-        roots.add(cert).map_err(|error| ServerError::ClientCa(Box::new(error)))?;
-    }
-    let verifier = WebPkiClientVerifier::builder(Arc::new(roots)).allow_unauthenticated().build();
-    let verifier = verifier.map_err(|error| ServerError::ClientCa(Box::new(error)))?;
-    let mut config = rustls::ServerConfig::builder()
-        .with_client_cert_verifier(verifier)
-        .with_cert_resolver(Arc::new(RotatingCertResolver { identity }));
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(config)
+) -> Result<DeferredAuthServer, ServerError> {
+    DeferredAuthServer::with_resolver(Arc::new(RotatingCertResolver { identity }), client_ca_pem)
+        .map_err(|error| ServerError::ClientCa(Box::new(error)))
 }
 
 /// Resolves to the current serving certificate. Handshakes fail until the first one is issued, and clients
@@ -222,7 +213,7 @@ mod tests {
         let config = tls(watch::channel(Some(certificate.clone())).1, ca.cert_pem()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        tokio::spawn(accept(listener, watch::channel(TlsAcceptor::from(Arc::new(config))).1, Router::new()));
+        tokio::spawn(accept(listener, watch::channel(config).1, Router::new()));
 
         let mut streams = Vec::new();
         for identity in [Some(&certificate), None] {

@@ -34,7 +34,6 @@ use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
-use tokio_rustls::TlsAcceptor;
 
 use self::log_query::LogQuery;
 use crate::config::{KUBELET_VERSION, ServingConfig};
@@ -88,14 +87,12 @@ pub async fn start(
     pods: PodManager,
 ) -> Result<std::net::SocketAddr, ServerError> {
     let ServingConfig { listen, identity, mut client_ca_pem } = kubelet.config.serving.clone();
-    let acceptor_for =
-        move |pem: &str| connections::tls(identity.clone(), pem).map(|tls| TlsAcceptor::from(Arc::new(tls)));
-    let (acceptor_tx, acceptor) =
-        tokio::sync::watch::channel(acceptor_for(&client_ca_pem.borrow_and_update())?);
+    let tls_for = move |pem: &str| connections::tls(identity.clone(), pem);
+    let (tls_tx, tls) = tokio::sync::watch::channel(tls_for(&client_ca_pem.borrow_and_update())?);
     kubelet.tasks.spawn(async move {
         while client_ca_pem.changed().await.is_ok() {
-            match acceptor_for(&client_ca_pem.borrow_and_update()) {
-                Ok(acceptor) => drop(acceptor_tx.send_replace(acceptor)),
+            match tls_for(&client_ca_pem.borrow_and_update()) {
+                Ok(tls) => drop(tls_tx.send_replace(tls)),
                 Err(error) => {
                     tracing::warn!(error = %base_error::chain(&error), "failed to load the new client CA")
                 }
@@ -107,7 +104,7 @@ pub async fn start(
     let address = listener.local_addr().map_err(listen_error)?;
     let started = kubelet.config.clock.now();
     let app = ServerState { kubelet: kubelet.clone(), pods, started, log_cursors: Arc::default() };
-    kubelet.tasks.spawn(connections::accept(listener, acceptor, router(app)));
+    kubelet.tasks.spawn(connections::accept(listener, tls, router(app)));
     Ok(address)
 }
 

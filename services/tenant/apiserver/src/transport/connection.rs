@@ -28,7 +28,7 @@ use crate::transport::delivery::{ConnectionMonitor, StreamExecutor};
 use crate::transport::wake_filter::poll_when_woken;
 use crate::transport::write_coalescing::CorkedStream;
 
-/// The client's verified TLS certificate chain, leaf first.
+/// The client's verified TLS certificate chain, leaf first. See [`base_net::deferred_auth`] for a rejected one.
 pub type PeerCertificates = Arc<[CertificateDer<'static>]>;
 
 /// The client's IP address. The host adds it as a request extension, so a client cannot set it. It appears in
@@ -95,15 +95,15 @@ impl ControlPlane {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let acceptor = tokio_rustls::TlsAcceptor::from(self.tls_config()?);
+        let tls = self.tls_config()?;
+        let acceptor = tokio_rustls::TlsAcceptor::from(tls.handshake_config());
         let handshake = self.with_cpu_share(acceptor.accept(stream));
         let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
             Err(_) => return Err(AcceptError::Timeout),
             Ok(Err(cause)) => return Err(AcceptError::Tls(cause)),
             Ok(Ok(stream)) => stream,
         };
-        let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let peer = certificates.iter().map(|certificate| certificate.clone().into_owned()).collect();
+        let peer = tls.verified_chain(stream.get_ref().1);
         self.serve(stream, peer).await;
         Ok(())
     }
