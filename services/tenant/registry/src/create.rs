@@ -17,7 +17,7 @@ use crate::context::{RequestContext, WrittenObject};
 use crate::convert;
 use crate::error::write_status;
 use crate::limit::put_within_limit;
-use crate::manage;
+use crate::manage::{self, ResourceVersions};
 use crate::metadata::{self, DedupStage};
 use crate::normalize::normalize;
 use crate::read::parse_revision;
@@ -118,6 +118,7 @@ impl Registry {
         mut object: Document,
     ) -> Result<Document, Status> {
         metadata::check_type(&resource.gvk, &mut object)?;
+        manage::keep_reset_request(resource, &mut object);
         normalize(resource.message, &resource.gvk, &mut object)?;
         metadata::check_namespace(resource, namespace, &mut object)?;
         convert::to_storage(resource, &mut object);
@@ -154,7 +155,14 @@ impl Registry {
             let stored = self.to_storage_version(resource, &object).await?;
             ops.insert(
                 0,
-                put_within_limit(resource, object_key.clone(), stored, KeyPrecondition::Absent, now_ms)?,
+                put_within_limit(
+                    resource,
+                    object_key.clone(),
+                    stored,
+                    KeyPrecondition::Absent,
+                    now_ms,
+                    tracking,
+                )?,
             );
             let command = self.command(ctx, ops);
             self.check_memory(ctx, &command)?;
@@ -218,7 +226,8 @@ impl Registry {
         }
         // Track ownership before admission, so that fields added by admission have no manager.
         if tracking == FieldTracking::Update {
-            manage::track_write(self, ctx, resource, "", &mut object, None, now);
+            let versions = ResourceVersions { registry: self, resource, webhook: None };
+            manage::track_write(&versions, ctx, "", &mut object, None, now);
         }
 
         let attributes = AdmissionAttributes {

@@ -14,6 +14,7 @@ use store_mvcc::{KeyPrecondition, StoreKey, WriteOp};
 
 use crate::create::put;
 use crate::resource::ResourceHandle;
+use crate::update::FieldTracking;
 
 /// Maximum size of a stored object: etcd's default. <https://etcd.io/docs/v3.6/dev-guide/limit/>
 pub const OBJECT_LIMIT_BYTES: usize = 1536 * 1024;
@@ -23,14 +24,15 @@ pub const OBJECT_LIMIT_BYTES: usize = 1536 * 1024;
 const METADATA_EXTRA_DEPTH: usize = 8;
 
 /// Like [`put`], but enforces the depth and size limits. If the object only fits without
-/// `metadata.managedFields`, it is stored without them, as upstream's retry does. Otherwise the error has
-/// etcd's message, which clients match on.
+/// `metadata.managedFields`, it is stored without them, as upstream's retry does. An apply, which
+/// depends on them, is refused instead. The error has etcd's message, which clients match on.
 pub(crate) fn put_within_limit(
     resource: &ResourceHandle,
     key: StoreKey,
     stored: Cow<'_, Document>,
     expect: KeyPrecondition,
     now_ms: i64,
+    tracking: FieldTracking,
 ) -> Result<WriteOp, Status> {
     // The request was checked when it was decoded, but patches, defaults and webhooks have changed it since.
     // An object that is too deep to parse could be neither read nor deleted.
@@ -45,12 +47,16 @@ pub(crate) fn put_within_limit(
     if is_within_limit(resource, &stored, &op) {
         return Ok(op);
     }
-    let mut without_managed_fields = stored.into_owned();
-    without_managed_fields.remove("metadata.managedFields");
-    let op = put(resource, key, &without_managed_fields, expect, now_ms);
-    if is_within_limit(resource, &without_managed_fields, &op) {
-        return Ok(op);
+
+    if tracking == FieldTracking::Update {
+        let mut without_managed_fields = stored.into_owned();
+        without_managed_fields.remove("metadata.managedFields");
+        let op = put(resource, key, &without_managed_fields, expect, now_ms);
+        if is_within_limit(resource, &without_managed_fields, &op) {
+            return Ok(op);
+        }
     }
+
     let mut refusal = Status::failure(500, StatusReason::Unknown, "etcdserver: request is too large");
     refusal.reason = None;
     Err(refusal)

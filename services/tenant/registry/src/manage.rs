@@ -8,13 +8,16 @@ use api_kinds::ResourceInfo;
 use api_machinery::Document;
 use api_patch::{ConvertedObject, FieldManagerContext, VersionConverter, track_update};
 use jiff::Timestamp;
+use serde_json::{Map, Value};
 
 use crate::context::RequestContext;
 use crate::convert;
+use crate::custom::{CustomResource, WebhookConversions};
 use crate::metadata::field_manager;
 use crate::registry::Registry;
 use crate::resource::ResourceHandle;
 use crate::strategy::Strategy;
+use crate::update::UpdateTarget;
 
 /// Returns the fields that a write to `subresource` cannot change. This is upstream's `GetResetFields`.
 pub(crate) fn reset_fields(
@@ -67,8 +70,10 @@ pub(crate) fn metadata_reset_by_status(resource: &ResourceHandle) -> impl Fn(&st
 
 /// Converts between the versions of one resource for field tracking.
 pub(crate) struct ResourceVersions<'a> {
-    registry: &'a Registry,
-    resource: &'a ResourceHandle,
+    pub(crate) registry: &'a Registry,
+    pub(crate) resource: &'a ResourceHandle,
+    /// Without it, fields are taken to have the same names in all versions of a custom resource.
+    pub(crate) webhook: Option<&'a WebhookConversions>,
 }
 
 impl fmt::Debug for ResourceVersions<'_> {
@@ -87,11 +92,12 @@ impl VersionConverter for ResourceVersions<'_> {
         let from = find(object.api_version())?;
         let to = find(api_version)?;
         let mut object = object.clone();
-        match to.custom() {
-            // Conversion webhooks are not called here. Fields are assumed to have the same names in all
-            // versions.
-            Some(_) => object.set("apiVersion", api_version),
-            None => {
+        match (to.custom(), self.webhook) {
+            (Some(custom), Some(webhook)) if custom.may_need_webhook() => {
+                object = webhook.get(&object, &to)?
+            }
+            (Some(_), _) => object.set("apiVersion", api_version),
+            (None, _) => {
                 convert::to_storage(&from, &mut object);
                 convert::to_served(&to, &mut object);
             }
@@ -103,7 +109,7 @@ impl VersionConverter for ResourceVersions<'_> {
 
 /// The converter for objects that are not stored and so have no other version.
 #[derive(Debug)]
-struct NoOtherVersions;
+pub(crate) struct NoOtherVersions;
 
 impl VersionConverter for NoOtherVersions {
     fn convert(&self, _object: &Document, _api_version: &str) -> Option<ConvertedObject> {
@@ -137,13 +143,13 @@ pub(crate) fn track_unstored(
 
 /// Calls `work` with the field tracking context of a write, in the request's API version.
 pub(crate) fn with_tracking<T>(
-    registry: &Registry,
+    versions: &ResourceVersions<'_>,
     ctx: &RequestContext,
-    resource: &ResourceHandle,
     subresource: &str,
     now: Timestamp,
     work: impl FnOnce(&FieldManagerContext<'_>) -> T,
 ) -> T {
+    let resource = versions.resource;
     work(&FieldManagerContext {
         message: resource.message,
         schema: resource.custom().and_then(|custom| custom.schema()).map(|schema| schema.structural()),
@@ -152,22 +158,22 @@ pub(crate) fn with_tracking<T>(
         subresource,
         now,
         ignored: reset_fields(resource, resource.strategy(), subresource),
-        versions: &ResourceVersions { registry, resource },
+        versions,
     })
 }
 
 /// Records the request's manager as the owner of the fields that differ between `old` and `new`. `old` is
 /// `None` on create. Both are in the version that `load_for_write` returns.
 pub(crate) fn track_write(
-    registry: &Registry,
+    versions: &ResourceVersions<'_>,
     ctx: &RequestContext,
-    resource: &ResourceHandle,
     subresource: &str,
     new: &mut Document,
     old: Option<&Document>,
     now: Timestamp,
 ) {
-    with_tracking(registry, ctx, resource, subresource, now, |tracking| {
+    let resource = versions.resource;
+    with_tracking(versions, ctx, subresource, now, |tracking| {
         if resource.is_custom() || !convert::changes_body(resource) {
             return track_update(tracking, old, new);
         }
@@ -183,4 +189,48 @@ pub(crate) fn track_write(
             None => drop(new.remove("metadata.managedFields")),
         }
     });
+}
+
+impl Registry {
+    /// Like [`track_write`] for an existing object, but calls the conversion webhook if managers use other versions.
+    ///
+    /// As upstream, a failure of that call does not fail the write. Upstream then drops all `managedFields`.
+    pub(crate) async fn track_change(
+        &self,
+        ctx: &RequestContext,
+        target: &UpdateTarget<'_>,
+        new: &mut Document,
+        old: &Document,
+        now: Timestamp,
+    ) {
+        let resource = target.resource;
+        let track = |webhook, new: &mut Document| {
+            let versions = ResourceVersions { registry: self, resource, webhook };
+            track_write(&versions, ctx, target.part.subresource(), new, Some(old), now);
+        };
+        if ctx.is_internal() || !resource.custom().is_some_and(CustomResource::may_need_webhook) {
+            return track(None, new);
+        }
+
+        let mut track_copy = || {
+            let mut tracked = new.clone();
+            track(Some(&target.conversions), &mut tracked);
+            Ok(tracked)
+        };
+        match self.with_conversions(&target.conversions, &mut track_copy).await {
+            Ok(tracked) => *new = tracked,
+            Err(_) => track(None, new),
+        }
+    }
+}
+
+/// Keeps a request to clear `managedFields` through normalization, which drops empty lists. A list with one empty
+/// entry means the same. Upstream loses the empty list of a custom object.
+pub(crate) fn keep_reset_request(resource: &ResourceInfo, object: &mut Document) {
+    if let Some(Value::Array(entries)) = object.get_mut("metadata.managedFields")
+        && entries.is_empty()
+        && !resource.is_custom()
+    {
+        entries.push(Value::Object(Map::new()));
+    }
 }

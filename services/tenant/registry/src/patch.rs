@@ -14,8 +14,8 @@ use tenant_request_budget::{estimate, reserve_and_offload};
 use crate::context::{FieldValidation, RequestContext, WrittenObject};
 use crate::convert;
 use crate::create::attempts;
-use crate::custom::CrdSchema;
-use crate::manage;
+use crate::custom::{CrdSchema, WebhookConversions};
+use crate::manage::{self, ResourceVersions};
 use crate::metadata;
 use crate::normalize::normalize;
 use crate::registry::Registry;
@@ -81,6 +81,7 @@ impl Registry {
             tracking: if is_apply { FieldTracking::Skip } else { FieldTracking::Update },
             // A patch describes only its own changes, so it needs no `resourceVersion`.
             unconditional: true,
+            conversions: WebhookConversions::default(),
         };
 
         for () in attempts(ctx) {
@@ -93,7 +94,7 @@ impl Registry {
                 }
             }
 
-            let mut apply_patch = |old: &Document| self.patch_object(ctx, resource, old, patch, "");
+            let mut apply_patch = |old: &Document| self.patch_object(ctx, &target, old, patch);
             match self.guaranteed_update(ctx, &target, &mut apply_patch).await {
                 // The object was deleted after the lookup. Retry, so that the apply creates it.
                 Err(status)
@@ -139,7 +140,9 @@ impl Registry {
             );
             return Err(Status::conflict(&resource.gvr, name, &detail));
         }
-        let mut object = self.apply_config(ctx, resource, None, &config, "", false)?;
+
+        let versions = ResourceVersions { registry: self, resource, webhook: None };
+        let mut object = self.apply_config(ctx, &versions, None, &config, "", false)?;
         object.metadata_mut().remove("resourceVersion");
         let object = self.prepare_pruned_body(resource, namespace, object)?;
         metadata::check_name(name, &object)?;
@@ -151,11 +154,11 @@ impl Registry {
     pub(crate) fn patch_object(
         &self,
         ctx: &RequestContext,
-        resource: &ResourceHandle,
+        target: &UpdateTarget<'_>,
         old: &Document,
         patch: &PatchRequest,
-        subresource: &str,
     ) -> Result<Document, Status> {
+        let resource = target.resource;
         let current = || {
             let mut current = old.clone();
             convert::to_served(resource, &mut current);
@@ -173,7 +176,12 @@ impl Registry {
                     && old.api_version() == resource.gvk.api_version()
                     && nulls::is_filled(resource.message, &old.0);
                 let live = if is_served_form { Cow::Borrowed(old) } else { Cow::Owned(current()) };
-                let mut new = self.apply_config(ctx, resource, Some(&*live), &config, subresource, *force)?;
+
+                let versions =
+                    ResourceVersions { registry: self, resource, webhook: Some(&target.conversions) };
+                let subresource = target.part.subresource();
+                let mut new =
+                    self.apply_config(ctx, &versions, Some(&*live), &config, subresource, *force)?;
                 // An apply configuration may set a `resourceVersion` precondition like any other write.
                 if !config.resource_version().is_empty() {
                     new.set("metadata.resourceVersion", config.resource_version());
@@ -205,6 +213,7 @@ impl Registry {
             return Err(self.invalid_status(resource, old.name(), &[error]));
         }
 
+        manage::keep_reset_request(resource, &mut new);
         normalize(resource.message, &resource.gvk, &mut new)?;
         convert::to_storage(resource, &mut new);
         Ok(new)
@@ -266,13 +275,14 @@ impl Registry {
     fn apply_config(
         &self,
         ctx: &RequestContext,
-        resource: &ResourceHandle,
+        versions: &ResourceVersions<'_>,
         live: Option<&Document>,
         config: &Document,
         subresource: &str,
         force: bool,
     ) -> Result<Document, Status> {
-        let merged = manage::with_tracking(self, ctx, resource, subresource, self.now(), |tracking| {
+        let resource = versions.resource;
+        let merged = manage::with_tracking(versions, ctx, subresource, self.now(), |tracking| {
             api_patch::apply(tracking, live, config, force)
         });
         let mut new = merged.map_err(|cause| patch_status(&cause))?;

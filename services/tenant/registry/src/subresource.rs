@@ -10,14 +10,14 @@
 
 use api_kinds::{MessageId, ResourceInfo, defaults};
 use api_machinery::{Document, ErrorList, FieldPath, Gvk, Gvr, Status, StatusCause};
-use api_patch::{ConvertedObject, FieldManagerContext, VersionConverter, scale, track_update};
+use api_patch::{FieldManagerContext, scale, track_update};
 use serde_json::{Map, Value, json};
 use tenant_admission::{AdmissionAttributes, AdmissionOperation, ReinvocationContext};
 use tenant_client::{DeleteOptions, PatchRequest, PropagationPolicy};
 use tenant_request_budget::reserve_to_decode;
 
 use crate::context::{DeleteOutcome, GetOptions, RegistryResponse, RequestContext};
-use crate::custom::CustomResource;
+use crate::custom::{CustomResource, WebhookConversions};
 use crate::delete::check_preconditions;
 use crate::kinds;
 use crate::manage;
@@ -141,7 +141,7 @@ impl Registry {
         };
         let mut target = subresource_target(resource, namespace, name, subresource, tracking)?;
         target.verb = "patch";
-        let mut mutate = |old: &Document| self.patch_object(ctx, resource, old, patch, subresource);
+        let mut mutate = |old: &Document| self.patch_object(ctx, &target, old, patch);
         Ok(RegistryResponse::Object(self.guaranteed_update(ctx, &target, &mut mutate).await?))
     }
 
@@ -345,7 +345,7 @@ impl Registry {
             subresource: "scale",
             now: self.now(),
             ignored: &["status"],
-            versions: &OneVersion,
+            versions: &manage::NoOtherVersions,
         }
     }
 
@@ -560,6 +560,7 @@ impl Registry {
             part: UpdatePart::Subresource("status"),
             tracking: FieldTracking::Update,
             unconditional: true,
+            conversions: WebhookConversions::default(),
         };
         let now = ClusterLookup::now(self);
         let mut mutate = |old: &Document| decrement_disruption_budget(old, pod.name(), now);
@@ -663,16 +664,6 @@ fn decrement_disruption_budget(
     Ok(new)
 }
 
-/// The version converter for Scale, which has only one version.
-#[derive(Debug)]
-struct OneVersion;
-
-impl VersionConverter for OneVersion {
-    fn convert(&self, _object: &Document, _api_version: &str) -> Option<ConvertedObject> {
-        None
-    }
-}
-
 /// Returns the 201 status that is the response to a binding or eviction.
 fn created_status() -> Status {
     let mut status = Status::success(api_machinery::StatusDetails::default());
@@ -745,6 +736,7 @@ fn subresource_target<'a>(
         part,
         tracking,
         unconditional,
+        conversions: WebhookConversions::default(),
     })
 }
 

@@ -15,6 +15,7 @@ use tenant_request_budget::{estimate, reserve_to_write, yield_if_offloaded};
 
 use crate::context::{RequestContext, WrittenObject};
 use crate::create::attempts;
+use crate::custom::WebhookConversions;
 use crate::error::write_status;
 use crate::limit::put_within_limit;
 use crate::manage;
@@ -78,6 +79,7 @@ pub(crate) struct UpdateTarget<'a> {
     pub(crate) tracking: FieldTracking,
     /// True if an update without a `resourceVersion` is allowed. It is retried after a conflict.
     pub(crate) unconditional: bool,
+    pub(crate) conversions: WebhookConversions,
 }
 
 impl Registry {
@@ -125,6 +127,7 @@ impl Registry {
             part: UpdatePart::Object,
             tracking: FieldTracking::Update,
             unconditional: resource.strategy().allow_unconditional_update(),
+            conversions: WebhookConversions::default(),
         };
 
         let may_create = resource.strategy().allow_create_on_update();
@@ -194,7 +197,8 @@ impl Registry {
             let mut old = self.load_for_write(resource, &entry).await?;
             yield_if_offloaded().await;
 
-            let plan = match mutate(&old) {
+            let mutated = self.with_conversions(&target.conversions, &mut || mutate(&old)).await;
+            let plan = match mutated {
                 Ok(new) => {
                     end_stage().await;
                     yield_if_offloaded().await;
@@ -237,7 +241,8 @@ impl Registry {
                     WriteOp::Delete { key, expect }
                 } else {
                     let stored = self.to_storage_version(resource, &new).await?;
-                    put_within_limit(resource, key, stored, expect, self.now().as_millisecond())?
+                    let now_ms = self.now().as_millisecond();
+                    put_within_limit(resource, key, stored, expect, now_ms, target.tracking)?
                 },
             );
 
@@ -312,7 +317,7 @@ impl Registry {
         }
         // Track ownership before admission, so that fields added by admission have no manager.
         if target.tracking == FieldTracking::Update {
-            manage::track_write(self, ctx, resource, part.subresource(), &mut new, Some(old), now);
+            self.track_change(ctx, target, &mut new, old, now).await;
         }
 
         let attributes = AdmissionAttributes {

@@ -556,3 +556,27 @@ async fn labels_and_annotations_change_along_with_some_subresources() {
         assert_eq!(cluster.get(resource, "a").await.unwrap(), put, "{resource}/{subresource}");
     }
 }
+
+#[tokio::test]
+async fn an_empty_list_clears_managed_fields() {
+    let cluster = cluster().await;
+    let reset = json!({"metadata": {"managedFields": []}});
+    let replace = json!([{"op": "replace", "path": "/metadata/managedFields", "value": []}]);
+    let create = async |name: &str| {
+        cluster.create("configmaps", json!({"metadata": {"name": name}, "data": {"a": "1"}})).await.unwrap()
+    };
+
+    for (name, patch) in [
+        ("merge", PatchRequest::Merge(reset.clone())),
+        ("strategic", PatchRequest::Strategic(reset)),
+        ("json", PatchRequest::Json(replace)),
+    ] {
+        create(name).await;
+        let patched = cluster.patch("configmaps", &format!("default/{name}"), patch).await.unwrap();
+        assert_eq!(patched.get("metadata.managedFields"), None, "{name}");
+    }
+
+    let mut object = create("update").await;
+    object.set("metadata.managedFields", json!([]));
+    assert_eq!(cluster.update("configmaps", object).await.unwrap().get("metadata.managedFields"), None);
+}

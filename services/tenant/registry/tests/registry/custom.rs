@@ -524,6 +524,8 @@ impl Outbound for FakeConversionWebhook {
                 let host_port = format!("{}:{}", text(members.remove("host")), text(members.remove("port")));
                 members.insert("hostPort".to_owned(), host_port.into());
             }
+            // Like Go's `omitempty`.
+            members.retain(|_, value| *value != "" && *value != ":");
             object
         });
         let objects: Vec<Value> = objects.collect();
@@ -545,9 +547,10 @@ impl Outbound for FakeConversionWebhook {
     }
 }
 
-#[tokio::test]
-async fn conversion_webhook_converts_reads_writes_and_watches() {
-    use std::sync::atomic::Ordering;
+const SECOND: &str = "example.com/v2/widgets";
+
+/// Returns a cluster whose widgets have `hostPort` in v1, and `host` and `port` in v2.
+async fn cluster_with_converter() -> (TestCluster, std::sync::Arc<FakeConversionWebhook>) {
     let cluster = cluster().await;
     let converter = std::sync::Arc::new(FakeConversionWebhook::default());
     cluster.registry.set_outbound(converter.clone());
@@ -564,7 +567,46 @@ async fn conversion_webhook_converts_reads_writes_and_watches() {
     definition["spec"]["conversion"] = json!({"strategy": "Webhook", "webhook": {
         "clientConfig": {"url": "https://convert.example.com/now"}, "conversionReviewVersions": ["v1"]}});
     cluster.define(definition).await;
-    const SECOND: &str = "example.com/v2/widgets";
+    (cluster, converter)
+}
+
+#[tokio::test]
+async fn ownership_follows_fields_that_a_webhook_renames() {
+    let (cluster, converter) = cluster_with_converter().await;
+    let apply = async |resource: &str, manager: &str, mut document: Value| {
+        document["apiVersion"] = gvr(resource).api_version().into();
+        document["kind"] = "Widget".into();
+        document["metadata"] = json!({"name": "a", "labels": {manager: "yes"}});
+        let patch = PatchRequest::Apply { document, manager: manager.to_owned(), force: false };
+        cluster.patch(resource, "default/a", patch).await
+    };
+
+    apply(WIDGETS, "ann", json!({"hostPort": "h1:80"})).await.unwrap();
+    let conflict = apply(SECOND, "bob", json!({"host": "h2"})).await.unwrap_err();
+    assert_eq!(conflict.message, "Apply failed with 1 conflict: conflict with \"ann\": .hostPort");
+
+    // A manager that moves to another version releases what it omits there.
+    let released = apply(SECOND, "ann", json!({})).await.unwrap();
+    assert_eq!(released.get_str("host"), None);
+    assert_eq!(released.label("ann"), Some("yes"));
+
+    // Any other write takes the field from its owner.
+    apply(SECOND, "ann", json!({"host": "h3"})).await.unwrap();
+    let change = |host_port: &str| PatchRequest::Merge(json!({"hostPort": host_port}));
+    let changed = cluster.patch(WIDGETS, "default/a", change("h4:80")).await.unwrap();
+    assert!(changed.get_array("metadata.managedFields")[0]["fieldsV1"]["f:host"].is_null());
+
+    // Without the webhook, conflicts are unknown, but an update of the stored version still works.
+    converter.broken.store(true, std::sync::atomic::Ordering::Relaxed);
+    assert_eq!(apply(WIDGETS, "bob", json!({})).await.unwrap_err().code, 500);
+    let changed = cluster.patch(WIDGETS, "default/a", change("h5:80")).await.unwrap();
+    assert_eq!(changed.get_array("metadata.managedFields").len(), 2);
+}
+
+#[tokio::test]
+async fn conversion_webhook_converts_reads_writes_and_watches() {
+    use std::sync::atomic::Ordering;
+    let (cluster, converter) = cluster_with_converter().await;
 
     // The object is written in one version, and stored and read in another.
     let created =

@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use tenant_client::PatchRequest;
 
 use crate::registry::support::cluster;
 
@@ -78,4 +79,17 @@ async fn large_bodies_have_bounded_time_and_response_size() {
     let refusal =
         cluster.create("pods", pod(json!({}), json!({"containers": vec![json!({}); 50_001]}))).await;
     assert!(refusal.unwrap_err().message.ends_with("there are more than 50000 items in its lists"));
+}
+
+#[tokio::test]
+async fn an_apply_never_drops_managed_fields_to_fit() {
+    let cluster = cluster().await;
+    let data: serde_json::Map<String, Value> = (0..4000).map(|n| (format!("{n:0>240}"), "".into())).collect();
+    let document = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": data});
+    let apply = PatchRequest::Apply { document: document.clone(), manager: "ann".to_owned(), force: false };
+    let refusal = async || cluster.patch("configmaps", "default/a", apply.clone()).await.unwrap_err().message;
+
+    assert_eq!(refusal().await, "etcdserver: request is too large");
+    assert_eq!(cluster.create("configmaps", document).await.unwrap().get("metadata.managedFields"), None);
+    assert_eq!(refusal().await, "etcdserver: request is too large");
 }
