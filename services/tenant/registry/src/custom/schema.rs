@@ -42,12 +42,14 @@ impl CrdSchema {
         // In this mode malformed metadata is dropped instead of causing an error, because an object that
         // cannot be read could not be repaired either.
         let _pruned = with_value(document, |value| self.0.prune(value, options));
+        with_value(document, write_whole_numbers_as_integers);
     }
 
     /// Applies the schema's defaults. Defaults that would exceed the maximum object size are skipped, and the
     /// storage size limit then rejects the object.
     pub(super) fn apply_defaults(&self, document: &mut Document) {
         with_value(document, |value| self.0.apply_defaults(value));
+        with_value(document, write_whole_numbers_as_integers);
     }
 
     /// Applies the defaults that a stored object lacks, up to a limit that depends on its stored size.
@@ -76,6 +78,22 @@ impl CrdSchema {
     /// Returns the structural schema, which server-side apply needs for list and map merge rules.
     pub(crate) fn structural(&self) -> &Arc<StructuralSchema> {
         self.0.as_arc()
+    }
+}
+
+/// Turns `3.0` into `3`, as Go's encoder does. A Go client cannot decode `3.0` into an integer, so one such object
+/// would break its lists.
+fn write_whole_numbers_as_integers(value: &mut Value) {
+    match value {
+        Value::Object(members) => members.values_mut().for_each(write_whole_numbers_as_integers),
+        Value::Array(items) => items.iter_mut().for_each(write_whole_numbers_as_integers),
+        Value::Number(number) if number.is_f64() => {
+            let whole = number.as_f64().filter(|float| float.fract() == 0.0 && float.abs() < i64::MAX as f64);
+            if let Some(integer) = whole.and_then(|float| float.to_string().parse::<i64>().ok()) {
+                *number = integer.into();
+            }
+        }
+        _ => {}
     }
 }
 

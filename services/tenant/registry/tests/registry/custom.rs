@@ -727,3 +727,15 @@ async fn dry_runs_return_the_object_as_it_would_be_read() {
     assert_eq!(patched.generation(), 2);
     assert_eq!(dry.get(WIDGETS, "default/a").await.unwrap().generation(), 1);
 }
+
+#[tokio::test]
+async fn whole_numbers_are_served_as_integers() {
+    let cluster = cluster().await;
+    cluster.define(definition(vec![version("v1", true, spec())])).await;
+
+    let mut object = widget("a", json!({"replicas": 3.0}));
+    object["status"] = json!({"numbers": [1e3, -2.0, 2.5, 1e30]});
+    let created = cluster.create(WIDGETS, object).await.unwrap();
+    assert_eq!(created.get("spec.replicas"), Some(&json!(3)));
+    assert_eq!(created.get("status.numbers"), Some(&json!([1000, -2, 2.5, 1e30])));
+}
