@@ -297,9 +297,9 @@ impl Registry {
     ) -> Result<RegistryResponse, Status> {
         let mut target = subresource_target(resource, namespace, name, "scale", FieldTracking::Skip)?;
         target.unconditional = true;
-        let path = replicas_path(resource);
         let mut update_parent = |old: &Document| {
             let mut old_scale = to_scale(resource, old)?;
+            let path = &replicas_paths(resource);
             scale::copy_to_scale(old, path, &mut old_scale);
             let scale = mutate(&old_scale)?;
             let mut new = old.clone();
@@ -813,7 +813,13 @@ pub(crate) fn set_replicas_from_scale(
     Ok(())
 }
 
-pub(crate) fn replicas_path(resource: &ResourceHandle) -> &str {
+pub(crate) fn replicas_paths(resource: &ResourceHandle) -> scale::ReplicasPaths {
+    let others = resource.custom().into_iter().flat_map(CustomResource::replicas_paths);
+    let others = others.filter(|(_, path)| path.split('.').count() <= MAX_REPLICAS_PATH_FIELDS);
+    scale::ReplicasPaths::new(replicas_path(resource), others)
+}
+
+fn replicas_path(resource: &ResourceHandle) -> &str {
     resource
         .custom()
         .and_then(CustomResource::scale)

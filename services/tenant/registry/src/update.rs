@@ -25,7 +25,7 @@ use crate::read::parse_revision;
 use crate::registry::{Registry, key, unstored_object};
 use crate::resource::ResourceHandle;
 use crate::strategy::{WriteContext, WriteScope, run_validation};
-use crate::subresource::{self, replicas_path, set_replicas_from_scale, to_scale};
+use crate::subresource::{self, replicas_paths, set_replicas_from_scale, to_scale};
 use crate::validation::meta;
 
 /// The part of an object that an update may change.
@@ -345,7 +345,7 @@ impl Registry {
             if part == UpdatePart::SCALE {
                 // Mutating admission receives both Scales with their managed fields. Validating admission
                 // receives them without.
-                let path = replicas_path(resource);
+                let path = &replicas_paths(resource);
                 let mut scale = to_scale(resource, &new)?;
                 let mut old_scale = to_scale(resource, old)?;
                 scale::copy_to_scale(&new, path, &mut scale);

@@ -570,7 +570,7 @@ fn scale_shares_ownership_of_replicas_with_parent() {
         ..context_for(manager)
     };
     let mut live_scale = scale_of(1);
-    scale::copy_to_scale(&live, "spec.replicas", &mut live_scale);
+    scale::copy_to_scale(&live, &scale::ReplicasPaths::new("spec.replicas", []), &mut live_scale);
     assert_eq!(owners(&live_scale), ["ann Apply .spec.replicas"]);
     let rejection = apply(&custom_context("bob"), Some(&live_scale), &scale_of(2), false).unwrap_err();
     assert_eq!(rejection.to_string(), "Apply failed with 1 conflict: conflict with \"ann\": .spec.replicas");
@@ -578,7 +578,7 @@ fn scale_shares_ownership_of_replicas_with_parent() {
     let mut scaled = scale_of(2);
     track_update(&custom_context("bob"), Some(&live_scale), &mut scaled);
     let mut parent = live.clone();
-    scale::copy_to_parent(&scaled, "spec.replicas", "apps/v1", &mut parent);
+    scale::copy_to_parent(&scaled, &scale::ReplicasPaths::new("spec.replicas", []), "apps/v1", &mut parent);
     assert_eq!(owners(&parent), ["ann Apply .spec.paused", "bob Update .spec.replicas"]);
     assert_eq!(parent.get_array("metadata.managedFields")[1]["apiVersion"], "apps/v1");
 }

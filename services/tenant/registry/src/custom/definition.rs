@@ -309,6 +309,12 @@ impl CustomResource {
     pub fn scale(&self) -> Option<&ScaleFieldPaths> {
         self.version().scale.as_ref()
     }
+    /// Returns each API version that has the subresource `scale`, with the path of its desired replica count.
+    pub(crate) fn replicas_paths(&self) -> impl Iterator<Item = (String, &str)> {
+        self.spec.versions.iter().filter_map(|version| {
+            Some((format!("{}/{}", self.spec.group, version.name), &*version.scale.as_ref()?.spec_replicas))
+        })
+    }
     /// A cache for data that the API server derives from this version.
     pub fn memo(&self) -> &MemoSlot {
         &self.memo

@@ -739,3 +739,22 @@ async fn whole_numbers_are_served_as_integers() {
     assert_eq!(created.get("spec.replicas"), Some(&json!(3)));
     assert_eq!(created.get("status.numbers"), Some(&json!([1000, -2, 2.5, 1e30])));
 }
+
+#[tokio::test]
+async fn scaling_takes_the_replica_count_from_its_owner_in_another_version() {
+    let cluster = cluster().await;
+    let scalable = |name: &str, storage: bool, path: &str| {
+        let spec = json!({"type": "object", "additionalProperties": {"type": "integer"}});
+        let scale = json!({"specReplicasPath": path, "statusReplicasPath": ".status.count"});
+        with_field(version(name, storage, spec), "subresources", json!({"scale": scale}))
+    };
+    cluster
+        .define(definition(vec![scalable("v1", true, ".spec.size"), scalable("v2", false, ".spec.count")]))
+        .await;
+    cluster.create(WIDGETS, widget("a", json!({"size": 1}))).await.unwrap();
+
+    cluster.update_subresource(SECOND, "scale", doc(widget("a", json!({"replicas": 2})))).await.unwrap();
+    let scaled = cluster.get(WIDGETS, "default/a").await.unwrap();
+    let owners = scaled.get("metadata.managedFields").unwrap().to_string();
+    assert!(owners.contains("f:count") && !owners.contains("f:size"), "{owners}");
+}
