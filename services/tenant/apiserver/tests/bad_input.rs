@@ -442,3 +442,51 @@ async fn errors_do_not_repeat_long_urls() {
         assert!(response.body.len() < 2048, "{}", &path[..40]);
     }
 }
+
+#[tokio::test]
+async fn field_validation_covers_the_members_of_a_json_patch() {
+    const PATCH: &str =
+        r#"[{"op": "add", "path": "/metadata/labels/a", "value": "1", "value": "2", "to": "x"}]"#;
+    let cluster = cluster().await;
+    let patch = async |validation: &str| {
+        let path = format!("/api/v1/namespaces/default?fieldValidation={validation}");
+        let headers = [("content-type", "application/json-patch+json")];
+        cluster.send(Some(&cluster.admin()), "PATCH", &path, &headers, PATCH).await
+    };
+
+    for (validation, code, warnings) in [("Ignore", 200, 0), ("Warn", 200, 2), ("Strict", 422, 0)] {
+        let response = patch(validation).await;
+        assert_eq!((response.code, response.headers.get_all("warning").iter().count()), (code, warnings));
+    }
+
+    let expected = r#"json patch unknown field "[0].to", json patch duplicate field "[0].value""#;
+    let status = patch("Strict").await.json();
+    assert!(status["message"].as_str().unwrap().ends_with(expected), "{status}");
+}
+
+#[tokio::test]
+async fn deprecated_options_have_upstreams_effect() {
+    let cluster = cluster().await;
+    let account = json!({"metadata": {"name": "default"}});
+    cluster.admin_send("POST", "/api/v1/namespaces/default/serviceaccounts", account).await;
+    let spec = json!({"containers": [{"name": "c", "image": "web"}]});
+    let pod = json!({"metadata": {"name": "a", "finalizers": ["example.com/hold"]}, "spec": spec});
+    cluster.admin_send("POST", PODS, pod).await;
+
+    let eviction = json!({"metadata": {"name": "a"}, "deleteOptions": {"orphanDependents": true}});
+    cluster.admin_send("POST", &format!("{PODS}/a/eviction"), eviction).await;
+    let evicted = cluster.admin_send("GET", &format!("{PODS}/a"), json!(null)).await.json();
+    assert_eq!(evicted["metadata"]["finalizers"], json!(["example.com/hold", "orphan"]));
+
+    for (method, path, body, expected) in [
+        ("GET", "a?export=true", json!(null), 400),
+        ("GET", "a/status?export=", json!(null), 400),
+        ("GET", "a?export=false", json!(null), 200),
+        ("DELETE", "a?propagationPolicy=Background", json!(null), 200),
+        ("DELETE", "a?orphanDependents=false", json!(null), 202),
+        ("DELETE", "a", json!({"orphanDependents": false}), 202),
+    ] {
+        let response = cluster.admin_send(method, &format!("{PODS}/{path}"), body).await;
+        assert_eq!(response.code, expected, "{method} {path}");
+    }
+}

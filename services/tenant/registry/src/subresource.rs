@@ -699,7 +699,11 @@ pub(crate) fn delete_options(body: Option<&Value>) -> DeleteOptions {
         Some("Orphan") => Some(PropagationPolicy::Orphan),
         Some("Foreground") => Some(PropagationPolicy::Foreground),
         Some("Background") => Some(PropagationPolicy::Background),
-        _ => None,
+        _ => match body.and_then(|body| body["orphanDependents"].as_bool()) {
+            Some(true) => Some(PropagationPolicy::Orphan),
+            Some(false) => Some(PropagationPolicy::Background),
+            None => None,
+        },
     };
     DeleteOptions {
         propagation,

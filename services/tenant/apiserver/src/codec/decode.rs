@@ -423,7 +423,12 @@ pub async fn patch(
                 operations.len()
             )));
         }
-        return Ok(PatchRequest::Json(Value::Array(operations)));
+
+        let problems = unknown_members(&operations).chain(duplicates).take(MAX_PATCH_PROBLEMS);
+        let problems = problems.map(|problem| format!("json patch {problem}")).collect();
+        let patch = Value::Array(operations);
+        report_patch_problems(request, options, &patch, problems)?;
+        return Ok(PatchRequest::Json(patch));
     }
 
     let changes = match value {
@@ -433,16 +438,35 @@ pub async fn patch(
         other => return Err(bad_request(not_an_object(&other))),
     };
 
+    report_patch_problems(request, options, &changes, duplicates)?;
+    Ok(if strategic { PatchRequest::Strategic(changes) } else { PatchRequest::Merge(changes) })
+}
+
+/// Handles the unknown and repeated fields of a patch itself, as `fieldValidation` demands.
+fn report_patch_problems(
+    request: &ApiRequest,
+    options: &WriteOptions,
+    patch: &Value,
+    problems: Vec<String>,
+) -> Result<(), Status> {
     match options.field_validation {
-        FieldValidation::Warn => duplicates.into_iter().for_each(|problem| request.warnings.add(problem)),
-        FieldValidation::Strict if !duplicates.is_empty() => {
-            let formatted = go::format_value(&changes);
-            let error = FieldPath::new("patch").invalid(formatted, strict_error(&duplicates));
+        FieldValidation::Warn => problems.into_iter().for_each(|problem| request.warnings.add(problem)),
+        FieldValidation::Strict if !problems.is_empty() => {
+            let error = FieldPath::new("patch").invalid(go::format_value(patch), strict_error(&problems));
             return Err(Status::invalid("", "", "", &[error]));
         }
         _ => {}
     }
-    Ok(if strategic { PatchRequest::Strategic(changes) } else { PatchRequest::Merge(changes) })
+    Ok(())
+}
+
+/// Returns a message for each member of a JSON patch operation that RFC 6902 does not define.
+fn unknown_members(operations: &[Value]) -> impl Iterator<Item = String> {
+    operations.iter().filter_map(Value::as_object).enumerate().flat_map(|(index, members)| {
+        let unknown =
+            members.keys().filter(|name| !matches!(name.as_str(), "op" | "path" | "from" | "value"));
+        unknown.map(move |name| format!("unknown field {:?}", format!("[{index}].{name}")))
+    })
 }
 
 /// Parses an apply configuration as JSON, if a YAML parser would return the same value. Client libraries send
@@ -481,6 +505,9 @@ fn is_plain_value(value: &Value, levels: usize) -> bool {
         _ => true,
     }
 }
+
+/// Upstream's bound on the unknown and repeated fields that it reports.
+const MAX_PATCH_PROBLEMS: usize = 100;
 
 /// Upstream's bound on operations in one JSON patch.
 const MAX_PATCH_OPERATIONS: usize = 10_000;

@@ -90,7 +90,7 @@ pub async fn handle(
         "get" => {
             let format = request.negotiate_for(resource, false)?;
             let ctx = request.context(&WriteOptions::default());
-            let options = options::get(&request.query);
+            let options = options::get(&request.query)?;
             let object = registry.get(&ctx, gvr, namespace, &target.name, &options).await?;
             encode::reserve_for(&format, object.body()).await;
             encode::object(&format, 200, resource, &object)
@@ -148,7 +148,11 @@ pub async fn handle(
             let ctx = request.context(&WriteOptions { dry_run, ..WriteOptions::default() });
             match registry.delete(&ctx, gvr, namespace, &target.name, &options).await? {
                 DeleteOutcome::Removed(output) => encode_output(&format, 200, resource, output),
-                DeleteOutcome::Pending(object) => encode::object(&format, 200, resource, &object),
+                DeleteOutcome::Pending(object) => {
+                    // Upstream sends 202 only with this option, because its older clients expect 200.
+                    let cascades = options::orphan_dependents(&request.query, body.as_ref()) == Some(false);
+                    encode::object(&format, if cascades { 202 } else { 200 }, resource, &object)
+                }
             }
         }
         "deletecollection" => {
@@ -218,7 +222,7 @@ async fn handle_subresource(
     let (code, output) = match request.info.verb.as_str() {
         "get" => {
             let ctx = request.context(&WriteOptions::default());
-            let options = options::get(&request.query);
+            let options = options::get(&request.query)?;
             let output = registry
                 .get_subresource(&ctx, gvr, namespace, &target.name, &target.subresource, &options)
                 .await?;

@@ -14,8 +14,13 @@ use tenant_registry::{FieldValidation, GetOptions, ListOptions, WatchOptions};
 
 use crate::request::query::QueryParams;
 
-pub fn get(query: &QueryParams) -> GetOptions {
-    GetOptions { resource_version: string_param(query, "resourceVersion") }
+pub fn get(query: &QueryParams) -> Result<GetOptions, Status> {
+    if query.flag("export") {
+        return Err(Status::bad_request(
+            "the export parameter, deprecated since v1.14, is no longer supported",
+        ));
+    }
+    Ok(GetOptions { resource_version: string_param(query, "resourceVersion") })
 }
 
 pub fn list(query: &QueryParams) -> Result<ListOptions, Status> {
@@ -146,12 +151,11 @@ fn dry_run<'a>(values: impl Iterator<Item = &'a str>, errors: &mut Vec<FieldErro
 pub fn delete(query: &QueryParams, body: Option<&Value>) -> Result<(DeleteOptions, bool), Status> {
     let mut errors = Vec::new();
     let mut options = DeleteOptions::default();
-    let (orphan, policy, is_dry_run);
+    let (policy, is_dry_run);
     match body {
         Some(body) => {
             let values = body.get("dryRun").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
             is_dry_run = dry_run(values.iter().filter_map(Value::as_str), &mut errors);
-            orphan = body.get("orphanDependents").and_then(Value::as_bool);
             policy = body.get("propagationPolicy").and_then(Value::as_str).map(str::to_owned);
             options.grace_period_seconds = body.get("gracePeriodSeconds").and_then(Value::as_i64);
             let precondition = |name: &str| body.get("preconditions")?.get(name)?.as_str().map(str::to_owned);
@@ -160,7 +164,6 @@ pub fn delete(query: &QueryParams, body: Option<&Value>) -> Result<(DeleteOption
         }
         None => {
             is_dry_run = dry_run(query.all("dryRun"), &mut errors);
-            orphan = query.non_empty("orphanDependents").map(|_| query.flag("orphanDependents"));
             policy = query.get("propagationPolicy").map(str::to_owned);
             options.grace_period_seconds = query.int("gracePeriodSeconds")?;
             options.uid = query.non_empty("uid").map(str::to_owned);
@@ -171,7 +174,7 @@ pub fn delete(query: &QueryParams, body: Option<&Value>) -> Result<(DeleteOption
     }
 
     let field = FieldPath::new("propagationPolicy");
-    options.propagation = match (policy.as_deref(), orphan) {
+    options.propagation = match (policy.as_deref(), orphan_dependents(query, body)) {
         (Some(_), Some(_)) => {
             errors.push(field.invalid(
                 policy.clone().unwrap_or_default(),
@@ -195,6 +198,14 @@ pub fn delete(query: &QueryParams, body: Option<&Value>) -> Result<(DeleteOption
         return Err(Status::invalid("meta.k8s.io", "DeleteOptions", "", &errors));
     }
     Ok((options, is_dry_run))
+}
+
+/// Returns the deprecated delete option `orphanDependents`, from the body if there is one.
+pub fn orphan_dependents(query: &QueryParams, body: Option<&Value>) -> Option<bool> {
+    match body {
+        Some(body) => body.get("orphanDependents").and_then(Value::as_bool),
+        None => query.get("orphanDependents").map(|_| query.flag("orphanDependents")),
+    }
 }
 
 fn string_param(query: &QueryParams, name: &str) -> String {
