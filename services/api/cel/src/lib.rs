@@ -61,7 +61,7 @@ pub use env::Env;
 pub use escape::{escape, is_reserved, unescape};
 pub use eval::{Activation, CostBudget, EvalError};
 pub use issue::{CompileIssue, CompileStage, format_issues, join_issues};
-pub use library::url_parse_error;
+pub use library::{is_request_uri, url_parse_error};
 pub use parser::MAX_SOURCE_CHARS;
 pub use supervisor::{Interruption, Supervisor};
 pub use types::Type;

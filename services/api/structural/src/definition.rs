@@ -322,7 +322,7 @@ fn approval_annotation(definition: &Value) -> &str {
 /// `KubernetesAPIApprovalPolicyConformant` condition.
 pub fn approval_state(definition: &Value) -> (ApprovalState, String) {
     let annotation = approval_annotation(definition);
-    let is_url_with_host = crate::formats::is_request_uri(annotation)
+    let is_url_with_host = api_cel::is_request_uri(annotation)
         && annotation
             .split_once("://")
             .is_some_and(|(scheme, rest)| !scheme.is_empty() && !rest.is_empty() && !rest.starts_with('/'));

@@ -20,7 +20,7 @@ pub(crate) fn validator_for(format: &str) -> Option<FormatValidator> {
 
     Some(match format.replace('-', "").as_str() {
         "bsonobjectid" => |text| text.len() == 24 && text.bytes().all(|b| b.is_ascii_hexdigit()),
-        "uri" => is_request_uri,
+        "uri" => api_cel::is_request_uri,
         "email" => is_email,
         "hostname" => is_hostname,
         "ipv4" => is_ipv4,
@@ -259,29 +259,6 @@ fn is_scala_duration(text: &str) -> bool {
     has_known_unit
 }
 
-/// Matches Go's `url.ParseRequestURI`: accepts an absolute path or a URI with a scheme.
-pub(crate) fn is_request_uri(text: &str) -> bool {
-    if text.is_empty() || text.bytes().any(|b| b < 0x20 || b == 0x7f) {
-        return false;
-    }
-    if text == "*" {
-        return true;
-    }
-    let Some((scheme, rest)) = split_scheme(text) else { return false };
-    let rest = rest.split('?').next().unwrap_or_default();
-    if !rest.starts_with('/') {
-        // An opaque URI such as `mailto:user`. The rest is not validated.
-        return !scheme.is_empty();
-    }
-    match rest.strip_prefix("//") {
-        Some(authority) if !scheme.is_empty() => {
-            let end = authority.find('/').unwrap_or(authority.len());
-            is_authority(&authority[..end]) && has_valid_escapes(&authority[end..])
-        }
-        _ => has_valid_escapes(rest),
-    }
-}
-
 /// Splits a URL into its scheme and the rest. Returns `None` if it starts with a colon.
 pub(crate) fn split_scheme(text: &str) -> Option<(&str, &str)> {
     for (index, byte) in text.bytes().enumerate() {
@@ -294,30 +271,6 @@ pub(crate) fn split_scheme(text: &str) -> Option<(&str, &str)> {
         }
     }
     Some(("", text))
-}
-
-fn has_valid_escapes(text: &str) -> bool {
-    let mut parts = text.split('%');
-    parts.next();
-    parts.all(|part| part.get(..2).is_some_and(|digits| digits.bytes().all(|b| b.is_ascii_hexdigit())))
-}
-
-fn is_authority(authority: &str) -> bool {
-    let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
-    let user_valid = user.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._:~!$&'()*+,;=%@".contains(&b));
-    let port_valid = |port: &str| {
-        port.is_empty() || port.strip_prefix(':').is_some_and(|p| p.bytes().all(|b| b.is_ascii_digit()))
-    };
-    let (name, port) = match host.strip_prefix('[') {
-        Some(inside) => match inside.rsplit_once(']') {
-            Some(parts) => parts,
-            None => return false,
-        },
-        None => host.rfind(':').map_or((host, ""), |colon| host.split_at(colon)),
-    };
-    let allowed =
-        |b: u8| !b.is_ascii() || b.is_ascii_alphanumeric() || b"-_.~!$&'()*+,;=:[]<>\"%".contains(&b);
-    user_valid && port_valid(port) && name.bytes().all(allowed) && has_valid_escapes(name)
 }
 
 /// Matches Go's `mail.ParseAddress`, except for comments and encoded words. Accepts `a@b` and `Name <a@b>`.

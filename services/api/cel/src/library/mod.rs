@@ -22,7 +22,7 @@ pub use named::NamedFormat;
 pub(crate) use regexes::{CompiledRegex, MAX_REGEX_STATES};
 pub use semver::Semver;
 pub(crate) use standard::{insert_unique, to_list_index};
-pub use url::{Url, url_parse_error};
+pub use url::{Url, is_request_uri, url_parse_error};
 
 use crate::eval::{CostMeter, EvalError, EvalResult};
 use crate::plan::PlannedCall;

@@ -46,7 +46,7 @@ const FORMATS: &[NamedFormat] = &[
     NamedFormat {
         name: "uri",
         pattern_size: 1103,
-        check: |text| Url::parse(text).err().into_iter().collect(),
+        check: |text| Url::parse_request_uri(text).err().into_iter().collect(),
     },
     NamedFormat {
         name: "uuid",

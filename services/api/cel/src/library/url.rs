@@ -1,15 +1,16 @@
 //! The URL library. Parses like Go's `net/url`, and accepts only absolute URLs and absolute paths.
 
 use std::collections::BTreeMap;
+use std::net::Ipv6Addr;
 
 use super::{FunctionImpl, no_overload};
 use crate::eval::{EvalError, EvalResult, bool_value, text_value};
 use crate::plan::PlannedCall;
 use crate::value::{ListValue, MapValue, OpaqueValue, Value, quote_go};
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Url {
-    /// The original text without the fragment. URLs are compared by this field.
+    /// The original text. URLs are compared by this field.
     pub(crate) text: String,
     scheme: String,
     host: String,
@@ -19,14 +20,20 @@ pub struct Url {
 
 /// Returns the error message of Go's `url.Parse`, or `None` if `text` is valid. Relative URLs are valid.
 pub fn url_parse_error(text: &str) -> Option<String> {
-    match split_scheme(text) {
-        Ok(("", path)) => {
-            let first_segment = path.split('/').next().unwrap_or_default();
-            let reason = "first path segment in URL cannot contain colon";
-            first_segment.contains(':').then(|| format!("parse {}: {reason}", quote_go(text)))
-        }
-        _ => Url::parse(text).err(),
-    }
+    Url::parse_reference(text).err()
+}
+
+/// Returns true if Go's `url.ParseRequestURI` accepts `text`, which must be an absolute URL or an absolute path.
+pub fn is_request_uri(text: &str) -> bool {
+    Url::parse_request_uri(text).is_ok()
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UrlSyntax {
+    /// The target of an HTTP request. It has no fragment, and a host only after a scheme.
+    RequestUri,
+    /// An absolute or a relative URL.
+    Reference,
 }
 
 pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
@@ -40,7 +47,7 @@ pub(super) const FUNCTIONS: &[(&str, FunctionImpl)] = &[
         _ => no_overload(call, args),
     }),
     ("isURL", |_, call, args| match args {
-        [Value::String(text)] => bool_value(Url::parse(text).is_ok()),
+        [Value::String(text)] => bool_value(is_request_uri(text)),
         _ => no_overload(call, args),
     }),
     ("getScheme", |_, call, args| url_part(call, args, |url| url.scheme.clone())),
@@ -77,74 +84,64 @@ fn url_part<'a>(call: &PlannedCall, args: &[Value<'a>], part: fn(&Url) -> String
 }
 
 impl Url {
-    /// Parses a URL. Errors have Go's wording.
+    /// Parses the argument of `url()`, which must be valid in both syntaxes. Errors have Go's wording.
     pub(crate) fn parse(text: &str) -> Result<Url, String> {
-        let invalid = |reason: &str| format!("parse {}: {reason}", quote_go(text));
-        if text.is_empty() {
-            return Err(invalid("empty url"));
-        }
-        if text.bytes().any(|byte| byte < 0x20 || byte == 0x7f) {
-            return Err(invalid("net/url: invalid control character in URL"));
+        Url::parse_request_uri(text)?;
+        Url::parse_reference(text)
+    }
+
+    pub(super) fn parse_request_uri(text: &str) -> Result<Url, String> {
+        Url::split(text, UrlSyntax::RequestUri).map_err(|reason| parse_error(text, &reason))
+    }
+
+    fn parse_reference(text: &str) -> Result<Url, String> {
+        let (start, fragment) = text.split_once('#').unwrap_or((text, ""));
+        let url = Url::split(start, UrlSyntax::Reference).map_err(|reason| parse_error(start, &reason))?;
+        check_escapes(fragment, |_| true).map_err(|reason| parse_error(text, &reason))?;
+        Ok(Url { text: if fragment.is_empty() { start } else { text }.to_owned(), ..url })
+    }
+
+    fn split(text: &str, syntax: UrlSyntax) -> Result<Url, String> {
+        if text.bytes().any(|byte| byte.is_ascii_control()) {
+            return Err("net/url: invalid control character in URL".to_owned());
         }
 
-        // The fragment is removed before checking that the URL is absolute.
-        let (without_fragment, _fragment) = text.split_once('#').unwrap_or((text, ""));
-        let (scheme, rest) = split_scheme(without_fragment).map_err(invalid)?;
-        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (scheme, rest) = split_scheme(text)?;
+        let (mut path, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let mut url = Url { scheme: scheme.to_ascii_lowercase(), query: query.to_owned(), ..Url::default() };
 
-        if !rest.starts_with('/') {
-            if scheme.is_empty() {
-                return Err(invalid("invalid URI for request"));
+        if !path.starts_with('/') && text != "*" {
+            match syntax {
+                // An opaque URL such as `mailto:x` has no host or path.
+                _ if !scheme.is_empty() => return Ok(url),
+                UrlSyntax::RequestUri if text.is_empty() => return Err("empty url".to_owned()),
+                UrlSyntax::RequestUri => return Err("invalid URI for request".to_owned()),
+                UrlSyntax::Reference if path.split('/').next().is_some_and(|first| first.contains(':')) => {
+                    return Err("first path segment in URL cannot contain colon".to_owned());
+                }
+                UrlSyntax::Reference => {}
             }
-            // An opaque URL such as `mailto:x` has no host or path.
-            return Ok(Url {
-                text: without_fragment.to_owned(),
-                scheme: scheme.to_ascii_lowercase(),
-                host: String::new(),
-                path: String::new(),
-                query: query.to_owned(),
-            });
         }
 
-        let (host, path) = match rest.strip_prefix("//") {
-            // Three slashes without a scheme are a path.
-            Some(after) if !(scheme.is_empty() && rest.starts_with("///")) => {
-                let end = after.find('/').unwrap_or(after.len());
-                let authority = &after[..end];
-                let host = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
-                check_host(host).map_err(|reason| invalid(&reason))?;
-                (unescape(host).unwrap_or_else(|| host.to_owned()), &after[end..])
-            }
-            _ => (String::new(), rest),
-        };
-
-        if unescape(path).is_none() {
-            let invalid_escape = path
-                .char_indices()
-                .find(|(pos, c)| *c == '%' && decode_percent_escape(&path.as_bytes()[*pos..]).is_none());
-            let pos = invalid_escape.map_or(0, |(pos, _)| pos);
-            let fragment: String = path[pos..].chars().take(3).collect();
-            return Err(invalid(&format!("invalid URL escape {}", quote_go(&fragment))));
+        let may_have_host =
+            !scheme.is_empty() || (syntax == UrlSyntax::Reference && !path.starts_with("///"));
+        if let Some(after) = path.strip_prefix("//").filter(|_| may_have_host) {
+            let (authority, rest) = after.split_at(after.find('/').unwrap_or(after.len()));
+            let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
+            check_host(&url.scheme, host)?;
+            check_user(user)?;
+            url.host = unescape(host).unwrap_or_default();
+            path = rest;
         }
 
-        Ok(Url {
-            text: without_fragment.to_owned(),
-            scheme: scheme.to_ascii_lowercase(),
-            host,
-            path: escape_path(path),
-            query: query.to_owned(),
-        })
+        check_escapes(path, |_| true)?;
+        Ok(Url { path: escape_path(path), ..url })
     }
 
     fn host_and_port(&self) -> (&str, &str) {
         let host = self.host.as_str();
         let (name, port) = match host.rfind(':') {
-            Some(pos)
-                if pos > host.rfind(']').unwrap_or(0)
-                    && host[pos + 1..].bytes().all(|b| b.is_ascii_digit()) =>
-            {
-                (&host[..pos], &host[pos + 1..])
-            }
+            Some(pos) if check_port(&host[pos..]).is_ok() => (&host[..pos], &host[pos + 1..]),
             _ => (host, ""),
         };
         let name = name.strip_prefix('[').and_then(|name| name.strip_suffix(']')).unwrap_or(name);
@@ -178,23 +175,64 @@ fn split_scheme(text: &str) -> Result<(&str, &str), &'static str> {
     Ok(("", text))
 }
 
-fn check_host(host: &str) -> Result<(), String> {
-    let port = match host.strip_prefix('[') {
-        Some(inner) => match inner.rfind(']') {
-            None => return Err("missing ']' in host".to_owned()),
-            Some(end) => &inner[end + 1..],
-        },
-        None => host.rfind(':').map_or("", |pos| &host[pos..]),
-    };
-    let valid = port.is_empty()
-        || port.strip_prefix(':').is_some_and(|port| port.bytes().all(|b| b.is_ascii_digit()));
-    if !valid {
-        return Err(format!("invalid port {} after host", quote_go(port)));
+fn parse_error(text: &str, reason: &str) -> String {
+    format!("parse {}: {reason}", quote_go(text))
+}
+
+fn check_user(user: &str) -> Result<(), String> {
+    if !user.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._:~!$&'()*+,;=%@".contains(&byte)) {
+        return Err("net/url: invalid userinfo".to_owned());
     }
-    if let Some(invalid_char) = host.chars().find(|c| matches!(c, ' ' | '^' | '`' | '{' | '}' | '|' | '\\')) {
-        return Err(format!("invalid character {} in host name", quote_go(&invalid_char.to_string())));
+    check_escapes(user, |_| true)
+}
+
+fn check_host(scheme: &str, host: &str) -> Result<(), String> {
+    let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~!$&'()*+,;=:[]<>\"%".contains(&byte);
+    if host.rfind('[').is_some_and(|position| position > 0) {
+        return Err("invalid IP-literal".to_owned());
     }
-    Ok(())
+
+    if let Some(inner) = host.strip_prefix('[') {
+        let (literal, port) = inner.rsplit_once(']').ok_or("missing ']' in host")?;
+        check_port(port)?;
+        let (address, zone) = literal.split_at(literal.find("%25").unwrap_or(literal.len()));
+        check_escapes(zone, |byte| byte == b' ' || is_host_byte(byte))?;
+        if zone == "%25" || address.parse::<Ipv6Addr>().is_err() {
+            return Err("invalid IP-literal".to_owned());
+        }
+    } else {
+        // Other schemes, such as those of databases, may list several hosts with their ports.
+        let colon = if matches!(scheme, "http" | "https") { host.find(':') } else { host.rfind(':') };
+        check_port(colon.map_or("", |position| &host[position..]))?;
+        check_escapes(host, |byte| byte == b'%' || !byte.is_ascii())?;
+    }
+
+    match host.bytes().find(|byte| byte.is_ascii() && !is_host_byte(*byte)) {
+        Some(byte) => {
+            Err(format!("invalid character {} in host name", quote_go(&char::from(byte).to_string())))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Accepts an empty string, or a colon with any number of digits.
+fn check_port(port: &str) -> Result<(), String> {
+    let is_number = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_digit());
+    if port.is_empty() || port.strip_prefix(':').is_some_and(is_number) {
+        return Ok(());
+    }
+    Err(format!("invalid port {} after host", quote_go(port)))
+}
+
+/// Checks that each `%` starts the escape of a byte that `is_allowed`.
+fn check_escapes(text: &str, is_allowed: impl Fn(u8) -> bool) -> Result<(), String> {
+    let mut escapes = text.match_indices('%').map(|(position, _)| &text[position..]);
+    match escapes.find(|escape| !decode_percent_escape(escape.as_bytes()).is_some_and(&is_allowed)) {
+        Some(escape) => {
+            Err(format!("invalid URL escape {}", quote_go(&escape.chars().take(3).collect::<String>())))
+        }
+        None => Ok(()),
+    }
 }
 
 fn decode_percent_escape(text: &[u8]) -> Option<u8> {
