@@ -17,6 +17,10 @@ use rustls_pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, ServerName, SignatureVerificationAlgorithm,
     UnixTime,
 };
+use webpki::{
+    EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeId, KeyPurposeIdIter, KeyUsage,
+    RequiredEkuNotFoundContext,
+};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::oid_registry::OID_X509_EXT_BASIC_CONSTRAINTS;
 
@@ -160,14 +164,17 @@ impl RootOrLeafVerifier {
         let algorithms: Vec<_> =
             algorithms.iter().map(|algorithm| algorithm as &dyn SignatureVerificationAlgorithm).collect();
         let copy = CertificateDer::from(copy.as_slice());
-        let copy = ParsedCertificate::try_from(&copy)?;
-        rustls::client::verify_server_cert_signed_by_trust_anchor(
-            &copy,
-            &self.store,
+        let copy = EndEntityCert::try_from(&copy).map_err(certificate_error)?;
+        let path = copy.verify_for_usage(
+            &algorithms,
+            &self.store.roots,
             intermediates,
             now,
-            &algorithms,
-        )
+            ServerUsage,
+            None,
+            None,
+        );
+        path.map(drop).map_err(certificate_error)
     }
 
     /// Checks the validity period of a certificate that is itself a root.
@@ -182,6 +189,39 @@ impl RootOrLeafVerifier {
             return Err(CertificateError::Expired.into());
         }
         Ok(())
+    }
+}
+
+/// Accepts a certificate that is meant for servers, or for any purpose (RFC 5280, section 4.2.1.12).
+struct ServerUsage;
+
+impl ExtendedKeyUsageValidator for ServerUsage {
+    fn validate(&self, purposes: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
+        /// 1.3.6.1.5.5.7.3.1 and 2.5.29.37.0, in DER.
+        const SERVER_AUTH: KeyPurposeId<'static> = KeyPurposeId::new(&[43, 6, 1, 5, 5, 7, 3, 1]);
+        const ANY_USAGE: KeyPurposeId<'static> = KeyPurposeId::new(&[85, 29, 37, 0]);
+
+        let purposes: Vec<KeyPurposeId<'_>> = purposes.collect::<Result<_, _>>()?;
+        if purposes.is_empty() || purposes.contains(&SERVER_AUTH) || purposes.contains(&ANY_USAGE) {
+            return Ok(());
+        }
+
+        let context = RequiredEkuNotFoundContext { required: KeyUsage::server_auth(), present: Vec::new() };
+        Err(webpki::Error::RequiredEkuNotFoundContext(context))
+    }
+}
+
+/// Converts the errors that [`go_tls_error`] distinguishes.
+fn certificate_error(error: webpki::Error) -> rustls::Error {
+    match error {
+        webpki::Error::UnknownIssuer => CertificateError::UnknownIssuer.into(),
+        webpki::Error::InvalidSignatureForPublicKey => CertificateError::BadSignature.into(),
+        webpki::Error::CertExpired { .. } => CertificateError::Expired.into(),
+        webpki::Error::CertNotValidYet { .. } => CertificateError::NotValidYet.into(),
+        webpki::Error::RequiredEkuNotFoundContext(_) => {
+            rustls::Error::General("certificate specifies an incompatible key usage".to_owned())
+        }
+        other => rustls::Error::General(other.to_string()),
     }
 }
 
@@ -339,9 +379,11 @@ mod tests {
 
         let mut expired = params("web");
         let mut for_clients = params("web");
+        let mut for_anything = params("web");
         let mut unnamed = params("web");
         expired.not_after = rcgen::date_time_ymd(2001, 1, 1);
         for_clients.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        for_anything.extended_key_usages = vec![ExtendedKeyUsagePurpose::Any];
         unnamed.subject_alt_names.clear();
 
         for (case, leaf, issuer, expected) in [
@@ -350,6 +392,7 @@ mod tests {
             ("another name", params("other"), &root, false),
             ("expired", expired, &root, false),
             ("for clients", for_clients, &root, false),
+            ("for anything", for_anything, &root, true),
             ("unnamed", unnamed, &root, false),
         ] {
             let leaf = leaf.signed_by(&KeyPair::generate().unwrap(), issuer).unwrap();
