@@ -110,9 +110,10 @@ impl DaemonSetController {
         let mut plan = ReconcilePlan::empty();
         let mut changes = PodChanges::default();
         let mut by_node: BTreeMap<Arc<str>, Vec<DaemonPod<'_>>> = BTreeMap::new();
-        for &pod in &pods {
+        // A finalizer may keep a pod that has ended, but that pod holds nothing on its node.
+        for &pod in pods.iter().filter(|pod| !(pod.state.is_terminated() && pod.deleting)) {
             let node = target_node_name(cache, pod.object);
-            if pod.state.is_terminated() && !pod.deleting && self.may_replace(key, &node, now, &mut plan) {
+            if pod.state.is_terminated() && self.may_replace(key, &node, now, &mut plan) {
                 plan.push(ReconcileAction::Event(
                     convert::involved_object(&cache.catalog().get(key.resource).gvk, object),
                     terminated_event(key, pod, &node),
@@ -123,11 +124,14 @@ impl DaemonSetController {
             let is_new = pod.object.header.labels.get(REVISION_HASH_LABEL) == Some(&history.newest.label);
             by_node.entry(node).or_default().push(DaemonPod { pod, available, is_new });
         }
+
         let mut targets = Vec::new();
+        let mut outdated_elsewhere = Vec::new();
         let mut misscheduled = 0;
         for node in cache.all(res::NODES) {
             let mut daemons = by_node.remove(&*node.header.name).unwrap_or_default();
             let is_vacant = daemons.is_empty();
+            let is_being_vacated = daemons.iter().all(|daemon| daemon.pod.deleting);
             daemons.retain(|daemon| daemon.pod.is_active());
             // Prefer to keep available pods, then bound pods, then the oldest.
             daemons.sort_by_key(|candidate| {
@@ -135,17 +139,19 @@ impl DaemonSetController {
             });
             let (should_run, may_stay) = self.node_eligibility(&pod_info, node);
             if should_run {
-                targets.push(TargetNode { node: &node.header.name, daemons, is_vacant });
+                targets.push(TargetNode { node: &node.header.name, daemons, is_vacant, is_being_vacated });
             } else {
                 misscheduled += usize::from(!daemons.is_empty());
                 changes.deletes.extend(daemons.iter().filter(|_| !may_stay).map(|daemon| daemon.pod));
+                outdated_elsewhere.extend(daemons.into_iter().filter(|daemon| may_stay && !daemon.is_new));
             }
         }
+
         // Delete unbound pods of deleted nodes. The pod garbage collector deletes bound ones after its
         // quarantine.
         let orphaned = by_node.values().flatten().map(|daemon| daemon.pod);
         changes.deletes.extend(orphaned.filter(|pod| pod.is_active() && !pod.state.bound));
-        changes.converge(&targets, UpdateStrategy::from_daemon_set(&set, targets.len()));
+        changes.converge(&targets, &outdated_elsewhere, UpdateStrategy::from_daemon_set(&set, targets.len()));
         changes.deletes.truncate(BURST_REPLICAS);
 
         plan.actions.extend(convert::write_status(
@@ -219,6 +225,8 @@ struct TargetNode<'a> {
     /// True if the node has no daemon pod at all, not even a terminating one that could hold host ports or
     /// files.
     is_vacant: bool,
+    /// True if all of its daemon pods are terminating. A daemon that surges can run beside them.
+    is_being_vacated: bool,
 }
 
 /// The update strategy, with the maximum number of nodes that may be updating at once.
@@ -252,7 +260,14 @@ struct PodChanges<'a> {
 }
 
 impl<'a> PodChanges<'a> {
-    fn converge(&mut self, targets: &[TargetNode<'a>], strategy: UpdateStrategy) {
+    /// `outdated_elsewhere` are the old pods on nodes that may keep a pod but get no new one. A rolling update
+    /// deletes them without a replacement.
+    fn converge(
+        &mut self,
+        targets: &[TargetNode<'a>],
+        outdated_elsewhere: &[DaemonPod<'a>],
+        strategy: UpdateStrategy,
+    ) {
         // Collect the available old pods, and count the nodes that are being updated.
         let mut serving = Vec::new();
         let mut in_progress = 0;
@@ -260,7 +275,8 @@ impl<'a> PodChanges<'a> {
 
         for target in targets {
             let Some((best, rest)) = target.daemons.split_first() else {
-                self.creates.extend(target.is_vacant.then_some(target.node));
+                let has_room = if surges { target.is_being_vacated } else { target.is_vacant };
+                self.creates.extend(has_room.then_some(target.node));
                 in_progress += usize::from(!surges);
                 continue;
             };
@@ -290,11 +306,27 @@ impl<'a> PodChanges<'a> {
         }
 
         let next_to_update = |max: usize| serving.iter().take(max.saturating_sub(in_progress));
-        match strategy {
-            UpdateStrategy::OnDelete => {}
-            UpdateStrategy::Replace(max) => self.deletes.extend(next_to_update(max).map(|(_, pod)| *pod)),
-            UpdateStrategy::Surge(max) => self.creates.extend(next_to_update(max).map(|(node, _)| *node)),
-        }
+        let elsewhere = |available: bool| {
+            outdated_elsewhere
+                .iter()
+                .filter(move |daemon| daemon.available == available)
+                .map(|daemon| daemon.pod)
+        };
+        let max_deleted_elsewhere = match strategy {
+            UpdateStrategy::OnDelete => return,
+            UpdateStrategy::Replace(max) => {
+                self.deletes.extend(next_to_update(max).map(|(_, pod)| *pod));
+                max.saturating_sub(in_progress + serving.len())
+            }
+            UpdateStrategy::Surge(max) => {
+                self.creates.extend(next_to_update(max).map(|(node, _)| *node));
+                // Each of these pods stands in for one node whose own pod is not available yet.
+                let unserved =
+                    targets.iter().filter(|target| !target.daemons.iter().any(|daemon| daemon.available));
+                elsewhere(true).count().saturating_sub(unserved.count())
+            }
+        };
+        self.deletes.extend(elsewhere(false).chain(elsewhere(true).take(max_deleted_elsewhere)));
     }
 }
 

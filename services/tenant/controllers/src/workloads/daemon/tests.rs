@@ -96,3 +96,32 @@ fn a_selector_that_rules_out_the_hash_gets_a_warning_and_no_revisions() {
     assert!(fixture.names(res::REVISIONS).is_empty());
     fixture.assert_event("FailedCreate: the selector does not match");
 }
+
+#[test]
+fn a_rolling_update_deletes_the_old_pod_of_a_node_that_gets_no_new_one() {
+    for (strategy, pods) in [
+        (json!({"type": "OnDelete"}), 4),
+        (json!({"rollingUpdate": {"maxUnavailable": 1}}), 3),
+        (json!({"rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}}), 3),
+    ] {
+        let mut fixture = setup(json!({"updateStrategy": strategy}));
+        fixture.run_pods();
+        fixture.edit(NODES, "n1", json!({"spec": {"taints": [{"key": "x", "effect": "NoSchedule"}]}}));
+        fixture.edit(SETS, "web", image("two"));
+        fixture.run_pods();
+        assert_eq!(fixture.active_pods().len(), pods, "{strategy}");
+    }
+}
+
+#[test]
+fn a_finalizer_does_not_delay_the_replacement_of_a_pod_that_has_ended() {
+    for exit_code in [0, 1] {
+        let mut fixture = setup(json!({}));
+        fixture.run_pods();
+        let pod = &fixture.names(PODS)[0];
+        fixture.edit(PODS, pod, json!({"metadata": {"finalizers": ["example.com/hold"]}}));
+        fixture.terminate_pod(pod, exit_code);
+        fixture.reconcile_until_idle();
+        assert_eq!(fixture.names(PODS).len(), 5);
+    }
+}
