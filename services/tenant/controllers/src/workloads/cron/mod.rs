@@ -5,7 +5,7 @@
 //!
 //! Upstream: `pkg/controller/cronjob`; the CronJob concept page; KEP-3140 (time zones).
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +26,8 @@ use super::owners;
 
 /// More missed start times than this cause a warning Event, as upstream.
 const MISSED_WARNING_THRESHOLD: usize = 100;
+
+const SCHEDULED_TIME_ANNOTATION: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 
 #[derive(Default)]
 pub struct CronJobController;
@@ -60,7 +62,15 @@ impl Controller for CronJobController {
         // A Job in foreground deletion still has pods and counts. One that this controller has just deleted
         // does not.
         let jobs = jobs.filter(|job| job.header.deleting_since.is_some() || !cache.is_deleting(job));
-        let jobs = jobs.map(|job| (job, terminal_condition(job).map(|(condition, _)| condition))).collect();
+        let jobs = jobs.map(|job| (job, terminal_condition(job).map(|(condition, _)| condition)));
+
+        // A Job that a user has started from the CronJob counts only for the history.
+        let listed: HashSet<&str> =
+            cron.get_array("status.active").iter().filter_map(|item| item["uid"].as_str()).collect();
+        let (jobs, manual_jobs): (Vec<_>, Vec<_>) = jobs.partition(|(job, condition)| {
+            condition.is_some() || listed.contains(&*job.header.uid.to_string()) || is_scheduled(&cron, job)
+        });
+
         let regarding = convert::involved_object(&cache.catalog().get(key.resource).gvk, object);
         let sync = CronJobSync { cache, object, cron, regarding, jobs };
         // Update the status first, so that a Job that cannot be created does not block it.
@@ -70,8 +80,25 @@ impl Controller for CronJobController {
             plan.actions.extend(warning.map(|text| sync.event(text)));
         }
         sync.prune_history(&mut plan);
+
+        if let Some((job, _)) = manual_jobs.iter().max_by_key(|(job, _)| job.header.created) {
+            let text = format!("Saw a job that the controller did not create or forgot: {}", job.header.name);
+            plan.push(sync.event(EventText::warning("UnexpectedJob", text)));
+        }
         plan
     }
+}
+
+/// Returns the scheduled time in the name of a Job, in minutes since the Unix epoch.
+fn scheduled_minute(cron: &Document, job: &Object) -> Option<i64> {
+    job.header.name.strip_prefix(cron.name())?.strip_prefix('-')?.parse().ok()
+}
+
+/// Returns true if this controller has created the Job, even if it then failed to record that in the status.
+fn is_scheduled(cron: &Document, job: &Object) -> bool {
+    let annotations = job.field("metadata.annotations").unwrap_or_default();
+    let time = convert::parse_time(annotations.get(SCHEDULED_TIME_ANNOTATION));
+    time.is_some_and(|time| scheduled_minute(cron, job) == Some(time.as_second() / 60))
 }
 
 struct CronJobSync<'a> {
@@ -194,9 +221,7 @@ impl CronJobSync<'_> {
         // Until a Job's time is recorded in the status, the Job itself is the only record that this time has
         // run.
         let is_recorded = |job: &&Object| {
-            let minute =
-                job.header.name.strip_prefix(self.cron.name()).and_then(|rest| rest.strip_prefix('-'));
-            let minute = minute.and_then(|text| text.parse::<i64>().ok());
+            let minute = scheduled_minute(&self.cron, job);
             minute.filter(|minute| *minute <= job.header.created.as_second() / 60) <= recorded_minute
         };
         for (condition, field, default_limit) in
@@ -243,7 +268,7 @@ impl CronJobSync<'_> {
         }
         let scheduled_time = due.display_with_offset(zone.to_offset(due)).to_string().replace("+00:00", "Z");
         job.object_mut("metadata.annotations")
-            .insert("batch.kubernetes.io/cronjob-scheduled-timestamp".to_owned(), json!(scheduled_time));
+            .insert(SCHEDULED_TIME_ANNOTATION.to_owned(), json!(scheduled_time));
         job.set("metadata.name", name);
         job.set("metadata.namespace", self.cron.namespace());
         let gvk = &self.cache.catalog().get(res::CRON_JOBS).gvk;

@@ -89,3 +89,17 @@ fn a_clock_that_went_back_runs_nothing_again() {
     assert!(jobs_after(&mut fixture, 179).is_empty());
     assert_eq!(jobs_after(&mut fixture, 1), [3]);
 }
+
+#[test]
+fn the_concurrency_policy_ignores_a_manual_job() {
+    for policy in ["Replace", "Forbid"] {
+        let mut fixture = setup(json!({"concurrencyPolicy": policy}));
+        let owners = fixture.owner_references(CRON_JOBS, "c");
+        fixture.put(JOBS, "c-1", json!({"metadata": {"ownerReferences": owners}}));
+        jobs_after(&mut fixture, 60);
+
+        assert_eq!(fixture.names(JOBS), ["c-1", "c-30000001"], "{policy}");
+        assert_eq!(fixture.read(CRON_JOBS, "c")["status"]["active"].as_array().unwrap().len(), 1);
+        fixture.assert_event("UnexpectedJob");
+    }
+}
