@@ -4,6 +4,8 @@
 //!
 //! Upstream: `pkg/controller/endpointslicemirroring`.
 
+mod repack;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -137,16 +139,15 @@ struct DesiredSlice {
 fn desired_slices(endpoints: &Object) -> Vec<DesiredSlice> {
     let mut groups: BTreeMap<(&'static str, String), DesiredSlice> = BTreeMap::new();
     let subsets = endpoints.field("subsets").unwrap_or_default();
-    for subset in subsets.as_array().into_iter().flatten() {
+    let subsets = subsets.as_array().map_or(&[][..], Vec::as_slice);
+    let repacked = repack::repack(subsets);
+
+    for subset in repacked.as_deref().unwrap_or(subsets) {
         let ports: Vec<Value> = subset["ports"].as_array().into_iter().flatten().map(slice_port).collect();
-        let lists = [("addresses", true), ("notReadyAddresses", false)].into_iter();
-        let addresses = lists.flat_map(|(list, ready)| {
-            subset[list].as_array().into_iter().flatten().map(move |address| (address, ready))
-        });
 
         let mut families: BTreeMap<&'static str, Vec<Value>> = BTreeMap::new();
         for (family, endpoint) in
-            addresses.take(MAX_ADDRESSES).filter_map(|(address, ready)| endpoint(address, ready))
+            addresses(subset).take(MAX_ADDRESSES).filter_map(|(address, ready)| endpoint(address, ready))
         {
             families.entry(family).or_default().push(endpoint);
         }
@@ -166,6 +167,14 @@ fn desired_slices(endpoints: &Object) -> Vec<DesiredSlice> {
         return vec![DesiredSlice { family: "IPv4", ports: Vec::new(), endpoints: Vec::new() }];
     }
     groups.into_values().collect()
+}
+
+/// Returns the addresses of a subset with their readiness, the ready ones first.
+fn addresses(subset: &Value) -> impl Iterator<Item = (&Value, bool)> {
+    let lists = [("addresses", true), ("notReadyAddresses", false)].into_iter();
+    lists.flat_map(|(list, ready)| {
+        subset[list].as_array().into_iter().flatten().map(move |address| (address, ready))
+    })
 }
 
 fn slice_port(port: &Value) -> Value {

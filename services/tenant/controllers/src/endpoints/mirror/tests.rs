@@ -43,3 +43,29 @@ fn does_not_copy_large_annotations_into_many_slices() {
         assert_eq!(fixture.names(SLICES).len(), expected);
     }
 }
+
+#[test]
+fn ports_with_the_same_addresses_share_a_slice() {
+    let subset = |list: &str, host: u8, name: &str| json!({list: [{"ip": format!("10.0.0.{host}")}], "ports": [{"name": name, "port": 80}]});
+    let first = subset("addresses", 1, "a");
+    for (second, expected) in [
+        (subset("addresses", 1, "b"), vec!["2 ports, [true]"]),
+        (subset("addresses", 2, "a"), vec!["1 ports, [true, true]"]),
+        (subset("addresses", 2, "b"), vec!["1 ports, [true]"; 2]),
+        (subset("notReadyAddresses", 1, "a"), vec!["1 ports, [false]"]),
+    ] {
+        let mut fixture = ControllerFixture::new(EndpointSliceMirroringController);
+        fixture.put(SERVICES, "web", json!({}));
+        fixture.put(ENDPOINTS, "web", json!({"subsets": [first, second]}));
+        fixture.reconcile_until_idle();
+
+        let describe = |name: &String| {
+            let slice = fixture.read(SLICES, name);
+            let endpoints = slice["endpoints"].as_array().unwrap().iter();
+            let ready: Vec<bool> =
+                endpoints.map(|endpoint| endpoint["conditions"]["ready"] == true).collect();
+            format!("{} ports, {ready:?}", slice["ports"].as_array().unwrap().len())
+        };
+        assert_eq!(fixture.names(SLICES).iter().map(describe).collect::<Vec<_>>(), expected, "{second}");
+    }
+}
