@@ -76,6 +76,13 @@ pub enum ReconcileAction {
         name: String,
         uid: String,
     },
+    /// Runs `action` if an object with this name and UID is found in any namespace. A failed search finds nothing.
+    IfInAnyNamespace {
+        gvr: Gvr,
+        name: String,
+        uid: String,
+        action: Box<ReconcileAction>,
+    },
     /// Checks whether a user is authorized for a request, and reports the result to the reconciler.
     ReviewAccess {
         user: ReviewSubject,

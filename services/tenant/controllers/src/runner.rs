@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::{Document, Gvr, Object, Quantity, Status, StatusReason, steps};
+use api_machinery::{Document, FieldSelector, Gvr, Object, Quantity, Status, StatusReason, steps};
 use api_reconcile::{
     ActionWithEvents, DeleteRequest, EventText, InvolvedObject, MAX_PLAN_CPU_TIME, PatchKind,
     ReconcileAction, ReviewSubject, SlowStartBatch,
@@ -203,6 +203,16 @@ impl PlanExecutor {
                 });
                 let exists = current.is_some();
                 self.outcome.results.push(ActionResult::Verified { uid, exists, waits_for_dependents });
+            }
+            ReconcileAction::IfInAnyNamespace { gvr, name, uid, action } => {
+                let fields = FieldSelector { terms: vec![("metadata.name".to_owned(), name, true)] };
+                let found = self.api.list(&gvr, ListOptions { fields, ..ListOptions::default() }).await;
+                if found
+                    .is_ok_and(|list| list.items.iter().any(|object| object.header.uid.to_string() == uid))
+                {
+                    let outcome = self.run_separately(*action).await;
+                    self.merge(outcome)?;
+                }
             }
             ReconcileAction::ReviewAccess { user, gvr, verb, subresource } => {
                 let allowed = self.review(user, &gvr, verb, subresource).await?;

@@ -313,6 +313,7 @@ fn describe(actions: &[ReconcileAction]) -> Vec<String> {
                 parts.extend(describe(std::slice::from_ref(&reported.action)))
             }
             ReconcileAction::Event(..) => {}
+            ReconcileAction::IfInAnyNamespace { .. } => parts.push("search".to_owned()),
             ReconcileAction::CheckExists { .. } => parts.push("verify".to_owned()),
             ReconcileAction::CountQuotaUsage { .. } => parts.push("count".to_owned()),
             ReconcileAction::RequireLive { .. } => parts.push("require".to_owned()),

@@ -39,6 +39,8 @@ pub struct GarbageCollector {
     /// Owner lookup results for each object's next reconcile, by owner UID. An entry is created with the
     /// request, and removed by any change that could make the results stale.
     owner_lookups: HashMap<ObjectKey, OwnerStates>,
+    /// The objects that have not changed since the deletion of one of their owners.
+    lost_an_owner: HashSet<ObjectKey>,
 }
 
 type OwnerStates = HashMap<String, OwnerState>;
@@ -79,12 +81,17 @@ impl Controller for GarbageCollector {
         _now: ClockReading,
         enqueue: &mut dyn FnMut(ObjectKey),
     ) {
+        if !self.lost_an_owner.is_empty() {
+            self.lost_an_owner.remove(&ObjectKey::for_object(change.resource, change.object));
+        }
+
         let header = &change.object.header;
         let starts_foreground_deletion = is_deleting_in_foreground(change.object)
             && !change.old.is_some_and(|old| is_deleting_in_foreground(old));
         if change.kind == ChangeKind::Deleted || starts_foreground_deletion {
             for (key, _) in cache.owned_by(&header.uid) {
                 self.owner_lookups.remove(key);
+                self.lost_an_owner.insert(key.clone());
                 enqueue(key.clone());
             }
         }
@@ -200,7 +207,13 @@ impl GarbageCollector {
         for reference in &object.header.owners {
             match self.owner_state(cache, key, reference, results) {
                 OwnerState::Present => present += 1,
-                OwnerState::Absent => absent.push(reference.uid.as_str()),
+                OwnerState::Absent => {
+                    // The search reads all objects of the owner's kind, so an ordinary cascade skips it.
+                    if absent.is_empty() && !self.lost_an_owner.contains(key) {
+                        plan.actions.extend(warn_if_in_other_namespace(cache, key, object, reference));
+                    }
+                    absent.push(reference.uid.as_str());
+                }
                 OwnerState::WaitingForDependents => waiting.push(reference.uid.as_str()),
                 OwnerState::Unknown => {
                     has_unknown_owner = true;
@@ -208,15 +221,7 @@ impl GarbageCollector {
                         self.owner_lookups.entry(key.clone()).or_insert_with(|| results.clone());
                         plan.push(action);
                     } else if cache.catalog().by_kind(&reference.api_version, &reference.kind).is_some() {
-                        let OwnerReference { api_version, kind, name, uid, .. } = reference;
-                        let owner = format!("[{api_version}/{kind}, namespace: , name: {name}, uid: {uid}]");
-                        let text = format!("ownerRef {owner} does not exist in namespace \"\"");
-                        let involved_object =
-                            convert::involved_object(&cache.catalog().get(key.resource).gvk, object);
-                        plan.push(ReconcileAction::Event(
-                            involved_object,
-                            EventText::warning("OwnerRefInvalidNamespace", text),
-                        ));
+                        plan.push(invalid_namespace_event(cache, key, object, reference));
                     } else {
                         // The cluster does not currently serve this kind, so the owner cannot be checked. Do
                         // not delete the object.
@@ -394,6 +399,36 @@ fn check_owner_exists(
         name: reference.name.clone(),
         uid: reference.uid.clone(),
     })
+}
+
+fn warn_if_in_other_namespace(
+    cache: &InformerCache,
+    key: &ObjectKey,
+    object: &Object,
+    reference: &OwnerReference,
+) -> Option<ReconcileAction> {
+    let resource = cache.catalog().get(cache.catalog().by_kind(&reference.api_version, &reference.kind)?);
+    (resource.namespaced && !resource.is_aggregated()).then(|| ReconcileAction::IfInAnyNamespace {
+        gvr: resource.gvr.clone(),
+        name: reference.name.clone(),
+        uid: reference.uid.clone(),
+        action: Box::new(invalid_namespace_event(cache, key, object, reference)),
+    })
+}
+
+fn invalid_namespace_event(
+    cache: &InformerCache,
+    key: &ObjectKey,
+    object: &Object,
+    reference: &OwnerReference,
+) -> ReconcileAction {
+    let OwnerReference { api_version, kind, name, uid, .. } = reference;
+    let namespace = &key.namespace;
+    let owner = format!("[{api_version}/{kind}, namespace: {namespace}, name: {name}, uid: {uid}]");
+    let text = format!("ownerRef {owner} does not exist in namespace {namespace:?}");
+
+    let involved_object = convert::involved_object(&cache.catalog().get(key.resource).gvk, object);
+    ReconcileAction::Event(involved_object, EventText::warning("OwnerRefInvalidNamespace", text))
 }
 
 fn remove_owner_references(

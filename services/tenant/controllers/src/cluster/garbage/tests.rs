@@ -31,7 +31,9 @@ fn deletes_only_when_owner_is_confirmed_absent() {
     fixture.reconcile_until_idle();
     assert_eq!(fixture.names(PODS), ["both", "p", "unserved"]);
     assert_eq!(fixture.names(NODES), ["n"]);
-    fixture.assert_event("OwnerRefInvalidNamespace");
+    fixture.assert_event("OwnerRefInvalidNamespace: ownerRef [v1/Secret, namespace: , name: owner");
+    fixture.assert_event("OwnerRefInvalidNamespace: ownerRef [v1/Secret, namespace: a, name: owner");
+    assert!(!fixture.events.iter().any(|event| event.contains("name: other")));
 }
 
 #[test]
@@ -40,8 +42,20 @@ fn keeps_object_that_was_orphaned_concurrently() {
     fixture.remove(SECRETS, "owner");
     assert_eq!(fixture.reconcile(PODS, "p"), "verify");
     fixture.edit_without_sync(PODS, "p", owned(&[]));
-    assert_eq!(fixture.reconcile(PODS, "p"), "delete pods p, failed 409");
+    assert_eq!(fixture.reconcile(PODS, "p"), "search, delete pods p, failed 409");
     assert_eq!(fixture.reconcile(PODS, "p"), "");
+}
+
+#[test]
+fn does_not_search_for_an_owner_whose_deletion_it_has_seen() {
+    let mut fixture = ControllerFixture::new(GarbageCollector::default());
+    fixture.put(PODS, "owner", json!({}));
+    fixture.put(PODS, "p", owned(&[&fixture.owner_references(PODS, "owner")[0]]));
+    fixture.remove(PODS, "owner");
+
+    assert_eq!(fixture.reconcile(PODS, "p"), "verify");
+    assert_eq!(fixture.reconcile(PODS, "p"), "delete pods p");
+    assert!(fixture.controller.lost_an_owner.is_empty());
 }
 
 #[test]
