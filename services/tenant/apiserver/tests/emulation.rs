@@ -1,5 +1,5 @@
 //! Tests the switch between emulation versions. The expected values are those of kube-apiserver 1.36, with and
-//! without `--emulated-version=1.35`.
+//! without `--emulated-version=1.35`, except that `/version` names the emulated version.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ async fn a_running_server_switches_between_versions() {
         let is_latest = minor == 36;
 
         let version = get("/version").await.json();
-        assert_eq!(version["minor"], "36");
+        assert_eq!(version["minor"], minor.to_string());
+        assert_eq!(version["gitVersion"], format!("v1.{minor}.0"));
         assert_eq!(version["emulationMinor"], minor.to_string());
         assert_eq!(version["minCompatibilityMinor"], (minor - 1).to_string());
 

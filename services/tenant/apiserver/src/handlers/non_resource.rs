@@ -8,7 +8,6 @@ use http::{HeaderValue, Method};
 use serde_json::{Value, json};
 use tenant_registry::EmulationVersion;
 
-use crate::VERSION;
 use crate::aggregation::MergedDiscovery;
 use crate::codec::encode;
 use crate::codec::negotiate::SupportedFormats;
@@ -141,18 +140,19 @@ fn index(request: &ApiRequest, merged: Option<&MergedDiscovery>) -> Response {
     json_response(request, &json!({"paths": paths}))
 }
 
-/// Returns `/version`. As in upstream, `minor` and `gitVersion` describe the binary, whichever version it emulates.
+/// Returns `/version`. `minor` and `gitVersion` are the cluster's version, because Helm and kubectl read them.
+/// With `--emulated-version`, upstream gives the binary's version there.
 pub fn version(emulated: EmulationVersion) -> Value {
-    let (major, minor) = VERSION[1..].split_once('.').unwrap_or(("1", "0"));
-    let minor = minor.split('.').next().unwrap_or_default();
+    let major = "1";
+    let minor = emulated.minor().to_string();
     json!({
         "major": major,
         "minor": minor,
         "emulationMajor": major,
-        "emulationMinor": emulated.minor().to_string(),
+        "emulationMinor": minor,
         "minCompatibilityMajor": major,
         "minCompatibilityMinor": (emulated.minor() - 1).to_string(),
-        "gitVersion": VERSION,
+        "gitVersion": format!("v{major}.{minor}.0"),
         "gitCommit": env!("CARGO_PKG_VERSION"),
         "gitTreeState": "clean",
         "buildDate": "2026-11-30T00:00:00Z",
