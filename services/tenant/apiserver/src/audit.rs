@@ -14,6 +14,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use api_audit::{AuditLevel, AuditPolicy, AuditStage, AuditedRequest, AuditedResource};
 use api_machinery::{Status, truncate_text};
 use base_clock::SharedClock;
 use bytes::Bytes;
@@ -124,6 +125,35 @@ pub struct AuditScope {
 }
 
 impl AuditScope {
+    /// Returns what `policy` records of a request, or `None` for the level `None`.
+    pub fn for_request(policy: &AuditPolicy, user: &UserInfo, info: &RequestInfo) -> Option<AuditScope> {
+        use AuditStage::{Panic, RequestReceived, ResponseComplete, ResponseStarted};
+
+        let resource = info.resource.as_ref().map(|target| AuditedResource {
+            group: &target.group,
+            resource: &target.resource,
+            subresource: &target.subresource,
+            namespace: &target.namespace,
+            name: &target.name,
+        });
+        let request = AuditedRequest {
+            user: &user.name,
+            groups: &user.groups,
+            verb: &info.verb,
+            path: &info.path,
+            resource,
+        };
+
+        let rule = policy.rule_for(&request)?;
+        Some(AuditScope {
+            request_object: rule.level >= AuditLevel::Request,
+            response_object: rule.level == AuditLevel::RequestResponse,
+            omit_managed_fields: rule.omit_managed_fields == Some(true),
+            omitted_stages: [RequestReceived, ResponseStarted, ResponseComplete, Panic]
+                .map(|stage| rule.omit_stages.contains(&stage)),
+        })
+    }
+
     /// Returns the scope that records all that either of the two does.
     fn union(self, other: AuditScope) -> AuditScope {
         AuditScope {

@@ -16,13 +16,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use api_audit::AuditPolicy;
 use base_admin::MetricSet;
 use base_ids::{CellId, ClusterId};
 use base_net::limiter::KeyedLimiter;
 use base_net::tasks::TaskGroup;
-use fleet_model::audit_policy::{
-    AuditLevel, AuditPolicy, AuditSettings, AuditStage, AuditedRequest, AuditedResource, DEFAULT_AUDIT_POLICY,
-};
+use fleet_model::audit_policy::{AuditSettings, DEFAULT_AUDIT_POLICY, parse_policy};
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use store_backup::{
@@ -61,7 +60,7 @@ const MAX_CONCURRENT_APPENDS: usize = 16;
 const EPOCH_FILE: &str = "audit-epoch";
 
 static DEFAULT_POLICY: LazyLock<Arc<AuditPolicy>> =
-    LazyLock::new(|| Arc::new(AuditPolicy::parse(DEFAULT_AUDIT_POLICY).unwrap_or_default()));
+    LazyLock::new(|| Arc::new(parse_policy(DEFAULT_AUDIT_POLICY).unwrap_or_default()));
 
 /// The audit state of a cell.
 pub struct AuditService {
@@ -163,7 +162,7 @@ impl AuditQueue {
         self.max_backup_bytes.store(max_backup_bytes, Relaxed);
         if self.policy.read().1 != settings.policy {
             // The manager has validated the text. One from a newer release must not turn auditing off.
-            let parsed = settings.policy.as_deref().and_then(|text| AuditPolicy::parse(text).ok());
+            let parsed = settings.policy.as_deref().and_then(|text| parse_policy(text).ok());
             *self.policy.write() =
                 (parsed.map_or_else(|| DEFAULT_POLICY.clone(), Arc::new), settings.policy.clone());
         }
@@ -172,30 +171,7 @@ impl AuditQueue {
 
 impl AuditBackend for AuditQueue {
     fn scope(&self, user: &UserInfo, info: &RequestInfo) -> Option<AuditScope> {
-        use AuditStage::{Panic, RequestReceived, ResponseComplete, ResponseStarted};
-        let resource = info.resource.as_ref().map(|target| AuditedResource {
-            group: &target.group,
-            resource: &target.resource,
-            subresource: &target.subresource,
-            namespace: &target.namespace,
-            name: &target.name,
-        });
-        let request = AuditedRequest {
-            user: &user.name,
-            groups: &user.groups,
-            verb: &info.verb,
-            path: &info.path,
-            resource,
-        };
-        let policy = self.policy.read();
-        let rule = policy.0.rule_for(&request)?;
-        Some(AuditScope {
-            request_object: rule.level >= AuditLevel::Request,
-            response_object: rule.level == AuditLevel::RequestResponse,
-            omit_managed_fields: rule.omit_managed_fields == Some(true),
-            omitted_stages: [RequestReceived, ResponseStarted, ResponseComplete, Panic]
-                .map(|stage| rule.omit_stages.contains(&stage)),
-        })
+        AuditScope::for_request(&self.policy.read().0, user, info)
     }
 
     fn write(&self, event: &str, sender: &AuditSender) {

@@ -3,9 +3,9 @@
 
 use std::ops::RangeInclusive;
 
+use api_audit::AuditedRequest;
 use base_clock::Timestamp;
 use base_ids::ClusterId;
-use fleet_model::audit_policy::AuditedRequest;
 use serde_json::json;
 use tenant_apiserver::{AuditBackend, AuditSender, REVISION_ANNOTATION};
 
