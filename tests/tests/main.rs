@@ -20,6 +20,7 @@ mod custom_resources;
 mod density;
 mod downloads;
 mod durability;
+mod envtest;
 mod fail_static;
 mod faults;
 mod fleet_key;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::TenantShare;
-use crate::watchdog::{thread_cpu_time, with_slice};
+use crate::watchdog::{own_thread_id, thread_cpu_time, with_slice};
 
 /// Interval between two measurements of a [`work_limit`]. It is the resolution of CPU times in `/proc`. Most work ends
 /// before the first one.
@@ -29,7 +29,7 @@ pub fn work_limit(max_cpu_time: Duration) -> impl FnMut() -> bool + 'static {
         }
         next_measurement = now + MEASUREMENT_INTERVAL;
 
-        let cpu_time = match thread_cpu_time(rustix::thread::gettid().as_raw_nonzero().get()) {
+        let cpu_time = match thread_cpu_time(own_thread_id()) {
             Some(total) => total.saturating_sub(*first_cpu_time.get_or_insert(total)),
             None => now - started,
         };

@@ -27,7 +27,7 @@ static THREADS: Mutex<Vec<Weak<ThreadState>>> = Mutex::new(Vec::new());
 
 thread_local! {
     static THIS_THREAD: Arc<ThreadState> = base_memory::unaccounted(|| {
-        let id = rustix::thread::gettid().as_raw_nonzero().get();
+        let id = own_thread_id();
         let thread = Arc::new(ThreadState { id, slice: Mutex::new(None) });
         let mut threads = THREADS.lock();
         threads.retain(|thread| thread.strong_count() > 0);
@@ -183,6 +183,18 @@ fn inspect(thread: &ThreadState) -> Option<LongRunningWork> {
     Some(LongRunningWork { work: slice.work()?, cpu_time, is_essential })
 }
 
+/// Returns this thread's ID in `/proc`.
+#[cfg(target_os = "linux")]
+pub(crate) fn own_thread_id() -> i32 {
+    rustix::thread::gettid().as_raw_nonzero().get()
+}
+
+/// Other systems, on which only the test server runs, have no `/proc`. Callers then measure elapsed time.
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn own_thread_id() -> i32 {
+    0
+}
+
 /// Returns the user and system time of this thread.
 pub(crate) fn own_cpu_time() -> Option<Duration> {
     thread_cpu_time(THIS_THREAD.with(|thread| thread.id))
@@ -226,7 +238,7 @@ mod tests {
             let spin = {
                 let state = state.clone();
                 move || {
-                    state.1.store(rustix::thread::gettid().as_raw_nonzero().get(), Ordering::Relaxed);
+                    state.1.store(own_thread_id(), Ordering::Relaxed);
                     while !state.0.load(Ordering::Relaxed) {
                         std::hint::spin_loop();
                     }

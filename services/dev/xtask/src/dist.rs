@@ -16,7 +16,10 @@ use crate::clients;
 use crate::command::{cargo, output, run};
 
 /// The packages that are shipped.
-const PACKAGES: [&str; 4] = ["roadstead", "cloud-aws", clients::CLI, clients::PROVIDER];
+const PACKAGES: [&str; 5] = ["roadstead", "cloud-aws", TEST_SERVER, clients::CLI, clients::PROVIDER];
+
+/// The replacement for the programs of envtest. It needs no fleet, so it is in no package.
+const TEST_SERVER: &str = "roadstead-envtest";
 
 /// The binaries that run on a fleet's machines. The others run on its users' machines.
 const SERVER_BINARIES: [&str; 2] = ["roadstead", "roadstead-cloud-aws"];
@@ -67,7 +70,7 @@ fn package(root: &Path, binaries: &Path, out: &Path) -> Result<()> {
         fs::remove_dir_all(out).with_context(|| format!("failed to remove {}", out.display()))?;
     }
     let staging = out.join("staging");
-    for name in SERVER_BINARIES {
+    for name in SERVER_BINARIES.into_iter().chain([TEST_SERVER]) {
         install(&binaries.join(name), &out.join(name), "755")?;
     }
     let package = debian_package_path(out);
@@ -215,14 +218,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let binaries = dir.path().join("bin");
         let out = dir.path().join("out");
-        for name in SERVER_BINARIES.into_iter().chain([clients::CLI, clients::PROVIDER]) {
+        for name in SERVER_BINARIES.into_iter().chain([TEST_SERVER, clients::CLI, clients::PROVIDER]) {
             install(Path::new("/bin/echo"), &binaries.join(name), "755").unwrap();
         }
         package(&crate::root().unwrap(), &binaries, &out).unwrap();
         let shell =
             |script: &str| output(Command::new("sh").args(["-ec", script]).current_dir(&out)).unwrap();
 
-        assert_eq!(shell("sha256sum --check SHA256SUMS").lines().count(), 7);
+        assert_eq!(shell("sha256sum --check SHA256SUMS").lines().count(), 8);
         let contents = shell("dpkg-deb --contents *.deb");
         for expected in [
             "./usr/bin/roadstead\n",

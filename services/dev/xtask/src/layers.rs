@@ -25,6 +25,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 const BRIDGE_PACKAGES: &[(&str, &[&str])] = &[
     ("fleet-cell", &["tenant", "store"]),
     ("fleet-cell-backup", &["tenant", "store"]),
+    // It runs one control plane without a cell.
+    ("roadstead-envtest", &["tenant", "store"]),
     // Its machines are local nodes.
     ("cloud-local", &["node"]),
 ];

@@ -79,6 +79,11 @@ impl AdmissionChain {
         self.plugins.insert(before_quota, (plugin.plugin_name(), plugin));
         self
     }
+    /// Removes the plug-ins with the given names.
+    pub fn without(mut self, names: &[String]) -> AdmissionChain {
+        self.plugins.retain(|(plugin, _)| !names.iter().any(|name| name == plugin));
+        self
+    }
     /// Records latencies in `metrics`. Writes of in-process controllers are left out, so that a cluster without
     /// clients has no series.
     pub fn with_metrics(self, metrics: AdmissionMetrics) -> AdmissionChain {

@@ -58,6 +58,14 @@ pub struct ControlPlaneConfig {
     pub tasks: TaskGroup,
 }
 
+/// The parts that [`ControlPlane::start_for_tests`] leaves out. The clusters of a fleet have all of them.
+#[derive(Debug, Default)]
+pub struct DisabledComponents {
+    /// Names as in [`tenant_admission::AdmissionPlugin::plugin_name`].
+    pub admission_plugins: Vec<String>,
+    pub node_authorizer: bool,
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error("failed to issue the cluster's serving certificate")]
@@ -137,6 +145,22 @@ impl ControlPlane {
         cpu_share: TenantShare,
         config: ControlPlaneConfig,
     ) -> Result<Arc<ControlPlane>, StartError> {
+        ControlPlane::start_without(&DisabledComponents::default(), cpu_share, config)
+    }
+
+    /// Like [`ControlPlane::start`], for the test server, whose flags can turn parts of an API server off.
+    pub fn start_for_tests(
+        disabled: &DisabledComponents,
+        config: ControlPlaneConfig,
+    ) -> Result<Arc<ControlPlane>, StartError> {
+        ControlPlane::start_without(disabled, TenantShare::new(), config)
+    }
+
+    fn start_without(
+        disabled: &DisabledComponents,
+        cpu_share: TenantShare,
+        config: ControlPlaneConfig,
+    ) -> Result<Arc<ControlPlane>, StartError> {
         let ControlPlaneConfig {
             tenant,
             group,
@@ -151,7 +175,10 @@ impl ControlPlane {
         } = config;
 
         let tasks = tasks.child();
-        let cluster_authorizer = Arc::new(ClusterAuthorizer::new(group.space().clone()));
+        let cluster_authorizer = Arc::new(match disabled.node_authorizer {
+            true => ClusterAuthorizer::rbac_only(group.space().clone()),
+            false => ClusterAuthorizer::new(group.space().clone()),
+        });
         let authorizer: SharedAuthorizer = cluster_authorizer.clone();
         let services = Arc::new(ServiceDirectory(group.space().clone()));
 
@@ -171,7 +198,8 @@ impl ControlPlane {
             Arc::new(
                 tenant_admission::extended_chain(outbound.clone(), &metrics.webhooks)
                     .with_metrics(metrics.admission.clone())
-                    .with_plugin(Arc::new(RbacEscalationCheck::new(cluster_authorizer.clone()))),
+                    .with_plugin(Arc::new(RbacEscalationCheck::new(cluster_authorizer.clone())))
+                    .without(&disabled.admission_plugins),
             ),
             authorizer,
             clock.clone(),

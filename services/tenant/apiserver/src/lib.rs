@@ -52,7 +52,7 @@ pub use aggregation::availability::run as keep_availability;
 pub use api_usage::ApiUsage;
 pub use audit::{AuditBackend, AuditScope, AuditSender, ORIGIN_ANNOTATION, REVISION_ANNOTATION};
 pub use client_load::{ClientLoad, LoadCounts};
-pub use control_plane::{ControlPlane, ControlPlaneConfig, StartError};
+pub use control_plane::{ControlPlane, ControlPlaneConfig, DisabledComponents, StartError};
 pub use hibernation_stub::{HibernationStub, error_response};
 pub use history::{CHANGES_PATH, ChangesRequest, HISTORY_PREFIX};
 pub use limits::FIXED_LIMITS;

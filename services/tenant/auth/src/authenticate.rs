@@ -367,7 +367,7 @@ impl Authenticator {
         audiences: &[String],
         warning: &mut Option<&'static str>,
     ) -> Result<(UserInfo, Vec<String>, CredentialChain), TokenError> {
-        let own_audiences = [ISSUER.to_owned()];
+        let own_audiences = [self.keys.load().api_audience().to_owned()];
         let accepted_audiences = if audiences.is_empty() { &own_audiences } else { audiences };
         let now = self.clock.now();
 

@@ -13,7 +13,7 @@ use crate::rbac::RbacAuthorizer;
 /// authorizer, then RBAC. Cloning is cheap.
 #[derive(Debug, Clone)]
 pub struct ClusterAuthorizer {
-    node: Arc<NodeAuthorizer>,
+    node: Option<Arc<NodeAuthorizer>>,
     rbac: Arc<RbacAuthorizer>,
 }
 
@@ -21,9 +21,13 @@ impl ClusterAuthorizer {
     /// Creates an authorizer that reads `key_space` and follows its changes.
     pub fn new(key_space: Arc<KeySpace>) -> ClusterAuthorizer {
         ClusterAuthorizer {
-            node: Arc::new(NodeAuthorizer::new(key_space.clone())),
+            node: Some(Arc::new(NodeAuthorizer::new(key_space.clone()))),
             rbac: Arc::new(RbacAuthorizer::new(key_space)),
         }
+    }
+    /// Like [`ClusterAuthorizer::new`], without the node authorizer.
+    pub fn rbac_only(key_space: Arc<KeySpace>) -> ClusterAuthorizer {
+        ClusterAuthorizer { node: None, rbac: Arc::new(RbacAuthorizer::new(key_space)) }
     }
     pub fn rbac(&self) -> &Arc<RbacAuthorizer> {
         &self.rbac
@@ -43,9 +47,11 @@ impl Authorizer for ClusterAuthorizer {
         if user.is_in_group(UserInfo::MASTERS) {
             return AuthorizationDecision::Allow { reason: String::new() };
         }
+        let Some(node) = &self.node else { return self.rbac.authorize(user, access) };
+
         // Join the reasons of authorizers without an opinion with newlines, as upstream's union authorizer
         // does.
-        let node_reason = match self.node.authorize(user, access) {
+        let node_reason = match node.authorize(user, access) {
             AuthorizationDecision::NoOpinion { reason } => reason,
             decision => return decision,
         };

@@ -129,6 +129,15 @@ impl TokenIssuer {
         Ok(TokenIssuer { keys, public_url: url.map(str::to_owned), ..TokenIssuer::from_pem(&self.key_pem)? })
     }
 
+    /// Issues tokens as `url`, and makes `audience` that of the API server. These are upstream's flags
+    /// `--service-account-issuer` and `--api-audiences`, which only the test server has.
+    pub fn with_names(mut self, url: &str, audience: &str) -> TokenIssuer {
+        self.public_url = Some(url.to_owned());
+        self.keys.issuer_path = Some(url.to_owned());
+        self.keys.api_audience = Some(audience.to_owned());
+        self
+    }
+
     /// Returns the cluster's public issuer, if it uses one.
     pub fn public_url(&self) -> Option<&str> {
         self.public_url.as_deref()
@@ -181,7 +190,7 @@ impl TokenIssuer {
     pub fn discovery(&self) -> serde_json::Value {
         json!({
             "issuer": self.url(),
-            "jwks_uri": format!("{}{JWKS_PATH}", self.url()),
+            "jwks_uri": format!("{}{JWKS_PATH}", self.url().trim_end_matches('/')),
             "response_types_supported": ["id_token"],
             "subject_types_supported": ["public"],
             "id_token_signing_alg_values_supported": [self.keys.algorithm()],
@@ -232,6 +241,8 @@ pub struct TokenKeys {
     other: Option<Box<TokenKeys>>,
     /// The end of the cluster's public issuer URL.
     issuer_path: Option<String>,
+    #[serde(skip)]
+    api_audience: Option<String>,
 }
 
 impl TokenKeys {
@@ -248,7 +259,18 @@ impl TokenKeys {
             is_rsa: matches!(key, SigningKey::Rsa(_)),
             other: None,
             issuer_path: None,
+            api_audience: None,
         })
+    }
+
+    /// Returns an uncompressed P-256 point, or an `RSAPublicKey` (RFC 8017).
+    pub fn public_key(&self) -> &[u8] {
+        &self.public_key
+    }
+
+    /// Returns the audience that a token needs for the API server.
+    pub(crate) fn api_audience(&self) -> &str {
+        self.api_audience.as_deref().unwrap_or(ISSUER)
     }
 
     /// Returns the JWS name of the only algorithm that this key accepts.

@@ -10,7 +10,7 @@ use store_mvcc::KeySpace;
 use tenant_client::UserInfo;
 
 use crate::stored::{self, StoredObject};
-use crate::token::{ISSUER, ObjectRef, TokenBinding, TokenClaims, TokenIssuer};
+use crate::token::{ObjectRef, TokenBinding, TokenClaims, TokenIssuer};
 
 const MIN_SECONDS: i64 = 10 * 60;
 const MAX_SECONDS: i64 = 1 << 32;
@@ -74,16 +74,17 @@ pub fn issue_token(
         let error = expiration.invalid(seconds, "may not specify a duration larger than 2^32 seconds");
         return Err(invalid("", error));
     }
+    let api_audience = issuer.keys().api_audience();
     let mut audiences: Vec<String> =
         request.get_array("spec.audiences").iter().filter_map(Value::as_str).map(str::to_owned).collect();
     if audiences.is_empty() {
-        audiences.push(ISSUER.to_owned());
+        audiences.push(api_audience.to_owned());
     }
 
     let bound = bound_object(key_space, namespace, name, &request)?;
     let injected = seconds == INJECTED_SECONDS
         && matches!(bound, TokenBinding::Pod(..))
-        && audiences.iter().all(|audience| audience == ISSUER);
+        && audiences.iter().all(|audience| audience == api_audience);
     let lifetime = if injected { EXTENDED_SECONDS } else { seconds };
     let reference = ObjectRef { name: name.to_owned(), uid: account.uid.clone() };
     let mut claims = TokenClaims::new(namespace, reference, bound, audiences.clone(), now, lifetime);
@@ -91,7 +92,7 @@ pub fn issue_token(
         claims.kubernetes.warnafter = Some(now.as_second().saturating_add(seconds));
     }
     // An origin names a person, which other audiences must not learn.
-    if audiences.iter().any(|audience| audience == ISSUER) {
+    if audiences.iter().any(|audience| audience == api_audience) {
         claims.origins = requester.origins().join("\n");
     }
     let token = issuer.sign(&claims).map_err(|_| Status::internal("failed to generate token"))?;

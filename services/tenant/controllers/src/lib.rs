@@ -51,8 +51,8 @@ pub use runner::{CertificateSigner, SignError, SignProfile};
 pub use supervisor::{ControllerManager, ControllerManagerConfig, identity};
 pub use tokens::secrets::TokenSigner;
 
-/// Creates all controllers of a cluster.
-fn all_controllers(config: &ControllerManagerConfig) -> Vec<Box<dyn Controller>> {
+/// Creates all controllers of a cluster, for [`ControllerManager::run_with`].
+pub fn all_controllers(config: &ControllerManagerConfig) -> Vec<Box<dyn Controller>> {
     vec![
         Box::new(workloads::deployment::DeploymentController::default()),
         Box::new(workloads::replicas::ReplicaSetController::new()),

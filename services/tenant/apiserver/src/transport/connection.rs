@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use base_fair_cpu::{TaskMultiplexer, TenantShare};
 use base_ids::ClusterId;
+use base_net::deferred_auth::DeferredAuthServer;
 use base_net::drain::DrainOnDrop;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -95,7 +96,18 @@ impl ControlPlane {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let tls = self.tls_config()?;
+        self.accept_with(&self.tls_config()?, stream).await
+    }
+
+    /// Like [`ControlPlane::accept`], with another serving certificate and other client CAs.
+    pub async fn accept_with<S>(
+        self: &Arc<ControlPlane>,
+        tls: &DeferredAuthServer,
+        stream: S,
+    ) -> Result<(), AcceptError>
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
         let acceptor = tokio_rustls::TlsAcceptor::from(tls.handshake_config());
         let handshake = self.with_cpu_share(acceptor.accept(stream));
         let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
