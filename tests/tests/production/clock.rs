@@ -11,8 +11,12 @@ use super::lab::eventually;
 
 const STEP_DAYS: i64 = 10;
 
-/// The processes read the clock's file once a second.
-const STEP_TIME: Duration = Duration::from_millis(1100);
+/// A member renews its certificate with 45 days left, so no step begins with fewer days than this.
+const MIN_REMAINING_DAYS: i64 = 40;
+
+/// The processes read the clock's file once a second. A manager leaves an old connection at the cell's next report,
+/// which is due within 2.5 s, and it has two steps for that.
+const STEP_TIME: Duration = Duration::from_millis(1500);
 
 pub fn four_hundred_days_pass(fleet: &mut ProductionFleet) -> Result<()> {
     let process_ids = fleet.lab.run("cat *.pid")?;
@@ -22,7 +26,7 @@ pub fn four_hundred_days_pass(fleet: &mut ProductionFleet) -> Result<()> {
         std::thread::sleep(STEP_TIME);
 
         // In ten real days a member would have thousands of chances to renew, so wait for it here.
-        let required = Timestamp::now() + SignedDuration::from_hours((days + 2 * STEP_DAYS) * 24);
+        let required = Timestamp::now() + SignedDuration::from_hours((days + MIN_REMAINING_DAYS) * 24);
         eventually(|| {
             for member in fleet.json("fleet members")?["items"].as_array().context("no members")? {
                 let expiry: Timestamp =
@@ -35,7 +39,7 @@ pub fn four_hundred_days_pass(fleet: &mut ProductionFleet) -> Result<()> {
     }
 
     // A manager replaces its connections to the cells before their certificates expire.
-    let lost = fleet.lab.run("sed -n '/cell is unreachable.*expired/p' manager-*.log")?;
+    let lost = fleet.lab.run("sed -n '/cell is unreachable.*certificate.*expired/Ip' manager-*.log")?;
     ensure!(lost.trim().is_empty(), "{lost}");
 
     fleet.lab.run("roadstead cluster create late --org acme --timeout 30s")?;
