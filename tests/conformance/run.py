@@ -110,6 +110,9 @@ def start_fleet(processes, options, node_count):
                     "--no-backup", "--idle-after=0", "--hibernate-after=0",
                     f"--gateway=127.0.0.1:{free_port()}", f"--manager=127.0.0.1:{free_port()}")
     processes.wait_until("the fleet", lambda: "ready in" in (processes.out / "roadstead.log").read_text())
+    if options.upgrade_to:
+        upgrade = [options.binary, "cluster", "upgrade", "demo", f"--to={options.upgrade_to}", "--yes"]
+        subprocess.run(upgrade, check=True, env={**os.environ, "ROADSTEAD_DATA": str(data)})
     if options.images and not is_mirror:
         # Nodes import new files while they run. An import at the start could exceed their time to become ready.
         for node in nodes:
@@ -261,6 +264,7 @@ def parse_arguments():
     parser.add_argument("--seed", type=int, default=1, metavar="N", help="seed of the sample and of the order (default: 1)")
     parser.add_argument("--images", metavar="DIR|URL", help="directory of image tar files to import, or URL of a registry mirror")
     parser.add_argument("--replicas", type=int, choices=[1, 3], default=3, help="replicas of the cluster's control plane (default: 3)")
+    parser.add_argument("--upgrade-to", metavar="VERSION", help="upgrade the cluster from the default version first")
     parser.add_argument("--procs", type=int, default=8, metavar="N", help="number of specs that run in parallel (default: 8)")
     parser.add_argument("--list", action="store_true", help="print the selected specs instead of running them")
     parser.add_argument("--binary", type=os.path.abspath, metavar="PATH", help="roadstead binary (default: a new release build)")

@@ -75,3 +75,50 @@ fn a_cluster_is_rehearsed_upgraded_and_rolled_back() -> Result<()> {
     run_under_load(&fleet, &kubeconfig, "cluster rollback old --force")?;
     expect_minor("35")
 }
+
+const OBJECTS_OF_37: &str = "
+{apiVersion: storagemigration.k8s.io/v1, kind: StorageVersionMigration, metadata: {name: roles},
+ spec: {resource: {group: rbac.authorization.k8s.io, resource: roles}}}
+---
+{apiVersion: resource.k8s.io/v1, kind: DeviceTaintRule, metadata: {name: repair},
+ spec: {deviceSelector: {}, taint: {key: repair, effect: None}}}
+---
+{apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {selector: {matchLabels: {app: web}},
+ template: {metadata: {labels: {app: web}}, spec: {containers: [{name: a, image: a}],
+ volumes: [{name: v, projected: {sources: [{clusterTrustBundle: {name: a, path: a}}]}}]}}}}
+";
+
+#[test]
+fn a_rollback_from_37_names_what_it_would_hide() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions { cells: 3, ..FleetOptions::default() })?;
+    let kubectl = fleet.kubectl();
+    let kubeconfig = fleet.kubeconfig()?;
+    let wait_for =
+        |args: &str, expected: &str| kubectl.wait_for_output(args, expected, Duration::from_secs(60));
+
+    // The bundle that the cluster publishes by itself does not prevent a rollback.
+    run_under_load(&fleet, &kubeconfig, "cluster upgrade demo --to 1.37 --yes")?;
+    wait_for("get clustertrustbundles", "kubernetes.io/kube-apiserver-serving")?;
+    run_under_load(&fleet, &kubeconfig, "cluster rollback demo")?;
+    run_under_load(&fleet, &kubeconfig, "cluster upgrade demo --to 1.37 --yes")?;
+
+    kubectl.ok_with(&["create", "-f", "-"], &format!("---{OBJECTS_OF_37}"))?;
+    wait_for("get storageversionmigrations", "Succeeded")?;
+    wait_for("get devicetaintrules -o json", "0 pods would be evicted")?;
+    let refusal =
+        fleet.roadstead(&["cluster", "rollback", "demo"]).err().context("the rollback was accepted")?;
+    let refusal = format!("{refusal:#}");
+    for expected in ["has 1: roles", "has 1: repair", "trust bundles, used by the deployments default/web"] {
+        ensure!(refusal.contains(expected), "{refusal}");
+    }
+
+    run_under_load(&fleet, &kubeconfig, "cluster rollback demo --force")?;
+    ensure!(!kubectl.run("get devicetaintrule repair")?.success);
+    kubectl.ok("rollout restart deployment web")?;
+    wait_for("get replicasets -o jsonpath={.items[*]..clusterTrustBundle.name}", "a a")?;
+
+    run_under_load(&fleet, &kubeconfig, "cluster upgrade demo --to 1.37 --yes")?;
+    kubectl.ok("get devicetaintrule repair")?;
+    ensure!(kubectl.ok("get deployment web -o yaml")?.contains("clusterTrustBundle"));
+    Ok(())
+}

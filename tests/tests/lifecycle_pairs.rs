@@ -113,6 +113,7 @@ async fn issue(client: &ManagerClient, id: &str, action: &str, suffix: &str) -> 
         "resize" => (format!("{path}/resize"), json!({"replicas": 3})),
         "restore" => (format!("{path}/restore"), json!({"point": "latest"})),
         "rotations" => (format!("{path}/rotations"), json!({"target": "ca"})),
+        "upgrade" => (format!("{path}/upgrade"), json!({"version": "1.36"})),
         "settings" => {
             (format!("{path}/settings"), json!({"hibernate_after_seconds": HIBERNATE_AFTER_SECONDS}))
         }

@@ -1,4 +1,4 @@
-//! Metadata for every built-in kind of Kubernetes 1.36.
+//! Metadata for every built-in kind of Kubernetes 1.37.
 //!
 //! [`kinds`] returns the whole table. It holds resources (as named in URLs and listed by discovery) and
 //! messages (the schemas of bodies: JSON names, protobuf numbers, list types, merge keys). Use
@@ -16,9 +16,11 @@ mod load;
 pub mod nulls;
 mod resource;
 mod table;
+mod version;
 
 pub use load::{KindTable, kinds};
 pub use resource::{ResourceInfo, ResourceScope, StaticStr, Subresource};
 pub use table::{
     Cardinality, FieldInfo, FieldKind, ListType, MessageId, MessageInfo, OpenApiHints, PatchStrategy,
 };
+pub use version::{EmulationVersion, FeatureGate};

@@ -22,6 +22,8 @@ const OPTIONAL: &str = include_str!("../data/optional.txt");
 const NULLS: &str = include_str!("../data/nulls.txt");
 /// `MESSAGE FIELD=TYPE...`: see [`FieldInfo::go_type`].
 const GO_TYPE_NAMES: &str = include_str!("../data/named.txt");
+/// `MESSAGE FIELD=MINOR[,disabled]...`: see [`FieldInfo::since`].
+const ADDED: &str = include_str!("../data/added.txt");
 /// The scalar pointers of inlined Go structs, which `OPTIONAL` does not cover.
 const INLINED_POINTERS: &[(&str, &str)] =
     &[(".rule", "scope"), (".ephemeralContainerCommon", "restartPolicy")];
@@ -122,6 +124,11 @@ impl KindTable {
         messages.load_optional(optional);
         messages.load_go_types(named);
         messages.annotate_fields(NULLS, |field, _| field.null_when_unset = true);
+        messages.annotate_fields(ADDED, |field, entry| {
+            let minor = entry.trim_end_matches(",disabled");
+            field.since = minor.parse().unwrap_or_else(|_| malformed_line(entry));
+            field.is_disabled = minor != entry;
+        });
         let by_name = messages.by_name;
         let kind_messages = messages.kinds;
         let mut messages = messages.list;
@@ -438,6 +445,8 @@ fn parse_field(line: &'static str, by_name: &TableMap<&'static str, MessageId>) 
         always_serialized: false,
         null_when_unset: false,
         go_type: None,
+        since: 0,
+        is_disabled: false,
         openapi_hints: OpenApiHints::default(),
     };
 

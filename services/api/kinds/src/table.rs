@@ -151,6 +151,10 @@ pub struct FieldInfo {
     pub inline: bool,
     /// The Go type name for named non-struct types, such as `v1.ResourceList`. Used in error messages.
     pub go_type: Option<&'static str>,
+    /// The minor version that added the field, or 0 if all versions have it.
+    pub since: u8,
+    /// True if the field is parsed and then dropped, because its feature gate is off.
+    pub is_disabled: bool,
     /// OpenAPI annotations that have no effect on behavior.
     pub openapi_hints: OpenApiHints,
 }

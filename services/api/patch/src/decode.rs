@@ -8,7 +8,7 @@
 use std::borrow::Cow;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageId, MessageInfo, kinds};
+use api_kinds::{Cardinality, EmulationVersion, FieldInfo, FieldKind, MessageId, MessageInfo, kinds};
 use api_machinery::{Document, MAX_DEPTH, Quantity, go, is_deeper_than, truncate_text};
 use base64::Engine;
 use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD};
@@ -41,12 +41,16 @@ pub fn strict_error(problems: &[String]) -> String {
 }
 
 /// Decodes a JSON body as the type `message`. Canonicalizes its values, and drops and reports unknown and
-/// duplicate fields.
+/// duplicate fields. The disabled fields of versions after `version` are unknown.
 ///
 /// # Errors
 /// Returns `Malformed` for invalid JSON or a value of the wrong type. The message is the part that upstream
 /// prints after `Pod in version "v1" cannot be handled as a Pod: `.
-pub fn decode_strict(message: MessageId, bytes: &[u8]) -> Result<DecodedBody, PatchError> {
+pub fn decode_strict(
+    version: EmulationVersion,
+    message: MessageId,
+    bytes: &[u8],
+) -> Result<DecodedBody, PatchError> {
     let (value, duplicates) = parse_with_duplicates(bytes)
         .map_err(|reason| PatchError::Malformed(format!("json parse error: {reason}")))?;
     let Value::Object(object) = value else {
@@ -59,7 +63,7 @@ pub fn decode_strict(message: MessageId, bytes: &[u8]) -> Result<DecodedBody, Pa
     };
     let mut document = Document(object);
     let mut problems = duplicates;
-    problems.extend(canonicalize_document(message, &mut document, false)?);
+    problems.extend(canonicalize_document(version, message, &mut document, false)?);
     problems.truncate(MAX_STRICT_ERRORS);
     let problems =
         if problems.len() > 1 { sort_by_position(bytes, problems) } else { into_messages(problems) };
@@ -92,21 +96,27 @@ fn parse_with_duplicates(bytes: &[u8]) -> Result<(Value, Vec<StrictError>), Stri
 ///
 /// # Errors
 /// Returns `Malformed` for a value of the wrong type or excessive nesting.
-pub fn canonicalize(message: MessageId, document: &mut Document) -> Result<Vec<String>, PatchError> {
-    canonicalize_document(message, document, false).map(into_messages)
+pub fn canonicalize(
+    version: EmulationVersion,
+    message: MessageId,
+    document: &mut Document,
+) -> Result<Vec<String>, PatchError> {
+    canonicalize_document(version, message, document, false).map(into_messages)
 }
 
 /// Like [`canonicalize`], for the result of a patch. Upstream converts such a result from unstructured data
 /// instead of decoding it. That accepts integers written as floats, truncates those that are too large, and has
 /// different error messages.
 pub fn canonicalize_unstructured(
+    version: EmulationVersion,
     message: MessageId,
     document: &mut Document,
 ) -> Result<Vec<String>, PatchError> {
-    canonicalize_document(message, document, true).map(into_messages)
+    canonicalize_document(version, message, document, true).map(into_messages)
 }
 
 fn canonicalize_document(
+    version: EmulationVersion,
     message: MessageId,
     document: &mut Document,
     from_unstructured: bool,
@@ -117,7 +127,7 @@ fn canonicalize_document(
     }
     let root = kinds().message(message);
     let mut canonicalizer =
-        Canonicalizer { root, path: JsonPath::default(), problems: Vec::new(), from_unstructured };
+        Canonicalizer { version, root, path: JsonPath::default(), problems: Vec::new(), from_unstructured };
     canonicalizer.canonicalize_object(root, &mut document.0)?;
     Ok(canonicalizer.problems)
 }
@@ -306,6 +316,7 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
 // Checking against the field table.
 
 struct Canonicalizer {
+    version: EmulationVersion,
     root: &'static MessageInfo,
     path: JsonPath,
     problems: Vec<StrictError>,
@@ -321,7 +332,9 @@ impl Canonicalizer {
     ) -> Result<(), PatchError> {
         let mut removed = Vec::new();
         for (key, value) in object.iter_mut() {
-            let field = message.field(key);
+            // A newer field that is not disabled stays known, because stored objects can have it after a rollback.
+            let field =
+                message.field(key).filter(|field| !field.is_disabled || self.version.has_field(field));
             self.path
                 .push(PathStep::Field(field.map_or_else(|| key.clone().into(), |field| field.json.into())));
             match field {
@@ -668,7 +681,7 @@ mod tests {
 
     fn decode(kind: (&'static str, &'static str, &'static str), text: &str) -> Result<DecodedBody, String> {
         let message = kinds().kind_message(&Gvk::new(kind.0, kind.1, kind.2)).unwrap().id;
-        decode_strict(message, text.as_bytes()).map_err(|error| error.to_string())
+        decode_strict(EmulationVersion::LATEST, message, text.as_bytes()).map_err(|error| error.to_string())
     }
 
     const DEPLOYMENT: (&str, &str, &str) = ("apps", "v1", "Deployment");

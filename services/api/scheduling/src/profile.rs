@@ -38,6 +38,8 @@ pub struct SchedulerProfile {
     pub(crate) percentage_to_score: usize,
     /// The step budget of the device search on one node.
     pub(crate) device_steps: usize,
+    /// The score of a node by the percentage of its storage that the pod would take.
+    pub(crate) storage_shape: Vec<(i64, i64)>,
     /// The timeouts for volume binding and for the binding conditions of devices.
     pub volumes_timeout: Duration,
     pub devices_timeout: Duration,
@@ -61,6 +63,7 @@ impl Default for SchedulerProfile {
             (SchedulerPlugin::NodeResourcesBalancedAllocation, 1),
             (SchedulerPlugin::DynamicResources, 2),
             (SchedulerPlugin::ImageLocality, 1),
+            (SchedulerPlugin::VolumeBinding, 1),
         ] {
             weights[plugin as usize] = weight;
         }
@@ -84,6 +87,7 @@ impl Default for SchedulerProfile {
             min_candidates: (10, 100),
             percentage_to_score: 0,
             device_steps: STEPS_PER_NODE,
+            storage_shape: vec![(0, 100), (100, 0)],
             volumes_timeout: Duration::from_secs(600),
             devices_timeout: Duration::from_secs(600),
         }

@@ -358,6 +358,7 @@ impl<'a> SchedulingCycle<'a> {
 
         if !slots.is_empty() {
             let mut scores = score(&slots, class, &device_scores, inter_pod_state, profile, counts);
+            add_storage_scores(&context, &slots, &mut scores);
             // The cached scores ignore devices, whose usage changes independently of nodes.
             if let Some(claims) = &mut self.claims {
                 for (slot, total) in slots.iter().zip(&mut scores) {
@@ -501,6 +502,17 @@ fn score(
     add(inter_pod_state.inter_pod.scores(slots, counts), SchedulerPlugin::InterPodAffinity);
     add(normalize_scores(device_scores.iter().copied(), false), SchedulerPlugin::DynamicResources);
     scores
+}
+
+fn add_storage_scores(context: &PluginContext<'_>, slots: &[usize], scores: &mut [i64]) {
+    let PluginContext { storage, profile, nodes, .. } = context;
+    let Some(volumes) = context.volumes.filter(|_| storage.scores_capacity) else { return };
+    for (slot, total) in slots.iter().zip(scores) {
+        if let Some(node) = nodes.get(*slot) {
+            let score = crate::plugins::volume_binding::score(volumes, storage, node, &profile.storage_shape);
+            *total += score * profile.weight(SchedulerPlugin::VolumeBinding);
+        }
+    }
 }
 
 /// Scales the values so that the highest is 100. Returns `None` if none is positive, because all scores would

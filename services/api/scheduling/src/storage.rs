@@ -44,6 +44,8 @@ impl StorageKind {
 
 #[derive(Debug, Default)]
 pub struct StorageCache {
+    /// True if nodes are scored by their storage capacity, as from Kubernetes 1.37.
+    pub scores_capacity: bool,
     pub(crate) claims: HashMap<NamespacedName, ClaimInfo>,
     pub(crate) volumes: HashMap<String, VolumeInfo>,
     pub(crate) classes: HashMap<String, ClassInfo>,
@@ -120,6 +122,7 @@ pub(crate) struct CapacityInfo {
     pub class: String,
     pub nodes: Option<Selector>,
     pub max_volume_size: Option<i64>,
+    pub free_bytes: i64,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -231,6 +234,7 @@ impl StorageCache {
         let info = CapacityInfo {
             class: capacity.storage_class_name.clone(),
             nodes: capacity.node_topology.as_ref().map(compile),
+            free_bytes: bytes(capacity.capacity.as_ref()),
             max_volume_size: max.map(|max| bytes(Some(max))),
         };
         let name = (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default());

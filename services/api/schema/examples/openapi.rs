@@ -3,13 +3,17 @@
 
 use std::io::Write;
 
+use api_kinds::EmulationVersion;
+use api_schema::V2Encoding;
+
 fn main() {
     let path = std::env::args().nth(1).unwrap_or_default();
+    let version = EmulationVersion::LATEST;
     let document = match &*path {
-        "index" => Some(api_schema::v3_index(&[])),
-        "v2.pb" => Some(api_schema::v2_protobuf().json()),
-        "v2" => Some(api_schema::v2().json()),
-        path => api_schema::v3(path).map(|document| document.json()),
+        "index" => Some(api_schema::v3_index(version, &[])),
+        "v2.pb" => Some(api_schema::v2(version, V2Encoding::Protobuf).json()),
+        "v2" => Some(api_schema::v2(version, V2Encoding::Json).json()),
+        path => api_schema::v3(version, path).map(|document| document.json()),
     };
     match document {
         Some(document) => drop(std::io::stdout().write_all(&document)),

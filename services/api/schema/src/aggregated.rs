@@ -76,7 +76,7 @@ impl AggregatedSpec {
 
     /// Returns the hash of [`AggregatedSpec::v3`] without generating that document.
     pub fn v3_hash(&self) -> Arc<str> {
-        custom_hash(self.v2_document.hash.as_bytes())
+        custom_hash(api_kinds::EmulationVersion::LATEST, self.v2_document.hash.as_bytes())
     }
 
     /// Returns the document converted to OpenAPI v3, for servers that publish only v2. Returns `None` if the

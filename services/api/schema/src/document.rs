@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{Read, Write};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use api_kinds::{ResourceInfo, discovery, kinds};
+use api_kinds::{EmulationVersion, FieldKind, MessageInfo, ResourceInfo, discovery, kinds};
 use api_machinery::Gvk;
 use bytes::Bytes;
 use flate2::Crc;
@@ -192,7 +192,7 @@ fn digest(parts: &[&[u8]]) -> Arc<str> {
 
 /// Returns the hash of a built-in document without generating it. The hash covers the generator's inputs and
 /// the document's path.
-fn built_in_hash(path: &str) -> Arc<str> {
+fn built_in_hash(emulated: EmulationVersion, path: &str) -> Arc<str> {
     static SOURCES: OnceLock<Arc<str>> = OnceLock::new();
     let sources = SOURCES.get_or_init(|| {
         let (resources, messages) = kinds().sources();
@@ -204,22 +204,28 @@ fn built_in_hash(path: &str) -> Arc<str> {
             &GENERATOR_VERSION.to_be_bytes(),
         ])
     });
-    digest(&[sources.as_bytes(), path.as_bytes()])
+    digest(&[sources.as_bytes(), &[emulated.minor()], path.as_bytes()])
 }
 
 /// The documents generated so far. In practice there are few, because clients request only those for the
 /// kinds that they use.
-static DOCUMENT_CACHE: Mutex<BTreeMap<String, OpenApiDocument>> = Mutex::new(BTreeMap::new());
+static DOCUMENT_CACHE: Mutex<BTreeMap<(EmulationVersion, String), OpenApiDocument>> =
+    Mutex::new(BTreeMap::new());
 
-fn get_or_generate(path: &str, generate: impl FnOnce() -> OpenApiDocument) -> OpenApiDocument {
+fn get_or_generate(
+    emulated: EmulationVersion,
+    path: &str,
+    generate: impl FnOnce() -> OpenApiDocument,
+) -> OpenApiDocument {
     let lock = || DOCUMENT_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(document) = lock().get(path) {
+    let key = (emulated, path.to_owned());
+    if let Some(document) = lock().get(&key) {
         return document.clone();
     }
     // Generate outside the lock. Concurrent callers may each generate the document, and their results are
     // identical. All clusters share the result, so the first one to ask does not pay for it.
     let document = base_memory::unaccounted(generate);
-    lock().entry(path.to_owned()).or_insert(document).clone()
+    lock().entry(key).or_insert(document).clone()
 }
 
 /// The non-resource endpoints that describe the server itself.
@@ -227,9 +233,9 @@ const SERVER_PATHS: [&str; 3] = ["version", ".well-known/openid-configuration", 
 
 /// Returns the built-in paths below `/openapi/v3`, such as `api/v1`, `apis/apps`, `apis/apps/v1` and
 /// `version`.
-fn v3_paths() -> Vec<String> {
+fn v3_paths(emulated: EmulationVersion) -> Vec<String> {
     let mut paths: Vec<String> = ["api", "apis"].into_iter().chain(SERVER_PATHS).map(str::to_owned).collect();
-    for (group, versions) in kinds().groups() {
+    for (group, versions) in discovery::groups(&emulated.served_resources()) {
         match group {
             "" => paths.extend(versions.iter().map(|version| format!("api/{version}"))),
             group => {
@@ -245,9 +251,9 @@ fn v3_paths() -> Vec<String> {
 ///
 /// `custom_documents` holds the paths and hashes of the documents with custom resources. They replace
 /// built-in documents with the same path.
-pub fn v3_index(custom_documents: &[(String, Arc<str>)]) -> Vec<u8> {
+pub fn v3_index(emulated: EmulationVersion, custom_documents: &[(String, Arc<str>)]) -> Vec<u8> {
     let mut hashes: BTreeMap<String, Arc<str>> =
-        v3_paths().into_iter().map(|path| (path.clone(), built_in_hash(&path))).collect();
+        v3_paths(emulated).into_iter().map(|path| (path.clone(), built_in_hash(emulated, &path))).collect();
     hashes.extend(custom_documents.iter().cloned());
     let paths: serde_json::Map<String, Value> = hashes
         .into_iter()
@@ -261,12 +267,15 @@ pub fn v3_index(custom_documents: &[(String, Arc<str>)]) -> Vec<u8> {
 
 /// Returns the built-in v3 document for `path`, the part of the URL after `/openapi/v3/`. Returns `None` for
 /// an unknown path.
-pub fn v3(path: &str) -> Option<OpenApiDocument> {
-    if !v3_paths().iter().any(|candidate| candidate == path) {
+pub fn v3(emulated: EmulationVersion, path: &str) -> Option<OpenApiDocument> {
+    if !v3_paths(emulated).iter().any(|candidate| candidate == path) {
         return None;
     }
-    Some(get_or_generate(path, || {
-        OpenApiDocument::new(built_in_hash(path), &[&v3_json_start(path, &[], &[])[..], V3_END].concat())
+    Some(get_or_generate(emulated, path, || {
+        OpenApiDocument::new(
+            built_in_hash(emulated, path),
+            &[&v3_json_start(emulated, path, &[])[..], V3_END].concat(),
+        )
     }))
 }
 
@@ -275,18 +284,13 @@ pub fn v3(path: &str) -> Option<OpenApiDocument> {
 ///
 /// `path` has the form `apis/GROUP/VERSION`. `hash` identifies the inputs, so that the index can list the
 /// document before it is generated. See [`custom_hash`].
-pub fn v3_with(path: &str, custom: &[CustomResourceSchema<'_>], hash: Arc<str>) -> OpenApiDocument {
-    v3_without(&[], path, custom, hash)
-}
-
-/// Like [`v3_with`], but leaves out the built-in resources `hidden`.
-pub fn v3_without(
-    hidden: &[&ResourceInfo],
+pub fn v3_with(
+    emulated: EmulationVersion,
     path: &str,
     custom: &[CustomResourceSchema<'_>],
     hash: Arc<str>,
 ) -> OpenApiDocument {
-    let mut chunks = vec![DocumentChunk::new(&v3_json_start(path, custom, hidden))];
+    let mut chunks = vec![DocumentChunk::new(&v3_json_start(emulated, path, custom))];
     chunks.extend(schema_chunks(custom));
     chunks.push(DocumentChunk::new(V3_END));
     OpenApiDocument::from_chunks(hash, chunks)
@@ -296,28 +300,24 @@ fn schema_chunks(custom: &[CustomResourceSchema<'_>]) -> Vec<DocumentChunk> {
     custom.iter().map(|resource| DocumentChunk::Schema(resource.schema.clone())).collect()
 }
 
-fn built_in_resources_without(hidden: &[&ResourceInfo]) -> Vec<&'static ResourceInfo> {
-    kinds().resources().iter().filter(|info| hidden.iter().all(|other| other.gvr != info.gvr)).collect()
-}
-
 /// Returns the hash for a document with custom resources. `custom` is any data that changes whenever those
 /// resources change.
-pub fn custom_hash(custom: &[u8]) -> Arc<str> {
-    let built_in = built_in_hash("custom");
+pub fn custom_hash(emulated: EmulationVersion, custom: &[u8]) -> Arc<str> {
+    let built_in = built_in_hash(emulated, "custom");
     digest(&[built_in.as_bytes(), custom])
 }
 
 const V3_END: &[u8] = b"}}}";
 
 /// Returns a v3 document up to its last schemas, which are the fragments of `custom`. [`V3_END`] follows them.
-fn v3_json_start(path: &str, custom: &[CustomResourceSchema<'_>], hidden: &[&ResourceInfo]) -> Vec<u8> {
+fn v3_json_start(emulated: EmulationVersion, path: &str, custom: &[CustomResourceSchema<'_>]) -> Vec<u8> {
     let parts: Vec<&str> = path.split('/').collect();
     let (group, version) = match parts[..] {
         ["api", version] => ("", version),
         ["apis", group, version] => (group, version),
         _ => ("", ""),
     };
-    let mut resources: Vec<&ResourceInfo> = built_in_resources_without(hidden);
+    let mut resources: Vec<&ResourceInfo> = emulated.served_resources();
     resources.extend(custom.iter().map(|resource| resource.info));
     let mut paths: Vec<PathItem> = match parts[..] {
         _ if SERVER_PATHS.contains(&path) => paths::for_server_endpoint(path).into_iter().collect(),
@@ -334,9 +334,9 @@ fn v3_json_start(path: &str, custom: &[CustomResourceSchema<'_>], hidden: &[&Res
     paths.sort_by(|a, b| a.url.cmp(&b.url));
 
     let mut out = Vec::with_capacity(1 << 16);
-    out.extend_from_slice(
-        b"{\"openapi\":\"3.0.0\",\"info\":{\"title\":\"Kubernetes\",\"version\":\"v1.36.0\"},\"paths\":{",
-    );
+    out.extend_from_slice(b"{\"openapi\":\"3.0.0\",\"info\":");
+    append_json(&mut out, &info_section(emulated));
+    out.extend_from_slice(b",\"paths\":{");
     for path in &paths {
         append_member(&mut out, &path.url, &path.render(OpenApiVersion::V3));
     }
@@ -346,56 +346,31 @@ fn v3_json_start(path: &str, custom: &[CustomResourceSchema<'_>], hidden: &[&Res
     let roots = paths.iter().flat_map(PathItem::schemas).collect();
     let group_version = format!("{group}/{version}");
     let put = |name: &str, schema: &Value| append_member(&mut out, name, schema);
-    for_each_schema(OpenApiVersion::V3, roots, custom, Some(&group_version), put);
+    for_each_schema(emulated, OpenApiVersion::V3, roots, custom, Some(&group_version), put);
     out
 }
 
 /// Returns `/openapi/v2` with only the built-in kinds.
-pub fn v2() -> OpenApiDocument {
-    get_or_generate("v2", || build_v2(V2Encoding::Json, &[], &[], &[]))
-}
-
-/// Returns [`v2`] encoded as `application/com.github.proto-openapi.spec.v2.v1.0+protobuf`. For this document,
-/// [`OpenApiDocument::json`] returns the protobuf bytes.
-pub fn v2_protobuf() -> OpenApiDocument {
-    get_or_generate("v2.pb", || build_v2(V2Encoding::Protobuf, &[], &[], &[]))
-}
-
-/// Generates `/openapi/v2` with custom resources and aggregated APIs. The result is not cached, so the caller
-/// should cache it.
-///
-/// The built-in part, which is most of the document, is reused in its compressed form.
-pub fn v2_with(
-    custom: &[CustomResourceSchema<'_>],
-    aggregated_specs: &[Arc<AggregatedSpec>],
-) -> OpenApiDocument {
-    v2_without(&[], false, custom, aggregated_specs)
-}
-
-/// Like [`v2_with`], but encoded as protobuf.
-pub fn v2_protobuf_with(
-    custom: &[CustomResourceSchema<'_>],
-    aggregated_specs: &[Arc<AggregatedSpec>],
-) -> OpenApiDocument {
-    v2_without(&[], true, custom, aggregated_specs)
-}
-
-/// Like [`v2_with`] or [`v2_protobuf_with`], but leaves out the paths of the built-in resources `hidden`. The built-in
-/// part is kept for each value of `hidden`, so there must be few of them.
-pub fn v2_without(
-    hidden: &[&ResourceInfo],
-    protobuf: bool,
-    custom: &[CustomResourceSchema<'_>],
-    aggregated_specs: &[Arc<AggregatedSpec>],
-) -> OpenApiDocument {
-    build_v2(if protobuf { V2Encoding::Protobuf } else { V2Encoding::Json }, hidden, custom, aggregated_specs)
+pub fn v2(emulated: EmulationVersion, encoding: V2Encoding) -> OpenApiDocument {
+    get_or_generate(emulated, encoding.name(), || v2_with(emulated, encoding, &[], &[]))
 }
 
 /// The encoding of a v2 document.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum V2Encoding {
+pub enum V2Encoding {
     Json,
+    /// `application/com.github.proto-openapi.spec.v2.v1.0+protobuf`. [`OpenApiDocument::json`] then returns those bytes.
     Protobuf,
+}
+
+impl V2Encoding {
+    /// Returns a name for the document in caches.
+    pub fn name(self) -> &'static str {
+        match self {
+            V2Encoding::Json => "v2",
+            V2Encoding::Protobuf => "v2.pb",
+        }
+    }
 }
 
 /// Identifies the position of a value in a v2 document.
@@ -435,30 +410,31 @@ impl V2Sections {
     }
 }
 
-fn build_v2(
+/// Generates `/openapi/v2` with custom resources and aggregated APIs. The result is not cached, so the caller
+/// should cache it.
+///
+/// The built-in part, which is most of the document, is reused in its compressed form.
+pub fn v2_with(
+    emulated: EmulationVersion,
     encoding: V2Encoding,
-    hidden: &[&ResourceInfo],
     custom: &[CustomResourceSchema<'_>],
     aggregated_specs: &[Arc<AggregatedSpec>],
 ) -> OpenApiDocument {
     type BuiltInChunks = Arc<OnceLock<[DocumentChunk; 3]>>;
-    static BUILT_IN: Mutex<BTreeMap<String, BuiltInChunks>> = Mutex::new(BTreeMap::new());
+    static BUILT_IN: Mutex<BTreeMap<(EmulationVersion, &str), BuiltInChunks>> = Mutex::new(BTreeMap::new());
 
-    let name = if encoding == V2Encoding::Json { "v2" } else { "v2.pb" };
-    let variant =
-        hidden.iter().fold(name.to_owned(), |variant, info| format!("{variant} without {}", info.gvr));
-    let chunks =
-        BUILT_IN.lock().unwrap_or_else(PoisonError::into_inner).entry(variant.clone()).or_default().clone();
+    let variant = (emulated, encoding.name());
+    let chunks = BUILT_IN.lock().unwrap_or_else(PoisonError::into_inner).entry(variant).or_default().clone();
     let [paths, definitions, parameters] = chunks.get_or_init(|| {
         base_memory::unaccounted(|| {
-            v2_built_in(encoding, hidden).texts.each_ref().map(|text| DocumentChunk::new(text))
+            v2_built_in(emulated, encoding).texts.each_ref().map(|text| DocumentChunk::new(text))
         })
     });
 
-    let cluster_sections = v2_cluster_specific(encoding, custom, aggregated_specs);
+    let cluster_sections = v2_cluster_specific(emulated, encoding, custom, aggregated_specs);
     let [cluster_paths, cluster_definitions, cluster_parameters] = &cluster_sections.texts;
 
-    let built_in = built_in_hash(&variant);
+    let built_in = built_in_hash(emulated, encoding.name());
     let schemas: Vec<u8> = custom.iter().flat_map(|resource| resource.schema.content_hash).collect();
     let hash = match cluster_sections.texts.iter().all(Vec::is_empty) {
         true => built_in,
@@ -477,11 +453,11 @@ fn build_v2(
 }
 
 /// Generates the sections that all clusters share.
-fn v2_built_in(encoding: V2Encoding, hidden: &[&ResourceInfo]) -> V2Sections {
+fn v2_built_in(emulated: EmulationVersion, encoding: V2Encoding) -> V2Sections {
     let mut sections = V2Sections::new(encoding);
     let head = json!({
         "swagger": "2.0",
-        "info": {"title": "Kubernetes", "version": "v1.36.0"},
+        "info": info_section(emulated),
         "security": [{"BearerToken": []}],
         "securityDefinitions": {"BearerToken": bearer_token_scheme()},
     });
@@ -498,14 +474,14 @@ fn v2_built_in(encoding: V2Encoding, hidden: &[&ResourceInfo]) -> V2Sections {
         }
     }
 
-    let built_in = built_in_resources_without(hidden);
+    let built_in = emulated.served_resources();
     let discovery_paths = v2_discovery(&built_in);
     let resource_paths = built_in.iter().flat_map(|info| paths::for_resource(info, true));
     for path in discovery_paths.iter().chain(&resource_paths.collect::<Vec<PathItem>>()) {
         sections.put(&V2Part::Path(&path.url), &path.render(OpenApiVersion::V2));
     }
 
-    v2_schemas(&discovery_paths, |name, schema| sections.put(&V2Part::Definition(name), schema));
+    v2_schemas(emulated, &discovery_paths, |name, schema| sections.put(&V2Part::Definition(name), schema));
     for name in shared_parameters() {
         sections.put(&V2Part::Parameter(name), &paths::parameter(name, OpenApiVersion::V2));
     }
@@ -514,6 +490,7 @@ fn v2_built_in(encoding: V2Encoding, hidden: &[&ResourceInfo]) -> V2Sections {
 
 /// Generates the sections for one cluster's custom resources and aggregated APIs, without the fragments of `custom`.
 fn v2_cluster_specific(
+    emulated: EmulationVersion,
     encoding: V2Encoding,
     custom: &[CustomResourceSchema<'_>],
     aggregated_specs: &[Arc<AggregatedSpec>],
@@ -523,7 +500,7 @@ fn v2_cluster_specific(
         return sections;
     }
 
-    let built_in: Vec<&ResourceInfo> = kinds().resources().iter().collect();
+    let built_in = emulated.served_resources();
     let built_in_urls: BTreeSet<String> = v2_discovery(&built_in).into_iter().map(|path| path.url).collect();
     let infos: Vec<&ResourceInfo> = custom.iter().map(|resource| resource.info).collect();
     let discovery = v2_discovery(&infos).into_iter().filter(|path| !built_in_urls.contains(&path.url));
@@ -548,7 +525,7 @@ fn v2_cluster_specific(
     }
 
     let joined = aggregated::join(aggregated_specs, &|name| {
-        custom_digests.get(name).or_else(|| built_in_digests().get(name)).copied()
+        custom_digests.get(name).or_else(|| built_in_digests(emulated).get(name)).copied()
     });
     joined.paths.iter().for_each(|(url, path)| sections.put(&V2Part::Path(url), path));
     joined.definitions.iter().for_each(|(name, schema)| sections.put(&V2Part::Definition(name), schema));
@@ -559,20 +536,21 @@ fn v2_cluster_specific(
 }
 
 /// Returns the digests of the built-in definitions, for comparison with those of aggregated API servers.
-fn built_in_digests() -> &'static HashMap<String, DefinitionDigest> {
-    static DIGESTS: OnceLock<HashMap<String, DefinitionDigest>> = OnceLock::new();
-    DIGESTS.get_or_init(|| {
+fn built_in_digests(emulated: EmulationVersion) -> &'static HashMap<String, DefinitionDigest> {
+    static DIGESTS: [OnceLock<HashMap<String, DefinitionDigest>>; EmulationVersion::COUNT] =
+        [const { OnceLock::new() }; EmulationVersion::COUNT];
+    DIGESTS[emulated.index()].get_or_init(|| {
         let mut digests = HashMap::new();
-        let built_in: Vec<&ResourceInfo> = kinds().resources().iter().collect();
-        v2_schemas(&v2_discovery(&built_in), |name, schema| {
+        let built_in = emulated.served_resources();
+        v2_schemas(emulated, &v2_discovery(&built_in), |name, schema| {
             digests.insert(name.to_owned(), aggregated::definition_digest(schema));
         });
         digests
     })
 }
 
-fn v2_schemas(discovery_paths: &[PathItem], put: impl FnMut(&str, &Value)) {
-    for_each_schema(OpenApiVersion::V2, v2_root_schemas(discovery_paths), &[], None, put);
+fn v2_schemas(emulated: EmulationVersion, discovery_paths: &[PathItem], put: impl FnMut(&str, &Value)) {
+    for_each_schema(emulated, OpenApiVersion::V2, v2_root_schemas(emulated, discovery_paths), &[], None, put);
 }
 
 /// Returns the server's own paths and the discovery paths for the groups of `resources`.
@@ -594,18 +572,33 @@ fn shared_parameters() -> BTreeSet<&'static str> {
 }
 
 /// Returns the schema names that a v2 document starts from. Referenced schemas are added later.
-fn v2_root_schemas(discovery_paths: &[PathItem]) -> BTreeSet<String> {
-    let mut roots: BTreeSet<String> = kinds()
-        .messages()
-        .iter()
-        .filter(|message| is_published(message))
-        .map(|one| one.name.to_owned())
+fn v2_root_schemas(emulated: EmulationVersion, discovery_paths: &[PathItem]) -> BTreeSet<String> {
+    // Nested messages are found through the fields of this version.
+    let published = || kinds().messages().iter().filter(|message| is_published(message));
+    let nested: BTreeSet<_> = published()
+        .flat_map(MessageInfo::json_fields)
+        .filter_map(|field| match field.kind {
+            FieldKind::Message(id) => Some(id),
+            _ => None,
+        })
         .collect();
+    let hidden_lists: Vec<String> =
+        emulated.hidden_resources().into_iter().map(ResourceInfo::list_kind).collect();
+    let mut roots: BTreeSet<String> = published()
+        .filter(|message| !nested.contains(&message.id))
+        .filter(|message| hidden_lists.iter().all(|list| list != message.short_name()))
+        .map(|message| message.name.to_owned())
+        .collect();
+
     let fields = kinds().messages().iter().flat_map(|message| &message.fields);
     roots.extend(fields.filter_map(|field| special_schema_name(field.kind)));
     roots.extend(discovery_paths.iter().flat_map(PathItem::schemas));
     roots.insert(format!("{META}.Patch"));
     roots
+}
+
+fn info_section(emulated: EmulationVersion) -> Value {
+    json!({"title": "Kubernetes", "version": emulated.git_version()})
 }
 
 fn bearer_token_scheme() -> Value {
@@ -620,6 +613,7 @@ fn bearer_token_scheme() -> Value {
 /// Calls `put` for each schema in `roots` and for every schema that they refer to, except for the
 /// fragments of `custom`.
 fn for_each_schema(
+    emulated: EmulationVersion,
     openapi_version: OpenApiVersion,
     roots: BTreeSet<String>,
     custom: &[CustomResourceSchema<'_>],
@@ -650,7 +644,7 @@ fn for_each_schema(
             continue;
         }
 
-        let (schema, needed) = schema(&name, openapi_version, &descriptions, group);
+        let (schema, needed) = schema(emulated, &name, openapi_version, &descriptions, group);
         pending.extend(needed.into_iter().filter(|name| !visited.contains(name)));
         put(&name, &schema);
     }
@@ -694,6 +688,11 @@ mod tests {
     use super::*;
     use api_machinery::Gvr;
 
+    /// The version of the upstream server that gave the expected values.
+    fn version() -> EmulationVersion {
+        EmulationVersion::closest_to(36)
+    }
+
     fn parsed(document: &OpenApiDocument) -> Value {
         let json = document.json();
         assert_eq!(json.len(), document.len());
@@ -717,7 +716,7 @@ mod tests {
 
     #[test]
     fn v3_has_fields_that_kubectl_needs() {
-        let apps = parsed(&v3("apis/apps/v1").expect("apps"));
+        let apps = parsed(&v3(version(), "apis/apps/v1").expect("apps"));
         check_references(&apps, &apps);
 
         let deployment = "/components/schemas/io.k8s.api.apps.v1.Deployment";
@@ -747,25 +746,25 @@ mod tests {
 
     #[test]
     fn all_v3_documents_have_valid_references() {
-        let index: Value = serde_json::from_slice(&v3_index(&[])).expect("JSON");
+        let index: Value = serde_json::from_slice(&v3_index(version(), &[])).expect("JSON");
         let paths = index["paths"].as_object().expect("paths");
         // Upstream has the same number of documents.
         assert_eq!(paths.len(), 47);
         for (path, entry) in paths {
-            let document = v3(path).expect("the index lists only existing documents");
+            let document = v3(version(), path).expect("the index lists only existing documents");
             let url = entry["serverRelativeURL"].as_str().expect("a URL");
             assert_eq!(url, format!("/openapi/v3/{path}?hash={}", document.hash));
             let parsed = parsed(&document);
             check_references(&parsed, &parsed);
         }
-        assert!(v3("apis/nobody/v1").is_none());
+        assert!(v3(version(), "apis/nobody/v1").is_none());
     }
 
     #[test]
     fn v2_document_has_valid_references() {
-        let document = parsed(&v2());
+        let document = parsed(&v2(version(), V2Encoding::Json));
         check_references(&document, &document);
-        let parts = v2_protobuf();
+        let parts = v2(version(), V2Encoding::Protobuf);
         assert!(parts.len() > 500_000 && parts.json().starts_with(b"\x0a\x032.0"), "{}", parts.len());
         let secret = &document["definitions"]["io.k8s.api.core.v1.Secret"]["properties"]["data"];
         assert_eq!(secret["additionalProperties"], json!({"type": "string", "format": "byte"}));
@@ -775,7 +774,7 @@ mod tests {
 
     #[test]
     fn enums_are_listed_for_values_items_and_map_entries() {
-        let core = parsed(&v3("api/v1").expect("core"));
+        let core = parsed(&v3(version(), "api/v1").expect("core"));
         for (message, pointer, expected) in [
             ("PodSpec", "restartPolicy/enum", json!(["Always", "Never", "OnFailure"])),
             ("ServiceSpec", "ipFamilies/items/enum", json!(["", "IPv4", "IPv6"])),
@@ -818,7 +817,7 @@ mod tests {
         };
 
         let custom = with_schema(&schema, FragmentEncoding::Json);
-        let document = v3_with("apis/example.com/v1", &custom, custom_hash(b"one"));
+        let document = v3_with(version(), "apis/example.com/v1", &custom, custom_hash(version(), b"one"));
         assert_eq!(document.gzip().len(), document.gzip_copy_bytes());
         assert_eq!(Arc::strong_count(&custom[0].schema), 2, "the document shares the fragment");
         let parsed = parsed(&document);
@@ -826,23 +825,43 @@ mod tests {
         assert_eq!(parsed["components"]["schemas"]["com.example.v1.Widget"], schema);
         assert!(parsed["paths"]["/apis/example.com/v1/namespaces/{namespace}/widgets"]["post"].is_object());
 
-        let index = v3_index(&[("apis/example.com/v1".to_owned(), document.hash.clone())]);
+        let index = v3_index(version(), &[("apis/example.com/v1".to_owned(), document.hash.clone())]);
         assert!(String::from_utf8_lossy(&index).contains(&*document.hash));
 
         let v2_schema = schema.to_string().replace("#/components/schemas", "#/definitions");
         let v2_schema: Value = serde_json::from_str(&v2_schema).expect("JSON");
-        let v2_document = v2_with(&with_schema(&v2_schema, FragmentEncoding::Json), &[]).json();
+        let v2_document =
+            v2_with(version(), V2Encoding::Json, &with_schema(&v2_schema, FragmentEncoding::Json), &[])
+                .json();
         let v2_document: Value = serde_json::from_slice(&v2_document).expect("JSON");
         check_references(&v2_document, &v2_document);
         assert_eq!(v2_document["definitions"]["com.example.v1.Widget"], v2_schema);
         assert!(v2_document["definitions"]["com.example.v1.WidgetList"].is_object());
 
-        let protobuf_with =
-            |schema: &Value| v2_protobuf_with(&with_schema(schema, FragmentEncoding::V2Protobuf), &[]);
+        let protobuf_with = |schema: &Value| {
+            v2_with(version(), V2Encoding::Protobuf, &with_schema(schema, FragmentEncoding::V2Protobuf), &[])
+        };
         let first = protobuf_with(&v2_schema);
         let second = protobuf_with(&json!({"type": "object"}));
         assert_eq!(first.json().len(), first.len());
-        assert!(first.hash != second.hash && first.hash != v2_protobuf().hash);
-        assert!(first.len() > v2_protobuf().len() + 1000, "{}", first.len());
+        assert!(first.hash != second.hash && first.hash != v2(version(), V2Encoding::Protobuf).hash);
+        assert!(first.len() > v2(version(), V2Encoding::Protobuf).len() + 1000, "{}", first.len());
+    }
+
+    #[test]
+    fn older_versions_lack_the_newer_fields_and_kinds() {
+        for minor in [36, 37] {
+            let document = parsed(&v2(EmulationVersion::closest_to(minor), V2Encoding::Json));
+            check_references(&document, &document);
+            let text = document.to_string();
+            for name in [
+                "\"bindMountOptions\"",
+                "v1.EvictionResponder",
+                "v1.DeviceTaintRule",
+                "/apis/storagemigration",
+            ] {
+                assert_eq!(text.contains(name), minor == 37, "{name} in 1.{minor}");
+            }
+        }
     }
 }

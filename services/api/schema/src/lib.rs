@@ -2,7 +2,7 @@
 //!
 //! [`v3_index`] returns `/openapi/v3`, [`v3`] returns one of the documents that it lists, and [`v2`] returns
 //! `/openapi/v2`. Each document is generated on first request, cached in gzip form (which clients prefer) and
-//! shared by all clusters in the process. No built-in document is ever held as a complete JSON tree. A
+//! shared by all clusters of one version. No built-in document is ever held as a complete JSON tree. A
 //! cluster with custom resources gets its own documents from [`v3_with`] and [`v2_with`], and caches them
 //! itself. They refer to a [`SchemaFragment`] for each custom resource, which clusters can share.
 //!
@@ -25,6 +25,6 @@ mod v3_conversion;
 
 pub use aggregated::AggregatedSpec;
 pub use document::{
-    CustomResourceSchema, FragmentEncoding, OpenApiDocument, SchemaFragment, custom_hash, v2, v2_protobuf,
-    v2_protobuf_with, v2_with, v2_without, v3, v3_index, v3_with, v3_without,
+    CustomResourceSchema, FragmentEncoding, OpenApiDocument, SchemaFragment, V2Encoding, custom_hash, v2,
+    v2_with, v3, v3_index, v3_with,
 };

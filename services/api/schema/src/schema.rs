@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use api_kinds::{Cardinality, FieldInfo, FieldKind, ListType, MessageInfo, kinds};
+use api_kinds::{Cardinality, EmulationVersion, FieldInfo, FieldKind, ListType, MessageInfo, kinds};
 use serde_json::{Map, Value, json};
 
 use crate::descriptions::FieldDescriptions;
@@ -78,6 +78,7 @@ fn special_schema(name: &str, openapi_version: OpenApiVersion) -> Value {
 
 /// Returns the schema with this name, and the names of the schemas that it refers to.
 pub(crate) fn schema(
+    emulated: EmulationVersion,
     name: &str,
     openapi_version: OpenApiVersion,
     descriptions: &FieldDescriptions,
@@ -100,7 +101,7 @@ pub(crate) fn schema(
             let mut properties = Map::new();
             let mut required = Vec::new();
             let enums = enums::for_message(name);
-            for field in message.json_fields() {
+            for field in message.json_fields().filter(|field| emulated.has_field(field)) {
                 let description = fields.get(field.json).map_or("", String::as_str);
                 let enum_values = enums.get(field.json).map(Vec::as_slice);
                 properties.insert(

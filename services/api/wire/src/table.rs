@@ -140,7 +140,7 @@ fn printer(resource: &ResourceInfo) -> &'static TablePrinter {
         "apps" => apps::printer(plural),
         "batch" | "autoscaling" | "scheduling.k8s.io" | "resource.k8s.io" => batch::printer(plural),
         "networking.k8s.io" | "discovery.k8s.io" => network::printer(plural),
-        "storage.k8s.io" => storage::printer(plural),
+        "storage.k8s.io" | "storagemigration.k8s.io" => storage::printer(plural),
         "policy"
         | "rbac.authorization.k8s.io"
         | "certificates.k8s.io"

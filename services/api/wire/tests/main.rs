@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use api_kinds::{ResourceInfo, discovery, kinds};
+use api_kinds::{EmulationVersion, ResourceInfo, discovery, kinds};
 use api_wire::table;
 use serde_json::Value;
 
@@ -54,7 +54,8 @@ fn served_resources_match_golden_file() {
 
 #[test]
 fn openapi_matches_golden_file() {
-    let document: Value = serde_json::from_slice(&api_schema::v2().json()).expect("JSON");
+    let document = api_schema::v2(EmulationVersion::LATEST, api_schema::V2Encoding::Json);
+    let document: Value = serde_json::from_slice(&document.json()).expect("JSON");
     let names = |section: &str| document[section].as_object().expect("a section").iter();
     let mut actual = String::new();
     for (name, schema) in names("definitions") {

@@ -3,6 +3,7 @@
 
 use std::sync::LazyLock;
 
+use api_kinds::EmulationVersion;
 use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageInfo, kinds};
 use api_machinery::{Document, Gvk};
 use serde_json::{Map, Value, json};
@@ -39,7 +40,7 @@ pub fn values(data: &[u8]) -> Vec<Value> {
 /// Converts `value` into a normalized object of this kind, as the decoder would.
 pub fn object(gvk: &Gvk, message: &MessageInfo, value: Value) -> Option<Document> {
     let mut document = Document::from_value(value)?;
-    api_patch::canonicalize(message.id, &mut document).ok()?;
+    api_patch::canonicalize(EmulationVersion::LATEST, message.id, &mut document).ok()?;
     set_type_meta(gvk, &mut document);
     Some(document)
 }

@@ -62,7 +62,11 @@ pub fn builtin_resource(object: &Value) -> Option<&'static ResourceInfo> {
 pub fn seeds() -> Vec<Vec<Value>> {
     let profile = CertificateProfile { common_name: "growth".to_owned(), ..CertificateProfile::default() };
     let (request, _key) = generate_csr(&profile).expect("a key can be generated");
+    let stub: String = request.lines().filter(|line| !line.starts_with("-----")).collect();
+    let ca = base_net::pki::Ca::generate("growth").expect("a key can be generated");
     let text = include_str!("seeds.yaml")
+        .replace("$STUB", &stub)
+        .replace("$ANCHOR", &ca.cert_pem().replace('\n', "\\n"))
         .replace("$REQUEST", &base64::engine::general_purpose::STANDARD.encode(request));
     let parsed = api_wire::yaml::read(text.as_bytes()).expect("seeds.yaml is valid");
     let entries = parsed.value.as_array().expect("seeds.yaml is a list").iter();

@@ -195,12 +195,14 @@ async fn start_control_plane() -> (Arc<ControlPlane>, SharedClock) {
     })
     .unwrap();
 
+    let version = api_kinds::EmulationVersion::LATEST;
+    plane.registry().set_emulation_version(version);
     let served = plane.clone();
     let stop = CancellationToken::new();
     let api_for = move |component: &str| served.client(tenant_controllers::identity(component), None);
-    let scheduler = SchedulerOptions { holder: "cell".to_owned() };
+    let scheduler = SchedulerOptions { holder: "cell".to_owned(), version };
     tokio::spawn(Scheduler::run(api_for("kube-scheduler"), clock.clone(), scheduler, stop.clone()));
-    let config = ControllerManagerConfig::new("cell", PKI.ca_pem());
+    let config = ControllerManagerConfig { version, ..ControllerManagerConfig::new("cell", PKI.ca_pem()) };
     tokio::spawn(ControllerManager::run(api_for, clock.clone(), config, stop));
 
     (plane, clock)

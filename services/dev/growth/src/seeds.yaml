@@ -1,6 +1,7 @@
 # A valid object of every kind that can be created. In an entry that is a list, the last object is the seed and the
-# others are created before it. `$NAME` and `$ADDRESS` are replaced by unique values, `$REQUEST` by a certificate
-# request. The default name is `$NAME`. A field needs a value here only if the generated one would be rejected.
+# others are created before it. `$NAME` and `$ADDRESS` are replaced by unique values, `$REQUEST` and `$STUB` by a
+# certificate request, and `$ANCHOR` by a CA certificate. The default name is `$NAME`.
+# A field needs a value here only if the generated one would be rejected.
 
 # Types that several kinds share are grown in the first kind that has them.
 - apiVersion: v1
@@ -117,6 +118,8 @@
   spec: {attacher: example.com, nodeName: node, source: {persistentVolumeName: a}}
 - {apiVersion: storage.k8s.io/v1, kind: VolumeAttributesClass, driverName: example.com, parameters: {a: b}}
 
+- {apiVersion: resource.k8s.io/v1, kind: DeviceTaintRule, spec: {deviceSelector: {}, taint: {key: a, effect: None}}}
+- {apiVersion: storagemigration.k8s.io/v1, kind: StorageVersionMigration, spec: {resource: {resource: a}}}
 - {apiVersion: resource.k8s.io/v1, kind: DeviceClass, spec: {selectors: [{cel: {expression: "true"}}]}}
 - apiVersion: resource.k8s.io/v1
   kind: ResourceClaim
@@ -152,6 +155,11 @@
 - apiVersion: certificates.k8s.io/v1
   kind: CertificateSigningRequest
   spec: {request: "$REQUEST", signerName: kubernetes.io/kube-apiserver-client, usages: [client auth]}
+- {apiVersion: certificates.k8s.io/v1, kind: ClusterTrustBundle, spec: {trustBundle: "$ANCHOR"}}
+- apiVersion: certificates.k8s.io/v1
+  kind: PodCertificateRequest
+  spec: {signerName: example.com/a, stubPKCS10Request: "$STUB", podName: a, podUID: a, nodeName: a, nodeUID: a,
+    serviceAccountName: a, serviceAccountUID: a}
 
 - apiVersion: admissionregistration.k8s.io/v1
   kind: ValidatingWebhookConfiguration

@@ -67,13 +67,13 @@ fn escape(text: &str) -> String {
     text.replace('\\', "\\\\").replace('\n', "\\n")
 }
 
-/// Returns the `src/v1_36` directory of `k8s-openapi` in cargo's cache.
+/// Returns the `src/v1_37` directory of `k8s-openapi` in cargo's cache.
 fn k8s_openapi_source_dir() -> Result<PathBuf> {
     let metadata = cargo_metadata::MetadataCommand::new().exec().context("failed to run cargo metadata")?;
     let package = metadata.packages.iter().find(|package| package.name.as_str() == "k8s-openapi");
     let package = package.context("k8s-openapi is not in the lock file")?;
     let root = package.manifest_path.parent().context("the manifest path has no parent directory")?;
-    Ok(root.join("src/v1_36").into())
+    Ok(root.join("src/v1_37").into())
 }
 
 fn walk(dir: &Path, docs: &mut BTreeMap<String, TypeDoc>) -> Result<()> {

@@ -14,7 +14,11 @@ const STORAGE_VERSIONS: [(&str, &str, &str); 2] =
     [("events.k8s.io", "events", "/v1"), ("autoscaling", "horizontalpodautoscalers", "autoscaling/v2")];
 
 /// The version that upstream uses for `storageVersionHash`, where it differs from our storage version.
-const HASHED_VERSIONS: [(&str, &str); 3] = [
+const HASHED_VERSIONS: [(&str, &str); 7] = [
+    ("clustertrustbundles", "certificates.k8s.io/v1beta1"),
+    ("podcertificaterequests", "certificates.k8s.io/v1beta1"),
+    ("devicetaintrules", "resource.k8s.io/v1beta2"),
+    ("storageversionmigrations", "storagemigration.k8s.io/v1beta1"),
     ("mutatingadmissionpolicies", "admissionregistration.k8s.io/v1beta1"),
     ("mutatingadmissionpolicybindings", "admissionregistration.k8s.io/v1beta1"),
     ("customresourcedefinitions", "apiextensions.k8s.io/v1beta1"),

@@ -170,7 +170,9 @@ impl HistoryMount {
             tasks: TaskGroup::new(),
         };
         let plane = ControlPlane::start_with_share(hosted.share().clone(), config);
-        plane.map_err(|error| Status::internal(error.to_string()))
+        let plane = plane.map_err(|error| Status::internal(error.to_string()))?;
+        plane.registry().set_emulation_version(hosted.plane().registry().emulation_version());
+        Ok(plane)
     }
 }
 

@@ -163,7 +163,7 @@ pub struct CreateCluster {
     pub name: Slug,
     /// A version from `/api/v1/versions`, as `1.36` or `v1.36.0`. Defaults to the version of the release channel in
     /// `settings`, or else to the version marked as default.
-    #[schema(pattern = "^v?1[.](35|36)([.]0)?$")]
+    #[schema(pattern = "^v?1[.](35|36|37)([.]0)?$")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes_version: Option<String>,
     /// Number of control plane replicas: 1, 3 or 5. The default is set by the operator, and is normally 3 in a

@@ -14,7 +14,7 @@ use utoipa::ToSchema;
 
 use crate::{ClusterQuery, FieldProblem};
 
-const OFFERED_MINORS: RangeInclusive<u8> = 35..=36;
+const OFFERED_MINORS: RangeInclusive<u8> = 35..=37;
 
 const HOUR_SECONDS: i64 = 3600;
 const DAY_SECONDS: i64 = 24 * HOUR_SECONDS;
@@ -191,7 +191,7 @@ pub struct UpgradeHistory {
 #[serde(default, deny_unknown_fields)]
 pub struct UpgradeCluster {
     /// Defaults to the next version.
-    #[schema(pattern = "^v?1[.](35|36)([.]0)?$")]
+    #[schema(pattern = "^v?1[.](35|36|37)([.]0)?$")]
     pub version: Option<String>,
     /// Leaves the cluster as it is, and upgrades a new fork of it. The fork is the operation's target, and stays until
     /// it is deleted.
@@ -205,7 +205,7 @@ pub struct UpgradeCluster {
 #[serde(default, deny_unknown_fields)]
 pub struct RollBackCluster {
     /// If set, the request fails unless the rollback leads to this version.
-    #[schema(pattern = "^v?1[.](35|36)([.]0)?$")]
+    #[schema(pattern = "^v?1[.](35|36|37)([.]0)?$")]
     pub version: Option<String>,
     /// Ignores blocking findings of the pre-flight check.
     pub force: bool,

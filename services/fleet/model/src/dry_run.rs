@@ -34,7 +34,7 @@ pub enum DryRun {
     UpgradeCluster {
         /// Defaults to the next version.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        #[schema(pattern = "^v?1[.](35|36)([.]0)?$")]
+        #[schema(pattern = "^v?1[.](35|36|37)([.]0)?$")]
         version: Option<String>,
     },
     UpdateNodePool {

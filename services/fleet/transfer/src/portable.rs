@@ -13,7 +13,6 @@ const CLUSTER_STATE_KINDS: [&str; 12] = [
     "CSINode",
     "CSIStorageCapacity",
     "CertificateSigningRequest",
-    "ClusterTrustBundle",
     "Event",
     "IPAddress",
     "Lease",
@@ -21,6 +20,7 @@ const CLUSTER_STATE_KINDS: [&str; 12] = [
     "PodCertificateRequest",
     "ResourceSlice",
     "ServiceCIDR",
+    "StorageVersionMigration",
     "VolumeAttachment",
 ];
 
@@ -156,6 +156,7 @@ fn exclusion(object: &Value, include_kube_system: bool) -> Option<(TransferOutco
         || match kind {
             "Namespace" => matches!(name, "kube-system" | "kube-public" | "kube-node-lease"),
             "ConfigMap" => name == "kube-root-ca.crt",
+            "ClusterTrustBundle" => name.starts_with("kubernetes.io:"),
             "PriorityClass" => name.starts_with("system-"),
             "ClusterRole" | "ClusterRoleBinding" => name.starts_with("roadstead:"),
             "Service" | "Endpoints" | "EndpointSlice" => (namespace, name) == ("default", "kubernetes"),

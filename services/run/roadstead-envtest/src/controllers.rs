@@ -83,7 +83,7 @@ pub async fn start(plane: &Arc<ControlPlane>, options: &ClusterOptions) -> Resul
         nodes::start(plane).await.context("failed to register the simulated nodes")?;
     }
     if level >= ControllerLevel::All {
-        let settings = SchedulerOptions { holder: HOLDER.to_owned() };
+        let settings = SchedulerOptions { holder: HOLDER.to_owned(), version: options.version };
         let scheduler = Scheduler::run(api_for("kube-scheduler"), clock.clone(), settings, stop.clone());
         tokio::spawn(plane.with_cpu_share(scheduler));
     }
@@ -107,6 +107,7 @@ fn controller_config(options: &ClusterOptions) -> ControllerManagerConfig {
     let issuer = pki.issuer().clone();
     let signer = ClusterSigner { ca: pki.ca().clone(), serving_names: Box::new(|| Some(Default::default())) };
     ControllerManagerConfig {
+        version: options.version,
         system_objects: Some(SystemObjects {
             client_ca_pem: options.client_ca_pem.clone(),
             front_proxy_ca_pem: pki.front_proxy_ca().cert_pem().to_owned(),

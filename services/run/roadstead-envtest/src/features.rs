@@ -33,8 +33,12 @@ const DEFAULT_PLUGINS: &[&str] = &[
 ];
 
 /// The other default plug-ins, which are one here.
-const CERTIFICATE_PLUGINS: &[&str] =
-    &["CertificateApproval", "CertificateSigning", "CertificateSubjectRestriction"];
+const CERTIFICATE_PLUGINS: &[&str] = &[
+    "CertificateApproval",
+    "CertificateSigning",
+    "CertificateSubjectRestriction",
+    "ClusterTrustBundleAttest",
+];
 
 /// The plug-ins that are off by default, and that cannot be turned on here.
 const MISSING_PLUGINS: &[&str] = &[

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_kinds::EmulationVersion;
 use api_machinery::{Document, Gvk, Gvr, LabelSelector, Object, Status, truncate_text};
 use async_trait::async_trait;
 use jiff::Timestamp;
@@ -190,6 +191,10 @@ pub trait ClusterLookup: Send + Sync {
     /// Returns the authorizer as an owned handle that an expression can keep while it runs.
     fn authorizer_handle(&self) -> SharedAuthorizer;
     fn now(&self) -> Timestamp;
+    /// Returns the version of Kubernetes that the cluster serves.
+    fn version(&self) -> EmulationVersion {
+        EmulationVersion::default()
+    }
     /// Returns the cluster's optional plug-ins and Pod Security defaults, or `None` if it has none.
     fn admission_settings(&self) -> Option<Arc<crate::AdmissionSettings>> {
         None

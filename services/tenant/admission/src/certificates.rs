@@ -1,7 +1,8 @@
-//! CertificateApproval, CertificateSigning and CertificateSubjectRestriction, as one plug-in.
+//! CertificateApproval, CertificateSigning, CertificateSubjectRestriction and ClusterTrustBundleAttest, as one plug-in.
 //!
 //! Approving or signing a CertificateSigningRequest requires a permission on its signer. Requests for a
-//! client certificate in the group `system:masters` are rejected.
+//! client certificate in the group `system:masters` are rejected. Writing a signer's ClusterTrustBundle also requires
+//! a permission on the signer.
 //!
 //! Upstream: `plugin/pkg/admission/certificates`.
 
@@ -9,7 +10,7 @@ use api_machinery::{Document, Status};
 use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use tenant_client::{AuthorizationTarget, RequestAttributes};
+use tenant_client::{AuthorizationTarget, Authorizer, RequestAttributes, UserInfo};
 use x509_parser::prelude::{FromDer, X509CertificationRequest, X509Name};
 
 use crate::attributes::{AdmissionAttributes, AdmissionOperation, SideWrite};
@@ -31,6 +32,10 @@ impl AdmissionPlugin for CertificateAdmission {
         object: Option<&Document>,
         old: Option<&Document>,
     ) -> Result<Vec<SideWrite>, Status> {
+        if let Some(bundle) = object.filter(|_| attributes.is_resource(GROUP, "clustertrustbundles")) {
+            check_attestation(attributes, bundle, old)?;
+        }
+
         let Some(new) =
             object.filter(|_| attributes.is_resource_or_subresource(GROUP, "certificatesigningrequests"))
         else {
@@ -72,8 +77,30 @@ impl AdmissionPlugin for CertificateAdmission {
     }
 }
 
-/// Returns true if the user has `verb` on the signer, or on all signers of its domain.
+fn check_attestation(
+    attributes: &AdmissionAttributes<'_>,
+    bundle: &Document,
+    old: Option<&Document>,
+) -> Result<(), Status> {
+    let signer = bundle.get_str("spec.signerName").unwrap_or_default();
+    // The garbage collector changes only owners and finalizers. Labels count, because pods select bundles by them.
+    let is_unchanged = old.is_some_and(|old| {
+        ["spec", "metadata.labels", "metadata.annotations"]
+            .iter()
+            .all(|path| old.get(path) == bundle.get(path))
+    });
+    if signer.is_empty() || is_unchanged || is_permitted(attributes, "attest", signer) {
+        return Ok(());
+    }
+    Err(attributes.forbidden(format!("user not permitted to attest for signerName {signer:?}")))
+}
+
 fn is_permitted(attributes: &AdmissionAttributes<'_>, verb: &str, signer: &str) -> bool {
+    may_use_signer(attributes.lookup.authorizer(), attributes.user, verb, signer)
+}
+
+/// Returns true if the user has `verb` on the signer, or on all signers of its domain.
+pub fn may_use_signer(authorizer: &dyn Authorizer, user: &UserInfo, verb: &str, signer: &str) -> bool {
     let domain = signer.split_once('/').map_or(signer, |(domain, _)| domain);
     [signer.to_owned(), format!("{domain}/*")].into_iter().any(|name| {
         let target = AuthorizationTarget::Resource {
@@ -85,7 +112,7 @@ fn is_permitted(attributes: &AdmissionAttributes<'_>, verb: &str, signer: &str) 
             name,
         };
         let access = RequestAttributes { verb: verb.to_owned(), target, ..RequestAttributes::default() };
-        attributes.lookup.authorizer().authorize(attributes.user, &access).is_allowed()
+        authorizer.authorize(user, &access).is_allowed()
     })
 }
 

@@ -30,6 +30,7 @@ mod node;
 mod optional;
 mod parse_cache;
 mod pod;
+mod pod_certificates;
 mod pod_security;
 pub mod policy;
 mod quota;
@@ -48,6 +49,7 @@ pub use attributes::{
     AdmissionAttributes, AdmissionOperation, AdmissionOptions, AuditAnnotations, ClusterLookup, SideWrite,
     WarningRecorder,
 };
+pub use certificates::may_use_signer;
 pub use chain::{AdmissionChain, AdmissionPlugin, default_chain, extended_chain};
 pub use metrics::{
     ADMISSION_DURATION_BUCKETS, AdmissionLabels, AdmissionMetrics, AdmissionPhase, AdmissionSeries,

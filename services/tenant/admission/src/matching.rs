@@ -8,6 +8,7 @@
 
 use std::collections::HashSet;
 
+use api_kinds::FeatureGate;
 use api_machinery::{Document, Gvk, Gvr, LabelRequirement, LabelSelector, LabelSet, Status, steps};
 use serde_json::Value;
 
@@ -24,7 +25,8 @@ pub(crate) fn is_exempt_from_webhooks(attributes: &AdmissionAttributes<'_>) -> b
             &*attributes.gvr.resource,
             "validatingwebhookconfigurations" | "mutatingwebhookconfigurations"
         );
-    is_webhook_configuration || is_essential(attributes)
+    let skips_reviews = attributes.lookup.version().has(FeatureGate::ExcludeAdmissionWebhookVirtualResources);
+    is_webhook_configuration || (skips_reviews && is_review(attributes)) || is_essential(attributes)
 }
 
 /// Returns true for requests that no policy sees. They include the reviews, on which every component that
@@ -32,13 +34,16 @@ pub(crate) fn is_exempt_from_webhooks(attributes: &AdmissionAttributes<'_>) -> b
 ///
 /// Upstream: `pkg/kubeapiserver/admission/exclusion`.
 pub(crate) fn is_exempt_from_policies(attributes: &AdmissionAttributes<'_>) -> bool {
-    let is_review = matches!(
+    is_review(attributes) || is_essential(attributes)
+}
+
+fn is_review(attributes: &AdmissionAttributes<'_>) -> bool {
+    matches!(
         (&*attributes.gvr.group, &*attributes.gvr.resource),
         ("authentication.k8s.io", "selfsubjectreviews" | "tokenreviews")
             | ("authorization.k8s.io", "localsubjectaccessreviews" | "subjectaccessreviews")
             | ("authorization.k8s.io", "selfsubjectaccessreviews" | "selfsubjectrulesreviews")
-    );
-    is_review || is_essential(attributes)
+    )
 }
 
 /// Returns true for requests that a tenant's webhooks and policies must never block.

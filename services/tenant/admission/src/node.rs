@@ -86,7 +86,7 @@ const VOLUMES: Gvr = Gvr::core("persistentvolumes");
 const CSI_DRIVERS: Gvr = Gvr::new("storage.k8s.io", "v1", "csidrivers");
 const NODES_GROUP: &str = "system:nodes";
 const NODE_USER_PREFIX: &str = "system:node:";
-const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
+pub(crate) const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 /// Offers a binary to a node's agent. An agent that has not pinned a key yet runs it as root, with any signature.
 const AGENT_RELEASE_ANNOTATION: &str = "roadstead.dev/agent-release";
 
@@ -170,6 +170,10 @@ impl AdmissionPlugin for NodeRestriction {
             }
             ("certificates.k8s.io", "certificatesigningrequests") if is_create => {
                 admit_csr(attributes, node, object)
+            }
+            ("certificates.k8s.io", "podcertificaterequests") => {
+                crate::pod_certificates::check_request(attributes, node, object)
+                    .map_err(|reason| attributes.forbidden(reason))
             }
             ("", "persistentvolumeclaims") if attributes.subresource != "status" => {
                 Err(attributes.forbidden("may only update PVC status"))

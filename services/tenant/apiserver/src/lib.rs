@@ -65,6 +65,3 @@ pub use request_series::MinuteLoad;
 pub use transport::body::stream as stream_body;
 pub use transport::body::{Body, BodyError, Request, Response, erase, hold_while_streaming};
 pub use transport::connection::{AcceptError, ClientAddress, PeerCertificates, serve_connection};
-
-/// The Kubernetes version of this implementation. A cluster may emulate an older one.
-pub const VERSION: &str = "v1.36.0";

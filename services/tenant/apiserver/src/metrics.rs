@@ -485,7 +485,8 @@ fn expose_stored(registry: &mut Registry, objects: &tenant_registry::Registry) {
     let custom = catalog.served().iter().map(|info| info.info());
     let mut seen_collections = HashSet::new();
     let is_stored = |info: &&ResourceInfo| info.storage_hash_gvk.is_some();
-    for info in kinds().resources().iter().filter(is_stored).chain(custom) {
+    let is_served = |info: &&ResourceInfo| objects.emulation_version().serves(&info.gvr);
+    for info in kinds().resources().iter().filter(is_stored).filter(is_served).chain(custom) {
         if !seen_collections.insert(&info.collection) {
             continue;
         }

@@ -14,6 +14,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_kinds::FeatureGate;
 use api_machinery::{Status, steps, truncate_text};
 use base_fair_cpu::{end_stage, work_limit};
 use base_net::deferred_auth::REJECTED_CERTIFICATE;
@@ -306,7 +307,7 @@ pub(crate) fn impersonated_action(
     plane: &ControlPlane,
     info: &RequestInfo,
 ) -> Option<tenant_client::RequestAttributes> {
-    let is_supported = plane.registry().emulation_version().has_constrained_impersonation();
+    let is_supported = plane.registry().emulation_version().has(FeatureGate::ConstrainedImpersonation);
     (is_supported && mount_for(plane, info).is_none()).then(|| info.authorization_attributes())
 }
 

@@ -19,3 +19,4 @@ mod nodes;
 mod rbac_reconciliation;
 mod revocation;
 mod support;
+mod version_37;

@@ -116,13 +116,17 @@ impl Authorizer for NodeAuthorizer {
                     });
                 }
                 ("storage.k8s.io", "volumeattachments") => {
-                    return self
-                        .authorize_get(&request, |_| self.belongs_to_node("volumeattachments", &request));
+                    return self.authorize_get(&request, |_| {
+                        self.belongs_to_node("volumeattachments", "", &request)
+                    });
                 }
                 ("", "serviceaccounts") => return self.authorize_service_account(&request),
                 ("coordination.k8s.io", "leases") => return authorize_lease(&request),
                 ("storage.k8s.io", "csinodes") => return authorize_csi_node(&request),
                 ("resource.k8s.io", "resourceslices") => return self.authorize_resource_slice(&request),
+                ("certificates.k8s.io", "podcertificaterequests") => {
+                    return self.authorize_pod_certificate(&request);
+                }
                 ("", "nodes") => return authorize_node(&request),
                 ("", "pods") => return self.authorize_pod(&request),
                 _ => {}
@@ -232,6 +236,24 @@ impl NodeAuthorizer {
         }
     }
 
+    fn authorize_pod_certificate(&self, request: &NodeRequest<'_>) -> AuthorizationDecision {
+        if !request.subresource.is_empty() {
+            return no_opinion("nodes may not access the status subresource of PodCertificateRequests");
+        }
+        match request.verb {
+            // NodeRestriction limits this to the node's own pods.
+            "create" => allow(),
+            "get" => self.allow_if_related(request, |_| {
+                self.belongs_to_node("podcertificaterequests", request.namespace, request)
+            }),
+            "list" | "watch" if request.selects_own_node("spec.nodeName") => allow(),
+            "list" | "watch" => {
+                no_opinion("can only list/watch podcertificaterequests with nodeName field selector")
+            }
+            verb => no_opinion(format!("nodes may not {verb} podcertificaterequests")),
+        }
+    }
+
     fn authorize_resource_slice(&self, request: &NodeRequest<'_>) -> AuthorizationDecision {
         if !request.subresource.is_empty() {
             return no_opinion("cannot authorize ResourceSlice subresources");
@@ -239,7 +261,7 @@ impl NodeAuthorizer {
         match request.verb {
             "create" => allow(),
             "get" | "update" | "patch" | "delete" => {
-                self.allow_if_related(request, |_| self.belongs_to_node("resourceslices", request))
+                self.allow_if_related(request, |_| self.belongs_to_node("resourceslices", "", request))
             }
             "watch" | "list" | "deletecollection" if request.selects_own_node("spec.nodeName") => allow(),
             "watch" | "list" | "deletecollection" => {
@@ -252,8 +274,8 @@ impl NodeAuthorizer {
     }
 
     /// Returns true if the cluster-scoped object's `spec.nodeName` is the requesting node.
-    fn belongs_to_node(&self, collection: &str, request: &NodeRequest<'_>) -> bool {
-        let body = self.body(&stored::key(collection, "", request.name));
+    fn belongs_to_node(&self, collection: &str, namespace: &str, request: &NodeRequest<'_>) -> bool {
+        let body = self.body(&stored::key(collection, namespace, request.name));
         body.is_some_and(|body| string_at(&body, "/spec/nodeName") == Some(request.node))
     }
 

@@ -14,6 +14,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
+use api_kinds::EmulationVersion;
 use api_machinery::{Document, LabelSelector, Object, steps};
 use api_structural::CrdSchemas;
 use uuid::Uuid;
@@ -29,6 +30,8 @@ use crate::workloads::pods::{PodState, PodView};
 /// take an empty namespace for cluster-scoped objects.
 #[derive(Debug)]
 pub struct InformerCache {
+    /// The version that the cluster serves. After a rollback, the cache also has objects that this version hides.
+    pub(crate) version: EmulationVersion,
     catalog: Arc<ResourceCatalog>,
     stores: Vec<ResourceStore>,
     by_owner: HashMap<Uuid, BTreeSet<Dependent>>,
@@ -98,6 +101,7 @@ impl InformerCache {
     pub fn new(catalog: Arc<ResourceCatalog>) -> InformerCache {
         let stores = (0..catalog.len()).map(|_| ResourceStore::default()).collect();
         InformerCache {
+            version: EmulationVersion::default(),
             catalog,
             stores,
             by_owner: HashMap::new(),

@@ -108,6 +108,7 @@ known! {
     RESOURCE_CLAIMS "resource.k8s.io" "v1" "resourceclaims" "ResourceClaim" true all;
     CLAIM_TEMPLATES "resource.k8s.io" "v1" "resourceclaimtemplates" "ResourceClaimTemplate" true all;
     RESOURCE_SLICES "resource.k8s.io" "v1" "resourceslices" "ResourceSlice" false all;
+    DEVICE_TAINT_RULES "resource.k8s.io" "v1" "devicetaintrules" "DeviceTaintRule" false all;
     DEPLOYMENTS "apps" "v1" "deployments" "Deployment" true all;
     REPLICA_SETS "apps" "v1" "replicasets" "ReplicaSet" true all;
     STATEFUL_SETS "apps" "v1" "statefulsets" "StatefulSet" true all;
@@ -117,6 +118,9 @@ known! {
     CRON_JOBS "batch" "v1" "cronjobs" "CronJob" true all;
     LEASES "coordination.k8s.io" "v1" "leases" "Lease" true is_node_lease;
     SIGNING_REQUESTS "certificates.k8s.io" "v1" "certificatesigningrequests" "CertificateSigningRequest" false all;
+    POD_CERTIFICATE_REQUESTS "certificates.k8s.io" "v1" "podcertificaterequests" "PodCertificateRequest" true all;
+    TRUST_BUNDLES "certificates.k8s.io" "v1" "clustertrustbundles" "ClusterTrustBundle" false all;
+    MIGRATIONS "storagemigration.k8s.io" "v1" "storageversionmigrations" "StorageVersionMigration" false all;
     NETWORK_POLICIES "networking.k8s.io" "v1" "networkpolicies" "NetworkPolicy" true all;
     BUDGETS "policy" "v1" "poddisruptionbudgets" "PodDisruptionBudget" true all;
     DEFINITIONS "apiextensions.k8s.io" "v1" "customresourcedefinitions" "CustomResourceDefinition" false all;

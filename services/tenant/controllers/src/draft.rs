@@ -5,6 +5,7 @@ use std::ops::{Deref, DerefMut};
 
 use api_machinery::{Document, Object, Quantity};
 use api_reconcile::{EventText, ReconcileAction};
+use base_clock::Timestamp;
 use serde_json::Value;
 
 use crate::cache::InformerCache;
@@ -43,6 +44,30 @@ impl<'a> ObjectDraft<'a> {
     /// Returns the quantity at `path`, or zero if it is absent.
     pub fn quantity(&self, path: &str) -> Quantity {
         self.get(path).and_then(|value| Quantity::from_json(value).ok()).unwrap_or_default()
+    }
+
+    pub fn condition(&self, kind: &str) -> Option<&Value> {
+        convert::condition(self.get_array("status.conditions"), kind)
+    }
+
+    pub fn is_true(&self, kind: &str) -> bool {
+        self.condition(kind).is_some_and(|condition| condition["status"] == "True")
+    }
+
+    /// Sets a condition in the status. Returns true if it changed.
+    pub fn set_condition(
+        &mut self,
+        kind: &str,
+        is_true: bool,
+        reason: &str,
+        message: &str,
+        now: Timestamp,
+    ) -> bool {
+        let mut conditions = self.get_array("status.conditions").to_vec();
+        let status = if is_true { "True" } else { "False" };
+        let has_changed = convert::set_condition(&mut conditions, kind, status, reason, message, now, false);
+        self.set("status.conditions", conditions);
+        has_changed
     }
 
     pub fn annotate(&mut self, key: &str, value: &str) {

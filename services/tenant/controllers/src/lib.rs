@@ -42,6 +42,7 @@ mod workloads;
 
 pub use cache::InformerCache;
 pub use catalog::{ResourceCatalog, ResourceId, WatchedResource};
+pub use certificates::trust_bundle::SERVING_BUNDLE_PREFIX;
 pub use cluster::defaults::{CLUSTER_DEFAULTS, CustomNetwork};
 pub use cluster::network::ClusterNetwork;
 pub use cluster::system::SystemObjects;
@@ -107,9 +108,12 @@ pub fn all_controllers(config: &ControllerManagerConfig) -> Vec<Box<dyn Controll
         Box::new(volumes::protection::StorageProtectionController::for_claims()),
         Box::new(volumes::protection::StorageProtectionController::for_volumes()),
         Box::new(volumes::protection::StorageProtectionController::for_attributes_classes()),
+        Box::new(volumes::unused::UnusedClaimController::default()),
         Box::new(devices::claims::ResourceClaimController::default()),
         Box::new(devices::eviction::DeviceTaintEviction::default()),
         Box::new(certificates::CsrController::new(config.network.clone())),
+        Box::new(certificates::pod_requests::PodCertificateRequestCleaner),
+        Box::new(certificates::trust_bundle::TrustBundlePublisher::new(&config.root_ca_pem)),
         Box::new(bootstrap::ClusterInfoSigner::new(config.cluster_info.clone())),
         Box::new(bootstrap::TokenCleaner),
     ]

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use api_kinds::EmulationVersion;
 use api_machinery::steps::{self, Interrupted};
 use api_machinery::{Gvk, Gvr, Object};
 use api_reconcile::{
@@ -43,6 +44,8 @@ use crate::source::{ResourceWatcher, WatchTarget, WatcherEvent};
 pub struct ControllerManagerConfig {
     /// The leader's identity, recorded in the Lease in kube-system.
     pub holder: String,
+    /// The version of Kubernetes whose behavior the controllers have.
+    pub version: EmulationVersion,
     /// The cluster's CA certificate in PEM format, published in `kube-root-ca.crt` and `cluster-info`.
     pub root_ca_pem: String,
     /// The kubeconfig (server and CA, no credentials) for `kube-public/cluster-info`. If `None`, an existing
@@ -74,6 +77,7 @@ impl ControllerManagerConfig {
     pub fn new(holder: impl Into<String>, root_ca_pem: impl Into<String>) -> ControllerManagerConfig {
         ControllerManagerConfig {
             holder: holder.into(),
+            version: EmulationVersion::default(),
             root_ca_pem: root_ca_pem.into(),
             cluster_info: None,
             signer: None,
@@ -92,7 +96,7 @@ impl ControllerManagerConfig {
 
 /// Returns the user identity for a component name that is passed to `api_for`.
 ///
-/// As upstream, `kube-controller-manager` and other `kube-*` components are users (`system:<name>`), and
+/// As upstream, `kube-controller-manager` and `kube-scheduler` are users (`system:<name>`), and
 /// individual controllers are ServiceAccounts in kube-system. Controllers that upstream runs inside the API
 /// server write as `system:apiserver`.
 pub fn identity(component: &str) -> UserInfo {
@@ -100,7 +104,7 @@ pub fn identity(component: &str) -> UserInfo {
         let mut server = UserInfo::component("system:apiserver");
         server.groups.push(UserInfo::MASTERS.to_owned());
         server
-    } else if component.starts_with("kube-") {
+    } else if matches!(component, CONTROLLER_MANAGER | "kube-scheduler") {
         UserInfo::component(&format!("system:{component}"))
     } else {
         UserInfo::service_account("kube-system", component)
@@ -261,6 +265,9 @@ impl ControllerSupervisor {
         config: ControllerManagerConfig,
     ) -> ControllerSupervisor {
         let catalog = Arc::new(config.catalog);
+        let mut cache = InformerCache::new(catalog.clone());
+        cache.version = config.version;
+
         let mut subscribers = vec![Vec::new(); catalog.len()];
         for (slot_index, controller) in controllers.iter().enumerate() {
             for id in controller.resources() {
@@ -294,7 +301,7 @@ impl ControllerSupervisor {
             aggregated: BTreeSet::new(),
             stop_flags: HashMap::new(),
             new_watchers: Vec::new(),
-            cache: InformerCache::new(catalog.clone()),
+            cache,
             catalog,
             api_for,
             apis: HashMap::new(),

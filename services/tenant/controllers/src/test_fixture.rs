@@ -77,6 +77,12 @@ impl<C: Controller> ControllerFixture<C> {
         fixture
     }
 
+    /// Makes the controller behave as in Kubernetes 1.`minor`.
+    pub fn in_version(mut self, minor: u8) -> ControllerFixture<C> {
+        self.cache.version = api_kinds::EmulationVersion::closest_to(minor);
+        self
+    }
+
     /// Creates or replaces an object, including its status, and syncs the cache.
     pub fn put(&mut self, gvr: ResourceId, name: &str, value: Value) {
         self.put_without_sync(gvr, name, value);

@@ -256,7 +256,7 @@ fn make_api_services() -> Vec<(Gvr, Document)> {
             "node.k8s.io" => 16_300,
             "discovery.k8s.io" | "resource.k8s.io" => 16_200,
             "flowcontrol.apiserver.k8s.io" => 16_100,
-            // The aggregator's own group has no APIService.
+            // The aggregator's own group has no APIService. Nor has a group that only some versions serve.
             _ => continue,
         };
 

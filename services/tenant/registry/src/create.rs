@@ -285,7 +285,10 @@ impl Registry {
         }
         strategy.prepare_for_create(&write_ctx, &mut object);
         let version = self.emulation_version();
-        version.drop_fields(resource, &mut object, None);
+        // Controllers copy stored templates. A Deployment would not recognize a ReplicaSet that has lost a field.
+        if !ctx.is_internal() {
+            crate::emulation::drop_fields(version, resource, &mut object, None);
+        }
         if !has_own_labels {
             strategy.inherit_labels(&mut object);
         }
@@ -300,7 +303,7 @@ impl Registry {
         errors.extend(strategy.validate_in_context(&write_ctx, &object, None, WriteScope::Object));
         // Controllers are exempt, so that the workloads of a newer version keep getting pods after a rollback.
         if errors.is_empty() && !ctx.is_internal() {
-            errors = version.validate(resource, "", &object, None);
+            errors = crate::emulation::validate(version, resource, "", &object, None);
         }
         if !errors.is_empty() {
             return Err(self.invalid_status(resource, &name, &errors));

@@ -1,29 +1,18 @@
 //! Emulates the API of an older minor version, like upstream's `--emulated-version` (KEP-4330).
 //!
-//! The rest of the code implements the latest version. The tables here say what an older one lacks: resources
-//! ([`RESOURCE_LIFECYCLES`]), fields that are dropped ([`GATED_FIELDS`]), and values that are rejected
-//! ([`EmulationVersion::validate`]) or still accepted ([`EmulationVersion::excuse`]).
+//! The strategies implement the latest version. This module says how writes differ in an older one: fields that are
+//! dropped ([`GATED_FIELDS`]), and values that are rejected ([`validate`]) or still accepted ([`excuse`]).
 //! Objects are stored alike in all versions, so a change of version rewrites nothing.
 //!
-//! Not here: status fields, which only the cluster's own components write, and which no version drops.
-//!
-//! Upstream: `pkg/features/kube_features.go`, and the `APILifecycle` methods in `k8s.io/api`.
+//! Not here: the resources and feature gates of each version ([`EmulationVersion`]).
 
-use std::ops::Range;
-
-use api_kinds::{ResourceInfo, kinds};
-use api_machinery::{Document, ErrorList, FieldError, FieldPath, Gvr, validation};
+use api_kinds::{EmulationVersion, FeatureGate};
+use api_machinery::{Document, ErrorList, FieldError, FieldPath, validation};
 use serde_json::Value;
 
 use crate::resource::ResourceHandle;
 use crate::validation::cursor::FieldCursor;
 use crate::validation::{addresses, meta, service};
-
-/// The built-in resources that not all versions serve: group, version, plural, and the minor versions that do.
-const RESOURCE_LIFECYCLES: &[(&str, &str, &str, Range<u8>)] = &[
-    ("admissionregistration.k8s.io", "v1", "mutatingadmissionpolicies", 36..u8::MAX),
-    ("admissionregistration.k8s.io", "v1", "mutatingadmissionpolicybindings", 36..u8::MAX),
-];
 
 /// The fields of one feature gate in some resources.
 struct GatedFields {
@@ -35,6 +24,17 @@ struct GatedFields {
     paths: &'static [&'static str],
 }
 
+const POD_SPECS: &[(&str, &str)] = &[
+    ("pods", "spec"),
+    ("podtemplates", "template.spec"),
+    ("cronjobs", "spec.jobTemplate.spec.template.spec"),
+    ("daemonsets", "spec.template.spec"),
+    ("deployments", "spec.template.spec"),
+    ("jobs", "spec.template.spec"),
+    ("replicasets", "spec.template.spec"),
+    ("replicationcontrollers", "spec.template.spec"),
+    ("statefulsets", "spec.template.spec"),
+];
 const SLICES: &[(&str, &str)] = &[("resourceslices", "spec")];
 const CLAIMS: &[(&str, &str)] =
     &[("resourceclaims", "spec.devices"), ("resourceclaimtemplates", "spec.spec.devices")];
@@ -87,127 +87,115 @@ const GATED_FIELDS: &[GatedFields] = &[
     },
     // DRAExtendedResource
     GatedFields { since: 36, roots: &[("deviceclasses", "spec")], paths: &["extendedResourceName"] },
+    // ClusterTrustBundleProjection
+    GatedFields { since: 37, roots: POD_SPECS, paths: &["volumes/*/projected/sources/*/clusterTrustBundle"] },
+    // PodCertificateRequest
+    GatedFields { since: 37, roots: POD_SPECS, paths: &["volumes/*/projected/sources/*/podCertificate"] },
+    // VolumeLimitScaling
+    GatedFields { since: 37, roots: &[("csidrivers", "spec")], paths: &["preventPodSchedulingIfMissing"] },
+    // HPAGeneration
+    GatedFields {
+        since: 37,
+        roots: &[("horizontalpodautoscalers", "status")],
+        paths: &["conditions/*/observedGeneration"],
+    },
+    // KubeletInUserNamespace
+    GatedFields { since: 37, roots: &[("nodes", "status")], paths: &["nodeInfo/runningInUserNamespace"] },
 ];
 
-/// The minor version of Kubernetes 1 whose API a cluster serves.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct EmulationVersion(u8);
-
-impl Default for EmulationVersion {
-    fn default() -> EmulationVersion {
-        EmulationVersion::LATEST
-    }
+/// A setting that stops working in an older version.
+#[derive(Debug)]
+pub struct LostFeature {
+    pub description: &'static str,
+    /// The store collection whose objects can have the setting.
+    pub collection: &'static str,
+    /// The JSON of exactly those stored objects that have the setting contains this text.
+    pub marker: &'static str,
 }
 
-impl EmulationVersion {
-    pub const OLDEST: EmulationVersion = EmulationVersion(35);
-    pub const LATEST: EmulationVersion = EmulationVersion(36);
-    /// The number of versions that can be emulated.
-    pub const COUNT: usize = EmulationVersion::LATEST.index() + 1;
-
-    /// Returns the version that can be emulated and is closest to `minor`.
-    pub fn closest_to(minor: u8) -> EmulationVersion {
-        EmulationVersion(minor).clamp(EmulationVersion::OLDEST, EmulationVersion::LATEST)
+/// Returns the settings that work in `current` and not in `target`.
+pub fn lost_features(current: EmulationVersion, target: EmulationVersion) -> Vec<LostFeature> {
+    if current.minor() < 37 || target.minor() >= 37 {
+        return Vec::new();
     }
 
-    pub fn minor(self) -> u8 {
-        self.0
+    let mut features = vec![LostFeature {
+        description: "scaling to zero",
+        collection: "horizontalpodautoscalers",
+        marker: r#""minReplicas":0"#,
+    }];
+    for (description, marker) in [
+        ("projected trust bundles", r#""clusterTrustBundle":{"#),
+        ("pod certificates", r#""podCertificate":{"#),
+    ] {
+        features.extend(POD_SPECS.iter().map(|&(collection, _)| LostFeature {
+            description,
+            collection,
+            marker,
+        }));
     }
+    features
+}
 
-    /// Returns a number below [`EmulationVersion::COUNT`], for caches with one entry per version.
-    pub const fn index(self) -> usize {
-        (self.0 - EmulationVersion::OLDEST.0) as usize
+/// Removes the errors about CIDRs such as `10.1.2.3/24`, which 1.36 no longer accepts (the gate StrictIPCIDRValidation).
+/// A Service keeps those that it had before its cluster was upgraded.
+pub(crate) fn excuse(
+    version: EmulationVersion,
+    resource: &ResourceHandle,
+    old: Option<&Document>,
+    errors: &mut ErrorList,
+) {
+    // A full list may have dropped other errors.
+    if errors.is_empty()
+        || errors.is_full()
+        || resource.is_custom()
+        || !matches!(&*resource.gvr.resource, "networkpolicies" | "services")
+    {
+        return;
     }
+    let is_stored = |range: &str| old.is_some_and(|old| service::has_source_range(old, range));
+    let is_excused = |error: &FieldError| {
+        error.detail == addresses::HAS_HOST_BITS
+            && (!version.has(FeatureGate::StrictIpCidrValidation)
+                || error.value.as_str().is_some_and(is_stored))
+    };
+    *errors = std::mem::take(errors).into_iter().filter(|error| !is_excused(error)).collect();
+}
 
-    /// Returns false for a built-in resource that this version does not have.
-    pub fn serves(self, gvr: &Gvr) -> bool {
-        lifecycle(gvr).is_none_or(|minors| minors.contains(&self.0))
+/// Drops the fields of the features that `version` lacks, unless `old` already uses the feature.
+pub(crate) fn drop_fields(
+    version: EmulationVersion,
+    resource: &ResourceHandle,
+    new: &mut Document,
+    old: Option<&Document>,
+) {
+    if resource.is_custom() {
+        return;
     }
-
-    /// Returns true if some version does not serve the resource.
-    pub fn affects(gvr: &Gvr) -> bool {
-        lifecycle(gvr).is_some()
-    }
-
-    /// Returns the built-in resources that this version does not serve.
-    pub fn hidden_resources(self) -> Vec<&'static ResourceInfo> {
-        kinds().resources().iter().filter(|info| !self.serves(&info.gvr)).collect()
-    }
-
-    /// Returns true if `/statusz` and `/flagz` exist (the gates ComponentStatusz and ComponentFlagz).
-    pub fn has_zpages(self) -> bool {
-        self.0 >= 36
-    }
-
-    /// Returns true if the verbs `impersonate:MODE` and `impersonate-on:MODE:VERB` allow anything (the gate
-    /// ConstrainedImpersonation).
-    pub fn has_constrained_impersonation(self) -> bool {
-        self.0 >= 36
-    }
-
-    /// Returns true if a ResourceClaim's status needs permissions for `resourceclaims/binding` and `resourceclaims/driver`
-    /// (the gate DRAResourceClaimGranularStatusAuthorization).
-    pub(crate) fn has_granular_claim_authorization(self) -> bool {
-        self.0 >= 36
-    }
-
-    /// Removes the errors about CIDRs such as `10.1.2.3/24`, which 1.36 no longer accepts (the gate StrictIPCIDRValidation).
-    /// A Service keeps those that it had before its cluster was upgraded.
-    pub(crate) fn excuse(self, resource: &ResourceHandle, old: Option<&Document>, errors: &mut ErrorList) {
-        // A full list may have dropped other errors.
-        if errors.is_empty()
-            || errors.is_full()
-            || resource.is_custom()
-            || !matches!(&*resource.gvr.resource, "networkpolicies" | "services")
-        {
-            return;
-        }
-        let is_stored = |range: &str| old.is_some_and(|old| service::has_source_range(old, range));
-        let is_excused = |error: &FieldError| {
-            error.detail == addresses::HAS_HOST_BITS
-                && (self.0 < 36 || error.value.as_str().is_some_and(is_stored))
-        };
-        *errors = std::mem::take(errors).into_iter().filter(|error| !is_excused(error)).collect();
-    }
-
-    /// Drops the fields of the features that this version lacks, unless `old` already uses the feature.
-    pub(crate) fn drop_fields(self, resource: &ResourceHandle, new: &mut Document, old: Option<&Document>) {
-        if resource.is_custom() {
-            return;
-        }
-        for gate in GATED_FIELDS.iter().filter(|gate| self.0 < gate.since) {
-            for (_, root) in gate.roots.iter().filter(|(plural, _)| *plural == &*resource.gvr.resource) {
-                let previous = old.and_then(|old| old.get(root));
-                let is_in_use =
-                    previous.is_some_and(|value| gate.paths.iter().any(|path| is_set(value, path)));
-                if !is_in_use && let Some(value) = new.get_mut(root) {
-                    gate.paths.iter().for_each(|path| remove(value, path));
-                }
+    for gate in GATED_FIELDS.iter().filter(|gate| version.minor() < gate.since) {
+        for (_, root) in gate.roots.iter().filter(|(plural, _)| *plural == &*resource.gvr.resource) {
+            let previous = old.and_then(|old| old.get(root));
+            let is_in_use = previous.is_some_and(|value| gate.paths.iter().any(|path| is_set(value, path)));
+            if !is_in_use && let Some(value) = new.get_mut(root) {
+                gate.paths.iter().for_each(|path| remove(value, path));
             }
         }
     }
-
-    /// Returns what this version rejects in a write that the latest version accepts.
-    pub(crate) fn validate(
-        self,
-        resource: &ResourceHandle,
-        subresource: &str,
-        new: &Document,
-        old: Option<&Document>,
-    ) -> ErrorList {
-        let mut errors = ErrorList::new();
-        if self.0 < 36 && !resource.is_custom() {
-            validate_before_36(&resource.gvr.resource, subresource, new, old, &mut errors);
-        }
-        errors
-    }
 }
 
-fn lifecycle(gvr: &Gvr) -> Option<&'static Range<u8>> {
-    let row = RESOURCE_LIFECYCLES.iter().find(|(group, version, plural, _)| {
-        *plural == &*gvr.resource && *version == &*gvr.version && *group == &*gvr.group
-    });
-    row.map(|(_, _, _, minors)| minors)
+/// Returns what `version` rejects in a write that the latest version accepts.
+pub(crate) fn validate(
+    version: EmulationVersion,
+    resource: &ResourceHandle,
+    subresource: &str,
+    new: &Document,
+    old: Option<&Document>,
+) -> ErrorList {
+    let mut errors = ErrorList::new();
+    if version.minor() < 36 && !resource.is_custom() {
+        validate_before_36(&resource.gvr.resource, subresource, new, old, &mut errors);
+    }
+    errors
 }
 
 fn is_set(value: &Value, path: &str) -> bool {
@@ -257,7 +245,7 @@ fn validate_before_36(
         ("ingresses", "") => check_unless_stored(&check_ingress_backends),
         // RestartAllContainersOnContainerExits
         (_, "") => {
-            if let Some(path) = pod_spec_path(plural) {
+            if let Some((_, path)) = POD_SPECS.iter().find(|(name, _)| *name == plural) {
                 check_unless_stored(&|object: &Document| {
                     check_restart_rules(&FieldCursor::new(object.get(path), FieldPath::new(path)))
                 });
@@ -270,18 +258,6 @@ fn validate_before_36(
         ("jobs", "", Some(old)) => check_job_template(new, old, errors),
         ("pods", "resize", Some(old)) => check_resize(new, old, errors),
         _ => {}
-    }
-}
-
-fn pod_spec_path(plural: &str) -> Option<&'static str> {
-    match plural {
-        "pods" => Some("spec"),
-        "podtemplates" => Some("template.spec"),
-        "cronjobs" => Some("spec.jobTemplate.spec.template.spec"),
-        "daemonsets" | "deployments" | "jobs" | "replicasets" | "replicationcontrollers" | "statefulsets" => {
-            Some("spec.template.spec")
-        }
-        _ => None,
     }
 }
 
@@ -350,6 +326,7 @@ fn check_resize(new: &Document, old: &Document, errors: &mut ErrorList) {
 
 #[cfg(test)]
 mod tests {
+    use api_kinds::kinds;
     use serde_json::json;
 
     use super::*;
@@ -373,7 +350,7 @@ mod tests {
             (35, Some(&tainted), json!({"name": "a", "taints": [{}], "capacity": {"x": {"value": "1"}}})),
         ] {
             let mut new = with_spec(json!({"devices": [device]}));
-            EmulationVersion(minor).drop_fields(&resource("resourceslices"), &mut new, old);
+            drop_fields(EmulationVersion::closest_to(minor), &resource("resourceslices"), &mut new, old);
             assert_eq!(new.get_array("spec.devices"), [expected], "1.{minor}");
         }
     }
@@ -406,8 +383,15 @@ mod tests {
         ] {
             let new = with_spec(new);
             let old = old.map(with_spec);
-            let validate =
-                |minor| EmulationVersion(minor).validate(&resource(plural), subresource, &new, old.as_ref());
+            let validate = |minor| {
+                validate(
+                    EmulationVersion::closest_to(minor),
+                    &resource(plural),
+                    subresource,
+                    &new,
+                    old.as_ref(),
+                )
+            };
             assert_eq!(!validate(35).is_empty(), is_rejected, "{plural} {new:?}");
             assert!(validate(36).is_empty());
         }

@@ -40,6 +40,7 @@ mod update;
 mod validation;
 mod watch;
 
+pub use api_kinds::EmulationVersion;
 pub use api_structural::{OpenApiVersion, SharedByDigest, SharedValue, set_schema_sharing};
 pub use budget::has_room_to_cache;
 pub use context::{
@@ -48,7 +49,7 @@ pub use context::{
 };
 pub use convert::stored_object;
 pub use custom::{CRD_COLLECTION, CrdCatalog, CrdSchema, CustomResource, ScaleFieldPaths};
-pub use emulation::EmulationVersion;
+pub use emulation::{LostFeature, lost_features};
 pub use error::is_store_failure;
 pub use kinds::service_allocation::{reassign_service_allocations, service_allocations, service_ranges};
 pub use limit::OBJECT_LIMIT_BYTES;

@@ -34,10 +34,13 @@ pub(crate) fn reset_fields(
         ("pods", "status") => &["spec", "metadata.deletionTimestamp", "metadata.ownerReferences"],
         (
             "apiservices"
+            | "devicetaintrules"
             | "flowschemas"
+            | "podcertificaterequests"
             | "prioritylevelconfigurations"
             | "resourceclaims"
             | "servicecidrs"
+            | "storageversionmigrations"
             | "validatingadmissionpolicies"
             | "volumeattachments",
             "status",

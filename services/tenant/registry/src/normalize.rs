@@ -4,6 +4,8 @@
 //! optional lists and maps, makes quantities canonical and truncates times. Roadstead stores documents as
 //! JSON, so this module does the same using the field table. Unknown fields are left alone, because the
 //! decoder handles them. The nulls that Go writes are added last, by [`nulls::fill`].
+//!
+//! The same walk drops the fields that the table marks as disabled.
 
 use api_kinds::{Cardinality, FieldInfo, FieldKind, MessageId, MessageInfo, kinds, nulls};
 use api_machinery::{Document, Gvk, Quantity, Status};
@@ -46,6 +48,7 @@ fn normalize_message(
         let is_forbidden = is_forbidden || forbidden.contains(&field.json);
         match (field.cardinality, &mut *value) {
             (_, Value::Null) => removed.push(name.clone()),
+            _ if field.is_disabled => removed.push(name.clone()),
             (Cardinality::One, value) => {
                 normalize_value(field, value, items_left, is_forbidden)?;
                 if field.is_unset_value(value) {

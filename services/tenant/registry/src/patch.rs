@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 
+use api_kinds::EmulationVersion;
 use api_kinds::{MessageId, nulls};
 use api_machinery::{Document, FieldPath, Gvk, Gvr, Status, go};
 use api_patch::PatchError;
@@ -258,9 +259,12 @@ impl Registry {
 
         let mut patched = Document::from_value(patched)
             .ok_or_else(|| Status::bad_request("the patched object is not a JSON object"))?;
+        let version = self.emulation_version();
         let checked = match patch {
-            PatchRequest::Strategic(_) => api_patch::canonicalize_unstructured(message, &mut patched),
-            _ => api_patch::canonicalize(message, &mut patched),
+            PatchRequest::Strategic(_) => {
+                api_patch::canonicalize_unstructured(version, message, &mut patched)
+            }
+            _ => api_patch::canonicalize(version, message, &mut patched),
         };
         let mut problems = checked.map_err(|cause| invalid(cause.to_string()))?;
 
@@ -286,7 +290,7 @@ impl Registry {
             api_patch::apply(tracking, live, config, force)
         });
         let mut new = merged.map_err(|cause| patch_status(&cause))?;
-        canonicalize_applied(resource.message, &resource.gvk, config, &mut new)?;
+        canonicalize_applied(self.emulation_version(), resource.message, &resource.gvk, config, &mut new)?;
         if let Some(schema) = resource.custom().and_then(|custom| custom.schema()) {
             schema.prune_keeping_nulls(&mut new).map_err(Status::bad_request)?;
         }
@@ -324,20 +328,32 @@ pub(crate) fn parse_apply_config(gvk: &Gvk, config: &Value) -> Result<Document, 
 
 /// Converts `new`, the result of applying `config`, to the canonical form of its kind.
 pub(crate) fn canonicalize_applied(
+    version: EmulationVersion,
     message: MessageId,
     gvk: &Gvk,
     config: &Document,
     new: &mut Document,
 ) -> Result<(), Status> {
-    // The apply has already rejected unknown fields, so nothing is dropped silently here.
-    api_patch::canonicalize_unstructured(message, new).map(drop).map_err(|cause| {
-        let namespace = config.namespace();
-        let name = config.name();
-        let kind = go_kind(gvk);
-        patch_status(&PatchError::Internal(format!(
-            "failed to convert new object ({namespace}/{name}; {kind}) to proper version: unable to convert unstructured object to {kind}: {cause}"
-        )))
-    })
+    let describe = || format!("{}/{}; {}", config.namespace(), config.name(), go_kind(gvk));
+    let internal = |detail: String| patch_status(&PatchError::Internal(detail));
+    let unknown = api_patch::canonicalize_unstructured(version, message, new).map_err(|cause| {
+internal(format!(
+    "failed to convert new object ({}) to proper version: unable to convert unstructured object to {}: {cause}",
+    describe(), go_kind(gvk)
+))
+})?;
+    if unknown.is_empty() || message == api_kinds::kinds().custom() {
+        return Ok(());
+    }
+
+    // The apply has rejected the fields that no version knows, but not those of a later version.
+    let unknown =
+        api_patch::canonicalize_unstructured(version, message, &mut config.clone()).unwrap_or_default();
+    let Some(path) = unknown.first().and_then(|problem| problem.split('"').nth(1)) else { return Ok(()) };
+    Err(internal(format!(
+        "failed to create typed patch object ({}): .{path}: field not declared in schema",
+        describe()
+    )))
 }
 
 /// Formats a kind as Go does: `apps/v1, Kind=Deployment` or `/v1, Kind=Pod`.

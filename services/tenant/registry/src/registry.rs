@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use api_kinds::EmulationVersion;
 use api_kinds::{KindTable, ResourceInfo, defaults, kinds};
 use api_machinery::{Document, Gvk, Gvr, LabelSelector, Object, ObjectError, Status, label_bloom};
 use arc_swap::ArcSwap;
@@ -21,7 +22,6 @@ use tenant_request_budget::{estimate, reserve_and_offload};
 use crate::context::RequestContext;
 use crate::convert;
 use crate::custom::{CrdCatalog, ServedCache};
-use crate::emulation::EmulationVersion;
 use crate::error::write_status;
 use crate::normalize::normalize;
 use crate::resource::ResourceHandle;
@@ -80,7 +80,7 @@ impl Registry {
             catalog,
             catalog_rebuild_lock,
             pods_by_node: arc_swap::ArcSwapOption::empty(),
-            emulated_minor: AtomicU8::new(EmulationVersion::LATEST.minor()),
+            emulated_minor: AtomicU8::new(EmulationVersion::default().minor()),
             outbound,
         })))
     }
@@ -101,7 +101,7 @@ impl Registry {
         let _set = self.outbound.set(outbound);
     }
 
-    /// Returns the version whose API is served. It is the latest one until another is set.
+    /// Returns the version whose API is served. It is the default one until another is set.
     pub fn emulation_version(&self) -> EmulationVersion {
         EmulationVersion::closest_to(self.emulated_minor.load(Ordering::Relaxed))
     }
@@ -353,6 +353,9 @@ impl ClusterLookup for Registry {
     fn authorizer(&self) -> &dyn Authorizer {
         &*self.authorizer
     }
+    fn version(&self) -> EmulationVersion {
+        self.emulation_version()
+    }
     fn admission_settings(&self) -> Option<Arc<tenant_admission::AdmissionSettings>> {
         self.admission_settings.load_full()
     }
@@ -397,7 +400,7 @@ impl ClusterLookup for Registry {
         match resource.custom().and_then(|custom| custom.schema()) {
             Some(schema) => drop(schema.prune(document).map_err(internal)?),
             None => {
-                api_patch::canonicalize(resource.message, document)
+                api_patch::canonicalize(self.emulation_version(), resource.message, document)
                     .map_err(|cause| internal(cause.to_string()))?;
             }
         }

@@ -255,7 +255,7 @@ pub(crate) async fn run_validation(
     tenant_request_budget::reserve_to_write(tenant_request_budget::estimate::map_bytes(&new.0)).await;
     tenant_request_budget::yield_if_offloaded().await;
     let with_warnings = |mut errors: ErrorList, mut warnings: Vec<String>| {
-        version.excuse(resource, old, &mut errors);
+        crate::emulation::excuse(version, resource, old, &mut errors);
         if errors.is_empty() {
             warnings.extend(match write {
                 WriteScope::Object => strategy.warnings(new, old),

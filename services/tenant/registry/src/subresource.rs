@@ -121,7 +121,13 @@ impl Registry {
                 let config = parse_apply_config(&subresource_info.gvk, document)?;
                 let mut mutate = |scale: &Document| {
                     let mut new = self.apply_scale(ctx, message, scale, &config, *force)?;
-                    canonicalize_applied(message, &subresource_info.gvk, &config, &mut new)?;
+                    canonicalize_applied(
+                        self.emulation_version(),
+                        message,
+                        &subresource_info.gvk,
+                        &config,
+                        &mut new,
+                    )?;
                     Ok(new)
                 };
                 return self.update_scale(ctx, resource, namespace, name, &mut mutate).await;

@@ -387,7 +387,7 @@ impl Registry {
         reset_other_parts(resource, part, &mut new, old);
 
         let version = self.emulation_version();
-        version.drop_fields(resource, &mut new, Some(old));
+        crate::emulation::drop_fields(version, resource, &mut new, Some(old));
 
         // Validation and the generation treat `512Mi` and `536870912` as equal. The new notation is still stored.
         let message = self.storage_message(resource);
@@ -430,7 +430,7 @@ impl Registry {
             }
         };
         if validation_errors.is_empty() && !ctx.is_internal() {
-            errors.extend(version.validate(resource, part.subresource(), &new, Some(old)));
+            errors.extend(crate::emulation::validate(version, resource, part.subresource(), &new, Some(old)));
         }
         errors.extend(validation_errors);
         if !errors.is_empty() {

@@ -52,8 +52,13 @@ pub(crate) fn classify(entry: &StoredEntry) -> RestoreClass {
         "nodes" | "csinodes" | "volumeattachments" | "csistoragecapacities" | "resourceslices" => {
             RestoreClass::KeepCurrent
         }
-        "certificatesigningrequests" | "events" => RestoreClass::KeepCurrent,
+        "certificatesigningrequests" | "events" | "podcertificaterequests" | "storageversionmigrations" => {
+            RestoreClass::KeepCurrent
+        }
         "configmaps" if name.ends_with("/kube-root-ca.crt") || CA_BUNDLES.contains(&name) => {
+            RestoreClass::KeepCurrent
+        }
+        "clustertrustbundles" if name.starts_with("kubernetes.io:kube-apiserver-serving:") => {
             RestoreClass::KeepCurrent
         }
         // A copy of the cluster's settings. An old one would switch the network of all nodes for a moment.

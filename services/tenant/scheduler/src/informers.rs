@@ -62,6 +62,9 @@ impl WatchedResource {
             WatchedResource::Devices(DeviceKind::Slices) => {
                 Gvr::new("resource.k8s.io", "v1", "resourceslices")
             }
+            WatchedResource::Devices(DeviceKind::TaintRules) => {
+                Gvr::new("resource.k8s.io", "v1", "devicetaintrules")
+            }
             WatchedResource::Devices(DeviceKind::Claims) => crate::claims::CLAIMS,
         }
     }

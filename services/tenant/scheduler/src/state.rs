@@ -207,6 +207,9 @@ impl SchedulerState {
             DeviceKind::Slices => {
                 object.view(&gvk("ResourceSlice")).map(|decoded| devices.update_slice(decoded)).is_ok()
             }
+            DeviceKind::TaintRules => {
+                object.view(&gvk("DeviceTaintRule")).map(|decoded| devices.update_taint_rule(decoded)).is_ok()
+            }
             DeviceKind::Claims => {
                 object.view(&gvk("ResourceClaim")).is_ok_and(|decoded| devices.update_claim(decoded))
             }

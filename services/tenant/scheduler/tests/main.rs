@@ -20,7 +20,8 @@ fn start() -> (FakeApi, CancellationToken) {
     let clock = TokioClock::shared();
     let api = FakeApi::new(clock.clone());
     let stop = CancellationToken::new();
-    let config = SchedulerOptions { holder: "cell-1".to_owned() };
+    let config =
+        SchedulerOptions { holder: "cell-1".to_owned(), version: api_kinds::EmulationVersion::LATEST };
     tokio::spawn(Scheduler::run(Arc::new(api.clone()), clock, config, stop.clone()));
     (api, stop)
 }

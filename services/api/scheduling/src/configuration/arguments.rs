@@ -94,6 +94,7 @@ struct PreemptionArgs {
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 struct VolumeBindingArgs {
     bind_timeout_seconds: Option<i64>,
+    shape: Vec<ShapePoint>,
 }
 
 #[derive(Default, Deserialize)]
@@ -183,7 +184,12 @@ pub(super) fn apply(
             profile.min_candidates = (number(percent, 10), number(min, 100));
         }
         SchedulerPlugin::VolumeBinding => {
-            let seconds = parse::<VolumeBindingArgs>(&args)?.bind_timeout_seconds;
+            let VolumeBindingArgs { bind_timeout_seconds: seconds, shape } = parse(&args)?;
+            if !shape.is_empty() {
+                validate_shape(&shape, &path.child("shape"), report);
+                profile.storage_shape = scale_shape(&shape);
+            }
+
             let reason = "invalid BindTimeoutSeconds, should not be a negative value";
             validate_range(&path.child("bindTimeoutSeconds"), seconds, 0..=i64::MAX, reason, report);
             if let Some(seconds) = seconds {
@@ -294,9 +300,7 @@ fn apply_fit_args(profile: &mut SchedulerProfile, args: FitArgs, path: &FieldPat
                 return;
             };
             validate_shape(&ratio.shape, &path.child("shape"), report);
-            FitStrategy::RequestedToCapacityRatio(
-                ratio.shape.iter().map(|point| (point.utilization, point.score.saturating_mul(10))).collect(),
-            )
+            FitStrategy::RequestedToCapacityRatio(scale_shape(&ratio.shape))
         }
         other => {
             let supported = ["LeastAllocated", "MostAllocated", "RequestedToCapacityRatio"];
@@ -304,6 +308,11 @@ fn apply_fit_args(profile: &mut SchedulerProfile, args: FitArgs, path: &FieldPat
             return;
         }
     };
+}
+
+/// Converts scores of 0 to 10 to node scores.
+fn scale_shape(points: &[ShapePoint]) -> Vec<(i64, i64)> {
+    points.iter().map(|point| (point.utilization, point.score.saturating_mul(10))).collect()
 }
 
 fn validate_shape(points: &[ShapePoint], path: &FieldPath, report: ErrorSink<'_>) {

@@ -60,6 +60,7 @@ fn device_result(pick: &DevicePick<'_>) -> DeviceRequestAllocationResult {
         consumed_capacity: (device.is_shareable && !pick.consumed.is_empty()).then(|| consumed.collect()),
         binding_conditions: device.binding_conditions.clone(),
         binding_failure_conditions: device.binding_failure_conditions.clone(),
+        skip_node_operations: None,
     }
 }
 
@@ -91,7 +92,9 @@ fn configuration(
         }));
     }
 
-    for config in claim.spec.devices.iter().flat_map(|devices| devices.config.iter().flatten()) {
+    for config in
+        super::device_claim_of(claim).into_iter().flat_map(|devices| devices.config.iter().flatten())
+    {
         if config.requests.is_none()
             || served.iter().any(|alternative| alternative.is_among(&config.requests))
         {

@@ -162,7 +162,8 @@ impl<'a> ClassRequests<'a> {
         let requests = self.device_requests(node, |_, _| {});
         (!requests.is_empty()).then(|| {
             let mut claim = ResourceClaim::default();
-            claim.spec.devices = Some(DeviceClaim { requests: Some(requests), ..DeviceClaim::default() });
+            claim.spec.get_or_insert_default().devices =
+                Some(DeviceClaim { requests: Some(requests), ..DeviceClaim::default() });
             claim
         })
     }

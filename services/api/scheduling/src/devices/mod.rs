@@ -11,6 +11,7 @@ pub(crate) mod extended;
 mod pool;
 mod request;
 mod search;
+mod taint_rules;
 #[cfg(test)]
 mod tests;
 
@@ -20,8 +21,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use api_helpers::DEVICE_CLASS_RESOURCE_PREFIX;
 use api_machinery::Quantity;
 use k8s_openapi::api::resource::v1::{
-    AllocationResult, DeviceClass, DeviceClassSpec, DeviceRequestAllocationResult, ResourceClaim,
-    ResourceSlice,
+    AllocationResult, DeviceClaim, DeviceClass, DeviceClassSpec, DeviceRequestAllocationResult,
+    DeviceTaintRule, ResourceClaim, ResourceSlice,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
@@ -37,10 +38,12 @@ pub enum DeviceKind {
     Classes,
     Slices,
     Claims,
+    TaintRules,
 }
 
 impl DeviceKind {
-    pub const ALL: [DeviceKind; 3] = [DeviceKind::Classes, DeviceKind::Slices, DeviceKind::Claims];
+    /// The kinds that all versions of Kubernetes serve.
+    pub const REQUIRED: [DeviceKind; 3] = [DeviceKind::Classes, DeviceKind::Slices, DeviceKind::Claims];
 }
 
 /// A ResourceClaim that must be reserved for a pod before the pod is bound.
@@ -73,6 +76,7 @@ pub struct DeviceCache {
     assumed: HashMap<NamespacedName, (String, AllocationResult)>,
     pools: HashMap<PoolId, DevicePool>,
     pool_of_slice: HashMap<String, PoolId>,
+    taint_rules: taint_rules::TaintRules,
     /// The pools on each node, with their slice counts. Slices without a node name are under the empty name.
     by_node: HashMap<String, BTreeMap<PoolId, usize>>,
     /// Device usage by pool and device name.
@@ -91,12 +95,13 @@ impl DeviceCache {
     pub fn update_class(&mut self, class: DeviceClass) {
         let name = class.metadata.name.unwrap_or_default();
         self.remove_class(&name);
-        if let Some(resource) = class.spec.extended_resource_name.clone() {
+        let spec = class.spec.unwrap_or_default();
+        if let Some(resource) = spec.extended_resource_name.clone() {
             let created_s = class.metadata.creation_timestamp.map_or(0, |time| time.0.as_second());
             self.class_created_s.insert(name.clone(), created_s);
             self.classes_by_resource.entry(resource).or_default().insert((Reverse(created_s), name.clone()));
         }
-        self.classes.insert(name, class.spec);
+        self.classes.insert(name, spec);
     }
 
     /// Returns true if a DeviceClass provides one of the pod's extended resources.
@@ -112,6 +117,10 @@ impl DeviceCache {
         *self.by_node.entry(slice.node.clone()).or_default().entry(id.clone()).or_default() += 1;
         self.pool_of_slice.insert(name.clone(), id.clone());
         self.pools.entry(id).or_default().slices_mut().insert(name, slice);
+    }
+
+    pub fn update_taint_rule(&mut self, rule: DeviceTaintRule) {
+        self.taint_rules.update(rule);
     }
 
     /// Updates a claim. Returns true if devices may have become free. A version older than the cached one is
@@ -144,6 +153,7 @@ impl DeviceCache {
         match kind {
             DeviceKind::Classes => self.remove_class(name),
             DeviceKind::Slices => self.remove_slice(name),
+            DeviceKind::TaintRules => self.taint_rules.remove(name),
             DeviceKind::Claims => {
                 let removed = self.remove_claim(&(namespace.to_owned(), name.to_owned()));
                 if let Some(allocation) = removed.as_ref().and_then(allocation_of) {
@@ -159,6 +169,7 @@ impl DeviceCache {
         match kind {
             DeviceKind::Classes => self.classes.keys().map(cluster_scoped).collect(),
             DeviceKind::Slices => self.pool_of_slice.keys().map(cluster_scoped).collect(),
+            DeviceKind::TaintRules => self.taint_rules.names().map(cluster_scoped).collect(),
             DeviceKind::Claims => self.claims.keys().cloned().collect(),
         }
     }
@@ -285,6 +296,10 @@ impl DeviceCache {
 pub(crate) fn name_of(claim: &ResourceClaim) -> NamespacedName {
     (claim.metadata.namespace.clone().unwrap_or_default(), claim.metadata.name.clone().unwrap_or_default())
 }
+fn device_claim_of(claim: &ResourceClaim) -> Option<&DeviceClaim> {
+    claim.spec.as_ref()?.devices.as_ref()
+}
+
 pub(crate) fn allocation_of(claim: &ResourceClaim) -> Option<&AllocationResult> {
     claim.status.as_ref()?.allocation.as_ref()
 }

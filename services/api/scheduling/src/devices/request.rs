@@ -6,7 +6,8 @@ use api_cel::{CostBudget, Program, Value};
 use api_helpers::tolerates;
 use api_machinery::Quantity;
 use k8s_openapi::api::resource::v1::{
-    DeviceClassSpec, DeviceConstraint, DeviceRequest, DeviceSelector, DeviceSubRequest, ResourceClaim,
+    DeviceClassSpec, DeviceConstraint, DeviceRequest, DeviceSelector, DeviceSubRequest, DeviceTaint,
+    ResourceClaim,
 };
 
 use super::pool::DeviceInfo;
@@ -44,6 +45,7 @@ impl<'a> RequestAlternative<'a> {
                 allocation_mode: exact.allocation_mode,
                 capacity: exact.capacity,
                 count: exact.count,
+                derived_attributes: exact.derived_attributes,
                 device_class_name: exact.device_class_name,
                 name: String::new(),
                 selectors: exact.selectors,
@@ -71,7 +73,9 @@ impl<'a> RequestAlternative<'a> {
             let constraints = BTreeMap::new();
             let mut alternative =
                 RequestAlternative { claim, request, name, spec, class, is_admin, score, constraints };
-            let constraints = claim.spec.devices.iter().flat_map(|items| items.constraints.iter().flatten());
+            let constraints = super::device_claim_of(claim)
+                .into_iter()
+                .flat_map(|items| items.constraints.iter().flatten());
             alternative.constraints =
                 constraints.enumerate().filter(|(_, rule)| alternative.is_among(&rule.requests)).collect();
             items.push(alternative);
@@ -94,9 +98,8 @@ impl<'a> RequestAlternative<'a> {
         std::ptr::eq(self.claim, claim)
     }
 
-    pub fn tolerates(&self, device: &DeviceInfo) -> bool {
-        let tolerations = || self.spec.tolerations.iter().flatten();
-        device.taints.iter().all(|taint| tolerations().any(|toleration| tolerates(toleration, taint)))
+    pub fn tolerates(&self, taint: &DeviceTaint) -> bool {
+        self.spec.tolerations.iter().flatten().any(|toleration| tolerates(toleration, taint))
     }
 
     /// Returns the amount that the request would consume of each of the device's capacities, in the device's

@@ -72,8 +72,9 @@ impl<'a> DeviceAllocator<'a> {
         let mut total = 0;
         for claim in &claims {
             let mut min_devices = 0usize;
-            for request in
-                claim.spec.devices.iter().flat_map(|device_claim| device_claim.requests.iter().flatten())
+            for request in super::device_claim_of(claim)
+                .into_iter()
+                .flat_map(|device_claim| device_claim.requests.iter().flatten())
             {
                 let alternatives = RequestAlternative::from_request(claim, request, devices)?;
                 min_devices = min_devices.saturating_add(min_device_count(&alternatives));
@@ -164,7 +165,10 @@ impl<'a> DeviceAllocator<'a> {
         let allowed = self.steps_per_node.min(self.steps_left);
         let mut node_requests = Vec::new();
         if let Some(claim) = node_claim {
-            for request in claim.spec.devices.iter().flat_map(|devices| devices.requests.iter().flatten()) {
+            for request in super::device_claim_of(claim)
+                .into_iter()
+                .flat_map(|devices| devices.requests.iter().flatten())
+            {
                 let alternatives = RequestAlternative::from_request(claim, request, self.devices);
                 node_requests.push(alternatives.map_err(AllocationFailure::Error)?);
             }
@@ -389,8 +393,14 @@ impl<'a> DeviceSearch<'a> {
 
         for candidate in &self.candidates {
             self.steps.consume(8 + 4 * (candidate.device.capacity.len() + candidate.device.taints.len()))?;
-            let is_available =
-                (alternative.is_admin || candidate.is_free()) && alternative.tolerates(candidate.device);
+            let mut is_tolerated = candidate.device.taints.iter().all(|taint| alternative.tolerates(taint));
+            for rule in self.devices.taint_rules.for_pool(candidate.id) {
+                self.steps.consume(4)?;
+                is_tolerated &= !rule.selects(&candidate.id.driver, &candidate.device.name)
+                    || alternative.tolerates(&rule.taint);
+            }
+
+            let is_available = (alternative.is_admin || candidate.is_free()) && is_tolerated;
             let Some(consumed) =
                 alternative.consumed_capacity(candidate.device).filter(|_| is_available || wants_all)
             else {

@@ -517,3 +517,25 @@ fn a_created_claim_keeps_its_devices_before_the_watch_shows_it() {
     assert!(!cluster.devices.finish_assumption("p", &reservations, vec![created]));
     assert_eq!(describe_allocation(&mut cluster, &requests(&[json!({})])), CANNOT_ALLOCATE);
 }
+
+#[test]
+fn taint_rules_keep_devices_from_requests_that_do_not_tolerate_them() {
+    let tolerating = json!({"tolerations": [{"key": "repair", "operator": "Exists"}]});
+    for (selector, effect, request, expected) in [
+        (json!({}), "NoSchedule", json!({}), CANNOT_ALLOCATE),
+        (json!({}), "NoSchedule", tolerating, "a: r0=d0"),
+        (json!({}), "None", json!({}), "a: r0=d0"),
+        (Value::Null, "NoExecute", json!({}), "a: r0=d0"),
+        (json!({"pool": "p", "device": "d0"}), "NoExecute", json!({}), "a: r0=d1"),
+        (json!({"pool": "other"}), "NoExecute", json!({}), "a: r0=d0"),
+        (json!({"driver": "y.io"}), "NoExecute", json!({}), "a: r0=d0"),
+    ] {
+        let mut cluster = cluster_with_slices(&[gpus(&[0, 0])]);
+        let spec = json!({"deviceSelector": selector, "taint": {"key": "repair", "effect": effect}});
+        cluster.devices.update_taint_rule(typed(json!({"metadata": {"name": "r"}, "spec": spec})));
+        assert_eq!(describe_allocation(&mut cluster, &requests(&[request])), expected, "{spec}");
+
+        cluster.devices.remove(DeviceKind::TaintRules, "", "r");
+        assert!(allocate(&mut cluster, &requests(&[json!({})])).is_ok());
+    }
+}

@@ -360,7 +360,7 @@ fn resource_score(strategy: &FitStrategy, used: i64, allocatable: i64) -> i64 {
 }
 
 /// Interpolates linearly between the points of `shape`.
-fn interpolate(shape: &[(i64, i64)], x: i64) -> i64 {
+pub(super) fn interpolate(shape: &[(i64, i64)], x: i64) -> i64 {
     let Some(next) = shape.iter().position(|(utilization, _)| x <= *utilization) else {
         return shape.last().map_or(0, |(_, score)| *score);
     };

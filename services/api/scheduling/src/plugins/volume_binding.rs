@@ -12,8 +12,9 @@ use api_machinery::steps;
 
 use crate::change::ClusterEvent;
 use crate::model::{NodeInfo, NodeProperties, PodInfo};
+use crate::plugins::resources_fit::interpolate;
 use crate::plugins::{FilterRejection, FilterResult, PluginContext};
-use crate::storage::{AttachmentInfo, ClaimInfo, NamespacedName, StorageCache, VolumeInfo};
+use crate::storage::{AttachmentInfo, CapacityInfo, ClaimInfo, NamespacedName, StorageCache, VolumeInfo};
 
 const NO_VOLUME_TO_BIND: &str = "node(s) didn't find available persistent volumes to bind";
 const NODE_AFFINITY_CONFLICT: &str = "node(s) didn't match PersistentVolume's node affinity";
@@ -236,15 +237,60 @@ fn can_provision(
     }
     let reports_capacity =
         storage.drivers.get(&class.provisioner).is_some_and(|driver| driver.reports_capacity);
-    let has_capacity = || {
-        steps::charge(storage.capacities.len());
-        storage.capacities.values().any(|capacity| {
-            capacity.class == claim.class
-                && capacity.max_volume_size.is_some_and(|max| max >= claim.size)
-                && capacity.nodes.as_ref().is_some_and(|nodes| nodes.matches(&node.labels))
-        })
-    };
-    if reports_capacity && !has_capacity() { Err(NO_SPACE) } else { Ok(()) }
+    if reports_capacity && capacities_for(claim, storage, node).next().is_none() {
+        Err(NO_SPACE)
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns the node's storage pools that are large enough for the claim.
+fn capacities_for<'a>(
+    claim: &ClaimInfo,
+    storage: &'a StorageCache,
+    node: &NodeProperties,
+) -> impl Iterator<Item = &'a CapacityInfo> {
+    steps::charge(storage.capacities.len());
+    storage.capacities.values().filter(move |capacity| {
+        capacity.class == claim.class
+            && capacity.max_volume_size.is_some_and(|max| max >= claim.size)
+            && capacity.nodes.as_ref().is_some_and(|nodes| nodes.matches(&node.labels))
+    })
+}
+
+/// Scores a node by the share of its storage that the pod's unbound claims would take (KEP-4049). If the pod gets
+/// existing volumes, only those count.
+pub(crate) fn score(
+    volumes: &PodVolumes<'_>,
+    storage: &StorageCache,
+    node: &NodeProperties,
+    shape: &[(i64, i64)],
+) -> i64 {
+    let writes = plan_volume_writes(volumes, storage, node).unwrap_or_default();
+    let binds_volumes = writes.iter().any(|write| matches!(write, VolumeWrite::Bind { .. }));
+
+    // The requested and the available bytes of each class.
+    let mut by_class: HashMap<&str, (i128, i128)> = HashMap::new();
+    for write in &writes {
+        let (VolumeWrite::Bind { claim, .. } | VolumeWrite::Provision { claim, .. }) = write;
+        let claim = &storage.claims[claim];
+        let available = match write {
+            VolumeWrite::Bind { volume, .. } => Some(storage.volumes[volume].size),
+            VolumeWrite::Provision { .. } if binds_volumes => None,
+            VolumeWrite::Provision { .. } => {
+                capacities_for(claim, storage, node).map(|pool| pool.free_bytes).max()
+            }
+        };
+        let Some(available) = available.map(i128::from) else { continue };
+        let (requested, total) = by_class.entry(&claim.class).or_default();
+        *requested += i128::from(claim.size);
+        // New volumes of one class come from the same pool.
+        *total = if binds_volumes { *total + available } else { available };
+    }
+
+    let percentages =
+        by_class.values().map(|(requested, total)| (requested * 100 / total.max(&1)).min(100) as i64);
+    percentages.map(|percent| interpolate(shape, percent)).sum::<i64>() / by_class.len().max(1) as i64
 }
 
 pub(crate) fn queueing_hint(pod: &PodInfo, change: &ClusterEvent<'_>) -> bool {
@@ -373,5 +419,26 @@ mod tests {
             (schedule_with_capacity("1Gi"), schedule_with_capacity("5Gi")),
             (Err(full.to_owned()), Ok("b".to_owned()))
         );
+    }
+
+    #[test]
+    fn the_node_with_the_most_free_storage_is_preferred() {
+        let packing =
+            SchedulerProfile { storage_shape: vec![(0, 0), (100, 100)], ..SchedulerProfile::default() };
+        for (scores_capacity, sizes, profile, expected) in [
+            (false, ["2Gi", "9Gi"], &SchedulerProfile::default(), "a"),
+            (true, ["2Gi", "9Gi"], &SchedulerProfile::default(), "b"),
+            (true, ["9Gi", "2Gi"], &SchedulerProfile::default(), "a"),
+            (true, ["9Gi", "2Gi"], &packing, "b"),
+        ] {
+            let mut cluster = storage(claim("wait", "1Gi"));
+            cluster.storage.scores_capacity = scores_capacity;
+            for (zone, size) in ["a", "b"].into_iter().zip(sizes) {
+                let capacity = json!({"metadata": {"name": zone}, "storageClassName": "wait", "capacity": size,
+                    "nodeTopology": {"matchLabels": {"zone": zone}}});
+                cluster.storage.update_capacity(&serde_json::from_value(capacity).unwrap());
+            }
+            assert_eq!(schedule_pod(&pod_with_claim(), &mut cluster, profile, 0).unwrap().node, expected);
+        }
     }
 }

@@ -20,6 +20,7 @@ pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {
         "deviceclasses" | "resourceclaimtemplates" => &NAME_AND_AGE,
         "resourceclaims" => &CLAIMS,
         "resourceslices" => &SLICES,
+        "devicetaintrules" => &TAINT_RULES,
         _ => return None,
     })
 }
@@ -243,6 +244,27 @@ const SLICES: TablePrinter = TablePrinter {
             row.str("spec.nodeName").into(),
             row.str("spec.driver").into(),
             row.str("spec.pool.name").into(),
+            row.age(),
+        ]
+    },
+};
+
+const TAINT_RULES: TablePrinter = TablePrinter {
+    columns: &[
+        NAME,
+        text("Key", "The taint's key."),
+        text("Value", "The taint's value."),
+        text("Effect", "The taint's effect on claims that do not tolerate it."),
+        text("TimeAdded", "The time since the effect was set."),
+        AGE,
+    ],
+    cells: |row| {
+        vec![
+            row.name(),
+            row.str("spec.taint.key").into(),
+            row.str("spec.taint.value").into(),
+            row.str("spec.taint.effect").into(),
+            row.since(row.at("spec.taint.timeAdded")).into(),
             row.age(),
         ]
     },

@@ -2,7 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::row::{NONE, RowSource, UNSET, format_scalar, format_selector, non_empty_or, str_at};
+use super::row::{
+    NONE, RowSource, UNSET, format_labels, format_scalar, format_selector, non_empty_or, str_at,
+};
 use super::{AGE, NAME, TablePrinter, human_duration, number, text, wide};
 
 pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {
@@ -10,6 +12,8 @@ pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {
         "poddisruptionbudgets" => &BUDGETS,
         "rolebindings" | "clusterrolebindings" => &BINDINGS,
         "certificatesigningrequests" => &REQUESTS,
+        "clustertrustbundles" => &TRUST_BUNDLES,
+        "podcertificaterequests" => &POD_CERTIFICATES,
         "leases" => &LEASES,
         "runtimeclasses" => &RUNTIME_CLASSES,
         "mutatingwebhookconfigurations" | "validatingwebhookconfigurations" => &WEBHOOKS,
@@ -106,6 +110,35 @@ const REQUESTS: TablePrinter = TablePrinter {
             row.str("spec.username").into(),
             duration.map_or_else(|| NONE.to_owned(), human_duration).into(),
             status.into(),
+        ]
+    },
+};
+
+const TRUST_BUNDLES: TablePrinter = TablePrinter {
+    columns: &[NAME, text("SignerName", "The signer whose certificates the bundle verifies.")],
+    cells: |row| vec![row.name(), row.str_or("spec.signerName", NONE).into()],
+};
+
+const POD_CERTIFICATES: TablePrinter = TablePrinter {
+    columns: &[
+        NAME,
+        text("PodName", "The pod that gets the certificate."),
+        text("ServiceAccountName", "The pod's service account."),
+        text("NodeName", "The pod's node."),
+        text("SignerName", "The signer that is asked."),
+        text("State", "Whether the request is pending, issued, denied or failed."),
+        wide("UnverifiedUserAnnotations", "The pod's parameters for the signer."),
+    ],
+    cells: |row| {
+        let state = ["Issued", "Denied", "Failed"].into_iter().find(|kind| row.condition(kind).is_some());
+        vec![
+            row.name(),
+            row.str("spec.podName").into(),
+            row.str("spec.serviceAccountName").into(),
+            row.str("spec.nodeName").into(),
+            row.str("spec.signerName").into(),
+            state.unwrap_or("Pending").into(),
+            format_labels(row.at("spec.unverifiedUserAnnotations")).into(),
         ]
     },
 };

@@ -1,4 +1,4 @@
-//! Table printers for storage classes, CSI drivers and volume attachments.
+//! Table printers for storage classes, CSI drivers, volume attachments and storage migrations.
 
 use serde_json::Value;
 
@@ -12,6 +12,7 @@ pub(super) fn printer(plural: &str) -> Option<&'static TablePrinter> {
         "volumeattachments" => &ATTACHMENTS,
         "csinodes" => &NODES,
         "csidrivers" => &DRIVERS,
+        "storageversionmigrations" => &MIGRATIONS,
         _ => return None,
     })
 }
@@ -107,5 +108,20 @@ const DRIVERS: TablePrinter = TablePrinter {
             non_empty_or(&modes, NONE).into(),
             row.age(),
         ]
+    },
+};
+
+const MIGRATIONS: TablePrinter = TablePrinter {
+    columns: &[
+        text("Name", "The name of the migration."),
+        text("Resource", "The resource whose objects are migrated."),
+        text("Status", "The state of the migration."),
+    ],
+    cells: |row| {
+        let resource = format!("{}.{}", row.str("spec.resource.resource"), row.str("spec.resource.group"));
+        let is_true =
+            |kind: &&str| row.condition(kind).is_some_and(|condition| condition["status"] == "True");
+        let state = ["Succeeded", "Failed", "Running"].into_iter().find(is_true).unwrap_or("Unknown");
+        vec![row.name(), resource.trim_end_matches('.').into(), state.into()]
     },
 };

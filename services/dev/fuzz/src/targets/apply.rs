@@ -1,6 +1,7 @@
 //! Fuzzes server-side apply. Each input line is a configuration. Several field managers apply them in turn,
 //! and an update follows each apply.
 
+use api_kinds::EmulationVersion;
 use api_machinery::Document;
 use api_patch::{ConvertedObject, FieldManagerContext, VersionConverter, apply, canonicalize, track_update};
 use jiff::Timestamp;
@@ -46,7 +47,7 @@ pub(super) fn run(data: &[u8]) {
 
         let manager = ["ann", "kubectl", "bob"][round % 3];
         let Ok(mut new) = apply(&by(manager), live.as_ref(), &config, round % 2 == 1) else { continue };
-        if canonicalize(message.id, &mut new).is_err() {
+        if canonicalize(EmulationVersion::LATEST, message.id, &mut new).is_err() {
             continue;
         }
 

@@ -1,5 +1,6 @@
 //! Fuzzes JSON request bodies. A body is either rejected or survives a round trip.
 
+use api_kinds::EmulationVersion;
 use api_patch::decode_strict;
 use serde_json::Value;
 
@@ -18,9 +19,10 @@ pub(super) fn hostile_seeds() -> [String; 2] {
 
 pub(super) fn run(data: &[u8]) {
     let Some((_, message, body)) = input::kind(data) else { return };
-    let Ok(decoded) = decode_strict(message.id, body) else { return };
+    let Ok(decoded) = decode_strict(EmulationVersion::LATEST, message.id, body) else { return };
     let text = decoded.document.clone().into_value().to_string();
-    let again = decode_strict(message.id, text.as_bytes()).expect("a re-encoded object decodes");
+    let again = decode_strict(EmulationVersion::LATEST, message.id, text.as_bytes())
+        .expect("a re-encoded object decodes");
     assert!(again.strict_errors.is_empty(), "{:?}", again.strict_errors);
     assert_eq!(again.document, decoded.document);
 }

@@ -6,6 +6,7 @@
 
 use std::sync::LazyLock;
 
+use api_kinds::EmulationVersion;
 use api_kinds::{MessageId, kinds};
 use api_machinery::{CronSchedule, FieldSelector, Gvk, LabelSelector, Quantity};
 use api_wire::{protobuf, table::CustomColumns, yaml};
@@ -15,8 +16,8 @@ use serde_json::{Value, json};
 const BYTES: usize = if cfg!(debug_assertions) { 4 * 1024 } else { 256 * 1024 };
 
 const DECODERS: [fn(&[u8]); 16] = [
-    |body| drop(api_patch::decode_strict(pod(), body)),
-    |body| drop(api_patch::decode_strict(kinds().custom(), body)),
+    |body| drop(api_patch::decode_strict(EmulationVersion::LATEST, pod(), body)),
+    |body| drop(api_patch::decode_strict(EmulationVersion::LATEST, kinds().custom(), body)),
     |body| drop(yaml::read(body)),
     |body| drop(protobuf::decode(&protobuf::envelope(&Gvk::new("", "v1", "Pod"), body), None)),
     |body| on_patch(body, |object, patch| drop(api_patch::json_patch(object, patch))),

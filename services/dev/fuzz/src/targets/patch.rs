@@ -1,6 +1,7 @@
 //! Fuzzes patches. Line 1 is the object. Each other line is applied as a JSON patch, a merge patch and a
 //! strategic merge patch.
 
+use api_kinds::EmulationVersion;
 use api_machinery::Document;
 use api_patch::{canonicalize, json_patch, merge_patch, strategic_merge};
 
@@ -42,7 +43,7 @@ pub(super) fn run(data: &[u8]) {
         let mut outcomes = vec![merge_patch(&object, &patch)];
         outcomes.extend(strategic_merge(message.id, &object, &patch));
         for mut document in outcomes.into_iter().filter_map(Document::from_value) {
-            let _ = canonicalize(message.id, &mut document);
+            let _ = canonicalize(EmulationVersion::LATEST, message.id, &mut document);
         }
     }
 }

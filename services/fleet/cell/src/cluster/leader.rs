@@ -156,6 +156,7 @@ fn start_loops(
     let dual_stack = bootstrap::is_dual_stack(hosted.group.space());
     let network = assignments::network(&hosted.assignment.borrow().spec);
     let config = tenant_controllers::ControllerManagerConfig {
+        version: leader_settings.version,
         cluster_info: hosted.cluster_info(),
         dual_stack,
         system_objects: Some(tenant_controllers::SystemObjects {
@@ -173,7 +174,8 @@ fn start_loops(
         ..tenant_controllers::ControllerManagerConfig::new(holder, hosted.plane.pki().ca_pem())
     };
 
-    let scheduler_options = tenant_scheduler::SchedulerOptions { holder: holder.to_owned() };
+    let scheduler_options =
+        tenant_scheduler::SchedulerOptions { holder: holder.to_owned(), version: config.version };
     let share_owner = hosted.plane.clone();
     let clock = clock.clone();
     loops.spawn(share_owner.with_cpu_share(restart_on_panic(id, "roles", move || {

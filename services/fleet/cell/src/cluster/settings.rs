@@ -103,6 +103,7 @@ fn admission_settings(settings: &fleet_model::ControlPlaneSettings) -> tenant_ad
 /// makes an idle cluster active.
 #[derive(Debug, PartialEq)]
 pub(crate) struct LeaderSettings {
+    pub(crate) version: EmulationVersion,
     pub(crate) custom_network: CustomNetwork,
     pub(crate) addons: Vec<fleet_model::addon::DesiredAddon>,
     idle_after_seconds: Option<u32>,
@@ -113,6 +114,7 @@ impl LeaderSettings {
     pub(crate) fn of(assignment: &ClusterAssignment) -> LeaderSettings {
         let spec = &assignment.spec;
         LeaderSettings {
+            version: emulation_version(assignment),
             custom_network: CustomNetwork {
                 pod_network: spec.custom_pod_network,
                 service_proxy: spec.custom_service_proxy,

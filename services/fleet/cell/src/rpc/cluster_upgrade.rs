@@ -10,7 +10,7 @@ use fleet_model::cluster_upgrade::{KubernetesVersion, PreflightQuery, SetNodeVer
 use futures::stream::{self, StreamExt};
 use serde_json::json;
 use tenant_client::{ListOptions, PatchRequest, SharedApi};
-use tenant_registry::EmulationVersion;
+use tenant_registry::{EmulationVersion, LostFeature};
 use tonic::Status;
 
 use crate::cluster::hosted::HostedCluster;
@@ -22,8 +22,8 @@ const FOLLOWS_CLUSTER_VERSION: &str = "roadstead.dev/follows-cluster-version";
 /// The number of minor versions by which upstream's skew policy lets a kubelet be older than the API server.
 const MAX_KUBELET_SKEW: u8 = 3;
 
-/// A finding names only some nodes, so that it stays readable in a large cluster.
-const MAX_NAMED_NODES: usize = 5;
+/// A finding names only some objects, so that it stays readable in a large cluster.
+const MAX_NAMED_OBJECTS: usize = 5;
 
 /// Concurrent writes share Raft entries, but must leave room for the cluster's own requests.
 const MAX_CONCURRENT_NODE_PATCHES: usize = 64;
@@ -49,6 +49,7 @@ pub(crate) async fn preflight(
     let _awake = hosted.keep_awake();
     let check = async {
         let mut findings = api_findings(&hosted, target);
+        findings.extend(feature_findings(&hosted, target).await);
         findings.extend(skew_findings(&list_nodes(&hosted.manager_client()).await?, target));
         Ok::<_, Status>(findings)
     };
@@ -67,10 +68,18 @@ fn api_findings(hosted: &HostedCluster, target: KubernetesVersion) -> Vec<Upgrad
 
     let mut findings = Vec::new();
     for resource in next.hidden_resources().into_iter().filter(|resource| current.serves(&resource.gvr)) {
-        let count = hosted.group().space().snapshot(&resource.collection).entries.len();
-        if count > 0 {
-            let message =
-                format!("{target} does not serve {}, of which the cluster has {count}", name(&resource.gvr));
+        let snapshot = hosted.group().space().snapshot(&resource.collection);
+        let names = snapshot.entries.values().map(|entry| &*entry.key.name);
+        // Every cluster publishes its own CA. That matters only if a pod mounts it.
+        let names: Vec<&str> =
+            names.filter(|name| !name.starts_with(tenant_controllers::SERVING_BUNDLE_PREFIX)).collect();
+        if !names.is_empty() {
+            let message = format!(
+                "{target} does not serve {}, of which the cluster has {}: {}",
+                name(&resource.gvr),
+                names.len(),
+                name_some(&names)
+            );
             findings.push(finding("removed_api", true, message));
         }
     }
@@ -89,6 +98,38 @@ fn api_findings(hosted: &HostedCluster, target: KubernetesVersion) -> Vec<Upgrad
     }
 
     findings
+}
+
+/// Finds the objects whose settings would stop working.
+async fn feature_findings(hosted: &HostedCluster, target: KubernetesVersion) -> Vec<UpgradeFinding> {
+    let current = hosted.plane().registry().emulation_version();
+    let mut findings = Vec::new();
+    for feature in tenant_registry::lost_features(current, EmulationVersion::closest_to(target.minor)) {
+        let LostFeature { description, collection, marker } = feature;
+        let entries: Vec<_> = hosted.group().space().snapshot(collection).entries.values().cloned().collect();
+        let mut names = Vec::new();
+        for entry in &entries {
+            if str::from_utf8(&entry.value.body).is_ok_and(|json| json.contains(marker)) {
+                names.push(&*entry.key.name);
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+
+        if !names.is_empty() {
+            let message = format!(
+                "{target} does not support {description}, used by the {collection} {}",
+                name_some(&names)
+            );
+            findings.push(finding("removed_api", true, message));
+        }
+    }
+    findings
+}
+
+fn name_some(names: &[&str]) -> String {
+    let (named, others) = names.split_at(names.len().min(MAX_NAMED_OBJECTS));
+    let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+    named.join(", ") + &more
 }
 
 struct NodeVersion {
@@ -139,9 +180,7 @@ fn skew_findings(nodes: &[NodeVersion], target: KubernetesVersion) -> Vec<Upgrad
         groups.entry(group).or_default().push(&node.name);
     }
     let describe = |((relation, blocking), names): ((&str, bool), Vec<&str>)| {
-        let (named, others) = names.split_at(names.len().min(MAX_NAMED_NODES));
-        let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
-        let message = format!("the kubelet is {relation} {target} on {}{more}", named.join(", "));
+        let message = format!("the kubelet is {relation} {target} on {}", name_some(&names));
         finding("node_skew", blocking, message)
     };
     groups.into_iter().map(describe).collect()

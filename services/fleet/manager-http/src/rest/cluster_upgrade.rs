@@ -29,7 +29,7 @@ const MAX_SOURCE_NAME_CHARS: usize = 24;
 #[into_params(parameter_in = Query)]
 pub(super) struct PreflightParams {
     /// Defaults to the next version. With an older one, a rollback is checked.
-    #[param(pattern = "^v?1[.](35|36)([.]0)?$")]
+    #[param(pattern = "^v?1[.](35|36|37)([.]0)?$")]
     version: Option<String>,
 }
 

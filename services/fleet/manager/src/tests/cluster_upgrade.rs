@@ -32,7 +32,7 @@ async fn impossible_changes_are_refused(harness: &Harness) {
     set_version(harness, id, NEW, UpgradeHistory { rollback_to: Some(OLD), rolled_back_from: None }).await;
     for (action, body, status, expected) in [
         ("upgrade", json!({"version": "1.99"}), 400, "is not offered"),
-        ("upgrade", json!({}), 409, "already runs v1.36.0"),
+        ("upgrade", json!({"version": "1.36"}), 409, "already runs v1.36.0"),
         ("upgrade", json!({"version": "1.35", "rehearse": true}), 409, "only a rollback"),
         ("rollback", json!({"version": "1.36"}), 409, "only be rolled back to v1.35.0"),
         ("upgrade/finalize", json!({}), 200, "v1.36.0"),

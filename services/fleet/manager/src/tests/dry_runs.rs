@@ -73,7 +73,7 @@ async fn a_dry_run_is_refused_like_its_change(harness: &Harness) {
         (admin, "PATCH /settings", patch("update_settings", json!({"time_to_live_seconds": 1})), 400),
         (admin, "DELETE ", json!({"change": "delete_cluster"}), 409),
         (developer, "DELETE ?purge=true", json!({"change": "delete_cluster", "purge": true}), 403),
-        (developer, "POST /upgrade", json!({"change": "upgrade_cluster"}), 409),
+        (developer, "POST /upgrade", json!({"change": "upgrade_cluster", "version": "1.36"}), 409),
         (developer, "POST /nodepools/w/machines/x/replace", machine, 404),
         (developer, "DELETE /addons/x", json!({"change": "delete_addon", "name": "x"}), 404),
         (developer, "POST /access-entries", set_entry.clone(), 403),
@@ -82,6 +82,7 @@ async fn a_dry_run_is_refused_like_its_change(harness: &Harness) {
     ] {
         let (method, path) = line.split_once(' ').unwrap();
         let body = change.get("patch").or(change.get("entry")).cloned();
+        let body = body.or_else(|| Some(json!({"version": change.get("version")?})));
         let real = harness.send(caller, method, &format!("{DEMO}{path}"), body).await.expect_status(expected);
         assert_eq!(dry_run(harness, caller, change).await.body, real.body, "{line}");
     }

@@ -1,5 +1,6 @@
 //! Decodes request bodies in any supported encoding and checks them against the kind that the URL implies.
 
+use api_kinds::EmulationVersion;
 use api_kinds::{MessageId, ResourceInfo};
 use api_machinery::{Document, FieldPath, Gvk, MAX_DEPTH, Status, StatusReason, go};
 use api_patch::{DecodedBody, PatchError, decode_strict, strict_error, syntax_error};
@@ -66,7 +67,11 @@ pub async fn object(
     let body = to_json(media, &raw, expected)
         .await
         .map_err(|cause| unrecognized_body_error(expected, &cause, &raw))?;
-    let document = decode(body, &raw, expected_type, validation, &request.warnings)?;
+    // Unknown fields are never reported for protobuf.
+    let is_protobuf = media == MediaType::Protobuf;
+    let version =
+        if is_protobuf { EmulationVersion::LATEST } else { request.plane.registry().emulation_version() };
+    let document = decode(body, &raw, expected_type, version, validation, &request.warnings)?;
     if request.info.verb == "create" {
         request.annotations.add(crate::audit::OBJECT_NAME, document.name());
     }
@@ -114,11 +119,13 @@ fn decode(
     JsonBody { text: json, yaml }: JsonBody,
     raw: &Bytes,
     expected_type: &ExpectedType<'_>,
+    version: EmulationVersion,
     validation: FieldValidation,
     warnings: &WarningRecorder,
 ) -> Result<Document, Status> {
     let expected = expected_type.kind;
-    let decoded = decode_strict(expected_type.message, if *json == *b"null" { b"{}" } else { &json[..] });
+    let decoded =
+        decode_strict(version, expected_type.message, if *json == *b"null" { b"{}" } else { &json[..] });
     // Errors about the type come first, so a body that does not decode is parsed again for its type.
     let type_meta = match &decoded {
         Ok(DecodedBody { document, .. }) => {
@@ -342,7 +349,7 @@ pub async fn delete_options(request: &ApiRequest, body: Body) -> Result<Option<V
     let kinds = api_kinds::kinds();
     let message = kinds.kind_message(&expected).map_or(kinds.custom(), |message| message.id);
     // Unknown fields are ignored here.
-    let decoded = decode_strict(message, &json).map_err(|cause| match cause {
+    let decoded = decode_strict(EmulationVersion::LATEST, message, &json).map_err(|cause| match cause {
         PatchError::Malformed(reason) => Status::bad_request(reason),
         other => other.to_status(),
     })?;

@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
+use api_kinds::ResourceInfo;
 use api_kinds::discovery::{self, DiscoveryRoot};
-use api_kinds::{ResourceInfo, kinds};
 use api_machinery::{Gvk, Status};
 use api_schema::{OpenApiDocument, SchemaFragment};
 use bytes::Bytes;
@@ -100,8 +100,12 @@ impl DocumentCache {
 
     /// All resources, built-in ones first.
     fn resources(&self) -> Vec<&ResourceInfo> {
-        let built_in = kinds().resources().iter().filter(|info| self.version.serves(&info.gvr));
-        built_in.chain(&self.custom).chain(&*resource_metrics::RESOURCES).collect()
+        let mut resources: Vec<&ResourceInfo> = self.version.served_resources();
+        resources.extend(&self.custom);
+        for resource in resource_metrics::served_resources(self.version) {
+            resources.push(resource);
+        }
+        resources
     }
 }
 

@@ -1,7 +1,7 @@
 //! Handlers for non-resource URLs: version, health, metrics, discovery, OpenAPI and service account issuer
 //! keys.
 
-use api_kinds::kinds;
+use api_kinds::FeatureGate;
 use api_machinery::Status;
 use http::header::X_CONTENT_TYPE_OPTIONS;
 use http::{HeaderValue, Method};
@@ -54,8 +54,8 @@ pub async fn handle(request: &ApiRequest) -> Result<Response, Status> {
         }
         "/metrics" => return Ok(scrape::metrics(request).await),
         "/metrics/slis" => return Ok(scrape::health_metrics(request).await),
-        "/statusz" if emulated.has_zpages() => return zpages::statusz(request),
-        "/flagz" if emulated.has_zpages() => return zpages::flagz(request),
+        "/statusz" if emulated.has(FeatureGate::ComponentStatusz) => return zpages::statusz(request),
+        "/flagz" if emulated.has(FeatureGate::ComponentStatusz) => return zpages::flagz(request),
         "/.well-known/openid-configuration" => {
             let document = request.plane.pki().issuer().discovery().to_string();
             return Ok(plain_response(200, "application/json", document));
@@ -121,7 +121,8 @@ pub fn is_under_served_group(request: &ApiRequest) -> bool {
         (Some("api"), _) | (Some("apis"), Some(resource_metrics::GROUP)) => true,
         (Some("apis"), Some(group)) => {
             let catalog = request.plane.registry().crd_catalog();
-            kinds().groups().iter().any(|(name, _)| *name == group)
+            let built_in = request.plane.registry().emulation_version().served_resources();
+            built_in.iter().any(|resource| resource.gvr.group == group)
                 || catalog.served().iter().any(|resource| *resource.info().gvr.group == *group)
         }
         _ => false,
@@ -131,7 +132,9 @@ pub fn is_under_served_group(request: &ApiRequest) -> bool {
 fn index(request: &ApiRequest, merged: Option<&MergedDiscovery>) -> Response {
     let mut paths: Vec<String> = INDEX_PATHS.iter().map(|&path| path.to_owned()).collect();
     let emulated = request.plane.registry().emulation_version();
-    paths.retain(|path| emulated.has_zpages() || !matches!(path.as_str(), "/flagz" | "/statusz"));
+    paths.retain(|path| {
+        emulated.has(FeatureGate::ComponentStatusz) || !matches!(path.as_str(), "/flagz" | "/statusz")
+    });
     paths.extend(discovery::group_paths(&request.plane.registry().crd_catalog(), emulated));
     paths.extend(merged.map(MergedDiscovery::paths).unwrap_or_default());
     paths.extend(health::paths());
@@ -152,7 +155,7 @@ pub fn version(emulated: EmulationVersion) -> Value {
         "emulationMinor": minor,
         "minCompatibilityMajor": major,
         "minCompatibilityMinor": (emulated.minor() - 1).to_string(),
-        "gitVersion": format!("v{major}.{minor}.0"),
+        "gitVersion": emulated.git_version(),
         "gitCommit": env!("CARGO_PKG_VERSION"),
         "gitTreeState": "clean",
         "buildDate": "2026-11-30T00:00:00Z",

@@ -8,7 +8,9 @@ use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
 use api_machinery::Status;
-use api_schema::{AggregatedSpec, CustomResourceSchema, FragmentEncoding, OpenApiDocument, SchemaFragment};
+use api_schema::{
+    AggregatedSpec, CustomResourceSchema, FragmentEncoding, OpenApiDocument, SchemaFragment, V2Encoding,
+};
 use base_fair_cpu::offload;
 use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, LOCATION, VARY};
 use http::{HeaderValue, StatusCode};
@@ -124,10 +126,10 @@ impl OpenApiBuilder {
         if !aggregated_specs.is_empty() {
             return self.merged_v2(aggregated_specs, protobuf).await;
         }
-        if self.catalog.is_empty() && self.emulated.hidden_resources().is_empty() {
-            return offload(if protobuf { api_schema::v2_protobuf } else { api_schema::v2 }).await;
+        if self.catalog.is_empty() {
+            return offload(|| api_schema::v2(self.emulated, v2_encoding(protobuf))).await;
         }
-        self.get_or_build(if protobuf { "v2.pb" } else { "v2" }, || self.build_v2(&[], protobuf)).await
+        self.get_or_build(v2_encoding(protobuf).name(), || self.build_v2(&[], protobuf)).await
     }
 
     async fn merged_v2(&self, aggregated_specs: Vec<Arc<AggregatedSpec>>, protobuf: bool) -> OpenApiDocument {
@@ -178,30 +180,25 @@ impl OpenApiBuilder {
         custom.retain(|CustomResourceSchema { info, .. }| {
             aggregation::api_for_group_version(&self.plane, &info.gvr.group, &info.gvr.version).is_none()
         });
-        api_schema::v2_without(&self.emulated.hidden_resources(), protobuf, &custom, aggregated_specs)
+        api_schema::v2_with(self.emulated, v2_encoding(protobuf), &custom, aggregated_specs)
     }
 
     async fn v3(&self, path: &str) -> Option<OpenApiDocument> {
         let hash =
             self.hashes().into_iter().find(|(document_path, _)| document_path == path).map(|(_, hash)| hash);
-        let Some(hash) = hash else { return offload(|| api_schema::v3(path)).await };
+        let Some(hash) = hash else { return offload(|| api_schema::v3(self.emulated, path)).await };
         let make = || {
             let resources =
                 self.custom_resources(path.strip_prefix("apis/"), OpenApiVersion::V3, FragmentEncoding::Json);
-            api_schema::v3_without(&self.emulated.hidden_resources(), path, &resources, hash)
+            api_schema::v3_with(self.emulated, path, &resources, hash)
         };
         Some(self.get_or_build(path, make).await)
     }
 
-    /// Returns the path and hash of each document with custom or hidden resources. The hash covers the inputs,
+    /// Returns the path and hash of each document with custom resources. The hash covers the inputs,
     /// so the index does not need to build the documents.
     fn hashes(&self) -> Vec<(String, Arc<str>)> {
         let mut versions: BTreeMap<String, String> = BTreeMap::new();
-        for info in self.emulated.hidden_resources() {
-            let root = if info.gvr.group.is_empty() { "api" } else { "apis" };
-            let inputs = versions.entry(format!("{root}/{}", info.gvr.api_version())).or_default();
-            *inputs += &format!("without {}\n", info.gvr.resource);
-        }
         for resource in self.catalog.published() {
             let info = resource.info();
             let inputs = versions.entry(format!("apis/{}", info.gvr.api_version())).or_default();
@@ -209,9 +206,13 @@ impl OpenApiBuilder {
         }
         versions
             .into_iter()
-            .map(|(path, inputs)| (path, api_schema::custom_hash(inputs.as_bytes())))
+            .map(|(path, inputs)| (path, api_schema::custom_hash(self.emulated, inputs.as_bytes())))
             .collect()
     }
+}
+
+fn v2_encoding(protobuf: bool) -> V2Encoding {
+    if protobuf { V2Encoding::Protobuf } else { V2Encoding::Json }
 }
 
 /// Returns the published schema of `resource`. It is built only if no document of any cluster contains it. The
@@ -315,7 +316,7 @@ fn empty_response(code: StatusCode) -> Response {
 async fn index(request: &ApiRequest) -> Response {
     let mut hashes = OpenApiBuilder::new(request).hashes();
     hashes.extend(aggregation::openapi_hashes(&request.plane).await);
-    let body = api_schema::v3_index(&hashes);
+    let body = api_schema::v3_index(request.plane.registry().emulation_version(), &hashes);
     let etag = encode::etag(&body);
     // Upstream relies on Go's content sniffing, which detects plain text.
     with_etag(request, &etag, || encode::bytes(request.gzip, 200, "text/plain; charset=utf-8", body))

@@ -26,7 +26,7 @@ pub async fn handle(
     target: &ResourcePath,
     payload: RequestPayload,
 ) -> Result<Response, Status> {
-    if let Some(resource) = resource_metrics::find(target) {
+    if let Some(resource) = resource_metrics::find(request.plane.registry().emulation_version(), target) {
         return Box::pin(resource_metrics::handle(request, target, resource)).await;
     }
 

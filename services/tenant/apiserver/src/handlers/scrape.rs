@@ -44,7 +44,11 @@ pub async fn metrics(request: &ApiRequest) -> Response {
     expose_admission(plane, &mut registry);
     expose_api_services(plane, &mut registry);
     expose_work_queues(plane, &mut registry);
-    registry.register("kubernetes_build_info", "Version of this API server", build_info());
+    registry.register(
+        "kubernetes_build_info",
+        "Version of this API server",
+        build_info(request.plane.registry().emulation_version()),
+    );
 
     // Upstream validates objects in two ways and counts where they disagree. Its end-to-end suite fails without
     // these series. Here each rule has one implementation, so they are always 0.
@@ -85,8 +89,8 @@ fn respond(request: &ApiRequest, mut registry: Registry) -> Response {
     encode::bytes(request.gzip, 200, CONTENT_TYPE, text)
 }
 
-fn build_info() -> Family<[(&'static str, String); 9], Gauge> {
-    let version = non_resource::version(tenant_registry::EmulationVersion::LATEST);
+fn build_info(version: tenant_registry::EmulationVersion) -> Family<[(&'static str, String); 9], Gauge> {
+    let version = non_resource::version(version);
     let labels = [
         ("build_date", "buildDate"),
         ("compiler", "compiler"),

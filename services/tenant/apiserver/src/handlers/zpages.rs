@@ -3,7 +3,6 @@
 use api_machinery::Status;
 use api_wire::zpages::ZPage;
 
-use crate::VERSION;
 use crate::request::context::ApiRequest;
 use crate::transport::body::{Response, plain_response};
 
@@ -24,7 +23,13 @@ pub fn statusz(request: &ApiRequest) -> Result<Response, Status> {
     let paths = ["/flagz", "/healthz", "/livez", "/metrics", "/readyz", "/version"];
     respond(
         request,
-        ZPage::statusz(COMPONENT, VERSION, request.plane.metrics.started, request.plane.clock.now(), &paths),
+        ZPage::statusz(
+            COMPONENT,
+            &request.plane.registry().emulation_version().git_version(),
+            request.plane.metrics.started,
+            request.plane.clock.now(),
+            &paths,
+        ),
     )
 }
 

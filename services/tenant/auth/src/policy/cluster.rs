@@ -106,6 +106,10 @@ pub(super) const ROLES: &[RoleRow] = &[
     ),
     role("system:public-info-viewer", &[allow_urls("/healthz /livez /readyz /version /version/")]),
     role(
+        "system:cluster-trust-bundle-discovery",
+        &[allow(READ, "certificates.k8s.io", "clustertrustbundles")],
+    ),
+    role(
         "system:service-account-issuer-discovery",
         &[allow_urls(
             "/.well-known/openid-configuration /.well-known/openid-configuration/ /openid/v1/jwks /openid/v1/jwks/",
@@ -148,7 +152,9 @@ pub(super) const ROLES: &[RoleRow] = &[
             allow(READ, "node.k8s.io", "runtimeclasses"),
             allow("get", "resource.k8s.io", "resourceclaims"),
             allow("deletecollection", "resource.k8s.io", "resourceslices"),
+            allow(READ, "certificates.k8s.io", "clustertrustbundles"),
             allow("get", "core", "serviceaccounts"),
+            allow("create get list watch", "certificates.k8s.io", "podcertificaterequests"),
         ],
     ),
     role(
@@ -267,6 +273,7 @@ pub(super) const ROLES: &[RoleRow] = &[
             allow("update", "core", "pods/finalizers"),
             allow(READ, "resource.k8s.io", "resourceslices"),
             allow("create delete", "resource.k8s.io", "resourceclaims"),
+            allow(READ, "resource.k8s.io", "devicetaintrules"),
             allow("patch update", "resource.k8s.io", "resourceclaims/binding"),
         ],
     ),
@@ -300,6 +307,11 @@ const BINDINGS: &[BindingRow] = &[
         "Group:system:authenticated Group:system:unauthenticated",
     ),
     bind("system:monitoring", "ClusterRole/system:monitoring", "Group:system:monitoring"),
+    bind(
+        "system:cluster-trust-bundle-discovery",
+        "ClusterRole/system:cluster-trust-bundle-discovery",
+        "Group:system:serviceaccounts",
+    ),
     bind(
         "system:service-account-issuer-discovery",
         "ClusterRole/system:service-account-issuer-discovery",

@@ -94,6 +94,8 @@ pub(super) const ROLES: &[RoleRow] = &[
             allow(READ, "resource.k8s.io", "resourceclaims"),
             allow(READ, "resource.k8s.io", "resourceslices"),
             allow(READ, "resource.k8s.io", "deviceclasses"),
+            allow("patch update", "resource.k8s.io", "devicetaintrules/status"),
+            allow(READ, "resource.k8s.io", "devicetaintrules"),
             EVENTS,
         ],
     ),
@@ -187,6 +189,14 @@ pub(super) const ROLES: &[RoleRow] = &[
         ],
     ),
     role(
+        "system:controller:kube-apiserver-serving-clustertrustbundle-publisher",
+        &[
+            allow_named("attest", "certificates.k8s.io", "signers", "kubernetes.io/kube-apiserver-serving"),
+            allow("create delete list update watch", "certificates.k8s.io", "clustertrustbundles"),
+            EVENTS,
+        ],
+    ),
+    role(
         "system:controller:legacy-service-account-token-cleaner",
         &[
             allow_named("get", "core", "configmaps", "kube-apiserver-legacy-service-account-token-tracking"),
@@ -236,6 +246,10 @@ pub(super) const ROLES: &[RoleRow] = &[
     role(
         "system:controller:pv-protection-controller",
         &[allow("get list update watch", "core", "persistentvolumes"), EVENTS],
+    ),
+    role(
+        "system:controller:podcertificaterequestcleaner",
+        &[allow("delete get list watch", "certificates.k8s.io", "podcertificaterequests")],
     ),
     role(
         "system:controller:pvc-protection-controller",
@@ -333,6 +347,15 @@ pub(super) const ROLES: &[RoleRow] = &[
             allow("delete update", "core", "persistentvolumeclaims"),
             allow("update", "core", "pods/finalizers"),
             EVENTS,
+        ],
+    ),
+    role(
+        "system:controller:storage-version-migrator-controller",
+        &[
+            allow("list patch", "*", "*"),
+            allow("get", "apiextensions.k8s.io", "customresourcedefinitions"),
+            allow("patch", "apiextensions.k8s.io", "customresourcedefinitions/status"),
+            allow("update", "storagemigration.k8s.io", "storageversionmigrations/status"),
         ],
     ),
     role(

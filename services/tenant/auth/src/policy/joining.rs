@@ -84,8 +84,8 @@ const ROADSTEAD_ROLES: &[RoleRow] = &[
             EVENTS,
         ],
     ),
-    // Upstream has a role for this account only behind a feature gate.
-    role("roadstead:storage-version-migrator", &[allow("list patch", "*", "*"), EVENTS]),
+    // Unlike upstream's controller, ours records Events.
+    role("roadstead:storage-version-migrator", &[EVENTS]),
     // The node agent runs the Service proxy, DNS and routing between nodes. It does so as
     // `system:kube-proxy`, which in a standard cluster runs on every node with its own token. Under its own
     // identity, a node can read only its own Node.

@@ -1,6 +1,6 @@
 //! The default RBAC policy: the roles and bindings that every Kubernetes cluster has.
 //!
-//! The tables reproduce upstream's bootstrap policy for 1.36 with default feature gates, in a compact
+//! The tables reproduce upstream's bootstrap policy for 1.37 with default feature gates, in a compact
 //! notation. `cluster` has the roles for users, nodes and components, `controllers` has one role and
 //! binding per controller, and `namespaced` has the namespaced objects. `joining` has the objects that
 //! kubeadm would add so that nodes can join. [`default_objects`] converts the tables to documents with the

@@ -54,7 +54,7 @@ pub(super) struct ScalingDecision {
 impl ScalingBehavior {
     pub fn from_autoscaler(autoscaler: &Document) -> ScalingBehavior {
         ScalingBehavior {
-            min: autoscaler.get_i64("spec.minReplicas").unwrap_or(1).max(1),
+            min: autoscaler.get_i64("spec.minReplicas").unwrap_or(1),
             max: autoscaler.get_i64("spec.maxReplicas").unwrap_or(1),
             up: autoscaler.get("spec.behavior.scaleUp").cloned().unwrap_or_default(),
             down: autoscaler.get("spec.behavior.scaleDown").cloned().unwrap_or_default(),
@@ -162,6 +162,8 @@ fn allowed_change(
             values_in_window(&history.changes, policy["periodSeconds"].as_u64().unwrap_or(0), now).sum();
         let value = policy["value"].as_i64().unwrap_or(0);
         let per_period = match policy["type"].as_str() {
+            // No percentage of zero would let the target wake.
+            Some("Percent") if current == 0 => 1 + sign * net_change,
             Some("Percent") => (current - net_change).max(0).saturating_mul(value).saturating_add(99) / 100,
             _ => value,
         };

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use api_kinds::FeatureGate;
 use api_machinery::{Document, Gvr, LabelSelector, Object, Status};
 use api_reconcile::{ReconcileAction, ReconcilePlan};
 use base_clock::rfc3339;
@@ -35,6 +36,8 @@ const MAX_SELECTOR_BYTES: usize = 2048;
 
 const ABLE_TO_SCALE: &str = "AbleToScale";
 const SCALING_ACTIVE: &str = "ScalingActive";
+/// Tells a target that the autoscaler has scaled to zero from one that a user has turned off.
+const SCALED_TO_ZERO: &str = "ScaledToZero";
 
 /// The request that is in flight.
 #[derive(Default)]
@@ -117,7 +120,7 @@ impl<'a> HpaEvaluation<'a> {
                     pods: self.pods(),
                     spec_replicas: scale.spec.replicas.into(),
                     status_replicas: scale.status.replicas.into(),
-                    tolerance: ScalingBehavior::from_autoscaler(&self.object).tolerance(),
+                    tolerance: self.behavior().tolerance(),
                     now: self.now.wall,
                 };
                 proposals
@@ -163,11 +166,13 @@ impl<'a> HpaEvaluation<'a> {
     fn check_scale(&mut self, resource: Gvr, scale: Scale) {
         self.state.awaits_target_until = Duration::ZERO;
         let current = i64::from(scale.spec.replicas);
-        let behavior = ScalingBehavior::from_autoscaler(&self.object);
+        let behavior = self.behavior();
         self.state.history.seed(current, self.now.mono);
         self.record_scale(&scale);
 
-        if current == 0 {
+        let may_wake =
+            self.cache.version.has(FeatureGate::HpaScaleToZero) && self.object.is_true(SCALED_TO_ZERO);
+        if current == 0 && !may_wake {
             let message = "scaling is disabled since the replica count of the target is zero";
             self.set_condition(SCALING_ACTIVE, false, "ScalingDisabled", message);
             self.object.remove("status.currentMetrics");
@@ -295,7 +300,7 @@ impl<'a> HpaEvaluation<'a> {
             format!("the HPA was able to successfully calculate a replica count from {}", highest.source);
         self.set_condition(SCALING_ACTIVE, true, "ValidMetricFound", &message);
 
-        let behavior = ScalingBehavior::from_autoscaler(&self.object);
+        let behavior = self.behavior();
         let stable = behavior.stabilize(&mut self.state.history, current, highest.replicas, self.now.mono);
         self.set_condition(ABLE_TO_SCALE, true, stable.reason, stable.message);
         let limited = behavior.limit(&self.state.history, current, stable.replicas, self.now.mono);
@@ -320,6 +325,12 @@ impl<'a> HpaEvaluation<'a> {
             self.object.set("status.desiredReplicas", to);
             return self.finish();
         }
+        // The condition is stored first. If it were lost, the target would stay at zero forever.
+        if to == 0 {
+            self.set_scaled_to_zero(true);
+            self.plan.push(self.object.update_status());
+        }
+
         let object = Document::from_value(json!({
             "apiVersion": "autoscaling/v1", "kind": "Scale",
             "metadata": {
@@ -358,6 +369,7 @@ impl<'a> HpaEvaluation<'a> {
                 self.plan.push(self.object.normal_event("SuccessfulRescale", summary));
                 let message = format!("the HPA controller was able to update the target scale to {to}");
                 self.set_condition(ABLE_TO_SCALE, true, "SucceededRescale", &message);
+                self.set_scaled_to_zero(to == 0);
             }
         }
         self.finish();
@@ -386,6 +398,38 @@ impl<'a> HpaEvaluation<'a> {
             0 => drop(self.object.remove("status.currentReplicas")),
             replicas => self.object.set("status.currentReplicas", replicas),
         }
+
+        if scale.spec.replicas > 0 && self.object.is_true(SCALED_TO_ZERO) {
+            self.set_scaled_to_zero(false);
+        }
+        let generation = self.object.generation();
+        if generation > 0 && self.cache.version.has(FeatureGate::HpaGeneration) {
+            self.object.set("status.observedGeneration", generation);
+        }
+    }
+
+    fn set_scaled_to_zero(&mut self, is_zero: bool) {
+        if !self.cache.version.has(FeatureGate::HpaScaleToZero) {
+            if let Some(Value::Array(conditions)) = self.object.get_mut("status.conditions") {
+                conditions.retain(|condition| condition["type"] != SCALED_TO_ZERO);
+            }
+            return;
+        }
+
+        let (reason, message) = match is_zero {
+            true => (SCALED_TO_ZERO, "the HPA controller scaled the workload to zero"),
+            false => ("NotScaledToZero", "the HPA controller did not scale the workload to zero"),
+        };
+        self.set_condition(SCALED_TO_ZERO, is_zero, reason, message);
+    }
+
+    fn behavior(&self) -> ScalingBehavior {
+        let mut behavior = ScalingBehavior::from_autoscaler(&self.object);
+        // A rollback can leave a minimum of zero.
+        if !self.cache.version.has(FeatureGate::HpaScaleToZero) {
+            behavior.min = behavior.min.max(1);
+        }
+        behavior
     }
 
     fn metric(&self, index: usize) -> Option<MetricSpec<'_>> {
@@ -401,10 +445,7 @@ impl<'a> HpaEvaluation<'a> {
     }
 
     fn set_condition(&mut self, kind: &str, is_true: bool, reason: &str, message: &str) {
-        let mut conditions = self.object.get_array("status.conditions").to_vec();
-        let status = if is_true { "True" } else { "False" };
-        convert::set_condition(&mut conditions, kind, status, reason, message, self.now.wall, false);
-        self.object.set("status.conditions", conditions);
+        self.object.set_condition(kind, is_true, reason, message, self.now.wall);
     }
 
     fn warn(&mut self, reason: &'static str, message: &str) {

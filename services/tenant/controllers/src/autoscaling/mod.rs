@@ -7,9 +7,7 @@
 //! events.
 //!
 //! Upstream: `pkg/controller/podautoscaler`; "Horizontal Pod Autoscaling" in the Kubernetes documentation;
-//! KEP-853 (behavior), KEP-1610 (container metrics), KEP-4951 (tolerance).
-//!
-//! Not here: scaling to zero, which is alpha.
+//! KEP-853 (behavior), KEP-1610 (container metrics), KEP-4951 (tolerance), KEP-2021 (scaling to zero).
 
 mod behavior;
 mod evaluation;

@@ -150,6 +150,9 @@ impl ScaleTarget<'_> {
 
     /// Computes the replica count for a single value that should equal `target`.
     pub fn replicas_for_value(&self, value: i64, target: i64) -> Result<i64, String> {
+        if self.spec_replicas == 0 {
+            return Ok(scaled_replicas(1, value, target));
+        }
         if self.is_within_tolerance(value, target) {
             return Ok(self.spec_replicas);
         }

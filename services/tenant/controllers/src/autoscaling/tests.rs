@@ -57,7 +57,7 @@ fn respond(fixture: &mut ControllerFixture<HpaController>, name: &str, metrics: 
 /// Runs one evaluation. Returns the target's replica count and the reasons of the conditions.
 fn evaluate(fixture: &mut ControllerFixture<HpaController>, metrics: &[Value]) -> (i64, String) {
     respond(fixture, "a", metrics);
-    if fixture.reconcile(res::AUTOSCALERS, "a").starts_with("update deployments/scale") {
+    if fixture.reconcile(res::AUTOSCALERS, "a").contains("update deployments/scale") {
         fixture.reconcile(res::AUTOSCALERS, "a");
     }
     let conditions = &fixture.read(res::AUTOSCALERS, "a")["status"]["conditions"];
@@ -315,4 +315,41 @@ fn rejects_oversized_selector() {
     fixture.controller.on_result(&fixture.key(res::AUTOSCALERS, "a"), &result);
     fixture.reconcile(res::AUTOSCALERS, "a");
     fixture.assert_event("InvalidSelector: the selector is longer");
+}
+
+#[test]
+fn only_a_target_that_the_autoscaler_scaled_to_zero_is_woken() {
+    let total =
+        json!({"type": "External", "external": {"metric": {"name": "queue"}, "target": {"value": "1"}}});
+    for metric in [queue(), total] {
+        let mut fixture = setup(2, json!({"minReplicas": 0, "metrics": [metric]})).in_version(37);
+        for (length, reason) in [(0, " ScaledToZero"), (0, " ScaledToZero"), (3, " NotScaledToZero")] {
+            fixture.advance(15);
+            let (replicas, reasons) = evaluate(&mut fixture, &[values(&[length])]);
+            assert!(replicas == length && reasons.ends_with(reason), "{replicas} {reasons}");
+        }
+
+        fixture.edit(res::DEPLOYMENTS, "web", json!({"spec": {"replicas": 0}}));
+        fixture.advance(15);
+        let (replicas, reasons) = evaluate(&mut fixture, &[]);
+        assert!(replicas == 0 && reasons.contains("ScalingDisabled"), "{replicas} {reasons}");
+    }
+}
+
+#[test]
+fn a_target_keeps_its_pods_until_the_condition_is_stored() {
+    let mut fixture = setup(2, json!({"minReplicas": 0, "metrics": [queue()]})).in_version(37);
+    respond(&mut fixture, "a", &[values(&[0])]);
+    fixture.reject_next("update", res::AUTOSCALERS);
+    assert!(fixture.reconcile(res::AUTOSCALERS, "a").contains("failed 403"));
+    assert_eq!(fixture.read(res::DEPLOYMENTS, "web")["spec"]["replicas"], 2);
+}
+
+#[test]
+fn zero_replicas_and_the_observed_generation_need_37() {
+    for (minor, replicas, generation) in [(36, 1, Value::Null), (37, 0, json!(1))] {
+        let mut fixture = setup(2, json!({"minReplicas": 0, "metrics": [queue()]})).in_version(minor);
+        assert_eq!(evaluate(&mut fixture, &[values(&[0])]).0, replicas);
+        assert_eq!(fixture.read(res::AUTOSCALERS, "a")["status"]["observedGeneration"], generation);
+    }
 }

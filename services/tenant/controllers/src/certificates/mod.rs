@@ -7,7 +7,9 @@
 //!
 //! Upstream: `pkg/controller/certificates`.
 
+pub(crate) mod pod_requests;
 mod policy;
+pub(crate) mod trust_bundle;
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;

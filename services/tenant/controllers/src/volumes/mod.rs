@@ -13,6 +13,7 @@ pub(crate) mod ephemeral;
 pub(crate) mod expansion;
 pub(crate) mod local_path;
 pub(crate) mod protection;
+pub(crate) mod unused;
 
 use api_machinery::{Document, Object};
 use serde_json::{Value, json};

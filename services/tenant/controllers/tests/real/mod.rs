@@ -109,7 +109,8 @@ async fn start_on(
     let stop = CancellationToken::new();
     let control_plane = plane.clone();
     let api_for = move |component: &str| control_plane.client(tenant_controllers::identity(component), None);
-    let scheduler = tenant_scheduler::SchedulerOptions { holder: "cell-1".to_owned() };
+    let scheduler =
+        tenant_scheduler::SchedulerOptions { holder: "cell-1".to_owned(), version: Default::default() };
     tokio::spawn(Scheduler::run(api_for("kube-scheduler"), clock.clone(), scheduler, stop.clone()));
     let mut config = tenant_controllers::ControllerManagerConfig::new("cell-1", pki.ca_pem());
     config.token_signer =

@@ -3,10 +3,11 @@
 //! Upstream: `pkg/registry/autoscaling/horizontalpodautoscaler/strategy.go` and
 //! `pkg/apis/autoscaling/validation/validation.go`.
 
+use api_kinds::FeatureGate;
 use api_machinery::{Document, Quantity};
 use serde_json::{Value, json};
 
-use crate::strategy::{Strategy, WriteContext};
+use crate::strategy::{Strategy, WriteContext, WriteScope};
 use crate::validation::cursor::{ErrorList, FieldCursor};
 use crate::validation::{names, resources};
 
@@ -45,19 +46,38 @@ impl Strategy for HpaStrategy {
             }
         }
     }
-    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
+    fn prepare_for_create(&self, write_ctx: &WriteContext<'_>, new: &mut Document) {
         new.set("status", json!({"desiredReplicas": 0}));
+        if write_ctx.emulation_version.has(FeatureGate::HpaGeneration) {
+            new.set_generation(1);
+        }
     }
-    fn validate(&self, new: &Document) -> ErrorList {
-        validate(new, None)
+    fn prepare_for_update(&self, write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        if write_ctx.emulation_version.has(FeatureGate::HpaGeneration) && new.spec() != old.spec() {
+            new.set_generation(old.generation() + 1);
+        }
     }
-    fn validate_update(&self, new: &Document, old: &Document) -> ErrorList {
-        validate(new, Some(old))
+    fn validate_in_context(
+        &self,
+        write_ctx: &WriteContext<'_>,
+        new: &Document,
+        old: Option<&Document>,
+        write: WriteScope,
+    ) -> ErrorList {
+        match write {
+            WriteScope::Object => {
+                validate(new, old, write_ctx.emulation_version.has(FeatureGate::HpaScaleToZero))
+            }
+            WriteScope::Status => ErrorList::new(),
+        }
     }
     fn validate_status_update(&self, new: &Document, _old: &Document) -> ErrorList {
         let mut errors = ErrorList::new();
         for name in ["currentReplicas", "desiredReplicas"] {
             FieldCursor::top(new, "status").get(name).check_non_negative(&mut errors);
+        }
+        for condition in FieldCursor::top(new, "status").get("conditions").items() {
+            condition.get("observedGeneration").check_non_negative(&mut errors);
         }
         errors
     }
@@ -74,14 +94,14 @@ enum ApiVersionRule {
 }
 
 /// Validates an autoscaler. An invalid `apiVersion` or zero `minReplicas` is allowed if `old` already had it.
-fn validate(new: &Document, old: Option<&Document>) -> ErrorList {
+fn validate(new: &Document, old: Option<&Document>, can_scale_to_zero: bool) -> ErrorList {
     let spec = FieldCursor::top(new, "spec");
     let mut errors = ErrorList::new();
 
     let min = spec.get("minReplicas");
     let max = spec.get("maxReplicas");
-    // Upstream allows scaling to zero only behind a feature gate.
-    let lower_bound = i64::from(old.and_then(|old| old.get_i64("spec.minReplicas")) != Some(0));
+    let was_zero = old.and_then(|old| old.get_i64("spec.minReplicas")) == Some(0);
+    let lower_bound = if can_scale_to_zero || was_zero { 0 } else { 1 };
     if min.int().is_some_and(|count| count < lower_bound) {
         errors.push(min.invalid(format!("must be greater than or equal to {lower_bound}")));
     }

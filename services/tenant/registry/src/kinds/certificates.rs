@@ -217,7 +217,7 @@ fn check_certificate(encoded: &str) -> Result<(), String> {
 }
 
 /// Validates a signer name of the form `domain/path`. Both parts consist of dot-separated labels.
-fn check_signer(signer: &FieldCursor<'_>, errors: &mut ErrorList) {
+pub(super) fn check_signer(signer: &FieldCursor<'_>, errors: &mut ErrorList) {
     const MAX_BYTES: usize = 253 + 1 + 253 + 1 + 63;
     if !signer.require(errors) {
         return;

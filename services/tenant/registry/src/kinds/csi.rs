@@ -6,6 +6,7 @@
 
 use std::collections::HashSet;
 
+use api_kinds::FeatureGate;
 use api_machinery::{Document, FieldPath, Quantity};
 use serde_json::{Value, json};
 
@@ -57,8 +58,11 @@ pub(crate) fn validate_provisioner(cursor: &FieldCursor<'_>, errors: &mut ErrorL
     }
 }
 
-/// Belongs to a feature that is disabled in Kubernetes 1.36.
-const DISABLED_DRIVER_FIELD: &str = "spec.preventPodSchedulingIfMissing";
+fn default_scheduling_policy(write_ctx: &WriteContext<'_>, driver: &mut Document) {
+    if write_ctx.emulation_version.has(FeatureGate::VolumeLimitScaling) {
+        driver.set_default("spec.preventPodSchedulingIfMissing", false);
+    }
+}
 
 pub(crate) struct CsiDriverStrategy;
 
@@ -132,13 +136,11 @@ impl Strategy for CsiDriverStrategy {
         }
         errors
     }
-    fn prepare_for_create(&self, _write_ctx: &WriteContext<'_>, new: &mut Document) {
-        new.remove(DISABLED_DRIVER_FIELD);
+    fn prepare_for_create(&self, write_ctx: &WriteContext<'_>, new: &mut Document) {
+        default_scheduling_policy(write_ctx, new);
     }
-    fn prepare_for_update(&self, _write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
-        if old.get(DISABLED_DRIVER_FIELD).is_none() {
-            new.remove(DISABLED_DRIVER_FIELD);
-        }
+    fn prepare_for_update(&self, write_ctx: &WriteContext<'_>, new: &mut Document, old: &Document) {
+        default_scheduling_policy(write_ctx, new);
         // The generation starts at 0, because upstream does not set it on create.
         if new.spec() != old.spec() {
             new.set_generation(old.generation() + 1);

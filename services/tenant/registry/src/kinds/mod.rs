@@ -27,6 +27,7 @@ pub(crate) mod namespace;
 pub(crate) mod networking;
 pub(crate) mod node;
 pub(crate) mod pod;
+pub(crate) mod pod_certificates;
 pub(crate) mod pod_defaults;
 pub(crate) mod policies;
 pub(crate) mod policy;
@@ -37,6 +38,8 @@ pub(crate) mod service;
 pub(crate) mod service_allocation;
 mod service_families;
 pub(crate) mod storage;
+mod storage_migration;
+pub(crate) mod trust_bundles;
 pub(crate) mod webhooks;
 
 /// Returns the strategy of a built-in resource. It is chosen by the storage resource, so all versions behave
@@ -71,6 +74,9 @@ pub(crate) fn strategy(resource: &ResourceInfo) -> &'static dyn Strategy {
         ("rbac.authorization.k8s.io", "roles" | "clusterroles") => &rbac::RoleStrategy,
         ("rbac.authorization.k8s.io", "rolebindings" | "clusterrolebindings") => &rbac::RoleBindingStrategy,
         ("certificates.k8s.io", "certificatesigningrequests") => &certificates::CsrStrategy,
+        ("certificates.k8s.io", "clustertrustbundles") => &trust_bundles::TrustBundleStrategy,
+        ("certificates.k8s.io", "podcertificaterequests") => &pod_certificates::PodCertificateStrategy,
+        ("storagemigration.k8s.io", "storageversionmigrations") => &storage_migration::MigrationStrategy,
         ("scheduling.k8s.io", "priorityclasses") => &scheduling::PriorityClassStrategy,
         ("", "persistentvolumes") => &storage::PersistentVolumeStrategy,
         ("", "persistentvolumeclaims") => &storage::PvcStrategy,
@@ -94,6 +100,7 @@ pub(crate) fn strategy(resource: &ResourceInfo) -> &'static dyn Strategy {
         ("resource.k8s.io", "resourceclaimtemplates") => &devices::ResourceClaimTemplateStrategy,
         ("resource.k8s.io", "deviceclasses") => &devices::DeviceClassStrategy,
         ("resource.k8s.io", "resourceslices") => &devices::ResourceSliceStrategy,
+        ("resource.k8s.io", "devicetaintrules") => &devices::DeviceTaintRuleStrategy,
         ("autoscaling", "horizontalpodautoscalers") => &autoscaling::HpaStrategy,
         ("admissionregistration.k8s.io", "validatingwebhookconfigurations") => {
             &webhooks::WebhookConfigStrategy { mutating: false }

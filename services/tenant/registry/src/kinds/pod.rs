@@ -173,7 +173,7 @@ fn merge_into_selector(term: &mut Map<String, Value>, labels: &std::collections:
     }
 }
 
-/// Drops the status fields of features that are disabled in Kubernetes 1.36.
+/// Drops the status fields of features that are disabled in all versions.
 fn drop_disabled_status(pod: &mut Document) {
     pod.remove("status.nodeAllocatableResourceClaimStatuses");
     for list in

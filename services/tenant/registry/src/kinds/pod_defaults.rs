@@ -379,11 +379,10 @@ fn tag_is_latest(image: &str) -> bool {
 
 // ---- fields of disabled features ----
 
-/// Drops the fields of features that are disabled in Kubernetes 1.36 from the pod spec at `path`. Fields that
+/// Drops the fields of features that are disabled in all versions from the pod spec at `path`. Fields that
 /// `old` already uses are kept, because it may come from a cluster with the feature enabled.
 pub(crate) fn drop_disabled(new: &mut Document, old: Option<&Document>, path: &str) {
     const SIGNAL: &str = "stopSignal";
-    const PROJECTIONS: [&str; 2] = ["clusterTrustBundle", "podCertificate"];
     let old_spec = old.and_then(|old| old.get(path)).unwrap_or(&Value::Null);
     let Some(Value::Object(spec)) = new.get_mut(path) else { return };
 
@@ -404,21 +403,6 @@ pub(crate) fn drop_disabled(new: &mut Document, old: Option<&Document>, path: &s
                 && lifecycle.is_empty()
             {
                 container.remove("lifecycle");
-            }
-        }
-    }
-
-    let old_sources =
-        || list("volumes").iter().filter_map(|volume| volume["projected"]["sources"].as_array());
-    for kind in PROJECTIONS {
-        if old_sources().flatten().any(|source| !source[kind].is_null()) {
-            continue;
-        }
-        for volume in objects_mut(spec.get_mut("volumes")) {
-            if let Some(Value::Object(projected)) = volume.get_mut("projected") {
-                objects_mut(projected.get_mut("sources")).for_each(|source| {
-                    source.remove(kind);
-                });
             }
         }
     }

@@ -4,6 +4,8 @@
 
 use std::collections::HashSet;
 
+use api_machinery::Document;
+
 use super::cursor::{ErrorList, FieldCursor};
 use super::names;
 
@@ -45,6 +47,11 @@ pub(crate) fn validate(conditions: &FieldCursor<'_>, errors: &mut ErrorList) {
             errors.push(message.field.too_long(MAX_MESSAGE_BYTES));
         }
     }
+}
+
+pub(crate) fn is_true(object: &Document, kind: &str) -> bool {
+    let mut conditions = object.get_array("status.conditions").iter();
+    conditions.any(|condition| condition["type"] == kind && condition["status"] == "True")
 }
 
 fn is_reason(text: &str) -> bool {

@@ -14,6 +14,7 @@ use super::volume_sources::{
 };
 use super::{containers, meta, names};
 use crate::kinds::storage::validate_claim_spec;
+use crate::kinds::{pod_certificates, trust_bundles};
 
 /// Maximum number of volumes. This limit is not upstream's. The scheduler compares them with the volumes of
 /// all pods on a node.
@@ -181,7 +182,8 @@ fn validate_volume_source(volume: &FieldCursor<'_>, owner: SpecOwner<'_>, errors
 }
 
 fn validate_projected(projected: &FieldCursor<'_>, errors: &mut ErrorList) {
-    const KINDS: [&str; 4] = ["configMap", "downwardAPI", "secret", "serviceAccountToken"];
+    const KINDS: [&str; 6] =
+        ["clusterTrustBundle", "configMap", "downwardAPI", "podCertificate", "secret", "serviceAccountToken"];
     validate_file_mode(&projected.get("defaultMode"), errors);
 
     let mut paths = HashSet::new();
@@ -230,10 +232,34 @@ fn validate_projected(projected: &FieldCursor<'_>, errors: &mut ErrorList) {
             }
         }
 
+        for path in validate_certificate_sources(&source, errors) {
+            validate_file_path(&path, errors);
+            if !paths.insert(path.text()) {
+                errors.push(projected.field.invalid(path.text(), "conflicting duplicate paths"));
+            }
+        }
+
         if KINDS.iter().filter(|kind| source.get(kind).is_set()).count() > 1 {
             errors.push(source.forbidden("may not specify more than 1 volume type per source"));
         }
     }
+}
+
+/// Validates a trust bundle or a pod certificate, and returns the paths of their files.
+fn validate_certificate_sources<'a>(
+    source: &FieldCursor<'a>,
+    errors: &mut ErrorList,
+) -> Vec<FieldCursor<'a>> {
+    let mut paths = Vec::new();
+    let bundle = source.get("clusterTrustBundle");
+    if bundle.is_set() {
+        paths.push(trust_bundles::validate_projection(&bundle, errors));
+    }
+    let certificate = source.get("podCertificate");
+    if certificate.is_set() {
+        paths.extend(pod_certificates::validate_projection(&certificate, errors));
+    }
+    paths
 }
 
 fn validate_file_mode(mode: &FieldCursor<'_>, errors: &mut ErrorList) {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_kinds::FeatureGate;
 use api_machinery::steps::{self, Interrupted};
 use api_reconcile::{EventText, InvolvedObject};
 use api_scheduling::{
@@ -78,7 +79,10 @@ impl Scheduler {
             needed.push(WatchedResource::Devices(DeviceKind::Classes));
         }
         if self.needs_devices(pod) {
-            needed.extend(DeviceKind::ALL.map(WatchedResource::Devices));
+            needed.extend(DeviceKind::REQUIRED.map(WatchedResource::Devices));
+            if self.version.has(FeatureGate::DraDeviceTaintRules) {
+                needed.push(WatchedResource::Devices(DeviceKind::TaintRules));
+            }
         }
         let mut all_synced = true;
         for source in needed {

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_kinds::{EmulationVersion, FeatureGate};
 use api_reconcile::{EventText, InvolvedObject, PlanLimiter, SCHEDULER_BACKOFF};
 use api_scheduling::{PodInfo, SchedulerConfiguration};
 use base_clock::SharedClock;
@@ -35,6 +36,8 @@ const RECORDING_TIME_SLICE: Duration = Duration::from_millis(1);
 pub struct SchedulerOptions {
     /// The leader's identity, written to the Lease in `kube-system`.
     pub holder: String,
+    /// The version of Kubernetes whose behavior the scheduler has.
+    pub version: EmulationVersion,
 }
 
 /// The pod scheduler of one cluster. Start it with [`Scheduler::run`].
@@ -42,6 +45,7 @@ pub struct Scheduler {
     api: SharedApi,
     clock: SharedClock,
     holder: String,
+    version: EmulationVersion,
     configuration: SchedulerConfiguration,
     informers: InformerSet,
     state: SchedulerState,
@@ -80,6 +84,7 @@ impl Scheduler {
                 api,
                 clock,
                 holder: config.holder,
+                version: config.version,
                 configuration: SchedulerConfiguration::default(),
                 informers: InformerSet::default(),
                 state: SchedulerState::default(),
@@ -93,6 +98,8 @@ impl Scheduler {
                 lease_renewed: None,
                 decisions: 0,
             };
+            scheduler.state.cluster.storage.scores_capacity =
+                config.version.has(FeatureGate::StorageCapacityScoring);
             base_fair_cpu::batch_each_poll(scheduler.serve(&stop)).await;
         })
     }

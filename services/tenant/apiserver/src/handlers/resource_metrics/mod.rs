@@ -1,4 +1,4 @@
-//! Built-in `metrics.k8s.io/v1beta1`, so that `kubectl top` and autoscalers work without metrics-server.
+//! Built-in `metrics.k8s.io`, so that `kubectl top` and autoscalers work without metrics-server.
 //!
 //! Kubelets are scraped on demand (`scrape`). Only existing objects are reported, and a pod's metrics are
 //! accepted only from the node that it is bound to. This API has no APIService object, so a tenant can
@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::iter::once;
 use std::sync::{Arc, LazyLock};
 
-use api_kinds::{ResourceInfo, kinds};
+use api_kinds::{EmulationVersion, ResourceInfo, kinds};
 use api_machinery::{Gvk, Gvr, Object, Status};
 use base_clock::rfc3339;
 use futures::StreamExt;
@@ -34,19 +34,19 @@ use crate::request::options;
 use crate::transport::body::{self, Response};
 
 pub const GROUP: &str = "metrics.k8s.io";
-const VERSION: &str = "v1beta1";
-const API_VERSION: &str = "metrics.k8s.io/v1beta1";
 /// Kubelets do not report the window over which they average CPU usage. This is their housekeeping interval.
 const WINDOW: &str = "10s";
 /// Number of objects processed before yielding the CPU to other clusters.
 const OBJECTS_PER_YIELD: usize = 128;
 
-/// Discovery information for `nodes` and `pods`.
-pub static RESOURCES: LazyLock<[ResourceInfo; 2]> = LazyLock::new(|| {
-    [("nodes", "NodeMetrics", false), ("pods", "PodMetrics", true)].map(|(plural, kind, namespaced)| {
+/// Discovery information for `nodes` and `pods`. The two API versions have the same fields.
+static RESOURCES: LazyLock<[ResourceInfo; 4]> = LazyLock::new(|| {
+    [("v1", "nodes"), ("v1", "pods"), ("v1beta1", "nodes"), ("v1beta1", "pods")].map(|(version, plural)| {
+        let namespaced = plural == "pods";
+        let kind = if namespaced { "PodMetrics" } else { "NodeMetrics" };
         ResourceInfo {
-            gvr: Gvr::new(GROUP, VERSION, plural),
-            gvk: Gvk::new(GROUP, VERSION, kind),
+            gvr: Gvr::new(GROUP, version, plural),
+            gvk: Gvk::new(GROUP, version, kind),
             list_kind: "".into(),
             singular: "".into(),
             short_names: Vec::new(),
@@ -55,19 +55,24 @@ pub static RESOURCES: LazyLock<[ResourceInfo; 2]> = LazyLock::new(|| {
             verbs: vec!["get".into(), "list".into()],
             subresources: Vec::new(),
             collection: "".into(),
-            storage: Gvr::new(GROUP, VERSION, plural),
+            storage: Gvr::new(GROUP, version, plural),
             storage_hash_gvk: None,
             message: kinds().custom(),
         }
     })
 });
 
+pub fn served_resources(version: EmulationVersion) -> impl Iterator<Item = &'static ResourceInfo> {
+    RESOURCES.iter().filter(move |resource| version.serves(&resource.gvr))
+}
+
 /// Returns the metrics resource that `target` names, if any.
-pub fn find(target: &ResourcePath) -> Option<&'static ResourceInfo> {
-    if target.group != GROUP || target.version != VERSION {
+pub fn find(version: EmulationVersion, target: &ResourcePath) -> Option<&'static ResourceInfo> {
+    if target.group != GROUP {
         return None;
     }
-    RESOURCES.iter().find(|resource| resource.gvr.resource == target.resource)
+    served_resources(version)
+        .find(|resource| resource.gvr.version == target.version && resource.gvr.resource == target.resource)
 }
 
 pub async fn handle(
@@ -161,7 +166,8 @@ fn metrics_item(
     negotiated: NegotiatedFormat,
 ) -> Option<Value> {
     let header = &object.header;
-    let mut item = json!({"kind": resource.gvk.kind, "apiVersion": API_VERSION, "window": WINDOW});
+    let mut item =
+        json!({"kind": resource.gvk.kind, "apiVersion": resource.gvk.api_version(), "window": WINDOW});
     let mut metadata = json!({"name": header.name, "labels": header.labels.to_map()});
 
     let total = match &header.namespace {
@@ -204,7 +210,8 @@ fn list_head(resource: &ResourceInfo, negotiated: NegotiatedFormat) -> String {
     let kind = &resource.gvk.kind;
     match negotiated.representation {
         Representation::Object => {
-            format!(r#"{{"kind":"{kind}List","apiVersion":"{API_VERSION}","metadata":{{}},"items":["#)
+            let api_version = resource.gvk.api_version();
+            format!(r#"{{"kind":"{kind}List","apiVersion":"{api_version}","metadata":{{}},"items":["#)
         }
         Representation::PartialMetadata => {
             format!(r#"{{"kind":"PartialObjectMetadataList",{meta},"items":["#)

@@ -47,3 +47,46 @@ fn keeps_stored_versions_if_migration_fails() {
         assert!(fixture.events[0].starts_with("StorageVersionMigrationFailed"));
     }
 }
+
+/// Creates the StorageVersionMigration `m`, and lets it start.
+fn start_migration(group: &str, plural: &str) -> ControllerFixture<StorageMigrationController> {
+    let mut fixture = setup("false").in_version(37);
+    fixture.put(res::MIGRATIONS, "m", json!({"spec": {"resource": {"group": group, "resource": plural}}}));
+    fixture.reconcile_until_idle();
+    fixture
+}
+
+fn state(fixture: &ControllerFixture<StorageMigrationController>) -> String {
+    let conditions = &fixture.read(res::MIGRATIONS, "m")["status"]["conditions"];
+    let current = conditions.as_array().unwrap().iter().filter(|condition| condition["status"] == "True");
+    current.filter_map(|condition| condition["type"].as_str()).collect()
+}
+
+#[test]
+fn a_migration_drops_the_old_versions_only_if_it_succeeds() {
+    for (outcome, stored) in [("Succeeded", json!(["v1"])), ("Failed", json!(["v0", "v1"]))] {
+        let mut fixture = start_migration("batch", "jobs");
+        assert_eq!(state(&fixture), "Running");
+        if outcome == "Failed" {
+            fixture.reject_next("patch", res::JOBS);
+        }
+
+        fixture.advance(70);
+        assert!(fixture.reconcile(res::MIGRATIONS, "m").starts_with(MIGRATES));
+        fixture.reconcile(res::MIGRATIONS, "m");
+        assert_eq!(state(&fixture), outcome);
+        assert_eq!(fixture.read(res::DEFINITIONS, NAME)["status"]["storedVersions"], stored);
+    }
+}
+
+#[test]
+fn a_built_in_resource_migrates_at_once_and_an_unknown_one_fails_after_a_minute() {
+    assert_eq!(state(&start_migration("", "secrets")), "Succeeded");
+
+    let mut fixture = start_migration("", "nothings");
+    for (seconds, expected) in [(59, "Running"), (1, "Failed")] {
+        fixture.advance(seconds);
+        fixture.reconcile(res::MIGRATIONS, "m");
+        assert_eq!(state(&fixture), expected);
+    }
+}

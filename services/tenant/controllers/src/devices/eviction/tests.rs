@@ -1,5 +1,5 @@
 use super::*;
-use crate::catalog::res::{PODS, RESOURCE_CLAIMS, RESOURCE_SLICES};
+use crate::catalog::res::{DEVICE_TAINT_RULES, PODS, RESOURCE_CLAIMS, RESOURCE_SLICES};
 use crate::test_fixture::{ControllerFixture, timestamp_at};
 
 const EVICTED: &str = "patch pods/status p, delete pods p";
@@ -54,4 +54,38 @@ fn eviction_resumes_after_failure_and_happens_once() {
     assert_eq!(fixture.reconcile_without_sync(RESOURCE_CLAIMS, "c"), "");
     fixture.remove(RESOURCE_SLICES, "a");
     assert!(fixture.controller.slices.is_empty());
+}
+
+#[test]
+fn a_rule_evicts_the_users_of_its_devices_and_reports_that() {
+    let for_a_minute = json!([{"operator": "Exists", "tolerationSeconds": 60}]);
+    let prediction = "NoEffect: 1 published device selected. 1 allocated device selected. 1 pod would be";
+    for (minor, selector, effect, tolerations, expected) in [
+        (37, json!({}), "NoExecute", json!([]), "Completed: 1 pod evicted"),
+        (37, json!({"driver": "x.io", "device": "gpu"}), "NoExecute", json!([]), "Completed"),
+        (37, json!({"driver": "x.io", "pool": "other"}), "NoExecute", json!([]), "NotStarted"),
+        (37, Value::Null, "NoExecute", json!([]), "NotStarted"),
+        (37, json!({}), "NoExecute", for_a_minute, "PodsPendingEviction: 1 pod needs"),
+        (37, json!({}), "NoSchedule", json!([]), "OtherEffect"),
+        (37, json!({}), "None", json!([]), prediction),
+        (36, json!({}), "NoExecute", json!([]), ": "),
+    ] {
+        let mut fixture = using(tolerations).in_version(minor);
+        fixture.edit(
+            PODS,
+            "p",
+            json!({"spec": {"resourceClaims": [{"name": "c", "resourceClaimName": "c"}]}}),
+        );
+        fixture.put(RESOURCE_SLICES, "a", slice(1, "gpu", "None"));
+        let taint = json!({"key": "repair", "effect": effect, "timeAdded": timestamp_at(0)});
+        fixture.put(DEVICE_TAINT_RULES, "r", json!({"spec": {"deviceSelector": selector, "taint": taint}}));
+        fixture.reconcile_until_idle();
+
+        let condition = &fixture.read(DEVICE_TAINT_RULES, "r")["status"]["conditions"][0];
+        let reported = format!("{}: {}", text(&condition["reason"]), text(&condition["message"]));
+        assert!(reported.starts_with(expected), "{selector} {effect}: {reported}");
+        let pod = fixture.read(PODS, "p");
+        let is_evicted = pod.is_null() || pod["metadata"]["deletionTimestamp"].is_string();
+        assert_eq!(is_evicted, expected.starts_with("Completed"), "{selector} {effect}");
+    }
 }

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use api_kinds::FeatureGate;
 use api_machinery::{Document, FieldPath};
 use serde_json::Value;
 use tenant_client::{AuthorizationTarget, RequestAttributes, UserInfo};
@@ -236,7 +237,7 @@ pub(super) fn authorize(write_ctx: &WriteContext<'_>, new: &Document, old: &Docu
         errors.extend(validate_admin_namespace(write_ctx, new, &field));
     }
 
-    if !write_ctx.emulation_version.has_granular_claim_authorization() {
+    if !write_ctx.emulation_version.has(FeatureGate::DraResourceClaimGranularStatusAuthorization) {
         return errors;
     }
 

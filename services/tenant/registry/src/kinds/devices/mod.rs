@@ -1,5 +1,5 @@
 //! The strategies of DeviceClasses, ResourceClaims and ResourceClaimTemplates (`resource.k8s.io`), with the
-//! feature gates that are enabled in 1.36.
+//! feature gates that are enabled by default.
 //!
 //! ResourceSlices are in `slices`, and the status of a claim is in `allocation`.
 //!
@@ -9,6 +9,7 @@
 
 mod allocation;
 mod slices;
+mod taint_rules;
 
 use std::collections::HashSet;
 
@@ -17,6 +18,7 @@ use api_machinery::{Document, FieldPath, Gvr};
 use serde_json::{Map, Value};
 
 pub(crate) use self::slices::ResourceSliceStrategy;
+pub(crate) use self::taint_rules::DeviceTaintRuleStrategy;
 use super::csi::validate_driver_name;
 use super::pod_defaults::{default_string, objects_mut};
 use crate::strategy::{GenerationPolicy, Strategy, WriteContext, WriteScope};

@@ -77,7 +77,7 @@ impl Strategy for ResourceSliceStrategy {
         )]
     }
     fn selectable_fields(&self) -> &'static [&'static str] {
-        &["spec.nodeName", "spec.driver"]
+        &["spec.nodeName", "spec.driver", "spec.pool.name"]
     }
 }
 
@@ -89,7 +89,7 @@ fn default_amounts(amounts: Option<&mut Value>) {
     }
 }
 
-/// Drops the fields of features that are disabled in Kubernetes 1.36, unless `old` uses them.
+/// Drops the fields of features that are disabled in all versions, unless `old` uses them.
 fn drop_disabled(new: &mut Document, old: Option<&Document>) {
     const MAPPINGS: &str = "nodeAllocatableResourceMappings";
     const LISTS: [&str; 4] = ["bools", "ints", "strings", "versions"];
@@ -275,11 +275,7 @@ fn check_device(
     let taints = device.get("taints");
     if old_device.is_none_or(|old_device| old_device.get("taints").value != taints.value) {
         for taint in items_up_to(&taints, MAX_TAINTS, errors) {
-            let key = taint.get("key");
-            let value = taint.get("value");
-            key.report_invalid(errors, names::qualified_name(key.text()));
-            value.report_invalid(errors, names::label_value(value.text()));
-            taint.get("effect").must_be_one_of(errors, &EFFECTS);
+            check_taint(&taint, errors);
         }
     }
 
@@ -301,6 +297,14 @@ fn check_device(
     }
 
     validate_binding_conditions(device, errors);
+}
+
+pub(super) fn check_taint(taint: &FieldCursor<'_>, errors: &mut ErrorList) {
+    let key = taint.get("key");
+    let value = taint.get("value");
+    key.report_invalid(errors, names::qualified_name(key.text()));
+    value.report_invalid(errors, names::label_value(value.text()));
+    taint.get("effect").must_be_one_of(errors, &EFFECTS);
 }
 
 fn check_counters(counters: &FieldCursor<'_>, errors: &mut ErrorList) {
