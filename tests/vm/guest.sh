@@ -279,6 +279,17 @@ first_boot() {
   expect Evicted status hog reason
   cp /root/node.yaml /var/lib/roadstead/node.yaml
 
+  step 'in 1.37, memory is reserved and throttled as the node is configured'
+  roadstead cluster upgrade shop --org acme --to 1.37 --yes
+  expect '^max$' kubectl exec web -- cat /sys/fs/cgroup/memory.high
+  echo 'pods: {memoryThrottlingFactor: 0.5, memoryReservationPolicy: TieredReservation}' >>/var/lib/roadstead/node.yaml
+  systemctl restart roadstead-node
+  pod tiered Never '{requests: {memory: 32Mi}, limits: {memory: 96Mi}}' 'exec sleep 9999'
+  expect '^33554432$' kubectl exec tiered -- cat /sys/fs/cgroup/memory.low
+  expect '^67108864$' kubectl exec tiered -- cat /sys/fs/cgroup/memory.high
+  kubectl delete pod tiered
+  cp /root/node.yaml /var/lib/roadstead/node.yaml
+
   step reboot
   touch /root/rebooted
   systemctl reboot

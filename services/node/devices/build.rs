@@ -1,4 +1,4 @@
-//! Generates the protocols of device plug-ins, DRA drivers and the PodResources API.
+//! Generates the protocols of device plug-ins, DRA drivers, the PodResources API and the Pods API.
 
 use std::path::PathBuf;
 
@@ -13,6 +13,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "dra/v1/plugin.proto",
         "drahealth/v1alpha1/health.proto",
         "podresources/v1/lister.proto",
+        "pods/v1alpha1/pods.proto",
     ]
     .map(|file| protos.join(file));
     for file in &files {

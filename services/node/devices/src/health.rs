@@ -15,8 +15,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::proto::dra::Device;
-use crate::proto::health::dra_resource_health_client::DraResourceHealthClient;
-use crate::proto::health::{Empty, Health, HealthReport};
+use crate::proto::v1alpha1::dra_resource_health_client::DraResourceHealthClient;
+use crate::proto::v1alpha1::{Empty, Health, HealthReport};
 
 /// A report is valid for this long unless it says otherwise. Matches upstream.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -148,7 +148,7 @@ impl HealthCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::health::DeviceName;
+    use crate::proto::v1alpha1::DeviceName;
 
     #[test]
     fn health_is_unknown_unless_reported_recently() {

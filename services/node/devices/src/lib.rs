@@ -28,8 +28,8 @@ pub mod proto {
     pub mod dra {
         tonic::include_proto!("k8s.io.kubelet.pkg.apis.dra.v1");
     }
-    /// The health API of DRA drivers.
-    pub mod health {
+    /// The health API of DRA drivers and the Pods API, whose packages have the same name.
+    pub mod v1alpha1 {
         tonic::include_proto!("v1alpha1");
     }
     /// The PodResources API.

@@ -69,7 +69,7 @@ impl DevicePluginManager {
         );
         let plugins = Arc::new(DevicePluginManager { dir, resources, names, tasks: tasks.clone() });
         let routes = Routes::new(RegistrationServer::new(RegistrationService(plugins.clone())));
-        crate::socket::start(plugins.dir.clone(), routes, tasks);
+        crate::socket::start(plugins.dir.clone(), "kubelet.sock", routes, tasks);
         Ok(plugins)
     }
 

@@ -1,4 +1,4 @@
-//! Serves gRPC on the kubelet's Unix sockets: device plug-in registrations and the PodResources API.
+//! Serves gRPC on the kubelet's Unix sockets: device plug-in registrations, the PodResources API and the Pods API.
 //!
 //! Most clients are written in Go and send the socket's path as `:authority`, which is invalid and which our
 //! HTTP/2 library rejects. No method needs a request header, so the headers of every request are only searched
@@ -44,7 +44,7 @@ struct KnownMethod {
     served_as: &'static str,
 }
 
-const METHODS: [KnownMethod; 5] = [
+const METHODS: [KnownMethod; 8] = [
     KnownMethod {
         path: "/v1beta1.Registration/Register",
         huffman_path: b"\x63\xb8\x63\x2a\x46\x15\xf6\x96\x63\x21\x36\x0d\x26\x3d\x4c\x6d\x2c\xc6\x42\x4b\x67",
@@ -69,18 +69,31 @@ const METHODS: [KnownMethod; 5] = [
     KnownMethod {
         path: "/v1alpha1.PodResourcesLister/List",
         huffman_path: b"\x63\xb8\x47\x45\x73\x8c\x2b\xeb\x3c\x9b\x4a\x83\xdb\x61\x0a\x8c\xe6\x42\x4b\x63\x19\xcc\x84\xff",
-        served_as: "/v1.PodResourcesLister/List",
+        served_as: "/v1.PodResourcesLister/List", },
+    KnownMethod {
+        path: "/v1alpha1.Pods/ListPods",
+        huffman_path: b"\x63\xb8\x47\x45\x73\x8c\x2b\xeb\x3c\x88\x63\x39\x90\x9d\x67\x91\x1f",
+        served_as: "/v1alpha1.Pods/ListPods",
+    },
+    KnownMethod {
+        path: "/v1alpha1.Pods/GetPod",
+        huffman_path: b"\x63\xb8\x47\x45\x73\x8c\x2b\xeb\x3c\x88\x63\x11\x53\xac\xf2\x7f",
+        served_as: "/v1alpha1.Pods/GetPod",
+    },
+    KnownMethod {
+        path: "/v1alpha1.Pods/WatchPods",
+        huffman_path: b"\x63\xb8\x47\x45\x73\x8c\x2b\xeb\x3c\x88\x63\x90\xd2\x49\xf5\x9e\x44\x7f",
+        served_as: "/v1alpha1.Pods/WatchPods",
     },
 ];
 
-/// Serves `routes` on `kubelet.sock` in `dir`, until `tasks` is stopped.
-pub fn start(dir: PathBuf, routes: Routes, tasks: &TaskGroup) {
-    tasks.spawn(serve(listen(&dir), dir, routes));
+/// Serves `routes` on the socket `name` in `dir`, until `tasks` is stopped.
+pub fn start(dir: PathBuf, name: &'static str, routes: Routes, tasks: &TaskGroup) {
+    tasks.spawn(serve(listen(&dir, name), dir, name, routes));
 }
 
-/// Binds `kubelet.sock` in `dir`. Removes all existing sockets first, which signals plug-ins to register
-/// again.
-fn listen(dir: &Path) -> io::Result<UnixListener> {
+/// Binds the socket. Removes all existing sockets in `dir` first, which signals plug-ins to register again.
+fn listen(dir: &Path, name: &str) -> io::Result<UnixListener> {
     fs::create_dir_all(dir)?;
     for entry in fs::read_dir(dir)?.flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_socket()) {
@@ -90,12 +103,12 @@ fn listen(dir: &Path) -> io::Result<UnixListener> {
     }
     // The directory's path may be too long for `bind`.
     let dir = fs::File::open(dir)?;
-    UnixListener::bind(format!("/proc/self/fd/{}/kubelet.sock", dir.as_raw_fd()))
+    UnixListener::bind(format!("/proc/self/fd/{}/{name}", dir.as_raw_fd()))
 }
 
 /// Serves connections, and retries if the socket could not be created. The kubelet must start on a full
 /// disk, because it is the component that frees disk space.
-async fn serve(mut bind_result: io::Result<UnixListener>, dir: PathBuf, routes: Routes) {
+async fn serve(mut bind_result: io::Result<UnixListener>, dir: PathBuf, name: &str, routes: Routes) {
     let listener = loop {
         match bind_result {
             Ok(listener) => break listener,
@@ -103,12 +116,12 @@ async fn serve(mut bind_result: io::Result<UnixListener>, dir: PathBuf, routes: 
                 tracing::warn!(
                     error = %base_error::chain(&error),
                     dir = %dir.display(),
-                    "failed to listen on kubelet.sock; will retry"
+                    "failed to listen on a socket of the kubelet; will retry"
                 )
             }
         }
         tokio::time::sleep(LISTEN_RETRY_INTERVAL).await;
-        bind_result = listen(&dir);
+        bind_result = listen(&dir, name);
     };
     let incoming = stream::poll_fn(|context| listener.poll_accept(context).map(Some));
     let handle_connection = |accepted: io::Result<(UnixStream, _)>| async {

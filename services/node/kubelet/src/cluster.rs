@@ -17,24 +17,27 @@ use futures::{StreamExt, TryStreamExt};
 use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{
-    ConfigMap, Node, NodeSelector, PersistentVolume, PersistentVolumeClaim, Pod, Secret, Service,
-    ServiceAccount,
+    ClusterTrustBundleProjection, ConfigMap, Node, NodeSelector, PersistentVolume, PersistentVolumeClaim,
+    Pod, PodCertificateProjection, Secret, Service, ServiceAccount,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::PostParams;
 use kube::runtime::{WatchStreamExt, reflector, watcher};
 use kube::{Api, Client};
-use node_volumes::{ServiceAccountToken, TokenParams, VolumeSources};
+use node_volumes::{PodCredential, ServiceAccountToken, TokenParams, VolumeSources};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::WithoutConditions;
+use crate::certificates::pod_credentials::{CredentialSource, PodCredentials};
+use crate::certificates::trust_bundles;
 
 pub struct ClusterCache {
     client: Client,
     clock: SharedClock,
     allocatable: BTreeMap<String, Quantity>,
     tokens: Mutex<HashMap<TokenParams, CachedToken>>,
+    credentials: PodCredentials,
     services: reflector::Store<Service>,
     node: watch::Sender<Option<Arc<Node>>>,
     node_deleted: Notify,
@@ -75,6 +78,7 @@ impl ClusterCache {
             clock,
             allocatable,
             tokens: Mutex::default(),
+            credentials: PodCredentials::default(),
             services,
             node: watch::Sender::default(),
             node_deleted: Notify::new(),
@@ -137,9 +141,10 @@ impl ClusterCache {
         self.read(namespace, name).await
     }
 
-    /// Drops the cached tokens of a deleted pod.
+    /// Drops the cached tokens and keys of a deleted pod.
     pub fn forget_pod(&self, uid: &str) {
         self.tokens.lock().retain(|params, _| params.pod_uid != uid);
+        self.credentials.forget_pod(uid);
     }
 
     async fn read<K>(&self, namespace: &str, name: &str) -> Result<Option<Arc<K>>, String>
@@ -183,6 +188,21 @@ impl VolumeSources for ClusterCache {
                 cached.map(|cached| cached.token).filter(|token| now < token.expires).ok_or(reason)
             }
         }
+    }
+
+    async fn trust_anchors(&self, source: &ClusterTrustBundleProjection) -> Result<String, String> {
+        trust_bundles::read(self.client.clone(), source).await
+    }
+
+    async fn pod_credential(
+        &self,
+        pod: &Pod,
+        id: &str,
+        projection: &PodCertificateProjection,
+    ) -> Result<PodCredential, String> {
+        let node = self.node.borrow().clone().ok_or("the Node is not known yet")?;
+        let source = CredentialSource { client: &self.client, node: &node, pod, id, projection };
+        self.credentials.get(&source, self.clock.now()).await.map_err(|error| format!("{error:#}"))
     }
 
     async fn claim(&self, namespace: &str, name: &str) -> Result<PersistentVolumeClaim, String> {
@@ -233,6 +253,7 @@ impl ClusterCache {
                     uid: Some(params.pod_uid.clone()),
                 }),
                 expiration_seconds: Some(params.lifetime_s),
+                ..TokenRequestSpec::default()
             }),
             ..TokenRequest::default()
         };

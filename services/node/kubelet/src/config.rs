@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{Pod, Taint};
 use tokio::sync::watch;
 
 /// The Kubernetes version that this kubelet is tested against. In an older cluster, it reports the cluster's version.
-pub const KUBELET_VERSION: &str = "v1.36.0";
+pub const KUBELET_VERSION: &str = "v1.37.0";
 
 /// The inputs of [`crate::Kubelet::run`]: the node's identity, paths, resources and settings.
 #[derive(Clone)]
@@ -98,6 +98,12 @@ pub struct PodSettings {
     /// other pulls.
     pub max_parallel_image_pulls: NonZeroUsize,
     pub swap_behavior: SwapBehavior,
+    /// A container is throttled above this fraction of the way from its memory request to its limit (KEP-2570).
+    /// Requires cgroup v2.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_throttling_factor: Option<serde_json::Number>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_reservation_policy: Option<MemoryReservationPolicy>,
     /// Containers without a seccomp profile get `RuntimeDefault` instead of `Unconfined` (KEP-2413).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub seccomp_default: bool,
@@ -131,12 +137,31 @@ impl PodSettings {
         self.cpu_cfs_quota == Some(false)
     }
 
+    pub(crate) fn throttling_factor(&self) -> Option<f64> {
+        self.memory_throttling_factor.as_ref()?.as_f64()
+    }
+
+    pub(crate) fn reserves_memory(&self) -> bool {
+        self.memory_reservation_policy == Some(MemoryReservationPolicy::TieredReservation)
+    }
+
     pub(crate) fn validate(&self) -> Result<(), &'static str> {
+        if self.throttling_factor().is_some_and(|factor| factor <= 0.0 || factor > 1.0) {
+            return Err("memoryThrottlingFactor must be above 0 and at most 1");
+        }
         match self.crash_loop_back_off.map(|settings| settings.max_container_restart_period.as_millis()) {
             None | Some(1000..=300_000) => Ok(()),
             Some(_) => Err("crashLoopBackOff.maxContainerRestartPeriod must be between 1s and 300s"),
         }
     }
+}
+
+/// Controls whether the kernel protects the memory that pods have requested (KEP-2570).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum MemoryReservationPolicy {
+    None,
+    /// The requests of Guaranteed pods are never reclaimed, and those of Burstable pods last. Requires cgroup v2.
+    TieredReservation,
 }
 
 /// Controls the use of swap by pods.
@@ -158,6 +183,8 @@ impl Default for PodSettings {
             pod_pids_limit: None,
             max_parallel_image_pulls: const { NonZeroUsize::new(4).unwrap() },
             swap_behavior: SwapBehavior::NoSwap,
+            memory_throttling_factor: None,
+            memory_reservation_policy: None,
             seccomp_default: false,
             single_process_oom_kill: false,
             cpu_cfs_quota: None,

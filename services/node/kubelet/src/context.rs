@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use api_helpers::QosClass;
 use base_net::tasks::TaskGroup;
 use k8s_openapi::api::core::v1::Pod;
 use node_runtime::{CriClient, RuntimeFeatures};
@@ -38,6 +39,8 @@ pub struct KubeletContext {
     pub hardware: Arc<HardwareManager>,
     pub cgroups: CgroupManager,
     pub pressure: PressureWatch,
+    /// Signals that a pod may have changed, or is gone.
+    pub pod_changes: tokio::sync::watch::Sender<()>,
     pub stats: StatsState,
     pub unused_images: parking_lot::Mutex<UnusedImages>,
     pub sandbox_settings: SandboxSettings,
@@ -78,13 +81,22 @@ impl KubeletContext {
             cgroup_v2: self.cgroups.is_v2(),
             swap_bytes: self.cgroups.limits_swap(pod).then_some(swap_bytes),
             single_process_oom_kill: self.config.pods.single_process_oom_kill,
+            reserves_memory: self.config.pods.reserves_memory(),
+            throttling_factor: self.config.pods.throttling_factor(),
+            allocatable_memory_bytes: self
+                .config
+                .machine
+                .capacity_for_pods(&self.config.capacity)
+                .memory_bytes,
             ignores_cpu_limits: self.config.pods.ignores_cpu_limits(),
         }
     }
 
-    /// Updates the CPU weights of the QoS cgroups for the node's current pods.
+    /// Updates the CPU weights and memory reservations of the QoS cgroups for the node's current pods.
     pub fn update_qos_weights(&self) -> std::io::Result<()> {
-        self.cgroups.set_qos_weights(self.ledger.burstable_cpu_millis())
+        let memory = |class| self.ledger.requested_by(class, "memory");
+        self.cgroups.reserve_memory(memory(QosClass::Guaranteed), memory(QosClass::Burstable))?;
+        self.cgroups.set_qos_weights(self.ledger.requested_by(QosClass::Burstable, "cpu"))
     }
 
     pub fn host_ips(&self) -> Vec<String> {

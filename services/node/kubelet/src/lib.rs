@@ -14,6 +14,7 @@
 //! `node-proxy`), the containerd process (`node-runtime`).
 
 mod admission;
+mod certificates;
 mod cluster;
 mod config;
 mod context;
@@ -59,8 +60,8 @@ use node_volumes::VolumeManager;
 use tokio::sync::{Semaphore, watch};
 
 pub use config::{
-    CrashLoopSettings, KUBELET_VERSION, KubeletConfig, NodeCapacity, PodAddressHook, PodSettings,
-    ServingConfig, SwapBehavior,
+    CrashLoopSettings, KUBELET_VERSION, KubeletConfig, MemoryReservationPolicy, NodeCapacity, PodAddressHook,
+    PodSettings, ServingConfig, SwapBehavior,
 };
 pub use lenient::WithoutConditions;
 pub use machine::MachineConfig;
@@ -140,6 +141,7 @@ impl Kubelet {
                 .map_err(|cause| KubeletError::Path { path, cause })?;
             image_access.keep_only(&present);
             let cgroups = CgroupManager::detect(&config.cgroup_root).map_err(KubeletError::Cgroups)?;
+            let cgroups = cgroups.with_memory_reservation(config.pods.reserves_memory());
             // This fails while pods of an earlier run use more than the limit. Eviction handles those.
             if let Err(error) = cgroups.limit_all_pods(&config.machine.capacity_for_pods(&config.capacity)) {
                 tracing::warn!(
@@ -183,6 +185,7 @@ impl Kubelet {
                 csi,
                 hardware,
                 pressure: Default::default(),
+                pod_changes: Default::default(),
                 stats: stats::StatsState::new(config.clock.now()),
                 unused_images: Default::default(),
                 cgroups,
@@ -211,6 +214,7 @@ impl Kubelet {
             tasks.spawn(kubelet.csi.clone().run(kubelet.hardware.clone()));
             tasks.spawn(hardware::run(kubelet.clone(), pods.clone()));
             hardware::pod_resources::start(&kubelet, pods.clone());
+            pods::local_api::start(pods.clone());
             tasks.spawn(storage::delete_local_paths(kubelet.clone()));
             tasks.spawn(storage::maintain_volumes(kubelet.clone(), pods.clone()));
             tasks.spawn(eviction::run(kubelet.clone(), pods.clone()));

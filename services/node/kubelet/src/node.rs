@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_kinds::FeatureGate;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::{
@@ -121,6 +122,9 @@ pub async fn run_status_updates(kubelet: Arc<KubeletContext>, kubelet_port: u16,
             let mut patch = status_patch(&status, addresses);
             let version = crate::version::fetch(&kubelet).await;
             patch["status"]["nodeInfo"]["kubeletVersion"] = json!(version);
+            if crate::version::parse(&version).has(FeatureGate::KubeletInUserNamespace) {
+                patch["status"]["nodeInfo"]["runningInUserNamespace"] = json!(is_in_user_namespace());
+            }
             for (name, amount) in extended {
                 patch["status"]["allocatable"][name] = json!(amount);
             }
@@ -294,6 +298,8 @@ async fn current_status(kubelet: &KubeletContext, kubelet_port: u16, now: Timest
                 .filter(|machine| machine.swap_total() > 0)
                 .map(|machine| NodeSwapStatus { capacity: i64::try_from(machine.swap_total()).ok() }),
             system_uuid: machine.id.clone(),
+            // It depends on the version, and is added together with that.
+            running_in_user_namespace: None,
         }),
         declared_features: Some(DECLARED_FEATURES.map(str::to_owned).to_vec()),
         features: Some(NodeFeatures {
@@ -470,6 +476,12 @@ fn image_list(mut images: Vec<Image>) -> Vec<ContainerImage> {
         ContainerImage { names: Some(names.collect()), size_bytes: i64::try_from(image.size).ok() }
     });
     named.take(MAX_STATUS_IMAGES).collect()
+}
+
+/// Only the initial user namespace maps all user IDs to themselves.
+fn is_in_user_namespace() -> bool {
+    std::fs::read_to_string("/proc/self/uid_map")
+        .is_ok_and(|map| map.split_whitespace().ne(["0", "0", "4294967295"]))
 }
 
 #[cfg(test)]

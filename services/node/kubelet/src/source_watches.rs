@@ -1,5 +1,5 @@
-//! Watches the ConfigMaps and Secrets that pods mount, and the ServiceAccounts of their tokens, so that their volumes
-//! follow changes.
+//! Watches the ConfigMaps, Secrets and ClusterTrustBundles that pods mount, and the ServiceAccounts of their tokens,
+//! so that their volumes follow changes.
 //!
 //! A watch only signals a change. The pod's worker then reads the objects from the API server, so there is
 //! no cache that could be stale. A node may not list these kinds, so each object has its own watch, which
@@ -14,6 +14,7 @@ use std::time::Duration;
 use base_net::tasks::TaskGroup;
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, ServiceAccount};
 use kube::core::PartialObjectMeta;
 use kube::runtime::watcher::Event;
@@ -37,6 +38,8 @@ enum SourceKind {
     ConfigMap,
     Secret,
     ServiceAccount,
+    /// All ClusterTrustBundles, with an empty name.
+    TrustBundles,
 }
 
 /// The kind, namespace and name of an object.
@@ -78,7 +81,8 @@ impl SourceWatches {
         let mut signals = self.signals.lock();
         let mut receivers = Vec::new();
         for (kind, name) in mounted_sources(pod) {
-            let key = (kind, pod.namespace().to_owned(), name.to_owned());
+            let namespace = if kind == SourceKind::TrustBundles { "" } else { pod.namespace() };
+            let key = (kind, namespace.to_owned(), name.to_owned());
             if let Some(signal) = signals.get(&key) {
                 receivers.push(signal.subscribe());
             } else if signals.len() < MAX_WATCHES {
@@ -97,6 +101,9 @@ impl SourceWatches {
         let mut changes = match kind {
             SourceKind::ConfigMap => {
                 changes(Api::<PartialObjectMeta<ConfigMap>>::namespaced(client, namespace), name)
+            }
+            SourceKind::TrustBundles => {
+                changes(Api::<PartialObjectMeta<ClusterTrustBundle>>::all(client), name)
             }
             SourceKind::Secret => {
                 changes(Api::<PartialObjectMeta<Secret>>::namespaced(client, namespace), name)
@@ -131,13 +138,15 @@ impl SourceWatches {
     }
 }
 
-/// Watches one object. Yields true for each change, and after each list, because the object may have changed
+/// Watches one object, or all if `name` is empty.
+/// Yields true for each change, and after each list, because the object may have changed
 /// between a pod's read and that list.
 fn changes<K>(api: Api<K>, name: &str) -> BoxStream<'static, bool>
 where
     K: kube::Resource + Clone + std::fmt::Debug + serde::de::DeserializeOwned + Send + 'static,
 {
-    let config = watcher::Config::default().fields(&format!("metadata.name={name}"));
+    let field_selector = (!name.is_empty()).then(|| format!("metadata.name={name}"));
+    let config = watcher::Config { field_selector, ..watcher::Config::default() };
     let is_change = |event: Result<Event<K>, watcher::Error>| {
         if let Err(error) = &event {
             tracing::debug!(error = %base_error::chain(error), "failed to watch a mounted object; restarting the watch");
@@ -163,6 +172,7 @@ fn mounted_sources(pod: &Pod) -> BTreeSet<(SourceKind, &str)> {
             sources
                 .extend(part.config_map.as_ref().map(|source| (SourceKind::ConfigMap, source.name.as_str())));
             sources.extend(part.secret.as_ref().map(|source| (SourceKind::Secret, source.name.as_str())));
+            sources.extend(part.cluster_trust_bundle.as_ref().map(|_| (SourceKind::TrustBundles, "")));
             if part.service_account_token.is_some() {
                 sources.extend(account.map(|name| (SourceKind::ServiceAccount, name)));
             }

@@ -3,6 +3,7 @@
 //! The kubelet asks before each report of its status. The control plane does not wait for that: when its version
 //! changes, it writes the new one into all Nodes that have the annotation [`FOLLOWS_CLUSTER_VERSION`].
 
+use api_kinds::EmulationVersion;
 use k8s_openapi::api::core::v1::Node;
 use serde::Deserialize;
 
@@ -48,6 +49,16 @@ pub fn reported(kubelet: &KubeletContext) -> String {
     let version_of = |node: &Node| Some(node.status.as_ref()?.node_info.as_ref()?.kubelet_version.clone());
     let version = kubelet.cluster.node().borrow().as_deref().and_then(version_of);
     version.filter(|version| !version.is_empty()).unwrap_or_else(|| OLDEST_VERSION.to_owned())
+}
+
+/// Returns the version whose behavior the kubelet has.
+pub fn emulated(kubelet: &KubeletContext) -> EmulationVersion {
+    parse(&reported(kubelet))
+}
+
+/// Parses a version such as `v1.36.0`.
+pub fn parse(version: &str) -> EmulationVersion {
+    EmulationVersion::closest_to(version.split('.').nth(1).and_then(|minor| minor.parse().ok()).unwrap_or(0))
 }
 
 #[cfg(test)]

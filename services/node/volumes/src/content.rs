@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{
 
 use crate::atomic::{FileProjection, FileProjections};
 use crate::downward;
-use crate::sources::{TokenParams, VolumeSources};
+use crate::sources::{PodCredential, TokenParams, VolumeSources};
 
 /// A service account token is valid for an hour unless the pod requests otherwise, and for at least ten
 /// minutes.
@@ -45,8 +45,9 @@ pub(crate) async fn volume_files(
         add_downward_api_items(&mut files, pod, source.items.as_deref().unwrap_or_default(), mode, sources)?;
     } else if let Some(source) = &volume.projected {
         let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
-        for projection in source.sources.as_deref().unwrap_or_default() {
-            add_projection(&mut files, pod, projection, mode, sources).await?;
+        for (index, projection) in source.sources.iter().flatten().enumerate() {
+            let id = format!("{}/{index}", volume.name);
+            add_projection(&mut files, pod, &id, projection, mode, sources).await?;
         }
     } else {
         return Ok(None);
@@ -57,6 +58,7 @@ pub(crate) async fn volume_files(
 async fn add_projection(
     files: &mut FileProjections,
     pod: &Pod,
+    id: &str,
     projection: &VolumeProjection,
     mode: i32,
     sources: &dyn VolumeSources,
@@ -74,8 +76,22 @@ async fn add_projection(
         add_downward_api_items(files, pod, source.items.as_deref().unwrap_or_default(), mode, sources)
     } else if let Some(source) = &projection.service_account_token {
         add_token(files, pod, source, mode, sources).await
+    } else if let Some(source) = &projection.cluster_trust_bundle {
+        let anchors = sources.trust_anchors(source).await?;
+        files.insert(source.path.clone(), private_file(pod, anchors, mode));
+        Ok(())
+    } else if let Some(source) = &projection.pod_certificate {
+        let PodCredential { key, chain } = sources.pod_credential(pod, id, source).await?;
+        for (path, content) in [
+            (&source.credential_bundle_path, format!("{key}{chain}")),
+            (&source.key_path, key),
+            (&source.certificate_chain_path, chain),
+        ] {
+            files.extend(path.clone().map(|path| (path, private_file(pod, content, mode))));
+        }
+        Ok(())
     } else {
-        Err("a projected source of this kind is not supported on this node".to_owned())
+        Err("a projected source is empty, or needs a newer version of Kubernetes".to_owned())
     }
 }
 
@@ -98,13 +114,17 @@ async fn add_token(
         lifetime_s: source.expiration_seconds.unwrap_or(TOKEN_LIFETIME_S).max(TOKEN_LIFETIME_MIN_S),
     };
     let token = sources.token(&request).await?;
-    // Restrict the token to the pod's user or group if one is known. Otherwise every user in the pod must be
-    // able to read it.
-    let uid = common_user(pod);
-    let fs_group = spec.and_then(|spec| spec.security_context.as_ref()?.fs_group);
-    let mode = if uid.is_some() || fs_group.is_some() { 0o600 } else { mode_bits(mode) };
-    files.insert(source.path.clone(), FileProjection { data: token.token.into_bytes(), mode, uid });
+    files.insert(source.path.clone(), private_file(pod, token.token, mode));
     Ok(())
+}
+
+/// Restricts a file to the pod's user or group if one is known. Otherwise every user in the pod must be able to
+/// read it.
+fn private_file(pod: &Pod, content: String, mode: i32) -> FileProjection {
+    let uid = common_user(pod);
+    let fs_group = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref()?.fs_group);
+    let mode = if uid.is_some() || fs_group.is_some() { 0o600 } else { mode_bits(mode) };
+    FileProjection { data: content.into_bytes(), mode, uid }
 }
 
 /// Returns the UID that all containers of the pod run as, if the spec sets the same one for all.

@@ -43,7 +43,8 @@ use parking_lot::Mutex;
 pub use claims::BoundClaim;
 pub use mounted::{MountRequest, PodVolumes, ReadyVolume, VolumeKind};
 pub use sources::{
-    CsiMounter, CsiSource, PublishError, PublishedVolume, ServiceAccountToken, TokenParams, VolumeSources,
+    CsiMounter, CsiSource, PodCredential, PublishError, PublishedVolume, ServiceAccountToken, TokenParams,
+    VolumeSources,
 };
 pub use timeout::access_with_timeout;
 pub use tree::{DiskUsage, clear_tree, disk_usage, remove_tree};

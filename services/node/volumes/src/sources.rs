@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
-    CSIVolumeSource, ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod, Secret,
+    CSIVolumeSource, ClusterTrustBundleProjection, ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod,
+    PodCertificateProjection, Secret,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
@@ -41,6 +42,13 @@ impl ServiceAccountToken {
     }
 }
 
+/// A pod's private key and its certificate chain, both as PEM. The key is in PKCS #8 form.
+#[derive(Clone)]
+pub struct PodCredential {
+    pub key: String,
+    pub chain: String,
+}
+
 /// Reads the API objects that volumes need. Implemented by the kubelet. Errors are messages suitable for an
 /// Event.
 #[async_trait]
@@ -49,6 +57,15 @@ pub trait VolumeSources: Send + Sync {
     async fn config_map(&self, namespace: &str, name: &str) -> Result<Option<ConfigMap>, String>;
     async fn secret(&self, namespace: &str, name: &str) -> Result<Option<Secret>, String>;
     async fn token(&self, request: &TokenParams) -> Result<ServiceAccountToken, String>;
+    /// Returns the certificates of the selected ClusterTrustBundles as PEM.
+    async fn trust_anchors(&self, source: &ClusterTrustBundleProjection) -> Result<String, String>;
+    /// Returns the current credential of a source, and requests a new one when that is due. `id` tells the pod's sources apart.
+    async fn pod_credential(
+        &self,
+        pod: &Pod,
+        id: &str,
+        source: &PodCertificateProjection,
+    ) -> Result<PodCredential, String>;
     async fn claim(&self, namespace: &str, name: &str) -> Result<PersistentVolumeClaim, String>;
     /// Fails for a volume whose node affinity excludes this node.
     async fn persistent_volume(&self, name: &str) -> Result<PersistentVolume, String>;

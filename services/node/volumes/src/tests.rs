@@ -2,7 +2,10 @@
 
 use super::*;
 use async_trait::async_trait;
-use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Secret};
+use k8s_openapi::api::core::v1::{
+    ClusterTrustBundleProjection, ConfigMap, PersistentVolume, PersistentVolumeClaim,
+    PodCertificateProjection, Secret,
+};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::{Value, json};
 use std::os::unix::fs::MetadataExt;
@@ -26,6 +29,17 @@ impl VolumeSources for FakeCluster {
     async fn token(&self, request: &TokenParams) -> Result<ServiceAccountToken, String> {
         let token = format!("{}/{}/{}", request.service_account, request.pod_uid, request.lifetime_s);
         Ok(ServiceAccountToken { token, issued: Timestamp::UNIX_EPOCH, expires: Timestamp::UNIX_EPOCH })
+    }
+    async fn trust_anchors(&self, _: &ClusterTrustBundleProjection) -> Result<String, String> {
+        Ok("roots".to_owned())
+    }
+    async fn pod_credential(
+        &self,
+        _: &Pod,
+        id: &str,
+        _: &PodCertificateProjection,
+    ) -> Result<PodCredential, String> {
+        Ok(PodCredential { key: "key+".to_owned(), chain: id.to_owned() })
     }
     async fn claim(&self, _: &str, name: &str) -> Result<PersistentVolumeClaim, String> {
         let meta = json!({ "name": name, "uid": name });
@@ -89,8 +103,18 @@ async fn volumes_contain_the_requested_files() {
         { "downwardAPI": { "items": [{ "path": "ns", "fieldRef": { "fieldPath": "metadata.namespace" } }] } },
     ] } });
 
+    let certificates = json!({ "projected": { "sources": [
+        { "clusterTrustBundle": { "path": "ca" } },
+        { "podCertificate": { "credentialBundlePath": "both", "keyPath": "key" } },
+    ] } });
+
     for (volume, security, expected) in [
         (json!({ "emptyDir": {} }), json!({}), Ok(vec![])),
+        (
+            certificates,
+            json!({ "runAsUser": 7 }),
+            Ok(vec!["both:600=key+v/1", "ca:600=roots", "key:600=key+"]),
+        ),
         (json!({ "emptyDir": { "medium": "Memory", "sizeLimit": "1Mi" } }), json!({}), Ok(vec![])),
         (
             json!({ "configMap": { "name": "words" } }),

@@ -175,11 +175,11 @@ impl AllocationLedger {
         self.changed.subscribe()
     }
 
-    /// Returns the total CPU request of all Burstable pods.
-    pub fn burstable_cpu_millis(&self) -> i64 {
+    /// Returns the total request of the pods of one class, in millicores or bytes.
+    pub fn requested_by(&self, class: QosClass, resource: &str) -> i64 {
         let allocations = self.allocations.lock();
-        let burstable = allocations.values().filter(|allocation| allocation.qos_class == QosClass::Burstable);
-        burstable.map(|allocation| amount_of(&allocation.requests, "cpu")).fold(0, i64::saturating_add)
+        let in_class = allocations.values().filter(|allocation| allocation.qos_class == class);
+        in_class.map(|allocation| amount_of(&allocation.requests, resource)).fold(0, i64::saturating_add)
     }
 }
 
@@ -312,7 +312,7 @@ mod tests {
             ledger.resize(&pod("a", cpu(to)), &test_allocatable()).map_err(|pending| pending.reason)
         };
         assert_eq!([resize("2"), resize("3"), resize("5")], [Ok(()), Err("Deferred"), Err("Infeasible")]);
-        assert_eq!(ledger.burstable_cpu_millis(), 5000);
+        assert_eq!(ledger.requested_by(QosClass::Burstable, "cpu"), 5000);
         ledger.release("b");
         assert_eq!(resize("4"), Ok(()));
     }

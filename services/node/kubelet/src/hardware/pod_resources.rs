@@ -29,7 +29,12 @@ use crate::resources::amounts::requests;
 pub fn start(kubelet: &KubeletContext, pods: PodManager) {
     let service = PodResourcesService { hardware: kubelet.hardware.clone(), pods };
     let routes = Routes::new(PodResourcesListerServer::new(service));
-    node_devices::socket::start(kubelet.config.root_dir.join("pod-resources"), routes, &kubelet.tasks);
+    node_devices::socket::start(
+        kubelet.config.root_dir.join("pod-resources"),
+        "kubelet.sock",
+        routes,
+        &kubelet.tasks,
+    );
 }
 
 struct PodResourcesService {

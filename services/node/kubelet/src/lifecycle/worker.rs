@@ -504,6 +504,7 @@ impl PodWorker {
                 .set(api_pod.clone(), self.kubelet.hardware.delay_terminal_phase(api_pod, status.clone()));
         }
         self.snapshot.send_replace(PodSnapshot { observed: observed.clone(), status });
+        self.kubelet.pod_changes.send_replace(());
     }
 
     /// Removes the sandboxes, containers and files of a deleted pod. Returns false if it must be retried.

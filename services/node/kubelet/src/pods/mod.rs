@@ -1,5 +1,6 @@
 //! Tracks this node's pods, from an API watch and from static [`manifests`], and runs a worker for each.
 
+pub mod local_api;
 mod manifest_url;
 mod manifests;
 mod mirror;
@@ -254,10 +255,12 @@ impl PodManager {
         }
         let (worker, handle) = PodWorker::new(self.kubelet.clone(), pod);
         table.workers.insert(uid.clone(), handle);
+        self.kubelet.pod_changes.send_replace(());
         let pods = self.clone();
         self.kubelet.tasks.spawn(async move {
             worker.run(&pods).await;
             pods.table.lock().workers.remove(&uid);
+            pods.kubelet.pod_changes.send_replace(());
         });
     }
 

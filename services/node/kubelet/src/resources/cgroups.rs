@@ -21,6 +21,7 @@ use crate::resources::qos::{self, PodLimits};
 pub struct CgroupManager {
     root: String,
     layout: CgroupLayout,
+    reserves_memory: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,7 +40,11 @@ impl CgroupManager {
     pub fn detect(root: &str) -> io::Result<CgroupManager> {
         let table = fs::read_to_string("/proc/self/mountinfo")?;
         let root = root.trim_matches('/').to_owned();
-        Ok(CgroupManager { root, layout: parse_layout(&table) })
+        Ok(CgroupManager { root, layout: parse_layout(&table), reserves_memory: false })
+    }
+
+    pub(crate) fn with_memory_reservation(self, reserves_memory: bool) -> CgroupManager {
+        CgroupManager { reserves_memory, ..self }
     }
 
     pub fn is_v2(&self) -> bool {
@@ -108,7 +113,9 @@ impl CgroupManager {
 
     /// Sets the pod's cgroup to exactly the pod's limits. Its containers must already be within them.
     pub fn apply_limits(&self, pod: &Pod) -> io::Result<()> {
-        self.set_limits(&self.pod_path(pod), qos::pod_limits(pod))
+        let path = self.pod_path(pod);
+        self.set_reservation(&path, qos::reservation_file(pod), qos::pod_memory_request(pod))?;
+        self.set_limits(&path, qos::pod_limits(pod))
     }
 
     /// Removes the pod's CPU quota.
@@ -144,6 +151,22 @@ impl CgroupManager {
     pub fn set_qos_weights(&self, burstable_cpu_millis: i64) -> io::Result<()> {
         self.set_shares(&format!("{}/kubepods/burstable", self.root), qos::shares(burstable_cpu_millis))?;
         self.set_shares(&format!("{}/kubepods/besteffort", self.root), qos::shares(0))
+    }
+
+    /// Protects the total requests in the cgroups above the pods, because a cgroup has no more protection than its parent.
+    pub(crate) fn reserve_memory(&self, guaranteed_bytes: i64, burstable_bytes: i64) -> io::Result<()> {
+        // The node's own cgroup may have the reservation of its operator.
+        let root = Some(&self.root).filter(|root| self.reserves_memory && !root.is_empty());
+        for path in root.into_iter().chain([&self.pods_path()]) {
+            self.set_reservation(path, "memory.min", guaranteed_bytes.saturating_add(burstable_bytes))?;
+            self.set_reservation(path, "memory.low", burstable_bytes)?;
+        }
+        self.set_reservation(&format!("{}/burstable", self.pods_path()), "memory.low", burstable_bytes)
+    }
+
+    /// Also removes the reservation of an earlier configuration.
+    fn set_reservation(&self, path: &str, file: &str, bytes: i64) -> io::Result<()> {
+        self.set(path, file, if self.reserves_memory { bytes } else { 0 })
     }
 
     /// Returns the working set in bytes of a container, or of the whole pod if `container_id` is empty.
@@ -410,8 +433,11 @@ mod tests {
     #[test]
     fn v2_resize_raises_limits_first_and_lowers_them_last() {
         let mount = tempfile::tempdir().unwrap();
-        let cgroups =
-            CgroupManager { root: String::new(), layout: CgroupLayout::V2(mount.path().to_owned()) };
+        let cgroups = CgroupManager {
+            root: String::new(),
+            layout: CgroupLayout::V2(mount.path().to_owned()),
+            reserves_memory: false,
+        };
         let dir = mount.path().join("kubepods/podu1");
         fs::create_dir_all(&dir).unwrap();
         let files = ["cpu.weight", "cpu.max", "memory.max", "pids.max"].map(|name| dir.join(name));

@@ -25,6 +25,9 @@ pub struct HostResources {
     pub swap_bytes: Option<u64>,
     pub single_process_oom_kill: bool,
     pub ignores_cpu_limits: bool,
+    pub reserves_memory: bool,
+    pub throttling_factor: Option<f64>,
+    pub allocatable_memory_bytes: u64,
 }
 
 /// Returns the pod's QoS class, computed from its spec.
@@ -45,6 +48,16 @@ pub fn container_resources(pod: &Pod, container: &Container, host: HostResources
         // state.
         let kills_group = u8::from(!host.single_process_oom_kill);
         linux.unified.insert("memory.oom.group".to_owned(), kills_group.to_string());
+        if host.reserves_memory {
+            let request = memory(&requests(container.resources.as_ref()));
+            linux.unified.insert(reservation_file(pod).to_owned(), request.to_string());
+        }
+        if let Some(factor) = host.throttling_factor {
+            let high = throttling_bytes(container, linux.memory_limit_in_bytes, factor, host);
+            linux
+                .unified
+                .insert("memory.high".to_owned(), high.map_or("max".to_owned(), |bytes| bytes.to_string()));
+        }
         if host.swap_bytes.is_some() {
             linux.unified.insert("memory.swap.max".to_owned(), swap_bytes(pod, container, host).to_string());
         }
@@ -53,6 +66,24 @@ pub fn container_resources(pod: &Pod, container: &Container, host: HostResources
         linux.memory_swap_limit_in_bytes = linux.memory_limit_in_bytes;
     }
     linux
+}
+
+/// Returns the control file that protects the pod's memory request.
+pub fn reservation_file(pod: &Pod) -> &'static str {
+    if qos_class(pod) == QosClass::Guaranteed { "memory.min" } else { "memory.low" }
+}
+
+pub fn pod_memory_request(pod: &Pod) -> i64 {
+    memory(&amounts::pod_requests(pod))
+}
+
+/// Returns the usage above which a container is throttled, or `None` if it cannot exceed its request.
+fn throttling_bytes(container: &Container, limit: i64, factor: f64, host: HostResources) -> Option<i64> {
+    const PAGE_BYTES: i64 = 4096;
+    let request = memory(&requests(container.resources.as_ref()));
+    let limit = if limit > 0 { limit } else { host.allocatable_memory_bytes.cast_signed() };
+    let high = request.saturating_add(((limit - request) as f64 * factor) as i64) / PAGE_BYTES * PAGE_BYTES;
+    (high > request).then_some(high)
 }
 
 /// Converts CPU and memory amounts to the kernel's units.
@@ -158,6 +189,9 @@ mod tests {
         swap_bytes: Some(4000),
         single_process_oom_kill: false,
         ignores_cpu_limits: false,
+        reserves_memory: false,
+        throttling_factor: None,
+        allocatable_memory_bytes: 1000 << 20,
     };
 
     fn pod(containers: serde_json::Value) -> Pod {
@@ -265,5 +299,28 @@ mod tests {
             );
         }
         assert_eq!((weight(2), weight(1024), weight(262_144)), (1, 39, 10_000));
+    }
+
+    #[test]
+    fn memory_is_reserved_and_throttled_only_on_request() {
+        let host = HostResources { reserves_memory: true, throttling_factor: Some(0.5), ..HOST };
+        let amounts = |memory: &str| json!({ "cpu": "1", "memory": memory });
+        let burstable = json!({ "requests": amounts("100Mi"), "limits": amounts("300Mi") });
+        for (host, resources, expected_mib) in [
+            (HOST, burstable.clone(), [None; 3]),
+            (HostResources { cgroup_v2: false, ..host }, burstable.clone(), [None; 3]),
+            (host, burstable, [None, Some(100), Some(200)]),
+            (
+                host,
+                json!({ "requests": amounts("100Mi"), "limits": amounts("100Mi") }),
+                [Some(100), None, None],
+            ),
+            (host, json!({}), [None, Some(0), Some(500)]),
+        ] {
+            let pod = pod(json!([{ "name": "main", "resources": resources }]));
+            let linux = container_resources(&pod, &pod.spec.as_ref().unwrap().containers[0], host);
+            let mib = |file: &str| Some(linux.unified.get(file)?.parse::<i64>().ok()? >> 20);
+            assert_eq!(["memory.min", "memory.low", "memory.high"].map(mib), expected_mib, "{resources}");
+        }
     }
 }

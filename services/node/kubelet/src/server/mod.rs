@@ -36,7 +36,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
 use self::log_query::LogQuery;
-use crate::config::{KUBELET_VERSION, ServingConfig};
+use crate::config::ServingConfig;
 use crate::context::KubeletContext;
 use crate::lifecycle::observed::ObservedContainer;
 use crate::lifecycle::worker::PodSnapshot;
@@ -159,7 +159,10 @@ async fn healthz(State(app): State<ServerState>) -> Response {
 async fn statusz(State(app): State<ServerState>, headers: HeaderMap) -> Response {
     let paths = ["/configz", "/flagz", "/healthz", "/logs", "/metrics", "/pods", "/runningpods", "/stats"];
     let now = app.kubelet.config.clock.now();
-    zpage(ZPage::statusz("kubelet", KUBELET_VERSION, app.started, now, &paths), &headers)
+    zpage(
+        ZPage::statusz("kubelet", &crate::version::reported(&app.kubelet), app.started, now, &paths),
+        &headers,
+    )
 }
 
 /// Shows the settings that upstream has only as flags. `/configz` has the others.

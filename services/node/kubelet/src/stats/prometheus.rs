@@ -12,7 +12,6 @@ use k8s_openapi::api::core::v1::Volume;
 use super::cgroup::field;
 use super::node::{self, InterfaceStats, TICK_NS};
 use super::{CgroupSample, StatsSnapshot, io};
-use crate::config::KUBELET_VERSION;
 use crate::context::KubeletContext;
 use crate::metrics::{self, Labels};
 use crate::pod::PodExt;
@@ -114,7 +113,7 @@ pub async fn kubelet(kubelet: &KubeletContext, pods: &PodManager) -> String {
     page.add("kubelet_desired_pods", &[], pods.all().len());
     page.add("kubelet_running_pods", &[], snapshot.pods.len());
     page.add("kubelet_running_containers", &[("container_state", "running")], running);
-    page.add_process();
+    page.add_process(&crate::version::reported(kubelet));
     page.add_certificates(kubelet);
     page.add_volume_counts(kubelet, pods);
 
@@ -185,13 +184,13 @@ struct MetricsPage {
 
 impl MetricsPage {
     /// Adds the version and the usage of the whole node agent.
-    fn add_process(&mut self) {
-        let mut version = KUBELET_VERSION.trim_start_matches('v').split('.');
+    fn add_process(&mut self, git_version: &str) {
+        let mut version = git_version.trim_start_matches('v').split('.');
         let major = version.next().unwrap_or_default();
         let minor = version.next().unwrap_or_default();
         let platform = format!("linux/{}", node_runtime::images::architecture());
         let labels = [
-            ("git_version", KUBELET_VERSION),
+            ("git_version", git_version),
             ("major", major),
             ("minor", minor),
             ("platform", platform.as_str()),

@@ -14,6 +14,7 @@ mod recovery;
 mod rig;
 mod server;
 mod vendor;
+mod version_37;
 mod volumes;
 
 use std::panic::AssertUnwindSafe;
@@ -25,12 +26,25 @@ use crate::machine::rig::NodeRig;
 
 #[test]
 fn a_node_looks_after_its_volumes_and_its_machine() {
-    on_a_rig(run_scenarios);
+    on_a_rig(None, run_scenarios);
+}
+
+#[test]
+fn a_node_has_the_features_of_37() {
+    on_a_rig(Some("1.37"), async |scenarios, rig| {
+        tokio::join!(
+            scenario!(scenarios, version_37::trust_bundles_are_selected_merged_and_updated(rig)),
+            scenario!(scenarios, version_37::a_pod_waits_for_its_trust_bundle(rig)),
+            scenario!(scenarios, version_37::a_pod_gets_a_certificate_for_each_key_type(rig)),
+            scenario!(scenarios, version_37::the_pods_api_follows_a_pod(rig)),
+            scenario!(scenarios, version_37::the_node_reports_its_user_namespace(rig)),
+        );
+    });
 }
 
 #[test]
 fn a_node_recovers_from_exhaustion_long() {
-    on_a_rig(async |scenarios, rig| {
+    on_a_rig(None, async |scenarios, rig| {
         scenario!(scenarios, recovery::a_disk_that_a_container_fills_is_freed(rig)).await;
         scenario!(scenarios, recovery::exhausted_inodes_are_freed(rig)).await;
         scenario!(scenarios, deletion::a_pod_whose_shim_hangs_is_deleted(rig)).await;
@@ -41,7 +55,7 @@ fn a_node_recovers_from_exhaustion_long() {
 }
 
 /// Re-executes the calling test in its own namespaces, and runs `test` there on a new node.
-fn on_a_rig(test: impl AsyncFnOnce(&Scenarios, &mut NodeRig)) {
+fn on_a_rig(upgrade_to: Option<&str>, test: impl AsyncFnOnce(&Scenarios, &mut NodeRig)) {
     assert!(is_root(), "namespaces and containerd need root");
     let setup_script = "ip link set lo up && mount --make-rshared / && mount -t tmpfs tmpfs /run && \
                  mount -t tmpfs tmpfs /var/log && ";
@@ -50,6 +64,10 @@ fn on_a_rig(test: impl AsyncFnOnce(&Scenarios, &mut NodeRig)) {
     }
 
     let fleet = TestFleet::start(FleetOptions::default()).unwrap();
+    if let Some(version) = upgrade_to {
+        fleet.roadstead(&["cluster", "upgrade", "demo", "--to", version, "--yes"]).unwrap();
+    }
+
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let scenarios = Scenarios::from_env();
     runtime.block_on(async {

@@ -32,8 +32,8 @@ const MAX_WARNING_CHARS: usize = 1024;
 /// Delay between a gRPC probe's attempts to connect. Like Go's client, it keeps trying until its timeout.
 const GRPC_RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
-const PROBE_USER_AGENT: &str = "kube-probe/1.36";
-const HOOK_USER_AGENT: &str = "kube-lifecycle/1.36";
+const PROBE_USER_AGENT: &str = "kube-probe";
+const HOOK_USER_AGENT: &str = "kube-lifecycle";
 
 /// The action of a probe or lifecycle hook.
 #[derive(Debug, Clone)]
@@ -81,6 +81,8 @@ impl ProbeHandler {
 #[derive(Debug, Clone)]
 pub struct ProbeTarget {
     pub cri: CriClient,
+    /// The minor version of Kubernetes in the user agent.
+    pub minor: u8,
     pub container_id: String,
     pub container: Container,
     /// The pod's address, used if the handler names no host.
@@ -88,6 +90,10 @@ pub struct ProbeTarget {
 }
 
 impl ProbeTarget {
+    fn user_agent(&self, product: &str) -> String {
+        format!("{product}/1.{}", self.minor)
+    }
+
     /// Creates the target for the pod's container `id`.
     pub fn new(
         kubelet: &KubeletContext,
@@ -99,6 +105,7 @@ impl ProbeTarget {
         let ip = kubelet.pod_ips(pod, observed).into_iter().next().unwrap_or_default();
         ProbeTarget {
             cri: kubelet.cri.clone(),
+            minor: crate::version::emulated(kubelet).minor(),
             container_id: id.to_owned(),
             container: container.clone(),
             ip,
@@ -222,7 +229,7 @@ async fn run_http(
     let port = resolve_port(&http.port, &target.container).map_err(HttpProbeError::Failed)?;
     let url = ProbeUrl::new(https, host, port, http.path.as_deref().unwrap_or_default());
     let headers = http.http_headers.as_deref().unwrap_or_default();
-    Box::pin(client::get(url, headers, user_agent, Instant::now() + timeout)).await
+    Box::pin(client::get(url, headers, &target.user_agent(user_agent), Instant::now() + timeout)).await
 }
 
 async fn dial(host: &str, port: u16) -> io::Result<TcpStream> {
@@ -249,7 +256,7 @@ async fn run_grpc(target: &ProbeTarget, grpc: &GRPCAction, timeout: Duration) ->
     let describe = |error: &dyn std::error::Error| base_error::chain(error).to_string();
     let endpoint = tonic::transport::Endpoint::try_from(format!("http://{host}:{}", grpc.port));
     let endpoint = endpoint
-        .and_then(|endpoint| endpoint.user_agent(PROBE_USER_AGENT))
+        .and_then(|endpoint| endpoint.user_agent(target.user_agent(PROBE_USER_AGENT)))
         .map_err(|error| describe(&error))?;
 
     let deadline = Instant::now() + timeout;
