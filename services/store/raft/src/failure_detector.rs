@@ -53,6 +53,12 @@ struct DetectorState {
     campaign_attempts: u32,
 }
 
+impl DetectorState {
+    fn boot_of(&self, leader_term: LeaderTerm) -> Option<u64> {
+        self.boot.filter(|(recorded_leader, _)| *recorded_leader == leader_term).map(|(_, boot)| boot)
+    }
+}
+
 /// A replica's current view of its group.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct GroupView {
@@ -134,18 +140,25 @@ impl FailureDetector {
         if state.deposed == Some(leader_term) {
             return false;
         }
-        match state.boot {
-            Some((recorded_leader, recorded_boot)) if recorded_leader == leader_term => recorded_boot == boot,
-            _ => {
-                state.boot = Some((leader_term, boot));
-                true
-            }
+        if let Some(recorded_boot) = state.boot_of(leader_term) {
+            return recorded_boot == boot;
         }
+
+        // An earlier confirmation may have come from an earlier boot of the cell.
+        state.confirmed.take_if(|confirmed| *confirmed == leader_term);
+        state.boot = Some((leader_term, boot));
+        true
     }
 
-    /// Records that an append or a probe response arrived from this leader.
-    pub(crate) fn confirm_leader(&self, leader_term: LeaderTerm) {
+    /// Records that an append or a probe response arrived from this leader, while its cell had `status`.
+    pub(crate) fn confirm_leader(&self, leader_term: LeaderTerm, status: PeerStatus) {
         let mut state = self.state.lock();
+        if let PeerStatus::Up { boot } = status
+            && state.boot.is_none_or(|(recorded_leader, _)| recorded_leader < leader_term)
+        {
+            state.boot = Some((leader_term, boot));
+        }
+
         state.confirmed = Some(leader_term);
         if state.deposed == Some(leader_term) {
             state.deposed = None;
@@ -216,7 +229,7 @@ mod tests {
             now += Duration::from_secs(5);
         }
 
-        detector.confirm_leader((4, 3));
+        detector.confirm_leader((4, 3), RESTARTED);
         assert_eq!(within_a_second(&detector, view(other, RESTARTED), now), [], "confirmed");
 
         detector.depose((4, 3));
@@ -229,7 +242,7 @@ mod tests {
         );
         assert!(!detector.trusts_leader(&view(other, RESTARTED)));
 
-        detector.confirm_leader((6, 2));
+        detector.confirm_leader((6, 2), UP);
         assert!(!detector.is_deposed());
     }
 
@@ -239,9 +252,19 @@ mod tests {
         let now = Instant::now();
         let twice = |status| [(); 2].map(|()| detector.step(view(Some((3, 2)), status), now));
         assert_eq!(twice(UP), [DetectorAction::Probe, DetectorAction::Wait]);
-        detector.confirm_leader((3, 2));
+        detector.confirm_leader((3, 2), UP);
         assert_eq!(twice(UP), [DetectorAction::Nothing, DetectorAction::Nothing]);
         assert_eq!(twice(PeerStatus::Down), [DetectorAction::Campaign, DetectorAction::Wait]);
+    }
+
+    #[test]
+    fn a_restart_before_the_first_tick_is_noticed() {
+        for (status, expected) in [(UP, DetectorAction::Campaign), (PeerStatus::Down, DetectorAction::Probe)]
+        {
+            let detector = FailureDetector::new(1);
+            detector.confirm_leader((3, 2), status);
+            assert_eq!(detector.step(view(Some((3, 2)), RESTARTED), Instant::now()), expected);
+        }
     }
 
     #[test]

@@ -511,7 +511,7 @@ impl RaftMember {
         if let Some(leader_term) = leader_term {
             match &response {
                 PeerResponse::ReadAt { .. } | PeerResponse::Written { .. } => {
-                    self.failure_detector.confirm_leader(leader_term)
+                    self.failure_detector.confirm_leader(leader_term, transport.peer_status(cell))
                 }
                 PeerResponse::NotLeader => self.depose(leader_term),
                 // The peer could not check its leadership: the group is missing there or cannot be opened.

@@ -328,10 +328,12 @@ impl RaftMember {
                     return Err(WriteError::NoSpace.to_string());
                 }
 
-                let vote = append.vote;
+                let leader = append.vote.leader_id;
+                // The leader's cell may restart while the entries are being stored.
+                let status = self.peer_status(leader.voted_for);
                 let response = raft.append_entries(append).await.map_err(|error| error.to_string())?;
                 if !matches!(response, openraft::raft::AppendEntriesResponse::HigherVote(_)) {
-                    self.failure_detector.confirm_leader((vote.leader_id.term, vote.leader_id.voted_for));
+                    self.failure_detector.confirm_leader((leader.term, leader.voted_for), status);
                 }
                 PeerResponse::Append(response)
             }
@@ -343,6 +345,9 @@ impl RaftMember {
                 self.observe_candidate(vote.vote.leader_id.voted_for);
                 let view = self.view(raft);
                 let leads = view.leader.is_some_and(|(_, leader)| leader == view.me) && self.has_quorum();
+                if leads {
+                    self.check_candidate_term(vote.vote);
+                }
                 if leads || (!deposed && self.failure_detector.trusts_leader(&view)) {
                     return Err("the leader is alive".to_owned());
                 }
@@ -418,6 +423,16 @@ impl RaftMember {
     fn observe_candidate(&self, candidate: ReplicaId) {
         if let Some(leader_term) = self.current_leader().filter(|(_, leader)| *leader == candidate) {
             self.depose(leader_term);
+        }
+    }
+
+    /// Makes this leader send a message to a replica whose pre-vote shows that it is already in a later term. That
+    /// replica follows nobody until its refusal has started an election, and a quiet group would send it nothing.
+    fn check_candidate_term(&self, pre_vote: Vote) {
+        // A pre-vote names the term after that of its sender.
+        if pre_vote.leader_id.term > self.replica.published_term() + 1 {
+            self.links.followers.record_failure(pre_vote.leader_id.voted_for);
+            self.mark_dirty();
         }
     }
 

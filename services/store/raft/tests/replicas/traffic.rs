@@ -201,3 +201,26 @@ async fn reads_replace_a_leader_that_responds_but_cannot_send() {
     assert!(follower.space().revision() < revision);
     assert_eq!(follower.read_index().await.expect("a read"), revision);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_candidate_rejoins_a_quiet_group_after_a_lost_election() {
+    // One of these moments lies between the candidate's pre-vote and its request for votes.
+    for cut_after_ms in (0..400).step_by(20) {
+        let cells = start_quiet_group().await;
+        cells.net.cut_off(cells.ids[0], &cells.ids[1..]);
+        for cell in &cells.ids[1..] {
+            cells.net.slow_down(*cell, Duration::from_millis(30));
+        }
+        sleep(Duration::from_millis(cut_after_ms)).await;
+        cells.net.break_outbound(cells.ids[1]);
+        cells.net.break_outbound(cells.ids[2]);
+        sleep(Duration::from_millis(100)).await;
+        cells.net.heal();
+        sleep(QUIET_TIME).await;
+
+        for index in [1, 2] {
+            let read = cells.group(index).await.read_index().await;
+            assert!(read.is_ok(), "cell {index}, with a cut after {cut_after_ms} ms: {read:?}");
+        }
+    }
+}
