@@ -68,13 +68,15 @@ impl Controller for DeviceTaintEviction {
                 }
             }
             res::DEVICE_TAINT_RULES => {
-                if cache.version.has(FeatureGate::DraDeviceTaintRules) && self.index_rule(change) {
-                    let key = ObjectKey::for_object(change.resource, change.object);
-                    if self.rules[&key].is_evicting() {
-                        enqueue_claims(cache, enqueue);
-                    }
-                    enqueue(key);
+                if !cache.version.has(FeatureGate::DraDeviceTaintRules) || !self.index_rule(change) {
+                    return;
                 }
+
+                let key = ObjectKey::for_object(change.resource, change.object);
+                if self.rules[&key].is_evicting() {
+                    enqueue_claims(cache, enqueue);
+                }
+                enqueue(key);
             }
             res::RESOURCE_SLICES => {
                 if let Some(old) = change.old {
