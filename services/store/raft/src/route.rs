@@ -427,7 +427,7 @@ impl RaftMember {
     }
 
     /// Makes this leader send a message to a replica whose pre-vote shows that it is already in a later term. That
-    /// replica follows nobody until its refusal has started an election, and a quiet group would send it nothing.
+    /// replica has no leader until it rejects an append, which starts an election. A quiet group sends no appends.
     fn check_candidate_term(&self, pre_vote: Vote) {
         // A pre-vote names the term after that of its sender.
         if pre_vote.leader_id.term > self.replica.published_term() + 1 {

@@ -419,7 +419,7 @@ async fn unauthorized_and_foreign_credentials_are_rejected() {
         red_response.text()
     );
 
-    // A certificate from another cluster's CA names nobody, but a valid token still counts.
+    // A certificate from another cluster's CA identifies no user, but a valid token is still accepted.
     assert_eq!(blue.send(Some(&red.admin()), "GET", "/version", &[], "").await.code, 401);
     let with_token = red.send(Some(&blue.admin()), "GET", PODS, &[("authorization", &foreign)], "").await;
     assert_eq!(with_token.text(), red_response.text());

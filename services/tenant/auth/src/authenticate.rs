@@ -471,7 +471,7 @@ impl Authenticator {
         }
     }
 
-    /// Returns the holder of the client certificate, or `None` if there is no certificate or it names nobody.
+    /// Returns the holder of the client certificate, or `None` if there is no certificate or it names no user.
     /// The caller checks revocations.
     fn authenticate_certificate(
         &self,

@@ -85,7 +85,7 @@ impl Controller for UnusedClaimController {
             return plan;
         };
 
-        // After a rollback, a stale condition could make somebody delete a volume that is in use.
+        // After a rollback, a stale condition could lead a user to delete a volume that is in use.
         if !cache.version.has(FeatureGate::PersistentVolumeClaimUnusedSinceTime) {
             if claim.condition("Unused").is_some()
                 && let Some(Value::Array(conditions)) = claim.get_mut("status.conditions")

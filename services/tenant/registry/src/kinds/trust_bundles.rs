@@ -56,7 +56,7 @@ impl Strategy for TrustBundleStrategy {
     }
 }
 
-/// The name of a signer's bundle starts with the signer's name, so that nobody else can take it.
+/// The name of a signer's bundle starts with the signer's name, so that no other signer can use it.
 fn name_violations(name: &str, signer: &str) -> Vec<String> {
     if signer.is_empty() {
         return match name.contains(':') {

@@ -22,7 +22,7 @@ pub(super) struct TaintRule {
     evicted_pods: usize,
 }
 
-/// What a rule affects if its effect is `NoExecute`.
+/// The devices and pods that a rule affects if its effect is `NoExecute`.
 #[derive(Default)]
 struct RuleImpact {
     allocated_devices: usize,
