@@ -8,6 +8,7 @@ use std::time::Duration;
 use base_net::pki::CertificateAndKey;
 use base64::Engine;
 use http::Uri;
+use http::uri::Authority;
 use serde_json::Value;
 
 /// The target of an outbound call and the way its server is authenticated.
@@ -61,7 +62,6 @@ impl Destination {
         let text = |pointer: &str| config.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
         let location = if config.get("service").is_some_and(Value::is_object) {
             let port = config.pointer("/service/port").and_then(Value::as_u64);
-            let path = text("/service/path");
             DestinationLocation::Service {
                 namespace: text("/service/namespace").to_owned(),
                 name: text("/service/name").to_owned(),
@@ -69,14 +69,17 @@ impl Destination {
                     .and_then(|port| u16::try_from(port).ok())
                     .filter(|port| *port != 0)
                     .unwrap_or(DEFAULT_PORT),
-                path: if path.starts_with('/') { path.to_owned() } else { format!("/{path}") },
+                path: clean_path(text("/service/path")),
             }
         } else {
             let url = text("/url");
             if url.is_empty() {
                 return Err(DestinationError::MissingTarget);
             }
-            DestinationLocation::Url(parse_url(url)?)
+
+            let url = parse_url(url)?;
+            let authority = url.authority().map_or("", Authority::as_str);
+            DestinationLocation::Url(parse_url(&format!("https://{authority}{}", clean_path(url.path())))?)
         };
 
         let trust = match text("/caBundle") {
@@ -121,6 +124,20 @@ impl Destination {
     pub(crate) fn authority(&self) -> String {
         self.base().trim_start_matches("https://").to_owned()
     }
+}
+
+/// Resolves `.` and `..`, and removes repeated and trailing slashes, as upstream's `rest.NewRequest` does.
+/// envtest registers webhooks at `//path`, to which a Go server responds with a redirect.
+fn clean_path(path: &str) -> String {
+    let mut segments = Vec::new();
+    for segment in path.split('/') {
+        match segment {
+            "" | "." => {}
+            ".." => _ = segments.pop(),
+            _ => segments.push(segment),
+        }
+    }
+    format!("/{}", segments.join("/"))
 }
 
 pub(crate) fn parse_url(text: &str) -> Result<Uri, DestinationError> {
@@ -201,6 +218,12 @@ mod tests {
             (
                 json!({"service": {"namespace": "ns", "name": "web"}}),
                 Ok(("https://web.ns.svc:443", "/?timeout=10s")),
+            ),
+            (json!({"url": "https://[::1]:9443//check"}), Ok(("https://[::1]:9443", "/check?timeout=10s"))),
+            (json!({"url": "https://h/../a/./b/../c/"}), Ok(("https://h", "/a/c?timeout=10s"))),
+            (
+                json!({"service": {"namespace": "ns", "name": "web", "path": "/check/"}}),
+                Ok(("https://web.ns.svc:443", "/check?timeout=10s")),
             ),
             (json!({"url": "http://hooks.example.com"}), Err("Unparsable URL: http://hooks.example.com")),
             (json!({"url": "https://u:p@h"}), Err("Unparsable URL: https://u:p@h")),
