@@ -198,8 +198,12 @@ fn document(value: Value) -> Document {
 
 fn builtin_objects() -> Vec<(Gvr, Document)> {
     let mut objects = Vec::new();
+    // The entry has no time, which would differ between clusters.
+    let managed_fields = json!([{"manager": "kube-apiserver", "operation": "Update", "apiVersion": "v1",
+        "fieldsType": "FieldsV1",
+        "fieldsV1": {"f:metadata": {"f:labels": {".": {}, "f:kubernetes.io/metadata.name": {}}}}}]);
     for name in ["default", "kube-node-lease", "kube-public", "kube-system"] {
-        let value = json!({"metadata": {"name": name},
+        let value = json!({"metadata": {"name": name, "managedFields": managed_fields},
             "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"}});
         objects.push((Gvr::core("namespaces"), document(value)));
     }

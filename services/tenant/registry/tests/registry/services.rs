@@ -151,6 +151,13 @@ async fn concurrent_services_get_distinct_addresses_and_ports() {
 }
 
 #[tokio::test]
+async fn system_namespaces_have_a_field_manager() {
+    let cluster = cluster().await;
+    let namespace = cluster.get("namespaces", "default").await.unwrap();
+    assert_eq!(namespace.get("metadata.managedFields").unwrap()[0]["manager"], "kube-apiserver");
+}
+
+#[tokio::test]
 async fn bootstrap_objects_exist_and_are_valid() {
     let cluster = cluster().await;
     for (resource, name) in [
