@@ -235,6 +235,25 @@ async fn certificate_volumes_are_validated_in_37_and_dropped_before() {
 }
 
 #[tokio::test]
+async fn the_new_kinds_validate_their_metadata() {
+    let cluster = cluster_in(37).await;
+    let bundle = json!({"signerName": SIGNER, "trustBundle": cluster.pki.ca_pem()});
+    create(&cluster, BUNDLES, object("example.com:a:b", bundle)).await;
+    create(&cluster, RULES, object("a", json!({"taint": {"key": "a", "effect": "None"}}))).await;
+    create(&cluster, MIGRATIONS, object("a", json!({"resource": {"resource": "foo"}}))).await;
+
+    for (collection, name, metadata, error) in [
+        (BUNDLES, "example.com:a:b", json!({"generateName": "example.com:a:b-"}), ""),
+        (BUNDLES, "example.com:a:b", json!({"generateName": "b-"}), "prefix example.com:a:"),
+        (MIGRATIONS, "a", json!({"generateName": "Upper"}), "metadata.generateName"),
+        (RULES, "a/status", json!({"deletionGracePeriodSeconds": 5}), "field is immutable"),
+    ] {
+        let path = format!("{collection}/{name}");
+        expect(patch(&cluster, &path, MERGE, json!({"metadata": metadata})).await, error);
+    }
+}
+
+#[tokio::test]
 async fn a_trust_bundle_needs_valid_anchors_and_its_signers_permission() {
     let cluster = cluster_in(37).await;
     let ca = Ca::generate("root").unwrap();

@@ -58,9 +58,13 @@ pub(crate) fn metadata_reset_by_status(resource: &ResourceHandle) -> impl Fn(&st
     // Upstream lists all metadata as reset for these kinds, but their strategies do not reset these fields.
     let overlooked: &'static [&'static str] = match &*resource.collection {
         "apiservices" => &["generateName", "selfLink", "deletionTimestamp", "deletionGracePeriodSeconds"],
-        "resourceclaims" | "servicecidrs" | "validatingadmissionpolicies" | "volumeattachments" => {
-            &["generateName", "deletionGracePeriodSeconds"]
-        }
+        "devicetaintrules"
+        | "podcertificaterequests"
+        | "resourceclaims"
+        | "servicecidrs"
+        | "storageversionmigrations"
+        | "validatingadmissionpolicies"
+        | "volumeattachments" => &["generateName", "deletionGracePeriodSeconds"],
         _ => &[],
     };
     move |name: &str| {

@@ -30,8 +30,12 @@ impl Strategy for TrustBundleStrategy {
         let mut errors = ErrorList::new();
         let spec = FieldCursor::top(new, "spec");
         let signer = spec.get("signerName");
-        let name = FieldCursor::top(new, "metadata").get("name");
-        name.report_invalid(&mut errors, name_violations(name.text(), signer.text()));
+        for (field, is_prefix) in [("generateName", true), ("name", false)] {
+            let name = FieldCursor::top(new, "metadata").get(field);
+            if !name.is_empty() {
+                name.report_invalid(&mut errors, name_violations(name.text(), signer.text(), is_prefix));
+            }
+        }
         if !signer.is_empty() {
             check_signer(&signer, &mut errors);
         }
@@ -57,20 +61,20 @@ impl Strategy for TrustBundleStrategy {
 }
 
 /// The name of a signer's bundle starts with the signer's name, so that no other signer can use it.
-fn name_violations(name: &str, signer: &str) -> Vec<String> {
+fn name_violations(name: &str, signer: &str, is_prefix: bool) -> Vec<String> {
     if signer.is_empty() {
         return match name.contains(':') {
             true => {
                 vec![r#"ClusterTrustBundle without signer name must not have ":" in its name"#.to_owned()]
             }
-            false => names::dns_subdomain(name),
+            false => names::check(NameRule::DnsSubdomain, name, is_prefix),
         };
     }
 
     let signer = truncate_text(signer, 1024);
     let prefix = format!("{}:", signer.replace('/', ":"));
     match name.strip_prefix(&prefix) {
-        Some(rest) => names::dns_subdomain(rest),
+        Some(rest) => names::check(NameRule::DnsSubdomain, rest, is_prefix),
         None => {
             vec![format!("ClusterTrustBundle for signerName {signer} must be named with prefix {prefix}")]
         }
@@ -121,7 +125,7 @@ pub(crate) fn validate_projection<'a>(source: &FieldCursor<'a>, errors: &mut Err
                 errors.push(name.required("must be a valid object name"));
             }
             let prefix = name.text().rsplit_once(':').map_or("", |(prefix, _)| prefix);
-            for reason in name_violations(name.text(), prefix) {
+            for reason in name_violations(name.text(), prefix, false) {
                 errors.push(name.invalid(format!("not a valid clustertrustbundlename: {reason}")));
             }
             if labels.is_set() {

@@ -31,7 +31,7 @@ pub(crate) fn validate_scale(scale: &Document, resource: &ResourceHandle) -> Err
 /// Returns true if upstream applies the name rule of the kind to `generateName` in this update. It does so
 /// where the update runs the validation of a create again.
 fn update_checks_prefix(resource: &ResourceHandle, subresource: &str) -> bool {
-    const COLLECTIONS: [&str; 26] = [
+    const COLLECTIONS: [&str; 27] = [
         "apiservices",
         "configmaps",
         "controllerrevisions",
@@ -57,6 +57,7 @@ fn update_checks_prefix(resource: &ResourceHandle, subresource: &str) -> bool {
         "secrets",
         "serviceaccounts",
         "storageclasses",
+        "storageversionmigrations",
         "volumeattributesclasses",
     ];
     match &*resource.collection {
