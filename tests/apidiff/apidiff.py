@@ -30,7 +30,7 @@ import protobuf
 from catalog import Catalog
 from compare import ASPECTS, compare, differences, reason_not_counted, with_lenient_aspects, without_baseline
 from mutations import FORMS, REMOVE, UNCHANGED, Mutator, combined, edited
-from server import Request, Server
+from server import Request, Server, TranslatingServer
 
 NAMESPACE = "apidiff"
 DRY = "?dryRun=All&fieldManager=apidiff"
@@ -238,11 +238,9 @@ class Side:
     def send(self, seed, group, mutation):
         for _ in range(4):
             request = self._request(seed, group, mutation)
-            wire_request = request
             # If the server dropped a list of the seed, an edit can leave null in it. Only JSON can express that.
-            if mutation.form == "protobuf" and protobuf.can_encode(request.body):
-                wire_request = replace(request, body=protobuf.encode(request.body), headers={"Content-Type": protobuf.MEDIA_TYPE})
-            response = self.server.send(wire_request)
+            request.as_protobuf = mutation.form == "protobuf" and protobuf.can_encode(request.body)
+            response = self.server.send(request)
             if response.code != 409 or "has been modified" not in response.text:
                 break
             self.stored = self.server.get(seed.path)
@@ -382,12 +380,20 @@ def main():
     parser.add_argument("--cases", type=int, default=40000, help="number of one-field mutations")
     parser.add_argument("--jobs", type=int, default=4, help="number of concurrent requests")
     parser.add_argument("--out", default=os.devnull, help="file for the differences, as JSON lines")
+    parser.add_argument("--next-version", action="store_true", help="the servers are configured as next-version.yaml says")
     options = parser.parse_args()
 
     limits = load_limits()
     upstream, ours = Side(Server(options.upstream)), Side(Server(options.ours))
     catalog, written = Catalog(upstream.server), load("seeds.yaml")
-    mutator = Mutator(catalog, load("values.yaml"))
+    values = load("values.yaml")
+    if options.next_version:
+        next_version = load("next-version.yaml")
+        ours = Side(TranslatingServer(options.ours, next_version["promoted"]))
+        written["seeds"] += next_version["seeds"]
+        values["skip"] += next_version["skip"]
+
+    mutator = Mutator(catalog, values)
     for fixture in (Seed({"object": entry}, catalog, mutator) for entry in written["fixtures"]):
         for side in (upstream, ours):
             response = side.create(fixture)

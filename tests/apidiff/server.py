@@ -10,9 +10,11 @@ import tempfile
 import threading
 import time
 import urllib.parse
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import yaml
+
+import protobuf
 
 JSON = "application/json"
 
@@ -21,8 +23,9 @@ JSON = "application/json"
 class Request:
     method: str
     path: str
-    body: object = None  # Bytes are sent unchanged, and other values as JSON.
+    body: object = None  # Bytes are sent unchanged, and other values as JSON or protobuf.
     headers: dict = None
+    as_protobuf: bool = False
 
 
 @dataclass
@@ -91,7 +94,10 @@ class Server:
         if not hasattr(self._local, "connection"):
             self._local.connection = _Connection(*self._dial)
         connection, body, headers = self._local.connection, request.body, dict(self._headers)
-        if body is not None:
+        if request.as_protobuf:
+            headers["Content-Type"] = protobuf.MEDIA_TYPE
+            body = protobuf.encode(body)
+        elif body is not None:
             headers["Content-Type"] = JSON
             body = body if isinstance(body, bytes) else json.dumps(body, separators=(",", ":")).encode()
         headers.update(request.headers or {})
@@ -118,3 +124,21 @@ class Server:
         if not response.ok:
             raise LookupError(f"GET {path}: {response.code} {response.text[:200]}")
         return response.json()
+
+
+class TranslatingServer(Server):
+    """A server that has the stable form of beta APIs. `promoted` maps each beta API version to the stable one."""
+
+    def __init__(self, kubeconfig, promoted):
+        super().__init__(kubeconfig)
+        self._promoted = promoted
+
+    def send(self, request):
+        beta = "/".join(request.path.split("/")[2:4])
+        stable = self._promoted.get(beta)
+        if not stable:
+            return super().send(request)
+
+        body = json.loads(json.dumps(request.body).replace(beta, stable))
+        response = super().send(replace(request, path=request.path.replace(beta, stable), body=body))
+        return replace(response, text=response.text.replace(stable, beta))

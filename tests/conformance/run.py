@@ -121,7 +121,7 @@ def start_fleet(processes, options, node_count):
     return data / "demo.kubeconfig"
 
 
-def start_upstream(processes):
+def start_upstream(processes, apiserver_flags):
     """Starts etcd, kube-apiserver and kube-controller-manager on loopback, and returns the path of a kubeconfig."""
     data, token, port = processes.data, secrets.token_hex(), free_port()
     etcd, key, certificate = f"http://127.0.0.1:{free_port()}", data / "tokens.key", data / "certs/apiserver.crt"
@@ -139,7 +139,8 @@ def start_upstream(processes):
                     f"--secure-port={port}", "--advertise-address=192.0.2.10", "--service-cluster-ip-range=10.96.0.0/16",
                     "--token-auth-file=tokens.csv", "--authorization-mode=Node,RBAC", "--allow-privileged",
                     "--enable-admission-plugins=NodeRestriction", f"--service-account-key-file={key}",
-                    f"--service-account-signing-key-file={key}", "--service-account-issuer=https://kubernetes.default.svc")
+                    f"--service-account-signing-key-file={key}", "--service-account-issuer=https://kubernetes.default.svc",
+                    *apiserver_flags)
     get = ["kubectl", f"--kubeconfig={kubeconfig}", "get", "--raw"]
     processes.wait_until("kube-apiserver", lambda: succeeds(*get, "/readyz"))
     processes.start("kube-controller-manager", "kube-controller-manager", f"--kubeconfig={kubeconfig}", "--leader-elect=false",
@@ -163,13 +164,20 @@ def run_apidiff(options, out):
                 raise
             return False
 
+    tester_flags = [f"--cases={options.sample}"] if options.sample else []
+    apiserver_flags = []
+    next_version = yaml.safe_load((HERE.parent / "apidiff/next-version.yaml").read_text())
+    if options.upgrade_to == next_version["version"]:
+        tester_flags.append("--next-version")
+        apiserver_flags += [f"--feature-gates={gate}=true" for gate in next_version["gates"]]
+        apiserver_flags += [f"--runtime-config={beta}=true" for beta in next_version["promoted"]]
+
     differences = out / "differences.jsonl"
     with Processes(out) as processes:
-        kubeconfigs = [start_fleet(processes, options, 0), start_upstream(processes)]
+        kubeconfigs = [start_fleet(processes, options, 0), start_upstream(processes, apiserver_flags)]
         if not options.focus:
             tool("surface", *kubeconfigs, "discovery", "openapi", "defaults", "metrics")
-        cases = [f"--cases={options.sample}"] if options.sample else []
-        success = tool("apidiff", *kubeconfigs, f"--seed={options.seed}", f"--focus={options.focus}", f"--out={differences}", *cases)
+        success = tool("apidiff", *kubeconfigs, f"--seed={options.seed}", f"--focus={options.focus}", f"--out={differences}", *tester_flags)
     tool("causes", differences)
     lines = [line for line in (out / "apidiff.txt").read_text().splitlines() if line.startswith("apidiff, ")]
     return success, lines or ["apidiff: no case was compared"]
