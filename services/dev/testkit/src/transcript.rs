@@ -36,7 +36,7 @@ const MASKS: &[(&str, &str)] = &[
     // 2026-12-01T09:00:00.123456Z; 2026-12-01 09:00:00 +0000 UTC; Tue, 01 Dec 2026 09:00:00 +0000; Tue Dec  1 09:00:00 2026
     (r"\b\d{4}-\d\d-\d\d[T ][\d:]{8}(\.\d+)?(Z| \+0000 UTC)?", "TIME"),
     (r"\b[A-Z][a-z]{2}, \d\d [A-Z][a-z]{2} \d{4} [\d:]{8} \+0000", "TIME"),
-    (r"\b[A-Z][a-z]{2} [A-Z][a-z]{2} [ \d]\d [\d:]{8} \d{4}", "TIME"),
+    (r"\b[A-Z][a-z]{2} [A-Z][a-z]{2} [ \d]?\d [\d:]{8} \d{4}", "TIME"),
     // Image digests, container IDs and keys.
     (r"\b[0-9a-f]{64}\b", "DIGEST"),
     (r"(kubectl-edit-)\w+", "${1}RANDOM"),
