@@ -354,6 +354,9 @@ disabled_plugins = ["io.containerd.snapshotter.v1.aufs", "io.containerd.snapshot
   device_ownership_from_security_context = false
   disable_hugetlb_controller = false
   enable_cdi = true
+  # The defaults from 2.0: in its own network namespace, a pod needs no capability for ports below 1024 or for ping.
+  enable_unprivileged_ports = true
+  enable_unprivileged_icmp = true
 
   [plugins."io.containerd.grpc.v1.cri".containerd]
     snapshotter = "{snapshotter}"

@@ -31,6 +31,8 @@ pub async fn restricted_pod_is_confined_by_its_security_context(node: &TestNode)
             "cat /proc/sys/kernel/shm_rmid_forced; wc -c < /proc/interrupts; grep -c '/proc/sys proc ro' /proc/mounts",
             "1 0 1",
         ),
+        // A process that is not root has no effective capability.
+        ("httpd -p 443 && cat /proc/sys/net/ipv4/ping_group_range", "0 2147483647"),
     ] {
         assert_eq!(node.exec("restricted", script).await, expected, "{script}");
     }
