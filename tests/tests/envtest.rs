@@ -239,6 +239,16 @@ fn run_script(controllers: &str, script: &str) -> Result<String> {
 }
 
 #[test]
+fn run_passes_every_argument_to_the_command() -> Result<()> {
+    for arguments in ["--kubernetes-version 1.35 x", "-h", "-- x"] {
+        let mut command = envtest()?;
+        command.args(["run", "echo"]).args(arguments.split(' '));
+        assert_eq!(stdout_of(command)?.trim(), arguments);
+    }
+    Ok(())
+}
+
+#[test]
 fn a_variable_selects_the_controllers() -> Result<()> {
     const SET_UP: &str = "kubectl create deployment web --image=web
         kubectl create namespace old

@@ -23,7 +23,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result, anyhow};
 use clap::{Parser, Subcommand};
 use tenant_registry::EmulationVersion;
 use tokio::signal::unix::{SignalKind, signal};
@@ -49,9 +49,10 @@ enum EnvtestCommand {
     },
     /// Start a server, run a command with KUBECONFIG set, and exit with that command's status
     Run {
-        program: OsString,
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        arguments: Vec<OsString>,
+        /// The program and its arguments
+        // With a separate field for the program, clap would take its first argument for one of our flags.
+        #[arg(required = true, trailing_var_arg = true)]
+        command: Vec<OsString>,
     },
 }
 
@@ -75,8 +76,9 @@ async fn dispatch(program: &Path) -> Result<ExitCode> {
                     println!("{}", assets::create(dir, kubernetes_version)?.display());
                     Ok(ExitCode::SUCCESS)
                 }
-                EnvtestCommand::Run { program, arguments } => {
-                    run::run_with_server(kubernetes_version, &program, &arguments).await
+                EnvtestCommand::Run { command } => {
+                    let (program, arguments) = command.split_first().context("the command is missing")?;
+                    run::run_with_server(kubernetes_version, program, arguments).await
                 }
             }
         }
