@@ -69,7 +69,8 @@ const METHODS: [KnownMethod; 8] = [
     KnownMethod {
         path: "/v1alpha1.PodResourcesLister/List",
         huffman_path: b"\x63\xb8\x47\x45\x73\x8c\x2b\xeb\x3c\x9b\x4a\x83\xdb\x61\x0a\x8c\xe6\x42\x4b\x63\x19\xcc\x84\xff",
-        served_as: "/v1.PodResourcesLister/List", },
+        served_as: "/v1.PodResourcesLister/List",
+    },
     KnownMethod {
         path: "/v1alpha1.Pods/ListPods",
         huffman_path: b"\x63\xb8\x47\x45\x73\x8c\x2b\xeb\x3c\x88\x63\x39\x90\x9d\x67\x91\x1f",

@@ -273,7 +273,7 @@ impl NodeAuthorizer {
         }
     }
 
-    /// Returns true if the cluster-scoped object's `spec.nodeName` is the requesting node.
+    /// Returns true if the object's `spec.nodeName` is the requesting node. `namespace` is empty for a cluster-scoped one.
     fn belongs_to_node(&self, collection: &str, namespace: &str, request: &NodeRequest<'_>) -> bool {
         let body = self.body(&stored::key(collection, namespace, request.name));
         body.is_some_and(|body| string_at(&body, "/spec/nodeName") == Some(request.node))

@@ -337,11 +337,13 @@ pub(crate) fn canonicalize_applied(
     let describe = || format!("{}/{}; {}", config.namespace(), config.name(), go_kind(gvk));
     let internal = |detail: String| patch_status(&PatchError::Internal(detail));
     let unknown = api_patch::canonicalize_unstructured(version, message, new).map_err(|cause| {
-internal(format!(
-    "failed to convert new object ({}) to proper version: unable to convert unstructured object to {}: {cause}",
-    describe(), go_kind(gvk)
-))
-})?;
+        internal(format!(
+            "failed to convert new object ({}) to proper version: unable to convert unstructured object to {}: \
+             {cause}",
+            describe(),
+            go_kind(gvk)
+        ))
+    })?;
     if unknown.is_empty() || message == api_kinds::kinds().custom() {
         return Ok(());
     }
