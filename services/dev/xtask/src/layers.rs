@@ -17,6 +17,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("host", &["fleet", "node", "cloud", "api", "base"]),
     ("run", &["host", "fleet", "node", "cloud", "api", "base"]),
     ("dev", &["run", "host", "fleet", "node", "cloud", "tenant", "store", "api", "base"]),
+    ("cluster-api", &["fleet", "base"]),
     ("terraform", &["fleet", "base"]),
     ("tests", &["dev", "fleet", "api", "base"]),
 ];

@@ -1,0 +1,6 @@
+//! Tests of the Cluster API provider.
+
+mod lifecycle;
+mod manifests;
+mod plans;
+mod support;
