@@ -10,6 +10,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 use base_ids::{ClusterId, Slug};
+use jiff::Timestamp;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use serde::{Deserialize, Serialize};
@@ -80,6 +81,14 @@ pub struct Cluster {
     pub metadata: ObjectMeta,
     #[serde(default)]
     pub spec: ClusterSpec,
+    #[serde(default)]
+    pub status: ClusterStatus,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub struct ClusterStatus {
+    pub conditions: Vec<Condition>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -118,6 +127,13 @@ impl Cluster {
     pub fn control_plane_name(&self) -> Option<&str> {
         let reference = &self.spec.control_plane_ref;
         (reference.api_group == GROUP && reference.kind == KIND).then_some(&reference.name)
+    }
+
+    /// Returns the time since which Cluster API cannot connect with the kubeconfig, or `None` if it can.
+    pub fn disconnected_since(&self) -> Option<Timestamp> {
+        let probe =
+            self.status.conditions.iter().find(|condition| condition.type_ == "RemoteConnectionProbe")?;
+        (probe.status == "False").then_some(probe.last_transition_time.0)
     }
 }
 

@@ -195,6 +195,9 @@ fn plan_update(
     if let Some(change) = secrets.next_change(resource, now)? {
         return Ok(Step::Change(change));
     }
+    if secrets.may_be_revoked(owner, now) {
+        return Ok(Step::Change(Change::WriteCredentials));
+    }
 
     let published = &owner.spec.control_plane_endpoint;
     if let Some(endpoint) = &resource.spec.control_plane_endpoint

@@ -35,6 +35,9 @@ const MAX_CHANGES: usize = 8;
 /// The interval while the fleet creates, upgrades or deletes a cluster, which takes seconds.
 const WAITING_INTERVAL: Duration = Duration::from_secs(5);
 
+/// A refused request counts against the organization's quota of changes, which may be only 300 per hour.
+const PERIODS_AFTER_REFUSAL: u32 = 4;
+
 /// Only a join token tells the gateway's address for machines, so a new address is noticed after this time.
 const NODE_SECRET_LIFETIME: SignedDuration = SignedDuration::from_hours(24);
 
@@ -70,10 +73,13 @@ pub(crate) async fn reconcile(
     reconciliation.report(&outcome).await?;
 
     let period = context.options.sync_period;
-    Ok(Action::requeue(if matches!(outcome, Outcome::Waiting(_)) {
-        period.min(WAITING_INTERVAL)
-    } else {
-        period
+    Ok(Action::requeue(match outcome {
+        Outcome::Waiting(_) => period.min(WAITING_INTERVAL),
+        Outcome::Blocked(Problem {
+            reason: Reason::QuotaExceeded | Reason::NameTaken | Reason::RequestRefused,
+            ..
+        }) => period * PERIODS_AFTER_REFUSAL,
+        _ => period,
     }))
 }
 
@@ -359,7 +365,7 @@ impl Reconciliation<'_> {
         renew_at: Timestamp,
         data: &[(&str, &str)],
     ) -> Result<(), Problem> {
-        let secret = target.with_data(&self.resource, &owner.name_any(), renew_at, data);
+        let secret = target.with_data(&self.resource, &owner.name_any(), Timestamp::now(), renew_at, data);
         match target.existing {
             Some(_) => self.secrets.replace(&target.name, &PostParams::default(), &secret).await?,
             None => self.secrets.create(&PostParams::default(), &secret).await?,

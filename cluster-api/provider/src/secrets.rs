@@ -20,7 +20,7 @@ use kube::{Resource, ResourceExt};
 use sha2::{Digest, Sha256};
 use url::{Host, Url};
 
-use crate::api::{ApiEndpoint, RoadsteadControlPlane};
+use crate::api::{ApiEndpoint, Cluster, RoadsteadControlPlane};
 use crate::plan::Change;
 use crate::problem::{Problem, Reason};
 
@@ -29,9 +29,14 @@ pub const CLUSTER_ID_ANNOTATION: &str = "cluster-api.roadstead.dev/cluster-id";
 /// A digest of the values from which a Secret was made.
 pub const INPUTS_ANNOTATION: &str = "cluster-api.roadstead.dev/inputs";
 pub const RENEW_AT_ANNOTATION: &str = "cluster-api.roadstead.dev/renew-at";
+pub const WRITTEN_AT_ANNOTATION: &str = "cluster-api.roadstead.dev/written-at";
 
 /// A certificate ends with the API token that requested it, so half of its lifetime shrinks toward zero.
 const MIN_RENEWAL_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
+
+/// The interval between new certificates while Cluster API cannot connect. The cause may be the network, and each
+/// certificate counts against the organization's quota of changes.
+const REISSUE_INTERVAL: SignedDuration = SignedDuration::from_mins(10);
 
 /// One of the Secrets, whether or not it exists.
 #[derive(Debug, Clone)]
@@ -86,6 +91,14 @@ impl ObservedSecrets {
         Ok((!can_join).then_some(Change::PrepareJoining))
     }
 
+    /// Returns true if a new certificate may restore Cluster API's connection. The REST API does not report a
+    /// revocation, and deleting any token of a service account revokes all of the account's certificates.
+    pub fn may_be_revoked(&self, owner: &Cluster, now: Timestamp) -> bool {
+        let Some(since) = owner.disconnected_since() else { return false };
+        let written_at = self.kubeconfig.time(WRITTEN_AT_ANNOTATION);
+        written_at.is_none_or(|time| time < since || now.duration_since(time) >= REISSUE_INTERVAL)
+    }
+
     /// Returns true if `bundle` belongs to the present phase of the CA. During a rotation it has two certificates, and
     /// the first one signs.
     fn is_ca(&self, bundle: &str) -> bool {
@@ -100,6 +113,10 @@ impl ManagedSecret {
         self.existing.as_ref()?.annotations().get(key)
     }
 
+    fn time(&self, annotation: &str) -> Option<Timestamp> {
+        self.annotation(annotation)?.parse().ok()
+    }
+
     fn text(&self, key: &str) -> Option<&str> {
         text_of(self.existing.as_ref()?, key)
     }
@@ -107,10 +124,9 @@ impl ManagedSecret {
     /// Without an owner reference, `clusterctl move` and the garbage collector would miss a Secret.
     fn is_current(&self, resource: &RoadsteadControlPlane, now: Timestamp) -> bool {
         let mut owners = self.existing.iter().flat_map(|secret| secret.owner_references());
-        let renew_at = self.annotation(RENEW_AT_ANNOTATION).and_then(|text| text.parse::<Timestamp>().ok());
         owners.any(|owner| Some(&owner.uid) == resource.metadata.uid.as_ref())
             && self.annotation(INPUTS_ANNOTATION) == Some(&self.inputs)
-            && renew_at.is_some_and(|renew_at| now < renew_at)
+            && self.time(RENEW_AT_ANNOTATION).is_some_and(|renew_at| now < renew_at)
     }
 
     /// Returns the Secret to write for the `Cluster` named `cluster_name`. It keeps the resource version and the other
@@ -119,6 +135,7 @@ impl ManagedSecret {
         &self,
         resource: &RoadsteadControlPlane,
         cluster_name: &str,
+        now: Timestamp,
         renew_at: Timestamp,
         data: &[(&str, &str)],
     ) -> Secret {
@@ -131,6 +148,7 @@ impl ManagedSecret {
         secret.annotations_mut().extend([
             (CLUSTER_ID_ANNOTATION.to_owned(), id),
             (INPUTS_ANNOTATION.to_owned(), self.inputs.clone()),
+            (WRITTEN_AT_ANNOTATION.to_owned(), now.to_string()),
             (RENEW_AT_ANNOTATION.to_owned(), renew_at.to_string()),
         ]);
 

@@ -45,7 +45,7 @@ async fn a_cluster_is_created_kept_current_moved_and_deleted() -> Result<()> {
     fixture.operator.create_organization(&fixture.organization).await?;
     fixture.objects.create(&schemaless_crd("cluster.x-k8s.io", "Cluster")).await?;
     let proxy = fixture.start_proxy(fleet.manager).await?;
-    let controller = start_controller(&fleet, &format!("https://{proxy}"), "1s").await?;
+    let controller = start_controller(&fleet, &format!("https://{proxy}"), "--sync-period=1s").await?;
 
     let story = async {
         let id = fixture.creation_survives_failures().await.context("creation")?;
@@ -73,7 +73,9 @@ async fn create_pair(objects: &Objects, spec: Option<&Value>) -> Result<()> {
     let cluster = objects.create(&template[0]).await?;
 
     let mut resource = template[1].clone();
-    resource["metadata"]["ownerReferences"] = json!([{"apiVersion": cluster["apiVersion"], "kind": "Cluster", "name": NAME, "uid": cluster["metadata"]["uid"]}]);
+    resource["metadata"]["ownerReferences"] = json!([{
+        "apiVersion": cluster["apiVersion"], "kind": "Cluster", "name": NAME, "uid": cluster["metadata"]["uid"],
+    }]);
     if let Some(spec) = spec {
         resource["spec"] = spec.clone();
     }
@@ -133,7 +135,9 @@ impl Fixture {
     }
 
     async fn token(&self, role: &str, expires_in_seconds: Option<u32>) -> Result<String> {
-        let request = json!({"description": "", "role": role, "organization": ORGANIZATION, "expires_in_seconds": expires_in_seconds});
+        let request = json!({
+            "description": "", "role": role, "organization": ORGANIZATION, "expires_in_seconds": expires_in_seconds,
+        });
         let created: Value = self.operator.post("/api/v1/tokens", Some(&request)).await?;
         created["secret"].as_str().map(str::to_owned).context("the response has no secret")
     }
@@ -159,7 +163,9 @@ impl Fixture {
     async fn creation_survives_failures(&self) -> Result<ClusterId> {
         let Fixture { objects, operator, .. } = self;
         let expiring = self.token("viewer", Some(1)).await?;
-        let foreign = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "web-ca"}, "stringData": {"a": "b"}});
+        let foreign = json!({
+            "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "web-ca"}, "stringData": {"a": "b"},
+        });
         let foreign = objects.create(&foreign).await?;
         create_pair(objects, None).await?;
         wait_for_problem(objects, "InvalidCredentials", "Create the Secret roadstead-credentials").await?;
@@ -384,7 +390,15 @@ impl Fixture {
         let protection =
             |is_on| UpdateCluster { deletion_protection: Some(is_on), ..UpdateCluster::default() };
         operator.update_cluster(organization, id, &protection(true)).await?;
+
+        // The token of another organization cannot see the cluster, which does not mean that it is gone.
+        let request = json!({"description": "", "role": "admin", "organization": "demo"});
+        let stranger: Value = operator.post("/api/v1/tokens", Some(&request)).await?;
+        objects.set_credentials(text(&stranger["secret"])).await?;
         objects.delete(KIND, NAME).await?;
+        wait_for_problem(objects, "RequestRefused", "no such organization").await?;
+
+        objects.set_credentials(&self.token("admin", None).await?).await?;
         wait_for_problem(objects, "DeletionProtected", "must turn that off").await?;
         ensure!(operator.cluster(organization, id).await?.deletion_protection);
 

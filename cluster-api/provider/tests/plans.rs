@@ -53,7 +53,9 @@ fn up_to_date() -> Value {
     let owners = |uid| json!([{"apiVersion": "a", "kind": "a", "name": "web", "uid": uid}]);
     let secret = json!({"metadata": {
         "ownerReferences": owners("resource-uid"),
-        "annotations": {CLUSTER_ID_ANNOTATION: ID, INPUTS_ANNOTATION: "same", RENEW_AT_ANNOTATION: "2027-01-02T00:00:00Z"},
+        "annotations": {
+            CLUSTER_ID_ANNOTATION: ID, INPUTS_ANNOTATION: "same", RENEW_AT_ANNOTATION: "2027-01-02T00:00:00Z",
+        },
     }});
     let ca = new_ca();
     let mut state = json!({
@@ -70,7 +72,9 @@ fn up_to_date() -> Value {
         "owner": {
             "metadata": {"name": "web", "uid": "owner-uid"},
             "spec": {
-                "controlPlaneRef": {"apiGroup": "controlplane.cluster.x-k8s.io", "kind": "RoadsteadControlPlane", "name": "web"},
+                "controlPlaneRef": {
+                    "apiGroup": "controlplane.cluster.x-k8s.io", "kind": "RoadsteadControlPlane", "name": "web",
+                },
                 "controlPlaneEndpoint": {"host": "c1.example.com", "port": 443},
             },
         },
@@ -233,6 +237,27 @@ fn own_secrets_are_replaced_when_they_are_out_of_date() {
 }
 
 #[test]
+fn the_certificate_is_replaced_when_cluster_api_cannot_connect() {
+    for (status, since, written_at, expected) in [
+        ("False", "23:59", "23:58", "WriteCredentials"),
+        ("False", "23:00", "23:58", "UpToDate"),
+        ("False", "23:00", "23:50", "WriteCredentials"),
+        ("True", "23:59", "23:00", "UpToDate"),
+    ] {
+        let time = |clock| format!("2026-12-31T{clock}:00Z");
+        let probe = json!({
+            "type": "RemoteConnectionProbe", "status": status, "lastTransitionTime": time(since),
+            "reason": "", "message": "",
+        });
+        let patch = json!({
+            "owner": {"status": {"conditions": [probe]}},
+            "kubeconfig": {"metadata": {"annotations": {secrets::WRITTEN_AT_ANNOTATION: time(written_at)}}},
+        });
+        check(&[&patch], expected);
+    }
+}
+
+#[test]
 fn both_secrets_follow_each_phase_of_a_rotation() {
     let old = new_ca();
     let new = new_ca();
@@ -274,7 +299,10 @@ fn an_upgrade_is_one_minor_version() {
 
 #[test]
 fn the_status_reports_a_version_once_it_is_served() {
-    let was = |version: &str| json!({"resource": {"status": {"version": version, "initialization": {"controlPlaneInitialized": true}}}});
+    let was = |version: &str| {
+        let status = json!({"version": version, "initialization": {"controlPlaneInitialized": true}});
+        json!({"resource": {"status": status}})
+    };
     let busy = cluster(json!({"operation": ID}));
     let foreign_secret = json!({"ca": {"metadata": {"annotations": null}}});
 
@@ -312,7 +340,9 @@ fn a_machine_gets_a_hosts_entry_only_without_a_dns_domain() {
         ("https://192.0.2.7:6443", 6443, "192.0.2.7 c1.example.com"),
         ("https://[2001:db8::7]:6443", 6443, "2001:db8::7 c1.example.com"),
     ] {
-        let token = json!({"token": "", "ca_cert_hash": "", "server": server, "tls_server_name": "c1.example.com", "command": ""});
+        let token = json!({
+            "token": "", "ca_cert_hash": "", "server": server, "tls_server_name": "c1.example.com", "command": "",
+        });
         let (endpoint, script) =
             secrets::joining_settings(&decode(&token), "https://fleet", &binary).unwrap();
         assert_eq!(endpoint.to_string(), format!("c1.example.com:{expected_port}"));

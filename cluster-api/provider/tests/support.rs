@@ -259,13 +259,15 @@ impl Drop for Process {
 
 /// Installs the shipped components in the demo cluster, and starts the controller. That cluster has no node, so the
 /// binary runs beside it, with the token of the Deployment's service account.
-pub async fn start_controller(fleet: &TestFleet, server: &str, sync_period: &str) -> Result<Process> {
+pub async fn start_controller(fleet: &TestFleet, server: &str, option: &str) -> Result<Process> {
     let config = fleet.kubeconfig()?;
     let objects = Objects::new(&config)?.in_namespace("roadstead-control-plane-system");
     let variables = [("ROADSTEAD_SERVER", server), ("ROADSTEAD_IMAGE", "localhost/roadstead:test")];
     objects.create_all(&render("control-plane-components.yaml", &variables)?).await?;
 
-    let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {"expirationSeconds": 86_400}});
+    let request = json!({
+        "apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {"expirationSeconds": 86_400},
+    });
     let issued = objects
         .api
         .create(&objects.path("ServiceAccount", "roadstead-control-plane/token"), &request)
@@ -276,7 +278,7 @@ pub async fn start_controller(fleet: &TestFleet, server: &str, sync_period: &str
     fs::write(&path, kubeconfig.to_string())?;
 
     let mut command = Process::command(env!("CARGO_BIN_EXE_cluster-api-provider-roadstead"));
-    command.env("KUBECONFIG", path).args(["--server", server, "--sync-period", sync_period]);
+    command.env("KUBECONFIG", path).args(["--server", server, option]);
     command.arg("--ca-file").arg(fleet.data().join("fleet-ca.pem"));
     Process::start(command, fleet.data().join("controller.log"))
 }
