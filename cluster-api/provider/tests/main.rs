@@ -4,3 +4,4 @@ mod lifecycle;
 mod manifests;
 mod plans;
 mod support;
+mod upstream;
