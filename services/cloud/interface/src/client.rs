@@ -38,6 +38,9 @@ const MAX_RESPONSE_BYTES: usize = 16 << 20;
 const MAX_DESCRIPTION_BYTES: usize = 256 << 10;
 const MAX_MACHINE_TYPES: usize = 4096;
 
+/// A filtered boot log and its framing. A cell keeps some logs in memory.
+const MAX_BOOT_LOG_RESPONSE_BYTES: usize = crate::MAX_BOOT_LOG_BYTES + 1024;
+
 /// A [`CloudProvider`] that forwards calls over gRPC. It connects on the first call and reconnects after a
 /// failure. Clones share the connection.
 #[derive(Debug, Clone)]
@@ -153,6 +156,12 @@ impl CloudProvider for RemoteProvider {
         let request = proto::RebootMachineRequest { cluster_id: cluster.to_string(), id: id.to_owned() };
         self.client().reboot_machine(self.request(request)).await?;
         Ok(())
+    }
+
+    async fn boot_log(&self, cluster: ClusterId, id: &str) -> Result<String, CloudError> {
+        let request = proto::GetBootLogRequest { cluster_id: cluster.to_string(), id: id.to_owned() };
+        let mut client = self.client().max_decoding_message_size(MAX_BOOT_LOG_RESPONSE_BYTES);
+        Ok(client.get_boot_log(self.request(request)).await?.into_inner().log)
     }
 
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {

@@ -41,6 +41,22 @@ impl CloudError {
     pub fn no_running_machine(id: &str) -> CloudError {
         CloudError::Invalid(format!("the cluster has no running machine {id:?}"))
     }
+    /// Returns the error for the boot log of a machine that the cluster does not have.
+    pub fn no_machine(id: &str) -> CloudError {
+        CloudError::Invalid(format!("the cluster has no machine {id:?}"))
+    }
+    pub(crate) fn message_mut(&mut self) -> &mut String {
+        match self {
+            CloudError::Invalid(message)
+            | CloudError::TokenUsed(message)
+            | CloudError::Exhausted(message)
+            | CloudError::NoCapacity(message)
+            | CloudError::Throttled(message)
+            | CloudError::Denied(message)
+            | CloudError::Unsupported(message)
+            | CloudError::Unavailable(message) => message,
+        }
+    }
     /// Returns true if repeating the same request can succeed.
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -77,7 +93,9 @@ impl CloudError {
             CloudError::NoCapacity(_) => {
                 "allow more zones or machine types, or check the organization's subnets"
             }
-            CloudError::Denied(_) => "grant the permission to the account's role, or ask the operator to",
+            CloudError::Denied(_) => {
+                "grant the permission to the account's role or credential, replace a credential that has expired, or ask the operator to"
+            }
             CloudError::TokenUsed(_) | CloudError::Throttled(_) | CloudError::Unavailable(_) => {
                 "the call is retried automatically, and existing resources keep running"
             }

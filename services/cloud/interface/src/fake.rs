@@ -26,6 +26,7 @@ pub enum ProviderCall {
     ListMachines,
     DeleteMachine,
     RebootMachine,
+    BootLog,
     EnsureBalancer,
     ListBalancers,
     DeleteBalancer,
@@ -49,8 +50,8 @@ struct FakeState {
     machines: BTreeMap<String, Machine>,
     balancers: BTreeMap<String, (LoadBalancerSpec, CloudLoadBalancer)>,
     created_count: u32,
-    /// The number of reboots that took effect, by machine ID.
-    reboots: BTreeMap<String, usize>,
+    /// The machine's ID for each reboot that took effect.
+    reboots: Vec<String>,
     resources: BTreeMap<String, CloudResource>,
     /// See [`FakeProvider::with_all_features`].
     has_all_features: bool,
@@ -64,12 +65,12 @@ struct FakeState {
     hides_machines: bool,
     faults: VecDeque<(ProviderCall, InjectedFault)>,
     calls: Vec<(ProviderCall, String)>,
-    /// The latest join parameters by machine name, for tests that simulate the machine.
-    joins: BTreeMap<String, JoinParameters>,
+    /// The name and the join parameters of each created machine, for tests that simulate the machine.
+    joins: Vec<(String, JoinParameters)>,
     last_scope: CallScope,
     account_check: AccountCheck,
-    /// The inventory of each account, by the ARN of its role.
-    inventories: BTreeMap<Option<String>, Vec<InventoryItem>>,
+    /// The inventory of each account, by the ARN of its role or the ID of its application credential.
+    inventories: Vec<(Option<String>, Vec<InventoryItem>)>,
 }
 
 #[derive(Clone)]
@@ -156,9 +157,11 @@ impl FakeProvider {
     pub fn set_account_check(&self, check: AccountCheck) {
         self.state.lock().account_check = check;
     }
-    /// Sets the inventory of the account of a role, or of the operator's account.
-    pub fn set_inventory(&self, role_arn: Option<&str>, items: Vec<InventoryItem>) {
-        self.state.lock().inventories.insert(role_arn.map(str::to_owned), items);
+    /// Sets the inventory of the account of a role's ARN or a credential's ID, or of the operator's account.
+    pub fn set_inventory(&self, account: Option<&str>, items: Vec<InventoryItem>) {
+        let inventories = &mut self.state.lock().inventories;
+        inventories.retain(|(owner, _)| owner.as_deref() != account);
+        inventories.push((account.map(str::to_owned), items));
     }
 
     /// Returns the scope of the last call.
@@ -174,7 +177,7 @@ impl FakeProvider {
     }
     /// Returns how often the machine `id` has been rebooted.
     pub fn reboots(&self, id: &str) -> usize {
-        self.state.lock().reboots.get(id).copied().unwrap_or(0)
+        self.state.lock().reboots.iter().filter(|rebooted| *rebooted == id).count()
     }
     pub fn machines(&self) -> Vec<Machine> {
         self.state.lock().machines.values().cloned().collect()
@@ -186,7 +189,7 @@ impl FakeProvider {
         self.state.lock().resources.values().cloned().collect()
     }
     pub fn join_parameters_of(&self, machine_name: &str) -> Option<JoinParameters> {
-        self.state.lock().joins.get(machine_name).cloned()
+        self.state.lock().join_of(machine_name).cloned()
     }
     /// Simulates an external change of a machine's state.
     pub fn set_machine(&self, id: &str, state: MachineState, message: &str) {
@@ -216,6 +219,18 @@ impl FakeProvider {
         subject: &str,
         effect: impl FnOnce(&mut FakeState) -> Result<T, CloudError>,
     ) -> Result<T, CloudError> {
+        let fault = self.begin_call(call, subject).await?;
+        let outcome = effect(&mut self.state.lock());
+        end_call(fault, outcome.is_ok()).await?;
+        outcome
+    }
+
+    /// Records a call, and applies a fault that precedes its effect. Returns any other fault.
+    async fn begin_call(
+        &self,
+        call: ProviderCall,
+        subject: &str,
+    ) -> Result<Option<InjectedFault>, CloudError> {
         let fault = {
             let mut state = self.state.lock();
             state.calls.push((call, subject.to_owned()));
@@ -225,30 +240,35 @@ impl FakeProvider {
             queued.or_else(|| state.random_fault())
         };
 
-        let pause = async |reached: &Semaphore, go: &Semaphore| {
-            reached.add_permits(1);
-            if let Ok(permit) = go.acquire().await {
-                permit.forget();
-            }
-        };
-
         match fault {
-            None => effect(&mut self.state.lock()),
             Some(InjectedFault::Fail(error)) => Err(error),
-            Some(InjectedFault::LoseResponse) => {
-                effect(&mut self.state.lock())?;
-                Err(CloudError::Unavailable("the connection broke".to_owned()))
-            }
             Some(InjectedFault::Hold { after: false, reached, go }) => {
                 pause(&reached, &go).await;
-                effect(&mut self.state.lock())
+                Ok(None)
             }
-            Some(InjectedFault::Hold { after: true, reached, go }) => {
-                let outcome = effect(&mut self.state.lock());
-                pause(&reached, &go).await;
-                outcome
-            }
+            later => Ok(later),
         }
+    }
+}
+
+/// Applies a fault that follows the effect of a call.
+async fn end_call(fault: Option<InjectedFault>, has_succeeded: bool) -> Result<(), CloudError> {
+    match fault {
+        Some(InjectedFault::LoseResponse) if has_succeeded => {
+            Err(CloudError::Unavailable("the connection broke".to_owned()))
+        }
+        Some(InjectedFault::Hold { reached, go, .. }) => {
+            pause(&reached, &go).await;
+            Ok(())
+        }
+        _ => Ok(()),
+    }
+}
+
+async fn pause(reached: &Semaphore, go: &Semaphore) {
+    reached.add_permits(1);
+    if let Ok(permit) = go.acquire().await {
+        permit.forget();
     }
 }
 
@@ -338,7 +358,7 @@ impl CloudProvider for FakeProvider {
                 tags: spec.tags.clone(),
             };
 
-            state.joins.insert(spec.name.clone(), spec.join.clone());
+            state.joins.push((spec.name.clone(), spec.join.clone()));
             state.machines.insert(id, machine.clone());
             Ok(machine)
         })
@@ -372,8 +392,19 @@ impl CloudProvider for FakeProvider {
             if !state.machines.get(id).is_some_and(is_running) {
                 return Err(CloudError::no_running_machine(id));
             }
-            *state.reboots.entry(id.to_owned()).or_default() += 1;
+            state.reboots.push(id.to_owned());
             Ok(())
+        })
+        .await
+    }
+
+    /// Like a careless image, every machine prints its join token in color.
+    async fn boot_log(&self, cluster: ClusterId, id: &str) -> Result<String, CloudError> {
+        self.run_call(ProviderCall::BootLog, id, |state| {
+            let machine = state.machines.get(id).filter(|item| item.cluster == cluster);
+            let name = &machine.ok_or_else(|| CloudError::no_machine(id))?.name;
+            let token = state.join_of(name).map_or("", |join| join.token.as_str());
+            Ok(format!("Joining as {name} with \u{1b}[1m{token}\u{1b}[0m\r\n"))
         })
         .await
     }
@@ -484,16 +515,19 @@ impl CloudProvider for FakeProvider {
     }
 
     async fn list_inventory(&self) -> Result<Vec<InventoryItem>, CloudError> {
-        let role_arn = self.scope.access.role.as_ref().map(|role| role.role_arn.clone());
+        let access = &self.scope.access;
+        let credential_id = access.application_credential.as_ref().map(|credential| credential.id.clone());
+        let account = access.role.as_ref().map(|role| role.role_arn.clone()).or(credential_id);
         self.run_call(ProviderCall::ListInventory, "", |state| {
-            Ok(state.inventories.get(&role_arn).cloned().unwrap_or_default())
+            let inventory = state.inventories.iter().find(|(owner, _)| *owner == account);
+            Ok(inventory.map(|(_, items)| items.clone()).unwrap_or_default())
         })
         .await
     }
 
     async fn delete_inventory_item(&self, item: &InventoryItem) -> Result<(), CloudError> {
         self.run_call(ProviderCall::DeleteInventoryItem, &item.id, |state| {
-            state.inventories.values_mut().for_each(|items| items.retain(|listed| listed != item));
+            state.inventories.iter_mut().for_each(|(_, items)| items.retain(|listed| listed != item));
             Ok(())
         })
         .await
@@ -501,6 +535,10 @@ impl CloudProvider for FakeProvider {
 }
 
 impl FakeState {
+    fn join_of(&self, machine_name: &str) -> Option<&JoinParameters> {
+        self.joins.iter().rev().find(|(name, _)| name == machine_name).map(|(_, join)| join)
+    }
+
     fn random_fault(&mut self) -> Option<InjectedFault> {
         // Knuth's linear congruential generator. Only its high bits are random.
         let state = self.random_state.as_mut()?;

@@ -15,6 +15,7 @@ use base_net::tasks::TaskGroup;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
+use crate::grant_cipher::GrantCipher;
 use crate::grants::GrantStore;
 
 /// The name of the identity file.
@@ -100,7 +101,8 @@ pub fn watch_identity_file(
     };
     let (content, file, identity) =
         load().map_err(|source| IdentityFileError { path: path.to_owned(), source })?;
-    let grants = Arc::new(GrantStore::open(path.with_file_name(GRANTS_DIRECTORY)));
+    let cipher = GrantCipher::new(&file.key_pem);
+    let grants = Arc::new(GrantStore::open(path.with_file_name(GRANTS_DIRECTORY), cipher));
     let identity = ServerIdentity { grants, ..ServerIdentity::new(identity, file.machines_only_for.clone()) };
     tasks.spawn(reload_on_change(path.to_owned(), content, identity.clone()));
     Ok((file, identity))
@@ -114,15 +116,18 @@ async fn reload_on_change(path: PathBuf, mut last_content: Vec<u8>, identity: Se
         if content == last_content {
             continue;
         }
-        let reload = || -> Result<(), Box<dyn std::error::Error>> {
+        let reload = || -> Result<GrantCipher, Box<dyn std::error::Error + Send + Sync>> {
             let file: ProviderIdentity = serde_json::from_slice(&content)?;
             identity.tls.replace(&file.ca_pem, &file.certificate_and_key())?;
             identity.tls.set_removed_members(file.removed_members);
             *identity.machines_only_for.write() = file.machines_only_for;
-            Ok(())
+            Ok(GrantCipher::new(&file.key_pem))
         };
-        if let Err(error) = reload() {
-            tracing::warn!(path = %path.display(), error = %base_error::chain(&*error), "failed to reload the identity file");
+        match reload() {
+            Ok(cipher) => identity.grants.set_cipher(cipher).await,
+            Err(error) => {
+                tracing::warn!(path = %path.display(), error = %base_error::chain(&*error), "failed to reload the identity file");
+            }
         }
         last_content = content;
     }

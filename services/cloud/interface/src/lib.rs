@@ -10,23 +10,28 @@
 //! Not here: provider implementations (`cloud-local`, `cloud-aws`); deciding which resources to create and
 //! when (`cloud-controllers`).
 
+mod boot_log;
 mod client;
 mod convert;
 mod error;
 pub mod fake;
+mod grant_cipher;
 mod grants;
 mod identity;
 mod model;
+mod redacting;
 mod resources;
 mod restricted;
 mod server;
 pub mod suite;
 mod suite_volumes;
 
+pub use boot_log::{MAX_BOOT_LOG_BYTES, filter_boot_log};
 pub use client::{CONNECT_TIMEOUT, RemoteProvider, TLS_NAME};
 pub use cloud_model::{
-    AssumedRole, AutoscalingConfig, CallScope, CapacityType, CloudAccess, CloudDirectives, MachineAction,
-    MachinePrices, MachineRequest, MachineSettings, NodePoolConfig, NodeSettings, RegistryMirror, is_default,
+    ApplicationCredential, AssumedRole, AutoscalingConfig, CallScope, CapacityType, CloudAccess,
+    CloudDirectives, CredentialKind, MachineAction, MachinePrices, MachineRequest, MachineSettings,
+    NodePoolConfig, NodeSettings, RegistryMirror, is_default,
 };
 pub use error::CloudError;
 pub use grants::{ClusterClaim, ClusterGrant, GrantDigests, GrantPartition, partition_of};

@@ -49,6 +49,14 @@ pub trait CloudProvider: Send + Sync + 'static {
     async fn reboot_machine(&self, _cluster: ClusterId, _id: &str) -> Result<(), CloudError> {
         Err(CloudError::Unsupported("it cannot reboot machines".to_owned()))
     }
+    /// Returns the end of the machine's console output, which may be empty. A provider returns it unfiltered, because
+    /// [`crate::serve`] applies [`crate::filter_boot_log`].
+    ///
+    /// # Errors
+    /// `Invalid` unless the cluster has this machine.
+    async fn boot_log(&self, _cluster: ClusterId, _id: &str) -> Result<String, CloudError> {
+        Err(CloudError::Unsupported("it has no boot logs".to_owned()))
+    }
 
     /// Creates the load balancer with this cluster and client token, or updates it to match `spec`.
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError>;

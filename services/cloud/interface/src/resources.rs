@@ -8,7 +8,7 @@ use base_clock::Timestamp;
 use base_ids::{ClusterId, OrgId};
 use serde::{Deserialize, Serialize};
 
-use crate::{ClientToken, ResourceTags};
+use crate::{ClientToken, CredentialKind, ResourceTags};
 
 /// The kind of a resource that [`crate::CloudProvider::ensure_resource`] manages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -133,9 +133,14 @@ pub struct InventoryItem {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AccountCheck {
+    /// The kind of credential that this provider takes. It is set in every scope, even if the check fails.
+    pub credential_kind: CredentialKind,
     /// The principal that the role must trust. It is set even if the role cannot be assumed.
     pub provider_principal: String,
-    /// The actions that the role may not perform, such as `ec2:RunInstances`.
+    /// The ID of the project to which the scope's application credential belongs. A manager refuses a credential without
+    /// it, and compares it to tell a new credential from a new project.
+    pub project_id: String,
+    /// The actions that the role or the credential may not perform, such as `ec2:RunInstances`.
     pub missing_permissions: Vec<String>,
     /// Other obstacles, each with its remedy.
     pub problems: Vec<String>,

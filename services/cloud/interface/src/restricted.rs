@@ -37,6 +37,10 @@ impl CloudProvider for WithoutNewMachines {
         self.0.reboot_machine(cluster, id).await
     }
 
+    async fn boot_log(&self, cluster: ClusterId, id: &str) -> Result<String, CloudError> {
+        self.0.boot_log(cluster, id).await
+    }
+
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
         let mut spec = spec.clone();
         spec.targets.retain(|target| target.machine_id.is_some());

@@ -17,9 +17,11 @@ use tonic::{Request, Response, Status};
 
 use crate::convert::{CLAIM_KEY, SCOPE_KEY, parse_json, to_json};
 use crate::proto::provider_server::{Provider, ProviderServer};
+use crate::redacting::in_redacted_scope;
 use crate::{
     CallScope, CloudError, ClusterClaim, ClusterGrant, InventoryItem, LoadBalancerSpec, MachineSpec,
-    ResourceKind, ResourceSpec, ServerIdentity, SharedCloud, WithoutNewMachines, convert, in_scope, proto,
+    ResourceKind, ResourceSpec, ServerIdentity, SharedCloud, WithoutNewMachines, convert, filter_boot_log,
+    proto,
 };
 
 /// Maximum concurrent calls per connection. A cell uses one connection for thousands of clusters, and clouds
@@ -142,7 +144,7 @@ impl ProviderService {
 
     /// Returns the provider as the holder of `grant` may use it.
     fn with_grant(&self, grant: &ClusterGrant) -> SharedCloud {
-        let cloud = in_scope(&self.cloud, &grant.scope);
+        let cloud = in_redacted_scope(&self.cloud, &grant.scope);
         let allowed = self.identity.machines_only_for.read();
         let is_listed = allowed.as_ref().is_none_or(|names| names.contains(&grant.organization_name));
         if is_listed && !grant.is_denied { cloud } else { Arc::new(WithoutNewMachines(cloud)) }
@@ -153,7 +155,7 @@ impl ProviderService {
     }
 
     fn for_manager(&self, caller: Caller) -> Result<SharedCloud, Status> {
-        Ok(in_scope(&self.cloud, &caller.manager()?))
+        Ok(in_redacted_scope(&self.cloud, &caller.manager()?))
     }
 
     fn for_either(&self, caller: Caller, cluster: ClusterId) -> Result<SharedCloud, Status> {
@@ -225,6 +227,18 @@ impl Provider for ProviderService {
         let cloud = self.for_cell(&cell, cluster)?;
         cloud.reboot_machine(cluster, &request.id).await?;
         Ok(Response::new(proto::RebootMachineResponse {}))
+    }
+
+    async fn get_boot_log(
+        &self,
+        request: Request<proto::GetBootLogRequest>,
+    ) -> Result<Response<proto::GetBootLogResponse>, Status> {
+        let cell = Caller::of(&request)?.cell()?;
+        let request = request.into_inner();
+        let cluster = convert::parse_cluster_id(&request.cluster_id)?;
+        let cloud = self.for_cell(&cell, cluster)?;
+        let log = filter_boot_log(&cloud.boot_log(cluster, &request.id).await?);
+        Ok(Response::new(proto::GetBootLogResponse { log }))
     }
 
     async fn ensure_load_balancer(

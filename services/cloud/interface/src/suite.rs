@@ -196,6 +196,13 @@ pub fn machines(harness: &SuiteHarness) -> LocalBoxFuture<'_, ()> {
             })
             .await;
 
+        // Only the machine's own cluster can read its boot log.
+        cloud.boot_log(cluster_a, &first.id).await.expect("read the boot log");
+        for (cluster, id) in [(cluster_b, first.id.as_str()), (cluster_a, "unknown")] {
+            let result = cloud.boot_log(cluster, id).await;
+            assert!(matches!(result, Err(CloudError::Invalid(_))), "{result:?}");
+        }
+
         // Only the machine's own cluster can reboot it, and the machine stays as it is.
         for (cluster, id) in [(cluster_b, first.id.as_str()), (cluster_a, "unknown")] {
             let result = cloud.reboot_machine(cluster, id).await;
@@ -218,6 +225,8 @@ pub fn machines(harness: &SuiteHarness) -> LocalBoxFuture<'_, ()> {
         harness.wait_until_machine_deleted(cluster_a, &first.id).await;
         cloud.delete_machine(cluster_a, &first.id).await.expect("delete an already deleted machine");
         let result = cloud.reboot_machine(cluster_a, &first.id).await;
+        assert!(matches!(result, Err(CloudError::Invalid(_))), "a deleted machine: {result:?}");
+        let result = cloud.boot_log(cluster_a, &first.id).await;
         assert!(matches!(result, Err(CloudError::Invalid(_))), "a deleted machine: {result:?}");
         cloud.delete_machine(cluster_b, &other.id).await.expect("delete");
         harness.wait_until_machine_deleted(cluster_b, &other.id).await;
@@ -372,14 +381,22 @@ pub fn networks(harness: &SuiteHarness) -> LocalBoxFuture<'_, ()> {
     })
 }
 
-/// Tests that machines are created in the requested zone, and as spot machines if that is requested.
+/// Tests that machines are created in the requested zone, and as spot machines if that is requested. A provider
+/// without spot machines must refuse such a request.
 pub fn placement(harness: &SuiteHarness) -> LocalBoxFuture<'_, ()> {
     Box::pin(async move {
         let cloud = &harness.cloud;
         let description = cloud.describe().await.expect("describe");
-        assert!(description.zones.len() >= 2 && description.capabilities.spot, "{description:?}");
+        assert!(description.zones.len() >= 2, "{description:?}");
         let cluster = (harness.new_cluster)();
-        for (zone, spot) in description.zones.iter().zip([false, true]) {
+        if !description.capabilities.spot {
+            let mut spec = harness.machine(cluster, &unique_token(), "suite-spot");
+            spec.options.spot = true;
+            let result = cloud.create_machine(&spec).await;
+            assert!(result.as_ref().is_err_and(CloudError::is_outcome_certain), "{result:?}");
+        }
+
+        for (zone, spot) in description.zones.iter().zip([false, description.capabilities.spot]) {
             let mut spec = harness.machine(cluster, &unique_token(), "suite-zone");
             spec.options = MachineOptions { zone: zone.clone(), spot, ..MachineOptions::default() };
             let created = cloud.create_machine(&spec).await.expect("create");

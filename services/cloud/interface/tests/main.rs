@@ -11,10 +11,10 @@ use base_net::tasks::TaskGroup;
 use cloud_interface::fake::{FakeProvider, ProviderCall};
 use cloud_interface::suite::{self, SuiteHarness};
 use cloud_interface::{
-    AssumedRole, CallScope, CloudAccess, CloudError, CloudProvider, ClusterClaim, ClusterGrant,
-    DesiredResource, GrantPartition, InventoryItem, LoadBalancerTarget, ProviderIdentity, RemoteProvider,
-    ResourceKind, ResourceSpec, ServerIdentity, SharedCloud, TLS_NAME, VolumeSpec, in_scope, partition_of,
-    serve, watch_identity_file,
+    ApplicationCredential, AssumedRole, CallScope, CloudAccess, CloudError, CloudProvider, ClusterClaim,
+    ClusterGrant, DesiredResource, GrantPartition, InventoryItem, LoadBalancerTarget, ProviderIdentity,
+    RemoteProvider, ResourceKind, ResourceSpec, ServerIdentity, SharedCloud, TLS_NAME, VolumeSpec, in_scope,
+    partition_of, serve, watch_identity_file,
 };
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
@@ -40,7 +40,7 @@ fn own_account() -> CallScope {
     let organization = OrgId::generate();
     let role =
         AssumedRole { role_arn: format!("arn:{organization}"), external_id: format!("{organization}-x") };
-    let access = CloudAccess { role: Some(role), subnet_ids: Vec::new() };
+    let access = CloudAccess { role: Some(role), ..CloudAccess::default() };
     CallScope { fleet: None, organization: Some(organization), access }
 }
 
@@ -193,26 +193,30 @@ async fn try_every_call(cell: &RemoteProvider, cloud: SharedCloud, cluster: Clus
         created_at: None,
     };
 
-    let outcomes = [
-        cloud.describe().await.map(drop),
-        cloud.create_machine(&harness.machine(cluster, "one", "one")).await.map(drop),
-        cloud.list_machines(cluster).await.map(drop),
-        cloud.delete_machine(cluster, "unknown").await,
-        // Only a call that reaches the provider gets this error.
-        cloud.reboot_machine(cluster, "unknown").await.or_else(|error| {
-            if error == CloudError::no_running_machine("unknown") { Ok(()) } else { Err(error) }
-        }),
-        cloud.ensure_balancer(&harness.balancer(cluster, "two")).await.map(drop),
-        cloud.list_balancers(cluster).await.map(drop),
-        cloud.delete_balancer(cluster, "unknown").await,
-        cloud.ensure_resource(&volume).await.map(drop),
-        cloud.list_resources(cluster, ResourceKind::Volume).await.map(drop),
-        cloud.delete_resource(cluster, ResourceKind::Volume, "unknown").await,
-        cloud.check_account().await.map(drop),
-        cloud.list_inventory().await.map(drop),
-        cloud.delete_inventory_item(&item).await,
-        cell.update_grants(Some(&partition(cluster, None))).await.map(drop),
-    ];
+    let outcomes =
+        [
+            cloud.describe().await.map(drop),
+            cloud.create_machine(&harness.machine(cluster, "one", "one")).await.map(drop),
+            cloud.list_machines(cluster).await.map(drop),
+            cloud.delete_machine(cluster, "unknown").await,
+            // Only a call that reaches the provider gets this error.
+            cloud.reboot_machine(cluster, "unknown").await.or_else(|error| {
+                if error == CloudError::no_running_machine("unknown") { Ok(()) } else { Err(error) }
+            }),
+            cloud.boot_log(cluster, "unknown").await.map(drop).or_else(|error| {
+                if error == CloudError::no_machine("unknown") { Ok(()) } else { Err(error) }
+            }),
+            cloud.ensure_balancer(&harness.balancer(cluster, "two")).await.map(drop),
+            cloud.list_balancers(cluster).await.map(drop),
+            cloud.delete_balancer(cluster, "unknown").await,
+            cloud.ensure_resource(&volume).await.map(drop),
+            cloud.list_resources(cluster, ResourceKind::Volume).await.map(drop),
+            cloud.delete_resource(cluster, ResourceKind::Volume, "unknown").await,
+            cloud.check_account().await.map(drop),
+            cloud.list_inventory().await.map(drop),
+            cloud.delete_inventory_item(&item).await,
+            cell.update_grants(Some(&partition(cluster, None))).await.map(drop),
+        ];
     let protocol = include_str!("../../../../proto/cloud/v1/cloud.proto");
     assert_eq!(outcomes.len(), protocol.matches("\n  rpc ").count(), "a call is missing here");
 
@@ -234,24 +238,24 @@ async fn a_shared_cell_may_act_only_for_the_clusters_that_it_hosts() {
     let blue = "blue".parse().unwrap();
 
     for (case, grant, expected) in [
-        ("its cluster", Some(hosted()), "yyyyyyyyyyymmmm"),
-        ("a cluster of other cells", Some(grant_for(FleetMemberId::generate())), "nnnnnnnnnnnmmmm"),
-        ("a cluster that has left the fleet", None, "nnnnnnnnnnnmmmm"),
+        ("its cluster", Some(hosted()), "yyyyyyyyyyyymmmm"),
+        ("a cluster of other cells", Some(grant_for(FleetMemberId::generate())), "nnnnnnnnnnnnmmmm"),
+        ("a cluster that has left the fleet", None, "nnnnnnnnnnnnmmmm"),
         (
             "a grant with an older account",
             Some(ClusterGrant { accounts_revision: 0, ..hosted() }),
-            "nnnnnnnnnnnmmmm",
+            "nnnnnnnnnnnnmmmm",
         ),
         (
             "a grant with a newer account",
             Some(ClusterGrant { accounts_revision: 2, ..hosted() }),
-            "yyyyyyyyyyymmmm",
+            "yyyyyyyyyyyymmmm",
         ),
-        ("a denied provider", Some(ClusterGrant { is_denied: true, ..hosted() }), "ydyyydyydyymmmm"),
+        ("a denied provider", Some(ClusterGrant { is_denied: true, ..hosted() }), "ydyyyydyydyymmmm"),
         (
             "an unlisted organization",
             Some(ClusterGrant { organization_name: blue, ..hosted() }),
-            "ydyyyyyydyymmmm",
+            "ydyyyyyyydyymmmm",
         ),
     ] {
         let cluster = ClusterId::generate();
@@ -284,13 +288,13 @@ async fn a_cell_cannot_choose_the_account_or_borrow_another_grant() {
     let disguises: [SharedCloud; 3] =
         [in_scope(&cell, &foreign_grant.scope), in_scope(&cell, &CallScope::default()), claiming(own)];
     for cloud in disguises {
-        assert_eq!(try_every_call(&served.cell, cloud.clone(), foreign).await, "ynnnnnnnnnnmmmm");
+        assert_eq!(try_every_call(&served.cell, cloud.clone(), foreign).await, "ynnnnnnnnnnnmmmm");
         assert_ne!(served.fake.last_scope(), foreign_grant.scope);
-        assert_eq!(try_every_call(&served.cell, cloud, own).await, "yyyyyyyyyyymmmm");
+        assert_eq!(try_every_call(&served.cell, cloud, own).await, "yyyyyyyyyyyymmmm");
         assert_eq!(served.fake.last_scope(), own_grant.scope);
     }
 
-    assert_eq!(try_every_call(&served.cell, claiming(foreign), own).await, "nyyyyyyyyyymmmm");
+    assert_eq!(try_every_call(&served.cell, claiming(foreign), own).await, "nyyyyyyyyyyymmmm");
     assert_eq!(served.fake.last_scope(), own_grant.scope);
 }
 
@@ -393,6 +397,84 @@ async fn grants_survive_a_restart_without_a_manager() {
 
     std::fs::write(directory.join(format!("{:02x}.json", partition_of(cluster))), "damaged").unwrap();
     assert_eq!(digest(&start().await).await, None);
+}
+
+const SECRET: &str = "hunter2-hunter2";
+
+/// Returns a grant of an organization that has its own OpenStack project.
+fn grant_with_credential(cell: FleetMemberId) -> ClusterGrant {
+    let mut grant = grant_for(cell);
+    let credential = ApplicationCredential { id: "credential-id".to_owned(), secret: SECRET.to_owned() };
+    grant.scope.access = CloudAccess { application_credential: Some(credential), ..CloudAccess::default() };
+    assert!(!format!("{grant:?}").contains(SECRET));
+    grant
+}
+
+#[tokio::test]
+async fn a_secret_is_stored_encrypted_and_survives_a_restart_and_a_new_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let tasks = TaskGroup::new();
+    let path = dir.path().join("identity.json");
+    let ca = Ca::generate("fleet").unwrap();
+    write_identity(&path, &ca);
+    let cell = FleetMemberId::generate();
+    let cluster = ClusterId::generate();
+    let grant = grant_with_credential(cell);
+    let stored = || {
+        std::fs::read_to_string(dir.path().join(format!("grants/{:02x}.json", partition_of(cluster))))
+            .unwrap()
+    };
+
+    // Only the first provider sees its identity file change. The others stand for later starts.
+    let (_, server) = watch_identity_file(&path, &tasks).unwrap();
+    ServedProvider::start(&ca, &server, cell, &tasks).await.set_grant(cluster, Some(grant.clone())).await;
+    let restart = async |path: &std::path::Path| {
+        let reloading = TaskGroup::new();
+        let (_, server) = watch_identity_file(path, &reloading).unwrap();
+        reloading.stop(std::time::Duration::from_secs(5)).await;
+        let served = ServedProvider::start(&ca, &server, cell, &tasks).await;
+        let scope = served.cell.list_machines(cluster).await.ok().map(|_| served.fake.last_scope());
+        (scope, served.manager.update_grants(None).await.unwrap().remove(&partition_of(cluster)).unwrap())
+    };
+    let serving = (Some(grant.scope), "digest".to_owned());
+    let with_first_key = stored();
+    assert!(with_first_key.contains("credential-id") && !with_first_key.contains(SECRET), "{with_first_key}");
+    assert_eq!(restart(&path).await, serving);
+
+    // With another key, the cluster has no grant until a manager sends it, and never acts in the operator's account.
+    let other_path = dir.path().join("other.json");
+    write_identity(&other_path, &ca);
+    assert_eq!(restart(&other_path).await, (None, "unsaved".to_owned()));
+
+    std::fs::rename(&other_path, &path).unwrap();
+    let rewritten = async {
+        while stored() == with_first_key {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(30), rewritten)
+        .await
+        .expect("the grants are stored again");
+    assert!(!stored().contains(SECRET));
+    assert_eq!(restart(&path).await, serving);
+}
+
+#[tokio::test]
+async fn a_cell_gets_no_secret_in_an_error_and_no_token_in_a_boot_log() {
+    let tasks = TaskGroup::new();
+    let (_, served) = ServedProvider::new(&tasks).await;
+    let cluster = ClusterId::generate();
+    served.set_grant(cluster, Some(grant_with_credential(served.cell_id))).await;
+
+    served.fake.fail(ProviderCall::ListMachines, CloudError::Denied(format!("{SECRET} has expired")));
+    let error = served.cell.list_machines(cluster).await.unwrap_err();
+    assert_eq!(error, CloudError::Denied("[redacted] has expired".to_owned()));
+
+    let mut spec = SuiteHarness::new(served.fake.shared()).machine(cluster, "one", "one");
+    spec.join.token = "abcdef.0123456789abcdef".to_owned();
+    let machine = served.cell.create_machine(&spec).await.unwrap();
+    assert!(served.fake.boot_log(cluster, &machine.id).await.unwrap().contains(&spec.join.token));
+    assert_eq!(served.cell.boot_log(cluster, &machine.id).await.unwrap(), "Joining as one with [redacted]\n");
 }
 
 #[tokio::test]

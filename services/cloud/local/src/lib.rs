@@ -266,6 +266,9 @@ impl CloudProvider for LocalProvider {
     async fn reboot_machine(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         self.machines()?.reboot(cluster, id)
     }
+    async fn boot_log(&self, cluster: ClusterId, id: &str) -> Result<String, CloudError> {
+        self.machines()?.boot_log(cluster, id).await
+    }
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
         // The proxy connects from the operator's host, so it must not reach an address that a tenant made up.
         let machines = self.list_machines(spec.cluster).await?;

@@ -1,6 +1,7 @@
 //! Manages the records of machines, and runs one task per machine that keeps it running or deletes it.
 
 use std::collections::BTreeMap;
+use std::io::{self, SeekFrom};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use node_network::RunId;
 use node_network::host::{HostNetwork, MAX_NODES};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -41,6 +43,10 @@ const NODE_EXIT_TIMEOUT: Duration = Duration::from_secs(12);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(17);
 /// A spot machine is reported as interrupted once its directory has a file of this name.
 const INTERRUPT_FILE: &str = "interrupt";
+/// The log of a machine's node process, which stands for its console.
+const LOG_FILE: &str = "node.log";
+/// The part of that log that is returned as the boot log. It is as much as EC2 keeps.
+const BOOT_LOG_BYTES: u64 = 64 << 10;
 /// The words with which `base-child` reports that a child was killed.
 const KILLED: &str = "ended with signal: 9";
 
@@ -263,6 +269,27 @@ impl MachineManager {
         Ok(())
     }
 
+    pub(crate) async fn boot_log(&self, cluster: ClusterId, id: &str) -> Result<String, CloudError> {
+        if self.slots.lock().get(id).is_none_or(|slot| slot.record.machine.cluster != cluster) {
+            return Err(CloudError::no_machine(id));
+        }
+
+        let read_end = async {
+            let mut file = tokio::fs::File::open(self.directory(id).join(LOG_FILE)).await?;
+            let start = file.metadata().await?.len().saturating_sub(BOOT_LOG_BYTES);
+            file.seek(SeekFrom::Start(start)).await?;
+            let mut end = Vec::new();
+            file.take(BOOT_LOG_BYTES).read_to_end(&mut end).await?;
+            io::Result::Ok(end)
+        };
+        match read_end.await {
+            Ok(end) => Ok(String::from_utf8_lossy(&end).into_owned()),
+            // The node process has not started yet.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+            Err(error) => Err(CloudError::Unavailable(format!("failed to read the node's log: {error}"))),
+        }
+    }
+
     pub(crate) async fn stop(&self) {
         if !self.tasks.stop(SHUTDOWN_TIMEOUT).await {
             tracing::warn!("timed out stopping machines; the next start cleans them up");
@@ -409,7 +436,7 @@ impl MachineManager {
             name: format!("machine {}", record.machine.name),
             program,
             arguments,
-            log: self.directory(id).join("node.log"),
+            log: self.directory(id).join(LOG_FILE),
         };
         let health = child_spec.keep_trying(READY_TIMEOUT, tasks);
         self.set_status(id, Some(MachineState::Running), "");

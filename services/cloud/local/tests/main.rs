@@ -424,7 +424,11 @@ async fn machines_pass_conformance_suite_and_leave_nothing() {
         .await
         .unwrap();
     let script = data.path().join("machine");
-    std::fs::write(&script, "#!/bin/sh\necho $$ >> \"$4.boots\"\necho '{}'\nsleep 1000 & wait\n").unwrap();
+    std::fs::write(
+        &script,
+        "#!/bin/sh\nseq 20000 >&2\necho $$ >> \"$4.boots\"\necho '{}'\nsleep 1000 & wait\n",
+    )
+    .unwrap();
     run("chmod", &["755", script.to_str().unwrap()], None).await.unwrap();
     let mut config = config(&data.path().join("cloud"), "127.78.8.0/24");
     config.bridge_of = Some(data.path().to_owned());
@@ -461,6 +465,8 @@ async fn machines_pass_conformance_suite_and_leave_nothing() {
     // A reboot ends the machine's process, and starts another one with the same files.
     let boots = config.data_dir.join("machines").join(&before.id).join("node/run.yaml.boots");
     until_booted(&boots, 1).await;
+    let log = local.boot_log(cluster, &before.id).await.unwrap();
+    assert!(log.len() == 64 << 10 && log.ends_with("\n19999\n20000\n"), "the end of the node's log");
     local.reboot_machine(cluster, &before.id).await.unwrap();
     let pids = until_booted(&boots, 2).await;
     let is_alive = |pid: &String| std::path::Path::new("/proc").join(pid).exists();

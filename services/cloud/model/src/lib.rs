@@ -13,7 +13,10 @@ pub use pool::{
     AutoscalingConfig, CapacityType, MachineSettings, NodePoolConfig, NodeSettings, RegistryMirror,
 };
 pub use request::{MachineAction, MachineRequest};
-pub use scope::{AssumedRole, CallScope, CloudAccess, CloudDirectives, MachinePrices};
+pub use scope::{
+    ApplicationCredential, AssumedRole, CallScope, CloudAccess, CloudDirectives, CredentialKind,
+    MachinePrices,
+};
 
 /// Returns true if `value` is the default of its type. Use it with `skip_serializing_if`.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {

@@ -95,10 +95,10 @@ pub struct MachineSettings {
     #[serde(deserialize_with = "whole_number")]
     #[schema(minimum = 8, maximum = 16_384)]
     pub disk_gib: Option<u32>,
-    /// The provider's ID of the image, such as an AMI. The default is set by the operator.
+    /// The provider's ID of the image, such as an AMI or a Glance image. The default is set by the operator.
     #[schema(max_length = 256)]
     pub image: Option<String>,
-    /// The name or ARN of an IAM instance profile.
+    /// The name or ARN of an IAM instance profile. Only AWS has them.
     #[schema(max_length = 256)]
     pub instance_profile: Option<String>,
     /// A shell script that runs once, before the machine joins. Every viewer of the cluster can read it.

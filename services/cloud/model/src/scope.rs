@@ -5,9 +5,10 @@ use std::fmt;
 
 use base_ids::{FleetId, OrgId};
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
-/// The manager's decisions about a cluster's use of cloud providers. They name no role, because only providers need
-/// one.
+/// The manager's decisions about a cluster's use of cloud providers. They name no role and no credential, because only
+/// providers need them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CloudDirectives {
@@ -38,14 +39,49 @@ pub struct CallScope {
     pub access: CloudAccess,
 }
 
-/// An organization's own account and subnets at one provider.
+/// An organization's own account and subnets at one provider. Without a role and a credential, it selects the operator's
+/// account. A provider refuses the kind that its cloud does not have, and never falls back to the operator's account.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CloudAccess {
-    /// `None` selects the operator's account.
     pub role: Option<AssumedRole>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub application_credential: Option<ApplicationCredential>,
     /// If empty, the provider creates a network for the organization.
     pub subnet_ids: Vec<String>,
+}
+
+impl CloudAccess {
+    /// Returns true if the resources are in the organization's own account, which pays the cloud directly.
+    pub fn is_own_account(&self) -> bool {
+        self.role.is_some() || self.application_credential.is_some()
+    }
+}
+
+/// The way in which an organization gives a provider access to its own account.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum CredentialKind {
+    /// An IAM role that the provider assumes.
+    #[default]
+    Role,
+    /// An application credential of an OpenStack project.
+    ApplicationCredential,
+}
+
+/// A Keystone application credential for an organization's own project. It has no endpoint, because only the operator
+/// chooses the address that a provider calls.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ApplicationCredential {
+    pub id: String,
+    pub secret: String,
+}
+
+impl fmt::Debug for ApplicationCredential {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Omit the secret, so that it is never logged.
+        f.debug_struct("ApplicationCredential").field("id", &self.id).finish_non_exhaustive()
+    }
 }
 
 /// A role in an organization's own account.
