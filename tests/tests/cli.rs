@@ -645,6 +645,8 @@ fn pools_and_operations(fleet: &TestFleet) -> Result<()> {
     ann.run("nodepool update empty --cluster pools --zone moon --yes")?.fails(2, "local-1, local-2")?;
     ann.run("nodepool reboot-machine empty nosuch --cluster pools --yes")?
         .fails(3, "has no machine nosuch")?;
+    ann.run("nodepool boot-log empty nosuch --cluster pools")?.fails(3, "has no machine nosuch")?;
+    ann.run("nodepool boot-log empty --cluster pools")?.fails(3, "no boot log of a failed machine")?;
 
     // A canceled change is rolled back, and the operation names the user who canceled it.
     let growing =

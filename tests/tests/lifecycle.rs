@@ -306,6 +306,8 @@ fn pool_machines_are_created_and_deleted() -> Result<()> {
             .json()
             .await?;
         ensure!(node["metadata"]["labels"]["tier"] == "w", "{node}");
+        let boot_log = client.boot_log(&demo, &demo, pool.id, Some(machine.name.as_str())).await?;
+        ensure!(boot_log.machine == machine.name && boot_log.log.contains(&machine.name), "{boot_log:?}");
         // No pod starts on a node with disk pressure, so fail immediately instead of waiting.
         let taints = node["spec"]["taints"].to_string();
         ensure!(

@@ -50,6 +50,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("installing the provider, which precedes Terraform", "get_clients"),
     ("every plan calls it for its warnings", "create_dry_run"),
     ("it decides which controls a client shows", "get_organization_permissions get_cluster_permissions"),
+    ("a person reads it after a failure, and it must not stay in a state", "get_boot_log"),
     ("saving an account checks it", "check_cloud_account"),
     ("an admin decides each case", "approve_operator_grant"),
     ("an operator confirms each deletion", "delete_cloud_orphans"),

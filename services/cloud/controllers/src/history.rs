@@ -40,6 +40,8 @@ pub(crate) struct MachineHistory {
     pub was_listed: bool,
     /// True if the machine had failed in the last listing before its deletion.
     pub was_failed: bool,
+    /// True if the machine has failed to join, and its boot log must be read before it is deleted.
+    pub needs_boot_log: bool,
     pub ready_since: Option<Duration>,
     /// The time at which a Ready node last became NotReady or was deleted.
     pub ready_until: Option<Duration>,
@@ -83,6 +85,7 @@ impl PoolHistory {
             is_uncreated: false,
             was_listed: false,
             was_failed: false,
+            needs_boot_log: false,
             ready_since: None,
             ready_until: None,
             not_ready_since: None,

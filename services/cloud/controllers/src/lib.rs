@@ -6,7 +6,7 @@
 //! can leave a ledger entry but never an untracked resource. `ledger` describes the order of writes, `pools`
 //! and `services` make the decisions as pure functions, `machines` and `balancers` execute them, and `runner`
 //! is the event loop. `drain` is the procedure that empties a node before its machine is deleted or rebooted.
-//! `preview` predicts what a change would take.
+//! `preview` predicts what a change would take, and `boot_logs` shows why a machine did not join.
 //!
 //! A cluster without pools and LoadBalancer Services uses one task that waits on one watch.
 //!
@@ -15,6 +15,7 @@
 
 mod annotations;
 mod balancers;
+mod boot_logs;
 mod drain;
 mod history;
 mod ledger;
@@ -35,6 +36,7 @@ mod scaling;
 mod services;
 mod volumes;
 
+pub use boot_logs::{BootLogError, MachineBootLog};
 pub use drain::needs_eviction;
 pub use ledger::{
     CloudLedger, DeletedResource, DrainStage, LedgerEntry, LedgerError, LedgerPhase, LedgerResource,

@@ -116,6 +116,10 @@ impl CloudProvider for MeasuredProvider {
         self.count(self.inner.reboot_machine(cluster, id).await)
     }
 
+    async fn boot_log(&self, cluster: ClusterId, id: &str) -> Result<String, CloudError> {
+        self.count(self.inner.boot_log(cluster, id).await)
+    }
+
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
         self.count(self.inner.ensure_balancer(spec).await)
     }

@@ -125,7 +125,10 @@ fn progress(observed: &PlanInputs<'_>, entry: &LedgerEntry, phase: MachinePhase)
         }
         MachinePhase::Running if is_slow => {
             let minutes = JOIN_TIMEOUT.as_secs() / 60;
-            return format!("the machine is running but has not joined; it is replaced after {minutes} min");
+            return format!(
+                "the machine is running but has not joined; it is replaced after {minutes} min; read its boot log with \
+                 `roadstead nodepool boot-log`"
+            );
         }
         MachinePhase::Pending | MachinePhase::Creating | MachinePhase::Running | MachinePhase::Failed => "",
     };

@@ -705,7 +705,7 @@ fn status_reports_machine_phases() {
             r#"d joined """#,
             r#"e deleting "waiting for the provider to delete the machine""#,
             r#"f failed "why""#,
-            r#"g running "the machine is running but has not joined; it is replaced after 10 min""#,
+            r#"g running "the machine is running but has not joined; it is replaced after 10 min; read its boot log with `roadstead nodepool boot-log`""#,
             r#"h running "the machine has joined, but its node is not Ready""#
         ]
     );

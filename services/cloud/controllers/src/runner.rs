@@ -63,7 +63,7 @@ const MAX_INBOX_EVENTS: usize = 256;
 /// Time for which a provider's description is reused. Its zones change only with the organization's subnets.
 const DESCRIPTION_LIFETIME: Duration = Duration::from_secs(300);
 
-/// Time that a preview waits for the controllers of a cluster that has just been created, woken or taken over.
+/// Time that a query waits for the controllers of a cluster that has just been created, woken or taken over.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The dependencies that a cell provides to one cluster's cloud controllers.
@@ -116,13 +116,16 @@ impl CloudControllerHandle {
         change: &'a ProposedChange,
     ) -> BoxFuture<'a, Result<MachineDisruption, Status>> {
         Box::pin(async move {
-            let mut contexts = self.context.subscribe();
-            let started =
-                async { contexts.wait_for(|context| context.strong_count() > 0).await.ok()?.upgrade() };
-            let context = tokio::time::timeout(START_TIMEOUT, started).await.ok().flatten();
+            let context = self.running_context().await;
             let context = context.ok_or_else(|| Status::internal("the cloud controllers are not running"))?;
             preview::preview(&context, change).await
         })
+    }
+    /// Returns the context of the loop, after a short wait if that is only starting.
+    pub(crate) async fn running_context(&self) -> Option<Arc<CloudContext>> {
+        let mut contexts = self.context.subscribe();
+        let started = async { contexts.wait_for(|context| context.strong_count() > 0).await.ok()?.upgrade() };
+        tokio::time::timeout(START_TIMEOUT, started).await.ok().flatten()
     }
     /// Returns up to `limit` Services whose load balancer fails, as `namespace/name`, each with the reason. Returns
     /// `None` if the controllers are not running.
@@ -201,6 +204,7 @@ pub(crate) struct CloudState {
     pub services_synced: bool,
     pub pool_errors: BTreeMap<NodePoolId, PoolError>,
     pub history: PoolHistory,
+    pub boot_logs: crate::boot_logs::BootLogs,
     /// The providers at which this term has created or checked the cluster's network.
     pub ensured_networks: BTreeSet<String>,
     /// Held while a network is ensured or deleted.

@@ -1,6 +1,7 @@
 //! Endpoints for clusters, node pools, operations and receipts.
 
 use base_ids::{ClusterId, OperationId, Slug};
+use fleet_model::boot_log::BootLog;
 use fleet_model::cluster_status::ClusterStatus;
 use fleet_model::defaults::Defaults;
 use fleet_model::dry_run::{ChangeImpact, DryRun};
@@ -211,6 +212,18 @@ impl ManagerClient {
         let path = format!("{pool}/machines/{}/{}", encode_segment(machine), action.as_str());
         let body = (action == MachineAction::Remove).then_some(RemoveMachine { decrement_size: true });
         self.post(&path, body.as_ref()).await
+    }
+
+    /// Returns the boot log of a machine, or else that of the pool's last machine that failed to join.
+    pub async fn boot_log(
+        &self,
+        org: &Slug,
+        cluster: impl Into<ClusterRef>,
+        pool: impl Into<NodePoolRef>,
+        machine: Option<&str>,
+    ) -> Result<BootLog> {
+        let query = machine.map(|name| format!("?machine={}", encode_segment(name))).unwrap_or_default();
+        self.get(&format!("{}/nodepools/{}/boot-log{query}", cluster_path(org, cluster), pool.into())).await
     }
 
     /// Lists the organization's operations, newest first.

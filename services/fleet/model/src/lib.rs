@@ -18,6 +18,7 @@ pub mod audit_policy;
 pub mod authentication;
 pub mod backup;
 pub mod billing;
+pub mod boot_log;
 pub mod cloud;
 mod cluster;
 pub mod cluster_status;
@@ -71,8 +72,9 @@ pub use activity::{ActivityState, Hibernation};
 pub use actor::{Actor, ActorKind};
 pub use address_range::AddressRange;
 pub use cloud_model::{
-    AssumedRole, AutoscalingConfig, CallScope, CapacityType, CloudAccess, CloudDirectives, MachineAction,
-    MachinePrices, MachineRequest, MachineSettings, NodePoolConfig, NodeSettings, RegistryMirror,
+    ApplicationCredential, AssumedRole, AutoscalingConfig, CallScope, CapacityType, CloudAccess,
+    CloudDirectives, CredentialKind, MachineAction, MachinePrices, MachineRequest, MachineSettings,
+    NodePoolConfig, NodeSettings, RegistryMirror,
 };
 pub use cluster::{
     AccessRepair, Cluster, ClusterState, CreateCluster, CreateJoinToken, CreateKubeconfig, JoinToken,

@@ -296,7 +296,8 @@ fn report_removal(
     }
 
     if let RemovalCause::Failed(reason) = cause {
-        let error = PoolError::new(PoolError::MACHINE_FAILED, format!("machine {name}: {reason}"));
+        let remedy = request_boot_log(context, entry, pool).unwrap_or_default();
+        let error = PoolError::new(PoolError::MACHINE_FAILED, format!("machine {name}: {reason}{remedy}"));
         // If the machine never worked, the next one will probably fail too.
         let has_worked = context.with_inputs(|observed, _| {
             observed.nodes.contains_key(name)
@@ -307,4 +308,15 @@ fn report_removal(
             false => back_off_pool(context, pool, error),
         }
     }
+}
+
+/// Has the boot log of a failed machine kept, if the machine exists and has no Node. Returns the words that tell the user
+/// how to read it.
+fn request_boot_log(context: &CloudContext, entry: &LedgerEntry, pool: NodePoolId) -> Option<String> {
+    let has_failed_to_join = context.with_inputs(|observed, _| {
+        observed.machine(entry).is_some() && !observed.nodes.contains_key(entry.name())
+    });
+    let pool = find_pool(context, pool).filter(|_| has_failed_to_join)?;
+    context.state.lock().history.machine_mut(&entry.token).needs_boot_log = true;
+    Some(format!("; read the boot log with `roadstead nodepool boot-log {}`", pool.name))
 }

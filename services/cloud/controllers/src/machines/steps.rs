@@ -14,7 +14,7 @@ use crate::model::NodeView;
 use crate::pool_status::{DELETION_FAILED, REBOOT_FAILED};
 use crate::pools::{self, MachineStep};
 use crate::runner::{CloudContext, JobOutcome, NODES, WorkKey, key_of};
-use crate::{drain, node_marks};
+use crate::{boot_logs, drain, node_marks};
 
 /// Delay after a conflict with the kubelet, which updates a new Node often.
 const CONFLICT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -146,6 +146,7 @@ async fn delete(context: &CloudContext, entry: &LedgerEntry, id: &str) -> JobOut
         return recorded.map_or_else(JobOutcome::from, |_| JobOutcome::done());
     }
 
+    boot_logs::keep_if_failed(context, entry).await;
     if let Err(error) = cloud.delete_machine(context.cluster, id).await {
         drain::set_blocker(context, entry, Some(format!("{DELETION_FAILED}: {}", error.with_remedy())));
         return JobOutcome::failed(error);

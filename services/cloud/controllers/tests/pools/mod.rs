@@ -18,6 +18,8 @@ use tenant_client::fake::FakeApi;
 use crate::volumes::{SNAPSHOTS, use_new_volume};
 use crate::{NODES, PODS, SERVICES, TestCluster};
 
+mod boot_logs;
+
 const CLAIMS: Gvr = Gvr::core("persistentvolumeclaims");
 
 /// A clock whose wall time also follows tokio's paused time.

@@ -22,7 +22,7 @@ use crate::rpc::service::{CellService, parse_cluster_id};
 const MAX_FAILING_BALANCERS: usize = 100;
 
 /// Returns the cluster if this replica leads it, and `None` if it is hibernated or quarantined.
-fn awake_leader(service: &CellService, id: &str) -> Result<Option<Arc<HostedCluster>>, Status> {
+pub(super) fn awake_leader(service: &CellService, id: &str) -> Result<Option<Arc<HostedCluster>>, Status> {
     let cell = &service.0;
     let id = parse_cluster_id(id)?;
     match cell.cluster(id) {

@@ -1,6 +1,7 @@
 //! The gRPC services for the manager and for other cells. Start at `server` and `requests`.
 
 mod billing;
+mod boot_logs;
 mod cluster_upgrade;
 mod descriptors;
 mod dry_run;

@@ -17,7 +17,7 @@ use fleet_rpc::QueryClusterRequest;
 use tonic::Status;
 
 use crate::rpc::service::{CellService, parse_cluster_id};
-use crate::rpc::{billing, cluster_upgrade, dry_run, key_rotation, management, node_counts};
+use crate::rpc::{billing, boot_logs, cluster_upgrade, dry_run, key_rotation, management, node_counts};
 
 /// Returns the JSON of the response.
 pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest) -> Result<String, Status> {
@@ -88,6 +88,9 @@ pub(crate) async fn handle(service: &CellService, request: &QueryClusterRequest)
         }
         fleet_model::MachineRequestsQuery::NAME => {
             respond(json, |_: fleet_model::MachineRequestsQuery| std::future::ready(Ok(()))).await
+        }
+        fleet_model::boot_log::BootLogQuery::NAME => {
+            respond(json, |query| boot_logs::read(service, id, query)).await
         }
         unknown => Err(Status::unimplemented(format!("this cell does not know the query {unknown:?}"))),
     }

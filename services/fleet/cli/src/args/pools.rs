@@ -143,6 +143,21 @@ pub enum NodePoolCommand {
     /// Drain and reboot one machine
     #[command(after_help = examples(&["roadstead nodepool reboot-machine workers workers-x7k2p --cluster prod"]))]
     RebootMachine(MachineArgs<Changes>),
+    /// Show the last 16 KiB of a machine's console output, to learn why it does not join
+    #[command(after_help = examples(&[
+        "roadstead nodepool boot-log workers --cluster prod",
+        "roadstead nodepool boot-log workers workers-x7k2p --cluster prod",
+    ]))]
+    BootLog {
+        /// Node pool name or ID
+        pool: NodePoolRef,
+        /// Name of the machine, from `roadstead nodepool get`. Default: the pool's last machine that failed to join
+        machine: Option<String>,
+        #[command(flatten)]
+        target: ClusterArgs<Reads>,
+        #[command(flatten)]
+        output_args: OutputArgs,
+    },
     /// List the machine types that the cloud providers offer
     #[command(after_help = examples(&["roadstead nodepool machine-types"]))]
     MachineTypes {

@@ -165,6 +165,10 @@ pub async fn node_pool(connection: &ConnectionArgs, command: NodePoolCommand) ->
         NodePoolCommand::RemoveMachine(args) => machines::run(&fleet, MachineAction::Remove, args).await,
         NodePoolCommand::ReplaceMachine(args) => machines::run(&fleet, MachineAction::Replace, args).await,
         NodePoolCommand::RebootMachine(args) => machines::run(&fleet, MachineAction::Reboot, args).await,
+        NodePoolCommand::BootLog { pool, machine, target, output_args } => {
+            let target = fleet.cluster(&target).await?;
+            machines::boot_log(client, &target, &pool, machine.as_deref(), output_args.output).await
+        }
         NodePoolCommand::MachineTypes { output_args } => {
             let types = client.machine_types().await?;
             if types.is_empty() && output_args.output.is_table() {

@@ -1,18 +1,20 @@
 //! Handlers that remove, replace or reboot one machine of a node pool. They start an operation, and the cluster's cloud
-//! controllers carry it out.
+//! controllers carry it out. Another handler returns a machine's boot log.
 
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{Path, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::extract::{Path, Query, State};
+use axum::http::{HeaderMap, StatusCode, Uri};
 use base_ids::OperationId;
 use fleet_manager_core::problem::ApiError;
 use fleet_manager_db::MachineRefusal;
-use fleet_manager_lifecycle::cloud::access;
+use fleet_manager_lifecycle::cloud::{REQUEST_TIMEOUT, access};
 use fleet_manager_lifecycle::{LifecycleState, cell_calls};
+use fleet_model::boot_log::{BootLog, BootLogQuery, BootLogResponse};
 use fleet_model::{MachineAction, MachineRequestsQuery, NodePool, Operation, Problem, RemoveMachine};
 use serde::Deserialize;
+use utoipa::IntoParams;
 
 use super::ApiResult;
 use super::access::ClusterContext;
@@ -25,6 +27,41 @@ use super::pools::{find_pool, new_pool_operation, notify_changed};
 pub(super) struct MachinePath {
     nodepool: String,
     machine: String,
+}
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct BootLogFilter {
+    /// Name of the machine. The default is the pool's last machine that failed to join, whose log outlives it.
+    machine: Option<String>,
+}
+
+/// Get the last 16 KiB of a machine's console output.
+#[utoipa::path(get, path = "/api/v1/organizations/{organization}/clusters/{cluster}/nodepools/{nodepool}/boot-log", operation_id = "get_boot_log",
+    params(("organization" = String, Path), ("cluster" = String, Path), ("nodepool" = String, Path), BootLogFilter),
+    responses((status = 200, description = "The log. It is read again at most every five seconds.", body = BootLog),
+        (status = 404, description = "The provider has no such machine, and no log of it is kept.", body = Problem),
+        (status = 409, description = "The provider has no boot logs, or lacks the permission to read them.", body = Problem),
+        (status = 503, body = Problem)))]
+pub(super) async fn boot_log(
+    state: State<Arc<LifecycleState>>,
+    ctx: ClusterContext,
+    Path((_organization, _cluster, nodepool)): Path<(String, String, String)>,
+    uri: Uri,
+) -> ApiResult<Json<BootLog>> {
+    let Query(filter) =
+        Query::<BootLogFilter>::try_from_uri(&uri).map_err(|error| ApiError::Invalid(error.body_text()))?;
+    let pool = find_pool(&state, &ctx, &nodepool).await?;
+    let query = BootLogQuery { pool: pool.id, machine: filter.machine };
+
+    // Any cell may have been taken over, and the log ends up in a terminal.
+    match cell_calls::query(&state, &ctx.cluster, &query).await? {
+        BootLogResponse::Found(found) => {
+            Ok(Json(BootLog { log: cloud_interface::filter_boot_log(&found.log), ..found }))
+        }
+        BootLogResponse::NotFound => Err(ApiError::NotFound("boot log")),
+        BootLogResponse::RateLimited(wait) => Err(ApiError::RateLimited(wait.min(REQUEST_TIMEOUT))),
+    }
 }
 
 /// Drain a machine and delete it, with the data on its disk.

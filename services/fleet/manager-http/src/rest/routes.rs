@@ -209,6 +209,7 @@ pub(super) fn operations() -> Vec<OperationSpec> {
         operation!(ClusterAdmin, super::machines::remove),
         operation!(ClusterAdmin, super::machines::replace),
         operation!(ClusterAdmin, super::machines::reboot),
+        operation!(ClusterAdmin, super::machines::boot_log),
         operation!(Cluster(Viewer), backup::points),
         operation!(ClusterData, backup::point),
         operation!(Organization(Developer), backup::fork),

@@ -4,6 +4,7 @@ use base_ids::ClusterId;
 use cloud_interface::CloudError;
 use cloud_interface::fake::ProviderCall;
 use fleet_manager_lifecycle::driver::drive;
+use fleet_model::boot_log::{BootLog, BootLogQuery, BootLogResponse};
 use fleet_model::{ClusterQuery, MachineRequest, MachineRequestsQuery, Role};
 use fleet_rpc::{CloudReport, MachineReport, NodePoolReport};
 use serde_json::{Value, json};
@@ -12,7 +13,7 @@ use super::cloud::{CloudFleet, eventually};
 use super::recovery::Site;
 use super::{Harness, TestCredentials, TestResponse};
 
-scenarios!(with_site: an_action_is_requested_until_its_result_is_reported);
+scenarios!(with_site: an_action_is_requested_until_its_result_is_reported, only_those_who_may_edit_a_pool_read_its_boot_logs);
 
 const RED: &str = "/api/v1/organizations/red";
 const POOLS: &str = "/api/v1/organizations/red/clusters/demo/nodepools";
@@ -85,6 +86,33 @@ fn joined(name: &str) -> MachineReport {
 
 fn operation_path(response: TestResponse) -> String {
     format!("{RED}/operations/{}", response.expect_status(202).text("id"))
+}
+
+async fn only_those_who_may_edit_a_pool_read_its_boot_logs(site: &mut Site) {
+    let fixture = PoolFixture::start(site).await;
+    let CloudFleet { harness, cell, .. } = &fixture.fleet;
+    let path = format!("{POOLS}/w/boot-log?machine=a");
+    let respond = |response| cell.set_query_response(BootLogQuery::NAME, json!(response).to_string());
+
+    // A cell that was taken over does not get its escape sequences into a terminal.
+    let log = "Token \u{1b}[2Jabcdef.0123456789abcdef\n".to_owned();
+    respond(BootLogResponse::Found(BootLog { machine: "a".to_owned(), log, read_at: harness.now() }));
+    assert_eq!(fixture.send("GET", &path, None).await.expect_status(200).text("log"), "Token [redacted]\n");
+
+    let blue = harness.organization("blue").await.id;
+    for (caller, expected) in [
+        (harness.member("red", "bob@red.example", "viewer").await, 403),
+        (harness.token(Some(blue), Role::Admin, None, None).await, 404),
+    ] {
+        harness.send(&caller, "GET", &path, None).await.expect_status(expected);
+    }
+    fixture.send("GET", &format!("{POOLS}/other/boot-log"), None).await.expect_status(404);
+
+    respond(BootLogResponse::RateLimited(std::time::Duration::from_secs(3)));
+    assert!(fixture.send("GET", &path, None).await.expect_status(429).header("retry-after").is_some());
+    respond(BootLogResponse::NotFound);
+    fixture.send("GET", &path, None).await.expect_status(404);
+    fixture.fleet.harness.stop().await;
 }
 
 async fn an_action_is_requested_until_its_result_is_reported(site: &mut Site) {

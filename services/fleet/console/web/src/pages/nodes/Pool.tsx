@@ -14,6 +14,7 @@ import { useCluster } from "../cluster/context";
 import { useLinks } from "../cluster/links";
 import { useDefaults, useMachineTypes, useVersions } from "../defaults";
 import { SettingsCard } from "../Resource";
+import { BootLogDialog } from "./BootLog";
 import { machineFields, maintenanceFields, nodeFields, schedulingFields, sizeFields } from "./poolFields";
 import { machineCount, readiness } from "./poolSize";
 import { usePoolChange } from "./usePoolChange";
@@ -55,7 +56,7 @@ function PoolCards({ pool }: { pool: NodePool }) {
         </Note>
       ))}
       {pool.state === "failed" && !pool.conditions?.length && <Note tone="bad">{capitalized(pool.message ?? "The pool has failed.")}</Note>}
-      <Machines pool={pool} />
+      <Machines pool={pool} path={path} />
       <div className="columns pool-settings">
         <div>
           <SettingsCard {...common} title="Scaling" fields={sizeFields(defaults, machineCount(pool))} />
@@ -73,19 +74,22 @@ function PoolCards({ pool }: { pool: NodePool }) {
 
 type MachineAction = "reboot" | "replace" | "remove";
 
-function Machines({ pool }: { pool: NodePool }) {
+function Machines({ pool, path }: { pool: NodePool; path: string }) {
   const { org, cluster } = useCluster();
   const { can } = useRights();
   const links = useLinks();
   const [asked, setAsked] = useState<{ action: MachineAction; machine: string }>();
+  const [bootLog, setBootLog] = useState<{ machine?: string }>();
+  const hasFailedToJoin = can("get_boot_log") && pool.conditions?.some(({ reason, message }) => reason === "MachineFailed" && message.includes("boot-log"));
   const hasActions = can("replace_machine") && pool.state !== "deleting";
-  const menu = ({ name, state }: Machine) => {
+  const menu = ({ id, name, state }: Machine) => {
     const actions: MachineAction[] = state === "joined" || state === "running" ? ["reboot", "replace", "remove"] : ["replace", "remove"];
     const entries = actions.map((action) => ({ text: capitalized(action), onSelect: () => setAsked({ action, machine: name }) }));
+    if (id && can("get_boot_log")) entries.unshift({ text: "Show boot log", onSelect: () => setBootLog({ machine: name }) });
     return state !== "deleting" && <DropMenu trigger={<Button variant="quiet" icon="more" aria-label={`Actions for ${name}`} />} entries={entries} />;
   };
   return (
-    <Card title="Machines" description={readiness(pool)}>
+    <Card title="Machines" description={readiness(pool)} actions={hasFailedToJoin && <Button onClick={() => setBootLog({})}>Boot log of the failed machine</Button>}>
       {pool.machines.length > 0 && (
         <Table label="Machines" head={["Name", "State", "Type", "Zone", "Address", "Age", ...(hasActions ? [""] : [])]}>
           {pool.machines.map((machine) => (
@@ -108,6 +112,7 @@ function Machines({ pool }: { pool: NodePool }) {
           ))}
         </Table>
       )}
+      {bootLog && <BootLogDialog path={path} machine={bootLog.machine} onClose={() => setBootLog(undefined)} />}
       {asked && (
         <ConfirmDialog
           title={`${capitalized(asked.action)} the machine ${asked.machine}?`}
