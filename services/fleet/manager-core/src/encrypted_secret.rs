@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::problem::ApiError;
 
 /// The first part of every context. A rotation of the fleet key finds only the secrets of these kinds.
-pub const SECRET_KINDS: [&str; 5] =
-    ["audit-sink", "cloud-external-id", "identity-provider", "totp", "webhook"];
+pub const SECRET_KINDS: [&str; 6] =
+    ["audit-sink", "cloud-credential", "cloud-external-id", "identity-provider", "totp", "webhook"];
 
 pub(crate) fn purpose(context: &str) -> String {
     format!("secret:{context}")

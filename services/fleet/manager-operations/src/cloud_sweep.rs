@@ -78,7 +78,7 @@ async fn all_accounts(state: &OperationsState) -> Result<Vec<SweptAccount>, ApiE
         let DocumentOwner::Organization(id) = row.owner else { continue };
         let Some(name) = names.get(&id) else { continue };
         for (provider, access) in row.value.decrypt(state, id)? {
-            if access.role.is_some() {
+            if access.is_own_account() {
                 let account =
                     ProviderAccount { provider, scope: CallScope { fleet, organization: Some(id), access } };
                 accounts.push(SweptAccount { organization: Some(name.clone()), account });

@@ -9,24 +9,37 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::labels::present;
+use crate::{CredentialKind, SecretString};
 
 /// The time that an organization's admins have to save a retained volume before the operator may delete it.
 pub const RETAINED_VOLUME_NOTICE: SignedDuration = SignedDuration::from_hours(30 * 24);
 
-/// An organization's own account or subnets at one cloud provider.
+/// An organization's own account or subnets at one cloud provider. Without a role and an application credential, the
+/// subnets are in the operator's account.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CloudAccount {
     /// The provider's name.
     #[schema(value_type = String)]
     pub name: Slug,
-    /// The role that the provider assumes. Null selects the operator's account.
+    /// The role that an AWS provider assumes.
     pub role_arn: Option<String>,
+    /// The application credential that an OpenStack provider uses. No response contains its secret.
+    pub application_credential_id: Option<String>,
+    /// The OpenStack project to which the application credential belongs.
+    pub project_id: Option<String>,
     /// If empty, the provider creates a network for the organization.
     #[serde(default)]
     pub subnet_ids: Vec<String>,
 }
 
-/// Request to use an account or subnets. At least one of `role_arn` and `subnet_ids` is required.
+impl CloudAccount {
+    /// Returns true unless only the subnets are the organization's own.
+    pub fn is_own_account(&self) -> bool {
+        self.role_arn.is_some() || self.application_credential_id.is_some()
+    }
+}
+
+/// Request to use an account or subnets. It needs a role, an application credential or subnets.
 #[derive(Debug, Clone, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateCloudAccount {
@@ -35,6 +48,11 @@ pub struct CreateCloudAccount {
     pub name: Slug,
     #[schema(max_length = 2048)]
     pub role_arn: Option<String>,
+    #[schema(max_length = 64)]
+    pub application_credential_id: Option<String>,
+    /// Required with `application_credential_id`. It is stored encrypted, and never returned.
+    #[schema(value_type = Option<String>, format = "password", max_length = 256)]
+    pub application_credential_secret: Option<SecretString>,
     #[schema(max_items = 16)]
     pub subnet_ids: Option<Vec<String>>,
 }
@@ -46,26 +64,48 @@ pub struct UpdateCloudAccount {
     #[serde(default, deserialize_with = "present")]
     #[schema(value_type = Option<String>, max_length = 2048)]
     pub role_arn: Option<Option<String>>,
+    /// A credential of the same project can replace the current one at any time.
+    #[serde(default, deserialize_with = "present")]
+    #[schema(value_type = Option<String>, max_length = 64)]
+    pub application_credential_id: Option<Option<String>>,
+    /// Required with a new `application_credential_id`. The stored secret stays as long as its ID does.
+    #[schema(value_type = Option<String>, format = "password", max_length = 256)]
+    pub application_credential_secret: Option<SecretString>,
     #[serde(default, deserialize_with = "present")]
     #[schema(value_type = Option<Vec<String>>, max_items = 16)]
     pub subnet_ids: Option<Option<Vec<String>>>,
 }
 
-/// The values for the trust policy of an organization's role.
+/// The credential that each provider takes, and the values for the trust policy of an organization's role.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CloudAccountSetup {
     /// The value for the condition `sts:ExternalId`. It never changes.
     pub external_id: String,
     /// The principals as which the fleet's providers assume the role.
     pub principals: Vec<String>,
+    /// The providers at which an organization can use its own account. One that does not respond is left out.
+    #[serde(default)]
+    pub providers: Vec<CloudProviderSetup>,
+}
+
+/// The way to give one provider access to an organization's own account.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CloudProviderSetup {
+    /// The provider's name.
+    pub name: String,
+    pub credential_kind: CredentialKind,
+    /// The principal that a role must trust. Empty for other kinds of credential.
+    pub principal: String,
 }
 
 /// The result of checking an account. It can be used if both lists are empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CloudAccountCheck {
-    /// The principal that the role must trust.
+    /// The principal that the role must trust. Empty at a provider without roles.
     pub provider_principal: String,
-    /// The actions that the role may not perform, such as `ec2:RunInstances`.
+    /// The OpenStack project to which the application credential belongs.
+    pub project_id: Option<String>,
+    /// The actions that the role or the credential may not perform, such as `ec2:RunInstances`.
     pub missing_permissions: Vec<String>,
     /// Other obstacles, each with its remedy.
     pub problems: Vec<String>,

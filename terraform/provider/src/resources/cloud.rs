@@ -15,8 +15,14 @@ pub const ACCOUNT: RestResource = RestResource {
             provider_name(),
             Attribute::text(
                 "role_arn",
-                "Role that the provider assumes. It must trust the values of `roadstead_cloud_account_setup`.",
+                "Role that an AWS provider assumes. It must trust the values of `roadstead_cloud_account_setup`.",
             ),
+            Attribute::text(
+                "application_credential_id",
+                "Application credential that an OpenStack provider uses. One of the same project can replace it at any time.",
+            ),
+            Attribute::text("application_credential_secret", "Secret of the application credential.")
+                .sensitive(),
             Attribute::text_list("subnet_ids", "Subnets to use. By default, the provider creates a network."),
         ]
     },

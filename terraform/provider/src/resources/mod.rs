@@ -164,6 +164,7 @@ mod tests {
             for attribute in resource.schema().attributes {
                 let secret = ["token", "secret", "kubeconfig", "client_key", "command", "install_command"]
                     .contains(&attribute.name)
+                    || attribute.name == "application_credential_secret"
                     || attribute.write_only;
                 assert_eq!(attribute.sensitive, secret, "{}.{}", resource.type_name(), attribute.name);
             }

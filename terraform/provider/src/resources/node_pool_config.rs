@@ -20,8 +20,8 @@ pub(super) fn attributes() -> Vec<Attribute> {
 
     let machine = vec![
         Attribute::number("disk_gib", "Size of the root disk."),
-        Attribute::text("image", "The provider's ID of the image, such as an AMI."),
-        Attribute::text("instance_profile", "Name or ARN of an IAM instance profile."),
+        Attribute::text("image", "The provider's ID of the image, such as an AMI or a Glance image."),
+        Attribute::text("instance_profile", "Name or ARN of an IAM instance profile. Only AWS has them."),
         Attribute::text(
             "user_data",
             "Shell script that runs before the machine joins. Viewers of the cluster can read it.",

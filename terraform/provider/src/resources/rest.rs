@@ -25,10 +25,18 @@ use crate::value::{AttributeMap, TerraformValue};
 const PATH_ATTRIBUTES: [&str; 3] = ["organization", "cluster", "name"];
 
 /// The name of each secret field, of its write-only argument, and of that argument's version.
-const SECRETS: [(&str, &str, &str); 1] = [("secret", "secret_wo", "secret_wo_version")];
+const SECRETS: [(&str, &str, &str); 2] = [
+    ("secret", "secret_wo", "secret_wo_version"),
+    (
+        "application_credential_secret",
+        "application_credential_secret_wo",
+        "application_credential_secret_wo_version",
+    ),
+];
 
-/// The fields that say where a secret is sent. The manager does not send a stored secret to a new address.
-const ADDRESS_FIELDS: [&str; 2] = ["url", "issuer"];
+/// The fields that say where a secret is sent, or whose secret it is. The manager does not use a stored secret with a
+/// new value of one.
+const ADDRESS_FIELDS: [&str; 3] = ["url", "issuer", "application_credential_id"];
 
 pub struct RestResource {
     pub type_name: &'static str,
@@ -463,6 +471,20 @@ mod tests {
             WIDGET.patch(&AttributeMap::default(), &state(&json!({"secret_wo": "s"}))),
             json!({"secret": "s"})
         );
+    }
+
+    #[test]
+    fn a_new_application_credential_is_sent_with_its_secret() {
+        let account = |id: &str| {
+            AttributeMap::default().with("name", "openstack").with("application_credential_id", id)
+        };
+        let planned = account("new").with("application_credential_secret_wo", "s");
+        let patch = |before: &str| crate::resources::cloud::ACCOUNT.patch(&account(before), &planned);
+        assert_eq!(
+            patch("old"),
+            json!({"application_credential_id": "new", "application_credential_secret": "s"})
+        );
+        assert_eq!(patch("new"), json!({}));
     }
 
     #[test]

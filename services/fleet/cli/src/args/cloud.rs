@@ -21,7 +21,7 @@ pub struct CloudAccountArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum CloudAccountCommand {
-    /// Show the external ID and the principals that your role must trust
+    /// Show the credential that each provider takes, and the values that a role must trust
     #[command(after_help = examples(&["roadstead org cloud-account setup"]))]
     Setup {
         #[command(flatten)]
@@ -32,11 +32,23 @@ pub enum CloudAccountCommand {
     /// Check and save your own account or subnets at a provider. Options that you omit are cleared
     #[command(after_help = examples(&[
         "roadstead org cloud-account set aws --role-arn arn:aws:iam::123456789012:role/roadstead",
+        "roadstead org cloud-account set openstack --application-credential-id ID --application-credential-secret-file -",
     ]))]
     Set {
-        /// Role that the provider assumes. Default: the operator's account is used
-        #[arg(long, required_unless_present = "subnet_ids", value_name = "ARN")]
+        /// Role that an AWS provider assumes. Without a role or a credential, the operator's account is used
+        #[arg(long, required_unless_present_any = ["subnet_ids", "application_credential_id"], value_name = "ARN")]
         role_arn: Option<String>,
+        /// Application credential of your project, for an OpenStack provider
+        #[arg(long, conflicts_with = "role_arn", value_name = "ID")]
+        application_credential_id: Option<String>,
+        /// File with the credential's secret, or `-` for standard input. Required unless the ID is already saved
+        #[arg(
+            long,
+            requires = "application_credential_id",
+            conflicts_with = "role_arn",
+            value_name = "FILE"
+        )]
+        application_credential_secret_file: Option<PathBuf>,
         /// Subnet for machines and load balancers. May be repeated. Default: a network is created
         #[arg(long = "subnet", value_delimiter = ',', value_name = "ID")]
         subnet_ids: Vec<String>,

@@ -10,13 +10,14 @@ use fleet_model::agent_release::{
 };
 use fleet_model::cloud::{
     CloudAccount, CloudAccountCheck, CloudAccountSetup, CloudOrphan, CloudOrphanDeletion,
-    CloudProviderAccess, CloudSweep, DeleteCloudOrphans,
+    CloudProviderAccess, CloudProviderSetup, CloudSweep, DeleteCloudOrphans,
 };
-use fleet_model::{MachineType, Page};
+use fleet_model::{CredentialKind, MachineType, Page};
 use fleet_release::{FileDigest, ReleaseKey};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use super::login::{read_password, read_secret_file};
 use super::{FleetSession, TargetCluster, connect};
 use crate::args::cloud::{
     AgentReleaseCommand, CloudAccountCommand, CloudOrphansCommand, CloudProviderCommand,
@@ -30,25 +31,34 @@ const PROVIDERS: &str = "/api/v1/fleet/cloud-providers";
 const ORPHANS: &str = "/api/v1/fleet/cloud-orphans";
 const RELEASE: &str = "/api/v1/fleet/agent-release";
 
-const SETUP_COLUMNS: TableColumns<CloudAccountSetup> = TableColumns {
-    names: &["EXTERNAL ID", "PRINCIPALS"],
+const SETUP_COLUMNS: TableColumns<[String; 4]> = TableColumns {
+    names: &["PROVIDER", "CREDENTIAL", "EXTERNAL ID", "PRINCIPAL"],
     optional: &[],
-    row: |setup| vec![setup.external_id.clone(), setup.principals.join(",")],
+    row: |row| row.to_vec(),
 };
 
 const ACCOUNT_COLUMNS: TableColumns<CloudAccount> = TableColumns {
-    names: &["PROVIDER", "ROLE", "SUBNETS"],
+    names: &["PROVIDER", "ROLE OR CREDENTIAL", "PROJECT", "SUBNETS"],
     optional: &[],
     row: |account| {
-        vec![account.name.to_string(), or_dash(account.role_arn.as_ref()), account.subnet_ids.join(",")]
+        vec![
+            account.name.to_string(),
+            or_dash(account.role_arn.as_ref().or(account.application_credential_id.as_ref())),
+            or_dash(account.project_id.as_ref()),
+            account.subnet_ids.join(","),
+        ]
     },
 };
 
 const CHECK_COLUMNS: TableColumns<CloudAccountCheck> = TableColumns {
-    names: &["PRINCIPAL", "MISSING PERMISSIONS", "PROBLEMS"],
+    names: &["PRINCIPAL OR PROJECT", "MISSING PERMISSIONS", "PROBLEMS"],
     optional: &[],
     row: |check| {
-        vec![check.provider_principal.clone(), check.missing_permissions.join(","), check.problems.join("; ")]
+        vec![
+            check.project_id.as_ref().unwrap_or(&check.provider_principal).clone(),
+            check.missing_permissions.join(","),
+            check.problems.join("; "),
+        ]
     },
 };
 
@@ -134,10 +144,15 @@ pub(super) async fn account(fleet: &FleetSession, command: CloudAccountCommand) 
     match command {
         Setup { output_args, .. } => {
             let setup: CloudAccountSetup = client.get(&format!("{organization}/cloud-account-setup")).await?;
-            print_one(output_args.output, &setup, &SETUP_COLUMNS)
+            print_setup(output_args.output, &setup)
         }
-        Set { role_arn, subnet_ids, args } => {
-            let body = json!({"role_arn": role_arn, "subnet_ids": subnet_ids});
+        Set { role_arn, application_credential_id, application_credential_secret_file, subnet_ids, args } => {
+            let body = json!({
+                "role_arn": role_arn,
+                "application_credential_id": application_credential_id,
+                "application_credential_secret": application_credential_secret_file.as_deref().map(read_secret).transpose()?,
+                "subnet_ids": subnet_ids,
+            });
             let saved: CloudAccount = upsert(client, &path, args.provider.as_str(), body).await?;
             print_result(
                 args.output_args.output,
@@ -167,6 +182,35 @@ pub(super) async fn account(fleet: &FleetSession, command: CloudAccountCommand) 
             Ok(print_line(&format!("Deleted the cloud account at {provider}."))?)
         }
     }
+}
+
+fn read_secret(file: &Path) -> Result<String> {
+    if file == Path::new("-") {
+        Ok(read_password(true, "")?.expose().to_owned())
+    } else {
+        read_secret_file(file)
+    }
+}
+
+/// Prints a row for each provider. Only a role needs the external ID and the principal.
+fn print_setup(output: OutputFormat, setup: &CloudAccountSetup) -> Result<()> {
+    let to_row = |provider: &CloudProviderSetup| {
+        let name = provider.name.as_str();
+        match provider.credential_kind {
+            CredentialKind::Role => [name, "role", &setup.external_id, &provider.principal],
+            CredentialKind::ApplicationCredential => [name, "application credential", "-", "-"],
+        }
+        .map(str::to_owned)
+    };
+
+    let rows: Vec<[String; 4]> = setup.providers.iter().map(to_row).collect();
+    if rows.is_empty() && output.is_table() {
+        let id = sanitize(&setup.external_id);
+        print_stderr(&format!(
+            "No provider that takes your own account has responded. Your external ID is {id}."
+        ));
+    }
+    print(output, setup, &rows, &SETUP_COLUMNS)
 }
 
 pub(super) async fn provider(client: &ManagerClient, command: CloudProviderCommand) -> Result<()> {

@@ -34,7 +34,7 @@ fn no_account() -> ApiError {
     ApiError::NotFound("cloud account")
 }
 
-/// Get the values that the trust policy of the organization's role needs
+/// Get the kind of credential that each provider takes, and the values for the trust policy of a role
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/cloud-account-setup", operation_id = "get_cloud_account_setup",
     params(("organization" = String, Path)), responses((status = 200, body = CloudAccountSetup)))]
 pub(super) async fn setup(
@@ -67,16 +67,26 @@ pub(super) async fn create_account(
     new_id: NewId,
     JsonBody(request): JsonBody<CreateCloudAccount>,
 ) -> ApiResult<(StatusCode, Json<CloudAccount>)> {
-    let CreateCloudAccount { name, role_arn, subnet_ids } = request;
-    let account = CloudAccount { name, role_arn, subnet_ids: subnet_ids.unwrap_or_default() };
+    let account = CloudAccount {
+        name: request.name,
+        role_arn: request.role_arn,
+        application_credential_id: request.application_credential_id,
+        project_id: None,
+        subnet_ids: request.subnet_ids.unwrap_or_default(),
+    };
+    let is_own_result = |existing: &CloudAccount| {
+        new_id.is_retry && CloudAccount { project_id: None, ..existing.clone() } == account
+    };
     let edit = |current: Option<CloudAccount>| match current {
-        Some(existing) if !new_id.is_retry || existing != account => {
+        Some(existing) if !is_own_result(&existing) => {
             Err(ApiError::Conflict(format!("the cloud account {} already exists", existing.name)))
         }
         _ => Ok(Some(account.clone())),
     };
-    accounts::change(&state, ctx.organization.id, &account.name, edit).await?;
-    Ok((StatusCode::CREATED, Json(account)))
+
+    let secret = request.application_credential_secret;
+    let saved = accounts::change(&state, ctx.organization.id, &account.name, secret, edit).await?;
+    Ok((StatusCode::CREATED, Json(saved.ok_or_else(no_account)?)))
 }
 
 #[utoipa::path(get, path = "/api/v1/organizations/{organization}/cloud-accounts/{name}", operation_id = "get_cloud_account",
@@ -107,10 +117,17 @@ pub(super) async fn update_account(
         Ok(Some(CloudAccount {
             name: current.name,
             role_arn: patch.role_arn.unwrap_or(current.role_arn),
+            application_credential_id: patch
+                .application_credential_id
+                .unwrap_or(current.application_credential_id),
+            project_id: None,
             subnet_ids: patch.subnet_ids.map_or(current.subnet_ids, Option::unwrap_or_default),
         }))
     };
-    accounts::change(&state, ctx.organization.id, &name, edit).await?.map(Json).ok_or_else(no_account)
+
+    let secret = patch.application_credential_secret;
+    let saved = accounts::change(&state, ctx.organization.id, &name, secret, edit).await?;
+    saved.map(Json).ok_or_else(no_account)
 }
 
 #[utoipa::path(delete, path = "/api/v1/organizations/{organization}/cloud-accounts/{name}", operation_id = "delete_cloud_account",
@@ -124,7 +141,7 @@ pub(super) async fn delete_account(
 ) -> ApiResult<StatusCode> {
     let name: Slug = name.parse().map_err(|_| no_account())?;
     let edit = |current: Option<CloudAccount>| current.map(|_| None).ok_or_else(no_account);
-    accounts::change(&state, ctx.organization.id, &name, edit).await?;
+    accounts::change(&state, ctx.organization.id, &name, None, edit).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -78,6 +78,17 @@ pub(super) async fn once(Extract(state): Extract<Arc<HttpState>>, request: Reque
     }
 }
 
+/// Returns the body of a new cloud account without the secret of its application credential, and `None` for any other
+/// body. A person may have chosen that secret, so a stored hash could reveal it. The credential's ID identifies it.
+fn without_credential_secret(path: &str, body: &[u8]) -> Option<Vec<u8>> {
+    if !path.ends_with("/cloud-accounts") {
+        return None;
+    }
+    let mut account: serde_json::Value = serde_json::from_slice(body).ok()?;
+    account.as_object_mut()?.remove("application_credential_secret")?;
+    Some(account.to_string().into_bytes())
+}
+
 async fn handle_with_key(
     state: Arc<HttpState>,
     caller: Caller,
@@ -102,7 +113,7 @@ async fn handle_with_key(
         }
         hash.update(parts.uri.query().unwrap_or_default().as_bytes());
         hash.update([0]);
-        hash.update(&body);
+        hash.update(without_credential_secret(parts.uri.path(), &body).as_deref().unwrap_or(&body[..]));
         hex::encode(hash.finalize())
     };
 

@@ -1,7 +1,8 @@
 //! Stores and checks the accounts and subnets that an organization brings. Start reading at [`change`].
 //!
 //! The external ID is derived from the fleet key, so a role can trust it before anything is stored, and it survives a
-//! restore of the database. Each saved account keeps an encrypted copy.
+//! restore of the database. Each saved account keeps an encrypted copy. The secret of an application credential is
+//! stored encrypted too, and goes only to its provider.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +16,10 @@ use fleet_manager_core::encrypted_secret::EncryptedSecret;
 use fleet_manager_core::problem::{ApiError, FieldErrors};
 use fleet_manager_core::validation::check_identifier;
 use fleet_manager_db::{DbError, Document, DocumentOwner};
-use fleet_model::cloud::{CloudAccount, CloudAccountCheck, CloudAccountSetup};
-use fleet_model::{AssumedRole, CallScope, CloudAccess, FieldProblem, SecretString};
+use fleet_model::cloud::{CloudAccount, CloudAccountCheck, CloudAccountSetup, CloudProviderSetup};
+use fleet_model::{
+    ApplicationCredential, AssumedRole, CallScope, CloudAccess, CredentialKind, FieldProblem, SecretString,
+};
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
@@ -27,11 +30,15 @@ const DOCUMENT_NAME: &str = "accounts";
 
 /// IAM's limit.
 const MAX_ARN_CHARS: usize = 2048;
+/// Keystone's limit on IDs.
+const MAX_CREDENTIAL_ID_CHARS: usize = 64;
+/// The secrets that Keystone generates have 86 characters. Each grant of the organization's clusters has a copy.
+const MAX_SECRET_CHARS: usize = 256;
 /// More than any region has zones.
 const MAX_SUBNETS: usize = 16;
 
 /// A provider's principal changes only with its credentials, and reading it costs cloud API calls.
-const PRINCIPAL_TTL: Duration = Duration::from_secs(600);
+const SETUP_TTL: Duration = Duration::from_secs(600);
 
 /// All accounts of an organization, by provider name. There is at most one for each provider of the fleet.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -52,7 +59,12 @@ impl Document for OrganizationAccounts {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct StoredAccount {
     account: CloudAccount,
-    external_id: EncryptedSecret,
+    /// An account with an application credential has none. A release that knows no such credentials therefore refuses
+    /// the document, and does not mistake the account for the operator's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    external_id: Option<EncryptedSecret>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    credential_secret: Option<EncryptedSecret>,
 }
 
 impl OrganizationAccounts {
@@ -71,7 +83,7 @@ impl OrganizationAccounts {
 
     /// Returns false for a resource in the organization's own account, which pays the cloud directly.
     pub fn is_billed(&self, provider: &str, created_at: Timestamp) -> bool {
-        self.accounts.get(provider).is_none_or(|stored| stored.account.role_arn.is_none())
+        self.accounts.get(provider).is_none_or(|stored| !stored.account.is_own_account())
             && self.billed_since.get(provider).is_none_or(|since| *since <= created_at)
     }
 
@@ -80,27 +92,42 @@ impl OrganizationAccounts {
         state: &LifecycleState,
         organization: OrgId,
     ) -> Result<BTreeMap<String, CloudAccess>, ApiError> {
+        let decrypt = |secret: &Option<EncryptedSecret>, context: String| match secret {
+            Some(secret) => secret.decrypt(&state.config.fleet_key, &context),
+            None => Ok(SecretString::new("")),
+        };
+
         let mut accounts = BTreeMap::new();
         for (name, stored) in &self.accounts {
-            let id = stored.external_id.decrypt(&state.config.fleet_key, &secret_context(organization))?;
-            accounts.insert(name.clone(), to_access(&stored.account, id.expose()));
+            let id = decrypt(&stored.external_id, external_id_context(organization))?;
+            let secret = decrypt(&stored.credential_secret, credential_context(organization))?;
+            accounts.insert(name.clone(), to_access(&stored.account, id.expose(), secret.expose()));
         }
         Ok(accounts)
     }
 }
 
-fn secret_context(organization: OrgId) -> String {
+fn credential_context(organization: OrgId) -> String {
+    format!("cloud-credential/{organization}")
+}
+
+fn external_id_context(organization: OrgId) -> String {
     format!("cloud-external-id/{organization}")
 }
 
 fn external_id(state: &LifecycleState, organization: OrgId) -> String {
-    let secret = state.config.fleet_key.derive_stable(&secret_context(organization));
+    let secret = state.config.fleet_key.derive_stable(&external_id_context(organization));
     format!("{organization}-{}", hex::encode(&secret[..16]))
 }
 
-fn to_access(account: &CloudAccount, external_id: &str) -> CloudAccess {
+fn to_access(account: &CloudAccount, external_id: &str, secret: &str) -> CloudAccess {
     let to_role = |role_arn: String| AssumedRole { role_arn, external_id: external_id.to_owned() };
-    CloudAccess { role: account.role_arn.clone().map(to_role), subnet_ids: account.subnet_ids.clone() }
+    let to_credential = |id: String| ApplicationCredential { id, secret: secret.to_owned() };
+    CloudAccess {
+        role: account.role_arn.clone().map(to_role),
+        application_credential: account.application_credential_id.clone().map(to_credential),
+        subnet_ids: account.subnet_ids.clone(),
+    }
 }
 
 pub async fn load(state: &LifecycleState, organization: OrgId) -> Result<OrganizationAccounts, DbError> {
@@ -119,34 +146,47 @@ pub(super) async fn provider_account(
     Ok(ProviderAccount { provider: provider.to_owned(), scope })
 }
 
-/// Returns the values that the organization's role must trust. A provider that does not respond is left out.
+/// Returns the credential that each provider takes, and the values that the organization's role must trust. A provider
+/// that does not respond is left out.
 pub fn setup(state: &LifecycleState, organization: OrgId) -> BoxFuture<'_, CloudAccountSetup> {
     Box::pin(async move {
         let calls = ProviderCalls::new(state, REQUEST_TIMEOUT);
         let read = async {
-            let mut principals = Vec::new();
-            let now = state.clock.monotonic();
+            let mut providers = Vec::new();
             for provider in provider_names(state) {
-                let cached = state.cloud.principals.lock().get(&provider).cloned();
-                if let Some((principal, _)) = cached.filter(|(_, at)| now.saturating_sub(*at) < PRINCIPAL_TTL)
-                {
-                    principals.push(principal);
-                    continue;
-                }
-                let account = ProviderAccount { provider, scope: CallScope::default() };
-                let principal = check_account(&calls, &account).await.unwrap_or_default().provider_principal;
-                if !principal.is_empty() {
-                    state.cloud.principals.lock().insert(account.provider, (principal.clone(), now));
-                    principals.push(principal);
-                }
+                providers.extend(provider_setup(&calls, provider).await);
             }
-            principals
+            providers
         };
-        let mut principals = state.cloud.requests.run(organization, read).await;
+        let providers = state.cloud.requests.run(organization, read).await;
+
+        let mut principals: Vec<String> =
+            providers.iter().map(|provider| provider.principal.clone()).collect();
+        principals.retain(|principal| !principal.is_empty());
         principals.sort();
         principals.dedup();
-        CloudAccountSetup { external_id: external_id(state, organization), principals }
+        CloudAccountSetup { external_id: external_id(state, organization), principals, providers }
     })
+}
+
+async fn provider_setup(calls: &ProviderCalls<'_>, provider: String) -> Option<CloudProviderSetup> {
+    let setups = &calls.state.cloud.setups;
+    let now = calls.state.clock.monotonic();
+    let cached = setups.lock().get(&provider).cloned();
+    if let Some((setup, _)) = cached.filter(|(_, at)| now.saturating_sub(*at) < SETUP_TTL) {
+        return Some(setup);
+    }
+
+    let account = ProviderAccount { provider, scope: CallScope::default() };
+    let AccountCheck { credential_kind, provider_principal, .. } =
+        check_account(calls, &account).await.ok()?;
+    if credential_kind == CredentialKind::Role && provider_principal.is_empty() {
+        return None;
+    }
+
+    let setup = CloudProviderSetup { name: account.provider, credential_kind, principal: provider_principal };
+    setups.lock().insert(setup.name.clone(), (setup.clone(), now));
+    Some(setup)
 }
 
 /// Checks a saved account again.
@@ -167,8 +207,14 @@ async fn run_check(
     account: ProviderAccount,
 ) -> Result<CloudAccountCheck, ApiError> {
     match check_account(calls, &account).await {
-        Ok(AccountCheck { provider_principal, missing_permissions, problems }) => {
-            Ok(CloudAccountCheck { provider_principal, missing_permissions, problems })
+        Ok(AccountCheck { provider_principal, project_id, missing_permissions, mut problems, .. }) => {
+            // A provider that knows no application credentials ignores one, and checks the operator's account.
+            let has_credential = account.scope.access.application_credential.is_some();
+            let project_id = Some(project_id).filter(|id| has_credential && !id.is_empty());
+            if has_credential && project_id.is_none() && problems.is_empty() {
+                problems.push(format!("provider {} does not take application credentials", account.provider));
+            }
+            Ok(CloudAccountCheck { provider_principal, project_id, missing_permissions, problems })
         }
         Err(error) if !error.is_outcome_certain() => Err(ApiError::Unavailable(error.to_string())),
         Err(error) => Ok(CloudAccountCheck { problems: vec![error.to_string()], ..Default::default() }),
@@ -183,33 +229,67 @@ async fn check_account(
     calls.run(provider.check_account()).await
 }
 
-fn validate(account: &CloudAccount) -> Result<(), ApiError> {
-    let mut errors = FieldErrors::default();
+/// Checks a new account, with the secret that the request gives or that is stored for its credential.
+fn validate(account: &CloudAccount, secret: Option<&str>) -> Result<(), ApiError> {
     let arn = account.role_arn.as_deref();
-    let is_short = arn.is_none_or(|arn| arn.chars().count() <= MAX_ARN_CHARS);
-    errors.check("/role_arn", is_short.then_some(()).ok_or("must have at most 2048 characters"));
-    let is_few = account.subnet_ids.len() <= MAX_SUBNETS;
-    errors.check("/subnet_ids", is_few.then_some(()).ok_or("must have at most 16 items"));
-    errors.into_result()?;
+    let credential_id = account.application_credential_id.as_deref();
     let mut errors = FieldErrors::default();
-    let is_valid = match arn {
-        Some(arn) => {
-            arn.starts_with("arn:")
-                && arn.contains(":role/")
-                && arn.bytes().all(|byte| byte.is_ascii_graphic())
-        }
-        None => !account.subnet_ids.is_empty(),
+    for (field, text, max) in [
+        ("/role_arn", arn, MAX_ARN_CHARS),
+        ("/application_credential_id", credential_id, MAX_CREDENTIAL_ID_CHARS),
+        ("/application_credential_secret", secret, MAX_SECRET_CHARS),
+    ] {
+        let is_short = text.is_none_or(|text| text.chars().count() <= max);
+        errors.check(field, require(is_short, &format!("must have at most {max} characters")));
+    }
+    errors
+        .check("/subnet_ids", require(account.subnet_ids.len() <= MAX_SUBNETS, "must have at most 16 items"));
+    errors.into_result()?;
+
+    let mut errors = FieldErrors::default();
+    let is_arn = |arn: &str| {
+        arn.starts_with("arn:") && arn.contains(":role/") && arn.bytes().all(|byte| byte.is_ascii_graphic())
     };
-    let expected =
-        "must have the form arn:aws:iam::ACCOUNT:role/NAME; only an account with subnets may omit it";
-    errors.check("/role_arn", is_valid.then_some(()).ok_or(expected));
+    let role_outcome = match (arn, credential_id) {
+        (Some(_), Some(_)) => Err("cannot be used together with an application credential"),
+        (Some(arn), None) => require(is_arn(arn), "must have the form arn:aws:iam::ACCOUNT:role/NAME"),
+        (None, Some(_)) => Ok(()),
+        (None, None) => require(
+            !account.subnet_ids.is_empty(),
+            "an account needs a role, an application credential or subnets",
+        ),
+    };
+    errors.check("/role_arn", role_outcome);
+
+    let is_id = |id: &str| {
+        !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    };
+    let expected = "must consist of letters, digits, '-' and '_'";
+    errors.check("/application_credential_id", require(credential_id.is_none_or(is_id), expected));
+
+    let secret_outcome = match (credential_id, secret) {
+        (Some(_), Some(secret)) => {
+            let is_printable = !secret.is_empty() && secret.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+            require(is_printable, "must consist of printable ASCII characters")
+        }
+        (Some(_), None) => Err("is required with a new application credential"),
+        (None, Some(_)) => Err("needs the ID of its application credential"),
+        (None, None) => Ok(()),
+    };
+    errors.check("/application_credential_secret", secret_outcome);
+
     for (index, id) in account.subnet_ids.iter().enumerate() {
         errors.check(&format!("/subnet_ids/{index}"), check_identifier(id));
     }
     errors.into_unusable(|_| true)
 }
 
-/// Replaces the organization's account at `provider` with the result of `edit`, and returns that.
+fn require(condition: bool, reason: &str) -> Result<(), &str> {
+    if condition { Ok(()) } else { Err(reason) }
+}
+
+/// Replaces the organization's account at `provider` with the result of `edit`, and returns that with its project.
+/// `secret` belongs to the application credential. It may be omitted if the credential's ID stays the same.
 ///
 /// # Errors
 /// `Unusable` with the missing permissions if the new account fails its check, `Conflict` if the organization has
@@ -218,6 +298,7 @@ pub async fn change(
     state: &Arc<LifecycleState>,
     organization: OrgId,
     provider: &Slug,
+    secret: Option<SecretString>,
     edit: impl FnOnce(Option<CloudAccount>) -> Result<Option<CloudAccount>, ApiError>,
 ) -> Result<Option<CloudAccount>, ApiError> {
     let calls = ProviderCalls::new(state, REQUEST_TIMEOUT);
@@ -226,47 +307,87 @@ pub async fn change(
 
     let stored = load(state, organization).await?;
     let current = stored.get(provider);
-    let desired = edit(current.clone())?;
+    let current_access = || -> Result<CloudAccess, ApiError> {
+        Ok(stored.decrypt(state, organization)?.remove(provider).unwrap_or_default())
+    };
 
-    if let Some(account) = &desired {
-        validate(account)?;
-        if !provider_names(state).contains(provider) {
-            let detail = format!("the fleet has no cloud provider named {provider}");
-            return Err(ApiError::Unusable(vec![FieldProblem::new("/name", detail)]));
+    let desired = match edit(current.clone())? {
+        Some(account) => {
+            let credential_id = account.application_credential_id.as_ref();
+            let current_id = current.as_ref().and_then(|old| old.application_credential_id.as_ref());
+            let secret = match secret {
+                None if credential_id.is_some() && credential_id == current_id => {
+                    current_access()?.application_credential.map(|old| SecretString::new(old.secret))
+                }
+                given => given,
+            };
+            Some(admit(&calls, organization, account, secret).await?)
         }
+        None => None,
+    };
 
-        let access = to_access(account, &external_id(state, organization));
-        let check = run_check(&calls, provider_account(state, organization, provider, access).await?).await?;
-        let field = if account.role_arn.is_some() { "/role_arn" } else { "/subnet_ids" };
-        let missing = check.missing_permissions.join(", ");
-        let missing = (!missing.is_empty()).then(|| format!("these permissions are missing: {missing}"));
-        let problems: Vec<FieldProblem> = missing
-            .into_iter()
-            .chain(check.problems)
-            .map(|detail| FieldProblem::new(field, detail))
-            .collect();
-        if !problems.is_empty() {
-            return Err(ApiError::Unusable(problems));
-        }
-    }
-
-    if !current.as_ref().zip(desired.as_ref()).is_some_and(|(old, new)| is_same_network(old, new)) {
-        let access = stored.decrypt(state, organization)?.remove(provider).unwrap_or_default();
-        let account = provider_account(state, organization, provider, access).await?;
-        require_unused(&calls, organization, account).await?;
+    let account = desired.as_ref().map(|admitted| admitted.account.clone());
+    if !current.as_ref().zip(account.as_ref()).is_some_and(|(old, new)| is_same_network(old, new)) {
+        let previous = provider_account(state, organization, provider, current_access()?).await?;
+        require_unused(&calls, organization, previous).await?;
     }
 
     // A client that disconnects must not leave the providers with the old account.
-    let saving = save(state.clone(), organization, provider.to_owned(), desired.clone());
+    let saving = save(state.clone(), organization, provider.to_owned(), desired);
     let saved = tokio::spawn(fleet_manager_shares::inherit(saving));
     saved.await.map_err(|error| ApiError::Internal(Box::new(error)))??;
-    Ok(desired)
+    Ok(account)
 }
 
-/// A subnet that stays keeps the network the same, so a deleted subnet can be replaced while machines run.
+/// Validates an account, has its provider check it, and returns it in the form in which it is stored.
+async fn admit(
+    calls: &ProviderCalls<'_>,
+    organization: OrgId,
+    account: CloudAccount,
+    secret: Option<SecretString>,
+) -> Result<StoredAccount, ApiError> {
+    let state = calls.state;
+    let provider = account.name.as_str();
+    validate(&account, secret.as_ref().map(SecretString::expose))?;
+    if !provider_names(state).contains(provider) {
+        let detail = format!("the fleet has no cloud provider named {provider}");
+        return Err(ApiError::Unusable(vec![FieldProblem::new("/name", detail)]));
+    }
+
+    let id = SecretString::new(external_id(state, organization));
+    let access = to_access(&account, id.expose(), secret.as_ref().map_or("", SecretString::expose));
+    let check = run_check(calls, provider_account(state, organization, provider, access).await?).await?;
+    let field = match (&account.role_arn, &account.application_credential_id) {
+        (Some(_), _) => "/role_arn",
+        (None, Some(_)) => "/application_credential_id",
+        (None, None) => "/subnet_ids",
+    };
+    let missing = check.missing_permissions.join(", ");
+    let missing = (!missing.is_empty()).then(|| format!("these permissions are missing: {missing}"));
+    let problems: Vec<FieldProblem> =
+        missing.into_iter().chain(check.problems).map(|detail| FieldProblem::new(field, detail)).collect();
+    if !problems.is_empty() {
+        return Err(ApiError::Unusable(problems));
+    }
+
+    let key = &state.config.fleet_key;
+    Ok(StoredAccount {
+        account: CloudAccount { project_id: check.project_id, ..account },
+        external_id: secret
+            .is_none()
+            .then(|| EncryptedSecret::new(key, &external_id_context(organization), &id)),
+        credential_secret: secret
+            .map(|secret| EncryptedSecret::new(key, &credential_context(organization), &secret)),
+    })
+}
+
+/// Returns true if `new` reaches the resources that were created with `old`. Any credential of a project does. A subnet
+/// that stays keeps the network the same, so a deleted subnet can be replaced while machines run.
 fn is_same_network(old: &CloudAccount, new: &CloudAccount) -> bool {
-    old == new
-        || (old.role_arn == new.role_arn && old.subnet_ids.iter().any(|id| new.subnet_ids.contains(id)))
+    let keeps_subnet = old.subnet_ids.iter().any(|id| new.subnet_ids.contains(id));
+    old.role_arn == new.role_arn
+        && old.project_id == new.project_id
+        && (old.subnet_ids == new.subnet_ids || keeps_subnet)
 }
 
 /// Fails if a cluster of the organization has resources in `account`.
@@ -289,7 +410,7 @@ async fn require_unused(
         return Err(in_use("has node pools or load balancers"));
     }
 
-    // Without clusters, even an account whose role is gone can be removed.
+    // Without clusters, even an account whose role or credential is gone can be removed.
     let clusters = db.all_cluster_ids_of(organization).await?;
     if clusters.is_empty() {
         return Ok(());
@@ -310,23 +431,16 @@ async fn save(
     state: Arc<LifecycleState>,
     organization: OrgId,
     provider: String,
-    desired: Option<CloudAccount>,
+    desired: Option<StoredAccount>,
 ) -> Result<(), ApiError> {
     let owner = DocumentOwner::Organization(organization);
-    let id = external_id(&state, organization);
-    let encrypted =
-        EncryptedSecret::new(&state.config.fleet_key, &secret_context(organization), &SecretString::new(id));
     documents::create(&state, owner, DOCUMENT_NAME, OrganizationAccounts::default(), true).await?;
     documents::update(&state, owner, DOCUMENT_NAME, |stored: &mut OrganizationAccounts| {
         stored.revision += 1;
-        if stored.accounts.remove(&provider).is_some_and(|old| old.account.role_arn.is_some()) {
+        if stored.accounts.remove(&provider).is_some_and(|old| old.account.is_own_account()) {
             stored.billed_since.insert(provider.clone(), state.now());
         }
-        if let Some(account) = desired.clone() {
-            stored
-                .accounts
-                .insert(provider.clone(), StoredAccount { account, external_id: encrypted.clone() });
-        }
+        stored.accounts.extend(desired.clone().map(|account| (provider.clone(), account)));
         Ok(())
     })
     .await?;

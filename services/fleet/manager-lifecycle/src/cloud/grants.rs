@@ -55,9 +55,22 @@ struct HostedCluster {
     fleet: Option<FleetId>,
     organization: OrgId,
     organization_name: Slug,
+    #[serde(serialize_with = "without_secrets")]
     accounts: BTreeMap<String, CloudAccess>,
     accounts_revision: u64,
     denied_providers: BTreeSet<String>,
+}
+
+/// Keeps secrets out of the digests, which every provider stores in clear text. A new secret has a new revision anyway.
+fn without_secrets<S: serde::Serializer>(
+    accounts: &BTreeMap<String, CloudAccess>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let mut accounts = accounts.clone();
+    for credential in accounts.values_mut().filter_map(|access| access.application_credential.as_mut()) {
+        credential.secret.clear();
+    }
+    accounts.serialize(serializer)
 }
 
 #[derive(Clone, Default)]
@@ -309,7 +322,7 @@ mod tests {
             fleet: Some(FleetId::generate()),
             organization: OrgId::generate(),
             organization_name: "acme".parse().unwrap(),
-            accounts: [("aws".to_owned(), CloudAccess { role: Some(role), subnet_ids: Vec::new() })].into(),
+            accounts: [("aws".to_owned(), CloudAccess { role: Some(role), ..CloudAccess::default() })].into(),
             accounts_revision: 1,
             denied_providers: BTreeSet::new(),
         }

@@ -21,6 +21,7 @@ use cloud_interface::RemoteProvider;
 use fleet_manager_core::time::current_month;
 use fleet_manager_db::DbError;
 use fleet_model::billing::meters;
+use fleet_model::cloud::{CloudAccount, CloudProviderSetup};
 use fleet_model::{CloudDirectives, MachinePrices, NodePoolConfig};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -36,8 +37,8 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 pub struct CloudState {
     /// Allows one request per organization to call providers, because the calls use up the operator's call budget.
     requests: KeyedLimiter<OrgId>,
-    /// The principal of each provider, and the monotonic time at which it was read.
-    principals: Mutex<BTreeMap<String, (String, Duration)>>,
+    /// The setup of each provider, and the monotonic time at which it was read.
+    setups: Mutex<BTreeMap<String, (CloudProviderSetup, Duration)>>,
     /// The providers that do not enroll, by name.
     added_providers: watch::Sender<BTreeMap<String, ProviderEndpoint>>,
     clients: Mutex<BTreeMap<String, (ProviderEndpoint, RemoteProvider)>>,
@@ -48,7 +49,7 @@ impl Default for CloudState {
     fn default() -> CloudState {
         CloudState {
             requests: KeyedLimiter::new(1),
-            principals: Mutex::default(),
+            setups: Mutex::default(),
             added_providers: watch::Sender::default(),
             clients: Mutex::default(),
             grants: grants::GrantState::default(),
@@ -63,9 +64,9 @@ pub(crate) async fn directives(
     pools: &[fleet_rpc::NodePool],
 ) -> Result<CloudDirectives, DbError> {
     let accounts = accounts::load(state, organization).await?;
-    let with_role = accounts.list().into_iter().filter(|account| account.role_arn.is_some());
+    let own = accounts.list().into_iter().filter(CloudAccount::is_own_account);
     Ok(CloudDirectives {
-        own_accounts: with_role.map(|account| account.name.to_string()).collect(),
+        own_accounts: own.map(|account| account.name.to_string()).collect(),
         accounts_revision: accounts.revision(),
         machine_prices: machine_prices(state, pools).await?,
     })

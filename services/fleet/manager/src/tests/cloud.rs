@@ -40,7 +40,7 @@ pub(super) struct CloudFleet {
     pub(super) cell: FakeCell,
     pub(super) provider: FakeProvider,
     ca: Ca,
-    cell_id: CellId,
+    pub(super) cell_id: CellId,
     provider_address: std::net::SocketAddr,
 }
 
@@ -81,7 +81,7 @@ impl CloudFleet {
     }
 
     /// Returns a client of the provider that has the identity of the shared cell `id`.
-    fn client_of(&self, id: CellId) -> RemoteProvider {
+    pub(super) fn client_of(&self, id: CellId) -> RemoteProvider {
         let identity = fleet_pki::test_identity(&self.ca, FleetRole::Cell, member_id(id)).unwrap();
         RemoteProvider::new(self.provider_address, cloud_interface::TLS_NAME, &identity).unwrap()
     }
@@ -167,7 +167,7 @@ async fn an_account_is_checked_encrypted_and_kept_while_it_is_used() {
         provider.set_account_check(AccountCheck {
             provider_principal: "arn:operator".to_owned(),
             missing_permissions: missing.iter().map(ToString::to_string).collect(),
-            problems: Vec::new(),
+            ..AccountCheck::default()
         });
     };
     set_check(&["ec2:RunInstances"]);

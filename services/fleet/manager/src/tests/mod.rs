@@ -10,6 +10,7 @@ mod scenario;
 mod accounts;
 mod addons;
 mod adoption;
+mod application_credentials;
 mod audit;
 mod authorization;
 mod backup_verification;
