@@ -91,6 +91,15 @@ function machines({ watched, directory, kubectl }) {
       await submitDialog(page, "Cancel");
       await card(page, "Node settings").getByText("110", { exact: true }).waitFor();
     }],
+    ["the machine's boot log is shown", async () => {
+      if (!hasMachines) return;
+      const name = await row(page, "Machines", "joined").getByRole("link").textContent();
+      await button(page, `Actions for ${name}`).click();
+      await page.getByRole("menuitem", { name: "Show boot log" }).click();
+      await page.getByLabel("Console output").filter({ hasText: name }).waitFor();
+      await checkPage("machine-boot-log");
+      await submitDialog(page, "Close");
+    }],
     ["the machine's actions say what they do, and it is removed", async () => {
       if (!hasMachines) return;
       const name = await row(page, "Machines", "joined").getByRole("link").textContent();
