@@ -13,7 +13,7 @@ use crate::{kubectl, packages, target_dir};
 pub const PROVIDER: &str = "cluster-api-provider-roadstead";
 
 /// The files that clusterctl reads, from the repository's root.
-pub const MANIFESTS: &str = "cluster-api/manifests";
+pub const MANIFESTS: &str = "services/cluster-api/manifests";
 
 /// The stock kubelets of the test's machines, before and after their upgrade. conda-forge has no newer ones.
 const KUBELETS: [(&str, &str); 2] =

@@ -61,7 +61,7 @@ fn collect_rust_files(dir: &Path, files: &mut Vec<PathBuf>) {
 fn log_calls_print_the_chain_of_causes() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).unwrap();
     let mut files = Vec::new();
-    for dir in ["cluster-api", "services", "terraform", "tests"] {
+    for dir in ["services", "terraform", "tests"] {
         collect_rust_files(&root.join(dir), &mut files);
     }
     let mut violations = Vec::new();

@@ -6,7 +6,7 @@
 //! The contract is `v1beta2`: <https://cluster-api.sigs.k8s.io/developer/providers/contracts/control-plane>.
 //!
 //! Not here: machines and their bootstrap data, which belong to other providers, and the manifests
-//! (`cluster-api/manifests`).
+//! (`services/cluster-api/manifests`).
 
 pub mod api;
 mod controller;

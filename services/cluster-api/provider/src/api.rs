@@ -1,7 +1,7 @@
 //! The resources of the management cluster: our `RoadsteadControlPlane`, and the fields of Cluster API's `Cluster` that
 //! the controller reads.
 //!
-//! The schema is in `cluster-api/manifests/control-plane-components.yaml`. It must refuse every object that these types
+//! The schema is in `../manifests/control-plane-components.yaml`. It must refuse every object that these types
 //! cannot decode, because one such object would stop the watch for all.
 //!
 //! Not here: `RoadsteadControlPlaneTemplate`, which only Cluster API's topology controller reads.
