@@ -264,8 +264,7 @@ impl AwsProvider {
         let mut listeners = Vec::new();
         let mut draining = BTreeSet::new();
         for (nlb_listener, protocol) in nlb_listeners.iter().zip(protocols) {
-            let group =
-                self.ensure_target_group(name, &network.vpc_id, nlb_listener, &spec.health_check, &tags);
+            let group = self.ensure_target_group(name, &network.vpc_id, nlb_listener, spec, &tags);
             let target_group = Box::pin(group).await?;
             Box::pin(self.sync_proxy_protocol(&target_group, options.proxy_protocol)).await?;
             draining.extend(Box::pin(self.sync_targets(&target_group, nlb_listener, &spec.targets)).await?);
@@ -275,7 +274,7 @@ impl AwsProvider {
         if Box::pin(self.sync_listeners(arn, &listeners, options)).await? {
             let arns_in_use: BTreeSet<&str> =
                 listeners.iter().map(|listener| listener.target_group.as_str()).collect();
-            Box::pin(self.delete_target_groups(name, &arns_in_use)).await?;
+            Box::pin(self.delete_target_groups(spec.cluster, name, &arns_in_use)).await?;
         }
         let draining_targets = draining.into_iter().collect();
         Ok(CloudLoadBalancer { draining_targets, ..to_cloud_balancer(&security_group, Some(&nlb)) })
@@ -298,18 +297,20 @@ impl AwsProvider {
     }
 
     pub(crate) async fn delete_nlb(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
-        // The name proves the owner, so the other parts are also deleted if the security group is gone.
+        // The parts are found by their name, so they are also deleted if the security group is gone.
         if !names::is_balancer_of(cluster, id) {
             return Ok(());
         }
         let security_group = self.find_security_group(cluster, id).await?;
         let _guard =
             self.locks.lock(cluster, security_group.as_ref().map_or(id, |group| group.token.as_str())).await;
-        if let Some(arn) = self.find_nlb(id).await?.and_then(|nlb| nlb.load_balancer_arn) {
+        if let Some(arn) = self.find_nlb(id).await?.and_then(|nlb| nlb.load_balancer_arn)
+            && self.owns_elb_resource(cluster, &arn).await?
+        {
             let deleted = self.elb.delete_load_balancer().load_balancer_arn(arn).send().await;
             deleted.or_cloud_error("failed to delete the load balancer")?;
         }
-        self.delete_target_groups(id, &BTreeSet::new()).await?;
+        self.delete_target_groups(cluster, id, &BTreeSet::new()).await?;
         // This fails until AWS has removed the NLB's network interfaces, which takes about a minute. The
         // caller retries.
         if let Some(group) = &security_group {
@@ -365,6 +366,9 @@ impl AwsProvider {
         };
 
         let nlb = self.find_nlb(&name).await?;
+        if let Some(arn) = nlb.as_ref().and_then(LoadBalancer::load_balancer_arn) {
+            self.require_own_elb_resource(spec.cluster, arn).await?;
+        }
         let mut mappings = Vec::new();
         if nlb.is_none() {
             mappings = subnet_mappings(network, options, is_internal)?;
@@ -512,14 +516,15 @@ impl AwsProvider {
         balancer: &str,
         vpc_id: &str,
         nlb_listener: &NlbListener,
-        check: &HealthCheck,
+        spec: &LoadBalancerSpec,
         tags: &ResourceTags,
     ) -> Result<String, CloudError> {
         let name = names::target_group(balancer, nlb_listener.protocol.letter(), nlb_listener.port);
-        let check = NlbHealthCheck::clamped(check);
+        let check = NlbHealthCheck::clamped(&spec.health_check);
 
         if let Some(group) = self.find_target_group(&name).await? {
             let arn = group.target_group_arn().unwrap_or_default().to_owned();
+            self.require_own_elb_resource(spec.cluster, &arn).await?;
             if !check.matches(&group) {
                 self.elb
                     .modify_target_group()
@@ -650,6 +655,7 @@ impl AwsProvider {
     /// attached.
     async fn delete_target_groups(
         &self,
+        cluster: ClusterId,
         balancer: &str,
         arns_to_keep: &BTreeSet<&str>,
     ) -> Result<(), CloudError> {
@@ -664,6 +670,9 @@ impl AwsProvider {
                 else {
                     continue;
                 };
+                if !self.owns_elb_resource(cluster, arn).await? {
+                    continue;
+                }
                 self.elb
                     .delete_target_group()
                     .target_group_arn(arn)

@@ -4,9 +4,13 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use cloud_interface::IDENTITY_FILE;
+use cloud_program::{BootSettings, MetadataAccess, NodeBinary};
 use serde::{Deserialize, Serialize};
+
+/// EC2's size limit for user data. <https://docs.aws.amazon.com/AWSEC2/latest/UserGuide/user-data.html>
+const MAX_USER_DATA_BYTES: usize = 16 * 1024;
 
 /// The JSON configuration file of `roadstead-cloud-aws`.
 ///
@@ -50,7 +54,7 @@ pub struct AwsConfig {
     /// rules of `security_group_ids` can refer to it.
     #[serde(default)]
     pub balancer_security_group_id: Option<String>,
-    /// The ID of a Debian 12 AMI.
+    /// The ID of an AMI with Debian 12, such as that of `cargo xtask image`.
     pub image_id: String,
     /// The EC2 instance types that node pools may use. The first is the default.
     pub machine_types: Vec<String>,
@@ -71,15 +75,6 @@ pub struct AwsConfig {
     /// The minimum time between two listings of an account's resources of one kind. At most 10.
     #[serde(default = "default_listing_interval_seconds")]
     pub listing_interval_seconds: u64,
-}
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct NodeBinary {
-    /// The download URL, which must start with `https://`.
-    pub url: String,
-    /// The binary's SHA-256 digest in hexadecimal. An instance does not run a binary with another digest.
-    pub sha256: String,
 }
 
 /// Selects whether load balancers are reachable from the internet or only from the VPC.
@@ -111,9 +106,7 @@ impl AwsConfig {
     /// # Errors
     /// Fails if the file cannot be read or parsed.
     pub fn read(path: &Path) -> Result<AwsConfig> {
-        let text = std::fs::read(path).with_context(|| format!("failed to read {}", path.display()))?;
-        let mut config: AwsConfig = serde_json::from_slice(&text)
-            .with_context(|| format!("invalid configuration file {}", path.display()))?;
+        let mut config: AwsConfig = cloud_program::read_config(path)?;
         let directory = path.parent().unwrap_or(Path::new(""));
         config.identity_file = directory.join(&config.identity_file);
         config.credentials_file = config.credentials_file.map(|file| directory.join(file));
@@ -122,19 +115,7 @@ impl AwsConfig {
 
     /// Validates the configuration. The error is a message for the operator.
     pub(crate) fn validate(&self) -> Result<(), String> {
-        let digest_is_valid =
-            self.node_binary.sha256.len() == 64 && hex::decode(&self.node_binary.sha256).is_ok();
-        // The URL is inserted into a shell script.
-        let url_is_valid = self.node_binary.url.starts_with("https://")
-            && self
-                .node_binary
-                .url
-                .bytes()
-                .all(|byte| byte.is_ascii_graphic() && !b"'\"\\`$".contains(&byte));
-        let gateway_is_valid = self.gateway.as_deref().is_none_or(is_host_and_port);
-
         for (is_valid, message) in [
-            (gateway_is_valid, "gateway is not HOST:PORT"),
             (!self.region.is_empty(), "region is empty"),
             (
                 !self.subnet_ids.is_empty() || self.security_group_ids.is_empty(),
@@ -145,43 +126,28 @@ impl AwsConfig {
             (!self.image_id.is_empty(), "image_id is empty"),
             (!self.machine_types.is_empty(), "machine_types is empty"),
             (self.disk_gib >= 8, "disk_gib must be at least 8 for the Debian image"),
-            (digest_is_valid, "node_binary.sha256 is not 64 hexadecimal digits"),
-            (url_is_valid, "node_binary.url is not a plain https:// address"),
         ] {
             if !is_valid {
                 return Err(message.to_owned());
             }
         }
-        Ok(())
+        self.boot_settings().validate()
     }
-}
 
-/// Returns true if `text` is `HOST:PORT` with no other characters. The value is inserted into a shell script.
-fn is_host_and_port(text: &str) -> bool {
-    let Some((host, port)) = text.rsplit_once(':') else { return false };
-    let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || b".-[]:".contains(&byte);
-    !host.is_empty() && host.bytes().all(is_host_byte) && port.parse::<u16>().is_ok_and(|port| port > 0)
+    pub(crate) fn boot_settings(&self) -> BootSettings<'_> {
+        BootSettings {
+            node_binary: &self.node_binary,
+            gateway: self.gateway.as_deref(),
+            // The credentials of an instance profile come from the metadata service.
+            metadata_access: MetadataAccess::HostOnly,
+            max_bytes: MAX_USER_DATA_BYTES,
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_gateway_is_a_host_and_a_port() {
-        for (text, is_valid) in [
-            ("203.0.113.9:6443", true),
-            ("gateway.example.com:443", true),
-            ("[2001:db8::1]:6443", true),
-            ("gateway.example.com", false),
-            (":6443", false),
-            ("gateway:0", false),
-            ("x;reboot:6443", false),
-            ("https://gateway:6443", false),
-        ] {
-            assert_eq!(is_host_and_port(text), is_valid, "{text}");
-        }
-    }
 
     #[test]
     fn paths_are_relative_to_the_config_file() {

@@ -17,7 +17,7 @@ impl AwsProvider {
         let of_fleet = tag_filter(names::FLEET, &fleet.to_string());
 
         let mut items = Vec::new();
-        for instance in self.describe_instances(vec![of_fleet.clone()]).await? {
+        for instance in self.describe_instances(Vec::new()).await? {
             let state = instance.state().and_then(|state| state.name());
             if !matches!(state, Some(InstanceStateName::ShuttingDown | InstanceStateName::Terminated)) {
                 let tags = from_tags(instance.tags());
@@ -27,7 +27,7 @@ impl AwsProvider {
             }
         }
 
-        for group in self.find_groups(of_fleet.clone()).await? {
+        for group in self.all_groups().await? {
             let network_id = names::network(group.cluster);
             if group.is_for_balancer() {
                 items.push(item("load-balancer", &group.name, &group.tags, None));
@@ -45,13 +45,13 @@ impl AwsProvider {
             }
         }
 
-        let pages = self.ec2.describe_snapshots().filters(of_fleet.clone()).into_paginator();
+        let pages = self.ec2.describe_snapshots().filters(of_fleet).into_paginator();
         for snapshot in pages.items().send().try_collect().await.or_cloud_error("failed to list snapshots")? {
             let tags = from_tags(snapshot.tags());
             items.extend(snapshot.snapshot_id().map(|id| item("snapshot", id, &tags, snapshot.start_time())));
         }
 
-        for vpc in self.find_vpcs(of_fleet).await? {
+        for vpc in self.find_vpcs(filter("tag-key", names::VPC_OWNER)).await? {
             if self.find_groups(filter("vpc-id", &vpc.id)).await?.is_empty() {
                 items.push(item("vpc", &vpc.id, &vpc.tags, None));
             }

@@ -3,11 +3,11 @@
 //! [`AwsProvider`] implements the provider trait, and `main.rs` serves it. `machines` maps machines to
 //! instances. `balancers` maps a load balancer to a security group, an NLB, target groups and listeners.
 //! `networks` isolates clusters from each other. `accounts` selects the account of a call, with its `budget`
-//! and `cache`. `user_data` generates an instance's first-boot script. `names` defines the names and tags of
-//! AWS resources. Every resource is tagged with its owner, so all state is in the AWS account and this
-//! process stores none.
+//! and `cache`. `names` defines the names and tags of AWS resources, and `ownership` tells ours from foreign
+//! ones. Every resource is tagged with its owner, so all state is in the AWS account and this process stores none.
 //!
-//! Not here: deciding when to create or delete resources (`cloud-controllers`).
+//! Not here: deciding when to create or delete resources (`cloud-controllers`); an instance's first-boot script
+//! (`cloud-program`).
 
 // The SDK's futures are nested deeply.
 #![recursion_limit = "256"]
@@ -20,13 +20,12 @@ mod config;
 mod errors;
 mod inventory;
 mod listeners;
-mod locks;
 mod machines;
 mod names;
 mod networks;
+mod ownership;
 mod permissions;
 mod security_groups;
-mod user_data;
 mod volumes;
 mod vpcs;
 
@@ -50,15 +49,15 @@ use cloud_interface::{
     InventoryItem, LoadBalancerSpec, Machine, MachineSpec, ProviderCapabilities, ProviderDescription,
     ResourceKind, ResourceSpec, ResourceTags, SharedCloud,
 };
+use cloud_program::{RefusedAccount, TokenLocks};
 use futures::future::BoxFuture;
 
 pub use budget::request_metrics;
-pub use config::{AwsConfig, LoadBalancerScheme, NodeBinary};
+pub use config::{AwsConfig, LoadBalancerScheme};
 pub use permissions::iam_policy;
 
 use accounts::{Account, Accounts};
 use budget::charged_to;
-use locks::TokenLocks;
 
 /// Timeout for one attempt of a request. AWS normally responds within one or two seconds.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -237,6 +236,9 @@ impl CloudProvider for AwsProvider {
         Ok(description)
     }
     fn scoped(&self, scope: &CallScope) -> Option<SharedCloud> {
+        if scope.access.application_credential.is_some() {
+            return Some(Arc::new(RefusedAccount("AWS needs a role, not an application credential")));
+        }
         Some(Arc::new(self.with_scope(scope.clone())))
     }
 
@@ -256,6 +258,9 @@ impl CloudProvider for AwsProvider {
     }
     async fn reboot_machine(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
         charged_to(self.scope.organization, false, self.reboot_instance(cluster, id)).await
+    }
+    async fn boot_log(&self, cluster: ClusterId, id: &str) -> Result<String, CloudError> {
+        charged_to(self.scope.organization, false, self.console_output(cluster, id)).await
     }
 
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {

@@ -27,7 +27,6 @@ use crate::AwsProvider;
 use crate::cache::ListedResource;
 use crate::errors::{SdkResultExt, error_code};
 use crate::names;
-use crate::user_data;
 
 /// All instance states except `terminated`, which EC2 keeps listing for an hour after deletion.
 const LIVE_STATES: [&str; 5] = ["pending", "running", "shutting-down", "stopping", "stopped"];
@@ -118,7 +117,7 @@ impl AwsProvider {
             ))
         })?;
         let tags = self.tags_for(spec.cluster, &spec.client_token, &spec.name, &spec.tags)?;
-        let script = user_data::script(spec, &self.config)?;
+        let script = self.config.boot_settings().user_data(spec)?;
 
         let filters = [
             tag_filter(names::CLUSTER, &spec.cluster.to_string()),
@@ -261,17 +260,7 @@ impl AwsProvider {
     }
 
     pub(crate) async fn terminate_instance(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
-        // Any other ID is not an instance, and EC2 would reject it as malformed.
-        if !id.starts_with("i-") {
-            return Ok(());
-        }
-        let filters = [
-            tag_filter(names::CLUSTER, &cluster.to_string()),
-            Filter::builder().name("instance-id").values(id).build(),
-        ];
-        let mut known = self.find_machines(filters.into()).await?;
-        known.extend(self.account.machines.recent(cluster));
-        if let Some(machine) = known.into_iter().find(|machine| machine.id == id) {
+        if let Some(machine) = self.find_machine(cluster, id).await? {
             self.terminate(id).await?;
             self.account.machines.record(
                 cluster,
@@ -283,22 +272,44 @@ impl AwsProvider {
     }
 
     pub(crate) async fn reboot_instance(&self, cluster: ClusterId, id: &str) -> Result<(), CloudError> {
-        // Any other ID is not an instance, and EC2 would reject it as malformed.
-        if !id.starts_with("i-") {
-            return Err(CloudError::no_running_machine(id));
-        }
-
-        let filters = [
-            tag_filter(names::CLUSTER, &cluster.to_string()),
-            Filter::builder().name("instance-id").values(id).build(),
-        ];
-        let found = self.find_machines(filters.into()).await?;
-        if !found.iter().any(|machine| machine.id == id && machine.state == MachineState::Running) {
+        let machine = self.find_machine(cluster, id).await?;
+        if machine.is_none_or(|machine| machine.state != MachineState::Running) {
             return Err(CloudError::no_running_machine(id));
         }
 
         let result = self.ec2.reboot_instances().instance_ids(id).send().await;
         result.or_cloud_error(&format!("failed to reboot {id}")).map(drop)
+    }
+
+    pub(crate) async fn console_output(&self, cluster: ClusterId, id: &str) -> Result<String, CloudError> {
+        if self.find_machine(cluster, id).await?.is_none() {
+            return Err(CloudError::no_machine(id));
+        }
+
+        // Without `latest`, the output is that of the last state change. Only Nitro instances support it.
+        let request = self.ec2.get_console_output().instance_id(id);
+        let result = match request.clone().latest(true).send().await {
+            Err(error) if error_code(&error) == "UnsupportedOperation" => request.send().await,
+            result => result,
+        };
+        let response = result.or_cloud_error(&format!("failed to get the console output of {id}"))?;
+
+        let output = STANDARD.decode(response.output().unwrap_or_default()).map_err(|error| {
+            CloudError::Unavailable(format!("the console output of {id} is not base64: {error}"))
+        })?;
+        Ok(String::from_utf8_lossy(&output).into_owned())
+    }
+
+    /// Returns the cluster's machine with this ID, also if it is too new to be listed.
+    async fn find_machine(&self, cluster: ClusterId, id: &str) -> Result<Option<Machine>, CloudError> {
+        // Any other ID is not an instance, and EC2 would reject it as malformed.
+        if !id.starts_with("i-") {
+            return Ok(None);
+        }
+        let filters = vec![tag_filter(names::CLUSTER, &cluster.to_string()), filter("instance-id", id)];
+        let mut known = self.find_machines(filters).await?;
+        known.extend(self.account.machines.recent(cluster));
+        Ok(known.into_iter().find(|machine| machine.id == id))
     }
 
     pub(crate) async fn terminate(&self, id: &str) -> Result<(), CloudError> {
@@ -363,7 +374,8 @@ impl AwsProvider {
     }
 
     pub(crate) async fn describe_instances(&self, filters: Vec<Filter>) -> Result<Vec<Instance>, CloudError> {
-        let request = self.ec2.describe_instances().set_filters(Some(filters)).max_results(MAX_PAGE_SIZE);
+        let request =
+            self.ec2.describe_instances().set_filters(self.in_fleet(filters)).max_results(MAX_PAGE_SIZE);
         let reservations = request.into_paginator().items().send().try_collect().await;
         let reservations = reservations.or_cloud_error("failed to list instances")?;
         Ok(reservations

@@ -2,17 +2,13 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use base_clock::SystemClock;
-use base_net::tasks::TaskGroup;
 use clap::{Parser, ValueEnum};
-use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
-
-/// Time that in-flight calls get to finish after the signal.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
+use cloud_interface::SharedCloud;
+use cloud_program::ServeOptions;
 
 /// AWS cloud provider for Roadstead: creates machines (EC2) and load balancers (NLB) for the fleet's
 /// clusters.
@@ -55,33 +51,14 @@ async fn run(arguments: CliArgs) -> Result<()> {
     }
 
     let config = cloud_aws::AwsConfig::read(&arguments.config.context("--config is required")?)?;
-    let tasks = TaskGroup::new();
-    let (identity, server_identity) = cloud_interface::watch_identity_file(&config.identity_file, &tasks)?;
-    let _telemetry =
-        base_telemetry::init(&base_telemetry::TelemetryOptions::from_env("roadstead-cloud-aws"))?;
-
-    let listen = config.listen.unwrap_or(identity.address);
-    // Bind the port first, to detect an already running provider before making any AWS request.
-    let listener =
-        TcpListener::bind(listen).await.with_context(|| format!("failed to listen on {listen}"))?;
-
-    if let Some(address) = config.metrics_listen {
-        let admin = base_admin::AdminServer::bind(address, &tasks).await?;
-        admin.add_collector(|| async { cloud_aws::request_metrics() });
-        admin.set_ready(true);
-    }
-
-    let region = config.region.clone();
-    let cloud = cloud_aws::AwsProvider::connect(config, SystemClock::shared()).await?;
-    println!("provider {} ready on {} for {region}", identity.name, listener.local_addr()?);
-    cloud_interface::serve(listener, &server_identity, std::sync::Arc::new(cloud), &tasks);
-
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    tokio::select! {
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-    }
-    tasks.stop(SHUTDOWN_TIMEOUT).await;
-    Ok(())
+    let options = ServeOptions {
+        program: "roadstead-cloud-aws",
+        region: config.region.clone(),
+        identity_file: config.identity_file.clone(),
+        listen: config.listen,
+        metrics_listen: config.metrics_listen,
+        metrics: cloud_aws::request_metrics,
+    };
+    let connect = cloud_aws::AwsProvider::connect(config, SystemClock::shared());
+    cloud_program::serve(options, Box::pin(async move { Ok(Arc::new(connect.await?) as SharedCloud) })).await
 }

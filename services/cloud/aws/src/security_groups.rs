@@ -63,7 +63,11 @@ impl SecurityGroup {
 impl AwsProvider {
     /// Returns the provider's security groups that match `condition`.
     pub(crate) async fn find_groups(&self, condition: Filter) -> Result<Vec<SecurityGroup>, CloudError> {
-        let request = self.ec2.describe_security_groups().filters(condition).max_results(MAX_PAGE_SIZE);
+        let request = self
+            .ec2
+            .describe_security_groups()
+            .set_filters(self.in_fleet(vec![condition]))
+            .max_results(MAX_PAGE_SIZE);
         let groups = request.into_paginator().items().send().try_collect().await;
         Ok(groups
             .or_cloud_error("failed to list security groups")?
@@ -89,7 +93,11 @@ impl AwsProvider {
     ) -> Result<SecurityGroup, CloudError> {
         let request = self.ec2.create_security_group().group_name(name).vpc_id(vpc_id);
         let request = request.description("Managed by Roadstead for one Kubernetes cluster");
-        let not_visible = || CloudError::Unavailable(format!("the security group {name} is not visible yet"));
+        let not_visible = || {
+            CloudError::Unavailable(format!(
+                "the security group {name} is not visible yet, or a foreign group has its name and must be deleted"
+            ))
+        };
         let created = match request
             .tag_specifications(tag_specification(ResourceType::SecurityGroup, tags))
             .send()

@@ -4,6 +4,8 @@
 //! reads a volume that is at rest. The root disks of instances have the cluster's tags too, so the resources of this
 //! module also carry [`STORAGE_TAG`].
 
+use std::time::Duration;
+
 use aws_sdk_ec2::types::{
     Filter, ResourceType, Snapshot, SnapshotState, Tag, TagSpecification, Volume, VolumeAttachmentState,
     VolumeModificationState, VolumeState, VolumeType,
@@ -26,6 +28,9 @@ const RETAIN_TAG: &str = "roadstead-retain";
 /// The types that cost no more than their size. Provisioned IOPS and throughput are not metered, so a tenant could
 /// otherwise spend any amount in the operator's account.
 const METERED_TYPES: [&str; 4] = ["gp3", "gp2", "st1", "sc1"];
+
+/// The time after which an attachment is reported as stuck. It normally takes seconds.
+const STUCK_AFTER: Duration = Duration::from_secs(300);
 
 /// A volume or a snapshot, and whether its tags say that it is retained.
 type TaggedResource = (CloudResource, bool);
@@ -53,6 +58,10 @@ impl AwsProvider {
             if spec.id.is_some() && desired.size_bytes > 0 {
                 self.expand_volume(&mut resource, desired.size_bytes).await?;
             }
+            // The controllers report the message of a volume that is not ready.
+            if !resource.message.is_empty() {
+                resource.state = ResourceState::Pending;
+            }
         }
         Ok(resource)
     }
@@ -62,14 +71,15 @@ impl AwsProvider {
         &self,
         kind: ResourceKind,
     ) -> Result<Vec<crate::cache::ListedResource<CloudResource>>, CloudError> {
-        let filter = tag_filter(STORAGE_TAG, "true");
+        let filters = self.in_fleet(vec![tag_filter(STORAGE_TAG, "true")]);
         let found: Vec<TaggedResource> = if kind == ResourceKind::Volume {
-            let pages = self.ec2.describe_volumes().filters(filter).max_results(500).into_paginator();
+            let pages = self.ec2.describe_volumes().set_filters(filters).max_results(500).into_paginator();
             let volumes =
                 pages.items().send().try_collect().await.or_cloud_error("failed to list volumes")?;
-            volumes.iter().filter_map(from_volume).collect()
+            volumes.iter().filter_map(|volume| from_volume(volume, self.clock.now())).collect()
         } else {
-            let request = self.ec2.describe_snapshots().owner_ids("self").filters(filter).max_results(1000);
+            let request =
+                self.ec2.describe_snapshots().owner_ids("self").set_filters(filters).max_results(1000);
             let snapshots = request.into_paginator().items().send().try_collect().await;
             snapshots.or_cloud_error("failed to list snapshots")?.iter().filter_map(from_snapshot).collect()
         };
@@ -125,15 +135,17 @@ impl AwsProvider {
         let mut filters =
             vec![tag_filter(names::CLUSTER, &cluster.to_string()), tag_filter(STORAGE_TAG, "true")];
         filters.extend(filter);
+        let filters = self.in_fleet(filters);
         let mut found: Vec<TaggedResource> = Vec::new();
         if kind == ResourceKind::Volume {
-            let mut pages = self.ec2.describe_volumes().set_filters(Some(filters)).into_paginator().send();
+            let mut pages = self.ec2.describe_volumes().set_filters(filters).into_paginator().send();
             while let Some(page) = pages.next().await {
                 let page = page.or_cloud_error("failed to list volumes")?;
-                found.extend(page.volumes().iter().filter_map(from_volume));
+                found
+                    .extend(page.volumes().iter().filter_map(|volume| from_volume(volume, self.clock.now())));
             }
         } else {
-            let request = self.ec2.describe_snapshots().owner_ids("self").set_filters(Some(filters));
+            let request = self.ec2.describe_snapshots().owner_ids("self").set_filters(filters);
             let mut pages = request.into_paginator().send();
             while let Some(page) = pages.next().await {
                 let page = page.or_cloud_error("failed to list snapshots")?;
@@ -357,7 +369,7 @@ fn from_owner_tags(kind: ResourceKind, id: &str, tags: &[Tag]) -> Option<TaggedR
     Some((resource, tags.get(RETAIN_TAG).is_some_and(|value| value == "true")))
 }
 
-fn from_volume(volume: &Volume) -> Option<TaggedResource> {
+fn from_volume(volume: &Volume, now: Timestamp) -> Option<TaggedResource> {
     let (mut resource, is_retained) =
         from_owner_tags(ResourceKind::Volume, volume.volume_id()?, volume.tags())?;
     resource.state = match volume.state()? {
@@ -379,6 +391,16 @@ fn from_volume(volume: &Volume) -> Option<TaggedResource> {
         machine_id: item.instance_id().unwrap_or_default().to_owned(),
         device_path: (item.state() == Some(&VolumeAttachmentState::Attached)).then_some(path),
     });
+
+    let attaching = current.filter(|item| item.state() == Some(&VolumeAttachmentState::Attaching));
+    let since = attaching.and_then(|item| item.attach_time()).map(|time| timestamp_from_aws(*time));
+    if since.is_some_and(|since| since + STUCK_AFTER < now) {
+        resource.message = format!(
+            "the volume {} has been attaching for over {} min; replace the machine, or detach the volume in EC2",
+            resource.id,
+            STUCK_AFTER.as_secs() / 60
+        );
+    }
     Some((resource, is_retained))
 }
 

@@ -46,7 +46,7 @@ impl AwsProvider {
 
     /// Returns the VPCs that match `condition`, oldest first.
     pub(crate) async fn find_vpcs(&self, condition: Filter) -> Result<Vec<ManagedVpc>, CloudError> {
-        let pages = self.ec2.describe_vpcs().filters(condition).into_paginator();
+        let pages = self.ec2.describe_vpcs().set_filters(self.in_fleet(vec![condition])).into_paginator();
         let listed = pages.items().send().try_collect().await.or_cloud_error("failed to list VPCs")?;
         let mut vpcs: Vec<ManagedVpc> = listed
             .iter()

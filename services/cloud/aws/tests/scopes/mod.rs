@@ -8,12 +8,12 @@ use base_ids::{ClusterId, FleetId, OrgId};
 use cloud_aws::{AwsConfig, AwsProvider};
 use cloud_interface::suite::{self, SuiteHarness};
 use cloud_interface::{
-    AssumedRole, CallScope, CloudError, InventoryItem, LoadBalancerOptions, ResourceKind, SharedCloud,
-    in_scope,
+    ApplicationCredential, AssumedRole, CallScope, CloudError, InventoryItem, LoadBalancerOptions,
+    ResourceKind, SharedCloud, in_scope,
 };
 
 use crate::support::{InjectedFault, MotoServer};
-use crate::{balancer, join, machine};
+use crate::{balancer, join, machine, volume};
 
 fn new_scope() -> CallScope {
     CallScope {
@@ -170,6 +170,52 @@ async fn organizations_and_clusters_are_isolated() {
 }
 
 #[tokio::test]
+async fn foreign_resources_with_the_same_names_are_left_alone() {
+    let moto = MotoServer::start().await.unwrap();
+    let cluster = ClusterId::generate();
+    let mut volume_spec = volume(cluster, None);
+
+    // Another fleet in the same account has a cluster with the same ID, so all names and all other tags are the same.
+    let foreign_scope = new_scope();
+    let foreign = in_scope(&connect(moto.config()).await, &foreign_scope);
+    let instance = foreign.create_machine(&machine(cluster, "one")).await.unwrap();
+    let nlb = foreign.ensure_balancer(&balancer(cluster, "web")).await.unwrap();
+    let volume = foreign.ensure_resource(&volume_spec).await.unwrap();
+    let network = foreign.list_resources(cluster, ResourceKind::Network).await.unwrap().remove(0);
+    let counts = async || format!("{}; {}", moto.resource_counts().await, moto.network_counts().await);
+    let before = counts().await;
+
+    let scope = CallScope { fleet: Some(FleetId::generate()), ..foreign_scope };
+    let cloud = in_scope(&connect(moto.config()).await, &scope);
+    assert_eq!(cloud.list_machines(cluster).await, Ok(vec![]));
+    assert_eq!(cloud.list_balancers(cluster).await, Ok(vec![]));
+    assert_eq!(cloud.list_resources(cluster, ResourceKind::Volume).await, Ok(vec![]));
+    assert_eq!(cloud.list_inventory().await, Ok(vec![]));
+
+    volume_spec.id = Some(volume.id.clone());
+    assert!(cloud.ensure_resource(&volume_spec).await.is_err());
+    assert!(cloud.ensure_balancer(&balancer(cluster, "web")).await.is_err());
+    assert!(cloud.reboot_machine(cluster, &instance.id).await.is_err());
+    assert!(cloud.boot_log(cluster, &instance.id).await.is_err());
+    cloud.delete_machine(cluster, &instance.id).await.unwrap();
+    cloud.delete_balancer(cluster, &nlb.id).await.unwrap();
+    cloud.delete_resource(cluster, ResourceKind::Volume, &volume.id).await.unwrap();
+    cloud.delete_resource(cluster, ResourceKind::Network, &network.id).await.unwrap();
+    assert_eq!(counts().await, before);
+    assert_eq!(moto.request_count("DeleteVolume"), 0);
+
+    // A target group that has only the right name is foreign too.
+    moto.untag_target_group(&nlb.id).await;
+    let refused = foreign.ensure_balancer(&balancer(cluster, "web")).await.unwrap_err();
+    assert!(refused.to_string().contains("not the cluster's tags"), "{refused}");
+    foreign.delete_balancer(cluster, &nlb.id).await.unwrap();
+    assert_eq!(
+        moto.resource_counts().await,
+        "instances 1, balancers 0, target groups 1, listeners 0, security groups 0"
+    );
+}
+
+#[tokio::test]
 async fn an_organizations_account_is_checked_and_used() {
     let moto = MotoServer::start().await.unwrap();
     let mut scope = new_scope();
@@ -200,7 +246,15 @@ async fn an_organizations_account_is_checked_and_used() {
         assert!(check.problems.concat().contains(expected), "{check:?}");
     }
 
+    // The credential of another cloud must not select the operator's account.
     let cluster = ClusterId::generate();
+    let mut mistaken = new_scope();
+    mistaken.access.application_credential =
+        Some(ApplicationCredential { id: "id".to_owned(), secret: "secret".to_owned() });
+    let mistaken = in_scope(&aws, &mistaken);
+    assert!(completed_check(&mistaken).await.problems.concat().contains("needs a role"));
+    assert!(mistaken.create_machine(&machine(cluster, "one")).await.is_err());
+
     cloud.create_machine(&machine(cluster, "one")).await.unwrap();
     assert_eq!(cloud.list_machines(cluster).await.unwrap().len(), 1);
     assert!(moto.live_instances().await.is_empty(), "the instance is not in the operator's account");

@@ -1,7 +1,6 @@
 //! Serializes calls per client token or organization.
 //!
-//! EC2 itself guarantees one instance per token. A load balancer takes several API calls, so it needs this
-//! lock.
+//! Creating a resource can take several requests to the cloud, and two concurrent calls would each create it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -10,17 +9,18 @@ use base_ids::ClusterId;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
+/// Locks by name. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct TokenLocks(Arc<Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>>);
+pub struct TokenLocks(Arc<Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>>);
 
 impl TokenLocks {
     /// Waits for exclusive access to the cluster's `token`.
-    pub(crate) async fn lock(&self, cluster: ClusterId, token: &str) -> OwnedMutexGuard<()> {
+    pub async fn lock(&self, cluster: ClusterId, token: &str) -> OwnedMutexGuard<()> {
         self.lock_name(format!("{cluster}/{token}")).await
     }
 
     /// Waits for exclusive access to `key`.
-    pub(crate) async fn lock_name(&self, key: String) -> OwnedMutexGuard<()> {
+    pub async fn lock_name(&self, key: String) -> OwnedMutexGuard<()> {
         let mutex = {
             let mut locks = self.0.lock();
             // Drop unused entries, so that the table's size is bounded by the calls in progress.

@@ -1,0 +1,280 @@
+//! Generates a machine's first-boot shell script, which cloud-init receives as user data.
+//! <https://cloudinit.readthedocs.io/en/latest/explanation/format.html>
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use cloud_interface::{CloudError, MachineSpec, is_default};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use crate::MetadataAccess;
+
+const SETTINGS_FILE: &str = "/etc/roadstead-node-settings.json";
+
+/// The location from which machines download the `roadstead` binary.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NodeBinary {
+    /// The download URL, which must start with `https://`.
+    pub url: String,
+    /// The binary's SHA-256 digest in hexadecimal. A machine does not run a binary with another digest.
+    pub sha256: String,
+}
+
+/// The provider's settings from which the user data of its machines is generated.
+#[derive(Debug, Clone, Copy)]
+pub struct BootSettings<'a> {
+    pub node_binary: &'a NodeBinary,
+    /// The `HOST:PORT` at which machines reach the fleet's gateway. Default: the address that the fleet provides.
+    pub gateway: Option<&'a str>,
+    pub metadata_access: MetadataAccess,
+    /// The cloud's size limit for user data, before base64 encoding.
+    pub max_bytes: usize,
+}
+
+impl BootSettings<'_> {
+    /// Checks the values that are inserted into the script. The error is a message for the operator.
+    pub fn validate(&self) -> Result<(), String> {
+        let NodeBinary { url, sha256 } = self.node_binary;
+        let is_url_byte = |byte: u8| byte.is_ascii_graphic() && !b"'\"\\`$".contains(&byte);
+        for (is_valid, message) in [
+            (self.gateway.is_none_or(is_host_and_port), "gateway is not HOST:PORT"),
+            (
+                sha256.len() == 64 && hex::decode(sha256).is_ok(),
+                "node_binary.sha256 is not 64 hexadecimal digits",
+            ),
+            (
+                url.starts_with("https://") && url.bytes().all(is_url_byte),
+                "node_binary.url is not a plain https:// address",
+            ),
+        ] {
+            if !is_valid {
+                return Err(message.to_owned());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the script that downloads the node binary, verifies its digest and joins the cluster. It runs once, and
+    /// uses apt only if a package is missing. `--install` adds the systemd unit that starts the node on later boots.
+    ///
+    /// # Errors
+    /// `Invalid` if the script is too large, or if the machine could not reach the fleet.
+    pub fn user_data(&self, spec: &MachineSpec) -> Result<String, CloudError> {
+        let join = &spec.join;
+        let server = server_arguments(spec, self.gateway)?;
+        let hashes: Vec<String> = join
+            .ca_cert_hashes
+            .iter()
+            .map(|hash| format!("--discovery-token-ca-cert-hash {}", quote(hash)))
+            .collect();
+
+        let mut preparation = spec.options.machine.user_data.as_deref().map(run_script).unwrap_or_default();
+        preparation.push_str(&self.metadata_access.install_commands());
+        let mut settings_flag = String::new();
+        if !is_default(&spec.options.node) {
+            let settings = STANDARD.encode(serde_json::json!(spec.options.node).to_string());
+            preparation.push_str(&format!("echo {settings} | base64 -d > {SETTINGS_FILE}\n"));
+            settings_flag = format!(" --settings-file {SETTINGS_FILE}");
+        }
+
+        // curl gives up on a stalled download, so that the loop can try again. The last line copies the agent's first
+        // messages to the boot log, where they explain why a node does not become Ready.
+        let script = format!(
+            "#!/bin/bash
+set -euo pipefail
+export DEBIAN_FRONTEND=noninteractive
+{preparation}until command -v curl >/dev/null && [ -s /etc/ssl/certs/ca-certificates.crt ]; do
+  apt-get update -q && apt-get install -qy ca-certificates curl || sleep 5
+done
+until curl -fsSL --connect-timeout 30 --speed-time 60 -o /usr/local/bin/roadstead.new {url}; do sleep 5; done
+echo {digest} | sha256sum -c --quiet
+chmod 755 /usr/local/bin/roadstead.new
+mv /usr/local/bin/roadstead.new /usr/local/bin/roadstead
+until /usr/local/bin/roadstead node join {server} --token {token} {hashes} --name {node}{settings_flag} --install; do sleep 5; done
+timeout 10m journalctl --follow --lines all --output cat --unit roadstead-node >/dev/console 2>&1 &
+",
+            url = quote(&self.node_binary.url),
+            digest = quote(&format!("{}  /usr/local/bin/roadstead.new", self.node_binary.sha256)),
+            token = quote(&join.token),
+            hashes = hashes.join(" "),
+            node = quote(&spec.name),
+        );
+
+        match script.len() > self.max_bytes {
+            true => Err(CloudError::Invalid(format!(
+                "the pool's user data, registry mirrors and CA exceed the cloud's limit of {} KiB for user data",
+                self.max_bytes / 1024
+            ))),
+            false => Ok(script),
+        }
+    }
+}
+
+/// Returns true if `text` is `HOST:PORT` with no other characters.
+fn is_host_and_port(text: &str) -> bool {
+    let Some((host, port)) = text.rsplit_once(':') else { return false };
+    let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || b".-[]:".contains(&byte);
+    !host.is_empty() && host.bytes().all(is_host_byte) && port.parse::<u16>().is_ok_and(|port| port > 0)
+}
+
+/// Returns commands that run a pool's own script. If it fails, the machine does not join.
+fn run_script(script: &str) -> String {
+    // A script cannot contain its own digest, so it cannot end the here-document.
+    let end = hex::encode(Sha256::digest(script));
+    let file = "/root/roadstead-user-data";
+    format!("cat > {file} <<'{end}'\n{script}\n{end}\nchmod 700 {file}\n{file}\n")
+}
+
+/// Returns the arguments with which a machine finds its cluster.
+fn server_arguments(spec: &MachineSpec, gateway: Option<&str>) -> Result<String, CloudError> {
+    let name = &spec.join.tls_server_name;
+    let through = |gateway: &str| format!("--server https://{gateway} --tls-server-name {}", quote(name));
+    if let Some(gateway) = gateway {
+        return Ok(through(gateway));
+    }
+    if let Some(port) = spec.join.dns_port {
+        return Ok(format!("--server {}", quote(&format!("https://{name}:{port}"))));
+    }
+    match spec.join.servers.first() {
+        None => Err(CloudError::Invalid("no API server address is available for joining".to_owned())),
+        // The machine would try to connect to itself forever, while incurring costs.
+        Some(server) if server.ip().is_loopback() || server.ip().is_unspecified() => {
+            Err(CloudError::Invalid(format!(
+                "a machine cannot reach the fleet's gateway at {server}: start the fleet with a \
+                 reachable --gateway address, or set `gateway` in the provider's configuration"
+            )))
+        }
+        Some(server) => Ok(through(&server.to_string())),
+    }
+}
+
+/// Quotes `text` as one argument for the shell. Special characters such as quotes and line
+/// breaks are removed. Valid values never contain them.
+fn quote(text: &str) -> String {
+    let sanitized: String = text.chars().filter(|c| !c.is_control() && !"'\\$`\"".contains(*c)).collect();
+    format!("'{sanitized}'")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use base_ids::ClusterId;
+    use cloud_interface::JoinParameters;
+
+    use super::*;
+
+    fn spec(token: &str, hashes: usize) -> MachineSpec {
+        MachineSpec {
+            cluster: ClusterId::generate(),
+            client_token: "t".parse().unwrap(),
+            name: "workers-1".to_owned(),
+            machine_type: String::new(),
+            join: JoinParameters {
+                servers: vec!["192.0.2.7:6443".parse().unwrap()],
+                tls_server_name: "c1.example".to_owned(),
+                dns_port: None,
+                token: token.to_owned(),
+                ca_cert_hashes: vec!["sha256:00".to_owned(); hashes],
+                labels: BTreeMap::new(),
+                taints: Vec::new(),
+            },
+            tags: BTreeMap::new(),
+            options: Default::default(),
+        }
+    }
+
+    fn binary() -> NodeBinary {
+        NodeBinary { url: "https://example.com/road%20stead".to_owned(), sha256: "ab".repeat(32) }
+    }
+
+    fn settings<'a>(node_binary: &'a NodeBinary, gateway: Option<&'a str>) -> BootSettings<'a> {
+        BootSettings { node_binary, gateway, metadata_access: MetadataAccess::HostOnly, max_bytes: 16 * 1024 }
+    }
+
+    fn script(spec: &MachineSpec) -> Result<String, CloudError> {
+        settings(&binary(), None).user_data(spec)
+    }
+
+    #[test]
+    fn a_gateway_is_a_host_and_a_port() {
+        for (text, is_valid) in [
+            ("203.0.113.9:6443", true),
+            ("gateway.example.com:443", true),
+            ("[2001:db8::1]:6443", true),
+            ("gateway.example.com", false),
+            (":6443", false),
+            ("gateway:0", false),
+            ("x;reboot:6443", false),
+            ("https://gateway:6443", false),
+        ] {
+            assert_eq!(settings(&binary(), Some(text)).validate().is_ok(), is_valid, "{text}");
+        }
+    }
+
+    #[test]
+    fn script_joins_and_resists_injection() {
+        let text = script(&spec("abcdef.0123456789abcdef", 1)).unwrap();
+        for part in [
+            "--server https://192.0.2.7:6443",
+            "--tls-server-name 'c1.example'",
+            "--token 'abcdef.0123456789abcdef'",
+            "--discovery-token-ca-cert-hash 'sha256:00'",
+            "--name 'workers-1' --install; do sleep 5; done\n",
+            "sha256sum -c",
+            "'https://example.com/road%20stead'",
+        ] {
+            assert!(text.contains(part), "{part} is missing in\n{text}");
+        }
+        assert_eq!(text.matches("abcdef.0123456789abcdef").count(), 1, "only the join command has the token");
+        let hostile = script(&spec("x' ; rm -rf / ; '\nUNIT\nreboot", 1)).unwrap();
+        assert_eq!(hostile.lines().filter(|line| line.trim() == "reboot").count(), 0, "{hostile}");
+        assert_eq!(hostile.matches("'x ; rm -rf / ; UNITreboot'").count(), 1, "{hostile}");
+        let mut nowhere = spec("a", 1);
+        nowhere.join.servers.clear();
+        assert!(script(&nowhere).is_err());
+        assert!(script(&spec("a", 1000)).is_err(), "the size is limited");
+    }
+
+    #[test]
+    fn script_applies_the_pools_settings_before_it_joins() {
+        let mut spec = spec("t", 1);
+        spec.options.machine.user_data = Some("echo 'a $b'".to_owned());
+        spec.options.node.max_pods = Some(30);
+        let text = script(&spec).unwrap();
+        let (before, after) = text.split_once("node join").unwrap();
+        assert!(before.contains("\necho 'a $b'\n") && after.contains(SETTINGS_FILE), "{text}");
+        let line = before.lines().find(|line| line.ends_with(SETTINGS_FILE)).unwrap();
+        let settings = STANDARD.decode(line.split(' ').nth(1).unwrap()).unwrap();
+        assert_eq!(
+            serde_json::from_slice::<cloud_interface::NodeSettings>(&settings).unwrap(),
+            spec.options.node
+        );
+    }
+
+    #[test]
+    fn script_uses_the_dns_name_if_there_is_one() {
+        let mut spec = spec("t", 1);
+        spec.join.dns_port = Some(443);
+        let text = script(&spec).unwrap();
+        assert!(text.contains("node join --server 'https://c1.example:443' --token"), "{text}");
+    }
+
+    #[test]
+    fn script_uses_a_reachable_gateway_address() {
+        for (server, gateway, expected) in [
+            ("192.0.2.7:6443", None, "--server https://192.0.2.7:6443 "),
+            ("127.0.0.1:6443", None, "cannot reach the fleet's gateway at 127.0.0.1:6443"),
+            ("0.0.0.0:6443", None, "cannot reach the fleet's gateway at 0.0.0.0:6443"),
+            ("[::1]:6443", None, "cannot reach the fleet's gateway at [::1]:6443"),
+            ("127.0.0.1:6443", Some("gw.example.com:443"), "--server https://gw.example.com:443 "),
+        ] {
+            let mut spec = spec("t", 1);
+            spec.join.servers = vec![server.parse().unwrap()];
+            let output =
+                settings(&binary(), gateway).user_data(&spec).unwrap_or_else(|error| error.to_string());
+            assert!(output.contains(expected), "{server} {gateway:?}: {output}");
+        }
+    }
+}
