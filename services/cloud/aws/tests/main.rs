@@ -1,5 +1,6 @@
 //! Tests the provider against moto, an AWS emulator, including injected AWS failures.
 
+mod boot;
 mod fleet;
 mod scopes;
 mod support;
@@ -13,8 +14,9 @@ use base_ids::ClusterId;
 use cloud_aws::AwsProvider;
 use cloud_interface::suite::{self, SuiteHarness};
 use cloud_interface::{
-    CloudError, CloudProvider, HealthCheck, JoinParameters, LoadBalancerListener, LoadBalancerSpec,
-    LoadBalancerTarget, MachineSpec, MachineState, Protocol,
+    CloudError, CloudProvider, DesiredResource, HealthCheck, JoinParameters, LoadBalancerListener,
+    LoadBalancerSpec, LoadBalancerTarget, MachineSpec, MachineState, Protocol, ResourceSpec, ResourceState,
+    VolumeSpec,
 };
 
 use support::{InjectedFault, MotoServer};
@@ -40,6 +42,18 @@ fn machine(cluster: ClusterId, token: &str) -> MachineSpec {
         join: join(),
         tags: BTreeMap::from([("team".to_owned(), "blue".to_owned())]),
         options: Default::default(),
+    }
+}
+
+fn volume(cluster: ClusterId, attached_to: Option<String>) -> ResourceSpec {
+    let volume = VolumeSpec { zone: "us-east-1a".to_owned(), attached_to, ..VolumeSpec::default() };
+    ResourceSpec {
+        cluster,
+        client_token: "data".parse().unwrap(),
+        id: None,
+        name: "default/data".to_owned(),
+        tags: BTreeMap::new(),
+        desired: DesiredResource::Volume(volume),
     }
 }
 
@@ -91,6 +105,29 @@ async fn passes_provider_conformance_suite() {
         moto.resource_counts().await,
         "instances 0, balancers 0, target groups 0, listeners 0, security groups 0"
     );
+}
+
+#[tokio::test]
+async fn a_stuck_attachment_is_reported_and_left_alone() {
+    let moto = MotoServer::start().await.unwrap();
+    let aws = provider(&moto).await;
+    let cluster = ClusterId::generate();
+    let instance = aws.create_machine(&machine(cluster, "one")).await.unwrap();
+    aws.ensure_resource(&volume(cluster, None)).await.unwrap();
+    let attached = volume(cluster, Some(instance.id));
+    aws.ensure_resource(&attached).await.unwrap();
+
+    moto.fail("DescribeVolumes", InjectedFault::StuckAttachments, u32::MAX);
+    let stuck = aws.ensure_resource(&attached).await.unwrap();
+    assert_eq!(stuck.state, ResourceState::Pending);
+    assert!(stuck.message.contains("attaching for over 5 min; replace the machine"), "{stuck:?}");
+
+    moto.clear_fault();
+    let recovered = aws.ensure_resource(&attached).await.unwrap();
+    assert_eq!((recovered.state, recovered.message.as_str()), (ResourceState::Ready, ""));
+    let counts =
+        ["CreateVolume", "AttachVolume", "DetachVolume", "DeleteVolume"].map(|name| moto.request_count(name));
+    assert_eq!(counts, [1, 1, 0, 0]);
 }
 
 #[tokio::test]

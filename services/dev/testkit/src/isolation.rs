@@ -23,7 +23,12 @@ pub fn rerun_in_namespaces(unshare_args: &[&str], setup_script: &str) -> io::Res
     command
         .args(["--mount", "--propagation", "private", "--pid", "--fork", "--kill-child", "--mount-proc"])
         .args(unshare_args)
-        .args(["--", "sh", "-c", &format!("{setup_script}exec \"$0\" --exact \"$1\" --nocapture")])
+        .args([
+            "--",
+            "sh",
+            "-c",
+            &format!("{setup_script}exec \"$0\" --exact \"$1\" --include-ignored --nocapture"),
+        ])
         .arg(std::env::current_exe()?)
         .arg(current_test_name()?)
         .env(INSIDE, "1");

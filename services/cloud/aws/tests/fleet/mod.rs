@@ -2,7 +2,7 @@
 //! moto as AWS. It includes killing processes between a cloud call and the recording of its result.
 //!
 //! Moto's instances do not boot, so the test checks their join instructions, and registers Nodes for them where
-//! it needs some.
+//! it needs some. The module `boot` runs one in QEMU.
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -32,12 +32,8 @@ async fn fleet_creates_and_deletes_aws_machines_and_load_balancers() -> Result<(
     let address = free_port()?;
     let args = vec!["--cloud".to_owned(), format!("aws={address}")];
     let fleet = TestFleet::start(FleetOptions { demo: false, extra_args: args, ..FleetOptions::default() })?;
-    let directory = fleet.data().join("clouds/aws");
     let scenario = FleetScenario {
-        provider: ProviderLauncher {
-            config: directory.join("config.json"),
-            log: fleet.data().join("logs/cloud-aws.log"),
-        },
+        provider: ProviderLauncher::for_fleet(&fleet),
         kubectl: Kubectl::new(&fleet.data().join("blue.kubeconfig")),
         moto: &moto,
         fleet: &fleet,
@@ -77,13 +73,13 @@ fn expect_failure<T: std::fmt::Debug>(result: Result<T>, expected: &str) -> Resu
 }
 
 /// The files needed to start `roadstead-cloud-aws` in the same way as an operator.
-struct ProviderLauncher {
-    config: PathBuf,
+pub struct ProviderLauncher {
+    pub config: PathBuf,
     log: PathBuf,
 }
 
 /// A running provider process. It is killed without a graceful shutdown when dropped.
-struct ProviderProcess(Child);
+pub struct ProviderProcess(Child);
 
 impl Drop for ProviderProcess {
     fn drop(&mut self) {
@@ -93,7 +89,14 @@ impl Drop for ProviderProcess {
 }
 
 impl ProviderLauncher {
-    fn start(&self) -> Result<ProviderProcess> {
+    pub fn for_fleet(fleet: &TestFleet) -> ProviderLauncher {
+        ProviderLauncher {
+            config: fleet.data().join("clouds/aws/config.json"),
+            log: fleet.data().join("logs/cloud-aws.log"),
+        }
+    }
+
+    pub fn start(&self) -> Result<ProviderProcess> {
         let log = std::fs::File::options().create(true).append(true).open(&self.log)?;
         let mut command =
             command_with_death_signal(env!("CARGO_BIN_EXE_roadstead-cloud-aws"), Signal::SIGKILL);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -17,7 +17,10 @@ use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use base_net::tasks::TaskGroup;
-use cloud_aws::{AwsConfig, LoadBalancerScheme, NodeBinary};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use cloud_aws::{AwsConfig, LoadBalancerScheme};
+use cloud_program::NodeBinary;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
@@ -45,6 +48,8 @@ pub enum InjectedFault {
     HoldResponse,
     /// Responds to `DescribeInstances` as a replica of EC2 that has not seen any instance yet.
     NoInstances,
+    /// Forwards the request, and reports every attachment in the response as one that began years ago and has not ended.
+    StuckAttachments,
 }
 
 impl InjectedFault {
@@ -63,6 +68,8 @@ struct FaultProxy {
     released: Arc<Notify>,
     /// The bodies of all requests.
     requests: Arc<Mutex<Vec<Bytes>>>,
+    /// The file whose contents replace moto's fixed console output.
+    console_file: Arc<Mutex<Option<PathBuf>>>,
 }
 
 pub struct MotoServer {
@@ -119,6 +126,7 @@ impl MotoServer {
             held: Arc::default(),
             released: Arc::default(),
             requests: Arc::default(),
+            console_file: Arc::default(),
         };
         let app = Router::new().fallback(proxy_request).with_state(proxy.clone());
         let tasks = TaskGroup::new();
@@ -192,6 +200,11 @@ impl MotoServer {
         *self.proxy.fault.lock().unwrap() = None;
     }
 
+    /// Responds to `GetConsoleOutput` with the contents of `file`, for every instance.
+    pub fn serve_console_output(&self, file: PathBuf) {
+        *self.proxy.console_file.lock().unwrap() = Some(file);
+    }
+
     pub fn request_count(&self, action: &str) -> u64 {
         self.proxy.requests.lock().unwrap().iter().filter(|body| is_action(body, action)).count() as u64
     }
@@ -244,19 +257,33 @@ impl MotoServer {
         instances
     }
 
+    pub async fn describe_instance(&self, id: &str) -> Instance {
+        self.instances().await.into_iter().find(|item| item.instance_id() == Some(id)).expect("the instance")
+    }
+
     pub async fn instance(&self, id: &str) -> InstanceTags {
-        let instances = self.instances().await;
-        let item = instances.iter().find(|item| item.instance_id() == Some(id)).expect("the instance");
-        InstanceTags(item.tags().to_vec())
+        InstanceTags(self.describe_instance(id).await.tags().to_vec())
+    }
+
+    /// Returns the ID and the size in GiB of each cloud volume that is attached to an instance.
+    pub async fn attached_volumes(&self, instance: &str) -> Vec<(String, u64)> {
+        let of_instance = Filter::builder().name("attachment.instance-id").values(instance).build();
+        // The root disk has no client token.
+        let has_token = Filter::builder().name("tag-key").values("roadstead:client-token").build();
+        let response =
+            self.ec2.describe_volumes().filters(of_instance).filters(has_token).send().await.unwrap();
+        let volumes = response.volumes.unwrap_or_default().into_iter();
+        volumes
+            .map(|volume| (volume.volume_id.unwrap(), volume.size.unwrap().unsigned_abs().into()))
+            .collect()
     }
 
     pub async fn user_data(&self, id: &str) -> String {
         use aws_sdk_ec2::types::InstanceAttributeName::UserData;
-        use base64::Engine;
         let response =
             self.ec2.describe_instance_attribute().instance_id(id).attribute(UserData).send().await.unwrap();
         let text = response.user_data().and_then(|data| data.value()).expect("user data").to_owned();
-        String::from_utf8(base64::engine::general_purpose::STANDARD.decode(text).unwrap()).unwrap()
+        String::from_utf8(STANDARD.decode(text).unwrap()).unwrap()
     }
 
     pub async fn stop_instance(&self, id: &str) {
@@ -371,8 +398,7 @@ impl MotoServer {
 
     /// Returns the IDs of an instance's VPC and security groups.
     pub async fn vpc_and_groups(&self, id: &str) -> (String, Vec<String>) {
-        let instance =
-            self.instances().await.into_iter().find(|item| item.instance_id() == Some(id)).unwrap();
+        let instance = self.describe_instance(id).await;
         let groups = instance.security_groups().iter().filter_map(|group| group.group_id.clone()).collect();
         (instance.vpc_id.unwrap(), groups)
     }
@@ -385,6 +411,12 @@ impl MotoServer {
         let listener = &listeners.listeners()[0];
         let group = listener.default_actions()[0].target_group_arn().unwrap();
         [arn, group].map(str::to_owned)
+    }
+
+    /// Removes the cluster's tag from the target group of a load balancer with one listener.
+    pub async fn untag_target_group(&self, name: &str) {
+        let [_, group] = self.balancer_arns(name).await;
+        self.elb.remove_tags().resource_arns(group).tag_keys("roadstead:cluster").send().await.unwrap();
     }
 
     /// Allocates an Elastic IP address, and returns the allocation's ID.
@@ -488,6 +520,13 @@ async fn proxy_request(State(proxy): State<FaultProxy>, request: Request) -> Res
         return error_response(403, "AccessDenied");
     }
 
+    let console_file = proxy.console_file.lock().unwrap().clone();
+    if let Some(file) = console_file.filter(|_| is_action(&body, "GetConsoleOutput")) {
+        let output = STANDARD.encode(std::fs::read(file).unwrap());
+        return format!("<GetConsoleOutputResponse><output>{output}</output></GetConsoleOutputResponse>")
+            .into_response();
+    }
+
     let fault = {
         let mut fault = proxy.fault.lock().unwrap();
         match &mut *fault {
@@ -506,7 +545,8 @@ async fn proxy_request(State(proxy): State<FaultProxy>, request: Request) -> Res
             return "<DescribeInstancesResponse><reservationSet/></DescribeInstancesResponse>"
                 .into_response();
         }
-        Some(InjectedFault::DropResponse | InjectedFault::HoldResponse) | None => {}
+        Some(InjectedFault::DropResponse | InjectedFault::HoldResponse | InjectedFault::StuckAttachments)
+        | None => {}
     }
 
     let path = parts.uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
@@ -518,6 +558,14 @@ async fn proxy_request(State(proxy): State<FaultProxy>, request: Request) -> Res
             proxy.held.notify_one();
             proxy.released.notified().await;
             response.map(Body::new)
+        }
+        (Ok(response), Some(InjectedFault::StuckAttachments)) => {
+            let body = axum::body::to_bytes(Body::new(response.into_body()), 1 << 20).await.unwrap();
+            let body = String::from_utf8_lossy(&body).replace("<status>attached<", "<status>attaching<");
+            // This replaces the year.
+            let mut parts = body.split("<attachTime>");
+            let start = parts.next().unwrap_or_default().to_owned();
+            parts.fold(start, |text, part| format!("{text}<attachTime>2020{}", &part[4..])).into_response()
         }
         _ => hang_up(),
     }
