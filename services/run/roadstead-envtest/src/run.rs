@@ -27,7 +27,8 @@ pub async fn run_with_server(
     arguments: &[OsString],
 ) -> Result<ExitCode> {
     cluster::log_to_stderr(0);
-    let mut kubeconfig = tempfile::NamedTempFile::with_prefix("roadstead-envtest-").context("failed to create the kubeconfig")?;
+    let mut kubeconfig = tempfile::NamedTempFile::with_prefix("roadstead-envtest-")
+        .context("failed to create the kubeconfig")?;
     kubeconfig
         .write_all(start_server(version).await?.as_bytes())
         .context("failed to write the kubeconfig")?;
