@@ -6,7 +6,7 @@ use cloud_interface::{CloudError, CloudResource, DesiredResource, ResourceKind, 
 use serde_json::json;
 
 use super::objects::{ATTACHMENTS, CLAIMS, VOLUMES, bytes_at, conditions_except, format_bytes, str_at};
-use super::resources::{StorageFields, fields_of, is_retained, resting_spec};
+use super::resources::{StorageFields, fields_of, is_retained, require_progress, resting_spec};
 use super::{DRIVER, DrainState, JobProgress, JobResult, StorageError, VolumeController};
 use crate::ledger::LedgerEntry;
 use crate::runner::NODES;
@@ -18,6 +18,12 @@ struct VolumeObjects {
     attachments: Vec<Document>,
     /// A bound claim and its PersistentVolume.
     binding: Option<(Document, Document)>,
+}
+
+/// A volume's state, and whether it is attached or detached as desired.
+enum VolumeProgress {
+    Changing(CloudResource),
+    Settled(CloudResource),
 }
 
 fn is_attached(attachment: &Document) -> bool {
@@ -128,8 +134,14 @@ impl VolumeController {
         let desired = VolumeSpec { attached_to, ..resting_spec(&entry) };
         let settled = self.settle(&entry, &desired).await;
         match (settled, &target) {
-            (Ok(None), _) => return Ok(JobProgress::Waiting),
-            (Ok(Some(resource)), Some((attachment, _))) => {
+            (Ok(VolumeProgress::Changing(resource)), _) => {
+                let result = require_progress(&resource);
+                if let (Err(error), Some((attachment, _))) = (&result, &target) {
+                    self.set_attach_error(attachment, error).await?;
+                }
+                return result.map(|()| JobProgress::Waiting);
+            }
+            (Ok(VolumeProgress::Settled(resource)), Some((attachment, _))) => {
                 let path = resource.attachment.and_then(|attachment| attachment.device_path);
                 let metadata = json!({"devicePath": path});
                 if !is_attached(attachment) || attachment.get("status.attachmentMetadata") != Some(&metadata)
@@ -141,7 +153,7 @@ impl VolumeController {
                 }
             }
             // A detachment is invalid only if the volume was deleted by hand.
-            (Ok(Some(_)) | Err(CloudError::Invalid(_)), None) => {}
+            (Ok(VolumeProgress::Settled(_)) | Err(CloudError::Invalid(_)), None) => {}
             (Err(error), _) => {
                 let error = StorageError::from(error);
                 if let Some((attachment, _)) = &target {
@@ -216,12 +228,12 @@ impl VolumeController {
         candidates.max_by_key(|(attachment, _)| is_attached(attachment))
     }
 
-    /// Moves a volume toward `desired`. Returns it once it is attached or detached as desired.
+    /// Moves a volume toward `desired`.
     async fn settle(
         &mut self,
         entry: &LedgerEntry,
         desired: &VolumeSpec,
-    ) -> Result<Option<CloudResource>, CloudError> {
+    ) -> Result<VolumeProgress, CloudError> {
         let known = self.settled.remove(&entry.token).filter(|(spec, _)| spec == desired);
         let resource = match known {
             Some((_, resource)) => resource,
@@ -230,10 +242,10 @@ impl VolumeController {
         let observed =
             resource.attachment.as_ref().map(|item| (&item.machine_id, item.device_path.is_some()));
         if observed != desired.attached_to.as_ref().map(|machine_id| (machine_id, true)) {
-            return Ok(None);
+            return Ok(VolumeProgress::Changing(resource));
         }
         self.settled.insert(entry.token.clone(), (desired.clone(), resource.clone()));
-        Ok(Some(resource))
+        Ok(VolumeProgress::Settled(resource))
     }
 
     /// Handles an attachment that does not have the volume. Returns true if it stays.
@@ -328,9 +340,10 @@ impl VolumeController {
         if result.as_ref().is_err_and(CloudError::is_outcome_certain) {
             self.update_entry(&mut entry, size_bytes, retain).await?;
         }
-        let actual = result?.size_bytes;
+        let resource = result?;
+        let actual = resource.size_bytes;
         if actual < requested {
-            return Ok(JobProgress::Waiting);
+            return require_progress(&resource).map(|()| JobProgress::Waiting);
         }
 
         self.update_entry(&mut entry, actual, retain).await?;

@@ -56,6 +56,14 @@ pub(super) fn is_retained(volume: &Document) -> bool {
     str_at(volume, "spec.persistentVolumeReclaimPolicy") != "Delete"
 }
 
+/// Fails if the provider has given a reason why a volume is not ready. It does so when the volume needs a person.
+pub(super) fn require_progress(resource: &CloudResource) -> Result<(), StorageError> {
+    let is_stuck = resource.kind == ResourceKind::Volume
+        && resource.state != ResourceState::Ready
+        && !resource.message.is_empty();
+    if is_stuck { Err(StorageError::new("VolumeStuck", resource.message.clone())) } else { Ok(()) }
+}
+
 impl VolumeController {
     pub(super) fn entry(&self, token: &ClientToken) -> Option<LedgerEntry> {
         self.context.state.lock().entries.get(token).filter(|entry| entry.is_storage()).cloned()
@@ -160,6 +168,7 @@ impl VolumeController {
             );
             return Err(StorageError::new("ResourceFailed", message));
         }
+        require_progress(&resource)?;
         Ok(resource)
     }
 
