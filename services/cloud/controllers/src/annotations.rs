@@ -1,12 +1,14 @@
 //! Parses the Service annotations that configure a load balancer.
 //!
 //! Names and values are those of upstream's AWS cloud provider and of the AWS Load Balancer Controller. Other
-//! annotations and attributes are ignored, so that a chart written for EKS still gets a load balancer.
+//! annotations and attributes are ignored, so that a chart written for EKS still gets a load balancer. The one
+//! exception is [`OPENSTACK_INTERNAL`], because ignoring it would publish a Service that was meant to be private.
 
 use cloud_interface::LoadBalancerOptions;
 use serde_json::Value;
 
 const PREFIX: &str = "service.beta.kubernetes.io/aws-load-balancer-";
+const OPENSTACK_INTERNAL: &str = "service.beta.kubernetes.io/openstack-internal-load-balancer";
 /// Maximum entries of a list. It is AWS's limit for the certificates of one load balancer.
 const MAX_LIST_LENGTH: usize = 25;
 
@@ -61,6 +63,7 @@ pub(crate) fn balancer_options(annotations: &Value, ports: &Value) -> Result<Loa
         (Some("internal"), _) | (None, Some("0.0.0.0/0")) => Some(true),
         (Some("internet-facing"), _) => Some(false),
         (Some(_), _) => return Err(invalid("scheme", "must be internal or internet-facing")),
+        (None, None) if annotations.0[OPENSTACK_INTERNAL] == "true" => Some(true),
         (None, _) => annotations.flag("internal")?,
     };
 
@@ -161,6 +164,14 @@ mod tests {
         ] {
             let expected: LoadBalancerOptions = serde_json::from_value(expected).unwrap();
             assert_eq!(parse(text), Ok(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_service_that_is_internal_on_openstack_is_not_published() {
+        for (value, expected) in [("true", Some(true)), ("false", None)] {
+            let options = balancer_options(&json!({OPENSTACK_INTERNAL: value}), &Value::Null).unwrap();
+            assert_eq!(options.internal, expected);
         }
     }
 
