@@ -1,0 +1,306 @@
+//! Gives a load balancer one listener per Service port, each with a pool, its members and a health monitor.
+//!
+//! Octavia accepts one change at a time. A call applies changes until its time is up, and the next call continues.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use cloud_interface::{
+    CloudError, HealthCheck, LoadBalancerListener, LoadBalancerSpec, LoadBalancerState, Protocol,
+};
+use reqwest::Method;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::OpenStackProvider;
+use crate::balancers::{BALANCERS, LoadBalancer};
+use crate::http::Service;
+use crate::requests::{ApiRequest, Collection};
+
+const LISTENERS: Collection = Collection { service: Service::Octavia, path: "listeners", key: "listener" };
+const POOLS: Collection = Collection { service: Service::Octavia, path: "pools", key: "pool" };
+const MONITORS: Collection =
+    Collection { service: Service::Octavia, path: "healthmonitors", key: "healthmonitor" };
+
+/// Time after which a call starts no further change. It leaves half of a cell's timeout for the other requests.
+const MAX_SYNC_TIME: Duration = Duration::from_secs(12);
+const POLL_INTERVAL: Duration = Duration::from_millis(700);
+/// Octavia's limit for the checks that change a member's health.
+const MAX_RETRIES: u32 = 10;
+
+pub(crate) struct DesiredListeners<'a> {
+    pub spec: &'a LoadBalancerSpec,
+    pub allowed_cidrs: BTreeSet<String>,
+    pub members: BTreeSet<IpAddr>,
+}
+
+pub(crate) struct SyncProgress {
+    pub is_complete: bool,
+    /// The members that are no longer targets, but may still get traffic.
+    pub remaining_members: Vec<IpAddr>,
+}
+
+#[derive(Deserialize)]
+struct Reference {
+    id: String,
+}
+
+#[derive(Deserialize)]
+struct Listener {
+    id: String,
+    loadbalancers: Vec<Reference>,
+    protocol: String,
+    protocol_port: u16,
+    default_pool_id: Option<String>,
+    allowed_cidrs: Option<BTreeSet<String>>,
+}
+
+#[derive(Deserialize)]
+struct Pool {
+    id: String,
+    loadbalancers: Vec<Reference>,
+    name: String,
+    healthmonitor_id: Option<String>,
+    #[serde(skip)]
+    observed_members: BTreeSet<Member>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord, Deserialize, serde::Serialize)]
+struct Member {
+    address: IpAddr,
+    protocol_port: u16,
+    monitor_port: Option<u16>,
+}
+
+#[derive(Deserialize)]
+struct Monitor {
+    name: String,
+}
+
+/// The reason why a call stops applying changes.
+enum Interruption {
+    TimeIsUp,
+    Failed(CloudError),
+}
+
+impl From<CloudError> for Interruption {
+    fn from(error: CloudError) -> Interruption {
+        Interruption::Failed(error)
+    }
+}
+
+pub(crate) fn protocol_name(protocol: Protocol) -> &'static str {
+    match protocol {
+        Protocol::Tcp => "TCP",
+        Protocol::Udp => "UDP",
+    }
+}
+
+impl Listener {
+    fn serves(&self, desired: &LoadBalancerListener) -> bool {
+        self.protocol == protocol_name(desired.protocol) && self.protocol_port == desired.port
+    }
+}
+
+impl DesiredListeners<'_> {
+    fn pool_protocol(&self, listener: &LoadBalancerListener) -> &'static str {
+        if self.spec.options.proxy_protocol { "PROXYV2" } else { protocol_name(listener.protocol) }
+    }
+
+    /// The name includes the protocol, because a pool must be replaced to change it.
+    fn pool_name(&self, listener: &LoadBalancerListener) -> String {
+        format!("{}-{}", self.pool_protocol(listener), listener.port)
+    }
+}
+
+/// Returns the fields of a health monitor. Its name lists the others, so that a change shows in the name.
+fn monitor_fields(check: &HealthCheck) -> Value {
+    let kind = if check.http_path.is_some() { "HTTP" } else { "TCP" };
+    let delay = check.interval_ms.div_ceil(1000).max(1);
+    let timeout = check.timeout_ms.div_ceil(1000).clamp(1, delay);
+    let up = check.healthy_after.clamp(1, MAX_RETRIES);
+    let down = check.unhealthy_after.clamp(1, MAX_RETRIES);
+    let path = check.http_path.as_deref().unwrap_or_default();
+
+    let mut fields = json!({
+        "name": format!("{kind}{path} delay={delay} timeout={timeout} up={up} down={down}"),
+        "type": kind, "delay": delay, "timeout": timeout, "max_retries": up, "max_retries_down": down,
+    });
+    if check.http_path.is_some() {
+        fields["url_path"] = json!(path);
+    }
+    fields
+}
+
+/// The changes of one call to one load balancer.
+struct ListenerSync<'a> {
+    provider: &'a OpenStackProvider,
+    balancer_id: &'a str,
+    desired: &'a DesiredListeners<'a>,
+    /// In monotonic time.
+    deadline: Duration,
+}
+
+impl OpenStackProvider {
+    /// Moves the load balancer's listeners toward `desired`.
+    pub(crate) async fn sync_listeners(
+        &self,
+        balancer_id: &str,
+        desired: &DesiredListeners<'_>,
+    ) -> Result<SyncProgress, CloudError> {
+        let deadline = self.clock.monotonic() + MAX_SYNC_TIME;
+        let sync = ListenerSync { provider: self, balancer_id, desired, deadline };
+        match sync.run().await {
+            Ok(()) => Ok(SyncProgress { is_complete: true, remaining_members: Vec::new() }),
+            Err(Interruption::Failed(error)) => Err(error),
+            Err(Interruption::TimeIsUp) => {
+                let members = sync.pools().await?.into_iter().flat_map(|pool| pool.observed_members);
+                let addresses: BTreeSet<IpAddr> = members.map(|member| member.address).collect();
+                let remaining_members = addresses.difference(&desired.members).copied().collect();
+                Ok(SyncProgress { is_complete: false, remaining_members })
+            }
+        }
+    }
+}
+
+impl ListenerSync<'_> {
+    async fn run(&self) -> Result<(), Interruption> {
+        self.wait_until_active().await?;
+        let ports = &self.desired.spec.listeners;
+        let mut listeners: Vec<Listener> =
+            self.provider.list(LISTENERS.list().query("load_balancer_id", self.balancer_id)).await?;
+        listeners.retain(|listener| self.owns(&listener.loadbalancers));
+        let pools = self.pools().await?;
+
+        for listener in listeners.iter().filter(|listener| !ports.iter().any(|port| listener.serves(port))) {
+            self.apply(LISTENERS.delete(&listener.id)).await?;
+        }
+
+        let mut used_pools = Vec::new();
+        for port in ports {
+            let name = self.desired.pool_name(port);
+            let pool_id = self.sync_pool(port, pools.iter().find(|pool| pool.name == name)).await?;
+            self.sync_listener(port, &pool_id, listeners.iter().find(|listener| listener.serves(port)))
+                .await?;
+            used_pools.push(pool_id);
+        }
+
+        for pool in pools.iter().filter(|pool| !used_pools.contains(&pool.id)) {
+            self.apply(POOLS.delete(&pool.id)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns true if a part belongs to this load balancer. Octavia can be configured to ignore a listing's filters.
+    fn owns(&self, parents: &[Reference]) -> bool {
+        parents.iter().any(|parent| parent.id == self.balancer_id)
+    }
+
+    /// Returns the load balancer's pools with their members.
+    async fn pools(&self) -> Result<Vec<Pool>, CloudError> {
+        let mut pools: Vec<Pool> =
+            self.provider.list(POOLS.list().query("loadbalancer_id", self.balancer_id)).await?;
+        pools.retain(|pool| self.owns(&pool.loadbalancers));
+        for pool in &mut pools {
+            let request =
+                POOLS.request(Method::GET, "list the members of", &[&pool.id, "members"]).key("member");
+            pool.observed_members =
+                self.provider.list_visible::<Member>(request).await?.into_iter().collect();
+        }
+        Ok(pools)
+    }
+
+    /// Creates or updates the pool of one port, and returns its ID.
+    async fn sync_pool(
+        &self,
+        port: &LoadBalancerListener,
+        existing: Option<&Pool>,
+    ) -> Result<String, Interruption> {
+        let created: Pool;
+        let pool = match existing {
+            Some(pool) => pool,
+            None => {
+                let fields = json!({
+                    "name": self.desired.pool_name(port), "loadbalancer_id": self.balancer_id,
+                    "protocol": self.desired.pool_protocol(port), "lb_algorithm": "ROUND_ROBIN",
+                });
+                created = POOLS.list().parse(&self.apply(POOLS.create(fields)).await?[POOLS.key])?;
+                &created
+            }
+        };
+
+        let check = &self.desired.spec.health_check;
+        let to_member = |address: &IpAddr| Member {
+            address: *address,
+            protocol_port: port.node_port,
+            monitor_port: Some(check.port),
+        };
+        let members: BTreeSet<Member> = self.desired.members.iter().map(to_member).collect();
+        if members != pool.observed_members {
+            let request = POOLS.request(Method::PUT, "set the members of", &[&pool.id, "members"]);
+            self.apply(request.body(json!({"members": members}))).await?;
+        }
+
+        let mut fields = monitor_fields(check);
+        if let Some(id) = &pool.healthmonitor_id {
+            match self.provider.get::<Monitor>(MONITORS, id).await? {
+                Some(monitor) if fields["name"] == monitor.name => return Ok(pool.id.clone()),
+                Some(_) => drop(self.apply(MONITORS.delete(id)).await?),
+                None => {}
+            }
+        }
+        fields["pool_id"] = json!(pool.id);
+        self.apply(MONITORS.create(fields)).await?;
+        Ok(pool.id.clone())
+    }
+
+    async fn sync_listener(
+        &self,
+        port: &LoadBalancerListener,
+        pool_id: &str,
+        existing: Option<&Listener>,
+    ) -> Result<(), Interruption> {
+        let cidrs = &self.desired.allowed_cidrs;
+        let is_current = |listener: &Listener| {
+            listener.default_pool_id.as_deref() == Some(pool_id)
+                && listener.allowed_cidrs.as_ref() == Some(cidrs)
+        };
+        let request = match existing {
+            Some(listener) if is_current(listener) => return Ok(()),
+            Some(listener) => LISTENERS.update(&listener.id, json!({"default_pool_id": pool_id, "allowed_cidrs": cidrs})),
+            None => LISTENERS.create(json!({
+                "loadbalancer_id": self.balancer_id, "protocol": protocol_name(port.protocol), "protocol_port": port.port,
+                "default_pool_id": pool_id, "allowed_cidrs": cidrs,
+            })),
+        };
+        self.apply(request).await.map(drop)
+    }
+
+    /// Sends a change, and waits until Octavia has applied it. Returns the response's body.
+    async fn apply(&self, request: ApiRequest) -> Result<Value, Interruption> {
+        let response = self.provider.send(request).await?;
+        self.wait_until_active().await?;
+        // Each call makes at least one change, however slow the requests before it were.
+        if self.provider.clock.monotonic() >= self.deadline {
+            return Err(Interruption::TimeIsUp);
+        }
+        Ok(response)
+    }
+
+    async fn wait_until_active(&self) -> Result<(), Interruption> {
+        loop {
+            let balancer: Option<LoadBalancer> = self.provider.get(BALANCERS, self.balancer_id).await?;
+            let gone = || CloudError::Unavailable(format!("load balancer {} was deleted", self.balancer_id));
+            let balancer = balancer.ok_or_else(gone)?;
+            match balancer.state() {
+                LoadBalancerState::Active => return Ok(()),
+                LoadBalancerState::Pending if self.provider.clock.monotonic() >= self.deadline => {
+                    return Err(Interruption::TimeIsUp);
+                }
+                LoadBalancerState::Pending => tokio::time::sleep(POLL_INTERVAL).await,
+                _ => return Err(CloudError::Unavailable(balancer.message()).into()),
+            }
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! Tests of the OpenStack provider: `real` drives OpenStack's services, and `recorded` replays their responses.
+
+mod real;
+mod recorded;
+mod support;
