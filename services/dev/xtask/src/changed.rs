@@ -15,6 +15,7 @@ const READERS: &[(&str, &[&str])] = &[
     ("proto/", &["base-tunnel", "cloud-interface", "fleet-rpc", "store-kms", TERRAFORM]),
     ("proto/", &["node-csi", "node-devices", "node-runtime"]),
     ("terraform/", &[TERRAFORM]),
+    ("services/cluster-api/manifests/", &[crate::cluster_api::PROVIDER, "xtask"]),
     ("services/run/packaging/", &["fleet-model", "host-config", "host-installer", "xtask"]),
     ("tests/fixtures/", &["fleet-cell", "fleet-model", "fleet-rpc"]),
     ("docs/operations/aws-iam-policy.json", &["cloud-aws"]),

@@ -1,7 +1,8 @@
 //! `cargo xtask dist`: builds the files of a release in `target/release-files`.
 //!
-//! They are the stripped binaries, a Debian package, an OCI image archive, `SHA256SUMS` and the directory
-//! `clients`, which the operator signs. The archives are made with `dpkg-deb` and `tar`, so no container engine is needed.
+//! They are the stripped binaries, a Debian package, an OCI image archive, `SHA256SUMS`, the manifests for clusterctl
+//! and the directory `clients`, which the operator signs. The archives are made with `dpkg-deb` and `tar`, so no
+//! container engine is needed.
 //!
 //! Not here: the packaged units, examples and monitoring files, which are in `services/run/packaging`.
 
@@ -12,17 +13,25 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use crate::clients;
 use crate::command::{cargo, output, run};
+use crate::{clients, cluster_api};
 
 /// The packages that are shipped.
-const PACKAGES: [&str; 5] = ["roadstead", "cloud-aws", TEST_SERVER, clients::CLI, clients::PROVIDER];
+const PACKAGES: [&str; 7] = [
+    "roadstead",
+    "cloud-aws",
+    "cloud-openstack",
+    TEST_SERVER,
+    clients::CLI,
+    clients::PROVIDER,
+    cluster_api::PROVIDER,
+];
 
 /// The replacement for the programs of envtest. It needs no fleet, so it is in no package.
 const TEST_SERVER: &str = "roadstead-envtest";
 
 /// The binaries that run on a fleet's machines. The others run on its users' machines.
-const SERVER_BINARIES: [&str; 2] = ["roadstead", "roadstead-cloud-aws"];
+const SERVER_BINARIES: [&str; 3] = ["roadstead", "roadstead-cloud-aws", "roadstead-cloud-openstack"];
 
 /// Size limit of the `roadstead` binary. Every node downloads it.
 const MAX_BINARY_BYTES: u64 = 80_000_000;
@@ -70,7 +79,7 @@ fn package(root: &Path, binaries: &Path, out: &Path) -> Result<()> {
         fs::remove_dir_all(out).with_context(|| format!("failed to remove {}", out.display()))?;
     }
     let staging = out.join("staging");
-    for name in SERVER_BINARIES.into_iter().chain([TEST_SERVER]) {
+    for name in SERVER_BINARIES.into_iter().chain([TEST_SERVER, cluster_api::PROVIDER]) {
         install(&binaries.join(name), &out.join(name), "755")?;
     }
     let package = debian_package_path(out);
@@ -83,6 +92,14 @@ fn package(root: &Path, binaries: &Path, out: &Path) -> Result<()> {
     clients::package(root, &out.join("clients"), &binaries.join(clients::PROVIDER), Some(&cli))?;
     let release = format!("clients/{VERSION}");
     files.extend(file_names(&out.join(&release))?.iter().map(|name| format!("{release}/{name}")));
+
+    // clusterctl reads a local repository only from a path of this form.
+    let repository = format!("control-plane-roadstead/v{VERSION}");
+    let manifests = root.join(cluster_api::MANIFESTS);
+    for name in file_names(&manifests)? {
+        install(&manifests.join(&name), &out.join(&repository).join(&name), "644")?;
+        files.push(format!("{repository}/{name}"));
+    }
 
     let checksums = output(Command::new("sha256sum").args(files).current_dir(out))?;
     Ok(fs::write(out.join("SHA256SUMS"), checksums)?)
@@ -129,7 +146,7 @@ fn oci_image(binaries: &Path, staging: &Path, file: &Path) -> Result<()> {
     let layout = staging.join("oci");
     let copy_from_host =
         |path: &str, mode| install(Path::new(path), &rootfs.join(path.trim_start_matches('/')), mode);
-    for name in SERVER_BINARIES {
+    for name in SERVER_BINARIES.into_iter().chain([cluster_api::PROVIDER]) {
         install(&binaries.join(name), &rootfs.join("usr/bin").join(name), "755")?;
         let libraries = output(Command::new("ldd").arg(binaries.join(name)))?;
         for library in libraries.split_whitespace().filter(|word| word.starts_with('/')) {
@@ -218,17 +235,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let binaries = dir.path().join("bin");
         let out = dir.path().join("out");
-        for name in SERVER_BINARIES.into_iter().chain([TEST_SERVER, clients::CLI, clients::PROVIDER]) {
+        let others = [TEST_SERVER, clients::CLI, clients::PROVIDER, cluster_api::PROVIDER];
+        for name in SERVER_BINARIES.into_iter().chain(others) {
             install(Path::new("/bin/echo"), &binaries.join(name), "755").unwrap();
         }
         package(&crate::root().unwrap(), &binaries, &out).unwrap();
         let shell =
             |script: &str| output(Command::new("sh").args(["-ec", script]).current_dir(&out)).unwrap();
 
-        assert_eq!(shell("sha256sum --check SHA256SUMS").lines().count(), 8);
+        assert_eq!(shell("sha256sum --check SHA256SUMS").lines().count(), 15);
         let contents = shell("dpkg-deb --contents *.deb");
         for expected in [
             "./usr/bin/roadstead\n",
+            "./usr/bin/roadstead-cloud-openstack\n",
             "./lib/systemd/system/roadstead-manager.service",
             "./lib/systemd/system/roadstead-cell.service",
             "./lib/systemd/system/roadstead-dedicated@.service",
@@ -244,6 +263,13 @@ mod tests {
         let printed = shell(&format!(
             "mkdir image && tar -C image -xf *.oci.tar && umoci unpack --rootless --image image:{VERSION} bundle \
              && unshare --map-root-user --root bundle/rootfs /usr/bin/roadstead started"
+        ));
+        assert_eq!(printed, "started\n");
+
+        // The Deployment of the Cluster API provider must name a program of the image.
+        let printed = shell(&format!(
+            "program=$(sed -n 's/^ *command: .\\(.*\\).$/\\1/p' control-plane-roadstead/v{VERSION}/*-components.yaml) \
+             && unshare --map-root-user --root bundle/rootfs $program started"
         ));
         assert_eq!(printed, "started\n");
     }

@@ -6,6 +6,7 @@ mod audit;
 mod changed;
 mod ci;
 mod clients;
+mod cluster_api;
 mod code_size;
 mod command;
 mod console;
@@ -16,12 +17,14 @@ mod doc_links;
 mod error_logs;
 mod fabric8;
 mod features;
+mod image;
 mod kubectl;
 mod layers;
 mod licenses;
 mod lint;
 mod lint_wrapper;
 mod nextest;
+mod openstack;
 mod packages;
 mod python;
 mod stages;
@@ -74,6 +77,17 @@ enum XtaskCommand {
         #[arg(long, value_name = "FILE")]
         package: Option<PathBuf>,
     },
+    /// Boot the machine image in QEMU for an instance of the AWS provider on moto. Needs root and Debian's archive
+    TestBoot,
+    /// Test the Cluster API provider with Cluster API's real controllers and stock kubelets. Needs root
+    TestClusterApi {
+        /// A checkout of Cluster API, with bin/manager and bin/kubeadm-bootstrap-manager
+        #[arg(long, value_name = "DIR")]
+        upstream: PathBuf,
+    },
+    /// Test the OpenStack provider with Debian 12's OpenStack services. Needs root and Debian's archive
+    #[command(name = "test-openstack")]
+    TestOpenStack,
     /// Run the provider suite in a real AWS account. This creates resources that cost money
     TestAws {
         /// The configuration file of `roadstead-cloud-aws`
@@ -82,6 +96,8 @@ enum XtaskCommand {
     },
     /// Build the release files: stripped binaries, a Debian package, an OCI image, the clients and checksums
     Dist,
+    /// Build the disk image of cloud machines: Debian 12 with cloud-init and a node's packages. Needs root
+    Image,
     /// Build only the release files that tenants download: the CLI, the Terraform provider and the module
     Clients,
     /// Check that dependencies between planes go in the allowed direction
@@ -141,6 +157,10 @@ fn execute(task: XtaskCommand) -> Result<()> {
             Err(replace_self(script.args(arguments).env("PYTHONDONTWRITEBYTECODE", "1")))
         }
         XtaskCommand::TestVm { package } => test_run::test_in_vm(package),
+        XtaskCommand::TestBoot => image::test_boot(),
+        XtaskCommand::Image => image::build().map(drop),
+        XtaskCommand::TestClusterApi { upstream } => cluster_api::test(&upstream),
+        XtaskCommand::TestOpenStack => openstack::test(),
         XtaskCommand::TestAws { config } => {
             let config =
                 config.canonicalize().with_context(|| format!("failed to find {}", config.display()))?;

@@ -109,6 +109,14 @@ pub fn install_for_nodes() -> Result<()> {
     install(NODE)
 }
 
+pub fn install_for_cluster_api() -> Result<()> {
+    install(&[NODE, &[("/usr/bin/curl", "curl")]].concat())
+}
+
+pub fn install_for_openstack() -> Result<()> {
+    install(&[NODE, &[KUBECTL, ("/usr/bin/mmdebstrap", "mmdebstrap")]].concat())
+}
+
 pub fn install_for_clients() -> Result<()> {
     install(CLIENTS)
 }
@@ -149,6 +157,16 @@ pub fn install_for_vm() -> Result<()> {
     ])
 }
 
+pub fn install_for_image() -> Result<()> {
+    install(&[
+        ("/usr/bin/mmdebstrap", "mmdebstrap"),
+        ("/usr/sbin/sfdisk", "fdisk"),
+        ("/sbin/mkfs.ext4", "e2fsprogs"),
+        // It has GRUB's files, and does not change how this machine boots.
+        ("/usr/lib/grub/i386-pc/boot.img", "grub-pc-bin"),
+    ])
+}
+
 /// Ensures that Python can create virtual environments, into which tools from PyPI are installed.
 pub fn install_for_python() -> Result<()> {
     let has_venv = Command::new("python3").args(["-c", "import venv, ensurepip"]).output();
@@ -179,7 +197,7 @@ fn install(required: &[RequiredPackage]) -> Result<()> {
         .env("DEBIAN_FRONTEND", "noninteractive"))
 }
 
-fn is_root() -> bool {
+pub fn is_root() -> bool {
     use std::os::unix::fs::MetadataExt;
     // `/proc/self` is owned by the user of this process.
     std::fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0)

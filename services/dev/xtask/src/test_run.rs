@@ -23,7 +23,7 @@ pub struct TestOptions {
     #[arg(long, value_name = "COMMIT", num_args = 0..=1, default_missing_value = "HEAD")]
     changed: Option<String>,
     /// Skip the end-to-end tests and the installation of their tools
-    #[arg(long, conflicts_with_all = ["changed", "long", "dist", "vm"])]
+    #[arg(long, conflicts_with_all = ["changed", "long", "dist", "vm", "openstack"])]
     fast: bool,
     /// Also run the long random searches, and the slow variants of other tests
     #[arg(long)]
@@ -31,9 +31,12 @@ pub struct TestOptions {
     /// Also build the release files, and run the whole-fleet test with the packaged binary
     #[arg(long)]
     dist: bool,
-    /// Also build the release files, and test the Debian package in a QEMU guest. Needs Debian's archive
+    /// Also build the release files, and test the Debian package and the machine image in QEMU. Needs Debian's archive
     #[arg(long)]
     vm: bool,
+    /// Also test the OpenStack provider with the real services. Needs Debian's archive
+    #[arg(long)]
+    openstack: bool,
 }
 
 /// The end-to-end tests run the binaries. Examples are checked by clippy and not linked.
@@ -91,6 +94,9 @@ pub fn run_tests(options: &TestOptions, before_nextest: &mut dyn FnMut()) -> Res
     }
     before_nextest();
     stages.run("tests", || run(&mut tests));
+    if options.openstack {
+        stages.run("OpenStack test", crate::openstack::test);
+    }
     if options.dist || options.vm {
         stages.run("release files", || test_release_files(options.dist, options.vm));
     }
@@ -192,6 +198,7 @@ fn test_release_files(whole_fleet: bool, vm: bool) -> Result<()> {
     }
     if vm {
         stages.run("VM test", || test_in_vm(None));
+        stages.run("boot test", crate::image::test_boot);
     }
     stages.into_result()
 }
