@@ -1,8 +1,8 @@
 //! The resources of the management cluster: our `RoadsteadControlPlane`, and the fields of Cluster API's `Cluster` that
 //! the controller reads.
 //!
-//! The schema is in `../manifests/control-plane-components.yaml`. It must refuse every object that these types
-//! cannot decode, because one such object would stop the watch for all.
+//! The schema is in `../manifests/control-plane-components.yaml`. It should refuse every object that these types
+//! cannot decode, because the controller can only log such an object.
 //!
 //! Not here: `RoadsteadControlPlaneTemplate`, which only Cluster API's topology controller reads.
 

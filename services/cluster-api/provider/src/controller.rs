@@ -20,6 +20,7 @@ use kube::{Api, Client, ResourceExt};
 use crate::api::{Cluster, RoadsteadControlPlane};
 use crate::reconcile::{ControllerContext, reconcile};
 use crate::status::PAUSED;
+use crate::watched::Watched;
 
 /// Most of a reconciliation is waiting for the fleet, whose creation of a cluster can take ten seconds.
 const MAX_CONCURRENT_RECONCILIATIONS: u16 = 16;
@@ -59,10 +60,11 @@ async fn run_controller(options: ControllerOptions) -> Result<()> {
     ensure!(options.server.starts_with("https://"), "--server must begin with https://");
     let client =
         Client::try_default().await.context("failed to configure the management cluster's client")?;
-    let (resources, clusters): (Api<RoadsteadControlPlane>, Api<Cluster>) = match options.namespace.as_str() {
-        "" => (Api::all(client.clone()), Api::all(client.clone())),
-        name => (Api::namespaced(client.clone(), name), Api::namespaced(client.clone(), name)),
-    };
+    let (resources, clusters): (Api<Watched<RoadsteadControlPlane>>, Api<Watched<Cluster>>) =
+        match options.namespace.as_str() {
+            "" => (Api::all(client.clone()), Api::all(client.clone())),
+            name => (Api::namespaced(client.clone(), name), Api::namespaced(client.clone(), name)),
+        };
 
     let config = controller::Config::default().concurrency(MAX_CONCURRENT_RECONCILIATIONS).debounce(DEBOUNCE);
     let controller = Controller::new(resources, watcher::Config::default()).with_config(config);
@@ -70,10 +72,12 @@ async fn run_controller(options: ControllerOptions) -> Result<()> {
     // A Cluster's status changes often, and each reconciliation counts against the organization's request quota. Only
     // pausing and resuming cannot wait for the next period.
     let store = controller.store();
-    let key_if_pause_changed = move |cluster: Cluster| {
+    let key_if_pause_changed = move |cluster: Watched<Cluster>| {
+        let cluster = cluster.object?;
         let key = ObjectRef::new(cluster.control_plane_name()?).within(&cluster.namespace()?);
         let resource = store.get(&key)?;
-        let is_paused = resource.status.condition(PAUSED).is_some_and(|condition| condition.status == "True");
+        let paused = resource.object.as_ref()?.status.condition(PAUSED);
+        let is_paused = paused.is_some_and(|condition| condition.status == "True");
         (is_paused != cluster.spec.paused).then_some(key)
     };
 

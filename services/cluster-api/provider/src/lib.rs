@@ -15,5 +15,6 @@ pub mod problem;
 mod reconcile;
 pub mod secrets;
 pub mod status;
+mod watched;
 
 pub use controller::{ControllerOptions, run};

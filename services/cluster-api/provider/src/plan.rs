@@ -117,6 +117,9 @@ pub fn next_step(
     let cluster = observed.cluster.as_ref().filter(|cluster| cluster.state != ClusterState::Deleted);
     let step = match (resource.spec.cluster_id, cluster) {
         (None, Some(cluster)) => Ok(Step::Change(Change::RecordId(cluster.id))),
+        (Some(_), None) if is_deleting(resource) && observed.cluster.is_none() => {
+            Ok(keep_cluster("the organization in the credentials Secret does not have it"))
+        }
         (_, None) if is_deleting(resource) => Ok(Step::Change(Change::RemoveFinalizer(None))),
         (Some(_), Some(cluster)) if is_deleting(resource) => plan_deletion(resource, cluster),
         (None, None) => plan_creation(resource, owner),

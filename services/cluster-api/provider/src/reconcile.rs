@@ -28,6 +28,7 @@ use crate::plan::{self, CREATOR_LABEL, Change, Observed, Outcome, Step};
 use crate::problem::{Problem, Reason};
 use crate::secrets::{self, ManagedSecret, ObservedSecrets};
 use crate::status::{self, RECONCILED};
+use crate::watched::Watched;
 
 /// A new cluster needs four changes. The limit ends a fight with another writer.
 const MAX_CHANGES: usize = 8;
@@ -49,7 +50,7 @@ pub(crate) struct ControllerContext {
 
 /// Reconciles a resource and writes its status. It fails only if it cannot read the resource or write the status.
 pub(crate) async fn reconcile(
-    cached: Arc<RoadsteadControlPlane>,
+    cached: Arc<Watched<RoadsteadControlPlane>>,
     context: Arc<ControllerContext>,
 ) -> Result<Action, kube::Error> {
     let namespace = cached.namespace().unwrap_or_default();
@@ -198,7 +199,8 @@ impl Reconciliation<'_> {
     async fn connect(&self) -> Result<FleetAccess, Problem> {
         let name = &self.resource.spec.credentials_secret_name;
         let secret = self.secrets.get_opt(name).await?.unwrap_or_default();
-        let text = |key| secrets::text_of(&secret, key).map(str::trim).filter(|text| !text.is_empty());
+        let is_word = |text: &&str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
+        let text = |key| secrets::text_of(&secret, key).map(str::trim).filter(is_word);
         let organization = text("organization").and_then(|text| text.parse().ok());
         let (Some(organization), Some(token)) = (organization, text("token")) else {
             let message = format!(

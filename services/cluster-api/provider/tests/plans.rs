@@ -209,7 +209,7 @@ fn only_the_own_cluster_of_a_deleted_resource_is_deleted() {
         (cluster(json!({"hibernation": {}})), "Waiting", "Delete"),
         (cluster(json!({"state": "deleting"})), "Waiting", "Waiting"),
         (cluster(json!({"state": "deleted"})), "ClusterNotFound", "RemoveFinalizer(None"),
-        (cluster(Value::Null), "ClusterNotFound", "RemoveFinalizer(None"),
+        (cluster(Value::Null), "ClusterNotFound", KEPT),
         (spec(json!({"clusterID": null})), "RecordId", "RecordId"),
     ] {
         println!("{patch}");
