@@ -25,8 +25,8 @@ mmdebstrap --mode=root --variant=apt --architectures=amd64 --include="$system,$n
 
 cp -R --no-preserve=mode "$files/." "$root"
 chroot "$root" systemctl --quiet enable systemd-networkd
-# The agent starts a containerd of its own.
-chroot "$root" systemctl --quiet disable containerd
+# The agent starts a containerd of its own, and a mount that needs the locks of NFSv3 starts rpcbind.
+chroot "$root" systemctl --quiet disable containerd rpcbind.service rpcbind.socket
 
 # Remove everything that identifies a machine, including the build host. An empty machine ID is filled at the first boot.
 : >"$root/etc/machine-id"

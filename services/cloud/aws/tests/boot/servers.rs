@@ -93,6 +93,10 @@ impl DownloadServer {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let url = format!("https://{HOST_ADDRESS}:{}", listener.local_addr()?.port());
         let root = directory.to_owned();
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "this is a test's server, which does no tenant's work"
+        )]
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
                 // The guest reports a failed download, and tries again.
