@@ -4,7 +4,7 @@
 //! All endpoints come from the operator's `auth_url` and from that Keystone's catalog.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use base_clock::{SharedClock, Timestamp};
@@ -46,8 +46,6 @@ struct CachedSession {
 pub(crate) struct Account {
     /// `None` for the operator's, which is in a file.
     credential: Option<ApplicationCredential>,
-    /// The project of the first token.
-    project_id: OnceLock<String>,
     /// Locked while a token is requested, so that concurrent calls share it.
     session: tokio::sync::Mutex<Option<CachedSession>>,
     permits: Arc<Semaphore>,
@@ -72,7 +70,6 @@ impl Account {
     fn new(config: &OpenStackConfig, credential: Option<ApplicationCredential>) -> Arc<Account> {
         Arc::new(Account {
             credential,
-            project_id: OnceLock::new(),
             session: tokio::sync::Mutex::default(),
             permits: Arc::new(Semaphore::new(config.max_concurrent_requests.into())),
             shares: Mutex::default(),
@@ -188,19 +185,18 @@ impl Accounts {
     }
 
     fn check_project(&self, account: &Account, project_id: &str) -> Result<(), CloudError> {
-        // An own project has neither the restrictions nor the metering of the operator's.
-        if account.credential.is_some() && self.operator.project_id.get().is_some_and(|id| id == project_id) {
-            let message =
-                "the application credential is for the operator's project, not the organization's own";
-            return Err(CloudError::Denied(message.to_owned()));
-        }
-        // In another project, every machine and volume would look lost.
-        if account.project_id.get_or_init(|| project_id.to_owned()) != project_id {
-            return Err(CloudError::Denied(
-                "the operator's new credential is for another project".to_owned(),
-            ));
-        }
-        Ok(())
+        let message = match (account.credential.is_some(), project_id == self.config.project_id) {
+            // An own project has neither the restrictions nor the metering of the operator's.
+            (true, true) => {
+                "the application credential is for the operator's project, not the organization's own"
+            }
+            // In another project, every machine and volume would look lost.
+            (false, false) => {
+                "the operator's credential is for another project than the configured project_id"
+            }
+            _ => return Ok(()),
+        };
+        Err(CloudError::Denied(message.to_owned()))
     }
 
     async fn read_operator_credential(&self) -> Result<ApplicationCredential, CloudError> {
@@ -284,7 +280,7 @@ mod tests {
         let config = json!({
             "auth_url": "https://keystone", "region": "one", "credentials_file": "", "external_network_id": "",
             "image_id": "", "machine_types": [], "node_binary": {"url": "", "sha256": ""},
-            "max_concurrent_requests": 2,
+            "project_id": "operator", "max_concurrent_requests": 2,
         });
         serde_json::from_value(config).unwrap()
     }

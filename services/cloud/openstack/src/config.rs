@@ -33,6 +33,8 @@ pub struct OpenStackConfig {
     pub interface: String,
     /// PEM certificates that replace the system's authorities for OpenStack's endpoints.
     pub ca_file: Option<PathBuf>,
+    /// The operator's project. A credential for any other is refused, because all resources would look lost there.
+    pub project_id: String,
     /// A JSON file with the `id` and `secret` of the operator's application credential. It is read for each new token.
     pub credentials_file: PathBuf,
     /// The network that provides the routers' gateways and the floating IPs.

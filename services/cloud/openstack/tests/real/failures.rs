@@ -44,14 +44,20 @@ pub async fn credentials(openstack: &OpenStack) -> Result<()> {
     // A token is replaced before it expires, with the credential that is in the file then. It must be for the same project.
     let own_project = openstack.admin.create_project().await?;
     let own = own_project.credential(&MEMBER_ROLES).await?;
-    support::write_config(directory, &openstack.config(), &own)?;
+    support::write_config(directory, &openstack.config(), &provider.project.id, &own)?;
     clock.advance(Duration::from_secs(3 * 3600));
     assert_fails(cloud.list_machines(cluster).await, "MissingPermission", "for another project");
     let operators = provider.project.credential(&MEMBER_ROLES).await?;
-    support::write_config(directory, &openstack.config(), &operators)?;
+    support::write_config(directory, &openstack.config(), &provider.project.id, &operators)?;
     clock.advance(Duration::from_secs(5));
     cloud.list_machines(cluster).await?;
     assert_eq!(token_requests(openstack), 2);
+
+    // A restart does not accept another project either.
+    let elsewhere = tempfile::tempdir()?;
+    let config = support::write_config(elsewhere.path(), &openstack.config(), &provider.project.id, &own)?;
+    let refused = support::connect(&config, clock.clone()).await.err().map(|error| error.to_string());
+    assert!(refused.as_ref().is_some_and(|error| error.contains("for another project")), "{refused:?}");
 
     let check = provider.with_credential(&own).check_account().await?;
     assert_eq!(

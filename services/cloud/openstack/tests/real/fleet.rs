@@ -62,8 +62,9 @@ impl FleetScenario<'_> {
         let mut config = self.openstack.config();
         config["stuck_volume_seconds"] = json!(20);
         let directory = self.fleet.data().join("clouds/openstack");
+        let operators_credential = operators_project.credential(&MEMBER_ROLES).await?;
         let config =
-            support::write_config(&directory, &config, &operators_project.credential(&MEMBER_ROLES).await?)?;
+            support::write_config(&directory, &config, &operators_project.id, &operators_credential)?;
         let provider = start_provider(&config)?;
 
         self.fleet.roadstead(&["fleet", "org", "create", "acme"])?;

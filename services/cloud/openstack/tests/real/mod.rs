@@ -89,8 +89,8 @@ impl OpenStack {
         self.proxy.take_exchanges();
         let project = self.admin.create_project().await?;
         let directory = tempfile::tempdir()?;
-        let config =
-            support::write_config(directory.path(), config, &project.credential(&MEMBER_ROLES).await?)?;
+        let credential = project.credential(&MEMBER_ROLES).await?;
+        let config = support::write_config(directory.path(), config, &project.id, &credential)?;
         let scope = CallScope {
             fleet: Some(FleetId::generate()),
             organization: Some(OrgId::generate()),

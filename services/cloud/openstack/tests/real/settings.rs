@@ -134,6 +134,7 @@ pub async fn allowed_resources(openstack: &OpenStack) -> Result<()> {
     let mut config = openstack.config();
     let organization = provider.scope.organization.map(|id| id.to_string()).unwrap_or_default();
     config["allowed_resources"] = json!({organization: [subnet, IMAGES[1], "__DEFAULT__"]});
+    config["project_id"] = json!(provider.project.id);
     std::fs::write(&provider.config, config.to_string())?;
     provider.scope.access = CloudAccess { subnet_ids: vec![subnet], ..CloudAccess::default() };
     provider.cloud =

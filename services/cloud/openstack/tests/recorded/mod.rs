@@ -138,6 +138,7 @@ async fn a_cluster_gets_and_loses_one_resource_of_each_kind() -> Result<()> {
     let external_network =
         exchanges.iter().find_map(|item| item.body["floatingip"]["floating_network_id"].as_str());
     let config = support::config(&url, external_network.context("no floating IP was recorded")?);
+    let project_id = exchanges[0].response["token"]["project"]["id"].as_str().unwrap_or_default().to_owned();
 
     let replay = Arc::new(Mutex::new(Replay { exchanges, position: 0 }));
     let served = replay.clone();
@@ -153,7 +154,7 @@ async fn a_cluster_gets_and_loses_one_resource_of_each_kind() -> Result<()> {
 
     let directory = tempfile::tempdir()?;
     let credential = ApplicationCredential { id: "id".to_owned(), secret: "secret".to_owned() };
-    let config = support::write_config(directory.path(), &config, &credential)?;
+    let config = support::write_config(directory.path(), &config, &project_id, &credential)?;
     life_cycle(&support::connect(&config, clock()).await?).await?;
 
     let replay = replay.lock();

@@ -36,7 +36,14 @@ pub fn config(base_url: &str, external_network_id: &str) -> Value {
 }
 
 /// Writes the provider's files as an operator would, and returns the path of its configuration.
-pub fn write_config(directory: &Path, config: &Value, credential: &ApplicationCredential) -> Result<PathBuf> {
+pub fn write_config(
+    directory: &Path,
+    config: &Value,
+    project_id: &str,
+    credential: &ApplicationCredential,
+) -> Result<PathBuf> {
+    let mut config = config.clone();
+    config["project_id"] = json!(project_id);
     std::fs::write(directory.join("credential.json"), json!(credential).to_string())?;
     let path = directory.join("config.json");
     std::fs::write(&path, config.to_string())?;
