@@ -13,7 +13,9 @@ use base_ids::Slug;
 use fleet_client::{ManagerClient, cluster_path, encode_segment};
 use fleet_model::cluster_upgrade::UpgradeCluster;
 use fleet_model::key_rotation::ClusterKeys;
-use fleet_model::{Cluster as FleetCluster, CreateCluster, CreateJoinToken, NodeBinary, Operation};
+use fleet_model::{
+    Cluster as FleetCluster, ClusterState, CreateCluster, CreateJoinToken, NodeBinary, Operation,
+};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Patch, PatchParams, PostParams};
@@ -104,8 +106,10 @@ impl FleetAccess {
             Ok(cluster) => Ok(Some(cluster)),
             Err(error) if error.is_not_found() => {
                 // The token of another organization also gets 404, which must not count as a finished deletion.
-                client.organization(organization).await?;
-                Ok(None)
+                let deleted = client.deleted_clusters(organization).await?;
+                Ok(deleted
+                    .into_iter()
+                    .find(|cluster| cluster.id == id && cluster.state == ClusterState::Deleted))
             }
             Err(error) => Err(error.into()),
         }

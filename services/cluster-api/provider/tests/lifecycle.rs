@@ -407,8 +407,9 @@ impl Fixture {
         eventually(async || objects.ensure_absent("Secret", "web-kubeconfig").await).await?;
 
         ensure!(operator.clusters(organization).await?.is_empty(), "a cluster is left");
-        // The controller relies on this to tell a deleted cluster from one of another organization.
-        ensure!(operator.cluster(organization, id).await?.state == ClusterState::Deleted);
+        let events = objects.list("Event").await?;
+        let says_kept = |event: &Value| text(&event["message"]).contains("does not have it");
+        ensure!(!events.iter().any(says_kept), "an Event says that the deleted cluster was kept");
         let deleted = operator.deleted_clusters(organization).await?;
         let actual: Vec<_> = deleted.iter().map(|cluster| (cluster.id, cluster.state)).collect();
         ensure!(actual == [(id, ClusterState::Deleted)], "the cluster cannot be recovered: {actual:?}");
