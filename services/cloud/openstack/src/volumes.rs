@@ -375,7 +375,7 @@ impl OpenStackProvider {
             .map_err(retryable)
     }
 
-    /// Returns all snapshots of a volume, whoever has created them.
+    /// Returns all snapshots of a volume, including foreign ones.
     async fn snapshots_of(&self, volume_id: &str) -> Result<Vec<CinderResource>, CloudError> {
         self.list(SNAPSHOTS.list().query("volume_id", volume_id)).await
     }

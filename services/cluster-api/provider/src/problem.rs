@@ -24,7 +24,7 @@ pub enum Reason {
     DeletionProtected,
 }
 
-/// An obstacle that lasts until somebody acts, or until a server returns.
+/// An obstacle that lasts until a person acts, or until a server returns.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Problem {

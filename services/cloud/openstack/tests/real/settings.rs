@@ -1,4 +1,4 @@
-//! What the provider creates for each setting, and what it leaves alone.
+//! Tests the resources that the provider creates for each setting, and those that it leaves alone.
 
 use anyhow::Result;
 use base_clock::SystemClock;
