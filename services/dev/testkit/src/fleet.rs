@@ -35,6 +35,8 @@ pub struct FleetOptions {
     pub user: Option<u32>,
     /// The URL of the manager's database. `None` uses a SQLite file.
     pub database: Option<String>,
+    /// The gateway's address. `None` uses a free local port.
+    pub gateway: Option<SocketAddr>,
     /// Extra arguments for `up`.
     pub extra_args: Vec<String>,
     /// A `.tar.gz` of a data directory to start from. `None` starts a new fleet.
@@ -51,6 +53,7 @@ impl Default for FleetOptions {
             demo: true,
             user: None,
             database: None,
+            gateway: None,
             extra_args: Vec::new(),
             initial_data: None,
             env: Vec::new(),
@@ -99,9 +102,9 @@ impl TestFleet {
         let mut fleet = TestFleet {
             child: None,
             dir,
+            gateway: options.gateway.map_or_else(free_port, Ok)?,
             options,
             binary,
-            gateway: free_port()?,
             manager: free_port()?,
             startup_output: Vec::new(),
         };

@@ -7,6 +7,7 @@
 mod api;
 mod cell_files;
 mod fleet;
+pub mod guest;
 mod isolation;
 mod kubectl;
 mod machine;
@@ -30,7 +31,9 @@ pub use isolation::rerun_in_namespaces;
 pub use kubectl::{CommandOutput, Kubectl};
 pub use machine::{TestMachine, write_demo_image};
 pub use postgres::TestPostgres;
-pub use process::{children_of, command_line_of, command_with_death_signal, output_of, spawn_child};
+pub use process::{
+    children_of, command_line_of, command_with_death_signal, output_of, spawn_child, stdout_of,
+};
 pub use s3::S3Server;
 pub use scenarios::Scenarios;
 pub use smtp::SmtpServer;

@@ -7,15 +7,15 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use aws_sdk_ec2::types::Instance;
+use dev_testkit::guest::{check_no_route_out, copy_image, debugfs};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use super::{debugfs, root_partition, run};
 use crate::support::MotoServer;
 
 /// The address at which the guest reaches the loopback interface of the test's namespace. It is in moto's VPC.
@@ -51,7 +51,7 @@ impl Drop for Guest {
 impl Guest {
     /// Starts a guest whose root disk is a larger copy of `image`. Its files are in `directory`.
     pub fn boot(instance: &Instance, image: &Path, directory: &Path) -> Result<Guest> {
-        create_root_disk(image, directory)?;
+        File::options().write(true).open(copy_image(image, directory)?)?.set_len(20 << 30)?;
 
         let address = instance.private_ip_address().context("the instance has no address")?.to_owned();
         Ok(Guest {
@@ -162,29 +162,9 @@ impl Guest {
     }
 }
 
-/// Copies the image to a larger disk, and adds two kernel parameters that only make an emulated CPU faster. QEMU caches
-/// translated code by its address, so with randomized addresses it would translate every process anew.
-fn create_root_disk(image: &Path, directory: &Path) -> Result<()> {
-    let disk = directory.join("root.raw");
-    run(Command::new("cp").arg("--sparse=always").arg(image).arg(&disk))?;
-    File::options().write(true).open(&disk)?.set_len(20 << 30)?;
-
-    let partition = root_partition(&disk);
-    let config = debugfs(&partition, "cat /boot/grub/grub.cfg")?;
-    std::fs::write(
-        directory.join("grub.cfg"),
-        config.replace(" quiet", " quiet norandmaps mitigations=off"),
-    )?;
-    std::fs::write(directory.join("commands"), "cd /boot/grub\nrm grub.cfg\nwrite grub.cfg grub.cfg\n")?;
-    run(Command::new("debugfs").args(["-w", "-f", "commands", &partition]).current_dir(directory)).map(drop)
-}
-
 /// Starts QEMU, which makes the guest's connections from the test's network namespace.
 fn start_qemu(directory: &Path, address: &str) -> Result<Child> {
-    for family in ["-4", "-6"] {
-        let routes = run(Command::new("ip").args([family, "route", "show", "default", "table", "all"]))?;
-        ensure!(routes.is_empty(), "the namespace has a route out: {routes}");
-    }
+    check_no_route_out()?;
 
     let accelerator = std::env::var("ROADSTEAD_VM_ACCEL").unwrap_or_else(|_| "tcg".to_owned());
     let network = format!("net=10.0.0.0/16,host={HOST_ADDRESS},dns=10.0.0.2,dhcpstart={address},ipv6=off");

@@ -1,11 +1,11 @@
 //! Boots the image of `cargo xtask image` for an instance that the provider has started on moto, and follows that machine
 //! from its first boot to its deletion.
 //!
-//! `guest` runs the instance in QEMU, and `servers` has its metadata service and its downloads. The test and all its
+//! `guest` runs the instance in QEMU, and `metadata` is its metadata service. The test and all its
 //! processes run in a network namespace that has no route out, so the guest cannot use a package mirror.
 
 mod guest;
-mod servers;
+mod metadata;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,45 +13,21 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use cloud_aws::AwsConfig;
-use dev_testkit::{FleetOptions, Kubectl, TestFleet, free_port};
+use dev_testkit::guest::{APPLICATION, DownloadServer, debugfs, root_partition};
+use dev_testkit::{FleetOptions, Kubectl, TestFleet, free_port, stdout_of};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use crate::fleet::ProviderLauncher;
 use crate::support::MotoServer;
 use guest::{Guest, HOST_ADDRESS};
-use servers::{DownloadServer, METADATA_ADDRESS};
+use metadata::METADATA_ADDRESS;
 
 /// The time limit of each step. The guest's CPU is emulated, and a pool waits ten minutes for a machine to join.
 const STEP_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Gives the volumes the names that udev derives from the model of EBS, which QEMU's NVMe devices do not have.
 const UDEV_RULE: &str = r#"KERNEL=="nvme*n1", ATTRS{serial}=="vol*", SYMLINK+="disk/by-id/nvme-Amazon_Elastic_Block_Store_$attr{serial}""#;
-
-/// An application that appends a line to its volume when it starts, and another when it is stopped gracefully.
-const APPLICATION: &str = r#"
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata: {name: data}
-spec: {storageClassName: cloud, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
----
-apiVersion: apps/v1
-kind: Deployment
-metadata: {name: app}
-spec:
-  selector: {matchLabels: {app: app}}
-  template:
-    metadata: {labels: {app: app}}
-    spec:
-      terminationGracePeriodSeconds: 120
-      volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]
-      containers:
-      - name: main
-        image: roadstead.local/demo:1
-        volumeMounts: [{name: data, mountPath: /data}]
-        command: [sh, -c]
-        args: ['trap "echo stopped >>/data/log; exit" TERM; echo started >>/data/log; echo $(cat /data/log); sleep 9999 & wait']
-"#;
 
 #[test]
 #[ignore = "slow; `cargo xtask test-boot` runs it"]
@@ -63,12 +39,11 @@ fn an_instance_boots_joins_reboots_and_is_deleted() -> Result<()> {
     }
 
     // Only a new namespace has no other interface. The metadata address must not be added anywhere else.
-    let links = run(Command::new("ip").args(["-oneline", "link", "show", "up"]))?;
+    let links = stdout_of(Command::new("ip").args(["-oneline", "link", "show", "up"]))?;
     ensure!(links.lines().count() == 1, "this is not a new network namespace:\n{links}");
-    run(Command::new("ip").args(["address", "add", METADATA_ADDRESS, "dev", "lo"]))?;
+    stdout_of(Command::new("ip").args(["address", "add", METADATA_ADDRESS, "dev", "lo"]))?;
 
-    let image = std::env::var_os("ROADSTEAD_IMAGE").context("ROADSTEAD_IMAGE must name the disk image")?;
-    let image = PathBuf::from(image);
+    let image = dev_testkit::guest::image()?;
     check_image_has_no_identity(&image)?;
 
     let mut scenario = BootScenario::start(image)?;
@@ -123,7 +98,8 @@ impl BootScenario {
         let moto = runtime.block_on(MotoServer::start()).map_err(|error| anyhow::anyhow!("moto: {error}"))?;
         let extra_args = vec!["--cloud".to_owned(), format!("aws={}", free_port()?)];
         let fleet = TestFleet::start(FleetOptions { demo: false, extra_args, ..FleetOptions::default() })?;
-        let downloads = runtime.block_on(DownloadServer::start(&directory.path().join("downloads")))?;
+        let downloads =
+            runtime.block_on(DownloadServer::start(&directory.path().join("downloads"), HOST_ADDRESS))?;
         let kubectl = Kubectl::new(&fleet.data().join("shop.kubeconfig"));
         Ok(BootScenario {
             guest: None,
@@ -143,7 +119,7 @@ impl BootScenario {
         let launcher = ProviderLauncher::for_fleet(&self.fleet);
         let config = AwsConfig {
             gateway: Some(format!("{HOST_ADDRESS}:{}", self.fleet.gateway.port())),
-            node_binary: self.downloads.node_binary.clone(),
+            node_binary: serde_json::from_value(self.downloads.node_binary.clone())?,
             ..self.moto.config()
         };
         std::fs::write(&launcher.config, serde_json::to_vec(&config)?)?;
@@ -166,15 +142,11 @@ impl BootScenario {
 
         // The last line prints the join token in color, which the boot log must not show.
         let script = format!(
-            r#"#!/bin/sh -e
-echo '{ca}' >>/etc/ssl/certs/ca-certificates.crt
-echo '{UDEV_RULE}' >/etc/udev/rules.d/90-ebs.rules
+            r#"{start}echo '{UDEV_RULE}' >/etc/udev/rules.d/90-ebs.rules
 udevadm control --reload
-curl -fsS --create-dirs -o /var/lib/roadstead/images/demo-1.tar {url}/demo-1.tar
 printf 'careless \033[31m%s\n' "$(grep -oE '[a-z0-9]{{6}}\.[a-z0-9]{{16}}' /var/lib/cloud/instance/user-data.txt)"
 "#,
-            ca = self.downloads.ca_pem,
-            url = self.downloads.url,
+            start = self.downloads.user_data(),
         );
         let setting = format!("machine.user_data={}", json!(script));
         self.nodepool(&["create", "workers", "--size", "1", "--wait=false", "--set", &setting])?;
@@ -184,7 +156,7 @@ printf 'careless \033[31m%s\n' "$(grep -oE '[a-z0-9]{{6}}\.[a-z0-9]{{16}}' /var/
         })?;
         let instance = self.runtime.block_on(self.moto.describe_instance(&id));
         let user_data = self.runtime.block_on(self.moto.user_data(&id));
-        self.runtime.block_on(servers::serve_metadata(&instance, user_data))?;
+        self.runtime.block_on(metadata::serve(&instance, user_data))?;
 
         let guest = Guest::boot(&instance, &self.image, self.directory.path())?;
         self.moto.serve_console_output(guest.console_file());
@@ -337,21 +309,4 @@ printf 'careless \033[31m%s\n' "$(grep -oE '[a-z0-9]{{6}}\.[a-z0-9]{{16}}' /var/
         let pool = self.nodepool(&["get", "workers"]).unwrap_or_default();
         format!("{}\n{objects}\n{pool}\n{}", self.console(), self.fleet.logs())
     }
-}
-
-/// Returns the name by which debugfs opens the partition of a disk that was made from the image.
-fn root_partition(disk: &Path) -> String {
-    format!("{}?offset=1048576", disk.display())
-}
-
-/// Runs a read-only command of debugfs on an ext4 file system. A missing path gives an empty output.
-fn debugfs(file_system: &str, request: &str) -> Result<String> {
-    run(Command::new("debugfs").args(["-R", request, file_system]))
-}
-
-/// Runs a command, and returns its standard output.
-fn run(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("failed to start {command:?}"))?;
-    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
