@@ -34,9 +34,15 @@ pub enum CloudAccountCommand {
         "roadstead org cloud-account set aws --role-arn arn:aws:iam::123456789012:role/roadstead",
         "roadstead org cloud-account set openstack --application-credential-id ID --application-credential-secret-file -",
     ]))]
+    #[command(group(
+        clap::ArgGroup::new("access")
+            .args(["role_arn", "application_credential_id", "subnet_ids"])
+            .required(true)
+            .multiple(true)
+    ))]
     Set {
         /// Role that an AWS provider assumes. Without a role or a credential, the operator's account is used
-        #[arg(long, required_unless_present_any = ["subnet_ids", "application_credential_id"], value_name = "ARN")]
+        #[arg(long, value_name = "ARN")]
         role_arn: Option<String>,
         /// Application credential of your project, for an OpenStack provider
         #[arg(long, conflicts_with = "role_arn", value_name = "ID")]
