@@ -171,7 +171,10 @@ impl Accounts {
         }
         let header = response.headers.get("X-Subject-Token").and_then(|value| value.to_str().ok());
         let (Some(text), Ok(token)) = (header, Token::deserialize(&response.body["token"])) else {
-            return Err(retryable(classify("Keystone issued no token", response.status, &response.body)));
+            // An error can quote the request. Once the message is shortened, a part of the secret could not be found.
+            let message = response.body["error"]["message"].as_str();
+            let body = json!({"message": message.map(|text| text.replace(&credential.secret, "[redacted]"))});
+            return Err(retryable(classify("Keystone issued no token", response.status, &body)));
         };
         self.check_project(account, &token.project.id)?;
 

@@ -130,15 +130,12 @@ impl OpenStackProvider {
         }
 
         let current = resource.attachment.as_ref().map(|attachment| attachment.machine_id.clone());
-        let changing = match (current, &desired.attached_to) {
+        let (machine_id, failure) = match (current, &desired.attached_to) {
             (Some(current), target) if target.as_ref() != Some(&current) => {
-                self.detach_volume(&resource, &current).await.map_err(retryable)?;
-                current
+                let failure = self.detach_volume(&resource, &current).await.map_err(retryable)?;
+                (current, failure)
             }
-            (None, Some(target)) => {
-                self.attach_volume(&resource, target).await?;
-                target.clone()
-            }
+            (None, Some(target)) => (target.clone(), self.attach_volume(&resource, target).await?),
             _ => {
                 if spec.id.is_some() && desired.size_bytes > resource.size_bytes {
                     let body = json!({"os-extend": {"new_size": to_gib(desired.size_bytes)}});
@@ -147,7 +144,13 @@ impl OpenStackProvider {
                 return Ok(resource);
             }
         };
-        resource.attachment = Some(VolumeAttachment { machine_id: changing, device_path: None });
+
+        resource.attachment = Some(VolumeAttachment { machine_id, device_path: None });
+        // The controllers report the message of a volume that is not ready.
+        if let Some(message) = failure {
+            resource.state = ResourceState::Pending;
+            resource.message = message;
+        }
         Ok(resource)
     }
 
@@ -262,16 +265,28 @@ impl OpenStackProvider {
         Ok(Some(resource))
     }
 
-    async fn attach_volume(&self, volume: &CloudResource, machine_id: &str) -> Result<(), CloudError> {
+    /// Starts an attachment, and returns the [`Self::last_failure`] of an earlier one.
+    async fn attach_volume(
+        &self,
+        volume: &CloudResource,
+        machine_id: &str,
+    ) -> Result<Option<String>, CloudError> {
         if self.find_machine(volume.cluster, machine_id).await?.is_none() {
             return Err(CloudError::no_machine(machine_id));
         }
+        let failure = self.last_failure(machine_id, "attach_volume").await;
         let request =
             SERVERS.request(Method::POST, "attach a volume to", &[machine_id, "os-volume_attachments"]);
-        self.send(request.body(json!({"volumeAttachment": {"volumeId": volume.id}}))).await.map(drop)
+        self.send(request.body(json!({"volumeAttachment": {"volumeId": volume.id}}))).await?;
+        Ok(failure)
     }
 
-    async fn detach_volume(&self, volume: &CloudResource, machine_id: &str) -> Result<(), CloudError> {
+    /// Starts a detachment, and returns the [`Self::last_failure`] of an earlier one.
+    async fn detach_volume(
+        &self,
+        volume: &CloudResource,
+        machine_id: &str,
+    ) -> Result<Option<String>, CloudError> {
         if self.find_machine(volume.cluster, machine_id).await?.is_none() {
             return Err(CloudError::Unavailable(format!(
                 "volume {} is attached to {machine_id:?}, which is not a machine of the cluster; detach it there, or \
@@ -279,8 +294,29 @@ impl OpenStackProvider {
                 volume.id
             )));
         }
+        let failure = self.last_failure(machine_id, "detach_volume").await;
         let path = [machine_id, "os-volume_attachments", &volume.id];
-        self.send(SERVERS.request(Method::DELETE, "detach a volume from", &path)).await.map(drop)
+        self.send(SERVERS.request(Method::DELETE, "detach a volume from", &path)).await?;
+        Ok(failure)
+    }
+
+    /// Returns a message for the tenant if the server's newest action of this kind has failed.
+    ///
+    /// Nova accepts an attachment or a detachment before it tries it. After a failure, the volume has its old status, and
+    /// only the server's list of actions shows what has happened. A list that cannot be read delays nothing.
+    async fn last_failure(&self, machine_id: &str, action: &str) -> Option<String> {
+        let request =
+            SERVERS.request(Method::GET, "list the actions of", &[machine_id, "os-instance-actions"]);
+        let response = self.send(request).await.ok()?;
+        let newest = response["instanceActions"].as_array()?.iter().find(|item| item["action"] == action)?;
+
+        newest["message"].is_string().then(|| {
+            format!(
+                "the last {action} of server {machine_id} has failed in Nova; if this repeats, replace the machine, or \
+                 ask the OpenStack administrator to look up the request {}",
+                shorten(newest["request_id"].as_str().unwrap_or_default())
+            )
+        })
     }
 
     pub(crate) async fn list_storage(

@@ -96,6 +96,13 @@ pub async fn credentials(openstack: &OpenStack) -> Result<()> {
         "was deleted",
     );
 
+    // No part of a secret remains when a long error that quotes it is shortened.
+    let quoted = own_project.credential(&MEMBER_ROLES).await?;
+    let error = json!({"error": {"message": format!("{}{}", "x".repeat(280), quoted.secret)}});
+    openstack.proxy.inject("POST /identity", InjectedFault::Respond(400, error), 1);
+    let result = provider.with_credential(&quoted).list_machines(cluster).await;
+    assert_fails(result, "CloudUnreachable", "x[redacted] (HTTP 400)");
+
     // The token goes neither to the target of a redirect, nor to that of a link.
     openstack.proxy.take_exchanges();
     openstack.proxy.inject("GET /compute", InjectedFault::Respond(307, Value::Null), 1);
@@ -274,5 +281,18 @@ pub async fn stuck_resources(openstack: &OpenStack) -> Result<()> {
 
     openstack.admin.set_volume_status(&data.id, "available").await?;
     assert_eq!(settle(cloud, &attached).await?.id, data.id);
+
+    // Nova accepts each attachment of a volume with this name, and then fails to connect it.
+    let unreachable = resource(cluster, "unreachable", volume(1, Some(&machine.id)));
+    let reported = until(
+        async || Ok(cloud.ensure_resource(&unreachable).await?),
+        |found| found.message.contains("the last attach_volume") && found.message.contains("request req-"),
+    );
+    let reported = reported.await?;
+    assert_eq!(reported.state, ResourceState::Pending);
+    let path = format!("volumev3/volumes/{}", reported.id);
+    let rename = json!({"volume": {"name": "repaired"}});
+    provider.project.call("PUT", &path, rename).await?;
+    assert_eq!(settle(cloud, &unreachable).await?.message, "");
     provider.clean_up().await
 }
