@@ -26,13 +26,16 @@ pub fn build() -> Result<PathBuf> {
     Ok(image)
 }
 
-/// Runs the test that boots the image. The image is built only if it is missing or older than its sources.
+/// Returns the path of the image, which is built only if it is missing or older than its sources.
+pub fn build_if_outdated() -> Result<PathBuf> {
+    let image = target_dir()?.join(IMAGE);
+    if is_current(&image)? { Ok(image) } else { build() }
+}
+
+/// Runs the test that boots the image for the AWS provider.
 pub fn test_boot() -> Result<()> {
     let target = target_dir()?;
-    let mut image = target.join(IMAGE);
-    if !is_current(&image)? {
-        image = build()?;
-    }
+    let image = build_if_outdated()?;
 
     nextest::install(&target)?;
     packages::install_for_nodes()?;

@@ -114,7 +114,7 @@ pub fn install_for_cluster_api() -> Result<()> {
 }
 
 pub fn install_for_openstack() -> Result<()> {
-    install(&[NODE, &[KUBECTL, ("/usr/bin/mmdebstrap", "mmdebstrap")]].concat())
+    install(&[NODE, &[KUBECTL, ("/usr/bin/mmdebstrap", "mmdebstrap"), ("/usr/bin/curl", "curl")]].concat())
 }
 
 pub fn install_for_clients() -> Result<()> {

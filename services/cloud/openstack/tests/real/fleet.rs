@@ -18,7 +18,7 @@ use crate::support::proxy::InjectedFault;
 use crate::support::{self, TIMEOUT, until};
 
 /// A running provider. It is killed without a graceful shutdown when dropped.
-struct ProviderProcess(Child);
+pub struct ProviderProcess(Child);
 
 impl Drop for ProviderProcess {
     fn drop(&mut self) {
@@ -27,7 +27,7 @@ impl Drop for ProviderProcess {
     }
 }
 
-fn start_provider(config: &Path) -> Result<ProviderProcess> {
+pub fn start_provider(config: &Path) -> Result<ProviderProcess> {
     let mut command =
         command_with_death_signal(env!("CARGO_BIN_EXE_roadstead-cloud-openstack"), Signal::SIGKILL);
     command.arg("--config").arg(config).stdin(Stdio::null()).stdout(Stdio::piped());

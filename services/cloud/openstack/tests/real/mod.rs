@@ -1,12 +1,13 @@
-//! Tests the provider against OpenStack's real services, with fake drivers. `cargo xtask test-openstack` runs this.
+//! Tests the provider against OpenStack's real services. `cargo xtask test-openstack` runs this.
 //!
-//! Each scenario has a project of its own, and ends by checking that the project is empty.
+//! `guest` boots a real machine. The other scenarios use fake drivers, and share one installation. Each scenario has a project of its own, and ends by checking that the project is empty.
 
 mod failures;
 mod fleet;
+mod guest;
 mod settings;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
@@ -27,26 +28,29 @@ use crate::support::{self, installation, until};
 #[test]
 #[ignore = "needs root and OpenStack's packages; run `cargo xtask test-openstack`"]
 fn provider_works_with_the_real_services() -> Result<()> {
+    with_openstack(None, run_scenarios)
+}
+
+/// Runs the current test in namespaces of its own, with the services. With `image`, servers really boot.
+fn with_openstack(image: Option<&Path>, test: impl AsyncFnOnce(&OpenStack) -> Result<()>) -> Result<()> {
     let setup = "ip link set lo up && hostname localhost && ";
     if let Some(status) = dev_testkit::rerun_in_namespaces(&["--net", "--uts"], setup)? {
         ensure!(status.success(), "the test failed in its namespaces: {status}");
         return Ok(());
     }
-    installation::start()?;
+    installation::start(image)?;
     base_net::tls::install_crypto_provider();
-    tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()?
-        .block_on(run_scenarios())
+
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    runtime.block_on(async {
+        let admin = Project::sign_in("admin").await?;
+        let external_network_id =
+            text(&admin.get("network/networks?router:external=true").await?["networks"][0]["id"]);
+        test(&OpenStack { admin, proxy: FaultProxy::start().await?, external_network_id }).await
+    })
 }
 
-async fn run_scenarios() -> Result<()> {
-    let admin = Project::sign_in("admin").await?;
-    let external_network_id =
-        text(&admin.get("network/networks?router:external=true").await?["networks"][0]["id"]);
-    let openstack = &OpenStack { admin, proxy: FaultProxy::start().await?, external_network_id };
-
+async fn run_scenarios(openstack: &OpenStack) -> Result<()> {
     let scenarios = Scenarios::from_env();
     scenarios.run_async("recording", recording(openstack)).await;
     scenarios.run_async("operators_project", suite_passes(openstack, false)).await;

@@ -2,25 +2,25 @@
 
 It starts MariaDB and one process per service (`services.py`), creates the catalog, two zones, an image, flavors and an
 external network, and prints "ready". The databases are migrated once. Later starts copy them to /run.
+
+If the test has provided a disk image, servers really boot (`hypervisor.py`), and there is one zone and no Octavia.
 """
 
 import concurrent.futures
 import json
 import os
 import shutil
-import socket
-import subprocess
 import sys
-import time
 import urllib.request
 
 import pymysql
 
+import hypervisor
 import settings
+from processes import start, wait_for_port
 
 MIGRATED = "/var/lib/migrated"
 STATE = "/run/state"
-START_TIMEOUT_SECONDS = 1200
 
 MIGRATIONS = [
     ["neutron-db-manage --config-file /etc/neutron/neutron.conf upgrade heads"],
@@ -41,31 +41,18 @@ MIGRATIONS = [
 ]
 
 
-def log_file(name):
-    return open(f"/run/logs/{name}.log", "a")
-
-
 def run_all(commands):
     for command in commands:
         words = command.split()
-        subprocess.run(words, stdout=log_file(words[0]), stderr=subprocess.STDOUT, check=True)
-
-
-def wait_for_port(port, process):
-    deadline = time.monotonic() + START_TIMEOUT_SECONDS
-    while process.poll() is None and time.monotonic() < deadline:
-        try:
-            return socket.create_connection(("127.0.0.1", port)).close()
-        except OSError:
-            time.sleep(0.5)
-    sys.exit(f"{process.args} did not start")
+        if start(words[0], words).wait() != 0:
+            sys.exit(f"{command} failed")
 
 
 def start_database():
     options = "--user=root --skip-grant-tables --socket=/run/mysql.sock --innodb-log-file-size=8M"
     options += " --innodb-flush-log-at-trx-commit=0 --innodb-use-native-aio=0 --character-set-server=utf8mb3"
     command = ["mariadbd", "--no-defaults", f"--datadir={STATE}/mysql", *options.split()]
-    process = subprocess.Popen(command, stdout=log_file("mariadb"), stderr=subprocess.STDOUT)
+    process = start("mariadb", command)
     wait_for_port(3306, process)
     return process
 
@@ -129,22 +116,34 @@ def create_resources(admin):
         flavor = {"name": name, "id": f"flavor-{name}", "vcpus": vcpus, "ram": ram, "disk": disk}
         admin.call("nova", "/v2.1/flavors", {"flavor": flavor})
 
+    network = {"name": "public", "router:external": True}
+    if settings.BOOTS_GUESTS:
+        network.update({"provider:network_type": "flat", "provider:physical_network": "public"})
+    network = admin.call("neutron", "/v2.0/networks", {"network": network})
+    subnet = {"network_id": network["network"]["id"], "cidr": "203.0.113.0/24", "ip_version": 4, "enable_dhcp": False}
+    admin.call("neutron", "/v2.0/subnets", {"subnet": subnet})
+
+
+def create_empty_images(admin):
     for image in settings.IMAGES:
         properties = {"disk_format": "raw", "container_format": "bare", "visibility": "public"}
         admin.call("glance", "/v2/images", {"id": image, "name": "debian", **properties})
         admin.call("glance", f"/v2/images/{image}/file", bytes(4096), "PUT")
 
-    network = admin.call("neutron", "/v2.0/networks", {"network": {"name": "public", "router:external": True}})
-    subnet = {"network_id": network["network"]["id"], "cidr": "203.0.113.0/24", "ip_version": 4, "enable_dhcp": False}
-    admin.call("neutron", "/v2.0/subnets", {"subnet": subnet})
+
+def import_image():
+    """Runs the command of docs/operations/images.md."""
+    command = "openstack image create roadstead-node --public --disk-format raw --container-format bare --min-disk 8"
+    command += f" --property hw_firmware_type=bios --property os_distro=debian --file {settings.GUEST_IMAGE}"
+    command += f" --id {settings.IMAGES[0]} --os-interface internal"
+    for option, value in settings.ADMIN.items():
+        command += f" --os-{option.replace('_', '-')} {value}"
+    run_all([command])
 
 
 def start_services(names):
     program = os.path.join(os.path.dirname(__file__), "services.py")
-    processes = {
-        name: subprocess.Popen([sys.executable, program, name], stdout=log_file(name), stderr=subprocess.STDOUT)
-        for name in names
-    }
+    processes = {name: start(name, [sys.executable, program, name]) for name in names}
     for name, process in processes.items():
         wait_for_port(settings.PORTS[name], process)
 
@@ -158,7 +157,13 @@ def main():
 
     start_services(["keystone", "placement"])
     create_catalog(AdminClient())
-    start_services(["glance", "neutron", "nova", "cinder", "octavia"])
+    if settings.BOOTS_GUESTS:
+        hypervisor.start_daemons()
+        start_services(["glance", "nova", "cinder"])
+        import_image()
+    else:
+        start_services(["glance", "neutron", "nova", "cinder", "octavia"])
+        create_empty_images(AdminClient())
     create_resources(AdminClient())
     print("ready", flush=True)
 

@@ -14,12 +14,13 @@ NAME = sys.argv.pop()
 # With the default, these large programs collect garbage very often.
 gc.set_threshold(100_000)
 
-if NAME in ("nova", "cinder", "neutron"):
+if NAME in ("nova", "cinder", "neutron", "glance"):
     import eventlet
 
     eventlet.monkey_patch()
 
 import socketserver
+import subprocess
 import threading
 import time
 from wsgiref import simple_server
@@ -46,9 +47,11 @@ def placement():
 
 
 def glance():
+    import eventlet.wsgi
     from glance.common import wsgi_app
 
-    serve(wsgi_app.init_app())
+    # Clients upload an image in chunks, which the standard library's server cannot read.
+    eventlet.wsgi.server(eventlet.listen(("127.0.0.1", settings.PORTS[NAME])), wsgi_app.init_app())
 
 
 def neutron():
@@ -69,6 +72,7 @@ def neutron():
 
 
 def nova():
+    import os_vif
     from nova import config, context, objects
     from oslo_log import log
 
@@ -78,6 +82,7 @@ def nova():
 
     config.parse_args(sys.argv)
     log.setup(config.CONF, "nova")
+    os_vif.initialize()
 
     service.Service.create(binary="nova-conductor", topic="conductor").start()
     for zone in settings.ZONES:
@@ -85,8 +90,24 @@ def nova():
     host_mapping.discover_hosts(context.get_admin_context())
     service.Service.create(binary="nova-scheduler", topic="scheduler").start()
 
+    if settings.BOOTS_GUESTS:
+        service.WSGIService("metadata").start()
     service.WSGIService("osapi_compute").start()
     threading.Event().wait()
+
+
+def connect_loop_device(_driver, volume, _connector, devices={}):
+    """Gives a volume real storage, because LVM and iSCSI need features that not every kernel has."""
+    if volume.id not in devices:
+        path = f"/run/state/volume-{volume.id}"
+        with open(path, "w") as file:
+            file.truncate(volume.size << 30)
+        device = subprocess.check_output(["losetup", "--find", "--show", path], text=True).strip()
+
+        # The kernel removes a detached loop device when its last user exits.
+        devices[volume.id] = open(device)
+        subprocess.run(["losetup", "--detach", device], check=True)
+    return {"driver_volume_type": "local", "data": {"device_path": devices[volume.id].name}}
 
 
 def cinder():
@@ -106,6 +127,14 @@ def cinder():
     # The fake driver would write a root disk's image to a real device, and cannot expand a volume.
     fake_driver.FakeLoggingVolumeDriver.clone_image = lambda *_args, **_options: (None, True)
     fake_driver.FakeLoggingVolumeDriver.extend_volume = lambda *_args: None
+    connect = connect_loop_device if settings.BOOTS_GUESTS else fake_driver.FakeLoggingVolumeDriver.initialize_connection
+
+    def initialize_connection(driver, volume, connector):
+        if volume.display_name == "unreachable":
+            raise OSError("injected fault")
+        return connect(driver, volume, connector)
+
+    fake_driver.FakeLoggingVolumeDriver.initialize_connection = initialize_connection
 
     service.Service.create(binary="cinder-scheduler").start()
     for zone in settings.ZONES:

@@ -2,9 +2,15 @@
 
 import os
 
+# The test puts a disk image here if its servers must really boot.
+GUEST_IMAGE = "/run/guest.raw"
+BOOTS_GUESTS = os.path.exists(GUEST_IMAGE)
+EXTERNAL_BRIDGE = "br-public"
+EXTERNAL_GATEWAY = "203.0.113.1"
+
 PASSWORD = "test-password"
 REGION = "RegionOne"
-ZONES = ["zone-a", "zone-b"]
+ZONES = ["zone-a"] if BOOTS_GUESTS else ["zone-a", "zone-b"]
 IMAGES = ["11111111-1111-4111-8111-111111111111", "22222222-2222-4222-8222-222222222222"]
 PORTS = {
     "keystone": 5000, "placement": 8778, "glance": 9292, "neutron": 9696, "nova": 8774, "cinder": 8776, "octavia": 9876,
@@ -19,7 +25,7 @@ CATALOG = [
     ("neutron", "network", ""),
     ("nova", "compute", "/v2.1"),
     ("cinder", "volumev3", "/v3/$(project_id)s"),
-    ("octavia", "load-balancer", ""),
+    *([] if BOOTS_GUESTS else [("octavia", "load-balancer", "")]),
 ]
 
 # Pages are small, so that the tests need several.
@@ -120,9 +126,56 @@ FILES = {
 }
 
 
+def privsep(service):
+    """The daemons run as root, so their privileged helpers need no sudo."""
+    return {"helper_command": f"privsep-helper --config-file /etc/{service}/{service}.conf"}
+
+
+# The options that replace those above when servers really boot.
+GUEST_FILES = {
+    "neutron/neutron.conf": {
+        "DEFAULT": {
+            "transport_url": "rabbit://guest:guest@127.0.0.1", "host": "host-zone-a", "bind_host": "127.0.0.1",
+            "api_workers": 1, "rpc_workers": 1, "rpc_state_report_workers": 0, "agent_down_time": 86400,
+            "dhcp_agent_notification": True, "router_auto_schedule": True, "network_auto_schedule": True,
+            "notify_nova_on_port_status_changes": True, "notify_nova_on_port_data_changes": True,
+            "interface_driver": "linuxbridge", "nova_metadata_host": "127.0.0.1", "metadata_workers": 0,
+            "metadata_proxy_shared_secret": PASSWORD, "rpc_response_timeout": 60,
+        },
+        "agent": {"root_helper": "env", "report_interval": 600},
+        "privsep": privsep("neutron"),
+        "experimental": {"linuxbridge": True},
+        "ml2": {"type_drivers": "local,flat", "mechanism_drivers": "linuxbridge"},
+        "linux_bridge": {"bridge_mappings": f"public:{EXTERNAL_BRIDGE}"},
+        "vxlan": {"enable_vxlan": False},
+        "securitygroup": {"firewall_driver": "iptables"},
+        "nova": {**ADMIN, "endpoint_type": "internal"},
+    },
+    "nova/nova.conf": {
+        "DEFAULT": {
+            "compute_driver": "libvirt.LibvirtDriver", "host": "host-zone-a", "instances_path": "/run/state",
+            "metadata_listen": "127.0.0.1", "initial_disk_allocation_ratio": 10,
+        },
+        # Emulated vector and AES instructions are slower than plain ones, so the CPU has none.
+        "libvirt": {
+            "virt_type": "qemu", "cpu_mode": "custom", "cpu_models": "qemu64", "cpu_model_extra_flags": "rdrand",
+            "disk_cachemodes": "file=unsafe,block=writeback", "wait_soft_reboot_seconds": 600,
+        },
+        "workarounds": {"skip_cpu_compare_at_startup": True},
+        "neutron": {"service_metadata_proxy": True, "metadata_proxy_shared_secret": PASSWORD},
+        **{name: privsep("nova") for name in ("nova_sys_admin", "privsep_osbrick", "vif_plug_linux_bridge_privileged")},
+    },
+}
+
+
 def write_files():
     # The packages are only unpacked, so their scripts have not created these.
-    texts = {"passwd": "root:x:0:0::/root:/bin/sh\n", "group": "root:x:0:\n", "hosts": "127.0.0.1 localhost\n"}
+    texts = {
+        "passwd": "root:x:0:0::/root:/bin/sh\nnobody:x:65534:65534::/:/bin/false\nlibvirt-qemu:x:64055:64055::/:/bin/false\n",
+        "group": "root:x:0:\nnogroup:x:65534:\ndip:x:30:\nlibvirt-qemu:x:64055:\n",
+        "hosts": "127.0.0.1 localhost\n",
+        "iscsi/initiatorname.iscsi": "InitiatorName=iqn.2027-01.test:host\n",
+    }
     with open("/usr/share/glance-common/glance-api-paste.ini") as file:
         texts["glance/glance-api-paste.ini"] = file.read()
 
@@ -130,7 +183,7 @@ def write_files():
         service = os.path.dirname(path)
         os.makedirs(f"/run/locks/{service}", exist_ok=True)
         sections = common(service)
-        for section, options in specific.items():
+        for section, options in [*specific.items(), *(GUEST_FILES.get(path, {}).items() if BOOTS_GUESTS else [])]:
             sections.setdefault(section, {}).update(options)
         texts[path] = "".join(
             f"[{section}]\n" + "".join(f"{key} = {value}\n" for key, value in options.items())

@@ -36,6 +36,8 @@ pub struct Project {
     pub id: String,
     user_id: String,
     token: String,
+    /// The types of the services in the catalog.
+    services: Vec<String>,
     http: reqwest::Client,
 }
 
@@ -57,7 +59,9 @@ impl Project {
 
         let token = response.headers()["X-Subject-Token"].to_str()?.to_owned();
         let body: Value = response.json().await?;
+        let catalog = body["token"]["catalog"].as_array().context("the token has no catalog")?;
         Ok(Project {
+            services: catalog.iter().map(|service| text(&service["type"])).collect(),
             id: text(&body["token"]["project"]["id"]),
             user_id: text(&body["token"]["user"]["id"]),
             token,
@@ -159,7 +163,8 @@ impl Project {
     /// Returns the project's resources by their kind, without the default security group.
     pub async fn resources(&self) -> Result<Vec<(&'static str, Value)>> {
         let mut resources = Vec::new();
-        for (path, key) in LISTINGS {
+        let has_service = |path: &str| self.services.iter().any(|service| path.starts_with(service));
+        for (path, key) in LISTINGS.into_iter().filter(|(path, _)| has_service(path)) {
             let items = self.list(path, key).await?;
             resources
                 .extend(items.into_iter().filter(|item| item["name"] != "default").map(|item| (key, item)));
