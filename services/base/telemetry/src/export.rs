@@ -4,8 +4,7 @@
 //! when it is full. A dedicated thread sends them, so request handlers never wait. `HealthLoggingExporter`
 //! logs once when the collector fails and once when it recovers.
 //!
-//! Not here: metrics, which are scraped as text ([`crate::encode`]), and logs, which are written to standard
-//! error.
+//! Not here: metrics, which are scraped as text, and logs, which are written to standard error.
 
 use std::sync::Mutex;
 use std::time::Duration;

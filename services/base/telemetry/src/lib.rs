@@ -1,10 +1,10 @@
-//! Logging to standard error, optional trace export to an OpenTelemetry collector, and metrics encoding.
+//! Logging to standard error, and optional trace export to an OpenTelemetry collector.
 //!
 //! `main` calls [`init`] once. Spans carry `tenant` and `request_id`. A tenant is always identified by its
 //! ID, never by a user-chosen name (`docs/architecture.md`). The `trace` module links a request's span to its
 //! caller's trace, and `rate_limit` limits each tenant's log output.
 //!
-//! Not here: metric definitions. Each plane registers its own in a [`Registry`] that is passed to it.
+//! Not here: metrics. `base-admin` serves those of a process, and `tenant-apiserver` those of a cluster.
 
 mod export;
 mod lazy_span;
@@ -14,7 +14,6 @@ mod trace;
 pub use lazy_span::{LazySpan, current_span};
 use opentelemetry::trace::TracerProvider as _;
 use opentelemetry_sdk::trace::SdkTracerProvider;
-pub use prometheus_client::registry::Registry;
 pub use trace::{CallerTrust, continue_trace, record_response};
 use tracing::Subscriber;
 use tracing_subscriber::layer::SubscriberExt;
@@ -139,16 +138,3 @@ where
         TelemetryGuard { provider },
     ))
 }
-
-/// Encodes a registry's metrics in the text format that Prometheus scrapes.
-pub fn encode(registry: &Registry) -> String {
-    let mut text = String::new();
-    // Writing to a String fails only if a metric's own Display does.
-    if prometheus_client::encoding::text::encode(&mut text, registry).is_err() {
-        tracing::error!("failed to encode a metric");
-    }
-    text
-}
-
-/// The content type of the output of [`encode`].
-pub const METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
