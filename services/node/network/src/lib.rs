@@ -1,10 +1,11 @@
 //! Linux networking and cgroup setup for a node: namespaces, links, routes and CNI.
 //!
 //! [`host`] is for a machine that runs several nodes (`roadstead up`). It creates a bridge and one network
-//! namespace per node, and [`isolation`] separates their clusters. [`launch`] starts a node's process in its namespace, and [`node`] holds the first
-//! setup steps of that process. [`cni`] configures the plug-ins that connect pods, and [`underlay`] connects
-//! the pod networks of different nodes. The resources of local nodes have a [`RunId`] in their names, so two
-//! runs on one machine never interfere, and the next start can clean up after a killed run.
+//! namespace per node, and [`isolation`] separates their clusters. [`launch`] builds the command that starts
+//! a node's process in its namespace, and [`node`] holds the first setup steps of that process. [`cni`]
+//! configures the plug-ins that connect pods, and [`underlay`] connects the pod networks of different nodes.
+//! The resources of local nodes have a [`RunId`] in their names, so two runs on one machine never interfere,
+//! and the next start can clean up after a killed run.
 //!
 //! All changes but WireGuard's configuration are made with `ip`, `nft`, `nsenter` and `unshare`. Changes are rare, and an administrator can
 //! repeat each one by hand as a single command. Links, addresses, routes and neighbors are read through

@@ -4,10 +4,12 @@ mod isolation;
 mod pods;
 mod relay;
 
+use std::process::Stdio;
 use std::time::Duration;
 
 use node_network::host::{DEFAULT_RANGE, HostNetwork};
-use node_network::{RunId, launch, run};
+use node_network::{RunId, launch, run, search_path};
+use tokio::process::Command;
 
 #[tokio::test]
 async fn node_namespaces_reach_each_other_and_are_cleaned_up() {
@@ -28,14 +30,21 @@ async fn node_namespaces_reach_each_other_and_are_cleaned_up() {
     );
     std::fs::write(&script, text).unwrap();
     std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-    let log = data.path().join("log");
-    let config = |_: &_| Ok(data.path().join("config.yaml"));
-    let mut first = launch::spawn_node(&host, 0, &script, &log, config).await.unwrap();
+    let first = host.add_node(0).await.unwrap();
+    let (program, arguments) = launch::command_line(&first, &script, &data.path().join("config.yaml"));
+    let mut child = Command::new(program)
+        .args(arguments)
+        .env("PATH", search_path())
+        .stdin(Stdio::piped())
+        .spawn()
+        .unwrap();
+    // `Child::wait` would close standard input, which ends the node.
+    let stdin = child.stdin.take();
     let second = host.add_node(1).await.unwrap();
     assert_eq!(host.node_numbers(), [0_u8, 1]);
 
     let from = second.netns.clone();
-    let to = first.network.address.to_string();
+    let to = first.address.to_string();
     run("nsenter", &[&format!("--net=/run/netns/{from}"), "ping", "-c1", "-W2", &to], None)
         .await
         .map(drop)
@@ -53,11 +62,11 @@ async fn node_namespaces_reach_each_other_and_are_cleaned_up() {
     assert!(output.contains(&to), "{output}");
     assert!(output.contains("node run --config"), "{output}");
     assert!(!std::path::Path::new("/mnt/hidden").exists(), "the node's mounts reached the machine");
-    let waited = tokio::time::timeout(Duration::from_millis(300), first.wait()).await;
+    let waited = tokio::time::timeout(Duration::from_millis(300), child.wait()).await;
     assert!(waited.is_err(), "the node exited unexpectedly");
 
     // Simulate a killed run: the node is not stopped, so the next start must clean it up.
-    drop(first);
+    drop(stdin);
     let recreated = HostNetwork::create(&run_id, DEFAULT_RANGE.parse().unwrap()).await.unwrap();
     assert_eq!(recreated.gateway(), host.gateway());
     let namespaces = run("ip", &["netns", "list"], None).await.unwrap();
