@@ -190,9 +190,6 @@ impl FieldPath {
         let noun = if max == 1 { "item" } else { "items" };
         self.error(FieldErrorKind::TooMany, Value::from(actual), format!("must have at most {max} {noun}"))
     }
-    pub fn wrong_type(&self, value: impl Into<Value>, detail: impl Into<String>) -> FieldError {
-        self.error(FieldErrorKind::TypeInvalid, value.into(), detail)
-    }
     pub fn internal(&self, detail: impl Into<String>) -> FieldError {
         self.error(FieldErrorKind::Internal, Value::Null, detail)
     }

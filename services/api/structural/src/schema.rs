@@ -168,9 +168,6 @@ impl SchemaNode {
     pub fn is_int_or_string(&self) -> bool {
         self.int_or_string
     }
-    pub fn is_nullable(&self) -> bool {
-        self.nullable
-    }
     pub fn default_value(&self) -> Option<&Value> {
         self.default.as_ref()
     }
@@ -181,9 +178,6 @@ impl SchemaNode {
     /// Returns the `format` of a string or number. Empty if not set.
     pub fn format(&self) -> &str {
         &self.format
-    }
-    pub fn description(&self) -> &str {
-        &self.description
     }
 
     // Traversal.

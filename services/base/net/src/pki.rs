@@ -189,45 +189,6 @@ impl Ca {
         self.finish_pem(&cert, profile)
     }
 
-    /// Returns true if `issued` comes from this CA, matches `profile` and is valid for at least `remaining`
-    /// more.
-    pub fn has_issued(
-        &self,
-        issued: &CertificateAndKey,
-        profile: &CertificateProfile,
-        remaining: Duration,
-    ) -> bool {
-        self.matches_profile(issued, profile, remaining).unwrap_or(false)
-    }
-
-    /// Implements `has_issued`. Returns `None` if the certificate or key cannot be parsed.
-    fn matches_profile(
-        &self,
-        issued: &CertificateAndKey,
-        profile: &CertificateProfile,
-        remaining: Duration,
-    ) -> Option<bool> {
-        let der = CertificateDer::from_pem_slice(issued.cert_pem.as_bytes()).ok()?;
-        let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
-        let key = KeyPair::from_pem(&issued.key_pem).ok()?;
-        // Issue a reference certificate, so that both can be compared in the same encoding.
-        let reference =
-            certificate_params(profile, SystemTime::now()).ok()?.signed_by(&key, &self.issuer).ok()?;
-        let (_, reference) = x509_parser::parse_x509_certificate(reference.der()).ok()?;
-        let min_expiry = std::time::SystemTime::now().checked_add(remaining)?;
-        let extensions = |item: &x509_parser::certificate::X509Certificate<'_>| -> Vec<(String, Vec<u8>)> {
-            item.extensions().iter().map(|item| (item.oid.to_id_string(), item.value.to_vec())).collect()
-        };
-        Some(
-            certificate.issuer().as_raw() == reference.issuer().as_raw()
-                && certificate.public_key().raw == reference.public_key().raw
-                && certificate.subject().as_raw() == reference.subject().as_raw()
-                // The extensions hold the alternative names, the usages and the signing key's identifier.
-                && extensions(&certificate) == extensions(&reference)
-                && expires_at(&issued.cert_pem)? >= min_expiry,
-        )
-    }
-
     /// Issues a certificate for the key in a PEM CSR, after verifying the CSR's signature. The subject and
     /// names come from `profile`, not from the CSR, because the approver decides on them.
     pub fn sign_csr(&self, csr_pem: &str, profile: &CertificateProfile) -> Result<String, PkiError> {

@@ -6,8 +6,7 @@ use tonic::{Code, Status};
 /// The metadata that distinguishes the errors that share a gRPC code.
 const REASON_KEY: &str = "roadstead-reason";
 
-/// An error from a [`crate::CloudProvider`] call. Use [`CloudError::is_retryable`] to decide whether to
-/// retry.
+/// An error from a [`crate::CloudProvider`] call.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CloudError {
     /// The request can never succeed and must be changed.
@@ -55,17 +54,6 @@ impl CloudError {
             | CloudError::Denied(message)
             | CloudError::Unsupported(message)
             | CloudError::Unavailable(message) => message,
-        }
-    }
-    /// Returns true if repeating the same request can succeed.
-    pub fn is_retryable(&self) -> bool {
-        match self {
-            CloudError::Exhausted(_)
-            | CloudError::NoCapacity(_)
-            | CloudError::Throttled(_)
-            | CloudError::Denied(_)
-            | CloudError::Unavailable(_) => true,
-            CloudError::Invalid(_) | CloudError::TokenUsed(_) | CloudError::Unsupported(_) => false,
         }
     }
     /// Returns true if the failed call certainly created nothing. After [`CloudError::Unavailable`], the

@@ -50,12 +50,9 @@ struct FakeState {
     machines: BTreeMap<String, Machine>,
     balancers: BTreeMap<String, (LoadBalancerSpec, CloudLoadBalancer)>,
     created_count: u32,
-    /// The machine's ID for each reboot that took effect.
-    reboots: Vec<String>,
     resources: BTreeMap<String, CloudResource>,
     /// See [`FakeProvider::with_all_features`].
     has_all_features: bool,
-    quota: Option<usize>,
     boots_slowly: bool,
     /// The state of the generator of random faults. See [`FakeProvider::fail_randomly`].
     random_state: Option<u64>,
@@ -145,10 +142,6 @@ impl FakeProvider {
             machine.interrupted = true;
         }
     }
-    /// Sets the maximum number of machines.
-    pub fn set_quota(&self, max: Option<usize>) {
-        self.state.lock().quota = max;
-    }
     /// Makes new machines stay pending until [`FakeProvider::set_machine`] is called.
     pub fn boot_slowly(&self, slowly: bool) {
         self.state.lock().boots_slowly = slowly;
@@ -174,10 +167,6 @@ impl FakeProvider {
     }
     pub fn count(&self, call: ProviderCall) -> usize {
         self.state.lock().calls.iter().filter(|(recorded, _)| *recorded == call).count()
-    }
-    /// Returns how often the machine `id` has been rebooted.
-    pub fn reboots(&self, id: &str) -> usize {
-        self.state.lock().reboots.iter().filter(|rebooted| *rebooted == id).count()
     }
     pub fn machines(&self) -> Vec<Machine> {
         self.state.lock().machines.values().cloned().collect()
@@ -207,10 +196,6 @@ impl FakeProvider {
     /// Simulates the external deletion of a machine.
     pub fn remove_machine_externally(&self, id: &str) {
         self.state.lock().machines.remove(id);
-    }
-    /// Simulates the external deletion of a load balancer.
-    pub fn remove_balancer_externally(&self, id: &str) {
-        self.state.lock().balancers.remove(id);
     }
 
     async fn run_call<T>(
@@ -332,9 +317,6 @@ impl CloudProvider for FakeProvider {
             if state.full_zones.contains(&spec.options.zone) {
                 return Err(CloudError::NoCapacity(format!("zone {} is full", spec.options.zone)));
             }
-            if state.quota.is_some_and(|max| state.machines.len() >= max) {
-                return Err(CloudError::Exhausted("the machine quota is reached".to_owned()));
-            }
 
             state.created_count += 1;
             let id = format!("m-{:04}", state.created_count);
@@ -392,7 +374,6 @@ impl CloudProvider for FakeProvider {
             if !state.machines.get(id).is_some_and(is_running) {
                 return Err(CloudError::no_running_machine(id));
             }
-            state.reboots.push(id.to_owned());
             Ok(())
         })
         .await

@@ -1,11 +1,7 @@
-//! Endpoints for sessions, members and invitations.
+//! Endpoints for sessions and members.
 
 use base_ids::{Slug, UserId};
-use fleet_model::{
-    AcceptInvitation, ChangePassword, CreateMember, CreateSession, Identity, Member, Role, SecretString,
-    Session, UpdateMember,
-};
-use reqwest::Method;
+use fleet_model::{CreateMember, CreateSession, Identity, Member, Role, SecretString, Session, UpdateMember};
 
 use crate::{ClientError, ManagerClient};
 
@@ -19,25 +15,12 @@ impl ManagerClient {
         ManagerClient::new(server, ca_pem, "")?.post("/api/v1/sessions", Some(&request)).await
     }
 
-    /// Accepts an invitation and signs in.
-    pub async fn accept_invitation(
-        server: &str,
-        ca_pem: &str,
-        request: &AcceptInvitation,
-    ) -> Result<Session> {
-        ManagerClient::new(server, ca_pem, "")?.post("/api/v1/invitations/accept", Some(request)).await
-    }
-
     /// Returns the caller's identity and roles.
     pub async fn identity(&self) -> Result<Identity> {
         self.get("/api/v1/session").await
     }
     pub async fn sign_out(&self) -> Result<()> {
         self.delete("/api/v1/session").await
-    }
-    /// Changes the password and ends the user's other sessions.
-    pub async fn change_password(&self, request: &ChangePassword) -> Result<()> {
-        self.request(Method::PUT, "/api/v1/session/password", Some(request)).await.map(drop)
     }
 
     pub async fn members(&self, org: &Slug) -> Result<Vec<Member>> {

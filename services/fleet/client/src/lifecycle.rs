@@ -29,10 +29,6 @@ impl ManagerClient {
     pub async fn defaults(&self, org: &Slug) -> Result<Defaults> {
         self.get(&format!("/api/v1/organizations/{org}/defaults")).await
     }
-    /// Returns the operations outside of clusters that the caller may use.
-    pub async fn organization_permissions(&self, org: &Slug) -> Result<Permissions> {
-        self.get(&format!("/api/v1/organizations/{org}/permissions")).await
-    }
     /// Returns the operations on a cluster that the caller may use.
     pub async fn cluster_permissions(
         &self,

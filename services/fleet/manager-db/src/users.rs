@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use base_clock::Timestamp;
 use base_ids::UserId;
-use fleet_model::{EmailAddress, Organization, Role, User};
+use fleet_model::{EmailAddress, User};
 
-use super::{DbError, DbRow, FromDbRow, ManagerDb, from_row, sql};
+use super::{DbError, ManagerDb, from_row, sql};
 
 /// A user with the data needed for signing in.
 #[derive(Debug, Clone)]
@@ -39,16 +39,6 @@ from_row!(SessionRow {
     created_at: "created_ms",
     expires_at: "expires_ms",
 });
-
-/// An organization and a user's role in it.
-struct MembershipRow(Organization, Role);
-
-impl FromDbRow for MembershipRow {
-    fn read(row: &DbRow) -> Result<MembershipRow, sqlx::Error> {
-        let role = row.get("role")?;
-        Ok(MembershipRow(Organization::read(row)?, role))
-    }
-}
 
 /// Time for which an expired token is still listed, so that users can find out why a program stopped working.
 const EXPIRED_TOKEN_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -122,19 +112,6 @@ impl ManagerDb {
             .await?;
         tx.commit().await?;
         Ok(changed > 0)
-    }
-
-    /// Returns a user's organizations and roles, sorted by name.
-    pub async fn organizations_of(&self, id: UserId) -> Result<Vec<(Organization, Role)>, DbError> {
-        let rows: Vec<MembershipRow> = self
-            .all(
-                sql("SELECT o.id, o.name, o.created_ms, m.role
-                     FROM members m JOIN organizations o ON o.id = m.organization_id
-                     WHERE m.user_id = $1 AND m.invited = 0 ORDER BY o.name")
-                .bind(id),
-            )
-            .await?;
-        Ok(rows.into_iter().map(|MembershipRow(organization, role)| (organization, role)).collect())
     }
 
     pub async fn insert_session(

@@ -40,10 +40,6 @@ impl CriError {
     pub fn is_not_found(&self) -> bool {
         self.code == Code::NotFound
     }
-    /// Returns true if the runtime is too old to support this call.
-    pub fn is_unimplemented(&self) -> bool {
-        self.code == Code::Unimplemented
-    }
     /// Returns true if the runtime is unreachable, for example during a restart. The caller should retry
     /// soon.
     pub fn is_unavailable(&self) -> bool {

@@ -72,9 +72,8 @@ pub fn is_api_server_name(name: &str) -> bool {
 }
 
 impl ClusterPki {
-    /// The user in kubeadm's `admin.conf`. Its permissions come from the binding `kubeadm:cluster-admins`, so
+    /// The group in kubeadm's `admin.conf`. Its permissions come from the binding `kubeadm:cluster-admins`, so
     /// they can be revoked, unlike those of `system:masters`.
-    pub const ADMIN_USER: &'static str = "kubernetes-admin";
     pub const ADMIN_GROUP: &'static str = "kubeadm:cluster-admins";
 
     /// Generates three new P-256 keys. This takes a few milliseconds.
@@ -251,11 +250,6 @@ impl ClusterPki {
             ..CertificateProfile::default()
         };
         self.ca.issue_at(&profile, now)
-    }
-
-    /// Issues the client certificate for an admin kubeconfig.
-    pub fn admin_kubeconfig_cert(&self) -> Result<CertificateAndKey, PkiError> {
-        self.issue_client(ClusterPki::ADMIN_USER, &[ClusterPki::ADMIN_GROUP], YEAR)
     }
 
     /// Issues the client certificate that the API server presents to kubelets and aggregated API servers.
