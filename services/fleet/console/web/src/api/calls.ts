@@ -35,7 +35,6 @@ import type {
   Receipt,
   RecoveryStatus,
   RestoreCluster,
-  RestorePoints,
   RestorePreview,
   RestoreResult,
   Role,
@@ -185,7 +184,6 @@ async function requestRestore(at: string, how: "restore" | "undelete", body: unk
   return restored;
 }
 
-export const restorePoints = (o: string, c: string) => request<RestorePoints>(`${cluster(o, c)}/restore-points`);
 const preview = (o: string, c: string, how: "restore" | "undelete" | "fork", fields: Record<string, unknown>) => {
   const query = new URLSearchParams(Object.entries(fields).map(([name, value]) => [name, String(value)]));
   return request<RestorePreview>(`${cluster(o, c)}/${how}-preview?${query}`);
