@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use node_client::{ClientError, HttpProxy, ServerTarget};
 use node_network::Subnet;
-use node_network::underlay::{Ipv6Ranges, UnderlayError, UnderlayMode};
+use node_underlay::{Ipv6Ranges, UnderlayError, UnderlayMode};
 use serde::{Deserialize, Serialize};
 
 /// The file in the data directory where a joined node stores its [`NodeConfig`].

@@ -10,8 +10,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use node_client::ClientCredentials;
-use node_network::underlay::{RelaySettings, RelaySnapshot, RelayStatus};
 use node_proxy::HealthPorts;
+use node_underlay::{RelaySettings, RelaySnapshot, RelayStatus};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
     SendFlags, recvmsg, sendmsg,

@@ -139,7 +139,7 @@ fn render(config: &CniConfig) -> String {
             {
                 "type": "ptp",
                 "mtu": config.mtu,
-                // `underlay` masquerades with nftables, using one rule per node instead of one per pod.
+                // `node-underlay` masquerades with nftables, using one rule per node instead of one per pod.
                 "ipMasq": false,
                 "ipam": {
                     "type": "host-local",

@@ -3,15 +3,16 @@
 //! [`host`] is for a machine that runs several nodes (`roadstead up`). It creates a bridge and one network
 //! namespace per node, and [`isolation`] separates their clusters. [`launch`] builds the command that starts
 //! a node's process in its namespace, and [`node`] holds the first setup steps of that process. [`cni`]
-//! configures the plug-ins that connect pods, and [`underlay`] connects the pod networks of different nodes.
+//! configures the plug-ins that connect pods.
 //! The resources of local nodes have a [`RunId`] in their names, so two runs on one machine never interfere,
 //! and the next start can clean up after a killed run.
 //!
-//! All changes but WireGuard's configuration are made with `ip`, `nft`, `nsenter` and `unshare`. Changes are rare, and an administrator can
+//! All changes are made with `ip`, `nft`, `nsenter` and `unshare`. Changes are rare, and an administrator can
 //! repeat each one by hand as a single command. Links, addresses, routes and neighbors are read through
-//! netlink.
+//! [`netlink`].
 //!
-//! Not here: Services (`node-proxy`), starting containers (`node-runtime`), watching the API.
+//! Not here: traffic between nodes (`node-underlay`), Services (`node-proxy`), starting containers (`node-runtime`),
+//! watching the API.
 
 pub mod cgroups;
 pub mod cni;
@@ -21,13 +22,12 @@ pub mod host_ports;
 pub mod isolation;
 pub mod launch;
 mod net;
-mod netlink;
+pub mod netlink;
 pub mod nft;
 pub mod node;
 pub mod requirements;
 pub mod shares;
 pub mod stock_paths;
-pub mod underlay;
 
 pub use command::{CommandError, run, search_path};
 pub use net::{IpFamily, ParseSubnetError, Subnet};

@@ -23,7 +23,7 @@ use crate::{CommandError, Subnet};
 
 /// A network interface with its addresses.
 #[derive(Debug, Default)]
-pub(crate) struct NetworkLink {
+pub struct NetworkLink {
     pub index: u32,
     pub name: String,
     pub mtu: u32,
@@ -37,7 +37,7 @@ pub(crate) struct NetworkLink {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct LinkAddress {
+pub struct LinkAddress {
     pub local: IpAddr,
     pub subnet: Subnet,
     pub metric: Option<u32>,
@@ -46,7 +46,7 @@ pub(crate) struct LinkAddress {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct KernelRoute {
+pub struct KernelRoute {
     pub destination: Subnet,
     pub gateway: Option<IpAddr>,
     /// The index of the outgoing link.
@@ -76,7 +76,7 @@ impl NetworkLink {
 }
 
 /// Returns all links with their addresses, like `ip -details address show`.
-pub(crate) async fn links() -> Result<Vec<NetworkLink>, CommandError> {
+pub async fn links() -> Result<Vec<NetworkLink>, CommandError> {
     let mut links: Vec<NetworkLink> =
         dump(|handle| handle.link().get().execute()).await?.iter().map(parse_link).collect();
     for message in dump(|handle| handle.address().get().execute()).await? {
@@ -88,13 +88,13 @@ pub(crate) async fn links() -> Result<Vec<NetworkLink>, CommandError> {
 }
 
 /// Returns the IPv4 and IPv6 routes of `protocol` in all tables, except default routes.
-pub(crate) async fn routes(protocol: u8) -> Result<Vec<KernelRoute>, CommandError> {
+pub async fn routes(protocol: u8) -> Result<Vec<KernelRoute>, CommandError> {
     let messages = dump(|handle| handle.route().get(RouteMessage::default()).execute()).await?;
     Ok(messages.iter().filter_map(|message| parse_route(message, protocol)).collect())
 }
 
 /// Returns the permanent neighbor entries of the link with index `link`, from IP address to MAC address.
-pub(crate) async fn permanent_neighbors(link: u32) -> Result<BTreeMap<IpAddr, String>, CommandError> {
+pub async fn permanent_neighbors(link: u32) -> Result<BTreeMap<IpAddr, String>, CommandError> {
     let mut messages = dump(|handle| handle.neighbours().get().execute()).await?;
     messages.retain(|message| {
         message.header.ifindex == link && message.header.state == NeighbourState::Permanent
@@ -103,7 +103,7 @@ pub(crate) async fn permanent_neighbors(link: u32) -> Result<BTreeMap<IpAddr, St
 }
 
 /// Returns the forwarding database of the VXLAN device with index `link`, from MAC address to remote address.
-pub(crate) async fn vxlan_remotes(link: u32) -> Result<BTreeMap<String, IpAddr>, CommandError> {
+pub async fn vxlan_remotes(link: u32) -> Result<BTreeMap<String, IpAddr>, CommandError> {
     let messages =
         dump(|handle| handle.neighbours().get().set_address_family(AddressFamily::Bridge).execute()).await?;
     let entries = messages.iter().filter(|message| message.header.ifindex == link).filter_map(parse_neighbor);
@@ -111,7 +111,7 @@ pub(crate) async fn vxlan_remotes(link: u32) -> Result<BTreeMap<String, IpAddr>,
 }
 
 /// Formats a link-layer address as lowercase hexadecimal bytes separated by colons.
-pub(crate) fn format_mac(bytes: &[u8]) -> String {
+pub fn format_mac(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(":")
 }
 

@@ -131,7 +131,7 @@ pub fn prepare() -> BoxFuture<'static, Result<(), NodeNetworkError>> {
 }
 
 /// Enables IPv4 forwarding and the loose reverse path filter. Returns false if both were set already.
-pub(crate) fn enable_forwarding() -> Result<bool, NodeNetworkError> {
+pub fn enable_forwarding() -> Result<bool, NodeNetworkError> {
     let mut changed = false;
     for (key, value) in [("net/ipv4/ip_forward", "1"), ("net/ipv4/conf/all/rp_filter", "2")] {
         let path = format!("/proc/sys/{key}");

@@ -2,7 +2,7 @@
 //!
 //! A client gets a slot while it holds fewer slots than are free. The first client can take half of the pool,
 //! and the next one half of the rest. A fixed quota would either throttle a busy pod or let a few pods lock
-//! out all others. Clients are identified by IP address; `underlay` prevents pods from spoofing it.
+//! out all others. Clients are identified by IP address; `node-underlay` prevents pods from spoofing it.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -41,7 +41,7 @@ pub async fn ipv6_node_address(
     if config.node_ipv6.is_some() {
         return Ok(config.node_ipv6);
     }
-    let Some(ipv6_address) = node_network::underlay::ipv6_on_same_interface(address).await? else {
+    let Some(ipv6_address) = node_underlay::ipv6_on_same_interface(address).await? else {
         return Ok(None);
     };
     let api = Api::all(connector.client_as(KUBE_PROXY));

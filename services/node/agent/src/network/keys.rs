@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt;
-use node_network::underlay::{NodeKeys, PeerNode, PublicKey};
+use node_underlay::{NodeKeys, PeerNode, PublicKey};
 use serde_json::{Value, json};
 use tracing::warn;
 

@@ -23,10 +23,10 @@ use node_client::watch::WatchClients;
 use node_dataplane::{DataplaneConfig, DataplaneInputs, ServiceListeners};
 use node_network::CommandError;
 use node_network::host_ports::{self, HostPortRestorer};
-use node_network::underlay::{RelayControl, Underlay};
 use node_policy::PolicyEnforcer;
 use node_proxy::model::Protocol;
 use node_proxy::{LocalService, ProxyNodeConfig, ServiceProxy};
+use node_underlay::{RelayControl, Underlay};
 use tokio::sync::watch;
 use tracing::warn;
 

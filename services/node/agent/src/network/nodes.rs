@@ -14,7 +14,7 @@ use kube::{Api, ResourceExt};
 use node_client::watch::{ObjectEvent, run_watch};
 use node_network::Subnet;
 use node_network::cni::{self, CniConfig};
-use node_network::underlay::{NodeKeys, PeerNode, Peers, Underlay, UnderlayError};
+use node_underlay::{NodeKeys, PeerNode, Peers, Underlay, UnderlayError};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};

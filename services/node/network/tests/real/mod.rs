@@ -1,8 +1,6 @@
 //! Tests against the real kernel. Without root they print a notice and are skipped.
 
 mod isolation;
-mod pods;
-mod relay;
 
 use std::process::Stdio;
 use std::time::Duration;

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use super::kernel::{ForwardingState, PodRoute, mac_of};
 use super::wireguard::{self, WireGuardPeer, WireGuardPeers};
 use super::{PORT, PeerNode, Peers, TABLE, Underlay, UnderlayMode, VNI, relay};
-use crate::{IpFamily, Subnet, nft};
+use node_network::{IpFamily, Subnet, nft};
 
 /// The minimum link MTU that IPv6 requires (RFC 8200).
 const IPV6_MTU_MIN: u32 = 1280;
@@ -251,7 +251,7 @@ fn render_rules(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::underlay::Ipv6Ranges;
+    use crate::Ipv6Ranges;
 
     #[test]
     fn newer_node_cannot_claim_the_cidr_of_another_node() {

@@ -12,8 +12,8 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use tracing::warn;
 
 use super::{NodeKeys, PublicKey};
-use crate::netlink::NetworkLink;
-use crate::{CommandError, Subnet, run};
+use node_network::netlink::NetworkLink;
+use node_network::{CommandError, Subnet, run};
 
 /// The device and its UDP port. WireGuard's usual port is left to the tenant's own tunnels.
 pub(super) const DEVICE: &str = "roadstead-wg";

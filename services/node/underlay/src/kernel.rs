@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use sha2::{Digest, Sha256};
 
 use super::{DEVICE, PORT, UnderlayError, VNI, wireguard};
-use crate::netlink::{self, NetworkLink};
-use crate::{CommandError, Subnet, run};
+use node_network::netlink::{self, NetworkLink};
+use node_network::{CommandError, Subnet, run};
 
 /// The protocol number of our routes and the metric of our addresses. It identifies the entries left by a
 /// killed run, so that other software's entries are not touched. The number is from the unassigned range of

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use dev_netlab::{NetnsHost, TEST_TIMEOUT, is_available, wait_until};
 use node_network::cni::{self, CniConfig};
 use node_network::host_ports::HostPortRestorer;
-use node_network::underlay::{PeerNode, Peers, Underlay, UnderlayMode};
+use node_underlay::{PeerNode, Peers, Underlay, UnderlayMode};
 use serde_json::{Value, json};
 
 struct TestNode {

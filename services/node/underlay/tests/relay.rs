@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use dev_netlab::{NetnsHost, is_available, wait_until};
-use node_network::underlay::{NodeKeys, PeerNode, Peers, RelayControl, RelayServer, Underlay, UnderlayMode};
+use node_underlay::{NodeKeys, PeerNode, Peers, RelayControl, RelayServer, Underlay, UnderlayMode};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 

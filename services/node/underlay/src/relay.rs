@@ -481,7 +481,7 @@ impl RelayCore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::underlay::relay_control::RelayPeerSettings;
+    use crate::relay_control::RelayPeerSettings;
 
     const OWN_KEYS: NodeKeys = NodeKeys([1; 32]);
     const PEER_KEYS: NodeKeys = NodeKeys([2; 32]);

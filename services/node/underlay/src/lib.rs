@@ -8,6 +8,8 @@
 //!
 //! Nodes that cannot reach one another's InternalIP use a third node (`relay`). In an encrypted cluster,
 //! `wireguard` replaces both transports.
+//!
+//! Not here: connecting pods to their node (`node-network`), and learning the peers from the API (`node-agent`).
 
 mod kernel;
 mod keys;
@@ -36,8 +38,8 @@ pub use self::relay::{RelayServer, RelaySnapshot};
 use self::relay_control::{RelayClient, RelayPeerSettings};
 pub use self::relay_control::{RelayControl, RelaySettings, RelayStatus};
 use self::wireguard::WireGuardDevice;
-use crate::netlink::{self, NetworkLink};
-use crate::{CommandError, Subnet, nft};
+use node_network::netlink::{self, NetworkLink};
+use node_network::{CommandError, Subnet, nft};
 
 /// The VXLAN device, its network identifier and its UDP port (IANA's).
 const DEVICE: &str = "roadstead-vx";
@@ -292,7 +294,7 @@ impl Underlay {
     ) -> BoxFuture<'a, Result<(), UnderlayError>> {
         Box::pin(async move {
             // A restart of the machine's network service, or a reload of its sysctl files, may have turned it off.
-            match crate::node::enable_forwarding() {
+            match node_network::node::enable_forwarding() {
                 Ok(false) => {}
                 Ok(true) => warn!("ip_forward or rp_filter was changed externally; restored it"),
                 Err(error) => warn!(error = %base_error::chain(&error), "failed to enable forwarding"),
