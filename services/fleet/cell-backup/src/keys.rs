@@ -206,7 +206,6 @@ impl ManagerKeys {
         let request = ConvertBackupKeyRequest {
             cluster_id: id.to_string(),
             key: Bytes::copy_from_slice(wrapped),
-            wrap: false,
             rewrap,
             own_directory: self.own_directory,
         };

@@ -57,10 +57,6 @@ impl ClusterDescriptor {
 
     /// Returns true if the cluster was in `shard`, or was moving to it or away from it.
     pub fn involves_shard(&self, shard: &ShardName) -> bool {
-        // A descriptor from before shards has none of these columns.
-        if !self.cluster.contains_key("shard") {
-            return shard.is_default();
-        }
         ["shard", "target_shard", "previous_shard"]
             .into_iter()
             .any(|column| text(&self.cluster, column) == shard.as_str())

@@ -81,9 +81,6 @@ impl BackupKeys for BackupKeyService {
         let request = request.into_inner();
         let cluster: ClusterId =
             request.cluster_id.parse().map_err(|_| Status::invalid_argument("invalid cluster ID"))?;
-        if request.wrap {
-            return Err(Status::invalid_argument("a cell cannot choose a backup key; upgrade the cell"));
-        }
         let may_read = !subject.dedicated && !request.key.is_empty() && !request.rewrap;
         if !self.is_entitled(cell, cluster, may_read).await.map_err(database_error)? {
             return Err(Status::permission_denied(format!(

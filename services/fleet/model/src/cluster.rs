@@ -366,7 +366,7 @@ pub struct ReceiptResource {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
     /// True if the resource still exists, because its policy is `Retain`. It left the cluster at `deleted_at`.
-    // Receipts from before this field must serialize as they were signed.
+    // A receipt must serialize as it was signed, so this attribute must stay.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub kept: bool,
     /// The cloud provider that hosted the resource. Empty for resources in the fleet itself.

@@ -360,7 +360,7 @@ async fn backup_keys_follow_placement(harness: &Harness) {
         (request(foreign, &foreign_key), Code::PermissionDenied),
         (request(foreign, &[]), Code::PermissionDenied),
         (request(own, &foreign_key), Code::DataLoss),
-        (ConvertBackupKeyRequest { wrap: true, ..request(own, &[7; 32]) }, Code::InvalidArgument),
+        (request(own, &[7; 32]), Code::DataLoss),
         (ConvertBackupKeyRequest { own_directory: true, ..request(own, &[]) }, Code::FailedPrecondition),
     ] {
         assert_eq!(call(attack.clone()).await.unwrap_err(), expected, "{attack:?}");
