@@ -6,7 +6,7 @@
 //! and [`RbacAuthorizer`].
 //!
 //! [`ClusterPki`] holds the keys of one cluster. [`TokenIssuer`] signs service account tokens, and
-//! [`issue_user_token`] issues tokens for signed-in users. [`policy::default_objects`] returns the default
+//! [`issue_session_token`] issues tokens for signed-in users. [`policy::default_objects`] returns the default
 //! RBAC objects. [`review`] implements SubjectAccessReview and the other review APIs. [`RbacEscalationCheck`]
 //! is part of the admission chain.
 //!

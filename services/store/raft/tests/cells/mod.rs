@@ -1,7 +1,5 @@
 //! Three cells in one process, on a network that can lose, delay, duplicate and reorder messages.
 
-#![allow(dead_code)] // each test binary uses only some of these helpers
-
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};

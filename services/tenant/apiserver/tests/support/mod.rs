@@ -1,7 +1,5 @@
 //! Test support: a cluster on a loopback port, and a client that uses real TLS and HTTP.
 
-#![allow(dead_code)] // Each test file uses its own part.
-
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +28,6 @@ pub struct TestCluster {
     pub address: SocketAddr,
     pub pki: ClusterPki,
     pub plane: Arc<ControlPlane>,
-    pub tasks: TaskGroup,
 }
 
 /// An HTTP response with its complete body.
@@ -121,7 +118,7 @@ pub async fn cluster_with_egress(
         }
     });
 
-    TestCluster { address, pki, plane, tasks }
+    TestCluster { address, pki, plane }
 }
 
 impl TestCluster {

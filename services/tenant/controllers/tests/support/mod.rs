@@ -1,5 +1,4 @@
 //! An in-memory cluster with all controllers running, and test helpers for it.
-#![allow(dead_code)]
 
 use std::sync::Arc;
 
