@@ -1,32 +1,41 @@
 //! A data directory and the backups that an earlier binary wrote must still open if their format is supported, and
 //! must be refused and left untouched otherwise.
 //!
-//! `write_missing_data_directory` describes the fleet in `fixtures/data-directory-format-2.tar.gz`. Once its format is
-//! released, never regenerate that file; add another one instead. The keys and passwords in the fixtures were generated
-//! for these tests and protect nothing. Their CAs expire ten years after they were written.
+//! `write_missing_data_directory` describes the fleet in `SUPPORTED_FIXTURE`, which release 0.1.0 wrote. Never regenerate
+//! that file; add another one instead. The keys and passwords in the fixtures were generated for these tests and protect
+//! nothing. Their CAs expire ten years after they were written.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
-use dev_testkit::{FleetOptions, Kubectl, TestFleet, binary_under_test};
+use anyhow::{Context, Result, ensure};
+use dev_testkit::{FleetOptions, Kubectl, TestFleet, TestPostgres, binary_under_test, stdout_of};
+use serde_json::Value;
 
 /// Long enough for three replicas to elect a leader on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const GET_MARKER: &str = "get configmap marker -o jsonpath={.data.value}";
 /// The file in the fixture with a revision of `single` at which the marker still had the value `first`.
 const EARLY_REVISION_FILE: &str = "early-revision";
-const SUPPORTED_FIXTURE: &str = "data-directory-format-2.tar.gz";
+const SUPPORTED_FIXTURE: &str = "formats/2/data-directory.tar.gz";
 /// Written by commit 1d46eaa, in format 1.
 const UNSUPPORTED_FIXTURE: &str = "data-directory-1d46eaa.tar.gz";
 
 #[test]
+fn released_fixtures_and_migrations_are_unchanged() -> Result<()> {
+    let mut check = Command::new("sha256sum");
+    let output = check.args(["--check", "--quiet", "released.sha256"]).current_dir(fixture(".")).output()?;
+    let changed = String::from_utf8_lossy(&output.stdout);
+    ensure!(output.status.success(), "a released file has changed; see docs/design/upgrades.md:\n{changed}");
+    Ok(())
+}
+
+#[test]
 fn an_unsupported_data_directory_is_refused_and_left_untouched() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut tar = Command::new("tar");
-    ensure!(tar.arg("-xzf").arg(fixture(UNSUPPORTED_FIXTURE)).arg("-C").arg(dir.path()).status()?.success());
+    unpack(UNSUPPORTED_FIXTURE, dir.path())?;
 
     for has_fleet_record in [true, false] {
         if !has_fleet_record {
@@ -48,10 +57,43 @@ fn an_unsupported_data_directory_is_refused_and_left_untouched() -> Result<()> {
 #[test]
 fn an_old_data_directory_is_served() -> Result<()> {
     let fleet = start_old_fleet()?;
+    fleet.with_diagnostics(check_contents(&fleet))
+}
 
-    let hibernated = cli(&fleet, "cluster get asleep --org acme -o json")?;
+/// The database is recovered into PostgreSQL, although SQLite wrote its dump.
+#[test]
+fn an_old_bucket_brings_back_the_whole_fleet() -> Result<()> {
+    let mut postgres = TestPostgres::start()?;
+    let database = postgres.database()?;
+    let mut fleet = TestFleet::start(FleetOptions { cells: 3, demo: false, ..FleetOptions::default() })?;
+    fleet.stop()?;
+
+    // The new binary must not open the old database or cells, because it would add to their backups.
+    let data = fleet.data().to_owned();
+    std::fs::remove_dir_all(&data)?;
+    std::fs::create_dir(&data)?;
+    unpack(SUPPORTED_FIXTURE, &data)?;
+    std::fs::remove_dir_all(data.join("cells"))?;
+    std::fs::remove_file(data.join("manager.db"))?;
+
+    let config = data.join("manager.yaml");
+    let text = std::fs::read_to_string(&config)?;
+    let old_data = text.lines().find_map(|line| line.strip_prefix("dataDir: ")).context("no dataDir")?;
+    let text = text.replace(&format!("sqlite:{old_data}/manager.db"), &database);
+    std::fs::write(&config, text.replace(old_data, &data.to_string_lossy()))?;
+    cli(&fleet, &format!("fleet recover --cells-lost --config {}", config.display()))?;
+
+    fleet.add_args(&["--database", &database]);
+    fleet.restart()?;
+    wait_for_recovery_status(&fleet, |status| status["clusters"].as_array().is_some_and(Vec::is_empty))?;
+    fleet.with_diagnostics(check_contents(&fleet))
+}
+
+/// Checks that the fleet has everything that `write_missing_data_directory` has created.
+fn check_contents(fleet: &TestFleet) -> Result<()> {
+    let hibernated = cli(fleet, "cluster get asleep --org acme -o json")?;
     ensure!(hibernated.contains("over budget"), "{hibernated}");
-    cli(&fleet, "cluster wake asleep --org acme")?;
+    cli(fleet, "cluster wake asleep --org acme")?;
 
     for (organization, cluster, secret) in [
         ("demo", "demo", "secret-of-demo"),
@@ -59,20 +101,26 @@ fn an_old_data_directory_is_served() -> Result<()> {
         ("acme", "forked", "secret-of-single"),
         ("acme", "asleep", "secret-of-asleep"),
     ] {
-        let kubectl = kubectl(&fleet, organization, cluster)?;
+        let kubectl = kubectl(fleet, organization, cluster)?;
         kubectl.wait_for_output(GET_MARKER, "second", TIMEOUT)?;
         let template = "--template={{.data.value|base64decode}}";
         ensure!(kubectl.ok(&format!("get secret password {template}"))?.trim() == secret);
         kubectl.ok("create configmap written-by-the-new-binary")?;
     }
-    kubectl(&fleet, "acme", "single")?.ok("get widgets.example.com")?;
+    kubectl(fleet, "acme", "single")?.ok("get widgets.example.com")?;
 
     for (command, expected) in [
         ("member list --org acme", "ann@example.com"),
+        ("member list --org acme", "late@example.com"),
         ("nodepool list --cluster demo --org demo", "workers"),
         ("cluster storage single --org acme", "of 200 MiB"),
+        ("service-account list --org acme", "ci"),
+        ("access list --cluster single --org acme", "bob@example.com"),
+        ("org webhook list --org acme", "https://alerts.invalid/"),
+        ("billing subscription --org acme", "team"),
+        ("billing prices", "0.5"),
     ] {
-        let output = cli(&fleet, command)?;
+        let output = cli(fleet, command)?;
         ensure!(output.contains(expected), "{command}: {output}");
     }
     Ok(())
@@ -96,7 +144,7 @@ fn an_old_backup_can_be_forked_and_restored() -> Result<()> {
 
 /// Writes `SUPPORTED_FIXTURE` with the binary under test, unless the file exists.
 ///
-/// The fleet has three cells. Organization `demo` has the cluster `demo`, with three replicas and an empty node pool.
+/// The fleet has three cells. Organization `demo` has the cluster `demo`, with three replicas, a checkpoint and an empty node pool.
 /// Organization `acme` has the clusters `single`, its fork `forked`, and `asleep`, which the operator hibernated.
 #[test]
 #[ignore = "writes a fixture; see docs/design/upgrades.md"]
@@ -112,6 +160,13 @@ fn write_missing_data_directory() -> Result<()> {
         "cluster create asleep --org acme --replicas 1",
         "fleet cluster set-quota single --org acme --mib 200",
         "nodepool create workers --cluster demo --org demo --size 0",
+        "fleet prices update --set machine_hour=0.5",
+        "fleet plan set team --set clusters=20",
+        "fleet org update acme --plan team",
+        "fleet grant create --org acme --reason test",
+        "service-account create ci --org acme --role viewer",
+        "org webhook create alerts --org acme --url https://alerts.invalid/",
+        "access create bob --cluster single --org acme --principal bob@example.com --policy edit --yes",
         "member create ann@example.com --org acme --role developer",
     ] {
         cli(&fleet, command)?;
@@ -128,6 +183,10 @@ fn write_missing_data_directory() -> Result<()> {
             kubectl.ok("create configmap deleted --from-literal=value=restored")?;
             kubectl.ok("delete configmap deleted")?;
         }
+        if cluster == "demo" {
+            // A rotation writes a checkpoint, and the next change is in the log after it.
+            cli(&fleet, "fleet cluster rotate-key demo --org demo")?;
+        }
         kubectl.ok(r#"patch configmap marker -p {"data":{"value":"second"}}"#)?;
     }
     cli(&fleet, "cluster fork single --name forked --org acme")?;
@@ -142,7 +201,17 @@ fn write_missing_data_directory() -> Result<()> {
         "over budget",
         "--yes",
     ])?;
+
+    // The second member is only in the journal of the database's dump.
+    cli(&fleet, "fleet backup")?;
+    cli(&fleet, "member create late@example.com --org acme --role viewer")?;
+    wait_for_recovery_status(&fleet, |status| status["journal_pending_since"].is_null())?;
     fleet.stop()?;
+    let store = read_tree(&fleet.data().join("cells/cell-1/store/checkpoints"))?;
+    ensure!(
+        store.keys().any(|path| path.extension().is_some_and(|end| end == "checkpoint")),
+        "no checkpoint"
+    );
 
     let mut tar = Command::new("tar");
     tar.args([
@@ -172,6 +241,22 @@ spec:
 
 fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures").join(name)
+}
+
+fn wait_for_recovery_status(fleet: &TestFleet, is_done: fn(&Value) -> bool) -> Result<()> {
+    let started = Instant::now();
+    loop {
+        let status = serde_json::from_str(&cli(fleet, "fleet recovery-status -o json")?)?;
+        if is_done(&status) {
+            return Ok(());
+        }
+        ensure!(started.elapsed() < TIMEOUT, "timed out at {status}\n{}", fleet.logs());
+        std::thread::sleep(dev_testkit::poll_interval(started));
+    }
+}
+
+fn unpack(name: &str, dir: &Path) -> Result<()> {
+    stdout_of(Command::new("tar").arg("-xzf").arg(fixture(name)).arg("-C").arg(dir)).map(drop)
 }
 
 /// Returns the content of each file below `dir`. A directory has no content.

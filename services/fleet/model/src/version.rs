@@ -79,29 +79,16 @@ mod tests {
     use super::*;
     use crate::{ActivityState, Cluster, ClusterState, MachineState, NodePoolState, OperationKind};
 
-    /// For each format, a data directory in `tests/fixtures` that the first release with that format wrote.
-    const DATA_DIRECTORIES: [(u32, &str); 1] = [(2, "data-directory-format-2.tar.gz")];
-
     #[test]
     fn every_format_has_wire_samples_and_a_data_directory() {
         let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests");
         let upgrade_test = std::fs::read_to_string(tests.join("tests/upgrade.rs")).unwrap();
         for format in MIN_FORMAT..=MAX_FORMAT {
-            let advice = format!("format {format} lacks fixtures; see docs/design/upgrades.md");
-            let mut directories = DATA_DIRECTORIES.iter().filter(|(number, _)| *number == format);
-            let (_, directory) = directories.next().expect(&advice);
-            assert_eq!(
-                DATA_DIRECTORIES.iter().filter(|(_, other)| other == directory).count(),
-                1,
-                "{advice}"
-            );
-            assert!(upgrade_test.contains(directory), "tests/tests/upgrade.rs does not open {directory}");
-            for file in [
-                &format!("formats/{format}/grpc.txt"),
-                &format!("formats/{format}/assignment.json"),
-                *directory,
-            ] {
-                assert!(tests.join("fixtures").join(file).exists(), "{file}: {advice}");
+            let directory = format!("formats/{format}/data-directory.tar.gz");
+            assert!(upgrade_test.contains(&directory), "tests/tests/upgrade.rs does not open {directory}");
+            for file in ["data-directory.tar.gz", "assignment.json", "grpc.txt", "raft.txt"] {
+                let path = tests.join(format!("fixtures/formats/{format}/{file}"));
+                assert!(path.exists(), "format {format} lacks {file}; see docs/design/upgrades.md");
             }
         }
     }

@@ -16,8 +16,9 @@ fn repository() -> PathBuf {
 
 fn current_descriptors() -> DescriptorPool {
     let root = repository().join("proto");
-    let files =
-        ["fleet/v1", "cloud/v1"].into_iter().flat_map(|dir| std::fs::read_dir(root.join(dir)).unwrap());
+    let files = ["fleet/v1", "cloud/v1", "tunnel/v1"]
+        .into_iter()
+        .flat_map(|dir| std::fs::read_dir(root.join(dir)).unwrap());
     let mut compiler = protox::Compiler::new([&root]).unwrap();
     compiler.open_files(files.map(|file| file.unwrap().path())).unwrap();
     compiler.descriptor_pool()

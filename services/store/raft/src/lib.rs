@@ -36,6 +36,8 @@ mod key_file;
 mod member;
 mod membership;
 mod message;
+#[cfg(test)]
+mod message_samples;
 mod metadata;
 mod network;
 mod offline;
