@@ -1,69 +1,144 @@
-//! Tests that every `roadstead` command in the code blocks of the README and the guides parses.
+//! Tests that every `roadstead` command in the documentation parses.
 //!
-//! Not here: running the commands, which the end-to-end tests do.
+//! A command in a code block must be complete. One in a sentence may leave out arguments, but its subcommands and options
+//! must exist. Not here: running the commands, which the end-to-end tests do.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use clap::Parser;
+use clap::CommandFactory;
+use clap::error::ErrorKind;
 
 use crate::cli::Cli;
 
-/// Returns the `roadstead` commands in the fenced code blocks of `markdown`, as lists of arguments.
-fn commands(markdown: &str) -> Vec<Vec<&str>> {
-    markdown
-        .split("```")
-        .skip(1)
-        .step_by(2)
-        // In Terraform's language, a line that starts with `roadstead` names the provider.
-        .filter(|block| !block.starts_with("terraform"))
-        .flat_map(str::lines)
-        .map(|line| line.trim_start().trim_start_matches("$ ").trim_start_matches("sudo "))
-        .filter(|line| line.starts_with("roadstead "))
-        .map(arguments)
-        .collect()
+/// The text after which a shell starts another command.
+const COMMAND_STARTS: [&str; 6] = ["$ ", "sudo ", "| ", "&& ", "; ", "$("];
+
+/// Returns the `roadstead` commands in the fenced code blocks of `markdown`.
+fn commands_in_blocks(markdown: &str) -> Vec<Vec<String>> {
+    // In Terraform's language, a line that starts with `roadstead` names the provider.
+    let blocks = markdown.split("```").skip(1).step_by(2).filter(|block| !block.starts_with("terraform"));
+    let script = blocks.collect::<String>().replace("\\\n", " ");
+
+    let mut commands = Vec::new();
+    for line in script.lines() {
+        for (index, _) in line.match_indices("roadstead ") {
+            let before = &line[..index];
+            let only_sets_variables = before.split_whitespace().all(|word| word.contains('='))
+                && (before.is_empty() || before.ends_with(' '));
+            if only_sets_variables || COMMAND_STARTS.iter().any(|start| before.ends_with(start)) {
+                commands.push(arguments(&line[index..]));
+            }
+        }
+    }
+    commands
 }
 
-/// Splits a command line at spaces outside quotes. A comment, a redirection or a pipe ends it.
-fn arguments(line: &str) -> Vec<&str> {
-    // The first quote character decides. The other kind may appear inside it.
-    let quote = line.chars().find(|character| ['"', '\''].contains(character)).unwrap_or('"');
-    line.split(quote)
-        .enumerate()
-        .flat_map(|(index, part)| if index % 2 == 1 { vec![part] } else { part.split_whitespace().collect() })
-        .take_while(|argument| !["#", ">", "|"].contains(argument))
-        .collect()
+/// Returns the `roadstead` commands that the sentences of `markdown` quote.
+fn commands_in_sentences(markdown: &str) -> Vec<Vec<String>> {
+    let sentences = markdown.split("```").step_by(2);
+    let quotes = sentences.flat_map(|text| text.split('`').skip(1).step_by(2));
+    let commands = quotes.map(|quote| quote.trim_start_matches("sudo "));
+    commands.filter(|command| command.starts_with("roadstead ")).map(arguments).collect()
+}
+
+/// Splits a command line at spaces outside quotes. A comment, a redirection or the next command ends it.
+fn arguments(line: &str) -> Vec<String> {
+    let mut words = vec![String::new()];
+    let mut quote = None;
+    let mut depth = 0;
+    for character in line.chars() {
+        let word = words.last_mut().expect("there is a word");
+        match (quote, character) {
+            (None, '"' | '\'') => quote = Some(character),
+            (Some(open), _) if open == character => quote = None,
+            (None, ')' | ';') if depth == 0 => break,
+            (None, '#' | '>' | '|' | '&') if depth == 0 && word.is_empty() => break,
+            (None, ' ' | '\n') if depth == 0 => words.push(String::new()),
+            _ => {
+                depth += i32::from(character == '(') - i32::from(character == ')');
+                word.push(character);
+            }
+        }
+    }
+    words.retain(|word| !word.is_empty());
+    words
+}
+
+fn error_of(cli: &mut clap::Command, command: &[String]) -> Option<clap::Error> {
+    // clap also returns `--help` as an error, but one that it prints to standard output.
+    let mut parse =
+        |words: Vec<&str>| cli.try_get_matches_from_mut(words).err().filter(clap::Error::use_stderr);
+    // A shell variable may stand for a number, such as a revision.
+    let with_numbers = command.iter().map(|word| if word.starts_with('$') { "1" } else { word });
+    parse(command.iter().map(String::as_str).collect()).and_then(|_| parse(with_numbers.collect()))
+}
+
+/// Returns the written pages below `directory`. The CLI's reference is generated, and has tests of its own.
+fn pages(directory: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(directory).unwrap() {
+        let entry = entry.unwrap();
+        let path = entry.path();
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if entry.file_type().unwrap().is_dir() {
+            if !name.starts_with('.') && !["target", "node_modules"].contains(&name.as_str()) {
+                found.extend(pages(&path));
+            }
+        } else if name.ends_with(".md") && !path.ends_with("reference/cli.md") {
+            found.push(path);
+        }
+    }
+    found
 }
 
 #[test]
-fn commands_in_the_guides_parse() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
-    let pages = [root.clone(), root.join("docs"), root.join("docs/guides"), root.join("docs/operations")]
-        .into_iter()
-        .flat_map(|dir| fs::read_dir(dir).unwrap())
-        .map(|entry| entry.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|extension| extension == "md"));
+fn commands_in_the_documentation_parse() {
+    // `main` adds the version, which includes the commit.
+    let mut cli = Cli::command().version("test");
     let mut count = 0;
     let mut failures = Vec::new();
-    for page in pages {
-        for command in commands(&fs::read_to_string(&page).unwrap()) {
+    for page in pages(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")) {
+        let text = fs::read_to_string(&page).unwrap();
+        let complete = commands_in_blocks(&text).into_iter().map(|command| (command, true));
+        let quoted = commands_in_sentences(&text).into_iter().map(|command| (command, false));
+
+        for (command, is_complete) in complete.chain(quoted) {
             count += 1;
-            // clap also returns `--help` as an error, but one that it prints to standard output.
-            let error_of = |words: &[&str]| Cli::try_parse_from(words).err().filter(clap::Error::use_stderr);
-            // A shell variable may stand for a number, such as a revision.
-            let with_numbers: Vec<&str> =
-                command.iter().map(|word| if word.starts_with('$') { "1" } else { word }).collect();
-            if let Some(error) = error_of(&command).and(error_of(&with_numbers)) {
+            let is_fault = |error: &clap::Error| {
+                is_complete
+                    || matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand)
+            };
+            if let Some(error) = error_of(&mut cli, &command).filter(is_fault) {
                 failures.push(format!("{}: {}\n{error}", page.display(), command.join(" ")));
             }
         }
     }
-    assert!(count > 0, "the search found no commands");
+    assert!(count > 500, "the search found only {count} commands");
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[test]
-fn finds_commands_only_in_code_blocks() {
-    let text = "roadstead a\n```sh\nkubectl b\nsudo roadstead c \"d e\" > f\nroadstead g  # h\n```\n```terraform\nroadstead = {}\n```";
-    assert_eq!(commands(text), [vec!["roadstead", "c", "d e"], vec!["roadstead", "g"]]);
+fn finds_commands_in_code_blocks() {
+    for (script, expected) in [
+        ("kubectl b", ""),
+        ("sudo roadstead c \"d e\" > f", "roadstead,c,d e"),
+        ("$ roadstead g  # h", "roadstead,g"),
+        ("A=1 roadstead a \\\n  --b 'c \"d\"'", "roadstead,a,--b,c \"d\""),
+        ("id=$(roadstead a | jq .id)", "roadstead,a"),
+        ("cat a | roadstead b $(date +%F) && roadstead c", "roadstead,b,$(date +%F);roadstead,c"),
+        ("pg_restore --dbname roadstead a.dump", ""),
+        ("file=/usr/bin/roadstead a", ""),
+    ] {
+        let commands = commands_in_blocks(&format!("roadstead a\n```sh\n{script}\n```\n"));
+        let commands: Vec<String> = commands.iter().map(|words| words.join(",")).collect();
+        assert_eq!(commands.join(";"), expected, "{script}");
+    }
+    assert!(commands_in_blocks("```terraform\nroadstead = {}\n```").is_empty());
+}
+
+#[test]
+fn finds_commands_in_sentences() {
+    let text = "Run `roadstead a --b`, not `roadstead` or `c`.\n```\n`roadstead d`\n```";
+    assert_eq!(commands_in_sentences(text), [["roadstead", "a", "--b"]]);
 }
