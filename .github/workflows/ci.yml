@@ -1,4 +1,5 @@
 # Runs the static checks and the tests. The steps are in `.ci/run`, so that they also run outside GitHub.
+# This workflow has not run on GitHub yet.
 name: CI
 
 on:
@@ -28,4 +29,6 @@ jobs:
       # The checkout belongs to the runner's user, and the container runs as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
+      # Some tests need programs from conda-forge.
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run

@@ -1,4 +1,5 @@
 # Builds the release files and attaches them to the workflow's run. It publishes no release.
+# This workflow has not run on GitHub yet.
 name: Release files
 
 on:
