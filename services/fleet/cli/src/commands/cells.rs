@@ -8,6 +8,7 @@ use fleet_model::CellInfo;
 use fleet_model::fleet::FleetRole;
 use fleet_model::replication::CellState;
 
+use super::confirm::counted;
 use super::{connect, needs_server};
 use crate::args::{CellArgs, CellCommand, ConnectionArgs, WaitArgs};
 use crate::output::{TableColumns, format_bytes, print_line, print_list, print_stderr, sanitize};
@@ -115,10 +116,10 @@ async fn evacuate(
         }
 
         let line = format!(
-            "cell {name} is {}: {} replicas and {} leaders left",
+            "cell {name} is {}: {} and {} left",
             cell.state.as_str(),
-            cell.clusters,
-            cell.leaders
+            counted(cell.clusters, "replica"),
+            counted(cell.leaders, "leader")
         );
         if !wait.wait || (cell.leaders == 0 && (leaders_only || cell.clusters == 0)) {
             return Ok(print_line(&line)?);
