@@ -388,11 +388,20 @@ async fn follow_a_log(raw: &RawClient, admin: &str) -> Result<()> {
 /// everything.
 #[test]
 fn creates_and_deletes_complete_after_a_crash() -> Result<()> {
+    crash_after(&[12, 120])
+}
+
+#[test]
+fn creates_and_deletes_complete_after_a_crash_long() -> Result<()> {
+    crash_after(&[3, 40])
+}
+
+fn crash_after(delays_ms: &[u64]) -> Result<()> {
     let mut fleet = TestFleet::start(FleetOptions { demo: false, ..FleetOptions::default() })?;
     let runtime = runtime()?;
     let acme = slug("acme");
     runtime.block_on(async { fleet.client()?.create_organization(&acme).await.context("acme") })?;
-    for (round, delay_ms) in [3, 12, 40, 120].into_iter().enumerate() {
+    for (round, &delay_ms) in delays_ms.iter().enumerate() {
         let outcome = crash_round(&mut fleet, &runtime, &acme, round, Duration::from_millis(delay_ms));
         fleet.with_diagnostics(outcome)?;
     }

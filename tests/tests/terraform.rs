@@ -259,17 +259,24 @@ enum KillTarget {
 
 #[test]
 fn killed_apply_converges_without_duplicates() -> Result<()> {
-    ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let mut fleet = TestFleet::start(FleetOptions::default())?;
-    for (victim, kill_point) in [
+    kill_applies(&[(KillTarget::Terraform, KillPoint::Pool), (KillTarget::Manager, KillPoint::Machine)])
+}
+
+#[test]
+fn killed_apply_converges_without_duplicates_long() -> Result<()> {
+    kill_applies(&[
         (KillTarget::Terraform, KillPoint::Cluster),
-        (KillTarget::Terraform, KillPoint::Pool),
         (KillTarget::Terraform, KillPoint::Machine),
         (KillTarget::Manager, KillPoint::Cluster),
         (KillTarget::Manager, KillPoint::Pool),
-        (KillTarget::Manager, KillPoint::Machine),
-    ] {
+    ])
+}
+
+fn kill_applies(rounds: &[(KillTarget, KillPoint)]) -> Result<()> {
+    ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let mut fleet = TestFleet::start(FleetOptions::default())?;
+    for &(victim, kill_point) in rounds {
         let result = kill_and_reapply(&mut fleet, &runtime, victim, kill_point);
         fleet.with_diagnostics(result.with_context(|| format!("{victim:?} killed at {kill_point:?}")))?;
     }

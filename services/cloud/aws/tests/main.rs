@@ -308,6 +308,17 @@ async fn retries_after_aws_failures_create_no_duplicate_machine() {
 
 #[tokio::test]
 async fn retries_after_aws_failures_create_no_duplicate_load_balancer() {
+    create_load_balancers_despite(&[InjectedFault::DropResponse]).await;
+}
+
+#[tokio::test]
+async fn retries_after_aws_failures_create_no_duplicate_load_balancer_long() {
+    let errors = [InjectedFault::error(400, "Throttling"), InjectedFault::error(503, "ServiceUnavailable")];
+    create_load_balancers_despite(&errors).await;
+}
+
+/// Makes each call of a load balancer's creation fail with each of `faults`, and then repeats the creation.
+async fn create_load_balancers_despite(faults: &[InjectedFault]) {
     let moto = MotoServer::start().await.unwrap();
     let aws = provider(&moto).await;
     for action in [
@@ -319,11 +330,7 @@ async fn retries_after_aws_failures_create_no_duplicate_load_balancer() {
         "CreateListener",
         "DescribeTargetHealth",
     ] {
-        for fault in [
-            InjectedFault::error(400, "Throttling"),
-            InjectedFault::error(503, "ServiceUnavailable"),
-            InjectedFault::DropResponse,
-        ] {
+        for fault in faults {
             let cluster = ClusterId::generate();
             let spec = balancer(cluster, "web");
             moto.fail(action, fault.clone(), 100);

@@ -1,7 +1,9 @@
 //! Turns a scenario, which is an async function, into one test for each database.
 //!
-//! The tests are named `MODULE::SCENARIO::on_sqlite` and `MODULE::SCENARIO::on_postgres`. Each has a database of its
-//! own, and for PostgreSQL a server of its own, so it needs no set-up and leaves nothing behind.
+//! The tests are named `MODULE::SCENARIO::on_postgres` and `MODULE::SCENARIO::on_sqlite_long`. Each has a database of
+//! its own, and for PostgreSQL a server of its own, so it needs no set-up and leaves nothing behind.
+//!
+//! The default run has only PostgreSQL, which production fleets use. Most end-to-end tests use SQLite.
 
 use dev_testkit::TestPostgres;
 use futures::future::LocalBoxFuture;
@@ -23,7 +25,7 @@ macro_rules! scenarios {
             use crate::tests::scenario::{Backend, $run};
 
             #[test]
-            fn on_sqlite() {
+            fn on_sqlite_long() {
                 $run(Backend::Sqlite, |fixture| Box::pin(super::$name(fixture)));
             }
 
