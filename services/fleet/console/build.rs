@@ -1,8 +1,8 @@
 //! Generates a table of embedded files from `web/dist`, where `cargo xtask console` puts the built console.
 //!
 //! Building Roadstead does not require Node. Without a built console the table is empty, and the console's
-//! pages explain how to build it. This script replaces an embedding crate because it is short, keeps the
-//! compressed variants with their file, and computes entity tags at build time.
+//! pages explain how to build it. This script replaces an embedding crate because it is short, embeds only
+//! the compressed variant of a file, and computes entity tags at build time.
 
 use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hasher};
@@ -23,26 +23,28 @@ fn main() {
     }
     files.sort();
 
-    let mut table = String::from("&[\n");
+    let mut table = format!("static FILES: [EmbeddedFile; {}] = [\n", files.len());
     for (index, file) in files.iter().enumerate() {
         let name =
             file.strip_prefix(&dist).expect("below dist").to_str().expect("file names in dist are UTF-8");
         let bytes = std::fs::read(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
         let mut hasher = DefaultHasher::new();
         hasher.write(&bytes);
+
+        let compressed = file.with_added_extension("br");
+        let is_brotli = compressed.exists();
+        let stored = if is_brotli { &compressed } else { file };
         writeln!(
             table,
-            "EmbeddedFile {{ path: {name:?}, content_type: {:?}, etag: \"\\\"{:016x}\\\"\", plain: include_bytes!({:?}), \
-             gzip: {}, brotli: {} }},",
+            "EmbeddedFile {{ path: {name:?}, content_type: {:?}, etag: \"\\\"{:016x}\\\"\", \
+             stored: include_bytes!({:?}), is_brotli: {is_brotli}, decompressed: OnceLock::new() }},",
             content_type(name),
             hasher.finish(),
-            copy_to_out_dir(file, &out.join(format!("{index}"))),
-            compressed_variant(file, "gz", &out.join(format!("{index}.gz"))),
-            compressed_variant(file, "br", &out.join(format!("{index}.br"))),
+            copy_to_out_dir(stored, &out.join(index.to_string())),
         )
         .expect("writing to a String cannot fail");
     }
-    table.push_str("]\n");
+    table.push_str("];\n");
 
     std::fs::write(out.join("files.rs"), table).expect("OUT_DIR can be written");
 }
@@ -55,7 +57,7 @@ fn collect_files(directory: &Path, files: &mut Vec<PathBuf>) {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if path.is_dir() {
             collect_files(&path, files);
-        } else if !name.starts_with('.') && !name.ends_with(".gz") && !name.ends_with(".br") {
+        } else if !name.starts_with('.') && !name.ends_with(".br") {
             files.push(path);
         }
     }
@@ -66,16 +68,6 @@ fn collect_files(directory: &Path, files: &mut Vec<PathBuf>) {
 fn copy_to_out_dir(file: &Path, copy: &Path) -> PathBuf {
     std::fs::copy(file, copy).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
     copy.to_owned()
-}
-
-/// Returns the expression for the file's compressed variant, if the console build produced one.
-fn compressed_variant(file: &Path, suffix: &str, copy: &Path) -> String {
-    let compressed = PathBuf::from(format!("{}.{suffix}", file.display()));
-    if compressed.exists() {
-        format!("Some(include_bytes!({:?}))", copy_to_out_dir(&compressed, copy))
-    } else {
-        "None".to_owned()
-    }
 }
 
 fn content_type(name: &str) -> &'static str {

@@ -23,7 +23,6 @@ pub fn run(fleet: &TestFleet, sources: &Path) -> Result<Vec<ResultRow>> {
 
     let dist = sources.join("services/fleet/console/web/dist/assets");
     let uncompressed = total_bytes(&dist, "")?;
-    let gzip = total_bytes(&dist, ".gz")?;
     let brotli = total_bytes(&dist, ".br")?;
 
     let kib = |bytes: u64| format!("{} KiB", bytes / 1024);
@@ -39,8 +38,8 @@ pub fn run(fleet: &TestFleet, sources: &Path) -> Result<Vec<ResultRow>> {
             "150 KiB",
         ),
         ResultRow::new(
-            "console: total size, plain / gzip / brotli",
-            format!("{} / {} / {}", kib(uncompressed), kib(gzip), kib(brotli)),
+            "console: total size, plain / brotli",
+            format!("{} / {}", kib(uncompressed), kib(brotli)),
             "250 KiB in brotli",
         ),
     ])

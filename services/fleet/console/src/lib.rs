@@ -7,26 +7,30 @@
 //! Not here: user data. Every client receives the same files, signed in or not. All data comes from the REST
 //! API, which does its own authorization.
 
+use std::sync::OnceLock;
+
 use axum::Router;
 use axum::body::Body;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
 
 /// A built file of the console. `build.rs` generates code that uses these type and field names.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct EmbeddedFile {
     /// Path relative to the root, without a leading slash.
     path: &'static str,
     content_type: &'static str,
     /// The entity tag, including its quotes.
     etag: &'static str,
-    plain: &'static [u8],
-    gzip: Option<&'static [u8]>,
-    brotli: Option<&'static [u8]>,
+    /// The binary has only one encoding of each file, because every node downloads it.
+    stored: &'static [u8],
+    is_brotli: bool,
+    /// Filled for the first client that does not accept Brotli. All responses share it, so they allocate nothing.
+    decompressed: OnceLock<Vec<u8>>,
 }
 
-/// Sorted by path.
-static FILES: &[EmbeddedFile] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
+// Declares `FILES`, an array of `EmbeddedFile` that is sorted by path.
+include!(concat!(env!("OUT_DIR"), "/files.rs"));
 
 /// Allows no inline code and no resources from other origins. DOM sinks that turn strings into script are
 /// disabled completely (Trusted Types without a policy).
@@ -73,7 +77,7 @@ pub fn router() -> Router {
 /// Returns 404 for a hashed file from another build, 405 for methods other than GET and HEAD, and 503 if the
 /// console is not built.
 pub fn respond(method: &Method, path: &str, headers: &HeaderMap) -> Response<Body> {
-    let mut response = match lookup(FILES, method, path) {
+    let mut response = match lookup(&FILES, method, path) {
         FileLookup::File(file) => serve(file, method, headers),
         FileLookup::NotBuilt => {
             text_response(StatusCode::SERVICE_UNAVAILABLE, "text/html; charset=utf-8", NOT_BUILT_PAGE)
@@ -153,21 +157,25 @@ fn serve(file: &'static EmbeddedFile, method: &Method, headers: &HeaderMap) -> R
     response
 }
 
-/// Selects the smallest encoding that `accepted` (an `Accept-Encoding` value) allows.
-fn select_encoding(file: &EmbeddedFile, accepted: &str) -> (Option<&'static str>, &'static [u8]) {
-    let accepts = |coding: &str| {
-        accepted.split(',').any(|item| {
-            let mut parts = item.split(';').map(str::trim);
-            let is_match = parts.next().is_some_and(|name| name.eq_ignore_ascii_case(coding));
-            is_match
-                && !parts.any(|parameter| parameter.strip_prefix("q=").is_some_and(|q| q.parse() == Ok(0.0)))
-        })
-    };
-    match (file.brotli, file.gzip) {
-        (Some(brotli), _) if accepts("br") => (Some("br"), brotli),
-        (_, Some(gzip)) if accepts("gzip") => (Some("gzip"), gzip),
-        _ => (None, file.plain),
+/// Returns the smallest encoding that `accepted` (an `Accept-Encoding` value) allows, and the content in it.
+fn select_encoding(file: &'static EmbeddedFile, accepted: &str) -> (Option<&'static str>, &'static [u8]) {
+    let accepts_brotli = accepted.split(',').any(|item| {
+        let mut parts = item.split(';').map(str::trim);
+        let is_match = parts.next().is_some_and(|name| name.eq_ignore_ascii_case("br"));
+        is_match && !parts.any(|parameter| parameter.strip_prefix("q=").is_some_and(|q| q.parse() == Ok(0.0)))
+    });
+    match (file.is_brotli, accepts_brotli) {
+        (false, _) => (None, file.stored),
+        (true, true) => (Some("br"), file.stored),
+        (true, false) => (None, file.decompressed.get_or_init(|| decompress(file.stored))),
     }
+}
+
+fn decompress(mut compressed: &[u8]) -> Vec<u8> {
+    let mut plain = Vec::new();
+    brotli_decompressor::BrotliDecompress(&mut compressed, &mut plain)
+        .expect("the console's build writes valid Brotli");
+    plain
 }
 
 fn text_response(status: StatusCode, content_type: &'static str, text: &'static str) -> Response<Body> {
@@ -184,16 +192,28 @@ mod tests {
     use http_body_util::BodyExt;
     use tower::ServiceExt;
 
-    const SCRIPT: EmbeddedFile = EmbeddedFile {
-        path: "assets/index-abc.js",
-        content_type: "text/javascript; charset=utf-8",
-        etag: "\"1\"",
-        plain: b"plain",
-        gzip: Some(b"gz"),
-        brotli: Some(b"br"),
-    };
-    const PAGE: EmbeddedFile =
-        EmbeddedFile { path: "index.html", content_type: "text/html", etag: "\"2\"", ..SCRIPT };
+    /// The word "plain" in Brotli.
+    const COMPRESSED: &[u8] = b"\x0b\x02\x80plain\x03";
+
+    /// A compressed script, and a page that is not compressed.
+    static SAMPLES: [EmbeddedFile; 2] = [
+        EmbeddedFile {
+            path: "assets/index-abc.js",
+            content_type: "text/javascript; charset=utf-8",
+            etag: "\"1\"",
+            stored: COMPRESSED,
+            is_brotli: true,
+            decompressed: OnceLock::new(),
+        },
+        EmbeddedFile {
+            path: "index.html",
+            content_type: "text/html",
+            etag: "\"2\"",
+            stored: b"plain",
+            is_brotli: false,
+            decompressed: OnceLock::new(),
+        },
+    ];
 
     #[test]
     fn unknown_paths_serve_index_html() {
@@ -208,7 +228,7 @@ mod tests {
             (true, Method::POST, "/", "no reading"),
             (false, Method::GET, "/", "not built"),
         ] {
-            let files: &[EmbeddedFile] = if built { &[SCRIPT, PAGE] } else { &[] };
+            let files: &[EmbeddedFile] = if built { &SAMPLES } else { &[] };
             let actual = match lookup(files, &method, path) {
                 FileLookup::File(file) => file.path,
                 FileLookup::NotBuilt => "not built",
@@ -221,23 +241,30 @@ mod tests {
 
     #[test]
     fn selects_smallest_accepted_encoding() {
-        for (accepted, expected) in [
-            ("", None),
-            ("gzip", Some("gzip")),
-            ("gzip, deflate, br, zstd", Some("br")),
-            ("br;q=0, gzip;q=0.5", Some("gzip")),
-            ("BR; q=1.0", Some("br")),
-            ("identity", None),
+        let plain = (None, &b"plain"[..]);
+        let brotli = (Some("br"), COMPRESSED);
+        for (file, accepted, expected) in [
+            (0, "", plain),
+            (0, "gzip", plain),
+            (0, "gzip, deflate, br, zstd", brotli),
+            (0, "br;q=0, gzip;q=0.5", plain),
+            (0, "BR; q=1.0", brotli),
+            (0, "identity", plain),
+            (1, "br, gzip", plain),
         ] {
-            assert_eq!(select_encoding(&SCRIPT, accepted).0, expected, "{accepted}");
+            assert_eq!(select_encoding(&SAMPLES[file], accepted), expected, "{accepted}");
         }
-        let bare = EmbeddedFile { gzip: None, brotli: None, ..SCRIPT };
-        assert_eq!(select_encoding(&bare, "br, gzip"), (None, &b"plain"[..]));
+    }
+
+    #[test]
+    fn every_embedded_file_is_available_without_compression() {
+        for file in &FILES {
+            assert!(!select_encoding(file, "").1.is_empty(), "{}", file.path);
+        }
     }
 
     #[tokio::test]
     async fn sets_cache_headers_and_honors_etags() {
-        static ROWS: &[EmbeddedFile] = &[SCRIPT, PAGE];
         for (file, sent, status, cache, body) in [
             (0, None, 200, "public, max-age=31536000, immutable", "plain"),
             (1, None, 200, "no-cache", "plain"),
@@ -249,7 +276,7 @@ mod tests {
             if let Some(sent) = sent {
                 headers.insert(header::IF_NONE_MATCH, HeaderValue::from_static(sent));
             }
-            let response = serve(&ROWS[file], &Method::GET, &headers);
+            let response = serve(&SAMPLES[file], &Method::GET, &headers);
             assert_eq!(response.status(), status, "{sent:?}");
             assert_eq!(response.headers()[header::CACHE_CONTROL], cache);
             let actual = response.into_body().collect().await.expect("bytes in memory").to_bytes();

@@ -1,4 +1,4 @@
-import { brotliCompressSync, constants, gzipSync } from "node:zlib";
+import { brotliCompressSync, constants } from "node:zlib";
 import { readdirSync, readFileSync, statSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import react from "@vitejs/plugin-react";
@@ -6,7 +6,7 @@ import type { Plugin } from "vite";
 import { defineConfig } from "vitest/config";
 
 /**
- * Writes `.gz` and `.br` variants of every file that compresses well, so the server never compresses during a request.
+ * Writes a `.br` variant of every file that compresses well, so the server never compresses during a request.
  * Also restores the `.gitignore` that keeps the empty `dist` directory in git.
  */
 function precompress(): Plugin {
@@ -21,10 +21,8 @@ function precompress(): Plugin {
         if (!/\.(html|js|css|svg|txt)$/.test(name) || !statSync(file).isFile()) continue;
         const plain = readFileSync(file);
         const params = { [constants.BROTLI_PARAM_QUALITY]: constants.BROTLI_MAX_QUALITY };
-        const variants = { gz: gzipSync(plain, { level: 9 }), br: brotliCompressSync(plain, { params }) };
-        for (const [suffix, compressed] of Object.entries(variants)) {
-          if (compressed.length < plain.length * 0.95) writeFileSync(`${file}.${suffix}`, compressed);
-        }
+        const compressed = brotliCompressSync(plain, { params });
+        if (compressed.length < plain.length * 0.95) writeFileSync(`${file}.br`, compressed);
       }
     },
   };
