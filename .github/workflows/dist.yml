@@ -13,7 +13,7 @@ permissions:
 jobs:
   dist:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 240
     # The binaries need at least the C library that they were linked against, so build them on Debian 12.
     container: rust:1.95-bookworm
     steps:
@@ -23,6 +23,9 @@ jobs:
       # The checkout belongs to the runner's user, and the container runs as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: cargo xtask dist
+        env:
+          # The two largest compilations together need more than the runner's 16 GB of memory.
+          CARGO_BUILD_JOBS: "1"
       - uses: actions/upload-artifact@v6
         with:
           name: release-files
