@@ -64,6 +64,14 @@ fn fleet_in_three_zones_survives_every_event_long() -> Result<()> {
     run_on_new_fleet(|fleet| run_events(fleet, &EVENTS))
 }
 
+/// Only a debug build can play a bad release, so that event is left out.
+#[test]
+#[ignore = "needs the packaged binary: run `cargo xtask test --dist`"]
+fn packaged_fleet_survives_failures_upgrades_and_disasters() -> Result<()> {
+    let events: Vec<_> = EVENTS.into_iter().filter(|(name, _)| *name != "bad-release").collect();
+    run_on_new_fleet(|fleet| run_events(fleet, &events))
+}
+
 fn run_on_new_fleet(test: impl FnOnce(&mut ProductionFleet) -> Result<()>) -> Result<()> {
     ensure!(is_root(), "this test creates network namespaces and starts containers: run it as root");
     if let Some(status) = rerun_in_namespaces(&["--net"], &disks::start_keeper()?)? {

@@ -211,7 +211,7 @@ fn test_packaged_binary() -> Result<()> {
 
     let mut tests = cargo();
     tests.args(["nextest", "run", "--run-ignored", "all"]).args(TARGETS);
-    tests.args(["--filterset", "package(end-to-end) and test(/^production::fleet_.*_long$/)"]);
+    tests.args(["--filterset", "package(end-to-end) and test(/^production::packaged_fleet_/)"]);
     run(tests.env("ROADSTEAD_EXACT_LIMITS", "1").env("ROADSTEAD_BINARY", unpacked.join("usr/bin/roadstead")))
 }
 
