@@ -14,6 +14,9 @@ export const NARROW = { width: 390, height: 800 };
 /** Markup that causes a console error, and thereby fails the test, if a page does not treat it as text. */
 export const HOSTILE = `<img src=x onerror="console.error('injected')">`;
 
+/** Returns true if the page needs no horizontal scrolling. */
+export const fitsWindow = (page) => page.evaluate(() => document.documentElement.scrollWidth <= innerWidth);
+
 /** Checks accessibility and overflow in each `[viewport, colorScheme]`. */
 export async function checkLayouts(page, screenshot, name, layouts) {
   await settled(page);
@@ -25,7 +28,7 @@ export async function checkLayouts(page, screenshot, name, layouts) {
     await page.emulateMedia({ colorScheme });
     await screenshot(`${name}-${layout}`, { fullPage: (await page.locator(".dialog").count()) === 0 });
     assert.deepEqual(await accessibilityViolations(page), [], `accessibility violations in ${name}, ${layout}`);
-    assert(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} overflows, ${layout}`);
+    assert(await fitsWindow(page), `${name} overflows, ${layout}`);
   }
   await page.setViewportSize(original);
 }

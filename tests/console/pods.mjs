@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
-import { HOSTILE, runArea } from "./area.mjs";
+import { fitsWindow, HOSTILE, runArea } from "./area.mjs";
 import { button, checkbox, choose, field, link } from "./steps.mjs";
 
 const podSpec = (script, env = {}) => ({
@@ -171,7 +171,10 @@ await runArea(({ page, apply, kubectl, open, hasNode, expectResponse, inNarrowWi
         await terminal.getByText(`is-${word}`).waitFor();
       };
       await waitForColumns("-gt 90", "wide");
-      await inNarrowWindow(() => waitForColumns("-lt 60", "narrow"));
+      await inNarrowWindow(async () => {
+        assert(await fitsWindow(page), "the terminal overflows until it has followed the resize");
+        await waitForColumns("-lt 60", "narrow");
+      });
       await checkPage("shell");
       await run("exit 7");
       await page.getByText("The command exited with code 7.").waitFor();
