@@ -217,6 +217,7 @@ async fn recover_quorum_on_a_running_cell(
     }
     let preview = run(fleet, "fleet recover-quorum --dry-run")?;
     ensure!(preview.contains("2 of 3") && preview.contains(&format!("cell-{}", cells[2])), "{preview}");
+    ensure!(preview.contains("Keep those cells off"), "{preview}");
     ensure!(run(fleet, "fleet recover-quorum").is_err(), "it must ask first");
     ensure!(run(fleet, "fleet recover-quorum --yes")?.contains("recovered 1 cluster"));
     let written =

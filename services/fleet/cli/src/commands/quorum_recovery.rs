@@ -27,7 +27,8 @@ const COLUMNS: TableColumns<ClusterWithoutQuorum> = TableColumns {
 };
 
 const CONSEQUENCES: &str = "Each cluster continues from its survivor and gets new replicas. Writes that only the lost \
-    cells have are lost for good, and the old replicas are deleted if those cells return.";
+    cells have are lost for good. Keep those cells off: until a manager has deleted their old replicas, these may \
+    accept writes, which are lost too.";
 
 pub(super) async fn run(client: &ManagerClient, confirm_args: &ConfirmArgs) -> Result<()> {
     let plan = client.preview_quorum_recovery().await?;
