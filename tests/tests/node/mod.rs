@@ -49,6 +49,7 @@ fn run_scenarios(fleet: &mut TestFleet) -> Result<()> {
     scenarios.run("api_server_restart", || node_survives_api_server_restart(fleet, kubectl));
     scenarios.run("agent_restart", || pods_outlive_the_agent(fleet, kubectl));
     scenarios.run("fleet_restart", || pods_survive_a_restart(fleet));
+    scenarios.run("new_demo_cluster", || each_demo_cluster_keeps_its_node(fleet));
     scenarios.finish()
 }
 
@@ -179,7 +180,8 @@ spec:
 
 /// Uses a claim without a storage class, which gets the default one. Its volume is deleted only after the
 /// node reports that the data is deleted.
-fn a_claim_keeps_data_on_the_node(kubectl: &Kubectl) -> Result<()> {
+/// Runs a pod that appends a line to a file in the claim `diary`, and checks the number of lines.
+fn append_to_diary(kubectl: &Kubectl, expected_lines: usize) -> Result<()> {
     let manifest = "
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -199,13 +201,18 @@ spec:
   volumes: [{name: data, persistentVolumeClaim: {claimName: diary}}]
 ";
 
-    for entries in ["1", "2"] {
-        kubectl.ok_with(&["apply", "-f", "-"], manifest)?;
-        kubectl.wait_for_output("get pod writer", "Completed", WAIT_TIMEOUT)?;
-        let log = kubectl.ok("logs writer")?;
-        ensure!(log.trim() == entries, "{log}");
-        kubectl.ok("delete pod writer")?;
-    }
+    kubectl.ok_with(&["apply", "-f", "-"], manifest)?;
+    kubectl.wait_for_output("get pod writer", "Completed", WAIT_TIMEOUT)?;
+    // After a restart, the pod can finish before the node's tunnel is open.
+    let log = kubectl.wait_for_output("logs writer", &format!("{expected_lines}\n"), WAIT_TIMEOUT)?;
+    ensure!(log.trim() == expected_lines.to_string(), "{log}");
+    kubectl.ok("delete pod writer")?;
+    Ok(())
+}
+
+fn a_claim_keeps_data_on_the_node(kubectl: &Kubectl) -> Result<()> {
+    append_to_diary(kubectl, 1)?;
+    append_to_diary(kubectl, 2)?;
 
     kubectl.wait_for_output("get pv", "local-path", WAIT_TIMEOUT)?;
     kubectl.ok("delete pvc diary")?;
@@ -487,4 +494,20 @@ fn pods_survive_a_restart(fleet: &mut TestFleet) -> Result<()> {
     kubectl.ok("delete pod once --wait=false")?;
     kubectl.ok("delete deployment/web service/web")?;
     Ok(())
+}
+
+/// `up` creates a new demo cluster after the old one was deleted, and finds the old one's volumes if it returns.
+fn each_demo_cluster_keeps_its_node(fleet: &mut TestFleet) -> Result<()> {
+    append_to_diary(&fleet.kubectl(), 1)?;
+
+    fleet.roadstead(&["cluster", "delete", "demo", "--yes"])?;
+    fleet.stop()?;
+    fleet.restart()?;
+    fleet.kubectl().wait_for_output("get nodes", " Ready ", WAIT_TIMEOUT)?;
+
+    fleet.roadstead(&["cluster", "update", "demo", "--name", "second"])?;
+    fleet.roadstead(&["cluster", "recover", "demo"])?;
+    fleet.stop()?;
+    fleet.restart()?;
+    append_to_diary(&fleet.kubectl(), 2)
 }

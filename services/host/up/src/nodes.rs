@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use base_child::ChildSpec;
+use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
 use fleet_cli::layout::DataDirLayout;
 use fleet_client::ManagerClient;
 use fleet_model::Cluster;
 use host_node::NodeReady;
-use node_agent::BootstrapConfig;
+use node_agent::{BootstrapConfig, NodeConfig};
 use node_local::{LocalNode, PreparedNode};
 use node_network::host::{DEFAULT_RANGE, HostNetwork};
 use node_network::{RunId, Subnet};
@@ -101,6 +102,8 @@ async fn start_node(
     tasks: &TaskGroup,
 ) -> Result<()> {
     let dir = layout.node(name);
+    switch_directory(&dir, cluster.id)?;
+
     // Create a token at every start. A node that already has credentials ignores it, and it expires on its
     // own.
     let token = client.join_token(&cluster.organization, &cluster.name).await?;
@@ -129,4 +132,34 @@ async fn start_node(
     let child_spec = ChildSpec { name: name.to_owned(), program, arguments, log: layout.log(name) };
     let (NodeReady { .. }, _running) = child_spec.keep_running(tasks).await?;
     Ok(())
+}
+
+/// Makes `dir` the directory of a node of `cluster`.
+///
+/// After a deletion or a rename, the name `demo` belongs to another cluster. The previous one may return, and its
+/// local-path volumes are in `dir`. Its directory is therefore kept under the name `node-N.CLUSTER_ID` until then.
+fn switch_directory(dir: &Path, cluster: ClusterId) -> Result<()> {
+    let rename = |from: &Path, to: &Path| {
+        std::fs::rename(from, to)
+            .with_context(|| format!("failed to rename {} to {}", from.display(), to.display()))
+    };
+
+    if let Some(previous) = cluster_of_directory(dir).filter(|previous| *previous != cluster) {
+        let saved = dir.with_extension(previous.to_string());
+        rename(dir, &saved)?;
+        progress(&format!("moved a node of the previous demo cluster to {}", saved.display()));
+    }
+
+    let saved = dir.with_extension(cluster.to_string());
+    if saved.exists() {
+        rename(&saved, dir)?;
+    }
+    Ok(())
+}
+
+/// Returns the cluster for which the node in `dir` was last started, or `None` if its configuration cannot be read.
+/// The agent refuses another cluster's identity in that case too.
+fn cluster_of_directory(dir: &Path) -> Option<ClusterId> {
+    let server_name = NodeConfig::read(&dir.join(node_local::CONFIG_FILE)).ok()?.tls_server_name?;
+    ClusterId::from_dns_label(server_name.split('.').next()?)
 }

@@ -25,6 +25,9 @@ pub const MEMORY_BYTES: u64 = 4 << 30;
 pub const EPHEMERAL_STORAGE_BYTES: u64 = 20 << 30;
 pub const PODS: u32 = 110;
 
+/// The file in a node's directory to which [`LocalNode::prepare`] writes its [`NodeConfig`].
+pub const CONFIG_FILE: &str = "run.yaml";
+
 /// Checks that this machine can run local nodes. The error says which package to install.
 pub fn check() -> Result<()> {
     requirements::check()?;
@@ -112,7 +115,7 @@ impl LocalNode {
             let address = IpAddr::V4(node_network.address);
             config.node_ip = Some(address);
 
-            let config_file = self.dir.join("run.yaml");
+            let config_file = self.dir.join(CONFIG_FILE);
             config.write(&config_file)?;
             let (program, arguments) = launch::command_line(&node_network, binary, &config_file);
             let arguments =
