@@ -11,10 +11,6 @@ use tenant_outbound::EgressConfig;
 
 use crate::cloud::providers::ProviderConfig;
 
-/// The default for [`CellConfig::stall_timeout`]. It is far above the cost of any valid request, and short
-/// enough to detect a stall within ten seconds on a busy machine. A debug build is up to 60 times slower.
-pub const DEFAULT_STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(debug_assertions) { 300 } else { 5 });
-
 /// Configuration of a cell: its ID, listen addresses, keys and optional features.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CellConfig {

@@ -40,7 +40,7 @@ mod state;
 pub use assignments::{AssignedReplica, AssignmentError, ClusterAssignment, ReplicaRole, StoredDescriptor};
 pub use cell::Cell;
 pub use cloud::providers::ProviderConfig;
-pub use config::{ActivityConfig, CellConfig, DEFAULT_STALL_TIMEOUT};
+pub use config::{ActivityConfig, CellConfig};
 pub use error::{CellError, ReplicaError};
 pub use fleet_cell_backup::{BackupConfig, BackupReader};
 pub use format::{FormatError, check as check_format};

@@ -7,6 +7,7 @@
 
 mod manager;
 mod member;
+mod stall_timeout;
 #[cfg(test)]
 mod tests;
 mod values;

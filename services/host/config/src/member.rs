@@ -311,7 +311,7 @@ impl CellFile {
                     .map_or(activity.hibernate_after_seconds, |time| time.seconds),
             },
             stall_timeout: Some(
-                file.stall_timeout.map_or(fleet_cell::DEFAULT_STALL_TIMEOUT, TimeSpan::duration),
+                file.stall_timeout.map_or_else(crate::stall_timeout::for_this_build, TimeSpan::duration),
             ),
             backup: file.backup.map(|backup| BackupConfig {
                 directory: backup.directory,

@@ -62,7 +62,7 @@ pub struct UpArgs {
     #[arg(long, value_name = "SIZE")]
     pub cluster_memory: Option<ByteSize>,
     /// CPU time after which a request or controller that does not yield gets its cluster quarantined. Default: 5s,
-    /// or 5m in a debug build
+    /// or 5m in a build that is not fully optimized
     #[arg(long, value_parser = parse_duration, value_name = "TIME")]
     pub stall_timeout: Option<std::time::Duration>,
     #[command(flatten)]
