@@ -1,11 +1,14 @@
-//! Tests `up` with mismatched or corrupt data directories and databases.
+//! Tests `up` with mismatched or corrupt data directories and databases, and how it stops.
 
+use std::io::{BufRead, BufReader};
+use std::os::unix::process::CommandExt;
 use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 use base_net::pki::{Ca, CertificateProfile, YEAR};
-use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet};
+use dev_testkit::{ApiClient, FleetOptions, Kubeconfig, TestFleet, free_port};
 use fleet_model::{ClusterState, CreateCluster};
+use nix::sys::signal::{Signal, killpg};
 
 /// Runs `up` on the fleet's directory, expects it to fail, and returns its error output.
 fn expect_up_to_fail(fleet: &TestFleet, args: &[&str]) -> Result<String> {
@@ -95,12 +98,12 @@ fn fleet_adopts_another_database_on_request() -> Result<()> {
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()?;
-    let mut lines = std::io::BufRead::lines(std::io::BufReader::new(child.stdout.take().context("stdout")?));
+    let mut lines = BufReader::new(child.stdout.take().context("stdout")?).lines();
     let came_up = lines.any(|line| line.is_ok_and(|line| line.starts_with("ready in ")));
     let signed_in = if came_up { sign_in(&adopting) } else { Ok(()) };
     let pid = nix::unistd::Pid::from_raw(i32::try_from(child.id())?);
     // The process may have exited. The checks below report that.
-    let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGINT);
+    let _ = nix::sys::signal::kill(pid, Signal::SIGINT);
     child.wait()?;
 
     ensure!(came_up, "`up` did not start with --adopt-database");
@@ -221,4 +224,30 @@ fn corrupt_files_and_restart(fleet: &mut TestFleet) -> Result<()> {
     fleet.restart()?;
     serves(fleet, "demo")?;
     serves(fleet, "fine")
+}
+
+#[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
+fn ctrl_c_stops_the_fleet_without_a_warning() -> Result<()> {
+    let data = tempfile::tempdir()?;
+    let (output, terminal) = std::io::pipe()?;
+    let mut command =
+        dev_testkit::command_with_death_signal(dev_testkit::binary_under_test()?, Signal::SIGTERM);
+    command.args(["up", "--nodes", "0", "--data"]).arg(data.path());
+    command.args(["--gateway", &free_port()?.to_string(), "--manager", &free_port()?.to_string()]);
+    command.env_remove("ROADSTEAD_LOG").process_group(0).stdout(terminal.try_clone()?).stderr(terminal);
+    let mut child = dev_testkit::spawn_child(command)?;
+
+    let mut lines = Vec::new();
+    for line in BufReader::new(output).lines() {
+        let line = line?;
+        if line.starts_with("ready in ") {
+            killpg(nix::unistd::Pid::from_raw(i32::try_from(child.id())?), Signal::SIGINT)?;
+        }
+        lines.push(line);
+    }
+
+    let output = lines.join("\n");
+    ensure!(child.wait()?.success() && output.ends_with("· stopping\n· stopped"), "{output}");
+    Ok(())
 }

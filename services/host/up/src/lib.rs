@@ -72,8 +72,6 @@ async fn run_fleet(options: UpArgs) -> Result<()> {
     }
     let _telemetry = base_telemetry::init(&telemetry)?;
 
-    // Components stop in dependency order: nodes while their API server still runs, and cells before the
-    // manager.
     let fleet = LocalFleet::default();
     let mut signals = StopSignals::listen()?;
     let outcome = tokio::select! {
@@ -94,7 +92,7 @@ async fn run_fleet(options: UpArgs) -> Result<()> {
         Err(error) => Err(error),
     };
     fleet.stop().await;
-    outcome
+    outcome.inspect(|()| progress("stopped"))
 }
 
 /// Refuses a directory of format 1, which has a fleet or a cell but no file `format`. It changes nothing.
@@ -136,7 +134,9 @@ struct LocalFleet {
 
 impl LocalFleet {
     async fn stop(&self) {
-        for group in [&self.nodes, &self.clouds, &self.gateway, &self.cells, &self.managers] {
+        // The manager stops before the members that it watches, or it would report their outage. Nodes and machines
+        // stop while their API server still runs.
+        for group in [&self.nodes, &self.managers, &self.clouds, &self.gateway, &self.cells] {
             if !group.stop(Duration::from_secs(30)).await {
                 tracing::warn!("failed to stop all tasks within 30 s");
             }
