@@ -135,11 +135,13 @@ pub(crate) async fn protect_host(host: &HostNetwork, config: &LocalProviderConfi
     let files = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
     let text = files.map(|file| std::fs::read_to_string(file).unwrap_or_default()).join("\n");
     let name_servers = text.lines().filter_map(|line| line.strip_prefix("nameserver")?.trim().parse().ok());
+    let relay = node_agent::loopback_only_resolver().map(|_| IpAddr::V4(host.gateway()));
     let access = HostAccess {
         gateway: config.gateway,
         balancer_pool: config.balancer_pool,
         name_servers: name_servers
             .filter(|address: &IpAddr| address.is_ipv4() && !address.is_loopback())
+            .chain(relay)
             .collect(),
         ports: config.allowed_host_ports.clone(),
     };

@@ -12,6 +12,7 @@ mod backup;
 mod clients;
 mod cloud;
 mod dedicated;
+mod dns_relay;
 mod manager;
 mod members;
 mod nodes;
@@ -172,6 +173,9 @@ async fn bring_up(
     let local =
         manager::start(options, layout, database, gateways, backups.fleet, clients, &fleet.managers).await?;
     let LocalManager { manager, client, .. } = &local;
+    if let Some(network) = network {
+        dns_relay::start(network.host_address, &fleet.gateway).await;
+    }
     let provider = cloud::start(options, layout, manager, network, &binary, &fleet.clouds).await?;
     // The first provider is the default for clusters that do not name one.
     let providers =

@@ -36,5 +36,6 @@ pub use leave::leave;
 pub use node_client::HttpProxy;
 pub use node_dataplane::run as run_dataplane;
 pub use node_settings::NodeSettings;
+pub use resolvers::loopback_only_resolver;
 pub use run::{run, run_with_updates, stop_signal};
 pub use update::{AgentLaunch, configure_updates, is_supervised};

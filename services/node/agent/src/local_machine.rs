@@ -9,6 +9,7 @@ use tracing::{info, warn};
 
 use crate::config::{AgentError, NodeConfig, write_private};
 use crate::lock::DataDirLock;
+use crate::resolvers::ResolvConf;
 use crate::run;
 
 /// The file in the data directory with the agent's process ID, for people and tests that send it a signal.
@@ -24,14 +25,27 @@ pub async fn boot(config: &NodeConfig) -> Result<(), AgentError> {
     node_dataplane::stop(&config.data_dir).await.map_err(AgentError::Dataplane)?;
 
     // Read the resolvers before `/run` is replaced, because systemd keeps the real server list there.
-    run::write_resolv_conf(config, &run::resolvers(config))?;
+    let resolvers = run::resolvers(config);
+    run::write_resolv_conf(config, &resolvers)?;
     node_network::node::isolate(&config.name, &config.data_dir.join("cni/cache"))?;
+    use_resolvers(&resolvers);
 
     let killed = run::clean_up_runtime(config).await;
     if killed > 0 {
         info!(killed, "killed processes left by an earlier run");
     }
     Ok(())
+}
+
+/// Gives the machine's own programs, such as containerd, the name servers of its pods. The host's file stays if it names
+/// them already, so that its changes still apply.
+fn use_resolvers(resolvers: &ResolvConf) {
+    let visible = ResolvConf::parse(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
+    if visible.servers != resolvers.servers
+        && let Err(error) = node_network::node::mount_resolv_conf(&resolvers.render())
+    {
+        warn!(error = %base_error::chain(&error), "failed to mount /etc/resolv.conf; image pulls may fail");
+    }
 }
 
 pub fn record_agent(config: &NodeConfig, pid: u32) {

@@ -74,6 +74,13 @@ impl ResolvConf {
     }
 }
 
+/// Returns the host's name server if it has none that another network namespace can reach, as with Docker's 127.0.0.11
+/// or a local dnsmasq. Local nodes then use a relay at the host's address on their bridge.
+pub fn loopback_only_resolver() -> Option<IpAddr> {
+    let servers = ResolvConf::from_host(true).servers;
+    servers.first().copied().filter(|_| servers.iter().all(IpAddr::is_loopback))
+}
+
 /// Publishes each new configuration that `read` returns, and never returns. One without servers is ignored, because the
 /// file may be empty while DHCP renews a lease or rewrites it.
 pub async fn follow(current: watch::Sender<ResolvConf>, mut read: impl FnMut() -> ResolvConf) {

@@ -114,6 +114,9 @@ impl LocalNode {
                 .await?;
             let address = IpAddr::V4(node_network.address);
             config.node_ip = Some(address);
+            if node_agent::loopback_only_resolver().is_some() {
+                config.resolvers = Some(vec![IpAddr::V4(host.gateway())]);
+            }
 
             let config_file = self.dir.join(CONFIG_FILE);
             config.write(&config_file)?;

@@ -1,10 +1,12 @@
 //! Prepares the namespaces of a node's process before any other component starts.
 
 use std::io;
+use std::os::fd::AsRawFd;
 use std::path::Path;
 
 use futures::future::BoxFuture;
 use nix::mount::{MsFlags, mount};
+use rustix::fs::{Mode, OFlags};
 
 use crate::{CommandError, nft};
 
@@ -98,6 +100,25 @@ pub fn isolate(name: &str, cache_dir: &Path) -> Result<(), NodeNetworkError> {
 
     rustix::system::sethostname(name.as_bytes())
         .map_err(|errno| system_error("set the host name")(errno.into()))
+}
+
+/// Gives the node an `/etc/resolv.conf` with this content. Call it after [`isolate`].
+///
+/// # Errors
+/// Fails if the process shares its namespaces with its parent, or if the host has no such file or link.
+pub fn mount_resolv_conf(content: &str) -> io::Result<()> {
+    if !has_own_namespaces() {
+        return Err(io::Error::other("the process does not have its own mount namespace"));
+    }
+    let source = "/run/roadstead-resolv.conf";
+    std::fs::write(source, content)?;
+
+    // The file is often a link into the host's `/run`, which is hidden now. A mount through this descriptor covers the
+    // link itself.
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let descriptor = rustix::fs::open("/etc/resolv.conf", flags, Mode::empty())?;
+    let target = format!("/proc/self/fd/{}", descriptor.as_raw_fd());
+    Ok(mount(Some(source), target.as_str(), None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
 }
 
 /// Returns true if this process has different mount and UTS namespaces than its parent.
