@@ -28,6 +28,7 @@ mod join;
 mod key_rotation;
 mod lifecycle;
 mod lifecycle_pairs;
+mod local_images;
 mod maintenance;
 mod managed_service;
 mod node;

@@ -35,12 +35,16 @@ use serde::{Deserialize, Serialize};
 
 use balancers::BalancerManager;
 use machines::MachineManager;
+pub use machines::node_dirs;
 
 /// The provider's name, which is also the scheme of its provider IDs.
 pub const NAME: &str = "local";
 pub(crate) const REGION: &str = "local";
 /// The zones are only names, with which spreading and volume topology can be tried. The first is the default.
 pub(crate) const ZONES: [&str; 2] = ["local-1", "local-2"];
+
+/// The subdirectory of the data directory with the archives of `roadstead image load`, in a directory per cluster ID.
+pub const IMAGES_DIR: &str = "images";
 
 /// The lowest node number on the bridge that this provider uses. Lower numbers are reserved for the bridge's
 /// creator.
@@ -167,7 +171,8 @@ impl LocalProvider {
                 Some(directory) => {
                     node_local::check()?;
                     let settings = machines::MachineSettings {
-                        dir: config.data_dir.join("machines"),
+                        dir: config.data_dir.join(machines::MACHINES_DIR),
+                        images_dir: config.data_dir.join(IMAGES_DIR),
                         gateway: config.gateway,
                         types: config.machine_types.clone(),
                         max_machines: config.machines_max,

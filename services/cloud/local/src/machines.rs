@@ -43,6 +43,10 @@ const NODE_EXIT_TIMEOUT: Duration = Duration::from_secs(12);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(17);
 /// A spot machine is reported as interrupted once its directory has a file of this name.
 const INTERRUPT_FILE: &str = "interrupt";
+/// The subdirectory of the provider's data directory that has a directory for each machine.
+pub(crate) const MACHINES_DIR: &str = "machines";
+/// The node's data directory, inside that of its machine.
+const NODE_DIR: &str = "node";
 /// The log of a machine's node process, which stands for its console.
 const LOG_FILE: &str = "node.log";
 /// The part of that log that is returned as the boot log. It is as much as EC2 keeps.
@@ -52,6 +56,7 @@ const KILLED: &str = "ended with signal: 9";
 
 pub(crate) struct MachineSettings {
     pub dir: PathBuf,
+    pub images_dir: PathBuf,
     pub gateway: SocketAddr,
     pub types: Vec<MachineType>,
     pub max_machines: u8,
@@ -403,7 +408,9 @@ impl MachineManager {
             value: item.value.clone(),
             effect: item.effect.clone(),
         };
-        let dir = self.directory(id).join("node");
+        let dir = self.directory(id).join(NODE_DIR);
+        let loaded_images = self.settings.images_dir.join(record.machine.cluster.to_string());
+        node_local::loaded_images::link(&dir, &loaded_images)?;
         let node = LocalNode {
             name: record.machine.name.clone(),
             number: record.number,
@@ -480,13 +487,19 @@ impl MachineManager {
         if delete {
             let directory = self.directory(id);
             // Remove the record last, so that the deletion is resumed after a crash.
-            let node = directory.join("node");
+            let node = directory.join(NODE_DIR);
             tokio::task::spawn_blocking(move || remove_all(&node).and_then(|()| remove_all(&directory)))
                 .await??;
             self.slots.lock().remove(id);
         }
         Ok(())
     }
+}
+
+/// Returns the data directories of the nodes of all machines. `data_dir` is the provider's.
+pub fn node_dirs(data_dir: &Path) -> Vec<PathBuf> {
+    let machines = std::fs::read_dir(data_dir.join(MACHINES_DIR)).into_iter().flatten().flatten();
+    machines.map(|machine| machine.path().join(NODE_DIR)).collect()
 }
 
 fn is_killed(health: &ChildHealth) -> bool {

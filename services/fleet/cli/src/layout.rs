@@ -94,12 +94,19 @@ impl DataDirLayout {
     pub fn cloud_local(&self) -> PathBuf {
         self.root.join("cloud-local")
     }
+    /// The Unix socket on which `up` receives the archives of `roadstead image load`.
+    pub fn image_socket(&self) -> PathBuf {
+        self.root.join("images.sock")
+    }
     /// The directory with one subdirectory of credentials per external cloud provider.
     pub fn clouds(&self) -> PathBuf {
         self.root.join("clouds")
     }
+    pub fn nodes(&self) -> PathBuf {
+        self.root.join("nodes")
+    }
     pub fn node(&self, name: &str) -> PathBuf {
-        self.root.join("nodes").join(name)
+        self.nodes().join(name)
     }
     pub fn logs(&self) -> PathBuf {
         self.root.join("logs")

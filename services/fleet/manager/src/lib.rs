@@ -220,6 +220,11 @@ impl Manager {
         self.state.health.disk_probe.get_or_init(|| probe);
     }
 
+    /// Returns true if the cluster exists, or is deleted and not yet purged.
+    pub fn has_cluster(&self, id: base_ids::ClusterId) -> BoxFuture<'_, Result<bool, ManagerError>> {
+        Box::pin(async move { Ok(self.state.db.cluster_row(id).await?.is_some()) })
+    }
+
     /// Returns true if a user with this email address exists.
     pub fn has_user<'a>(&'a self, email: &'a EmailAddress) -> BoxFuture<'a, Result<bool, ManagerError>> {
         Box::pin(async move { Ok(self.state.db.user_by_email(email).await?.is_some()) })

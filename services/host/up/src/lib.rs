@@ -13,6 +13,7 @@ mod clients;
 mod cloud;
 mod dedicated;
 mod dns_relay;
+mod images;
 mod manager;
 mod members;
 mod nodes;
@@ -41,6 +42,8 @@ use host_roles::process::StopSignals;
 
 pub use args::UpArgs;
 use dedicated::DedicatedCells;
+use images::ImageServer;
+pub use images::{ImageCommand, run_image_command};
 use manager::LocalManager;
 use members::{LocalCell, MemberLauncher};
 
@@ -212,6 +215,10 @@ async fn bring_up(
     } else {
         "this binary has no console: run `cargo xtask console` and rebuild to include it".to_owned()
     });
+
+    let image_server =
+        ImageServer { layout: layout.clone(), manager: manager.clone(), simulated: network.is_none() };
+    image_server.start(&fleet.nodes);
 
     let demo = if options.no_demo { None } else { demo_to_serve(options, client, &cells.concat()).await? };
     let Some(cluster) = demo else {

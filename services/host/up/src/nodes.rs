@@ -103,6 +103,8 @@ async fn start_node(
 ) -> Result<()> {
     let dir = layout.node(name);
     switch_directory(&dir, cluster.id)?;
+    let loaded_images = layout.cloud_local().join(cloud_local::IMAGES_DIR).join(cluster.id.to_string());
+    node_local::loaded_images::link(&dir, &loaded_images)?;
 
     // Create a token at every start. A node that already has credentials ignores it, and it expires on its
     // own.

@@ -33,6 +33,7 @@ pub use config::{
 };
 pub use join::{JoinOptions, join};
 pub use leave::leave;
+pub use local_machine::is_local_agent_running;
 pub use node_client::HttpProxy;
 pub use node_dataplane::run as run_dataplane;
 pub use node_settings::NodeSettings;

@@ -5,6 +5,8 @@
 //!
 //! Not here: the loop that restarts the agent (`update`).
 
+use std::path::Path;
+
 use tracing::{info, warn};
 
 use crate::config::{AgentError, NodeConfig, write_private};
@@ -48,6 +50,14 @@ fn use_resolvers(resolvers: &ResolvConf) {
     }
 }
 
+/// Returns true if the agent of the local node in `data_dir` is running.
+pub fn is_local_agent_running(data_dir: &Path) -> bool {
+    let Ok(pid) = std::fs::read_to_string(data_dir.join(AGENT_PID_FILE)) else { return false };
+    // The ID may belong to another process by now. The agent's arguments name its configuration file.
+    let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", pid.trim())).unwrap_or_default();
+    arguments.split('\0').any(|argument| Path::new(argument).starts_with(data_dir))
+}
+
 pub fn record_agent(config: &NodeConfig, pid: u32) {
     let path = config.data_dir.join(AGENT_PID_FILE);
     if let Err(error) = write_private(&path, &format!("{pid}\n")) {
@@ -65,5 +75,5 @@ pub fn announce_shutdown() {
 }
 
 pub fn is_shutting_down() -> bool {
-    std::path::Path::new(SHUTDOWN_FILE).exists()
+    Path::new(SHUTDOWN_FILE).exists()
 }

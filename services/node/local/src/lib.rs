@@ -7,6 +7,8 @@
 //! Not here: supervising the process (`base-child`), removing the host network (`node_network::host`), the
 //! node itself (`node-agent`).
 
+pub mod loaded_images;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};

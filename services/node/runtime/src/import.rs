@@ -1,7 +1,8 @@
 //! Imports images on machines without a registry. Every tar file in a directory is imported at startup and
-//! whenever it is added or replaced.
+//! whenever it is added or replaced. So are those in its subdirectory [`LOADED_IMAGES_DIR`], whose results are also
+//! recorded for [`import_result`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, SystemTime};
@@ -11,8 +12,25 @@ use tokio::process::Command;
 
 use crate::CriClient;
 
-/// Interval between scans of the directory.
-const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between scans of the directory. It is short, because `roadstead image load` waits for the next scan.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The subdirectory with the archives of `roadstead image load`. The local machines of a cluster share it.
+pub const LOADED_IMAGES_DIR: &str = "loaded";
+
+/// The file in the images directory that holds the [`ImportResults`], as JSON.
+const RESULTS_FILE: &str = "loaded.json";
+
+/// The result of each archive in [`LOADED_IMAGES_DIR`], by file name.
+type ImportResults = BTreeMap<String, Result<(), String>>;
+
+/// Returns the result of importing `file_name` from the [`LOADED_IMAGES_DIR`] of `images_dir`, or `None` if the node has
+/// not finished with that file.
+pub fn import_result(images_dir: &Path, file_name: &str) -> Option<Result<(), String>> {
+    // A file that is being written does not parse.
+    let content = std::fs::read(images_dir.join(RESULTS_FILE)).ok()?;
+    serde_json::from_slice::<ImportResults>(&content).ok()?.remove(file_name)
+}
 
 /// Identifies a version of a file by path, size and modification time.
 type FileVersion = (PathBuf, u64, SystemTime);
@@ -22,7 +40,7 @@ pub struct ImageImporter {
     dir: PathBuf,
     snapshotter: &'static str,
     /// Files that were imported, or found corrupt and reported once.
-    processed: BTreeSet<FileVersion>,
+    processed: BTreeMap<FileVersion, Result<(), String>>,
 }
 
 impl ImageImporter {
@@ -31,7 +49,7 @@ impl ImageImporter {
             socket: socket.to_owned(),
             dir: dir.to_owned(),
             snapshotter,
-            processed: BTreeSet::new(),
+            processed: BTreeMap::new(),
         }
     }
 
@@ -49,21 +67,45 @@ impl ImageImporter {
     pub fn import_new(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let archives = self.list_archives();
-            self.processed.retain(|version| archives.contains(version));
-            for version in &archives - &self.processed {
-                if let Err(reason) = self.import(&version.0).await {
+            self.processed.retain(|version, _| archives.contains(version));
+            for version in archives {
+                if self.processed.contains_key(&version) {
+                    continue;
+                }
+
+                let result = self.import(&version.0).await;
+                if let Err(reason) = &result {
                     tracing::warn!(file = %version.0.display(), reason, "failed to import image archive");
                     if !self.is_containerd_reachable().await {
                         return;
                     }
                 }
-                self.processed.insert(version);
+                self.processed.insert(version, result);
+                if let Err(error) = self.record_results() {
+                    tracing::warn!(error = %base_error::chain(&error), "failed to record an image import");
+                }
             }
         })
     }
 
+    fn record_results(&self) -> std::io::Result<()> {
+        let loaded_dir = self.dir.join(LOADED_IMAGES_DIR);
+        let mut results = ImportResults::new();
+        for ((path, _, _), result) in &self.processed {
+            if let Ok(file_name) = path.strip_prefix(&loaded_dir) {
+                results.insert(file_name.display().to_string(), result.clone());
+            }
+        }
+        if results.is_empty() {
+            return Ok(());
+        }
+        std::fs::write(self.dir.join(RESULTS_FILE), serde_json::to_vec(&results)?)
+    }
+
     fn list_archives(&self) -> BTreeSet<FileVersion> {
-        let paths = std::fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        let dirs = [self.dir.clone(), self.dir.join(LOADED_IMAGES_DIR)];
+        let paths =
+            dirs.into_iter().flat_map(std::fs::read_dir).flatten().flatten().map(|entry| entry.path());
         let version = |path: PathBuf| {
             // Reading a FIFO would block the import, and with it the node's startup.
             let file = path.metadata().ok().filter(std::fs::Metadata::is_file)?;

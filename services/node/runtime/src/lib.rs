@@ -25,6 +25,7 @@ pub mod cri {
 pub use cleanup::{clean_up_runtime, kill_shim};
 pub use client::{CallObserver, CriClient, CriError, RuntimeFeatures};
 pub use containerd::{Containerd, ContainerdConfig, ContainerdError};
+pub use import::{LOADED_IMAGES_DIR, import_result};
 pub use native::{ExitEvents, ImageView};
 
 /// The sandbox image. Built by [`images::pause`].

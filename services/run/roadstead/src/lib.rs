@@ -144,6 +144,7 @@ async fn run(cli: Cli, version: &'static str, confinement: Confinement) -> Resul
 
     match cli.command {
         CliCommand::Up(options) => host_up::run(options).await,
+        CliCommand::Image(args) => host_up::run_image_command(args).await,
         CliCommand::Manager(ManagerCommand::Run(args)) => run_role(FleetRole::Manager, args).await,
         CliCommand::Client(ClientCommand::Cell(CellArgs { connection, verb })) => match verb {
             CellCommand::Join(args) => join::run(FleetRole::Cell, args).await,

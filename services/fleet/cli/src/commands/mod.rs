@@ -61,7 +61,7 @@ use futures::future::LocalBoxFuture;
 
 use self::session::{DefaultStore, FleetSession, TargetCluster, sole_organization};
 use crate::Program;
-use crate::args::{ClientCommand, ConnectionArgs};
+use crate::args::{ClientCommand, ClusterSelection, ConnectionArgs};
 use crate::exit::CliError;
 use crate::layout::DataDirLayout;
 use crate::output::print_raw;
@@ -121,6 +121,22 @@ fn completion(shell: clap_complete::Shell, program: Program) -> String {
 /// Fails if the address, the CA certificate or the credential cannot be read.
 pub fn manager_client(connection: &ConnectionArgs) -> Result<ManagerClient> {
     Ok(connect(connection)?.client)
+}
+
+/// Like [`manager_client`], and also returns the cluster that `selection` names, or else the default cluster.
+///
+/// # Errors
+/// Also fails if there is no such cluster.
+pub fn select_cluster<'a>(
+    connection: &'a ConnectionArgs,
+    selection: &'a ClusterSelection,
+) -> LocalBoxFuture<'a, Result<(ManagerClient, fleet_model::Cluster)>> {
+    Box::pin(async move {
+        let session = connect(connection)?;
+        let target = session.cluster(selection).await?;
+        let cluster = session.client.cluster(&target.org, target.cluster).await?;
+        Ok((session.client, cluster))
+    })
 }
 
 /// Returns the error for a command that the caller should have passed to the `host` plane.

@@ -46,6 +46,7 @@ const MAY_USE_THE_DEFAULT: &[&str] = &[
     "cluster wake",
     "history diff",
     "history list",
+    "image load",
     "nodepool boot-log",
     "nodepool create",
     "nodepool get",

@@ -11,9 +11,11 @@ mod reference;
 use std::path::PathBuf;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use fleet_cli::args::{ClientCommand, GatewayCommand, ManagerCommand, ProviderCommand, examples, help};
+use fleet_cli::args::{
+    ClientArgs, ClientCommand, GatewayCommand, ManagerCommand, ProviderCommand, examples, help,
+};
 use host_node::NodeCommand;
-use host_up::UpArgs;
+use host_up::{ImageCommand, UpArgs};
 
 #[derive(Debug, Parser)]
 pub struct Cli {
@@ -29,6 +31,8 @@ pub enum CliCommand {
         "roadstead up --cells 3 --nodes 0 --data /srv/roadstead --backup-dir /mnt/backups",
     ]))]
     Up(UpArgs),
+    /// Load container images into local machines
+    Image(ClientArgs<ImageCommand>),
     /// Run a manager, which serves the fleet's API and console
     #[command(subcommand)]
     Manager(ManagerCommand),

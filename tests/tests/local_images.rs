@@ -1,0 +1,227 @@
+//! Tests how images reach local machines: `roadstead image load`, the tutorial, and the name servers for pulls.
+
+use std::fs;
+use std::net::UdpSocket;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use dev_testkit::{FleetOptions, Kubectl, TestFleet, stdout_of};
+use tempfile::TempDir;
+
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Returns the shell code blocks of the tutorial, without those that set the `PATH` or need Docker.
+fn tutorial_blocks() -> Result<Vec<String>> {
+    let tutorial = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/tutorial.md"))?;
+    let blocks = tutorial.split("```sh\n").skip(1).filter_map(|block| block.split("```").next());
+    let can_run = |block: &&str| !block.contains("export PATH") && !block.contains("docker build");
+    Ok(blocks.filter(can_run).map(str::to_owned).collect())
+}
+
+/// Returns the tutorial's commands that write `hello.tar`, for an image that serves `greeting`.
+fn build_commands(greeting: &str) -> Result<String> {
+    let block = tutorial_blocks()?.into_iter().find(|block| block.contains("manifest.json"));
+    Ok(block.context("the tutorial builds no image")?.replace("Hello", greeting))
+}
+
+/// A working directory in which the fleet is `.roadstead`, and `roadstead` and `kubectl` are on the `PATH`.
+struct UserShell(TempDir);
+
+impl UserShell {
+    fn new(fleet: &TestFleet) -> Result<UserShell> {
+        let dir = tempfile::tempdir()?;
+        symlink(fleet.data(), dir.path().join(".roadstead"))?;
+        symlink(fleet.binary().canonicalize()?, dir.path().join("roadstead"))?;
+        if Kubectl::program().is_absolute() {
+            symlink(Kubectl::program(), dir.path().join("kubectl"))?;
+        }
+        Ok(UserShell(dir))
+    }
+
+    /// Returns standard output and standard error. If a command fails, they are the error.
+    fn run(&self, script: &str) -> Result<String> {
+        let mut shell = Command::new("sh");
+        shell.arg("-ec").arg(format!("exec 2>&1; PATH=$PWD:$PATH\n{script}")).current_dir(self.0.path());
+        let output =
+            shell.env("HOME", self.0.path()).env_remove("XDG_CONFIG_HOME").env("no_proxy", "*").output()?;
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        ensure!(output.status.success(), "{text}");
+        Ok(text)
+    }
+
+    fn expect(&self, script: &str, expected: &str) -> Result<()> {
+        let output = self.run(script)?;
+        ensure!(output.contains(expected), "{script}: {expected:?} is not in {output}");
+        Ok(())
+    }
+}
+
+/// Returns all files below the directory of loaded images.
+fn stored_files(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    entries.flat_map(|path| if path.is_dir() { stored_files(&path) } else { vec![path] }).collect()
+}
+
+#[test]
+#[ignore = "needs the binaries and kubectl; run `cargo xtask test`"]
+fn a_loaded_image_is_stored_until_its_cluster_is_purged() -> Result<()> {
+    let extra_args = vec![format!("--cloud=aws={}", dev_testkit::free_port()?)];
+    let fleet = TestFleet::start(FleetOptions { unprivileged: true, extra_args, ..FleetOptions::default() })?;
+    let shell = UserShell::new(&fleet)?;
+    let stored = || stored_files(&fleet.data().join("cloud-local/images"));
+    // No container runs, so any program will do.
+    let build = build_commands("Hello")?.replace("cp /bin/busybox", "cp /bin/true");
+    shell.run(&build.replace("hello:1", "hello:latest"))?;
+    shell.run(
+        "head -c 5000 hello.tar > half.tar; KUBECONFIG=config roadstead cluster create blue --connect",
+    )?;
+    shell.run("roadstead cluster create far --provider aws --wait=false")?;
+
+    let remote = "hello.tar --cluster blue --data elsewhere --server $(cat .roadstead/manager.url) \
+                  --token-file .roadstead/admin.token --ca-file .roadstead/fleet-ca.pem";
+    for (args, expected) in [
+        ("missing.tar", "failed to open missing.tar"),
+        (".", "is a directory"),
+        ("config", "not a tar file"),
+        ("half.tar", "truncated"),
+        ("hello.tar --cluster far", "uses the provider aws"),
+        (remote, "push the image to a registry"),
+    ] {
+        shell.expect(&format!("! roadstead image load {args}"), expected)?;
+        ensure!(stored().is_empty(), "{args} left {:?}", stored());
+    }
+
+    let simulated =
+        "library/hello:latest for cluster blue. Its machines are simulated, so no container runs.";
+    shell.expect("roadstead image load hello.tar", simulated)?;
+    shell.expect("gzip < hello.tar | roadstead image load /dev/stdin", "imagePullPolicy")?;
+    let of_blue = stored();
+    ensure!(of_blue.len() == 1, "the second load did not replace the first: {of_blue:?}");
+
+    // A cluster that can still be recovered keeps its images.
+    shell.run("roadstead image load hello.tar --cluster demo")?;
+    ensure!(stored().len() == 2, "{:?}", stored());
+    shell.run("roadstead cluster delete blue --yes; roadstead cluster delete demo --purge --yes")?;
+    let deadline = Instant::now() + TIMEOUT;
+    while stored() != of_blue {
+        ensure!(Instant::now() < deadline, "expected {of_blue:?}, but found {:?}", stored());
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
+fn the_tutorial_runs_the_users_own_image() -> Result<()> {
+    let fleet = TestFleet::start(FleetOptions { nodes: 1, ..FleetOptions::default() })?;
+    fleet.with_diagnostics(follow_tutorial(&fleet))
+}
+
+fn follow_tutorial(fleet: &TestFleet) -> Result<()> {
+    let shell = UserShell::new(fleet)?;
+    let mut blocks = tutorial_blocks()?;
+    let clean_up = blocks.pop().context("the tutorial has no commands")?;
+
+    // A reader takes a moment between commands, and reads the revision from the history.
+    let functions = "curl() { command curl --silent --retry 20 --retry-delay 1 --retry-all-errors \"$@\"; }
+        revision() { roadstead history list service/web -n default | awk 'NR == 2 { print $2 }'; }\n";
+    let script = blocks.concat().replace("358", "$(revision)").replace("357", "$(($(revision) - 1))");
+    let output = shell.run(&format!("{functions}{script}echo \"restored: $(curl http://$address)\""))?;
+    for expected in ["hello:1 on 2 machines of cluster blog", "+    targetPort: 9090", "restored: Hello"] {
+        ensure!(output.contains(expected), "{expected:?} is not in {output}");
+    }
+
+    let start_pod = |kubectl: &Kubectl, name: &str| {
+        let options = "--image=hello:1 --image-pull-policy=Never --restart=Never";
+        kubectl.ok(&format!("run {name} {options} -- /busybox cat /index.html"))
+    };
+    let expect_page = |kubectl: &Kubectl, name: &str| {
+        start_pod(kubectl, name)?;
+        kubectl.wait_for_output(&format!("logs {name}"), "Goodbye", TIMEOUT)
+    };
+
+    // A new build replaces the old one, also for a machine that is created later.
+    let blog = Kubectl::new(&fleet.data().join("blog.kubeconfig"));
+    shell.run(&build_commands("Goodbye")?)?;
+    shell.run("roadstead image load hello.tar")?;
+    expect_page(&blog, "rebuilt")?;
+    blog.ok("taint nodes --all old:NoSchedule")?;
+    shell.run("roadstead nodepool resize workers --size 3")?;
+    expect_page(&blog, "on-new-machine")?;
+
+    // Another cluster has the image only after its own load.
+    let demo = fleet.kubectl();
+    start_pod(&demo, "foreign")?;
+    demo.wait_for_output("get pod foreign", "ErrImageNeverPull", TIMEOUT)?;
+    shell.expect("roadstead image load hello.tar --cluster demo", "on 1 machine of cluster demo")?;
+    expect_page(&demo, "own")?;
+
+    // containerd accepts an OCI layout whose index was replaced.
+    shell.expect("roadstead image load .roadstead/nodes/node-1/images/demo-2.tar", "demo:2 on 3 machines")?;
+    shell.run(&clean_up).map(drop)
+}
+
+/// Starts a name server at `address`, for which every name has the address 127.0.0.`host`.
+fn start_name_server(address: &str, host: u8) -> Result<()> {
+    const HEADER_BYTES: usize = 12;
+    let socket = UdpSocket::bind((address, 53))?;
+    std::thread::spawn(move || {
+        let mut query = [0; 512];
+        while let Ok((_, client)) = socket.recv_from(&mut query) {
+            // The question is a name that ends with a zero, then the type and the class (RFC 1035, section 4.1).
+            let name_bytes = query[HEADER_BYTES..].iter().take_while(|byte| **byte != 0).count() + 1;
+            let question = &query[HEADER_BYTES..][..name_bytes + 4];
+            let is_type_a = question.ends_with(&[0, 1, 0, 1]);
+
+            let mut response = vec![query[0], query[1], 0x81, 0x80, 0, 1, 0, u8::from(is_type_a), 0, 0, 0, 0];
+            response.extend(question);
+            if is_type_a {
+                response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 0, 0, 4, 127, 0, 0, host]);
+            }
+            let _ = socket.send_to(&response, client);
+        }
+    });
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root; run `cargo xtask test --system`"]
+fn pulls_resolve_names_when_the_hosts_name_server_is_on_loopback() -> Result<()> {
+    // The test has its own network, `/run` and `/etc`.
+    let setup_script = "ip link set lo up && ip address add 192.0.2.53 dev lo && mount -t tmpfs run /run && \
+                        cp -a /etc /run/etc && mount --bind /run/etc /etc && ";
+    match dev_testkit::rerun_in_namespaces(&["--net"], setup_script)? {
+        Some(status) => ensure!(status.success(), "{status}"),
+        None => pull_with_each_resolver()?,
+    }
+    Ok(())
+}
+
+fn pull_with_each_resolver() -> Result<()> {
+    start_name_server("127.0.0.11", 101)?;
+    start_name_server("192.0.2.53", 102)?;
+    let docker = "echo nameserver 127.0.0.11 > /run/etc/resolv.conf";
+    let systemd_resolved = "mkdir -p /run/systemd/resolve; cd /run/systemd/resolve
+        echo nameserver 192.0.2.53 > resolv.conf
+        echo nameserver 127.0.0.53 > stub-resolv.conf
+        ln -s ../run/systemd/resolve/stub-resolv.conf /run/etc/resolv.conf";
+
+    for (script, expected) in [(docker, "127.0.0.101:443"), (systemd_resolved, "127.0.0.102:443")] {
+        stdout_of(Command::new("sh").arg("-ec").arg(format!("rm -f /run/etc/resolv.conf; {script}")))?;
+        let before = fs::read_to_string("/etc/resolv.conf")?;
+        let fleet = TestFleet::start(FleetOptions {
+            env: vec![("NO_PROXY", "*".into())],
+            ..FleetOptions::default()
+        })?;
+        fleet.roadstead(&["nodepool", "create", "workers", "--cluster", "demo", "--size", "1"])?;
+
+        // There is no registry, so the error shows the address that containerd has found.
+        fleet.kubectl().ok("run web --image=registry.example/web:1")?;
+        fleet.with_diagnostics(fleet.kubectl().wait_for_output("get events", expected, TIMEOUT))?;
+        ensure!(fs::read_to_string("/etc/resolv.conf")? == before, "the machine changed its host's file");
+    }
+    Ok(())
+}
