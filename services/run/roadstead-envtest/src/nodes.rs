@@ -1,12 +1,13 @@
 //! Simulated nodes. They run no containers, but report each of their pods as ready, and confirm its deletion.
 //!
-//! A pod's status is written only once, so a test can then let the pod fail or finish.
+//! Not here: the decisions about pods (`api-simulation`).
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::{Document, FieldSelector, Gvr, Object, Status};
+use api_simulation::{PodAction, true_condition};
 use base_clock::{SharedClock, rfc3339, rfc3339_micro};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
@@ -139,21 +140,20 @@ impl SimulatedNode {
         let namespace = pod.header.namespace.as_deref();
         let name = &pod.header.name;
         let status = pod.field("status").unwrap_or_default();
-        let has_ended = status["phase"] == "Succeeded" || status["phase"] == "Failed";
-        let is_deleting = pod.header.deleting_since.is_some();
 
-        let result = if is_deleting && has_ended {
-            let uid = Some(pod.header.uid.to_string());
-            let options = DeleteOptions { grace_period_seconds: Some(0), uid, ..DeleteOptions::default() };
-            self.api.delete(&PODS, namespace, name, options).await
-        } else if is_deleting {
-            // A Job keeps its finalizer on a pod until that pod has ended.
-            self.patch_status(pod, json!({"phase": "Failed"})).await
-        } else if !has_ended && status["startTime"].is_null() {
-            self.started_pods = self.started_pods.wrapping_add(1);
-            self.patch_status(pod, self.running_status(&pod.field("spec").unwrap_or_default())).await
-        } else {
-            Ok(())
+        let result = match api_simulation::plan(&status, pod.header.deleting_since.is_some()) {
+            Some(PodAction::Start) => {
+                self.started_pods = self.started_pods.wrapping_add(1);
+                self.patch_status(pod, self.running_status(&pod.field("spec").unwrap_or_default())).await
+            }
+            Some(PodAction::Stop(status)) => self.patch_status(pod, status).await,
+            Some(PodAction::Delete) => {
+                let uid = Some(pod.header.uid.to_string());
+                let options =
+                    DeleteOptions { grace_period_seconds: Some(0), uid, ..DeleteOptions::default() };
+                self.api.delete(&PODS, namespace, name, options).await
+            }
+            None => Ok(()),
         };
 
         // The watch delivers the change that has caused these errors.
@@ -175,41 +175,7 @@ impl SimulatedNode {
     fn running_status(&self, spec: &Value) -> Value {
         let now = rfc3339(self.clock.now());
         let [high, low] = self.started_pods.to_be_bytes();
-        let address = if spec["hostNetwork"] == true {
-            self.address()
-        } else {
-            Ipv4Addr::new(10, 240 + self.number, high, low)
-        };
-
-        let statuses = |list: &str, runs: fn(&Value) -> bool| -> Vec<Value> {
-            let containers = spec[list].as_array().into_iter().flatten();
-            containers.map(|container| container_status(container, runs(container), &now)).collect()
-        };
-        let conditions =
-            ["PodScheduled", "PodReadyToStartContainers", "Initialized", "ContainersReady", "Ready"];
-        json!({
-            "phase": "Running",
-            "startTime": now,
-            "hostIP": self.address(),
-            "hostIPs": [{"ip": self.address()}],
-            "podIP": address,
-            "conditions": conditions.map(|condition| true_condition(condition, &now)),
-            "initContainerStatuses": statuses("initContainers", api_helpers::is_sidecar),
-            "containerStatuses": statuses("containers", |_| true),
-        })
+        let pod_ip = Ipv4Addr::new(10, 240 + self.number, high, low);
+        api_simulation::running_status(spec, self.address().into(), pod_ip.into(), &now)
     }
-}
-
-fn true_condition(condition: &str, now: &str) -> Value {
-    json!({"type": condition, "status": "True", "lastTransitionTime": now})
-}
-
-fn container_status(container: &Value, is_running: bool, now: &str) -> Value {
-    let state = match is_running {
-        true => json!({"running": {"startedAt": now}}),
-        false => {
-            json!({"terminated": {"exitCode": 0, "reason": "Completed", "startedAt": now, "finishedAt": now}})
-        }
-    };
-    json!({"name": container["name"], "image": container["image"], "ready": true, "started": is_running, "state": state})
 }
