@@ -121,13 +121,16 @@ pub struct TunnelClient {
 struct ClientInner {
     config: ClientConfig,
     connector: Box<dyn TunnelConnector>,
-    allow: Box<dyn Fn(SocketAddr) -> bool + Send + Sync>,
+    check_destination: DestinationCheck,
     slots: Arc<Semaphore>,
     state: watch::Sender<TunnelState>,
     current: watch::Sender<Option<GrpcClient>>,
     reconnect: tokio::sync::Notify,
     retired: CancellationToken,
 }
+
+/// Fails with the message for the server if the server may not reach an address.
+type DestinationCheck = Box<dyn Fn(SocketAddr) -> Result<(), String> + Send + Sync>;
 
 type GrpcClient = tunnel_client::TunnelClient<Http2Connection>;
 
@@ -150,11 +153,32 @@ impl TunnelClient {
         connect: impl TunnelConnector,
         allow: impl Fn(SocketAddr) -> bool + Send + Sync + 'static,
     ) -> TunnelClient {
+        let check = move |address: SocketAddr| match allow(address) {
+            true => Ok(()),
+            false => Err(format!("{address} is not reachable through the tunnel")),
+        };
+        TunnelClient::with_check(config, connect, Box::new(check))
+    }
+
+    /// Creates a client that refuses each of the server's streams with `message`.
+    pub fn refusing(
+        config: ClientConfig,
+        connect: impl TunnelConnector,
+        message: &'static str,
+    ) -> TunnelClient {
+        TunnelClient::with_check(config, connect, Box::new(move |_| Err(message.to_owned())))
+    }
+
+    fn with_check(
+        config: ClientConfig,
+        connect: impl TunnelConnector,
+        check_destination: DestinationCheck,
+    ) -> TunnelClient {
         TunnelClient {
             shared: Arc::new(ClientInner {
                 config,
                 connector: Box::new(connect),
-                allow: Box::new(allow),
+                check_destination,
                 slots: Arc::new(Semaphore::new(MAX_STREAMS_PER_NODE)),
                 state: watch::Sender::new(TunnelState::Starting),
                 current: watch::Sender::new(None),
@@ -496,9 +520,7 @@ async fn dial_local(
 ) -> Result<(TcpStream, OwnedSemaphorePermit), (Reason, String)> {
     let parsed: SocketAddr =
         address.parse().map_err(|_| (Reason::Forbidden, format!("{address:?} is not an address")))?;
-    if !(shared.allow)(parsed) {
-        return Err((Reason::Forbidden, format!("{parsed} is not reachable through the tunnel")));
-    }
+    (shared.check_destination)(parsed).map_err(|message| (Reason::Forbidden, message))?;
     let slot = shared.slots.clone().try_acquire_owned();
     let slot = slot.map_err(|_| (Reason::Busy, "too many streams are open".to_owned()))?;
     match tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(parsed)).await {

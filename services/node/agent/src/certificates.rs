@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use base_backoff::ExponentialBackoff;
 use base_net::pki::{CertificateAndKey, CertificateProfile};
+use base_net::tasks::TaskGroup;
 use jiff::Timestamp;
-use node_client::RotatingIdentity;
+use node_client::{ApiConnector, RotatingIdentity};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -32,6 +33,45 @@ const ADDRESS_APPROVAL_DELAY: Duration = Duration::from_secs(15);
 
 /// Interval between checks of the wall clock. Timers do not notice a suspend or a clock jump.
 const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The certificates that the kubelet's server needs.
+pub struct CurrentCertificates {
+    pub serving: watch::Receiver<Option<CertificateAndKey>>,
+    pub client_ca: watch::Receiver<String>,
+}
+
+/// Rotates both certificates and follows the cluster's CA, until `tasks` is stopped.
+pub fn maintain(
+    config: &NodeConfig,
+    address: IpAddr,
+    credentials: NodeCredentials,
+    identity: Arc<RotatingIdentity>,
+    connector: &ApiConnector,
+    client: &kube::Client,
+    tasks: &TaskGroup,
+) -> CurrentCertificates {
+    let (serving_tx, serving) = watch::channel(None);
+    let (bundle_tx, bundle) = watch::channel(None);
+    let (client_ca_tx, client_ca) = watch::channel(credentials.ca_pem.clone());
+
+    tasks.spawn(trust::follow(config.clone(), connector.clone(), client.clone(), client_ca_tx, bundle_tx));
+    tasks.spawn(trust::confirm(
+        config.name.clone(),
+        client.clone(),
+        bundle.clone(),
+        identity.clone(),
+        serving.clone(),
+    ));
+    tasks.spawn(rotate_serving_certificate(
+        config.clone(),
+        address,
+        client.clone(),
+        serving_tx,
+        bundle.clone(),
+    ));
+    tasks.spawn(rotate_client_certificate(config.clone(), credentials, identity, client.clone(), bundle));
+    CurrentCertificates { serving, client_ca }
+}
 
 /// Rotates the client certificate. Never returns.
 pub async fn rotate_client_certificate(
@@ -230,7 +270,6 @@ mod tests {
     use hyper_util::rt::{TokioExecutor, TokioIo};
     use k8s_openapi::ByteString;
     use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
-    use node_client::ApiConnector;
 
     use super::*;
 

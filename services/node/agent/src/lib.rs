@@ -2,14 +2,14 @@
 //!
 //! [`run()`] runs the whole node from a [`NodeConfig`] until it is stopped. [`join()`] creates that
 //! configuration and the node's identity from a join token, and [`leave()`] undoes it. [`companion()`] runs
-//! everything except the kubelet, next to a stock kubelet.
+//! everything except the kubelet, next to a stock kubelet. [`simulated`] is a node without containers.
 //!
 //! `run` starts the components in order and stops them in reverse. `join` does token discovery and TLS
 //! bootstrap. `certificates` rotates certificates. `network` starts Services, network policies and the pod network,
 //! and updates them from the API. DNS, the tunnel and the relay run in a second process, which outlives the agent
 //! (`node-dataplane`).
 //!
-//! Not here: the components themselves. This crate makes no decisions about pods, packets or names.
+//! Not here: the components themselves. A real node's agent makes no decisions about pods, packets or names.
 
 mod certificates;
 mod companion;
@@ -23,6 +23,7 @@ mod network;
 mod node_settings;
 mod resolvers;
 mod run;
+pub mod simulated;
 mod trust;
 mod update;
 

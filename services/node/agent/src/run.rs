@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::certificates;
+use crate::certificates::{self, CurrentCertificates};
 use crate::config::{AgentError, NodeConfig};
 use crate::join;
 use crate::local_machine;
@@ -264,37 +264,9 @@ impl NodeAgent {
         tasks.spawn(link_stock_socket(containerd.socket().to_path_buf()));
         tasks.spawn(base_child::keep_rotating(containerd_config(&config).log_file));
 
-        let (serving_tx, serving) = watch::channel(None);
-        let (bundle_tx, bundle) = watch::channel(None);
-        let (client_ca_tx, client_ca) = watch::channel(credentials.ca_pem.clone());
-        tasks.spawn(crate::trust::follow(
-            config.clone(),
-            connector.clone(),
-            client.clone(),
-            client_ca_tx,
-            bundle_tx,
-        ));
-        tasks.spawn(crate::trust::confirm(
-            config.name.clone(),
-            client.clone(),
-            bundle.clone(),
-            identity.clone(),
-            serving.clone(),
-        ));
-        tasks.spawn(certificates::rotate_serving_certificate(
-            config.clone(),
-            address,
-            client.clone(),
-            serving_tx,
-            bundle.clone(),
-        ));
-        tasks.spawn(certificates::rotate_client_certificate(
-            config.clone(),
-            credentials,
-            identity,
-            client.clone(),
-            bundle,
-        ));
+        let CurrentCertificates { serving, client_ca } =
+            certificates::maintain(&config, address, credentials, identity, &connector, &client, tasks);
+        tasks.spawn(crate::simulated::remove_label(config.clone(), client.clone()));
 
         let resolv_conf = write_resolv_conf(&config, &resolvers.borrow())?;
         tasks.spawn(update_resolv_conf(config.clone(), resolvers));
