@@ -38,6 +38,7 @@ mod recovery;
 mod replicas;
 mod rest_api;
 mod shards;
+mod simulated;
 mod sso;
 mod store;
 mod streams;

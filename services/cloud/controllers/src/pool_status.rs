@@ -12,6 +12,9 @@ use crate::scaling;
 /// Time after which the status reports that a running machine is not a Ready node.
 const SLOW_JOIN_THRESHOLD: Duration = Duration::from_secs(60);
 
+/// The label of a node that runs no containers. The provider's message about its machine says so.
+const LABEL_SIMULATED: &str = "roadstead.dev/simulated";
+
 /// The starts of the drain blockers that are errors of the provider's delete call and reboot call.
 pub(crate) const DELETION_FAILED: &str = "cannot delete the machine";
 pub(crate) const REBOOT_FAILED: &str = "cannot reboot the machine";
@@ -108,8 +111,11 @@ fn progress(observed: &PlanInputs<'_>, entry: &LedgerEntry, phase: MachinePhase)
     let is_drained = entry.drain().is_some_and(|drain| drain.stage >= DrainStage::Drained);
     let is_slow =
         matches!(entry.phase, LedgerPhase::Created { at, .. } if at + SLOW_JOIN_THRESHOLD < observed.now);
+    let is_simulated =
+        observed.nodes.get(entry.name()).is_some_and(|node| node.labels.contains_key(LABEL_SIMULATED));
 
     let message = match phase {
+        MachinePhase::Joined if is_simulated => provider_message,
         MachinePhase::Joined => "",
         MachinePhase::Rebooting if is_drained => "waiting for the node to become Ready after the reboot",
         MachinePhase::Rebooting => drain_progress,

@@ -5,6 +5,8 @@
 //! exit, [`LocalProvider::start`] reads the records, cleans up leftover kernel state, and restarts the
 //! resources. `machines` and `balancers` manage the records, and `proxy` forwards the traffic.
 //!
+//! Where containers cannot run, `up` asks for simulated machines, which are tasks of this process.
+//!
 //! Not here: gRPC (`cloud_interface::serve`); the machines' network bridge (`roadstead up` creates it); the
 //! software on a machine (`node-agent`).
 
@@ -61,9 +63,12 @@ pub struct LocalProviderConfig {
     pub any_port_if_taken: bool,
     /// Holds the provider's state and its `identity.json`.
     pub data_dir: PathBuf,
-    /// The directory from which the bridge's name is derived. If `None`, machines are not supported.
+    /// The directory from which the bridge's name is derived. If `None`, real machines are not supported.
     #[serde(default)]
     pub bridge_of: Option<PathBuf>,
+    /// Offers simulated machines if there is no bridge. `up` sets this anew at each start.
+    #[serde(default)]
+    pub simulate_machines: bool,
     /// The address at which machines reach their cluster.
     pub gateway: SocketAddr,
     #[serde(default = "default_machines_max")]
@@ -167,9 +172,8 @@ impl LocalProvider {
             .await?;
             let volumes = volumes::VolumeStore::open(&config.data_dir.join("volumes"), clock.clone())?;
 
-            let machines = match &config.bridge_of {
-                Some(directory) => {
-                    node_local::check()?;
+            let machines = match bridge.is_some() || config.simulate_machines {
+                true => {
                     let settings = machines::MachineSettings {
                         dir: config.data_dir.join(machines::MACHINES_DIR),
                         images_dir: config.data_dir.join(IMAGES_DIR),
@@ -178,11 +182,10 @@ impl LocalProvider {
                         max_machines: config.machines_max,
                         binary,
                     };
-                    let opened =
-                        MachineManager::open(settings, &RunId::from_data_dir(directory), clock, tasks).await;
+                    let opened = MachineManager::open(settings, bridge.clone(), clock, tasks).await;
                     Some(opened.context("failed to restore machines")?)
                 }
-                None => None,
+                false => None,
             };
 
             let description = ProviderDescription {
@@ -193,7 +196,7 @@ impl LocalProvider {
                     udp: true,
                     spot: machines.is_some(),
                     networks: machines.is_some(),
-                    volumes: machines.is_some() && volumes::VolumeStore::is_supported(),
+                    volumes: bridge.is_some() && volumes::VolumeStore::is_supported(),
                     fixed_image: true,
                     max_disk_gib: None,
                 },
@@ -231,6 +234,17 @@ impl LocalProvider {
             )
         };
         self.machines.as_ref().ok_or_else(unsupported)
+    }
+
+    /// Refuses a load balancer or a volume, which would seem to work but serve no container.
+    fn refuse_if_simulated(&self) -> Result<(), CloudError> {
+        if self.machines.is_some() && self.bridge.is_none() {
+            return Err(CloudError::Unsupported(format!(
+                "its machines are {}",
+                node_agent::simulated::NOTICE
+            )));
+        }
+        Ok(())
     }
 
     /// Stops all machines and load balancers cleanly, so that the next start has nothing to clean up.
@@ -275,6 +289,8 @@ impl CloudProvider for LocalProvider {
         self.machines()?.boot_log(cluster, id).await
     }
     async fn ensure_balancer(&self, spec: &LoadBalancerSpec) -> Result<CloudLoadBalancer, CloudError> {
+        self.refuse_if_simulated()?;
+
         // The proxy connects from the operator's host, so it must not reach an address that a tenant made up.
         let machines = self.list_machines(spec.cluster).await?;
         let label = spec.cluster.dns_label();

@@ -16,9 +16,8 @@ use base_net::tasks::TaskGroup;
 use cloud_interface::{
     CloudError, JoinParameters, Machine, MachineOptions, MachineSpec, MachineState, MachineType,
 };
-use node_agent::{BootstrapConfig, NodeSettings, TaintConfig};
+use node_agent::{BootstrapConfig, NodeSettings, TaintConfig, simulated};
 use node_local::{LocalNode, PreparedNode};
-use node_network::RunId;
 use node_network::host::{HostNetwork, MAX_NODES};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -51,6 +50,10 @@ const NODE_DIR: &str = "node";
 const LOG_FILE: &str = "node.log";
 /// The part of that log that is returned as the boot log. It is as much as EC2 keeps.
 const BOOT_LOG_BYTES: u64 = 64 << 10;
+/// A simulated machine takes this long to start, so that a user can still cancel a change to its pool.
+const SIMULATED_BOOT_TIME: Duration = Duration::from_secs(3);
+/// The message of a simulated machine. It is short because tables repeat it. The CLI recognizes the first word.
+const SIMULATED_MESSAGE: &str = "simulated: no container runs. For real nodes, use `cargo xtask up --sudo`";
 /// The words with which `base-child` reports that a child was killed.
 const KILLED: &str = "ended with signal: 9";
 
@@ -90,7 +93,8 @@ impl MachineSlot {
 
 pub(crate) struct MachineManager {
     settings: MachineSettings,
-    host: HostNetwork,
+    /// The bridge. Without one, the machines are simulated.
+    host: Option<HostNetwork>,
     clock: SharedClock,
     slots: Mutex<BTreeMap<String, MachineSlot>>,
     start_permits: Semaphore,
@@ -100,18 +104,19 @@ pub(crate) struct MachineManager {
 impl MachineManager {
     pub(crate) async fn open(
         settings: MachineSettings,
-        run_id: &RunId,
+        host: Option<HostNetwork>,
         clock: SharedClock,
         tasks: &TaskGroup,
     ) -> Result<Arc<MachineManager>> {
         base_files::ensure_private_dir(&settings.dir)?;
-        let host = HostNetwork::attach(run_id).await?;
 
         let mut slots = BTreeMap::new();
         for entry in std::fs::read_dir(&settings.dir).context("failed to read the machine directory")? {
             let directory = entry?.path();
             match read_record(&directory) {
-                Ok(Some(record)) => {
+                Ok(Some(mut record)) => {
+                    // A simulated machine gets another address when it becomes a real one.
+                    record.machine.addresses = vec![machine_address(host.as_ref(), record.number)?];
                     let slot = MachineSlot::new(record);
                     slots.insert(slot.record.machine.id.clone(), slot);
                 }
@@ -135,9 +140,11 @@ impl MachineManager {
         });
 
         // Clean up after a killed provider, including machines whose record is lost.
-        for number in machines.host.node_numbers() {
-            if number >= FIRST_NODE_NUMBER {
-                machines.host.remove_node(number).await?;
+        if let Some(host) = &machines.host {
+            for number in host.node_numbers() {
+                if number >= FIRST_NODE_NUMBER {
+                    host.remove_node(number).await?;
+                }
             }
         }
 
@@ -189,7 +196,7 @@ impl MachineManager {
         let number = (FIRST_NODE_NUMBER..MAX_NODES).find(|number| !is_in_use(number));
         let number =
             number.ok_or_else(|| CloudError::Exhausted("the bridge has no free addresses".to_owned()))?;
-        let address = self.host.node_address(number).map_err(unavailable)?;
+        let address = machine_address(self.host.as_ref(), number)?;
 
         let record = MachineRecord {
             machine: Machine {
@@ -200,7 +207,7 @@ impl MachineManager {
                 machine_type: machine_type.name.clone(),
                 provider_id: format!("{NAME}:///{id}"),
                 state: MachineState::Pending,
-                addresses: vec![IpAddr::V4(address)],
+                addresses: vec![address],
                 zone: zone.to_owned(),
                 region: REGION.to_owned(),
                 message: String::new(),
@@ -226,7 +233,7 @@ impl MachineManager {
     /// Returns the addresses of the node numbers that are reserved for the bridge's creator.
     pub(crate) fn reserved_addresses(&self) -> Vec<IpAddr> {
         (0..FIRST_NODE_NUMBER)
-            .filter_map(|number| self.host.node_address(number).ok())
+            .filter_map(|number| self.host.as_ref()?.node_address(number).ok())
             .map(IpAddr::V4)
             .collect()
     }
@@ -277,6 +284,9 @@ impl MachineManager {
     pub(crate) async fn boot_log(&self, cluster: ClusterId, id: &str) -> Result<String, CloudError> {
         if self.slots.lock().get(id).is_none_or(|slot| slot.record.machine.cluster != cluster) {
             return Err(CloudError::no_machine(id));
+        }
+        if self.host.is_none() {
+            return Ok(format!("This machine is {}.\n", simulated::NOTICE));
         }
 
         let read_end = async {
@@ -353,10 +363,11 @@ impl MachineManager {
 
     /// Starts the machine, with retries, and tracks its health. Never returns.
     async fn supervise(&self, id: &str, tasks: &TaskGroup) {
+        let Some(host) = &self.host else { return self.simulate(id, tasks).await };
         loop {
             // The semaphore is never closed.
             let permit = self.start_permits.acquire().await.ok();
-            match self.start(id, tasks).await {
+            match self.start(id, host, tasks).await {
                 Ok(mut health) => {
                     let ready = async {
                         health
@@ -386,6 +397,20 @@ impl MachineManager {
         }
     }
 
+    /// Runs the machine as a simulated one, with retries. Never returns.
+    async fn simulate(&self, id: &str, tasks: &TaskGroup) {
+        tokio::time::sleep(SIMULATED_BOOT_TIME).await;
+        loop {
+            self.set_status(id, Some(MachineState::Running), SIMULATED_MESSAGE);
+            let started = async { self.local_node(id)?.simulate(tasks).await };
+            let Err(error) = started.await else { return std::future::pending().await };
+
+            self.set_status(id, None, &format!("failed to start the machine: {error:#}"));
+            tracing::warn!(machine = id, error = %base_error::chain(&*error), "failed to start machine; will retry");
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
     /// Ends all processes of a machine whose agent was killed, and then reports it as failed. Its files stay.
     async fn power_off(&self, id: &str, tasks: &TaskGroup) {
         tasks.stop(NODE_EXIT_TIMEOUT).await;
@@ -397,7 +422,7 @@ impl MachineManager {
         self.set_status(id, Some(MachineState::Failed), "its node agent was killed");
     }
 
-    async fn start(&self, id: &str, tasks: &TaskGroup) -> Result<watch::Receiver<ChildHealth>> {
+    fn local_node(&self, id: &str) -> Result<LocalNode> {
         let record = self.slots.lock().get(id).map(|slot| slot.record.clone());
         let record = record.context("the machine no longer exists")?;
         let machine_type = self.settings.types.iter().find(|item| item.name == record.machine.machine_type);
@@ -411,7 +436,7 @@ impl MachineManager {
         let dir = self.directory(id).join(NODE_DIR);
         let loaded_images = self.settings.images_dir.join(record.machine.cluster.to_string());
         node_local::loaded_images::link(&dir, &loaded_images)?;
-        let node = LocalNode {
+        Ok(LocalNode {
             name: record.machine.name.clone(),
             number: record.number,
             cgroup: id.to_owned(),
@@ -433,14 +458,23 @@ impl MachineManager {
             settings: node_settings(&record.options)?,
             labels: record.join.labels.clone(),
             taints: record.join.taints.iter().map(taint).collect(),
-        };
+        })
+    }
+
+    async fn start(
+        &self,
+        id: &str,
+        host: &HostNetwork,
+        tasks: &TaskGroup,
+    ) -> Result<watch::Receiver<ChildHealth>> {
+        let node = self.local_node(id)?;
 
         // Remove leftovers of an earlier failed attempt.
-        node_local::clear(&self.host, record.number, id).await?;
-        let PreparedNode { program, arguments, .. } = node.prepare(&self.host, &self.settings.binary).await?;
+        node_local::clear(host, node.number, id).await?;
+        let PreparedNode { program, arguments, .. } = node.prepare(host, &self.settings.binary).await?;
 
         let child_spec = ChildSpec {
-            name: format!("machine {}", record.machine.name),
+            name: format!("machine {}", node.name),
             program,
             arguments,
             log: self.directory(id).join(LOG_FILE),
@@ -483,7 +517,9 @@ impl MachineManager {
     #[expect(clippy::disallowed_methods, reason = "a provider removes files, and has no shares")]
     async fn tear_down(&self, id: &str, delete: bool) -> Result<()> {
         let Some(number) = self.slots.lock().get(id).map(|slot| slot.record.number) else { return Ok(()) };
-        node_local::clear(&self.host, number, id).await?;
+        if let Some(host) = &self.host {
+            node_local::clear(host, number, id).await?;
+        }
         if delete {
             let directory = self.directory(id);
             // Remove the record last, so that the deletion is resumed after a crash.
@@ -500,6 +536,13 @@ impl MachineManager {
 pub fn node_dirs(data_dir: &Path) -> Vec<PathBuf> {
     let machines = std::fs::read_dir(data_dir.join(MACHINES_DIR)).into_iter().flatten().flatten();
     machines.map(|machine| machine.path().join(NODE_DIR)).collect()
+}
+
+fn machine_address(host: Option<&HostNetwork>, number: u8) -> Result<IpAddr, CloudError> {
+    match host {
+        Some(host) => host.node_address(number).map(IpAddr::V4).map_err(unavailable),
+        None => Ok(node_local::simulated_address(number)),
+    }
 }
 
 fn is_killed(health: &ChildHealth) -> bool {

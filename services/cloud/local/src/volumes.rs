@@ -58,6 +58,7 @@ pub(crate) struct VolumeStore {
 
 impl LocalProvider {
     pub(crate) async fn ensure_storage(&self, spec: &ResourceSpec) -> Result<CloudResource, CloudError> {
+        self.refuse_if_simulated()?;
         let spec = spec.clone();
         let machines = self.machines()?.list(spec.cluster);
         self.with_volumes(move |store| store.ensure(&spec, &machines)).await

@@ -18,7 +18,7 @@ pub struct UpArgs {
     /// organization may request a third of them
     #[arg(long, default_value_t = 12, value_name = "NUMBER")]
     pub max_dedicated_cells: u8,
-    /// Number of worker nodes for the demo cluster. Nodes require root
+    /// Number of worker nodes for the demo cluster. They are simulated where containers cannot run
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(0..=16))]
     pub nodes: u8,
     /// Do not create the `demo` organization and its cluster

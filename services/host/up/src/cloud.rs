@@ -29,7 +29,7 @@ use super::{ANY_LOCAL_PORT, ZONE, gateway_address, progress};
 use crate::UpArgs;
 
 /// Starts `roadstead cloud-local` and returns its address for the cells. Without a node network it offers
-/// load balancers but no machines, and node pools report that.
+/// simulated machines.
 pub async fn start(
     options: &UpArgs,
     layout: &DataDirLayout,
@@ -74,6 +74,7 @@ pub async fn start(
         any_port_if_taken: TcpListener::bind(listen).is_err(),
         data_dir: dir,
         bridge_of: network.map(|network| network.named_after.clone()),
+        simulate_machines: network.is_none(),
         gateway,
         machines_max: cloud_local::default_machines_max(),
         machine_types: cloud_local::default_machine_types(),

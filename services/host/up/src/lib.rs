@@ -17,6 +17,7 @@ mod images;
 mod manager;
 mod members;
 mod nodes;
+mod ownership;
 
 use std::fs;
 use std::io::Write;
@@ -65,8 +66,10 @@ async fn run_fleet(options: UpArgs) -> Result<()> {
     let started = Instant::now();
     cloud::check(&options)?;
     let layout = DataDirLayout::new(&create_and_canonicalize(&options.data)?);
+    ownership::check(&layout)?;
     check_format(&layout)?;
     let _lock = lock_dir(layout.root())?;
+    ownership::take_over(&layout)?;
     record_format(&layout)?;
     ensure_private_dir(&layout.logs())?;
     let mut telemetry = base_telemetry::TelemetryOptions::from_env("roadstead-manager");
@@ -159,7 +162,7 @@ async fn bring_up(
 ) -> Result<()> {
     let database = manager::prepare_database(options, layout).await?;
     let binary = std::env::current_exe().context("failed to find the path of this executable")?;
-    let network = nodes::prepare(options, layout).await?.map(|network| fleet.network.get_or_init(|| network));
+    let network = nodes::prepare(layout).await?.map(|network| fleet.network.get_or_init(|| network));
     let node_gateway = network.map(|network| SocketAddr::new(network.host_address, options.gateway.port()));
 
     let encryption = members::previous_cell_file(options, &layout.cell(1))?.encryption;
@@ -222,6 +225,7 @@ async fn bring_up(
 
     let demo = if options.no_demo { None } else { demo_to_serve(options, client, &cells.concat()).await? };
     let Some(cluster) = demo else {
+        ownership::share_client_files(layout, &fleet.managers);
         print_status(&format!(
             "ready in {:.1} s: manager https://{}, gateway {}, token {}",
             started.elapsed().as_secs_f64(),
@@ -248,9 +252,8 @@ async fn bring_up(
     };
     let kubeconfig = demo_kubeconfig(options, layout, client, &cluster).await?;
     progress("cluster demo serving");
-    if let Some(network) = network {
-        nodes::start(options, layout, network, client, &cluster, &binary, &fleet.nodes).await?;
-    }
+    nodes::start(options, layout, network, client, &cluster, &binary, &fleet.nodes).await?;
+    ownership::share_client_files(layout, &fleet.managers);
     print_status(&format!(
         "ready in {:.1} s: manager https://{}, gateway {}, token {}, kubeconfig {}",
         started.elapsed().as_secs_f64(),

@@ -1,10 +1,12 @@
-//! The demo cluster's local worker nodes, each in its own network, mount and UTS namespaces.
+//! The demo cluster's local worker nodes, each in its own network, mount and UTS namespaces. Where containers
+//! cannot run, they are simulated.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use base_child::ChildSpec;
 use base_ids::ClusterId;
 use base_net::tasks::TaskGroup;
@@ -20,6 +22,9 @@ use node_network::{RunId, Subnet};
 use super::progress;
 use crate::UpArgs;
 
+/// Time limit for a simulated node to join. It allows for a cluster that is still loading.
+const SIMULATED_JOIN_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// The bridge to which the nodes are attached.
 #[derive(Debug, Clone)]
 pub struct NodeNetwork {
@@ -30,29 +35,38 @@ pub struct NodeNetwork {
     pub host_address: IpAddr,
 }
 
-/// Creates the network for nodes and node pool machines. Returns `None` if this machine cannot run any.
-pub async fn prepare(options: &UpArgs, layout: &DataDirLayout) -> Result<Option<NodeNetwork>> {
-    let wants_nodes = !options.no_demo && options.nodes > 0;
-    if !rustix::process::geteuid().is_root() {
-        progress(
-            "not root: no worker nodes (they need network namespaces and containerd); everything else \
-             starts normally",
+/// Creates the network for nodes and node pool machines. Returns `None` if they must be simulated.
+///
+/// Only the probe decides that. Any later failure is an error, because simulation would hide it.
+pub async fn prepare(layout: &DataDirLayout) -> Result<Option<NodeNetwork>> {
+    if let Err(reason) = node_probe::check() {
+        // Node pools would replace the machines that do not start, and delete their volumes.
+        ensure!(
+            !has_real_nodes(layout),
+            "{} has real nodes, which cannot start because {reason}. They and their volumes are unchanged. {} For \
+             simulated nodes, pass another directory with --data",
+            layout.root().display(),
+            reason.advice()
         );
+        progress(&format!("nodes are simulated, and no container runs, because {reason}"));
+        progress(&format!("logs, exec, volumes and load balancers need real nodes. {}", reason.advice()));
         return Ok(None);
     }
-    if let Err(reason) = node_local::check() {
-        if wants_nodes {
-            bail!("{reason:#}; or start with --nodes 0");
-        }
-        progress(&format!("no machines for node pools: {reason:#}"));
-        return Ok(None);
-    }
+
     let range: Subnet = DEFAULT_RANGE.parse().context("invalid node address range")?;
-    let host = HostNetwork::create(&RunId::from_data_dir(layout.root()), range)
-        .await
-        .context("failed to create the node network")?;
+    let host = HostNetwork::create(&RunId::from_data_dir(layout.root()), range).await.context(
+        "failed to create the node network (it needs a kernel with bridges, veth and nftables; for simulated \
+             nodes, start as an ordinary user with another --data)",
+    )?;
     let host_address = IpAddr::V4(host.gateway());
     Ok(Some(NodeNetwork { host, named_after: layout.root().to_owned(), host_address }))
+}
+
+/// Returns true if a node of the demo cluster or a machine of the local provider has been started with containers.
+fn has_real_nodes(layout: &DataDirLayout) -> bool {
+    let demo_nodes = std::fs::read_dir(layout.root().join("nodes")).into_iter().flatten().flatten();
+    let machines = cloud_local::node_dirs(&layout.cloud_local());
+    demo_nodes.map(|entry| entry.path()).chain(machines).any(|dir| node_local::is_real_node(&dir))
 }
 
 impl NodeNetwork {
@@ -67,23 +81,29 @@ impl NodeNetwork {
     }
 }
 
-/// Starts all nodes and waits until they are Ready.
+/// Starts all nodes and waits until they are Ready. Without a network, they are simulated.
 pub async fn start(
     options: &UpArgs,
     layout: &DataDirLayout,
-    network: &NodeNetwork,
+    network: Option<&NodeNetwork>,
     client: &ManagerClient,
     cluster: &Cluster,
     binary: &Path,
     tasks: &TaskGroup,
 ) -> Result<()> {
-    let server = SocketAddr::new(network.host_address, options.gateway.port());
+    let server = match network {
+        Some(network) => SocketAddr::new(network.host_address, options.gateway.port()),
+        None => super::gateway_address(options),
+    };
     let starting = (1..=options.nodes).map(|number| async move {
         let name = format!("node-{number}");
         start_node(number, &name, layout, network, client, cluster, server, binary, tasks)
             .await
-            .with_context(|| format!("{name} failed to start (see {})", layout.log(&name).display()))?;
-        progress(&format!("{name} ready"));
+            .with_context(|| match network {
+                Some(_) => format!("{name} failed to start (see {})", layout.log(&name).display()),
+                None => format!("{name} failed to start"),
+            })?;
+        progress(&format!("{name} ready{}", if network.is_some() { "" } else { " (simulated)" }));
         Ok::<_, anyhow::Error>(())
     });
     futures::future::try_join_all(starting).await.map(drop)
@@ -94,7 +114,7 @@ async fn start_node(
     number: u8,
     name: &str,
     layout: &DataDirLayout,
-    network: &NodeNetwork,
+    network: Option<&NodeNetwork>,
     client: &ManagerClient,
     cluster: &Cluster,
     server: SocketAddr,
@@ -130,6 +150,10 @@ async fn start_node(
         taints: Vec::new(),
     };
 
+    let Some(network) = network else {
+        let joined = tokio::time::timeout(SIMULATED_JOIN_TIMEOUT, node.simulate(tasks)).await;
+        return joined.context("timed out waiting for the node to join")?;
+    };
     let PreparedNode { program, arguments, .. } = node.prepare(&network.host, binary).await?;
     let child_spec = ChildSpec { name: name.to_owned(), program, arguments, log: layout.log(name) };
     let (NodeReady { .. }, _running) = child_spec.keep_running(tasks).await?;
@@ -162,6 +186,7 @@ fn switch_directory(dir: &Path, cluster: ClusterId) -> Result<()> {
 /// Returns the cluster for which the node in `dir` was last started, or `None` if its configuration cannot be read.
 /// The agent refuses another cluster's identity in that case too.
 fn cluster_of_directory(dir: &Path) -> Option<ClusterId> {
-    let server_name = NodeConfig::read(&dir.join(node_local::CONFIG_FILE)).ok()?.tls_server_name?;
+    let files = [node_local::CONFIG_FILE, node_agent::simulated::CONFIG_FILE];
+    let server_name = files.iter().find_map(|file| NodeConfig::read(&dir.join(file)).ok())?.tls_server_name?;
     ClusterId::from_dns_label(server_name.split('.').next()?)
 }

@@ -1,8 +1,8 @@
 //! Local nodes: several nodes on one machine, each in its own namespaces and with a configured capacity.
 //!
-//! [`check`] verifies that this machine can run them. [`LocalNode::prepare`] writes a node's files, creates
-//! its network, and returns the command that runs it. `roadstead up` uses this for the demo cluster's nodes,
-//! and the `local` cloud provider for its machines.
+//! [`LocalNode::prepare`] writes a node's files, creates its network, and returns the command that runs it. Where
+//! `node-probe` finds that containers cannot run, [`LocalNode::simulate`] takes its place. `roadstead up` uses these
+//! for the demo cluster's nodes, and the `local` cloud provider for its machines.
 //!
 //! Not here: supervising the process (`base-child`), removing the host network (`node_network::host`), the
 //! node itself (`node-agent`).
@@ -13,12 +13,13 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use base_files::ensure_private_dir;
+use base_net::tasks::TaskGroup;
 use futures::future::BoxFuture;
 use node_agent::{BootstrapConfig, CapacityConfig, NodeConfig, TaintConfig};
 use node_network::host::HostNetwork;
-use node_network::{cgroups, cni, launch, requirements};
+use node_network::{cgroups, launch};
 use node_runtime::images;
 
 /// Default capacity of a local node. It is not the machine's, because several nodes share the machine and the
@@ -30,14 +31,15 @@ pub const PODS: u32 = 110;
 /// The file in a node's directory to which [`LocalNode::prepare`] writes its [`NodeConfig`].
 pub const CONFIG_FILE: &str = "run.yaml";
 
-/// Checks that this machine can run local nodes. The error says which package to install.
-pub fn check() -> Result<()> {
-    requirements::check()?;
-    cni::check_plugins(&node_agent::default_cni_bin_dir())?;
-    if !Path::new(images::BUSYBOX).exists() {
-        bail!("{} is missing: `apt-get install busybox-static`", images::BUSYBOX);
-    }
-    Ok(())
+/// Returns true if `dir` is the data directory of a node that runs containers, and may therefore hold volumes.
+pub fn is_real_node(dir: &Path) -> bool {
+    dir.join(CONFIG_FILE).exists()
+}
+
+/// Returns the address that the simulated node `number` reports. It is private, so that the cluster approves the
+/// node's serving certificate.
+pub fn simulated_address(number: u8) -> IpAddr {
+    IpAddr::from([172, 31, 239, number])
 }
 
 /// The specification of a local node.
@@ -82,24 +84,13 @@ impl LocalNode {
     ) -> BoxFuture<'a, Result<PreparedNode>> {
         Box::pin(async move {
             ensure_private_dir(&self.dir)?;
-            let server = format!("https://{}", self.server);
-            let mut config = NodeConfig::new(self.name.clone(), self.dir.clone(), server);
-            config.tls_server_name = Some(self.tls_server_name.clone());
-            config.bootstrap = Some(self.bootstrap.clone());
+            let mut config = self.agent_config()?;
+            config.cni_bin_dir = node_probe::cni_plugin_dir().unwrap_or(config.cni_bin_dir);
             config.own_namespaces = true;
 
             // Place it under this run's cgroup, so that the next start finds anything left by a killed run.
             config.cgroup_root = Some(cgroups::node_cgroup(host.run_id(), &self.cgroup));
             config.stop_containers_on_exit = true;
-            config.labels = self.labels.clone();
-            config.taints = self.taints.clone();
-            config.capacity = Some(CapacityConfig {
-                cpu_millis: self.cpu_millis,
-                memory_bytes: self.memory_bytes,
-                ephemeral_storage_bytes: self.ephemeral_storage_bytes,
-                pods: PODS,
-            });
-            self.settings.apply(&mut config)?;
 
             let images_dir = config.images_dir();
             ensure_private_dir(&images_dir)?;
@@ -127,6 +118,37 @@ impl LocalNode {
                 arguments.into_iter().map(|argument| argument.to_string_lossy().into_owned()).collect();
             Ok(PreparedNode { program, arguments, address })
         })
+    }
+
+    /// Runs the node as a simulated one in this process, until `tasks` is stopped. Returns once it is Ready.
+    ///
+    /// # Errors
+    /// Fails if the node has been a real one, or if it cannot join.
+    pub fn simulate<'a>(&'a self, tasks: &'a TaskGroup) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            ensure!(!is_real_node(&self.dir), "{} is a real node, and cannot be simulated", self.name);
+            ensure_private_dir(&self.dir)?;
+            let config = self.agent_config()?;
+            Ok(node_agent::simulated::start(config, simulated_address(self.number), tasks).await?)
+        })
+    }
+
+    /// Returns the settings that real and simulated nodes share.
+    fn agent_config(&self) -> Result<NodeConfig> {
+        let mut config =
+            NodeConfig::new(self.name.clone(), self.dir.clone(), format!("https://{}", self.server));
+        config.tls_server_name = Some(self.tls_server_name.clone());
+        config.bootstrap = Some(self.bootstrap.clone());
+        config.labels = self.labels.clone();
+        config.taints = self.taints.clone();
+        config.capacity = Some(CapacityConfig {
+            cpu_millis: self.cpu_millis,
+            memory_bytes: self.memory_bytes,
+            ephemeral_storage_bytes: self.ephemeral_storage_bytes,
+            pods: PODS,
+        });
+        self.settings.apply(&mut config)?;
+        Ok(config)
     }
 }
 

@@ -233,6 +233,10 @@ async fn update(
 pub(super) fn describe(org: &Slug, pool: &NodePool) -> String {
     let ready = counted(pool.ready, "Ready machine");
     let mut text = format!("Node pool {} has {ready}. Its size is {}.", pool.name, describe_size(pool));
+    let mut messages = pool.machines.iter().filter_map(|machine| machine.message.as_deref());
+    if let Some(notice) = messages.find_map(|message| message.strip_prefix("simulated: ")) {
+        text += &format!("\nIts machines are simulated: {}.", sanitize(notice));
+    }
     if let Some(id) = pool.operation {
         text += &format!("\nIt is still changing. {}", wait::follow_hint(org, id));
     }
