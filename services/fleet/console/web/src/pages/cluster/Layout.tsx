@@ -113,6 +113,7 @@ function OpenCluster({ org, cluster }: { org: string; cluster: Cluster }) {
   }
 
   const access = { can: rights.can, wholeCluster: !ownNamespaces?.length, kube: hasAllRights ? () => true : rules.allows, history: mayReadHistory };
+  const mayListNodes = usesKubernetes && isServing && access.wholeCluster && access.kube("list", "", "nodes");
   const search = { at: revision || undefined, namespace: namespace || undefined };
   return (
     <RightsContext value={rights}>
@@ -123,7 +124,7 @@ function OpenCluster({ org, cluster }: { org: string; cluster: Cluster }) {
           </ClusterSlot.Fill>
           <ConnectSlot.Fill>{isReady && rights.can("create_kubeconfig") && <Connect />}</ConnectSlot.Fill>
           {/* The key resets the state of the page for another revision. */}
-          <Frame key={kube.base} name={cluster.name} root={`/o/${org}/clusters/${cluster.name}`} path={path} sections={clusterSections} access={access} search={search} notes={<ClusterNotes />} instead={instead}>
+          <Frame key={kube.base} name={cluster.name} root={`/o/${org}/clusters/${cluster.name}`} path={path} sections={clusterSections} access={access} search={search} notes={<ClusterNotes mayListNodes={mayListNodes} />} instead={instead}>
             <Outlet />
           </Frame>
         </KubeContext>

@@ -4,21 +4,24 @@ import { Link } from "@tanstack/react-router";
 import { useState } from "react";
 import * as calls from "../../api/calls";
 import type { Operation } from "../../api/types";
-import { liveOf, operationsOf, useLive } from "../../live";
+import { liveOf, operationsOf, poolsOf, useLive } from "../../live";
 import { useRights } from "../../rights";
 import { Button, Note, Progress } from "../../ui/basics";
 import { showErrorToast } from "../../ui/overlays";
 import { useSearchParam } from "../../ui/search";
 import { formatTime } from "../../ui/units";
 import { operationTitle } from "../activity/operationTitle";
+import { ClusterSimulatedNote } from "../nodes/SimulatedNote";
 import { QuarantineNote } from "../Quarantine";
 import { useCluster } from "./context";
 import { useLinks } from "./links";
 
-export function ClusterNotes() {
+/** `mayListNodes` is false on the pages that must not wake the cluster. */
+export function ClusterNotes({ mayListNodes }: { mayListNodes: boolean }) {
   const { org, cluster } = useCluster();
   const { can } = useRights();
   const links = useLinks();
+  const live = useLive(org);
   const [revision, setRevision] = useSearchParam("at");
   return (
     <>
@@ -30,7 +33,8 @@ export function ClusterNotes() {
         </Note>
       )}
       {cluster.hibernation && <HibernatedNote />}
-      <OperationNotes operations={operationsOf(useLive(org), cluster)} />
+      {mayListNodes && <ClusterSimulatedNote readyMachines={poolsOf(live, cluster).reduce((sum, pool) => sum + pool.ready, 0)} />}
+      <OperationNotes operations={operationsOf(live, cluster)} />
       {revision && (
         <Note tone="busy">
           <div className="operation">

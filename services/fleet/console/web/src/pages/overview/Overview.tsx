@@ -18,6 +18,7 @@ import { useLinks } from "../cluster/links";
 import { NamespaceSelect, useNamespace } from "../cluster/NamespaceSelect";
 import { HibernatedNote } from "../cluster/Notes";
 import "../clusters.css";
+import { SimulatedNote } from "../nodes/SimulatedNote";
 import { useSideCollection } from "../resources/hooks";
 import { ResourceCharts } from "../resources/ResourceCharts";
 import { DeployButton, useWorkloads } from "../resources/Workloads";
@@ -121,6 +122,7 @@ function Dashboard({ usage }: { usage: ClusterUsage }) {
   return (
     <>
       {error && <ProblemNote error={error} />}
+      <SimulatedNote nodes={nodes.items} />
       {isKnown && !namespace && can("create_node_pool") && <FirstRun nodes={nodes.items} pods={pods} />}
       <div className="stats">
         <Stat label="Health" {...health} />
